@@ -1,7 +1,7 @@
-//! Lets SQLite call `fdatasync`, see `main.rs`.
+//! Redirects `fsync` to `fdatasync` for SQLite; see `main.rs`.
 //!
-//! Finds the revision of the source, which `packetboat_build_info` shows. It comes from `PACKETBOAT_REVISION`, from
-//! `revision.txt` in an archive that git has made, or from the git repository.
+//! Also determines the source revision for `packetboat_build_info`, from `PACKETBOAT_REVISION`, from `revision.txt` in
+//! a `git archive` export, or from the git repository.
 
 use std::env;
 use std::process::Command;
@@ -19,13 +19,13 @@ fn revision() -> String {
     known.unwrap_or_else(|| "unknown".to_owned())
 }
 
-/// `git archive` replaces the placeholder in this file, as `.gitattributes` says. GitHub's archives are made so, too.
+/// `git archive` expands the placeholder in this file, as configured in `.gitattributes`. GitHub archives do the same.
 fn of_archive() -> Option<String> {
     let text = include_str!("revision.txt").trim();
     (!text.starts_with('$')).then(|| text.to_owned())
 }
 
-/// Only release builds ask git. Otherwise each commit would compile the whole crate again.
+/// Only release builds query git. Otherwise every commit would recompile the whole crate.
 fn of_repository() -> Option<String> {
     if env::var("PROFILE").is_ok_and(|profile| profile != "release") {
         return Some("development".to_owned());

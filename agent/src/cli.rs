@@ -1,5 +1,7 @@
-//! The command line, with a file for each command, or for a few that belong together. Errors go to standard error. The exit code is 0 for success,
-//! 1 for a failure, 2 for wrong usage and 78 for a wrong topology.
+//! The command-line interface, with one module per command or group of related commands.
+//!
+//! Errors go to standard error. The exit code is 0 on success, 1 on failure, 2 for a usage error and 78 for an invalid
+//! topology.
 
 mod admin;
 mod audit;
@@ -38,14 +40,14 @@ use crate::cli::one_line::OneLine;
 use crate::cli::status::check::{State, Verdict};
 use crate::status::RELEASE;
 
-/// `EX_CONFIG` of sysexits.h. After this exit code systemd does not restart the service.
+/// `EX_CONFIG` from sysexits.h. systemd does not restart the service after this exit code.
 const WRONG_TOPOLOGY: u8 = 78;
-/// The topology that the systemd units use. Commands read it unless `-t` names another one.
+/// The topology file used by the systemd units, and the default for `-t`.
 const TOPOLOGY: &str = "/etc/packetboat/topology.yaml";
-/// The most worker threads of an agent.
+/// Maximum number of worker threads in an agent.
 const WORKERS_MAX: usize = 4;
 
-/// Takes metrics in, keeps them while the link is down, and forwards them.
+/// A store-and-forward agent for metrics: buffers them on disk during outages and delivers them at least once.
 #[derive(Debug, Parser)]
 #[command(name = "packetboat", version = RELEASE)]
 struct Arguments {
@@ -55,43 +57,42 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Watch a whole mesh in one process: cut its link, and see that nothing is lost
+    /// Run a demo mesh in one process and simulate a link outage
     #[cfg(feature = "demo")]
     Demo(demo::DemoArguments),
-    /// Run one agent of a topology
+    /// Run an agent, which accepts, spools and forwards metrics
     Agent(node::NodeArguments),
-    /// Drain a queue into Graphite or another database
+    /// Run a consumer, which writes metrics from a queue to Graphite or another database
     Consumer(node::ConsumerArguments),
     /// Send one metric, or lines from standard input
     Emit(emit::EmitArguments),
-    /// Check a topology, and answer questions about it
+    /// Create, validate and inspect topology files
     #[command(subcommand)]
     Topology(topology::TopologyCommand),
-    /// Inspect or change a spool, whether its agent runs or not
+    /// Inspect or modify the spool of a running or stopped agent
     #[command(subcommand)]
     Spool(spool::SpoolCommand),
-    /// Let the agent on this host take no new metrics and send what waits; says when the host may go
+    /// Stop accepting metrics on this host, deliver the backlog, and report when it is safe to shut down
     Drain(admin::DrainArguments),
-    /// Pause a link of the agent on this host; its metrics wait in the spool
+    /// Pause a link on the local agent; its metrics are queued in the spool
     Pause(admin::LinkArguments),
-    /// Let a paused link run again
+    /// Resume a paused link
     Resume(admin::LinkArguments),
-    /// Show what is wrong with a node or a whole mesh, and what helps
+    /// Show the status of a node or the whole mesh, with problems and suggested fixes
     Status(status::StatusArguments),
-    /// List when links were down or late, when producers were refused, and every loss of metrics
+    /// List link outages and delays, periods when producers were rejected, and all data loss
     Outages(outages::OutagesArguments),
-    /// Print the metrics that pass the agent on this host, with their senders
+    /// Stream the metrics passing through the local agent, with their senders
     Tap(tap::TapArguments),
-    /// Write one file for a bug report, without secrets and without values of metrics
+    /// Write a support bundle for a bug report, with secrets and metric values redacted
     Support(support::SupportArguments),
-    /// Compare what each agent of a mesh has sent with what the next one took
+    /// Find missing batches by comparing what each agent sent with what its next hop accepted
     Audit(audit::AuditArguments),
-    /// Print the metrics that arrive, as a tiny Graphite for a first look
+    /// Run a minimal Graphite receiver that prints incoming metrics, for testing
     Sink(sink::SinkArguments),
-    /// Hash a user's passcode for the topology; it comes from a prompt, or from the first line of standard
-    /// input
+    /// Hash a passcode for the topology; prompts for it, or reads the first line of standard input
     Passcode,
-    /// Print the completions for a shell; the package installs them
+    /// Print a shell completion script (the package already installs these)
     #[command(hide = true)]
     Completions(completions::CompletionsArguments),
 }
@@ -106,13 +107,13 @@ impl Command {
     }
 }
 
-/// Loads a topology. Its faults are the error.
+/// Loads a topology. On failure, returns all its validation errors.
 fn load(file: &Path) -> Result<Mesh, Failure> {
     Topology::load(file).map_err(|faults| Failure::Topology(faults.to_string()))
 }
 
-/// Runs `node` on `runtime` until SIGTERM or SIGINT, then lets it stop in order. A second signal ends it at
-/// once.
+/// Runs `node` on `runtime` until SIGTERM or SIGINT, then shuts it down gracefully. A second signal aborts the
+/// shutdown.
 fn until_told_to_stop<T>(
     mut runtime: Builder,
     node: impl AsyncFnOnce(CancellationToken) -> anyhow::Result<T>,
@@ -124,18 +125,18 @@ fn until_told_to_stop<T>(
         tokio::select! {
             ended = &mut running => return ended,
             () = signals.next() => {
-                tracing::info!("stopping: committing what was received, and waiting for the receipts of what was sent");
+                tracing::info!("stopping: committing received metrics and waiting for outstanding receipts");
                 stop.cancel();
             }
         }
         tokio::select! {
             ended = running => ended,
-            () = signals.next() => anyhow::bail!("stopped at once by a second signal"),
+            () = signals.next() => anyhow::bail!("received a second signal; stopped immediately"),
         }
     })
 }
 
-/// SIGTERM and SIGINT. While this exists, they do not end the process by themselves.
+/// Handlers for SIGTERM and SIGINT, which replace the default action of terminating the process.
 struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
@@ -154,8 +155,8 @@ impl StopSignals {
     }
 }
 
-/// Returns the runtime of an agent. It leaves one core to the spool thread. It has only a few workers,
-/// because more of them would wake each other without need.
+/// Returns the runtime builder for an agent, leaving one core for the spool thread. The worker count is capped because
+/// additional workers only cause needless wakeups.
 fn runtime_beside_a_spool() -> Builder {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     let mut runtime = Builder::new_multi_thread();
@@ -165,7 +166,7 @@ fn runtime_beside_a_spool() -> Builder {
 
 /// How a command failed.
 enum Failure {
-    /// Every fault of the topology, ready to print.
+    /// All validation errors in the topology, formatted for printing.
     Topology(String),
     /// Anything else.
     Other(anyhow::Error),
@@ -183,18 +184,18 @@ impl<E: Into<anyhow::Error>> From<E> for Failure {
     }
 }
 
-/// Checks a command line without running it, for the test of the manual. The first word is the program.
+/// Parses a command line without running it, to test the examples in the manual. The first word is the program name.
 #[cfg(feature = "probe")]
 pub fn check_arguments(words: &[String]) -> Result<(), String> {
     let error = Arguments::try_parse_from(words).err().filter(clap::Error::use_stderr);
     error.map_or(Ok(()), |error| Err(error.to_string()))
 }
 
-/// Reads the arguments, runs the command, and reports an error.
+/// Parses the arguments, runs the command, and reports any error.
 pub fn main() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
-        // Nagios would take the usual exit status of wrong usage for a critical problem.
+        // Nagios would interpret exit code 2 (usage error) as CRITICAL.
         Err(error) if error.use_stderr() && std::env::args_os().any(|word| word == "--check") => {
             let text = error.to_string();
             let words = text.split("\n\n").take(1).flat_map(str::split_whitespace);
@@ -214,7 +215,7 @@ pub fn main() -> ExitCode {
         Command::Emit(arguments) => return emit::run(&arguments),
         Command::Topology(command) => ignore_broken_pipe(topology::run(&command)),
         Command::Spool(command) => ignore_broken_pipe(spool::run(&command)),
-        // A closed pipe must not look like a drained agent.
+        // A broken pipe must not be mistaken for a completed drain.
         Command::Drain(arguments) => admin::drain(&arguments),
         Command::Pause(arguments) => admin::pause(&arguments),
         Command::Resume(arguments) => admin::resume(&arguments),
@@ -237,10 +238,11 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Raises the soft limit of open files to the hard one. It is usually 1,024 only for the sake of programs that call `select`.
+/// Raises the soft file descriptor limit to the hard limit. The usual soft limit of 1,024 exists only for programs that
+/// call `select`.
 fn allow_all_files() {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    // If a sandbox forbids this, the command works with the limit that it has.
+    // If a sandbox forbids this, continue with the current limit.
     _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 

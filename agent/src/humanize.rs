@@ -1,10 +1,10 @@
-//! Formats numbers and commands for people.
+//! Human-readable formatting of numbers, sizes and shell commands.
 
 use std::borrow::Cow;
 use std::fmt;
 use std::path::Path;
 
-/// Formats a number with commas between the thousands.
+/// Formats a number with thousands separators.
 pub(crate) fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut grouped = String::new();
@@ -23,7 +23,7 @@ pub(crate) fn size(bytes: u64) -> String {
     if mib >= 1024.0 { format!("{:.1} GiB", mib / 1024.0) } else { format!("{mib:.1} MiB") }
 }
 
-/// A word of a command that people copy. It has quotes if a shell would change or split it.
+/// An argument in a command meant for copy and paste. It is quoted if a shell would expand or split it.
 #[derive(Debug, Clone)]
 pub(crate) struct ShellWord<'a>(Cow<'a, str>);
 
@@ -47,7 +47,7 @@ impl fmt::Display for ShellWord<'_> {
     }
 }
 
-/// A name as one part of the name of a metric: `subscribers:/queue/graphite` is `subscribers_queue_graphite`.
+/// Converts a name to one metric path segment: `subscribers:/queue/graphite` becomes `subscribers_queue_graphite`.
 pub(crate) fn path_of(name: &str) -> String {
     let is_plain = |char: char| char.is_ascii_alphanumeric() || matches!(char, '-' | '_');
     let words = name.split(|char| !is_plain(char)).filter(|word| !word.is_empty());

@@ -1,8 +1,8 @@
-//! The Packetboat agent: it takes metrics in, keeps them in a spool, and forwards them.
+//! The Packetboat store-and-forward agent: accepts metrics, stores them in an on-disk spool, and forwards them.
 //!
-//! The modules in the order in which a metric passes them: [`ingest`] accepts and checks lines and seals them
-//! into batches. [`spool`] commits the batches and leases them to senders. The crate `forwarder` sends and
-//! confirms them. `node` connects the parts.
+//! In data flow order: [`ingest`] accepts and validates lines and seals them into batches. [`spool`] commits the
+//! batches and leases them to senders. The `forwarder` crate sends and confirms them. `node` wires the components
+//! together.
 
 #[cfg(test)]
 #[path = "../../tests/cases.rs"]

@@ -7,10 +7,10 @@ fn main() -> ExitCode {
     agent::cli::main()
 }
 
-/// The linker puts this in place of `fsync`. `fdatasync` leaves out the times of a file, on which no page depends. That saves
-/// a write to the file system's journal for each commit.
+/// Replaces every `fsync` call in the binary at link time (see `build.rs`). `fdatasync` does not flush file timestamps,
+/// which no database page depends on. That saves one file system journal write per commit.
 ///
-/// SQLite has a compiler flag for it, but `cargo install --git` cannot pass one on.
+/// SQLite has a compile-time option for this, but `cargo install --git` cannot set it.
 #[expect(unsafe_code, reason = "the linker looks for this name; the call only passes a number to the kernel")]
 #[unsafe(no_mangle)]
 extern "C" fn __wrap_fsync(file: c_int) -> c_int {

@@ -1,4 +1,4 @@
-//! `packetboat drain`, `pause` and `resume`: orders to the running agent. Each command waits until its order is in force.
+//! `packetboat drain`, `pause` and `resume`: admin commands for a running agent. Each blocks until it has taken effect.
 
 use std::collections::HashSet;
 use std::io::{self, Write};
@@ -25,41 +25,41 @@ use crate::status::losses;
 use crate::status::problems::{Problem, Severity, Subject};
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
-/// An agent needs less than this to follow an order, or to start again.
+/// Maximum time for an agent to apply an admin command or to restart.
 const ANSWER_TIME: Duration = Duration::from_secs(60);
-/// The time between two lines about the progress of a drain.
+/// Interval between progress lines during a drain.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub(super) struct DrainArguments {
     #[command(flatten)]
     agent: AgentArguments,
-    /// End the drain, and take metrics again
+    /// Cancel the drain and accept metrics again
     #[arg(long, conflicts_with = "timeout")]
     cancel: bool,
-    /// Fail if metrics still wait after this time, such as 10m; the drain goes on
+    /// Fail if the backlog is not delivered within this time, such as 10m; the agent keeps draining
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     timeout: Option<Duration>,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct LinkArguments {
-    /// The name of the link, as `packetboat status` shows it
+    /// The link name, as shown by `packetboat status`
     link: String,
     #[command(flatten)]
     agent: AgentArguments,
 }
 
-/// Without an option, the command finds the only agent that runs on this host.
+/// Selects the agent. Defaults to the only agent running on this host.
 #[derive(Debug, Args)]
 pub(super) struct AgentArguments {
-    /// The name of the agent, if several run on this host
+    /// The agent name, if several agents are running on this host
     #[arg(long, value_name = "NAME", conflicts_with = "dir")]
     node: Option<String>,
     /// The topology file
     #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
     topology: PathBuf,
-    /// The directory of the agent's spool; the command then needs no topology
+    /// The agent's spool directory; with this option, no topology file is needed
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
@@ -68,12 +68,16 @@ pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) 
     let dir = agent.dir()?;
     run(async {
         if *cancel {
-            let (status, _) = agent.steer(&dir, AdminCommand::CancelDrain).await?;
-            return Ok(writeln!(io::stdout(), "agent {} takes metrics again", status.name)?);
+            let (status, _) = agent.apply(&dir, AdminCommand::CancelDrain).await?;
+            return Ok(writeln!(io::stdout(), "agent {} is accepting metrics again", status.name)?);
         }
-        let (status, lasts) = agent.steer(&dir, AdminCommand::Drain).await?;
+        let (status, lasts) = agent.apply(&dir, AdminCommand::Drain).await?;
         let undo = format!("packetboat drain --cancel --dir {}", ShellWord::path(&dir));
-        writeln!(io::stdout(), "agent {} takes no new metrics, {lasts}; `{undo}` undoes that", status.name)?;
+        writeln!(
+            io::stdout(),
+            "agent {} stopped accepting metrics ({lasts}); to undo, run `{undo}`",
+            status.name
+        )?;
         let status = wait_until_empty(&dir, status, *timeout).await?;
         Ok(writeln!(io::stdout(), "{}", farewell(&status)?)?)
     })
@@ -82,17 +86,20 @@ pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) 
 pub(super) fn pause(LinkArguments { link, agent }: &LinkArguments) -> Result<(), Failure> {
     let dir = agent.dir()?;
     run(async {
-        let (Status { name, .. }, lasts) = agent.steer(&dir, AdminCommand::Pause(link.clone())).await?;
+        let (Status { name, .. }, lasts) = agent.apply(&dir, AdminCommand::Pause(link.clone())).await?;
         let undo = format!("packetboat resume {} --dir {}", ShellWord::of(link), ShellWord::path(&dir));
-        Ok(writeln!(io::stdout(), "link {link} of {name} is paused, {lasts}; its metrics wait for `{undo}`")?)
+        Ok(writeln!(
+            io::stdout(),
+            "link {link} of {name} is paused ({lasts}); metrics are queued until you run `{undo}`"
+        )?)
     })
 }
 
 pub(super) fn resume(LinkArguments { link, agent }: &LinkArguments) -> Result<(), Failure> {
     let dir = agent.dir()?;
     run(async {
-        let (Status { name, .. }, _) = agent.steer(&dir, AdminCommand::Resume(link.clone())).await?;
-        Ok(writeln!(io::stdout(), "link {link} of {name} runs again")?)
+        let (Status { name, .. }, _) = agent.apply(&dir, AdminCommand::Resume(link.clone())).await?;
+        Ok(writeln!(io::stdout(), "link {link} of {name} has resumed")?)
     })
 }
 
@@ -101,7 +108,7 @@ fn run(command: impl Future<Output = Result<()>>) -> Result<(), Failure> {
 }
 
 impl AgentArguments {
-    /// The directory of the agent's spool.
+    /// Returns the agent's spool directory.
     pub(super) fn dir(&self) -> Result<PathBuf, Failure> {
         if let Some(dir) = &self.dir {
             return Ok(dir.clone());
@@ -118,59 +125,66 @@ impl AgentArguments {
         here.dedup_by_key(|agent| &agent.spool.dir);
         match *here {
             [only] => Ok(only.spool.dir.clone()),
-            [] => Err(anyhow!("no agent of {} runs on this host", self.topology.display()).into()),
-            _ => Err(anyhow!("this host has several agents: add --node with one of {names}").into()),
+            [] => Err(anyhow!("no agent from {} is running on this host", self.topology.display()).into()),
+            _ => {
+                Err(anyhow!("several agents are running on this host; pass --node with one of {names}")
+                    .into())
+            }
         }
     }
 
-    /// Gives an order. Returns the status once it is in force, and for how long it is.
-    async fn steer(&self, dir: &Path, order: AdminCommand) -> Result<(Status, &'static str)> {
+    /// Sends an admin command and waits for it to take effect. Returns the new status, and a phrase that describes
+    /// whether the command survives a restart.
+    async fn apply(&self, dir: &Path, command: AdminCommand) -> Result<(Status, &'static str)> {
         if !may_run(dir) {
-            bail!("no agent runs with the spool {}; start it first", dir.display());
+            bail!("no agent is running with spool {}; start it first", dir.display());
         }
         // Agents on different hosts may have the same directory.
         let Status { name, .. } = ask(dir, &Request::Status).await?;
         if let Some(node) = self.node.as_ref().filter(|node| **node != name) {
             bail!(
-                "{} belongs to the agent {name} here; run the command on the host of {node}",
+                "{} belongs to agent {name} on this host; run the command on the host of {node}",
                 dir.display()
             );
         }
-        let forgotten: Option<String> = ask(dir, &Request::Steer(order.clone())).await?;
+        let forgotten: Option<String> = ask(dir, &Request::Steer(command.clone())).await?;
         if let Some(why) = &forgotten {
             writeln!(
                 io::stderr(),
-                "warning: a restart would forget this, because {} cannot keep it: {why}",
+                "warning: this change will not survive a restart because it cannot be saved in {}: {why}",
                 dir.display()
             )?;
         }
         let deadline = Instant::now() + ANSWER_TIME;
         loop {
             let status = next_status(dir).await?;
-            if is_in_force(&order, &status) {
+            if is_in_force(&command, &status) {
                 return Ok((
                     status,
-                    if forgotten.is_some() { "until it restarts" } else { "also after a restart" },
+                    if forgotten.is_some() { "until the agent restarts" } else { "persists across restarts" },
                 ));
             }
             if Instant::now() >= deadline {
-                bail!("the agent has not followed yet; `packetboat status` and its log tell why");
+                bail!(
+                    "the agent has not applied the command yet; check `packetboat status` and the agent log"
+                );
             }
         }
     }
 }
 
-/// Whether an agent may run with this spool. Other users cannot read it, and the request tells them why.
+/// Whether an agent might be running with this spool. A permission error counts as yes, so that the request that
+/// follows reports it.
 fn may_run(dir: &Path) -> bool {
     is_owned(dir).unwrap_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
-fn is_in_force(order: &AdminCommand, status: &Status) -> bool {
+fn is_in_force(command: &AdminCommand, status: &Status) -> bool {
     let all_are = |name: &str, is_paused| {
         let mut links = status.links.iter().filter(|link| covers(name, &link.name));
         links.all(|link| (link.state == LinkState::Paused) == is_paused)
     };
-    match order {
+    match command {
         AdminCommand::Drain => status.draining_since_ms.is_some(),
         AdminCommand::CancelDrain => status.draining_since_ms.is_none(),
         AdminCommand::Pause(name) => all_are(name, true),
@@ -178,7 +192,7 @@ fn is_in_force(order: &AdminCommand, status: &Status) -> bool {
     }
 }
 
-/// Asks the agent until it answers. It does not while it follows an order, reloads or restarts.
+/// Retries until the agent responds. It is unavailable while it applies an admin command, reloads or restarts.
 async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<T> {
     let deadline = Instant::now() + ANSWER_TIME;
     loop {
@@ -192,19 +206,19 @@ async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<T> {
     }
 }
 
-/// The status of the agent a moment later.
+/// Waits for one poll interval, then queries the agent's status.
 async fn next_status(dir: &Path) -> Result<Status> {
     sleep(POLL_EVERY).await;
     ask(dir, &Request::Status).await
 }
 
-/// Waits until the agent has sent everything. Prints the progress, and each problem that delays it.
+/// Waits until the agent has delivered its backlog. Prints progress, and any problem that delays the drain.
 async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Duration>) -> Result<Status> {
     let (began, screen) = (Instant::now(), Screen::of_stdout());
     let (mut progress_due, mut told) = (began, HashSet::new());
     loop {
         if status.draining_since_ms.is_none() {
-            bail!("somebody has cancelled the drain");
+            bail!("the drain was cancelled");
         }
         let left = status.spool.unsent_lines().unsigned_abs();
         if left == 0 {
@@ -217,13 +231,13 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
                 write!(io::stdout(), "{}", problem_paragraphs(problem, status.now_ms, &screen))?;
             }
             bail!(
-                "a database refuses metrics, and {} are set aside, so the host must stay; the drain goes on",
+                "a database is rejecting metrics and {} are set aside; the agent is still draining, so keep the host running",
                 grouped(left)
             );
         }
         if Instant::now() >= progress_due {
             progress_due = Instant::now() + PROGRESS_EVERY;
-            writeln!(io::stdout(), "{} metrics still to send", grouped(left))?;
+            writeln!(io::stdout(), "{} metrics left to send", grouped(left))?;
         }
         for problem in status.problems.iter().filter(|it| delays_drain(it)) {
             if told.insert(problem.remedy.clone()) {
@@ -231,7 +245,10 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
             }
         }
         if timeout.is_some_and(|timeout| began.elapsed() >= timeout) {
-            bail!("{} metrics are not sent yet, so the host must stay; the drain goes on", grouped(left));
+            bail!(
+                "timed out with {} metrics left to send; the agent is still draining, so keep the host running",
+                grouped(left)
+            );
         }
         status = next_status(dir).await?;
     }
@@ -241,7 +258,7 @@ fn delays_drain(problem: &Problem) -> bool {
     problem.severity != Severity::Info && matches!(problem.subject, Subject::Link(_) | Subject::Queue(_))
 }
 
-/// The last line of a drain. It is an error if metrics were lost instead of sent.
+/// Returns the final message of a drain, or an error if metrics were lost during the drain.
 fn farewell(status: &Status) -> Result<String> {
     let (discarded, lost): (Vec<&Loss>, Vec<&Loss>) = (status.losses.iter())
         .filter(|loss| Some(loss.ended_ms) >= status.draining_since_ms)
@@ -250,14 +267,18 @@ fn farewell(status: &Status) -> Result<String> {
         let each: Vec<_> =
             lost.iter().map(|loss| format!("{} ({})", losses::count(loss), losses::cause(loss))).collect();
         bail!(
-            "nothing waits any more, but metrics were lost: {}. Run `packetboat outages` before the host goes",
+            "the backlog is empty, but metrics were lost: {}. Run `packetboat outages` before shutting down the host",
             each.join(", ")
         );
     }
-    let all = if discarded.is_empty() { "everything" } else { "all that was not discarded" };
-    let done = format!("drained: the next hops have confirmed {all}, and the host of {} may go", status.name);
+    let all = if discarded.is_empty() { "everything" } else { "everything that was not discarded" };
+    let done =
+        format!("drained: the next hops have confirmed {all}; it is safe to shut down {}", status.name);
     Ok(match status.spool.links.iter().map(|link| link.held.lines.unsigned_abs()).sum() {
         0 => done,
-        held => format!("{done}; without its spool, {} held metrics cannot be replayed", grouped(held)),
+        held => format!(
+            "{done}; if you delete its spool, {} held metrics can no longer be replayed",
+            grouped(held)
+        ),
     })
 }

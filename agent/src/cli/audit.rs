@@ -1,4 +1,4 @@
-//! `packetboat audit`: whether every batch of a mesh is accounted for, from the `/numbers.json` of its nodes.
+//! `packetboat audit`: checks that every batch in a mesh is accounted for, using each node's `/numbers.json` endpoint.
 
 mod comparison;
 
@@ -21,9 +21,9 @@ use crate::survey::fetch::Patience;
 use crate::watermark::Unverified;
 use comparison::{Comparison, Finding, origins};
 
-/// How long an agent that is alive may take to answer. It reads the row of each batch that it keeps.
+/// Response timeout for a reachable agent, which has to read one row per stored batch.
 const WORK: Duration = Duration::from_secs(60);
-/// Epochs of an origin that the text form shows for each finding.
+/// Maximum number of epochs per origin and finding in the text output.
 const EPOCHS_SHOWN: usize = 3;
 
 #[derive(Debug, Args)]
@@ -31,15 +31,15 @@ pub(super) struct AuditArguments {
     /// The topology file
     #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
     topology: PathBuf,
-    /// Ask a node at another address than the topology says, such as eu=127.0.0.1:9700 for an SSH tunnel
+    /// Override a node's address, such as eu=127.0.0.1:9700 for an SSH tunnel
     #[arg(long, value_name = "AGENT=URL", value_parser = parse_url)]
     url: Vec<(String, String)>,
-    /// Give up on an agent that shows no sign of life within this time
+    /// Treat an agent as unreachable if it does not respond within this time
     #[arg(long, value_name = "DURATION", default_value = reach::TIMEOUT, value_parser = parse_timeout)]
     timeout: Duration,
     #[command(flatten)]
     tls: TlsArguments,
-    /// Print the findings as JSON, with all numbers
+    /// Print the findings as JSON, including all sequence numbers
     #[arg(long)]
     json: bool,
 }
@@ -50,7 +50,7 @@ struct Audit {
     findings: Vec<Finding>,
     /// The origin of each epoch.
     origins: BTreeMap<String, String>,
-    /// Why some agents could not be asked, by name.
+    /// The error for each unreachable agent, by name.
     unreachable: BTreeMap<String, String>,
     /// The time ranges that no record covers, such as those of replaced spools.
     unverified: Vec<Unverified>,
@@ -71,7 +71,7 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
     nodes.retain(|agent| first.contains_key(&agent.name));
     nodes.extend(consumers);
     let (second, silent) = options.ask_all(&mesh, &nodes, "numbers.json")?;
-    // The finding of a link tells of a consumer that does not answer.
+    // An unreachable consumer is reported in the finding for the link that leads to it.
     unreachable.extend(silent.into_iter().filter(|(name, _)| first.contains_key(name)));
     let comparison = Comparison::new(&mesh, &first, &second);
     let unverified = Unverified::merged(second.values().flat_map(|account| account.unverified.clone()));
@@ -89,7 +89,7 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
 }
 
 impl Audit {
-    /// One line for each agent and each of its links, then the numbers that need a look.
+    /// Prints one line per agent and per link, each followed by any sequence numbers that need investigating.
     fn show(&self, out: &mut impl Write) -> io::Result<()> {
         for Finding { agent, to, summary, unexplained, not_provable } in &self.findings {
             match to.as_deref() {
@@ -115,11 +115,11 @@ impl Audit {
             (0, _) if !self.unverified.is_empty() => {
                 return writeln!(
                     out,
-                    "The remaining records explain every batch, but do not cover the unverified ranges."
+                    "The remaining records account for every batch, but do not cover the unverified ranges."
                 );
             }
-            (0, true) => return writeln!(out, "Nothing is unexplained."),
-            (0, false) => return writeln!(out, "Nothing is unexplained at the agents that answered."),
+            (0, true) => return writeln!(out, "No unexplained batches."),
+            (0, false) => return writeln!(out, "No unexplained batches on the agents that responded."),
             _ => {}
         }
         if self.findings.iter().any(|finding| finding.to.is_none() && !finding.unexplained.is_empty()) {
@@ -131,7 +131,7 @@ impl Audit {
         Ok(())
     }
 
-    /// One line for each epoch, but only one for an origin with many epochs, such as after the loss of a spool.
+    /// Prints one line per epoch, or one summary line for an origin with many epochs (after a spool loss, for example).
     fn show_numbers(&self, out: &mut impl Write, what: &str, numbers: &NumberSet) -> io::Result<()> {
         let mut origins: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for (epoch, ranges) in numbers.epochs() {
@@ -143,7 +143,7 @@ impl Audit {
                 let batches = grouped(epochs.iter().map(|(_, ranges)| ranges.count()).sum());
                 writeln!(
                     out,
-                    "    {what}: origin {origin}, {batches} batches of {} epochs, which --json lists",
+                    "    {what}: origin {origin}, {batches} batches in {} epochs; use --json to list them",
                     epochs.len()
                 )?;
                 continue;
@@ -159,7 +159,7 @@ impl Audit {
         self.findings.iter().map(|finding| finding.unexplained.count()).sum()
     }
 
-    /// An error if something is unexplained, or if no agent answered.
+    /// Fails if any batch is unexplained or no agent responded.
     fn verdict(&self) -> Result<(), Failure> {
         let unexplained = self.unexplained();
         let error = match (self.findings.is_empty(), unexplained) {
@@ -172,17 +172,17 @@ impl Audit {
     }
 }
 
-/// Advice if batches are gone from a spool.
+/// Advice for batches that are missing from a spool.
 const GONE: &str = "\
-Batches are gone from a spool, and nothing says that they were sent or dropped. If its file was damaged, `packetboat outages`
-shows the loss. If it was edited or restored, an older copy of the file may have them: `packetboat spool export --numbers
---dir COPY`.";
-/// Advice if a next hop does not know what it has confirmed.
+Batches are missing from a spool, with no record that they were sent or dropped. If the spool file was corrupt,
+`packetboat outages` shows the loss. If it was edited or restored, an older copy may still contain them:
+`packetboat spool export --numbers --dir COPY`.";
+/// Advice for batches that a next hop confirmed but has no record of.
 const NOT_TAKEN: &str = "\
-A next hop has confirmed batches that it has no record of. If its spool was deleted, replaced or restored, the metrics that
-waited there are lost, unless an older copy of the file has them: `packetboat spool export --numbers --dir COPY`. If a client
-of your own subscribes beside a node that collects, it has taken them. While the next hop ran with a topology that did not
-have this agent, it took the metrics like those of any producer, without a record.";
+A next hop has confirmed batches that it has no record of. If its spool was deleted, replaced or restored, the metrics
+queued there are lost, unless an older copy contains them: `packetboat spool export --numbers --dir COPY`. If one of
+your own clients subscribes to the same queue as a collecting node, that client consumed them. If the next hop ran with
+a topology that did not list this agent, it treated the agent as an ordinary producer and kept no record.";
 
 #[cfg(test)]
 mod tests {
@@ -208,7 +208,7 @@ mod tests {
         let expected = "us -> eu: 7 batches confirmed: 7 UNEXPLAINED
     UNEXPLAINED: origin us, epoch 0, numbers 1-7
 us -> hub: 7 batches confirmed: 7 UNEXPLAINED
-    UNEXPLAINED: origin us, 28 batches of 4 epochs, which --json lists
+    UNEXPLAINED: origin us, 28 batches in 4 epochs; use --json to list them
 A next hop has confirmed";
         assert!(shown.starts_with(expected), "{shown}");
         assert!(audit.verdict().is_err());

@@ -1,5 +1,5 @@
-//! `packetboat completions`: prints the completions for a shell. The package has a file for each shell that runs this
-//! command, so that the completions always fit the binary.
+//! `packetboat completions`: prints a shell completion script. The package installs a stub per shell that runs this
+//! command, so the completions always match the binary.
 
 use std::io::{self, Write};
 
@@ -10,7 +10,7 @@ use crate::cli::{Arguments, Failure};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct CompletionsArguments {
-    /// The shell
+    /// The shell to generate completions for
     shell: Shell,
 }
 

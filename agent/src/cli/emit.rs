@@ -1,5 +1,5 @@
-//! `packetboat emit`: the producer. It sends one metric from the command line, or lines from standard input,
-//! over STOMP with receipts. Metrics that it reports as taken are on the agent's disk.
+//! `packetboat emit`: a command-line producer. Sends one metric from its arguments, or lines from standard input, over
+//! STOMP with receipts. Metrics reported as accepted are on the agent's disk.
 
 mod producer;
 mod stream;
@@ -34,16 +34,16 @@ const STOMP_TLS_PORT: u16 = 61614;
 /// Arguments of `packetboat emit`.
 #[derive(Debug, Args)]
 pub(super) struct EmitArguments {
-    /// The metric's name, without the host name, which is added in front. With `-`, standard input has lines
-    /// of the form `name value [timestamp]`, and no host name is added
+    /// The metric name, which is prefixed with the host name. Use `-` to read `name value [timestamp]` lines from
+    /// standard input, without the host name prefix
     name: String,
-    /// The metric's value, a decimal number
+    /// The metric value, as a decimal number
     #[arg(allow_hyphen_values = true)]
     value: Option<String>,
     /// The agent or broker to send to; the default port is 61613, or 61614 over TLS
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1", value_parser = address)]
     to: Address,
-    /// Send over TLS; `--ca` and `--cert` imply it
+    /// Connect over TLS; implied by `--ca` and `--cert`
     #[arg(long)]
     tls: bool,
     #[command(flatten)]
@@ -51,19 +51,19 @@ pub(super) struct EmitArguments {
     /// The queue to send to
     #[arg(long, value_name = "QUEUE", default_value = "/queue/graphite")]
     destination: String,
-    /// Put this and a dot in front of every name, instead of the host name
+    /// Prefix every metric name with NAME and a dot, instead of the host name
     #[arg(long, value_name = "NAME", value_parser = name_part)]
     prefix: Option<String>,
-    /// Send the name as it is, without the host name
+    /// Do not prefix the metric name with the host name
     #[arg(long, conflicts_with = "prefix")]
     no_host: bool,
     /// The user to log in as
     #[arg(long, value_name = "USER", requires = "passcode_file")]
     login: Option<String>,
-    /// The file whose first line is the user's passcode
+    /// Read the user's passcode from the first line of this file
     #[arg(long, value_name = "FILE", requires = "login")]
     passcode_file: Option<PathBuf>,
-    /// The time limit for the whole command; with `-`, the limit for the connection and for each next receipt
+    /// Timeout for the whole command; with `-`, the timeout for connecting and for each receipt
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
@@ -76,22 +76,23 @@ enum EmitError {
     #[error("the value `{0}` is not a decimal number")]
     Value(String),
     #[error(
-        "the name `{0}` is empty or too long, has blanks or invisible characters, or begins like a comment or a quote"
+        "the name `{0}` is empty or too long, contains whitespace or invisible characters, or starts with a comment \
+         or quote character"
     )]
     Name(String),
-    #[error("the clock of this host is before 2000; set it")]
+    #[error("the system clock is set to before the year 2000; correct it")]
     Clock,
-    /// The connection failed, or a line was not taken.
+    /// The connection failed, or a line was rejected.
     #[error(transparent)]
     Sending(#[from] anyhow::Error),
 }
 
-/// Sends the metric or the lines that `args` describe. The exit code is 0 if all were taken, 2 after wrong
-/// usage, else 1. A failure prints one line on standard error.
+/// Sends the metric or lines given by `args`. The exit code is 0 if all were accepted, 2 for a usage error, and 1
+/// otherwise. A failure prints one line to standard error.
 pub(super) fn run(args: &EmitArguments) -> ExitCode {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let is_file = fstat(io::stdin()).is_ok_and(|status| FileType::from_raw_mode(status.st_mode).is_file());
-    // The end of a file ends its last line. The writer of a pipe may die inside a line.
+    // In a regular file, EOF terminates the last line. In a pipe it does not: the writer may have died mid-line.
     let input = io::stdin().chain(if is_file { &b"\n"[..] } else { b"" });
     let done = match block_on(emit(args, &host, &Clock::system(), input)) {
         Ok(done) => done,
@@ -124,12 +125,12 @@ async fn emit(
             Ok(Some(taken.to_string()))
         }
         ("-", Some(_)) => {
-            Err(EmitError::Usage("with `-` the values come from standard input; give no value"))
+            Err(EmitError::Usage("with `-`, values are read from standard input; remove the value argument"))
         }
         (_, None) => Err(EmitError::Usage("a value is missing; see `packetboat emit --help`")),
         ("", _) => Err(EmitError::Name(String::new())),
         (name, Some(value)) => {
-            // `$(cat FILE)` passes on what Windows puts around a line.
+            // `$(cat FILE)` preserves the byte-order mark and CR of a file saved on Windows.
             let [name, value] =
                 [name, value].map(|it| it.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches('\r'));
             let line = metric_line(&args.full_name(name, host), value, clock.now_seconds())?;
@@ -152,13 +153,16 @@ async fn send_one(args: &EmitArguments, line: &[u8]) -> Result<()> {
     let refused = producer.refused;
     producer.leave().await;
     let to = args.endpoint();
-    ensure!(refused == 0, "{to} refused the metric; `packetboat spool dead-letters` on that host shows why");
+    ensure!(
+        refused == 0,
+        "{to} rejected the metric; run `packetboat spool dead-letters` on that host to see why"
+    );
     Ok(())
 }
 
-/// Returns the line of one metric with the timestamp `now_seconds`, once it has passed the line rule.
+/// Builds and validates the line for one metric, with the timestamp `now_seconds`.
 fn metric_line(name: &str, value: &str, now_seconds: i64) -> Result<Vec<u8>, EmitError> {
-    // A blank in the name or in the value would split it into two fields.
+    // Whitespace in the name or value would split it into two fields.
     let is_field = |text: &str| !text.is_empty() && !text.contains(char::is_whitespace);
     if !is_field(value) {
         return Err(EmitError::Value(value.to_owned()));
@@ -177,8 +181,8 @@ fn metric_line(name: &str, value: &str, now_seconds: i64) -> Result<Vec<u8>, Emi
 }
 
 impl EmitArguments {
-    /// Puts the prefix or the host name in front of `name`. Dots in the host name become `_`, because each
-    /// dot would open a folder in Graphite's tree.
+    /// Prepends the prefix or the host name to `name`. Dots in the host name become `_`, because each dot would add a
+    /// level to the Graphite hierarchy.
     fn full_name(&self, name: &str, host: &str) -> String {
         match &self.prefix {
             Some(prefix) => format!("{prefix}.{name}"),
@@ -237,7 +241,7 @@ fn address(text: &str) -> Result<Address, String> {
 fn name_part(text: &str) -> Result<String, String> {
     match metric_line(text, "0", line::TIMESTAMP_MIN) {
         Ok(_) => Ok(text.to_owned()),
-        Err(_) => Err("expected a name without blanks and control characters".to_owned()),
+        Err(_) => Err("expected a name without whitespace or control characters".to_owned()),
     }
 }
 

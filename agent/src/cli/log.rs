@@ -1,4 +1,4 @@
-//! Sets up the log of the process.
+//! Logging setup for the process.
 
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal};
@@ -8,20 +8,20 @@ use tracing_subscriber::fmt::MakeWriter;
 
 use crate::cli::one_line;
 
-/// The additions to each line of the log.
+/// Formatting options for log lines.
 #[derive(Debug, Default)]
 pub(super) struct Style {
     has_colours: bool,
     has_time: bool,
 }
 
-/// Logs to standard error. The journal adds the time itself.
+/// Logs to standard error. Timestamps are omitted under journald, which adds its own.
 pub(super) fn to_stderr(level: &str) {
     let has_time = std::env::var_os("JOURNAL_STREAM").is_none();
     start(level, io::stderr, Style { has_colours: io::stderr().is_terminal(), has_time });
 }
 
-/// Logs to `writer`. `level` applies unless PACKETBOAT_LOG has a valid filter.
+/// Logs to `writer`. `level` applies unless `PACKETBOAT_LOG` contains a valid filter.
 pub(super) fn start(level: &str, writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static, style: Style) {
     let asked = std::env::var_os("PACKETBOAT_LOG").filter(|asked| !asked.is_empty());
     let filter = asked.as_deref().and_then(OsStr::to_str).and_then(parse_log_filter);
@@ -47,8 +47,8 @@ pub(super) fn start(level: &str, writer: impl for<'a> MakeWriter<'a> + Send + Sy
     }
 }
 
-/// Parses a filter. A single word must be a level: `EnvFilter` would take any other word for the name of a
-/// module, and log nothing else.
+/// Parses a filter. A bare word must be a level: `EnvFilter` would treat any other word as a module name and suppress
+/// all other output.
 fn parse_log_filter(asked: &str) -> Option<EnvFilter> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let is_level = |part: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(part));

@@ -15,7 +15,7 @@ use crate::node::setup::Setup;
 use crate::spool::{stored_version, warn_of_siblings};
 use crate::status::RELEASE;
 
-/// A node, and the topology that it is in.
+/// Selects a node in a topology.
 #[derive(Debug, clap::Args)]
 pub(super) struct NodeArguments {
     /// The node's name in the topology
@@ -29,8 +29,8 @@ pub(super) struct NodeArguments {
 pub(super) struct ConsumerArguments {
     #[command(flatten)]
     node: NodeArguments,
-    /// The directory for dead letters, which are lines that fail the line rule; by default $STATE_DIRECTORY,
-    /// else /var/lib/packetboat/NAME
+    /// The directory for dead letters (lines that fail validation); defaults to $STATE_DIRECTORY if set, otherwise
+    /// /var/lib/packetboat/NAME
     #[arg(long, value_name = "DIR", env = "STATE_DIRECTORY")]
     dead_letters: Option<PathBuf>,
 }
@@ -60,8 +60,8 @@ pub(super) fn consumer(arguments: &ConsumerArguments) -> Result<(), Failure> {
         Setup::of_consumer(&mesh, name, dir).map_err(|missing| Failure::wrong_node(topology, &missing))?;
     drop(mesh);
     tracing::info!("packetboat {RELEASE}");
-    // One task does all the work of a consumer. With several threads it would move between them, and memory
-    // that one thread frees is not available to the others.
+    // A consumer does all its work in one task. A multi-threaded runtime would move that task between threads, and the
+    // allocator does not reuse memory freed by one thread for the others.
     Ok(run(setup, topology, fingerprint, Builder::new_current_thread())
         .with_context(|| format!("consumer {name}"))?)
 }
@@ -79,7 +79,7 @@ fn run(setup: Setup, topology: &Path, fingerprint: String, runtime: Builder) -> 
     until_told_to_stop(runtime, node)
 }
 
-/// Warns after an upgrade from spool 1. Those releases wrote `{labels}` in the order of the page.
+/// Warns after an upgrade from spool version 1, whose releases expanded `{labels}` in the exporter's label order.
 fn warn_of_label_order(agent: &Agent) {
     let sorts_labels = agent.poll.iter().any(|poll| match &poll.target {
         PollTarget::Prometheus(exporter) => exporter.name.as_ref().is_some_and(|name| name.names(LABELS)),
@@ -87,8 +87,8 @@ fn warn_of_label_order(agent: &Agent) {
     });
     if sorts_labels && stored_version(&agent.spool.dir) == Some(1) {
         tracing::warn!(
-            "{{labels}} in the `name` of a poll is now ordered by the names of the labels, so some series get other names; \
-             write {{labels_as_written}} to keep the old order"
+            "{{labels}} in the `name` of a poll is now sorted by label name, which renames some series; use \
+             {{labels_as_written}} to keep the old order"
         );
     }
 }

@@ -1,7 +1,7 @@
-//! Keeps text from peers on one line. A peer may write a line end or a terminal's escape sequence into a name
-//! or an error. It must not be able to write log lines of its own.
+//! Escapes untrusted text to prevent log injection. A peer can put newlines or terminal escape sequences into a name or
+//! an error message, and must not be able to forge log lines that way.
 //!
-//! Every log goes through [`log`], so no other module has to escape text for the log.
+//! All logging goes through [`log`], so no other module needs to escape log text.
 
 use std::fmt::{self, Display, Write};
 
@@ -13,14 +13,14 @@ use tracing_subscriber::fmt::{FormatFields, SubscriberBuilder};
 /// Shows its content with each invisible character escaped.
 pub(crate) struct OneLine<T>(pub(crate) T);
 
-/// Writes the fields of an event, its message among them, on one line.
+/// Formats the fields of an event, including its message, on one line.
 #[derive(Debug, Default)]
 pub(crate) struct OneLineFields;
 
 /// A writer that escapes invisible characters.
 struct Escaping<W>(W);
 
-/// Returns a log that writes each event on one line, whatever text a peer has put into it.
+/// Returns a subscriber builder that writes each event on one line, regardless of any untrusted text in it.
 pub(crate) fn log() -> SubscriberBuilder<OneLineFields, Format> {
     tracing_subscriber::fmt().fmt_fields(OneLineFields)
 }

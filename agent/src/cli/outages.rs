@@ -1,5 +1,5 @@
-//! `packetboat outages`: when links carried nothing or lagged, when producers were refused, which metrics came late, and which were lost. A node remembers that, whether it
-//! runs or not.
+//! `packetboat outages`: lists link outages and delays, periods when producers were rejected, and late or lost metrics.
+//! The history is stored on disk, so it is also available while the node is stopped.
 
 use std::fs;
 use std::io::{self, Write};
@@ -20,21 +20,20 @@ use crate::status::losses::{accepted, began, cause, count, day, minute, range, u
 use crate::status::{OutageShown, Status};
 use crate::watermark::{self, Gap, Saved, Unverified};
 
-/// Where the package keeps its spools.
+/// The parent directory of all spools in a package installation.
 const SPOOLS: &str = "/var/lib/packetboat";
 
 #[derive(Debug, Args)]
 pub(super) struct OutagesArguments {
-    /// Read the spool in this directory, `spool.dir` in the topology, whether its agent runs or not
+    /// Read the history from this spool directory (`spool.dir` in the topology); also works if the agent is stopped
     #[arg(long, value_name = "DIR", conflicts_with = "url")]
     dir: Option<PathBuf>,
-    /// The address where the node serves HTTP [default: the node on this host; if none runs, the spools in
-    /// /var/lib/packetboat]
+    /// The node's HTTP address [default: the local node, or the spools in /var/lib/packetboat if none is running]
     #[arg(long)]
     url: Option<String>,
     #[command(flatten)]
     tls: TlsArguments,
-    /// Show only what happened within this time, such as 2h or 7d
+    /// Show only events newer than this, such as 2h or 7d
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     since: Option<Duration>,
     /// Print one JSON object per line
@@ -42,7 +41,7 @@ pub(super) struct OutagesArguments {
     json: bool,
 }
 
-/// Everything that a node remembers, the newest first.
+/// The outage history of a node, newest first.
 #[derive(Debug, Default)]
 pub(super) struct History {
     outages: Vec<OutageShown>,
@@ -54,7 +53,7 @@ pub(super) struct History {
     spool_created: Option<Wall>,
 }
 
-/// Metrics that the database of a link lacks, and that are set aside.
+/// Metrics that a link's database rejected and that are set aside.
 #[derive(Debug, Serialize)]
 struct Refused {
     link: String,
@@ -135,10 +134,10 @@ impl History {
         }
     }
 
-    /// Asks the node that runs on this host. If none answers, reads the spools in [`SPOOLS`].
+    /// Queries the local node. Falls back to the spools in [`SPOOLS`] if it does not respond.
     fn of_this_host(tls: &TlsArguments) -> anyhow::Result<Self> {
         status::status(status::DEFAULT_URL, tls).map(Self::of).or_else(|no_answer| {
-            Self::of_stopped().map_err(|error| anyhow!("{no_answer:#}; {error:#}: name one with --dir"))
+            Self::of_stopped().map_err(|error| anyhow!("{no_answer:#}; {error:#}; specify one with --dir"))
         })
     }
 
@@ -146,7 +145,7 @@ impl History {
     pub(super) fn of_stopped() -> anyhow::Result<Self> {
         let folders = fs::read_dir(SPOOLS).into_iter().flatten().flatten().map(|entry| entry.path());
         let spools: Vec<PathBuf> = folders.filter(|dir| dir.join("spool.db").exists()).collect();
-        ensure!(!spools.is_empty(), "{SPOOLS} holds no spool that can be read either");
+        ensure!(!spools.is_empty(), "no readable spool found in {SPOOLS}");
         let mut all = Self::default();
         for dir in spools {
             let history = Self::of_spool(&dir)?;

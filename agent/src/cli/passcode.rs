@@ -1,4 +1,4 @@
-//! `packetboat passcode`: the hash of a passcode, for `passcode_hash` of a user in the topology.
+//! `packetboat passcode`: hashes a passcode for a user's `passcode_hash` in the topology.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
@@ -8,27 +8,27 @@ use topology::text::{SAVE_AS_UTF8, is_utf16};
 use crate::cli::Failure;
 use crate::users::hash_passcode;
 
-/// The shortest passcode. Anyone who has the hash soon guesses a shorter one.
+/// Minimum passcode length. A shorter passcode is easy to brute-force from its hash.
 const CHARACTERS_MIN: usize = 8;
-/// The longest passcode. More bytes are a mistake, such as a whole file.
+/// Maximum passcode length. Longer input is probably a mistake, such as a whole file.
 const BYTES_MAX: usize = 1024;
 
-/// Why there is no passcode to hash.
+/// An error reading or validating the passcode.
 #[derive(Debug, thiserror::Error)]
 enum PasscodeError {
     #[error("the passcode is empty")]
     Empty,
     #[error("the passcode has fewer than {CHARACTERS_MIN} characters: choose a longer one")]
     Short,
-    #[error("the passcode has more than {BYTES_MAX} bytes: write it as the first line of standard input")]
+    #[error("the passcode has more than {BYTES_MAX} bytes: pass it as the first line of standard input")]
     Long,
-    #[error("the passcode has control characters, which a STOMP header cannot contain: choose others")]
+    #[error("the passcode contains control characters, which STOMP headers do not allow: remove them")]
     Control,
-    #[error("the passcode is not UTF-8, as STOMP headers must be")]
+    #[error("the passcode is not UTF-8, which STOMP headers require")]
     NotUtf8,
     #[error("the passcode is UTF-16: {SAVE_AS_UTF8}")]
     Utf16,
-    #[error("the passcodes differ: start again")]
+    #[error("the passcodes do not match: try again")]
     Differ,
     #[error("cannot read the passcode: {0}")]
     Read(#[from] io::Error),
@@ -42,23 +42,23 @@ pub(super) fn run() -> Result<(), Failure> {
         read(stdin.lock())?
     };
     if trim(&passcode) != passcode {
-        let note = "blanks or a byte-order mark stand around the passcode; they are not part of it";
+        let note = "ignoring whitespace or a byte-order mark around the passcode";
         writeln!(io::stderr(), "packetboat: {note}")?;
     }
     writeln!(io::stdout(), "{}", hash_passcode(trim(&passcode).as_bytes())?)?;
     Ok(())
 }
 
-/// Asks twice. The questions go to the terminal, because standard output is for the hash only.
+/// Prompts twice. The prompts go to the terminal, because standard output is reserved for the hash.
 fn ask(mut prompt: impl FnMut(&str) -> io::Result<String>) -> Result<String, PasscodeError> {
     let passcode = checked(prompt("Passcode: ")?)?;
-    if prompt("Once more: ")? == passcode { Ok(passcode) } else { Err(PasscodeError::Differ) }
+    if prompt("Confirm passcode: ")? == passcode { Ok(passcode) } else { Err(PasscodeError::Differ) }
 }
 
 /// Reads the passcode from the first line.
 fn read(input: impl BufRead) -> Result<String, PasscodeError> {
     let mut line = Vec::new();
-    // The limit has room for a line end of two bytes, and for the one byte that makes a passcode too long.
+    // Allow for CRLF, plus one byte to detect a passcode that is too long.
     input.take(BYTES_MAX as u64 + 3).read_until(b'\n', &mut line)?;
     if is_utf16(&line) {
         return Err(PasscodeError::Utf16);
@@ -95,7 +95,7 @@ mod tests {
         check("pa\u{df}w\u{f6}rter".as_bytes(), "pa\u{df}w\u{f6}rter");
         check(b"", "is empty");
         check(b"\ncorrect horse\n", "is empty");
-        check(b"correct\thorse\n", "has control characters");
+        check(b"correct\thorse\n", "contains control characters");
         check(b"1234567\n", "has fewer than 8 characters");
         check("\u{df}\u{df}\u{df}\u{df}".as_bytes(), "has fewer than 8 characters");
         check(b"correct \xff horse\n", "is not UTF-8");
@@ -115,10 +115,10 @@ mod tests {
         assert_eq!(ask(&["correct horse", "correct horse"]).as_deref(), Ok("correct horse"));
         assert_eq!(
             ask(&["correct horse", "correct hose"]),
-            Err("the passcodes differ: start again".to_owned())
+            Err("the passcodes do not match: try again".to_owned())
         );
         let short = ask(&["1234567"]).unwrap_err();
-        assert!(short.contains("fewer than 8"), "the fault is reported before the second prompt: {short}");
+        assert!(short.contains("fewer than 8"), "the error is reported before the second prompt: {short}");
         assert!(ask(&[]).unwrap_err().starts_with("cannot read the passcode: "));
     }
 }

@@ -1,6 +1,6 @@
-//! `packetboat sink`: a tiny Graphite for a first look. It prints the lines that it receives, and keeps none.
+//! `packetboat sink`: a minimal Graphite receiver for testing. Prints incoming lines without storing them.
 //!
-//! It answers a half-close with a FIN, as carbon does. Links and consumers take that for the receipt.
+//! Like carbon, it responds to a half-close with a FIN, which links and consumers treat as the receipt.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -21,7 +21,7 @@ use crate::cli::reach::block_on;
 use crate::cli::{Failure, StopSignals};
 use crate::clients::bind;
 
-/// Different lines that are remembered to find copies. Beyond that it counts no more copies.
+/// Maximum number of distinct lines tracked for duplicate detection. Duplicates of later lines are not counted.
 const KNOWN_MAX: usize = 10_000_000;
 
 #[derive(Debug, Args)]
@@ -31,7 +31,7 @@ pub(super) struct SinkArguments {
     listen: SocketAddr,
 }
 
-/// The lines that came so far.
+/// The lines received so far.
 #[derive(Default)]
 struct Received {
     metrics: u64,
@@ -48,7 +48,7 @@ pub(super) fn run(arguments: &SinkArguments) -> Result<(), Failure> {
         writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
         serve(&listener, signals.next()).await
     })??;
-    writeln!(io::stdout(), "{} metrics, {} of them copies", received.metrics, received.copies)?;
+    writeln!(io::stdout(), "{} metrics, {} of them duplicates", received.metrics, received.copies)?;
     Ok(())
 }
 
@@ -76,14 +76,14 @@ async fn print(stream: TcpStream, received: Arc<Mutex<Received>>) -> io::Result<
     // A broken connection gets no FIN, so its sender sends the lines again.
     while let Ok(Some(line)) = lines.next_segment().await {
         let is_copy = received.lock().is_copy(&line);
-        let note = if is_copy { "  (copy)" } else { "" };
+        let note = if is_copy { "  (duplicate)" } else { "" };
         writeln!(io::stdout(), "{}{note}", Visible(line.trim_ascii_end()))?;
     }
     Ok(())
 }
 
 impl Received {
-    /// Counts a line. Returns whether the same line came before.
+    /// Counts a line. Returns whether it is a duplicate.
     fn is_copy(&mut self, line: &[u8]) -> bool {
         self.metrics += 1;
         let line = self.hasher.hash_one(line);
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_sink_counts_copies_and_answers_a_half_close() {
+    async fn the_sink_counts_duplicates_and_acknowledges_a_half_close() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let sending = async {

@@ -1,4 +1,4 @@
-//! `packetboat spool`: looks into a spool and changes it, whether its agent runs or not.
+//! `packetboat spool`: inspects and modifies the spool of a running or stopped agent.
 
 mod change;
 mod replay;
@@ -21,26 +21,26 @@ use crate::spool::{BatchFilter, DeadLetter, Inspection, RestingBatch, StoredBatc
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SpoolCommand {
-    /// Show for each link how many metrics wait, were delivered, dropped and set aside, and how many it holds
+    /// Show the number of queued, delivered, held, set-aside and dropped metrics per link
     Status(SpoolArguments),
-    /// Count every row and check every batch again; exit code 1 if anything is wrong
+    /// Verify the spool's counters and batch checksums; exits with 1 if there are errors
     Verify(SpoolArguments),
-    /// Write the stored lines to standard output, oldest first, in the format of Graphite's plaintext port
+    /// Print the stored metrics in Graphite plaintext format, oldest first
     Export(ExportArguments),
-    /// Retry now what was set aside, instead of when its time comes
+    /// Retry set-aside (quarantined) batches now, without waiting for the next scheduled retry
     Retry(RetryArguments),
-    /// Send again what the next hop confirmed within some time, if the link has `hold`
+    /// Resend the metrics delivered in a time range; requires `hold` on the link
     Replay(ReplayArguments),
-    /// Give the batches of one link to another link, which then sends them
+    /// Move the backlog of one link to another link
     Move(MoveArguments),
-    /// Delete batches that are set aside, or that wait to be sent; they count as dropped
+    /// Delete set-aside or queued batches; their metrics count as dropped
     Discard(DiscardArguments),
-    /// Show the lines that were refused: when, from whom, why
+    /// Show rejected lines with their time, sender and reason
     #[command(alias = "rejects")]
     DeadLetters {
         #[command(flatten)]
         spool: SpoolArguments,
-        /// Show only lines that were refused within this time, such as 15m or 2h
+        /// Show only rejections newer than this, such as 15m or 2h
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         since: Option<Duration>,
         /// Print one JSON object per line
@@ -51,29 +51,29 @@ pub(super) enum SpoolCommand {
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SpoolArguments {
-    /// The directory of the spool, as `spool.dir` in the topology
+    /// The spool directory (`spool.dir` in the topology)
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 }
 
-/// Without an option that names a state, the command writes batches in every state.
+/// Exports batches in every state unless an option selects a state.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ExportArguments {
     #[command(flatten)]
     spool: SpoolArguments,
-    /// Only batches of this link
+    /// Export only batches for this link
     #[arg(long)]
     link: Option<String>,
-    /// Batches that wait to be sent, including resting ones
+    /// Export queued batches, including those in retry backoff
     #[arg(long)]
     waiting: bool,
-    /// Batches that the next hop refused by name
+    /// Export batches that the next hop explicitly rejected
     #[arg(long)]
     set_aside: bool,
-    /// Batches that the running agent holds back for a while, because they may be at fault
+    /// Export batches that the running agent has put in retry backoff because they may have caused a failure
     #[arg(long)]
     resting: bool,
-    /// Write the batch number (ORIGIN:EPOCH:SEQ) and the queue in front of each line, separated by tabs
+    /// Prefix each line with its batch sequence number (ORIGIN:EPOCH:SEQ) and queue, separated by tabs
     #[arg(long)]
     numbers: bool,
 }
@@ -124,9 +124,9 @@ fn verify(spool: &Inspection) -> Result<(), Failure> {
     if !faults.is_empty() {
         // A closed standard output does not change the exit code.
         drop(faults.iter().try_for_each(|fault| writeln!(out, "{fault}")));
-        return Err(anyhow::anyhow!("{} faults in the spool", faults.len()).into());
+        return Err(anyhow::anyhow!("found {} errors in the spool", faults.len()).into());
     }
-    writeln!(out, "no faults: the counters match the rows, and every batch matches its checksum")?;
+    writeln!(out, "no errors: the counters match the rows, and every batch matches its checksum")?;
     Ok(())
 }
 
@@ -134,7 +134,7 @@ fn export(arguments: &ExportArguments) -> Result<(), Failure> {
     let ExportArguments { spool, link, waiting, set_aside, resting, numbers } = arguments;
     let spool_file = Inspection::open(&spool.dir)?;
     let all = !(*waiting || *set_aside || *resting);
-    // Only a running agent has resting batches.
+    // Retry backoff state exists only in a running agent.
     let resting: Option<Vec<RestingBatch>> =
         if *resting { ask_agent(&spool.dir, &Request::Resting)? } else { None };
     let filter = BatchFilter {
@@ -165,7 +165,7 @@ fn export(arguments: &ExportArguments) -> Result<(), Failure> {
             Ok(out.flush()?)
         }
         count => {
-            Err(anyhow::anyhow!("{count} batches cannot be read; `packetboat spool verify` tells more")
+            Err(anyhow::anyhow!("{count} batches cannot be read; run `packetboat spool verify` for details")
                 .into())
         }
     }
@@ -185,7 +185,7 @@ fn dead_letters(spool: &Inspection, since: Duration, json: bool) -> Result<(), F
     Ok(())
 }
 
-/// Writes time, input, sender, reason, line and any hint, separated by tabs, so that `cut` can split them.
+/// Writes the timestamp, input, sender, reason, line and optional hint, tab-separated for use with `cut`.
 fn show(out: &mut impl Write, letter: &DeadLetter) -> io::Result<()> {
     let at = humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + letter.at_ms.since(Wall::EPOCH));
     let DeadLetter { input, sender, reason, line, hint, .. } = letter;

@@ -1,5 +1,5 @@
-//! `packetboat status`: what is wrong with a node or a mesh, worst first, and what helps. The nodes themselves find
-//! that out. This command shows their `/status.json`.
+//! `packetboat status`: shows the problems of a node or mesh, most severe first, with remedies. The nodes diagnose
+//! themselves; this command renders their `/status.json`.
 
 pub(super) mod check;
 mod mesh_page;
@@ -31,40 +31,41 @@ use mesh_page::MeshStatus;
 use node_page::node_page;
 use screen::Screen;
 
-/// The address where a node of the package serves HTTP.
+/// The HTTP address of a node in a default package installation.
 pub(super) const DEFAULT_URL: &str = "127.0.0.1:9613";
-/// How long a single node may take to answer.
+/// Response timeout when querying a single node.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The time between two pages of `--watch`.
+/// Refresh interval for `--watch`.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(super) struct StatusArguments {
-    /// Show the whole mesh of this topology. It asks every node that it can reach, and their neighbours about the others
+    /// Show the whole mesh defined in this topology file. Queries every node, and uses reports from peers for
+    /// unreachable nodes
     #[arg(short, long, value_name = "FILE")]
     topology: Option<PathBuf>,
-    /// The address where the node serves HTTP [default: 127.0.0.1:9613]; write https:// for its listener with TLS. With
-    /// `-t`, another address of a node, such as eu=127.0.0.1:9700 for an SSH tunnel
+    /// The node's HTTP address [default: 127.0.0.1:9613]; use https:// for TLS. With `-t`, overrides a node's address,
+    /// such as eu=127.0.0.1:9700 for an SSH tunnel
     #[arg(long)]
     url: Vec<String>,
-    /// With `-t`, give up on a node that shows no sign of life within this time
+    /// With `-t`, treat a node as unreachable if it does not respond within this time
     #[arg(long, value_name = "DURATION", default_value = reach::TIMEOUT, value_parser = parse_timeout, requires = "topology")]
     timeout: Duration,
     #[command(flatten)]
     tls: TlsArguments,
-    /// Show the status again every two seconds
+    /// Refresh the status every two seconds
     #[arg(long, conflicts_with = "json")]
     watch: bool,
-    /// Print the node's `/status.json` as it is; with `-t`, those of all nodes
+    /// Print the node's raw `/status.json`; with `-t`, the status of every node
     #[arg(long)]
     json: bool,
-    /// Answer as a Nagios plugin: exit with 0 if all is well, 1 for a warning, 2 for a critical problem or a node that
-    /// does not answer, and 3 if the check itself fails or cannot see an agent
+    /// Run as a Nagios plugin. Exits with 0 for OK, 1 for a warning, 2 for a critical problem or an unreachable node,
+    /// and 3 if the check itself fails or an agent's state is unknown
     #[arg(long, conflicts_with_all = ["json", "watch"])]
     pub(super) check: bool,
 }
 
-/// The answer for `--check`.
+/// Returns the result of `--check`.
 pub(super) fn check(arguments: &StatusArguments) -> Verdict {
     if let Err(error) = arguments.tls.check_files() {
         return Verdict::new(State::Unknown, format_args!("{error:#}"));
@@ -93,7 +94,7 @@ pub(super) fn check(arguments: &StatusArguments) -> Verdict {
 }
 
 impl StatusArguments {
-    /// The node to ask without a topology.
+    /// The node to query when no topology is given.
     fn only_url(&self) -> &str {
         self.url.last().map_or(DEFAULT_URL, String::as_str)
     }
@@ -109,7 +110,7 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<(), Failure> {
     loop {
         let screen = Screen::of_stdout();
         let page = match page(arguments, &screen) {
-            // The node may only restart.
+            // Keep watching, because the node may just be restarting.
             Err(Failure::Other(error)) => format!("packetboat: {}\n", OneLine(format_args!("{error:#}"))),
             page => page?,
         };
@@ -135,19 +136,19 @@ fn page(arguments: &StatusArguments, screen: &Screen) -> Result<String, Failure>
     }
 }
 
-/// The state of the node that serves HTTP at `url`.
+/// Fetches the status of the node at `url`.
 pub(super) fn status(url: &str, tls: &TlsArguments) -> anyhow::Result<Status> {
     let page = fetch(url, tls, "status.json")?;
-    serde_json::from_str(&page).with_context(|| format!("{url} does not answer like packetboat"))
+    serde_json::from_str(&page).with_context(|| format!("{url} did not return a valid packetboat status"))
 }
 
-/// A `page` of that node.
+/// Fetches the endpoint `page` from the node at `url`.
 pub(super) fn fetch(url: &str, tls: &TlsArguments, page: &str) -> anyhow::Result<String> {
     let fetcher = Fetcher::new(Patience { silence: TIMEOUT, work: TIMEOUT }, TlsOnce::new(tls.client()));
     Ok(reach::block_on(fetcher.page(&tls.only_url(url)?, page))??)
 }
 
-/// Asks all nodes of a mesh.
+/// Queries all nodes in a mesh.
 fn mesh(topology: &Path, arguments: &StatusArguments) -> Result<MeshStatus, Failure> {
     let mesh = load(topology)?;
     let roster = mesh.roster();

@@ -1,5 +1,5 @@
-//! `packetboat support`: writes one text file for a bug report. A part that cannot be read says why, because the node may
-//! be broken.
+//! `packetboat support`: writes a support bundle, a single text file for a bug report. The node may be broken, so a
+//! section that cannot be collected contains the error instead.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -24,20 +24,20 @@ use crate::status::losses::minute;
 use crate::status::{RELEASE, Status};
 
 const LOG_LINES: &str = "1000";
-/// Behind each of these signs, a text quotes something that may be a value or a secret: a refused line, the answer of a database,
-/// or a fault of the topology. Each comes with the number of characters behind it that are still safe.
+/// Markers that precede text which may contain a metric value or a secret: a rejected line, a database response, or a
+/// topology error. Each is paired with the number of following characters that are safe to keep.
 const QUOTES: [(&str, usize); 6] =
     [(" line=", 0), (" answer=", 0), ("the database answers ", 4), (".yaml:", 0), (".yml:", 0), ("\\\"", 0)];
 
 #[derive(Debug, Args)]
 pub(super) struct SupportArguments {
-    /// The file to write [default: packetboat-support-TIME.txt]
+    /// The output file [default: packetboat-support-TIME.txt]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     /// The topology file
     #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
     topology: PathBuf,
-    /// The address where the node serves HTTP
+    /// The node's HTTP address
     #[arg(long, default_value = DEFAULT_URL)]
     url: String,
     #[command(flatten)]
@@ -56,7 +56,7 @@ pub(super) fn run(SupportArguments { output, topology, url, tls }: &SupportArgum
     let outages = status.map_or_else(History::of_stopped, |status| Ok(History::of(status)));
     let parts = [
         ("version", Ok(format!("packetboat {RELEASE} on {}, at {} UTC\n", system(), minute(now)))),
-        ("status", page.with_context(|| format!("{url} gives no status"))),
+        ("status", page.with_context(|| format!("no status from {url}"))),
         (
             "outages",
             outages.map(|history| {
@@ -77,10 +77,10 @@ pub(super) fn run(SupportArguments { output, topology, url, tls }: &SupportArgum
     let path = output.clone().unwrap_or_else(|| format!("packetboat-support-{}.txt", now.seconds()).into());
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
     file.and_then(|mut file| file.write_all(redact::urls(&text).as_bytes()))
-        .with_context(|| format!("cannot write {}; name another file with -o", path.display()))?;
+        .with_context(|| format!("cannot write {}; choose another file with -o", path.display()))?;
     Ok(writeln!(
         out,
-        "wrote {}. It names hosts, users and some metrics: read it before you attach it",
+        "wrote {}. It contains host names, user names and some metric names; review it before sharing",
         path.display()
     )?)
 }
@@ -99,20 +99,20 @@ fn system() -> String {
 
 fn redacted(file: &Path) -> Result<String> {
     redact::topology(&Topology::read(file)?)
-        .context("it is no valid YAML; `packetboat topology check` tells why")
+        .context("invalid YAML; run `packetboat topology check` for details")
 }
 
-/// The last lines of all nodes of this host.
+/// Returns the most recent journal lines of all nodes on this host.
 fn log(topology: &Path) -> Result<String> {
     let arguments =
         ["--unit=packetboat*", "--lines", LOG_LINES, "--output=short-iso", "--utc", "--no-pager", "--quiet"];
     let journal =
         Command::new("journalctl").args(arguments).stdin(Stdio::null()).output().context("journalctl")?;
-    ensure!(!journal.stdout.is_empty(), "the journal shows no line of Packetboat to this user; try sudo");
+    ensure!(!journal.stdout.is_empty(), "no Packetboat journal entries are visible to this user; try sudo");
     Ok(String::from_utf8_lossy(&journal.stdout).lines().map(|line| unquoted(line, topology) + "\n").collect())
 }
 
-/// Cuts each text of `json` at its first quote.
+/// Redacts every string in `json` from its first quotation onwards.
 fn clean(json: &mut Value, topology: &Path) {
     match json {
         Value::String(text) => {
@@ -126,7 +126,7 @@ fn clean(json: &mut Value, topology: &Path) {
     }
 }
 
-/// Cuts `text` behind the first of the [`QUOTES`], or behind the name of the `topology`, with which its faults begin.
+/// Redacts `text` after the first of the [`QUOTES`], or after the `topology` path, which starts each topology error.
 fn unquoted(text: &str, topology: &Path) -> String {
     let faults = format!("{}:", topology.display());
     let signs = QUOTES.into_iter().chain([(&*faults, 0)]);
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quoted_lines_answers_and_faults_are_hidden() {
+    fn quoted_lines_responses_and_errors_are_redacted() {
         let topology = Path::new("/etc/mesh");
         let log = [
             (r#"WARN refused node="a" line="x 4711 1" batches=1"#, r#"WARN refused node="a" line=(hidden)"#),

@@ -1,4 +1,4 @@
-//! `packetboat tap`: prints the metrics that pass the running agent.
+//! `packetboat tap`: streams the metrics passing through a running agent.
 
 use std::io::{self, BufRead, BufWriter, Read as _, Write};
 
@@ -18,10 +18,11 @@ use crate::node::control::{self, Request};
 
 #[derive(Debug, Args)]
 pub(super) struct TapArguments {
-    /// The names to show, after the rules, such as 'web.*.load'; `**` also matches dots
+    /// Show metrics whose names match this pattern after rules are applied, such as 'web.*.load'; `**` also matches
+    /// dots
     #[arg(value_parser = Pattern::parse)]
     pattern: Pattern,
-    /// Show only the metrics of this sender, as the first column names it
+    /// Show only metrics from this sender, as named in the first output column
     #[arg(long, value_name = "SENDER")]
     from: Option<String>,
     #[command(flatten)]
@@ -31,16 +32,14 @@ pub(super) struct TapArguments {
 pub(super) fn run(arguments: &TapArguments) -> Result<(), Failure> {
     let dir = arguments.agent.dir()?;
     let opened = answer_of(&dir, control::open::<()>(&dir, &Request::Tap))?;
-    let ((), mut stream) = opened.ok_or_else(|| anyhow!("no agent runs with the spool {}", dir.display()))?;
-    writeln!(io::stderr(), "waiting for metrics that match {}; Ctrl-C ends this", arguments.pattern)?;
+    let ((), mut stream) =
+        opened.ok_or_else(|| anyhow!("no agent is running with spool {}", dir.display()))?;
+    writeln!(io::stderr(), "waiting for metrics that match {}; press Ctrl-C to stop", arguments.pattern)?;
     let mut out = BufWriter::new(io::stdout().lock());
     while let Some((head, content)) = next_copy(&mut stream) {
         if head.missed_metrics > 0 {
             let missed = grouped(head.missed_metrics);
-            writeln!(
-                io::stderr(),
-                "this output is too slow, and skips {missed} metrics; the agent has kept them"
-            )?;
+            writeln!(io::stderr(), "output is too slow: skipped {missed} metrics; delivery is not affected")?;
         }
         arguments.print(&head, content, &mut out)?;
         out.flush()?;
@@ -48,7 +47,7 @@ pub(super) fn run(arguments: &TapArguments) -> Result<(), Failure> {
     Err(anyhow!("the agent has stopped").into())
 }
 
-/// `None` at the end of the stream.
+/// Reads the next chunk of tapped metrics. Returns `None` at the end of the stream.
 fn next_copy(stream: &mut impl BufRead) -> Option<(CopyHead, Vec<u8>)> {
     let (mut line, mut content) = (String::new(), Vec::new());
     stream.read_line(&mut line).ok()?;
@@ -57,7 +56,7 @@ fn next_copy(stream: &mut impl BufRead) -> Option<(CopyHead, Vec<u8>)> {
     (bytes as u64 == head.bytes).then_some((head, content))
 }
 
-/// A line for each sample of a piece, with the name that Graphite would get.
+/// Formats part of a remote write request as one line per sample, with the name that Graphite would receive.
 fn lines_of(piece: &[u8]) -> Result<Vec<u8>> {
     let (mut message, mut lines) = (Message::new(Sender::of(piece)?.1, Version::One)?, Vec::new());
     while let Some(item) = message.next_item()? {

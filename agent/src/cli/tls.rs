@@ -1,5 +1,4 @@
-//! The options of commands that dial a node over TLS. They have the names of the keys in the topology's
-//! `tls`.
+//! TLS options for commands that connect to a node. They are named after the keys under `tls` in the topology.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -9,22 +8,22 @@ use clap::Args;
 use topology::Mesh;
 use topology::model::{TlsClient, TlsIdentity};
 
-/// The authorities that a command trusts, and the certificate that it shows.
+/// The trusted CAs and the client certificate.
 #[derive(Debug, Default, Args)]
 pub(super) struct TlsArguments {
-    /// The authorities to trust, as a PEM file; without it, those of the topology or of the system
+    /// The CA certificates to trust (PEM); defaults to the CAs from the topology or the system trust store
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// The client certificate, as a PEM file
+    /// The client certificate for mTLS (PEM)
     #[arg(long, value_name = "FILE", requires = "key")]
     cert: Option<PathBuf>,
-    /// The private key of the certificate, as a PEM file
+    /// The private key for the client certificate (PEM)
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
 }
 
 impl TlsArguments {
-    /// Whether an option names a file. The files have no effect without TLS.
+    /// Whether any TLS file was given. The files have no effect without TLS.
     pub(super) fn is_used(&self) -> bool {
         self.ca.is_some() || self.cert.is_some()
     }
@@ -42,7 +41,8 @@ impl TlsArguments {
         TlsClient { ca: self.ca.clone(), identity: identity.map(|(cert, key)| TlsIdentity { cert, key }) }
     }
 
-    /// The TLS settings for a command that queries a whole `mesh`. Missing options come from the first node whose files can be read here.
+    /// Returns the TLS settings for querying a whole `mesh`. Unset options default to the settings of the first node
+    /// whose files are readable on this host.
     pub(super) fn client_in(&self, mesh: &Mesh) -> TlsClient {
         let is_readable = |file: &PathBuf| File::open(file).is_ok();
         let has_identity = |tls: &&TlsClient| {
@@ -58,7 +58,7 @@ impl TlsArguments {
         }
     }
 
-    /// The address `typed` with a scheme. Without one, it gets https:// if an option names a file, else http://.
+    /// Adds a scheme to `typed` if it has none: `https://` if any TLS file was given, otherwise `http://`.
     pub(super) fn with_scheme(&self, typed: &str) -> String {
         match (typed.contains("://"), self.is_used()) {
             (true, _) => typed.to_owned(),
@@ -67,12 +67,12 @@ impl TlsArguments {
         }
     }
 
-    /// The same for the only node that a command asks. The options must have an effect on it.
+    /// Like [`Self::with_scheme`], for a command that queries one node. Fails if the TLS options would be ignored.
     pub(super) fn only_url(&self, typed: &str) -> Result<String> {
         let url = self.with_scheme(typed);
         ensure!(
             !self.is_used() || url.starts_with("https://"),
-            "`--ca` and `--cert` need an address that begins with https://, not {url}"
+            "`--ca` and `--cert` require an https:// URL, not {url}"
         );
         Ok(url)
     }
@@ -90,6 +90,6 @@ mod tests {
         assert_eq!(ca.only_url("eu:9613").unwrap(), "https://eu:9613");
         assert_eq!(none.only_url("https://eu:9613").unwrap(), "https://eu:9613");
         let error = ca.only_url("http://eu:9613").unwrap_err().to_string();
-        assert!(error.contains("need an address that begins with https://"), "{error}");
+        assert!(error.contains("require an https:// URL"), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! `packetboat topology`: writes a first topology, checks one, and answers questions about it.
+//! `packetboat topology`: creates, validates and inspects topology files.
 
 mod convert;
 mod file;
@@ -19,23 +19,23 @@ use crate::cli::{Failure, TOPOLOGY, load};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TopologyCommand {
-    /// Write a first topology, from a few questions or from flags
+    /// Create a starter topology, interactively or from flags
     Init(Box<init::InitArguments>),
-    /// Write a topology from the configuration of a Graphite relay; the exit code is 1 if a part has no translation
+    /// Convert a Graphite relay configuration to a topology; exits with 1 if any part cannot be translated
     Convert(convert::ConvertArguments),
-    /// Check a topology and print all its faults; the exit code is 78 if there are any
+    /// Validate a topology and print all errors; exits with 78 if it is invalid
     Check(CheckArguments),
-    /// Show where a metric goes, link by link
+    /// Trace the route of a metric, hop by hop
     Route(route::RouteArguments),
-    /// Say what a changed topology drops, leaves behind, refuses or reroutes, and which nodes need a restart
+    /// Preview a topology change: what it drops, orphans, rejects or reroutes, and which nodes need a restart
     Plan(plan::PlanArguments),
-    /// List who must reach whom on which port, for firewalls
+    /// List the required network connections and ports, for firewall rules
     Flows(flows::FlowsArguments),
-    /// List the nodes for Prometheus' file discovery
+    /// Generate scrape targets for Prometheus file-based service discovery
     Targets(targets::TargetsArguments),
-    /// Draw the mesh as SVG
+    /// Render the mesh as an SVG diagram
     Graph(TopologyFile),
-    /// Print the JSON Schema of topology files, for editors
+    /// Print the JSON Schema for topology files, for use in editors
     Schema,
 }
 
@@ -43,7 +43,7 @@ pub(super) enum TopologyCommand {
 pub(super) struct CheckArguments {
     #[command(flatten)]
     topology: TopologyFile,
-    /// Also check whether this agent or consumer can run here: its files, its ports, its disk, and its upstreams
+    /// Also check that this agent or consumer can run on this host: files, ports, disk space and upstream connections
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
 }
@@ -53,7 +53,7 @@ pub(super) struct TopologyFile {
     /// The topology file
     #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
     topology: PathBuf,
-    /// The same as -t FILE
+    /// The topology file (same as -t FILE)
     #[arg(default_value = TOPOLOGY, conflicts_with = "topology")]
     file: PathBuf,
 }

@@ -1,6 +1,6 @@
 //! Tests of the commands that need no running node.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 #[cfg(feature = "demo")]
 mod demo;

@@ -1,4 +1,4 @@
-//! `packetboat passcode` as an operator runs it, without a terminal.
+//! Runs `packetboat passcode` as a process, without a terminal.
 
 use std::io::{self, Write};
 use std::process::{Command, Output, Stdio};
@@ -32,7 +32,7 @@ fn an_invalid_passcode_is_reported_in_one_line() {
     for (input, fault) in [
         (&b""[..], "is empty"),
         (b"secret\n", "has fewer than 8 characters"),
-        (b"sec\x07ret code\n", "has control characters"),
+        (b"sec\x07ret code\n", "contains control characters"),
     ] {
         let Output { status, stdout, stderr } = passcode(input).unwrap();
         let stderr = String::from_utf8(stderr).unwrap();

@@ -1,4 +1,4 @@
-//! Tests the commands that answer questions about a topology.
+//! Tests the `packetboat topology` subcommands.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -12,7 +12,7 @@ fn topology(arguments: &[&str], input: &str) -> (Option<i32>, String, String) {
     command.arg("topology").args(arguments).current_dir(EXAMPLES);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut running = command.spawn().unwrap();
-    // A command with wrong arguments ends before it reads.
+    // A command with invalid arguments exits before it reads its input.
     drop(running.stdin.take().unwrap().write_all(input.as_bytes()));
     let done = running.wait_with_output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -39,14 +39,15 @@ fn a_route_has_one_line_for_each_hop() {
 }
 
 #[test]
-fn a_route_says_where_a_metric_is_stuck() {
+fn a_route_shows_where_a_metric_is_stuck() {
     let (code, shown, _) = topology(&["route", "cpu", "-t", "smallest.yaml"], "");
-    let waits = "WAITS    in /queue/graphite of eu: no link takes it there, and no node of this topology fetches it\n";
+    let waits =
+        "WAITS    in /queue/graphite of eu: no link forwards it, and no node in this topology consumes it\n";
     assert!(code == Some(0) && shown.ends_with(waits), "{shown}");
 }
 
 #[test]
-fn many_names_get_one_answer_a_line() {
+fn names_on_standard_input_get_one_result_per_line() {
     check(
         &["route", "-", "--from", "us-east-1", "-t", "world.yaml"],
         "world.cpu 1 1700000000\n\nus.cpu\na\u{7}b\n",
@@ -57,14 +58,14 @@ fn many_names_get_one_answer_a_line() {
 }
 
 #[test]
-fn a_wrong_name_queue_or_agent_is_an_error_with_a_remedy() {
+fn an_invalid_name_queue_or_agent_is_an_error_with_a_remedy() {
     let error = |arguments: &[&str]| {
         let (code, _, error) = topology(&[&["route", "-t", "world.yaml"], arguments].concat(), "");
         (code.unwrap(), error)
     };
-    let rest = "is not the name of a metric; write one without blanks and control characters\n";
+    let rest = "is not a valid metric name; use a name without whitespace or control characters\n";
     assert_eq!(error(&["a b"]), (1, format!("packetboat: `a b` {rest}")));
-    let unknown = "packetboat: agents take no metrics for the queue `/queue/x`, only for /queue/graphite\n";
+    let unknown = "packetboat: unknown queue `/queue/x`; agents only accept metrics for /queue/graphite\n";
     assert_eq!(error(&["a", "--queue", "/queue/x"]), (1, unknown.to_owned()));
     let unknown = "world.yaml: the topology has no agent called `eu`; it has `us-east-1`, `us-east-2`, `eu-central`, `ap-south`\n";
     assert_eq!(error(&["a", "--from", "eu"]), (78, unknown.to_owned()));
@@ -87,7 +88,7 @@ reroute  edge  the backlog of `eu` goes over to `us`
 reload   edge  systemctl reload packetboat@edge
 ",
     );
-    check(&["plan", &old, &old], "", "no node notices a difference\n");
+    check(&["plan", &old, &old], "", "no node is affected\n");
 }
 
 #[test]
@@ -130,19 +131,19 @@ fn targets(arguments: &[&str]) -> (Option<i32>, Vec<String>, String) {
 }
 
 #[test]
-fn targets_says_which_nodes_prometheus_cannot_reach() {
-    let notes = "left out `dmz`: it listens on loopback only; let it listen on 0.0.0.0, or use --on if Prometheus runs on its \
-                 host. The metrics of `eu` show its backlog and its silence\n\
-                 left out `c`: it has no `host`; add one, or use --url\n";
+fn targets_reports_which_nodes_prometheus_cannot_reach() {
+    let notes = "skipped `dmz`: it listens on loopback only; bind it to 0.0.0.0, or use --on if Prometheus runs on its \
+                 host. The metrics of `eu` show its backlog and whether it is reporting\n\
+                 skipped `c`: it has no `host`; add one, or use --url\n";
     assert_eq!(targets(&[]), (Some(0), vec!["eu http://eu:2".to_owned()], notes.to_owned()));
     let (_, list, notes) =
         targets(&["--on", "dmz", "--except", "eu", "--url", "c=c1:3", "--url", "c=https://c2:4"]);
     assert_eq!(list, ["dmz http://127.0.0.1:2", "c http://c1:3", "c https://c2:4"], "{notes}");
     for (arguments, code, error) in [
         (["--except", "ue"], 78, "`ue`"),
-        (["--url", "c=eu:2"], 1, "`eu` and `c` would both be eu:2"),
+        (["--url", "c=eu:2"], 1, "`eu` and `c` have the same address, eu:2"),
         (["--url", "c=c1:0"], 2, "`0` is not a port"),
-        (["--except", "eu"], 1, "could reach no node"),
+        (["--except", "eu"], 1, "no node is reachable"),
     ] {
         let failed = targets(&arguments);
         assert!(failed.0 == Some(code) && failed.1.is_empty() && failed.2.contains(error), "{failed:?}");
@@ -150,7 +151,7 @@ fn targets_says_which_nodes_prometheus_cannot_reach() {
 }
 
 #[test]
-fn targets_replaces_its_file_whole_or_not_at_all() {
+fn targets_replaces_its_file_atomically() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("targets.json");
     std::fs::write(&file, "old").unwrap();
@@ -164,7 +165,7 @@ fn targets_replaces_its_file_whole_or_not_at_all() {
 }
 
 #[test]
-fn init_replaces_only_the_example_of_the_package_without_being_told() {
+fn init_replaces_only_the_packaged_example_without_force() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("my topology.yaml");
     let read = |ending: &str| std::fs::read_to_string(format!("{}{ending}", file.display())).unwrap();

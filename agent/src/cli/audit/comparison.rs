@@ -1,5 +1,7 @@
-//! Compares the accounts of all agents: what each took in with what became of it, and what each link has confirmed
-//! with what the next hop took. Pure.
+//! Reconciles the sequence number records of all agents. Does no I/O.
+//!
+//! Every batch that an agent accepted must have a known outcome, and every batch confirmed on a link must appear in the
+//! next hop's records.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -11,37 +13,37 @@ use crate::humanize::grouped;
 use crate::number_set::NumberSet;
 use crate::spool::{Chunks, EpochNumbers, NumberAccount, Record};
 
-/// The accounts of the agents that could be reached, by name.
+/// The records of each reachable agent, by name.
 pub(super) type Accounts = BTreeMap<String, NumberAccount>;
 
-/// The fate of the batches of one agent, or of those that one of its next hops has confirmed.
+/// The audit result for one agent, or for the batches confirmed by one of its next hops.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
     /// The agent.
     pub(super) agent: String,
     /// The next hops that may have confirmed the batches, joined by commas; `None` for all batches of the agent.
     pub(super) to: Option<String>,
-    /// How many batches there are, and what became of them.
+    /// The batch count, broken down by outcome.
     pub(super) summary: String,
-    /// Batches that nothing explains.
+    /// Batches that no record accounts for.
     pub(super) unexplained: NumberSet,
-    /// Batches of which nothing can be proven, because a record was forgotten or a node cannot be reached.
+    /// Batches that cannot be verified because a record was evicted or a node is unreachable.
     pub(super) not_provable: NumberSet,
 }
 
 /// The meaning of a record for its batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// The agent took them from another node.
+    /// The agent accepted them from another node.
     Taken,
-    /// The agent numbered them itself.
+    /// The agent assigned their sequence numbers.
     Numbered,
     /// They left the agent.
     Left,
 }
 
-/// The accounts of a mesh. A batch may move on while they are read. So each agent was asked twice, and what it has sent
-/// by the first answer is compared with what the others have taken by their second.
+/// The records of a whole mesh. Batches keep moving during an audit, so each agent is queried twice: the batches sent
+/// according to the first responses are compared with the batches accepted according to the second.
 pub(super) struct Comparison<'a> {
     paths: Paths<'a>,
     /// The nodes that fetch from each broker.
@@ -50,15 +52,15 @@ pub(super) struct Comparison<'a> {
     second: HashMap<&'a str, Receiver<'a>>,
 }
 
-/// The second answer of an agent. Its records are joined once, for all links that lead to it.
+/// An agent's second response. Its records are merged once and shared by all links that lead to it.
 struct Receiver<'a> {
     account: &'a NumberAccount,
     taken: NumberSet,
-    /// The numbers up to which it may have forgotten that it took some.
+    /// Sequence numbers that may have been evicted from its records of accepted batches.
     forgotten: NumberSet,
 }
 
-/// The complete origins of the agents, as far as they were needed.
+/// A per-agent cache of `Paths::complete_origins`.
 type CompleteOrigins = HashMap<String, HashSet<String>>;
 
 impl<'a> Comparison<'a> {
@@ -76,7 +78,7 @@ impl<'a> Comparison<'a> {
         Self { paths: Paths::of(mesh), fetchers, first, second: second.collect() }
     }
 
-    /// One finding for each agent that could be reached, and one for each of its links.
+    /// Returns one finding per reachable agent and one per link.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let (mut findings, mut complete_origins) = (Vec::new(), CompleteOrigins::new());
         for agent in &self.paths.mesh().agents {
@@ -96,7 +98,7 @@ impl<'a> Comparison<'a> {
         findings
     }
 
-    /// The next hops of each backlog of an agent, joined by commas, as its records name them.
+    /// Returns the next hops of each of the agent's backlogs, comma-separated as in its record names.
     fn next_hops(&self, agent: &Agent) -> BTreeSet<String> {
         let served = self.paths.mesh().queues.iter().filter(|_| agent.serve).map(|queue| {
             let fetchers: Vec<_> =
@@ -106,7 +108,7 @@ impl<'a> Comparison<'a> {
         agent.forward.iter().map(|link| link.to.join(",")).chain(served).collect()
     }
 
-    /// Compares what the next hops `to` have confirmed with what they took.
+    /// Compares the batches that the next hops `to` confirmed with the batches that they recorded as accepted.
     fn of_link(&self, agent: &str, to: &str, account: &NumberAccount) -> Finding {
         let confirmed = numbers(account.records.get(&Record::Confirmed(to).to_string()));
         let mut finding = Finding {
@@ -127,27 +129,27 @@ impl<'a> Comparison<'a> {
         let missing = confirmed.difference(&taken);
         let too_old = too_old(&missing, account, &receivers);
         let missing = missing.difference(&too_old);
-        // A consumer of an earlier release kept records only while it had a ring.
+        // Consumers from older releases keep records only while they have a ring.
         let has_ring = to.split(',').any(|name| self.paths.agent(name).is_some_and(|it| it.is_consumer));
         let before_ring = if has_ring { missing.before(&taken) } else { NumberSet::default() };
         let (why, forgotten) = if !are_all {
             ("not provable, because a node cannot be reached", missing.clone())
         } else if to.split(',').any(|name| self.fetchers.contains_key(name)) {
-            ("not fetched, which wait at the broker or are lost there", missing.clone())
+            ("not consumed (queued or lost at the broker)", missing.clone())
         } else if takers.iter().any(|name| self.paths.agent(name).is_none()) {
-            // A consumer goes on without its record while its disk is full.
-            ("not in the record of a consumer", missing.clone())
+            // A consumer keeps running without updating its record while its disk is full.
+            ("not recorded by a consumer", missing.clone())
         } else {
             (
-                "not provable any more",
+                "no longer provable",
                 missing.found_in(receivers.iter().map(|it| &it.forgotten)).union(&before_ring),
             )
         };
         (finding.not_provable, finding.unexplained) =
             (missing.intersection(&forgotten), missing.difference(&forgotten));
         let parts = [
-            (&taken, "taken"),
-            (&too_old, "older than the records there"),
+            (&taken, "accepted"),
+            (&too_old, "older than the receiver's records"),
             (&finding.not_provable, why),
             (&finding.unexplained, "UNEXPLAINED"),
         ];
@@ -155,8 +157,8 @@ impl<'a> Comparison<'a> {
         finding
     }
 
-    /// The accounts of the nodes that may have taken batches over a link. If one of them cannot be reached, the nodes
-    /// behind it show what they got from it, and the second value is false.
+    /// Returns the records of the nodes that may have accepted batches over a link. If one is unreachable, the records
+    /// of its next hops are used instead, and the second value is false.
     fn receivers(&self, agent: &str, takers: &[&str]) -> (Vec<&Receiver<'a>>, bool) {
         let (mut names, mut are_all) = (BTreeSet::new(), true);
         for &name in takers {
@@ -171,23 +173,24 @@ impl<'a> Comparison<'a> {
         (names.iter().filter_map(|name| self.second.get(&**name)).collect(), are_all)
     }
 
-    /// Why nothing can be proven of the way `to` some nodes. The `takers` are these, or those that fetch from them.
+    /// Returns the reason if delivery to the next hops `to` cannot be verified. `takers` lists those next hops, with
+    /// each broker replaced by the nodes that consume from it.
     fn have_no_record(&self, to: &str, takers: &[&str]) -> Option<String> {
         let has_record = |name: &&str| {
             self.paths.agent(name).is_some() || self.second.get(name).is_some_and(|it| !it.taken.is_empty())
         };
         let unknown = takers.iter().find(|name| self.paths.mesh().nodes().all(|node| node.name != **name));
         match (unknown, takers.first()) {
-            (Some(&""), _) => Some("only nodes keep a record of numbers".to_owned()),
-            (Some(name), _) => Some(format!("the topology has no `{name}`")),
-            (None, None) => Some(format!("`{to}` is a broker, and no node fetches from it")),
+            (Some(&""), _) => Some("only nodes record sequence numbers".to_owned()),
+            (Some(name), _) => Some(format!("`{name}` is not in the topology")),
+            (None, None) => Some(format!("no node consumes from broker `{to}`")),
             (None, Some(first)) => (!takers.iter().any(has_record))
-                .then(|| format!("the consumer `{first}` shows no record of numbers")),
+                .then(|| format!("consumer `{first}` reports no sequence numbers")),
         }
     }
 
-    /// Reports what the next hops know of an agent that cannot be reached. If all its batches come to one of them, a
-    /// gap is a batch that may still wait.
+    /// Reports on an unreachable agent from the records of its next hops. If one next hop receives all its batches, a
+    /// gap in the sequence is a batch that may still be queued.
     fn known_behind(&self, agent: &Agent, complete_origins: &mut CompleteOrigins) -> Vec<Finding> {
         let finding = |to: String| {
             let taken = numbers(self.second.get(&*to)?.account.records.get(&agent.name));
@@ -196,7 +199,7 @@ impl<'a> Comparison<'a> {
             let is_whole = gaps.is_empty()
                 || complete_origins.entry(to.clone()).or_insert_with_key(find).contains(&agent.name);
             let missing = if is_whole { gaps } else { NumberSet::default() };
-            let parts = [(&taken, "taken"), (&missing, "missing there, which may still wait")];
+            let parts = [(&taken, "accepted"), (&missing, "missing (may still be queued)")];
             Some(Finding {
                 agent: agent.name.clone(),
                 summary: format!("`{}` cannot be reached{}", agent.name, in_words(&parts)),
@@ -209,8 +212,8 @@ impl<'a> Comparison<'a> {
     }
 }
 
-/// The `missing` numbers in epochs that a receiver may have forgotten. A hub with many neighbours remembers fewer epochs
-/// than each of them. A `sender` of an earlier release tells no times, so any of its epochs may be that old.
+/// Returns the `missing` numbers in epochs that a receiver may have evicted. A hub with many peers retains fewer epochs
+/// than each peer does. A `sender` from an older release reports no timestamps, so any of its epochs may be that old.
 fn too_old(missing: &NumberSet, sender: &NumberAccount, receivers: &[&Receiver<'_>]) -> NumberSet {
     if missing.is_empty() {
         return NumberSet::default();
@@ -223,12 +226,12 @@ fn too_old(missing: &NumberSet, sender: &NumberAccount, receivers: &[&Receiver<'
     })
 }
 
-/// Compares what an agent took in with what became of it.
+/// Checks that every batch that an agent accepted has a known outcome.
 fn of_agent(name: &str, account: &NumberAccount) -> Finding {
     let [taken, numbered, left] =
         [Kind::Taken, Kind::Numbered, Kind::Left].map(|kind| numbers(records(account, kind)));
     let kept = numbers([&account.kept]);
-    // A batch may wait longer than the records remember its epoch.
+    // A batch can stay queued after its epoch has been evicted from the records.
     let came = taken.union(&numbered).union(&kept);
     let dropped = numbers(
         [Record::Dropped, Record::Lost].iter().filter_map(|record| account.records.get(&record.to_string())),
@@ -238,23 +241,23 @@ fn of_agent(name: &str, account: &NumberAccount) -> Finding {
         .difference(&dropped);
     let missing = came.difference(&kept).difference(&left);
     let (why, forgotten) = match account.is_salvaging {
-        true => ("not provable until its damaged file is copied", missing.clone()),
-        false => ("not provable any more", numbers(forgotten(account, Kind::Left))),
+        true => ("not provable until its corrupt spool is salvaged", missing.clone()),
+        false => ("no longer provable", numbers(forgotten(account, Kind::Left))),
     };
     let (not_provable, unexplained) = (missing.intersection(&forgotten), missing.difference(&forgotten));
     let parts = [
-        (&came.intersection(&left).difference(&dropped).difference(&kept).difference(&joined), "sent on"),
-        (&joined.difference(&kept), "joined with others"),
+        (&came.intersection(&left).difference(&dropped).difference(&kept).difference(&joined), "forwarded"),
+        (&joined.difference(&kept), "merged into other batches"),
         (&came.intersection(&kept), "in its spool"),
-        (&came.intersection(&dropped).difference(&kept), "dropped, as `packetboat outages` shows"),
+        (&came.intersection(&dropped).difference(&kept), "dropped (see `packetboat outages`)"),
         (&not_provable, why),
         (&unexplained, "UNEXPLAINED"),
     ];
-    let summary = format!("{} taken in{}", batches(came.count()), in_words(&parts));
+    let summary = format!("{} accepted{}", batches(came.count()), in_words(&parts));
     Finding { agent: name.to_owned(), to: None, summary, unexplained, not_provable }
 }
 
-/// The origin of each epoch that an agent knows.
+/// Maps every epoch in any agent's records to its origin.
 pub(super) fn origins<'a>(accounts: impl IntoIterator<Item = &'a NumberAccount>) -> BTreeMap<String, String> {
     let mut origins = BTreeMap::new();
     for (record, numbers) in accounts.into_iter().flat_map(|account| &account.records) {
@@ -265,7 +268,7 @@ pub(super) fn origins<'a>(accounts: impl IntoIterator<Item = &'a NumberAccount>)
     origins
 }
 
-/// All numbers of several records.
+/// Returns the union of the sequence numbers in `records`.
 fn numbers<'a>(records: impl IntoIterator<Item = &'a EpochNumbers>) -> NumberSet {
     let ranges = |chunks: &[Chunks]| chunks.iter().flat_map(Chunks::ranges).collect();
     records.into_iter().flatten().map(|(epoch, chunks)| (epoch.clone(), ranges(chunks))).collect()
@@ -284,7 +287,7 @@ fn records(account: &NumberAccount, wanted: Kind) -> impl Iterator<Item = &Epoch
     account.records.iter().filter(move |(record, _)| kind(record) == Some(wanted)).map(|(_, numbers)| numbers)
 }
 
-/// The numbers up to which records of this kind have forgotten some. After damage that is all records.
+/// Returns the sequence numbers that may have been evicted from records of this kind. Corruption affects every kind.
 fn forgotten(account: &NumberAccount, wanted: Kind) -> impl Iterator<Item = &EpochNumbers> {
     let is_wanted = move |record: &str| matches!(Record::of(record), Record::Forgotten(of) if of.is_empty() || kind(of) == Some(wanted));
     account.records.iter().filter(move |(record, _)| is_wanted(record)).map(|(_, numbers)| numbers)
@@ -294,7 +297,7 @@ fn batches(count: u64) -> String {
     if count == 1 { "1 batch".to_owned() } else { format!("{} batches", grouped(count)) }
 }
 
-/// Such as `: 4,990 taken, 10 UNEXPLAINED`. Empty sets are left out.
+/// Formats counts as in `: 4,990 accepted, 10 UNEXPLAINED`, omitting empty sets.
 fn in_words(parts: &[(&NumberSet, &str)]) -> String {
     let parts = parts.iter().filter(|(numbers, _)| !numbers.is_empty());
     let parts: Vec<String> =

@@ -1,4 +1,4 @@
-//! A STOMP session that sends lines and counts those whose receipt has come.
+//! A STOMP client session that sends lines and counts how many are acknowledged.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use memchr::{memchr_iter, memrchr};
 use tokio::time::{Instant, timeout_at};
 use topology::model::{Endpoint, StompUpstream};
 
-/// The most SENDs that wait for a receipt at a time.
+/// Maximum number of unacknowledged SEND frames.
 const WINDOW: usize = 64;
-/// How long the DISCONNECT may take. By then every SEND has its receipt.
+/// Timeout for DISCONNECT. Every SEND has been acknowledged by then.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// An open session.
@@ -23,21 +23,21 @@ pub(super) struct Producer {
     connection: Connection<Transport>,
     to: Endpoint,
     destination: String,
-    /// How long the next receipt may take.
+    /// Timeout for the next receipt.
     limit: Duration,
     receipts_asked: u64,
-    /// The number of lines in each SEND without a receipt, by the number of its receipt.
+    /// Line count of each unacknowledged SEND, by receipt ID.
     in_flight: BTreeMap<u64, u64>,
-    /// When the latest receipt came, or the first SEND after a pause was sent.
+    /// Start of the receipt timeout: the latest receipt, or the first SEND after an idle period.
     waiting_since: Instant,
-    /// The number of lines that the agent took, according to its receipts.
+    /// The number of lines that the agent accepted, according to its receipts.
     pub(super) taken: u64,
-    /// The number of lines that the agent refused, according to its receipts.
+    /// The number of lines that the agent rejected, according to its receipts.
     pub(super) refused: u64,
 }
 
 impl Producer {
-    /// Connects to the first endpoint of `upstream`. The connection and each next receipt may take `limit`.
+    /// Connects to the first endpoint of `upstream`. `limit` is the timeout for connecting and for each receipt.
     pub(super) async fn connect(
         upstream: &StompUpstream,
         destination: &str,
@@ -59,12 +59,12 @@ impl Producer {
         })
     }
 
-    /// Whether the window has room for another SEND.
+    /// Whether the window allows another SEND.
     pub(super) fn has_room(&self) -> bool {
         self.in_flight.len() < WINDOW
     }
 
-    /// Queues `lines`, each ended by LF, in SENDs that are no larger than a batch.
+    /// Queues LF-terminated `lines`, split into SEND frames no larger than a batch.
     pub(super) fn send(&mut self, mut lines: &[u8]) {
         while !lines.is_empty() {
             // A line is far shorter than a batch, so this part contains an LF.
@@ -98,7 +98,7 @@ impl Producer {
                 |_| anyhow!("no receipt from {to} within {}; its spool may be full", Rounded(*limit));
             timeout_at(self.waiting_since + *limit, connection.next()).await.map_err(silent)?
         };
-        // A receipt with an unknown number confirms nothing.
+        // Ignore receipts with an unknown ID.
         if let Incoming::Receipt(receipt) = heard.map_err(|end| anyhow!("{to}: {end}"))?
             && let Some(lines) = receipt.id.parse().ok().and_then(|id: u64| self.in_flight.remove(&id))
         {
@@ -110,7 +110,7 @@ impl Producer {
         Ok(())
     }
 
-    /// Waits until everything that was sent has its receipt.
+    /// Waits for all outstanding receipts.
     pub(super) async fn all_answered(&mut self) -> Result<()> {
         while !self.in_flight.is_empty() {
             self.receipt().await?;
@@ -118,7 +118,7 @@ impl Producer {
         Ok(())
     }
 
-    /// Closes the session. An error does not matter, because every SEND has its receipt.
+    /// Closes the session. Errors are ignored because every SEND has been acknowledged.
     pub(super) async fn leave(self) {
         drop(self.connection.close(CLOSE_TIMEOUT).await);
     }
@@ -129,9 +129,9 @@ fn remedy(error: &ConnectError) -> &'static str {
         ConnectError::Upstream { failures }
             if failures.iter().all(|(_, error)| matches!(error, EndpointError::Dial(_))) =>
         {
-            "; is an agent running there? --to HOST:PORT names another"
+            "; check that an agent is running there, or set the address with --to HOST:PORT"
         }
-        // The other errors say themselves what to do.
+        // The other errors already include a remedy.
         _ => "",
     }
 }

@@ -1,5 +1,5 @@
-//! Sends lines from standard input. It checks each line first, so that a bad line is reported here and does
-//! not affect the others.
+//! Streams lines from standard input. Each line is validated before it is sent, so an invalid line is reported locally
+//! and does not affect the others.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -14,27 +14,27 @@ use crate::line;
 use crate::line::unfinished::Unfinished;
 use crate::line::{Checked, Reason, Refused};
 
-/// The most bytes of one read.
+/// Read buffer size.
 const READ_BYTES: usize = 64 * 1024;
-/// The most reads that wait to be sent.
+/// Maximum number of reads queued for sending.
 const READS_WAITING: usize = 4;
-/// An error quotes this much of a refused line.
+/// Maximum length of a rejected line quoted in an error.
 const QUOTED_BYTES_MAX: usize = 80;
 
-/// Counts the lines that were read, taken and refused.
+/// Counts of the lines read, accepted and rejected.
 #[derive(Debug, Default)]
 pub(super) struct LineCounts {
     read: u64,
     taken: u64,
-    /// Lines that passed the check here and were refused by the agent.
+    /// Lines that passed local validation but were rejected by the agent.
     refused_there: u64,
-    /// Lines that failed the check here, in the order of [`Reason::ALL`].
+    /// Lines that failed local validation, in the order of [`Reason::ALL`].
     refused: [u64; Reason::ALL.len()],
     first_refused: Option<Refused>,
 }
 
-/// Sends the lines of `input` until it ends, with `prefix` in front of each name. Returns `Ok` if all were taken, apart
-/// from lines with the value `nan`. If the session ends early, lines without a receipt may have been taken all the same.
+/// Sends all lines of `input`, prepending `prefix` to each name. Returns `Ok` if all were accepted, ignoring lines with
+/// the value `nan`. If the session closes early, unacknowledged lines may still have been accepted.
 pub(super) async fn stream(
     mut producer: Producer,
     prefix: Option<&str>,
@@ -42,8 +42,7 @@ pub(super) async fn stream(
     input: impl Read + Send + 'static,
 ) -> Result<LineCounts> {
     let (reads, mut waiting) = mpsc::channel(READS_WAITING);
-    // This thread does not belong to the runtime. A runtime that ends may wait for its own threads, and this
-    // one may be waiting for the next line.
+    // Use a detached thread: a runtime may join its own threads at shutdown, and this one can block on input.
     std::thread::spawn(move || read_all(input, &reads));
     let mut sender = LineSender { prefix, ..LineSender::default() };
     let sent = sender.send_all(&mut waiting, &mut producer, clock).await;
@@ -70,7 +69,7 @@ fn read_all(mut input: impl Read, reads: &mpsc::Sender<io::Result<Vec<u8>>>) {
     }
 }
 
-/// Turns what was read into SENDs of checked lines.
+/// Splits the input into lines, validates them and sends them.
 #[derive(Default)]
 struct LineSender<'a> {
     prefix: Option<&'a str>,
@@ -117,7 +116,7 @@ impl LineSender<'_> {
                 self.has_timestamps =
                     whole_lines.find(|fields| *fields > 0).map_or(self.has_timestamps, |it| it == 3);
             }
-            // The last line needs no line end. But a line that lacks the timestamp of those before it was cut.
+            // The last line needs no LF, but counts as truncated if it has no timestamp and the previous line had one.
             None if self.has_timestamps => {
                 line::check_last(&self.unfinished.finish(), now_seconds, &mut checked)
             }
@@ -133,8 +132,7 @@ impl LineSender<'_> {
     }
 }
 
-/// Puts `prefix` in front of each of the checked `lines`, and checks them again, because a line may now be
-/// too long.
+/// Prepends `prefix` to each of the validated `lines` and revalidates them, because a line may now be too long.
 fn prefixed(prefix: &str, lines: &[u8], now_seconds: i64) -> Checked {
     let mut body = Vec::with_capacity(lines.len() * 2);
     for line in lines.split_inclusive(|byte| *byte == b'\n') {
@@ -166,21 +164,21 @@ impl LineCounts {
 
 impl fmt::Display for LineCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "taken {} of {}", self.taken, self.read)?;
+        write!(f, "accepted {} of {}", self.taken, self.read)?;
         if self.nan() > 0 {
-            write!(f, ", left out {} nan", self.nan())?;
+            write!(f, ", skipped {} nan", self.nan())?;
         }
         if self.refused_there > 0 {
             write!(
                 f,
-                ", refused {} by the agent (`packetboat spool dead-letters` on its host shows why)",
+                ", {} rejected by the agent (see `packetboat spool dead-letters` on its host)",
                 self.refused_there
             )?;
         }
         let Some(first) = &self.first_refused else {
             return Ok(());
         };
-        write!(f, ", refused {}", self.refused.iter().sum::<u64>() - self.nan())?;
+        write!(f, ", rejected {}", self.refused.iter().sum::<u64>() - self.nan())?;
         let is_refused = |(reason, count): &(&Reason, u64)| *count > 0 && **reason != Reason::Nan;
         let by_reason = Reason::ALL.iter().zip(self.refused).filter(is_refused);
         for (place, (reason, count)) in by_reason.enumerate() {

@@ -1,5 +1,5 @@
-//! Tests `emit` against a scripted STOMP peer, which can also be silent, refuse lines and hang up. The tests
-//! of the whole mesh use a real agent and real brokers.
+//! Tests `emit` against a scripted STOMP peer that can withhold receipts, reject lines or disconnect. The end-to-end
+//! tests use a real agent and real brokers.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ fn args(words: &[&str]) -> Result<EmitArguments, clap::Error> {
 enum Script {
     /// Sends every receipt.
     Receipts,
-    /// Sends every receipt, and refuses one line of each SEND.
+    /// Sends every receipt, and rejects one line of each SEND.
     Refuses,
     /// Sends no receipt.
     Silence,
@@ -34,7 +34,7 @@ enum Script {
     Error(usize),
     /// Sends this many receipts, then hangs up.
     HangUp(usize),
-    /// Does not even answer CONNECT.
+    /// Does not even respond to CONNECT.
     Mute,
 }
 
@@ -55,7 +55,7 @@ impl Peer {
     /// Serves one session to its end and returns its SENDs.
     async fn serve(&self) -> Vec<Frame> {
         let (mut stream, _) = self.listener.accept().await.unwrap();
-        // A hang-up would discard receipts that the kernel still holds back.
+        // Closing the socket would discard receipts still delayed by Nagle's algorithm.
         stream.set_nodelay(true).unwrap();
         let mut sends = Vec::new();
         let mut buffer = Vec::new();
@@ -77,7 +77,7 @@ impl Peer {
             if frame.command == "SEND" {
                 sends.push(frame);
             }
-            // A client that gave up does not read the answer.
+            // A client that timed out does not read the response.
             drop(stream.write_all(answer.as_bytes()).await);
         }
         sends
@@ -201,18 +201,18 @@ async fn the_text_of_an_error_frame_is_shown() {
 async fn lines_of_standard_input_are_sent_as_they_are() {
     let input = "a 1 1700000001\r\n\nb\t2\nlast.without.lf 3 1700000000";
     let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
-    assert_eq!(told.unwrap().as_deref(), Some("taken 3 of 3"));
+    assert_eq!(told.unwrap().as_deref(), Some("accepted 3 of 3"));
     let bodies: Vec<&str> = sends.iter().map(|send| send.body.as_str()).collect();
     assert_eq!(bodies, ["a 1 1700000001\nb 2 1700000000", "last.without.lf 3 1700000000"]);
     let (told, sends) =
         Peer::new(Script::Receipts).await.run(&["-", "--prefix", "p"], Cursor::new(input)).await;
-    assert_eq!(told.unwrap().as_deref(), Some("taken 3 of 3"));
+    assert_eq!(told.unwrap().as_deref(), Some("accepted 3 of 3"));
     assert_eq!(sends[0].body, "p.a 1 1700000001\np.b 2 1700000000");
 }
 
 /// The producer may have died while it wrote `requests 12345`.
 #[tokio::test]
-async fn an_unfinished_last_line_is_refused() {
+async fn an_unfinished_last_line_is_rejected() {
     let input = "a 1 1700000001\nrequests 123";
     let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
     let error = told.unwrap_err().to_string();
@@ -224,35 +224,35 @@ async fn an_unfinished_last_line_is_refused() {
 async fn a_last_line_like_the_others_needs_no_line_end() {
     for input in ["a 1\nb 2", "a 1 1700000000\nb 2 1700000000"] {
         let (told, _) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
-        assert_eq!(told.unwrap().as_deref(), Some("taken 2 of 2"));
+        assert_eq!(told.unwrap().as_deref(), Some("accepted 2 of 2"));
     }
 }
 
 #[tokio::test]
-async fn refused_lines_are_counted_and_the_others_are_sent() {
+async fn rejected_lines_are_counted_and_the_others_are_sent() {
     let input = "a 1 1700000001\nb x 1\nc\nd nan 1700000001\ne 5 1700000005\n";
     let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
     let error = told.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "taken 2 of 5, left out 1 nan, refused 2 (fields 1, value 1), first \"b x 1\""
+        "accepted 2 of 5, skipped 1 nan, rejected 2 (fields 1, value 1), first \"b x 1\""
     );
     assert_eq!(sends[0].body, "a 1 1700000001\ne 5 1700000005");
     let (told, _) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new("a nan\nb 1\n")).await;
-    assert_eq!(told.unwrap().as_deref(), Some("taken 1 of 2, left out 1 nan"));
+    assert_eq!(told.unwrap().as_deref(), Some("accepted 1 of 2, skipped 1 nan"));
     let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], io::empty()).await;
-    assert_eq!((told.unwrap().as_deref(), sends.len()), (Some("taken 0 of 0"), 0));
+    assert_eq!((told.unwrap().as_deref(), sends.len()), (Some("accepted 0 of 0"), 0));
 }
 
 #[tokio::test]
-async fn lines_that_the_agent_refuses_are_reported() {
+async fn lines_that_the_agent_rejects_are_reported() {
     let (told, _) = Peer::new(Script::Refuses).await.run(&["a", "1"], io::empty()).await;
     let error = told.unwrap_err().to_string();
-    assert!(error.contains("refused the metric; `packetboat spool dead-letters`"), "{error}");
+    assert!(error.contains("rejected the metric; run `packetboat spool dead-letters`"), "{error}");
     let input = Cursor::new("a 1 1700000001\nb 1 1700000001\nc\n");
     let (told, _) = Peer::new(Script::Refuses).await.run(&["-"], input).await;
     let error = told.unwrap_err().to_string();
-    let expected = "taken 1 of 3, refused 1 by the agent (`packetboat spool dead-letters` on its host shows why), refused 1 ";
+    let expected = "accepted 1 of 3, 1 rejected by the agent (see `packetboat spool dead-letters` on its host), rejected 1 ";
     assert!(error.starts_with(expected), "{error}");
 }
 
@@ -261,7 +261,7 @@ async fn a_long_stream_is_sent_in_batches_whose_receipts_are_pipelined() {
     let lines: String =
         (0..200_000).map(|line| format!("some.metric.name{line} {line} 1700000000\n")).collect();
     let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(lines.clone())).await;
-    assert_eq!(told.unwrap().as_deref(), Some("taken 200000 of 200000"));
+    assert_eq!(told.unwrap().as_deref(), Some("accepted 200000 of 200000"));
     assert!(sends.iter().all(|send| send.body.len() <= 64 * 1024));
     assert!(sends.len() < 300, "{} SENDs", sends.len());
     let sent: String = sends.iter().map(|send| send.body.clone() + "\n").collect();
@@ -269,22 +269,22 @@ async fn a_long_stream_is_sent_in_batches_whose_receipts_are_pipelined() {
 }
 
 #[tokio::test]
-async fn a_lost_session_reports_how_many_lines_were_taken() {
+async fn a_lost_session_reports_how_many_lines_were_accepted() {
     let lines: String = (0..50_000).map(|line| format!("m{line} 1 1700000000\n")).collect();
     for script in [Script::Error(2), Script::HangUp(2)] {
         let (told, sends) = Peer::new(script).await.run(&["-"], Cursor::new(lines.clone())).await;
         let receipted: usize = sends[..2].iter().map(|send| send.body.lines().count()).sum();
         let error = told.unwrap_err().to_string();
-        assert!(error.starts_with(&format!("taken {receipted} of ")), "{error}");
+        assert!(error.starts_with(&format!("accepted {receipted} of ")), "{error}");
     }
     let (told, _) =
         Peer::new(Script::Silence).await.run(&["-", "--timeout", "100ms"], Cursor::new(lines)).await;
     let error = told.unwrap_err().to_string();
-    assert!(error.starts_with("taken 0 of ") && error.contains("no receipt"), "{error}");
+    assert!(error.starts_with("accepted 0 of ") && error.contains("no receipt"), "{error}");
 }
 
 #[tokio::test]
-async fn a_read_error_is_reported_after_the_lines_before_it_are_taken() {
+async fn a_read_error_is_reported_after_the_lines_before_it_are_accepted() {
     struct FailingInput(bool);
     impl io::Read for FailingInput {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -296,7 +296,10 @@ async fn a_read_error_is_reported_after_the_lines_before_it_are_taken() {
         }
     }
     let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], FailingInput(false)).await;
-    assert_eq!(told.unwrap_err().to_string(), "taken 1 of 1: cannot read standard input: the disk is gone");
+    assert_eq!(
+        told.unwrap_err().to_string(),
+        "accepted 1 of 1: cannot read standard input: the disk is gone"
+    );
     assert_eq!(sends[0].body, "a 1 1700000001");
 }
 
@@ -338,7 +341,7 @@ fn options_may_appear_anywhere() {
 }
 
 #[test]
-fn the_parser_rejects_wrong_arguments() {
+fn the_parser_rejects_invalid_arguments() {
     for words in [
         &[][..],
         &["a", "1", "--prefix", "b c"],

@@ -1,5 +1,5 @@
-//! `packetboat spool move`, `retry` and `discard`: they change the content of a spool. The running agent
-//! makes the change. If no agent runs, the command opens the spool itself.
+//! `packetboat spool move`, `retry` and `discard`: commands that modify a spool. A running agent applies the change
+//! itself. If the agent is stopped, the command opens the spool directly.
 
 use std::fs;
 use std::io::{self, Write};
@@ -26,20 +26,20 @@ use crate::node::control::Request;
 use crate::spool::{Change, ChangeAction, Inspection, OpenError, Selection, Spool, SpoolHandle, Touched};
 use crate::status::losses::range;
 
-/// A move that lacks room is tried again after this time.
+/// Retry interval for a move that is waiting for free space.
 const ROOM_WAIT: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct MoveArguments {
     #[command(flatten)]
     spool: SpoolArguments,
-    /// The link that has the batches now
+    /// The source link
     #[arg(long, value_name = "LINK")]
     from: String,
-    /// The link or the ring that is to send them; its `match` and its rules do not apply
+    /// The destination link or ring; its `match` and rules are not applied
     #[arg(long, value_name = "LINK")]
     to: String,
-    /// Only say what would be moved
+    /// Show what would be moved, without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -48,10 +48,10 @@ pub(in crate::cli) struct MoveArguments {
 pub(in crate::cli) struct RetryArguments {
     #[command(flatten)]
     spool: SpoolArguments,
-    /// Only batches of this link
+    /// Retry only batches for this link
     #[arg(long)]
     link: Option<String>,
-    /// Only say what would be sent again
+    /// Show what would be retried, without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -60,16 +60,16 @@ pub(in crate::cli) struct RetryArguments {
 pub(in crate::cli) struct DiscardArguments {
     #[command(flatten)]
     spool: SpoolArguments,
-    /// Discard batches that wait to be sent, instead of those that are set aside
+    /// Discard queued batches instead of set-aside batches
     #[arg(long)]
     waiting: bool,
-    /// Only batches of this link
+    /// Discard only batches for this link
     #[arg(long)]
     link: Option<String>,
-    /// Only batches that were accepted longer ago than this, such as 30m or 6h
+    /// Discard only batches accepted more than this long ago, such as 30m or 6h
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     older_than: Option<Duration>,
-    /// Only say what would be discarded
+    /// Show what would be discarded, without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -82,7 +82,7 @@ impl MoveArguments {
             set_aside: true,
             ..Selection::default()
         };
-        let outcome = format!("go to link {}", self.to);
+        let outcome = format!("to be moved to link {}", self.to);
         let action = ChangeAction::MoveTo(self.to.clone());
         run(&self.spool, &Change { selection, action, is_dry_run: self.dry_run }, &outcome)
     }
@@ -94,7 +94,7 @@ impl RetryArguments {
         run(
             &self.spool,
             &Change { selection, action: ChangeAction::Retry, is_dry_run: self.dry_run },
-            "are sent again",
+            "to be retried",
         )
     }
 }
@@ -107,7 +107,7 @@ impl DiscardArguments {
         run(
             &self.spool,
             &Change { selection, action: ChangeAction::Discard, is_dry_run: self.dry_run },
-            "are discarded",
+            "to be discarded",
         )
     }
 }
@@ -136,8 +136,8 @@ pub(super) fn change_any(spool: &SpoolArguments, change: &Change, outcome: &str)
         // The other changes select from a backlog, which may drain in the meantime.
         if matches!(change.action, ChangeAction::Replay { .. }) && lines < announced {
             bail!(
-                "only {} of {} metrics were replayed. The others were damaged, had expired, or were evicted because new metrics \
-                 needed the space: check `packetboat outages`, and the link's `hold` and the spool's `max_size`",
+                "only {} of {} metrics were replayed. The rest were corrupt, expired, or evicted to free space for \
+                 new metrics; check `packetboat outages`, the link's `hold` and the spool's `max_size`",
                 grouped(lines),
                 grouped(announced)
             );
@@ -147,7 +147,7 @@ pub(super) fn change_any(spool: &SpoolArguments, change: &Change, outcome: &str)
     Ok(true)
 }
 
-/// Asks for `change` until nothing of it is left. Returns the number of lines that it has touched.
+/// Repeats `change` until it is complete. Returns the number of lines affected.
 fn finish(dir: &Path, change: &Change, out: &mut impl Write) -> Result<u64> {
     let (mut lines, mut has_waited) = (0, false);
     loop {
@@ -159,7 +159,7 @@ fn finish(dir: &Path, change: &Change, out: &mut impl Write) -> Result<u64> {
         if !std::mem::replace(&mut has_waited, true) {
             writeln!(
                 out,
-                "the spool or the link has little room, so the rest moves as the stores drain; Ctrl-C leaves it where it is"
+                "the spool or link is low on space; the rest will move as the shards drain. Press Ctrl-C to leave it in place"
             )?;
         }
         block_on(async { sleep(ROOM_WAIT).await })?;
@@ -180,23 +180,26 @@ pub(super) fn ask(dir: &Path, change: &Change) -> Result<Vec<Touched>> {
     }
 }
 
-/// Returns the answer of the running agent, or `None` if no agent runs.
+/// Returns the agent's response, or `None` if it is not running.
 pub(in crate::cli) fn ask_agent<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<Option<T>> {
     answer_of(dir, control::ask(dir, request))
 }
 
-/// Says in words why the agent of `dir` was `asked` in vain.
+/// Converts the result of a control request to the agent of `dir`, adding a readable message on failure.
 pub(in crate::cli) fn answer_of<T>(dir: &Path, asked: control::Asked<T>) -> Result<Option<T>> {
     match asked {
         Ok(answer) => answer.transpose().map_err(anyhow::Error::msg),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            bail!("only root and the agent's own user may ask the agent of {}", dir.display())
+            bail!(
+                "permission denied: only root and the agent's user can access the agent for {}",
+                dir.display()
+            )
         }
-        Err(error) => Err(error).with_context(|| format!("cannot ask the agent of {}", dir.display())),
+        Err(error) => Err(error).with_context(|| format!("cannot query the agent for {}", dir.display())),
     }
 }
 
-/// Opens the spool of an agent that does not run, and makes the change as the agent would.
+/// Opens the spool of a stopped agent and applies the change as the agent would.
 fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
     // The agent cannot open files that another user creates in its spool. The next step reports a missing
     // spool.
@@ -204,14 +207,14 @@ fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
         && database.uid() != geteuid().as_raw()
     {
         bail!(
-            "the agent of {} is not running, and its spool belongs to another user: run the command as that \
-             user, with sudo -u '#{}'",
+            "the agent for {} is not running, and its spool belongs to another user: run the command as that user \
+             with sudo -u '#{}'",
             dir.display(),
             database.uid()
         );
     }
     if change.is_dry_run {
-        // The owner of a spool would migrate it.
+        // Open read-only, because opening the spool as its owner would migrate the schema.
         return Ok(Inspection::open(dir)?.dry_run(change)?);
     }
     let config = Inspection::open(dir)?.config()?;
@@ -219,7 +222,7 @@ fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
     let spool = match Spool::open(config, clock.now()) {
         Err(OpenError::Owned { pid, .. }) => {
             bail!(
-                "process {pid} has the spool {} and does not answer yet: run the command again",
+                "process {pid} has locked the spool {} but is not responding yet: run the command again",
                 dir.display()
             )
         }

@@ -1,4 +1,4 @@
-//! `packetboat spool replay`: sends again what the next hop confirmed, for example after Graphite lost its disk.
+//! `packetboat spool replay`: resends metrics that the next hop has confirmed, for example after a Graphite disk loss.
 
 use std::io::{self, Write as _};
 use std::time::{Duration, UNIX_EPOCH};
@@ -16,31 +16,31 @@ use crate::spool::{Change, ChangeAction, Inspection, Selection};
 use crate::status::losses::{day, range};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-const TURN_ON: &str = "give the link `hold: { for: 24h }` in the topology, and reload the agent";
+const TURN_ON: &str = "set `hold: { for: 24h }` on the link in the topology and reload the agent";
 const REMOVED: &str =
-    " (the topology no longer has it: add a link of that name with `hold`, reload, and replay)";
+    " (no longer in the topology: add a link with that name and `hold`, reload, then replay)";
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct ReplayArguments {
     #[command(flatten)]
     spool: SpoolArguments,
-    /// Send what the next hop confirmed from this time on: 09:10 (the last one, in UTC), "2026-12-18 09:10", or 2h
-    /// for two hours ago
+    /// Replay metrics that the next hop confirmed since this time (UTC): 09:10 (the most recent 09:10), "2026-12-18
+    /// 09:10", or 2h for two hours ago
     #[arg(long, value_name = "TIME", value_parser = time)]
     from: Wall,
-    /// Send what it confirmed up to this time, by default now
+    /// Replay metrics confirmed up to this time; defaults to now
     #[arg(long, value_name = "TIME", value_parser = time)]
     to: Option<Wall>,
-    /// Only metrics whose names match, such as 'web.**'
+    /// Replay only metrics whose names match this pattern, such as 'web.**'
     #[arg(long = "match", value_name = "PATTERN", value_parser = Pattern::parse)]
     pattern: Option<Pattern>,
-    /// Only over this link
+    /// Replay only on this link
     #[arg(long)]
     link: Option<String>,
-    /// Also send what an earlier replay has sent since --from
+    /// Include metrics that have already been replayed since --from
     #[arg(long)]
     again: bool,
-    /// Only say what would be sent again
+    /// Show what would be replayed, without sending anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -53,7 +53,7 @@ impl ReplayArguments {
         if to < from {
             let (from, to) = (range(from, from, ""), range(to, to, ""));
             return Err(
-                anyhow::anyhow!("`--from` is {from} UTC, and `--to` is {to}: write the date too").into()
+                anyhow::anyhow!("`--from` ({from} UTC) is after `--to` ({to}); include the date").into()
             );
         }
         let replay = |only_once, is_dry_run| Change {
@@ -70,17 +70,17 @@ impl ReplayArguments {
             Ok(ask(&self.spool.dir, &replay(only_once, true))?.iter().map(|touched| touched.lines).sum())
         };
         let left_out = if self.again { 0 } else { lines(false)?.saturating_sub(lines(true)?) };
-        let is_sent = change_any(&self.spool, &replay(!self.again, self.dry_run), "are sent again")?;
+        let is_sent = change_any(&self.spool, &replay(!self.again, self.dry_run), "to be replayed")?;
         if left_out > 0 {
-            let why = "an earlier replay has sent them; to send them once more, add --again";
-            writeln!(io::stdout(), "{} metrics are left out, because {why}", grouped(left_out))?;
+            let why = "they were already replayed; use --again to include them";
+            writeln!(io::stdout(), "skipped {} metrics because {why}", grouped(left_out))?;
         } else if !is_sent {
             self.explain_nothing()?;
         }
         Ok(())
     }
 
-    /// Fails with the reason why there is nothing to send again.
+    /// Returns an error that explains why there is nothing to replay.
     fn explain_nothing(&self) -> Result<()> {
         let spool = Inspection::open(&self.spool.dir)?;
         let is_selected = |name: &str| self.link.as_ref().is_none_or(|link| link == name);
@@ -95,8 +95,8 @@ impl ReplayArguments {
             match links.map(|link| link.backlog.lines.unsigned_abs()).sum() {
                 0 => bail!("{link} hold confirmed metrics: {TURN_ON}"),
                 lines => bail!(
-                    "{link} hold confirmed metrics now; {} metrics still wait, and those of an earlier replay are among \
-                     them. If the link has no `hold`, {TURN_ON}",
+                    "{link} currently hold confirmed metrics; {} metrics are still queued, including any from an \
+                     earlier replay. If the link has no `hold`, {TURN_ON}",
                     grouped(lines)
                 ),
             }
@@ -104,19 +104,19 @@ impl ReplayArguments {
         let held = held.iter().map(|held| {
             let remedy = if held.is_declared { "" } else { REMOVED };
             format!(
-                "link {} holds what was confirmed {} UTC{remedy}",
+                "link {} holds metrics confirmed {} UTC{remedy}",
                 held.link,
                 range(held.confirmed.first, held.confirmed.last, "")
             )
         });
-        bail!("there is nothing of that time to send again; {}", held.collect::<Vec<_>>().join(", "));
+        bail!("nothing to replay in that time range; {}", held.collect::<Vec<_>>().join(", "));
     }
 }
 
-/// Parses a time.
+/// Parses the value of `--from` or `--to`.
 fn time(text: &str) -> Result<Wall, &'static str> {
     parse_time(text, Clock::system().now())
-        .ok_or("write a time in UTC, such as 09:10 or \"2026-12-18 09:10\", or a time ago, such as 2h")
+        .ok_or("expected a UTC time such as 09:10 or \"2026-12-18 09:10\", or a duration such as 2h for two hours ago")
 }
 
 fn parse_time(text: &str, now: Wall) -> Option<Wall> {
@@ -128,7 +128,7 @@ fn parse_time(text: &str, now: Wall) -> Option<Wall> {
     let parsed = humantime::parse_rfc3339_weak(&dated);
     let at = parsed.or_else(|_| humantime::parse_rfc3339_weak(&format!("{dated}:00"))).ok()?;
     let at = Wall::EPOCH + at.duration_since(UNIX_EPOCH).ok()?;
-    // A time of day that is still to come was yesterday.
+    // A time of day later than now refers to yesterday.
     Some(if is_time_of_day && at > now { at - DAY } else { at })
 }
 

@@ -1,4 +1,4 @@
-//! `packetboat status --check`: the worst problem in one line, and the exit status of a Nagios plugin.
+//! `packetboat status --check`: a Nagios plugin that reports the most severe problem in its first line and exit code.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -9,14 +9,14 @@ use crate::status::NodeKind;
 use crate::status::problems::{Problem, Severity};
 use crate::survey::overview::{Overview, named};
 
-/// The states of a plugin, with their exit status.
+/// The Nagios plugin states and their exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "UPPERCASE")]
 pub(in crate::cli) enum State {
     Ok = 0,
     Warning = 1,
     Critical = 2,
-    /// The check itself has failed, or cannot see a site.
+    /// The check itself failed, or the state of a site is unknown.
     Unknown = 3,
 }
 
@@ -28,12 +28,13 @@ pub(in crate::cli) struct Verdict {
 }
 
 impl Verdict {
-    /// A verdict without figures.
+    /// Creates a result without performance data.
     pub(in crate::cli) fn new(state: State, text: impl Display) -> Self {
         Self { state, text: format!("PACKETBOAT {state} - {}\n", plain(text)) }
     }
 
-    /// The verdict on `what`, which has these `problems`, worst first. They follow the first line with their remedies.
+    /// Creates the result for `what` from its `problems`, which must be sorted most severe first. The problems and
+    /// their remedies are listed below the summary line.
     pub(super) fn of<'a>(
         what: &str,
         problems: impl Iterator<Item = &'a Problem>,
@@ -41,7 +42,7 @@ impl Verdict {
     ) -> Self {
         let urgent = Vec::from_iter(problems.filter(|problem| problem.severity != Severity::Info));
         let (state, summary) = match urgent.first() {
-            None => (State::Ok, "no problem".to_owned()),
+            None => (State::Ok, "no problems".to_owned()),
             Some(Problem { severity, subject, text, .. }) => (
                 if *severity == Severity::Critical { State::Critical } else { State::Warning },
                 format!("{subject}: {text}"),
@@ -58,13 +59,13 @@ impl Verdict {
         Self { state, text }
     }
 
-    /// The verdict on a whole mesh. It is OK only if there is evidence for every agent.
+    /// Creates the result for a whole mesh. It is OK only if the state of every agent is known.
     pub(super) fn of_mesh(Overview { mesh, problems, nodes, .. }: &Overview) -> Self {
         let agents = nodes.iter().filter(|node| node.kind == NodeKind::Agent);
         let unseen =
             Vec::from_iter(agents.clone().filter(|agent| agent.is_unseen()).map(|agent| &agent.name));
         if problems.is_empty() && nodes.iter().all(|node| !node.answers) {
-            return Self::new(State::Unknown, "no node can be asked from here");
+            return Self::new(State::Unknown, "no node is reachable from this host");
         }
         if problems.is_empty() && !unseen.is_empty() {
             return Self::new(
@@ -82,13 +83,13 @@ impl Verdict {
     }
 
     pub(in crate::cli) fn print(&self) -> ExitCode {
-        // If standard output is closed, the exit status still tells the state.
+        // If standard output is closed, the exit status still reports the state.
         drop(io::stdout().write_all(self.text.as_bytes()));
         ExitCode::from(self.state as u8)
     }
 }
 
-/// Nagios reads figures behind each bar.
+/// Escapes text for plugin output. Nagios treats anything after a `|` as performance data.
 fn plain(text: impl Display) -> String {
     OneLine(text).to_string().replace('|', "¦")
 }
@@ -99,7 +100,7 @@ mod tests {
 
     fn verdict(severities: &[Severity]) -> Verdict {
         let problem =
-            |&severity| Problem::new(severity, "link eu".into(), "a|b".to_owned(), "mend\nit".to_owned());
+            |&severity| Problem::new(severity, "link eu".into(), "a|b".to_owned(), "fix\nit".to_owned());
         Verdict::of("agent edge", Vec::from_iter(severities.iter().map(problem)).iter(), Some(7))
     }
 
@@ -107,12 +108,12 @@ mod tests {
     fn the_worst_problem_decides() {
         assert_eq!(
             verdict(&[Severity::Info]).text,
-            "PACKETBOAT OK - agent edge: no problem | problems=0;;;0 waiting=7;;;0\n"
+            "PACKETBOAT OK - agent edge: no problems | problems=0;;;0 waiting=7;;;0\n"
         );
         assert_eq!(verdict(&[Severity::Critical, Severity::Warning]).state, State::Critical);
         assert_eq!(
             verdict(&[Severity::Warning, Severity::Info]).text,
-            "PACKETBOAT WARNING - agent edge: link eu: a¦b | problems=1;;;0 waiting=7;;;0\nlink eu: a¦b; remedy: mend\\nit\n"
+            "PACKETBOAT WARNING - agent edge: link eu: a¦b | problems=1;;;0 waiting=7;;;0\nlink eu: a¦b; remedy: fix\\nit\n"
         );
     }
 }

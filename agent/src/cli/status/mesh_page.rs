@@ -1,4 +1,4 @@
-//! The page of a whole mesh: the problems with their remedies, worst first, then one table with all nodes.
+//! Renders the mesh status: problems and remedies, most severe first, followed by a table of all nodes.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +17,9 @@ use crate::survey::overview::{Level, NodeShown, Overview};
 pub(super) struct MeshStatus {
     pub(super) mesh: String,
     pub(super) now_ms: Wall,
-    /// The nodes that answered. Only `--json` needs them.
+    /// The nodes that responded. Only `--json` needs them.
     pub(super) nodes: BTreeMap<String, Status>,
-    /// Why the others did not answer.
+    /// The error for each node that did not respond.
     pub(super) unreachable: BTreeMap<String, String>,
     pub(super) overview: Overview,
 }
@@ -29,7 +29,7 @@ impl MeshStatus {
         let Overview { mesh, now_ms: now, problems, nodes, .. } = &self.overview;
         let all = nodes.iter().filter(|node| node.kind != NodeKind::Broker).count();
         let answered = all - self.unreachable.len();
-        let title = format!("mesh {mesh}, at {} UTC: {answered} of {all} nodes answer", minute(*now));
+        let title = format!("mesh {mesh}, at {} UTC: {answered} of {all} nodes responding", minute(*now));
         let mut page = screen.title(&title);
         for found in problems {
             page += &problem_paragraphs(&found.problem, *now, screen);
@@ -60,7 +60,7 @@ fn row(node: &NodeShown, now: Wall) -> Vec<Cell> {
         )
     });
     let complete = node.complete.first();
-    // A problem tells better why metrics are late.
+    // If the node has a problem, that is the better explanation for late metrics.
     let waits_for = complete.and_then(|it| it.waits_for.clone()).filter(|_| node.level > Level::Warning);
     let what = std::iter::once(node.what.clone()).filter(|what| !what.is_empty());
     let what: Vec<_> = what.chain(queues).chain(waits_for).collect();

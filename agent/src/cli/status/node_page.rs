@@ -1,4 +1,4 @@
-//! The page of one node: its problems, then its figures.
+//! Renders the status of one node: its problems, followed by its statistics.
 
 use std::cmp::Reverse;
 use std::fmt::Write as _;
@@ -23,19 +23,19 @@ use crate::watermark::{CompleteShown, LATE_AFTER};
 const LINK_HEAD: [&str; 10] =
     ["LINK", "STATE", "WAITING", "OLDEST", "DRAIN", "RATE/S", "DELIVERED", "SET ASIDE", "HELD", "IN FLIGHT"];
 
-/// Nobody needs to know how many more days a spool holds.
+/// Spool capacity above this many seconds is shown as "more than" this value.
 const HOLDS_SHOWN_MAX: u64 = 30 * 24 * 3600;
 
-/// The page has so many clients with their series, and as many prefixes.
+/// Number of clients, and of prefixes, in the cardinality table.
 const TALLIES_SHOWN: usize = 3;
 
-/// The page has the times of so many origins, the earliest ones.
+/// Number of origins in the watermark table, oldest watermark first.
 const ORIGINS_SHOWN: usize = 10;
 
-/// The head of a table, and its rows.
+/// The column headings and rows of a table.
 type Table = (&'static [&'static str], Vec<Vec<Cell>>);
 
-/// Formats everything that a node knows about itself.
+/// Formats the full status of a node.
 pub(in crate::cli) fn node_page(status: &Status, screen: &Screen) -> String {
     let Status { kind, name, mesh, version, revision, now_ms: now, .. } = status;
     let revision = revision.as_ref().map(|revision| format!(" ({revision})")).unwrap_or_default();
@@ -43,7 +43,7 @@ pub(in crate::cli) fn node_page(status: &Status, screen: &Screen) -> String {
         format!("{kind} {name} of mesh {mesh}, packetboat {version}{revision}, at {} UTC", minute(*now));
     let mut page = screen.title(&OneLine(title).to_string());
     if status.problems.is_empty() {
-        page += &screen.paragraph((Tone::Good, "OK"), "nothing is wrong");
+        page += &screen.paragraph((Tone::Good, "OK"), "no problems");
     }
     for problem in &status.problems {
         page += &problem_paragraphs(problem, *now, screen);
@@ -62,7 +62,7 @@ pub(in crate::cli) fn node_page(status: &Status, screen: &Screen) -> String {
     page + &facts(status, screen)
 }
 
-/// Formats a problem, and below it the remedy.
+/// Formats a problem with its remedy below it.
 pub(in crate::cli) fn problem_paragraphs(problem: &Problem, now: Wall, screen: &Screen) -> String {
     let label = match problem.severity {
         Severity::Critical => (Tone::Bad, "CRITICAL"),
@@ -95,7 +95,7 @@ fn dialled_link(link: &LinkShown, report: Option<&LinkReport>, now: Wall) -> Vec
     let state = Cell::text(format!("{} {}", link.state, age(now, link.since_ms))).tone(tone);
     let rate = Cell::number(format!("{:.0}", link.confirmed_per_second.max(0.0)));
     let Some(report) = report else {
-        // The metrics wait at the other end, or nowhere.
+        // This link has no local backlog. Any queued metrics are at the remote end.
         let (none, in_flight) = (Cell::default, number(link.in_flight_batches as u64));
         let name = Cell::text(&link.name);
         let delivered = number(link.confirmed_lines);
@@ -104,7 +104,7 @@ fn dialled_link(link: &LinkShown, report: Option<&LinkReport>, now: Wall) -> Vec
     backlog(report, state, link.drain_seconds, rate, now)
 }
 
-/// A backlog that others fetch, or whose link is gone from the topology.
+/// Returns the row for a backlog that is served to subscribers, or whose link was removed from the topology.
 fn other_backlog(report: &LinkReport, status: &Status) -> Vec<Cell> {
     let state = match report.is_configured {
         true => Cell::text("served"),
@@ -131,7 +131,7 @@ fn backlog(report: &LinkReport, state: Cell, drain_seconds: Option<u64>, rate: C
     ]
 }
 
-/// Up to when the databases of this node are complete.
+/// The watermarks of this node's databases.
 fn complete(status: &Status) -> Table {
     let mut times = Vec::from_iter(&status.complete);
     times.sort_by_key(|time| time.until_ms);
@@ -145,7 +145,7 @@ fn complete(status: &Status) -> Table {
     )
 }
 
-/// The age of a time up to which a database is complete.
+/// Formats the age of a watermark.
 pub(super) fn complete_until(until: Option<Wall>, now: Wall) -> Cell {
     match until {
         None => Cell::number("unknown").tone(Tone::Faint),
@@ -183,7 +183,7 @@ fn neighbours(status: &Status) -> Table {
     )
 }
 
-/// The producers that have sent most in the last minutes.
+/// The top producers over the last few minutes.
 fn producers(status: &Status) -> Table {
     let row = |it: &ProducerShown| {
         let digits = usize::from(it.metrics_per_second < 10.0);
@@ -198,7 +198,7 @@ fn producers(status: &Status) -> Table {
     (&["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"], status.producers.iter().map(row).collect())
 }
 
-/// The clients and the prefixes that grow most or have most series.
+/// The clients and prefixes with the highest or fastest-growing cardinality.
 fn series(status: &Status) -> Table {
     let row = |kind: &str, it: &TallyShown| {
         let new = if it.new_series > 0 { number(it.new_series.into()) } else { Cell::default() };
@@ -210,7 +210,7 @@ fn series(status: &Status) -> Table {
     (&["SERIES OF", "COUNT", "NEW", "MOST UNDER"], clients.chain(prefixes).collect())
 }
 
-/// The rules that have taken most metrics.
+/// The rules that matched the most metrics.
 fn rules(status: &Status) -> Table {
     let mut rules: Vec<_> = status.rules.iter().collect();
     rules.sort_by_key(|it| Reverse(it.metrics));
@@ -230,7 +230,7 @@ fn facts(status: &Status, screen: &Screen) -> String {
     if let Some(seconds) = forecast.holds_seconds.filter(|_| status.kind != NodeKind::Consumer) {
         let more = if seconds > HOLDS_SHOWN_MAX { "more than " } else { "" };
         let holds = seconds_shown(seconds.min(HOLDS_SHOWN_MAX));
-        _ = write!(text, "; it holds {more}{holds} of metrics at today's rate");
+        _ = write!(text, "; capacity is {more}{holds} at the last day's rate");
     }
     let mut page = screen.paragraph((Tone::Faint, "spool"), &text);
     if spool.rejects > 0 {
@@ -375,14 +375,14 @@ mod tests {
         SENDS MOST  INPUT  RATE/S  SHARE  SUCH AS
         10.0.0.7    stomp    1234    42%  web.load
 
-        spool     2.0 GiB of 4.0 GiB used, full in 5h; it holds 13h of metrics at today's rate
+        spool     2.0 GiB of 4.0 GiB used, full in 5h; capacity is 13h at the last day's rate
                   3 dead letters: `packetboat spool dead-letters --dir /spool`
         inputs    stomp 1s ago
         ");
     }
 
     #[test]
-    fn a_healthy_consumer_shows_its_figures() {
+    fn a_healthy_consumer_shows_its_statistics() {
         let link = LinkShown {
             confirmed_lines: 1234,
             confirmed_per_second: 61.7,
@@ -393,7 +393,7 @@ mod tests {
         insta::assert_snapshot!(node_page(&status, &Screen::default()), @r"
         consumer us-east of mesh acme, packetboat 0.1.0, at 2026-12-17 07:02 UTC
 
-        OK        nothing is wrong
+        OK        no problems
 
         LINK  STATE  RATE/S  DELIVERED  IN FLIGHT
         eu    up 2h      62      1,234          3

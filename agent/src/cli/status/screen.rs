@@ -1,4 +1,4 @@
-//! Formats pages: with colours, separators and wrapped lines on a terminal, as plain text elsewhere.
+//! Text layout for command output: colours, separators and line wrapping on a terminal, plain text otherwise.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal};
@@ -8,18 +8,18 @@ use rustix::termios::tcgetwinsize;
 
 use crate::cli::one_line::OneLine;
 
-/// The room for the label of a paragraph.
+/// Width of a paragraph label.
 const INDENT: usize = 10;
 
-/// The place where a page is shown.
+/// The capabilities of the output device.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::cli) struct Screen {
-    /// The columns and rows of the terminal. `None` if it is none.
+    /// The terminal size as (columns, rows), or `None` if the output is not a terminal.
     pub(in crate::cli) size: Option<(usize, usize)>,
     pub(in crate::cli) is_coloured: bool,
 }
 
-/// The look of a text.
+/// A text style.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::cli) enum Tone {
     #[default]
@@ -40,7 +40,7 @@ pub(in crate::cli) struct Cell {
 }
 
 impl Screen {
-    /// The terminal of standard output, if it is one.
+    /// Detects the capabilities of standard output.
     pub(in crate::cli) fn of_stdout() -> Self {
         let stdout = io::stdout();
         if !stdout.is_terminal() {
@@ -66,13 +66,13 @@ impl Screen {
         format!("{style}{text}{style:#}")
     }
 
-    /// The title of a page, and the line below it.
+    /// Formats a title followed by a separator.
     pub(in crate::cli) fn title(&self, text: &str) -> String {
         let lines = wrapped(text, self.size.map_or(usize::MAX, |(columns, _)| columns));
         lines.iter().map(|line| self.paint(Tone::Strong, line) + "\n").chain([self.separator()]).collect()
     }
 
-    /// The line between two parts of a page.
+    /// Returns the line that separates two sections.
     pub(in crate::cli) fn separator(&self) -> String {
         match self.size {
             Some((columns, _)) => self.paint(Tone::Faint, &"\u{2500}".repeat(columns)) + "\n",
@@ -80,8 +80,8 @@ impl Screen {
         }
     }
 
-    /// A text behind a label. Further lines are indented, too. A command between backticks stays on one line, so that
-    /// it can be copied.
+    /// Formats a labelled paragraph with a hanging indent. A command in backticks is never wrapped, so it can be
+    /// copied.
     pub(in crate::cli) fn paragraph(&self, (tone, label): (Tone, &str), text: &str) -> String {
         let room = self.size.map_or(usize::MAX, |(columns, _)| columns.saturating_sub(INDENT).max(20));
         let mut page = self.paint(tone, &format!("{label:<INDENT$}"));
@@ -95,7 +95,7 @@ impl Screen {
         page
     }
 
-    /// Highlights the commands between backticks. The backticks themselves are shown only without colours.
+    /// Highlights commands in backticks. The backticks are kept only if colours are disabled.
     fn with_commands(&self, line: &str) -> String {
         if !self.is_coloured {
             return line.to_owned();
@@ -104,7 +104,7 @@ impl Screen {
         parts.map(|(number, part)| self.paint([Tone::Plain, Tone::Strong][number % 2], part)).collect()
     }
 
-    /// A table. Columns without any content are left out. On a terminal the last column is cut at its edge.
+    /// Formats a table, omitting empty columns. On a terminal, the last column is truncated to fit.
     pub(in crate::cli) fn table(&self, head: &[&str], rows: &[Vec<Cell>]) -> String {
         let column = |at: usize| rows.iter().filter_map(move |row| row.get(at));
         let title = |(at, text): (usize, &&str)| Cell {
@@ -120,7 +120,7 @@ impl Screen {
         lines.map(|line| line.trim_end().to_owned() + "\n").collect()
     }
 
-    /// A row of a table. `used` has the columns to show, with their widths.
+    /// Formats one row. `used` lists the visible columns and their widths.
     fn row(&self, row: &[Cell], used: &[(usize, usize)]) -> String {
         let (mut line, mut taken) = (String::new(), 0);
         for (place, &(at, width)) in used.iter().enumerate() {
@@ -139,17 +139,17 @@ impl Screen {
         line
     }
 
-    /// Replaces the content of the terminal by `page`, as far as it fits. Elsewhere, appends it.
+    /// Returns output that redraws the terminal with as much of `page` as fits. Without a terminal, it appends `page`.
     pub(in crate::cli) fn replace(&self, page: &str) -> String {
         let Some((_, rows)) = self.size else { return format!("{page}\n") };
         let lines: Vec<&str> = page.lines().take(rows.saturating_sub(1)).collect();
-        // A line is erased first: after a line of the full width, that would take its last character.
+        // Erase each line before writing it. Erasing after a full-width line would delete its last character.
         format!("\x1b[H\x1b[K{}\n\x1b[J", lines.join("\n\x1b[K"))
     }
 }
 
 impl Cell {
-    /// A cell with a text, which may come from a stranger.
+    /// Creates a text cell. The text may be untrusted, so it is escaped.
     pub(in crate::cli) fn text(text: impl Display) -> Self {
         Self { text: OneLine(text).to_string(), ..Self::default() }
     }
@@ -174,7 +174,7 @@ fn cut(text: &str, room: usize) -> String {
     text.chars().take(room.saturating_sub(3)).chain("...".chars()).collect()
 }
 
-/// Breaks `text` into lines of at most `room` characters, but not inside of a command.
+/// Wraps `text` at `room` characters, but never inside backticks.
 fn wrapped(text: &str, room: usize) -> Vec<String> {
     let mut is_command = false;
     let words = text.split(|character| {

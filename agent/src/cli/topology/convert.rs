@@ -1,4 +1,4 @@
-//! `packetboat topology convert`: translates the configuration of a Graphite relay.
+//! `packetboat topology convert`: converts a Graphite relay configuration to a topology.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -15,24 +15,25 @@ use super::init;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct ConvertArguments {
-    /// The configuration of carbon-c-relay or carbon-relay-ng, or carbon's carbon.conf or relay-rules.conf
+    /// The configuration file of carbon-c-relay, carbon-relay-ng or carbon-relay (carbon.conf or relay-rules.conf)
     file: PathBuf,
-    /// The name of the agent
+    /// The agent name
     #[arg(long, value_name = "NAME", value_parser = parse_name, default_value = init::AGENT)]
     agent: String,
-    /// The name of the mesh
+    /// The mesh name
     #[arg(long, value_name = "NAME", value_parser = parse_name, default_value = init::MESH)]
     mesh: String,
-    /// The file to write; `-` prints the topology instead
+    /// The output file, or `-` for standard output
     #[arg(short, long, value_name = "FILE", default_value = "-")]
     output: PathBuf,
-    /// Replace the file if it exists, and keep a copy. The unchanged example of the package needs no --force
+    /// Overwrite an existing file, keeping a backup. Not needed for the unmodified example from the package
     #[arg(long)]
     force: bool,
-    /// Compare where the relay and the topology send each name of this file, and print the differences in place of the topology; `-` reads standard input
+    /// Compare how the relay and the topology route the metric names in this file (`-` for standard input), and print
+    /// the differences instead of the topology
     #[arg(long, value_name = "NAMES")]
     verify: Option<PathBuf>,
-    /// Verify this topology, which you may have edited, in place of a new one
+    /// Verify this existing topology, for example after editing it, instead of a newly generated one
     #[arg(long, value_name = "FILE", requires = "verify", conflicts_with = "output")]
     against: Option<PathBuf>,
 }
@@ -45,7 +46,7 @@ pub(super) fn run(arguments: &ConvertArguments) -> Result<()> {
     converted.notes.iter().try_for_each(|note| writeln!(io::stderr(), "{note}"))?;
     let relay = converted.relay;
     let text = converted.text.as_deref().with_context(|| {
-        format!("nothing was written, because no route of this {relay} has a translation")
+        format!("nothing was written because none of the {relay} routes could be translated")
     })?;
     if let Some(output) = output {
         let old = init::replaceable(&output, *force, None::<&mut init::Questions<io::Empty, io::Sink>>)?;
@@ -61,7 +62,7 @@ pub(super) fn run(arguments: &ConvertArguments) -> Result<()> {
     let missing = converted.notes.iter().filter(|note| note.is_missing).count();
     ensure!(
         missing == 0,
-        "the topology is valid, but differs from this {relay}; mend each line that says `not translated` ({missing})"
+        "the topology is valid but differs from the {relay} configuration; fix the items marked `not translated` ({missing})"
     );
     Ok(())
 }
@@ -81,7 +82,7 @@ fn compare(converted: &Converted, mesh: &Mesh, names: &Path) -> Result<()> {
         .try_for_each(|line| writeln!(io::stdout(), "{line}"))?;
     ensure!(
         verified.differences.is_empty(),
-        "the topology treats some names differently; mend it, and verify it with --against FILE"
+        "the topology handles some names differently from the relay; fix it, then verify it with --against FILE"
     );
     Ok(())
 }
@@ -89,7 +90,7 @@ fn compare(converted: &Converted, mesh: &Mesh, names: &Path) -> Result<()> {
 struct ThisHost;
 
 impl Host for ThisHost {
-    /// Only comments are likely to have another encoding than UTF-8.
+    /// Decodes lossily, because only comments are likely to contain invalid UTF-8.
     fn read(&self, file: &Path) -> io::Result<String> {
         let mut bytes = Vec::new();
         File::open(file)?.take(FILE_SIZE_BYTES_MAX + 1).read_to_end(&mut bytes)?;

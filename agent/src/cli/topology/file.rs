@@ -1,21 +1,21 @@
-//! Replaces a file in one step, so that its readers never see half of it.
+//! Atomic file replacement (write, then rename), so that readers never see a partial file.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
-/// The programs that read these files run as other users. The files hold no secret.
+/// World-readable, because these files contain no secrets and are read by programs running as other users.
 const MODE: u32 = 0o644;
 
-/// Makes `text` the content of `file`. A file that exists keeps its owner and its mode, and a symbolic link stays one.
+/// Replaces the contents of `file` with `text`. Preserves the owner and mode of an existing file, and follows symlinks.
 pub(super) fn replace(file: &Path, text: &str) -> io::Result<()> {
     let old = fs::metadata(file).ok();
     if old.as_ref().is_some_and(|old| !old.is_file()) {
         return Err(io::Error::other("it is not a regular file"));
     }
     let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-    // No pattern such as `*.json` fits this name.
+    // The temporary name must not match globs such as `*.json`.
     let draft = file.with_file_name(format!(".packetboat-{}.tmp", std::process::id()));
     let opened = File::create_new(&draft)?;
     let written = fill(opened, text, old.as_ref()).and_then(|()| fs::rename(&draft, &file));
@@ -28,7 +28,7 @@ pub(super) fn replace(file: &Path, text: &str) -> io::Result<()> {
 
 fn fill(mut draft: File, text: &str, old: Option<&Metadata>) -> io::Result<()> {
     if let Some(old) = old {
-        // Only root may give a file away. Other users keep the group, if they belong to it.
+        // Only root can change the owner. Other users can preserve the group if they belong to it.
         drop(
             fchown(&draft, Some(old.uid()), Some(old.gid()))
                 .or_else(|_| fchown(&draft, None, Some(old.gid()))),

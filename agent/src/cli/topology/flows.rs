@@ -1,4 +1,4 @@
-//! `packetboat topology flows`: lists who must reach whom on which port.
+//! `packetboat topology flows`: lists the network connections that a mesh requires.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -10,12 +10,12 @@ use clap::{Args, ValueEnum};
 use crate::cli::topology::TopologyFile;
 use crate::cli::{Failure, load};
 
-/// nftables accepts no longer comment.
+/// Maximum comment length in nftables.
 const COMMENT_BYTES_MAX: usize = 127;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct FlowsArguments {
-    /// The form of the list. `nftables` looks up the addresses of all hosts
+    /// The output format; `nftables` resolves all host names to IP addresses
     #[arg(long, value_enum, default_value = "table")]
     format: Format,
     #[command(flatten)]
@@ -46,7 +46,7 @@ pub(super) fn run(arguments: &FlowsArguments) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Names the nodes of a connection, or the clients.
+/// Formats the two ends of a connection. A source that is not a node is shown as "clients".
 fn parties(flow: &Flow<'_>) -> String {
     format!("{} -> {}", flow.from.unwrap_or("clients"), flow.to)
 }
@@ -72,7 +72,7 @@ fn table(out: &mut impl Write, flows: &[Flow<'_>]) -> io::Result<()> {
     Ok(())
 }
 
-/// No field can hold a comma or a quote, because the topology allows neither in names and hosts.
+/// Writes CSV without quoting, because the topology allows no commas or quotes in names and hosts.
 fn csv(out: &mut impl Write, flows: &[Flow<'_>]) -> io::Result<()> {
     writeln!(out, "from,from_host,to,to_host,port,protocol,purpose")?;
     for flow in flows {
@@ -96,8 +96,8 @@ fn nftables(
     writeln!(
         out,
         "#!/usr/sbin/nft -f
-# The connections that the mesh {mesh} needs. Add `jump packetboat` to the chains of your firewall that filter them.
-# Answers need a rule of their own there: ct state established,related accept
+# Connections required by mesh {mesh}. Add `jump packetboat` to the firewall chains that filter them.
+# Those chains also need a rule for return traffic: ct state established,related accept
 table inet filter {{
 \tchain packetboat {{
 \t}}
@@ -116,7 +116,7 @@ table inet filter {{
     writeln!(out, "\t}}\n}}")
 }
 
-/// One rule for each IP version. `from` is `None` if the topology does not know the clients.
+/// Returns one rule per IP version. `from` is `None` if the topology does not specify the source host.
 fn rules(flow: &Flow<'_>, from: Option<&[IpAddr]>, to: &[IpAddr]) -> Vec<String> {
     let mut comment = parties(flow);
     comment.truncate(COMMENT_BYTES_MAX);
@@ -141,15 +141,15 @@ fn rules(flow: &Flow<'_>, from: Option<&[IpAddr]>, to: &[IpAddr]) -> Vec<String>
         let hosts =
             [flow.from_host, flow.to_host.as_deref()].into_iter().flatten().collect::<Vec<_>>().join(" or ");
         return vec![format!(
-            "# no rule for {comment}, port {}/{}: no address of {hosts} is known",
+            "# no rule for {comment}, port {}/{}: no known address for {hosts}",
             flow.port, flow.protocol
         )];
     }
     rules
 }
 
-/// The addresses by which others reach a host. Empty if the name cannot be looked up. Debian gives a host's own name an
-/// address on loopback.
+/// Resolves a host name, returning an empty list on failure. Skips loopback addresses, because Debian maps the local
+/// host name to one.
 fn addresses(host: &str) -> Vec<IpAddr> {
     let found =
         (host, 0).to_socket_addrs().map(|found| found.map(|address| address.ip()).collect::<Vec<_>>());
@@ -190,7 +190,7 @@ agents:
         let expected = [
             "ip saddr 10.0.0.1 ip daddr { 10.0.0.3, 10.0.0.4 } tcp dport 61613 accept comment \"us -> mq\"",
             "ip6 saddr 2001:db8::1 ip6 daddr 2001:db8::3 tcp dport 61613 accept comment \"us -> mq\"",
-            "# no rule for eu -> Graphite, port 2003/tcp: no address of eu or gone is known",
+            "# no rule for eu -> Graphite, port 2003/tcp: no known address for eu or gone",
             "# ip saddr ADD_THE_SOURCE ip daddr 10.0.0.2 tcp dport 2003 accept comment \"clients -> eu\"",
             "# ip saddr ADD_THE_SOURCE ip daddr 10.0.0.2 udp dport 2003 accept comment \"clients -> eu\"",
         ];

@@ -1,5 +1,5 @@
-//! `packetboat topology check --node`: checks whether a node can run on this host. It tries everything that the node
-//! will do: read its files, listen on its ports, write its spool, and log in at its upstreams.
+//! `packetboat topology check --node`: preflight checks for running a node on this host. Verifies that the node can
+//! read its files, bind its ports, write its spool and log in to its upstreams.
 
 use std::collections::HashSet;
 use std::fs;
@@ -35,17 +35,17 @@ use crate::links::consume::DEAD_LETTERS_BYTES_MAX;
 use crate::spool::disk_free_bytes;
 use crate::users::check_hash_file;
 
-/// systemd makes the directories below this one.
+/// systemd creates the state directories under this path.
 const STATE: &str = "/var/lib/packetboat";
-/// systemd makes this one, too.
+/// systemd creates this runtime directory.
 const RUNTIME: &str = "/run/packetboat";
-/// The most checks at a time. Each takes a file, and an agent may poll thousands of programs.
+/// Maximum number of concurrent checks. Each uses a file descriptor, and an agent may poll thousands of targets.
 const AT_ONCE: usize = 32;
-/// Graphite's protocol does not tell which program answers.
-const GRAPHITE_REMARK: &str = "; whether it keeps every metric depends on the program and its settings, see \
-     \"Graphite's receipt\" in /usr/share/doc/packetboat/docs/databases.md";
+/// The Graphite protocol does not identify the server implementation.
+const GRAPHITE_REMARK: &str = "; durability depends on the receiver and its settings, see \
+     \"Graphite acknowledgements\" in /usr/share/doc/packetboat/docs/databases.md";
 
-/// Prints what the node finds on this host. Faults come last, where the eye is.
+/// Runs the checks and prints the results. Failures come last, where they are most visible.
 pub(super) fn check(node: Node<'_>) -> Result<(), Failure> {
     let turns = Semaphore::new(AT_ONCE);
     let checks = checks(node).into_iter().map(async |Check { kind, subject, found }| {
@@ -63,7 +63,10 @@ pub(super) fn check(node: Node<'_>) -> Result<(), Failure> {
         writeln!(out, "{verdict:5}  {kind:11}  {}: {text}", OneLine(subject))?;
     }
     if geteuid().is_root() {
-        writeln!(out, "root may read every file; to check what the node may read, use sudo -u packetboat")?;
+        writeln!(
+            out,
+            "running as root, which can read every file; use sudo -u packetboat to check the node's permissions"
+        )?;
     }
     match checks.iter().filter(|(.., found)| found.is_err()).count() {
         0 => Ok(()),
@@ -73,11 +76,11 @@ pub(super) fn check(node: Node<'_>) -> Result<(), Failure> {
 
 /// One check.
 struct Check<'m> {
-    /// The kind of thing that is checked.
+    /// The type of resource being checked.
     kind: &'static str,
-    /// The thing itself, such as a path or an address.
+    /// The resource, such as a path or an address.
     subject: String,
-    /// A remark, or the fault and its remedy.
+    /// A success message, or the error and its remedy.
     found: LocalBoxFuture<'m, Result<String>>,
 }
 
@@ -91,13 +94,13 @@ impl<'m> Check<'m> {
     }
 }
 
-/// Lists a check for everything of `node` that depends on its host.
+/// Returns a check for each host-dependent setting of `node`.
 fn checks(node: Node<'_>) -> Vec<Check<'_>> {
     let (dir, max_size_bytes, users) = match node.entry {
         Entry::Agent(agent) => (agent.spool.dir.clone(), agent.spool.max_size_bytes, &*agent.users),
         Entry::Consumer(_) => (Path::new(STATE).join(node.name), Some(DEAD_LETTERS_BYTES_MAX), &[][..]),
     };
-    // The process that runs the node, or ran it last.
+    // The PID of the node's current or most recent process.
     let process = fs::read_to_string(dir.join("spool.lock")).unwrap_or_default().trim().to_owned();
     let mut checks = vec![Check::new("spool", dir.display(), ready(spool(&dir, max_size_bytes)))];
     for &(key, address) in &node.listen.ports {
@@ -117,7 +120,7 @@ fn checks(node: Node<'_>) -> Vec<Check<'_>> {
         let Some(PasscodeHash::File(path)) = &user.passcode else { continue };
         checks.push(Check::new("user", path.display(), async move {
             check_hash_file(path).await?;
-            Ok(format!("is the passcode hash of `{}`", user.login))
+            Ok(format!("contains the passcode hash for `{}`", user.login))
         }));
     }
     for Dial { server, purpose, .. } in node.dials() {
@@ -130,40 +133,41 @@ fn checks(node: Node<'_>) -> Vec<Check<'_>> {
     checks
 }
 
-/// Checks that the spool can be written, and that its disk has room for its limit.
+/// Checks that the spool directory is writable and that the disk has enough space for the spool size limit.
 fn spool(dir: &Path, max_size_bytes: Option<u64>) -> Result<String> {
     let existing = dir.ancestors().find(|above| above.exists()).unwrap_or(Path::new("/"));
     ensure!(
         existing.is_dir(),
-        "{} is not a directory; move it away, or choose another `spool.dir`",
+        "{} is not a directory; move it or choose another `spool.dir`",
         existing.display()
     );
-    // systemd makes this directory when it starts the unit.
+    // systemd creates this directory when it starts the unit.
     let is_made = existing != dir && dir.starts_with(STATE);
     if !is_made && let Err(error) = access(existing, Access::WRITE_OK) {
         let (dir, existing) = (dir.display(), existing.display());
         bail!(
-            "this user cannot write into {existing}: {error}; run: install -d -m 0750 -o packetboat -g packetboat {dir}"
+            "this user cannot write to {existing}: {error}; run: install -d -m 0750 -o packetboat -g packetboat {dir}"
         );
     }
-    let free = disk_free_bytes(existing).with_context(|| format!("cannot measure {}", existing.display()))?;
+    let free = disk_free_bytes(existing)
+        .with_context(|| format!("cannot determine free space in {}", existing.display()))?;
     let room = free + used_bytes(dir);
     let limit = max_size_bytes.unwrap_or_else(|| SPOOL_BYTES_DEFAULT.min(room / 2));
     let (limit_mib, room_mib) = (limit >> 20, room >> 20);
     ensure!(
         limit <= room,
-        "it may grow to {limit_mib} MiB, and its disk has room for {room_mib} MiB; make room, or lower `spool.max_size`"
+        "can grow to {limit_mib} MiB, but only {room_mib} MiB is available; free up disk space or lower `spool.max_size`"
     );
-    Ok(format!("may grow to {limit_mib} MiB, room for {room_mib} MiB"))
+    Ok(format!("can grow to {limit_mib} MiB, {room_mib} MiB available"))
 }
 
-/// The bytes of the files in a directory.
+/// Returns the total size of the files in a directory.
 fn used_bytes(dir: &Path) -> u64 {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
 }
 
-/// Checks that a port is free, or that the running node has it.
+/// Checks that a port is free or in use by this node.
 fn listen(address: SocketAddr, has_udp: bool, process: &str) -> Result<String> {
     let bound = TcpListener::bind(address).map(drop);
     let bound = if has_udp { bound.and_then(|()| UdpSocket::bind(address).map(drop)) } else { bound };
@@ -171,14 +175,14 @@ fn listen(address: SocketAddr, has_udp: bool, process: &str) -> Result<String> {
         Ok(()) => Ok("is free".to_owned()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let is_own = listens(process, address.port());
-            ensure!(is_own, "another program has this port; stop it, or choose another port");
+            ensure!(is_own, "another program is using this port; stop it or choose another port");
             Ok(format!("is in use by this node, process {process}"))
         }
-        Err(error) => bail!("cannot listen there: {}", bind::explain(&error, address)),
+        Err(error) => bail!("cannot listen on this address: {}", bind::explain(&error, address)),
     }
 }
 
-/// Checks that a Unix socket can be opened, or that the running node has it.
+/// Checks that a Unix socket can be created or is in use by this node.
 async fn listen_unix(path: &Path, process: String) -> Result<String> {
     match is_left_over(path).await {
         Ok(_) => {}
@@ -190,13 +194,13 @@ async fn listen_unix(path: &Path, process: String) -> Result<String> {
     let dir = path.parent().unwrap_or(path);
     if dir != Path::new(RUNTIME) {
         access(dir, Access::WRITE_OK).with_context(|| {
-            format!("this user cannot write into {}; choose a path in {RUNTIME}", dir.display())
+            format!("this user cannot write to {}; choose a path in {RUNTIME}", dir.display())
         })?;
     }
     Ok("is free".to_owned())
 }
 
-/// Whether a process listens on a port. Linux lists sockets by inode, and the files of a process name the inodes.
+/// Whether a process listens on a port. Matches the inodes of its file descriptors against the TCP tables in `/proc`.
 fn listens(process: &str, port: u16) -> bool {
     let files = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
     let targets = files.filter_map(|file| fs::read_link(file.path()).ok());
@@ -214,7 +218,7 @@ fn listens(process: &str, port: u16) -> bool {
     })
 }
 
-/// Checks the certificate of the listeners, its key, and the CAs of their clients.
+/// Checks the listener certificate, its key, and the client CAs.
 async fn certificate(tls: &TlsServer) -> Result<String> {
     let identity = Identity::read(&tls.identity).await?;
     if let Some(client_ca) = &tls.client_ca {
@@ -226,26 +230,26 @@ async fn certificate(tls: &TlsServer) -> Result<String> {
     Ok(format!("is valid for {}", identity.certificate().hosts()))
 }
 
-/// Tries one endpoint of `server`, as `node` will do.
+/// Connects to one endpoint of `server` in the same way as `node` would.
 async fn upstream(server: Server<'_>, endpoint: Endpoint, node: &str) -> Result<String> {
     Ok(match server {
-        // The login also checks the passcode file and the files for TLS.
+        // Logging in also checks the passcode file and the TLS files.
         Server::Stomp(upstream) => {
             let only = StompUpstream { endpoints: vec![endpoint], ..upstream.clone() };
             stomp::connect(&only, Some(node), &StompSettings::default()).await?;
-            let certificate = if only.tls.is_some() { "its certificate is right, and " } else { "" };
-            format!("{certificate}it accepts the login")
+            let certificate = if only.tls.is_some() { "certificate is valid, " } else { "" };
+            format!("{certificate}login succeeded")
         }
-        // Nothing more can be asked of a Graphite without sending a metric.
+        // Graphite cannot be tested any further without sending a metric.
         Server::Database(Database::Graphite(_)) => {
             dial_endpoint(&endpoint, CONNECT_TIMEOUT).await?;
-            format!("it accepts connections{GRAPHITE_REMARK}")
+            format!("accepts connections{GRAPHITE_REMARK}")
         }
         Server::Database(Database::Prometheus(upstream)) => {
             accepts_remote_write(prometheus::try_out(upstream).await?)
         }
         Server::Polled(PollTarget::Munin { .. }) => {
-            format!("it is the munin-node of {}", Conversation::open(&endpoint).await?.host)
+            format!("is the munin-node for {}", Conversation::open(&endpoint).await?.host)
         }
         Server::Polled(PollTarget::Prometheus(exporter)) => {
             exporters::try_out(exporter).await.with_context(|| exporter.url.path.clone())?
@@ -253,16 +257,16 @@ async fn upstream(server: Server<'_>, endpoint: Endpoint, node: &str) -> Result<
     })
 }
 
-/// Tells how long an outage a Prometheus with this `out_of_order_time_window` allows. Without one, it takes the hour before its
-/// newest sample.
+/// Describes the longest outage that Prometheus can backfill with this `out_of_order_time_window`. Without that
+/// setting, it accepts samples up to one hour older than its newest sample.
 fn accepts_remote_write(window: Option<Duration>) -> String {
     const WITHOUT_WINDOW: Duration = Duration::from_secs(3600);
-    let Some(window) = window else { return "it accepts remote write".to_owned() };
+    let Some(window) = window else { return "accepts remote write".to_owned() };
     let setting =
         if window.is_zero() { "no".to_owned() } else { format!("{} of", forwarder::Rounded(window)) };
     format!(
-        "it accepts remote write; with {setting} `out_of_order_time_window` it takes the backlog of an outage of {}, and \
-         older samples are set aside",
+        "accepts remote write; with {setting} `out_of_order_time_window` it can backfill an outage of {}, and older \
+         samples are set aside",
         forwarder::Rounded(window.max(WITHOUT_WINDOW))
     )
 }

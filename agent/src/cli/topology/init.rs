@@ -1,4 +1,4 @@
-//! `packetboat topology init`: writes a first topology, and says what to run next.
+//! `packetboat topology init`: creates a starter topology and prints the next steps.
 
 mod next_steps;
 mod questions;
@@ -20,7 +20,7 @@ pub(super) use self::questions::Questions;
 use super::file;
 use crate::cli::TOPOLOGY;
 
-/// The file that the package installs. As long as nobody has changed it, it holds nobody's work.
+/// The example topology installed by the package. It is safe to overwrite if unmodified.
 const SHIPPED: &str = include_str!("../../../../deploy/topology.yaml");
 pub(super) const MESH: &str = "metrics";
 /// The package enables the unit of this agent.
@@ -28,29 +28,29 @@ pub(super) const AGENT: &str = "edge";
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct InitArguments {
-    /// Where the metrics go: graphite://HOST:PORT, prometheus+https://HOST/api/v1/write, or a broker as
-    /// stomp://HOST:PORT or stomp+tls://HOST:PORT. Without it, the command asks
+    /// Where to send metrics: graphite://HOST:PORT, prometheus+https://HOST/api/v1/write, or a broker at
+    /// stomp://HOST:PORT or stomp+tls://HOST:PORT. If omitted, the command runs interactively
     #[arg(long, value_name = "URL", value_parser = NextHop::parse)]
     to: Option<NextHop>,
-    /// The user at the broker or at remote write
+    /// The user name for the broker or remote write endpoint
     #[arg(long, value_name = "USER")]
     login: Option<String>,
-    /// Add a consumer that drains the broker into this database
+    /// Add a consumer that writes metrics from the broker to this database
     #[arg(long, value_name = "URL", value_parser = NextHop::parse_database)]
     consumer: Option<NextHop>,
-    /// Let other hosts send metrics and read the status, without a login
+    /// Allow other hosts to send metrics and read the status without authentication
     #[arg(long)]
     open: bool,
-    /// The name of the agent, by default edge
+    /// The agent name; defaults to edge
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     agent: Option<String>,
-    /// The name of the mesh, by default metrics
+    /// The mesh name; defaults to metrics
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     mesh: Option<String>,
-    /// The file to write; `-` prints the topology instead
+    /// The output file, or `-` for standard output
     #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
     output: PathBuf,
-    /// Replace the file if it exists, and keep a copy. The unchanged example of the package needs no --force
+    /// Overwrite an existing file, keeping a backup. Not needed for the unmodified example from the package
     #[arg(long)]
     force: bool,
 }
@@ -77,23 +77,24 @@ pub(super) fn run(arguments: &InitArguments) -> Result<()> {
     let changes =
         old.iter().flat_map(|old| plan(old, &mesh).into_iter().filter(|it| old.agent(&it.node).is_ok()));
     for change in changes.filter(|change| change.effect == Effect::Orphan) {
-        writeln!(out, "If metrics wait at `{}`: {}.", change.node, change.text)?;
+        writeln!(out, "If metrics are queued on `{}`: {}.", change.node, change.text)?;
     }
     let has_units = output == Path::new(TOPOLOGY) && has_units();
     Ok(write!(out, "{}", NextSteps { mesh: &mesh, old: old.as_ref(), file: &output, has_units })?)
 }
 
-/// Writes `text` into `file`, and keeps a copy if it had another content, which is `old`.
+/// Writes `text` to `file`, and backs up the previous contents, `old`, if they differ.
 pub(super) fn save(file: &Path, text: &str, old: Option<&[u8]>) -> Result<()> {
     let cannot_write = || cannot_write(file);
     let old = old.filter(|old| *old != text.as_bytes());
     let copy = old.map(|old| keep_copy(file, old)).transpose().with_context(cannot_write)?;
     file::replace(file, text).with_context(cannot_write)?;
-    let kept = copy.map(|copy| format!(" The former file is {}.", copy.display()));
+    let kept = copy.map(|copy| format!(" The previous file was saved as {}.", copy.display()));
     Ok(writeln!(io::stdout(), "Wrote {}.{}", file.display(), kept.unwrap_or_default())?)
 }
 
-/// The spool of `agent`, for a topology in the file `output`. Only root and the units can make a directory under /var/lib.
+/// Returns the spool directory of `agent` for a topology written to `output`. Only root and the systemd units can
+/// create directories under `/var/lib`.
 pub(super) fn spool_dir(output: Option<&Path>, agent: &str) -> PathBuf {
     match output.filter(|output| *output != Path::new(TOPOLOGY) && !geteuid().is_root()) {
         None => Path::new("/var/lib/packetboat").join(agent),
@@ -103,10 +104,10 @@ pub(super) fn spool_dir(output: Option<&Path>, agent: &str) -> PathBuf {
 
 fn cannot_write(file: &Path) -> String {
     let who = if geteuid().is_root() { "" } else { "use sudo, or " };
-    format!("cannot write {} ({who}name another file with -o)", file.display())
+    format!("cannot write {} ({who}choose another file with -o)", file.display())
 }
 
-/// Makes sure that `file` may be written, before anybody answers questions in vain. Returns its content.
+/// Checks that `file` may be written, so that the command fails before the main prompts. Returns its current contents.
 pub(super) fn replaceable(
     file: &Path,
     force: bool,
@@ -118,23 +119,23 @@ pub(super) fn replaceable(
     let name = file.display();
     let old = match fs::metadata(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Ok(old) if !old.is_file() => bail!("{name} is not a regular file; name a file with -o, or `-`"),
+        Ok(old) if !old.is_file() => bail!("{name} is not a regular file; pass a file or `-` to -o"),
         _ => fs::read(file).with_context(|| format!("cannot read {name}"))?,
     };
     let is_told = match questions {
         _ if force || old.is_empty() || old == SHIPPED.as_bytes() => true,
-        Some(questions) => questions.yes_or_no(&format!("{name} exists. Replace it, and keep a copy?"))?,
+        Some(questions) => {
+            questions.yes_or_no(&format!("{name} already exists. Overwrite it and keep a backup?"))?
+        }
         None => false,
     };
-    ensure!(
-        is_told,
-        "{name} exists, and stays as it is; replace it with --force, or name another file with -o"
-    );
+    ensure!(is_told, "{name} already exists; overwrite it with --force, or choose another file with -o");
     Ok(Some(old).filter(|old| !old.is_empty()))
 }
 
 fn from_flags(arguments: &InitArguments) -> Result<First> {
-    let missing = "say where the metrics go, such as --to graphite://HOST:2003, or run this on a terminal";
+    let missing =
+        "no destination given; pass one, such as --to graphite://HOST:2003, or run this in a terminal";
     Ok(First {
         mesh: arguments.mesh.clone().unwrap_or_else(|| MESH.to_owned()),
         agent: arguments.agent.clone().unwrap_or_else(|| AGENT.to_owned()),
@@ -145,11 +146,14 @@ fn from_flags(arguments: &InitArguments) -> Result<First> {
     })
 }
 
-/// Makes the text for the file `output`, and checks it as every node will.
+/// Generates the topology for the file `output`, and validates it as a node would.
 fn write(first: &First, output: Option<&Path>) -> Result<(String, Mesh)> {
     let protocol = first.to.protocol;
-    ensure!(first.login.is_none() || protocol != Scheme::Graphite, "Graphite has no login; remove --login");
-    let no_broker = "a consumer drains a broker; remove --consumer, or send --to stomp://HOST:PORT";
+    ensure!(
+        first.login.is_none() || protocol != Scheme::Graphite,
+        "Graphite does not support authentication; remove --login"
+    );
+    let no_broker = "a consumer requires a broker; remove --consumer, or use --to stomp://HOST:PORT";
     ensure!(first.consumer.is_none() || protocol == Scheme::Stomp, no_broker);
     let output = output.unwrap_or(Path::new(TOPOLOGY));
     let spool_dir = spool_dir(Some(output), &first.agent);
@@ -162,7 +166,7 @@ fn write(first: &First, output: Option<&Path>) -> Result<(String, Mesh)> {
     Ok((text, mesh))
 }
 
-/// Whether `host` is the name of this machine, or one of its addresses. No nameserver is asked.
+/// Whether `host` is the name or an address of this machine. Does no DNS lookup.
 fn is_own(host: &str) -> bool {
     let name = rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase();
     let host = host.to_ascii_lowercase();
@@ -172,7 +176,7 @@ fn is_own(host: &str) -> bool {
     }
 }
 
-/// Copies `old` beside `file`, under a name that no other content has.
+/// Backs up `file`, whose contents are `old`, in the same directory without overwriting a different backup.
 fn keep_copy(file: &Path, old: &[u8]) -> io::Result<PathBuf> {
     let ending = if old == SHIPPED.as_bytes() { "example" } else { "old" };
     let mut copy = PathBuf::from(format!("{}.{ending}", file.display()));
@@ -186,7 +190,7 @@ fn keep_copy(file: &Path, old: &[u8]) -> io::Result<PathBuf> {
     Ok(copy)
 }
 
-/// Whether systemd runs, and has the units of the package.
+/// Whether systemd is running and the package's units are installed.
 fn has_units() -> bool {
     let has_unit = |dir| Path::new(dir).join("systemd/system/packetboat@.service").exists();
     Path::new("/run/systemd/system").exists() && ["/etc", "/lib", "/usr/lib"].into_iter().any(has_unit)

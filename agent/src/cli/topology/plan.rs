@@ -1,4 +1,4 @@
-//! `packetboat topology plan`: says what a changed topology does.
+//! `packetboat topology plan`: previews the effects of a topology change.
 
 mod spools;
 
@@ -14,9 +14,9 @@ use crate::cli::{Failure, load};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct PlanArguments {
-    /// The topology that the nodes have now
+    /// The current topology file
     old: PathBuf,
-    /// The topology that they are to get
+    /// The proposed topology file
     new: PathBuf,
 }
 
@@ -25,14 +25,14 @@ pub(super) fn run(arguments: &PlanArguments) -> Result<(), Failure> {
     let changes = plan(&old, &load(&arguments.new)?);
     let mut out = io::stdout().lock();
     if changes.is_empty() {
-        writeln!(out, "no node notices a difference")?;
+        writeln!(out, "no node is affected")?;
     }
     let width = changes.iter().map(|change| change.node.len()).max().unwrap_or(0);
     for Change { effect, node, text, limit } in changes {
         let numbers = limit.map(|limit| match spools::count(&old, effect, &limit, now_ms) {
             Ok(Some(numbers)) => format!(": {numbers}"),
-            Ok(None) => "; for the numbers, run this on its host".to_owned(),
-            Err(error) => format!("; no numbers: {}", OneLine(format_args!("{error:#}"))),
+            Ok(None) => "; run this on the node's host to see metric counts".to_owned(),
+            Err(error) => format!("; cannot count metrics: {}", OneLine(format_args!("{error:#}"))),
         });
         writeln!(out, "{effect:7}  {node:width$}  {text}{}", numbers.unwrap_or_default())?;
     }

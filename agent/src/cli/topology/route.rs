@@ -1,4 +1,4 @@
-//! `packetboat topology route`: shows where a metric goes, link by link.
+//! `packetboat topology route`: traces the route of a metric, hop by hop.
 
 use std::io::{self, BufRead, Write};
 
@@ -18,14 +18,14 @@ use crate::line::Checked;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RouteArguments {
-    /// The name of the metric. With `-`, names or whole metrics come from standard input, one a line. Each answer is a
-    /// line with four fields between tabs: the name; `arrives`, `dropped`, `waits` or `refused`; the places where it ends; the links
-    /// that it takes. If rules rename it, a fifth field has the new names
+    /// The metric name, or `-` to read one name or metric per line from standard input. With `-`, each output line has
+    /// four tab-separated fields: name, outcome (`arrives`, `dropped`, `waits` or `refused`), destinations and links.
+    /// If rules rename the metric, a fifth field lists the new names
     name: String,
-    /// The agent that the metric is sent to; by default, every agent
+    /// The agent that first receives the metric; defaults to all agents
     #[arg(long, value_name = "AGENT")]
     from: Option<String>,
-    /// The queue that the metric is sent to; by default, the default queue of the topology
+    /// The queue that the metric is sent to; defaults to the topology's default queue
     #[arg(long)]
     queue: Option<String>,
     #[command(flatten)]
@@ -63,7 +63,7 @@ pub(super) fn run(arguments: &RouteArguments) -> Result<(), Failure> {
     if accepted_name(name.as_bytes()).as_deref() != Some(name) {
         let name = OneLine(name);
         return Err(anyhow!(
-            "`{name}` is not the name of a metric; write one without blanks and control characters"
+            "`{name}` is not a valid metric name; use a name without whitespace or control characters"
         )
         .into());
     }
@@ -76,7 +76,7 @@ fn queue<'m>(mesh: &'m Mesh, asked: Option<&str>) -> anyhow::Result<&'m str> {
     let known: Vec<&str> = mesh.queues.iter().map(|queue| &*queue.name).collect();
     let found = known.iter().find(|queue| **queue == asked);
     found.copied().with_context(|| {
-        format!("agents take no metrics for the queue `{asked}`, only for {}", known.join(", "))
+        format!("unknown queue `{asked}`; agents only accept metrics for {}", known.join(", "))
     })
 }
 
@@ -88,7 +88,7 @@ fn accepted_name(line: &[u8]) -> Option<String> {
     checked.names().next().map(|name| String::from_utf8_lossy(name).into_owned())
 }
 
-/// The answer for scripts. There is no route if every agent refuses the line.
+/// Formats the machine-readable result. `route` is `None` for an invalid line, which every agent rejects.
 fn fields(name: &str, route: Option<&Route<'_>>) -> String {
     let outcome = match route.map_or(Outcome::Refused, Route::outcome) {
         Outcome::Arrives => "arrives",
@@ -114,9 +114,9 @@ fn fields(name: &str, route: Option<&Route<'_>>) -> String {
 fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io::Result<()> {
     let outcome = match route.outcome() {
         Outcome::Arrives => "arrives in Graphite",
-        Outcome::Dropped => "does not arrive everywhere: a rule drops it",
-        Outcome::Waits => "does not arrive everywhere: it waits on the way",
-        Outcome::Refused => "does not arrive everywhere: it is refused on the way",
+        Outcome::Dropped => "does not reach every destination: a rule drops it",
+        Outcome::Waits => "does not reach every destination: it stays in a queue",
+        Outcome::Refused => "does not reach every destination: a node rejects it",
     };
     writeln!(out, "{name} {outcome}")?;
     let place = |stop: &Stop<'_>| match stop {
@@ -141,7 +141,7 @@ fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io:
     for Ruled { node, rules, name } in &route.ruled {
         let rules = rules.iter().map(|rule| format!("`{rule}`")).collect::<Vec<_>>().join(", then ");
         match name {
-            Some(name) => writeln!(out, "RULE     of {node}: {rules} lets it go on as {name}")?,
+            Some(name) => writeln!(out, "RULE     on {node}: {rules} passes it on as {name}")?,
             None => writeln!(out, "DROPPED  by {node}: {rules}")?,
         }
     }
@@ -149,18 +149,19 @@ fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io:
         match end {
             Stop::Queue { node, queue } => writeln!(
                 out,
-                "WAITS    in {queue} of {node}: no link takes it there, and no node of this topology fetches it"
+                "WAITS    in {queue} of {node}: no link forwards it, and no node in this topology consumes it"
             )?,
             Stop::DeadLetters { node, user } => writeln!(
                 out,
-                "REFUSED  by {node}: its user `{user}` may not send this name; add the beginning of the name to its `prefixes`"
+                "REFUSED  by {node}: user `{user}` is not allowed to send this name; add a matching prefix to the \
+                 user's `prefixes`"
             )?,
             Stop::Subscribers(node) => writeln!(
                 out,
-                "KEPT     by {node}: a copy waits for subscribers; if there are none, remove `serve` from {node}"
+                "KEPT     by {node}: a copy is queued for subscribers; if there are none, remove `serve` from {node}"
             )?,
             Stop::Dropped(node) if !route.ruled.iter().any(|it| it.node == *node && it.name.is_none()) => {
-                writeln!(out, "DROPPED  by {node}: the `rules` of its links leave it no way")?;
+                writeln!(out, "DROPPED  by {node}: the `rules` of its links leave no route for it")?;
             }
             Stop::Database(..) | Stop::Consumer(_) | Stop::Dropped(_) => {}
         }
@@ -185,9 +186,9 @@ mod tests {
         }
     }
 
-    /// The first `disk` carries a label for Prometheus. Graphite never sees it, so it must not move the series to another store.
+    /// The first `disk` tag encodes a Prometheus label. Graphite never sees it, so it must not affect shard selection.
     #[test]
-    fn a_ring_places_the_name_that_graphite_shards() {
+    fn a_ring_hashes_the_name_that_graphite_stores() {
         let mesh = Topology::parse("mesh: m\nagents: { a: { forward: { graphite: { ring: [x, y, z] } } } }")
             .unwrap();
         let hops = Hops::of(&mesh, for_graphite);
@@ -198,7 +199,7 @@ mod tests {
         }
     }
 
-    /// The answer must be that of the router which a running agent uses.
+    /// The result must match the router of a running agent.
     #[test]
     fn a_route_agrees_with_the_router_of_each_agent() {
         let text = "mesh: m

@@ -1,4 +1,4 @@
-//! `packetboat topology targets`: the nodes of a mesh as a list for Prometheus' file discovery.
+//! `packetboat topology targets`: generates scrape targets for Prometheus file-based service discovery.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -18,24 +18,25 @@ use crate::cli::{Failure, load, reach};
 pub(in crate::cli) struct TargetsArguments {
     #[command(flatten)]
     topology: TopologyFile,
-    /// Replace this file in one step, instead of printing the list
+    /// Write the targets to this file atomically, instead of to standard output
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// The `host` on which Prometheus runs, where it also reaches listeners on loopback; `localhost` for nodes without one
+    /// The `host` that Prometheus runs on, so that its loopback listeners are included; use `localhost` for nodes
+    /// without a `host`
     #[arg(long, value_name = "HOST")]
     on: Option<String>,
-    /// Another address of a node, such as eu=127.0.0.1:9700; repeat it for a consumer that runs on several hosts
+    /// Override a node's address, such as eu=127.0.0.1:9700; repeat for a consumer that runs on several hosts
     #[arg(long, value_name = "NODE=URL", value_parser = parse_address)]
     url: Vec<(String, HttpUrl)>,
-    /// Leave out these nodes, such as those behind a firewall
+    /// Exclude these nodes, for example because they are behind a firewall
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     except: Vec<String>,
-    /// Take `https` where a node also has `http`
+    /// Use `https` for nodes that have both `http` and `https` listeners
     #[arg(long)]
     prefer_tls: bool,
 }
 
-/// An entry of the list.
+/// A Prometheus target group.
 #[derive(Debug, Serialize)]
 struct Group<'m> {
     targets: [String; 1],
@@ -62,7 +63,7 @@ pub(super) fn run(arguments: &TargetsArguments) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Makes the list, and tells on standard error which nodes it lacks.
+/// Builds the target list, and reports skipped nodes on standard error.
 fn groups<'m>(mesh: &'m Mesh, arguments: &TargetsArguments) -> anyhow::Result<Vec<Group<'m>>> {
     let scraper = Scraper { host: arguments.on.as_deref(), prefers_tls: arguments.prefer_tls };
     let (mut groups, mut owners, watchers) = (Vec::new(), BTreeMap::new(), watchers(mesh));
@@ -77,27 +78,27 @@ fn groups<'m>(mesh: &'m Mesh, arguments: &TargetsArguments) -> anyhow::Result<Ve
             Err(why) => writeln!(io::stderr(), "{}", left_out(target.name, *why, watchers.get(target.name)))?,
         }
         for url in urls {
-            // The alerts tell nodes apart by their address.
+            // The alerts identify nodes by address.
             if let Some(other) = owners.insert(url.endpoint.to_string(), target.name) {
                 let (name, address) = (target.name, &url.endpoint);
-                bail!("`{other}` and `{name}` would both be {address}; give each its own --url");
+                bail!("`{other}` and `{name}` have the same address, {address}; give each its own --url");
             }
             groups.push(group(mesh, target, url));
         }
     }
-    anyhow::ensure!(!groups.is_empty(), "Prometheus could reach no node, so no list was written");
+    anyhow::ensure!(!groups.is_empty(), "no node is reachable from Prometheus, so no targets were written");
     Ok(groups)
 }
 
 fn group<'m>(mesh: &'m Mesh, target: &Target<'m>, url: &HttpUrl) -> Group<'m> {
-    // A label `node` would collide with that of the metrics about neighbours.
+    // A `node` label would collide with the `node` label of the peer metrics.
     let mut labels = BTreeMap::from([("mesh", &*mesh.name), ("packetboat_node", target.name)]);
     labels.extend(target.region.map(|region| ("region", region)));
     labels.insert("__scheme__", if url.is_tls { "https" } else { "http" });
     Group { targets: [url.endpoint.to_string()], labels }
 }
 
-/// For each agent, one that knows its backlog and notices its silence.
+/// Maps each agent to a peer that reports its backlog and detects when it goes silent.
 fn watchers(mesh: &Mesh) -> BTreeMap<String, &str> {
     let paths = Paths::of(mesh);
     let mut watchers = BTreeMap::new();
@@ -110,13 +111,13 @@ fn watchers(mesh: &Mesh) -> BTreeMap<String, &str> {
 
 fn left_out(name: &str, why: Unreachable, watcher: Option<&&str>) -> String {
     let why = match why {
-        Unreachable::NoListener => "it has no `listen.http` and no `listen.https`; add one",
+        Unreachable::NoListener => "it has no `listen.http` or `listen.https`; add one",
         Unreachable::Loopback => {
-            "it listens on loopback only; let it listen on 0.0.0.0, or use --on if Prometheus runs on its host"
+            "it listens on loopback only; bind it to 0.0.0.0, or use --on if Prometheus runs on its host"
         }
         Unreachable::NoHost => "it has no `host`; add one, or use --url",
     };
-    let watched =
-        watcher.map(|watcher| format!(". The metrics of `{watcher}` show its backlog and its silence"));
-    format!("left out `{name}`: {why}{}", watched.unwrap_or_default())
+    let watched = watcher
+        .map(|watcher| format!(". The metrics of `{watcher}` show its backlog and whether it is reporting"));
+    format!("skipped `{name}`: {why}{}", watched.unwrap_or_default())
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::links::backlogs::Backlogs;
 use crate::spool::{Chunks, EpochTimes};
 
-/// `us` leads to `eu`, which leads to `hub` and to a broker.
+/// `us` forwards to `eu`, which forwards to `hub` and to a broker.
 const MESH: &str = "mesh: m
 brokers: { mq: { urls: [stomp://mq] } }
 agents:
@@ -12,7 +12,7 @@ agents:
   eu: { host: eu, open: true, listen: { stomp: 0.0.0.0:1 }, forward: [{ to: hub }, { to: mq }] }
   hub: { host: hub, open: true, listen: { stomp: 0.0.0.0:1 } }";
 
-/// The numbers of one epoch, which is called like its origin.
+/// The sequence numbers of one epoch, which is named after its origin.
 fn numbers(epoch: &str, seqs: impl IntoIterator<Item = u64>) -> (String, Vec<Chunks>) {
     let mut chunks = Chunks::empty(1);
     seqs.into_iter().for_each(|seq| assert!(chunks.insert(seq)));
@@ -27,7 +27,7 @@ fn account<const N: usize>(
     NumberAccount { kept: [kept].into(), records: records.into(), ..NumberAccount::default() }
 }
 
-/// `us` has sent 1 to 9 to `eu`, which has passed them on.
+/// `us` has sent batches 1 to 9 to `eu`, which is forwarding them.
 fn healthy() -> Accounts {
     let us = account(
         numbers("us", 10..=12),
@@ -61,28 +61,28 @@ fn found(accounts: &Accounts) -> String {
 #[test]
 fn every_batch_is_explained() {
     insta::assert_snapshot!(found(&healthy()), @r"
-    us: 12 batches taken in: 9 sent on, 3 in its spool
-    us -> eu: 9 batches confirmed: 9 taken
-    eu: 10 batches taken in: 7 sent on, 3 in its spool
-    eu -> hub: 7 batches confirmed: 7 taken
-    eu -> mq: 8 batches confirmed; not provable, because `mq` is a broker, and no node fetches from it
-    hub: 8 batches taken in: 8 in its spool
-    hub -> : 0 batches confirmed; not provable, because only nodes keep a record of numbers
+    us: 12 batches accepted: 9 forwarded, 3 in its spool
+    us -> eu: 9 batches confirmed: 9 accepted
+    eu: 10 batches accepted: 7 forwarded, 3 in its spool
+    eu -> hub: 7 batches confirmed: 7 accepted
+    eu -> mq: 8 batches confirmed; not provable, because no node consumes from broker `mq`
+    hub: 8 batches accepted: 8 in its spool
+    hub -> : 0 batches confirmed; not provable, because only nodes record sequence numbers
     ");
 }
 
 #[test]
-fn a_consumer_cannot_prove_what_it_took_before_it_had_a_ring() {
+fn a_consumer_cannot_prove_what_it_accepted_before_it_had_a_ring() {
     let mesh = "mesh: m\nagents: { us: {} }\nconsumers: { c: { from: us, graphite: { ring: [a, b] } } }";
     let us = account(numbers("us", []), [("confirmed by c", numbers("us", 1..=9))]);
     let consumer = account(numbers("us", []), [("us", numbers("us", [5, 6, 8, 9]))]);
     let accounts = [("us".to_owned(), us), ("c".to_owned(), consumer)].into();
     let findings = Comparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings();
-    assert_eq!(findings[1].summary, "9 batches confirmed: 4 taken, 4 not provable any more, 1 UNEXPLAINED");
+    assert_eq!(findings[1].summary, "9 batches confirmed: 4 accepted, 4 no longer provable, 1 UNEXPLAINED");
 }
 
 #[test]
-fn the_consumers_of_a_broker_prove_the_way_together() {
+fn the_consumers_of_a_broker_prove_delivery_together() {
     let mesh = "mesh: m\nbrokers: { mq: { urls: [stomp://mq] } }\nagents: { us: { forward: { to: mq } } }
 consumers: { c: { host: c, from: mq, graphite: [g] }, d: { host: d, from: mq, graphite: [g] } }";
     let summary = |written: &[(&str, &[u64])]| {
@@ -93,12 +93,12 @@ consumers: { c: { host: c, from: mq, graphite: [g] }, d: { host: d, from: mq, gr
         let accounts = written.iter().map(consumer).chain([("us".to_owned(), us)]).collect();
         Comparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings().remove(1).summary
     };
-    assert_eq!(summary(&[("c", &[1, 3, 5]), ("d", &[2, 3, 4])]), "5 batches confirmed: 5 taken");
-    let waiting = "5 batches confirmed: 3 taken, 2 not fetched, which wait at the broker or are lost there";
+    assert_eq!(summary(&[("c", &[1, 3, 5]), ("d", &[2, 3, 4])]), "5 batches confirmed: 5 accepted");
+    let waiting = "5 batches confirmed: 3 accepted, 2 not consumed (queued or lost at the broker)";
     assert_eq!(summary(&[("c", &[1, 3, 5]), ("d", &[])]), waiting);
-    let alone = "5 batches confirmed: 3 taken, 2 not provable, because a node cannot be reached";
+    let alone = "5 batches confirmed: 3 accepted, 2 not provable, because a node cannot be reached";
     assert_eq!(summary(&[("c", &[1, 3, 5])]), alone);
-    assert!(summary(&[]).ends_with("because the consumer `c` shows no record of numbers"));
+    assert!(summary(&[]).ends_with("because consumer `c` reports no sequence numbers"));
 }
 
 #[test]
@@ -107,13 +107,13 @@ fn a_batch_that_is_gone_from_a_spool_is_named() {
     accounts.get_mut("us").unwrap().kept = [numbers("us", [10, 12])].into();
     let found = found(&accounts);
     assert!(
-        found.starts_with("us: 12 batches taken in: 9 sent on, 2 in its spool, 1 UNEXPLAINED [us 11]\n"),
+        found.starts_with("us: 12 batches accepted: 9 forwarded, 2 in its spool, 1 UNEXPLAINED [us 11]\n"),
         "{found}"
     );
 }
 
 #[test]
-fn a_receiver_without_its_spool_has_taken_nothing() {
+fn a_receiver_without_its_spool_has_accepted_nothing() {
     let mut accounts = healthy();
     accounts.insert("eu".to_owned(), NumberAccount::default());
     let found = found(&accounts);
@@ -128,7 +128,7 @@ fn forgotten_numbers_are_not_unexplained() {
     eu.insert("forgotten from us".to_owned(), [numbers("us", 1..=3)].into());
     eu.insert("forgotten from confirmed by hub".to_owned(), [numbers("us", 4..=4)].into());
     let found = found(&accounts);
-    let expected = "us -> eu: 9 batches confirmed: 5 taken, 3 not provable any more, 1 UNEXPLAINED [us 4]\n";
+    let expected = "us -> eu: 9 batches confirmed: 5 accepted, 3 no longer provable, 1 UNEXPLAINED [us 4]\n";
     assert!(found.contains(expected), "{found}");
 }
 
@@ -149,7 +149,7 @@ fn only_an_epoch_from_before_the_forgotten_time_is_too_old() {
         accounts.insert("eu".to_owned(), eu);
         let found = found(&accounts);
         assert_ne!(
-            found.contains("9 older than the records there"),
+            found.contains("9 older than the receiver's records"),
             found.contains("9 UNEXPLAINED"),
             "{found}"
         );
@@ -166,40 +166,41 @@ fn only_an_epoch_from_before_the_forgotten_time_is_too_old() {
 }
 
 #[test]
-fn neighbours_tell_of_an_agent_that_cannot_be_reached() {
+fn peers_report_on_an_unreachable_agent() {
     let mut accounts = healthy();
     accounts.remove("eu");
     let found = found(&accounts);
     let expected =
-        "us -> eu: 9 batches confirmed: 8 taken, 1 not provable, because a node cannot be reached\n";
+        "us -> eu: 9 batches confirmed: 8 accepted, 1 not provable, because a node cannot be reached\n";
     assert!(found.contains(expected), "{found}");
 
     let mut accounts = healthy();
     accounts.remove("us");
     accounts.get_mut("eu").unwrap().records.insert("us".to_owned(), [numbers("us", [1, 2, 4])].into());
     let found = self::found(&accounts);
-    let expected = "us -> eu: `us` cannot be reached: 3 taken, 1 missing there, which may still wait\n";
+    let expected = "us -> eu: `us` cannot be reached: 3 accepted, 1 missing (may still be queued)\n";
     assert!(found.starts_with(expected), "{found}");
 }
 
 #[test]
-fn joined_batches_are_not_called_sent() {
+fn merged_batches_are_not_reported_as_forwarded() {
     let mut accounts = healthy();
     let us = accounts.get_mut("us").unwrap();
     us.kept = [numbers("us", [12])].into();
     us.records.insert(Record::Renumbered.to_string(), [numbers("us", 10..=11)].into());
     let found = found(&accounts);
-    let expected = "us: 12 batches taken in: 9 sent on, 2 joined with others, 1 in its spool\n";
+    let expected = "us: 12 batches accepted: 9 forwarded, 2 merged into other batches, 1 in its spool\n";
     assert!(found.starts_with(expected), "{found}");
 }
 
 #[test]
-fn while_a_damaged_file_is_copied_its_batches_are_not_provable() {
+fn while_a_corrupt_spool_is_salvaged_its_batches_are_not_provable() {
     let mut accounts = healthy();
     let us = accounts.get_mut("us").unwrap();
     (us.is_salvaging, us.kept) = (true, EpochNumbers::new());
     let found = found(&accounts);
-    let expected = "us: 12 batches taken in: 9 sent on, 3 not provable until its damaged file is copied\n";
+    let expected =
+        "us: 12 batches accepted: 9 forwarded, 3 not provable until its corrupt spool is salvaged\n";
     assert!(found.starts_with(expected), "{found}");
 }
 

@@ -1,4 +1,4 @@
-//! The three commands that follow a first topology: start it, send a metric, and look at it.
+//! The commands suggested after `topology init`: start the nodes, send a metric, and check the status.
 
 use std::fmt;
 use std::path::Path;
@@ -24,7 +24,7 @@ impl fmt::Display for NextSteps<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(file) = self.passcode_file() {
             let access = if self.has_units { "-m 0640 -g packetboat" } else { "-m 0600" };
-            writeln!(f, "\nSave the passcode first. Type it, then Enter and Ctrl-D:\n")?;
+            writeln!(f, "\nSave the passcode first. Type it, then press Enter and Ctrl-D:\n")?;
             writeln!(f, "  install {access} /dev/stdin {}", shell_word(file))?;
         }
         let listen = &self.mesh.agents[0].listen;
@@ -35,7 +35,7 @@ impl fmt::Display for NextSteps<'_> {
                 .filter(|port| Some(*port) != protocol.row().default_port);
             port.map(|port| format!(" {flag} 127.0.0.1:{port}")).unwrap_or_default()
         };
-        writeln!(f, "\nStart it, send a metric, and see where it is:\n")?;
+        writeln!(f, "\nStart Packetboat, send a test metric, and check the status:\n")?;
         writeln!(f, "  {}", if self.has_units { self.start_units() } else { self.start_processes() })?;
         writeln!(f, "  packetboat emit{} hello 1", flag("--to", Protocol::Stomp))?;
         writeln!(f, "  packetboat status{}", flag("--url", Protocol::Pages))
@@ -52,7 +52,8 @@ impl NextSteps<'_> {
         file.filter(|file| !file.exists())
     }
 
-    /// A unit that runs already has the old listeners, so only a restart helps. One that is gone may hold their ports.
+    /// Restarts the units, because a running unit still has its old listeners. Units removed from the topology are
+    /// stopped first, because they may hold the same ports.
     fn start_units(&self) -> String {
         let (new, old) = (units(self.mesh), self.old.map(units).unwrap_or_default());
         let gone: Vec<&str> = old.iter().filter(|unit| !new.contains(unit)).map(String::as_str).collect();
@@ -79,7 +80,7 @@ impl NextSteps<'_> {
     }
 }
 
-/// The units of the nodes that name no other host.
+/// Returns the units of the nodes that have no `host`.
 fn units(mesh: &Mesh) -> Vec<String> {
     mesh.nodes().filter(|node| node.host.is_none()).map(|node| node.unit()).collect()
 }
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_agent_of_the_package_makes_room_for_one_with_another_name() {
+    fn the_default_agent_is_disabled_if_the_new_agent_has_another_name() {
         let old = Topology::parse(super::super::SHIPPED).unwrap();
         let start = |name| {
             let mesh = Topology::parse(&format!("mesh: m\nagents: {{ {name}: {{}} }}")).unwrap();

@@ -1,4 +1,4 @@
-//! Asks for the choices that the flags leave open. A wrong answer gets its remedy, and the question again.
+//! Prompts for the settings not given as flags. After invalid input, prints the error and prompts again.
 
 use std::io::{BufRead, Write};
 
@@ -7,9 +7,9 @@ use anyhow::{Result, bail};
 
 use super::{AGENT, InitArguments, MESH};
 
-const NEXT_HOPS: &str = "Where do the metrics go?
-  a Graphite                graphite.example.net:2003
-  a STOMP broker            stomp://mq.example.net:61613, or stomp+tls://...
+const NEXT_HOPS: &str = "Where should metrics be sent?
+  Graphite                  graphite.example.net:2003
+  STOMP broker              stomp://mq.example.net:61613, or stomp+tls://...
   Prometheus remote write   prometheus+https://metrics.example.net/api/v1/write
 Address";
 
@@ -27,13 +27,14 @@ impl<R: BufRead, W: Write> Questions<R, W> {
         let to = self.ask(NEXT_HOPS, "127.0.0.1:2003", NextHop::parse)?;
         let (mut login, mut consumer) = (given.login.clone(), given.consumer.clone());
         if login.is_none() && to.protocol != Scheme::Graphite {
-            login = self.optional("Login there", |text| Ok(text.to_owned()))?;
+            login = self.optional("User name for that destination", |text| Ok(text.to_owned()))?;
         }
         if consumer.is_none() && to.protocol == Scheme::Stomp {
-            let question = "Graphite into which a consumer on this host drains the broker";
+            let question = "Graphite address, to run a consumer for the broker on this host";
             consumer = self.optional(question, NextHop::parse_database)?;
         }
-        let open = given.open || self.yes_or_no("May other hosts send metrics here, without a login?")?;
+        let open =
+            given.open || self.yes_or_no("Allow other hosts to send metrics without authentication?")?;
         let mut name = |given: &Option<String>, question, default| match given {
             Some(name) => Ok(name.clone()),
             None => self.ask(question, default, parse_name),
@@ -70,7 +71,7 @@ impl<R: BufRead, W: Write> Questions<R, W> {
             let mut line = Vec::new();
             if self.answers.read_until(b'\n', &mut line)? == 0 {
                 writeln!(self.screen)?;
-                bail!("the input has ended, so nothing was written");
+                bail!("unexpected end of input; nothing was written");
             }
             let line = String::from_utf8_lossy(&line);
             match parse(Some(line.trim()).filter(|answer| !answer.is_empty()).unwrap_or(default)) {
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_answer_is_asked_for_again_and_a_flag_is_not() {
+    fn invalid_input_repeats_the_prompt_and_a_flag_skips_it() {
         let (first, screen) =
             answer(&["--mesh", "acme"], "amqp://mq\nstomp://mq\nme\ng\nperhaps\nY\nus east\nus-east\n");
         let first = first.unwrap();

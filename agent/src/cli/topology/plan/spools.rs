@@ -1,4 +1,4 @@
-//! Counts the metrics that are beyond a new limit, in the spools of this host. It only reads them.
+//! Counts the metrics in local spools that exceed a new limit. Opens the spools read-only.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,7 +15,7 @@ use crate::spool::{
     Amount, Change, ChangeAction, Inspection, LinkReport, OpenError, Selection, close_at_bytes, file_bytes_of,
 };
 
-/// Says what `limit` does to its spool as that is now. `None` if that spool is not on this host.
+/// Describes the effect of `limit` on the current contents of its spool. Returns `None` if the spool is not local.
 pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> Result<Option<String>> {
     let agent = old.agent(&limit.agent)?;
     let spool = match Inspection::open(&agent.spool.dir) {
@@ -50,12 +50,12 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
             match beyond(waiting, taken, room) {
                 0 => told("", 0, waiting, &state),
                 _ if effect == Effect::Refuse => {
-                    format!("they wait at once, behind {} {state}", lines(waiting))
+                    format!("backpressure starts immediately, with {} {state}", lines(waiting))
                 }
                 beyond => told("about ", beyond, waiting, &state),
             }
         }
-        // A batch stays while one of its timestamps is young.
+        // This is an upper bound: a batch is kept as long as any of its timestamps is within the limit.
         Bound::Age(age) => {
             let old =
                 Selection { waiting: true, accepted_before_ms: Some(before(age)), ..Selection::default() };
@@ -67,7 +67,7 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
                 ChangeAction::Replay { confirmed_ms, pattern: None, only_once: false, until_now: false };
             told("up to ", dry_run(Selection::default(), old)?, held, "held metrics")
         }
-        // Held metrics get the room that the waiting ones leave.
+        // Held metrics can use only the space left by the backlog.
         Bound::HeldSize(bytes) if limit.backlog.is_none() => {
             let room = close_at_bytes(bytes).saturating_sub(on_disk(waiting));
             told("about ", beyond(held, in_pages(held, &agent.spool.dir)?, room), held, "held metrics")
@@ -84,32 +84,33 @@ fn lines(amount: Amount) -> String {
 
 fn told(accuracy: &str, beyond: u64, all: Amount, what: &str) -> String {
     match beyond {
-        _ if all.lines == 0 => "there are none now".to_owned(),
-        0 => format!("now none of {} {what}", lines(all)),
-        _ => format!("now {accuracy}{} of {} {what}", grouped(beyond), lines(all)),
+        _ if all.lines == 0 => "currently none".to_owned(),
+        0 => format!("currently none of {} {what}", lines(all)),
+        _ => format!("currently {accuracy}{} of {} {what}", grouped(beyond), lines(all)),
     }
 }
 
-/// The lines of `amount` that do not fit into `room`, if all of them take `taken` bytes.
+/// Estimates how many lines of `amount` do not fit in `room` bytes, given that all of them use `taken` bytes.
 fn beyond(amount: Amount, taken: u64, room: u64) -> u64 {
     let share = u128::from(amount.lines.unsigned_abs()) * u128::from(taken.saturating_sub(room));
     u64::try_from(share / u128::from(taken.max(1))).unwrap_or(u64::MAX)
 }
 
-/// The bytes of the file that the limit of a backlog reckons for these batches.
+/// Returns the on-disk size that these batches count towards a backlog limit.
 fn on_disk(amount: Amount) -> u64 {
     file_bytes_of(amount.batches.unsigned_abs(), amount.bytes.unsigned_abs())
 }
 
-/// The limit of a whole spool counts the pages in use. The length of the file tells them, unless it has many free pages
-/// or held batches.
+/// Estimates the size of the pages in use, which the spool limit applies to. The file size is a good estimate unless
+/// the file contains many free pages or held batches.
 fn in_pages(waiting: Amount, dir: &Path) -> io::Result<u64> {
     let file_bytes = dir.join("spool.db").metadata()?.len();
     Ok(file_bytes.clamp(waiting.bytes.unsigned_abs(), on_disk(waiting)))
 }
 
-/// The waiting or the held metrics of a spool, as `of` chooses. It stores a metric only once: the links without `match` share their batches, and
-/// subscribers share those of all links. A link that is gone may have had a `match`. A batch for several stores of a ring counts for each.
+/// Totals the queued or held metrics of a spool, as selected by `of`, counting shared batches once. Links without
+/// `match` share their batches, and subscribers share the batches of all links. A removed link is counted separately
+/// because it may have had a `match`. A batch for several shards of a ring counts once per shard.
 fn stored_once(
     agent: &Agent,
     default_queue: &str,
@@ -149,7 +150,7 @@ mod tests {
     use crate::spool::{RawBatch, Spool, SpoolConfig, SpoolHandle};
 
     #[test]
-    fn the_backlog_of_a_removed_link_takes_room_of_its_own() {
+    fn the_backlog_of_a_removed_link_is_counted_separately() {
         let text = "mesh: m\nagents: { a: { forward: [{ name: x, to: 'graphite://x' }, { name: y, to: 'graphite://y' }] } }";
         let link = |(name, lines): (&str, i64)| LinkReport {
             name: name.to_owned(),
@@ -190,7 +191,7 @@ mod tests {
             let limit = Limit { agent: agent.to_owned(), backlog: Some("eu".to_owned()), bound };
             count(&Topology::parse(&text).unwrap(), Effect::Drop, &limit, 120_000).unwrap()
         };
-        assert_eq!(counted("us-east").as_deref(), Some("now up to 3 of 5 waiting metrics"));
+        assert_eq!(counted("us-east").as_deref(), Some("currently up to 3 of 5 waiting metrics"));
         assert_eq!(counted("another"), None);
     }
 }

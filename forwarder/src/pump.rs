@@ -1,9 +1,11 @@
-//! The loop that moves batches from a source to a sink. It leases a batch and sends it. A receipt confirms
-//! the batch. A refusal by name sets the batch aside with the reason. The pump sends a lost batch again, and lets a
-//! batch rest that may be at fault. It ends with its session.
+//! The loop that moves batches from a source to a sink for the duration of one session.
 //!
-//! The pump does not know what its source and sink are made of, and it does not connect. It keeps several
-//! batches in flight, as many as the sink has room for. After a loss, [`Blame`] may allow fewer.
+//! The pump leases a batch, sends it, and confirms it when the receipt arrives. A batch that the next hop explicitly
+//! rejects is set aside with the reason. A batch lost in transit is resent, after a retry backoff if it may have caused
+//! the failure.
+//!
+//! The pump is generic over its source and sink, and does not open connections. It keeps as many batches in flight as
+//! the sink has capacity for. After a loss, [`Blame`] may lower that limit.
 
 mod blame;
 mod flight;
@@ -36,21 +38,21 @@ pub use retry::Retry;
 use watch::SentBatch;
 pub use watch::{LinkObserver, LinkState, LinkStatus, LinkWatch};
 
-/// How long a pump that was told to stop waits for outstanding receipts.
+/// How long a stopping pump waits for outstanding receipts.
 const GRACE: Duration = Duration::from_secs(10);
-/// It waits no longer if none comes for this long.
+/// The grace period ends early if no receipt arrives for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Why a session ended. Unconfirmed batches are released when the source and the sink are dropped.
 #[derive(Debug, thiserror::Error)]
 pub enum End {
-    /// The pump was told to stop. It waited for the batches in flight.
-    #[error("told to stop")]
+    /// A stop was requested. The pump waited for the batches in flight.
+    #[error("stop requested")]
     Stopped,
     /// The source failed or was closed. If it was closed, the pump waited for the batches in flight.
     #[error(transparent)]
     Source(#[from] SourceEnd),
-    /// The sink failed, or the pump gave it up because it refuses every batch.
+    /// The sink failed, or the pump abandoned it because it rejects every batch.
     #[error(transparent)]
     Sink(#[from] SinkEnd),
 }
@@ -65,7 +67,7 @@ impl Fault for End {
     }
 }
 
-/// Carries batches from `source` to `sink` until one of them ends or `stop` is cancelled.
+/// Moves batches from `source` to `sink` until either closes or `stop` is cancelled.
 pub async fn pump<S: Source, K: Sink>(
     source: &mut S,
     sink: &mut K,
@@ -89,7 +91,7 @@ pub async fn pump<S: Source, K: Sink>(
         Err(end) = session.carry() => end,
         () = patience => End::Stopped,
     };
-    // The batches of this session no longer hold the backlog back.
+    // Stop throttling the backlog lane on behalf of this session's batches.
     session.source.next_hop_waits(None);
     match end {
         End::Stopped if !stop.is_cancelled() => End::Source(SourceEnd::Closed),
@@ -133,7 +135,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         }
     }
 
-    /// Sends one batch, or handles one event of the sink.
+    /// Sends one batch or handles one sink event.
     async fn step(&mut self) -> Result<(), End> {
         let closing = self.closing.is_cancelled();
         if closing {
@@ -146,7 +148,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         let has_room = self.sink.has_room();
         self.flight.note_sink(!has_room, self.sink.usual_pause());
         let room = !closing && is_allowed && has_room;
-        // Batches that are ready go before events of the sink, so that the sink writes more at a time.
+        // Ready batches take priority over sink events, so that the sink can coalesce writes.
         if room && let Some(leased) = self.source.lease().now_or_never() {
             return self.send(leased).await;
         }
@@ -198,7 +200,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         Ok(())
     }
 
-    /// Notes that the next hop has taken lines of a batch that left at `sent`.
+    /// Records that the next hop accepted lines from a batch sent at `sent`.
     fn has_taken(&mut self, key: LeaseKey, taken: &SentBatch, sent: Option<Instant>) {
         let since_sent = sent.map_or(Duration::ZERO, |sent| sent.elapsed());
         self.blame.confirmed(key);
@@ -222,7 +224,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         self.flight.remove(&lease.key());
         if !self.blame.refused_by_name(lease.key()) {
             self.source.back_off(lease);
-            let text = format!("the next hop refuses every batch; last reason: {reason}");
+            let text = format!("the next hop is rejecting every batch; last reason: {reason}");
             return Err(SinkEnd::Error(text, FaultKind::Other).into());
         }
         self.source.set_aside(lease, reason).await?;
@@ -230,7 +232,8 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         Ok(())
     }
 
-    /// Releases the leases, so that the source leases them again. A batch that was sent alone and may be at fault rests instead.
+    /// Releases the leases for resending. A batch that was sent alone and may have caused the loss enters retry backoff
+    /// instead.
     fn lose(&mut self, leases: Vec<Lease>, may_be_at_fault: bool) {
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();
         keys.iter().for_each(|key| _ = self.flight.remove(key));
@@ -239,7 +242,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         }
     }
 
-    /// Does the same with the leases of a sink that has ended.
+    /// Like [`Self::lose`], for the unconfirmed leases of a failed sink.
     fn ended(&mut self, end: &SinkEnd) {
         let leases = self.sink.take_unconfirmed();
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();

@@ -1,34 +1,34 @@
-//! Flow control: how many bytes a next hop may have that it has not answered for. Pure.
+//! Flow control: limits the unconfirmed bytes in flight to a next hop. Does no I/O.
 //!
-//! A window starts small and at least doubles with each round of answers, as that of TCP does. It settles at the amount that the
-//! next hop takes in an allowed time. So the next hop is always busy, and little waits in front of it. A sink keeps the
-//! window of each receiver for the life of its link.
+//! As in TCP slow start, a window starts small and at least doubles with each round trip. It converges on the amount
+//! that the next hop accepts within a target latency, which keeps the next hop busy and its queue short. A sink keeps
+//! each receiver's window for the lifetime of the link.
 
 use std::time::Duration;
 
 use crate::batch::BATCH_RAW_BYTES_MAX;
 
-/// The usual size of a new window. That of a Graphite starts smaller.
+/// The default initial window size. A Graphite window starts smaller.
 pub const FIRST_BYTES: usize = BATCH_RAW_BYTES_MAX;
-/// A window shrinks below that size only if the next hop needs longer than this for it.
+/// A window shrinks below [`FIRST_BYTES`] only if the next hop needs longer than this to accept that much.
 const FIRST_ALLOWED: Duration = Duration::from_secs(8);
-/// The largest window. It is also the most that the unconfirmed batches of a sink may weigh.
+/// The maximum window size. It also limits the total weight of a sink's unconfirmed batches.
 pub const BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The smallest window.
+/// The minimum window size.
 const BYTES_MIN: usize = 4096;
 
-/// The bytes that one receiver may have without an answer.
+/// The limit on unconfirmed bytes for one receiver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window(usize);
 
-/// An answer of the next hop.
+/// Measurements from one response of the next hop.
 #[derive(Debug, Clone, Copy)]
 pub struct Answer {
-    /// The bytes that it confirms.
+    /// The number of bytes confirmed.
     pub bytes: usize,
-    /// All bytes that had no answer when these were sent, including these.
+    /// The total bytes in flight just after the confirmed bytes were sent.
     pub in_flight: usize,
-    /// The time since these were sent.
+    /// The time from send to response.
     pub took: Duration,
 }
 
@@ -39,29 +39,30 @@ impl Default for Window {
 }
 
 impl Window {
-    /// A first window for a next hop that takes parts of a batch. Even a very slow one answers for it within seconds.
+    /// The initial window for a next hop that accepts partial batches. Even a very slow next hop confirms this much
+    /// within seconds.
     pub(crate) const SMALL: Self = Self(FIRST_BYTES / 4);
 
-    /// Its size.
+    /// The window size in bytes.
     pub fn bytes(self) -> usize {
         self.0
     }
 
-    /// Moves the window towards the amount that the next hop takes in the `allowed` time.
+    /// Adjusts the window towards the amount that the next hop accepts in the `allowed` time.
     pub fn answered(&mut self, Answer { bytes, in_flight, took }: Answer, allowed: Duration) {
         let fits_in = |time: Duration| {
             usize::try_from(in_flight as u128 * time.as_nanos() / took.as_nanos().max(1))
                 .unwrap_or(usize::MAX)
         };
         let fits = fits_in(allowed).max(fits_in(FIRST_ALLOWED).min(FIRST_BYTES));
-        // Quick answers for a trickle do not tell how much the next hop can take.
+        // Fast responses under light load do not reveal the next hop's capacity.
         let doubled = (self.0 + bytes).min(2 * in_flight);
         // A window that is smaller than a batch grows twice as fast.
         let grown = self.0.max(fits.min(doubled.max(FIRST_BYTES.min(2 * doubled))));
         self.0 = if took > allowed { grown.min(fits) } else { grown }.clamp(BYTES_MIN, BYTES_MAX);
     }
 
-    /// Shrinks the window to half of `bytes`, because their answer came too late to count.
+    /// Shrinks the window to half of `bytes`, because the response for those bytes came too late to count.
     pub(crate) fn overdue(&mut self, bytes: usize) {
         self.0 = self.0.min(bytes / 2).max(BYTES_MIN);
     }
@@ -73,7 +74,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Sends a whole window to a next hop that takes `rate` bytes a second.
+    /// Sends a full window to a next hop that accepts `rate` bytes per second.
     fn round(window: &mut Window, rate: usize) -> usize {
         let bytes = window.bytes();
         let took = Duration::from_secs_f64(bytes as f64 / rate as f64);
@@ -85,14 +86,14 @@ mod tests {
     fn a_window_doubles_until_it_holds_the_allowed_time() {
         let mut window = Window::default();
         assert_eq!([(); 6].map(|()| round(&mut window, 1000 * 1024)), [128, 256, 512, 1000, 1000, 1000]);
-        assert_eq!(round(&mut window, 100 * 1024), 100, "one slow answer is enough");
+        assert_eq!(round(&mut window, 100 * 1024), 100, "one slow response is enough");
         assert_eq!(round(&mut window, 20 * 1024), 64);
         assert_eq!(round(&mut window, 2 * 1024), 16);
         assert_eq!([(); 4].map(|()| round(&mut window, 20 * 1024)), [64; 4]);
     }
 
     #[test]
-    fn a_small_window_reaches_a_whole_batch_in_one_round_unless_the_next_hop_is_slow() {
+    fn a_small_window_reaches_a_whole_batch_in_one_round_trip_unless_the_next_hop_is_slow() {
         let after_one_round = |rate| round(&mut { Window::SMALL }, rate);
         assert_eq!([1024 * 1024, 4 * 1024, 1024].map(after_one_round), [64, 32, 8]);
     }
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn each_overdue_answer_halves_the_window() {
+    fn each_overdue_response_halves_the_window() {
         let mut window = Window::default();
         let halved = [(); 5].map(|()| {
             window.overdue(window.bytes());

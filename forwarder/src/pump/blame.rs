@@ -1,38 +1,39 @@
-//! Decides which batch may be at fault when the next hop loses several, and whether the next hop refuses them all. Pure.
+//! Isolates poison batches, and detects a next hop that rejects every batch. Does no I/O.
 //!
-//! A sink only reports which batches were lost together. One such loss changes nothing, because its cause is usually the
-//! network. If a batch is lost again, or the next hop has answered with an error, batches go one at a time. Each answer
-//! allows one more beside them. A batch rests if it was sent alone and is lost.
+//! A sink only reports which batches were lost together. A single loss changes nothing, because the network is the
+//! usual cause. If a batch is lost again, or the next hop responds with an error, the link falls back to one batch in
+//! flight. Each response then raises the limit by one, as in slow start. A batch that is sent alone and lost enters
+//! retry backoff.
 
 use std::collections::HashSet;
 
 use crate::batch::LeaseKey;
 use crate::sink::SinkEnd;
 
-/// The most batches that are remembered as lost. One that went another way never gets an answer here.
+/// Maximum number of lost batches to track. A batch that is delivered over another path never gets a response here.
 const SUSPECTS_MAX: usize = 100_000;
-/// Maximum number of batches in a row that are set aside. A next hop that refuses more than this probably
-/// refuses everything, so the batches are not at fault.
+/// Maximum number of consecutive batches to set aside. A next hop that rejects more probably rejects everything, so the
+/// batches are not the cause.
 const NAMED_MAX: u32 = 1024;
-/// A link counts as refused after this many sessions in a row that lost batches and confirmed none.
+/// A link enters the `refused` state after this many consecutive sessions that lost batches and confirmed none.
 const FRUITLESS_MAX: u32 = 3;
 
-/// The failures of one link. It outlives the link's sessions.
+/// The failure history of one link, kept across sessions.
 #[derive(Debug)]
 pub struct Blame {
     is_in_order: bool,
-    /// The batches that were lost, and have had no answer since.
+    /// Lost batches that have had no response since.
     suspects: HashSet<LeaseKey>,
     together_max: usize,
-    /// The batch that is in flight while no other may be.
+    /// The batch that was sent while the in-flight limit was one.
     alone: Option<LeaseKey>,
-    /// Batches that were refused by name since the last confirmation.
+    /// Number of batches explicitly rejected since the last confirmation.
     named: u32,
     fruitless: u32,
     session: Session,
 }
 
-/// The present session, or the last one if it has ended.
+/// The current or most recent session.
 #[derive(Debug, Default)]
 struct Session {
     has_confirmed: bool,
@@ -41,7 +42,8 @@ struct Session {
 }
 
 impl Blame {
-    /// In strict order, silence lets no batch rest. The others would overtake it, and a full next hop is silent about all.
+    /// With strict ordering, a timeout never puts a batch into retry backoff: later batches would overtake it, and a
+    /// full next hop times out on every batch.
     pub fn new(is_in_order: bool) -> Self {
         Self {
             is_in_order,
@@ -73,8 +75,8 @@ impl Blame {
         self.answered(key);
     }
 
-    /// Records that the next hop refused a batch by name. Returns `false` if the next hop refuses everything,
-    /// so that this batch is not at fault.
+    /// Records that the next hop explicitly rejected a batch. Returns `false` if the next hop is rejecting everything,
+    /// in which case this batch is not the cause.
     pub(super) fn refused_by_name(&mut self, key: LeaseKey) -> bool {
         self.answered(key);
         self.named = self.named.saturating_add(1);
@@ -88,7 +90,8 @@ impl Blame {
             if self.suspects.is_empty() { usize::MAX } else { self.together_max.saturating_add(1) };
     }
 
-    /// Records that these batches were lost together, and that one of them may be the cause. Returns whether they must rest.
+    /// Records that these batches were lost together and that one of them may be the cause. Returns whether they must
+    /// enter retry backoff.
     pub(super) fn lost(&mut self, keys: &[LeaseKey]) -> bool {
         self.session.has_lost |= !keys.is_empty();
         if keys.iter().any(|key| self.suspects.contains(key)) {
@@ -101,8 +104,8 @@ impl Blame {
         self.alone.take().is_some_and(|alone| keys == [alone])
     }
 
-    /// Records that the sink ended with so many batches `in_flight`. The batches `keys` may be the cause. Returns whether
-    /// they must rest.
+    /// Records that the sink failed with `in_flight` batches outstanding, of which `keys` may be the cause. Returns
+    /// whether those batches must enter retry backoff.
     pub(super) fn session_ended(&mut self, end: &SinkEnd, keys: &[LeaseKey], in_flight: usize) -> bool {
         let was_alone = self.lost(keys);
         let Session { has_confirmed, has_lost, .. } = self.session;
@@ -117,18 +120,18 @@ impl Blame {
         was_alone && !(self.is_in_order && is_silent)
     }
 
-    /// Whether the present or last session has confirmed a batch.
+    /// Whether the current or most recent session confirmed a batch.
     pub(super) fn has_confirmed(&self) -> bool {
         self.session.has_confirmed
     }
 
-    /// Whether the upstream took nothing more in the last session: it confirmed none of the batches that were
-    /// sent, or it fell silent about the rest.
+    /// Whether the upstream stopped accepting batches in the last session: it confirmed none, or timed out on the
+    /// remaining ones.
     pub(super) fn took_no_more(&self) -> bool {
         self.session.took_no_more
     }
 
-    /// Whether the upstream refuses every batch.
+    /// Whether the upstream is rejecting every batch.
     pub(super) fn is_refused(&self) -> bool {
         self.fruitless >= FRUITLESS_MAX
     }
@@ -151,7 +154,8 @@ mod tests {
         SinkEnd::Closed("end of stream".into())
     }
 
-    /// Plays a session that confirms some batches, and ends with others in flight. Returns whether these rest.
+    /// Simulates a session that confirms some batches and fails with others in flight. Returns whether the lost batches
+    /// enter retry backoff.
     fn session(blame: &mut Blame, confirmed: Range<u64>, lost: Range<u64>, end: &SinkEnd) -> bool {
         blame.session_began();
         confirmed.for_each(|key| blame.confirmed(LeaseKey(key)));
@@ -161,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_slows_a_link_only_if_it_hits_a_batch_again() {
+    fn a_disconnect_slows_a_link_only_if_a_batch_is_lost_twice() {
         let mut blame = Blame::new(false);
         for (confirmed, lost) in [(0..1, 1..200), (1..300, 300..500)] {
             assert!(!session(&mut blame, confirmed, lost, &closed()));
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn each_answer_allows_one_more_batch_until_no_suspect_is_left() {
+    fn each_response_allows_one_more_batch_until_no_suspect_is_left() {
         for end in [error(), closed(), SILENT] {
             let mut blame = Blame::new(false);
             session(&mut blame, 0..0, 0..3, &end);
@@ -185,18 +189,18 @@ mod tests {
     }
 
     #[test]
-    fn only_a_batch_that_was_sent_alone_rests() {
+    fn only_a_batch_that_was_sent_alone_backs_off() {
         for (is_in_order, end, rests) in
             [(false, error(), true), (false, SILENT, true), (true, closed(), true), (true, SILENT, false)]
         {
             let mut blame = Blame::new(is_in_order);
-            assert!(!session(&mut blame, 0..0, 0..1, &end), "others were allowed beside it");
+            assert!(!session(&mut blame, 0..0, 0..1, &end), "the in-flight limit was above one");
             assert_eq!(session(&mut blame, 0..0, 0..1, &end), rests, "{end:?}");
         }
     }
 
     #[test]
-    fn a_silent_upstream_takes_no_more_even_if_it_confirmed_batches_before() {
+    fn a_timeout_counts_as_not_accepting_even_after_earlier_confirmations() {
         for (confirmed, end, in_flight, expected) in [
             (0, closed(), 1, true),
             (0, SILENT, 1, true),
@@ -223,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn after_many_refusals_by_name_no_more_batches_are_set_aside() {
+    fn after_many_explicit_rejections_no_more_batches_are_set_aside() {
         let (mut blame, key) = (Blame::new(false), LeaseKey(0));
         assert!((0..NAMED_MAX).all(|_| blame.refused_by_name(key)));
         assert!(!blame.refused_by_name(key));

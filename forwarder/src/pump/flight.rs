@@ -1,8 +1,7 @@
-//! Tracks the batches that a link has sent and that have no answer yet, and how long the next
-//! hop has been silent about them.
+//! Tracks a link's in-flight batches and how long the next hop has been unresponsive (its silence).
 //!
-//! Silence counts only while a batch is in flight. It adds up over lost batches and new
-//! sessions, until the next hop answers.
+//! Silence is counted only while a batch is in flight. It accumulates across lost batches and reconnects until the next
+//! hop responds.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,8 +12,8 @@ use tokio::time::Instant;
 
 use crate::batch::{Lane, LeaseKey};
 
-/// The batches in flight on one link, over all its sessions. Clones share the same state: the pumps change it,
-/// and the link's watch shows it.
+/// The in-flight batches of one link, across all its sessions. Clones share state: the pumps update it, and the link's
+/// watch reports it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Flight {
     shared: Arc<Mutex<InFlight>>,
@@ -24,18 +23,18 @@ pub(crate) struct Flight {
 
 #[derive(Debug, Default)]
 struct InFlight {
-    /// By lane, because two subscriptions number their leases alike.
+    /// Send times, kept per lane because two subscriptions use the same lease keys.
     sent: [HashMap<LeaseKey, Instant>; Lane::ALL.len()],
     /// When the current silence began. `None` while no batch is in flight.
     silent_since: Option<Instant>,
-    /// Earlier silence since the last answer, while other batches were in flight.
+    /// Silence accumulated by earlier batches since the last response.
     silent_before: Duration,
-    /// By lane: whether its sink has no room, and the usual pause of its next hop.
+    /// Per lane: whether the sink is full, and the next hop's typical pause.
     sinks: [(bool, Duration); Lane::ALL.len()],
 }
 
 impl Flight {
-    /// The same batches, for the sessions of one lane.
+    /// Returns a handle to the same state for the sessions of one lane.
     pub(crate) fn in_lane(&self, lane: Lane) -> Self {
         Self { shared: Arc::clone(&self.shared), lane }
     }
@@ -56,7 +55,7 @@ impl Flight {
         sent
     }
 
-    /// Forgets the batches and the sink of this lane, because its session has ended.
+    /// Clears this lane's batches and sink state at the end of a session.
     pub(super) fn end_session(&self) {
         self.note_sink(false, Duration::ZERO);
         let mut flight = self.shared.lock();
@@ -74,7 +73,7 @@ impl Flight {
         self.shared.lock().sent[self.lane as usize].len()
     }
 
-    /// Ends the silence, because the next hop has answered for a batch, or still receives one over a slow path.
+    /// Resets the silence, because the next hop responded to a batch or is still receiving one over a slow path.
     pub(crate) fn answered(&self) {
         let mut flight = self.shared.lock();
         flight.silent_before = Duration::ZERO;
@@ -91,12 +90,12 @@ impl Flight {
         self.len() == 0
     }
 
-    /// Whether a lane waits for room in its sink.
+    /// Whether the sink of any lane is full.
     pub(crate) fn is_full(&self) -> bool {
         self.shared.lock().sinks.iter().any(|&(is_full, _)| is_full)
     }
 
-    /// How long the next hop has lately paused, and then gone on.
+    /// The length of recent pauses from which the next hop recovered.
     pub(crate) fn usual_pause(&self) -> Duration {
         self.shared.lock().sinks.iter().map(|&(_, pause)| pause).max().unwrap_or_default()
     }
@@ -132,7 +131,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn silence_continues_over_lost_batches_and_sessions_until_an_answer() {
+    async fn silence_accumulates_across_lost_batches_and_sessions_until_a_response() {
         let flight = Flight::default();
         flight.insert(LeaseKey(1));
         advance(10 * SECOND).await;

@@ -1,5 +1,5 @@
-//! A source and an upstream in memory, for tests of the pump and of the code around it. The source checks
-//! each confirmation. The upstream does what its [`Judge`] decides.
+//! An in-memory source and upstream for testing the pump and its callers. The source verifies each confirmation. A
+//! [`Judge`] scripts the upstream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -17,7 +17,7 @@ use crate::pump::{Connect, LinkObserver, LinkWatch};
 use crate::sink::{Event, Sink, SinkEnd};
 use crate::source::{BackoffPolicy, RetryQueue, Source, SourceEnd};
 
-/// The upstream answers after this long, so that the pump can fill its window meanwhile.
+/// The upstream's response delay, which gives the pump time to fill its window.
 const ROUND_TRIP: Duration = Duration::from_millis(1);
 
 /// The state of every batch. One mutex guards all of it.
@@ -25,13 +25,13 @@ pub(crate) struct BatchStates {
     pub(crate) waiting: BTreeMap<LeaseKey, Batch>,
     pub(crate) leased: BTreeMap<LeaseKey, Batch>,
     pub(crate) resting: RetryQueue<Batch>,
-    /// Batches that the upstream has taken, in order and with repeats.
+    /// Batches that the upstream accepted, in order and including duplicates.
     pub(crate) taken: Vec<LeaseKey>,
     pub(crate) confirmed: Vec<LeaseKey>,
     pub(crate) set_aside: Vec<LeaseKey>,
     /// Number of leases that were dropped.
     pub(crate) released: usize,
-    /// Number of sessions that were closed in order.
+    /// Number of sessions that were closed gracefully.
     pub(crate) closed_sessions: usize,
 }
 
@@ -51,7 +51,7 @@ impl Default for BatchStates {
 }
 
 impl BatchStates {
-    /// Checks that every batch is in exactly one place.
+    /// Checks that every batch is in exactly one state.
     pub(crate) fn check(&self, count: usize) {
         let places = [self.waiting.keys(), self.leased.keys()];
         let mut all: Vec<_> = places.into_iter().flatten().copied().collect();
@@ -136,7 +136,7 @@ impl Source for Model {
     async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceEnd> {
         let mut batches = self.batches();
         assert_eq!(lease.key(), receipt.key());
-        assert!(batches.taken.contains(&lease.key()), "the upstream has not taken the confirmed batch");
+        assert!(batches.taken.contains(&lease.key()), "the upstream has not accepted the confirmed batch");
         let key = lease.end();
         batches.leased.remove(&key).expect("a confirmed batch was leased");
         batches.resting.answered(key, Instant::now());
@@ -148,7 +148,7 @@ impl Source for Model {
     fn back_off(&mut self, lease: Lease) {
         let mut batches = self.batches();
         let key = lease.end();
-        let batch = batches.leased.remove(&key).expect("a resting batch was leased");
+        let batch = batches.leased.remove(&key).expect("a batch entering backoff was leased");
         if let Err(batch) = batches.resting.back_off(key, batch, Instant::now()) {
             batches.waiting.insert(key, batch);
         }
@@ -184,14 +184,14 @@ fn batch(number: u64) -> Batch {
 /// The next action of the upstream.
 #[derive(Debug, Clone)]
 pub(crate) enum Act {
-    /// The upstream takes the nth batch in flight and confirms it.
+    /// Accepts and confirms the nth batch in flight.
     Confirm(usize),
-    /// The upstream takes the nth batch in flight, but the session ends before the confirmation arrives.
+    /// Accepts the nth batch in flight, but closes the session before the confirmation arrives.
     TakeAndClose(usize),
     Refuse(usize),
     Suspect(usize),
     Lose(usize),
-    /// The upstream loses this many of the first batches in flight, and takes none for this long.
+    /// Loses this many of the oldest batches in flight, and accepts none for this long.
     Away(usize, Duration),
     End(SinkEnd),
     Pause(Duration),
@@ -199,16 +199,16 @@ pub(crate) enum Act {
 
 /// Decides what the upstream does.
 pub(crate) trait Judge: Send {
-    /// Called at each dial. Returns whether a session is established.
+    /// Called on each connection attempt. Returns whether it succeeds.
     fn dialled(&mut self) -> bool {
         true
     }
 
-    /// Decides what happens while these batches are in flight. `None` means nothing until there are more.
+    /// Chooses the next action for these in-flight batches. `None` waits for more batches.
     fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act>;
 }
 
-/// The upstream, which can be dialled.
+/// A mock upstream that accepts connections.
 #[derive(Clone)]
 pub(crate) struct Upstream {
     pub(crate) model: Model,
@@ -254,8 +254,8 @@ impl Session {
 
 impl Sink for Session {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
-        // The upstream may have gone away since it reported room.
-        assert!(self.has_room() || self.away.is_some(), "sent without room");
+        // The upstream may have become unreachable since it reported capacity.
+        assert!(self.has_room() || self.away.is_some(), "sent to a full sink");
         self.in_flight.push(lease);
         Ok(())
     }

@@ -1,8 +1,8 @@
-//! Shares a link between its lanes, and holds it to its `max_rate`.
+//! Schedules the two lanes of a link and enforces its `max_rate`.
 //!
-//! Fresh batches go first. The lines of the backlog do not count against them, so they never wait for a large batch of
-//! it. The backlog gets what they leave of the rate, and at least a tenth. While the next hop keeps fresh batches
-//! waiting, the backlog gets one turn in ten.
+//! Fresh batches have priority. Backlog lines are not charged to the fresh lane, so a large backlog batch never delays
+//! it. The backlog gets the remaining rate, and at least a tenth of the total. While the next hop is applying
+//! backpressure to fresh batches, the backlog gets one batch in ten.
 
 mod catch_up;
 
@@ -16,54 +16,54 @@ use self::catch_up::CatchUp;
 use crate::batch::{FRESH_PER_BACKLOG, Lane, Lease, Receipt};
 use crate::source::{Source, SourceEnd};
 
-/// Fresh batches may run ahead of the rate by this much.
+/// Burst allowance: how far fresh batches may run ahead of the rate limit.
 const AHEAD: Duration = Duration::from_millis(250);
 /// While there is a backlog, it gets at least a tenth of the rate.
 const BACKLOG_PART: u32 = 10;
-/// There is a backlog if it asked for its turn within this time.
+/// The backlog lane counts as active if it tried to send within this time.
 const ASKED_LATELY: Duration = Duration::from_secs(1);
-/// The next hop keeps fresh batches waiting if one of them waits for this much longer than the quickest.
+/// The next hop is applying backpressure if a fresh batch waits this much longer than the minimum receipt latency.
 const WAITS_MAX: Duration = Duration::from_secs(1);
-/// How often the backlog checks whether it has its turn.
+/// How often the backlog lane checks whether it may send.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The quickest receipt is forgotten over about so many receipts, because the way may have become longer.
+/// The minimum receipt latency decays over about this many receipts, because the path latency may have increased.
 const QUICKEST_MEMORY: u32 = 1024;
 
-/// The pace of one queue of a link. Clones share it.
+/// The rate limiter and lane scheduler for one queue of a link. Clones share state.
 #[derive(Debug, Clone)]
 pub struct Pace {
     rate: Arc<Mutex<Rate>>,
     turns: Arc<Mutex<Turns>>,
 }
 
-/// The `max_rate` of a link, and how far it is used. All queues of the link share it.
+/// A link's `max_rate` and its usage, tracked by virtual scheduling. All queues of the link share it.
 #[derive(Debug)]
 struct Rate {
     /// Lines per second; `None` without a limit.
     max: Option<u32>,
-    /// When the lines that were sent so far would have left at the allowed rate.
+    /// When all lines sent so far would have finished sending at the allowed rate.
     paid_up: Instant,
-    /// The same for fresh lines alone, which leave the backlog its part.
+    /// Like `paid_up`, for fresh lines only, at a rate that reserves the backlog's share.
     fresh_paid_up: Instant,
-    /// When the lines of the backlog would have left at its part of the rate.
+    /// Like `paid_up`, for backlog lines only, at the backlog's share of the rate.
     backlog_due: Instant,
-    /// When the backlog last asked for its turn.
+    /// When the backlog lane last tried to send.
     backlog_asked_at: Option<Instant>,
 }
 
-/// The turns of the two lanes of one queue.
+/// Scheduling state for the two lanes of one queue.
 #[derive(Debug, Default)]
 struct Turns {
-    /// Since when the oldest fresh batch waits for the next hop.
+    /// When the oldest fresh batch started waiting for the next hop.
     fresh_waits_since: Option<Instant>,
-    /// How long a fresh batch waits for its receipt at least. The way may be long.
+    /// The minimum receipt latency of fresh batches. It is the baseline, because the path may have a high latency.
     quickest: Option<Duration>,
-    /// Fresh batches since the last batch of the backlog.
+    /// Number of fresh batches sent since the last backlog batch.
     fresh_in_a_row: u32,
 }
 
 impl Pace {
-    /// The pace of a link that may send so many lines per second.
+    /// Creates a limiter for a link that may send `max_rate` lines per second.
     pub fn new(max_rate: Option<u32>) -> Self {
         let now = Instant::now();
         let rate = Rate {
@@ -76,12 +76,12 @@ impl Pace {
         Self { rate: Arc::new(Mutex::new(rate)), turns: Arc::default() }
     }
 
-    /// The pace of another queue of the same link.
+    /// Creates a limiter for another queue of the same link. Both share the rate limit.
     pub fn for_another_queue(&self) -> Self {
         Self { rate: Arc::clone(&self.rate), turns: Arc::default() }
     }
 
-    /// When `lane` may send its next batch. `None`: now.
+    /// When `lane` may send its next batch, or `None` if it may send now.
     fn next_turn(&self, lane: Lane, now: Instant) -> Option<Instant> {
         let mut rate = self.rate();
         if lane == Lane::Fresh {
@@ -89,7 +89,7 @@ impl Pace {
             return (next > now).then_some(next);
         }
         rate.backlog_asked_at = Some(now);
-        // Without this lead, small batches would leave only as often as the backlog checks.
+        // Without this allowance, only one small batch would be sent per poll interval.
         let has_rate = rate.paid_up - POLL_INTERVAL <= now || rate.backlog_due <= now;
         (!has_rate || self.turns().must_give_way(now)).then_some(now + POLL_INTERVAL)
     }
@@ -122,7 +122,7 @@ impl Pace {
 }
 
 impl Turns {
-    /// Whether the backlog has to leave the next hop to fresh batches.
+    /// Whether the backlog must yield to fresh batches.
     fn must_give_way(&self, now: Instant) -> bool {
         let waits_max = self.quickest.unwrap_or_default() + WAITS_MAX;
         self.fresh_waits_since.is_some_and(|since| now >= since + waits_max)
@@ -139,7 +139,7 @@ impl Turns {
     }
 }
 
-/// A source whose batches keep to the pace of their link.
+/// A source that is throttled by its link's [`Pace`].
 pub struct Paced<S> {
     source: S,
     lane: Lane,
@@ -148,12 +148,12 @@ pub struct Paced<S> {
 }
 
 impl<S> Paced<S> {
-    /// Leases from `source`, which is `lane` of a link with this `pace`.
+    /// Wraps `source`, which feeds `lane` of a link with this `pace`.
     pub fn new(source: S, lane: Lane, pace: Pace) -> Self {
         Self { source, lane, pace, catch_up: None }
     }
 
-    /// Also limits the speed at which a backlog of remote write leaves, so that it does not pile up in a broker.
+    /// Also limits the catch-up rate of a remote write backlog, so that it does not pile up in a broker.
     pub fn limit_catching_up(&mut self) {
         self.catch_up = Some(CatchUp::new(Instant::now()));
     }
@@ -164,7 +164,7 @@ impl<S: Source> Source for Paced<S> {
         while let Some(at) = self.pace.next_turn(self.lane, Instant::now()) {
             sleep_until(at).await;
         }
-        // Without the lead, small batches would leave only as often as the timer ticks.
+        // Without this allowance, only one small batch would be sent per timer tick.
         if let Some(at) = self.catch_up.as_ref().map(|it| it.next_turn() - POLL_INTERVAL)
             && at > Instant::now()
         {
@@ -213,7 +213,7 @@ impl<S: Source> Source for Paced<S> {
     }
 }
 
-/// A subscription ends with its session, perhaps in the middle of a step of the pump.
+/// A subscription is dropped with its session, possibly in the middle of a pump step.
 impl<S> Drop for Paced<S> {
     fn drop(&mut self) {
         if self.lane == Lane::Fresh {
@@ -243,8 +243,8 @@ mod tests {
         }
     }
 
-    /// Sends in both lanes for `seconds`, each as fast as it may and the fresh one at most at `fresh_rate`. Returns
-    /// the lines of each lane, and the longest time that a fresh batch had to wait.
+    /// Sends on both lanes for `seconds`, as fast as allowed, with the fresh lane capped at `fresh_rate`. Returns the
+    /// lines sent per lane and the longest delay of a fresh batch.
     fn play(pace: &Pace, seconds: u32, fresh_rate: u32) -> ([u64; 2], Duration) {
         let begin = Instant::now();
         let (mut sent, mut due, mut longest) = ([0; 2], begin, Duration::ZERO);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_way_does_not_hold_the_backlog_back() {
+    async fn high_latency_does_not_throttle_the_backlog() {
         let (pace, now) = (Pace::new(None), Instant::now());
         let check = |waits, must_give_way: bool| {
             pace.turns().fresh_waits_since = Some(now);
@@ -304,7 +304,7 @@ mod tests {
         check(SECOND * 4, true);
     }
 
-    /// A hub has many small batches of different origins, which cannot be joined.
+    /// A hub has many small batches from different origins, which cannot be merged.
     #[tokio::test(start_paused = true)]
     async fn small_batches_use_the_whole_rate() {
         for lane in Lane::ALL {
@@ -336,9 +336,9 @@ mod tests {
         assert_eq!(pace.next_turn(Lane::Backlog, begin + SECOND * 45), None);
     }
 
-    /// The pump reports waiting batches after each of its steps, and a session without fresh batches makes no step.
+    /// The pump reports waiting batches after each step, but a session without fresh batches never completes a step.
     #[tokio::test(start_paused = true)]
-    async fn a_fresh_session_that_has_ended_holds_no_backlog_back() {
+    async fn a_closed_fresh_session_does_not_throttle_the_backlog() {
         let (pace, model, stop) = (Pace::new(None), Model::with(0), CancellationToken::new());
         let mut fresh = Paced::new(model.clone(), Lane::Fresh, pace.clone());
         let later = Instant::now() + SECOND * 2;

@@ -1,8 +1,9 @@
-//! Connects, runs the pump, and connects again when a session ends. It never gives up.
+//! Connects, runs the pump, and reconnects when a session closes. Retries indefinitely.
 //!
-//! [`keep_pumping`] runs a link of an agent. The source is the spool, which is always there, and the upstream
-//! is dialled. [`keep_fetching`] runs a consumer. It opens the pool to Graphite first, and subscribes once the pool is connected.
-//! The subscription then outlives the pool, because some brokers drop a message that came back too often.
+//! [`keep_pumping`] runs an agent's link. Its source is the spool, which is always available, so only the upstream
+//! needs a connection. [`keep_fetching`] runs a consumer. It opens the Graphite pool first and subscribes once the pool
+//! is connected. The subscription then outlives the pool, because some brokers drop a message after too many
+//! redeliveries.
 
 use std::future::Future;
 use std::pin::pin;
@@ -17,34 +18,34 @@ use crate::pump::{Blame, End, LinkWatch, Retry, pump};
 use crate::sink::{Sink, SinkEnd};
 use crate::source::{Source, SourceEnd};
 
-/// How long the driver of a dropped source may take to send the last confirmations. The driver has a shorter
-/// limit of its own. This one is for a driver that hangs.
+/// How long the driver of a dropped source may take to send its last confirmations. The driver has its own shorter
+/// timeout, so this only guards against a hung driver.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// If the sinks take nothing for this long, the messages go to other consumers.
+/// If no sink accepts anything for this long, the messages are handed over to other consumers.
 const HAND_OVER_AFTER: Duration = Duration::from_secs(30);
-/// After that, the next messages stay for a minute at least, then for twice as long each time, up to this time. Otherwise a
-/// sink that takes a few messages now and then would drive the others into the limit of the broker.
+/// The interval between handovers starts at one minute and doubles up to this limit. Otherwise a sink that occasionally
+/// accepts a few messages would push the rest over the broker's redelivery limit.
 const HAND_OVER_EVERY: Duration = Duration::from_secs(3600);
 
 /// Opens one end of a link: a session with a broker, or a pool of connections to Graphite.
 pub trait Connect: Send {
     /// The opened session or pool.
     type Session: Send;
-    /// Why nothing could be opened. The error names the address, and its causes are shown too.
+    /// The connection error. It includes the address, and is displayed with its causes.
     type Error: Fault + Send;
 
-    /// Tries once, over the whole list of addresses. The attempt needs a time limit. If it waits for ever,
-    /// the link is shown as down, but without the reason. May be dropped halfway.
+    /// Tries each address once. The attempt needs a timeout: if it hangs, the link is shown as down without a reason.
+    /// Cancel-safe.
     fn connect(&mut self) -> impl Future<Output = Result<Self::Session, Self::Error>> + Send;
 
-    /// The last session got batches, but confirmed none or fell silent. Another endpoint may take them.
+    /// Called if the last session was sent batches but confirmed none or timed out. Another endpoint may accept them.
     fn stopped_confirming(&mut self) {}
 
-    /// The last session confirmed batches before it ended.
+    /// Called if the last session confirmed batches before it closed.
     fn worked(&mut self) {}
 
-    /// Completes once [`Connect::connect`] would open something better than the last session. The caller then
-    /// closes that session in order. By default this never completes. May be dropped halfway.
+    /// Completes once [`Connect::connect`] would open a session preferable to the last one. The caller then closes the
+    /// old session gracefully. By default this never completes. Cancel-safe.
     fn better(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
@@ -62,8 +63,7 @@ impl<C: Connect> Reconnect<C> {
         Self { connect, retry, failed: false }
     }
 
-    /// Connects again and again until it succeeds. After a failure it first waits for the next retry
-    /// delay. May be dropped at any time.
+    /// Retries until a connection succeeds, backing off after each failure. Cancel-safe.
     async fn session(&mut self, watch: &LinkWatch) -> C::Session {
         loop {
             if self.failed {
@@ -84,8 +84,8 @@ impl<C: Connect> Reconnect<C> {
     }
 }
 
-/// Pumps `source` into the sink that `connect` opens, and opens a new one whenever it ends. Returns when
-/// `stop` is cancelled or the source is closed. An error means that the source itself is lost.
+/// Pumps `source` into the sink that `connect` opens, and reconnects whenever the sink fails. Returns when `stop` is
+/// cancelled or the source is closed. An error means that the source itself failed.
 pub async fn keep_pumping<S: Source, C: Connect<Session: Sink>>(
     source: &mut S,
     connect: C,
@@ -106,7 +106,7 @@ pub async fn keep_pumping<S: Source, C: Connect<Session: Sink>>(
             upstream.retry.confirmed();
         }
         match end {
-            // The link leaves this upstream for a better one.
+            // The link is switching to a preferred upstream.
             End::Stopped if !stop.is_cancelled() => sink.close().await,
             End::Stopped | End::Source(SourceEnd::Closed) => {
                 sink.close().await;
@@ -131,16 +131,16 @@ pub async fn keep_pumping<S: Source, C: Connect<Session: Sink>>(
     Ok(())
 }
 
-/// Pumps from the subscription that `subscribe` opens into the sink that `open_sink` opens, which is a
-/// Graphite pool or a store. Opens both again whenever they end, until `stop` is cancelled.
+/// Pumps from the subscription that `subscribe` opens into the sink that `open_sink` opens, such as a Graphite pool or
+/// a store. Reopens either whenever it closes, until `stop` is cancelled.
 ///
-/// A subscription comes with its driver. This future keeps the session alive while leases are outstanding, so
-/// a slow sink does not cost the session. The driver ends the session if a message has no ACK for too long.
-/// After the source is dropped, the driver ends once the upstream has all confirmations.
+/// Each subscription comes with a driver future, which keeps the session alive while leases are outstanding, so that a
+/// slow sink does not cause a disconnect. The driver closes the session if a message stays unacknowledged for too long.
+/// After the source is dropped, the driver exits once the upstream has received all confirmations.
 ///
-/// If the sink ends, the subscription waits with its messages for the next one. After 30 s it hands them over to other
-/// consumers. If the subscription is lost, the sink gets a grace period to finish its writes, so that their redelivery can be
-/// skipped. It is then dropped, because its leases must not be confirmed in the next session.
+/// If the sink fails, the subscription keeps its messages for the next sink. After 30 s it hands them over to other
+/// consumers. If the subscription is lost, the sink gets a grace period to finish its writes, so that their redelivery
+/// can be skipped. The sink is then dropped, because its leases must not be confirmed in the next session.
 pub async fn keep_fetching<O, C, S, F>(
     open_sink: O,
     sink_retry: Retry,
@@ -194,8 +194,8 @@ pub async fn keep_fetching<O, C, S, F>(
     watch.stopped();
 }
 
-/// Runs `session` to its end. If something better appears, cancels `leave`, so
-/// that the session ends in order.
+/// Runs `session` to completion. If a preferred session becomes available, cancels `leave` to close this one
+/// gracefully.
 async fn leaving_for_better<T, C: Connect>(
     session: impl Future<Output = T>,
     connect: &mut C,
@@ -210,18 +210,18 @@ async fn leaving_for_better<T, C: Connect>(
     session.await
 }
 
-/// The sinks of one consumer, which follow each other.
+/// The successive sinks of one consumer.
 struct Sinks<'a, O> {
     reconnect: Reconnect<O>,
     watch: &'a LinkWatch,
-    /// When messages last went to other consumers because no sink took them.
+    /// When messages were last handed over to other consumers because no sink accepted them.
     handed_over_at: Option<Instant>,
-    /// How long the next messages stay after that.
+    /// The minimum interval between that handover and the next.
     stay: Duration,
 }
 
 impl<O: Connect<Session: Sink>> Sinks<'_, O> {
-    /// Pumps one subscription into `sink`, and into the next one whenever a sink ends. Returns how the subscription ended.
+    /// Pumps one subscription into `sink`, reopening the sink whenever it fails. Returns why the subscription closed.
     async fn pump<S: Source>(
         &mut self,
         mut source: S,
@@ -232,7 +232,7 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
         let began = Instant::now();
         let mut stuck_since = None;
         loop {
-            // Without its session, the subscription only tries out the sink.
+            // After a handover, the subscription has no session and only probes the sink.
             let has_session = self.handed_over_at.is_none_or(|at| at < began);
             if has_session {
                 self.watch.stands(blame.is_refused());
@@ -240,7 +240,7 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
             let leave = stop.child_token();
             let pumping = pump(&mut source, &mut sink, blame, self.watch, &leave);
             let end = leaving_for_better(pumping, &mut self.reconnect.connect, &leave).await;
-            // This returns its leases to the subscription.
+            // Dropping the sink returns its leases to the subscription.
             drop(sink);
             if !matches!(end, End::Sink(_)) {
                 return end;
@@ -260,8 +260,8 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
         }
     }
 
-    /// Opens the next sink. If none has taken anything since `stuck_since`, the messages of `source` do not wait for it.
-    /// `None`: they are with other consumers already.
+    /// Opens the next sink, and hands over the messages of `source` if that takes too long. No sink has accepted
+    /// anything since `stuck_since`. `source` is `None` if its messages were already handed over.
     async fn next<S: Source>(&mut self, source: Option<&mut S>, stuck_since: Instant) -> O::Session {
         let soonest = stuck_since + HAND_OVER_AFTER;
         let hands_over_at = self.handed_over_at.map_or(soonest, |at| soonest.max(at + self.stay));
@@ -279,7 +279,8 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
     }
 }
 
-/// Runs the driver of a subscription beside `pumping`, which drops the subscription at its end. Cancelling `leave` stops it.
+/// Runs a subscription's driver concurrently with `pumping`, which drops the subscription when it completes. Cancelling
+/// `leave` stops `pumping`.
 async fn consume(
     pumping: impl Future<Output = End>,
     driver: impl Future<Output: Into<SourceEnd>> + Send,
@@ -297,12 +298,12 @@ async fn consume(
         }
     };
     if timeout(CLOSE_TIMEOUT, driver).await.is_err() {
-        tracing::debug!(link = watch.name(), "the driver did not end");
+        tracing::debug!(link = watch.name(), "timed out waiting for the subscription driver to exit");
     }
     end
 }
 
-/// Waits for the end of a sink that has nothing in flight.
+/// Waits for an idle sink to close.
 async fn ended<K: Sink>(sink: &mut K) -> SinkEnd {
     loop {
         if let Err(end) = sink.event().await {

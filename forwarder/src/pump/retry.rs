@@ -1,9 +1,9 @@
-//! Decides how long a link waits before it dials again. Only this module uses the `backoff` crate.
+//! Reconnect delays: exponential backoff with full jitter. Only this module uses the `backoff` crate.
 //!
-//! A link never gives up. The delay is random, uniformly between zero and an interval that doubles from 500
-//! ms to 30 s. With 500 ms, a link recovers from a short interruption before anybody notices. A transatlantic
-//! dial alone takes 200 ms of that. With 30 s, a repaired link works again after 15 s on average, and a dead
-//! upstream is dialled four times a minute.
+//! A link retries indefinitely. Each delay is drawn uniformly between zero and an interval that doubles from 500 ms to
+//! 30 s. Starting at 500 ms lets a link recover from a short interruption unnoticed; a transatlantic connection alone
+//! takes 200 ms to open. With the 30 s cap, a restored link reconnects after 15 s on average, and a dead upstream gets
+//! four attempts per minute.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ use tokio::time::Instant;
 const FIRST_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest delay.
 const DELAY_MAX: Duration = Duration::from_secs(30);
-/// A session without traffic counts as stable after this long. This is longer than the receipt deadline, so
-/// an upstream that takes batches but never confirms any does not count as stable.
+/// A session without traffic counts as stable after this long. This exceeds the receipt deadline, so an upstream that
+/// receives batches but never confirms them does not count as stable.
 const STABLE_AFTER: Duration = Duration::from_secs(120);
 
-/// The delays between the attempts of one link.
+/// The reconnect backoff of one link.
 #[derive(Debug)]
 pub struct Retry {
     backoff: ExponentialBackoff,
@@ -34,7 +34,7 @@ impl Default for Retry {
 }
 
 impl Retry {
-    /// Creates delays whose interval grows from `first` to `delay_max`.
+    /// Creates a backoff whose interval grows from `first` to `delay_max`.
     pub fn new(first: Duration, delay_max: Duration) -> Self {
         let backoff = ExponentialBackoffBuilder::new()
             .with_initial_interval(first.min(delay_max))
@@ -46,19 +46,19 @@ impl Retry {
         Self { backoff, delay_max, stands_since: None }
     }
 
-    /// Records that a session is established. This alone proves little, because an upstream
-    /// may accept and close for ever.
+    /// Records that a session was established. This does not reset the backoff, because an upstream may keep accepting
+    /// and closing connections.
     pub fn stands(&mut self) {
         self.stands_since = Some(Instant::now());
     }
 
-    /// Starts the delays over, because the session has moved a batch.
+    /// Resets the backoff, because the session delivered a batch.
     pub fn confirmed(&mut self) {
         self.backoff.reset();
     }
 
-    /// How long to wait before the next attempt. It never exceeds the maximum. The delays start over if the
-    /// last session lasted long enough.
+    /// Returns the delay before the next attempt, which never exceeds the maximum. Resets the backoff first if the last
+    /// session was stable.
     pub fn delay(&mut self) -> Duration {
         if let Some(since) = self.stands_since.take()
             && since.elapsed() >= STABLE_AFTER
@@ -68,7 +68,7 @@ impl Retry {
         // There is always a delay, because the elapsed time has no limit. The crate's floating-point rounding
         // may exceed the interval, so the maximum is enforced here.
         let interval = self.backoff.next_backoff().unwrap_or(self.delay_max);
-        // The crate's own random numbers cannot be seeded, which the simulation needs.
+        // Apply jitter here, because the simulation needs a seedable generator and the crate has none.
         interval.min(self.delay_max).mul_f64(fastrand::f64())
     }
 }
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_wait_between_attempts_is_no_session() {
+    async fn a_long_wait_between_attempts_does_not_reset_the_backoff() {
         let waited = async |_: &mut Retry| tokio::time::advance(DAY).await;
         assert!(longest_after(waited).await > FIRST_INTERVAL * 2);
     }

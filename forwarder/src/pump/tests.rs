@@ -10,7 +10,7 @@ use super::*;
 use crate::batch::LeaseKey;
 use crate::pump::{Retry, keep_pumping};
 
-/// Longer than any of these tests should take on the stepped clock.
+/// Longer than any of these tests should take in virtual time.
 const LIMIT: Duration = Duration::from_secs(24 * 3600);
 
 /// Follows its script, and then confirms every batch.
@@ -107,8 +107,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(10_000)))]
 
-    /// The next hop closes for reasons of its own, such as a full queue, a crash or a proxy. It names no
-    /// batch. So no batch is at fault, and each is delivered in the end.
+    /// The next hop disconnects for unrelated reasons, such as a full queue, a crash or a proxy. It rejects no specific
+    /// batch, so every batch is eventually delivered.
     #[test]
     fn an_upstream_that_closes_at_random_loses_no_healthy_batch(
         rooms in prop::collection::vec(0_usize..6, 0..60),
@@ -127,7 +127,7 @@ proptest! {
 
 proptest! {
     #[test]
-    fn a_poison_batch_rests_and_the_others_are_delivered(
+    fn a_poison_batch_backs_off_and_the_others_are_delivered(
         poison in prop::collection::btree_set(0_u64..80, 0..5),
         window in 1_usize..20,
         closes in any::<bool>(),
@@ -144,7 +144,7 @@ proptest! {
                 }
             };
             tokio::select! {
-                _ = link => assert!(poison.is_empty(), "the poison has not been taken"),
+                _ = link => assert!(poison.is_empty(), "a poison batch is never accepted"),
                 () = all_good_ones => {}
             }
             let batches = model.batches();
@@ -155,7 +155,7 @@ proptest! {
     }
 }
 
-/// Confirms batches in order, and ends the session when a poison batch is next.
+/// Confirms batches in order, and closes the session when it reaches a poison batch.
 struct Poison {
     poison: BTreeSet<LeaseKey>,
     closes: bool,
@@ -173,8 +173,8 @@ impl Judge for Poison {
     }
 }
 
-/// A queue that is full at times. Each session has room for the next number of batches in the list, and then
-/// closes. After the end of the list there is room for every batch.
+/// A queue that is intermittently full. Each list entry is the number of batches that one session accepts before it
+/// closes. Once the list is exhausted, every batch is accepted.
 struct Full(VecDeque<usize>, usize);
 
 impl Judge for Full {
@@ -194,7 +194,7 @@ impl Judge for Full {
 }
 
 #[test]
-fn if_every_batch_is_refused_none_is_set_aside_and_the_link_is_refused() {
+fn if_every_batch_is_lost_none_is_set_aside_and_the_link_is_refused() {
     in_runtime(async {
         let (model, stop) = (Model::with(200), CancellationToken::new());
         let full = Full(vec![0; 100_000].into(), 0);
@@ -211,7 +211,7 @@ fn if_every_batch_is_refused_none_is_set_aside_and_the_link_is_refused() {
         assert_eq!(status.state, crate::pump::LinkState::Refused);
         assert_eq!(
             status.last_error.as_deref(),
-            Some("every batch is refused: connection lost: end of stream")
+            Some("every batch is rejected: connection lost: end of stream")
         );
         // The delays grow until they are 15 s on average.
         assert!(status.reconnects > 2000 && status.reconnects < 4000, "{status:?}");
@@ -221,7 +221,7 @@ fn if_every_batch_is_refused_none_is_set_aside_and_the_link_is_refused() {
     });
 }
 
-/// Refuses by name each batch below this number.
+/// Explicitly rejects each batch below this number.
 struct RefusesBelow(u64);
 
 impl Judge for RefusesBelow {
@@ -232,20 +232,20 @@ impl Judge for RefusesBelow {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_good_batch_behind_a_thousand_refused_ones_needs_no_new_session() {
+async fn a_valid_batch_behind_a_thousand_rejected_ones_needs_no_new_session() {
     let (model, begin) = (Model::with(1001), Instant::now());
     let upstream = Upstream::new(&model, 20, RefusesBelow(1000));
     let watch = run_link(&model, &upstream, &CancellationToken::new()).await;
     let batches = model.batches();
     assert_eq!((batches.set_aside.len(), &*batches.confirmed), (1000, &[LeaseKey(1000)][..]));
     assert_eq!(watch.status().reconnects, 0);
-    assert!(begin.elapsed() < Duration::from_secs(10), "{:?} of the stepped clock", begin.elapsed());
+    assert!(begin.elapsed() < Duration::from_secs(10), "{:?} of virtual time", begin.elapsed());
 }
 
-/// An agent with a wrong topology may refuse everything. Healthy batches must not fill the room
-/// for batches that are set aside.
+/// An agent with a misconfigured topology may reject everything. Healthy batches must not use up the space for
+/// set-aside batches.
 #[tokio::test(start_paused = true)]
-async fn if_every_batch_is_refused_by_name_the_link_stops_setting_batches_aside() {
+async fn if_every_batch_is_explicitly_rejected_the_link_stops_setting_batches_aside() {
     let (model, stop) = (Model::with(5000), CancellationToken::new());
     let upstream = Upstream::new(&model, 20, RefusesBelow(u64::MAX));
     let (mut source, watch) = (model.clone(), watch());
@@ -284,8 +284,8 @@ fn after_a_poison_batch_the_window_grows_to_its_full_size() {
     });
 }
 
-/// Ends the session at one poison batch. After batch 1000 it confirms everything, and records how many
-/// batches were in flight together.
+/// Closes the session on one poison batch. After batch 1000 it confirms everything and records the peak number of
+/// batches in flight.
 struct Widest {
     poison: Option<LeaseKey>,
     widest_late: usize,
@@ -318,7 +318,7 @@ impl Judge for Slow {
     }
 }
 
-/// Runs one session, and tells it to stop when its window is full.
+/// Runs one session and stops it when its window is full.
 async fn stopped_session(model: &Model, answer_after: Duration) -> (End, Duration) {
     let upstream = Upstream::new(model, 5, Slow(answer_after, false));
     let (mut source, mut sink) = (model.clone(), upstream.session());

@@ -1,5 +1,6 @@
-//! Reports the state of a link. Status pages read a [`LinkStatus`], counters are fed through a
-//! [`LinkObserver`], and the log lines of a link are written here. This module does not know prometheus.
+//! Tracks and reports the state of a link. Status pages read a [`LinkStatus`], counters are updated through a
+//! [`LinkObserver`], and the link's log messages are written here. This module does not depend on the `prometheus`
+//! crate.
 
 mod lateness;
 mod speed;
@@ -26,23 +27,24 @@ use lateness::Lateness;
 use speed::Speed;
 use stall::StallDetector;
 
-/// A link is stalled if its next hop has not answered for this long while a batch was in flight.
+/// A link is stalled if its next hop has not responded for this long while a batch was in flight.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
-/// A next hop that often pauses gets up to this much longer.
+/// Maximum extension of [`STALLED_AFTER`] for a next hop that pauses regularly.
 const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
-/// A link is neither stalled nor refused once it has had nothing to send for this long. A limit may have dropped its backlog.
+/// The `stalled` and `refused` states clear once a link has had nothing to send for this long, for example because a
+/// limit dropped its backlog.
 const IDLE_MAX: Duration = Duration::from_secs(120);
 
-/// Receives everything that happens on a link. It must neither block nor call the link's [`LinkWatch`].
+/// Receives a link's events. It must neither block nor call the link's [`LinkWatch`].
 pub trait LinkObserver: Send + Sync {
-    /// The link works, or no longer works. Called only on a change.
+    /// The link went up or down. Called only on a change.
     fn link_up(&self, up: bool);
-    /// A session is established, and it is not the first one.
+    /// A session other than the first was established.
     fn reconnected(&self);
     /// The next hop has confirmed a batch of `lines`. `since_sent` is the time since the batch was sent.
     /// `age` is the time since its oldest line was accepted.
     fn confirmed(&self, lines: u64, since_sent: Duration, age: Duration);
-    /// The next hop has confirmed a request without these parts, because it takes only lines.
+    /// The next hop confirmed a request from which these parts were omitted, because it accepts only lines.
     fn left_out(&self, _left_out: LeftOut) {}
 }
 
@@ -56,48 +58,48 @@ pub enum LinkState {
     Down,
     /// A session is established.
     Up,
-    /// Sessions are established, but the next hop does not answer for the batches that it got, or each session leaves a
-    /// larger backlog. The link stays stalled over new sessions, until it moves as much as comes in.
+    /// The link connects, but the next hop does not respond to batches, or the backlog grows with each session. The
+    /// link stays stalled across reconnects until its throughput matches the ingest rate.
     Stalled,
-    /// Sessions are established, but the upstream refuses every batch. The link stays
-    /// refused until the upstream takes one, or nothing is left to send.
+    /// The link connects, but the upstream rejects every batch. This state lasts until the upstream accepts a batch or
+    /// nothing is left to send.
     Refused,
     /// An operator has paused the link.
     Paused,
-    /// Another release has told a state that this one does not know.
+    /// Another version reported a state that this version does not support.
     #[serde(other)]
     Unknown,
 }
 
 impl LinkState {
-    /// Whether the link should carry metrics, and does not.
+    /// Whether the link should be delivering metrics but is not.
     pub fn is_failing(self) -> bool {
         !matches!(self, Self::Up | Self::Paused)
     }
 }
 
-/// The status of a link at one moment.
+/// A snapshot of a link's status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkStatus {
     /// The state of the link.
     pub state: LinkState,
-    /// When this state began. For a stalled link, since when no batch was confirmed.
+    /// When this state began. For a stalled link, when confirmations stopped.
     pub since: Wall,
-    /// Whether a few batches pass, although the link is stalled.
+    /// Whether a few batches are getting through although the link is stalled.
     pub trickles: bool,
-    /// Batches that were sent and have no answer yet.
+    /// Number of sent batches that are awaiting a response.
     pub in_flight_batches: usize,
     /// How long the oldest of them has been in flight.
     pub oldest_in_flight: Option<Duration>,
     /// The age of the batches that the next hop confirms, if all of them have been late for a while.
     pub late_by: Option<Duration>,
-    /// The lines a second that the next hop takes, if it is slow and more are waiting.
+    /// The throughput in lines per second, if the next hop is slow and more lines are waiting.
     pub slow_rate: Option<u64>,
     /// Why the last attempt or session ended, even if the link is up again.
     pub last_error: Option<String>,
     /// The cause of that error.
     pub fault: LinkFault,
-    /// The addresses in a list of Graphites that have failed, each with the time since then.
+    /// The failed addresses in a list of Graphite endpoints, each with the time since it failed.
     pub failed_endpoints: Vec<(String, Duration)>,
     /// Sessions after the first one.
     pub reconnects: u64,
@@ -107,7 +109,7 @@ pub struct LinkStatus {
     pub confirmed_lines: u64,
     /// Batches that were set aside.
     pub set_aside_batches: u64,
-    /// The samples that the next hop did not get because they have no line, and when it last missed one.
+    /// The number of samples omitted because they cannot be written as lines, and when that last happened.
     pub left_out: Option<(u64, Wall)>,
 }
 
@@ -115,7 +117,7 @@ pub struct LinkStatus {
 #[derive(Clone)]
 pub struct LinkWatch {
     inner: Arc<Inner>,
-    /// The state of the link is that of its fresh lane. The backlog lane has a connection only at times.
+    /// The fresh lane determines the link state, because the backlog lane is not always connected.
     lane: Lane,
 }
 
@@ -137,7 +139,7 @@ struct WatchData {
     stands: bool,
     /// When the next hop last confirmed a batch.
     confirmed_at: Option<Steady>,
-    /// Since when the link has a session and nothing to send.
+    /// When the link became idle: connected, with nothing to send.
     idle_since: Option<Instant>,
     detector: StallDetector,
     lateness: Lateness,
@@ -148,12 +150,12 @@ struct WatchData {
     set_asides: LogThrottle,
     /// Failures of the connection that drains the backlog.
     backlog_outage: LogThrottle,
-    /// The batches that both lanes had confirmed when that connection failed last.
+    /// The confirmed batch count of both lanes when the backlog connection last failed.
     confirmed_at_failure: Option<u64>,
 }
 
 impl LinkWatch {
-    /// A link that has not been dialled yet.
+    /// Creates the watch for a link that has not tried to connect yet.
     pub fn new(name: &str, clock: Clock, observer: Arc<dyn LinkObserver>) -> Self {
         let data = Mutex::new(WatchData { since: clock.steady(), ..WatchData::default() });
         let inner = Arc::new(Inner {
@@ -167,7 +169,7 @@ impl LinkWatch {
         Self { inner, lane: Lane::Fresh }
     }
 
-    /// The same link, for the connection that drains its backlog.
+    /// Returns a handle to the same link for its backlog connection.
     pub fn for_backlog(&self) -> Self {
         Self { inner: Arc::clone(&self.inner), lane: Lane::Backlog }
     }
@@ -182,7 +184,7 @@ impl LinkWatch {
         self
     }
 
-    /// Shows the link as paused since this time. Nobody may run it until [`Self::resume`].
+    /// Reports the link as paused since this time. The link must not run until [`Self::resume`] is called.
     pub fn pause(&self, since: Wall) {
         self.begin_anew(LinkState::Paused, self.inner.clock.read().to_steady(since));
     }
@@ -192,7 +194,7 @@ impl LinkWatch {
         self.begin_anew(LinkState::Down, self.inner.clock.steady());
     }
 
-    /// Forgets all troubles of a link that does not run, and keeps its counters.
+    /// Clears the error state of a stopped link, but keeps its counters.
     fn begin_anew(&self, state: LinkState, since: Steady) {
         let mut data = self.data();
         let status =
@@ -206,7 +208,7 @@ impl LinkWatch {
         &self.inner.name
     }
 
-    /// Whether a session is established, even if the next hop has taken no batch lately.
+    /// Whether a session is established, even if the next hop has not accepted a batch recently.
     pub fn has_session(&self) -> bool {
         self.data().stands
     }
@@ -232,8 +234,8 @@ impl LinkWatch {
         status
     }
 
-    /// Notices when a stall begins and ends. Call this about once a second. `late_lines` is the backlog of the link, or 0 if
-    /// none of it has waited for long.
+    /// Detects the start and end of a stall. Call this about once per second. `late_lines` is the link's backlog, or 0
+    /// if none of it has been waiting long.
     pub fn tick(&self, late_lines: u64) {
         let mut data = self.data();
         let is_idle = self.inner.flight.is_empty();
@@ -245,7 +247,7 @@ impl LinkWatch {
         let has_session = data.stands;
         if data.detector.tick(late_lines, has_session && is_idle, Instant::now()) {
             if let Some(stall) = data.stalls.recovered(Instant::now()) {
-                tracing::info!(link = self.name(), lasted = %Rounded(stall.lasted), "the next hop answers again");
+                tracing::info!(link = self.name(), lasted = %Rounded(stall.lasted), "the next hop is responding again");
             }
             if has_session && data.status.state == LinkState::Stalled {
                 self.show_session(&mut data);
@@ -261,7 +263,7 @@ impl LinkWatch {
         }
     }
 
-    /// Shows the failed `endpoints` of a new session.
+    /// Reports the failed `endpoints` of a new session.
     pub(crate) fn show_failed(&self, endpoints: FailedEndpoints) {
         if self.lane == Lane::Fresh {
             self.data().failed_endpoints = endpoints;
@@ -273,8 +275,8 @@ impl LinkWatch {
         self.inner.flight.in_lane(self.lane)
     }
 
-    /// A session is established. `refused` means that the upstream has lately taken nothing. The link then
-    /// stays refused until a batch is confirmed.
+    /// Records that a session was established. `refused` means that the upstream has recently rejected everything. The
+    /// link then keeps that state until a batch is confirmed.
     pub(crate) fn stands(&self, refused: bool) {
         let mut data = self.data();
         if self.lane == Lane::Backlog {
@@ -297,24 +299,20 @@ impl LinkWatch {
         }
     }
 
-    /// An attempt failed, or the session ended because of `error`.
+    /// Records that a connection attempt or session failed with `error`.
     pub(crate) fn failed(&self, error: &dyn Fault, refused: bool) {
         let mut text = describe(error);
         if refused {
-            text.insert_str(0, "every batch is refused: ");
+            text.insert_str(0, "every batch is rejected: ");
         }
         let mut data = self.data();
         data.status.fault = error.fault();
         if self.lane == Lane::Backlog {
             if data.backlog_outage.failed(Instant::now(), &text).is_some() {
-                tracing::warn!(
-                    link = self.name(),
-                    error = text,
-                    "the connection that drains the backlog failed"
-                );
+                tracing::warn!(link = self.name(), error = text, "the backlog connection failed");
             }
             data.status.last_error = Some(text);
-            // If the next hop takes fresh batches, it does not refuse everything.
+            // A next hop that accepts fresh batches is not rejecting everything.
             let confirmed = Some(data.status.confirmed_batches);
             let took_none = std::mem::replace(&mut data.confirmed_at_failure, confirmed) == confirmed;
             if refused && took_none && data.stands {
@@ -341,7 +339,7 @@ impl LinkWatch {
         }
     }
 
-    /// The link was told to stop.
+    /// Records that the link was stopped on request.
     pub(crate) fn stopped(&self) {
         if self.lane == Lane::Backlog {
             return;
@@ -349,7 +347,7 @@ impl LinkWatch {
         self.change(&mut self.data(), LinkState::Down);
     }
 
-    /// The next hop has confirmed a batch that lacked these parts.
+    /// Records that these parts were omitted from a confirmed batch.
     pub(crate) fn left_out(&self, left_out: LeftOut) {
         if left_out != LeftOut::default() {
             self.inner.observer.left_out(left_out);
@@ -360,7 +358,7 @@ impl LinkWatch {
         }
     }
 
-    /// The next hop has confirmed a batch.
+    /// Records that the next hop confirmed a batch.
     pub(crate) fn confirmed(&self, carried: &SentBatch, since_sent: Duration) {
         let mut data = self.data();
         data.status.confirmed_batches += 1;
@@ -376,7 +374,7 @@ impl LinkWatch {
         self.inner.observer.confirmed(carried.lines, since_sent, age);
     }
 
-    /// A batch was set aside.
+    /// Records that a batch was set aside.
     pub(crate) fn set_aside(&self, reason: &str) {
         let mut data = self.data();
         data.status.set_aside_batches += 1;
@@ -399,7 +397,7 @@ impl LinkWatch {
                 link = self.name(),
                 in_flight_batches = self.inner.flight.len(),
                 silence = %Rounded(silence),
-                "the next hop takes batches and confirms none; check whether it hangs or its disk is full"
+                "the next hop is not acknowledging batches; check whether it is hung or its disk is full"
             );
         }
         data.detector.fell_silent(data.confirmed_at.unwrap_or_else(|| self.inner.clock.steady() - silence));
@@ -411,13 +409,13 @@ impl LinkWatch {
         data.since = since;
     }
 
-    /// The next hop has answered for a batch.
+    /// Records that the next hop responded to a batch.
     fn answered(&self, data: &mut WatchData) {
         self.inner.flight.answered();
         data.detector.answered();
     }
 
-    /// Shows a link whose session refuses nothing: it is up, unless a stall goes on.
+    /// Sets the state of a connected link that is not rejecting batches: up, unless it is still stalled.
     fn show_session(&self, data: &mut WatchData) {
         if let Some(since) = data.detector.stalled_since() {
             return self.stalled(data, since);
@@ -446,12 +444,12 @@ impl LinkWatch {
     }
 
     fn data(&self) -> MutexGuard<'_, WatchData> {
-        // The data is plain numbers and texts, so a panic leaves it usable.
+        // The data is plain numbers and strings, so a panic leaves it usable.
         self.inner.data.lock()
     }
 }
 
-/// The data about a batch that is still needed after its lease has ended.
+/// The batch metadata that is still needed after the lease has ended.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SentBatch {
     pub(crate) lines: u64,
@@ -464,7 +462,7 @@ impl SentBatch {
     }
 }
 
-/// An error and its causes in one line.
+/// Formats an error and its causes on one line.
 fn describe(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -1,7 +1,7 @@
-//! The pace at which requests of remote write go to a broker after an outage. Pure.
+//! Limits the rate at which remote write requests are sent to a broker after an outage. Does no I/O.
 //!
-//! All sites share the queue of a broker, so a backlog in it keeps their fresh samples waiting. The backlog therefore stays in
-//! the spool of its site, and leaves at a pace that a database can follow.
+//! All sites share the broker's queue, so a backlog there delays their fresh samples. The backlog therefore stays in
+//! the site's spool and drains at a rate that a database can sustain.
 
 use std::time::Duration;
 
@@ -10,18 +10,18 @@ use tokio::time::Instant;
 use crate::batch::{Batch, Encoding};
 use crate::remote_write::Piece;
 
-/// A backlog leaves with so many samples a second, or so many times as fast as its samples were taken, whichever is more.
+/// A backlog drains at this rate or at [`TIMES_AS_FAST`] times real time, whichever is faster.
 const SAMPLES_PER_SECOND: u32 = 50_000;
 const TIMES_AS_FAST: u32 = 10;
-/// Neither limit runs further ahead than this. So a gap between the times of two samples holds no large site back for long.
+/// Caps the delay from either limit, so that a gap between sample timestamps does not block a large site for long.
 const AHEAD_MAX: Duration = Duration::from_secs(10);
 
-/// When each of the two limits lets the next batch go.
+/// The time at which each of the two limits allows the next batch.
 #[derive(Debug)]
 pub(super) struct CatchUp {
     by_count: Instant,
     by_time: Instant,
-    /// The time of the latest sample so far, in seconds since the Unix epoch.
+    /// The latest sample timestamp so far, in seconds since the Unix epoch.
     reached: Option<i64>,
 }
 
@@ -34,7 +34,7 @@ impl CatchUp {
         self.by_count.min(self.by_time)
     }
 
-    /// Counts a batch that leaves. Lines are free.
+    /// Charges a sent batch to both limits. Batches of lines are exempt.
     pub(super) fn sent(&mut self, batch: &Batch, now: Instant) {
         let mut content = Vec::new();
         if batch.encoding == Encoding::Request
@@ -63,7 +63,7 @@ mod tests {
 
     const SAMPLES_PER_BATCH: u64 = 500;
 
-    /// The seconds in which `scrapes` leave. Each has a time and so many `samples`.
+    /// Returns the seconds needed to send `scrapes`. Each scrape is a timestamp with this many `samples`.
     fn seconds_for(scrapes: impl Iterator<Item = i64>, samples: u64) -> u64 {
         let began = Instant::now();
         let mut pace = CatchUp::new(began);
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_count_with_the_times_of_their_samples_and_lines_are_free() {
+    fn requests_are_paced_by_sample_timestamps_and_lines_are_exempt() {
         let now = Instant::now();
         let pause = |content: fn(Vec<u8>) -> Vec<u8>| {
             let mut pace = CatchUp::new(now);

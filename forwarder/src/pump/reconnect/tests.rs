@@ -15,7 +15,7 @@ use crate::pump::model::{Act, Judge, Model, Session, Upstream, watch};
 
 const LIMIT: Duration = Duration::from_secs(24 * 3600);
 
-/// Refuses the first dials, and then confirms every batch.
+/// Refuses the first connection attempts, then confirms every batch.
 struct Unreachable(usize);
 
 impl Judge for Unreachable {
@@ -38,7 +38,7 @@ async fn run_link(model: &Model, judge: impl Judge + 'static, stop: &Cancellatio
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreachable_upstream_is_dialled_until_it_answers() {
+async fn an_unreachable_upstream_is_retried_until_it_responds() {
     let model = Model::with(20);
     let begin = Instant::now();
     let watch = run_link(&model, Unreachable(1000), &CancellationToken::new()).await;
@@ -49,7 +49,7 @@ async fn an_unreachable_upstream_is_dialled_until_it_answers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_link_can_stop_while_it_dials() {
+async fn a_link_can_stop_while_connecting() {
     let (model, stop) = (Model::with(20), CancellationToken::new());
     let stopping = async {
         sleep(Duration::from_secs(100)).await;
@@ -62,7 +62,7 @@ async fn a_link_can_stop_while_it_dials() {
     assert_eq!(model.batches().waiting.len(), 20);
 }
 
-/// This holds for a link whose source is closed, and for one that is told to stop.
+/// Covers both a closed source and a requested stop.
 #[tokio::test(start_paused = true)]
 async fn a_stopping_link_closes_its_session_cleanly() {
     let model = Model::with(20);
@@ -100,7 +100,7 @@ fn links_and_consumers_can_run_as_spawned_tasks() {
     is_task(keep_fetching(pool(), retry(), subscribe, retry(), &watch, &stop));
 }
 
-/// A spool that breaks when something is confirmed.
+/// A spool that fails on confirmation.
 struct FailingSource(Model);
 
 impl Source for FailingSource {
@@ -122,7 +122,7 @@ impl Source for FailingSource {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_spool_ends_the_link_with_an_error() {
+async fn a_failed_spool_stops_the_link_with_an_error() {
     let model = Model::with(20);
     let (upstream, watch) = (Upstream::new(&model, 5, Unreachable(1)), watch());
     let (mut source, stop) = (FailingSource(model.clone()), CancellationToken::new());
@@ -139,9 +139,9 @@ async fn a_failed_spool_ends_the_link_with_an_error() {
 struct Broker {
     model: Model,
     log: Log,
-    /// Whether it takes subscriptions.
+    /// Whether it accepts subscriptions.
     open: bool,
-    /// How long each of the first subscriptions lasts. Later ones last for ever.
+    /// Lifetimes of the first subscriptions. Later subscriptions never expire.
     lives: Arc<Mutex<VecDeque<Duration>>>,
     beats: Arc<AtomicUsize>,
 }
@@ -170,7 +170,7 @@ impl Drop for Subscription {
 impl Source for Subscription {
     async fn lease(&mut self) -> Result<Lease, SourceEnd> {
         match self.model.lease().await {
-            // An empty queue does not end its subscription.
+            // An empty queue does not close its subscription.
             Err(SourceEnd::Closed) => std::future::pending().await,
             lease => lease,
         }
@@ -215,7 +215,7 @@ impl Connect for Subscribe {
     }
 }
 
-/// Sends a heart-beat every ten seconds, until the subscription is dropped or its time is over.
+/// Sends a heartbeat every ten seconds until the subscription is dropped or expires.
 async fn carry(broker: Broker, begin: Instant, dropped: Arc<Notify>) -> SourceEnd {
     let life = broker.lives.lock().pop_front();
     let life_over = sleep(life.unwrap_or(LIMIT * 2));
@@ -270,7 +270,7 @@ impl Drained {
     }
 }
 
-/// Drains 20 messages for `time`. `lives` says how many seconds each of the first subscriptions lasts.
+/// Drains 20 messages for `time`. `lives` lists the lifetimes of the first subscriptions, in seconds.
 async fn drain_for(time: Duration, lives: &[u64], judge: impl Judge + 'static) -> Drained {
     drain_broker(time, lives, true, judge).await
 }
@@ -315,7 +315,7 @@ async fn a_consumer_subscribes_only_once_graphite_is_connected() {
     assert_eq!(drained.events(), expected);
 }
 
-/// Confirms five batches and then loses its connections. The next two dials fail.
+/// Confirms five batches, then loses its connections. The next two connection attempts fail.
 struct Restarted {
     taken: usize,
     dials: usize,
@@ -361,7 +361,7 @@ impl Judge for Moody {
     }
 }
 
-/// Answers each batch with an error.
+/// Responds to each batch with an error.
 struct Refusing;
 
 impl Judge for Refusing {
@@ -370,26 +370,26 @@ impl Judge for Refusing {
     }
 }
 
-/// Others may have a database that works. But a broker counts how often a message comes back.
+/// Other consumers may have a working database, but brokers limit redeliveries.
 #[tokio::test(start_paused = true)]
-async fn messages_that_no_sink_takes_go_to_other_consumers_but_rarely() {
+async fn messages_that_no_sink_accepts_are_handed_over_with_backoff() {
     let times = |drained: &Drained| -> Vec<u64> {
         let handed_over = drained.log.iter().filter(|(event, _)| *event == "handed over");
         handed_over.map(|(_, second)| *second).collect()
     };
     let refused = drain_for(Duration::from_secs(3000), &[], Refusing).await;
     assert_eq!((times(&refused), refused.count("subscribed")), (vec![HAND_OVER_AFTER.as_secs()], 1));
-    // The messages of later subscriptions stay longer each time.
+    // The interval between handovers grows with each subscription.
     let again = drain_for(Duration::from_secs(20_000), &[100; 100], Refusing).await;
     let apart: Vec<u64> = times(&again).windows(2).map(|two| two[1] - two[0]).collect();
     assert!(apart[0] < 200 && apart.len() < 12, "{apart:?}");
     assert!(apart.last().is_some_and(|last| *last >= HAND_OVER_EVERY.as_secs()), "{apart:?}");
-    // Each sink takes a batch, so no time without any is long enough.
+    // Each sink accepts one batch, so the handover timeout never expires.
     let moody = drain_for(Duration::from_secs(400), &[], Moody(20, 0)).await;
     assert_eq!((times(&moody).len(), moody.model.batches().released > 10), (0, true));
 }
 
-/// Takes batches, and never answers.
+/// Receives batches but never responds.
 struct Mute;
 
 impl Judge for Mute {
@@ -398,7 +398,7 @@ impl Judge for Mute {
     }
 }
 
-/// Ends this many seconds after it was opened.
+/// Closes this many seconds after it was opened.
 struct ShortLived(u64, bool);
 
 impl Judge for ShortLived {
@@ -411,19 +411,19 @@ impl Judge for ShortLived {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_pool_is_reopened_while_the_broker_is_away() {
+async fn the_pool_is_reopened_while_the_broker_is_down() {
     let drained = drain_broker(Duration::from_secs(600), &[], false, ShortLived(30, false)).await;
     assert!(drained.count("dialled") >= 10, "{:?}", drained.log);
     assert_eq!(drained.count("subscribed"), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_pool_keeps_its_connections_while_the_broker_is_away() {
+async fn the_pool_keeps_its_connections_while_the_broker_is_down() {
     let drained = drain_broker(LIMIT / 2, &[], false, Mute).await;
     assert_eq!(drained.events(), ["dialled"]);
 }
 
-/// Confirms one batch each time this many seconds have passed.
+/// Confirms one batch per interval of this many seconds.
 struct Slow(u64, bool);
 
 impl Judge for Slow {
@@ -436,7 +436,7 @@ impl Judge for Slow {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_a_slow_graphite_the_session_stays_open_and_sends_heart_beats() {
+async fn with_a_slow_graphite_the_session_stays_open_and_sends_heartbeats() {
     // Five batches are in flight, so each is confirmed after 1000 s. All 20 are confirmed after 4000 s.
     let drained = drain_for(Duration::from_secs(4100), &[], Slow(200, false)).await;
     assert_eq!(drained.events(), ["dialled", "subscribed", "closed"]);
@@ -451,7 +451,7 @@ async fn a_lost_subscription_also_closes_the_pool_and_both_are_opened_again() {
     assert_eq!((drained.count("lost"), drained.count("closed")), (2, 1));
     assert_eq!(drained.model.batches().confirmed.len(), 20);
     let error = drained.watch.status().last_error;
-    assert_eq!(error.as_deref(), Some("the source was lost: the broker is gone"));
+    assert_eq!(error.as_deref(), Some("the source failed: the broker is gone"));
 }
 
 #[tokio::test(start_paused = true)]

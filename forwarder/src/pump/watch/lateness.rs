@@ -1,15 +1,16 @@
-//! Notices a link that carries only old batches. A link that drains a broker has no other sign of its backlog. Pure.
+//! Detects a link that is delivering only old batches. For a link that drains a broker, this is the only sign of a
+//! backlog. Does no I/O.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A batch of this age is late. Without a late batch for as long, the link has caught up.
+/// A batch of this age is late. The link has caught up once no late batch has been confirmed for this long.
 const LATE: Duration = Duration::from_secs(60);
-/// A link is late if it has had only late batches for this long. An agent sends a new one each minute.
+/// A link is late once it has delivered only late batches for this long. An agent sends a new batch every minute.
 const LASTING: Duration = Duration::from_secs(120);
 
-/// The late batches that came in a row.
+/// The current streak of late batches.
 #[derive(Debug, Default)]
 pub(super) struct Lateness(Option<Row>);
 
@@ -21,7 +22,7 @@ struct Row {
 }
 
 impl Lateness {
-    /// The next hop has confirmed a batch of this `age`.
+    /// Records that the next hop confirmed a batch of this `age`.
     pub(super) fn confirmed(&mut self, age: Duration, now: Instant) {
         let began = self.row(now).map_or(now, |row| row.began);
         self.0 = (age >= LATE).then_some(Row { began, last: now, age });

@@ -1,23 +1,23 @@
-//! Measures how many lines a second a next hop takes while it is the limit of its link. Pure.
+//! Measures a next hop's throughput in lines per second while it is the link's bottleneck. Does no I/O.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The rate is a mean over at most this time. A Graphite with a full cache reads in bursts.
+/// The rate is averaged over up to this long, because Graphite reads in bursts when its cache is full.
 const MEAN_OVER: Duration = Duration::from_secs(120);
-/// The next hop counts as the limit after the link has waited for it this long. As long a time without waiting ends that.
+/// The next hop counts as the bottleneck after this much backpressure, until an equal time passes without any.
 const LASTING: Duration = Duration::from_secs(5);
-/// A next hop that takes more lines a second is not slow. One carbon-cache reads about so many.
+/// A next hop is slow below this many lines per second, which is roughly the throughput of one carbon-cache.
 const SLOW_BELOW: u64 = 50_000;
 
-/// The confirmed lines at each second in which the link had to wait for its next hop.
+/// The confirmed line count, sampled every second while the next hop is applying backpressure.
 #[derive(Debug, Default)]
 pub(super) struct Speed(VecDeque<(Instant, u64)>);
 
 impl Speed {
-    /// Takes the state of the link, about once a second.
+    /// Samples the link state. Call this about once per second.
     pub(super) fn note(&mut self, is_full: bool, confirmed_lines: u64, now: Instant) {
         if self.0.back().is_some_and(|&(at, _)| now >= at + LASTING) {
             self.0.clear();
@@ -28,7 +28,7 @@ impl Speed {
         }
     }
 
-    /// The lines a second of a slow next hop.
+    /// The throughput in lines per second, if the next hop is slow.
     pub(super) fn slow_rate(&self) -> Option<u64> {
         let (&(began, before), &(last, lines)) = (self.0.front()?, self.0.back()?);
         let time = Some(last - began).filter(|&time| time >= LASTING)?;
@@ -41,7 +41,7 @@ impl Speed {
 mod tests {
     use super::*;
 
-    /// The rate after each of these stretches: seconds, whether the link waits, and lines a second.
+    /// Returns the rate after each period. A period is its seconds, whether the sink is full, and lines per second.
     fn rates<const N: usize>(stretches: [(u32, bool, u64); N]) -> [Option<u64>; N] {
         let (mut speed, mut now, mut lines) = (Speed::default(), Instant::now(), 0);
         stretches.map(|(seconds, is_full, rate)| {

@@ -1,7 +1,7 @@
-//! Decides when a stalled link works again, and notices a link that falls behind from session to session. Pure.
+//! Detects when a stalled link has recovered, and when a link falls further behind with each session. Does no I/O.
 //!
-//! One receipt proves little. A RabbitMQ with a memory or disk alarm takes a batch or two on each new connection, and then
-//! blocks it. So a link stays stalled until it moves as much as comes in.
+//! One receipt does not prove recovery: during a memory or disk alarm, RabbitMQ accepts a batch or two on each new
+//! connection and then blocks it. A link therefore stays stalled until its throughput matches the ingest rate.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use tokio::time::Instant;
 
 use crate::clock::Steady;
 
-/// A link works again once the next hop has answered before this many ticks, and the backlog has not grown.
+/// A link has recovered once the next hop has responded in this many ticks and the backlog has not grown.
 const ANSWERED_TICKS: u32 = 3;
-/// A session that gets answers for this long is slow, not stalled.
+/// A session that keeps getting responses for this long is slow, not stalled.
 const STEADY: Duration = Duration::from_secs(120);
-/// A link is stalled once this many sessions in a row have each left a larger backlog.
+/// A link is stalled once the backlog has grown in this many consecutive sessions.
 const SHORT_SESSIONS: u32 = 2;
 
-/// How a link gets on, over all its sessions.
+/// Tracks a link's progress across sessions.
 #[derive(Debug, Default)]
 pub(super) struct StallDetector {
     /// The late lines at the last tick.
@@ -30,14 +30,14 @@ pub(super) struct StallDetector {
 #[derive(Debug)]
 struct Stall {
     since: Steady,
-    /// Whether the next hop has answered during the stall.
+    /// Whether the next hop has responded during the stall.
     trickles: bool,
-    /// Whether it has answered since the last tick.
+    /// Whether the next hop has responded since the last tick.
     has_answered: bool,
     trial: Option<Trial>,
 }
 
-/// The time since the next hop began to answer again.
+/// The probation period that starts when the next hop responds again.
 #[derive(Debug)]
 struct Trial {
     began: Instant,
@@ -46,30 +46,30 @@ struct Trial {
 }
 
 impl StallDetector {
-    /// Since when the link is stalled.
+    /// When the current stall began.
     pub(super) fn stalled_since(&self) -> Option<Steady> {
         self.stall.as_ref().map(|stall| stall.since)
     }
 
-    /// Whether some batches pass, although the link is stalled.
+    /// Whether some batches are getting through although the link is stalled.
     pub(super) fn trickles(&self) -> bool {
         self.stall.as_ref().is_some_and(|stall| stall.trickles)
     }
 
-    /// The next hop has been silent since `since`. An earlier stall goes on.
+    /// Records that the next hop has been unresponsive since `since`. An existing stall keeps its start time.
     pub(super) fn fell_silent(&mut self, since: Steady) {
         let stall = self.stall.get_or_insert(Stall::new(since));
         (stall.has_answered, stall.trial) = (false, None);
     }
 
-    /// The next hop has answered for a batch.
+    /// Records that the next hop responded to a batch.
     pub(super) fn answered(&mut self) {
         if let Some(stall) = &mut self.stall {
             (stall.trickles, stall.has_answered) = (true, true);
         }
     }
 
-    /// A session has failed at `now`.
+    /// Records that a session failed at `now`.
     pub(super) fn session_failed(&mut self, now: Steady) {
         let is_short = (1..self.late_lines).contains(&self.left_lines);
         self.short_sessions = if is_short { self.short_sessions + 1 } else { 0 };
@@ -81,8 +81,8 @@ impl StallDetector {
         }
     }
 
-    /// Takes the backlog, about once a second. `is_idle` means that the link has a session, and no batch in flight. Returns
-    /// whether that ends a stall.
+    /// Samples the backlog. Call this about once per second. `is_idle` means that the link has a session but no batch
+    /// in flight. Returns whether a stall has just ended.
     pub(super) fn tick(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
         self.late_lines = late_lines;
         if late_lines == 0 {
@@ -103,7 +103,7 @@ impl Stall {
             self.trial.get_or_insert(Trial { began: now, late_lines, answered_ticks: 0 }).answered_ticks += 1;
         }
         let Some(trial) = &self.trial else { return false };
-        // Late lines beside an idle link rest, or wait for its `max_rate`.
+        // On an idle link, late lines are either in retry backoff or throttled by `max_rate`.
         let has_sent_all = is_idle && (late_lines == 0 || is_on_trial);
         let keeps_up = late_lines <= trial.late_lines || now - trial.began >= STEADY;
         has_sent_all || (trial.answered_ticks >= ANSWERED_TICKS && keeps_up)
@@ -114,14 +114,14 @@ impl Stall {
 mod tests {
     use super::*;
 
-    /// A link that has been silent since the time 7.
+    /// A link that has been unresponsive since time 7.
     fn stalled() -> StallDetector {
         let mut detector = StallDetector::default();
         detector.fell_silent(Steady(7));
         detector
     }
 
-    /// Lets a session run, with a tick each second. Returns the second in which the stall ends.
+    /// Runs a session with one tick per second. Returns the second in which the stall ends.
     fn session(
         detector: &mut StallDetector,
         seconds: u64,
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_session_that_lasts_is_no_stall() {
+    fn a_slow_but_steady_session_is_not_stalled() {
         assert_eq!(
             session(&mut stalled(), 600, |second| second % 15 == 0, |second| 9000 + second),
             Some(120)
@@ -168,13 +168,13 @@ mod tests {
     #[test]
     fn a_stall_ends_at_once_if_the_link_has_sent_everything() {
         let mut detector = stalled();
-        assert!(!detector.tick(0, true, Instant::now()), "the next hop has not answered");
+        assert!(!detector.tick(0, true, Instant::now()), "the next hop has not responded");
         detector.answered();
         assert!(detector.tick(0, true, Instant::now()));
     }
 
     #[test]
-    fn sessions_that_each_leave_more_behind_are_a_stall() {
+    fn a_backlog_that_grows_with_each_session_is_a_stall() {
         let after = |backlogs: &[u64]| {
             let mut detector = StallDetector::default();
             for (now_ms, &late_lines) in (0..).zip(backlogs) {

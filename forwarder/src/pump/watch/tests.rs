@@ -202,9 +202,9 @@ fn an_error_is_shown_with_its_causes() {
     assert_eq!(rig.watch.status().last_error.as_deref(), Some(expected));
 }
 
-/// After a restart, everything waits as backlog, and the connection for fresh batches has nothing to send.
+/// After a restart, all queued batches are backlog, so the fresh connection has nothing to send.
 #[test]
-fn a_link_that_refuses_its_whole_backlog_is_refused() {
+fn a_link_whose_whole_backlog_is_rejected_is_refused() {
     let rig = rig();
     rig.watch.stands(false);
     let backlog = rig.watch.for_backlog();
@@ -215,7 +215,7 @@ fn a_link_that_refuses_its_whole_backlog_is_refused() {
     backlog.confirmed(&carried(1, 0), Duration::ZERO);
     assert_eq!(rig.state().0, LinkState::Up);
     backlog.failed(&SinkEnd::Closed("no".into()), true);
-    assert_eq!(rig.state().0, LinkState::Up, "the next hop has taken a batch meanwhile");
+    assert_eq!(rig.state().0, LinkState::Up, "the next hop has accepted a batch since");
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn a_link_is_not_down_since_a_time_in_the_future() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stall_goes_on_after_a_reload() {
+async fn a_stall_continues_after_a_reload() {
     let rig = rig();
     rig.watch.stands(false);
     send_and_wait(&rig, 1, 30).await;
@@ -261,6 +261,6 @@ async fn a_link_whose_backlog_is_gone_is_neither_stalled_nor_refused_for_ever() 
             assert_eq!(rig.state().0, expected);
         }
         send_and_wait(&rig, 2, 1).await;
-        assert_eq!(rig.state().0, LinkState::Up, "the old silence counts no more");
+        assert_eq!(rig.state().0, LinkState::Up, "the old silence no longer counts");
     }
 }

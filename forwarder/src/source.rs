@@ -1,5 +1,5 @@
-//! The source of a pump: the spool of an agent, or a STOMP subscription. It does
-//! not know where its batches go.
+//! The source of a pump: an agent's spool or a STOMP subscription. A source is independent of where its batches are
+//! sent.
 
 mod retry_queue;
 pub mod subscription;
@@ -12,18 +12,18 @@ use crate::batch::{Lease, Receipt};
 use crate::fault::{Fault, FaultKind, LinkFault};
 pub use retry_queue::{BackoffPolicy, RetryQueue};
 
-/// Why a source leases no more batches.
+/// Why a source stopped leasing batches.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceEnd {
-    /// The source was told to stop, and has nothing more to lease. Or it has returned its batches, and the next hop takes
-    /// them again. The caller may open a new one at once.
+    /// The source was stopped and has nothing left to lease, or it returned its batches to the upstream and the next
+    /// hop has since recovered. The caller may open a new source immediately.
     #[error("the source was closed")]
     Closed,
     /// The source failed. The caller may open a new one later.
-    #[error("the source was lost: {0}")]
+    #[error("the source failed: {0}")]
     Lost(String),
-    /// Like [`Self::Lost`], because the upstream answered with an error: its text, and the cause that it names.
-    #[error("the source was lost: {0}")]
+    /// Like [`Self::Lost`], but caused by an error response from the upstream. Contains the error text and its cause.
+    #[error("the source failed: {0}")]
     Error(String, FaultKind),
 }
 
@@ -46,35 +46,35 @@ pub trait Source: Send {
     /// only once the future is ready.
     fn lease(&mut self) -> impl Future<Output = Result<Lease, SourceEnd>> + Send;
 
-    /// Ends the lease because the next hop has the batch. The source may delete the
-    /// batch later, together with others.
+    /// Ends the lease because the next hop confirmed the batch. The source may defer and group deletions.
     fn confirm(
         &mut self,
         lease: Lease,
         receipt: Receipt,
     ) -> impl Future<Output = Result<(), SourceEnd>> + Send;
 
-    /// Learns since when the next hop keeps the oldest batch waiting; `None` if no batch waits.
+    /// Reports when the oldest batch started waiting for the next hop, or `None` if no batch is waiting.
     fn next_hop_waits(&mut self, _since: Option<Instant>) {}
 
-    /// The next hop has taken nothing for a while. A source that others share lets them have its batches.
+    /// Called when the next hop has accepted nothing for a while. A shared source releases its batches to competing
+    /// consumers.
     fn hand_over(&mut self) {}
 
-    /// Whether no batch comes before some of the leased ones are confirmed.
+    /// Whether the source is blocked until some leased batches are confirmed.
     fn needs_receipts(&self) -> bool {
         false
     }
 
-    /// Takes the batch back because it may be at fault. The source leases it again after
-    /// a rest; see [`RetryQueue`].
+    /// Returns a batch that may have caused a failure. The source leases it again after a retry backoff; see
+    /// [`RetryQueue`].
     fn back_off(&mut self, lease: Lease);
 
-    /// Sets the batch aside with the reason, so that later batches can go on.
+    /// Sets the batch aside with the reason, so that it does not block later batches.
     fn set_aside(&mut self, lease: Lease, reason: &str)
     -> impl Future<Output = Result<(), SourceEnd>> + Send;
 
-    /// Keeps the batch for later, because the next hop takes only a part of it now. A source that cannot set the batch
-    /// aside without losing it lets it rest.
+    /// Defers a batch that the next hop only partly accepted. A source that cannot set the batch aside without losing
+    /// it uses retry backoff instead.
     fn put_off(&mut self, lease: Lease, _reason: &str) -> impl Future<Output = Result<(), SourceEnd>> + Send {
         self.back_off(lease);
         std::future::ready(Ok(()))

@@ -1,15 +1,13 @@
-//! Batches that rest. A batch that may be at fault waits a while before it is sent again. Pure:
-//! the caller passes the time in.
+//! Retry backoff for suspected poison batches. Does no I/O: the caller passes in the time.
 //!
-//! A next hop that just closes the connection does not say which batch it refuses. The batch that was alone
-//! on that connection may be innocent, so the suspicion costs nothing but time. The batch rests, twice as
-//! long each time, up to a limit.
+//! A next hop that just closes the connection does not identify the batch it rejects. Even a batch that was alone on
+//! the connection may be valid, so a suspect is only delayed, with capped exponential backoff.
 //!
-//! If several batches in a row begin to rest and none is confirmed in between, the next hop refuses
-//! everything. The next confirmation then shortens every rest to the length of the first one.
+//! If several batches enter backoff with no confirmation in between, the next hop is rejecting everything. The next
+//! confirmation then shortens every backoff to the initial delay.
 //!
-//! A batch is to blame only if the next hop has confirmed another batch since. Until then, the batch is sent
-//! again at once if there is nothing else to send.
+//! A batch is blamed only once the next hop has confirmed another batch. Until then, it is retried immediately if there
+//! is nothing else to send.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -18,24 +16,24 @@ use tokio::time::Instant;
 
 use crate::batch::LeaseKey;
 
-/// How long batches rest, and how many may rest at the same time.
+/// Backoff delays, and the limit on batches in backoff.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackoffPolicy {
-    /// The first rest of a batch. Each further one is twice as long.
+    /// The initial delay. It doubles with each further backoff.
     pub first: Duration,
-    /// The longest rest.
+    /// The maximum delay.
     pub longest: Duration,
-    /// Maximum number of batches that rest at the same time.
+    /// Maximum number of batches in backoff at the same time.
     pub count_max: usize,
-    /// A batch is sent again at once this many times before its first rest.
+    /// Number of immediate retries before the first backoff.
     pub at_once: u32,
-    /// Whether a batch rests even if there is nothing else to send. A link does not need this, because it
-    /// waits before it connects again.
+    /// Whether a batch stays in backoff even if there is nothing else to send. A link does not need this, because it
+    /// has its own reconnect backoff.
     pub always: bool,
 }
 
 impl BackoffPolicy {
-    /// The rule for the batches of a link.
+    /// The policy for a link's batches.
     pub const LINK: Self = Self {
         first: Duration::from_secs(60),
         longest: Duration::from_secs(3600),
@@ -44,58 +42,58 @@ impl BackoffPolicy {
         always: false,
     };
 
-    /// The rule where batches go in strict order. The others overtake a batch that rests, so it rests only after many
+    /// The policy for strict ordering. Later batches overtake a batch in backoff, so backoff starts only after many
     /// attempts.
     pub const IN_ORDER: Self = Self { at_once: 6, ..Self::LINK };
 
-    /// The length of a rest after so many earlier ones.
+    /// The delay after this many earlier backoffs.
     pub fn length(&self, earlier_backoffs: u32) -> Duration {
         self.first.saturating_mul(1 << earlier_backoffs.min(16)).min(self.longest)
     }
 }
 
-/// The resting batches of one link. `T` is the data that the owner keeps for each batch.
+/// The batches of one link that are in retry backoff. `T` is the data that the owner keeps for each batch.
 #[derive(Debug)]
 pub struct RetryQueue<T> {
     rule: BackoffPolicy,
-    /// Resting batches, in the order in which their rests end.
+    /// Batches in backoff, ordered by retry time.
     asleep: BTreeMap<(Instant, LeaseKey), T>,
-    /// Records of the batches that have rested since the next hop last answered for them.
+    /// Retry history of the batches that have failed since the next hop last responded to them.
     records: HashMap<LeaseKey, Record>,
-    /// Number of batches that began to rest since the last answer.
+    /// Number of batches that entered backoff since the last response.
     in_a_row: u32,
 }
 
 #[derive(Debug, Default)]
 struct Record {
-    /// How often the batch has come back.
+    /// Number of failed attempts counted against the batch.
     returns: u32,
-    /// The next hop took other batches since this one began to rest.
+    /// Whether the next hop has accepted other batches since this one entered backoff.
     others_passed: bool,
-    /// The batch began to rest after the last answer of the next hop.
+    /// Whether the batch entered backoff after the next hop's last response.
     is_in_row: bool,
 }
 
 impl<T> RetryQueue<T> {
-    /// Creates a list without resting batches.
+    /// Creates an empty queue.
     pub fn new(rule: BackoffPolicy) -> Self {
         Self { rule, asleep: BTreeMap::new(), records: HashMap::new(), in_a_row: 0 }
     }
 
-    /// Whether the batches are those of a link, not those of subscribers.
+    /// Whether the queue belongs to a link rather than to subscribers.
     pub fn is_of_link(&self) -> bool {
         !self.rule.always
     }
 
-    /// Lets a batch rest. Returns `kept` as the error if too many batches rest already, or if the batch has not come back
-    /// often enough. The caller then sends the batch again at once.
+    /// Puts a batch into backoff. Returns `kept` as the error if the queue is full or the batch has immediate retries
+    /// left. The caller then resends the batch immediately.
     pub fn back_off(&mut self, key: LeaseKey, kept: T, now: Instant) -> Result<(), T> {
         if self.asleep.len() >= self.rule.count_max {
             return Err(kept);
         }
         self.forget_old();
         let record = self.records.entry(key).or_default();
-        // Further returns say nothing against a batch while the next hop takes no other one.
+        // Further failures do not count against a batch while the next hop accepts no other batch.
         if record.returns <= self.rule.at_once || record.others_passed {
             record.returns += 1;
         }
@@ -105,7 +103,7 @@ impl<T> RetryQueue<T> {
         Ok(())
     }
 
-    /// Records that the next hop answered for a batch.
+    /// Records that the next hop responded to a batch.
     pub fn answered(&mut self, key: LeaseKey, now: Instant) {
         self.records.remove(&key);
         match std::mem::take(&mut self.in_a_row) {
@@ -114,7 +112,7 @@ impl<T> RetryQueue<T> {
                 (record.others_passed, record.is_in_row) = (true, false);
             }),
             _ => {
-                // The rests start over, but not the attempts before them.
+                // Reset the backoff, but not the count of immediate retries.
                 let at_once = self.rule.at_once;
                 self.records.values_mut().for_each(|record| {
                     *record = Record { returns: record.returns.min(at_once), ..Record::default() };
@@ -124,14 +122,14 @@ impl<T> RetryQueue<T> {
         }
     }
 
-    /// Takes out a batch whose rest is over.
+    /// Removes and returns a batch whose backoff has expired.
     pub fn take_due(&mut self, now: Instant) -> Option<(LeaseKey, T)> {
         let first = self.asleep.first_entry().filter(|first| first.key().0 <= now)?;
         let ((_, key), kept) = first.remove_entry();
         Some((key, kept))
     }
 
-    /// Takes out a resting batch that is not to blame. Call this when there is nothing else to send.
+    /// Removes and returns a batch that is in backoff but not blamed. Call this when there is nothing else to send.
     pub fn take_blameless(&mut self) -> Option<(LeaseKey, T)> {
         if self.rule.always {
             return None;
@@ -141,33 +139,33 @@ impl<T> RetryQueue<T> {
         self.asleep.remove(&first).map(|kept| (first.1, kept))
     }
 
-    /// Takes out the first resting batch that `is_wanted` selects.
+    /// Removes and returns the first batch that matches `is_wanted`.
     pub fn take(&mut self, is_wanted: impl Fn(LeaseKey, &T) -> bool) -> Option<(LeaseKey, T)> {
         let (&first, _) = self.asleep.iter().find(|((_, key), kept)| is_wanted(*key, kept))?;
         self.asleep.remove(&first).map(|kept| (first.1, kept))
     }
 
-    /// When the next rest ends.
+    /// When the next backoff expires.
     pub fn next_due(&self) -> Option<Instant> {
         self.asleep.first_key_value().map(|((due, _), _)| *due)
     }
 
-    /// Whether a batch has come back since the next hop last answered for it.
+    /// Whether a batch has failed since the next hop last responded to it.
     pub fn has_come_back(&self, key: LeaseKey) -> bool {
         self.records.contains_key(&key)
     }
 
-    /// The batches that rest.
+    /// The batches in backoff.
     pub fn iter(&self) -> impl Iterator<Item = (LeaseKey, &T)> {
         self.asleep.iter().map(|((_, key), kept)| (*key, kept))
     }
 
-    /// Number of resting batches.
+    /// Number of batches in backoff.
     pub fn len(&self) -> usize {
         self.asleep.len()
     }
 
-    /// Whether no batch rests.
+    /// Whether no batch is in backoff.
     pub fn is_empty(&self) -> bool {
         self.asleep.is_empty()
     }
@@ -177,8 +175,8 @@ impl<T> RetryQueue<T> {
         self.asleep.extend(late.into_iter().map(|((_, key), kept)| ((latest, key), kept)));
     }
 
-    /// Removes old records if there are too many. The next hop never answers for a batch that was dropped
-    /// meanwhile, and only the resting batches certainly still exist.
+    /// Prunes the records if there are too many. A dropped batch never gets a response that would remove its record,
+    /// and only the batches in backoff are known to still exist.
     fn forget_old(&mut self) {
         if self.records.len() > 2 * self.rule.count_max {
             let asleep = &self.asleep;
@@ -198,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rest_of_a_batch_is_twice_as_long_up_to_an_hour() {
+    fn the_backoff_doubles_up_to_an_hour() {
         let (mut resting, mut now) = resting();
         for minutes in [1, 2, 4, 8, 16, 32, 60, 60] {
             resting.back_off(LeaseKey(1), (), now).unwrap();
@@ -217,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_does_not_lengthen_the_rest_of_a_batch() {
+    fn an_outage_does_not_lengthen_the_backoff() {
         let (mut resting, now) = resting();
         for _ in 0..10 {
             resting.back_off(LeaseKey(1), (), now).unwrap();
@@ -229,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn in_strict_order_a_batch_rests_only_after_many_attempts() {
+    fn in_strict_order_a_batch_backs_off_only_after_many_attempts() {
         let (mut resting, now) = (RetryQueue::new(BackoffPolicy::IN_ORDER), Instant::now());
         for _ in 0..BackoffPolicy::IN_ORDER.at_once {
             assert_eq!(resting.back_off(LeaseKey(1), (), now), Err(()));
@@ -237,7 +235,7 @@ mod tests {
         }
         resting.back_off(LeaseKey(1), (), now).unwrap();
         assert_eq!(resting.next_due(), Some(now + MINUTE));
-        // The next hop refuses a second one, too.
+        // The next hop also rejects a second batch.
         while resting.back_off(LeaseKey(2), (), now).is_err() {}
         resting.answered(LeaseKey(3), now);
         resting.take_due(now + MINUTE).unwrap();
@@ -245,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn once_a_next_hop_that_refused_everything_answers_the_rests_start_over() {
+    fn backoffs_reset_once_a_next_hop_that_rejected_everything_responds() {
         let (mut resting, now) = resting();
         for round in 0..5 {
             let begin = now + MINUTE * 60 * round;
@@ -262,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_resting_and_remembered_batches_is_bounded() {
+    fn the_number_of_queued_batches_and_records_is_bounded() {
         let (mut resting, now) = resting();
         let count_max = BackoffPolicy::LINK.count_max;
         for key in 0..count_max as u64 {
@@ -284,10 +282,10 @@ mod tests {
         resting.back_off(LeaseKey(1), (), now).unwrap();
         resting.answered(LeaseKey(2), now);
         assert_eq!(resting.take_blameless(), None);
-        // The next hop refused other batches, too, so this one is no longer to blame.
+        // The next hop also rejected other batches, so this one is no longer blamed.
         (3..5).for_each(|key| resting.back_off(LeaseKey(key), (), now).unwrap());
         resting.answered(LeaseKey(9), now);
         assert_eq!(std::iter::from_fn(|| resting.take_blameless()).count(), 3);
-        assert!(resting.has_come_back(LeaseKey(1)), "the batch still counts as one that has rested");
+        assert!(resting.has_come_back(LeaseKey(1)), "the batch still has a retry record");
     }
 }

@@ -1,8 +1,8 @@
 //! A STOMP subscription as a source: MESSAGE -> check -> lease -> ACK.
 //!
-//! A [`Subscription`] leases messages as batches, and its [`ConnectionDriver`] keeps the STOMP
-//! session. Run the driver beside the pump. It sends heart-beats while leases are outstanding, so a
-//! slow receiver keeps its session.
+//! A [`Subscription`] leases messages as batches, and its [`ConnectionDriver`] maintains the STOMP session. Run the
+//! driver concurrently with the pump. It sends heartbeats while leases are outstanding, so a slow receiver does not
+//! cause a disconnect.
 //!
 //! ```text
 //! socket --> driver, which checks each message --batches--> Subscription --Lease--> the pump
@@ -10,18 +10,18 @@
 //!              +----------------Answer--------------------------+
 //! ```
 //!
-//! Lines that can never be accepted are kept here as dead letters. Their message is acknowledged once they
-//! are durable, and other messages do not wait for this. If the upstream is a node, it keeps a refused batch
-//! itself: the driver sends a NACK with the reason, and the node sets the batch aside and can send it again.
-//! A batch of a later wire version gets no answer. It stays at the upstream until this node is updated.
+//! Invalid lines are stored locally as dead letters. Their message is acknowledged once they are durable, without
+//! blocking other messages. If the upstream is a node, it keeps a rejected batch itself: the driver sends a NACK with
+//! the reason, and the node sets the batch aside for a later retry. A batch with a newer wire version gets neither ACK
+//! nor NACK, and stays at the upstream until this node is upgraded.
 //!
-//! A node records the numbers of a message before its ACK leaves, and skips batches that it has already written
-//! (`duplicates`). It learns of a mark once all earlier messages are done.
+//! A node records a message's sequence numbers before sending the ACK, and skips batches that it has already written
+//! (`duplicates`). A watermark takes effect once all earlier messages are done.
 //!
-//! A batch whose lease was dropped is leased again, so the session outlives the connections to the next hop. If the next hop
-//! takes nothing for too long, the session ends, and all messages return to the upstream. The subscription then leases the
-//! batches that it still has, one at a time, until the next hop takes one. Only then it is closed, and the caller
-//! subscribes again. So however long the next hop takes nothing, each message returns once.
+//! A batch whose lease was dropped is leased again, so the session outlives the connections to the next hop. If the
+//! next hop accepts nothing for too long, the session closes and all messages return to the upstream. The subscription
+//! then probes the next hop with its remaining batches, one at a time. Only when one is accepted does the subscription
+//! close and the caller resubscribe. Each message is therefore requeued only once, however long the outage lasts.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -54,54 +54,55 @@ use batches::Batches;
 pub use driver::{ConnectionDriver, DriverEnd};
 pub use duplicates::BatchId;
 
-/// How long a subscription may hold a message. RabbitMQ ends a consumer that holds a message for 30 minutes,
-/// so ours returns it before 20 minutes are over.
+/// How long a message may stay unacknowledged. RabbitMQ disconnects a consumer that holds a message for 30 minutes, so
+/// a subscription returns it within 20.
 pub const UNACKED_MAX: Duration = Duration::from_secs(19 * 60);
 
-/// The queue of a subscription, and how much the subscription may hold.
+/// The queue and the limits of a subscription.
 #[derive(Debug, Clone)]
 pub struct SubscriptionSettings {
     /// The destination of SUBSCRIBE.
     pub queue: String,
-    /// The name of the mesh. Batches of another mesh count as lines of an ordinary producer.
+    /// The mesh name. Batches from another mesh are treated as lines from an ordinary producer.
     pub mesh: Arc<str>,
-    /// Number of messages that the upstream may push without an ACK at first. At least one.
+    /// The initial prefetch: how many unacknowledged messages the upstream may push. At least one.
     pub prefetch: u16,
-    /// The most that a broker may ever push without an ACK. The number grows while the next hop keeps up and receipts take
-    /// time. An agent counts bytes instead, and finds their number itself.
+    /// The maximum prefetch at a broker. The prefetch grows while the next hop keeps up but receipts are delayed. An
+    /// agent limits bytes instead, and sizes that limit itself.
     pub prefetch_max: u16,
-    /// Whether fresh messages go ahead of the backlog. Without it, all are leased in the order of the queue.
+    /// Whether fresh messages have priority over the backlog. Otherwise messages are leased in queue order.
     pub fresh_first: bool,
     /// Extra headers for SUBSCRIBE.
     pub subscribe_headers: Vec<(String, String)>,
-    /// The session ends if a message has no ACK for this long. This returns the message to the upstream.
+    /// The session closes if a message stays unacknowledged for this long, which returns it to the upstream.
     pub unacked_max: Duration,
-    /// Gives the time when lines of ordinary producers were accepted.
+    /// Provides the ingest time for lines from ordinary producers.
     pub clock: Clock,
 }
 
 /// The result of checking a body.
 pub struct Inspected {
-    /// The good lines, each ended by LF, or the good part of a piece of a request. Empty if nothing is good.
+    /// The valid lines, each terminated by LF, or the valid part of a remote write piece. Empty if nothing is valid.
     pub lines: Bytes,
-    /// Saves the bad lines. `None` if there are none to save.
+    /// Saves the invalid lines. `None` if there are none to save.
     pub bad_lines: Option<BadLines>,
 }
 
-/// Bad lines on their way to the disk. Their message is acknowledged after them. On a full disk that can take hours.
+/// Invalid lines that are being written to disk. Their message is acknowledged afterwards, which can take hours if the
+/// disk is full.
 pub struct BadLines {
-    /// The memory that they hold until then.
+    /// The memory that the lines use until they are saved.
     pub bytes: usize,
-    /// Ends once they are durable.
+    /// Completes once the lines are durable.
     pub saved: BoxFuture<'static, Result<(), InspectError>>,
 }
 
-/// The bad lines could not be saved durably, so their message must not be acknowledged.
+/// The invalid lines could not be saved durably, so their message must not be acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InspectError(pub String);
 
-/// The numbers of a message from a node.
+/// The sequence numbers and metadata of a message from a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Numbers {
     /// The label of its batch.
@@ -112,20 +113,20 @@ pub struct Numbers {
     pub accepted_at: Period,
     /// The number of its lines that are not duplicates.
     pub lines: u64,
-    /// The backlog that its sender has reported on it.
+    /// The backlog that the sender reported in this message.
     pub waiting: Option<Waiting>,
-    /// Its ticket, if it has passed a broker.
+    /// Its send sequence number, if it came through a broker.
     pub send_seq: Option<SendSeq>,
 }
 
-/// Checks received lines, and keeps refused ones as dead letters.
+/// Validates received lines, and stores rejected lines as dead letters.
 pub trait Inspect: Send + Sync {
-    /// Checks each line of `body`. `sender` tells people where the body came from. `of_node` means that a node
-    /// has accepted these lines already.
+    /// Validates each line of `body`. `sender` is a human-readable description of its source. `of_node` means that a
+    /// node has already accepted these lines.
     fn inspect(&self, body: &[u8], sender: &str, of_node: bool) -> Inspected;
 
-    /// Whether the sink checks the lines of batches from nodes. The subscription then leases these batches
-    /// unchanged. So the sink can recognize each by its number and take it only once.
+    /// Whether the sink validates batches from nodes itself. The subscription then leases them unchanged, so that the
+    /// sink can deduplicate them by sequence number.
     fn sink_checks_batches(&self) -> bool {
         false
     }
@@ -135,29 +136,30 @@ pub trait Inspect: Send + Sync {
         false
     }
 
-    /// A batch of `origin` is skipped as a duplicate.
+    /// Called when a batch from `origin` is skipped as a duplicate.
     fn skipped(&self, _origin: &str) {}
 
-    /// A batch with this label has come. The `news` are those of its last hop.
+    /// Called when a batch with this label arrives. `news` describes its last hop.
     fn heard(&self, _label: &Label, _news: News) {}
 
-    /// A mark has just come, with the `news` of its sender.
+    /// Called as soon as a watermark arrives, with its sender's `news`.
     fn heard_with_watermark(&self, _watermark: &[u8], _news: News) {}
 
-    /// A mark has come, and all messages before it are done.
+    /// Called for a watermark once all earlier messages are done.
     fn on_watermark(&self, _watermark: &[u8]) {}
 
-    /// Records a message that is done. Its ACK waits for the future, which must end within seconds.
+    /// Records a finished message. Its ACK waits for the future, which must complete within seconds.
     fn record(&self, _numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
         None
     }
 
-    /// Keeps a batch that the database does not take now, to send it again later. `None` if this node cannot.
+    /// Stores a batch that the database currently rejects, for a later retry. Returns `None` if this node cannot store
+    /// it.
     fn keep_for_later(&self, _batch: &Batch) -> Option<BoxFuture<'static, Result<(), InspectError>>> {
         None
     }
 
-    /// Keeps a whole body as a dead letter, because it cannot go on.
+    /// Stores a whole body as a dead letter, because it cannot be forwarded.
     fn set_aside(&self, body: &[u8], reason: &str, sender: &str) -> BadLines;
 }
 
@@ -165,62 +167,63 @@ pub trait Inspect: Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 struct MessageKey(u64);
 
-/// The answer for one batch of a message.
+/// The outcome of one batch of a message.
 enum Answer {
-    /// The batch is done. The driver acknowledges the message after the last one, once its bad lines are durable.
+    /// The batch is done. The driver acknowledges the message after its last batch, once its invalid lines are durable.
     Taken,
     /// The message can never be accepted, for this reason. Its sender must keep it and set it
     /// aside. Only for messages from nodes.
     Refused(String),
 }
 
-/// What a subscription and its driver tell each other.
+/// State shared between a subscription and its driver.
 #[derive(Default)]
 struct Shared {
-    /// The subscription tells how many messages it has taken for its leases,
+    /// Set by the subscription: the number of messages that it has fully leased.
     taken: AtomicU64,
-    /// when its messages have to return to the upstream,
+    /// Cancelled by the subscription when its messages must return to the upstream.
     hands_over: CancellationToken,
-    /// and when it is dropped.
+    /// Cancelled when the subscription is dropped.
     closing: CancellationToken,
-    /// The driver tells whether no message comes before some are answered,
+    /// Set by the driver: whether delivery is blocked until some messages are acknowledged.
     is_full: AtomicBool,
     overrun: Overrun,
-    /// why it has ended,
+    /// Set by the driver: why it stopped.
     end: OnceLock<DriverEnd>,
-    /// and which messages were unfinished then. If the sink still writes them, their redelivery must be skipped.
+    /// Set by the driver: the messages that were unfinished when it stopped. If the sink still writes them, their
+    /// redelivery must be skipped.
     orphans: OnceLock<HashMap<MessageKey, Numbers>>,
 }
 
-/// Tells whether a broker has pushed more than a subscription can hold. A broker counts messages, whatever their size, and a
-/// prefetch cannot be lowered. So the subscription closes, and the next one must ask for fewer.
+/// Reports whether a broker pushed more than a subscription can buffer. A prefetch counts messages regardless of size
+/// and cannot be lowered, so the subscription closes and the next one must request a smaller prefetch.
 #[derive(Debug, Clone, Default)]
 pub struct Overrun(Arc<OnceLock<u16>>);
 
 impl Overrun {
-    /// The number of such messages that fit, if there was an overrun.
+    /// The number of messages of that size that fit, if there was an overrun.
     pub fn fitting(&self) -> Option<u16> {
         self.0.get().copied()
     }
 }
 
-/// The messages of one queue, leased as batches. Dropping it ends the session in order.
+/// The messages of one queue, leased as batches. Dropping it closes the session gracefully.
 pub struct Subscription<I> {
-    /// Each message with its batches. It has none if nothing of it goes on.
+    /// Each message with its batches. The list is empty if there is nothing to forward.
     checked: mpsc::Receiver<(MessageKey, Vec<Batch>)>,
     answers: mpsc::Sender<(MessageKey, Answer)>,
     inspect: Arc<I>,
     /// Whether the upstream is a Packetboat node.
     from_node: bool,
     batches: Batches,
-    /// The records of the messages that were written after the driver ended.
+    /// Pending records for messages that were written after the driver stopped.
     recording: FuturesUnordered<BoxFuture<'static, ()>>,
     shared: Arc<Shared>,
     _closing: DropGuard,
 }
 
 impl<I: Inspect> Subscription<I> {
-    /// Subscribes over an established session. Nothing moves until the driver runs.
+    /// Subscribes over an established session. No I/O happens until the driver runs.
     pub fn open<S: AsyncRead + AsyncWrite + Unpin>(
         connection: Connection<S>,
         settings: SubscriptionSettings,
@@ -246,26 +249,26 @@ impl<I: Inspect> Subscription<I> {
         )
     }
 
-    /// Tells of an overrun, also after the subscription has ended.
+    /// Returns a handle that reports an overrun, even after the subscription has closed.
     pub fn overrun(&self) -> Overrun {
         self.shared.overrun.clone()
     }
 
-    /// Why there are no more batches: the driver has ended, or nobody runs it.
+    /// Why there are no more batches: the driver has stopped or is not running.
     fn ended(&self) -> SourceEnd {
-        self.shared
-            .end
-            .get()
-            .map_or_else(|| SourceEnd::Lost("nobody runs its driver".to_owned()), |end| end.clone().into())
+        self.shared.end.get().map_or_else(
+            || SourceEnd::Lost("the subscription driver is not running".to_owned()),
+            |end| end.clone().into(),
+        )
     }
 
-    /// Whether the session has ended by itself and in order. The messages are back at the upstream.
+    /// Whether the driver closed the session gracefully in order to return its messages to the upstream.
     fn has_given_back(&self) -> bool {
         self.shared.end.get().is_some_and(DriverEnd::gives_back)
     }
 
-    /// The next batch, if one may be leased now. After the messages went back, one at a time is enough to see whether the
-    /// next hop takes it, and only this one can arrive twice.
+    /// The next batch, if one may be leased now. Once the messages have been returned, one batch at a time is enough to
+    /// probe the next hop, and only that batch can be duplicated.
     fn next_lease(&mut self) -> Option<Lease> {
         let now = Instant::now();
         if self.has_given_back() && self.batches.has_leases(now) {
@@ -292,14 +295,14 @@ impl<I: Inspect> Subscription<I> {
         {
             self.recording.extend(self.inspect.record(numbers.clone()));
         }
-        // Each record starts at once, but only the last receipt waits for them. So they share their commits.
+        // Each record starts immediately, but only the last receipt waits for them, so they share a group commit.
         let recorded = self.recording.by_ref().count();
         if self.batches.has_leases(Instant::now()) {
             recorded.now_or_never();
         } else {
             recorded.await;
         }
-        // After a lost session, the pump goes on to collect the other receipts.
+        // After a lost session, the pump continues to collect the remaining receipts.
         if self.has_given_back() { Err(self.ended()) } else { Ok(()) }
     }
 }
@@ -338,7 +341,9 @@ impl<I: Inspect> Source for Subscription<I> {
         if receipt.key() != lease.key() {
             let lease = lease.key().0;
             let receipt = receipt.key().0;
-            return Err(SourceEnd::Lost(format!("the receipt of lease {receipt} came for lease {lease}")));
+            return Err(SourceEnd::Lost(format!(
+                "the receipt for lease {receipt} does not match lease {lease}"
+            )));
         }
         self.batches.confirmed(lease.key(), Instant::now());
         self.done(lease.end(), Answer::Taken).await
@@ -357,13 +362,13 @@ impl<I: Inspect> Source for Subscription<I> {
     }
 
     async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
-        // A labelled batch is a whole message, so the node can set it aside. A batch that was cut out
-        // of lines can only be kept here.
+        // A labelled batch is a whole message, so the node can set it aside. A batch built from plain lines can only be
+        // stored locally.
         if self.from_node && lease.batch().label.is_some() {
             return self.done(lease.end(), Answer::Refused(reason.to_owned())).await;
         }
         if self.shared.end.get().is_some() {
-            // The message comes again, and must not become two dead letters.
+            // The message will be redelivered, and must not become a dead letter twice.
             return Err(self.ended());
         }
         let mut lines = Vec::new();

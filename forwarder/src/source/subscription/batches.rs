@@ -1,7 +1,7 @@
-//! The batches of a subscription that have no answer yet.
+//! Tracks the unconfirmed batches of a subscription.
 //!
-//! A broker takes a message back only when the session ends, and some brokers count that and drop a message that came
-//! back too often. So a batch whose lease was dropped stays here. It is leased again, before all that came after it.
+//! A broker requeues a message only when the session closes, and some brokers drop a message after too many
+//! redeliveries. A batch whose lease was dropped therefore stays here and is leased again ahead of later batches.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,25 +14,25 @@ use super::MessageKey;
 use crate::batch::{Batch, FRESH_PER_BACKLOG, Lane, Lease, LeaseKey, LeaseOwner};
 use crate::source::{BackoffPolicy, RetryQueue};
 
-/// A batch, and where it belongs.
+/// A batch with its message and lane.
 struct Unanswered {
     message: MessageKey,
     lane: Lane,
     batch: Batch,
-    /// Whether its first lease is the last one that the message waits for.
+    /// Whether this is the last batch of its message and has never been leased.
     ends_message: bool,
 }
 
-/// The batches without an answer. Each has its key for good, in the order in which they came.
+/// The unconfirmed batches. Keys are assigned in arrival order and never change.
 pub(super) struct Batches {
     fresh_first: bool,
-    /// Batches without a lease, for each [`Lane`]. In strict order, all are in the first.
+    /// Unleased batches per [`Lane`]. Strict ordering uses only the first lane.
     waiting: [BTreeMap<LeaseKey, Unanswered>; 2],
-    /// Batches that are leased or rest. They are boxed, so that the empty places of the map are small.
+    /// Batches that are leased or in retry backoff. Boxed to keep the map's empty slots small.
     leased: HashMap<LeaseKey, Box<Unanswered>>,
-    /// Batches that may be at fault.
+    /// Suspected poison batches in retry backoff.
     resting: RetryQueue<()>,
-    /// Fresh lines since the last batch of the backlog.
+    /// Number of fresh lines leased since the last backlog batch.
     fresh_lines: u64,
     next_key: u64,
     returned: Arc<ReturnedLeases>,
@@ -66,7 +66,7 @@ impl Batches {
         }
     }
 
-    /// Puts the batches of a message behind those of their lane.
+    /// Appends the batches of a message to their lane.
     pub(super) fn add(&mut self, message: MessageKey, batches: Vec<Batch>) {
         let last = batches.len().saturating_sub(1);
         for (number, batch) in batches.into_iter().enumerate() {
@@ -79,7 +79,7 @@ impl Batches {
         }
     }
 
-    /// Leases the next batch. Also returns whether its message has no more batches that were never leased.
+    /// Leases the next batch. Also returns whether this is the first lease of its message's last batch.
     pub(super) fn lease(&mut self, now: Instant) -> Option<(Lease, bool)> {
         self.take_back(now);
         let (key, mut next) = self.next_waiting()?;
@@ -95,18 +95,18 @@ impl Batches {
         self.returned.changed.notified().await;
     }
 
-    /// When the next rest ends.
+    /// When the next backoff expires.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.resting.next_due()
     }
 
-    /// Whether some batches are with the next hop.
+    /// Whether any batches are in flight to the next hop.
     pub(super) fn has_leases(&mut self, now: Instant) -> bool {
         self.take_back(now);
         self.leased.len() > self.resting.len()
     }
 
-    /// Lets a leased batch rest. If too many rest already, it is leased again at once.
+    /// Puts a leased batch into retry backoff, or requeues it immediately if too many batches are in backoff.
     pub(super) fn back_off(&mut self, lease: Lease, now: Instant) {
         let key = lease.end();
         if self.resting.back_off(key, (), now).is_err() {
@@ -114,12 +114,12 @@ impl Batches {
         }
     }
 
-    /// The next hop has taken a batch.
+    /// Records that the next hop accepted a batch.
     pub(super) fn confirmed(&mut self, key: LeaseKey, now: Instant) {
         self.resting.answered(key, now);
     }
 
-    /// Forgets a batch that is done. Returns its message, or `None` if the batch is not leased.
+    /// Removes a finished batch. Returns its message, or `None` if the batch is not leased.
     pub(super) fn done(&mut self, key: LeaseKey) -> Option<MessageKey> {
         self.leased.remove(&key).map(|batch| batch.message)
     }
@@ -130,7 +130,7 @@ impl Batches {
         waiting.chain(self.leased.values().map(Box::as_ref)).any(|batch| batch.message == message)
     }
 
-    /// Lets the batches wait again whose leases were dropped, or whose rest is over.
+    /// Requeues the batches whose lease was dropped or whose backoff has expired.
     fn take_back(&mut self, now: Instant) {
         let returned = std::mem::take(&mut *self.returned.keys.lock());
         returned.into_iter().for_each(|key| self.wait_again(key));
@@ -149,8 +149,8 @@ impl Batches {
         self.waiting[batch.lane as usize].insert(key, batch);
     }
 
-    /// The next batch to lease. A broker may have pushed a large backlog, and fresh ones do not wait for it. The backlog
-    /// gets a tenth of the lines, because its batches are often much larger than fresh ones.
+    /// The next batch to lease. Fresh batches have priority, because a broker may have pushed a large backlog. The
+    /// backlog's one-tenth share is counted in lines, because its batches are often much larger.
     fn next_waiting(&mut self) -> Option<(LeaseKey, Unanswered)> {
         let [fresh, backlog] = &mut self.waiting;
         let part = |next: &Unanswered| u64::from(FRESH_PER_BACKLOG) * next.batch.lines();

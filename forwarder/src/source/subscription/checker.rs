@@ -1,6 +1,5 @@
-//! Turns messages into batches. It reads the batch of a node by its headers, and everything
-//! else line by line. Anybody at a broker can write such headers, so the lines of a node's
-//! batch are checked by the line rule too.
+//! Converts messages into batches. A batch from a node is decoded according to its headers, and anything else is read
+//! line by line. Any broker client can forge those headers, so lines from nodes are validated too.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -19,21 +18,21 @@ use crate::wire::{self, Decoded, News, OtherMeshes, SendSeq, WireError};
 /// The result of checking a message.
 pub(super) struct Checked {
     pub(super) outcome: Outcome,
-    /// Its numbers, if a node of this mesh has sent it.
+    /// Its sequence numbers, if a node in this mesh sent it.
     pub(super) numbers: Option<Numbers>,
-    /// The number of unfinished messages whose batches it repeats.
+    /// The number of unfinished messages whose batches it duplicates.
     pub(super) originals: usize,
 }
 
-/// The result of checking a message.
+/// How to handle a checked message.
 pub(super) enum Outcome {
-    /// The batches to lease, several if the message is large, and the future that saves the bad lines.
+    /// The batches to lease (several for a large message), and the future that saves the invalid lines.
     Taken(Vec<Batch>, Option<BadLines>),
-    /// The message has only this mark.
+    /// The message contains only this watermark.
     Watermark(Bytes),
     /// The node that sent the message must keep it, for this reason.
     Refused(String),
-    /// This node cannot read the message before it is updated.
+    /// This node cannot read the message until it is upgraded.
     Later,
 }
 
@@ -48,7 +47,7 @@ pub(super) struct MessageChecker<I> {
     pub(super) sender: String,
     pub(super) clock: Clock,
     pub(super) in_flight: InFlight,
-    /// Whether this session has warned of a later wire version.
+    /// Whether this session has warned about a newer wire version.
     pub(super) has_warned_of_later: bool,
 }
 
@@ -107,8 +106,8 @@ impl<I: Inspect> MessageChecker<I> {
         }
     }
 
-    /// Checks the `decoded` lines of a node's message, or else its body. If every line passes unchanged, the `labelled`
-    /// batch goes on as it came. Otherwise only the good lines go on, like those of an ordinary producer.
+    /// Validates the `decoded` lines of a node's message, or else its body. If every line passes unchanged, the
+    /// `labelled` batch is forwarded as is. Otherwise only the valid lines are forwarded, as for an ordinary producer.
     fn inspect(&self, message: &Message, decoded: Option<&[u8]>, labelled: Option<Batch>) -> Outcome {
         let lines = decoded.unwrap_or(&message.body);
         let inspected = self.inspect.inspect(lines, &self.sender_of(message), decoded.is_some());
@@ -130,12 +129,11 @@ impl<I: Inspect> MessageChecker<I> {
     fn warn_of_later(&mut self, message: &Message, error: &WireError) {
         if !std::mem::replace(&mut self.has_warned_of_later, true) {
             let message = self.sender_of(message);
-            tracing::warn!(?message, %error, "batches of a later version stay at the upstream; others go on");
+            tracing::warn!(?message, %error, "batches in a newer format stay queued upstream; others are still delivered");
         }
     }
 
-    /// Refuses a whole message. The message of a node stays with that node. The
-    /// message of a broker is kept here.
+    /// Rejects a whole message. A message from a node stays with that node. A message from a broker is stored locally.
     fn refuse(&self, message: &Message, reason: String) -> Outcome {
         if self.from_node {
             return Outcome::Refused(reason);
@@ -149,8 +147,8 @@ impl<I: Inspect> MessageChecker<I> {
     }
 }
 
-/// Splits lines into batches of at most [`BATCH_RAW_BYTES_MAX`], without a label. A longer line would get a
-/// batch of its own, but the line rule lets none pass.
+/// Splits lines into unlabelled batches of at most [`BATCH_RAW_BYTES_MAX`]. A longer line would get its own batch, but
+/// validation rejects such lines.
 fn batches(mut rest: Bytes, accepted_ms: &RangeInclusive<i64>) -> Vec<Batch> {
     let mut batches = Vec::new();
     while !rest.is_empty() {

@@ -1,7 +1,8 @@
-//! How many messages a broker may push before the next hop has taken the earlier ones. Pure.
+//! Credit-based flow control: limits how far a broker may push ahead of the next hop. Does no I/O.
 //!
-//! A broker pushes as many messages as it may, whatever their size. If the next hop takes messages slowly, few are enough.
-//! While too many wait here, one more may come for every two that it takes. So fresh messages do not wait at the broker.
+//! A broker pushes as many messages as allowed, regardless of size, but a slow next hop needs only a few. While too
+//! many are buffered here, one new message is still allowed for every two that the next hop accepts, so that fresh
+//! messages are not stuck at the broker.
 
 use std::time::Duration;
 
@@ -9,16 +10,16 @@ use tokio::time::Instant;
 
 const STEP: Duration = Duration::from_millis(500);
 
-/// Counts the messages that the next hop takes.
+/// Measures the rate at which the next hop accepts messages.
 #[derive(Debug)]
 pub(super) struct Credit {
     /// The prefetch of the first SUBSCRIBE.
     first: usize,
-    /// All messages that the next hop has taken.
+    /// Total messages accepted by the next hop.
     taken: u64,
-    /// When the present step began, and the messages taken until then.
+    /// When the current step began, and the total at that time.
     step: (Instant, u64),
-    /// Messages taken in the last whole step.
+    /// Messages accepted in the last complete step.
     last_step: u64,
 }
 
@@ -27,13 +28,14 @@ impl Credit {
         Self { first, taken: 0, step: (now, 0), last_step: 0 }
     }
 
-    /// How many messages may wait here or be on their way. It is enough for half a second.
+    /// How many messages may be buffered or in transit: enough for half a second.
     pub(super) fn messages_max(&self) -> usize {
         let lately = self.last_step.max(self.taken - self.step.1);
         usize::try_from(lately).unwrap_or(usize::MAX).max(self.first)
     }
 
-    /// How many more messages may come while so many are `coming`. `taken` counts all that the next hop has taken.
+    /// How many more messages to allow while `coming` are buffered or in transit. `taken` is the total that the next
+    /// hop has accepted.
     pub(super) fn more(&mut self, coming: usize, taken: u64, now: Instant) -> usize {
         let (began, before) = self.step;
         let steps = (now - began).as_millis() / STEP.as_millis();
@@ -52,12 +54,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_messages_may_come_as_the_next_hop_takes_in_half_a_second() {
+    fn the_credit_covers_half_a_second_of_throughput() {
         let begin = Instant::now();
         let mut credit = Credit::new(8, begin);
         let mut more = |ms, taken| credit.more(0, taken, begin + Duration::from_millis(ms));
         assert_eq!(more(0, 0), 8);
-        assert_eq!(more(100, 20), 20, "it takes them quickly");
+        assert_eq!(more(100, 20), 20, "the next hop is fast");
         assert_eq!(more(500, 100), 100);
         assert_eq!(more(600, 110), 100);
         assert_eq!(more(2500, 300), 95);
@@ -66,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn while_too_many_wait_one_may_come_for_two_that_are_taken() {
+    fn while_too_many_are_buffered_two_accepted_messages_earn_one_credit() {
         let begin = Instant::now();
         let mut credit = Credit::new(8, begin);
         assert_eq!(credit.more(8, 0, begin), 0);

@@ -1,5 +1,4 @@
-//! Runs the STOMP session of a subscription. It sends heart-beats, checks messages, answers
-//! them, and disconnects at the end.
+//! Runs the STOMP session of a subscription: sends heartbeats, validates and acknowledges messages, and disconnects.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -31,28 +30,29 @@ use crate::wire::{OtherMeshes, PREFETCH_BYTES, WIRE_VERSION};
 const SUBSCRIPTION_ID: &str = "0";
 /// Tells Artemis whether the consumers of a queue share its messages.
 const SUBSCRIPTION_TYPE: &str = "subscription-type";
-/// The most further subscriptions of a session for messages of a later wire version. An agent allows 64 in all.
+/// Maximum extra subscriptions per session that compensate for messages with a newer wire version. An agent allows 64
+/// subscriptions in total.
 const EXTRA_SUBSCRIPTIONS_MAX: usize = 60;
-/// The session stops reading once the bodies without an answer have this many bytes. A prefetch
-/// counts messages, and one message may have 4 MiB. A Graphite pool may have as much in flight, so
-/// holding more would only take memory.
+/// The session stops reading once unacknowledged bodies reach this size. The prefetch only counts messages, which may
+/// be 4 MiB each. A Graphite pool has the same in-flight limit, so buffering more would waste memory.
 pub(super) const UNANSWERED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// RabbitMQ reads no ACK and no heart-beat while it cannot write, and drops the session after 30 s. So a subscription is
-/// closed if messages that the upstream has pushed stay unread for this long.
+/// A subscription is closed if pushed messages stay unread for this long. While its writes are blocked, RabbitMQ reads
+/// neither ACKs nor heartbeats, and it drops the session after 30 s.
 pub(super) const UNREAD_MAX: Duration = Duration::from_secs(5);
-/// An ACK is delayed for no longer than this. RabbitMQ ends a consumer that holds a message for 30 minutes.
+/// The maximum ACK delay. RabbitMQ disconnects a consumer that holds a message for 30 minutes.
 const ACK_DELAY_MAX: Duration = Duration::from_secs(5 * 60);
-/// The queue is empty if no message has come for this long although the upstream may push some.
+/// The queue is considered empty if no message arrives for this long although the upstream has credit.
 const QUIET_AFTER: Duration = Duration::from_secs(1);
-/// If somebody deletes a classic queue and a link makes it again at once, RabbitMQ 3 may leave its subscribers without
-/// messages and without an ERROR. Only a new session gets the messages. So there a session ends if it is idle for this
-/// long. Metrics that come once a minute keep it open.
+/// The idle timeout for RabbitMQ 3 sessions. If a classic queue is deleted and a link immediately recreates it,
+/// RabbitMQ 3 may stop delivering to its subscribers without an ERROR, and only a new session receives messages.
+/// Metrics that arrive once per minute keep the session open.
 pub(super) const RENEW_AFTER: Duration = Duration::from_secs(70);
-/// How often the session checks how many messages may come.
+/// How often the session recalculates its credit.
 const TICK: Duration = Duration::from_millis(50);
-/// Maximum number of answers that are written together.
+/// Maximum number of acknowledgements that are written together.
 const ANSWERS_AT_ONCE: usize = 256;
-/// The most marks that wait for earlier messages. A later mark replaces each one that finds no room.
+/// Maximum number of watermarks waiting for earlier messages. Any excess is dropped, because later watermarks supersede
+/// it.
 const WATERMARKS_MAX: usize = 1024;
 /// How long closing the session may take.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
@@ -63,25 +63,25 @@ pub enum DriverEnd {
     /// The subscription was dropped, and the upstream has all ACKs.
     #[error("the subscription was closed")]
     Closed,
-    /// The session broke.
+    /// The session failed.
     #[error(transparent)]
     Stomp(#[from] StompEnd),
-    /// A message had no ACK for too long, and returns to the upstream.
-    #[error("a message had no ACK for {} and returns to the queue", Rounded(*.0))]
+    /// A message stayed unacknowledged for too long and returns to the upstream.
+    #[error("a message was not acknowledged within {} and was requeued", Rounded(*.0))]
     Overdue(Duration),
-    /// The next hop took nothing, and another consumer may have one that does.
-    #[error("the next hop took nothing, so the messages returned to the queue")]
+    /// The next hop accepted nothing, and another consumer's next hop may be working.
+    #[error("the next hop is not accepting batches, so the messages were requeued")]
     HandedOver,
     /// No message came from a broker that can stop delivering without notice.
-    #[error("no message came for {}, so the subscription is renewed", Rounded(RENEW_AFTER))]
+    #[error("no message received for {}; resubscribing", Rounded(RENEW_AFTER))]
     Idle,
-    /// Bad lines could not be saved.
+    /// Invalid lines could not be saved.
     #[error("a message could not be set aside: {0}")]
     Inspect(#[from] InspectError),
 }
 
 impl DriverEnd {
-    /// Whether the session ended only to return its messages.
+    /// Whether the session was closed only to return its messages.
     pub(super) fn gives_back(&self) -> bool {
         matches!(self, Self::Overdue(_) | Self::HandedOver | Self::Idle)
     }
@@ -97,23 +97,23 @@ impl From<DriverEnd> for SourceEnd {
     }
 }
 
-/// A message that has no answer yet.
+/// An unacknowledged message.
 struct Unacked {
     token: AckToken,
-    /// When it came. Once it is done, since when its ACK is delayed.
+    /// When the message arrived or, once it is done, when its ACK delay began.
     since: Instant,
     frame_bytes: usize,
-    /// The memory that the message holds: first its body, and in the end only its bad lines.
+    /// The memory that the message uses: initially its body, later only its invalid lines.
     memory: usize,
-    /// Batches that are not done yet, plus the unfinished messages whose batches it repeats.
+    /// Number of unfinished batches, plus the unfinished messages whose batches it duplicates.
     batches: usize,
-    /// The size of its bad lines, until they are durable.
+    /// The size of its invalid lines, until they are durable.
     bad_bytes: Option<usize>,
-    /// Its numbers, until their recording begins. They are boxed, because the many small messages of producers have none.
+    /// Its sequence numbers, until recording starts. Boxed, because the many small producer messages have none.
     numbers: Option<Box<Numbers>>,
 }
 
-/// Keeps the session of one subscription. Run it beside the pump that drains the subscription.
+/// Maintains the session of one subscription. Run it concurrently with the pump that drains the subscription.
 pub struct ConnectionDriver<S, I> {
     connection: Connection<S>,
     checker: MessageChecker<I>,
@@ -121,34 +121,34 @@ pub struct ConnectionDriver<S, I> {
     answers: mpsc::Receiver<(MessageKey, Answer)>,
     settings: SubscriptionSettings,
     shared: Arc<Shared>,
-    /// The messages that the upstream may push without an ACK, over all subscriptions that get some.
+    /// The combined prefetch of all subscriptions that are receiving messages.
     places: Places,
-    /// The id and the window of an added subscription that has not got a message yet. It may never get one, if the
-    /// queue has one active consumer.
+    /// The id and window of an added subscription that has not received a message yet. On a queue with a single active
+    /// consumer, it may never receive one.
     added: Option<(String, Window)>,
     credit: Credit,
-    /// Messages before this one came before the session last asked for more.
+    /// The first message to arrive after the last prefetch increase.
     round: MessageKey,
     /// Messages that are done. Their ACKs are delayed, so that the upstream pushes less.
     delayed_acks: VecDeque<Unacked>,
-    /// Messages of a later wire version, which have no answer.
+    /// Number of messages left unacknowledged because they have a newer wire version.
     later: usize,
-    /// Messages without an answer, oldest first.
+    /// Unacknowledged messages, oldest first.
     unacked: BTreeMap<MessageKey, Unacked>,
-    /// The memory that they hold.
+    /// The memory that those messages use.
     unacked_bytes: usize,
-    /// The bad lines of these messages, while they are being saved.
+    /// Pending writes of invalid lines.
     bad_lines: FuturesUnordered<BoxFuture<'static, (MessageKey, Result<(), InspectError>)>>,
-    /// The messages whose numbers are being recorded.
+    /// The messages whose sequence numbers are being recorded.
     recording: FuturesUnordered<BoxFuture<'static, MessageKey>>,
-    /// The answers that duplicates inherit from their finished originals.
+    /// The outcomes that duplicates inherit from their finished originals.
     duplicate_answers: Vec<(MessageKey, Answer)>,
-    /// The marks that wait for earlier messages.
+    /// Watermarks that are waiting for earlier messages.
     watermarks: VecDeque<(MessageKey, Bytes)>,
     next_message: u64,
     /// When the last message arrived.
     arrived_at: Instant,
-    /// When the session stopped reading for want of memory, and the message up to which the upstream could push then.
+    /// When the memory limit paused reading, and the message number up to which the upstream had credit at that time.
     unread: Option<(Instant, u64)>,
 }
 
@@ -184,7 +184,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             places,
             added: None,
             credit: Credit::new(prefetch.into(), now),
-            // The first message has to be answered before there can be more.
+            // The prefetch may grow only after the first message is done.
             round: MessageKey(1),
             delayed_acks: VecDeque::new(),
             later: 0,
@@ -203,9 +203,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         session
     }
 
-    /// Runs until the subscription is dropped or the session is lost. Messages without
-    /// an ACK return to the upstream. If the next hop takes too long, they return at once, and this still waits for the
-    /// end of the subscription.
+    /// Runs until the subscription is dropped or the session is lost. Unacknowledged messages return to the upstream.
+    /// If the next hop takes too long, they are returned immediately, but this still waits for the subscription to be
+    /// dropped.
     pub async fn run(mut self) -> DriverEnd {
         let end = self.carry().await;
         // The reason is set before the channels close, so that tasks that wait on them find it.
@@ -216,25 +216,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         }
         if end.gives_back() {
             let closing = self.shared.closing.clone();
-            // The pending answers are still valid. It does not matter whether this close succeeds.
+            // The pending ACKs are still valid. It does not matter whether this close succeeds.
             self.disconnect().await;
             closing.cancelled().await;
         }
         end
     }
 
-    /// Handles the last answers. The subscription takes over the messages that the sink may still write.
+    /// Handles the remaining outcomes. The subscription takes over the messages that the sink may still write.
     async fn close_answers(&mut self) {
         self.answers.close();
         while let Some((key, answer)) = self.duplicate_answers.pop().or_else(|| self.answers.try_recv().ok())
         {
             self.answer(key, answer);
         }
-        // A message whose bad lines are not saved has to be read again.
+        // A message whose invalid lines were not saved must be read again.
         let unfinished = self.unacked.iter().filter(|(_, unacked)| unacked.bad_bytes.is_none());
         let orphans = unfinished.filter_map(|(key, unacked)| {
             let numbers = unacked.numbers.as_deref()?.clone();
-            // The ticket covers the duplicates too, so only the redelivered message may redeem it.
+            // The send sequence number also covers the duplicates, so only the redelivered message may record it.
             let parts = self.checker.in_flight.owned_by(*key, &numbers.parts);
             Some((*key, Numbers { parts, send_seq: None, ..numbers }))
         });
@@ -251,25 +251,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         let of_node = self.connection.connected().is_node().then_some((PREFETCH_BYTES, weight.as_str()));
         let prefetch = prefetch.to_string();
         let bytes = window.bytes.to_string();
-        // Each broker knows one of these headers, and pushes without limit if it is missing.
+        // Each broker supports one of these headers, and pushes without limit if it is missing.
         let own = [
             ("prefetch-count", prefetch.as_str()),
             ("activemq.prefetchSize", prefetch.as_str()),
-            // Artemis would take the prefetch of ActiveMQ for bytes.
+            // Artemis would otherwise interpret the ActiveMQ prefetch as bytes.
             ("consumer-window-size", bytes.as_str()),
             // With this header, an agent sends batches as they are stored.
             ("packetboat-wire", WIRE_VERSION),
         ];
         let broker = subscribe_headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        // Without it, each consumer at Artemis gets every message, and none that is sent while it is away.
+        // Without this header, Artemis multicasts every message to all consumers, and disconnected consumers miss it.
         let is_set = subscribe_headers.iter().any(|(name, _)| name == SUBSCRIPTION_TYPE);
         let shared = (!is_set).then_some((SUBSCRIPTION_TYPE, "ANYCAST"));
         self.connection.subscribe(queue, id, own.into_iter().chain(of_node).chain(broker).chain(shared));
         window
     }
 
-    /// Asks for more messages, because this node cannot answer some before it is updated. They keep their places in
-    /// the prefetch, and the others must go on.
+    /// Adds prefetch to compensate for messages that this node cannot acknowledge until it is upgraded. They keep their
+    /// prefetch slots and would otherwise block other messages.
     fn make_room_for_others(&mut self) {
         self.later += 1;
         let half = usize::from(self.settings.prefetch).div_ceil(2).max(1);
@@ -282,17 +282,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         }
     }
 
-    /// Adjusts how many messages the upstream may push, by delayed ACKs or by further subscriptions.
+    /// Adjusts how many messages the upstream may push, by delaying ACKs or adding subscriptions.
     fn adjust_credit(&mut self) {
         let now = Instant::now();
         let taken = self.shared.taken.load(Ordering::Relaxed);
         let waiting = usize::try_from(self.next_message - taken).unwrap_or(usize::MAX);
-        // These messages wait here, or the upstream may still push them.
+        // Messages that are buffered here or that the upstream may still push.
         let coming = self.places.free() + waiting;
         let more = self.credit.more(coming, taken, now);
         let is_quiet = self.unacked.is_empty() && now >= self.arrived_at + QUIET_AFTER;
         let due = if self.connection.connected().is_node() || is_quiet {
-            // An agent keeps fresh messages apart.
+            // An agent queues fresh messages separately.
             self.delayed_acks.len()
         } else {
             self.widen(coming);
@@ -302,17 +302,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         self.write_acks(due.max(self.delayed_acks.iter().take_while(|done| is_overdue(done)).count()));
     }
 
-    /// Asks for more messages if the upstream may push only a few more, because many wait for their receipts. Until all
-    /// messages of the time before are answered, nobody knows whether the next hop keeps up.
+    /// Increases the prefetch if most of it is used by messages that are waiting for receipts. All messages from before
+    /// the last increase must be done first, to show that the next hop keeps up.
     ///
-    /// The session cannot ask for so many from the start. Fresh messages would queue behind them. And RabbitMQ
-    /// reads no ACK and no heart-beat before it has written all that it may push. With a large
-    /// prefetch and a slow Graphite, it would take this client for dead.
+    /// A large initial prefetch would queue fresh messages behind the backlog. RabbitMQ also reads neither ACKs nor
+    /// heartbeats until it has written everything it may push, so with a large prefetch and a slow Graphite it would
+    /// consider this client dead.
     fn widen(&mut self, coming: usize) {
         let max = self.credit.messages_max();
         let room = usize::from(self.settings.prefetch_max).saturating_sub(self.places.all());
         let more = u16::try_from(max.min(room)).unwrap_or(u16::MAX);
-        // A message may wait long for room for its bad lines.
+        // Skip messages with unsaved invalid lines, which may wait a long time for disk space.
         let oldest = self.unacked.iter().find(|(_, unacked)| unacked.bad_bytes.is_none());
         let is_new_round = oldest.is_some_and(|(oldest, _)| *oldest >= self.round) && self.added.is_none();
         let fits = self.unacked_bytes <= UNANSWERED_BYTES_MAX / 2;
@@ -324,13 +324,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         }
     }
 
-    /// Tells the subscription whether no message comes before some are answered.
+    /// Reports to the subscription whether delivery is blocked until some messages are acknowledged.
     fn tell_full(&self) {
         let is_full = self.delayed_acks.is_empty() && self.places.are_used_up();
         self.shared.is_full.store(is_full || self.unacked_bytes >= UNANSWERED_BYTES_MAX, Ordering::Relaxed);
     }
 
-    /// Tells the subscription if the upstream has pushed more than the session can read in time.
+    /// Reports an overrun if the upstream has pushed more than the session can read in time.
     fn tell_overrun(&mut self) {
         let has_room = self.unacked_bytes <= UNANSWERED_BYTES_MAX / 2;
         self.unread.take_if(|&mut (_, end)| has_room || self.next_message >= end);
@@ -444,11 +444,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             }
         };
         self.tell_full();
-        // `next_frame` has waited for room. So this fails only if the subscription is gone.
+        // `next_frame` waited for channel capacity, so this fails only if the subscription was dropped.
         drop(self.checked.try_send((key, batches)));
     }
 
-    /// Passes on the marks that wait for no earlier message.
+    /// Applies the watermarks whose preceding messages are all done.
     fn pass_watermarks(&mut self) {
         let oldest = self.unacked.first_key_value().map(|(oldest, _)| *oldest);
         let passing = self.watermarks.partition_point(|(key, _)| oldest.is_none_or(|oldest| *key < oldest));
@@ -482,7 +482,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
     fn acknowledge_if_done(&mut self, key: MessageKey) {
         let Some(unacked) = self.unacked.get_mut(&key).filter(|unacked| unacked.batches == 0) else { return };
         if let Some(bytes) = unacked.bad_bytes {
-            // Other messages must not wait for the memory of a body that is gone.
+            // The body has been freed, so it must no longer count against the memory limit.
             return self.count_memory(key, bytes);
         }
         let numbers = unacked.numbers.take();
@@ -496,7 +496,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         }
     }
 
-    /// Counts a message with the `bytes` that it still takes.
+    /// Sets the memory accounted to a message to `bytes`.
     fn count_memory(&mut self, key: MessageKey, bytes: usize) {
         if let Some(unacked) = self.unacked.get_mut(&key) {
             self.unacked_bytes = self.unacked_bytes - unacked.memory + bytes;
@@ -508,8 +508,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         self.unacked.remove(&key).inspect(|unacked| self.unacked_bytes -= unacked.memory)
     }
 
-    /// Writes the pending answers and disconnects. The receipt for DISCONNECT shows
-    /// that the upstream has them all.
+    /// Writes the pending ACKs and disconnects. The DISCONNECT receipt proves that the upstream received them all.
     async fn disconnect(mut self) -> DriverEnd {
         self.write_acks(usize::MAX);
         // This wakes a subscription that waits for messages.
@@ -521,8 +520,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
     }
 }
 
-/// Waits for the next frame. While there is no memory or no room for a message, it only keeps the heart-beats going.
-/// Only this task sends, so the room stays. Cancel-safe.
+/// Waits for the next frame. While memory or channel capacity is exhausted, it only maintains heartbeats. This task is
+/// the only sender, so free capacity stays available. Cancel-safe.
 async fn next_frame<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut Connection<S>,
     checked: &mpsc::Sender<(MessageKey, Vec<Batch>)>,

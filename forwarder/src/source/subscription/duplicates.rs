@@ -1,10 +1,11 @@
 //! Removes duplicate batches from messages.
 //!
-//! After a lost connection, an agent resends its unconfirmed batches and a broker redelivers its unacknowledged messages. Prometheus
-//! rejects such repeats as out of order, together with the new samples in the same request. An agent may group the batches
-//! differently the second time, so each part of a message is looked up separately.
+//! After a lost connection, an agent resends its unconfirmed batches and a broker redelivers its unacknowledged
+//! messages. Prometheus rejects the duplicates as out of order, together with the new samples in the same request. An
+//! agent may group the batches differently the second time, so each part of a message is looked up separately.
 //!
-//! If the original is still being written, the duplicate's ACK waits for it. Otherwise the watermark could pass unwritten metrics.
+//! If the original is still being written, the duplicate's ACK waits for it. Otherwise the watermark could pass
+//! unwritten metrics.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,7 +14,8 @@ use crate::batch::Epoch;
 use crate::crc::crc32c;
 use crate::wire::Decoded;
 
-/// Identifies a batch. The checksum is needed because a machine that is restored from a memory snapshot reuses sequence numbers.
+/// Identifies a batch. The checksum is needed because a machine restored from a memory snapshot reuses sequence
+/// numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BatchId {
     /// The epoch of its origin.
@@ -33,7 +35,7 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
-    /// Removes the duplicates from the message `key`. Returns all its batches, and the number of messages that it waits for.
+    /// Removes the duplicates from the message `key`. Returns all its batches, and the number of messages it waits for.
     pub(super) fn admit(
         &mut self,
         key: MessageKey,
@@ -63,7 +65,7 @@ impl InFlight {
         (all, originals.len())
     }
 
-    /// Forgets the `batches` of the finished message `key`. Returns the messages that have waited for it.
+    /// Removes the `batches` of the finished message `key`. Returns the messages that were waiting for it.
     pub(super) fn finish(&mut self, key: MessageKey, batches: &[BatchId]) -> Vec<MessageKey> {
         for id in batches {
             if self.messages.get(id) == Some(&key) {

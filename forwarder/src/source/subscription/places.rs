@@ -1,11 +1,11 @@
-//! How many more messages the upstream may push without an ACK. Pure.
+//! Prefetch accounting: how many more messages the upstream may push without an ACK. Does no I/O.
 //!
-//! RabbitMQ and ActiveMQ Classic count messages. Artemis counts the bytes of their frames, and pushes while any are
-//! left. So there the number of messages follows from the size of those that came.
+//! RabbitMQ and ActiveMQ Classic count messages. Artemis counts frame bytes and pushes while any credit remains, so its
+//! message count is estimated from the sizes of the frames received.
 
-/// The size of a frame while none has come.
+/// The assumed frame size until the first frame arrives.
 const FRAME_BYTES: usize = 4096;
-/// A subscription does not ask for more bytes than this.
+/// The largest byte window that a subscription requests.
 pub(super) const WINDOW_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The messages and bytes that one SUBSCRIBE allows.
@@ -15,16 +15,16 @@ pub(super) struct Window {
     pub(super) bytes: usize,
 }
 
-/// The messages that the upstream may push without an ACK, over all subscriptions of a session.
+/// The prefetch slots of all subscriptions in a session.
 #[derive(Debug)]
 pub(super) struct Places {
     counts_bytes: bool,
     messages: usize,
     bytes: usize,
-    /// Messages without an ACK, and the bytes of their frames.
+    /// The number of unacknowledged messages and their total frame size.
     taken: usize,
     taken_bytes: usize,
-    /// The usual size of a frame.
+    /// The average frame size.
     frame_bytes: usize,
 }
 
@@ -44,20 +44,20 @@ impl Places {
         self.bytes += window.bytes;
     }
 
-    /// A message came whose frame has this size.
+    /// Records the arrival of a message with this frame size.
     pub(super) fn came(&mut self, frame_bytes: usize) {
         self.taken += 1;
         self.taken_bytes += frame_bytes;
         self.frame_bytes = self.taken_bytes.div_ceil(self.taken);
     }
 
-    /// An ACK or a NACK for such a message was written.
+    /// Records an ACK or NACK for a message with this frame size.
     pub(super) fn answered(&mut self, frame_bytes: usize) {
         self.taken -= 1;
         self.taken_bytes -= frame_bytes;
     }
 
-    /// How many messages may be without an ACK.
+    /// How many messages may be unacknowledged.
     pub(super) fn all(&self) -> usize {
         if !self.counts_bytes {
             return self.messages;
@@ -65,7 +65,7 @@ impl Places {
         self.taken + self.bytes.saturating_sub(self.taken_bytes).div_ceil(self.frame_bytes)
     }
 
-    /// Whether the upstream pushes nothing more. An agent that has pushed beyond the number counts bytes instead.
+    /// Whether the prefetch is exhausted. An agent that has exceeded the message count is limiting bytes instead.
     pub(super) fn are_used_up(&self) -> bool {
         self.all() == self.taken
     }

@@ -21,7 +21,7 @@ struct LineKeeper {
     put_by: Arc<Mutex<Vec<(String, String)>>>,
     written: Arc<Mutex<Vec<BatchId>>>,
     is_broken: bool,
-    /// Notified when there is room to keep something. `None` if there always is.
+    /// Notified when free space becomes available. `None` if space is unlimited.
     room: Option<Arc<Notify>>,
 }
 
@@ -135,7 +135,7 @@ async fn confirm(subscription: &mut Subscription<LineKeeper>, lease: Lease) {
     subscription.confirm(lease, receipt).await.unwrap();
 }
 
-/// Runs `script` beside the driver, which must not end first.
+/// Runs `script` concurrently with the driver, which must not exit first.
 async fn beside<T>(driver: ConnectionDriver<DuplexStream, LineKeeper>, script: impl Future<Output = T>) -> T {
     tokio::select! {
         end = driver.run() => panic!("{end}"),
@@ -143,7 +143,7 @@ async fn beside<T>(driver: ConnectionDriver<DuplexStream, LineKeeper>, script: i
     }
 }
 
-/// A subscription at a peer that answers CONNECT as an agent does.
+/// A subscription to a peer that responds to CONNECT like an agent.
 async fn fixture_at_a_node() -> Fixture {
     let connected = "CONNECTED\nversion:1.2\nserver:packetboat/0.1.0\npacketboat-wire:1\n\n\0\n";
     fixture_with(LineKeeper::default(), connected, 1024).await

@@ -1,6 +1,6 @@
 use super::*;
 
-/// A message of the agent `us` with one part for each of the `lines`, numbered from `first`.
+/// A message from the agent `us` with one part per line, numbered from `first`.
 fn numbered(id: u32, first: u64, lines: &[&'static str]) -> Vec<u8> {
     let part = |(seq, line): (u64, &&'static str)| Part {
         seq,
@@ -28,7 +28,7 @@ fn numbered(id: u32, first: u64, lines: &[&'static str]) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_known_number_with_the_same_content_is_skipped() {
+async fn only_a_known_sequence_number_with_the_same_content_is_skipped() {
     let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
     beside(driver, async {
         peer.frame().await.unwrap();

@@ -2,7 +2,7 @@ use tokio::time::sleep;
 
 use super::*;
 
-/// The next hop may be away for a moment. A broker counts how often a message came back.
+/// The next hop may be briefly unreachable, and brokers limit redeliveries.
 #[tokio::test]
 async fn a_batch_whose_lease_was_dropped_is_leased_again_in_its_place() {
     let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
@@ -65,9 +65,9 @@ async fn closing_sends_the_last_acks_before_disconnect() {
     assert_eq!(commands, ["SUBSCRIBE", "ACK", "ACK", "ACK", "UNSUBSCRIBE", "DISCONNECT"]);
 }
 
-/// The messages return to the upstream once, however long the next hop takes nothing.
+/// The messages return to the upstream only once, however long the next hop is down.
 #[tokio::test(start_paused = true)]
-async fn messages_that_went_back_are_tried_until_the_next_hop_takes_one() {
+async fn returned_messages_are_retried_until_the_next_hop_accepts_one() {
     for hands_over in [false, true] {
         let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
         let start = Instant::now();
@@ -105,7 +105,7 @@ async fn messages_that_went_back_are_tried_until_the_next_hop_takes_one() {
     }
 }
 
-/// A batch that rests shows nothing about the next hop, and others must not wait for it.
+/// A batch in retry backoff cannot probe the next hop, and must not block other batches.
 #[tokio::test(start_paused = true)]
 async fn if_only_a_suspected_message_went_back_the_source_is_closed_at_once() {
     let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
@@ -125,7 +125,7 @@ async fn if_only_a_suspected_message_went_back_the_source_is_closed_at_once() {
     assert_eq!(lost, "the source was closed");
 }
 
-/// Anybody at a broker can write such a header, so this message must not hold up others.
+/// Any broker client can set this header, so the message must not block others.
 #[tokio::test]
 async fn a_batch_of_a_later_version_stays_at_the_broker_and_the_others_pass() {
     for fixture in [fixture().await, fixture_at_a_node().await] {
@@ -147,7 +147,7 @@ async fn a_batch_of_a_later_version_stays_at_the_broker_and_the_others_pass() {
 }
 
 #[tokio::test]
-async fn a_batch_of_another_mesh_is_taken_like_lines_of_a_producer() {
+async fn a_batch_from_another_mesh_is_treated_as_producer_lines() {
     let label = Label::new("web", Epoch([7; 16]));
     let part = Part { seq: 1, lines: 2, raw_bytes: 12, body: "a 1 1\nbad 2\n".into(), plain: None };
     let batch =
@@ -170,18 +170,18 @@ async fn a_batch_of_another_mesh_is_taken_like_lines_of_a_producer() {
 }
 
 #[tokio::test]
-async fn an_error_frame_ends_the_source_with_the_text_of_the_broker() {
+async fn an_error_frame_closes_the_source_with_the_broker_message() {
     let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
     peer.say("ERROR\nmessage:not_found\n\nno queue\0").await;
     let (end, lease) = tokio::join!(driver.run(), subscription.lease());
     assert_eq!(end, DriverEnd::Stomp(crate::stomp::StompEnd::Error("not_found: no queue".into())));
-    assert_eq!(lease.unwrap_err().to_string(), "the source was lost: the upstream says: not_found: no queue");
+    assert_eq!(lease.unwrap_err().to_string(), "the source failed: the upstream says: not_found: no queue");
     assert_eq!(peer.frame().await.unwrap().command(), "SUBSCRIBE");
     assert!(peer.frame().await.is_none(), "the connection is closed");
 }
 
 #[tokio::test]
-async fn a_message_whose_bad_lines_cannot_be_kept_is_not_acknowledged() {
+async fn a_message_whose_invalid_lines_cannot_be_saved_is_not_acknowledged() {
     let keeper = LineKeeper { is_broken: true, ..LineKeeper::default() };
     let Fixture { mut subscription, driver, mut peer, .. } = fixture_with(keeper, CONNECTED, 1024).await;
     peer.say(message(1, "", b"bad")).await;
@@ -197,7 +197,7 @@ async fn without_a_driver_the_source_is_lost() {
     let Fixture { mut subscription, driver, .. } = fixture().await;
     drop(driver);
     let end = subscription.lease().await.unwrap_err();
-    assert_eq!(end.to_string(), "the source was lost: nobody runs its driver");
+    assert_eq!(end.to_string(), "the source failed: the subscription driver is not running");
 }
 
 #[tokio::test]

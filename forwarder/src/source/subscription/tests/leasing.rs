@@ -39,7 +39,7 @@ async fn a_plain_message_is_leased_and_acknowledged_once_confirmed() {
 }
 
 #[tokio::test]
-async fn a_message_without_a_good_line_is_acknowledged_and_never_leased() {
+async fn a_message_without_a_valid_line_is_acknowledged_and_never_leased() {
     let Fixture { mut subscription, driver, mut peer, keeper } = fixture().await;
     beside(driver, async {
         peer.frame().await.unwrap();
@@ -56,9 +56,9 @@ async fn a_message_without_a_good_line_is_acknowledged_and_never_leased() {
     .await;
 }
 
-/// On a full disk, only the messages with bad lines wait for room.
+/// On a full disk, only messages with invalid lines wait for free space.
 #[tokio::test]
-async fn a_bad_line_that_cannot_be_kept_yet_holds_up_its_own_message_only() {
+async fn an_unsaved_invalid_line_blocks_only_its_own_message() {
     let room = Arc::new(Notify::new());
     let keeper = LineKeeper { room: Some(Arc::clone(&room)), ..LineKeeper::default() };
     let Fixture { mut subscription, driver, mut peer, keeper } = fixture_with(keeper, CONNECTED, 1024).await;
@@ -85,7 +85,7 @@ async fn a_bad_line_that_cannot_be_kept_yet_holds_up_its_own_message_only() {
 
 /// Together their bodies are larger than [`UNANSWERED_BYTES_MAX`].
 #[tokio::test]
-async fn large_messages_that_wait_for_room_or_for_an_update_do_not_stop_the_others() {
+async fn large_messages_waiting_for_disk_space_or_an_upgrade_do_not_block_others() {
     let large = "a 1 1 ".repeat(700_000) + "\n";
     let later = ("packetboat-wire:3\n", large.clone());
     let bad = ("", large + "bad\n");
@@ -178,7 +178,7 @@ async fn wire_frames_keep_their_identity_and_their_form() {
     }
 }
 
-/// Anybody at a broker may write the headers of a node.
+/// Any broker client can forge a node's headers.
 #[tokio::test]
 async fn lines_under_the_headers_of_a_node_are_checked_too() {
     let Fixture { mut subscription, driver, mut peer, keeper } = fixture().await;
@@ -242,7 +242,7 @@ async fn an_unacceptable_batch_of_a_node_is_nacked_with_the_reason() {
             assert_eq!(nacked, id);
             assert!(said.contains(reason), "{said}");
         }
-        // Lines have no number under which the node could set them aside.
+        // Plain lines have no sequence number under which the node could set them aside.
         peer.say(message(4, "", b"a 1 1\nbad")).await;
         let lease = subscription.lease().await.unwrap();
         subscription.set_aside(lease, "refused").await.unwrap();
@@ -315,7 +315,7 @@ async fn a_batch_that_the_pump_sets_aside_is_kept_and_acknowledged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn heart_beats_continue_while_leases_are_open() {
+async fn heartbeats_continue_while_leases_are_open() {
     let connected = "CONNECTED\nversion:1.2\nheart-beat:10000,10000\n\n\0\n";
     let Fixture { mut subscription, driver, mut peer, .. } =
         fixture_with(LineKeeper::default(), connected, 1024).await;
@@ -323,7 +323,7 @@ async fn heart_beats_continue_while_leases_are_open() {
         peer.frame().await.unwrap();
         peer.say(message(1, "", b"a 1 1")).await;
         let lease = subscription.lease().await.unwrap();
-        // Nobody polls the subscription for much longer than a broker waits for heart-beats.
+        // The subscription is not polled for much longer than the broker's heartbeat timeout.
         for _ in 0..50 {
             tokio::time::sleep(Duration::from_secs(10)).await;
             peer.say("\n").await;
@@ -338,7 +338,7 @@ async fn heart_beats_continue_while_leases_are_open() {
 /// The pump may be slow or hang. The prefetch does not bound the memory, because it counts
 /// messages, and one message may be large.
 #[tokio::test(start_paused = true)]
-async fn bodies_without_an_answer_are_bounded_in_bytes() {
+async fn unacknowledged_bodies_are_bounded_in_bytes() {
     const MESSAGES: u32 = 14;
     let body = format!("{} 1 1\n", "a".repeat(4091)).repeat(1024);
     let Fixture { mut subscription, driver, mut peer, .. } =
@@ -400,8 +400,8 @@ async fn lease_all(
     leases
 }
 
-/// Leases as many messages as may come, and confirms the first one. Returns the
-/// frames that follow within a second, each SUBSCRIBE with its `prefetch-count`.
+/// Leases a full prefetch of messages and confirms the first. Returns the frames that follow within a second, each
+/// SUBSCRIBE with its `prefetch-count`.
 async fn frames_after_the_first_receipt(line_bytes: usize) -> Vec<String> {
     let settings = SubscriptionSettings { prefetch_max: 1000, ..settings() };
     let Fixture { mut subscription, driver, mut peer, .. } = fixture_of(settings, 4 * 1024 * 1024).await;
@@ -426,8 +426,7 @@ async fn the_prefetch_grows_while_the_next_hop_keeps_up() {
     assert_eq!(frames_after_the_first_receipt(UNANSWERED_BYTES_MAX / 10).await, ["ACK"]);
 }
 
-/// The lanes of 5 batches of a backlog and 15 fresh ones behind them, in the order in which they are leased. A fresh one has
-/// one line.
+/// Queues 5 backlog batches followed by 15 fresh one-line batches, and returns their lanes in lease order.
 async fn lanes_as_leased(fresh_first: bool, backlog_lines: usize) -> Vec<Lane> {
     let settings = SubscriptionSettings { prefetch: 32, prefetch_max: 32, fresh_first, ..settings() };
     let Fixture { mut subscription, driver, mut peer, .. } = fixture_of(settings, 1024).await;
@@ -461,7 +460,7 @@ async fn fresh_messages_are_leased_first() {
     assert_eq!(lanes_as_leased(false, 1).await[..5], [Lane::Backlog; 5]);
 }
 
-/// The upstream pushes a message for each ACK. It has pushed more than the next hop takes.
+/// The upstream pushes one message per ACK, and is already ahead of the next hop.
 #[tokio::test(start_paused = true)]
 async fn a_slow_next_hop_gets_fewer_messages() {
     let settings = SubscriptionSettings { prefetch_max: 100, ..settings() };
@@ -504,7 +503,7 @@ async fn a_subscription_whose_prefetch_is_used_up_needs_receipts() {
     .await;
 }
 
-/// An agent keeps fresh messages apart, and may grant fewer messages than were asked for.
+/// An agent queues fresh messages separately, and may grant a smaller prefetch than requested.
 #[tokio::test(start_paused = true)]
 async fn an_agent_gets_each_ack_at_once() {
     let Fixture { mut subscription, driver, mut peer, .. } = fixture_at_a_node().await;
@@ -543,9 +542,9 @@ async fn an_upstream_that_exceeds_the_prefetch_is_slowed() {
     .await;
 }
 
-/// The message would otherwise stay in the prefetch, and come back too often.
+/// The message would otherwise keep its prefetch slot and be redelivered too often.
 #[tokio::test(start_paused = true)]
-async fn a_batch_that_is_put_off_is_kept_before_its_message_is_acknowledged() {
+async fn a_deferred_batch_is_stored_before_its_message_is_acknowledged() {
     let Fixture { mut subscription, driver, mut peer, keeper } = fixture().await;
     beside(driver, async {
         peer.frame().await.unwrap();

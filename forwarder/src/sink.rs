@@ -1,7 +1,7 @@
-//! The sink of a pump: a session with a STOMP upstream, a pool of connections to Graphite, Prometheus remote write, or a
-//! store.
+//! The sink of a pump: a STOMP session, a Graphite connection pool, a Prometheus remote write client, or a store.
 //!
-//! A sink is connected when the pump gets it, and it ends once. It neither connects nor retries.
+//! A sink is already connected when the pump gets it, and is not reused after it fails. The caller reconnects and
+//! retries.
 
 mod failed_endpoints;
 pub mod graphite;
@@ -21,46 +21,46 @@ pub mod prometheus;
 pub mod stomp;
 pub mod store;
 
-/// An event of a sink. It concerns one lease, or the sink itself.
+/// An event about a lease or about the sink itself.
 #[derive(Debug)]
 pub enum Event {
-    /// The next hop has the batch.
+    /// The next hop accepted the batch.
     Confirmed(Lease, Receipt),
-    /// The next hop refuses exactly this batch, for this reason. Set the batch aside.
+    /// The next hop rejected this specific batch for this reason. Set the batch aside.
     Refused(Lease, String),
-    /// The next hop has `taken_lines` of this batch, and takes the rest later. The lease has only the rest.
+    /// The next hop accepted `taken_lines` of this batch. The lease contains only the remainder, to be retried later.
     PutOff {
-        /// The lines that the next hop did not take.
+        /// The rejected lines.
         lease: Lease,
-        /// Why it did not take them.
+        /// Why they were rejected.
         reason: String,
-        /// The number of the lines that it has.
+        /// The number of accepted lines.
         taken_lines: u64,
     },
-    /// These batches were lost together, and the sink goes on. Send them again.
+    /// These batches were lost together, but the sink is still usable. Resend them.
     Lost {
         /// In the order in which they were sent.
         leases: Vec<Lease>,
-        /// Whether one of them may be the cause, because the next hop closed the connection when it got them.
+        /// Whether one of them may be the cause, because the next hop closed the connection on receiving them.
         may_be_at_fault: bool,
     },
-    /// The sink has room again. It had none for a reason other than the batches in flight.
+    /// The sink has capacity again, after being blocked by something other than its in-flight batches.
     Room,
 }
 
-/// Why a sink ended. The sink drops its remaining leases, which releases the batches.
+/// Why a sink failed. The sink drops its remaining leases, which releases the batches.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SinkEnd {
-    /// No receipt within the deadline, or no heart-beat.
-    #[error("silent for {}", Rounded(*.0))]
+    /// A receipt or heartbeat timed out.
+    #[error("no response for {}", Rounded(*.0))]
     Silent(Duration),
-    /// The upstream answered with an error: its text, and the cause that it names.
-    #[error("the upstream says: {0}")]
+    /// The upstream responded with an error. Contains the error text and its cause.
+    #[error("upstream error: {0}")]
     Error(String, FaultKind),
     /// The connection was closed or broke.
     #[error("connection lost: {0}")]
     Closed(String),
-    /// Every endpoint has failed. The text tells how the last one did.
+    /// Every endpoint has failed. The text describes the last failure.
     #[error("{0}")]
     Unavailable(String, LinkFault),
 }
@@ -76,28 +76,28 @@ impl Fault for SinkEnd {
     }
 }
 
-/// Takes batches and reports what became of them.
+/// Sends batches and reports their outcomes.
 pub trait Sink: Send {
     /// Puts the lease on the wire. Returns when more may be sent. The receipt comes later, through
     /// [`Sink::event`]. Not cancel-safe.
     fn send(&mut self, lease: Lease) -> impl Future<Output = Result<(), SinkEnd>> + Send;
 
-    /// Waits for the next event. Cancel-safe. This call also keeps the session alive with heart-beats and
-    /// checks deadlines, so poll it at all times.
+    /// Waits for the next event. Cancel-safe. This call also sends heartbeats and checks deadlines, so poll it
+    /// continuously.
     fn event(&mut self) -> impl Future<Output = Result<Event, SinkEnd>> + Send;
 
-    /// Since when the oldest batch waits for its receipt. If receipts take their time, as those of Graphite do:
-    /// since when the sink has no room. `None` if none waits, or if this sink cannot tell.
+    /// When the oldest batch started waiting for its receipt. A sink with deferred receipts, such as Graphite, returns
+    /// when it became full instead. `None` if nothing is waiting or the sink does not track this.
     fn waits_since(&self) -> Option<Instant> {
         None
     }
 
-    /// How long the next hop has lately paused, and then gone on. A silence of that length is no stall.
+    /// The length of recent pauses from which the next hop recovered. A silence of that length is not a stall.
     fn usual_pause(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Lets the sink tell `progress` while its batches are on their way over a slow path.
+    /// Registers `progress`, which the sink notifies while batches are in transit over a slow path.
     fn report_to(&mut self, _progress: Progress) {}
 
     /// A live view of the endpoints that have failed, for a sink that has several.
@@ -105,8 +105,8 @@ pub trait Sink: Send {
         FailedEndpoints::default()
     }
 
-    /// Whether one more lease fits into the window. If there is no room, it comes back
-    /// only with an [`Event`], so a caller that waits for events notices it.
+    /// Whether one more lease fits into the window. Capacity only returns together with an [`Event`], so a caller that
+    /// waits for events cannot miss it.
     fn has_room(&self) -> bool;
 
     /// Returns the leases that the sink still had when it ended, in the order in which they were sent, if one
@@ -115,12 +115,11 @@ pub trait Sink: Send {
         Vec::new()
     }
 
-    /// Tells the sink that no more batches come, or none before it has confirmed some. The sink then collects
-    /// outstanding receipts at once, even if it usually waits for more batches first. Holds until the next batch comes.
+    /// Signals that no more batches will follow, at least until some are confirmed. The sink then requests outstanding
+    /// receipts immediately instead of waiting for more batches. Applies until the next batch is sent.
     fn hurry(&mut self) {}
 
-    /// Closes the connections in order, within a time limit of its own. Batches that
-    /// are still in flight are released.
+    /// Closes the connections gracefully, with a timeout. Batches that are still in flight are released.
     fn close(self) -> impl Future<Output = ()> + Send
     where
         Self: Sized,

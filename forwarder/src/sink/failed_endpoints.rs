@@ -1,4 +1,4 @@
-//! Reports the endpoints that a sink does without while it delivers to others.
+//! Reports which endpoints of a sink have failed while it continues to deliver to the others.
 
 use std::collections::HashMap;
 use std::sync::Arc;

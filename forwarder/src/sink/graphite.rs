@@ -1,20 +1,21 @@
-//! Graphite as a sink. It gets receipts out of a protocol that has none.
+//! The Graphite sink. It derives receipts from a protocol that has no acknowledgements.
 //!
-//! The sink writes lines on a connection and half-closes it. Graphite answers with a FIN once it has read every byte.
-//! Other things send a FIN, too: a process that ends, a timeout, a proxy without a Graphite. So the sink has connections
-//! of three kinds:
+//! The sink writes lines to a connection and half-closes it. Graphite responds with a FIN once it has read every byte.
+//! However, a process exit, a timeout or a proxy without a backend also produces a FIN. To distinguish these cases, the
+//! sink uses three kinds of connection:
 //!
-//! | kind | what it does | what it shows |
+//! | kind | behaviour | evidence |
 //! |---|---|---|
 //! | carrier | carries lines, and is half-closed | its FIN is the receipt for these lines |
-//! | witness | stays open and idle | the process still runs, and no timeout has struck |
-//! | probe | is half-closed empty, or with one repeated line while a FIN is overdue | Graphite reads, however long a carrier has to wait |
+//! | witness | stays open and idle | the process is still running, and no timeout has fired |
+//! | probe | is half-closed empty, or with a repeated line if a FIN is overdue | Graphite reads while a carrier waits |
 //!
-//! With `confirm: kernel` there are only carriers, and they stay open. The acknowledgement of the receiver's kernel is the
-//! receipt. No receipt proves that whisper has written the lines.
+//! With `confirm: kernel` there are only carriers, which stay open, and the TCP acknowledgement is the receipt. Neither
+//! kind of receipt proves that whisper has written the lines.
 //!
-//! `pool` decides everything, and does no I/O: inputs in, actions out. `verdict` judges a FIN. This file runs the pool's
-//! actions on the sockets of a [`Network`]. Nothing runs by itself, so the pump must poll `event` at all times.
+//! `pool` is a state machine without I/O that makes all decisions, and `verdict` classifies each FIN. This file runs
+//! the pool's actions on the sockets of a [`Network`]. There is no background task, so the pump must poll `event`
+//! continuously.
 
 mod connection;
 mod line;
@@ -45,7 +46,7 @@ use crate::batch::Lease;
 use crate::dial::Progress;
 use crate::sink::{Event, FailedEndpoints, Sink, SinkEnd};
 
-/// The Graphite of one lane of a link. It remembers how much each receiver takes, so create it once for all sessions.
+/// The Graphite destination for one lane of a link. It tracks each receiver's throughput, so reuse it across sessions.
 #[derive(Clone)]
 pub struct Graphite {
     pool: Arc<Mutex<Pool>>,
@@ -53,8 +54,9 @@ pub struct Graphite {
 }
 
 impl Graphite {
-    /// `name` is that of the link or consumer in the log. In strict order, only one connection carries lines at a time.
-    /// `on_long_name` gets each line whose name is too long for whisper. Other receivers store such lines, so they are sent.
+    /// `name` identifies the link or consumer in logs. With strict ordering, only one connection carries lines at a
+    /// time. `on_long_name` is called for each line whose name is too long for whisper. Those lines are still sent,
+    /// because other receivers can store them.
     pub fn new(
         name: &str,
         upstream: &GraphiteUpstream,
@@ -68,7 +70,7 @@ impl Graphite {
         }
     }
 
-    /// Dials all endpoints, until one has a connection or all have failed. Drop the last sink first.
+    /// Connects to all endpoints, and returns once one is connected or all have failed. Drop the previous sink first.
     pub async fn open(&self) -> Result<GraphiteSink, SinkEnd> {
         let mut sink = GraphiteSink {
             graphite: self.clone(),
@@ -76,7 +78,7 @@ impl Graphite {
             alarm: Box::pin(sleep_until(Instant::now())),
             progress: Progress::default(),
         };
-        // Nothing is in flight, so the first event is the room of the first connection.
+        // Nothing is in flight, so the first event is `Event::Room` from the first connection.
         sink.event().await?;
         Ok(sink)
     }
@@ -87,7 +89,7 @@ impl Graphite {
     }
 }
 
-/// The connections to a [`Graphite`]. It ends once all endpoints have failed.
+/// The connections to a [`Graphite`]. The sink fails once all endpoints have failed.
 pub struct GraphiteSink {
     graphite: Graphite,
     wires: BTreeMap<ConnectionId, Wire>,
@@ -104,7 +106,7 @@ impl GraphiteSink {
                 return Poll::Ready(event);
             }
             let now = Instant::now();
-            // A verdict may be due, and the runtime may not know yet that the witness has ended.
+            // A verdict may be due before the runtime has noticed that the witness was closed.
             let is_due = now >= deadline;
             for (&id, wire) in &mut self.wires {
                 while let Poll::Ready(input) = wire.poll(cx, is_due) {

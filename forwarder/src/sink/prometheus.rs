@@ -1,11 +1,11 @@
-//! A database that takes Prometheus remote write, as a sink. A verified success response is its receipt (`success.rs`).
+//! The Prometheus remote write sink. A verified success response is its receipt (`success.rs`).
 //!
-//! Prometheus takes the samples of a series only in the order of their times. So a batch waits for the earlier ones with
-//! which it shares a series, and for no others (`waiting.rs`). The waiting batches of one sender become a `Job`. That is one
-//! request, and several jobs are under way side by side.
+//! Prometheus requires the samples of a series in timestamp order, so a batch waits only for earlier batches that share
+//! a series with it (`waiting.rs`). Queued batches from one sender are combined into a `Job`, which is normally one
+//! request. Several jobs run concurrently.
 //!
-//! A refusal never costs a sample, because its cause is usually a setting of the database. The job finds the refused
-//! samples with a few more requests (`search.rs`), and the source sets them aside.
+//! Rejected samples are never dropped, because the cause is usually a database setting. The job isolates them with a
+//! few more requests (`search.rs`), and the source sets them aside.
 
 mod answer;
 mod client;
@@ -41,27 +41,28 @@ use crate::batch::Lease;
 use crate::dial::Progress;
 use crate::sink::{Event, Sink, SinkEnd};
 
-/// The most requests that are under way at a time. Each has a connection.
+/// Maximum number of concurrent requests. Each uses its own connection.
 pub const CONNECTIONS_MAX: usize = 16;
-/// The sink takes batches of this weight even if its window is smaller. Some of them may have to wait for others.
+/// The sink accepts this total batch weight even if its window is smaller, because some batches may be blocked by
+/// others.
 const TAKEN_BYTES_MIN: usize = 1 << 20;
-/// The most batches that it takes. It goes through all of them for each request.
+/// Maximum number of batches in the sink. Each request scans all of them.
 const TAKEN_BATCHES_MAX: usize = 2048;
-/// The batches that an earlier session may have sent come within this time.
+/// Batches leased within this time after connecting may already have been sent by an earlier session.
 const REPEATS_WITHIN: Duration = Duration::from_secs(5);
 
-/// Learns of samples that the database refuses. It must not block.
+/// Receives notifications of samples that the database rejects. It must not block.
 pub trait Refusals: Send + Sync {
-    /// The database has refused so many `samples` for the first time. `answer` is its text, if it wrote one.
+    /// The database rejected this many `samples` for the first time. `answer` is its response text, if any.
     fn refused(&self, samples: u64, fault: SampleFault, answer: &str);
 }
 
-/// Checks whether the address leads to a database that lets this login write. Returns its `out_of_order_time_window`, if it
-/// tells that.
+/// Checks that the address is a database that accepts writes from this login. Returns its `out_of_order_time_window`,
+/// if it reports one.
 pub async fn try_out(upstream: &PrometheusUpstream) -> Result<Option<Duration>, WriteError> {
     let mut client = Client::new(upstream, LinkMemory::default()).await?;
     profile::learn(&mut client).await?;
-    // A port for TLS also refuses the broken request of the profile.
+    // A TLS port would also reject the malformed probe, so check that a valid request succeeds.
     client.write(&[]).await?;
     profile::out_of_order_window(&mut client).await
 }
@@ -72,7 +73,7 @@ pub struct PrometheusSink {
     waiting: Waiting,
     jobs: FuturesUnordered<BoxFuture<'static, (Job, Result<(), WriteError>)>>,
     events: VecDeque<Event>,
-    /// The first failure. The session ends once the other jobs have their answers.
+    /// The first failure. The session closes once the other jobs have completed.
     failure: Option<SinkEnd>,
     refusals: Arc<dyn Refusals>,
     opened_at: Instant,

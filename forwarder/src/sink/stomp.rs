@@ -1,9 +1,9 @@
-//! A session with a STOMP upstream as a sink. Each SEND is persistent, and only its own RECEIPT confirms it.
-//! A broker pays for each message, so small batches with consecutive numbers share a SEND there.
+//! The STOMP sink. Each SEND is persistent, and only its own RECEIPT confirms it. Brokers have a per-message cost, so
+//! small batches with consecutive sequence numbers are combined into one SEND for them.
 //!
-//! Marks leave between the batches, and get no receipt: the next one says all that a lost one has said.
+//! Watermarks are sent between batches without a receipt, because the next watermark supersedes a lost one.
 //!
-//! This sink does not retry. When the session has ended, dropping the sink releases the leases in it.
+//! This sink does not retry. Once the session has closed, dropping the sink releases its leases.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -32,13 +32,13 @@ mod window;
 
 /// How long closing the session may take.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A SEND without an answer is sent again once a SEND that left this much later is answered. RabbitMQ 4.4
-/// does not answer a SEND that its queue rejects.
+/// An unconfirmed SEND is resent once a SEND that was sent this much later gets a receipt. RabbitMQ 4.4 does not
+/// respond to a SEND that its queue rejects.
 const OVERTAKEN_BY: Duration = Duration::from_secs(60);
-/// Artemis then makes a queue, which keeps metrics until a consumer comes. Without this header it drops them while
-/// nobody subscribes. Other brokers ignore it.
+/// Makes Artemis create a queue that retains metrics until a consumer connects. Without this header, Artemis drops them
+/// while there is no subscriber. Other brokers ignore it.
 const ANYCAST: (&str, &str) = ("destination-type", "ANYCAST");
-/// `send` returns once no more than this many bytes wait to be written. So several full batches share one write.
+/// `send` returns once at most this many bytes are waiting to be written, so several full batches can share one write.
 const OUTBOX_LOW_BYTES: usize = 256 * 1024;
 
 /// The destination, the headers and the limits of a sink.
@@ -52,33 +52,33 @@ pub struct StompSinkSettings {
     pub node: Arc<str>,
     /// The encoding of bodies.
     pub encoding: model::Encoding,
-    /// Whether the upstream is an agent. An agent says itself which encodings it accepts.
+    /// Whether the upstream is an agent. An agent advertises the encodings that it accepts.
     pub is_agent: bool,
     /// Extra headers for each SEND.
     pub send_headers: Vec<(String, String)>,
     /// Limits the weight of the batches in flight.
     pub window: LaneWindow,
-    /// Limit of body bytes in flight. Once it is reached, there is no room for another batch.
+    /// The limit on body bytes in flight. Once it is reached, the sink is full.
     pub window_bytes: usize,
-    /// The session counts as silent if batches are in flight and no receipt comes for this long. The time does not count while bytes
-    /// are still leaving.
+    /// The session times out if batches are in flight and no receipt arrives for this long. The timeout is suspended
+    /// while bytes are still being transmitted.
     pub receipt_deadline: Duration,
-    /// The backlog and the time of this node.
+    /// This node's backlog and clock.
     pub news: NewsFeed,
-    /// Tells up to which time the backlog is confirmed.
+    /// Provides the watermarks up to which the backlog is confirmed.
     pub watermarks: WatermarkFeed,
-    /// Numbers the SENDs to a broker.
+    /// Assigns send sequence numbers to SENDs to a broker.
     pub send_seqs: Option<SendSequence>,
-    /// Is notified of each SEND of a batch.
+    /// Notified each time a batch is sent.
     pub sends: Arc<Notify>,
 }
 
-/// The usual [`StompSinkSettings::window_bytes`]. It is enough for 40 MB/s at a round trip of 100 ms.
+/// The default [`StompSinkSettings::window_bytes`]. It sustains 40 MB/s at a round-trip time of 100 ms.
 pub const WINDOW_BYTES: usize = 4 * 1024 * 1024;
-/// The usual [`StompSinkSettings::receipt_deadline`].
+/// The default [`StompSinkSettings::receipt_deadline`].
 pub const RECEIPT_DEADLINE: Duration = Duration::from_secs(60);
 
-/// One SEND that has no answer yet.
+/// A SEND that is awaiting its receipt.
 struct InFlight {
     leases: Vec<Lease>,
     send_seq: Option<SendSeq>,
@@ -96,22 +96,23 @@ fn weight(leases: &[Lease]) -> usize {
 pub struct StompSink<S> {
     connection: Connection<S>,
     settings: StompSinkSettings,
-    /// Whether the upstream gets coded frames.
+    /// Whether frames to the upstream use dictionary and delta encoding.
     codes: bool,
     declarations: Option<Declarations>,
-    /// The next SEND and its leases. [`Sink::event`] sends it, so it waits only while the pump has more batches ready.
+    /// The next SEND and its leases. [`Sink::event`] flushes it, so it is delayed only while the pump has more batches
+    /// ready.
     next: Option<(Batch, Vec<Lease>)>,
-    /// By the number in the `receipt` header.
+    /// Keyed by the number in the `receipt` header.
     in_flight: BTreeMap<u64, InFlight>,
     in_flight_bytes: usize,
     in_flight_weight: usize,
     next_receipt: u64,
     /// Events that were not reported yet.
     heard: VecDeque<Event>,
-    /// The end of the session. It is reported once `heard` is empty, so that batches with an
-    /// earlier receipt are still confirmed.
+    /// Why the session closed. Reported only once `heard` is empty, so that earlier receipts still confirm their
+    /// batches.
     ended: Option<SinkEnd>,
-    /// When the last receipt came, or when the first SEND left after nothing was in flight.
+    /// When the last receipt arrived, or when the first SEND after an idle period was sent.
     progress_at: Instant,
 }
 
@@ -158,8 +159,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         }
     }
 
-    /// Returns a token if this session declares the queue before each SEND. Once the token is cancelled, the caller should
-    /// go on in a new session.
+    /// Returns a token if this session declares the queue before each SEND. Once the token is cancelled, the caller
+    /// should continue in a new session.
     pub fn declares_until(&self) -> Option<CancellationToken> {
         self.declarations.as_ref().map(|declarations| declarations.used_up.clone())
     }
@@ -170,7 +171,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         let connected = self.connection.connected();
         let upstream = connected.headers.get("packetboat-node")?;
         let label = lease.batch().label.as_ref()?;
-        // An upstream that takes zstd knows this node, and uses the headers of its batches.
+        // An upstream that accepts zstd recognizes this node and uses its batch headers.
         if connected.takes(wire::ZSTD) {
             return label.goes_round(upstream).then(|| format!("loop: it has passed `{upstream}` twice"));
         }
@@ -178,8 +179,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         has_passed.then(|| format!("loop: it has passed `{upstream}` before"))
     }
 
-    /// Adds a lease to the next SEND, or sends that and begins another. A SEND that is half full leaves at once.
-    /// An agent gets each lease alone, because it takes or refuses a SEND only as a whole.
+    /// Adds a lease to the next SEND, or flushes that SEND and starts another. A SEND is flushed once it is half full.
+    /// An agent gets one lease per SEND, because it accepts or rejects a SEND as a whole.
     fn gather(&mut self, lease: Lease) {
         if let Some((batch, leases)) = &mut self.next
             && batch.join(lease.batch())
@@ -201,7 +202,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         }
     }
 
-    /// Sends `batch`, which has the parts of `leases`.
+    /// Sends `batch`, which contains the parts of `leases`.
     fn send_together(&mut self, batch: &Batch, leases: Vec<Lease>) {
         let StompSinkSettings { mesh, node, encoding, .. } = &self.settings;
         let encoded = if self.codes {
@@ -220,7 +221,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         }
     }
 
-    /// A refusal counts only for a lease that went alone. Several are sent again, each alone.
+    /// Handles a rejection. It counts only if the lease was sent alone; combined leases are resent individually.
     fn refused(&mut self, leases: Vec<Lease>, reason: String) {
         match <[Lease; 1]>::try_from(leases) {
             Ok([lease]) => self.heard.push_back(Event::Refused(lease, reason)),
@@ -249,7 +250,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         let is_backlog = batch.label.as_ref().is_some_and(|label| label.lane == Lane::Backlog);
         let usual = [("priority", if is_backlog { "0" } else { "5" }), ANYCAST];
         let usual = usual.into_iter().filter(|_| !self.settings.is_agent);
-        // The first of repeated headers counts. So no configured header replaces one of ours, except the usual ones.
+        // The first occurrence of a header wins, so configured headers can override only the `usual` defaults.
         let headers = own.into_iter().chain(wire).chain(broker).chain(usual);
         if let Some(declarations) = &mut self.declarations {
             declarations.put(&mut self.connection, &self.settings.queue, &self.settings.send_headers);
@@ -274,7 +275,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             .insert(number, InFlight { leases, send_seq, body_bytes, weight_then, sent_at: Instant::now() });
     }
 
-    /// Sends `marks`, unless the connection is behind. At a broker they have the priority of the backlog, so they overtake nothing.
+    /// Sends `watermarks` unless the connection is congested. At a broker they have backlog priority, so that they
+    /// never overtake a batch.
     fn send_watermarks(&mut self, watermarks: &Watermarks) {
         let StompSinkSettings { queue, send_headers, is_agent, news, .. } = &self.settings;
         if self.connection.queued_bytes() > OUTBOX_LOW_BYTES {
@@ -315,8 +317,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         Some(removed)
     }
 
-    /// Reports SENDs as lost that left long before `answered` and have no answer yet. `answered` is when a
-    /// SEND left that now has its answer.
+    /// Reports unconfirmed SENDs as lost if they were sent long before `answered`, the send time of the SEND whose
+    /// receipt just arrived.
     fn lose_overtaken(&mut self, answered: Instant) {
         while let Some((&number, oldest)) = self.in_flight.first_key_value()
             && oldest.sent_at + OVERTAKEN_BY <= answered
@@ -326,12 +328,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         }
     }
 
-    /// A receipt confirms its own SEND, unless an agent says in it that it refused the batch. An unknown or
-    /// repeated receipt confirms nothing.
+    /// Confirms the matching SEND, unless the receipt reports that an agent rejected the batch. Unknown and duplicate
+    /// receipts are ignored.
     fn on_receipt(&mut self, receipt: ReceiptFrame) {
         let Some(InFlight { leases, send_seq, sent_at, weight_then, .. }) = self.take_in_flight(&receipt.id)
         else {
-            tracing::debug!(receipt.id, peer = self.connection.peer(), "a receipt for nothing in flight");
+            tracing::debug!(receipt.id, peer = self.connection.peer(), "ignoring an unknown receipt");
             return;
         };
         self.progress_at = Instant::now();
@@ -348,8 +350,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         self.lose_overtaken(sent_at);
     }
 
-    /// Keeps the session going until there is an event, the session has ended, or no more than `low_bytes`
-    /// wait to be written. Cancel-safe.
+    /// Drives the session until there is an event, the session closes, or at most `low_bytes` are waiting to be
+    /// written. Cancel-safe.
     async fn carry_on(&mut self, low_bytes: Option<usize>) {
         let (connection, feed, mut watermarks) = (&mut self.connection, &mut self.settings.watermarks, None);
         let step = async {
@@ -390,8 +392,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
-    /// Returns `Ok` even if the session ends meanwhile. [`Sink::event`] reports the
-    /// end, after all earlier events.
+    /// Returns `Ok` even if the session closes during the call. [`Sink::event`] reports that after all earlier events.
     async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
         if let Some(end) = &self.ended {
             return Err(end.clone());
@@ -440,14 +441,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
             && self.in_flight_bytes < self.settings.window_bytes
     }
 
-    /// Sends DISCONNECT and waits for its receipt, so that the upstream knows that the session ended in
-    /// order. Skips this while receipts are outstanding, because RabbitMQ would forget them.
+    /// Closes the session gracefully by sending DISCONNECT and waiting for its receipt. Skips this while receipts are
+    /// outstanding, because RabbitMQ would discard them.
     async fn close(self) {
         if self.ended.is_some() || !self.in_flight.is_empty() || !self.heard.is_empty() {
             return;
         }
         if let Err(end) = self.connection.close(CLOSE_TIMEOUT).await {
-            tracing::debug!(%end, "the upstream did not answer DISCONNECT");
+            tracing::debug!(%end, "the upstream did not acknowledge DISCONNECT");
         }
     }
 }

@@ -11,13 +11,13 @@ use crate::batch::{Batch, Lease, Receipt};
 use crate::fault::{Fault, FaultKind, LinkFault};
 use crate::sink::{Event, Sink, SinkEnd};
 
-/// The sink takes batches while those that are being stored have a lower [`Batch::weight`] than this.
+/// The sink accepts batches while the total [`Batch::weight`] in flight is below this.
 const IN_FLIGHT_BYTES: usize = 4 * 1024 * 1024;
 
 /// Stores batches durably.
 pub trait Store: Send + Sync + 'static {
-    /// Puts `batch` behind the earlier ones. It may have been stored before. Once a batch has failed with
-    /// [`StoreError::Closed`], the store must keep no later one.
+    /// Appends `batch`, which may be a duplicate. Once a batch has failed with [`StoreError::Closed`], the store must
+    /// not keep any later batch.
     fn append(&self, batch: &Batch) -> impl Future<Output = Result<Durable, StoreError>> + Send;
 }
 
@@ -30,11 +30,11 @@ pub enum StoreError {
     /// The store can never accept this batch. Set it aside.
     #[error("{0}")]
     Refused(String),
-    /// The store accepts no batches now. All of them are released.
+    /// The store is not accepting batches. All of them are released.
     #[error("{0}")]
     Closed(String),
-    /// Like [`Self::Closed`], because the store has no room.
-    #[error("the spool is full: collected batches go back to the upstream")]
+    /// Like [`Self::Closed`], because the store is full.
+    #[error("the spool is full: collected batches are returned to the upstream")]
     Full,
 }
 
@@ -49,13 +49,13 @@ pub struct StoreSink<S> {
     store: Arc<S>,
     in_flight: FuturesUnordered<BoxFuture<'static, (Lease, Result<(), StoreError>)>>,
     in_flight_bytes: usize,
-    /// Why the store accepts no more batches. The sink ends once the others in flight have their results, because some of
-    /// them may be stored already.
+    /// Why the store stopped accepting batches. The sink closes only after the in-flight batches have completed,
+    /// because some may already be stored.
     closed: Option<String>,
 }
 
 impl<S: Store> StoreSink<S> {
-    /// A sink that is open from now on.
+    /// Creates an open sink.
     pub fn new(store: Arc<S>) -> Self {
         Self { store, in_flight: FuturesUnordered::new(), in_flight_bytes: 0, closed: None }
     }
@@ -63,7 +63,7 @@ impl<S: Store> StoreSink<S> {
 
 impl<S: Store> Sink for StoreSink<S> {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
-        // The store may have room again. But this batch must not overtake an earlier one that the store turned away.
+        // Even if the store has free space again, this batch must not overtake an earlier batch that failed.
         if self.closed.is_some() {
             return Ok(());
         }
@@ -120,7 +120,8 @@ mod tests {
         }
     }
 
-    /// Commits batches with one line, once `go` is notified. It refuses two lines, fails to commit three, and is full for more.
+    /// Commits one-line batches once `go` is notified. Rejects two lines, fails to commit three, and reports a full
+    /// spool for more.
     #[derive(Default)]
     struct OneLine {
         go: Arc<Notify>,
@@ -130,7 +131,7 @@ mod tests {
     impl Store for OneLine {
         async fn append(&self, batch: &Batch) -> Result<Durable, StoreError> {
             let (go, seq) = (Arc::clone(&self.go), batch.parts[0].seq);
-            // Earlier batches wait longer for their place.
+            // Earlier batches take longer to append.
             for _ in seq..4 {
                 tokio::task::yield_now().await;
             }
@@ -145,7 +146,7 @@ mod tests {
         }
     }
 
-    /// A sink that has got batches with so many lines. Their keys count from 1.
+    /// Creates a sink and sends it batches with these line counts. Their keys start at 1.
     async fn sink_with(lines: &[u32]) -> (StoreSink<OneLine>, Arc<OneLine>, Arc<Source>) {
         let (source, store) = (Arc::default(), Arc::default());
         let mut sink = StoreSink::new(Arc::clone(&store));

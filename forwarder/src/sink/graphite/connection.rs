@@ -1,4 +1,4 @@
-//! One connection to Graphite as the pool sees it, and the messages between the pool and its socket. Pure.
+//! The pool's state for one Graphite connection, and the messages between the pool and the socket. Does no I/O.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -13,10 +13,10 @@ use super::verdict::{Fin, Loss};
 use crate::dial::TcpState;
 use crate::window::Answer;
 
-/// Identifies a connection: the number of its receiver, and a number of its own.
+/// Identifies a connection by its receiver index and a serial number.
 pub(super) type ConnectionId = (usize, u64);
 
-/// The pool tells the sockets what to do.
+/// A command from the pool to a socket.
 #[derive(Debug)]
 pub(super) enum Action {
     Dial(Endpoint),
@@ -27,26 +27,26 @@ pub(super) enum Action {
 /// An action on an open socket.
 #[derive(Debug)]
 pub(super) enum Request {
-    /// [`Input::Written`] follows. Until then there is no further text, and no half-close.
+    /// Completed by [`Input::Written`]. No further write or half-close is requested until then.
     Write(Vec<u8>),
     HalfClose,
-    /// [`Input::State`] follows.
+    /// Completed by [`Input::State`].
     State,
 }
 
-/// The sockets tell the pool what has happened.
+/// An event from a socket to the pool.
 #[derive(Debug)]
 pub(super) enum Input {
     Opened(SocketAddr),
-    /// The kernel has the whole text.
+    /// The kernel has accepted the whole write.
     Written,
     State(TcpState),
-    /// The peer has answered the half-close.
+    /// The peer responded to the half-close.
     Fin,
     Lost(Loss),
 }
 
-/// The present time. It remembers the earliest deadline that was not reached, so the pool needs no list of its timers.
+/// The current time. It records the earliest pending deadline that was checked, so the pool needs no timer list.
 pub(super) struct Timer {
     pub(super) now: Instant,
     pub(super) next: Cell<Option<Instant>>,
@@ -61,7 +61,7 @@ impl Timer {
     }
 }
 
-/// The module [`super`] explains the kinds.
+/// The role of a connection; see [`super`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Carrier,
@@ -73,9 +73,9 @@ pub(super) enum Kind {
 pub(super) enum Phase {
     Dialling,
     Open,
-    /// It was half-closed at this time.
+    /// Half-closed at this time.
     Asked(Instant),
-    /// It was half-closed and has its FIN, at these times. The verdict is still to come.
+    /// Awaiting the verdict. Contains the times of the half-close and the peer's FIN.
     Answered(Instant, Instant),
 }
 
@@ -84,7 +84,7 @@ pub(super) struct Write {
     pub(super) pieces: Vec<Piece>,
     pub(super) at: Instant,
     pub(super) bytes: usize,
-    /// The bytes that the receiver had without an answer, including these.
+    /// The bytes in flight to the receiver, including this write.
     pub(super) in_flight: usize,
 }
 
@@ -92,30 +92,31 @@ pub(super) struct Connection {
     pub(super) id: ConnectionId,
     pub(super) kind: Kind,
     pub(super) phase: Phase,
-    /// When it was opened. Until then, when the dial began.
+    /// When the connection was established or, until then, when the attempt began.
     pub(super) opened_at: Instant,
-    /// How long the dial took.
+    /// How long it took to connect.
     pub(super) round_trip: Duration,
     /// The unconfirmed lines, and their size.
     pub(super) writes: VecDeque<Write>,
     pub(super) bytes: usize,
-    /// The most bytes that it may carry, and the window of which they are a share.
+    /// The byte limit for this connection, and the window from which it was derived.
     pub(super) share: (usize, usize),
-    /// Whether text waits for room in the socket.
+    /// Whether a write is waiting for socket buffer space.
     pub(super) is_writing: bool,
-    /// The kernel's last report, and its time.
+    /// The last TCP state reported by the kernel, and when it was read.
     pub(super) state: (TcpState, Instant),
     /// Whether the kernel may have bytes that the peer has not acknowledged.
     pub(super) is_sending: bool,
-    /// When bytes were last seen on their way.
+    /// When bytes were last seen in transit.
     pub(super) on_way_at: Instant,
-    /// When the peer last took bytes that had waited.
+    /// When the peer last accepted queued bytes.
     pub(super) moved_at: Instant,
-    /// When a probe last showed that Graphite reads, while this connection was waiting.
+    /// When a probe last showed that Graphite was reading while this connection was waiting.
     pub(super) probed_at: Option<Instant>,
-    /// When Graphite last gave a prompt answer to a probe with a line, while this connection was waiting.
+    /// When Graphite last responded promptly to a non-empty probe while this connection was waiting.
     pub(super) vouched_at: Option<Instant>,
-    /// When a later connection first passed both this one and a probe. A balancer with one hung Graphite does that.
+    /// When a later connection first overtook both this connection and a probe. This happens behind a load balancer
+    /// with one hung backend.
     pub(super) passed_at: Option<Instant>,
 }
 
@@ -145,18 +146,18 @@ impl Connection {
         self.kind == kind && self.phase == phase
     }
 
-    /// When it got its oldest unconfirmed line.
+    /// When the oldest unconfirmed line was written.
     pub(super) fn loaded_at(&self) -> Option<Instant> {
         self.writes.front().map(|write| write.at)
     }
 
-    /// Since when its lines wait for an answer while no byte moves.
+    /// When the connection last made progress, if its lines are awaiting a response.
     pub(super) fn silent_since(&self) -> Option<Instant> {
         let is_answered = matches!(self.phase, Phase::Answered(..));
         self.loaded_at().filter(|_| !is_answered).map(|at| at.max(self.moved_at))
     }
 
-    /// Since when its half-close waits at Graphite's host.
+    /// When the pending half-close reached the Graphite host.
     pub(super) fn asked_since(&self) -> Option<Instant> {
         if let Phase::Asked(at) = self.phase { Some(at.max(self.on_way_at)) } else { None }
     }
@@ -165,7 +166,7 @@ impl Connection {
         self.bytes >= self.share.0
     }
 
-    /// Gives `text` to the socket.
+    /// Returns the action that writes `text` to the socket.
     pub(super) fn write(&mut self, text: Vec<u8>, now: Instant) -> (ConnectionId, Action) {
         self.bytes += text.len();
         self.is_writing = true;
@@ -173,14 +174,14 @@ impl Connection {
         (self.id, Action::Use(Request::Write(text)))
     }
 
-    /// Notes that the kernel gets bytes or a FIN to send.
+    /// Records that data or a FIN was passed to the kernel.
     pub(super) fn sends(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.is_sending, true) {
             self.state.1 = now;
         }
     }
 
-    /// Takes a report of the kernel. Returns whether bytes are leaving that had to wait.
+    /// Records the kernel's TCP state. Returns whether queued bytes are being transmitted.
     pub(super) fn note(&mut self, state: TcpState, now: Instant) -> bool {
         let is_leaving = state.is_leaving_since(&self.state.0);
         self.state = (state, now);
@@ -194,9 +195,9 @@ impl Connection {
         is_leaving
     }
 
-    /// Takes out the oldest write if the peer's kernel has acknowledged it.
+    /// Removes and returns the oldest write if the peer's kernel has acknowledged it.
     pub(super) fn take_acknowledged(&mut self) -> Option<Write> {
-        // The kernel may have only a part of the last write. The older ones are then a little late.
+        // The last write may be only partly in the kernel. Older writes are then confirmed slightly late.
         let unacknowledged = usize::try_from(self.state.0.unacknowledged_bytes).unwrap_or(usize::MAX);
         let writing = self.writes.back().filter(|_| self.is_writing).map_or(0, |write| write.bytes);
         let acknowledged = self.bytes.saturating_sub(unacknowledged.saturating_add(writing));
@@ -207,7 +208,7 @@ impl Connection {
         Some(write)
     }
 
-    /// The FIN that came `at` this time, after the half-close at `asked_at`.
+    /// Describes a FIN received `at` this time, after the half-close at `asked_at`.
     pub(super) fn fin(&self, asked_at: Instant, at: Instant) -> Fin {
         let answered_in = at - asked_at.max(self.on_way_at);
         let quiet_for = self.probed_at.map_or(answered_in, |probed_at| answered_in.min(at - probed_at));
@@ -221,8 +222,8 @@ impl Connection {
         }
     }
 
-    /// Measures Graphite's speed by a FIN `at` this time. A full connection stands for the whole window. Any other one
-    /// has waited for lines, so only its last write counts.
+    /// Measures Graphite's throughput from a FIN received `at` this time. A full connection represents the whole
+    /// window. Any other connection spent time waiting for lines, so only its last write counts.
     pub(super) fn answer(&self, at: Instant) -> Option<Answer> {
         let (first, last) = (self.writes.front()?, self.writes.back()?);
         let (since, in_flight) =

@@ -1,19 +1,19 @@
-//! Writes stored lines in a form that every receiver reads.
+//! Normalizes stored lines into a form that every receiver parses correctly.
 //!
-//! The line rule takes `+1.5`, `.5` and `5.`, as carbon does. VictoriaMetrics drops some of these lines, and stores
-//! `-5.` as 5. carbon-c-relay makes 50 of `.50`. Exponents, leading zeros and many digits are safe.
+//! Like carbon, line validation accepts `+1.5`, `.5` and `5.`. VictoriaMetrics drops some of these lines and stores
+//! `-5.` as 5, and carbon-c-relay turns `.50` into 50. Exponents, leading zeros and long digit strings are safe.
 
 use memchr::{memchr, memchr_iter, memmem};
 
 use crate::exporter_label;
 
-/// One of these is in every line that needs another form. Few other lines have one.
+/// Every line that needs rewriting contains one of these patterns. Few other lines do.
 const SIGNS: [&[u8]; 6] = [b" +", b" .", b" -.", b". ", b".\n", b"=|"];
 
-/// Rewrites the lines of `text` from byte `from` on. Their values stay exactly the same.
+/// Rewrites the lines in `text[from..]` without changing their numeric values.
 pub(super) fn rewrite(text: &mut Vec<u8>, from: usize) {
     let lines = &text[from..];
-    // Few tags begin with a sign. Such a one may be taken for the name of the series.
+    // A tag that starts with a symbol is rare, and may be mistaken for the series name.
     let is_strange = |at: usize| lines.get(at + 1).is_some_and(|byte| !byte.is_ascii_alphanumeric());
     if SIGNS.iter().all(|sign| memmem::find(lines, sign).is_none())
         && !memchr_iter(b';', lines).any(is_strange)
@@ -26,7 +26,7 @@ pub(super) fn rewrite(text: &mut Vec<u8>, from: usize) {
     }
 }
 
-/// The last line of `text` that has the name and the time of its first line.
+/// The last line of `text` with the same name and timestamp as its first line.
 pub(super) fn last_of_first_point(text: &[u8]) -> Option<&[u8]> {
     fn point(line: &[u8]) -> impl Iterator<Item = &[u8]> {
         line.split(|&byte| byte == b' ').step_by(2)
@@ -36,8 +36,8 @@ pub(super) fn last_of_first_point(text: &[u8]) -> Option<&[u8]> {
     Some(lines.rfind(|line| point(line).eq(point(first))).unwrap_or(first))
 }
 
-/// Writes `name value timestamp`, ended by LF. Graphite has no value for NaN, infinity or a stale marker, so their lines
-/// are left out.
+/// Writes `name value timestamp`, terminated by LF. Skips NaN, infinity and stale markers, which Graphite cannot
+/// represent.
 fn write_line(line: &[u8], into: &mut Vec<u8>) {
     let mut fields = line.splitn(2, |&byte| byte == b' ');
     let name = fields.next().unwrap_or_default();
@@ -52,8 +52,8 @@ fn write_line(line: &[u8], into: &mut Vec<u8>) {
     }
 }
 
-/// Writes a decimal number without a `+` in front, and with digits on both sides of a point. Whatever follows the
-/// number stays.
+/// Writes a decimal number with no leading `+` and with digits on both sides of any decimal point. Trailing bytes are
+/// preserved.
 fn write_number(number: &[u8], into: &mut Vec<u8>) {
     let number = number.strip_prefix(b"+").unwrap_or(number);
     let digits = number.strip_prefix(b"-").unwrap_or(number);

@@ -1,22 +1,22 @@
-//! Finds the lines whose names are too long for whisper. Carbon confirms them, and then fails to make their files.
+//! Finds lines whose names are too long for whisper. Carbon acknowledges them and then fails to create their files.
 //!
-//! Each part of a name is a folder, and the last one is a file that ends with `.wsp`. Names with tags are safe, because
-//! carbon hashes them.
+//! Each component of a name becomes a directory, except the last, which becomes a `.wsp` file. Tagged names are safe,
+//! because carbon hashes them.
 
 use memchr::{memchr, memrchr};
 
-/// Linux' limit on the name of a file or a folder.
+/// The Linux limit on a file or directory name.
 const FILE_NAME_BYTES_MAX: usize = 255;
-/// Linux' limit on a path.
+/// The Linux limit on a path.
 const PATH_BYTES_MAX: usize = 4095;
 const ENDING: &str = ".wsp";
-/// The folder of Debian's carbon.
+/// Carbon's data directory on Debian.
 const FOLDER: &str = "/var/lib/graphite/whisper/";
 
-/// The lines of `text` with such a name, without their line ends.
+/// Returns the lines of `text` whose names are too long, without line endings.
 pub(super) fn find(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
     let long_lines = std::iter::from_fn(move || {
-        // One search passes over several usual lines.
+        // Each search skips several lines of typical length.
         while let Some(end) = memrchr(b'\n', text.get(..FILE_NAME_BYTES_MAX)?) {
             text = &text[end + 1..];
         }

@@ -1,7 +1,8 @@
-//! Shares the leases of a link among the endpoints of its Graphite. Pure: inputs and the time in, actions and events out.
+//! Distributes a link's leases across its Graphite endpoints. A pure state machine: inputs and the time in, actions and
+//! events out.
 //!
-//! The pool has room only for lines that it can write at once. All others stay in the source, where fresh ones go first,
-//! and where limits and operators reach them.
+//! The pool accepts only lines that it can write immediately. The rest stay in the source, where fresh lines have
+//! priority and where limits and admin commands still apply.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -23,8 +24,8 @@ use crate::window::BYTES_MAX;
 
 /// The source is idle if the next lease is overdue by this time.
 const IDLE_AFTER: Duration = Duration::from_millis(50);
-/// The pool then asks for its receipts at once if the leases weigh this much. A broker may push nothing more before it has an
-/// ACK. A trickle weighs less, so it does not cost a connection each time it pauses.
+/// When the source is idle, the pool requests receipts immediately if its leases weigh at least this much, because a
+/// broker may be waiting for an ACK. Light traffic stays below this, so it does not use up a connection at every pause.
 const IDLE_WEIGHT_MIN: usize = 32 * 1024;
 
 pub(super) struct Pool {
@@ -37,7 +38,7 @@ pub(super) struct Pool {
     room: usize,
     full_since: Option<Instant>,
     max_rate: Option<u32>,
-    /// The earliest time at which the pool has room for the next lease and `max_rate` allows it.
+    /// The earliest time at which both the pool's capacity and `max_rate` allow the next lease.
     due_at: Instant,
     is_hurried: bool,
     usual_pause: Duration,
@@ -50,7 +51,7 @@ pub(super) struct Pool {
 impl Pool {
     pub(super) fn new(name: &str, upstream: &GraphiteUpstream, pacing: Pacing, on_long_name: OnLine) -> Self {
         let is_in_order = !pacing.fresh_first;
-        // One more connection takes lines while the others wait for their answers.
+        // One extra connection accepts lines while the others are waiting for responses.
         let carriers_max = upstream.connections + usize::from(upstream.confirm == GraphiteConfirm::HalfClose);
         let carriers_max = if is_in_order { 1 } else { carriers_max };
         let has_stand_ins = upstream.spread != Spread::InTurn && upstream.endpoints.len() > 1;
@@ -86,7 +87,7 @@ impl Pool {
         self.work.queue.push(lease);
     }
 
-    /// No more leases come for now.
+    /// Signals that no more leases will follow for now.
     pub(super) fn hurry(&mut self) {
         self.is_hurried = true;
     }
@@ -126,7 +127,8 @@ impl Pool {
         }
     }
 
-    /// Chooses the receivers for the next lines. In strict order, none gives way while it has lines.
+    /// Chooses the receivers for the next lines. With strict ordering, a receiver is not replaced while it has
+    /// unconfirmed lines.
     fn choose_takers(&mut self, timer: &Timer) {
         let Self { receivers, settings, spread, work, .. } = self;
         let from = |first: usize| (first..receivers.len()).chain(0..first);
@@ -154,7 +156,7 @@ impl Pool {
         self.full_since = (self.room == 0).then(|| self.full_since.unwrap_or(timer.now));
     }
 
-    /// Whether no lease has come for a moment, or none comes before some have their receipts.
+    /// Whether the source is idle, or blocked until some leases are confirmed.
     fn has_stopped(&self, timer: &Timer) -> bool {
         let queue = &self.work.queue;
         let is_idle =
@@ -162,12 +164,13 @@ impl Pool {
         !queue.has_waiting() && (self.is_hurried || self.is_heavy() || is_idle())
     }
 
-    /// Whether more leases could exceed the memory of a sink. The pump fills its room, and may go beyond it by one lease.
+    /// Whether more leases could exceed the sink's memory limit. The pump may overshoot the offered capacity by one
+    /// lease.
     fn is_heavy(&self) -> bool {
         self.work.queue.weight() + 2 * BATCH_RAW_BYTES_MAX > BYTES_MAX
     }
 
-    /// With a single endpoint, the state of the link says the same.
+    /// Updates the list of failed endpoints. A single endpoint is not listed, because the link state covers it.
     fn report_failed(&self, timer: &Timer) {
         for receiver in self.receivers.iter().filter(|_| self.receivers.len() > 1) {
             if receiver.has_failed(timer) || receiver.hangs(timer.now) {
@@ -178,7 +181,7 @@ impl Pool {
         }
     }
 
-    /// Ends the session if all receivers have failed, and its owner reports that. Otherwise logs the errors.
+    /// Closes the session if all receivers have failed, which the caller then reports. Otherwise logs the errors.
     fn report_errors(&mut self, now: Instant) {
         let is_down = self.receivers.iter().all(|it| it.session.retry_at.is_some() && !it.is_loaded());
         for (error, fault, batches_to_send_again) in self.work.errors.drain(..) {
@@ -200,7 +203,7 @@ impl Pool {
         std::mem::take(&mut self.work.actions)
     }
 
-    /// Whether lines have moved since the last call.
+    /// Whether any lines have made progress since the last call.
     pub(super) fn take_progress(&mut self) -> bool {
         std::mem::take(&mut self.work.has_progress)
     }
@@ -213,7 +216,8 @@ impl Pool {
         self.work.queue.events.pop_front().map(Ok).or_else(|| self.ended.clone().map(Err))
     }
 
-    /// A lost lease must be back in the source before the next one comes. So there is no room while events wait.
+    /// Reports no capacity while events are pending, because a lost lease must return to the source before the next
+    /// batch is leased.
     pub(super) fn has_room(&self) -> bool {
         self.room > 0 && !self.has_event()
     }
@@ -222,7 +226,7 @@ impl Pool {
         self.full_since
     }
 
-    /// Graphite cannot answer before the half-close. So the wait for that counts as a pause, too.
+    /// Includes the delay before the half-close, because Graphite cannot respond until then.
     pub(super) fn usual_pause(&self) -> Duration {
         match self.settings.confirm {
             GraphiteConfirm::HalfClose => self.usual_pause + PROVEN_AGE,
@@ -234,7 +238,7 @@ impl Pool {
         self.receivers.iter().filter_map(|it| Some((it.endpoint.clone(), it.session.address?))).collect()
     }
 
-    /// Forgets the connections, and releases the leases. Each receiver keeps what it has learned.
+    /// Discards the connections and releases the leases. Each receiver keeps its measurements.
     pub(super) fn end_session(&mut self) {
         self.receivers.iter_mut().for_each(|receiver| receiver.session = Session::default());
         self.work.queue.clear();

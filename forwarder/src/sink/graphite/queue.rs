@@ -1,5 +1,5 @@
-//! The leases of a pool. It cuts their lines into pieces that fit a connection, and ends a lease once all its pieces are
-//! confirmed. Pure.
+//! The lease queue of a pool. It splits leases into pieces that fit a connection, and confirms a lease once all its
+//! pieces are confirmed. Does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -10,7 +10,7 @@ use super::{line, long_names};
 use crate::batch::{Lease, Receipt};
 use crate::sink::Event;
 
-/// Gets a line.
+/// A callback that receives a line.
 pub(super) type OnLine = Box<dyn Fn(&[u8]) + Send>;
 
 /// Whole lines of one lease. Most leases are one piece.
@@ -18,17 +18,17 @@ pub(super) type OnLine = Box<dyn Fn(&[u8]) + Send>;
 pub(super) struct Piece {
     /// The number of the lease in the queue.
     lease: u64,
-    /// The place in its lines.
+    /// The byte range within the lease's lines.
     bytes: Range<usize>,
-    /// The receiver that gets it, unless another one stands in.
+    /// The receiver for this piece, unless it has failed over to another.
     first_choice: usize,
 }
 
-/// A lease without a result.
+/// A pending lease.
 struct Leased {
     lease: Lease,
     unconfirmed_bytes: usize,
-    /// Its lines in the order of their receivers, if they are spread by name.
+    /// The lease's lines grouped by receiver, if they are spread by name.
     sorted: Option<Vec<u8>>,
 }
 
@@ -49,22 +49,23 @@ impl Leased {
     }
 }
 
-/// The leases that have no result yet.
+/// The pending leases.
 pub(super) struct Queue {
     leases: BTreeMap<u64, Leased>,
-    /// For each first choice, the receiver that gets its lines now. There is only one, unless lines are spread by name.
+    /// Maps each first choice to the receiver that currently gets its lines. Contains one entry unless lines are spread
+    /// by name.
     pub(super) takers: Vec<usize>,
     next_lease: u64,
     weight: usize,
-    /// The pieces that no connection has, oldest first.
+    /// Pieces not yet assigned to a connection, oldest first.
     waiting: VecDeque<Piece>,
     on_long_name: OnLine,
-    /// The results that the pump has not taken yet.
+    /// Events that the pump has not read yet.
     pub(super) events: VecDeque<Event>,
 }
 
 impl Queue {
-    /// A queue that spreads lines by name over so many `first_choices`.
+    /// Creates a queue that spreads lines by name across `first_choices` receivers.
     pub(super) fn new(first_choices: usize, on_long_name: OnLine) -> Self {
         let (leases, waiting, events) = Default::default();
         Self {
@@ -87,7 +88,7 @@ impl Queue {
         !self.waiting.is_empty()
     }
 
-    /// The place of the oldest piece that waits for `receiver`.
+    /// The index of the oldest piece queued for `receiver`.
     pub(super) fn next_for(&self, receiver: usize) -> Option<usize> {
         self.waiting.iter().position(|piece| self.takers[piece.first_choice] == receiver)
     }
@@ -108,8 +109,8 @@ impl Queue {
         self.next_lease += 1;
     }
 
-    /// Appends the lines that wait at this `place` to `text`, and returns their piece. It ends with the line that fills `room`
-    /// bytes. A lease that does not decode is refused.
+    /// Appends the lines queued at index `place` to `text`, and returns their piece. The piece ends with the line that
+    /// reaches `room` bytes. A lease that cannot be decoded is rejected.
     pub(super) fn take_piece(&mut self, place: usize, room: usize, text: &mut Vec<u8>) -> Option<Piece> {
         let mut piece = self.waiting.remove(place)?;
         let leased = self.leases.get_mut(&piece.lease)?;
@@ -132,8 +133,9 @@ impl Queue {
         Some(piece)
     }
 
-    /// A line of these pieces that does no harm alone, whether Graphite has read them or not. It is the last value for the
-    /// name and time of their first line. So it neither overwrites a later value nor overtakes another point.
+    /// Returns a line that is safe to resend alone, whether or not Graphite has read these pieces. It is the last value
+    /// for the name and timestamp of their first line, so it neither overwrites a later value nor overtakes another
+    /// point.
     pub(super) fn line_to_repeat<'a>(&self, pieces: impl Iterator<Item = &'a Piece>) -> Option<Vec<u8>> {
         let mut text = Vec::new();
         for piece in pieces {
@@ -144,9 +146,9 @@ impl Queue {
         line::last_of_first_point(&text).map(Vec::from)
     }
 
-    /// Graphite has these lines.
+    /// Records that Graphite has read this piece.
     pub(super) fn confirm(&mut self, piece: &Piece) {
-        // Another piece of the lease may be lost.
+        // The lease is gone if another of its pieces was lost.
         let Some(Leased { unconfirmed_bytes, .. }) = self.leases.get_mut(&piece.lease) else { return };
         *unconfirmed_bytes -= piece.bytes.len();
         if *unconfirmed_bytes == 0
@@ -157,8 +159,8 @@ impl Queue {
         }
     }
 
-    /// Returns the leases of these pieces to the pump, and all that wait behind them. A lease that is not at fault stays if
-    /// some of it is confirmed. Otherwise a Graphite that fails now and then might never get to its end.
+    /// Returns the leases of these pieces, and all leases queued behind them, to the pump. A partly confirmed lease is
+    /// kept unless it may have caused the loss. Otherwise it might never complete if Graphite fails intermittently.
     pub(super) fn lose(&mut self, pieces: Vec<Piece>, may_be_at_fault: bool) {
         if pieces.is_empty() {
             return;
@@ -197,7 +199,8 @@ impl Queue {
     }
 }
 
-/// The lines of `lease` by their first choice. Empty if there is no choice, or if the lease does not decode.
+/// Groups the lines of `lease` by first-choice receiver. Empty if there is only one choice or the lease cannot be
+/// decoded.
 fn shares(lease: &Lease, first_choices: usize) -> BTreeMap<usize, Vec<u8>> {
     let (mut shares, mut lines) = (BTreeMap::<_, Vec<u8>>::new(), Vec::new());
     if first_choices > 1 && lease.batch().append_lines(&mut lines).is_ok() {

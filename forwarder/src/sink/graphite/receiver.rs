@@ -1,6 +1,7 @@
-//! One endpoint of a Graphite: its connections, and what their answers have shown. Pure.
+//! One Graphite endpoint: its connections and the evidence gathered from their responses. Does no I/O.
 //!
-//! The witness dials the name, and the other connections dial the witness' address. So all of them lead to one host.
+//! The witness connects by hostname and the other connections reuse its address, so that all of them reach the same
+//! host.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,55 +21,57 @@ use crate::duration::Rounded;
 use crate::fault::LinkFault;
 use crate::window::{Answer, FIRST_BYTES, Window};
 
-/// After a connection has ended young, the receiver suspects a proxy without a Graphite for this long.
+/// How long a proxy without a backend is suspected after a connection is closed early.
 const DOUBTED_FOR: Duration = Duration::from_secs(60);
-/// A slow answer and a pause are remembered for this long.
+/// How long a slow response or a pause is remembered.
 const SLOW_FOR: Duration = Duration::from_secs(600);
-/// A connection that is silent for this long may be stuck alone, so others may pass it.
+/// A connection that is silent for this long may be the only one stuck, so others may overtake it.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
-/// The window holds the lines of so many round trips more, because each connection needs some to begin and to end.
+/// Extra round trips that the window covers, to allow for connection setup and teardown.
 const ROUND_TRIPS: u32 = 10;
-/// A probe follows a half-close that has no answer for this long, and the answer to the last probe.
+/// How long a half-close may be pending before a probe is sent. Also the delay between a probe's response and the next
+/// probe.
 const PROBE_AFTER: Duration = Duration::from_secs(2);
-/// Probes repeat a line of a carrier that has waited for this long. So one of them is answered before the FIN is late.
+/// Once a carrier has waited this long, probes repeat one of its lines, so that one completes before the FIN is late.
 const VOUCH_AFTER: Duration = Duration::from_secs(7);
-/// When the source stops, a carrier still takes lines until this long after the last half-close. Each receipt makes room
-/// for a few more lines, and they would otherwise get a connection of their own.
+/// The minimum interval between half-closes once the source has stopped. Each receipt frees capacity for a few more
+/// lines, which would otherwise get their own connection.
 const ASKED_APART: Duration = Duration::from_millis(10);
-/// The most probes that wait for their answers at a time.
+/// Maximum number of outstanding probes.
 const PROBES_MAX: usize = 3;
-/// A connection is lost if its lines have no answer for this long. A consumer must return its messages after 19 minutes.
+/// The response timeout for a connection with lines. A consumer must return its messages after 19 minutes.
 const PATIENCE: Duration = Duration::from_secs(15 * 60);
-/// It is lost after this long if Graphite reads other connections, but not this one.
+/// The response timeout if Graphite is reading other connections but not this one.
 const PATIENCE_BESIDE_OTHERS: Duration = Duration::from_secs(30);
-/// After a failure, a receiver gets no lines for this long. If all have failed, the session ends at once.
+/// How long a failed receiver is avoided. If all receivers have failed, the session closes immediately.
 const AVOIDED_FOR: Duration = Duration::from_secs(30);
-/// If the peer ends a connection before this age, it may be a proxy without a Graphite. A later end is an idle timeout.
+/// A peer that closes a connection before this age may be a proxy without a backend. A later close is an idle timeout.
 const YOUNG: Duration = Duration::from_secs(30);
-/// A probe with a line vouches only if it is answered within this time. After a longer one, Graphite may have been stuck.
+/// A non-empty probe counts as evidence only if it completes within this time. Otherwise Graphite may have been stuck.
 const VOUCHED_WITHIN: Duration = Duration::from_secs(2);
-/// A port for pickles closes a connection that gets these, and a port for lines skips them. So a witness shows whether the
-/// port or a batch is at fault. Strict order needs this, because it sends no other batch that could show it.
+/// A pickle port closes the connection on receiving these bytes, while a plaintext port ignores them. Sending them on
+/// the witness shows whether the port or a batch is causing failures. Strict ordering needs this, because it cannot
+/// send another batch to find out.
 const EMPTY_LINES: &[u8] = b"\n\n\n\n";
 
 /// The settings that all receivers of a pool share.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Settings {
     pub(super) confirm: GraphiteConfirm,
-    /// The most connections to one receiver that carry lines.
+    /// Maximum number of carriers per receiver.
     pub(super) carriers_max: usize,
     pub(super) is_in_order: bool,
-    /// Whether the lines of a receiver wait for it until it has failed, although there are others.
+    /// Whether there are other receivers that take over a receiver's lines only after it has failed.
     pub(super) has_stand_ins: bool,
 }
 
-/// The leases that a receiver works on, and everything that it has to tell.
+/// The lease queue that receivers read from, and the outputs that they produce.
 pub(super) struct Work {
     pub(super) queue: Queue,
     pub(super) actions: Vec<(ConnectionId, Action)>,
-    /// Each with the number of pieces that it has cost.
+    /// Errors, each with the number of pieces lost.
     pub(super) errors: Vec<(String, LinkFault, usize)>,
-    /// Whether lines have moved, even if no lease is complete.
+    /// Whether any lines have made progress, even if no lease is complete.
     pub(super) has_progress: bool,
 }
 
@@ -78,40 +81,41 @@ pub(super) struct Receiver {
     last_id: ConnectionId,
     pub(super) session: Session,
     window: Window,
-    /// When the peer last ended a connection by itself.
+    /// When the peer last closed a connection unprompted.
     ended_at: Option<Instant>,
-    /// How long the last witness has lasted.
+    /// How long the previous witness stayed open.
     idle_lasted: Duration,
     doubted_at: Option<Instant>,
-    /// When Graphite last gave a slow answer that counted.
+    /// When Graphite last sent a slow but valid response.
     slow_at: Option<Instant>,
-    /// How long Graphite last read nothing, and when that ended.
+    /// The length and end time of Graphite's last pause in reading.
     pause: Option<(Duration, Instant)>,
-    /// How long the last answer that counted took.
+    /// The latency of the last valid response.
     answered_in: Option<Duration>,
-    /// Whether lines got no answer in time, and none were confirmed since. Answers to probes are then no progress.
+    /// Whether lines timed out and none have been confirmed since. Probe responses then do not count as progress.
     is_overdue: bool,
-    /// Whether the peer has closed a connection at its first lines, and none were confirmed since.
+    /// Whether the peer closed a connection on its first lines and none have been confirmed since.
     is_refusing: bool,
 }
 
-/// The part of a receiver that ends with the session.
+/// The per-session state of a receiver.
 #[derive(Default)]
 pub(super) struct Session {
     connections: Vec<Connection>,
     pub(super) address: Option<SocketAddr>,
     /// When the receiver is tried again, if it has failed.
     pub(super) retry_at: Option<Instant>,
-    /// From when on carriers may be half-closed. Carbon's port for pickles closes a connection as soon as it reads a line,
-    /// which would look like an answer. So the first carrier stays open until a probe shows that Graphite has read it.
+    /// The earliest time at which carriers may be half-closed. Carbon's pickle port closes a connection as soon as it
+    /// reads a line, which would look like a receipt. The first carrier therefore stays open until a probe shows that
+    /// Graphite has read it.
     takes_lines_at: Option<Instant>,
     /// When the last probe ended.
     probed_at: Option<Instant>,
     /// The longest time that a probe has waited since the witness was opened.
     probe_waited: Duration,
-    /// When a stand-in took over because Graphite read nothing, unless it has answered since.
+    /// When traffic failed over because Graphite stopped reading. Cleared when it responds.
     hung_at: Option<Instant>,
-    /// The time of the quickest answer.
+    /// The minimum response latency.
     quickest: Option<Duration>,
 }
 
@@ -134,37 +138,38 @@ impl Receiver {
         }
     }
 
-    /// Whether it has lines that are not confirmed.
+    /// Whether the receiver has unconfirmed lines.
     pub(super) fn is_loaded(&self) -> bool {
         self.loaded().next().is_some()
     }
 
-    /// Whether it is connected and has not failed. A proxy without a Graphite accepts connections, too. So while there is
-    /// doubt, the connection must have outlasted those of such a proxy.
+    /// Whether the receiver is connected and has not failed. A proxy without a backend also accepts connections, so
+    /// while one is suspected, the connection must have stayed open longer than such a proxy would allow.
     pub(super) fn is_up(&self, timer: &Timer) -> bool {
         let has_lasted =
             |first: &Connection| !self.is_doubted(timer.now) || timer.reached(first.opened_at + PROVEN_AGE);
         self.session.retry_at.is_none() && self.standing().is_some_and(has_lasted)
     }
 
-    /// Whether another receiver should stand in for it. One that only dials its first connection has not failed.
+    /// Whether traffic should fail over to another receiver. Opening the first connection does not count as a failure.
     pub(super) fn has_failed(&self, timer: &Timer) -> bool {
         self.session.retry_at.is_some() || self.is_doubted(timer.now) && !self.is_up(timer)
     }
 
-    /// The kernel of a hung Graphite still takes connections. So only an answer ends this state, or time if there are no answers.
+    /// Whether Graphite is considered hung. Its kernel still accepts connections, so only a response clears this state.
+    /// With `confirm: kernel` there are no responses, and the state expires instead.
     pub(super) fn hangs(&self, now: Instant) -> bool {
         let has_answers = self.settings.confirm == GraphiteConfirm::HalfClose;
         self.session.hung_at.is_some_and(|at| has_answers || now < at + SLOW_FOR)
     }
 
-    /// Whether it is up, and has no lines that it does not seem to read.
+    /// Whether the receiver is up and appears to be reading all lines sent to it.
     pub(super) fn is_reading(&self, timer: &Timer) -> bool {
         let is_quiet = |since: Instant| timer.reached(since + LATE);
         self.is_up(timer) && !self.hangs(timer.now) && !self.loaded().filter_map(unread_since).any(is_quiet)
     }
 
-    /// How long Graphite has lately read nothing, and then went on.
+    /// The length of recent pauses after which Graphite resumed reading.
     pub(super) fn usual_pause(&self, now: Instant) -> Duration {
         self.pause.filter(|&(_, at)| now < at + SLOW_FOR).map_or(Duration::ZERO, |(pause, _)| pause)
     }
@@ -178,7 +183,8 @@ impl Receiver {
         is_within(self.doubted_at, DOUBTED_FOR, now)
     }
 
-    /// Whether a connection has lately ended young while the witness stayed open. A balancer with one dead Graphite does that.
+    /// Whether a connection was recently closed early while the witness stayed open. This happens behind a load
+    /// balancer with one dead backend.
     fn doubts_carriers(&self, now: Instant) -> bool {
         self.is_doubted(now) && self.standing().is_some_and(|it| Some(it.opened_at) < self.doubted_at)
     }
@@ -187,12 +193,12 @@ impl Receiver {
         self.session.connections.iter().filter(|connection| connection.kind == Kind::Probe)
     }
 
-    /// Since when the oldest probe waits for its answer.
+    /// When the oldest probe started waiting for its response.
     fn probing_since(&self) -> Option<Instant> {
         self.probes().filter_map(Connection::asked_since).min()
     }
 
-    /// The peer leaves a half-closed connection open for at least this long.
+    /// A lower bound on how long the peer keeps a half-closed connection open.
     fn half_closed_lasts(&self, now: Instant) -> Duration {
         self.session.probe_waited.max(now - self.probing_since().unwrap_or(now))
     }
@@ -201,7 +207,7 @@ impl Receiver {
         self.session.connections.iter().filter(|connection| connection.loaded_at().is_some())
     }
 
-    /// The kind of the connection that is always open.
+    /// The kind of connection that is kept open permanently.
     fn standing_kind(&self) -> Kind {
         match self.settings.confirm {
             GraphiteConfirm::HalfClose => Kind::Witness,
@@ -219,7 +225,7 @@ impl Receiver {
 
     /// The time in which Graphite should read a whole window.
     fn allowed(&self, now: Instant) -> Duration {
-        // In strict order, Graphite is idle until each verdict. So each connection carries more.
+        // With strict ordering, Graphite is idle while each verdict is pending, so each connection carries more.
         let queued = if self.settings.is_in_order { SLOW * 3 } else { SLOW };
         let round_trips = self.session.quickest.unwrap_or_default() * ROUND_TRIPS;
         queued + if self.doubts_carriers(now) { PROVEN_AGE } else { PROVEN_AGE.min(round_trips) }
@@ -242,14 +248,14 @@ impl Receiver {
     }
 }
 
-/// Since when nothing shows that Graphite reads the lines of `connection`.
+/// The time of the last evidence that Graphite is reading the pending lines of `connection`.
 fn unread_since(connection: &Connection) -> Option<Instant> {
     connection.silent_since().map(|since| since.max(connection.probed_at.unwrap_or(since)))
 }
 
-/// Dials the connections, writes lines on them, and half-closes them.
+/// Opens connections, writes lines to them, and half-closes them.
 impl Receiver {
-    /// The bytes that Graphite has got, and has not answered for.
+    /// The bytes sent to Graphite that are awaiting a response.
     fn in_flight(&self, timer: &Timer) -> usize {
         let counts = |since: Instant| self.settings.is_in_order || !timer.reached(since + STUCK_AFTER);
         self.loaded()
@@ -258,20 +264,20 @@ impl Receiver {
             .sum()
     }
 
-    /// The carrier that takes lines, or will once its socket has room.
+    /// The carrier that is accepting lines, or will be once its socket is writable.
     fn current(&self) -> Option<usize> {
         let takes_lines = |it: &Connection| it.is(Kind::Carrier, Phase::Open) && !it.is_full();
         let open = self.session.connections.iter().enumerate().filter(|(_, it)| takes_lines(it));
         open.min_by_key(|(_, it)| (it.is_writing, it.loaded_at().is_none())).map(|(index, _)| index)
     }
 
-    /// The bytes that it takes now, or as soon as it has dialled a carrier.
+    /// How many bytes the receiver can accept now, or as soon as a carrier is connected.
     pub(super) fn room(&self, timer: &Timer) -> usize {
         let Settings { confirm, carriers_max, is_in_order, .. } = self.settings;
         let current = self.current().map(|index| &self.session.connections[index]);
         let in_flight = self.in_flight(timer);
         let left = self.window.bytes().saturating_sub(in_flight);
-        // If all carriers are stuck, one more may pass them.
+        // If all carriers are stuck, allow one more to overtake them.
         let carriers_max = carriers_max + usize::from(in_flight == 0 && !is_in_order);
         let carriers = self.loaded().filter(|it| is_in_order || it.silent_since().is_some()).count();
         let room = match (confirm, current.filter(|it| it.loaded_at().is_some())) {
@@ -285,7 +291,7 @@ impl Receiver {
         if self.is_up(timer) { room.min(BATCH_RAW_BYTES_MAX) } else { 0 }
     }
 
-    /// Writes waiting lines as far as there is room, or dials a carrier for them.
+    /// Writes queued lines up to the available capacity, or opens a carrier for them.
     pub(super) fn feed(&mut self, work: &mut Work, timer: &Timer) {
         let Some(index) = self.current().filter(|&index| !self.session.connections[index].is_writing) else {
             return self.dial_carrier(work, timer.now);
@@ -303,7 +309,7 @@ impl Receiver {
             pieces.extend(work.queue.take_piece(place, room - text.len(), &mut text));
         }
         if text.is_empty() {
-            // Graphite has no use for any of these lines.
+            // Graphite cannot represent any of these lines.
             return pieces.iter().for_each(|piece| work.queue.confirm(piece));
         }
         let bytes = text.len();
@@ -327,7 +333,7 @@ impl Receiver {
         self.dial(Kind::Carrier, work, now);
     }
 
-    /// Writes a line on a new probe if a FIN is about to be late while Graphite answers empty probes at once.
+    /// Writes a line to a new probe if a FIN is about to be late although empty probes complete immediately.
     fn load_probe(&mut self, index: usize, work: &mut Work, now: Instant) {
         if self.probes().count() > 1 || self.has_paused(PROBE_AFTER + SLOW, now) {
             return;
@@ -346,7 +352,7 @@ impl Receiver {
     pub(super) fn ask(&mut self, has_stopped: bool, work: &mut Work, timer: &Timer) {
         let needs_answer = self.is_loaded() || self.hangs(timer.now);
         let may_ask = self.session.takes_lines_at.is_some_and(|at| timer.reached(at));
-        // A proxy answers by itself if the half-close comes before it has reached Graphite.
+        // A proxy sends its own FIN if the half-close arrives before it has connected to Graphite.
         let probe_idles = self.session.takes_lines_at.map_or(Duration::ZERO, |_| SETTLES);
         let is_doubted = self.doubts_carriers(timer.now);
         let asked_at = |it: &Connection| match it.phase {
@@ -363,7 +369,7 @@ impl Receiver {
                     let is_done =
                         connection.is_full() || has_stopped || timer.reached(loaded_at + PROVEN_AGE);
                     let is_older = |age| timer.reached(connection.opened_at + age);
-                    // Without this wait, the FIN of a proxy that gives up could look like a prompt answer.
+                    // Without this wait, the FIN from a proxy that gives up could look like a prompt response.
                     let is_unclear =
                         is_older(GIVES_UP - SLOW) && !is_older(GIVES_UP + PUNCTUAL + connection.round_trip);
                     is_done
@@ -381,7 +387,7 @@ impl Receiver {
         }
     }
 
-    /// Dials the connections that are missing, closes one that has had no use, and asks the kernel about bytes on their way.
+    /// Opens missing connections, closes an unused one, and queries the kernel for bytes in transit.
     pub(super) fn maintain(&mut self, work: &mut Work, timer: &Timer) {
         let kind = self.standing_kind();
         if self.session.retry_at.is_none_or(|at| timer.reached(at)) {
@@ -395,7 +401,7 @@ impl Receiver {
             if self.needs_probe(timer) {
                 self.dial(Kind::Probe, work, timer.now);
             }
-            // An idle timeout could strike an old carrier just when it is half-closed.
+            // An idle timeout could fire on an old carrier just as it is half-closed.
             let is_stale = |it: &Connection| match (it.kind, it.phase) {
                 (Kind::Carrier, Phase::Open) => it.bytes == 0 && timer.reached(it.opened_at + LATE),
                 (Kind::Probe, Phase::Open) => !self.is_loaded() && timer.reached(it.opened_at + SLOW),
@@ -407,7 +413,7 @@ impl Receiver {
         }
         for connection in &self.session.connections {
             let every = match (kind, connection.loaded_at()) {
-                // The acknowledgement is the receipt. It is asked for less often as the lines wait longer.
+                // The TCP acknowledgement is the receipt. Poll for it less often the longer the lines wait.
                 (Kind::Carrier, Some(at)) => ((connection.state.1.max(at) - at) / 4).clamp(SLOW / 1000, SLOW),
                 _ if connection.is_sending && !matches!(connection.phase, Phase::Answered(..)) => SLOW,
                 _ => continue,
@@ -430,7 +436,7 @@ impl Receiver {
             Phase::Asked(at) => timer.reached(at + PROBE_AFTER) && has_rested(PROBE_AFTER),
             Phase::Dialling | Phase::Answered(..) => false,
         };
-        // A probe may be stuck alone, for example at one Graphite behind a balancer.
+        // A single probe may be stuck, for example on one backend of a load balancer.
         self.standing().is_some()
             && self.probes().all(|it| timer.reached(it.opened_at + PROVEN_AGE))
             && self.probes().count() < PROBES_MAX
@@ -438,7 +444,7 @@ impl Receiver {
     }
 }
 
-/// Turns the answers of Graphite into receipts, losses, and the evidence for each verdict.
+/// Converts Graphite's responses into receipts, losses, and evidence for verdicts.
 impl Receiver {
     pub(super) fn handle(&mut self, id: ConnectionId, input: Input, work: &mut Work, now: Instant) {
         let Some(index) = self.session.connections.iter().position(|it| it.id == id) else { return };
@@ -462,7 +468,7 @@ impl Receiver {
             (Input::State(state), _) if state.has_vanished() => self.lose(index, Loss::Vanished, work, now),
             (Input::State(state), _) => {
                 work.has_progress |= connection.note(state, now);
-                // On a slow path, a probe can pass the first lines. It then shows nothing about them.
+                // On a slow path, a probe can overtake the first lines, and then proves nothing about them.
                 if connection.loaded_at().is_some() && !state.has_delivered() {
                     self.session.takes_lines_at.take_if(|at| now < *at);
                 }
@@ -490,7 +496,8 @@ impl Receiver {
         }
     }
 
-    /// The standing connection is open. If the name has moved, it is no witness for the others.
+    /// Handles a newly opened permanent connection. If the hostname resolved to a new address, it cannot be a witness
+    /// for the existing connections.
     fn connected(&mut self, address: SocketAddr, work: &mut Work, now: Instant) {
         if self.session.address.replace(address).is_some_and(|before| before != address) {
             let kind = self.standing_kind();
@@ -503,12 +510,12 @@ impl Receiver {
         self.session.probe_waited = Duration::ZERO;
     }
 
-    /// A probe that was half-closed at `asked_at` has its answer.
+    /// Handles the response to a probe that was half-closed at `asked_at`.
     fn probed(&mut self, probe: &Connection, asked_at: Instant, work: &mut Work, now: Instant) {
         let fin = probe.fin(asked_at, now);
         let waited = fin.answered_in;
-        // A timeout ends all probes after the same time. So a late answer counts only if another probe has waited longer. A
-        // carrier is no such proof, because a proxy starts its timer again while it passes bytes on.
+        // A timeout closes every probe after the same delay, so a late response counts only if another probe has waited
+        // longer. A carrier cannot prove this, because a proxy resets its timer while it forwards data.
         let may_be_timeout = waited >= LATE && waited + SLOW > self.half_closed_lasts(now);
         self.session.probed_at = Some(now);
         self.session.probe_waited = self.session.probe_waited.max(waited);
@@ -539,7 +546,8 @@ impl Receiver {
         }
     }
 
-    /// A half-close at `asked_at` got a prompt answer. A single Graphite would have answered each older probe first.
+    /// Marks the connections overtaken by a prompt response to the half-close at `asked_at`. A single Graphite server
+    /// would have responded to every older probe first.
     fn note_passed(&mut self, asked_at: Instant, now: Instant) {
         let is_older = |it: &Connection| it.asked_since().is_some_and(|at| at + SLOW <= asked_at);
         if self.probes().any(|it| it.bytes == 0 && is_older(it)) {
@@ -549,14 +557,14 @@ impl Receiver {
         }
     }
 
-    /// Graphite has read nothing for this `time`, and goes on now.
+    /// Records that Graphite has resumed reading after a pause of length `time`.
     fn paused(&mut self, time: Duration, now: Instant) {
         self.slow_at = Some(now);
         self.pause = Some((time.max(self.usual_pause(now) / 2), now));
     }
 
     fn confirm_acknowledged(&mut self, index: usize, work: &mut Work, now: Instant) {
-        // A port for pickles acknowledges the first lines, too, before it closes the connection.
+        // A pickle port also acknowledges the first lines before it closes the connection.
         if now < *self.session.takes_lines_at.get_or_insert(now + SETTLES) {
             return;
         }
@@ -569,8 +577,8 @@ impl Receiver {
         }
     }
 
-    /// Judges the FINs that have settled, and gives up the connections that have been silent for too long. `has_other` tells
-    /// whether another receiver reads.
+    /// Classifies the FINs that have settled, and abandons connections that have timed out. `has_other` is whether
+    /// another receiver is reading.
     pub(super) fn settle(&mut self, has_other: bool, work: &mut Work, timer: &Timer) {
         let mut index = 0;
         while let Some(connection) = self.session.connections.get(index) {
@@ -589,18 +597,19 @@ impl Receiver {
         }
     }
 
-    /// The loss of `connection`, if its lines have waited for too long.
+    /// Returns the error for `connection` if its lines have timed out.
     fn exceeded_patience(&self, connection: &Connection, has_other: bool, timer: &Timer) -> Option<Loss> {
         let (since, now) = (connection.silent_since()?, timer.now);
         let pause = self.usual_pause(now);
         let waited = |since: Instant, time: Duration| timer.reached(since + time).then_some(time);
-        // A balancer with one hung Graphite. One that goes on after a pause may answer out of turn, too.
+        // Detect a load balancer with one hung backend. A server that resumes after a pause may also respond out of
+        // order, so exclude that case.
         let passed_at = connection.passed_at.filter(|_| pause.is_zero());
         let silent = waited(since, PATIENCE)
             .or_else(|| waited(passed_at?.max(since), LATE))
-            // This Graphite reads nothing, and another one does.
+            // This receiver has stopped reading, but another has not.
             .or_else(|| waited(unread_since(connection).filter(|_| has_other)?, PATIENCE_BESIDE_OTHERS));
-        // Carbon can forget a connection that came just when its cache was full, and go on with all others.
+        // Carbon can lose track of a connection that arrived just as its cache filled up, while serving all others.
         let may_be_forgotten = pause >= SLOW && is_within(connection.probed_at, PROVEN_AGE, now);
         let went_on_at = self.pause.filter(|_| may_be_forgotten).map(|(_, ended)| since.max(ended));
         let forgotten =
@@ -608,7 +617,7 @@ impl Receiver {
         silent.map(Loss::Silent).or_else(|| forgotten().map(Loss::Forgotten))
     }
 
-    /// Judges a FIN that came `at` this time. Returns `false` if the verdict has to wait for a probe.
+    /// Classifies a FIN received `at` this time. Returns `false` if the verdict must wait for a probe.
     fn judge(&mut self, index: usize, fin: Fin, at: Instant, work: &mut Work, timer: &Timer) -> bool {
         let now = timer.now;
         let connection = &self.session.connections[index];
@@ -620,11 +629,11 @@ impl Receiver {
             half_closed_lasts: self.half_closed_lasts(now),
             is_slow: is_within(self.slow_at, SLOW_FOR, now),
             is_doubted: self.doubts_carriers(now) || witnessed_for < Some(fin.age) && fin.age < PROVEN_AGE,
-            // Once empty probes pass at once again, only one with a line tells that Graphite reads.
+            // Once empty probes complete immediately again, only a non-empty probe shows that Graphite is reading.
             has_paused: self.has_paused((fin.quiet_for + SETTLES).clamp(PROVEN_AGE, LATE), at),
             is_vouched_for: is_within(connection.vouched_at, LATE, at),
         };
-        // A probe from before the FIN may still outlast it.
+        // A probe that started before the FIN may still rule out a timeout by waiting longer.
         let may_be_outlasted = |since| since <= at && !timer.reached(since + fin.outlasted_after());
         match judge(fin, evidence) {
             Ok(()) => self.confirm(index, fin, work, now),
@@ -632,7 +641,7 @@ impl Receiver {
                 return false;
             }
             Err(loss) => {
-                tracing::debug!(?fin, ?evidence, "a FIN is no receipt");
+                tracing::debug!(?fin, ?evidence, "FIN not accepted as a receipt");
                 self.lose(index, loss, work, now);
             }
         }
@@ -654,11 +663,11 @@ impl Receiver {
         work.has_progress = true;
     }
 
-    /// Ends a connection without a receipt. Its lines are sent again.
+    /// Closes a connection without a receipt. Its lines will be resent.
     fn lose(&mut self, index: usize, loss: Loss, work: &mut Work, now: Instant) {
         let connection = self.close(index, work);
         let age = now - connection.opened_at;
-        tracing::debug!(endpoint = %self.endpoint, kind = ?connection.kind, connection.bytes, age = %Rounded(age), %loss, "a connection has ended");
+        tracing::debug!(endpoint = %self.endpoint, kind = ?connection.kind, connection.bytes, age = %Rounded(age), %loss, "connection closed");
         if loss.is_by_peer() {
             self.ended_at = Some(now);
         }
@@ -674,11 +683,12 @@ impl Receiver {
             }
             _ => {}
         }
-        // A peer that closes an idle connection has not failed. If it is gone, the next dial tells.
+        // Closing an idle connection is not a failure. If the peer is down, the next connection attempt will fail.
         if loss.is_by_peer() && connection.loaded_at().is_none() && age >= SLOW {
             return;
         }
-        // After a longer time, the end is that of a timeout. And a proxy without a Graphite has ended a witness before.
+        // The lines are not suspected if the close came long after them, which indicates a timeout, or if an earlier
+        // witness was closed too, which indicates a proxy without a backend.
         let ends_all = self.has(|it| it.is(Kind::Witness, Phase::Open) && it.id > connection.id);
         let may_be_at_fault =
             loss.is_by_peer() && !ends_all && is_within(connection.writes.back().map(|it| it.at), LATE, now);
@@ -689,7 +699,7 @@ impl Receiver {
             Loss::Unreachable(_) => loss.to_string(),
             Loss::ClosedEarly | Loss::ClosedUnread(_) | Loss::Broken(_) if refuses => {
                 format!(
-                    "{} closes the connection when it gets lines, as a port for pickles does",
+                    "{} closes the connection when it receives plaintext lines; check that it is not a pickle port",
                     self.endpoint
                 )
             }
@@ -716,9 +726,9 @@ mod tests {
 
     use super::*;
 
-    /// A Graphite with a thread for each connection answers them in any order when it goes on after a pause.
+    /// A thread-per-connection Graphite server responds in any order when it resumes after a pause.
     #[test]
-    fn a_connection_that_is_passed_after_a_long_wait_still_has_time_to_answer() {
+    fn a_connection_overtaken_after_a_long_wait_still_has_time_to_respond() {
         let (began, settings) = (
             Instant::now(),
             Settings {

@@ -1,4 +1,4 @@
-//! The sockets of a pool. A [`Wire`] carries out the pool's requests for one connection, and tells what the socket does.
+//! Socket I/O for a pool. A [`Wire`] executes the pool's requests for one connection and reports socket events.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -16,18 +16,19 @@ use super::connection::{Input, Request};
 use super::verdict::Loss;
 use crate::dial::{self, CONNECT_TIMEOUT, TcpState, Unreachable};
 
-/// Completes with a connection and the address that it leads to.
+/// Completes with a connection and its peer address.
 pub type Dialling = BoxFuture<'static, Result<(Box<dyn Socket>, SocketAddr), Unreachable>>;
 
-/// Opens connections. Besides [`Tcp`] there is the network of the simulation.
+/// Opens connections. Implemented by [`Tcp`] and by the simulated network.
 pub trait Network: Send + Sync {
-    /// Dials `endpoint`, within a time limit.
+    /// Connects to `endpoint`, with a timeout.
     fn dial(&self, endpoint: Endpoint) -> Dialling;
 }
 
 /// A TCP connection. Dropping it closes it.
 pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send {
-    /// Asks the kernel how many bytes can be read now, at most 1. Fails with `WouldBlock` if the connection is idle.
+    /// Queries the kernel for the number of readable bytes, at most 1. Fails with `WouldBlock` if the connection is
+    /// idle.
     fn peek(&self) -> io::Result<usize>;
     /// Sends a FIN after the bytes that were written.
     fn half_close(&mut self) -> io::Result<()>;
@@ -53,7 +54,7 @@ impl Socket for TcpStream {
         SockRef::from(self).peek(&mut [MaybeUninit::uninit()])
     }
 
-    /// Tokio's `shutdown` turns ENOTCONN into success. Here it is a loss.
+    /// Bypasses Tokio's `shutdown`, which treats ENOTCONN as success. Here it must count as a loss.
     fn half_close(&mut self) -> io::Result<()> {
         SockRef::from(&*self).shutdown(Shutdown::Write)
     }
@@ -68,7 +69,7 @@ impl Socket for TcpStream {
 pub(super) enum Wire {
     Dialling(Dialling),
     Open(OpenWire),
-    /// The pool has got its last input.
+    /// The final input has been delivered to the pool.
     Ended,
 }
 
@@ -77,7 +78,7 @@ pub(super) struct OpenWire {
     /// The text that is being written, and how much of it is written.
     text: (Vec<u8>, usize),
     is_half_closed: bool,
-    /// The result of the last request, until the pool takes it.
+    /// The result of the last request, until the pool reads it.
     result: Option<Input>,
 }
 
@@ -96,7 +97,8 @@ impl Wire {
         }
     }
 
-    /// The next input for the pool. `peeks` makes it ask the kernel, besides the runtime, whether the connection has ended.
+    /// Polls the next input for the pool. With `peeks`, also queries the kernel directly for a close that the runtime
+    /// has not seen yet.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, peeks: bool) -> Poll<Input> {
         let input = match self {
             Self::Dialling(dialling) => match ready!(dialling.as_mut().poll(cx)) {
@@ -152,10 +154,10 @@ impl OpenWire {
         Poll::Ready(Ok(Input::Written))
     }
 
-    /// The peer has sent so many `bytes`. None means a FIN.
+    /// Handles a read of this many `bytes` from the peer. Zero means a FIN.
     ///
-    /// A FIN answers our half-close only if that came first, and all our bytes are acknowledged. The socket must have no error
-    /// either, because a process that has not read everything may send a reset after its FIN.
+    /// A FIN is a response only if our half-close preceded it and all our bytes were acknowledged. The socket must also
+    /// have no pending error, because a process with unread data may send a reset after its FIN.
     fn ended(&self, bytes: usize) -> Result<Input, Loss> {
         if bytes > 0 {
             return Err(Loss::TalksBack);
@@ -186,7 +188,7 @@ impl OpenWire {
     }
 }
 
-/// These tests show what the kernel does. The simulation tests the pool.
+/// These tests document kernel behaviour. The simulation tests the pool.
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
@@ -196,7 +198,7 @@ mod tests {
 
     use super::*;
 
-    /// An open wire, a second handle of its socket, and its far end.
+    /// Returns an open wire, a second handle to its socket, and the peer's socket.
     fn pair() -> (Wire, StdStream, StdStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let near = StdStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -220,7 +222,7 @@ mod tests {
         SockRef::from(&far).set_linger(Some(Duration::ZERO)).unwrap();
     }
 
-    /// Waits until the socket itself knows of the end. The runtime does not know yet.
+    /// Blocks until the kernel has seen the close, without letting the runtime notice it.
     fn wait_for_end(near: &StdStream) {
         near.set_nonblocking(false).unwrap();
         drop(near.peek(&mut [0]));
@@ -228,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_fin_after_the_half_close_is_an_answer() {
+    async fn a_fin_after_the_half_close_is_a_response() {
         let (mut wire, _near, mut far) = pair();
         send_and_half_close(&mut wire).await;
         let mut text = String::new();
@@ -239,7 +241,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refused_half_close_is_a_loss() {
+    async fn a_failed_half_close_is_a_loss() {
         let (mut wire, near, far) = pair();
         reset(far);
         // This clears the socket's error.
@@ -281,9 +283,9 @@ mod tests {
         assert!(matches!(next(&mut wire).await, Input::Lost(Loss::Broken(_))));
     }
 
-    /// Carbon ends its connections in this way. That is why a FIN needs a verdict.
+    /// Carbon closes its connections this way, which is why a FIN needs a verdict.
     #[tokio::test]
-    async fn a_shutdown_with_unread_bytes_looks_like_an_answer() {
+    async fn a_shutdown_with_unread_bytes_looks_like_a_response() {
         let (mut wire, _near, far) = pair();
         send_and_half_close(&mut wire).await;
         while TcpState::of(&far).unwrap().received_bytes < 7 {

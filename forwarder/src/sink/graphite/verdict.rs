@@ -1,4 +1,5 @@
-//! Decides whether the FIN that answers a half-close is a receipt, and names the other ends of a connection. Pure.
+//! Decides whether the FIN that follows a half-close is a receipt, and defines the ways a connection can fail. Does no
+//! I/O.
 
 use std::io;
 use std::time::Duration;
@@ -8,21 +9,21 @@ use crate::dial::{Unreachable, is_unanswered};
 use crate::duration::Rounded;
 use crate::fault::{Fault as _, FaultKind};
 
-/// A process that ends closes all its connections within this time. So a FIN is judged this long after it came.
+/// An exiting process closes all its connections within this time, so the verdict on a FIN is delayed by this long.
 pub(super) const SETTLES: Duration = Duration::from_millis(250);
-/// A proxy that cannot reach Graphite takes fewer bytes than this. HAProxy takes about 100 KiB.
+/// A proxy that cannot reach Graphite buffers fewer bytes than this. HAProxy buffers about 100 KiB.
 pub(super) const READ_AHEAD_BYTES: usize = 256 * 1024;
-/// Such a proxy closes a connection before this age.
+/// A proxy that cannot reach Graphite closes the connection before this age.
 pub(super) const PROVEN_AGE: Duration = Duration::from_secs(5);
-/// With its default settings, HAProxy closes it at this age.
+/// The age at which HAProxy gives up on such a connection by default.
 pub(super) const GIVES_UP: Duration = Duration::from_secs(3);
-/// The timer of a proxy strikes with at most this delay.
+/// A proxy's timer fires at most this late.
 pub(super) const PUNCTUAL: Duration = Duration::from_millis(100);
-/// An answer is slow if it takes this long.
+/// A response that takes this long is slow.
 pub(super) const SLOW: Duration = Duration::from_secs(1);
-/// An answer is late if it takes this long. It may then come from a timeout.
+/// A response that takes this long is late, and may have been caused by a timeout.
 pub(super) const LATE: Duration = Duration::from_secs(10);
-/// No timeout ends a younger connection. The manual asks for 30 s or more.
+/// No timeout is expected to close a younger connection. The manual requires at least 30 s.
 const TIMEOUT_MIN: Duration = Duration::from_secs(25);
 
 /// Why the lines of a connection are not confirmed.
@@ -30,28 +31,28 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(25);
 pub(super) enum Loss {
     #[error(transparent)]
     Unreachable(Unreachable),
-    /// A reset, or another error of the socket.
+    /// A reset or another socket error.
     #[error(transparent)]
     Broken(#[from] io::Error),
     #[error("closed by Graphite before our half-close")]
     ClosedEarly,
-    #[error("closed by Graphite with {0} bytes on their way")]
+    #[error("closed by Graphite with {0} bytes still in transit")]
     ClosedUnread(u64),
-    #[error("it answers with data, so it is not a Graphite line receiver; check host and port")]
+    #[error("the server sent data, so it is not a Graphite plaintext receiver; check host and port")]
     TalksBack,
-    #[error("Graphite answered the half-close, but no other connection shows that it still runs")]
+    #[error("delivery unconfirmed: Graphite may have closed the connection because it was shutting down")]
     Unwitnessed,
-    #[error("the half-close was answered, but perhaps by a proxy that cannot reach its Graphite")]
+    #[error("delivery unconfirmed: a proxy that cannot reach Graphite may have closed the connection")]
     Proxy,
-    #[error("Graphite answered the half-close so late that a timeout may have closed the connection")]
+    #[error("delivery unconfirmed: Graphite closed the connection so late that it may have timed out")]
     Late,
-    #[error("Graphite serves only empty connections, so a timeout may have answered the half-close")]
+    #[error("delivery unconfirmed: Graphite serves only empty connections, so this one may have timed out")]
     Unvouched,
     #[error("no receipt within {}", Rounded(*.0))]
     Silent(Duration),
-    #[error("Graphite serves other connections, but gave no receipt on this one within {}", Rounded(*.0))]
+    #[error("Graphite is serving other connections but sent no receipt on this one within {}", Rounded(*.0))]
     Forgotten(Duration),
-    #[error("the host is silent for {}", Rounded(VANISHED_AFTER))]
+    #[error("no response from the host for {}", Rounded(VANISHED_AFTER))]
     Vanished,
 }
 
@@ -65,7 +66,7 @@ impl Loss {
         }
     }
 
-    /// Whether the peer has ended the connection by itself.
+    /// Whether the peer closed the connection unprompted.
     pub(super) fn is_by_peer(&self) -> bool {
         match self {
             Self::Broken(error) => !is_unanswered(error),
@@ -74,7 +75,7 @@ impl Loss {
         }
     }
 
-    /// Whether the receiver has failed. Otherwise it has answered, and only the proof is missing.
+    /// Whether the receiver has failed. Otherwise it is responding, and only proof of delivery is missing.
     pub(super) fn is_failure(&self) -> bool {
         !matches!(self, Self::Unwitnessed | Self::Proxy | Self::Late | Self::Unvouched | Self::Forgotten(_))
     }
@@ -87,28 +88,28 @@ pub(super) struct Fin {
     pub(super) bytes: usize,
     /// The age of the connection at the FIN.
     pub(super) age: Duration,
-    /// How long its dial took.
+    /// How long it took to connect.
     pub(super) round_trip: Duration,
     /// The time since the half-close.
     pub(super) asked_for: Duration,
-    /// The time since it reached Graphite's host. If it took long, this is known only to a second.
+    /// The time since the half-close reached the Graphite host. On a slow path, this is accurate only to a second.
     pub(super) answered_in: Duration,
-    /// The same, or the time since a later probe was answered.
+    /// The shorter of `answered_in` and the time since the last probe response.
     pub(super) quiet_for: Duration,
 }
 
 impl Fin {
-    /// A probe that waits for so long shows that this FIN is no timeout.
+    /// How long a probe must stay open to prove that this FIN was not a timeout.
     pub(super) fn outlasted_after(self) -> Duration {
         SLOW + if self.quiet_for < LATE { self.answered_in } else { self.quiet_for }
     }
 
-    /// Whether it came at the very age at which HAProxy gives up.
+    /// Whether the FIN arrived at exactly the age at which HAProxy gives up.
     pub(super) fn may_have_given_up(self) -> bool {
         self.answered_in >= SLOW && self.is_timed(self.age, GIVES_UP)
     }
 
-    /// Whether it came a multiple of 5 s after the half-close, as the timeouts do that people set.
+    /// Whether the FIN arrived a multiple of 5 s after the half-close, which is typical of configured timeouts.
     fn is_round(self) -> bool {
         let seconds = (self.asked_for + PUNCTUAL).saturating_sub(self.round_trip).as_secs();
         self.is_timed(self.asked_for, Duration::from_secs(seconds - seconds % 5))
@@ -121,53 +122,55 @@ impl Fin {
     }
 }
 
-/// The testimony of the other connections to the same address, [`SETTLES`] after a FIN.
+/// Evidence from the other connections to the same address, collected [`SETTLES`] after a FIN.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Evidence {
-    /// The witness has stood since before the FIN, and the peer has ended no connection at about that time.
+    /// The witness has been open since before the FIN, and the peer closed no other connection around that time.
     pub(super) runs: bool,
     /// The peer leaves an idle connection open for at least this long.
     pub(super) idle_lasts: Duration,
-    /// It leaves a half-closed one open for at least this long.
+    /// The peer leaves a half-closed connection open for at least this long.
     pub(super) half_closed_lasts: Duration,
-    /// Graphite has lately given slow answers that counted.
+    /// Graphite has recently sent slow but valid responses.
     pub(super) is_slow: bool,
-    /// Connections have lately ended as those of a proxy without a Graphite do, and the witness does not disprove that.
+    /// Recent closes suggest a proxy without a backend, and the witness does not rule that out.
     pub(super) is_doubted: bool,
-    /// An empty probe had to wait until shortly before the FIN, as the lines did.
+    /// An empty probe was also blocked until shortly before the FIN.
     pub(super) has_paused: bool,
-    /// A probe with a line got a prompt answer shortly before the FIN.
+    /// A non-empty probe got a prompt response shortly before the FIN.
     pub(super) is_vouched_for: bool,
 }
 
-/// Decides whether `fin` says that Graphite has read every byte. Three others send the same FIN over bytes that nobody read.
+/// Decides whether `fin` proves that Graphite has read every byte. A shutdown, a proxy or a timeout can produce the
+/// same FIN with data still unread.
 pub(super) fn judge(fin: Fin, evidence: Evidence) -> Result<(), Loss> {
-    // A carbon that gets SIGTERM. It ends all its connections.
+    // On SIGTERM, carbon closes all its connections.
     if !evidence.runs {
         return Err(Loss::Unwitnessed);
     }
-    // A proxy that tries in vain to reach Graphite. A balancer may have led the witness to another one.
+    // A proxy may have failed to reach Graphite. A load balancer may have routed the witness to another backend.
     let has_reached = fin.bytes >= READ_AHEAD_BYTES || fin.age - fin.answered_in >= PROVEN_AGE;
     if !has_reached && (evidence.is_doubted || fin.may_have_given_up() && !evidence.is_slow) {
         return Err(Loss::Proxy);
     }
-    // A timeout for idle connections. It ends the witness, too.
+    // An idle timeout also closes the witness.
     let is_late = fin.answered_in >= LATE;
     if (is_late || fin.age >= TIMEOUT_MIN) && evidence.idle_lasts < fin.age {
         return Err(Loss::Late);
     }
-    // A timeout for half-closed connections. It ends a probe, too.
+    // A half-close timeout also closes probes.
     if !is_late || evidence.half_closed_lasts >= fin.answered_in + SLOW {
         return Ok(());
     }
-    // It does not strike while Graphite reads. But a balancer may have led the probes that show this to another Graphite.
+    // That timeout does not fire while Graphite is reading, but a load balancer may have routed the probes to another
+    // backend.
     if fin.is_round() && !evidence.has_paused {
         return Err(Loss::Late);
     }
     if fin.quiet_for >= LATE {
         return if evidence.half_closed_lasts >= fin.outlasted_after() { Ok(()) } else { Err(Loss::Late) };
     }
-    // A Graphite with a thread for each connection serves empty ones at once even if it is stuck.
+    // A thread-per-connection server completes empty probes immediately even if it is stuck.
     if evidence.has_paused || evidence.is_vouched_for { Ok(()) } else { Err(Loss::Unvouched) }
 }
 
@@ -194,16 +197,16 @@ mod tests {
         let doubted = Evidence { is_doubted: true, ..USUAL };
         let idle_lasts = |time| Evidence { idle_lasts: seconds(time), ..USUAL };
         let probe_waits = |time| Evidence { half_closed_lasts: seconds(time), ..USUAL };
-        // The times are the age at the FIN, the time since the half-close, and that since the last sign of reading.
+        // The times are `age`, `answered_in` and `quiet_for`.
         for (case, bytes, times, evidence, expected) in [
-            ("a quick answer", SMALL, [0.0, 0.0, 0.0], USUAL, "Ok(())"),
+            ("a quick response", SMALL, [0.0, 0.0, 0.0], USUAL, "Ok(())"),
             ("SIGTERM", LARGE, [5.0, 0.0, 0.0], Evidence { runs: false, ..USUAL }, "Err(Unwitnessed)"),
             ("a proxy gives up", SMALL, [3.0, 3.0, 3.0], USUAL, "Err(Proxy)"),
             ("a slow Graphite", SMALL, [3.0, 3.0, 3.0], slow, "Ok(())"),
             ("a proxy has given up before", SMALL, [0.0, 0.0, 0.0], doubted, "Err(Proxy)"),
             ("too old for a proxy", SMALL, [8.0, 3.0, 3.0], doubted, "Ok(())"),
             ("too large for a proxy", LARGE, [3.0, 3.0, 3.0], doubted, "Ok(())"),
-            ("a first slow answer", SMALL, [4.0, 4.0, 4.0], USUAL, "Ok(())"),
+            ("a first slow response", SMALL, [4.0, 4.0, 4.0], USUAL, "Ok(())"),
             ("an idle timeout", LARGE, [30.0, 30.0, 0.0], idle_lasts(29), "Err(Late)"),
             ("a slow path", LARGE, [60.0, 1.0, 1.0], USUAL, "Ok(())"),
             ("an idle timeout behind a slow path", LARGE, [30.0, 1.0, 1.0], idle_lasts(29), "Err(Late)"),
@@ -231,7 +234,7 @@ mod tests {
                 "Err(Unvouched)",
             ),
             ("a pause after some reading", LARGE, [62.5, 62.5, 20.0], probe_waits(21), "Ok(())"),
-            ("a carbon that goes on after a pause", SMALL, [35.0, 30.0, 0.0], slow, "Ok(())"),
+            ("a carbon that resumes after a pause", SMALL, [35.0, 30.0, 0.0], slow, "Ok(())"),
         ] {
             let [age, answered_in, quiet_for] = times.map(Duration::from_secs_f64);
             assert_eq!(

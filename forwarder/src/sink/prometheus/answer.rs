@@ -1,4 +1,4 @@
-//! Reads the answers to remote write: whether the database has taken the samples, or which fault it names.
+//! Parses remote write responses into a success or the reason for a rejection.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,49 +12,50 @@ use crate::clock::Clock;
 use crate::http::{Response, StatusCode, header};
 use crate::remote_write::Version;
 
-/// The longest part of an answer that is shown.
+/// Maximum number of response characters to display.
 const SHOWN_CHARS: usize = 200;
-/// The longest pause that a server may ask for. Some pages for maintenance ask for an hour.
+/// The cap on `Retry-After`. Some maintenance pages request an hour.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 
-/// An answer to a request.
+/// The result of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// The database has the samples.
+    /// The database accepted the samples.
     Taken,
     Refused(Refusal),
 }
 
-/// The database refuses a request because of some samples.
+/// A rejection caused by some of the samples in a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub(super) meaning: Meaning,
-    /// Whether it has kept the other samples.
+    /// Whether the database stored the other samples.
     pub(super) keeps_good: bool,
-    /// How many it has kept, if it says so and its error does not contradict that.
+    /// The number of samples stored, if the database reports it and its error is consistent with it.
     pub(super) written: Option<usize>,
-    /// How many of the oldest samples it names as too old. Prometheus writes a line for each.
+    /// How many of the oldest samples were reported as too old. Prometheus writes one line per sample.
     pub(super) too_old: usize,
     pub(super) text: String,
 }
 
 impl Refusal {
-    /// Takes an `error` for the fault of a sample.
+    /// Treats `error` as a sample rejection with an unknown cause.
     pub(super) fn unexplained(error: &WriteError) -> Self {
         let meaning = Meaning::Sample(SampleFault::Unknown);
         Self { meaning, keeps_good: false, written: None, too_old: 0, text: error.to_string() }
     }
 }
 
-/// Reads the answer to a request of this `version`.
+/// Parses the response to a request of this `version`.
 pub(super) fn read(response: &Response<Bytes>, version: Version) -> Result<Answer, WriteError> {
     let status = response.status();
     let header = |name: &str| response.headers().get(name)?.to_str().ok();
     let count = |kind| header(&format!("x-prometheus-remote-write-{kind}-written"))?.parse::<usize>().ok();
     let written = count("samples").map(|samples| samples.saturating_add(count("histograms").unwrap_or(0)));
-    // A proxy with a page for visitors has no samples.
+    // An HTML page comes from a proxy, which has not stored the samples.
     if status.is_success() && !header("content-type").is_some_and(|it| it.starts_with("text/html")) {
-        // A server that knows only version 1 finds no series in the message. Mimir answers 202 to the standby of a pair.
+        // A server that supports only version 1 finds no series in the message. Mimir responds with 202 to the standby
+        // replica of an HA pair.
         let is_unread = version == Version::Two && written.is_none() && status != StatusCode::ACCEPTED;
         return if is_unread { Err(WriteError::OtherVersion) } else { Ok(Answer::Taken) };
     }
@@ -70,8 +71,8 @@ pub(super) fn read(response: &Response<Bytes>, version: Version) -> Result<Answe
                 |line: &&str| matches!(Meaning::of(status, line), Some((Meaning::AllTooOld, false)));
             let too_old = said.lines().filter(is_too_old).count();
             let keeps_good = keeps_good || written.is_some();
-            // Mimir and Cortex count the samples that they have received, including the rejected ones. So the count is
-            // only believed together with the errors of Prometheus that say which samples it covers.
+            // Mimir and Cortex count all received samples, including rejected ones. Trust the count only with
+            // Prometheus errors that identify which samples it covers.
             let written = written.filter(|_| too_old > 0 || said.lines().next().is_some_and(names_no_sample));
             Ok(Answer::Refused(Refusal { meaning, keeps_good, written, too_old, text }))
         }
@@ -87,7 +88,7 @@ fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
     seconds.or_else(until).map(|after| after.min(RETRY_AFTER_MAX))
 }
 
-/// How far the clock of the server is ahead of ours, to about a second.
+/// The clock skew, accurate to about a second. Positive if the server is ahead.
 pub(super) fn ahead_ms(response: &Response<Bytes>) -> Option<i64> {
     let server_ms = date(response)?.duration_since(UNIX_EPOCH).ok()?.as_millis();
     Some(i64::try_from(server_ms).ok()? - Clock::system().now_ms())
@@ -115,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_fault_of_a_sample_concerns_the_samples() {
+    fn only_sample_errors_reject_samples() {
         assert_eq!(answer(204, &[], ""), Ok(Answer::Taken));
         let refused = |status, text| match answer(status, &[], text) {
             Ok(Answer::Refused(refusal)) => refusal.meaning,
@@ -133,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_may_ask_for_a_pause() {
+    fn a_server_may_request_a_retry_delay() {
         let pause =
             |headers| answer(503, headers, "busy").unwrap_err().retry_after.map(|pause| pause.as_secs());
         assert_eq!(pause(&[]), None);

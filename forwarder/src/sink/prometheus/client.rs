@@ -1,4 +1,4 @@
-//! Sends requests of Prometheus remote write over kept connections.
+//! Sends Prometheus remote write requests over keep-alive connections.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -22,20 +22,22 @@ use crate::http::{HttpConnection, HttpError, Request, Response, header};
 use crate::remote_write::{Kind, Sender, TENANT_HEADERS, Version, Writer};
 use crate::tls::TlsOnce;
 
-/// This is not valid in snappy. A database refuses it, after it has checked the login.
+/// An invalid snappy body. A database rejects it after checking the login.
 pub(super) const NO_REQUEST: Bytes = Bytes::from_static(b"\xff\xff\xff\xff\xff\xff");
-/// A request may take a second more for each so many bytes. A tunnel or a proxy takes them at once, and hides a slow path.
+/// The request timeout grows by one second per this many bytes, because a tunnel or proxy buffers the body and hides a
+/// slow path.
 const SLOWEST_BYTES_PER_SECOND: u64 = 1000;
-/// A connection that was idle for this long is not used again, because the server or a proxy may be about to close it.
+/// A connection that has been idle for this long is not reused, because the server or a proxy may be about to close it.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// A request that fails is sent this often, because a balancer may also have a sound backend.
+/// Maximum attempts per request. A load balancer may route a retry to a healthy backend.
 const ATTEMPTS: usize = 3;
 const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// At least so many series must show that the database has a request whose answer is lost, in at most so many requests.
+/// The minimum number of series to check, and the maximum number of requests to use, when verifying that the database
+/// stored a request whose response was lost.
 const WITNESSES_MIN: usize = 8;
 const WITNESS_REQUESTS_MAX: usize = 256;
 
-/// A database as one sender sees it.
+/// A database client for one sender.
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) upstream: Arc<PrometheusUpstream>,
@@ -43,16 +45,16 @@ pub(super) struct Client {
     pub(super) memory: LinkMemory,
     pub(super) progress: Progress,
     pub(super) sender: Sender,
-    /// Whether the database may have got a request for which it has not answered. The caller clears it.
+    /// Whether the database may have received a request whose response was lost. The caller clears this flag.
     pub(super) has_lost_answer: bool,
     /// The signature of the last response to a POST, if it had a 2xx status.
     success: Option<Signature>,
-    /// The connections without a request, each with the time of its last answer. All clients of a session share them.
+    /// Idle connections, each with the time of its last response. All clients in a session share them.
     idle: Arc<Mutex<Vec<(HttpConnection, PathWatch, Instant)>>>,
 }
 
 impl Client {
-    /// Reads the passcode. The first request dials.
+    /// Reads the passcode. The connection is opened by the first request.
     pub(super) async fn new(upstream: &PrometheusUpstream, memory: LinkMemory) -> Result<Self, WriteError> {
         let authorization =
             passcode::authorization(upstream.login.as_deref(), upstream.passcode_file.as_deref()).await?;
@@ -81,7 +83,7 @@ impl Client {
         self.memory.lock().tenants.get(&self.tenant()) == Some(&None)
     }
 
-    /// Whether names get `_` in place of the characters that only some databases take.
+    /// Whether characters that only some databases accept in names are replaced with `_`.
     pub(super) fn has_plain_names(&self) -> bool {
         self.memory.lock().needs_plain_names
             || self.upstream.labels.last() == Some(&LabelTemplate::whole_name())
@@ -99,12 +101,13 @@ impl Client {
         }
     }
 
-    /// Whether the database keeps the good samples of a request that it refuses. Each one does over version 2.
+    /// Whether the database stores the valid samples of a rejected request (a partial write). Always true for version
+    /// 2.
     pub(super) fn keeps_good(&self) -> bool {
         self.version() == Version::Two || self.memory.lock().keeps_good
     }
 
-    /// Sends `samples` as one request, and again if the answer shows that the database needs plain names.
+    /// Sends `samples` as one request, and retries if the response shows that the database needs plain names.
     pub(super) async fn write(&mut self, samples: &[&Sample]) -> Result<Answer, WriteError> {
         loop {
             let (version, had_plain_names) = (self.version(), self.has_plain_names());
@@ -120,8 +123,8 @@ impl Client {
         }
     }
 
-    /// Finds out whether an error about an exemplar or metadata hides one about `samples`. It repeats the last sample of each
-    /// series without those, which the database accepts again if it has stored it.
+    /// Checks whether an exemplar or metadata error masks an error about `samples`. Resends the last sample of each
+    /// series without exemplars or metadata. The database accepts it again if it has stored it.
     async fn repeat_bare(&mut self, samples: &[&Sample]) -> Result<Answer, WriteError> {
         let mut series = HashSet::new();
         let mut writer = Writer::new(&self.sender, self.version(), self.has_plain_names());
@@ -131,15 +134,16 @@ impl Client {
         if series.is_empty() {
             return Ok(Answer::Taken);
         }
-        // The database may have the samples if this request fails.
+        // The database may have stored the samples even if this request fails.
         let had_lost_answer = std::mem::replace(&mut self.has_lost_answer, true);
         let answer = self.post_verified(self.version(), writer.finish()).await?;
         self.has_lost_answer = had_lost_answer;
         Ok(answer)
     }
 
-    /// Whether the database has taken a request whose answer is lost. Then it takes the last sample of each series again, and
-    /// refuses all others as out of order. Each batch needs such a witness, because the database may have got some before.
+    /// Checks whether the database stored a request whose response was lost. If it did, it accepts the last sample of
+    /// each series again and rejects earlier samples (the witnesses) as out of order. Every batch needs a witness,
+    /// because the database may have received some batches earlier.
     pub(super) async fn was_taken(&mut self, request: &[&Sample]) -> Result<bool, WriteError> {
         let mut by_series = BTreeMap::<_, Vec<&Sample>>::new();
         for sample in request.iter().filter(|it| it.kind != Kind::Note) {
@@ -152,12 +156,12 @@ impl Client {
             let covered = batches.len();
             batches.extend(earlier.iter().map(|it| it.batch));
             if number < WITNESSES_MIN || batches.len() > covered {
-                // If the database lacks the request, it takes the first sample, and that does no harm.
+                // If the database did not store the request, it accepts the first sample, which is harmless.
                 witnesses.extend([earlier[0], earlier[earlier.len() - 1]]);
             }
         }
         witnesses.dedup_by_key(|it| it.id);
-        // Without earlier samples, the database takes the request again.
+        // If no series has earlier samples, the database simply accepts the request again.
         if !(1..=WITNESS_REQUESTS_MAX).contains(&witnesses.len()) {
             return Ok(false);
         }
@@ -170,10 +174,11 @@ impl Client {
         Ok(self.write(&last).await? == Answer::Taken)
     }
 
-    /// Sends a `body`, and returns a success only if the database has sent it.
+    /// Sends `body`, and returns success only if the response came from the database.
     ///
-    /// A maintenance page may be gone by the time a probe arrives. So after an unfamiliar success the request is repeated between
-    /// probes. The numbers of probes differ, so that a round-robin balancer cannot hide the page from all of them.
+    /// A maintenance page may be gone by the time a probe arrives, so after an unfamiliar success the request is
+    /// repeated between probes. The probe count varies so that a round-robin load balancer cannot hide the page from
+    /// every probe.
     async fn post_verified(&mut self, version: Version, body: Bytes) -> Result<Answer, WriteError> {
         let mut unfamiliar = None;
         for attempt in 0..ATTEMPTS {
@@ -197,7 +202,7 @@ impl Client {
         Err(WriteError::TakesAnything)
     }
 
-    /// Checks so many `times` that the server rejects a body that is not remote write.
+    /// Checks this many `times` that the server rejects a body that is not remote write.
     pub(super) async fn probe(&mut self, times: usize) -> Result<(), WriteError> {
         for _ in 0..times {
             if self.takes(NO_REQUEST).await? {
@@ -208,7 +213,7 @@ impl Client {
         Ok(())
     }
 
-    /// Whether the server accepts `body`. It is an error if it refuses it for anything but its content or its tenant.
+    /// Whether the server accepts `body`. A rejection for any reason other than content or tenant is an error.
     pub(super) async fn takes(&mut self, body: Bytes) -> Result<bool, WriteError> {
         match self.post(Version::One, body).await {
             Err(error) if error.has_status(&[400, 415, 422]) => Ok(false),
@@ -216,7 +221,7 @@ impl Client {
         }
     }
 
-    /// Sends a `body`, and again if that fails.
+    /// Sends `body`, with retries.
     pub(super) async fn post(&mut self, version: Version, body: Bytes) -> Result<Answer, WriteError> {
         let mut attempts = 1;
         loop {
@@ -237,7 +242,7 @@ impl Client {
             .header(header::CONTENT_ENCODING, "snappy")
             .header("X-Prometheus-Remote-Write-Version", number);
         for (name, tenant) in TENANT_HEADERS.into_iter().zip(&self.sender.tenant) {
-            // The topology has the last word.
+            // Headers in the topology take precedence.
             if !tenant.is_empty()
                 && !self.upstream.headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
             {
@@ -282,7 +287,7 @@ impl Client {
         let limit = limit + Duration::from_secs(body.len() as u64 / SLOWEST_BYTES_PER_SECOND);
         let request = request.body(body)?;
         self.memory.turn().await;
-        // After an error the connection is gone. The rest of its answer must not be taken for that to another request.
+        // A connection is discarded after an error, so that a partial response cannot be attributed to another request.
         self.idle.lock().retain_mut(|(it, _, at)| at.elapsed() < IDLE_MAX && it.is_open());
         let idle = self.idle.lock().pop();
         let (mut connection, mut path) = match idle {
@@ -293,7 +298,7 @@ impl Client {
         let exchange = connection.exchange(request, ANSWER_BYTES_MAX);
         let response = path.wait_for(limit, exchange).await;
         let status = response.as_ref().and_then(|it| it.as_ref().ok()).map(|it| it.status().as_u16());
-        // With these two, a proxy says that it has got no answer.
+        // 502 and 504 mean that a proxy got no response from its backend.
         self.has_lost_answer |= matches!(status, None | Some(502 | 504));
         if status.is_none() {
             // The idle connections may be dead, too. The next attempt needs a new one.

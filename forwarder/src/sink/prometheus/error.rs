@@ -1,4 +1,4 @@
-//! The reasons for which a database takes no samples, and what a link does about each.
+//! Errors that fail a whole remote write request, and how a link handles each.
 
 use std::time::Duration;
 
@@ -9,62 +9,63 @@ use crate::http::{HttpError, StatusCode};
 use crate::remote_write::Malformed;
 use crate::sink::SinkEnd;
 
-/// A request may take this long, as in Prometheus. The time does not count while bytes move.
+/// The request timeout, the same as in Prometheus. It is suspended while bytes are being transferred.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// VictoriaMetrics answers remote write with success below this path, and stores nothing.
+/// Under this path, VictoriaMetrics responds to remote write with success but stores nothing.
 pub(super) const IMPORT_PATH: &str = "/api/v1/import";
 
-/// Why the database takes no samples.
+/// Why a write to the database failed.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// The passcode cannot be read.
     #[error(transparent)]
     Passcode(#[from] PasscodeError),
-    /// There is no connection, or no answer.
+    /// The connection failed or there was no response.
     #[error(transparent)]
     Http(#[from] HttpError),
-    /// The topology has a value that does not fit into a request.
-    #[error("the path or a header of the topology is not valid")]
+    /// A topology value is not valid in an HTTP request.
+    #[error("the URL path or an HTTP header in the topology is invalid")]
     Request(#[from] hyper::http::Error),
     /// A batch cannot be written as a request.
     #[error(transparent)]
     Batch(#[from] Malformed),
-    /// The answer is an error.
+    /// The database responded with an error.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// The server also takes what is no remote write.
+    /// The server also accepts data that is not remote write.
     #[error(
-        "no database answers at this address: the server takes any data there; correct the path, or let the balancer answer \
-         with an error while the database is away"
+        "not a remote write endpoint: the server accepts arbitrary data; correct the path, or make the load balancer \
+         return an error while the database is down"
     )]
     TakesAnything,
-    /// The server answers with success, and does not say that it has read version 2.
-    #[error("the server has stopped to take version 2.0 of remote write")]
+    /// The server responded with success but did not confirm that it parsed version 2.
+    #[error("the server no longer accepts remote write 2.0")]
     OtherVersion,
-    /// The path takes other formats.
-    #[error("a path with {IMPORT_PATH} takes no remote write; write /api/v1/write")]
+    /// The path is an endpoint for other formats.
+    #[error("{IMPORT_PATH} endpoints do not accept remote write; use /api/v1/write")]
     ImportPath,
-    /// A Prometheus could not write to its log, as the text shows. It must not get the request again, because it would take it.
+    /// Prometheus failed to write to its WAL, as the text shows. The request must not be retried immediately, because
+    /// Prometheus would accept it and later lose it.
     #[error(
-        "Prometheus could not write to its log ({0}), and would forget at its next start what it takes until then; give its \
-         disk room and restart it"
+        "Prometheus could not write to its WAL ({0}) and would lose new samples at its next restart; free up its \
+         disk space and restart it"
     )]
     DamagedLog(String),
-    /// The present is in the future of the database.
-    #[error("its clock is {} behind the one of this host; correct the clock that is wrong", Rounded(*.0))]
+    /// The database's clock is so far behind that current samples are in its future.
+    #[error("clock skew: the database is {} behind this host; check time synchronization on both", Rounded(*.0))]
     Behind(Duration),
-    /// There is no answer in time.
-    #[error("the database does not answer within {}", Rounded(ANSWER_WITHIN))]
+    /// The request timed out.
+    #[error("the database did not respond within {}", Rounded(ANSWER_WITHIN))]
     Silent,
 }
 
 impl WriteError {
-    /// Whether the database has answered with one of these `statuses`.
+    /// Whether the database responded with one of these `statuses`.
     pub(super) fn has_status(&self, statuses: &[u16]) -> bool {
         matches!(self, Self::Rejected(it) if statuses.contains(&it.status.as_u16()))
     }
 
-    /// Whether a sample could cause it, although the cause is usually the database or the way there.
+    /// Whether a sample could have caused this error, although the database or the network is more likely.
     pub(super) fn may_be_of_request(&self) -> bool {
         match self {
             Self::Rejected(it) => it.status.is_server_error() || it.status == 429,
@@ -73,7 +74,7 @@ impl WriteError {
         }
     }
 
-    /// Whether another backend of a balancer may answer better at once.
+    /// Whether an immediate retry may succeed on another load balancer backend.
     pub(super) fn is_worth_repeating(&self) -> bool {
         let wants_pause = matches!(self, Self::Rejected(it) if it.retry_after.is_some());
         !wants_pause && (self.may_be_of_request() || self.has_status(&[403, 404]))
@@ -103,16 +104,16 @@ impl From<WriteError> for SinkEnd {
     }
 }
 
-/// The database refuses a request and names no sample. It may take nothing now, whatever the samples are.
+/// A rejection that identifies no sample. The database may currently be rejecting every request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the database answers {status}{}{text}{}",
     if text.is_empty() { "" } else { ": " },
-    retry_after.map_or(String::new(), |pause| format!("; it wants no request for {}", Rounded(pause)))
+    retry_after.map_or(String::new(), |pause| format!("; retry after {}", Rounded(pause)))
 )]
 pub struct Rejection {
     pub(super) status: StatusCode,
     pub(super) text: String,
-    /// It asks for this pause.
+    /// The delay requested with `Retry-After`.
     pub(super) retry_after: Option<Duration>,
 }

@@ -1,55 +1,55 @@
-//! The faults for which a database refuses samples, and the reasons with which they are set aside.
+//! The causes of sample rejections, and the reason strings stored with set-aside samples.
 
-/// Each reason begins so.
+/// The prefix of every reason. It is stored in spools and parsed later, so it must not change.
 const REFUSED: &str = "refused by the database: ";
 
-/// Why a database refuses a sample. A batch with several faults is set aside for the first of them.
+/// Why a database rejects a sample. A batch with several causes is set aside under the first one listed here.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::EnumString, strum::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
 pub enum SampleFault {
-    /// It is older than the database takes.
+    /// The sample is older than the database accepts.
     TooOld,
     /// The database has a later sample of the series.
     OutOfOrder,
-    /// The database has as many series as it may have.
+    /// The database has reached its series limit.
     SeriesLimit,
-    /// The database takes no native histograms.
+    /// The database does not accept native histograms.
     Histograms,
-    /// The database wants a tenant.
+    /// The database requires a tenant.
     NoTenant,
-    /// The database takes nothing from this tenant, and works for others.
+    /// The database rejects everything from this tenant but accepts other tenants.
     Tenant,
-    /// The database does not take the labels, for example because one is too long.
+    /// The database rejects the labels, for example because one is too long.
     Labels,
     /// The request is too large, even with only this sample.
     TooLarge,
-    /// Its time has not come yet.
+    /// The timestamp is in the future.
     InFuture,
-    /// The database has another value for that time.
+    /// The database has a different value for that timestamp.
     Duplicate,
-    /// The answer names no known fault, and the database takes other samples.
+    /// The response contains no known error, and the database accepts other samples.
     Unknown,
 }
 
 impl SampleFault {
-    /// Its name for operators.
+    /// The name shown to operators.
     pub fn name(self) -> &'static str {
         self.into()
     }
 
-    /// The reason with which its samples are set aside. Spools keep this text.
+    /// The reason under which the samples are set aside. Spools store this text.
     pub fn reason(self) -> String {
         format!("{REFUSED}{}", self.name())
     }
 
-    /// The fault behind the `reason` of a batch that is set aside. `None` if no database has refused it.
+    /// Parses the `reason` of a set-aside batch. Returns `None` if it is not a database rejection.
     pub fn of_reason(reason: &str) -> Option<Self> {
         reason.strip_prefix(REFUSED)?.parse().ok()
     }
 
-    /// Whether it concerns all samples of a series alike.
+    /// Whether the error applies to every sample of a series.
     pub(super) fn is_of_series(self) -> bool {
         matches!(self, Self::SeriesLimit | Self::Labels)
     }
@@ -60,8 +60,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reason_tells_its_fault() {
-        // Spools have these names.
+    fn stored_reasons_round_trip() {
+        // Existing spools contain these names.
         let names = "too_old out_of_order series_limit histograms no_tenant tenant labels too_large in_future duplicate unknown";
         for reason in names.split(' ').map(|name| format!("{REFUSED}{name}")) {
             assert_eq!(SampleFault::of_reason(&reason).map(SampleFault::reason), Some(reason));

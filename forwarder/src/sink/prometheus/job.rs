@@ -1,4 +1,4 @@
-//! The batches of one sender on their way into the database: one request, and more if that is refused.
+//! Writes a group of batches from one sender to the database. This takes one request, or more if it is rejected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,13 +17,15 @@ use crate::remote_write::{self, Kind};
 use crate::sink::Event;
 use crate::window;
 
-/// The window holds the batches that the database takes in this time.
+/// The target latency: the window covers what the database accepts in this time.
 const ALLOWED: Duration = Duration::from_secs(2);
-/// A sample may be this many ms ahead of the database. Prometheus 2.42 would take later ones, and then refuse the present.
+/// How far a timestamp may be ahead of the database's clock. Prometheus 2.42 would accept later samples and then reject
+/// current ones.
 const AHEAD_MAX_MS: i64 = 10 * 60 * 1000;
 /// If a request fails for this long while the database can be reached, a sample may be the cause.
 const FAILING_MAX: Duration = Duration::from_secs(30);
-/// The statuses with which a database refuses a tenant. It works for another one if it took its samples within this time.
+/// The statuses with which a database rejects a tenant. Another tenant counts as working if its samples were accepted
+/// within [`WORKS_FOR`].
 const OF_TENANT: &[u16] = &[400, 401, 403, 429];
 const WORKS_FOR: Duration = Duration::from_secs(600);
 
@@ -51,7 +53,7 @@ impl Job {
         Self { search: Search::new(client.of(&loads[0].sender), fates, loads[0].may_repeat), loads }
     }
 
-    /// Sends requests until every sample has an answer. The sink has batches of the weight `in_flight`.
+    /// Sends requests until every sample is accepted or rejected. `in_flight` is the total batch weight in the sink.
     pub(super) async fn run(&mut self, in_flight: usize) -> Result<(), WriteError> {
         let memory = self.search.client.memory.clone();
         let behind_ms = memory.lock().ahead_ms.filter(|ms| *ms < -AHEAD_MAX_MS);
@@ -61,7 +63,7 @@ impl Job {
             return Err(WriteError::Behind(Duration::from_millis(ms.unsigned_abs())));
         }
         profile::poll_log(&mut self.search.client).await?;
-        // It is the same if the batch comes again.
+        // The key is stable across retries of the batch.
         let key = self.loads[0].samples.first().map_or(0, Sample::fingerprint);
         let is_failing = memory.lock().failing.get(&key).is_some_and(|since| since.elapsed() >= FAILING_MAX);
         let began = Instant::now();
@@ -71,12 +73,13 @@ impl Job {
         let weight = self.loads.iter().map(|load| load.lease.batch().weight()).sum();
         let window = &mut memory.lock().window;
         result.inspect_err(|_| window.overdue(weight))?;
-        // As much again has gathered meanwhile.
+        // Count the weight twice, because the same amount has been queued in the meantime.
         window.answered(window::Answer { bytes: 2 * weight, in_flight, took: began.elapsed() }, ALLOWED);
         Ok(())
     }
 
-    /// Refuses all samples if the `error` concerns only their tenant. They would otherwise hold up the other tenants.
+    /// Marks all remaining samples as rejected if `error` is specific to their tenant. They would otherwise block the
+    /// other tenants.
     fn blame_tenant(&mut self, error: WriteError, is_failing: bool) -> Result<(), WriteError> {
         let Search { client, fates, said, .. } = &mut self.search;
         let tenant = client.tenant();
@@ -96,14 +99,14 @@ impl Job {
         Ok(())
     }
 
-    /// Ends each lease, and reports the samples that are refused for the first time.
+    /// Ends each lease, and reports the samples that were rejected for the first time.
     pub(super) fn finish(&mut self, refusals: &dyn Refusals) -> Vec<Event> {
         let Search { client, fates, said, .. } = &mut self.search;
         let mut refused_series = HashMap::default();
         let mut new = BTreeMap::new();
         for sample in samples(&self.loads) {
             let Fate::Refused(fault) = fates[sample.id] else { continue };
-            // The database has a later sample that says the same.
+            // The database already has a later sample with the same information.
             if fault == SampleFault::OutOfOrder && client.sender.has_target_info_in(&sample.entry) {
                 fates[sample.id] = Fate::Taken;
                 continue;
@@ -117,7 +120,7 @@ impl Job {
             refusals.refused(samples, fault, said.get(&fault).map_or("", String::as_str));
         }
         let fault = |sample: &Sample| match fates[sample.id] {
-            // Prometheus drops the exemplars of a series that it does not have, so these wait with their samples.
+            // Prometheus drops exemplars of unknown series, so they are set aside with their samples.
             _ if sample.kind == Kind::Note => refused_series.get(&sample.series).copied(),
             Fate::Refused(fault) => Some(fault),
             _ => None,
@@ -127,7 +130,7 @@ impl Job {
     }
 }
 
-/// The next session must not send again what the database has, because it would refuse that as out of order.
+/// Records what the database has stored. If the next session resent it, it would be rejected as out of order.
 impl Drop for Job {
     fn drop(&mut self) {
         let Search { client, fates, .. } = &self.search;
@@ -141,7 +144,7 @@ impl Drop for Job {
     }
 }
 
-/// Finds out which of the requests that earlier sessions left without an answer the database has taken.
+/// Determines which requests from earlier sessions the database stored although their responses were lost.
 pub(super) async fn settle_unanswered(client: &Client) {
     let unanswered = std::mem::take(&mut client.memory.lock().unanswered);
     for (sender, mut samples) in unanswered {
@@ -156,7 +159,7 @@ fn samples(loads: &[Load]) -> impl Iterator<Item = &Sample> {
     loads.iter().flat_map(|load| &load.samples)
 }
 
-/// Ends a lease. The database lacks the samples that have `faults`.
+/// Ends a lease. `faults` contains an error for each sample that the database did not store.
 fn end(mut lease: Lease, faults: &[Option<SampleFault>]) -> Event {
     let Some(fault) = faults.iter().flatten().min() else {
         let receipt = Receipt::of(&lease);
@@ -164,7 +167,7 @@ fn end(mut lease: Lease, faults: &[Option<SampleFault>]) -> Event {
     };
     let lines = lease.batch().lines();
     let mut content = Vec::new();
-    // The batch was decoded before.
+    // This cannot fail, because the batch has been decoded before.
     drop(lease.batch().append_content(&mut content));
     let is_left = |place: usize| faults.get(place).is_some_and(Option::is_some);
     let rest = remote_write::select(&content, is_left).unwrap_or_else(|_| {

@@ -1,7 +1,7 @@
-//! Knows the texts with which databases refuse samples.
+//! Classifies the error messages with which databases reject samples.
 //!
-//! Many of these texts quote the metric, which may be called `too-old`. So only the fixed parts count: the id of an error
-//! of Mimir, and the beginning of the other texts. A text that is not known here says nothing about a sample.
+//! Many messages quote the metric name, which could itself be `too-old`. Only the fixed parts are therefore matched:
+//! the error id for Mimir, and the message prefix otherwise. An unrecognized message implies nothing about a sample.
 
 use super::SampleFault::{
     self, Duplicate, Histograms, InFuture, Labels, NoTenant, OutOfOrder, SeriesLimit, TooLarge, TooOld,
@@ -9,23 +9,22 @@ use super::SampleFault::{
 };
 use crate::http::StatusCode;
 
-/// The fault that a refusal names.
+/// The cause given in a rejection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Meaning {
-    /// One of the samples has this fault.
+    /// One of the samples has this error.
     Sample(SampleFault),
-    /// The database takes no sample that is as old as the oldest one.
+    /// The database rejects every sample that is as old as the oldest in the request.
     AllTooOld,
-    /// It takes only names with letters, digits, `_` and `:`.
+    /// The database accepts only letters, digits, `_` and `:` in names.
     Name,
-    /// The database rejects an exemplar or metadata. It names only one error, so it may also have rejected samples.
+    /// The database rejected an exemplar or metadata. It reports only one error, so it may also have rejected samples.
     Note,
 }
 
 use Meaning::{AllTooOld, Name, Note, Sample};
 
-/// The ids of Mimir that concern single samples. They stand in `(err-mimir-ID)` and never change. A row names
-/// the beginning of an id.
+/// Prefixes of the Mimir error ids that concern individual samples. The ids appear as `(err-mimir-ID)` and are stable.
 const MIMIR: [(&str, Meaning); 22] = [
     ("sample-out-of-order", Sample(OutOfOrder)),
     ("sample-timestamp-too-old", Sample(TooOld)),
@@ -51,7 +50,7 @@ const MIMIR: [(&str, Meaning); 22] = [
     ("max-series-per-", Sample(SeriesLimit)),
 ];
 
-/// How the texts of Prometheus begin. The first that fits counts.
+/// Prefixes of Prometheus error messages. The first match wins.
 const PROMETHEUS: [(&str, Meaning); 10] = [
     ("out of order sample", Sample(OutOfOrder)),
     ("out of bounds: timestamp is too far in the future", Sample(InFuture)),
@@ -66,7 +65,7 @@ const PROMETHEUS: [(&str, Meaning); 10] = [
     ("custom buckets: ", Sample(Unknown)),
 ];
 
-/// How the texts of Cortex begin. It also quotes those of Prometheus.
+/// Prefixes of Cortex error messages. Cortex also quotes Prometheus errors.
 const CORTEX: [(&str, Meaning); 14] = [
     ("timestamp too old: ", Sample(TooOld)),
     ("timestamp too new: ", Sample(InFuture)),
@@ -85,8 +84,8 @@ const CORTEX: [(&str, Meaning); 14] = [
 ];
 
 impl Meaning {
-    /// Reads an answer that is no success. Also returns whether this database keeps the other samples of the request. `None` if
-    /// the answer says nothing about single samples.
+    /// Classifies an error response. Also returns whether this database stores the other samples in the request.
+    /// Returns `None` if the response is not about individual samples.
     pub(super) fn of(status: StatusCode, text: &str) -> Option<(Self, bool)> {
         let begins = |table, text: &str| find(table, |known| text.starts_with(known));
         let own = of_ingester(text);
@@ -94,7 +93,7 @@ impl Meaning {
         let (meaning, keeps_good) = match status.as_u16() {
             413 => return Some((Sample(TooLarge), false)),
             401 if text == "no org id" => return Some((Sample(NoTenant), false)),
-            // Thanos joins several texts of Prometheus, and never quotes a metric. Older versions say only "conflict".
+            // Thanos joins several Prometheus errors and never quotes a metric. Older versions report only "conflict".
             409 => {
                 let conflict = text.contains("conflict").then_some(Sample(OutOfOrder));
                 (find(&PROMETHEUS, |known| text.contains(known)).or(conflict)?, true)
@@ -110,7 +109,7 @@ impl Meaning {
             400 | 409 | 422 => true,
             // Prometheus 2 with an `out_of_order_time_window`, and Prometheus before 3.7 for histograms.
             500 => matches!(meaning, Sample(TooOld | Histograms | Unknown)),
-            // Mimir may be set up to answer 529 in place of 429.
+            // Mimir can be configured to respond with 529 instead of 429.
             429 | 529 => meaning == Sample(SeriesLimit),
             _ => false,
         };
@@ -127,7 +126,7 @@ impl Meaning {
     }
 }
 
-/// Whether this error of Prometheus concerns only exemplars or metadata.
+/// Whether this Prometheus error concerns only exemplars or metadata.
 pub(super) fn names_no_sample(text: &str) -> bool {
     ["out of order exemplar", "parsing exemplar", "TimeSeries must contain at least one sample"]
         .iter()
@@ -138,7 +137,7 @@ fn find(texts: &[(&str, Meaning)], fits: impl Fn(&str) -> bool) -> Option<Meanin
     texts.iter().find(|(known, _)| fits(known)).map(|(_, meaning)| *meaning)
 }
 
-/// Reads the id of an error of Mimir. Its distributors quote the metric before the id, and its ingesters after it.
+/// Classifies a Mimir error by its id. Distributors quote the metric before the id, and ingesters after it.
 fn mimir(text: &str) -> Option<Meaning> {
     const BEGIN: &str = "(err-mimir-";
     let is_of_ingester =
@@ -152,7 +151,7 @@ fn mimir(text: &str) -> Option<Meaning> {
     find(&MIMIR, |known| id.starts_with(known))
 }
 
-/// The text without the words that Cortex puts before the error of an ingester, which end in `desc = user=TENANT: err: `.
+/// Strips the prefix that Cortex adds to an ingester error. The prefix ends in `desc = user=TENANT: err: `.
 fn of_ingester(text: &str) -> &str {
     const OF_DISTRIBUTOR: [&str; 2] =
         ["maxFailure (quorum) on a given", "not enough remaining instances to try"];
@@ -168,9 +167,9 @@ fn of_ingester(text: &str) -> &str {
 mod tests {
     use super::*;
 
-    /// Each text is one that a database has sent, or is written as its source writes it.
+    /// Each message was captured from a database or derived from its source code.
     #[test]
-    fn real_texts_are_understood() {
+    fn real_error_messages_are_classified() {
         let mimir_name = |name| {
             format!("received a series with invalid metric name: '{name}' (err-mimir-metric-name-invalid)")
         };
@@ -285,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_about_anything_else_says_nothing_about_a_sample() {
+    fn unrelated_errors_are_not_attributed_to_a_sample() {
         let rate = "the request has been rejected because the tenant exceeded the ingestion rate limit, set to 1 items/s \
                     (err-mimir-tenant-max-ingestion-rate)";
         let unknown: [(u16, &str); 11] = [

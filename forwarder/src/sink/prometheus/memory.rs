@@ -1,4 +1,4 @@
-//! Everything that a link has learned about its database. It outlives the sessions.
+//! The state that a link keeps about its database across sessions.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,50 +14,50 @@ use super::waiting::Sample;
 use crate::remote_write::Sender;
 use crate::window::Window;
 
-/// A collection with more entries than this is emptied. That costs only requests, or counts a refusal twice.
+/// A collection is cleared when it exceeds this size. That only causes extra requests or double-counted rejections.
 const ENTRIES_MAX: usize = 1 << 19;
-/// A request may have batches of this weight even if the window is smaller.
+/// The batch weight allowed per request even if the window is smaller.
 const REQUEST_BYTES_MIN: usize = 256 * 1024;
-/// The time between two requests after the database has refused one as too many. It doubles with each such answer, and
-/// halves with each success.
+/// The interval between requests once the database is rate limiting. It doubles with each throttled request and halves
+/// with each success.
 const GAP_MIN: Duration = Duration::from_millis(50);
 const GAP_MAX: Duration = Duration::from_secs(1);
 
-/// All sessions of a link share it.
+/// Database state shared by all sessions of a link.
 #[derive(Debug, Clone, Default)]
 pub struct LinkMemory(Arc<Mutex<Known>>);
 
 #[derive(Debug, Default)]
 pub(super) struct Known {
     pub(super) address: Option<SocketAddr>,
-    /// How far the clock of the database is ahead of ours, if it tells its time.
+    /// How far the database's clock is ahead of ours, if it reports its time.
     pub(super) ahead_ms: Option<i64>,
     pub(super) successes: Successes,
     pub(super) takes_version_2: bool,
     pub(super) needs_plain_names: bool,
-    /// Whether it has kept the good samples of a refused request of version 1.
+    /// Whether the database has stored the valid samples of a rejected version 1 request.
     pub(super) keeps_good: bool,
-    /// When the state of the log is polled next. `None` if the database is no Prometheus.
+    /// When to poll the WAL status next. `None` if the database is not Prometheus.
     pub(super) poll_log_at: Option<Instant>,
     pub(super) window: Window,
     /// The size of the smallest request that was too large.
     too_large: Option<usize>,
-    /// When the next request may leave, and the time until the one after it.
+    /// When the next request may be sent, and the interval between requests.
     next_at: Option<Instant>,
     gap: Duration,
-    /// By the hash of a tenant: when the database last took samples of it. `None` while it refuses the tenant.
+    /// When the database last accepted samples, by tenant hash. `None` while it is rejecting the tenant.
     pub(super) tenants: HashMap<u64, Option<Instant>>,
-    /// The sender of the last search that was fruitless, and when that ended.
+    /// The sender and end time of the last unsuccessful search.
     pub(super) fruitless: Option<(u64, Instant)>,
-    /// Since when the job that begins with a batch fails.
+    /// When each failing job first failed, keyed by its first batch.
     pub(super) failing: HashMap<u64, Instant>,
-    /// Series that the database has refused alone, with their faults.
+    /// Series that the database rejected in isolation, with their errors.
     pub(super) suspects: HashMap<u64, SampleFault>,
-    /// The fingerprints of samples that the database has, although their batches come again.
+    /// Fingerprints of stored samples whose batches will be retried.
     pub(super) taken: HashSet<u64>,
-    /// Requests without an answer.
+    /// Requests whose responses were lost.
     pub(super) unanswered: Vec<(Sender, Vec<Sample>)>,
-    /// The fingerprints of samples whose refusal is counted.
+    /// Fingerprints of samples whose rejection has already been counted.
     pub(super) counted: HashSet<u64>,
 }
 
@@ -71,7 +71,7 @@ impl LinkMemory {
         self.lock().address
     }
 
-    /// The weight of the batches that one request may have. The next request gathers in the other half of the window.
+    /// The maximum batch weight per request. The other half of the window buffers the next request.
     pub(super) fn request_bytes(&self) -> usize {
         let known = self.lock();
         (known.window.bytes() / 2).max(REQUEST_BYTES_MIN).min(known.too_large.unwrap_or(usize::MAX) / 2)
@@ -82,7 +82,7 @@ impl LinkMemory {
         *smallest = Some(bytes.max(REQUEST_BYTES_MIN).min(smallest.unwrap_or(usize::MAX)));
     }
 
-    /// Completes once the next request may leave.
+    /// Completes once the next request may be sent.
     pub(super) async fn turn(&self) {
         let at = {
             let mut known = self.lock();
@@ -95,14 +95,14 @@ impl LinkMemory {
         }
     }
 
-    /// The database has refused a request as too many, and may have asked for a `pause`.
+    /// Backs off after the database throttled a request. `pause` is the delay it requested, if any.
     pub(super) fn slow_down(&self, pause: Option<Duration>) {
         let mut known = self.lock();
         known.gap = (known.gap * 2).clamp(GAP_MIN, GAP_MAX);
         known.next_at = known.next_at.max(Some(Instant::now() + pause.unwrap_or(known.gap)));
     }
 
-    /// Notes how a job has ended that begins with the batch `key`.
+    /// Records the outcome of the job whose first batch is `key`.
     pub(super) fn note_job(&self, key: u64, has_answers: bool) {
         let mut known = self.lock();
         if has_answers {
@@ -113,11 +113,11 @@ impl LinkMemory {
         }
     }
 
-    /// Notes that the database takes no dotted names. This holds until the node starts again, so that a series keeps its
-    /// name.
+    /// Records that the database does not accept dotted names. This lasts until the node restarts, so that series names
+    /// stay stable.
     pub(super) fn use_plain_names(&self) {
         if !std::mem::replace(&mut self.lock().needs_plain_names, true) {
-            tracing::info!("the database takes no dotted names, so it gets `_` in place of dots");
+            tracing::info!("the database does not accept dotted names; replacing dots with `_`");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Finds out at each connect which database answers. Some of them report success and lose samples.
+//! Detects the database type and its capabilities on each connect. Some databases report success but lose samples.
 
 use std::time::Duration;
 
@@ -12,24 +12,24 @@ use crate::clock::Clock;
 use crate::http::Request;
 use crate::remote_write::{Version, Writer};
 
-/// The path for remote write of Prometheus, and those where it tells its version, its settings and its state.
+/// The Prometheus endpoints for remote write, version, configuration and metrics.
 const WRITE: &str = "/api/v1/write";
 const VERSION: &str = "/api/v1/status/buildinfo";
 const CONFIG: &str = "/api/v1/status/config";
 const METRICS: &str = "/metrics";
-/// Counts the failed writes to its log since its start.
+/// The counter of failed WAL writes since Prometheus started.
 const FAILED_WRITES: &str = "prometheus_tsdb_wal_writes_failed_total";
-/// Such a page may take this long. Not every database has one.
+/// The timeout for the status endpoints, which not every database has.
 const PAGE_WITHIN: Duration = Duration::from_secs(5);
-/// A link polls the state of Prometheus' log this often. Another writer may have met the full disk.
+/// How often a link polls the Prometheus WAL status. Another writer may have been the one to hit a full disk.
 const POLL_EVERY: Duration = Duration::from_secs(10);
-/// It waits this long if the page is missing. A proxy that swallows the page must not cost much time.
+/// The poll interval if the endpoint does not respond, so that a proxy that drops these requests causes little delay.
 const POLL_MISSING_EVERY: Duration = Duration::from_secs(60);
-/// Whether each of the broken series that try a database has a dotted name. Their order is uneven, so that backends which
-/// take turns cannot look like a database that takes only the dotted ones.
+/// Whether each malformed probe series has a dotted name. The pattern is irregular, so that round-robin backends cannot
+/// look like a database that accepts only the dotted probes.
 const TRIED_DOTS: [bool; 7] = [true, false, true, true, false, false, true];
 
-/// Checks that a database answers, and notes in the link's memory what it takes.
+/// Checks that the server is a database, and records its capabilities in the link's memory.
 pub(super) async fn learn(client: &mut Client) -> Result<(), WriteError> {
     if client.upstream.url.path.contains(IMPORT_PATH) {
         return Err(WriteError::ImportPath);
@@ -52,7 +52,7 @@ pub(super) async fn learn(client: &mut Client) -> Result<(), WriteError> {
     poll_log(client).await
 }
 
-/// Fails if a Prometheus has a damaged log. It asks only if that is due.
+/// Fails if Prometheus has a corrupt WAL. Queries it only when a poll is due.
 pub(super) async fn poll_log(client: &mut Client) -> Result<(), WriteError> {
     if client.memory.lock().poll_log_at.take_if(|at| *at <= Instant::now()).is_none() {
         return Ok(());
@@ -64,15 +64,15 @@ pub(super) async fn poll_log(client: &mut Client) -> Result<(), WriteError> {
     if is_damaged { Err(WriteError::DamagedLog(FAILED_WRITES.into())) } else { Ok(()) }
 }
 
-/// The `out_of_order_time_window` of a Prometheus.
+/// Queries the `out_of_order_time_window` of a Prometheus server.
 pub(super) async fn out_of_order_window(client: &mut Client) -> Result<Option<Duration>, WriteError> {
     let is_prometheus = client.memory.lock().poll_log_at.is_some();
     let config = if is_prometheus { page(client, CONFIG).await? } else { None };
     Ok(config.and_then(|config| window(&config)))
 }
 
-/// Finds out whether the database drops series with dotted names, where a proxy hides its version. Only then does it take
-/// a broken series with such a name, and refuses it with another name.
+/// Detects whether the database drops series with dotted names when a proxy hides its version. Only such a database
+/// accepts a malformed series with a dotted name but rejects it with a plain name.
 async fn takes_only_dotted_names(client: &mut Client) -> Result<bool, WriteError> {
     for has_dot in TRIED_DOTS {
         let name = if has_dot { "packetboat.probe" } else { "packetboat_probe" };
@@ -87,7 +87,8 @@ async fn takes_only_dotted_names(client: &mut Client) -> Result<bool, WriteError
     Ok(true)
 }
 
-/// Gets a page beside the path for remote write. `None` if that is no path of a Prometheus, or if the server does not answer.
+/// Fetches an endpoint under the same prefix as the write path. Returns `None` if the write path is not the Prometheus
+/// one or the server does not respond.
 async fn page(client: &mut Client, page: &str) -> Result<Option<Bytes>, WriteError> {
     let write_path = client.upstream.url.path.split('?').next().unwrap_or_default();
     let Some(prefix) = write_path.strip_suffix(WRITE) else { return Ok(None) };
@@ -99,14 +100,15 @@ async fn page(client: &mut Client, page: &str) -> Result<Option<Bytes>, WriteErr
     }
 }
 
-/// Reads the window from the settings of a Prometheus. It writes milliseconds, and nothing if there is no window.
+/// Parses the out-of-order window from the Prometheus configuration. It is given in milliseconds, or omitted if unset.
 fn window(config: &[u8]) -> Option<Duration> {
     let config = str::from_utf8(config).ok().filter(|config| config.contains(r#""yaml":"#))?;
     let Some((_, ms)) = config.split_once("outofordertimewindow: ") else { return Some(Duration::ZERO) };
     ms.split(|char: char| !char.is_ascii_digit()).next()?.parse().ok().map(Duration::from_millis)
 }
 
-/// Reads the version, such as `(2, 53)`. `None` if another program answers: VictoriaMetrics tells no revision.
+/// Parses the Prometheus version, such as `(2, 53)`. Returns `None` for other servers: VictoriaMetrics reports no
+/// revision.
 fn version(answer: &[u8]) -> Option<(u32, u32)> {
     let answer = String::from_utf8_lossy(answer);
     let (_, version) = answer.split_once(r#""version":""#).filter(|_| answer.contains(r#""revision":"#))?;
@@ -114,18 +116,18 @@ fn version(answer: &[u8]) -> Option<(u32, u32)> {
     Some((numbers.next()??, numbers.next()??))
 }
 
-/// Whether the answer comes from a database, and not from a proxy that hides it.
+/// Whether the response comes from a database rather than a proxy that hides it.
 fn tells_version(answer: &[u8]) -> bool {
     String::from_utf8_lossy(answer).contains(r#""version":"#)
 }
 
-/// Whether this version drops series with dotted names. Debian 13 has such a one.
+/// Whether this version drops series with dotted names. The version in Debian 13 does.
 fn drops_dotted_names(version: (u32, u32)) -> bool {
     ((2, 46)..(3, 0)).contains(&version)
 }
 
-/// Whether Prometheus could not write to its log since its start, usually because its disk was full. A record may have
-/// broken off. At its next start Prometheus then deletes everything after it, although it took that with success.
+/// Whether a WAL write has failed since Prometheus started, usually because of a full disk. That can leave a torn
+/// record. On restart, Prometheus then deletes everything after it, including samples that it acknowledged.
 fn has_damaged_log(metrics: &[u8]) -> bool {
     let metrics = String::from_utf8_lossy(metrics);
     let failed = metrics.lines().find_map(|line| line.strip_prefix(FAILED_WRITES));
@@ -150,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_damages_the_log() {
+    fn a_failed_write_corrupts_the_wal() {
         let metrics = |failed| format!("# TYPE x counter\n{FAILED_WRITES} {failed}\nup 1\n");
         assert!(has_damaged_log(metrics(2).as_bytes()));
         assert!(!has_damaged_log(metrics(0).as_bytes()) && !has_damaged_log(b"404 page not found"));

@@ -1,12 +1,13 @@
-//! Sends samples, and finds those that the database refuses with a bounded number of requests.
+//! Sends samples, and isolates rejected ones by bisection with a bounded number of requests.
 //!
-//! Prometheus refuses a whole request for one sample. So all samples of a refused part count as refused, and the search sends
-//! pieces of it again. No cut lets a sample pass an older one of its series. If the search gives up on a part, all of it stays
-//! refused, and is tried again later.
+//! Prometheus rejects a whole request because of one sample. All samples in a rejected part are therefore marked as
+//! rejected, and the search splits the part and resends the pieces. A split never lets a sample overtake an older one
+//! in its series. If the search gives up on a part, the whole part stays rejected and is retried later.
 //!
-//! Other databases keep the good samples of a refused request, and name only one fault. They would refuse those samples the
-//! second time, except the last one of each series. So they get the first sample of each series ahead, in a request that can
-//! be searched. No sample counts as taken only because a refusal does not name it.
+//! Other databases store the valid samples of a rejected request and report only one error. On a resend they would
+//! reject those samples, except the last of each series. The first sample of each series is therefore sent ahead in a
+//! separate request, which can be bisected. A sample never counts as accepted merely because a rejection does not
+//! mention it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,56 +24,56 @@ use super::waiting::{Sample, hash};
 use crate::clock::Clock;
 use crate::remote_write::Kind;
 
-/// The most cuts of one request, and the most without a success. One sample among 100,000 needs 17.
+/// Maximum splits per request, in total and since the last success. Isolating one sample among 100,000 takes 17.
 const CUTS_MAX: Cuts = Cuts { all: 100, fruitless: 20 };
-/// The same for the faults that concern some series for long. Those are found once, and then remembered.
+/// The limits for persistent per-series errors. The affected series are isolated once and then remembered.
 const LASTING_CUTS_MAX: Cuts = Cuts { all: 256, fruitless: 128 };
-/// After a fruitless search, the next refusals of that sender get none for this long.
+/// After an unsuccessful search, that sender's rejections are not searched for this long.
 const FRUITLESS_FOR: Duration = Duration::from_secs(10);
-/// A part that is too old loses this share of its age.
+/// If a part is too old, the cutoff advances by the age of its oldest sample divided by this.
 const AGE_SHARE: i64 = 8;
-/// Prometheus takes the samples of the last hour even without a window.
+/// Prometheus accepts samples from the last hour even without an out-of-order window.
 const HOUR_MS: i64 = 3_600_000;
-/// A part that may repeat an earlier request is cut into so many.
+/// The number of pieces into which a part is split if it may duplicate an earlier request.
 const REPEAT_CUTS: usize = 8;
-/// The statuses that say that the content of a request is at fault. A filter answers 403.
+/// The statuses that indicate a problem with the request content. A filtering proxy responds with 403.
 const OF_REQUEST: &[u16] = &[400, 403, 409, 422];
 
 /// The state of a sample in a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fate {
     Open,
-    /// It was sent, and the answer is lost or has not come yet.
+    /// The sample was sent, and the response is pending or lost.
     Unanswered,
     Taken,
     Refused(SampleFault),
 }
 
-/// The samples of one request, in the order of their times, with notes at the end.
+/// The samples of one request in timestamp order, followed by exemplar and metadata entries.
 type Part<'a> = Vec<&'a Sample>;
 
-/// Counts the cuts of a search.
+/// Counts the splits in a search.
 #[derive(Clone, Copy, Default)]
 struct Cuts {
     all: usize,
-    /// The cuts since the last success.
+    /// Splits since the last success.
     fruitless: usize,
 }
 
 /// The requests for the samples of one job.
 pub(super) struct Search {
     pub(super) client: Client,
-    /// By the id of a sample.
+    /// Indexed by sample id.
     pub(super) fates: Vec<Fate>,
-    /// The last answer with each fault.
+    /// The last response text for each kind of error.
     pub(super) said: BTreeMap<SampleFault, String>,
-    /// Whether the database may have got the first batches in an earlier session.
+    /// Whether the database may have received the first batches in an earlier session.
     may_repeat: bool,
-    /// Whether the job has failed for long. Then nearly every error counts as a refusal.
+    /// Whether the job has been failing for a long time. If so, nearly every error is treated as a rejection.
     is_failing: bool,
-    /// An error that counts as a refusal, although its cause may be an outage.
+    /// An error that is treated as a rejection although it may be an outage.
     doubt: Option<WriteError>,
-    /// The time of that error, or the beginning of the search. Only a later success shows that the database works.
+    /// The time of that error, or the start of the search. Only a later success proves that the database is working.
     in_doubt_since: Instant,
     cuts: Cuts,
 }
@@ -91,7 +92,7 @@ impl Search {
         }
     }
 
-    /// Sends requests until each of the open `samples` has an answer.
+    /// Sends requests until each of the open `samples` is accepted or rejected.
     pub(super) async fn run(&mut self, samples: Part<'_>, is_failing: bool) -> Result<(), WriteError> {
         let sender = self.client.sender.id;
         let fruitless = self.client.memory.lock().fruitless.take_if(|(of, _)| *of == sender);
@@ -107,8 +108,8 @@ impl Search {
         Ok(())
     }
 
-    /// Gets an answer for each sample of a `request`. An error without a known fault counts against samples only if it comes
-    /// again after the database has taken others.
+    /// Determines the outcome of each sample in `request`. An unrecognized error is attributed to samples only if it
+    /// recurs after the database has accepted others.
     async fn settle(&mut self, request: &[&Sample]) -> Result<(), WriteError> {
         self.cuts.all = 0;
         self.send(request, Fate::Open).await?;
@@ -118,22 +119,22 @@ impl Search {
         let has_worked = self.has_worked();
         self.cuts.all = usize::MAX;
         self.send(request, Fate::Refused(Unknown)).await?;
-        // A database whose storage fails may still take an empty request.
+        // A database with failing storage may still accept an empty request.
         self.doubt.take().filter(|error| !has_worked && !error.has_status(OF_REQUEST)).map_or(Ok(()), Err)
     }
 
-    /// Whether the database has lately taken samples of this tenant, from any job.
+    /// Whether the database has recently accepted this tenant's samples from any job.
     fn has_worked(&self) -> bool {
         let tenants = &self.client.memory.lock().tenants;
         matches!(tenants.get(&self.client.tenant()), Some(Some(at)) if *at >= self.in_doubt_since)
     }
 
-    /// Sends the samples of a `request` that have this `fate`, and all the pieces that refusals lead to.
+    /// Sends the samples in `request` that have this `fate`, and any pieces that result from rejections.
     async fn send(&mut self, request: &[&Sample], fate: Fate) -> Result<(), WriteError> {
         let part = request.iter().copied().filter(|it| self.fates[it.id] == fate).collect();
         let mut stack = Vec::from_iter(self.suspects_last(part).into_iter().rev());
         while let Some(part) = stack.pop() {
-            // Only a success shows that the suspects of this search are the exception.
+            // Separate this search's suspects only after a success has shown that they are the exception.
             let mut pieces = if self.cuts.fruitless == 0 { self.suspects_last(part) } else { vec![part] };
             if let [part] = &pieces[..] {
                 pieces = self.send_one(part).await?;
@@ -143,9 +144,9 @@ impl Search {
         Ok(())
     }
 
-    /// Sends one `part`. Returns the pieces of it that the database may still take.
+    /// Sends one `part`. Returns the pieces of it that the database may still accept.
     async fn send_one<'a>(&mut self, part: &[&'a Sample]) -> Result<Vec<Part<'a>>, WriteError> {
-        // This stays if the session ends meanwhile.
+        // This state remains if the session closes during the request.
         self.mark(part, Fate::Unanswered);
         self.client.has_lost_answer = false;
         let mut answer = self.client.write(part).await;
@@ -165,7 +166,7 @@ impl Search {
         Ok(self.refused(part, refusal))
     }
 
-    /// Takes an `error` for a refusal of `part`, if a sample may be its cause and the database works.
+    /// Treats `error` as a rejection of `part` if a sample may have caused it and the database is working.
     async fn blame(&mut self, part: &[&Sample], error: WriteError) -> Result<Refusal, WriteError> {
         let is_suspect = self.are_suspects(part, Unknown);
         let is_blamed = error.has_status(OF_REQUEST)
@@ -192,14 +193,14 @@ impl Search {
         }
     }
 
-    /// Notes the refusal of a `part`, and returns the pieces that the database may take.
+    /// Records the rejection of `part`, and returns the pieces that the database may still accept.
     fn refused<'a>(&mut self, part: &[&'a Sample], refusal: Refusal) -> Vec<Part<'a>> {
         let fault = refusal.meaning.fault();
         self.mark(part, Fate::Refused(fault));
         self.said.insert(fault, refusal.text);
         let samples = part.iter().filter(|it| it.kind != Kind::Note);
         if refusal.written.is_some_and(|written| written.saturating_add(refusal.too_old) == samples.count()) {
-            // It dislikes only exemplars or metadata, or only the oldest samples.
+            // Only exemplars, metadata or the oldest samples were rejected.
             self.mark(&part[refusal.too_old..], Fate::Taken);
             return Vec::new();
         }
@@ -216,11 +217,11 @@ impl Search {
         }
     }
 
-    /// Cuts a part between its series, or between the samples of its only one. Returns no pieces if the search gives up.
+    /// Splits a part by series, or by sample if it contains only one series. Returns no pieces if the search gives up.
     fn halves<'a>(&mut self, part: Part<'a>, fault: SampleFault) -> Vec<Part<'a>> {
         let has_batches = part.iter().any(|it| it.batch != part[0].batch);
         if fault == OutOfOrder && self.may_repeat && has_batches && !self.are_suspects(&part, fault) {
-            // The database may have the first batches already. The later ones must not count as refused with them.
+            // The database may already have the first batches. The later batches must not be rejected along with them.
             return cut(part, REPEAT_CUTS, |it| it.batch);
         }
         let is_one_series = part.iter().all(|it| it.series == part[0].series);
@@ -238,12 +239,13 @@ impl Search {
         if is_one_series {
             return cut(part, 2, |it| (it.order(), it.id));
         }
-        // Each job cuts in another way. So a series that is taken again does not hide among refused ones for ever.
+        // Each job splits differently, so that a series that has recovered does not stay grouped with rejected ones.
         let salt = hash(part[part.len() - 1].time_ms) | 1;
         cut(part, 2, |it| it.series.wrapping_mul(salt))
     }
 
-    /// Takes the series that were refused alone before out of a part, fault by fault. So the others need one request.
+    /// Separates the series that were previously rejected in isolation, grouped by error, so that the rest need only
+    /// one request.
     fn suspects_last<'a>(&self, part: Part<'a>) -> Vec<Part<'a>> {
         let suspects = &self.client.memory.lock().suspects;
         cut(part, usize::MAX, |it| suspects.get(&it.series))
@@ -259,8 +261,8 @@ impl Search {
     }
 }
 
-/// Takes the samples apart that a refusal of this `meaning` is likely to concern. Returns the pieces that are worth
-/// another request, or `None` if the meaning tells no samples apart.
+/// Separates the samples that a rejection with this `meaning` probably refers to. Returns the pieces worth resending,
+/// or `None` if the meaning does not distinguish between the samples.
 fn cut_by_meaning<'a>(part: &[&'a Sample], meaning: Meaning) -> Option<Vec<Part<'a>>> {
     let old_until_ms = old_until_ms(part[0].time_ms, Clock::system().now_ms());
     let (mut likely, rest): (Part<'_>, Part<'_>) = match meaning.fault() {
@@ -274,7 +276,8 @@ fn cut_by_meaning<'a>(part: &[&'a Sample], meaning: Meaning) -> Option<Vec<Part<
         return None;
     }
     if is_certain {
-        // They stay refused. But Prometheus 2 calls a histogram too old even if it has a window for floats.
+        // These samples stay rejected, except for floats mixed with histograms: Prometheus 2 reports a histogram as too
+        // old even if its out-of-order window accepts floats.
         let has_histograms = likely.iter().any(|it| it.kind != Kind::Float);
         likely.retain(|it| has_histograms && it.kind == Kind::Float);
     }
@@ -287,7 +290,7 @@ fn repeats_a_series(part: &[&Sample]) -> bool {
     !part.iter().all(|it| it.kind == Kind::Note || series.insert(it.series))
 }
 
-/// Cuts a part into at most so many `pieces`, in the order of their keys. Samples with equal keys stay together.
+/// Splits a part into at most this many `pieces`, in key order. Samples with equal keys stay together.
 fn cut<K: Ord>(part: Part<'_>, pieces: usize, key: impl Fn(&Sample) -> K) -> Vec<Part<'_>> {
     let mut keys = Vec::from_iter(part.iter().map(|it| key(it)));
     keys.sort_unstable();
@@ -301,12 +304,12 @@ fn cut<K: Ord>(part: Part<'_>, pieces: usize, key: impl Fn(&Sample) -> K) -> Vec
     cut
 }
 
-/// Puts `samples` into the requests that go one after the other. That is usually one.
+/// Groups `samples` into sequential requests, usually just one.
 ///
-/// Within a request, Prometheus drops a sample without a word if a later one or one of the same time precedes it. So the
-/// samples go by time, and of two values for one time the last one counts, as in Graphite. Before 3.7 it stores a request
-/// kind by kind. So a series goes on in the next request when its kind changes. If the database `keeps_good` samples, a series
-/// also does so after its first sample.
+/// Within a request, Prometheus silently drops a sample that follows one with the same or a later timestamp. Samples
+/// are therefore sorted by timestamp, and the last value for a timestamp wins, as in Graphite. Before 3.7, Prometheus
+/// stores a request one sample kind at a time, so a series continues in the next request when its kind changes. With
+/// `keeps_good`, a series also continues in the next request after its first sample.
 pub(super) fn requests<'a>(mut samples: Part<'a>, fates: &mut [Fate], keeps_good: bool) -> Vec<Part<'a>> {
     samples.sort_by_key(|it| it.order());
     let mut requests = BTreeMap::<u32, Part<'_>>::new();
@@ -326,8 +329,8 @@ pub(super) fn requests<'a>(mut samples: Part<'a>, fates: &mut [Fate], keeps_good
     requests.into_values().collect()
 }
 
-/// Guesses up to which time samples are too old, if the one at `oldest_ms` is. Requests cannot find the exact limit. Once the
-/// database takes a later sample, the earlier ones are out of order.
+/// Estimates the timestamp up to which samples are too old, given that the sample at `oldest_ms` is. The exact limit
+/// cannot be probed: once the database accepts a later sample, the earlier ones are out of order.
 fn old_until_ms(oldest_ms: i64, now_ms: i64) -> i64 {
     let age_ms = now_ms.saturating_sub(oldest_ms).max(0);
     let until_ms = oldest_ms.saturating_add(age_ms / AGE_SHARE);

@@ -1,7 +1,7 @@
-//! Tells the success responses of a database from those of a load balancer that serves a maintenance page.
+//! Distinguishes a database's success responses from a load balancer's maintenance page.
 //!
-//! A success is a receipt only if it looks like one that has been verified. [`Client::write`](super::client::Client::write) verifies
-//! an unfamiliar one with probes that a database rejects and a maintenance page accepts.
+//! A success is a receipt only if it matches a verified response. [`Client::write`](super::client::Client::write)
+//! verifies an unfamiliar response with probes that a database rejects and a maintenance page accepts.
 
 use bytes::Bytes;
 use foldhash::HashMap;
@@ -40,7 +40,7 @@ pub(super) struct Successes(HashMap<Signature, Responder>);
 impl Signature {
     pub(super) fn of(response: &Response<Bytes>) -> Self {
         let headers = [header::CONTENT_TYPE, header::SERVER].map(|name| response.headers().get(name));
-        // Words with digits are usually counts, times or request ids.
+        // Words with digits are usually counts, timestamps or request ids.
         let words =
             response.body().split(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric() && *byte != b'-');
         let words = words.filter(|word| !word.is_empty() && !word.iter().any(u8::is_ascii_digit));
@@ -70,8 +70,8 @@ impl Successes {
         self.insert(signature, Responder::Database);
     }
 
-    /// Records that a probe got a success with this `signature`. If the database's responses may look the same, the signature is
-    /// not ruled out, but has to be verified again.
+    /// Records that a probe got a success with this `signature`. If the database's responses may look the same, the
+    /// signature is not ruled out, but must be verified again.
     pub(super) fn distrust(&mut self, signature: Signature) {
         let differs_from_database = match self.0.get(&signature) {
             Some(known) => *known == Responder::MaintenancePage,

@@ -1,4 +1,4 @@
-//! The sink before a server that answers as a test says.
+//! Tests the sink against a scripted server.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -61,12 +61,12 @@ fn answer(status: u16, headers: &str, text: &str) -> String {
     format!("HTTP/1.1 {status} X\r\n{headers}Content-Length: {}\r\n\r\n{text}", text.len())
 }
 
-/// The samples of a request, each as `name value seconds`. A native histogram is only a name. `None`: it is no
-/// request.
+/// The samples of a request, each as `name value seconds`, or just the name for a native histogram. `None` if the body
+/// is not a valid request.
 type Samples = Option<Vec<String>>;
 
-/// Reads one request of version 1 to the path for remote write, and answers others. `None` if the client has closed the connection.
-/// `posts` counts those that a database would log.
+/// Reads the next version 1 remote write request, and rejects any other request. Returns `None` if the client closed
+/// the connection. `posts` counts the requests that a database would log.
 async fn read_request(stream: &mut TcpStream, posts: &AtomicUsize) -> Option<Samples> {
     loop {
         let mut head = Vec::new();
@@ -107,7 +107,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Starts a server. It closes the connection after an empty answer.
+    /// Starts a server. An empty response makes it close the connection.
     async fn new(answer: impl FnMut(Samples) -> String + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let to = format!("prometheus+http://{}", listener.local_addr().unwrap());
@@ -117,7 +117,7 @@ impl Fixture {
         let requests = Arc::<AtomicUsize>::default();
         let counted = Arc::clone(&requests);
         let answer = Arc::new(Mutex::new(answer));
-        #[expect(clippy::disallowed_methods, reason = "the server ends with the runtime of the test")]
+        #[expect(clippy::disallowed_methods, reason = "the server stops with the test runtime")]
         tokio::spawn(async move {
             loop {
                 let (mut stream, _) = listener.accept().await.unwrap();
@@ -135,7 +135,7 @@ impl Fixture {
         Self { upstream, refused: Arc::default(), memory: LinkMemory::default(), requests }
     }
 
-    /// A server that refuses data which is no request, as databases do.
+    /// Starts a server that rejects malformed requests, like a real database.
     async fn database(mut answer_to: impl FnMut(Vec<String>) -> String + Send + 'static) -> Self {
         Self::new(move |samples| match samples {
             Some(samples) if samples == ["packetboat.probe"] => {
@@ -152,7 +152,7 @@ impl Fixture {
         PrometheusSink::open(&self.upstream, self.memory.clone(), refusals).await
     }
 
-    /// Sends these lines as one batch. Returns how the sink ended, or the reason if it put the batch off.
+    /// Sends these lines as one batch. Returns the sink's error, or the reason if the batch was deferred.
     async fn send(&self, sink: &mut PrometheusSink, lines: &str) -> Result<Option<String>, SinkEnd> {
         sink.send(lease(1, lines)).await?;
         match sink.event().await? {
@@ -167,7 +167,7 @@ impl Fixture {
     }
 }
 
-/// Refuses a request if one of its samples begins with `bad`.
+/// Rejects a request if one of its samples starts with `bad`.
 fn unless(bad: &'static str, refusal: String) -> impl FnMut(Vec<String>) -> String {
     move |samples| {
         if samples.iter().any(|sample| sample.starts_with(bad)) { refusal.clone() } else { TAKEN.to_owned() }
@@ -202,14 +202,14 @@ async fn a_server_that_closes_between_two_requests_does_no_harm() {
 }
 
 #[tokio::test]
-async fn an_error_of_the_server_ends_the_sink_and_begins_a_pause() {
+async fn a_server_error_closes_the_sink_and_starts_a_backoff() {
     let refuses = Fixture::new(|_| answer(401, "", "who are you")).await;
     let error = refuses.open().await.err().unwrap();
     assert_eq!(error.to_string(), "the database answers 401 Unauthorized: who are you");
 
     let busy = Fixture::database(|_| answer(429, "Retry-After: 1\r\n", "slowly")).await;
     let end = busy.send(&mut busy.open().await.unwrap(), "a 1 1\n").await.unwrap_err();
-    let text = "the database answers 429 Too Many Requests: slowly; it wants no request for 1s";
+    let text = "the database answers 429 Too Many Requests: slowly; retry after 1s";
     assert_eq!(end, SinkEnd::Error(text.to_owned(), FaultKind::Database(429)));
     assert!(busy.refused().is_empty());
     let began = Instant::now();
@@ -221,9 +221,9 @@ async fn an_error_of_the_server_ends_the_sink_and_begins_a_pause() {
     assert!(matches!(end, Err(SinkEnd::Closed(_))));
 }
 
-/// A balancer answers in place of its backend.
+/// A load balancer responds instead of its backend.
 #[tokio::test]
-async fn the_answer_of_a_balancer_is_no_receipt() {
+async fn a_load_balancer_response_is_not_a_receipt() {
     let everything = Fixture::new(|_| TAKEN.to_owned()).await;
     assert!(matches!(everything.open().await.err().unwrap(), WriteError::TakesAnything));
 
@@ -232,7 +232,7 @@ async fn the_answer_of_a_balancer_is_no_receipt() {
     server.send(&mut server.open().await.unwrap(), "a 1 1\n").await.unwrap_err();
 }
 
-/// The page appears on an open connection: for good, for one request, or as one of several backends.
+/// The page appears on an open connection: permanently, for one request, or from one of several backends.
 #[tokio::test]
 async fn a_maintenance_page_is_never_a_receipt() {
     let plain = "Content-Type: text/plain\r\n";
@@ -275,7 +275,7 @@ async fn a_maintenance_page_is_never_a_receipt() {
     }
 }
 
-/// Mimir names only the first error of a request.
+/// Mimir reports only the first error in a request.
 #[tokio::test]
 async fn an_exemplar_error_neither_sets_samples_aside_nor_hides_a_rejected_one() {
     let error = |text| {
@@ -304,18 +304,18 @@ async fn a_batch_costs_one_request() {
     assert_eq!(server.requests.load(Ordering::Relaxed) - before, 10);
 }
 
-/// The samples are right. The database has one of the future.
+/// The samples are valid, but the database has stored a sample with a future timestamp.
 #[tokio::test]
-async fn a_database_that_refuses_the_present_loses_nothing() {
+async fn a_database_that_rejects_current_samples_loses_nothing() {
     let refusal = answer(400, "Date: Mon, 21 Dec 2026 20:00:00 GMT\r\n", "out of bounds\n");
     let server = Fixture::new(move |_| refusal.clone()).await;
     let end = server.send(&mut server.open().await.unwrap(), "a 1 1797883190\n").await;
     assert_eq!(end, Ok(Some(SampleFault::TooOld.reason())));
 }
 
-/// A proxy that expects TLS answers so, for example.
+/// A proxy that expects TLS responds this way, for example.
 #[tokio::test]
-async fn a_server_that_refuses_everything_loses_nothing() {
+async fn a_server_that_rejects_everything_loses_nothing() {
     let server = Fixture::new(|_| answer(400, "", "The plain HTTP request was sent to HTTPS port")).await;
     for _ in 0..5 {
         let end = server.send(&mut server.open().await.unwrap(), "a 1 1\nb 1 1\n").await.unwrap_err();
@@ -325,17 +325,17 @@ async fn a_server_that_refuses_everything_loses_nothing() {
     assert!(try_out(&server.upstream).await.unwrap_err().to_string().contains("HTTPS port"));
 }
 
-/// Nobody can tell which clock is wrong.
+/// The sink cannot determine which clock is skewed.
 #[tokio::test]
 async fn a_database_with_a_late_clock_loses_nothing() {
     let server = Fixture::new(|_| answer(400, "Date: Mon, 21 Dec 2026 08:00:00 GMT\r\n", "")).await;
     let line = format!("a 1 {}\n", Clock::system().now_seconds());
     let end = server.send(&mut server.open().await.unwrap(), &line).await.unwrap_err();
-    assert!(matches!(end, SinkEnd::Error(text, _) if text.contains("behind the one of this host")));
+    assert!(matches!(end, SinkEnd::Error(text, _) if text.contains("behind this host")));
     assert!(server.refused().is_empty());
 }
 
-/// A filter, or a fault that the sink does not know.
+/// The cause is a filtering proxy or an error that the sink does not recognize.
 #[tokio::test]
 async fn a_sample_that_gets_an_error_holds_up_no_other() {
     for refusal in [answer(403, "", "blocked by rule 7"), answer(500, "", ""), answer(400, "", "what")] {
@@ -351,7 +351,7 @@ async fn a_sample_that_gets_an_error_holds_up_no_other() {
     }
 }
 
-/// Prometheus refuses an old sample before it writes, and everything else because it cannot write.
+/// Prometheus rejects an old sample before writing, and everything else because it cannot write.
 #[tokio::test]
 async fn on_a_full_disk_every_sample_waits() {
     let is_full = Arc::<AtomicUsize>::default();
@@ -374,7 +374,7 @@ async fn on_a_full_disk_every_sample_waits() {
     assert!(server.refused().is_empty());
 }
 
-/// An answer such as 503 usually concerns every sample, so the sink first waits.
+/// A response such as 503 usually applies to every sample, so the sink waits first.
 #[tokio::test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
 async fn a_sample_that_seems_to_overload_the_database_holds_up_no_other_for_long() {
@@ -400,9 +400,9 @@ async fn a_database_that_fails_for_long_gets_nothing_set_aside() {
     }
 }
 
-/// A proxy may allow less than the database.
+/// A proxy may have a lower size limit than the database.
 #[tokio::test]
-async fn a_request_that_is_too_large_goes_in_halves() {
+async fn a_request_that_is_too_large_is_split_in_half() {
     let server =
         Fixture::database(|samples| if samples.len() > 100 { answer(413, "", "") } else { TAKEN.to_owned() })
             .await;
@@ -411,21 +411,21 @@ async fn a_request_that_is_too_large_goes_in_halves() {
 }
 
 #[tokio::test]
-async fn floats_pass_native_histograms_that_the_database_does_not_take() {
+async fn floats_are_delivered_when_native_histograms_are_rejected() {
     let server = Fixture::database(unless("h", answer(500, "", "native histograms are disabled"))).await;
     let (mut sink, mut lease) = (server.open().await.unwrap(), lease(1, ""));
     lease.leave(crate::remote_write::tests::piece(&Sender::default()));
     sink.send(lease).await.unwrap();
     let Ok(Event::PutOff { lease, reason, taken_lines }) = sink.event().await else {
-        panic!("nothing is put off")
+        panic!("nothing was deferred")
     };
     assert_eq!((reason, taken_lines), (SampleFault::Histograms.reason(), 1));
     assert_eq!(lease.batch().append_lines(&mut Vec::new()).unwrap().histograms, 1);
 }
 
-/// A proxy may allow some requests a second. A database may allow some samples a second.
+/// A proxy may limit requests per second, and a database samples per second.
 #[tokio::test]
-async fn a_limit_of_requests_slows_the_link_down_and_puts_nothing_off() {
+async fn a_rate_limit_slows_the_link_down_and_defers_nothing() {
     let mut last: Option<Instant> = None;
     let server = Fixture::new(move |samples| {
         let is_early =
@@ -444,12 +444,12 @@ async fn a_limit_of_requests_slows_the_link_down_and_puts_nothing_off() {
             Err(end) => assert!(matches!(end, SinkEnd::Error(..)), "{end}"),
         }
     }
-    panic!("the server has taken nothing");
+    panic!("the server accepted nothing");
 }
 
-/// Prometheus answers 503 while it starts. After a crash of the agent, it then refuses each repeated sample by itself.
+/// Prometheus responds with 503 during startup. After an agent crash, it then rejects each duplicate individually.
 #[tokio::test]
-async fn refused_samples_end_the_gap_between_requests() {
+async fn rejected_samples_reset_the_request_backoff() {
     let server = Fixture::database(|_| answer(400, "", "out of order sample\n")).await;
     let mut sink = server.open().await.unwrap();
     server.memory.slow_down(None);
@@ -458,9 +458,9 @@ async fn refused_samples_end_the_gap_between_requests() {
     assert_eq!(futures_util::FutureExt::now_or_never(server.memory.turn()), Some(()));
 }
 
-/// Mimir stores the series that it has, and answers 429 for the new ones.
+/// Mimir stores samples of existing series, and responds with 429 for new series.
 #[tokio::test]
-async fn a_limit_of_series_holds_up_only_new_series() {
+async fn a_series_limit_blocks_only_new_series() {
     let text = "the request has been rejected because the tenant exceeded the active series limit, set to 1. 1 series were \
                 rejected from this request of a total of 9 (err-mimir-max-active-series). To adjust";
     let server = Fixture::database(unless("new", answer(429, "Retry-After: 60\r\n", text))).await;
@@ -477,7 +477,7 @@ async fn a_limit_of_series_holds_up_only_new_series() {
     assert_eq!(requests, 30, "one request for each batch, and one to see whether the limit holds");
 }
 
-/// Mimir and Cortex do so with their default settings.
+/// Mimir and Cortex reject dotted names by default.
 #[tokio::test]
 async fn a_database_without_dotted_names_gets_plain_ones() {
     let seen = Arc::<Mutex<Vec<String>>>::default();
@@ -505,7 +505,7 @@ async fn a_database_without_dotted_names_gets_plain_ones() {
     assert!(server.refused().is_empty());
 }
 
-/// Prometheus 2.46 to 2.55 report success for such series. A proxy that passes on only remote write hides the version.
+/// Prometheus 2.46 to 2.55 report success for such series. A proxy that forwards only remote write hides the version.
 #[tokio::test]
 async fn a_hidden_prometheus_that_drops_dotted_names_gets_plain_ones() {
     let seen = Arc::<Mutex<Vec<String>>>::default();
@@ -524,7 +524,7 @@ async fn a_hidden_prometheus_that_drops_dotted_names_gets_plain_ones() {
 }
 
 #[tokio::test]
-async fn an_import_path_of_victoriametrics_is_no_database() {
+async fn a_victoriametrics_import_path_is_rejected() {
     let mut server = Fixture::database(|_| TAKEN.to_owned()).await;
     server.upstream.url.path = "/api/v1/import/prometheus".to_owned();
     assert!(matches!(server.open().await, Err(WriteError::ImportPath)));

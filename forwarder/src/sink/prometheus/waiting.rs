@@ -1,4 +1,4 @@
-//! The batches that the sink has taken, and the order in which they may go. Pure.
+//! Queues the sink's batches and schedules them so that each series stays in order. Does no I/O.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, Hash};
@@ -12,15 +12,15 @@ use crate::batch::{Batch, DecodeError, Lease};
 use crate::remote_write::{self, Entry, Kind, Sender};
 use crate::sink::Event;
 
-/// Beyond so many series, those of batches that have ended are forgotten.
+/// Above this many tracked series, the series of finished batches are evicted.
 const SERIES_MAX: usize = 1 << 18;
 
-/// A batch as the entries of a request.
+/// A batch decoded into request entries.
 pub(super) struct Load {
     pub(super) lease: Lease,
-    /// The lines of one site count as those of one sender.
+    /// All lines from one site are treated as coming from one sender.
     pub(super) sender: Sender,
-    /// One for each entry, which is one for each line.
+    /// One sample per entry, and one entry per line.
     pub(super) samples: Vec<Sample>,
     /// Whether an earlier session may have sent it.
     pub(super) may_repeat: bool,
@@ -32,19 +32,19 @@ pub(super) struct Load {
 /// An entry of a load.
 #[derive(Debug, Clone)]
 pub(super) struct Sample {
-    /// Its number in its job.
+    /// The sample's index in its job.
     pub(super) id: usize,
     /// The hash of its tenant and its labels.
     pub(super) series: u64,
     pub(super) kind: Kind,
     pub(super) time_ms: i64,
-    /// The number of its load, and that of its part in the batch.
+    /// The load number, and the part index within the batch.
     pub(super) batch: (u64, usize),
     pub(super) entry: Bytes,
 }
 
 impl Sample {
-    /// Its place in a request: by time, with notes at the end.
+    /// The sort key within a request: by timestamp, with exemplar and metadata entries last.
     pub(super) fn order(&self) -> (bool, i64) {
         (self.kind == Kind::Note, self.time_ms)
     }
@@ -91,14 +91,14 @@ fn decode(
     Ok((sender, remote_write::entries(&entries)?.into_iter().map(sample).collect()))
 }
 
-/// The loads that wait, and the numbers of those that are under way.
+/// The queued loads, and the numbers of the loads in flight.
 #[derive(Default)]
 pub(super) struct Waiting {
     loads: VecDeque<Load>,
-    /// All loads that have not ended, and their weight.
+    /// All unfinished loads and their total weight.
     open: HashSet<u64>,
     weight: usize,
-    /// The last load with each series.
+    /// The most recent load for each series.
     last: HashMap<u64, u64>,
     next_number: u64,
 }
@@ -112,7 +112,7 @@ impl Waiting {
         self.weight
     }
 
-    /// Decodes a lease, and puts it behind the others. Returns the refusal of one that does not decode.
+    /// Decodes and queues a lease. Returns a rejection event if it cannot be decoded.
     pub(super) fn push(
         &mut self,
         mut lease: Lease,
@@ -137,8 +137,8 @@ impl Waiting {
         None
     }
 
-    /// Takes out the oldest load that may go, and later ones of its sender up to the weight `bytes_max`. None of them shares a
-    /// series with an earlier load that is under way or still waits.
+    /// Dequeues the oldest unblocked load, plus later loads from the same sender up to a weight of `bytes_max`. None of
+    /// them shares a series with an earlier load that is in flight or still queued.
     pub(super) fn next_job(&mut self, bytes_max: usize) -> Vec<Load> {
         let mut job = Vec::<Load>::new();
         let mut numbers = HashSet::default();
@@ -158,7 +158,7 @@ impl Waiting {
         job
     }
 
-    /// Notes that all samples of `load` have their answers.
+    /// Records that every sample in `load` has been accepted or rejected.
     pub(super) fn ended(&mut self, load: &Load) {
         self.open.remove(&load.number);
         self.weight -= load.lease.batch().weight();

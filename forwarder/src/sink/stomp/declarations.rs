@@ -1,12 +1,12 @@
 //! Makes RabbitMQ declare the queue before each SEND of a session.
 //!
-//! RabbitMQ before 4.4 confirms a message for a queue that does not exist, and drops it. Its STOMP plugin declares
-//! each name only once in a session. But the broker removes CR and LF from a name when it declares the queue. So the
-//! name with other line ends behind it is new to the plugin, and the same queue to the broker. A SEND to that name
-//! declares the queue, and an aborted transaction keeps its message from being published.
+//! Before 4.4, RabbitMQ confirms and then drops a message for a queue that does not exist. Its STOMP plugin declares
+//! each name only once per session, but the broker strips CR and LF from the name when it declares the queue. A unique
+//! suffix of line endings therefore makes the name new to the plugin while it still refers to the same queue. A SEND to
+//! that name declares the queue, and aborting its transaction prevents the message from being published.
 //!
-//! The broker handles the frames of a session in order. So the queue is there for the next SEND, or the session ends
-//! with an ERROR. This takes no round trip.
+//! The broker processes a session's frames in order, so either the queue exists for the next SEND or the session closes
+//! with an ERROR. No extra round trip is needed.
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
@@ -14,19 +14,20 @@ use tokio_util::sync::CancellationToken;
 use super::queue::put_declaration;
 use crate::stomp::{Connected, Connection, Version};
 
-/// The plugin keeps each name until the session ends, and logs them all if it crashes. So a new session follows after
-/// this many.
+/// The session is replaced after this many names, because the plugin retains them until the session closes and logs
+/// them all if it crashes.
 const NAMES_MAX: u64 = 2000;
 
 /// The declarations of one session.
 pub(super) struct Declarations {
     count: u64,
-    /// Is cancelled after [`NAMES_MAX`] declarations.
+    /// Cancelled after [`NAMES_MAX`] declarations.
     pub(super) used_up: CancellationToken,
 }
 
 impl Declarations {
-    /// Returns `None` unless the upstream is known to remove line ends. Any other broker might make a queue for each name.
+    /// Returns `None` unless the upstream is known to strip line endings. Other brokers might create one queue per
+    /// name.
     pub(super) fn of(connected: &Connected, destination: &str) -> Option<Self> {
         let version = connected.rabbitmq_version()?;
         let is_queue = destination.starts_with("/queue/") || !destination.contains('/');
@@ -34,7 +35,7 @@ impl Declarations {
         applies.then(|| Self { count: 0, used_up: CancellationToken::new() })
     }
 
-    /// Queues the frames that declare the queue once more. `headers` are those of the link's SENDs.
+    /// Queues the frames that redeclare the queue. `headers` are the link's SEND headers.
     pub(super) fn put<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         connection: &mut Connection<S>,

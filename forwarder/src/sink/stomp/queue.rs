@@ -1,8 +1,8 @@
-//! Makes sure that RabbitMQ has the queue that a link sends to.
+//! Ensures that a link's destination queue exists in RabbitMQ.
 //!
-//! RabbitMQ confirms a message for a queue that does not exist, and drops it. It makes the queue of `/queue/NAME` at the
-//! first SEND of a session and never again in that session. It never makes the queue of `/amq/queue/NAME`. So
-//! [`declare`] and [`find`] use up a session of their own.
+//! RabbitMQ confirms and then drops a message for a queue that does not exist. It creates the queue for `/queue/NAME`
+//! only on the first SEND of a session, and never creates one for `/amq/queue/NAME`. [`declare`] and [`find`] therefore
+//! each consume a dedicated session.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use super::CLOSE_TIMEOUT;
 use crate::fault::{BrokerFault, Fault as _, FaultKind};
 use crate::stomp::{Connection, StompEnd, refusal};
 
-/// How long to wait for the ERROR about a queue. RabbitMQ does not answer if the queue is right.
+/// How long to wait for an ERROR after a declaration. RabbitMQ does not respond on success.
 const REFUSED_WITHIN: Duration = Duration::from_secs(1);
-/// How long to wait for the answer about a queue of `/amq/queue/`.
+/// The timeout for looking up an `/amq/queue/` destination.
 const FOUND_WITHIN: Duration = Duration::from_secs(10);
 
-/// Makes the queue if it does not exist. Sends no message. `headers` are those of the link's SENDs.
-/// [`StompEnd::Error`] means that the broker refuses SENDs with these headers.
+/// Creates the queue if it does not exist, without publishing a message. `headers` are the link's SEND headers.
+/// [`StompEnd::Error`] means that the broker rejects SENDs with these headers.
 pub async fn declare<S: AsyncRead + AsyncWrite + Unpin>(
     mut connection: Connection<S>,
     destination: &str,
@@ -32,7 +32,7 @@ pub async fn declare<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
-/// Queues a SEND in a transaction that is aborted. RabbitMQ makes the queue when it reads the SEND.
+/// Queues a SEND in an aborted transaction. RabbitMQ creates the queue when it reads the SEND.
 pub(super) fn put_declaration<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut Connection<S>,
     destination: &str,
@@ -42,24 +42,24 @@ pub(super) fn put_declaration<S: AsyncRead + AsyncWrite + Unpin>(
     connection.send_aborted(destination, [("persistent", "true")].into_iter().chain(headers));
 }
 
-/// The answer about a queue of `/amq/queue/`.
+/// The result of looking up an `/amq/queue/` destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Found {
     /// The queue exists.
     Yes,
     /// The queue does not exist, so RabbitMQ drops what is sent to it.
     No,
-    /// The user may not read from the queue, and learns nothing about it.
+    /// The user lacks read permission, so it is unknown whether the queue exists.
     Forbidden,
 }
 
-/// Finds out whether the queue exists. Takes no message from it.
+/// Checks whether the queue exists, without consuming a message.
 pub async fn find<S: AsyncRead + AsyncWrite + Unpin>(
     mut connection: Connection<S>,
     destination: &str,
 ) -> Result<Found, StompEnd> {
-    // Only streams know this option, and keep the messages that they deliver. RabbitMQ refuses it for every other
-    // queue, but first it looks whether the queue exists.
+    // Only streams support this option, and they retain delivered messages. RabbitMQ rejects it for other queue types,
+    // but checks first that the queue exists.
     let headers = [("x-stream-offset", "next"), ("prefetch-count", "1"), ("receipt", "found")];
     connection.subscribe(destination, "found", headers.into_iter());
     match timeout(FOUND_WITHIN, connection.next()).await {
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
     use crate::stomp::peer::{CONNECTED, session};
 
-    /// Both answers are those of RabbitMQ 3.10 and 4.0.
+    /// Both responses match RabbitMQ 3.10 and 4.0.
     #[tokio::test]
     async fn a_queue_is_declared_by_a_send_that_is_never_committed() {
         let refusal =
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_answer_to_a_subscription_tells_whether_a_queue_exists() {
+    async fn the_subscribe_response_shows_whether_a_queue_exists() {
         for (answer, expected) in [
             ("ERROR\nmessage:not_found\n\nNOT_FOUND - no queue 'a' in vhost '/'\0", Found::No),
             (

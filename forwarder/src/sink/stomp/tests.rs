@@ -92,7 +92,7 @@ async fn next_frame(sink: &mut Tested, peer: &mut Peer) -> Sent {
 }
 
 #[tokio::test]
-async fn batches_that_are_ready_share_a_send_as_far_as_their_numbers_follow() {
+async fn ready_batches_with_consecutive_sequence_numbers_share_a_send() {
     let (mut sink, mut peer, released) = sink().await;
     for key in [1, 2, 3, 5] {
         sink.send(lease(key, &released)).await.unwrap();
@@ -108,7 +108,7 @@ async fn batches_that_are_ready_share_a_send_as_far_as_their_numbers_follow() {
     assert_eq!(*released.0.lock(), [5]);
 }
 
-/// An agent would take a batch that the rights of the node do not allow, if one beside it is allowed.
+/// An agent would accept a batch that the node's permissions forbid if it shared a SEND with a permitted batch.
 #[tokio::test]
 async fn an_agent_gets_each_lease_alone() {
     let (connection, mut peer) = session(CONNECTED).await;
@@ -120,7 +120,7 @@ async fn an_agent_gets_each_lease_alone() {
 }
 
 #[tokio::test]
-async fn a_batch_that_cannot_be_read_does_not_take_its_neighbours_aside() {
+async fn an_unreadable_batch_does_not_set_adjacent_batches_aside() {
     let (mut sink, mut peer, released) = sink().await;
     for key in 1..=3 {
         let mut batch = lease(key, &released).batch().clone();
@@ -134,9 +134,9 @@ async fn a_batch_that_cannot_be_read_does_not_take_its_neighbours_aside() {
     }
 }
 
-/// Artemis drops metrics that are not ANYCAST while nobody subscribes.
+/// Without ANYCAST, Artemis drops metrics while there is no subscriber.
 #[tokio::test]
-async fn a_broker_is_asked_for_a_queue_unless_the_topology_says_otherwise() {
+async fn a_broker_gets_anycast_unless_the_topology_overrides_it() {
     let configured = vec![("destination-type".to_owned(), "MULTICAST".to_owned())];
     for (is_agent, send_headers, expected) in [
         (false, Vec::new(), Some("ANYCAST")),
@@ -288,7 +288,7 @@ async fn a_peer_that_stops_reading_counts_as_silent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_without_heart_beats_counts_as_silent() {
+async fn a_peer_without_heartbeats_counts_as_silent() {
     let (connection, peer) = session("CONNECTED\nversion:1.2\nheart-beat:1000,1000\n\n\0").await;
     let mut sink = StompSink::new(connection, settings());
     assert_eq!(sink.event().await.unwrap_err(), SinkEnd::Silent(Duration::from_secs(30)));
@@ -315,7 +315,7 @@ async fn receipts_before_the_end_are_confirmed_first() {
 }
 
 #[tokio::test]
-async fn only_a_batch_that_cannot_be_read_is_refused() {
+async fn only_an_unreadable_batch_is_rejected() {
     let (mut sink, mut peer, released) = sink().await;
     let mut broken = lease(3, &released).batch().clone();
     broken.encoding = Encoding::Zstd;
@@ -328,10 +328,9 @@ async fn only_a_batch_that_cannot_be_read_is_refused() {
     assert_eq!(confirmed(&mut sink).await, 4);
 }
 
-/// RabbitMQ 4.4 does not answer a SEND that its queue rejects. Receipts for
-/// other SENDs keep the session alive.
+/// RabbitMQ 4.4 does not respond to a SEND that its queue rejects. Receipts for other SENDs keep the session alive.
 #[tokio::test(start_paused = true)]
-async fn an_unanswered_send_is_repeated_once_a_much_later_one_is_answered() {
+async fn an_unconfirmed_send_is_repeated_once_a_much_later_one_is_confirmed() {
     let (mut sink, mut peer, released) = sink().await;
     let unanswered = sent(&mut sink, &mut peer, 0..1, &released).await;
     for key in 1..3 {
@@ -350,9 +349,9 @@ async fn an_unanswered_send_is_repeated_once_a_much_later_one_is_answered() {
     assert_eq!(confirmed(&mut sink).await, 0, "only the receipt of the second SEND confirms");
 }
 
-/// An agent refuses a batch in its RECEIPT, and the session goes on.
+/// An agent rejects a batch in its RECEIPT, and the session continues.
 #[tokio::test]
-async fn a_receipt_that_refuses_a_batch_confirms_nothing() {
+async fn a_receipt_that_rejects_a_batch_confirms_nothing() {
     let (mut sink, mut peer, released) = sink().await;
     let frames = sent(&mut sink, &mut peer, 0..2, &released).await;
     let refused = frames[0].header("receipt").unwrap();

@@ -1,4 +1,5 @@
-//! The window of a STOMP link. It keeps the way busy, and lets few batches queue in front of newer ones. Pure.
+//! Delay-based flow control for a STOMP link. It keeps the path saturated while limiting queueing delay for newer
+//! batches. Does no I/O.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +9,12 @@ use parking_lot::Mutex;
 use crate::batch::Lane;
 use crate::window::{Answer, FIRST_BYTES, Window};
 
-/// The round trip is a mean over about so many receipts.
+/// The round-trip time is an exponential moving average over about this many receipts.
 const MEAN_OF: u32 = 4;
-/// Quicker receipts of a wider window lower the round trip more slowly. One fsync of a disk may be much quicker than the others.
+/// With a large window, fast receipts lower the estimate more slowly, because a single fsync may be much faster than
+/// the rest.
 const SLOW_MEAN_OF: u32 = 1024;
-/// A longer round trip is that of a narrow path, which one batch keeps busy.
+/// A longer round-trip time indicates a low-bandwidth path, which one batch saturates.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
 /// The window of one lane. Clones share it, so it outlives a session.
@@ -22,21 +24,21 @@ pub struct LaneWindow(Arc<Mutex<Measured>>);
 #[derive(Debug)]
 struct Measured {
     window: Window,
-    /// How long a receipt takes if its batch waits behind none of ours.
+    /// The receipt latency of a batch that is not queued behind our other batches.
     round_trip: Option<Duration>,
-    /// Receipts may take this much longer.
+    /// The queueing delay allowed on top of the round-trip time.
     queued_max: Duration,
 }
 
 impl LaneWindow {
-    /// The window for the batches of `lane`. A link in strict order takes that of the fresh lane.
+    /// Creates the window for `lane`. A link with strict ordering uses the fresh lane's window.
     pub fn new(lane: Lane) -> Self {
-        // The backlog gives way first.
+        // The backlog yields first under congestion.
         let queued_max = Duration::from_millis(if lane == Lane::Fresh { 800 } else { 200 });
         Self(Arc::new(Mutex::new(Measured { window: Window::default(), round_trip: None, queued_max })))
     }
 
-    /// It always holds a full batch, because a message cannot be cut.
+    /// The window size. It always fits a full batch, because a message cannot be split.
     pub(super) fn bytes(&self) -> usize {
         self.0.lock().window.bytes().max(FIRST_BYTES)
     }
@@ -48,7 +50,8 @@ impl LaneWindow {
         let round_trip = if answer.in_flight <= 2 * FIRST_BYTES {
             (before * (MEAN_OF - 1) + took) / MEAN_OF
         } else {
-            // Slow receipts of a wide window tell of our own queue. Taken for a longer way, they would let it grow for ever.
+            // With a large window, slow receipts reflect our own queueing. Counting that as path latency would let the
+            // window grow without bound.
             before - before.saturating_sub(took) / SLOW_MEAN_OF
         };
         measured.round_trip = Some(round_trip);
@@ -56,7 +59,7 @@ impl LaneWindow {
         measured.window.answered(answer, allowed);
     }
 
-    /// Starts small again, because the next hop has fallen silent.
+    /// Resets the window to its initial size after the next hop has timed out.
     pub(super) fn restart(&self) {
         self.0.lock().window = Window::default();
     }
@@ -70,8 +73,8 @@ mod tests {
 
     const BATCH: usize = 60_000;
 
-    /// Sends batches of `bytes` over a way that carries one in `each`, after `trip`. Returns how many arrive in a minute, and
-    /// how long the last one took.
+    /// Sends batches of `bytes` over a path with transmission time `each` and latency `trip`. Returns the number
+    /// delivered in a minute and the latency of the last batch.
     fn carry(bytes: usize, each: Duration, trip: Duration) -> (u32, Duration) {
         let window = LaneWindow::new(Lane::Backlog);
         let (mut now, mut free_at, mut arrived) = (Duration::ZERO, Duration::ZERO, 0);
@@ -91,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn any_way_is_kept_busy_without_a_long_queue() {
+    fn any_path_is_saturated_without_a_long_queue() {
         for (bytes, each_us, trip_ms) in
             [(BATCH, 50_000, 100), (BATCH, 1000, 90), (600, 100, 300), (600, 5000, 1)]
         {
@@ -104,7 +107,7 @@ mod tests {
 
     /// One fsync covers all batches that arrived before it. One in ten is quick.
     #[test]
-    fn a_disk_with_uneven_fsyncs_is_not_taken_for_a_queue() {
+    fn uneven_fsync_latency_is_not_mistaken_for_queueing() {
         let (window, mut arrived) = (LaneWindow::new(Lane::Backlog), 0);
         for fsync in 0..600 {
             let took = Duration::from_millis(if fsync % 10 == 0 { 5 } else { 400 });

@@ -1,15 +1,16 @@
-//! Requests that fail by chance put no sample off. Later samples would overtake it, and Prometheus would refuse it for good.
+//! Transient request failures must not defer a sample. Later samples would overtake it, and Prometheus would then
+//! reject it permanently.
 
 use std::ops::Range;
 
 use super::*;
 
-/// A broken connection, an error of a balancer, and an error of the database.
+/// A broken connection, a load balancer error, and a database error.
 fn failures() -> [String; 3] {
     [String::new(), answer(502, "", ""), answer(500, "", "")]
 }
 
-/// A database before which a request with samples gets `failure` if `fails` says so for its number.
+/// A database that responds with `failure` to each write request whose number matches `fails`.
 async fn flaky(failure: String, fails: impl Fn(usize) -> bool + Send + 'static) -> Fixture {
     let mut numbers = 0..;
     let mut database = unless("late", answer(400, "", "out of order sample\n"));
@@ -21,7 +22,7 @@ async fn flaky(failure: String, fails: impl Fn(usize) -> bool + Send + 'static) 
     .await
 }
 
-/// A database behind a balancer that takes its backends in turn. Those in `broken` answer each request with `status`.
+/// A database behind a round-robin load balancer. The backends in `broken` always respond with `status`.
 async fn balanced(backends: usize, broken: Range<usize>, status: u16) -> Fixture {
     let mut turns = (0..backends).cycle();
     Fixture::new(move |samples| match samples {
@@ -32,13 +33,13 @@ async fn balanced(backends: usize, broken: Range<usize>, status: u16) -> Fixture
     .await
 }
 
-/// Sends each batch until it has an answer, over as many sessions as that takes. Returns the lines that were put off.
+/// Retries each batch until it has a result, reconnecting as needed. Returns the deferred lines.
 async fn put_off(server: &Fixture, batches: &[String]) -> Vec<String> {
     let (mut sink, mut put_off) = (None, Vec::new());
     for batch in batches {
         let mut sessions = 0..100;
         put_off.extend(loop {
-            assert!(sessions.next().is_some(), "no answer for {batch}");
+            assert!(sessions.next().is_some(), "no result for {batch}");
             match &mut sink {
                 None => sink = server.open().await.ok(),
                 Some(open) => match set_aside(open, std::slice::from_ref(batch)).await {
@@ -51,9 +52,9 @@ async fn put_off(server: &Fixture, batches: &[String]) -> Vec<String> {
     put_off
 }
 
-/// An agent that was killed sends samples again, and Prometheus refuses them. Then their series go alone.
+/// A killed agent resends samples, which Prometheus rejects. Their series are then sent separately.
 #[tokio::test]
-async fn no_short_outage_puts_a_sample_off() {
+async fn a_short_outage_defers_no_samples() {
     let batches = ["late 1 1\na 1 1\n", "late 1 2\na 1 2\n", "a 1 3\n", "a 1 4\nb 1 4\n"].map(str::to_owned);
     for failure in failures() {
         for outage in (0..10).flat_map(|begin| (1..6).map(move |length| begin..begin + length)) {
@@ -75,7 +76,7 @@ fn with_backlog() -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_broken_backend_stops_no_link_and_puts_no_sample_off() {
+async fn a_broken_backend_neither_stops_the_link_nor_defers_samples() {
     for status in [404, 500, 502] {
         for (backends, broken) in (2..6).flat_map(|count| (0..count).map(move |it| (count, it))) {
             let server = balanced(backends, broken..broken + 1, status).await;
@@ -89,14 +90,14 @@ async fn a_broken_backend_stops_no_link_and_puts_no_sample_off() {
 }
 
 #[tokio::test]
-async fn failures_at_even_distances_put_no_sample_off() {
+async fn periodic_failures_defer_no_samples() {
     for (distance, first) in (2..6).flat_map(|distance| (0..distance).map(move |it| (distance, it))) {
         let server = flaky(answer(403, "", ""), move |number| number % distance == first).await;
         assert_eq!(put_off(&server, &with_backlog()).await, [""; 0], "{first} of {distance}");
     }
 }
 
-/// A Prometheus that drops dotted names also takes the first probe, and answers the second one with 500.
+/// A Prometheus server that drops dotted names also accepts the first probe and responds to the second with 500.
 #[tokio::test]
 async fn broken_backends_change_no_name() {
     for backends in 2..6 {
@@ -110,7 +111,7 @@ async fn broken_backends_change_no_name() {
     }
 }
 
-/// Prometheus may take the request now, and would forget it at its next start.
+/// Prometheus might accept the retry, but would lose it on restart.
 #[tokio::test]
 async fn a_request_that_met_a_full_disk_is_not_repeated_at_once() {
     let server = flaky(answer(500, "", "write to WAL: no space left on device"), |number| number == 0).await;
@@ -122,7 +123,7 @@ async fn lines_put_off(sink: &mut PrometheusSink, batch: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn blocked_series_take_no_other_with_them() {
+async fn blocked_series_do_not_affect_others() {
     for blocked in [2, 10, 100] {
         let mut fails_once = true;
         let mut database = unless("bad", answer(403, "", "blocked"));
@@ -139,7 +140,7 @@ async fn blocked_series_take_no_other_with_them() {
 }
 
 #[tokio::test]
-async fn a_search_that_is_interrupted_puts_only_blocked_series_off() {
+async fn an_interrupted_search_defers_only_blocked_series() {
     let (mut database, mut is_full_once) = (unless("bad", answer(403, "", "blocked")), true);
     let server = Fixture::database(move |samples| {
         let is_full = samples.len() < 20 && std::mem::take(&mut is_full_once);
@@ -163,7 +164,8 @@ async fn a_blocked_series_is_searched_once() {
     assert_eq!(requests, 4, "the good sample, and three attempts for the bad one");
 }
 
-/// Mimir takes an empty request while its ingesters fail. It gets the first sample of each series in a request of its own.
+/// Mimir accepts an empty request while its ingesters are failing. It gets the first sample of each series in a
+/// separate request.
 #[tokio::test]
 async fn no_outage_of_the_storage_lets_later_samples_overtake_the_first() {
     let batch: String = (1..4).map(|second| format!("a 1 {second}\nb 1 {second}\n")).collect();
@@ -185,7 +187,7 @@ async fn no_outage_of_the_storage_lets_later_samples_overtake_the_first() {
             assert_eq!(
                 own,
                 [1, 2, 3].map(|second| format!("{name} 1 {second}")),
-                "{outage:?} puts off {left:?}"
+                "{outage:?} defers {left:?}"
             );
         }
     }

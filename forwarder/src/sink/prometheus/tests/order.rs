@@ -1,29 +1,29 @@
-//! The sink before a database that takes the samples of a series only in their order.
+//! Tests the sink against a database that rejects out-of-order samples.
 
 use std::collections::BTreeMap;
 
 use super::*;
 
-/// All samples that it has, by name and second.
+/// All stored samples, by name and timestamp in seconds.
 type Stored = Arc<Mutex<BTreeMap<String, BTreeMap<i64, String>>>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Manner {
-    /// It takes a whole request or nothing.
+    /// Accepts a whole request or nothing.
     Prometheus,
-    /// It keeps the good samples.
+    /// Stores the valid samples of a rejected request.
     Mimir,
 }
 
 struct Database {
     fixture: Fixture,
     stored: Stored,
-    /// The answer to the next request with samples is lost.
+    /// The number of upcoming write requests whose responses are lost.
     loses_answer: Arc<AtomicUsize>,
 }
 
 impl Database {
-    /// It takes nothing before the second `oldest`.
+    /// Starts a database that rejects timestamps before `oldest`, in seconds.
     async fn new(manner: Manner, oldest: i64) -> Self {
         let (stored, loses_answer) = (Stored::default(), Arc::<AtomicUsize>::default());
         let (series, loses) = (Arc::clone(&stored), Arc::clone(&loses_answer));
@@ -51,7 +51,7 @@ impl Database {
                 let own = series.entry(name).or_default();
                 assert!(
                     own.last_key_value().is_none_or(|(last, _)| *last <= second),
-                    "Prometheus drops it without a word"
+                    "Prometheus silently drops it"
                 );
                 own.insert(second, value);
             }
@@ -73,7 +73,7 @@ impl Database {
         self.stored.lock().values().map(BTreeMap::len).sum()
     }
 
-    /// Sends `batches` at once, in a new session. Returns the lines that are set aside, and the requests that this took.
+    /// Sends `batches` together in a new session. Returns the set-aside lines and the number of requests used.
     async fn send(&self, batches: &[String]) -> (Vec<String>, usize) {
         let mut sink = self.fixture.open().await.unwrap();
         let before = self.fixture.requests.load(Ordering::Relaxed);
@@ -106,7 +106,7 @@ async fn samples_out_of_order_cost_requests_by_the_batch_and_not_by_the_sample()
 }
 
 #[tokio::test]
-async fn a_series_that_is_always_late_takes_no_other_with_it() {
+async fn a_series_that_is_always_late_does_not_affect_others() {
     for manner in [Manner::Prometheus, Manner::Mimir] {
         let database = Database::new(manner, 0).await;
         database.send(&["m7 1 1000\n".to_owned()]).await;
@@ -119,7 +119,7 @@ async fn a_series_that_is_always_late_takes_no_other_with_it() {
 }
 
 #[tokio::test]
-async fn the_present_passes_a_backlog_that_is_too_old() {
+async fn current_samples_are_delivered_despite_a_backlog_that_is_too_old() {
     let now = Clock::system().now_seconds();
     let database = Database::new(Manner::Prometheus, now - 3600).await;
     let (left, requests) =
@@ -128,7 +128,7 @@ async fn the_present_passes_a_backlog_that_is_too_old() {
     assert_eq!(database.samples() + left.len(), 180 * 20);
 }
 
-/// Each refusal cuts off a few samples, so there are many in a row.
+/// Each rejection removes only a few samples, so there are many consecutive rejections.
 #[tokio::test]
 async fn a_long_search_needs_no_deep_stack() {
     let now = Clock::system().now_seconds();
@@ -138,9 +138,9 @@ async fn a_long_search_needs_no_deep_stack() {
     assert_eq!(left.len(), 300, "after {requests} requests");
 }
 
-/// The database would refuse the repeated samples as out of order.
+/// The database would reject the resent samples as out of order.
 #[tokio::test]
-async fn a_request_whose_answer_is_lost_is_not_refused_afterwards() {
+async fn a_request_whose_response_is_lost_is_not_rejected_afterwards() {
     for (manner, lost) in [Manner::Prometheus, Manner::Mimir].into_iter().flat_map(|it| [(it, 1), (it, 4)]) {
         let database = Database::new(manner, 0).await;
         let batches = Vec::from_iter((1..=8).map(|second| scrape(30, second)));
@@ -157,7 +157,7 @@ async fn a_request_whose_answer_is_lost_is_not_refused_afterwards() {
 
 /// An agent that was killed does not know which batches the database has.
 #[tokio::test]
-async fn new_batches_are_not_refused_with_repeated_ones() {
+async fn new_batches_are_not_rejected_with_duplicates() {
     let database = Database::new(Manner::Prometheus, 0).await;
     let batches = Vec::from_iter((1..=40).map(|second| scrape(50, second)));
     database.send(&batches[..17]).await;
@@ -213,7 +213,7 @@ fn only_batches_of_one_sender_share_a_request_and_each_waits_only_for_its_series
     assert_eq!(keys(&waiting.next_job(usize::MAX)), [3]);
 }
 
-/// A late sample looks as a repeated one does.
+/// A late sample is indistinguishable from a duplicate.
 #[tokio::test]
 async fn a_late_sample_vouches_for_no_other_series() {
     let database = Database::new(Manner::Prometheus, 0).await;
@@ -226,7 +226,7 @@ async fn a_late_sample_vouches_for_no_other_series() {
 }
 
 #[tokio::test]
-async fn a_sender_whose_samples_are_all_refused_gets_one_search() {
+async fn a_sender_whose_samples_are_all_rejected_gets_one_search() {
     let database = Database::new(Manner::Prometheus, 0).await;
     database.send(&[scrape(1900, 100)]).await;
     let mut requests = 0;
@@ -237,7 +237,7 @@ async fn a_sender_whose_samples_are_all_refused_gets_one_search() {
 }
 
 #[test]
-fn a_series_that_changes_its_kind_goes_on_in_the_next_request() {
+fn a_series_that_changes_its_kind_continues_in_the_next_request() {
     use crate::remote_write::Kind::{Float, FloatHistogram, Histogram};
     let kinds = [(1, Histogram), (2, Float), (1, Histogram), (1, Float), (2, Float), (1, FloatHistogram)];
     let sample = |(id, (series, kind))| waiting::Sample {
@@ -255,7 +255,7 @@ fn a_series_that_changes_its_kind_goes_on_in_the_next_request() {
 }
 
 #[tokio::test]
-async fn a_tenant_that_is_refused_holds_up_no_other_for_long() {
+async fn a_rejected_tenant_does_not_block_others_for_long() {
     let refuses = Arc::<AtomicUsize>::default();
     let status = Arc::clone(&refuses);
     let server = Fixture::database(move |_| {
@@ -273,7 +273,10 @@ async fn a_tenant_that_is_refused_holds_up_no_other_for_long() {
         server.memory.lock().failing.values_mut().for_each(|since| *since -= Duration::from_secs(30));
         event
     };
-    assert!(send("bad").await.is_err() && send("bad").await.is_err(), "the database may refuse everybody");
+    assert!(
+        send("bad").await.is_err() && send("bad").await.is_err(),
+        "the database may be rejecting every tenant"
+    );
     assert!(matches!(send("good").await, Ok(Event::Confirmed(..))));
     assert!(
         matches!(send("bad").await, Ok(Event::PutOff { reason, .. }) if reason == SampleFault::Tenant.reason())

@@ -1,11 +1,11 @@
-//! A server for STOMP 1.0, 1.1 and 1.2. Its clients are producers, subscribers and other nodes.
+//! STOMP 1.0, 1.1 and 1.2 server for producers, subscribers and other nodes.
 //!
-//! A frame takes this way: `server` accepts the connection, `session_reader` reads from it, and `decode`
-//! finds the frames. `session` decides what each frame means, with `negotiate`, `transaction`, `node_batch`
-//! and `refusal`. The lines go to the intake. `session_writer` writes each RECEIPT once its lines are on
-//! disk. A RECEIPT confirms its own frame only. Reading goes on while earlier frames wait for their commit.
+//! `server` accepts the connection, `session_reader` reads from it, and `decode` parses the frames. `session`
+//! interprets each frame, using `negotiate`, `transaction`, `node_batch` and `refusal`, and the lines go to the intake.
+//! `session_writer` writes each RECEIPT once its lines are on disk. A RECEIPT confirms only its own frame. Frames are
+//! pipelined: reading continues while earlier frames are waiting for their commit.
 //!
-//! `decode`, `encode` and `session` know neither sockets nor clocks.
+//! `decode`, `encode` and `session` do no I/O and never read the clock.
 
 mod decode;
 mod dispatcher;
@@ -47,13 +47,13 @@ pub struct Settings {
     pub mesh: String,
     /// The name of this node.
     pub node: String,
-    /// The destinations that take metrics, such as `/queue/graphite`, in the order of the topology's queues.
+    /// The destinations that accept metrics, such as `/queue/graphite`, in the order of the topology's queues.
     pub destinations: Vec<String>,
     /// Whether clients may subscribe to the destinations.
     pub serves: bool,
-    /// Whether the agent is being drained. Only subscribers are welcome then.
+    /// Whether the agent is being drained, in which case it only serves subscribers.
     pub is_draining: bool,
-    /// Whether some queue waits for subscribers that are no nodes of the mesh.
+    /// Whether any queue depends on subscribers from outside the mesh.
     pub needs_subscribers: bool,
     /// The nodes with a declared link to this one.
     pub peers: Peers,
@@ -61,49 +61,50 @@ pub struct Settings {
     pub next_hops: Vec<String>,
     /// The nodes that send metrics to this one.
     pub neighbours: Neighbours,
-    /// Other meshes whose metrics have come here.
+    /// Other meshes from which this node has received metrics.
     pub other_meshes: Arc<OtherMeshes>,
-    /// How often the server can send a heart-beat. `ZERO`: never.
+    /// The interval at which the server can send heartbeats. `ZERO` disables them.
     pub beats_offered: Duration,
-    /// How often the server wants a heart-beat from the client. `ZERO`: never.
+    /// The heartbeat interval that the server requests from clients. `ZERO` requests no heartbeats.
     pub beats_wished: Duration,
     /// Limits on the memory and time that clients may use.
     pub limits: SessionLimits,
 }
 
-/// How much of the agent's memory and time clients may use.
+/// Size limits and timeouts for client sessions.
 #[derive(Debug, Clone, Copy)]
 pub struct SessionLimits {
-    /// Bytes of a frame's command and headers.
+    /// Maximum size of a frame's command and headers.
     pub header_bytes: usize,
-    /// Headers of a frame.
+    /// Maximum number of headers per frame.
     pub header_count: usize,
-    /// Bytes of a frame's body.
+    /// Maximum size of a frame body.
     pub body_bytes: usize,
-    /// The longest time from accepting the connection to the end of the CONNECT frame.
+    /// Timeout from accepting the connection to the end of the CONNECT frame.
     pub connect_time: Duration,
-    /// The longest time from a frame's first byte to its last, or for 8 KiB of it. It stands still while the session is not read.
+    /// Timeout for receiving a frame, measured from its first byte and restarted every 8 KiB. It is paused while the
+    /// server is not reading from the session.
     pub frame_time: Duration,
-    /// How long a client may leave unread what the server writes.
+    /// Write timeout for a client that has stopped reading.
     pub write_time: Duration,
-    /// Open transactions of a session.
+    /// Maximum number of open transactions per session.
     pub transactions: usize,
-    /// Bytes of a session's open transactions together.
+    /// Maximum total size of a session's open transactions.
     pub transaction_bytes: usize,
-    /// The longest time from BEGIN to COMMIT.
+    /// Timeout from BEGIN to COMMIT.
     pub transaction_time: Duration,
-    /// Bytes of frames that may wait to be written to one client. Beyond that, the session is not read.
+    /// Maximum size of the frames queued for one client. At this limit the server stops reading from the session.
     pub outstanding_bytes: usize,
-    /// Sessions with a subscription at the same time. Each may hold some unread batches in memory.
+    /// Maximum number of concurrent sessions with a subscription. Each may hold a few unread batches in memory.
     pub subscribers: usize,
-    /// Bytes of large frames and open transactions, of all sessions together.
+    /// Memory budget for large frames and open transactions, shared by all sessions.
     pub shared_bytes: usize,
-    /// How long sessions may take to finish what they have received when the server stops.
+    /// Grace period at shutdown for sessions to process the frames they have already received.
     pub stop_time: Duration,
 }
 
 impl Settings {
-    /// Settings with the usual limits, for `node` of `mesh`, which takes metrics at `destinations`.
+    /// Returns settings with default limits for `node` in `mesh`, accepting metrics at `destinations`.
     pub fn new(mesh: &str, node: &str, destinations: Vec<String>) -> Self {
         Self {
             mesh: mesh.to_owned(),

@@ -1,9 +1,9 @@
-//! Turns bytes into frames, without I/O and without a clock. A frame may arrive in any number of
-//! pieces. The decoder remembers how far it has parsed, so it reads no byte twice. Frames
-//! borrow from the caller's buffer.
+//! Incremental frame parser, without I/O or clock access. A frame may arrive in any number of chunks. The decoder
+//! remembers its position, so it never scans a byte twice. Frames borrow from the caller's buffer.
 //!
-//! The client in `forwarder` reads heads in another way. This decoder refuses what is wrong or too long, because the
-//! producer can mend it. The client skips that, because a broker would only send the same message again.
+//! This decoder is stricter than the header parser of the STOMP client in `forwarder`. It rejects malformed or
+//! oversized headers, because the producer can be fixed. The client skips them, because a broker would only redeliver
+//! the same message.
 
 use std::sync::Arc;
 
@@ -15,13 +15,13 @@ use parking_lot::Mutex;
 use super::SessionLimits;
 use super::frame::{Command, Frame, HeaderSpan, quoted};
 
-/// The first byte of every TLS client: a record of the handshake. The second byte may come late.
+/// The first byte that every TLS client sends: the handshake record type. The second byte may not have arrived yet.
 const TLS_HANDSHAKE: &[u8] = b"\x16";
 
-/// The longest body before the session is open. Such a body means nothing, but old clients may send a little.
+/// Maximum body size before the session is open. The body is ignored, but old clients may send a short one.
 const BODY_BYTES_BEFORE_OPEN: usize = 1024;
 
-/// Finds the frames of one session in its bytes.
+/// Parses the byte stream of one session into frames.
 #[derive(Debug)]
 pub(crate) struct Decoder {
     header_bytes_max: usize,
@@ -31,29 +31,29 @@ pub(crate) struct Decoder {
     progress: Progress,
     /// The headers of the frame that `progress` describes.
     headers: Vec<HeaderSpan>,
-    /// `None` unless the client may send coded frames. Boxed, because most clients are no nodes.
+    /// `None` unless the client may send dictionary-encoded frames. Boxed, because most clients are not nodes.
     coded: Option<Box<CodedFrames>>,
 }
 
-/// The code of a session. Its reading and its writing side share it.
+/// The dictionary encoding state of a session, shared by its reader and writer.
 pub(super) type SharedCode = Arc<Mutex<FrameCode>>;
 
 #[derive(Debug)]
 struct CodedFrames {
     code: SharedCode,
-    /// The last frame, if it was a coded one.
+    /// The last frame, if it was dictionary-encoded.
     last: Option<Restored>,
-    /// Whether the next call gets the last frame again. It cannot be restored twice.
+    /// Whether the next call returns `last` again. Decoding is stateful, so a frame cannot be decoded twice.
     is_put_back: bool,
 }
 
-/// How far the first frame in the bytes is parsed. Offsets count from its first byte.
+/// Parser state for the first frame in the input. Offsets are relative to the start of that frame.
 #[derive(Debug, Default)]
 struct Progress {
     command: Option<Command>,
     content_length: Option<usize>,
     is_in_body: bool,
-    /// Where the present line or the body begins. The bytes from there up to `searched` do not end it.
+    /// The start of the current line or of the body. There is no terminator between here and `searched`.
     start: usize,
     searched: usize,
 }
@@ -61,47 +61,48 @@ struct Progress {
 /// The result of a successful [`Decoder::decode`].
 #[derive(Debug)]
 pub(crate) enum Decoded<'a> {
-    /// A frame, and how many bytes it took, with the EOLs before it.
+    /// A frame and the number of bytes consumed, including any preceding EOLs.
     Frame(Frame<'a>, usize),
-    /// No whole frame yet. The caller drops this many bytes, which are EOLs between frames.
+    /// No complete frame yet. The caller discards this many bytes, which are EOLs between frames.
     Partial(usize),
 }
 
-/// Why the bytes are not a frame. No byte after them can be understood.
+/// A framing error. The rest of the stream cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DecodeError {
     #[error(
-        "{0:?} is not a STOMP command; this port speaks STOMP 1.0, 1.1 and 1.2: send CONNECT, or use the port of \
-         your own protocol"
+        "{0:?} is not a STOMP command; this port expects STOMP 1.0, 1.1 or 1.2: send CONNECT, or use the port for \
+         your protocol"
     )]
     Command(String),
     #[error(
-        "this is a TLS handshake, but the port speaks STOMP without TLS: connect without TLS, or to the port of \
-         listen.stomp+tls"
+        "received a TLS handshake on a plaintext STOMP port: disable TLS, or use the listen.stomp+tls port"
     )]
     Tls,
-    #[error("the header line {0:?} has no colon, or no name before it: write name:value")]
+    #[error("the header line {0:?} is missing a name or colon: use name:value")]
     HeaderLine(String),
-    #[error("there is a NUL in the headers: end them with an empty line before the body and its NUL")]
+    #[error("unexpected NUL in the headers: end them with an empty line before the body and its NUL")]
     NulInHeaders,
-    #[error("the headers take more than {0} bytes: send fewer or shorter ones")]
+    #[error("the headers exceed {0} bytes: send fewer or shorter ones")]
     HeaderBytes(usize),
-    #[error("there are more than {0} headers: send fewer")]
+    #[error("the frame has more than {0} headers: send fewer")]
     HeaderCount(usize),
-    #[error("the header line {0:?} has an escape that STOMP {1} does not define: write a backslash as \\\\")]
+    #[error(
+        "the header line {0:?} contains an invalid STOMP {1} escape sequence: escape a backslash as \\\\"
+    )]
     Escape(String, Version),
-    #[error("content-length {0:?} is not a number of bytes: send the length of the body, or leave it out")]
+    #[error("content-length {0:?} is invalid: send the body length in bytes, or omit the header")]
     ContentLength(String),
-    #[error("the body is longer than {0} bytes: send it as several messages")]
+    #[error("the body is longer than {0} bytes: split it into several messages")]
     BodyBytes(usize),
     #[error(
-        "there is a body of more than {BODY_BYTES_BEFORE_OPEN} bytes before the session is open: the first \
+        "received a body of more than {BODY_BYTES_BEFORE_OPEN} bytes before the session is open: the first \
          frame must be CONNECT, which has no body; send metrics after CONNECTED"
     )]
     BodyBeforeOpen,
-    #[error("there is no NUL after the {0} bytes that content-length announced: count bytes, not characters")]
+    #[error("missing NUL after the {0} bytes declared in content-length: count bytes, not characters")]
     NoNul(usize),
-    #[error("a coded frame cannot be read: {0}")]
+    #[error("cannot decode a dictionary-encoded frame: {0}")]
     Code(#[from] SeriesError),
 }
 
@@ -118,24 +119,24 @@ impl Decoder {
         }
     }
 
-    /// Allows bodies, because the client was admitted. Before that it may be
-    /// anybody, and must not take memory. With a `code`, it also allows coded frames.
+    /// Allows full-size bodies once the client is admitted. Unauthenticated clients must not be able to consume memory.
+    /// Passing a `code` also enables dictionary-encoded frames.
     pub(super) fn open(&mut self, code: Option<SharedCode>) {
         self.is_open = true;
         self.coded = code.map(|code| Box::new(CodedFrames { code, last: None, is_put_back: false }));
     }
 
-    /// Notes that the caller does not use up the last frame, so the next input begins with it again.
+    /// Records that the caller did not consume the last frame, so the next input starts with it again.
     pub(super) fn put_back(&mut self) {
         self.coded.iter_mut().for_each(|coded| coded.is_put_back = true);
     }
 
-    /// Whether a frame has begun and is not whole.
+    /// Whether a frame has been partially received.
     pub(super) fn is_mid_frame(&self) -> bool {
         self.progress.searched > 0
     }
 
-    /// Decodes the next frame. `input` begins with the first byte that the last call did not use up.
+    /// Decodes the next frame. `input` starts at the first byte that the previous call did not consume.
     pub(crate) fn decode<'a>(
         &'a mut self,
         version: Version,
@@ -167,7 +168,8 @@ impl Decoder {
         Ok(Decoded::Frame(Frame { command, bytes, headers: &self.headers, body, version }, used))
     }
 
-    /// Decodes the frame that a coded one stands for. `restored` is `None` if that is not whole yet.
+    /// Parses the plain frame restored from a dictionary-encoded one. `restored` is `None` if the encoded frame is
+    /// still incomplete.
     fn decode_restored(
         &mut self,
         version: Version,
@@ -180,7 +182,7 @@ impl Decoder {
             Some(_) => self.read_body(&restored.frame),
             None => Ok(None),
         });
-        // Its offsets do not fit the caller's input, not even after an error.
+        // Reset even after an error, because the offsets refer to the restored frame, not to the caller's input.
         let Progress { command, start, .. } = std::mem::take(&mut self.progress);
         let is_whole = body?.is_some_and(|body| start + body.len() + 1 == restored.frame.len());
         let (true, Some(command), Some(coded)) = (is_whole, command, &mut self.coded) else {
@@ -194,8 +196,8 @@ impl Decoder {
         ))
     }
 
-    /// The command and the headers of a frame that is not whole or could not be decoded, as far as they are
-    /// known. `input` is that of the last call.
+    /// Returns the command and the headers parsed so far of an incomplete or invalid frame. `input` must be the same as
+    /// in the previous call.
     pub(super) fn head<'a>(&'a self, version: Version, input: &'a [u8]) -> Option<Frame<'a>> {
         let command = self.progress.command?;
         let bytes = &input[eols(input)..];
@@ -203,9 +205,9 @@ impl Decoder {
         Some(Frame { command, bytes, headers: &self.headers, body: &[], version })
     }
 
-    /// Parses on in the head of the current frame. Returns its command once the head is whole.
+    /// Continues parsing the head of the current frame. Returns the command once the head is complete.
     fn read_head(&mut self, version: Version, bytes: &[u8]) -> Result<Option<Command>, DecodeError> {
-        // Nearly every frame is a SEND. Its first line needs no search and no check.
+        // Fast path: nearly every frame is a SEND, whose command line needs no scanning or validation.
         if !self.is_mid_frame() && bytes.starts_with(b"SEND\n") {
             self.progress = Progress { command: Some(Command::Send), start: 5, searched: 5, ..self.progress };
         }
@@ -230,13 +232,13 @@ impl Decoder {
         Ok(self.progress.command)
     }
 
-    /// Finds the LF that ends the present line.
+    /// Finds the LF that terminates the current line.
     fn find_line_end(&self, bytes: &[u8]) -> Result<Option<usize>, DecodeError> {
         let Progress { command, searched, .. } = self.progress;
         let found = memchr::memchr2(b'\n', 0, &bytes[searched..]).map(|at| searched + at);
         let seen = found.unwrap_or(bytes.len());
         if command.is_none() {
-            // Report this at once: a client of another protocol would wait for an answer for ever.
+            // Fail early, or a client using another protocol would wait forever for a response.
             let word = without_cr(&bytes[..seen]);
             if word.len() > Command::BYTES_MAX + 1 || word.iter().any(|octet| !octet.is_ascii_uppercase()) {
                 let is_tls = word.starts_with(TLS_HANDSHAKE);
@@ -270,7 +272,7 @@ impl Decoder {
         let mut span =
             HeaderSpan { name: (start, start + colon), value: (start + colon + 1, start + length) };
         if version == Version::V1_0 {
-            // The oldest clients pad their headers with blanks, and STOMP 1.0 does not forbid it.
+            // The oldest clients pad their headers with spaces, which STOMP 1.0 does not forbid.
             span = HeaderSpan { name: trimmed(bytes, span.name), value: trimmed(bytes, span.value) };
         }
         if span.name.0 == span.name.1 {
@@ -286,7 +288,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// Returns the body of the current frame once it is whole.
+    /// Returns the body of the current frame once it is complete.
     fn read_body<'a>(&mut self, bytes: &'a [u8]) -> Result<Option<&'a [u8]>, DecodeError> {
         let Progress { start, searched, content_length, .. } = self.progress;
         self.progress.searched = bytes.len();
@@ -308,13 +310,13 @@ impl Decoder {
     }
 }
 
-/// The version whose escapes the headers of a frame use. CONNECT has none (STOMP 1.2, "Value Encoding").
+/// Returns the version whose escaping rules apply to the headers. CONNECT is not escaped (STOMP 1.2, "Value Encoding").
 fn escapes(command: Command, version: Version) -> Version {
     if command.opens() { Version::V1_0 } else { version }
 }
 
-/// Counts the bytes of the EOLs at the start of `input`. They end the frame before, or are heart-beats. A CR
-/// counts only once its LF has come.
+/// Returns the length of the leading EOLs in `input`, which are frame trailers or heartbeats. A CR is counted only once
+/// its LF has arrived.
 fn eols(input: &[u8]) -> usize {
     let mut at = 0;
     loop {

@@ -1,10 +1,9 @@
-//! Brings batches to the subscriptions of one session, each as far as its prefetch allows.
+//! Dispatches batches to the subscriptions of one session, up to each subscription's prefetch limit.
 //!
-//! The dispatcher runs beside reading and writing, and neither waits for it. All subscribers of a queue
-//! wait for its batches in turn. If one got its turn but had no place for the batch, because its client
-//! does not read, all others would wait too. So a subscription reserves a place first. The subscriptions
-//! of one session also take turns at each queue. So a client that does not read holds few batches,
-//! however often it subscribes.
+//! The dispatcher runs concurrently with the reader and the writer, and blocks neither. The subscribers of a queue are
+//! served round-robin. To keep a client that is not reading from blocking the others, a subscription reserves a channel
+//! slot before it waits for a batch. Within a session, only one subscription per queue waits at a time, so a client
+//! that is not reading holds only a few batches however many subscriptions it opens.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -21,13 +20,13 @@ use crate::spool::{Delivery, Prefetch, PrefetchWindow, SubscriberGuard, Subscrib
 
 use super::subscriptions::Subscription;
 
-/// How many batches may wait for the reading side, besides one for each queue. A subscription reserves a
-/// place while it waits for a batch, and those of quiet queues must leave some places for the others.
+/// Channel slots for batches queued for the reader, in addition to one per queue. A subscription reserves a slot while
+/// it waits for a batch, and idle queues must not use up all slots.
 const DISPATCHED_MAX: usize = 4;
-/// How many new subscriptions may wait for the task.
+/// Maximum number of new subscriptions queued for the task.
 const NEW_MAX: usize = 8;
 
-/// Something for the subscription with this number.
+/// A subscription number and the content to deliver to it.
 pub(super) type Dispatched = (u32, Content);
 
 #[expect(clippy::large_enum_variant, reason = "nearly all are batches")]
@@ -36,43 +35,44 @@ pub(super) enum Content {
     Watermarks(Watermarks),
 }
 
-/// The session's access to its dispatcher. The dispatcher starts with the first subscription: most clients
-/// never subscribe, and thousands of them must cost little.
+/// A session's handle to its dispatcher. The dispatcher starts lazily with the first subscription, because most clients
+/// never subscribe and thousands of sessions must stay cheap.
 pub(super) struct Dispatcher {
     /// Where to send the task.
     start: Option<oneshot::Sender<DispatcherTask>>,
     feeds: Option<Box<Feeds>>,
 }
 
-/// The subscriptions of a session. Each has a feed: a loop that brings its batches.
+/// The subscriptions of a session. Each has a feed, which is a loop that leases batches for it.
 struct Feeds {
     to_task: mpsc::Sender<BoxFuture<'static, ()>>,
     places: mpsc::Sender<Dispatched>,
     dispatched: mpsc::Receiver<Dispatched>,
-    /// By subscription. Dropping a guard ends the feed.
+    /// Keyed by subscription. Dropping a guard stops the feed.
     open: HashMap<u32, DropGuard>,
     /// By queue. The subscription that holds the permit waits for the queue's next batch.
     turns: Arc<[Semaphore]>,
-    /// By queue. A node's subscriptions in this session share one seat, so that they do not wait for each other.
+    /// Keyed by queue. A node's subscriptions in this session count as one ordered subscriber, so that they do not
+    /// block each other.
     in_order: HashMap<usize, Subscribers>,
 }
 
-/// Runs the feeds. It must run beside the session.
+/// Drives the feeds. Must be polled concurrently with the session.
 pub(super) struct DispatcherTask(mpsc::Receiver<BoxFuture<'static, ()>>);
 
 impl Dispatcher {
-    /// With the first subscription, `start` gets the task to run beside the session.
+    /// On the first subscription, `start` receives the task to run alongside the session.
     pub(super) fn new(start: oneshot::Sender<DispatcherTask>) -> Self {
         Self { start: Some(start), feeds: None }
     }
 
-    /// Whether there ever was a subscription.
+    /// Whether the session has ever subscribed.
     pub(super) fn has_started(&self) -> bool {
         self.feeds.is_some()
     }
 
-    /// Starts to bring batches for `subscription`, whose queue is one of `queues`. `node` is the name of the client.
-    /// It gets the `marks` too.
+    /// Starts dispatching batches and `watermarks` to `subscription`, whose queue is one of `queues`. `node` is the
+    /// client's node name.
     pub(super) async fn open(
         &mut self,
         subscription: &Subscription,
@@ -100,14 +100,14 @@ impl Dispatcher {
         }
     }
 
-    /// Stops bringing batches for `subscription`. Batches that are already on their way still come.
+    /// Stops dispatching to `subscription`. Batches already in the channel still arrive.
     pub(super) fn close(&mut self, subscription: u32) {
         if let Some(feeds) = &mut self.feeds {
             feeds.open.remove(&subscription);
         }
     }
 
-    /// Waits for a batch; for ever if there is no subscription. Cancel-safe.
+    /// Waits for the next item, forever if there is no subscription. Cancel-safe.
     pub(super) async fn next(&mut self) -> Dispatched {
         if let Some(feeds) = &mut self.feeds
             && let Some(dispatched) = feeds.dispatched.recv().await
@@ -146,11 +146,11 @@ impl Feeds {
             };
             while closed.run_until_cancelled(bring_one()).await.flatten().is_some() {}
         };
-        // The task is gone only if the session is.
+        // Sending fails only if the session has ended.
         drop(self.to_task.send(Box::pin(feed)).await);
     }
 
-    /// Brings `marks` to a subscription while it is open.
+    /// Dispatches `watermarks` to a subscription until it is closed.
     async fn add_watermarks(&self, subscription: u32, mut watermarks: WatermarkFeed) {
         let Some(closed) = self.open.get(&subscription).map(|guard| guard.token().clone()) else { return };
         let places = self.places.clone();
@@ -208,7 +208,7 @@ mod tests {
             Subscribers::new(self.spool.clone(), link, SUBSCRIBER_BACKOFF, observer, Clock::system())
         }
 
-        /// Commits `count` batches to the second backlog. They are too large to be joined.
+        /// Commits `count` batches to the second backlog. They are too large to be merged.
         async fn commit(&self, count: usize) {
             for _ in 0..count {
                 let commit = Arc::<Commit>::default();
@@ -220,10 +220,9 @@ mod tests {
         }
     }
 
-    /// The subscriptions of the quiet queue wait, one of them with a reserved place,
-    /// and nothing comes for them.
+    /// The subscriptions to the idle queue wait indefinitely, and one of them holds a reserved slot.
     #[tokio::test]
-    async fn subscriptions_of_a_quiet_queue_leave_room_for_the_others() {
+    async fn subscriptions_of_a_quiet_queue_leave_slots_for_the_others() {
         let rig = Rig::new();
         let (quiet, busy) = (rig.subscribers(0), rig.subscribers(1));
         let (mut dispatcher, task) = Feeds::new(2);
@@ -244,7 +243,7 @@ mod tests {
         assert_eq!(timeout(TIME_LIMIT, dispatched).await.unwrap(), 40);
     }
 
-    /// Without this bound, 760 such clients took 950 MB of the agent's memory.
+    /// Without this bound, 760 of these clients use 950 MB of agent memory.
     #[tokio::test]
     async fn many_subscriptions_of_a_client_that_does_not_read_hold_few_batches() {
         const BATCHES: usize = 60;

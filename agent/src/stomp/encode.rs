@@ -1,9 +1,9 @@
-//! Writes frames for a client into a buffer, without I/O. Each frame ends with NUL and LF, because PHP's
-//! client loses frames without the LF.
+//! Serializes server frames into a buffer, without I/O. Each frame ends with NUL and LF, because the PHP client loses
+//! frames without the LF.
 
 use forwarder::stomp::{Version, put_head};
 
-/// The header that tells a producer how many lines of its frame were refused.
+/// The header that reports to a producer how many lines in its frame were rejected.
 const REFUSED_LINES: &str = "packetboat-refused-lines";
 
 /// Appends a frame.
@@ -19,8 +19,8 @@ pub(crate) fn frame(
     out.extend_from_slice(b"\0\n");
 }
 
-/// Appends a RECEIPT: the frame with this `receipt` header is done (STOMP 1.2, "RECEIPT"). It has one more `header` if
-/// there is one, and tells how many lines of the frame were `refused`.
+/// Appends the RECEIPT for the frame whose `receipt` header is `id` (STOMP 1.2, "RECEIPT"). `header` is an optional
+/// extra header, and `refused` is the number of rejected lines in that frame.
 pub(super) fn receipt(
     version: Version,
     id: &[u8],
@@ -28,7 +28,7 @@ pub(super) fn receipt(
     refused: u64,
     out: &mut Vec<u8>,
 ) {
-    // A producer may ask for one with each line, so the usual RECEIPT allocates nothing.
+    // A producer may request a receipt for every line, so the common case does not allocate.
     if header.is_none() && refused == 0 {
         return frame(version, "RECEIPT", &[("receipt-id", id)], b"", out);
     }
@@ -38,13 +38,13 @@ pub(super) fn receipt(
     frame(version, "RECEIPT", &headers, b"", out);
 }
 
-/// Replaces control characters by blanks, because `text` may quote the client.
+/// Replaces control characters with spaces, because `text` may quote client input.
 pub(super) fn one_line(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-/// Appends an ERROR. Its `message` header and its body both say `text`, because clients show one or the
-/// other. `more` are further headers.
+/// Appends an ERROR with the extra headers `more`. Both the `message` header and the body contain `text`, because
+/// clients show one or the other.
 pub(crate) fn error(
     version: Version,
     text: &str,
@@ -84,7 +84,7 @@ mod tests {
         check(|out| frame(Version::V1_2, "CONNECTED", &headers, b"", out), "CONNECTED\nsession:a:b\n\n\0\n");
     }
 
-    /// STOMP 1.2, "ERROR": a `message` header, a body with more, the `receipt-id` of the frame at fault.
+    /// STOMP 1.2, "ERROR": a `message` header, details in the body, and the `receipt-id` of the offending frame.
     #[test]
     fn an_error_has_the_same_text_in_header_and_body() {
         check(

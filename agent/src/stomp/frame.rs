@@ -1,4 +1,4 @@
-//! A frame from a client, borrowed from the bytes it came in.
+//! A client frame that borrows from the read buffer.
 
 use std::borrow::Cow;
 
@@ -22,7 +22,7 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Bytes of the longest command, UNSUBSCRIBE.
+    /// Length of the longest command, UNSUBSCRIBE.
     pub(super) const BYTES_MAX: usize = 11;
 
     pub(crate) fn as_str(self) -> &'static str {
@@ -40,14 +40,14 @@ impl Command {
     }
 }
 
-/// Where the name and the value of a header are, counted from the start of the frame.
+/// The byte ranges of a header's name and value, relative to the start of the frame.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HeaderSpan {
     pub(super) name: (usize, usize),
     pub(super) value: (usize, usize),
 }
 
-/// A whole frame. Its escapes have been checked.
+/// A complete frame whose escape sequences have been validated.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Frame<'a> {
     pub(crate) command: Command,
@@ -55,16 +55,15 @@ pub(crate) struct Frame<'a> {
     pub(super) bytes: &'a [u8],
     pub(super) headers: &'a [HeaderSpan],
     pub(crate) body: &'a [u8],
-    /// The version whose escapes the headers use. If the command opens a session this is 1.0, which has none.
+    /// The version whose escaping rules apply to the headers. For CONNECT and STOMP this is 1.0, which has no escaping.
     pub(super) version: Version,
 }
 
 impl<'a> Frame<'a> {
-    /// The value of a header. If the header is repeated, the first one counts (STOMP 1.2,
-    /// "Repeated Header Entries").
+    /// Returns the value of a header. If the header is repeated, the first wins (STOMP 1.2, "Repeated Header Entries").
     #[inline]
     pub(crate) fn header(&self, name: &str) -> Option<Cow<'a, [u8]>> {
-        // Most names differ in their length.
+        // Compare lengths first, which rules out most names.
         let named = |&&HeaderSpan { name: (start, end), .. }: &&HeaderSpan| {
             end - start == name.len() && &self.bytes[start..end] == name.as_bytes()
         };
@@ -72,14 +71,14 @@ impl<'a> Frame<'a> {
         Some(self.version.unescape(&self.bytes[header.value.0..header.value.1]))
     }
 
-    /// All headers in their order, repeated ones too.
+    /// Returns all headers in order, including duplicates.
     pub(crate) fn all_headers(&self) -> impl Iterator<Item = (Cow<'a, [u8]>, Cow<'a, [u8]>)> {
         let plain = |(start, end): (usize, usize)| self.version.unescape(&self.bytes[start..end]);
         self.headers.iter().map(move |header| (plain(header.name), plain(header.value)))
     }
 }
 
-/// The beginning of client data, short enough for a message and without a secret.
+/// Truncates client data and redacts secrets, for use in an error message.
 pub(super) fn quoted(bytes: &[u8]) -> String {
     const QUOTED_BYTES_MAX: usize = 60;
     let mut quoted = bytes[..bytes.len().min(QUOTED_BYTES_MAX)].to_vec();

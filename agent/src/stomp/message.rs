@@ -1,4 +1,4 @@
-//! Makes a MESSAGE from a batch for a subscriber (STOMP 1.2, "MESSAGE"). No I/O.
+//! Builds the MESSAGE frame that delivers a batch to a subscriber (STOMP 1.2, "MESSAGE"). No I/O.
 
 use forwarder::Batch;
 use forwarder::batch::DecodeError;
@@ -9,7 +9,7 @@ use topology::model::Encoding;
 use super::subscriptions::{AckMode, Subscription, message_id};
 use super::{Settings, encode};
 
-/// Encodes a batch for `subscription`, either in the form that nodes exchange or as plain lines.
+/// Encodes a batch for `subscription`, either in the inter-node wire format or as plain lines.
 pub(super) fn encode(
     mut batch: Batch,
     subscription: &Subscription,

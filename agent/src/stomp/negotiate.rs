@@ -1,4 +1,4 @@
-//! Negotiates the version and the heart-beats when a client connects. Pure.
+//! Negotiates the protocol version and the heartbeat intervals when a client connects. No I/O.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use super::Settings;
 use super::frame::{Frame, quoted};
 use super::refusal::Refusal;
 
-/// The longest interval between two heart-beats of each side. `None`: the side sends none.
+/// The maximum heartbeat interval of each side, or `None` if that side sends no heartbeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Beats {
     pub(crate) ours: Option<Duration>,
     pub(super) clients: Option<Duration>,
 }
 
-/// The greatest version that both sides speak (STOMP 1.2, "Protocol Negotiation"). A client that
-/// names no version speaks 1.0.
+/// Returns the highest version that both sides support (STOMP 1.2, "Protocol Negotiation"). Defaults to 1.0 if the
+/// client lists none.
 pub(crate) fn version(connect: &Frame<'_>) -> Result<Version, Refusal> {
     let Some(asked) = connect.header("accept-version") else {
         return Ok(Version::V1_0);
@@ -27,7 +27,7 @@ pub(crate) fn version(connect: &Frame<'_>) -> Result<Version, Refusal> {
     Version::ALL.into_iter().rev().find(accepts).ok_or_else(|| Refusal::Version(quoted(&asked)))
 }
 
-/// The heart-beats of both sides (STOMP 1.2, "Heart-beating"). STOMP 1.0 has none.
+/// Returns the heartbeat intervals of both sides (STOMP 1.2, "Heart-beating"). STOMP 1.0 has no heartbeats.
 pub(crate) fn beats(connect: &Frame<'_>, version: Version, settings: &Settings) -> Result<Beats, Refusal> {
     let Some(header) = connect.header("heart-beat").filter(|_| version > Version::V1_0) else {
         return Ok(Beats { ours: None, clients: None });

@@ -1,4 +1,4 @@
-//! Reads the batch of another node from a SEND. No I/O.
+//! Decodes the batch in a SEND from another node. No I/O.
 
 use bytes::Bytes;
 use forwarder::wire::{self, Decoded, WireError};
@@ -8,10 +8,10 @@ use super::frame::Frame;
 use super::refusal::Refusal;
 use crate::ingest::transit::check_hops;
 
-/// The batch that `frame` carries. `None`: the frame carries lines, like that of any producer.
+/// Returns the batch in `frame`, or `None` if the frame contains ordinary producer lines.
 ///
-/// [`Refusal::Wire`] lasts until this node is updated. [`Refusal::Batch`] is for ever, and the
-/// sender sets the batch aside.
+/// [`Refusal::Wire`] persists until this node is upgraded. [`Refusal::Batch`] is permanent, and the sender sets the
+/// batch aside.
 pub(super) fn read(frame: &Frame<'_>, settings: &Settings) -> Result<Option<Decoded>, Refusal> {
     if frame.header("packetboat-wire").is_none() {
         return Ok(None);

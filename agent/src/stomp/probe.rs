@@ -1,5 +1,5 @@
-//! A session without a connection, for benchmarks. It measures the work from the bytes of a producer to lines
-//! that are ready for the intake. `SessionReader` does the same with sockets.
+//! A session without a connection, for benchmarks. It covers the path from a producer's bytes to lines that are ready
+//! for the intake. `SessionReader` does the same work on a socket.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::decode::{Decoded, Decoder};
 use super::session::{Action, FrameContext, Session};
 use crate::clients::budget::Budget;
 
-/// An open STOMP 1.2 session of a producer that may send everything.
+/// An open STOMP 1.2 producer session with full permissions.
 pub struct Probe {
     decoder: Decoder,
     session: Session,
@@ -31,7 +31,7 @@ impl Probe {
         probe
     }
 
-    /// Cuts `bytes` into frames, and returns how many are whole.
+    /// Parses `bytes` and returns the number of complete frames.
     pub fn decode(&mut self, bytes: &[u8]) -> usize {
         let (version, mut rest, mut frames) = (self.session.version(), bytes, 0);
         while let Ok(Decoded::Frame(_, bytes)) = self.decoder.decode(version, rest) {
@@ -41,8 +41,8 @@ impl Probe {
         frames
     }
 
-    /// Processes the frames in `bytes`. Returns how many lines passed, and how many bytes of RECEIPTs would
-    /// leave once those lines are on disk.
+    /// Processes the frames in `bytes`. Returns the number of valid lines, and the size of the RECEIPTs that would be
+    /// sent after the commit.
     pub fn take(&mut self, bytes: &[u8]) -> (u32, usize) {
         let full = vec![false; self.session.gathered.checked.len()];
         let context = FrameContext { now: self.opened, now_seconds: 0, full: &full };

@@ -1,20 +1,19 @@
-//! Holds the bytes of one session that are not parsed yet. The buffer is small while little comes, so that
-//! thousands of idle producers cost little. It grows with a busy producer. For one large frame it grows
-//! further, and takes the memory from the budget that all sessions share.
+//! Adaptive read buffer for one session. It stays small under light traffic, so that thousands of idle producers are
+//! cheap, and grows for a busy producer. Any further growth for a large frame is charged to the memory budget that all
+//! sessions share.
 
 use super::refusal::Refusal;
 use crate::clients::budget::Share;
 
 const SIZE_MIN: usize = 1024;
-/// The most bytes that a busy session reads at a time. A larger buffer takes its
-/// memory from the shared budget.
+/// Maximum read size for a busy session. A larger buffer is charged to the shared budget.
 const SIZE_USUAL: usize = 64 * 1024;
 
-/// The bytes that were read and are not parsed yet.
+/// Bytes that have been read but not yet parsed.
 #[derive(Debug)]
 pub(super) struct ReadBuffer {
     bytes: Vec<u8>,
-    /// How many bytes the next read should have room for.
+    /// The free space to provide for the next read.
     want: usize,
     /// The size of the largest frame. The buffer need not grow beyond it.
     frame_bytes_max: usize,
@@ -22,25 +21,25 @@ pub(super) struct ReadBuffer {
 }
 
 impl ReadBuffer {
-    /// A buffer for frames of at most `frame_bytes_max`. Large ones take their memory from `share`.
+    /// Creates a buffer for frames of up to `frame_bytes_max`. Large frames are charged to `share`.
     pub(super) fn new(frame_bytes_max: usize, share: Share) -> Self {
         Self { bytes: Vec::new(), want: SIZE_MIN, frame_bytes_max, share }
     }
 
-    /// Returns the buffer to read into. It holds the unread bytes, and has room for more.
+    /// Returns the buffer to read into, which contains the unparsed bytes followed by spare capacity.
     pub(super) fn ready(&mut self) -> Result<&mut Vec<u8>, Refusal> {
         let size = self.bytes.len() + self.want;
         if size > self.bytes.capacity() {
-            // The size doubles, so that a frame that comes in small pieces is not copied for each piece.
+            // Double the size, so that a frame arriving in small chunks is not copied once per chunk.
             let mut size = size.max((2 * self.bytes.len()).min(self.frame_bytes_max));
             if size > SIZE_USUAL && !self.share.resize(size) {
                 if self.bytes.len() >= SIZE_USUAL {
-                    // The session is over. Its memory is freed at once, because it may save another session.
+                    // The session is about to close. Free its memory now, because another session may need it.
                     self.bytes = Vec::new();
                     self.share.resize(0);
                     return Err(Refusal::Memory);
                 }
-                // There is always room for a frame of usual size, whatever other sessions take.
+                // A normal-sized frame always fits, even if other sessions have exhausted the budget.
                 size = SIZE_USUAL;
             }
             self.bytes.reserve_exact(size - self.bytes.len());
@@ -51,7 +50,7 @@ impl ReadBuffer {
         Ok(&mut self.bytes)
     }
 
-    /// Adapts the size of the next read to the last one, which gave `read` bytes.
+    /// Adjusts the next read size after a read of `read` bytes.
     pub(super) fn filled(&mut self, read: usize) {
         if self.bytes.len() == self.bytes.capacity() {
             self.want = (2 * self.want).min(SIZE_USUAL);
@@ -60,7 +59,7 @@ impl ReadBuffer {
         }
     }
 
-    /// Whether the buffer is empty and still holds more than a little memory.
+    /// Whether the buffer is empty but still has excess capacity.
     pub(super) fn is_roomy(&self) -> bool {
         self.bytes.is_empty() && self.bytes.capacity() > 2 * SIZE_MIN
     }
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn without_budget_a_large_frame_is_refused() {
+    fn without_budget_a_large_frame_is_rejected() {
         let mut buffer = ReadBuffer::new(1 << 20, Budget::new(100_000).share(None));
         let refused = std::iter::repeat_with(|| {
             read(&mut buffer, 10_000);

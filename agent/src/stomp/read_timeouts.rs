@@ -1,25 +1,24 @@
-//! Limits how long a client may be silent, and how long it may take for one frame. Only the time in
-//! which the session reads counts, because a client is not to blame while the spool is full. No
-//! clock: the caller measures.
+//! Heartbeat and frame timeouts for a client. Only time spent waiting for data counts, so backpressure from a full
+//! spool never times a client out. The caller measures the time.
 
 use std::time::Duration;
 
 use super::refusal::Refusal;
 
-/// The time of a frame begins again after so many bytes. So a large frame passes a slow path, and a trickle does not.
+/// The frame timeout restarts after this many bytes, so a large frame survives a slow network but a trickle times out.
 const FRAME_STEP_BYTES: usize = 8 * 1024;
 
 /// The timeouts of one client.
 #[derive(Debug)]
 pub(super) struct ReadTimeouts {
-    /// How long the client may be silent. `None`: it need not send heart-beats.
+    /// The heartbeat timeout, or `None` if the client does not have to send heartbeats.
     silence_max: Option<Duration>,
-    /// How long the session has waited since something was read.
+    /// Time spent waiting since the last successful read.
     silent: Duration,
     frame_max: Duration,
     /// How long the session has waited for the rest of the current frame.
     frame_spent: Duration,
-    /// The bytes that came in that time.
+    /// Bytes received during `frame_spent`.
     frame_bytes: usize,
 }
 
@@ -34,14 +33,13 @@ impl ReadTimeouts {
         }
     }
 
-    /// Expects a heart-beat from the client every `interval`. The client gets two and a half intervals,
-    /// because a network may delay a heart-beat, and ActiveMQ's clients skip one (STOMP 1.2,
-    /// "Heart-beating": leave an error margin).
+    /// Expects a heartbeat from the client every `interval`. The timeout is 2.5 intervals, because the network may
+    /// delay a heartbeat and ActiveMQ clients skip one (STOMP 1.2, "Heart-beating", recommends an error margin).
     pub(super) fn expect_beats(&mut self, interval: Duration) {
         self.silence_max = Some(interval * 5 / 2);
     }
 
-    /// How long the next read may still wait, and the refusal if nothing has come by then.
+    /// Returns the time left for the next read, and the error to send if it times out.
     pub(super) fn left(&self, mid_frame: bool) -> Option<(Duration, Refusal)> {
         let silence = self.silence_max.map(|max| (max.saturating_sub(self.silent), Refusal::Silent(max)));
         let frame = mid_frame
@@ -49,7 +47,7 @@ impl ReadTimeouts {
         silence.into_iter().chain(frame).min_by_key(|(left, _)| *left)
     }
 
-    /// Adds the time that the session has waited for data, whether or not some came.
+    /// Records time spent waiting for data, whether or not any arrived.
     pub(super) fn waited(&mut self, waited: Duration, mid_frame: bool) {
         self.silent += waited;
         if mid_frame {
@@ -62,7 +60,7 @@ impl ReadTimeouts {
         self.silent
     }
 
-    /// Ends the silence, because `bytes` were read.
+    /// Records a read of `bytes` and resets the heartbeat timeout.
     pub(super) fn heard(&mut self, bytes: usize) {
         self.silent = Duration::ZERO;
         self.frame_bytes += bytes;
@@ -71,7 +69,7 @@ impl ReadTimeouts {
         }
     }
 
-    /// Ends the time of the current frame, because it is whole.
+    /// Resets the frame timeout.
     pub(super) fn frame_done(&mut self) {
         (self.frame_spent, self.frame_bytes) = (Duration::ZERO, 0);
     }
@@ -84,7 +82,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn without_heart_beats_an_idle_client_never_times_out() {
+    fn without_heartbeats_an_idle_client_never_times_out() {
         assert_eq!(ReadTimeouts::new(SECOND).left(false), None);
     }
 
@@ -102,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn heart_beats_may_be_late_but_not_missing() {
+    fn heartbeats_may_be_late_but_not_missing() {
         let mut timeouts = ReadTimeouts::new(60 * SECOND);
         timeouts.expect_beats(10 * SECOND);
         let silent = Some((25 * SECOND, Refusal::Silent(25 * SECOND)));

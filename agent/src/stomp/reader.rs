@@ -1,5 +1,4 @@
-//! The reading half of a connection. It can tell that the client has left even while
-//! the session does not read.
+//! The read half of a connection. It can detect a disconnect even while the session is not reading.
 
 use std::io;
 use std::pin::Pin;
@@ -13,8 +12,8 @@ use crate::tls::{Socket, TlsStream, closed};
 
 /// The reading half of a connection.
 pub(super) trait Reader: AsyncRead + Unpin + Sync {
-    /// Waits until the client has closed its side or the connection broke, even if data is
-    /// still unread. A stream without a socket cannot tell. Cancel-safe.
+    /// Waits until the client closes its side or the connection fails, even if there is unread data. Never completes
+    /// for a stream without a socket. Cancel-safe.
     fn left(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }

@@ -1,5 +1,5 @@
-//! The reasons why a client gets an ERROR. Each text says what is wrong and how to fix it. An ERROR ends the
-//! session (STOMP 1.2, "ERROR").
+//! The errors that the server sends to clients. Each message states the problem and how to fix it. An ERROR frame
+//! closes the session (STOMP 1.2, "ERROR").
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -12,33 +12,33 @@ use crate::users::{Denied, OtherNode};
 use super::decode::DecodeError;
 use super::frame::Frame;
 
-/// Why a session ends with an ERROR.
+/// The reason for closing a session with an ERROR.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error(transparent)]
     Malformed(#[from] DecodeError),
-    #[error("{0} before CONNECT: the first frame of a session is CONNECT or STOMP")]
+    #[error("{0} before CONNECT: the first frame must be CONNECT or STOMP")]
     NotConnected(&'static str),
-    #[error("a second {0}: the session is already open")]
+    #[error("duplicate {0}: the session is already open")]
     Reconnected(&'static str),
-    #[error("no common version: accept-version is {0:?}, and this server speaks 1.0, 1.1 and 1.2")]
+    #[error("no common version: accept-version is {0:?}, but this server supports 1.0, 1.1 and 1.2")]
     Version(String),
     #[error(
-        "heart-beat {0:?} is not two numbers of milliseconds: send for example heart-beat:10000,10000, or none"
+        "heart-beat {0:?} is invalid: send two intervals in ms, such as heart-beat:10000,10000, or omit it"
     )]
     HeartBeat(String),
     #[error("{0} has a body: only SEND may have one")]
     Body(&'static str),
-    #[error("{command} without the header {header}: add it")]
+    #[error("{command} is missing the {header} header: add it")]
     HeaderMissing { command: &'static str, header: &'static str },
-    #[error("there is no destination {asked:?}: use {known}")]
+    #[error("unknown destination {asked:?}: use {known}")]
     Destination { asked: String, known: String },
     #[error("{asked:?} is a topic, but only queues are supported: use {known}")]
     Topic { asked: String, known: String },
     #[error("content-encoding {0:?} is not supported: send plain lines, without that header")]
     ContentEncoding(String),
     #[error(
-        "{0} accepts no subscribers: this agent forwards its metrics; set `serve: true` for it in the \
+        "{0} does not accept subscribers: this agent forwards its metrics; set `serve: true` for it in the \
          topology, or subscribe at its next hop"
     )]
     NotServed(String),
@@ -47,8 +47,7 @@ pub(crate) enum Refusal {
     #[error(transparent)]
     OtherNode(#[from] OtherNode),
     #[error(
-        "the user {login:?} may not {what} {destination:?}: allow it under `users` in the \
-                 topology"
+        "the user {login:?} may not {what} {destination:?}: grant permission under `users` in the topology"
     )]
     NotAllowed { login: String, what: &'static str, destination: String },
     #[error(
@@ -56,37 +55,37 @@ pub(crate) enum Refusal {
          restart them"
     )]
     NextHop(String),
-    #[error("these metrics have been here before: give all agents the same topology, and reload them")]
+    #[error(
+        "routing loop: these metrics already passed through this agent; give all agents the same topology, and reload them"
+    )]
     Loop,
-    #[error("selectors are not supported: subscribe without one, and filter by name yourself")]
+    #[error("selectors are not supported: subscribe without one, and filter by name in the client")]
     Selector,
     #[error("ack {0:?} is not supported: use auto, client or client-individual")]
     AckMode(String),
-    #[error("{name} {asked:?} is not a number of batches: send for example {name}:16")]
+    #[error("{name} {asked:?} is invalid: send a batch count, such as {name}:16")]
     Prefetch { name: &'static str, asked: String },
     #[error(
-        "packetboat-prefetch-bytes {0:?} is not a number of bytes: send for example packetboat-prefetch-bytes:4194304"
+        "packetboat-prefetch-bytes {0:?} is invalid: send a byte count, such as packetboat-prefetch-bytes:4194304"
     )]
     PrefetchBytes(String),
     #[error("the subscription {0:?} is already open: UNSUBSCRIBE it, or use another id")]
     SubscriptionOpen(String),
     #[error("there is no open subscription {0:?}: SUBSCRIBE first")]
     SubscriptionUnknown(String),
-    #[error("{0} subscriptions are open, and no more are allowed in one session")]
+    #[error("the limit of {0} subscriptions per session has been reached")]
     SubscriptionCount(usize),
-    #[error(
-        "too many sessions of this address, or of all clients, have subscriptions: subscribe in fewer sessions"
-    )]
+    #[error("too many subscriber sessions from this address or in total: subscribe in fewer sessions")]
     Subscribers,
-    #[error("{command} names {id:?}, which was not sent in this session: copy the id from the MESSAGE")]
+    #[error("{command} refers to {id:?}, which was not sent in this session: copy the id from the MESSAGE")]
     MessageUnknown { command: &'static str, id: String },
-    #[error("STOMP 1.0 has no NACK: end the session, or use STOMP 1.1 or 1.2")]
+    #[error("STOMP 1.0 does not support NACK: disconnect, or use STOMP 1.1 or 1.2")]
     NackVersion,
-    /// This node can take the batch only after an update.
-    #[error("the batch is not taken: {0}")]
+    /// This node must be upgraded before it can accept the batch.
+    #[error("cannot accept the batch: {0}")]
     Wire(String),
-    /// This node refuses the batch by name, and the sender sets it aside.
-    #[error("the batch is refused: {0}")]
+    /// This node rejects this specific batch, and the sender sets it aside.
+    #[error("the batch was rejected: {0}")]
     Batch(String),
     #[error("the transaction {0:?} is already open: COMMIT or ABORT it, or use another name")]
     TransactionOpen(String),
@@ -95,49 +94,47 @@ pub(crate) enum Refusal {
     #[error("more than {0} transactions are open: COMMIT or ABORT one first")]
     TransactionCount(usize),
     #[error(
-        "the open transactions hold more than {0} bytes: COMMIT earlier, and send the rest in another one"
+        "the open transactions hold more than {0} bytes: COMMIT earlier, and send the rest in a new transaction"
     )]
     TransactionBytes(usize),
-    #[error("the transaction {name:?} is open for more than {seconds} s: COMMIT earlier")]
+    #[error("the transaction {name:?} has been open for more than {seconds} s: COMMIT earlier")]
     TransactionTime { name: String, seconds: u64 },
-    #[error("the spool is full, and the metrics were not taken: send them again later")]
+    #[error("the spool is full, so the metrics were not accepted: resend them later")]
     SpoolFull,
-    #[error("the memory for large frames and transactions is in use: send less at a time")]
+    #[error("the memory for large frames and transactions is exhausted: send less at a time")]
     Memory,
     #[error("no CONNECT within {}", Rounded(*.0))]
     ConnectTime(Duration),
-    #[error("a frame took more than {} s: it ends with a NUL, which may be missing", .0.as_secs_f32())]
+    #[error("a frame took more than {} s: check that it ends with a NUL", .0.as_secs_f32())]
     FrameTime(Duration),
-    #[error("nothing came for {} s, not even a heart-beat", .0.as_secs_f32())]
+    #[error("no data or heartbeat received for {} s", .0.as_secs_f32())]
     Silent(Duration),
-    #[error("{0} connections are open, and no more are allowed: keep one and send all metrics through it")]
+    #[error("the connection limit of {0} has been reached: reuse one connection for all metrics")]
     Connections(usize),
-    #[error(
-        "{0} connections of this address are open, and no more are allowed: keep one and send all metrics through it"
-    )]
+    #[error("the per-client connection limit of {0} has been reached: reuse one connection for all metrics")]
     ConnectionsOfClient(usize),
-    #[error("this port speaks STOMP over TLS only: connect with TLS, or to a port without it")]
+    #[error("this port requires STOMP over TLS: enable TLS, or use a plaintext port")]
     NeedsTls,
-    #[error("the metrics could not be stored ({0}): send them again")]
+    #[error("the metrics could not be stored ({0}): resend them")]
     NotCommitted(String),
-    #[error("the agent has reloaded its topology: connect and subscribe again")]
+    #[error("the agent has reloaded its topology: reconnect and subscribe again")]
     Reloaded,
-    #[error("a reload has removed a queue that the open transaction {0:?} sends to: send its metrics again")]
+    #[error("a reload removed a queue used by the open transaction {0:?}: resend its metrics")]
     TransactionQueue(String),
-    #[error("a reload has changed the rights of this user: send the metrics of open transactions again")]
+    #[error("a reload changed this user's permissions: resend the metrics in open transactions")]
     TransactionPermissions,
-    #[error("the agent is stopping: connect again later, and send again what has no receipt")]
+    #[error("the agent is stopping: reconnect later, and resend any metrics without a receipt")]
     Stopping,
-    #[error("{DRAINED}: connect to another agent, and send again what has no receipt")]
+    #[error("{DRAINED}: connect to another agent, and resend any metrics without a receipt")]
     Drained,
 }
 
-/// The value of a `header` that `frame` must have.
+/// Returns the value of a required `header`.
 pub(super) fn required<'a>(frame: &Frame<'a>, header: &'static str) -> Result<Cow<'a, [u8]>, Refusal> {
     frame.header(header).ok_or_else(|| Refusal::HeaderMissing { command: frame.command.as_str(), header })
 }
 
-/// The reason that a node gives for refusing a batch, cut at 1000 bytes.
+/// Returns a node's reason for rejecting a batch, truncated to 1000 bytes.
 pub(super) fn reason(bytes: &[u8]) -> String {
     const REASON_BYTES_MAX: usize = 1000;
     String::from_utf8_lossy(&bytes[..bytes.len().min(REASON_BYTES_MAX)]).into_owned()

@@ -1,8 +1,8 @@
-//! Accepts connections up to a limit, runs each as a session, and logs how sessions end.
+//! Accepts connections up to a limit, runs a session for each, and logs why sessions close.
 //!
-//! A connection over the limit gets an ERROR that says so. So the operator finds the reason in the producer's
-//! log. A connection that is left waiting in the kernel would give no reason. If many connections are over
-//! the limit, further ones are reset: they may all belong to one client, and must not keep others out.
+//! A connection over the limit gets an ERROR instead of waiting in the kernel's accept queue, so that the operator
+//! finds the reason in the producer's log. If too many rejections are in progress, further connections over the limit
+//! are reset. They may all come from one client, which must not be able to lock others out.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -37,22 +37,21 @@ use super::session_writer::{SessionWriter, WriterEnd};
 use super::writer::Writer;
 use crate::clients::budget::Budget;
 
-/// How many commands from the reading to the writing side may wait.
+/// Capacity of the command channel from the reader to the writer.
 const COMMANDS_MAX: usize = 32;
-/// How many connections over the limit are told so at the same time.
+/// Maximum number of over-limit connections that are being sent an ERROR concurrently.
 const TURNED_AWAY_MAX: usize = 64;
 /// How long to wait for a client to read an ERROR and close.
 const LINGER: Duration = Duration::from_secs(2);
 /// How many bytes the kernel buffers for a client that does not read. Its default is 4 MiB, which would
 /// count as the agent's memory.
 const UNSENT_BYTES: u32 = 128 * 1024;
-/// How long a client may be silent before the kernel probes it. This is for clients without heart-beats.
+/// Idle time before TCP keepalive probes start, for clients without heartbeats.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// Serves STOMP on every connection through `listeners` until `stop`. It takes metrics from producers, and
-/// sends batches to the subscribers of each queue. After `stop` it accepts no more connections, and returns
-/// once the sessions have finished what they have received. `clients` limits the connections and the lines a
-/// second of each address.
+/// Serves STOMP on `listeners`, accepting metrics from producers and delivering batches to each queue's subscribers.
+/// After `stop` it accepts no new connections, and returns once the sessions have processed the frames already
+/// received. `clients` enforces the per-address connection and rate limits.
 pub(crate) async fn serve(
     listeners: impl Into<Listeners>,
     backend: watch::Receiver<Arc<Backend>>,
@@ -89,7 +88,7 @@ pub(crate) async fn serve(
 /// Everything that sessions need from the topology and the spool. A reload or a drain replaces it.
 pub(crate) struct Backend {
     pub settings: Arc<Settings>,
-    /// The users and their rights.
+    /// The users and their permissions.
     pub users: Users,
     pub intake: Intake,
     /// The subscribers of each queue. Empty if the server has none.
@@ -99,7 +98,7 @@ pub(crate) struct Backend {
 struct Server {
     common: Arc<Common>,
     sessions: Sessions<Listeners, SocketAddr>,
-    /// Connections over the limit that are being told so.
+    /// Tasks that are sending an ERROR to over-limit connections.
     refused: JoinSet<()>,
     accepted: u64,
 }
@@ -107,10 +106,10 @@ struct Server {
 impl Server {
     fn welcome(&mut self, stream: TcpStream, peer: SocketAddr, kind: ListenerKind) {
         if let Err(error) = set_up(&stream) {
-            tracing::debug!(%peer, %error, "a STOMP client disconnected before it got an answer");
+            tracing::debug!(%peer, %error, "a STOMP client disconnected before it received a response");
             return;
         }
-        // Boxed, because the task of a session holds its arguments more than once.
+        // Boxed, because the session future stores several copies of its arguments.
         let mut permit = match self.sessions.enter(&self.common.clients, peer, Input::Stomp) {
             Ok(permit) => Box::new(permit),
             Err(Limit::All(most)) => return self.turn_away(stream, peer, kind, Refusal::Connections(most)),
@@ -127,7 +126,7 @@ impl Server {
                 self.sessions
                     .spawn(silence, run_session(stream.into_split(), peer, client, common, self.accepted));
             }
-            // A handshake takes several round trips, and has a time limit of its own.
+            // A handshake needs several round trips and has its own timeout, so it is never evicted as silent.
             ListenerKind::Tls(acceptor) => {
                 self.sessions.spawn(
                     Weak::new(),
@@ -150,18 +149,18 @@ impl Server {
     }
 }
 
-/// The trouble of a client whose session has ended in this way, if it had any.
+/// Returns the error to report for a closed session, if any.
 fn trouble(peer: SocketAddr, reader: ReaderEnd, writer: WriterEnd) -> Option<String> {
     match (writer, reader) {
         (WriterEnd::NotCommitted(error), _) => Some(Refusal::NotCommitted(error.to_string()).to_string()),
-        (WriterEnd::NotRead, _) => Some("the client does not read its replies".to_owned()),
+        (WriterEnd::NotRead, _) => Some("the client is not reading responses".to_owned()),
         (WriterEnd::Done, ReaderEnd::Refused(refusal))
             if !matches!(refusal, Refusal::Stopping | Refusal::Reloaded | Refusal::Drained) =>
         {
             Some(refusal.to_string())
         }
         (WriterEnd::Done, ReaderEnd::Left { mid_frame: true }) => {
-            Some("the client left in the middle of a frame; the frame is dropped".to_owned())
+            Some("the client disconnected in the middle of a frame; the frame was discarded".to_owned())
         }
         (WriterEnd::Done, ReaderEnd::Broken(error)) => {
             tracing::debug!(%peer, %error, "stomp session ended: the connection broke");
@@ -181,9 +180,9 @@ fn set_up(stream: &TcpStream) -> std::io::Result<()> {
     socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))
 }
 
-/// Resets a connection, so that it leaves nothing behind in the kernel.
+/// Resets a connection, so that the kernel keeps no state for it.
 fn reset(stream: TcpStream) {
-    // If this fails, the connection is closed all the same.
+    // The connection is closed even if this fails.
     SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap_or_default();
 }
 
@@ -196,7 +195,7 @@ async fn run_tls_session(
     common: Arc<Common>,
     number: u64,
 ) -> Ended<SocketAddr> {
-    // Boxed, so that the memory of the handshake is freed before the session begins.
+    // Boxed, so that the handshake state is freed before the session starts.
     let shaking = Box::pin(acceptor.accept(stream));
     let shaken = common.stop.run_until_cancelled(shaking).await;
     match shaken.unwrap_or(Err(HandshakeError::Left)) {
@@ -217,7 +216,7 @@ async fn run_tls_session(
     }
 }
 
-/// Runs one connection, from CONNECT to its end. Reading and writing go on side by side in one task.
+/// Runs one connection from CONNECT to close. The reader and the writer run concurrently in one task.
 async fn run_session<W: Writer>(
     (reader, writer): (impl Reader, W),
     peer: SocketAddr,
@@ -233,12 +232,12 @@ async fn run_session<W: Writer>(
     let (reader_end, writer_end) = tokio::select! {
         biased;
         end = &mut writing => (ReaderEnd::Unwritten, Some(end)),
-        // Polled before the reading side, which may never pause.
+        // Polled before the reader, which might otherwise starve it.
         () = run_dispatcher(started) => (ReaderEnd::Unwritten, Some(WriterEnd::Done)),
         end = session_reader.run(commands) => (end, None),
     };
-    // Drop the session now, not once the rest is written. So its leased batches go to other subscribers at
-    // once, and nobody waits behind it.
+    // Drop the session before the remaining output is written, so that its leased batches go to other subscribers
+    // immediately and it blocks no one.
     let (mut reader, _permit) = session_reader.into_reader();
     let writer_end = match writer_end {
         Some(end) => end,
@@ -250,7 +249,7 @@ async fn run_session<W: Writer>(
     trouble(peer, reader_end, writer_end).map(|why| (peer, why))
 }
 
-/// Runs the dispatcher once there is a subscription. It ends only after the session.
+/// Runs the dispatcher once there is a subscription. Never returns before the session ends.
 async fn run_dispatcher(started: oneshot::Receiver<DispatcherTask>) {
     match started.await {
         // Boxed, because most sessions never subscribe.
@@ -259,7 +258,7 @@ async fn run_dispatcher(started: oneshot::Receiver<DispatcherTask>) {
     }
 }
 
-/// Tells a client why it is not served.
+/// Sends an ERROR and closes the connection.
 async fn refuse(mut stream: impl AsyncRead + AsyncWrite + Unpin, refusal: Refusal) {
     let mut error = Vec::new();
     encode::error(Version::V1_0, &refusal.to_string(), None, &[], &mut error);
@@ -272,16 +271,16 @@ async fn refuse(mut stream: impl AsyncRead + AsyncWrite + Unpin, refusal: Refusa
     }
 }
 
-/// Does the same after the TLS handshake, because the client could not read the ERROR before it.
+/// Like `refuse`, but completes the TLS handshake first so that the client can read the ERROR.
 async fn turn_away_over_tls(acceptor: Acceptor, stream: TcpStream, refusal: Refusal) {
     match acceptor.accept(stream).await {
         Ok(stream) => refuse(stream, refusal).await,
-        Err(error) => tracing::debug!(%error, "a stomp client over the limit could not be told so"),
+        Err(error) => tracing::debug!(%error, "cannot send the connection limit error to a STOMP client"),
     }
 }
 
-/// Reads on until the client closes. If the server closed with bytes unread, it would reset the connection,
-/// and the client might never see the last frame.
+/// Discards input until the client closes (lingering close). Closing with unread data would reset the connection, and
+/// the client might never see the last frame.
 async fn linger(reader: &mut (impl AsyncRead + Unpin)) {
     let mut scrap = vec![0; 4096];
     let until_closed = async { while matches!(reader.read(&mut scrap).await, Ok(1..)) {} };

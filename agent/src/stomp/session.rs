@@ -1,9 +1,9 @@
-//! Decides what each frame of a session means: a frame goes in, an action comes out. No I/O and no clock:
-//! the caller passes the time.
+//! The STOMP session state machine: a frame goes in and an action comes out. It does no I/O, and the caller passes in
+//! the time.
 //!
-//! The session gathers the lines of SENDs until the caller takes them to the intake, and with them the
-//! RECEIPTs that may leave once the lines are on disk. It keeps replies that need not wait for the disk
-//! apart. The caller brings batches for subscribers, and the session makes MESSAGEs from them.
+//! The session buffers the lines from SEND frames until the caller hands them to the intake, along with the RECEIPTs to
+//! send once the lines are on disk. Replies that do not depend on the disk are buffered separately. For subscribers,
+//! the caller supplies batches and the session turns them into MESSAGE frames.
 
 mod subscriber;
 
@@ -41,30 +41,30 @@ pub(super) struct Session {
     version: Version,
     transactions: Transactions,
     subscriptions: Subscriptions<Delivery>,
-    /// The session's place among the subscribers that the server allows, taken while a subscription is open.
+    /// The session's slot in the server-wide subscriber limit, held while any subscription is open.
     subscriber_place: Share,
     /// The node at the other end. `None`: the client is not a node with a declared link, and its
     /// `packetboat-*` headers are ignored.
     peer: Option<TrustedPeer>,
-    /// The header `packetboat-node` of CONNECT.
+    /// The `packetboat-node` header from CONNECT.
     node: Option<Vec<u8>>,
-    /// The answers that the client understands, if it is a node.
+    /// The protocol features that the client supports, if it is a node.
     knows: Knows,
     /// Whether the client is a node, with or without a declared link.
     is_node: bool,
-    /// The name of the client, if this agent sends its metrics to it, and the topology does not expect any from it.
+    /// The client's name, if it is a next hop of this agent and the topology expects no metrics from it.
     next_hop: Option<String>,
-    /// The backlog of this agent, which MESSAGEs to a node tell.
+    /// This agent's backlog reports, piggybacked on MESSAGE frames to a node.
     news: NewsFeed,
-    /// Lines of SENDs that the caller has not taken yet, and their RECEIPTs.
+    /// Lines from SEND frames that the caller has not collected yet, and their RECEIPTs.
     pub(super) gathered: Gathered,
-    /// Frames for the client that may leave at once.
+    /// Frames that can be sent to the client immediately.
     pub(super) replies: Vec<u8>,
     /// The name of another mesh, if the client has sent lines that belong to it.
     pub(super) other_mesh: Option<String>,
 }
 
-/// Lines on their way to the intake, and the RECEIPTs to send once they are on disk.
+/// Lines buffered for the intake, and the RECEIPTs to send once they are on disk.
 #[derive(Debug, Default)]
 pub(super) struct Gathered {
     /// The lines of each queue.
@@ -72,9 +72,9 @@ pub(super) struct Gathered {
     pub(super) receipts: Receipts,
 }
 
-/// The header of a RECEIPT that promises nothing yet, because its frame is part of an open transaction.
+/// Marks a RECEIPT that guarantees no durability, because its frame is part of an open transaction.
 const BUFFERED: (&str, &[u8]) = ("packetboat-receipt", b"buffered");
-/// Bytes of memory for lines that an idle session keeps.
+/// The line buffer capacity that an idle session may retain, in bytes.
 const ROOM_KEPT: usize = 4096;
 
 /// A transaction that was committed.
@@ -85,66 +85,65 @@ pub(super) struct CommittedTransaction {
     pub(super) acked: Vec<Delivery>,
 }
 
-/// RECEIPTs that may leave once the lines of their frames are on disk.
+/// RECEIPTs to send once the lines in their frames are on disk.
 #[derive(Debug, Default)]
 pub(super) struct Receipts {
     /// The frames, ready to be written.
     pub(super) frames: Vec<u8>,
-    /// The `receipt` header of the first frame. An ERROR names it if the commit fails.
+    /// The `receipt` header of the first frame, for the ERROR that is sent if the commit fails.
     pub(super) first: Option<Vec<u8>>,
 }
 
-/// Everything besides the frame that the session's decision depends on.
+/// The external state needed to process a frame.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FrameContext<'a> {
     pub(super) now: Instant,
     /// Seconds since the Unix epoch, for lines without a timestamp.
     pub(super) now_seconds: i64,
-    /// By queue, whether the spool refuses metrics for it.
+    /// Whether the spool is full, indexed by queue.
     pub(super) full: &'a [bool],
 }
 
-/// The caller's next step after a frame, besides taking the gathered lines.
+/// The caller's next step after a frame, in addition to collecting the buffered lines.
 #[derive(Debug)]
 pub(super) enum Action {
-    /// Go on with the next frame.
+    /// Continue with the next frame.
     GoOn,
-    /// Find out who the client is and what it may do. Then call [`Session::admitted`], or refuse the client.
+    /// Authenticate the client, then call [`Session::admitted`] or reject it.
     Admit(Credentials),
-    /// The session is open. Send heart-beats, and expect them.
+    /// The session is open. Start sending and expecting heartbeats.
     Open(Beats),
-    /// Commit this transaction in one piece, apart from the gathered lines, and then write the receipt. The
-    /// share covers the memory of the lines.
+    /// Commit this transaction atomically and separately from the buffered lines, then write the receipt. The share
+    /// accounts for the memory of its lines.
     Commit(CommittedTransaction, Share),
-    /// Store the batch of another node, and then write the receipt.
+    /// Store a batch from another node, then write the receipt.
     Pass { queue: usize, peer: TrustedPeer, decoded: Decoded, receipts: Receipts },
-    /// Take this mark of another node.
+    /// Process a watermark from another node.
     Watermark(TrustedPeer, Bytes),
-    /// Start to bring batches for this subscription.
+    /// Start dispatching batches to this subscription.
     Subscribe(Subscription),
-    /// Stop bringing batches for the subscription with this number.
+    /// Stop dispatching batches to the subscription with this number.
     Unsubscribe(u32),
-    /// The client has acknowledged these deliveries. Write the receipt, if there is
-    /// one, once that is on disk.
+    /// The client has acknowledged these deliveries. Write the receipt, if any, once the acknowledgement is on disk.
     Acked { deliveries: Vec<Delivery>, receipts: Receipts },
-    /// The client can never take these batches. Set them aside.
+    /// The client has permanently rejected these batches. Set them aside.
     SetAside { deliveries: Vec<Delivery>, reason: String },
     /// Write these last frames and close, once everything before them is on disk and has its receipt.
     Close {
         last: Vec<u8>,
-        /// `None`: the client asked for it.
+        /// `None` if the client sent DISCONNECT.
         why: Option<Refusal>,
     },
 }
 
-/// The caller's next step for a batch that came for a subscription.
+/// The caller's next step for a batch that was dispatched to a subscription.
 #[derive(Debug)]
 pub(super) enum Outgoing {
     /// Write this frame. If no acknowledgement is needed, confirm `done` once the frame is written.
     Message { frame: Vec<u8>, is_for_code: bool, done: Option<Delivery>, left_out: LeftOut },
-    /// The batch is damaged. Set it aside with this reason.
+    /// The batch is corrupt. Set it aside with this reason.
     Damaged(Delivery, String),
-    /// The subscription was closed meanwhile.
+    /// The subscription has been closed in the meantime.
     Nobody,
 }
 
@@ -153,17 +152,17 @@ impl Gathered {
         Self { checked: std::iter::repeat_with(Checked::default).take(queues).collect(), ..Self::default() }
     }
 
-    /// Bytes of the lines that passed.
+    /// Total size of the valid lines.
     pub(super) fn lines_bytes(&self) -> usize {
         self.checked.iter().map(|checked| checked.lines.len()).sum()
     }
 
-    /// Whether it holds more than a little memory without any lines in it.
+    /// Whether any empty buffer has excess capacity.
     pub(super) fn is_roomy(&self) -> bool {
         self.checked.iter().any(|checked| checked.is_empty() && checked.lines.capacity() > ROOM_KEPT)
     }
 
-    /// Frees the memory that holds no lines.
+    /// Frees the empty buffers.
     pub(super) fn release(&mut self) {
         for checked in self.checked.iter_mut().filter(|checked| checked.is_empty()) {
             *checked = Checked::default();
@@ -172,8 +171,8 @@ impl Gathered {
 }
 
 impl Session {
-    /// `number` tells sessions apart. Open transactions take their memory from `share`, and the first
-    /// subscription takes one from `subscriber_place`.
+    /// `number` identifies the session. Open transactions are charged to `share`, and the first subscription claims a
+    /// slot from `subscriber_place`.
     pub(super) fn new(settings: Arc<Settings>, number: u64, share: Share, subscriber_place: Share) -> Self {
         let queues = settings.destinations.len();
         let transactions = Transactions::new(&settings.limits, queues, share);
@@ -182,7 +181,7 @@ impl Session {
             connected: false,
             negotiated: None,
             permissions: Permissions::of_everybody(),
-            // STOMP 1.0 has no escapes, and there are none before CONNECT has been answered.
+            // No escaping applies until CONNECTED is sent, which is the same as in STOMP 1.0.
             version: Version::V1_0,
             transactions,
             subscriptions: Subscriptions::new(),
@@ -208,10 +207,11 @@ impl Session {
         self.connected
     }
 
-    /// The queue that must have room before the session processes `frame`. `None`: the frame need not wait.
-    /// Only a SEND waits, and only if the client sends nothing that must be read while the spool is full. The
-    /// end of an open transaction frees memory, and the ACKs of a subscriber make room. So the SENDs of such
-    /// clients are refused and do not wait.
+    /// Returns the queue that needs free space before `frame` can be processed, or `None` if the frame need not wait.
+    ///
+    /// Backpressure applies only to SEND, and only if the client has no open transaction or subscription. Ending a
+    /// transaction frees memory and an ACK frees spool space, so the server must keep reading from those clients while
+    /// the spool is full. It rejects their SENDs instead.
     pub(super) fn waits_for(&self, frame: &Frame<'_>, full: &[bool]) -> Option<usize> {
         let is_draining = self.settings.is_draining;
         if !(is_draining || full.contains(&true)) || frame.command != Command::Send || !self.connected {
@@ -220,17 +220,17 @@ impl Session {
         if self.watermark(frame).is_some() {
             return None;
         }
-        // During a drain a SEND never waits long: its session ends, and its lines count as lost.
+        // During a drain a SEND never waits long: its session is closed and its lines are counted as lost.
         let must_be_heard = self.transactions.any_open() || self.subscriptions.any_open() && !is_draining;
         self.queue(frame).ok().filter(|&queue| (is_draining || full[queue]) && !must_be_heard)
     }
 
-    /// When the session must be refused if nothing more comes, and why.
+    /// Returns the session's next deadline, and the error to send if it passes.
     pub(super) fn next_due(&self) -> Option<(Instant, Refusal)> {
         self.transactions.next_due()
     }
 
-    /// The server has not read the client for this long, because the client was too fast.
+    /// Extends the transaction deadlines by the time for which the client was throttled.
     pub(super) fn was_slowed(&mut self, duration: Duration) {
         self.transactions.postpone(duration);
     }
@@ -253,7 +253,7 @@ impl Session {
             Command::Ack | Command::Nack => self.answer(frame),
         };
         action.unwrap_or_else(|refusal| match (refusal, frame.header("receipt")) {
-            // The node sets this batch aside, and its other batches go on.
+            // The node sets this batch aside and continues with its other batches.
             (Refusal::Batch(reason), Some(_)) if self.knows.refused_receipt => {
                 self.reply(frame, Some(("packetboat-refused", encode::one_line(&reason).as_bytes())), 0);
                 Action::GoOn
@@ -262,12 +262,12 @@ impl Session {
         })
     }
 
-    /// Ends the session with an ERROR; `receipt` is the header of the frame at fault.
+    /// Closes the session with an ERROR. `receipt` is the header of the offending frame.
     pub(super) fn refuse(&self, refusal: Refusal, receipt: Option<&[u8]>) -> Action {
         let more: &[(&str, &[u8])] = match refusal {
             // STOMP 1.2, "Protocol Negotiation": the ERROR lists the versions.
             Refusal::Version(_) => &[("version", b"1.0,1.1,1.2")],
-            // A node that knows no refused RECEIPT sets the batch aside because of this header.
+            // This header makes a node set the batch aside even if it does not support rejection by RECEIPT.
             Refusal::Batch(_) => &[("packetboat-refused", b"batch")],
             _ => &[],
         };
@@ -280,7 +280,8 @@ impl Session {
         if self.connected || self.negotiated.is_some() {
             return Err(Refusal::Reconnected(frame.command.as_str()));
         }
-        // A producer that cannot connect keeps its metrics. Only those who may fetch the backlog get in.
+        // During a drain, admit only clients that may fetch the backlog. A producer that cannot connect keeps its
+        // metrics.
         let is_node = frame.header("packetboat-node").is_some();
         let may_fetch = self.settings.serves && (is_node || self.settings.needs_subscribers);
         if self.settings.is_draining && !may_fetch {
@@ -295,7 +296,7 @@ impl Session {
         Ok(Action::Admit(Credentials { login: header("login"), passcode: header("passcode") }))
     }
 
-    /// Opens the session of a client that was admitted with these rights.
+    /// Opens the session for a client that was admitted with `permissions`.
     pub(super) fn admitted(&mut self, permissions: Permissions) -> Action {
         let Some((version, beats)) = self.negotiated.take() else { return Action::GoOn };
         self.version = version;
@@ -328,20 +329,20 @@ impl Session {
         Action::Open(beats)
     }
 
-    /// Finds out whether the client is a node, and what it may do.
+    /// Determines whether the client is a node, and its effective permissions.
     fn identify(&mut self, permissions: Permissions) -> Result<(), OtherNode> {
         let node = self.node.as_deref();
         self.is_node = Peers::is_node(&permissions, node);
         self.peer = self.settings.peers.trusted(&permissions, node)?;
         let is_client = |hop: &&String| self.peer.is_none() && node == Some(hop.as_bytes());
         self.next_hop = self.settings.next_hops.iter().find(is_client).cloned();
-        // A node has more rights than its user: it may always report itself.
+        // In addition to its user's permissions, a node may always send its self-metrics.
         self.permissions = self.peer.as_ref().map_or(permissions, |peer| peer.permissions().clone());
         Ok(())
     }
 
-    /// Goes on with the settings of a new topology. The caller has taken all gathered lines. `rights` are those
-    /// of the client now, if it has logged in.
+    /// Applies the settings of a reloaded topology. The caller must have collected all buffered lines. `permissions`
+    /// are the client's new permissions, if it has logged in.
     pub(super) fn reloaded(
         &mut self,
         settings: Arc<Settings>,
@@ -359,7 +360,7 @@ impl Session {
         if self.subscriptions.any_open() && (self.permissions != before || self.is_peer() != was_peer) {
             return Err(Refusal::Reloaded);
         }
-        // An open transaction may hold lines that are forbidden now.
+        // An open transaction may contain lines that are no longer permitted.
         if self.transactions.any_open() && self.permissions != before {
             return Err(Refusal::TransactionPermissions);
         }
@@ -371,12 +372,12 @@ impl Session {
         self.peer.is_some()
     }
 
-    /// Whether both ends may send coded frames.
+    /// Whether both ends may send dictionary-encoded frames.
     pub(super) fn has_code(&self) -> bool {
         self.knows.series
     }
 
-    /// Whether a batch has passed this node before. Agents with different topologies may send it round.
+    /// Whether a batch has already passed through this node. Agents with different topologies can form a routing loop.
     fn has_been_here(&self, frame: &Frame<'_>) -> bool {
         let is_ours =
             frame.header("packetboat-mesh").is_some_and(|mesh| *mesh == *self.settings.mesh.as_bytes());
@@ -396,7 +397,7 @@ impl Session {
             return Ok(watermark);
         }
         if let Some(node) = &self.next_hop {
-            // Metrics would go round between both agents.
+            // Metrics would loop between the two agents.
             return Err(Refusal::NextHop(node.clone()));
         }
         if self.peer.is_none() && self.has_been_here(frame) {
@@ -427,8 +428,8 @@ impl Session {
         Ok(self.gather(frame.body, queue, frame, context))
     }
 
-    /// The action for a SEND that has only the mark of a node. It needs no room in the spool. The marks of a node count
-    /// once a reload has declared its link.
+    /// Returns the action for a SEND that carries only a watermark, which needs no spool space. A node's watermarks are
+    /// ignored until its link is declared, for example by a reload.
     fn watermark(&self, frame: &Frame<'_>) -> Option<Action> {
         if !self.is_node || !frame.body.is_empty() || frame.header("receipt").is_some() {
             return None;
@@ -437,7 +438,7 @@ impl Session {
         Some(self.peer.clone().map_or(Action::GoOn, |peer| Action::Watermark(peer, watermark)))
     }
 
-    /// Checks and gathers the lines that a producer has sent in `frame`.
+    /// Validates and buffers the lines that a producer sent in `frame`.
     fn gather(&mut self, lines: &[u8], queue: usize, frame: &Frame<'_>, context: FrameContext<'_>) -> Action {
         let refused =
             check(lines, self.rule(), context, &self.permissions, &mut self.gathered.checked[queue]);
@@ -445,7 +446,8 @@ impl Session {
         Action::GoOn
     }
 
-    /// A node has given receipts for its lines, also if no link from it is declared here.
+    /// Selects the line validator. Any node gets the lenient one, even without a declared link, because it has already
+    /// issued receipts for its lines.
     fn rule(&self) -> Rule {
         if self.node.is_some() { line::check_accepted } else { line::check }
     }
@@ -464,8 +466,8 @@ impl Session {
         Ok(Action::GoOn)
     }
 
-    /// Processes the batch of a node. `None`: the frame holds no such batch, or the client is not a node
-    /// whose `packetboat-*` headers count.
+    /// Processes a batch from another node. Returns `None` if the frame contains no batch, or if the client's
+    /// `packetboat-*` headers are not trusted.
     fn pass(
         &mut self,
         frame: &Frame<'_>,
@@ -477,7 +479,8 @@ impl Session {
         }
         self.knows.learn(|name| frame.header(name).is_some());
         let Some(peer) = self.peer.clone() else {
-            // A node without a declared link sends plain lines. It deletes them even if the RECEIPT counts all as refused.
+            // A node without a declared link sends plain lines. It deletes them even if the RECEIPT reports that all
+            // were rejected.
             if frame.header("content-encoding").is_none() {
                 self.permit(frame.body)?;
             }
@@ -491,8 +494,8 @@ impl Session {
         Ok(Some(Action::Pass { queue, peer, decoded, receipts: self.receipts(frame, 0) }))
     }
 
-    /// Refuses a batch if the node may not send any of its lines. Then the node's user lacks a right, and the
-    /// node keeps the batch until the user has it.
+    /// Rejects a batch if none of its lines are permitted. This indicates a missing permission, so the sending node
+    /// keeps the batch until its user is granted that permission.
     fn permit(&self, lines: &[u8]) -> Result<(), Refusal> {
         let of_request =
             (self.permissions.has_prefixes() && is_request(lines)).then(|| to_lines(lines).ok()).flatten();
@@ -503,7 +506,7 @@ impl Session {
         Err(Refusal::Batch(format!("the `prefixes` of user `{login}` allow none of its metrics")))
     }
 
-    /// The number of the queue that a frame names.
+    /// Returns the index of the frame's destination queue.
     fn queue(&self, frame: &Frame<'_>) -> Result<usize, Refusal> {
         let known = &self.settings.destinations;
         let asked = required(frame, "destination")?;
@@ -559,14 +562,14 @@ impl Session {
         Ok(Action::GoOn)
     }
 
-    /// Answers `frame` at once, if it asks for a RECEIPT. `refused` counts its refused lines.
+    /// Queues an immediate RECEIPT if `frame` requests one. `refused` is the number of rejected lines.
     fn reply(&mut self, frame: &Frame<'_>, header: Option<(&str, &[u8])>, refused: u64) {
         if let Some(id) = frame.header("receipt") {
             encode::receipt(self.version, &id, header, refused, &mut self.replies);
         }
     }
 
-    /// The RECEIPT for `frame`, if it asks for one.
+    /// Returns the RECEIPT for `frame`, if it requests one.
     fn receipts(&self, frame: &Frame<'_>, refused: u64) -> Receipts {
         let mut receipts = Receipts::default();
         receipts.add(self.version, frame, refused);
@@ -584,7 +587,7 @@ impl Receipts {
         }
     }
 
-    /// Adds the RECEIPT of `frame`, if it asks for one. `refused` counts its refused lines.
+    /// Adds a RECEIPT if `frame` requests one. `refused` is the number of rejected lines.
     fn add(&mut self, version: Version, frame: &Frame<'_>, refused: u64) {
         let Some(id) = frame.header("receipt") else { return };
         if self.frames.is_empty() {
@@ -594,10 +597,11 @@ impl Receipts {
     }
 }
 
-/// A function that checks lines.
+/// A line validator.
 type Rule = fn(&[u8], i64, &mut Checked);
 
-/// Checks the lines of a body, and their names against the sender's rights. Returns how many are refused.
+/// Validates the lines in `body` and checks their names against the sender's permissions. Returns the number of
+/// rejected lines.
 fn check(
     body: &[u8],
     rule: Rule,

@@ -1,6 +1,6 @@
-//! Reads from the client, cuts the bytes into frames, and hands the lines to the intake. Each step
-//! waits for the next one. So TCP holds back a producer that is faster than the disk, and its
-//! lines do not pile up in memory. Nothing waits longer than the timeouts allow.
+//! Reads from the client, parses the frames, and hands the lines to the intake. Each stage waits for the next, so a
+//! producer that outpaces the disk sees TCP backpressure instead of filling memory. The reader also enforces the
+//! session timeouts.
 
 mod waiting;
 
@@ -37,10 +37,10 @@ use super::session::{Action, CommittedTransaction, FrameContext, Gathered, Outgo
 use super::session_writer::{QueuedCommand, WriteCommand};
 use super::{Backend, SessionLimits};
 
-/// Gathered lines of this size go to the intake, even if more frames are ready.
+/// Buffered lines are flushed to the intake at this size, even if more frames are ready.
 const GATHERED_BYTES: usize = 64 * 1024;
 
-/// How the reading side ended.
+/// The reason the reader stopped.
 #[derive(Debug)]
 pub(super) enum ReaderEnd {
     /// The client sent DISCONNECT.
@@ -51,7 +51,7 @@ pub(super) enum ReaderEnd {
     Broken(io::Error),
     /// The client gets this ERROR.
     Refused(Refusal),
-    /// The writing side ended first and says why.
+    /// The writer stopped first, and its result contains the reason.
     Unwritten,
 }
 
@@ -67,11 +67,11 @@ pub(super) struct Common {
     pub(super) stop: CancellationToken,
 }
 
-/// The identity of the client, as far as the connection tells it.
+/// The client's identity at the transport level.
 #[derive(Debug)]
 pub(super) struct ClientIdentity {
     pub(super) address: IpAddr,
-    /// The names in its certificate, which was verified.
+    /// The names in the verified client certificate.
     pub(super) names: Vec<String>,
     /// `None` in tests only.
     pub(super) permit: Option<Box<ConnectionPermit>>,
@@ -81,7 +81,7 @@ pub(super) struct ClientIdentity {
 pub(super) struct SessionReader<R> {
     reader: R,
     common: Arc<Common>,
-    /// The session keeps it until it has processed the frames that it has read.
+    /// Retained until the frames already read have been processed.
     backend: Arc<Backend>,
     next_backend: watch::Receiver<Arc<Backend>>,
     from: Sender,
@@ -89,29 +89,29 @@ pub(super) struct SessionReader<R> {
     /// `None` until the client has logged in.
     admission: Option<Admission>,
     session: Session,
-    /// Keeps the batches of a node in order. Other sessions have none, because there may be many of them.
+    /// Keeps a node's batches in order. `None` for other sessions, which may be numerous.
     chain: Option<CommitChain>,
-    /// Brings batches to the subscriptions. It starts with the first one.
+    /// Dispatches batches to the subscriptions. Starts with the first subscription.
     dispatcher: Dispatcher,
     decoder: Decoder,
     buffer: ReadBuffer,
     timeouts: ReadTimeouts,
     turn: Turn,
-    /// Whether the next wait prefers data from the client to a batch for it.
+    /// Whether the next wait prioritizes incoming data over outgoing batches.
     reads_first: bool,
-    /// When the CONNECT frame must be complete.
+    /// The deadline for a complete CONNECT frame.
     connect_due: Instant,
-    /// Limits the bytes of commands that the writing side has not written yet.
+    /// Limits the total size of the commands queued for the writer.
     outstanding: Arc<Semaphore>,
-    /// When reading ends, once the server stops.
+    /// The deadline for the final reads during shutdown.
     stop_due: Option<Instant>,
-    /// The queue of the first unread SEND, if that SEND waits for room.
+    /// The queue of the first unprocessed SEND, if that SEND is waiting for free space.
     awaited_queue: Option<usize>,
 }
 
 impl<R: Reader> SessionReader<R> {
-    /// Reads session `number` of `client`. With the first subscription, `task` gets the dispatcher's task
-    /// to run beside the session.
+    /// Creates the reader for session `number`. On the first subscription, `task` receives the dispatcher task to run
+    /// alongside the session.
     pub(super) fn new(
         reader: R,
         common: Arc<Common>,
@@ -152,7 +152,7 @@ impl<R: Reader> SessionReader<R> {
     pub(super) async fn run(&mut self, commands: mpsc::Sender<Box<QueuedCommand>>) -> ReaderEnd {
         loop {
             let step = match self.next().await {
-                // Boxed, so that the thousands of sessions that wait for their next line stay small.
+                // Boxed to keep idle sessions small, since there may be thousands.
                 Ok(Event::Read) => Box::pin(self.digest(&commands)).await,
                 Ok(Event::Dispatched(dispatched)) => Box::pin(self.deliver(dispatched, &commands)).await,
                 Ok(Event::Reloaded) => Box::pin(self.reload(&commands)).await,
@@ -172,7 +172,7 @@ impl<R: Reader> SessionReader<R> {
         }
     }
 
-    /// Goes on with the new topology after a reload. A client that may no longer log in is refused.
+    /// Switches to the new topology after a reload. Disconnects a client that is no longer allowed to log in.
     async fn reload(&mut self, commands: &mpsc::Sender<Box<QueuedCommand>>) -> Result<(), ReaderEnd> {
         match self.replace_backend().await {
             Ok(()) => self.digest(commands).await,
@@ -180,14 +180,14 @@ impl<R: Reader> SessionReader<R> {
         }
     }
 
-    /// Adapts the session to the present backend. One that must end keeps its backend, so that it still takes the lines that
-    /// have arrived.
+    /// Switches the session to the current backend. A session that is about to close keeps the old backend, so that it
+    /// still accepts the lines already received.
     async fn replace_backend(&mut self) -> Result<(), Refusal> {
         if self.must_end() {
             return Ok(());
         }
         let next = Arc::clone(&self.next_backend.borrow_and_update());
-        // A subscription knows its queue by number, and ends with the leases of that queue.
+        // A subscription refers to its queue by index, and cannot outlive that queue's leases.
         if self.dispatcher.has_started() && next.subscribers != self.backend.subscribers {
             return Err(Refusal::Reloaded);
         }
@@ -195,7 +195,7 @@ impl<R: Reader> SessionReader<R> {
         if let Some(before) = &self.admission {
             self.admission = Some(self.backend.users.admit_again(before, &self.client.names).await?);
         }
-        // The queue of a frame that waits may have another number now.
+        // The queue of a waiting frame may have a different index now.
         self.awaited_queue = None;
         let permissions = self.admission.as_ref().map(|admission| admission.permissions.clone());
         self.session.reloaded(Arc::clone(&self.backend.settings), permissions)
@@ -211,9 +211,9 @@ impl<R: Reader> SessionReader<R> {
         let now_seconds = self.common.clock.now_seconds();
         let mut used = 0;
         loop {
-            // The frame before may have been slowed down.
+            // Read the clock again, because the previous frame may have been throttled.
             let now = Instant::now();
-            // This must be current for each frame, because its lines do not wait for room later on.
+            // Check this for every frame, because its lines do not wait for free space at any later stage.
             let full = self.backend.intake.full().among(&self.backend.settings.destinations);
             let context = FrameContext { now, now_seconds, full: &full };
             let unread = &self.buffer.unread()[used..];
@@ -228,7 +228,7 @@ impl<R: Reader> SessionReader<R> {
                     }
                     used += bytes;
                     self.timeouts.frame_done();
-                    // Reading has counted only the few bytes of a coded frame.
+                    // The read counted only the encoded size of a dictionary-encoded frame.
                     let restored_bytes = frame.body.len().saturating_sub(bytes);
                     let action = self.session.frame(&frame, context);
                     self.turn.processed(restored_bytes).await;
@@ -258,7 +258,7 @@ impl<R: Reader> SessionReader<R> {
         match action {
             Action::GoOn if self.session.gathered.lines_bytes() < GATHERED_BYTES => Ok(()),
             Action::GoOn => self.flush(commands).await,
-            // Boxed, so that the thousands of sessions that wait for their next line stay small.
+            // Boxed to keep idle sessions small, since there may be thousands.
             action => Box::pin(self.carry_out_apart(action, commands)).await,
         }
     }
@@ -330,7 +330,7 @@ impl<R: Reader> SessionReader<R> {
             }
             Action::Acked { deliveries, receipts } => self.acked(deliveries, receipts, commands).await,
             Action::SetAside { deliveries, reason } => {
-                let reason = format!("the subscriber at {} says: {reason}", self.from.peer);
+                let reason = format!("the subscriber at {} reported: {reason}", self.from.peer);
                 for delivery in deliveries {
                     delivery.answered().set_aside(&reason).map_err(|_| ReaderEnd::Unwritten)?;
                 }
@@ -340,7 +340,7 @@ impl<R: Reader> SessionReader<R> {
         }
     }
 
-    /// Checks the credentials of the client, and opens or refuses the session.
+    /// Checks the client's credentials, and opens or rejects the session.
     async fn admit(&mut self, credentials: Credentials) -> Action {
         let claim = credentials.claim(&self.client.names, self.client.address);
         match self.backend.users.admit(claim).await {
@@ -368,8 +368,7 @@ impl<R: Reader> SessionReader<R> {
         let open = WriteCommand::Open { version: self.session.version(), beat: ours, code };
         self.enqueue(open, 0, commands).await?;
         self.flush(commands).await?;
-        // A client that was too fast in its last session still has to wait, but first
-        // learns that it is connected.
+        // Throttling carries over from the client's previous session, but CONNECTED is sent first.
         self.slow_down(0).await;
         Ok(())
     }
@@ -389,7 +388,7 @@ impl<R: Reader> SessionReader<R> {
         Err(why.map_or(ReaderEnd::Disconnected, ReaderEnd::Refused))
     }
 
-    /// Passes a batch or marks for a subscriber to the writing side.
+    /// Passes a batch or watermarks for a subscriber to the writer.
     async fn deliver(
         &mut self,
         (subscription, content): Dispatched,
@@ -416,8 +415,8 @@ impl<R: Reader> SessionReader<R> {
         }
     }
 
-    /// Ends the leases that a subscriber has acknowledged. Without a receipt, they end with the next commit.
-    /// With one, they are committed at once.
+    /// Confirms the leases that a subscriber has acknowledged. They are committed immediately if a receipt was
+    /// requested, and with the next commit otherwise.
     async fn acked(
         &mut self,
         deliveries: Vec<Delivery>,
@@ -435,7 +434,7 @@ impl<R: Reader> SessionReader<R> {
         self.after_commit(pending, receipts, commands).await
     }
 
-    /// Hands the gathered lines to the intake, and the replies to the writing side.
+    /// Hands the buffered lines to the intake, and the replies to the writer.
     async fn flush(&mut self, commands: &mpsc::Sender<Box<QueuedCommand>>) -> Result<(), ReaderEnd> {
         let replies = std::mem::take(&mut self.session.replies);
         if !replies.is_empty() {
@@ -447,7 +446,7 @@ impl<R: Reader> SessionReader<R> {
         }
         let Gathered { checked, receipts } = &mut self.session.gathered;
         let lines = checked.iter().map(Checked::line_count).sum();
-        // The receipts of frames without lines still come after those of earlier frames.
+        // Receipts for empty frames must still follow the receipts for earlier frames.
         if checked.iter().all(Checked::is_empty) && receipts.frames.is_empty() {
             return Ok(());
         }
@@ -463,8 +462,8 @@ impl<R: Reader> SessionReader<R> {
         Ok(())
     }
 
-    /// Stops reading a client for a while if it was too fast. Nodes are exempt, because their number of
-    /// batches in flight is limited already.
+    /// Pauses reading if the client has exceeded its rate limit. Peer nodes are exempt, because their in-flight batches
+    /// are already limited.
     async fn slow_down(&mut self, lines: u64) {
         let begun = Instant::now();
         let permit = self.client.permit.as_mut().filter(|_| !self.session.is_peer());
@@ -519,7 +518,7 @@ impl<R: Reader> SessionReader<R> {
             }
             commands.send(queued).await
         };
-        // A drain waits for this session, but no longer than a stop does.
+        // This session may delay a drain by at most the shutdown grace period.
         let stop_time = self.common.limits.stop_time;
         let too_late = drain_begins(self.next_backend.clone()).then(|()| sleep(stop_time));
         tokio::select! {

@@ -1,6 +1,6 @@
-//! Writes to the client: RECEIPTs, replies, MESSAGEs and heart-beats. Each RECEIPT leaves once the lines of
-//! its frame are on disk, in the order of the frames. Replies need not wait for the disk. Frames that are
-//! ready together are written together.
+//! Writes RECEIPTs, replies, MESSAGEs and heartbeats to the client. RECEIPTs are sent in frame order, each once its
+//! lines are on disk. Replies do not wait for the disk. Frames that are ready at the same time are coalesced into one
+//! write.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -24,34 +24,34 @@ use super::writer::{Writer, write_all};
 /// A command from the reading side.
 #[derive(Debug)]
 pub(super) enum WriteCommand {
-    /// The session is open and speaks `version`. Send a heart-beat at least every `beat`.
+    /// The session is open and uses `version`. Send a heartbeat at least every `beat`.
     Open { version: Version, beat: Option<Duration>, code: Option<SharedCode> },
-    /// Write at once.
+    /// Write immediately.
     Now(Vec<u8>),
-    /// Write at once, and then confirm `done`: the subscriber has the batch, and the spool may delete it.
+    /// Write immediately, then confirm `done` so that the spool may delete the batch.
     Message { frame: Vec<u8>, is_for_code: bool, done: Option<Delivery> },
-    /// Write once the lines of the pending are on disk.
+    /// Write once the pending commit is on disk.
     AfterCommit(PendingCommit, Receipts),
-    /// Write once everything before it has been written, and then nothing more.
+    /// Write after all earlier frames, then close.
     Last(Vec<u8>),
 }
 
-/// A command, and the permit for the bytes that it holds. The permit is released once they are written.
-/// Commands are boxed, because each of thousands of sessions has a channel with room for 32.
+/// A command and the permit for its bytes, which is released once they are written. Commands are boxed, because each of
+/// thousands of sessions has a channel with 32 slots.
 #[derive(Debug)]
 pub(super) struct QueuedCommand {
     pub(super) command: WriteCommand,
     pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
-/// How the writing side ended.
+/// The reason the writer stopped.
 #[derive(Debug)]
 pub(super) enum WriterEnd {
-    /// Every command was carried out. If the client is gone, its lines are on disk all the same.
+    /// All commands were executed. The client's lines are on disk even if it has disconnected.
     Done,
-    /// Some lines are not on disk. The client was sent an ERROR that says so.
+    /// A commit failed, and the client was sent an ERROR.
     NotCommitted(CommitError),
-    /// The client does not read.
+    /// The client stopped reading.
     NotRead,
 }
 
@@ -62,10 +62,10 @@ pub(super) struct SessionWriter<W> {
     write_time: Duration,
     version: Version,
     beat: Option<Duration>,
-    /// `None` unless the client takes coded frames. Frames are coded in the order in which they leave.
+    /// `None` unless the client supports dictionary-encoded frames. Frames are encoded in send order.
     code: Option<SharedCode>,
     written_at: Instant,
-    /// `false` once a write has failed. The lines of the client are committed all the same.
+    /// `false` once a write has failed. The client's lines are still committed.
     heard: bool,
     /// No more commands will come.
     closing: bool,
@@ -77,7 +77,7 @@ pub(super) struct SessionWriter<W> {
     done: Vec<Delivery>,
 }
 
-/// Frames that wait for a commit. Without lines, they wait only for the frames before them.
+/// Frames waiting for a commit. An entry without lines waits only for the entries before it.
 #[derive(Debug)]
 struct WaitingFrames {
     pending: PendingCommit,
@@ -86,7 +86,7 @@ struct WaitingFrames {
 }
 
 impl<W: Writer> SessionWriter<W> {
-    /// Writes to `writer`, and gives the client `write_time` to read it. The time does not count while bytes leave.
+    /// `write_time` is the write timeout. It does not expire while the connection is making progress.
     pub(super) fn new(writer: W, write_time: Duration) -> Self {
         Self {
             writer,
@@ -104,7 +104,7 @@ impl<W: Writer> SessionWriter<W> {
         }
     }
 
-    /// Carries out the commands until there are no more, then ends the stream.
+    /// Executes commands until there are no more, then shuts down the stream.
     #[expect(clippy::manual_async_fn, reason = "the future of an `async fn` would hold `self` twice")]
     pub(super) fn run(
         mut self,
@@ -131,7 +131,7 @@ impl<W: Writer> SessionWriter<W> {
                     return WriterEnd::NotRead;
                 }
             }
-            // An error means that the client is gone, and there is nobody to tell.
+            // An error only means that the client has already disconnected.
             drop(timeout(self.write_time, self.writer.stream().shutdown()).await);
             failed.map_or(WriterEnd::Done, WriterEnd::NotCommitted)
         }
@@ -166,8 +166,8 @@ impl<W: Writer> SessionWriter<W> {
         }
     }
 
-    /// Adds receipts that wait for a commit. Receipts for the same commit wait together. Lines without a receipt join the next
-    /// entry, so only the last entry can be without one.
+    /// Queues receipts until their commit. Receipts for the same commit share an entry. Lines without a receipt are
+    /// merged with the next entry, so only the last entry can lack receipts.
     fn wait_for(&mut self, pending: PendingCommit, receipts: Receipts, permit: Option<OwnedSemaphorePermit>) {
         let is_awaited = !receipts.frames.is_empty();
         let permit = permit.filter(|_| is_awaited);
@@ -188,13 +188,14 @@ impl<W: Writer> SessionWriter<W> {
         self.waiting.back().inspect(|last| last.pending.hurry());
     }
 
-    /// Takes no more commands. The client, a stop or a drain waits for the end of the session.
+    /// Stops accepting commands and expedites the last commit, because the client, a shutdown or a drain is waiting for
+    /// the session to close.
     fn close(&mut self) {
         self.closing = true;
         self.hurry();
     }
 
-    /// Takes the result of the first commit that is waited for, and writes its receipts or an ERROR.
+    /// Handles the result of the oldest pending commit by writing its receipts or an ERROR.
     fn settle(&mut self, settled: Result<(), CommitError>) -> Result<(), CommitError> {
         let Some(WaitingFrames { receipts, permit, .. }) = self.waiting.pop_front() else {
             return Ok(());
@@ -209,7 +210,8 @@ impl<W: Writer> SessionWriter<W> {
         settled
     }
 
-    /// Codes `frames` if the client has sent coded ones. None of them has a NUL before its end.
+    /// Dictionary-encodes `frames` if the client has sent encoded frames itself. Each frame contains NUL only as its
+    /// terminator.
     fn coded(&self, frames: Vec<u8>) -> Vec<u8> {
         let Some(mut code) = self.code.as_ref().map(|code| code.lock()).filter(|code| code.has_received())
         else {
@@ -231,7 +233,7 @@ impl<W: Writer> SessionWriter<W> {
         merge(&mut self.out_permit, permit);
     }
 
-    /// Writes the frames that are ready. Returns `false` if the client does not read.
+    /// Writes the frames that are ready. Returns `false` if the client has stopped reading.
     async fn flush(&mut self) -> bool {
         if self.heard && !self.out.is_empty() {
             let written = write_all(&mut self.writer, &self.out, self.write_time).await;
@@ -240,12 +242,12 @@ impl<W: Writer> SessionWriter<W> {
                     self.written_at = Instant::now();
                     for delivery in self.done.drain(..) {
                         if delivery.confirm().is_err() {
-                            // The spool is closed, and the process is about to end.
+                            // The spool is closed, and the process is about to exit.
                             break;
                         }
                     }
                 }
-                // The reading side will notice it too, after the data that came before.
+                // The reader will also see the failure, after it has read the remaining data.
                 Some(Err(_)) => self.heard = false,
                 None => return false,
             }
@@ -257,13 +259,13 @@ impl<W: Writer> SessionWriter<W> {
         true
     }
 
-    /// When the next heart-beat is due: after half the interval, so that a small delay does no harm.
+    /// Returns when the next heartbeat is due. It is sent after half the interval, to tolerate small delays.
     fn beat_due(&self) -> Option<Instant> {
         self.beat.filter(|_| self.heard).map(|interval| self.written_at + interval / 2)
     }
 }
 
-/// Waits until the first waiting frames may leave, or their commit has failed; for ever if there are none.
+/// Waits until the commit of the oldest entry succeeds or fails, forever if there is no entry.
 async fn settled(foremost: Option<&WaitingFrames>) -> Result<(), CommitError> {
     match foremost {
         Some(waiting) => waiting.pending.settled().await,

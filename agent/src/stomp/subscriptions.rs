@@ -1,9 +1,8 @@
-//! Tracks the subscriptions of a session, and the messages that the client has not acknowledged
-//! yet. No I/O and no clock. It does not know what a delivery is: it only keeps deliveries and
-//! returns them to the caller.
+//! Tracks a session's subscriptions and unacknowledged messages, without I/O or clock access. Deliveries are opaque
+//! here: they are only stored and returned to the caller.
 //!
-//! A message is identified by `SUBSCRIPTION-MESSAGE`, two numbers of the session, in `message-id` and in
-//! `ack`. Clients of every version return these plain characters unchanged.
+//! The `message-id` and `ack` headers have the form `SUBSCRIPTION-MESSAGE`, where both parts are per-session counters.
+//! The ID needs no escaping, so clients of every version return it unchanged.
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
@@ -15,13 +14,13 @@ use super::frame::{Command, Frame, quoted};
 use super::refusal::{Refusal, required};
 use crate::spool::Prefetch;
 
-/// The most subscriptions that a session may have open.
+/// Maximum number of open subscriptions per session.
 const OPEN_MAX: usize = 64;
-/// How many unacknowledged batches a subscription may hold, unless it asks for another number.
+/// Default limit on unacknowledged batches per subscription.
 const PREFETCH: usize = 16;
-/// The most unacknowledged batches that a subscription may ask for.
+/// Maximum prefetch that a subscription may request, in batches.
 pub(super) const PREFETCH_MAX: usize = 256;
-/// The most unacknowledged bytes that a subscription of a node may ask for.
+/// Maximum prefetch that a node may request, in bytes.
 const PREFETCH_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Which messages an ACK acknowledges (STOMP 1.2, "SUBSCRIBE ack Header").
@@ -35,11 +34,10 @@ pub(super) enum AckMode {
     ClientIndividual,
 }
 
-/// A subscription, as its SUBSCRIBE asked for it.
+/// A subscription with the options from its SUBSCRIBE frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Subscription {
-    /// Identifies the subscription in its session. No other one gets the same
-    /// number, even after it is closed.
+    /// Identifies the subscription within its session. Numbers are never reused.
     pub(super) number: u32,
     /// The client's name for the subscription. STOMP 1.0 allows it to be absent.
     pub(super) id: Option<Vec<u8>>,
@@ -47,18 +45,18 @@ pub(super) struct Subscription {
     pub(super) queue: usize,
     pub(super) destination: Vec<u8>,
     pub(super) ack: AckMode,
-    /// How much it may hold without an acknowledgement.
+    /// The limit on unacknowledged batches or bytes.
     pub(super) prefetch: Prefetch,
-    /// Whether it takes batches in the form that nodes exchange, rather than plain lines.
+    /// Whether batches are delivered in the inter-node wire format instead of as plain lines.
     pub(super) takes_frames: bool,
-    /// The lane that a node asks for. `None`: all batches, in order.
+    /// The lane requested by a node. `None` means all batches, in order.
     pub(super) lane: Option<Lane>,
 }
 
-/// The numbers of the messages that an ACK or a NACK names.
+/// The message numbers that an ACK or NACK covers.
 pub(super) type Named = Vec<u64>;
 
-/// The open subscriptions of a session, and the deliveries (`L`) that wait for an acknowledgement.
+/// A session's open subscriptions and unacknowledged deliveries (`L`).
 #[derive(Debug)]
 pub(super) struct Subscriptions<L> {
     open: Vec<Subscription>,
@@ -81,8 +79,8 @@ impl<L> Subscriptions<L> {
         self.open.iter().find(|open| open.number == number)
     }
 
-    /// Opens the subscription that `frame` asks for (STOMP 1.2, "SUBSCRIBE"). `queue` is the number of its
-    /// queue. Only a node can get batches in the form that nodes exchange.
+    /// Opens the subscription that `frame` requests (STOMP 1.2, "SUBSCRIBE") on the queue with index `queue`. Only
+    /// nodes can receive the inter-node wire format.
     pub(super) fn subscribe(
         &mut self,
         frame: &Frame<'_>,
@@ -161,8 +159,8 @@ impl<L> Subscriptions<L> {
         number
     }
 
-    /// The messages that an ACK or a NACK answers. A message is left out if it was answered before or needs
-    /// no answer (STOMP 1.2, "ACK" and "NACK"; 1.1 and 1.0 name the message by `message-id`).
+    /// Returns the messages that an ACK or NACK covers, omitting any that are already settled or need no
+    /// acknowledgement (STOMP 1.2, "ACK" and "NACK"; 1.1 and 1.0 identify the message by `message-id`).
     pub(super) fn named(&self, frame: &Frame<'_>, version: Version) -> Result<Named, Refusal> {
         let command = frame.command.as_str();
         if frame.command == Command::Nack && version == Version::V1_0 {
@@ -226,8 +224,8 @@ fn ack_mode(frame: &Frame<'_>) -> Result<AckMode, Refusal> {
     }
 }
 
-/// How many unacknowledged batches a SUBSCRIBE asks for. RabbitMQ's header counts before ActiveMQ's. Zero and negative
-/// numbers mean "no limit", as in RabbitMQ. The client then gets the maximum.
+/// Returns the prefetch count that a SUBSCRIBE requests. RabbitMQ's header takes precedence over ActiveMQ's. Zero and
+/// negative numbers mean "no limit", as in RabbitMQ, and yield the maximum.
 fn prefetch(frame: &Frame<'_>) -> Result<usize, Refusal> {
     let asked = |name| Some((name, frame.header(name)?));
     let Some((name, value)) = asked("prefetch-count").or_else(|| asked("activemq.prefetchSize")) else {
@@ -241,7 +239,7 @@ fn prefetch(frame: &Frame<'_>) -> Result<usize, Refusal> {
     }
 }
 
-/// How many unacknowledged bytes a node asks for with [`wire::PREFETCH_BYTES`].
+/// Parses the prefetch size that a node requests with [`wire::PREFETCH_BYTES`].
 fn prefetch_bytes(asked: &[u8]) -> Result<usize, Refusal> {
     let bytes = std::str::from_utf8(asked).ok().and_then(|text| text.parse::<u64>().ok());
     let bytes = bytes.ok_or_else(|| Refusal::PrefetchBytes(quoted(asked)))?;

@@ -1,5 +1,5 @@
-//! The open transactions of a session. They hold checked lines and answers to messages until their COMMIT.
-//! Their number, bytes and time are limited. No clock: the caller passes `now`.
+//! A session's open transactions, which buffer validated lines, ACKs and NACKs until COMMIT. Their number, size and
+//! duration are limited. The caller passes in `now`.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub(super) struct Transactions {
     time_max: Duration,
     queues: usize,
     open: Vec<Transaction>,
-    /// Covers the memory of `open`, out of the budget that all sessions share.
+    /// Charges the memory of `open` to the budget that all sessions share.
     share: Share,
 }
 
@@ -35,7 +35,7 @@ struct Transaction {
     answers: Vec<BufferedAck>,
 }
 
-/// An ACK or a NACK that waits for its COMMIT.
+/// An ACK or NACK buffered until COMMIT.
 #[derive(Debug)]
 pub(super) struct BufferedAck {
     pub(super) named: Named,
@@ -48,7 +48,7 @@ pub(super) struct TransactionContent {
     /// The lines of each queue.
     pub(super) checked: Vec<Checked>,
     pub(super) answers: Vec<BufferedAck>,
-    /// Covers the memory of the lines.
+    /// Accounts for the memory of the lines.
     pub(super) share: Share,
 }
 
@@ -68,7 +68,7 @@ impl Transactions {
         !self.open.is_empty()
     }
 
-    /// When the oldest transaction will have been open for too long, and the refusal for that.
+    /// Returns the deadline of the oldest transaction, and the error to send if it passes.
     pub(super) fn next_due(&self) -> Option<(Instant, Refusal)> {
         let oldest = self.open.iter().min_by_key(|open| open.begun)?;
         let refusal =
@@ -76,7 +76,7 @@ impl Transactions {
         Some((oldest.begun + self.time_max, refusal))
     }
 
-    /// The time in which the client was not read does not count.
+    /// Extends all deadlines, to exclude time in which the server was not reading from the client.
     pub(super) fn postpone(&mut self, by: Duration) {
         self.open.iter_mut().for_each(|open| open.begun += by);
     }
@@ -95,8 +95,7 @@ impl Transactions {
         self.grow(self.open.len() - 1, name_bytes)
     }
 
-    /// Adds the lines of a SEND, whose body has `body_bytes`. `check` adds the lines and
-    /// returns how many it refuses.
+    /// Adds a SEND with a body of `body_bytes`. `check` appends its lines and returns how many it rejected.
     pub(super) fn add(
         &mut self,
         name: &[u8],
@@ -109,8 +108,7 @@ impl Transactions {
         let checked = &mut transaction.checked[queue];
         let bytes = checked.lines.len();
         let refused = check(checked);
-        // The larger size counts: lines may grow by their timestamps, and refused
-        // lines are kept as they came.
+        // Charge the larger size: lines grow when a timestamp is added, and rejected lines are kept verbatim.
         let bytes = (checked.lines.len() - bytes).max(body_bytes);
         self.grow(index, bytes)?;
         Ok(refused)
@@ -136,8 +134,8 @@ impl Transactions {
         Ok(())
     }
 
-    /// Adapts the open transactions to other queues. For each new queue, `numbers` has the old number. Fails if
-    /// there are lines for a queue that is gone.
+    /// Remaps the open transactions after the queues have changed. `numbers` contains the old index of each new queue.
+    /// Fails if a transaction contains lines for a removed queue.
     pub(super) fn renumber(&mut self, numbers: &[Option<usize>]) -> Result<(), Refusal> {
         self.queues = numbers.len();
         for Transaction { name, checked, .. } in &mut self.open {

@@ -1,4 +1,4 @@
-//! The writing half of a connection. It tells a slow path from a client that does not read.
+//! The write half of a connection. It distinguishes a slow network from a client that has stopped reading.
 
 use std::io;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use crate::tls::{Socket, TlsStream};
 pub(super) trait Writer {
     fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send);
 
-    /// The socket beneath the stream.
+    /// The underlying socket.
     fn socket(&self) -> Option<&TcpStream> {
         None
     }
 }
 
-/// Writes and flushes `bytes`. Returns `None` if the client takes nothing for `limit`.
+/// Writes and flushes `bytes`. Returns `None` if the client reads nothing for `limit`.
 pub(super) async fn write_all(
     writer: &mut impl Writer,
     mut bytes: &[u8],
@@ -36,7 +36,8 @@ pub(super) async fn write_all(
         if let Ok(written) = timeout(limit, write).await {
             return Some(written);
         }
-        // The first bytes leave even if the client does not read.
+        // Check only the second half of the timeout, because the first bytes are sent even if the client is not
+        // reading.
         writer.socket().filter(|socket| has_sent_within(socket, limit / 2))?;
     }
 }
@@ -88,7 +89,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_write_goes_on_while_its_bytes_leave() {
+    async fn a_write_continues_while_it_makes_progress() {
         const PART_BYTES: usize = 100_000;
         let limit = Duration::from_secs(600);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -22,7 +22,7 @@ fn owned(frame: &Frame<'_>) -> Owned {
     }
 }
 
-/// Decodes all frames in `chunks`. Also returns the error that ended them, if there was one.
+/// Decodes all frames in `chunks`. Also returns the error that stopped decoding, if any.
 fn decode_chunks<'a>(
     version: Version,
     limits: &SessionLimits,
@@ -95,7 +95,7 @@ fn content_length_lets_nul_into_the_body() {
 }
 
 #[test]
-fn a_content_length_that_is_wrong_is_an_error() {
+fn an_invalid_content_length_is_an_error() {
     check_fault(Version::V1_2, "SEND\ncontent-length:2\n\nabc\0", DecodeError::NoNul(2));
     for wrong in ["-1", "x", "", "1 2", "+1"] {
         let input = format!("SEND\ncontent-length:{wrong}\n\nabc\0");
@@ -145,7 +145,7 @@ fn a_value_may_hold_a_raw_colon() {
 
 /// STOMP 1.2, "Value Encoding", forbids trimming, but clients of 1.0 pad their headers.
 #[test]
-fn blanks_are_trimmed_at_1_0_only() {
+fn spaces_are_trimmed_at_1_0_only() {
     check(Version::V1_0, "SEND\na : b \n\n\0", &[("a", "b")], "");
     check(Version::V1_1, "SEND\na : b \n\n\0", &[("a ", " b ")], "");
     check(Version::V1_2, "SEND\na : b \n\n\0", &[("a ", " b ")], "");
@@ -159,7 +159,7 @@ fn eols_between_frames_are_skipped() {
     assert_eq!(frames.iter().map(|frame| &frame.body[..]).collect::<Vec<_>>(), [b"1", b"2"]);
     let mut decoder = Decoder::new(&SessionLimits::default());
     assert!(matches!(decoder.decode(Version::V1_2, b"\n\r\n\n"), Ok(Decoded::Partial(4))));
-    assert!(!decoder.is_mid_frame(), "a heart-beat is no frame");
+    assert!(!decoder.is_mid_frame(), "a heartbeat is not a frame");
     assert!(matches!(decoder.decode(Version::V1_2, b"\r"), Ok(Decoded::Partial(0))));
     assert!(!decoder.is_mid_frame());
 }
@@ -205,7 +205,7 @@ fn sizes_are_limited_to_the_exact_byte() {
     assert_eq!(fault, Some(DecodeError::BodyBytes(5)));
 }
 
-/// A client that has not logged in must not take memory.
+/// An unauthenticated client must not be able to consume memory.
 #[test]
 fn before_the_session_is_open_a_large_body_is_an_error() {
     let fault =
@@ -220,7 +220,7 @@ fn before_the_session_is_open_a_large_body_is_an_error() {
     }
 }
 
-/// STOMP 1.2, "ERROR": the receipt-id of the frame at fault.
+/// STOMP 1.2, "ERROR": the receipt-id of the offending frame.
 #[test]
 fn the_receipt_of_a_broken_frame_is_known_if_its_header_came_first() {
     let receipt = |input: &[u8]| {
@@ -234,8 +234,8 @@ fn the_receipt_of_a_broken_frame_is_known_if_its_header_came_first() {
     assert_eq!(receipt(b"bad\n"), None);
 }
 
-/// The name or value of a header that `version` can carry. A plain CR at its end
-/// would belong to the line end.
+/// Generates a header name or value that is valid in `version`. An unescaped trailing CR would be parsed as part of the
+/// line ending.
 fn text(version: Version) -> BoxedStrategy<Vec<u8>> {
     match version {
         Version::V1_0 => "[a-z\\\\éß@/]{1,8}".prop_map(String::into_bytes).boxed(),
@@ -270,7 +270,7 @@ fn encoded(version: Version, frames: &[Owned]) -> Vec<u8> {
     out
 }
 
-/// Cuts `bytes` into pieces of the given lengths, over and over.
+/// Splits `bytes` into chunks, cycling through `lengths`.
 fn pieces<'a>(bytes: &'a [u8], lengths: &'a [usize]) -> impl Iterator<Item = &'a [u8]> {
     let mut rest = bytes;
     lengths.iter().cycle().map_while(move |&length| {
@@ -280,7 +280,7 @@ fn pieces<'a>(bytes: &'a [u8], lengths: &'a [usize]) -> impl Iterator<Item = &'a
     })
 }
 
-/// Bytes that look like frames for a while.
+/// Generates random sequences of frame fragments.
 fn almost_frames() -> impl Strategy<Value = Vec<u8>> {
     const TOKENS: [&[u8]; 13] = [
         b"SEND\n",
@@ -343,7 +343,7 @@ proptest! {
     }
 }
 
-/// A decoder that takes coded frames, and these frames in code.
+/// Returns a decoder that accepts dictionary-encoded frames, and the encoded `frames`.
 fn with_code(frames: &[&str]) -> (Decoder, Vec<u8>) {
     let (mut decoder, mut sender, mut bytes) =
         (Decoder::new(&SessionLimits::default()), FrameCode::default(), Vec::new());
@@ -353,7 +353,7 @@ fn with_code(frames: &[&str]) -> (Decoder, Vec<u8>) {
 }
 
 #[test]
-fn coded_frames_mix_with_others_and_may_be_put_back() {
+fn encoded_frames_mix_with_others_and_may_be_put_back() {
     let frames = ["SEND\nreceipt:1\n\na 1 1\n\0", "SEND\nreceipt:2\n\na 2 2\n\0"];
     let (mut decoder, coded) = with_code(&frames);
     let (mut found, mut unread) = (Vec::new(), Vec::new());
@@ -376,7 +376,7 @@ fn coded_frames_mix_with_others_and_may_be_put_back() {
 }
 
 #[test]
-fn a_coded_frame_must_stand_for_exactly_one_frame() {
+fn an_encoded_frame_must_contain_exactly_one_frame() {
     for frame in
         ["SEND\n\na\0SEND\n\nb\0", "SEND\ncontent-length:9\n\na\0", "SEND\nreceipt:1\nno colon\n\n\0"]
     {

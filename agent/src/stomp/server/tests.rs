@@ -23,11 +23,11 @@ mod tls;
 mod turns;
 mod users;
 
-/// A test step that takes longer has failed.
+/// Timeout for each test step.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 const CONNECT: &str = "CONNECT\naccept-version:1.2\nhost:h\n\n\0";
 
-/// Runs one session over a connection of the simulation.
+/// Runs one session over a simulated connection.
 pub(crate) async fn serve_one(
     stream: tokio::io::DuplexStream,
     backend: watch::Receiver<Arc<Backend>>,
@@ -62,7 +62,7 @@ fn everybody() -> AccessControl {
     AccessControl { users: Users::everybody(), clients: Clients::new(topology::model::Limits::default()) }
 }
 
-/// No users, and at most so many connections.
+/// No users, and a limit of `connections`.
 fn at_most(connections: usize) -> AccessControl {
     let limits = topology::model::Limits { connections, ..topology::model::Limits::default() };
     AccessControl { clients: Clients::new(limits), ..everybody() }
@@ -80,12 +80,12 @@ struct Rig {
     _dir: Arc<TempDir>,
 }
 
-/// Runs `test` beside a server, while the intake seals batches.
+/// Runs `test` against a server whose intake is sealing batches.
 async fn with_server<F: Future<Output = ()>>(settings: Settings, test: impl FnOnce(Rig) -> F) {
     with_guests(settings, everybody(), test).await;
 }
 
-/// Does the same with users, or with limits for each client.
+/// Like `with_server`, with users or per-client limits.
 async fn with_guests<F: Future<Output = ()>>(
     settings: Settings,
     access: AccessControl,
@@ -229,7 +229,7 @@ impl Client {
         self.stream.write_all(frames.as_bytes()).await.unwrap();
     }
 
-    /// Reads until `expected` has come, and returns the text before it.
+    /// Reads until `expected` arrives, and returns the text before it.
     #[track_caller]
     fn hears<'a>(&'a mut self, expected: &'a str) -> impl Future<Output = String> + 'a {
         let caller = std::panic::Location::caller();
@@ -246,13 +246,13 @@ impl Client {
         }
     }
 
-    /// Waits for the receipt of `id`. What came before it, such as a MESSAGE, stays to be read.
+    /// Waits for the receipt `id`. Earlier frames, such as a MESSAGE, remain available to read.
     async fn is_told(&mut self, id: &str) {
         let before = self.hears(&receipt(id)).await;
         self.heard.insert_str(0, &before);
     }
 
-    /// Makes the server answer a frame that needs no disk, and returns the text before the answer.
+    /// Does a round trip that needs no disk access, and returns the text received before the response.
     async fn is_answered(&mut self, id: &str) -> String {
         self.say(&format!("BEGIN\ntransaction:{id}\nreceipt:{id}\n\n\0ABORT\ntransaction:{id}\n\n\0")).await;
         self.hears(&receipt(id)).await

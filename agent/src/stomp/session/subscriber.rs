@@ -13,7 +13,7 @@ use crate::stomp::subscriptions::{AckMode, Subscription};
 use crate::stomp::transaction::BufferedAck;
 
 impl Session {
-    /// The name that the client has given itself as a node.
+    /// The node name that the client claims.
     pub(in crate::stomp) fn node(&self) -> Option<&[u8]> {
         self.node.as_deref()
     }
@@ -60,7 +60,7 @@ impl Session {
             return Ok(Action::Acked { deliveries, receipts: self.receipts(frame, 0) });
         }
         self.reply(frame, None, 0);
-        // A node says why it can never take a batch.
+        // A NACK with a reason from a node is a permanent rejection.
         if let Some(said) = frame.header("packetboat-reason").filter(|_| self.is_node) {
             return Ok(Action::SetAside { deliveries, reason: reason(&said) });
         }
@@ -68,7 +68,7 @@ impl Session {
         Ok(Action::GoOn)
     }
 
-    /// The marks that `subscription` gets, if it is that of a node which takes them.
+    /// Returns the watermark feed for `subscription`, if the subscriber is a node that supports watermarks.
     pub(in crate::stomp) fn watermarks_for(&self, subscription: &Subscription) -> Option<WatermarkFeed> {
         let Subscription { queue, takes_frames, lane, .. } = *subscription;
         let backlog = BacklogName::Subscribers(&self.settings.destinations[queue]).to_string();
@@ -76,7 +76,7 @@ impl Session {
         takes_watermarks.then(|| self.settings.neighbours.watermark_tracker().watermarks_of(&backlog))
     }
 
-    /// Makes a MESSAGE from each mark. The session ignores their ACKs.
+    /// Builds one MESSAGE per watermark. The session ignores ACKs for these messages.
     pub(in crate::stomp) fn deliver_watermarks(&mut self, subscription: u32, watermarks: &[Bytes]) {
         let Some(open) = self.subscriptions.get(subscription).cloned() else { return };
         for watermark in watermarks {
@@ -89,7 +89,7 @@ impl Session {
         }
     }
 
-    /// Makes a MESSAGE from a batch (STOMP 1.2, "MESSAGE").
+    /// Builds a MESSAGE from a batch (STOMP 1.2, "MESSAGE").
     pub(in crate::stomp) fn deliver(
         &mut self,
         subscription: u32,
@@ -105,8 +105,8 @@ impl Session {
         if open.takes_frames {
             encoded.headers.extend(self.news.take().headers());
         } else {
-            // If a subscriber does not acknowledge this batch, the batch rests. For a node it does not rest,
-            // because a broken connection is not the fault of the batch.
+            // If an ordinary subscriber does not acknowledge this batch, the batch enters retry backoff. This does not
+            // apply to nodes, where a broken connection is not caused by the batch.
             delivery.delivered();
         }
         let (number, done) = match open.ack {

@@ -11,12 +11,12 @@ fn settings() -> Settings {
     Settings::new("acme", "us-east", vec!["/queue/graphite".to_owned()])
 }
 
-/// A session without sockets. It shows which frames leave, and when.
+/// A session without sockets that shows which frames are sent, and when.
 struct TestClient {
     session: Session,
     decoder: Decoder,
     context: FrameContext<'static>,
-    /// The heart-beats that the last CONNECT settled.
+    /// The heartbeat intervals negotiated by the last CONNECT.
     beats: Option<Beats>,
     /// The lines of the last COMMIT.
     committed: Option<String>,
@@ -45,7 +45,7 @@ impl TestClient {
         client
     }
 
-    /// Feeds `input`, and returns the frames that leave at once. NUL is shown as `^@`.
+    /// Feeds `input`, and returns the frames that are sent immediately. NUL is shown as `^@`.
     fn hears(&mut self, input: &str) -> String {
         let mut input = input.as_bytes();
         while let Ok(Decoded::Frame(frame, bytes)) = self.decoder.decode(self.session.version(), input) {
@@ -81,7 +81,7 @@ impl TestClient {
         shown(&std::mem::take(&mut self.session.replies))
     }
 
-    /// The queue that the session waits for at `input`, a frame or its beginning, while every queue is full.
+    /// Returns the queue that `input`, a complete or partial frame, would wait for if every queue were full.
     fn waits_for(&self, input: &str) -> Option<usize> {
         let (version, mut decoder) = (self.session.version(), Decoder::new(&settings().limits));
         if let Ok(Decoded::Frame(frame, _)) = decoder.decode(version, input.as_bytes()) {
@@ -90,7 +90,7 @@ impl TestClient {
         self.session.waits_for(&decoder.head(version, input.as_bytes())?, &[true])
     }
 
-    /// The frames that leave once everything is on disk.
+    /// The frames that are sent once everything is on disk.
     fn commits(&mut self) -> String {
         self.session.gathered.checked[0].clear();
         shown(&std::mem::take(&mut self.session.gathered.receipts.frames))
@@ -104,10 +104,10 @@ impl TestClient {
     #[track_caller]
     fn refuses(&mut self, input: &str, expected: &str) -> String {
         let error = self.hears(input);
-        assert!(self.closed, "{input:?} is not refused: {error}");
+        assert!(self.closed, "{input:?} is not rejected: {error}");
         assert!(error.starts_with("ERROR\n"), "{error}");
         let body = error.rsplit("\n\n").next().unwrap();
-        assert!(body.contains(expected), "{body:?} does not say {expected:?}");
+        assert!(body.contains(expected), "{body:?} does not contain {expected:?}");
         error
     }
 }
@@ -123,7 +123,7 @@ const NODE: &str = "packetboat-wire:1\npacketboat-encodings:plain\npacketboat-no
 
 /// STOMP 1.2, "CONNECT or STOMP Frame" and "CONNECTED Frame".
 #[test]
-fn connect_is_answered_with_version_session_server_and_heart_beat() {
+fn connect_response_contains_version_session_server_and_heartbeat() {
     let server = concat!("packetboat/", env!("CARGO_PKG_VERSION"));
     let expected = format!(
         "CONNECTED\nversion:1.2\nsession:packetboat-7\nserver:{server}\n{NODE}heart-beat:1000,10000\n\n^@\n"
@@ -134,7 +134,7 @@ fn connect_is_answered_with_version_session_server_and_heart_beat() {
     }
 }
 
-/// STOMP 1.0, "CONNECT": no accept-version, a session in the answer. The Ruby gem sends such a CONNECT.
+/// STOMP 1.0, "CONNECT": no accept-version, and a session header in the response. The Ruby gem connects like this.
 #[test]
 fn a_client_that_names_no_version_gets_1_0() {
     let server = concat!("packetboat/", env!("CARGO_PKG_VERSION"));
@@ -146,9 +146,9 @@ fn a_client_that_names_no_version_gets_1_0() {
     );
 }
 
-/// STOMP 1.2, "Protocol Negotiation": the greatest that both speak.
+/// STOMP 1.2, "Protocol Negotiation": the highest version that both sides support.
 #[test]
-fn the_greatest_common_version_is_spoken() {
+fn the_highest_common_version_is_used() {
     for (accept, version) in [("1.0", "1.0"), ("1.1,1.0", "1.1"), ("1.2, 1.1", "1.2"), ("1.1,2.0", "1.1")] {
         let answer = TestClient::new().hears(&format!("CONNECT\naccept-version:{accept}\n\n\0"));
         assert!(answer.contains(&format!("version:{version}\n")), "{accept}: {answer}");
@@ -165,9 +165,9 @@ fn the_error_without_a_common_version_lists_ours() {
     }
 }
 
-/// STOMP 1.2, "Heart-beating": the greater of what one can and the other wishes; 0 is never.
+/// STOMP 1.2, "Heart-beating": the longer of the offered and the requested interval applies; 0 disables heartbeats.
 #[test]
-fn heart_beats_come_at_the_slower_of_both_intervals() {
+fn heartbeats_come_at_the_slower_of_both_intervals() {
     let second = |seconds| Some(Duration::from_secs(seconds));
     for (header, ours, clients) in [
         ("0,0", None, None),
@@ -187,10 +187,10 @@ fn heart_beats_come_at_the_slower_of_both_intervals() {
 }
 
 #[test]
-fn a_malformed_heart_beat_is_refused() {
+fn a_malformed_heartbeat_is_rejected() {
     for header in ["1000", "a,b", "-1,0", "1,2,3", ""] {
         let input = format!("CONNECT\naccept-version:1.2\nheart-beat:{header}\n\n\0");
-        TestClient::new().refuses(&input, "send for example heart-beat:10000,10000");
+        TestClient::new().refuses(&input, "such as heart-beat:10000,10000");
     }
 }
 
@@ -198,10 +198,10 @@ fn a_malformed_heart_beat_is_refused() {
 #[test]
 fn connect_comes_first_and_once() {
     TestClient::new().refuses(SEND, "SEND before CONNECT");
-    TestClient::connected("1.2").refuses("STOMP\n\n\0", "a second STOMP");
+    TestClient::connected("1.2").refuses("STOMP\n\n\0", "duplicate STOMP");
 }
 
-/// STOMP 1.2, "Body": only SEND has one. 1.0 does not say so.
+/// STOMP 1.2, "Body": only SEND may have a body. STOMP 1.0 has no such rule.
 #[test]
 fn only_send_has_a_body() {
     let input = "BEGIN\ntransaction:t\nreceipt:1\n\nbody\0";
@@ -210,7 +210,7 @@ fn only_send_has_a_body() {
     assert_eq!(TestClient::connected("1.0").hears(input), "RECEIPT\nreceipt-id:1\n\n^@\n");
 }
 
-/// STOMP 1.2, "RECEIPT": each is for its own frame. It leaves after the commit.
+/// STOMP 1.2, "RECEIPT": each receipt covers its own frame, and is sent after the commit.
 #[test]
 fn a_send_is_receipted_after_its_commit() {
     let mut client = TestClient::connected("1.2");
@@ -225,14 +225,14 @@ fn a_send_is_receipted_after_its_commit() {
 }
 
 #[test]
-fn a_send_without_receipt_is_not_answered() {
+fn a_send_without_receipt_gets_no_response() {
     let mut client = TestClient::connected("1.0");
     assert_eq!(client.hears("SEND\ndestination:/queue/graphite\n\na.b 1\0"), "");
     assert_eq!(client.gathered(), format!("a.b 1 {NOW_SECONDS}\n"));
     assert_eq!(client.commits(), "");
 }
 
-/// The `packetboat-*` headers of a client that is no node are ignored.
+/// The `packetboat-*` headers are ignored unless the client is a node.
 #[test]
 fn packetboat_headers_are_ignored() {
     let mut client = TestClient::connected("1.2");
@@ -249,19 +249,19 @@ fn the_error_for_an_unknown_destination_lists_the_known_ones() {
     let error = TestClient::connected("1.2").refuses(&send("destination:/queue/x\n"), "use /queue/graphite");
     assert!(error.contains("\nreceipt-id:9\n"), "{error}");
     TestClient::connected("1.2").refuses(&send("destination:/topic/graphite\n"), "only queues are supported");
-    TestClient::connected("1.2").refuses(&send(""), "SEND without the header destination");
+    TestClient::connected("1.2").refuses(&send(""), "SEND is missing the destination header");
 }
 
-/// Lines that came before a refused frame are kept, and their receipts come first.
+/// Lines received before a rejected frame are stored, and their receipts are sent first.
 #[test]
 fn frames_before_an_error_count() {
     let mut client = TestClient::connected("1.2");
-    client.refuses(&format!("{SEND}SEND\ndestination:/queue/x\n\na 1 1700000002\n\0"), "no destination");
+    client.refuses(&format!("{SEND}SEND\ndestination:/queue/x\n\na 1 1700000002\n\0"), "unknown destination");
     assert_eq!(client.commits(), "RECEIPT\nreceipt-id:1\n\n^@\n");
 }
 
 #[test]
-fn bad_lines_among_good_ones_do_not_stop_the_receipt() {
+fn invalid_lines_among_valid_ones_do_not_stop_the_receipt() {
     let mut client = TestClient::connected("1.2");
     assert_eq!(
         client.hears("SEND\ndestination:/queue/graphite\nreceipt:1\n\nbad\na 1 1700000002\nb x 2\n\0"),
@@ -273,7 +273,7 @@ fn bad_lines_among_good_ones_do_not_stop_the_receipt() {
 }
 
 #[test]
-fn a_receipt_counts_the_refused_lines_of_its_own_frame() {
+fn a_receipt_counts_the_rejected_lines_of_its_own_frame() {
     let mut client = TestClient::connected("1.2");
     let send = |receipt, body| format!("SEND\ndestination:/queue/graphite\nreceipt:{receipt}\n\n{body}\0");
     let sends =
@@ -289,7 +289,7 @@ fn a_receipt_counts_the_refused_lines_of_its_own_frame() {
 }
 
 #[test]
-fn an_encoded_body_is_refused() {
+fn an_encoded_body_is_rejected() {
     let send = |encoding| {
         format!("SEND\ndestination:/queue/graphite\ncontent-encoding:{encoding}\n\na 1 1700000002\n\0")
     };
@@ -298,12 +298,12 @@ fn an_encoded_body_is_refused() {
 }
 
 #[test]
-fn without_serve_subscriber_frames_are_refused_with_the_reason() {
+fn without_serve_subscriber_frames_are_rejected_with_the_reason() {
     for (command, says) in [
-        ("SUBSCRIBE", "accepts no subscribers"),
+        ("SUBSCRIBE", "does not accept subscribers"),
         ("UNSUBSCRIBE", "there is no open subscription \"1\""),
-        ("ACK", "ACK names \"1\", which was not sent in this session"),
-        ("NACK", "NACK names \"1\", which was not sent in this session"),
+        ("ACK", "ACK refers to \"1\", which was not sent in this session"),
+        ("NACK", "NACK refers to \"1\", which was not sent in this session"),
     ] {
         let input = format!("{command}\nid:1\ndestination:/queue/graphite\nreceipt:5\n\n\0");
         let error = TestClient::connected("1.2").refuses(&input, says);
@@ -311,8 +311,8 @@ fn without_serve_subscriber_frames_are_refused_with_the_reason() {
     }
 }
 
-/// STOMP 1.2, "BEGIN", "COMMIT": a frame inside gets its receipt at once, as buffered.
-/// COMMIT gets it after the disk.
+/// STOMP 1.2, "BEGIN", "COMMIT": a frame in a transaction gets an immediate `buffered` receipt. The receipt for COMMIT
+/// is sent once the lines are on disk.
 #[test]
 fn a_transaction_is_buffered_until_its_commit() {
     let mut client = TestClient::connected("1.2");
@@ -359,7 +359,8 @@ fn transactions_do_not_mix() {
 fn transactions_need_a_name_that_is_free_or_open() {
     let begin = "BEGIN\ntransaction:t\n\n\0";
     for command in ["BEGIN", "COMMIT", "ABORT"] {
-        TestClient::connected("1.2").refuses(&format!("{command}\n\n\0"), "without the header transaction");
+        TestClient::connected("1.2")
+            .refuses(&format!("{command}\n\n\0"), "is missing the transaction header");
     }
     TestClient::connected("1.2").refuses(&format!("{begin}{begin}"), "the transaction \"t\" is already open");
     let send = "SEND\ndestination:/queue/graphite\ntransaction:u\n\na 1 1700000002\n\0";
@@ -392,7 +393,7 @@ fn transactions_are_bounded() {
     assert!(!one_by_one.closed, "an ended transaction returns its memory");
 }
 
-/// A line that grows by its timestamp counts with its new size.
+/// The size of a line includes the timestamp that the server adds.
 #[test]
 fn a_transaction_counts_the_bytes_that_it_keeps() {
     let limits = SessionLimits { transaction_bytes: 40, ..SessionLimits::default() };
@@ -424,14 +425,14 @@ fn a_transaction_has_a_time_limit() {
     client.hears("BEGIN\ntransaction:t\n\n\0");
     let (due, refusal) = client.session.next_due().unwrap();
     assert_eq!(due, client.context.now + settings().limits.transaction_time);
-    assert_eq!(refusal.to_string(), "the transaction \"t\" is open for more than 60 s: COMMIT earlier");
+    assert_eq!(refusal.to_string(), "the transaction \"t\" has been open for more than 60 s: COMMIT earlier");
     client.hears("COMMIT\ntransaction:t\n\n\0");
     assert_eq!(client.session.next_due(), None);
 }
 
-/// While the spool is full, a producer waits at its SEND. One with an open transaction is refused.
+/// While the spool is full, a SEND normally waits. It is rejected if the producer has an open transaction.
 #[test]
-fn a_full_spool_refuses_sessions_with_a_transaction() {
+fn a_full_spool_rejects_sessions_with_a_transaction() {
     let in_it = "SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0";
     for frame in [SEND, in_it, "COMMIT\ntransaction:t\n\n\0"] {
         let mut client = TestClient::connected("1.2");
@@ -442,7 +443,7 @@ fn a_full_spool_refuses_sessions_with_a_transaction() {
 }
 
 #[test]
-fn only_a_producer_waits_for_room_and_only_at_a_send() {
+fn only_a_producer_waits_for_free_space_and_only_at_a_send() {
     let mut client = TestClient::connected("1.2");
     let elsewhere = SEND.replace("graphite", "no");
     assert_eq!(client.waits_for(SEND), Some(0));

@@ -1,4 +1,4 @@
-//! Waits for the next event of a session: data from the client, a batch for one of its subscriptions, or a timeout.
+//! Waits for a session's next event: data from the client, a batch for one of its subscriptions, or a timeout.
 
 use std::future::pending;
 use std::io;
@@ -17,9 +17,9 @@ use crate::stomp::frame::Command;
 use crate::stomp::reader::Reader;
 use crate::stomp::refusal::Refusal;
 
-/// When the server stops, a session still reads data that has arrived, until nothing comes for this long.
+/// During shutdown, a session keeps reading until no data arrives for this long.
 const STOP_QUIET: Duration = Duration::from_millis(50);
-/// The longest time for that last reading.
+/// The total time limit for those final reads.
 const STOP_READING: Duration = Duration::from_millis(500);
 /// How long a session may be idle before it frees unused memory.
 const ROOM_KEPT_FOR: Duration = Duration::from_secs(1);
@@ -31,13 +31,13 @@ pub(super) enum Event {
     Read,
     /// A batch for a subscription.
     Dispatched(Dispatched),
-    /// The agent reloads its topology, and the session goes on with the new one.
+    /// The topology was reloaded, and the session must switch to it.
     Reloaded,
-    /// Nothing came for [`ROOM_KEPT_FOR`].
+    /// No data arrived for [`ROOM_KEPT_FOR`].
     Idle,
 }
 
-/// The step that is due if nothing is read in time.
+/// The action to take when a read times out.
 #[derive(Debug)]
 enum Due {
     Refuse(Refusal),
@@ -59,7 +59,7 @@ impl<R: Reader> SessionReader<R> {
             return Ok(Event::Reloaded);
         }
         if let Some(queue) = self.awaited_queue.take() {
-            // Boxed, so that the thousands of sessions that wait for their next line stay small.
+            // Boxed to keep idle sessions small, since there may be thousands.
             return Box::pin(self.wait_for_room(queue)).await;
         }
         let began = Instant::now();
@@ -74,8 +74,8 @@ impl<R: Reader> SessionReader<R> {
         }
         let mid_frame = self.decoder.is_mid_frame();
         let (buffer, reader, dispatcher) = (self.buffer.ready()?, &mut self.reader, &mut self.dispatcher);
-        // They take turns, so a client that sends without a pause still gets its messages. With the random order of
-        // `select!`, a seed of the simulation would not repeat its run.
+        // Alternate the priority, so that a client that sends continuously still gets its messages. The random order of
+        // `select!` would make the simulation nondeterministic.
         self.reads_first = !self.reads_first;
         let reads_first = self.reads_first;
         let either = async move {
@@ -103,7 +103,7 @@ impl<R: Reader> SessionReader<R> {
         self.timeouts.waited(began.elapsed(), mid_frame);
         let read = match waited {
             Waited::Read(read) => read,
-            // Data for a client does not prove that the client is still there, so its silence goes on.
+            // Outgoing data does not prove that the client is alive, so the heartbeat timeout keeps running.
             Waited::Dispatched(dispatched) => return Ok(Event::Dispatched(dispatched)),
             Waited::Due(Due::GiveRoomBack) => return Ok(Event::Idle),
             Waited::Due(Due::Refuse(refusal)) => return Err(refusal.into()),
@@ -119,21 +119,21 @@ impl<R: Reader> SessionReader<R> {
         Ok(Event::Read)
     }
 
-    /// Whether the server stops, or a drain has begun and the client is no subscriber.
+    /// Whether the server is shutting down, or a drain has started and the client is not a subscriber.
     pub(super) fn must_end(&self) -> bool {
         let drain_begins =
             self.next_backend.borrow().settings.is_draining && !self.backend.settings.is_draining;
         self.common.stop.is_cancelled() || drain_begins && !self.dispatcher.has_started()
     }
 
-    /// The refusal for a session that must end.
+    /// The error for a session closed by a shutdown or a drain.
     fn final_refusal(&self) -> Refusal {
         if self.common.stop.is_cancelled() { Refusal::Stopping } else { Refusal::Drained }
     }
 
-    /// Waits until a full queue has room, or until a reload. Meanwhile the session does not read the producer, and the
-    /// producer's timeouts stand still. A producer that has closed its side may be gone. It is refused, so
-    /// that it does not take the place of another client. During a drain, there is no room for good.
+    /// Waits until a full queue has free space, or until a reload. Meanwhile the session does not read from the
+    /// producer, and its timeouts are paused. A producer that has closed its side may be gone, so it is disconnected to
+    /// free its connection slot. During a drain the wait fails, because no more metrics will be accepted.
     async fn wait_for_room(&mut self, queue: usize) -> Result<Event, Unread> {
         let must_end = self.must_end();
         let refusal = loop {
@@ -146,7 +146,7 @@ impl<R: Reader> SessionReader<R> {
                 () = self.backend.intake.room(&self.backend.settings.destinations[queue]) => return Ok(Event::Read),
                 () = ended(must_end, &self.common.stop) => break self.final_refusal(),
                 Ok(()) = self.next_backend.changed() => return Ok(Event::Reloaded),
-                // This batch was on its way when the last subscription was closed. The drop releases it.
+                // This batch was already dispatched when the last subscription closed. Dropping it releases the lease.
                 nobodys = self.dispatcher.next() => drop(nobodys),
                 () = self.reader.left() => break Refusal::SpoolFull,
             }
@@ -155,8 +155,8 @@ impl<R: Reader> SessionReader<R> {
         Err(refusal.into())
     }
 
-    /// Counts the lines of all unread SENDs without a receipt as lost. Their session ends, and nobody will send
-    /// them again.
+    /// Counts the lines in all unprocessed SENDs that requested no receipt as lost. The session is closing, and the
+    /// producer will not resend them.
     async fn lose_unread(&mut self, reason: DropReason) {
         let until = Instant::now() + STOP_READING;
         let (version, mut lines) = (self.session.version(), 0);
@@ -183,7 +183,7 @@ impl<R: Reader> SessionReader<R> {
         }
     }
 
-    /// The next step that is due if nothing comes: a refusal after a timeout, or freeing idle memory.
+    /// Returns the next deadline and its action: a timeout error, or freeing idle memory.
     fn next_due(&self, now: Instant) -> Option<(Instant, Due)> {
         let connect_time = self.common.limits.connect_time;
         let connect =
@@ -198,7 +198,7 @@ impl<R: Reader> SessionReader<R> {
     }
 }
 
-/// Why a read gave nothing.
+/// The reason a read returned no data.
 #[derive(Debug)]
 pub(super) enum Unread {
     Ended(ReaderEnd),
@@ -211,20 +211,20 @@ impl From<Refusal> for Unread {
     }
 }
 
-/// Waits for `stop`, unless the session must end already.
+/// Waits for `stop`, or returns immediately if `must_end` is set.
 async fn ended(must_end: bool, stop: &CancellationToken) {
     if !must_end {
         stop.cancelled().await;
     }
 }
 
-/// Does the same, and then waits until nothing comes for a while.
+/// Like `ended`, then waits for the quiet period.
 async fn ended_and_quiet(must_end: bool, stop: &CancellationToken) {
     ended(must_end, stop).await;
     Box::pin(sleep(STOP_QUIET)).await;
 }
 
-/// Waits until something is due; for ever if nothing is.
+/// Waits for the deadline, forever if there is none.
 async fn overdue(due: Option<(Instant, Due)>) -> Due {
     match due {
         Some((at, due)) => {

@@ -110,7 +110,7 @@ fn a_message_that_was_never_sent_cannot_be_acknowledged() {
     assert_eq!(client.says("ACK\n"), Err(Refusal::HeaderMissing { command: "ACK", header: "id" }));
 }
 
-/// The client may have sent the ACK before it knew.
+/// The client may have sent the ACK before it knew that the subscription was closed.
 #[test]
 fn an_ack_after_unsubscribe_or_in_auto_mode_is_ignored() {
     let mut client = TestClient::new(Version::V1_2);
@@ -125,7 +125,7 @@ fn an_ack_after_unsubscribe_or_in_auto_mode_is_ignored() {
 }
 
 #[test]
-fn a_subscription_gets_the_options_that_it_asks_for() {
+fn a_subscription_gets_the_options_that_it_requests() {
     let mut client = TestClient::new(Version::V1_2);
     let plain = client.subscribe("id:1\n").unwrap();
     assert_eq!(
@@ -150,25 +150,23 @@ fn a_subscription_gets_the_options_that_it_asks_for() {
 }
 
 #[test]
-fn errors_for_bad_input_name_the_remedy() {
+fn errors_for_invalid_input_name_the_remedy() {
     let refused = |headers: &str, expected: &str| {
         let mut client = TestClient::new(Version::V1_2);
         client.subscribe("id:open\n").unwrap();
         assert_eq!(client.subscribe(headers).unwrap_err().to_string(), expected);
     };
-    refused("", "SUBSCRIBE without the header id: add it");
+    refused("", "SUBSCRIBE is missing the id header: add it");
     refused("id:open\n", "the subscription \"open\" is already open: UNSUBSCRIBE it, or use another id");
     refused("id:1\nack:often\n", "ack \"often\" is not supported: use auto, client or client-individual");
     refused(
         "id:1\nselector:a = 1\n",
-        "selectors are not supported: subscribe without one, and filter by name yourself",
+        "selectors are not supported: subscribe without one, and filter by name in the client",
     );
     for number in ["1.5", "many", ""] {
         refused(
             &format!("id:1\nprefetch-count:{number}\n"),
-            &format!(
-                "prefetch-count {number:?} is not a number of batches: send for example prefetch-count:16"
-            ),
+            &format!("prefetch-count {number:?} is invalid: send a batch count, such as prefetch-count:16"),
         );
     }
     let mut client = TestClient::new(Version::V1_2);
@@ -183,7 +181,7 @@ fn errors_for_bad_input_name_the_remedy() {
 }
 
 #[test]
-fn only_a_node_may_ask_for_a_prefetch_in_bytes() {
+fn only_a_node_may_request_a_prefetch_in_bytes() {
     let prefetch = |is_node, bytes: &str| {
         let mut client = TestClient { is_node, ..TestClient::new(Version::V1_2) };
         let asked = client.subscribe(&format!("id:1\nprefetch-count:3\npacketboat-prefetch-bytes:{bytes}\n"));

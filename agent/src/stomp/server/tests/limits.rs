@@ -1,9 +1,9 @@
-//! Limits for clients, and the errors that tell a client about them.
+//! Client limits and the errors that report them.
 
 use super::*;
 
 #[tokio::test]
-async fn a_body_of_the_largest_size_is_taken_and_one_more_byte_is_not() {
+async fn a_body_of_the_largest_size_is_accepted_and_one_more_byte_is_not() {
     let limits = SessionLimits { body_bytes: 300_000, ..SessionLimits::default() };
     with_server(with_limits(limits), async |rig: Rig| {
         let mut client = rig.connect().await;
@@ -19,7 +19,7 @@ async fn a_body_of_the_largest_size_is_taken_and_one_more_byte_is_not() {
     .await;
 }
 
-/// Two large frames do not fit into the memory together. One is refused, and the other is taken.
+/// The memory budget fits only one of two large frames. One is rejected and the other is accepted.
 #[tokio::test]
 async fn many_large_frames_share_a_bounded_memory() {
     let limits = SessionLimits { body_bytes: 600_000, shared_bytes: 1_000_000, ..SessionLimits::default() };
@@ -40,9 +40,9 @@ async fn many_large_frames_share_a_bounded_memory() {
     .await;
 }
 
-/// A client that has not logged in gets none of the memory that sessions share.
+/// An unauthenticated client cannot use the shared memory budget.
 #[tokio::test]
-async fn large_frames_are_refused_before_login() {
+async fn large_frames_are_rejected_before_login() {
     with_server(settings(), async |rig: Rig| {
         let mut client =
             Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
@@ -67,7 +67,7 @@ async fn the_time_to_connect_is_limited() {
     .await;
 }
 
-/// A client that sends a frame very slowly is cut off, even if each byte comes soon. An idle client is not.
+/// A client that trickles a frame is disconnected even though data keeps arriving. An idle client stays connected.
 #[tokio::test]
 async fn the_time_of_a_frame_is_limited() {
     let limits = SessionLimits { frame_time: Duration::from_millis(60), ..SessionLimits::default() };
@@ -91,7 +91,7 @@ async fn the_time_of_a_frame_is_limited() {
 
 /// STOMP 1.2, "Heart-beating".
 #[tokio::test]
-async fn the_server_sends_heart_beats_and_notices_missing_ones() {
+async fn the_server_sends_heartbeats_and_notices_missing_ones() {
     let beats = Settings {
         beats_offered: Duration::from_millis(20),
         beats_wished: Duration::from_secs(2),
@@ -107,7 +107,7 @@ async fn the_server_sends_heart_beats_and_notices_missing_ones() {
             client.hears("\n").await;
         }
         let heard = client.hears_the_end().await;
-        assert!(error_text(&heard).contains("nothing came for 5 s, not even a heart-beat"), "{heard}");
+        assert!(error_text(&heard).contains("no data or heartbeat received for 5 s"), "{heard}");
         rig.stop();
     })
     .await;
@@ -120,11 +120,13 @@ async fn a_connection_over_the_limit_gets_an_error() {
         let mut third =
             Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
         third.say(CONNECT).await;
-        assert!(error_text(&third.hears_the_end().await).contains("2 connections are open"));
+        assert!(
+            error_text(&third.hears_the_end().await).contains("the connection limit of 2 has been reached")
+        );
         first.say("DISCONNECT\n\n\0").await;
         first.hears_the_end().await;
         drop(first);
-        // Its place is free once the server has noticed that it is gone.
+        // The slot is freed once the server notices the disconnect.
         let again = async {
             loop {
                 let mut client =
@@ -173,10 +175,10 @@ async fn a_client_that_keeps_connecting_does_not_block_others() {
     .await;
 }
 
-/// While the spool is full, the server does not read a producer from its SEND on. It does not cut the
-/// producer off either: the producer's timeouts stand still, and the server's heart-beats go on.
+/// While the spool is full, the server stops reading from a producer at its next SEND but keeps it connected. The
+/// producer's timeouts are paused, and the server continues to send heartbeats.
 #[tokio::test]
-async fn a_full_spool_holds_producers_back() {
+async fn a_full_spool_applies_backpressure_to_producers() {
     let beats = Settings {
         beats_offered: Duration::from_millis(10),
         beats_wished: Duration::from_millis(10),
@@ -191,15 +193,11 @@ async fn a_full_spool_holds_producers_back() {
         client.say(&sent[..sent.len() - 5]).await;
         client.hears("\n\n\0\n").await;
         for _ in 0..20 {
-            assert_eq!(
-                client.hears("\n").await,
-                "",
-                "the server does not close a client without heart-beats"
-            );
+            assert_eq!(client.hears("\n").await, "", "the server does not close a client without heartbeats");
         }
         client.say(&sent[sent.len() - 5..]).await;
         for _ in 0..20 {
-            assert_eq!(client.hears("\n").await, "", "only heart-beats come, no RECEIPT and no ERROR");
+            assert_eq!(client.hears("\n").await, "", "only heartbeats arrive, no RECEIPT and no ERROR");
         }
         rig.drain().await;
         client.hears(&receipt(1)).await;
@@ -208,9 +206,9 @@ async fn a_full_spool_holds_producers_back() {
     .await;
 }
 
-/// A client that has closed its side may be gone, and others need its place.
+/// A client that has closed its side may be gone, and others need its connection slot.
 #[tokio::test]
-async fn a_full_spool_does_not_keep_clients_that_have_left() {
+async fn a_full_spool_does_not_keep_clients_that_have_disconnected() {
     with_server(settings(), async |rig: Rig| {
         rig.fill().await;
         let mut client = rig.connect().await;
@@ -236,7 +234,7 @@ async fn a_full_spool_does_not_keep_clients_that_have_left() {
 }
 
 #[tokio::test]
-async fn a_full_spool_refuses_sends_in_a_transaction() {
+async fn a_full_spool_rejects_sends_in_a_transaction() {
     with_server(settings(), async |rig: Rig| {
         let mut client = rig.connect().await;
         client.say("BEGIN\ntransaction:t\nreceipt:1\n\n\0").await;
@@ -251,7 +249,7 @@ async fn a_full_spool_refuses_sends_in_a_transaction() {
     .await;
 }
 
-/// A client that asks for receipts and never reads them is cut off. It holds no more memory than it may.
+/// A client that requests receipts but never reads them is disconnected, and stays within its memory limit.
 #[tokio::test]
 async fn a_client_that_does_not_read_is_disconnected() {
     let limits = SessionLimits {
@@ -269,7 +267,7 @@ async fn a_client_that_does_not_read_is_disconnected() {
     .await;
 }
 
-/// The frames that wait for a commit or for the client are bounded. Beyond that, the session is not read.
+/// The queue of frames waiting for a commit or for the client is bounded. When it is full, the server stops reading.
 #[tokio::test]
 async fn a_session_with_many_receipts_outstanding_is_not_read() {
     let limits = SessionLimits { outstanding_bytes: 10_000, ..SessionLimits::default() };

@@ -1,4 +1,4 @@
-//! Batches of other nodes. They are taken once, under the number that their origin gave them.
+//! Batches from other nodes are deduplicated and keep the sequence number assigned by their origin.
 
 use bytes::Bytes;
 use forwarder::{Batch, Encoding, Epoch, Label, Lane, Part, wire};
@@ -31,7 +31,7 @@ pub(super) fn sent(batch: &Batch, receipt: &str) -> String {
     frame + "\n" + std::str::from_utf8(&encoded.body).unwrap() + "\0"
 }
 
-/// A RECEIPT that refuses the batch.
+/// A RECEIPT that rejects the batch.
 pub(super) fn refused(id: &str, reason: &str) -> String {
     format!("RECEIPT\nreceipt-id:{id}\npacketboat-refused:{reason}\n\n\0\n")
 }
@@ -55,7 +55,7 @@ impl Rig {
         client
     }
 
-    /// The origin and the lines of every batch that waits.
+    /// The origin and the lines of every queued batch.
     async fn waiting(&self) -> Vec<(String, String)> {
         let leased =
             self.spool.inspect(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
@@ -80,7 +80,7 @@ pub(super) fn trusting() -> Settings {
 }
 
 #[tokio::test]
-async fn a_batch_that_is_sent_repeatedly_is_taken_once() {
+async fn a_batch_that_is_sent_repeatedly_is_deduplicated() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node().await;
         let batch = batch("web", 9, &["web"], "a 1 1700000000\nb 2 1700000001\n");
@@ -114,7 +114,7 @@ async fn a_skipped_number_counts_as_missing_until_it_arrives() {
                 node.say(&sent(&batch(origin, seq, &[origin], "a 1 1700000000\n"), "1")).await;
                 node.hears(&receipt("1")).await;
             }
-            // Batches of `dmz` may also take other ways, so none of them counts as missing.
+            // Batches from `dmz` may also take other routes, so none of them counts as missing.
             assert_eq!(rig.report().await.missing, [("web".to_owned(), missing)].into());
         }
         rig.stop();
@@ -123,7 +123,7 @@ async fn a_skipped_number_counts_as_missing_until_it_arrives() {
 }
 
 #[tokio::test]
-async fn a_refused_batch_is_named_in_its_receipt_and_the_session_goes_on() {
+async fn a_rejected_batch_is_named_in_its_receipt_and_the_session_continues() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node().await;
         let round = ["web", "us-east", "dmz", "us-east"];
@@ -139,7 +139,7 @@ async fn a_refused_batch_is_named_in_its_receipt_and_the_session_goes_on() {
 }
 
 #[tokio::test]
-async fn a_node_that_knows_no_refused_receipt_gets_an_error_that_names_the_batch() {
+async fn a_node_that_does_not_support_rejection_receipts_gets_an_error_that_names_the_batch() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node_with("dmz", "").await;
         let good = sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1");
@@ -155,7 +155,7 @@ async fn a_node_that_knows_no_refused_receipt_gets_an_error_that_names_the_batch
 }
 
 #[tokio::test]
-async fn a_node_that_has_told_its_backlog_knows_a_refused_receipt() {
+async fn a_node_that_has_reported_its_backlog_supports_rejection_receipts() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node_with("dmz", "").await;
         let round = sent(&batch("web", 1, &["us-east", "web", "us-east"], "a 1 1700000001\n"), "1");
@@ -168,7 +168,7 @@ async fn a_node_that_has_told_its_backlog_knows_a_refused_receipt() {
     .await;
 }
 
-/// Everything used to go over this node to `dmz`. Now it goes the other way round.
+/// The batch first passes through this node to `dmz`, and returns after the route is reversed.
 #[tokio::test]
 async fn a_batch_that_returns_because_the_route_was_reversed_is_no_duplicate() {
     with_server(trusting(), async |rig: Rig| {
@@ -187,7 +187,7 @@ async fn a_batch_that_returns_because_the_route_was_reversed_is_no_duplicate() {
 
 /// The origin may have been renamed, or may be new.
 #[tokio::test]
-async fn batches_of_an_unexpected_origin_are_taken_once_and_renumbered() {
+async fn batches_of_an_unexpected_origin_are_deduplicated_and_renumbered() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node().await;
         for seq in [1, 2, 1, 2] {
@@ -222,7 +222,7 @@ async fn a_node_cannot_use_up_the_numbers_of_another() {
 }
 
 #[tokio::test]
-async fn bad_lines_of_a_node_are_dead_letters_and_the_good_ones_are_taken_once() {
+async fn invalid_lines_of_a_node_are_dead_letters_and_the_valid_ones_are_deduplicated() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node().await;
         let long = "x".repeat(20_000);
@@ -242,7 +242,7 @@ async fn bad_lines_of_a_node_are_dead_letters_and_the_good_ones_are_taken_once()
     .await;
 }
 
-/// The node that takes the lines becomes their origin.
+/// The node that accepts the lines becomes their origin.
 #[tokio::test]
 async fn forged_node_headers_of_a_producer_are_ignored() {
     with_server(trusting(), async |rig: Rig| {
@@ -255,7 +255,7 @@ async fn forged_node_headers_of_a_producer_are_ignored() {
         let leased =
             rig.spool.inspect(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
         assert!(leased.iter().all(|leased| &*leased.batch.label.as_ref().unwrap().origin == "us-east"));
-        assert_eq!(rig.report().await.accepted.lines, 2, "both copies are taken");
+        assert_eq!(rig.report().await.accepted.lines, 2, "both copies are accepted");
         rig.stop();
     })
     .await;
@@ -263,7 +263,7 @@ async fn forged_node_headers_of_a_producer_are_ignored() {
 
 /// The nodes of another mesh may have the same names as nodes of this one.
 #[tokio::test]
-async fn a_batch_of_another_mesh_is_taken_like_lines_of_a_producer() {
+async fn a_batch_of_another_mesh_is_accepted_like_lines_of_a_producer() {
     with_server(trusting(), async |rig: Rig| {
         let batch = batch("web", 1, &["us-east"], "a 1 1700000001\nb inf 1700000001\n");
         for mut client in [rig.node().await, rig.connect().await] {
@@ -279,20 +279,20 @@ async fn a_batch_of_another_mesh_is_taken_like_lines_of_a_producer() {
     .await;
 }
 
-/// Agents with different topologies could send it round for ever.
+/// Agents with different topologies could otherwise forward it in an endless loop.
 #[tokio::test]
-async fn a_batch_that_was_here_before_is_refused_from_an_undeclared_node() {
+async fn a_batch_that_was_here_before_is_rejected_from_an_undeclared_node() {
     with_server(settings(), async |rig: Rig| {
         let mut client = rig.connect().await;
         client.say(&sent(&batch("web", 1, &["us-east", "web"], "a 1 1700000001\n"), "1")).await;
-        assert!(error_text(&client.hears_the_end().await).contains("have been here before"));
+        assert!(error_text(&client.hears_the_end().await).contains("already passed through this agent"));
         rig.stop();
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_damaged_batch_is_refused() {
+async fn a_corrupt_batch_is_rejected() {
     with_server(trusting(), async |rig: Rig| {
         let refused = [
             ("a 1 1700000001", "a 2 1700000001", "CRC32C"),
@@ -318,7 +318,7 @@ async fn a_damaged_batch_is_refused() {
 }
 
 #[tokio::test]
-async fn nodes_tell_each_other_how_much_waits() {
+async fn nodes_report_their_backlog_to_each_other() {
     let dmz = model::Neighbour { name: "dmz".to_owned(), reports: true };
     let neighbours = Neighbours::none();
     neighbours.set(&[dmz], &[], forwarder::Steady(0));
@@ -342,7 +342,7 @@ async fn nodes_tell_each_other_how_much_waits() {
 
 /// Somebody has reversed a link, and only one of the two agents has the new topology.
 #[tokio::test]
-async fn a_node_to_which_this_one_sends_is_refused() {
+async fn a_node_to_which_this_one_sends_is_rejected() {
     let reversed = Settings { next_hops: vec!["eu".to_owned()], ..settings() };
     with_server(reversed, async |rig: Rig| {
         let mut next_hop = rig.node_called("eu").await;

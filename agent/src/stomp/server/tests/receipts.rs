@@ -1,4 +1,4 @@
-//! Lines with a receipt are on disk, and the lines of every whole frame are kept (I1, I12).
+//! Lines with a receipt are on disk, and the lines of every complete frame are stored (I1, I12).
 
 use super::*;
 
@@ -17,7 +17,7 @@ async fn a_receipt_means_that_the_lines_are_on_disk() {
     .await;
 }
 
-/// Reading goes on while commits are open, and receipts come in the order of the frames.
+/// Reading continues while commits are pending, and receipts arrive in frame order.
 #[tokio::test]
 async fn receipts_are_pipelined_in_order() {
     const FRAMES: usize = 20_000;
@@ -43,7 +43,7 @@ async fn receipts_are_pipelined_in_order() {
     .await;
 }
 
-/// No receipt leaves before its commit. A reply that need not wait for the disk does not wait.
+/// A receipt is never sent before its commit. Replies that do not depend on the disk are sent immediately.
 #[tokio::test]
 async fn no_receipt_leaves_before_its_commit() {
     with_server(settings(), async |rig: Rig| {
@@ -103,8 +103,8 @@ async fn each_receipt_waits_for_its_own_commit() {
     .await;
 }
 
-/// STOMP 1.2, "ERROR" and "Connection Lingering": frames before the ERROR count, and the client can read the
-/// ERROR even while it still sends.
+/// STOMP 1.2, "ERROR" and "Connection Lingering": frames before the ERROR take effect, and the client can read the
+/// ERROR even while it is still sending.
 #[tokio::test]
 async fn an_error_comes_after_the_receipts_and_before_the_end() {
     with_server(settings(), async |rig: Rig| {
@@ -116,7 +116,7 @@ async fn an_error_comes_after_the_receipts_and_before_the_end() {
         client.say(&frames).await;
         let before = client.hears("\nmessage:").await;
         assert_eq!(before, receipt(1) + &receipt(2) + "ERROR");
-        assert!(client.hears("\nreceipt-id:3\n").await.contains("no destination"));
+        assert!(client.hears("\nreceipt-id:3\n").await.contains("unknown destination"));
         assert!(client.hears("\0\n").await.contains("use /queue/graphite"));
         for _ in 0..50 {
             client.say(&send(5, "never 1 1700000002")).await;
@@ -131,7 +131,7 @@ async fn an_error_comes_after_the_receipts_and_before_the_end() {
 
 /// Telegraf sends an empty body in every interval.
 #[tokio::test]
-async fn a_send_without_a_good_line_does_not_end_the_session() {
+async fn a_send_without_a_valid_line_does_not_end_the_session() {
     with_server(settings(), async |rig: Rig| {
         let mut client = rig.connect().await;
         client.say(&send(1, "")).await;
@@ -148,7 +148,7 @@ async fn a_send_without_a_good_line_does_not_end_the_session() {
     .await;
 }
 
-/// STOMP 1.2, "DISCONNECT": its receipt says that everything before has been received.
+/// STOMP 1.2, "DISCONNECT": its receipt confirms that all earlier frames were received.
 #[tokio::test]
 async fn disconnect_is_receipted_after_all_is_on_disk() {
     with_server(settings(), async |rig: Rig| {
@@ -194,10 +194,9 @@ async fn a_transaction_is_committed_whole_or_dropped() {
     .await;
 }
 
-/// The Ruby gem's producer sends no accept-version, asks for no receipt, sends no
-/// DISCONNECT, and does not wait.
+/// A producer using the Ruby gem sends no accept-version, requests no receipt, sends no DISCONNECT, and does not wait.
 #[tokio::test]
-async fn complete_frames_are_kept_after_their_client_has_left() {
+async fn complete_frames_are_kept_after_their_client_has_disconnected() {
     with_server(settings(), async |rig: Rig| {
         let mut stream = TcpStream::connect(rig.address).await.unwrap();
         let send = "SEND\ncontent-length:14\ndestination:/queue/graphite\n\na 1 1700000002\0\n";
@@ -255,7 +254,7 @@ async fn a_failed_commit_is_an_error_for_its_frame() {
     with_server_that_seals(settings(), sealing.clone(), false, async |rig: Rig| {
         let mut client = rig.connect().await;
         client.say(&(send("first", "a 1 1700000002") + &send("second", "a 1 1700000002"))).await;
-        // Once these are answered, the lines are in the open batch.
+        // After these round trips, the lines are in the open batch.
         client.is_answered("1").await;
         client.is_answered("2").await;
         let die = |_: &mut Spool| -> () { panic!("this test ends the spool thread") };
@@ -280,7 +279,7 @@ async fn a_stopping_server_sends_receipts_for_all_received_frames() {
         let mut idle = rig.connect().await;
         let mut busy = rig.connect().await;
         busy.say(&(0..1000).map(|number| send(number, "a 1 1700000002")).collect::<String>()).await;
-        // All of it is in the server's socket by now. How much of it the server has read is chance.
+        // All frames have reached the server's socket, but how many it has read depends on timing.
         rig.stop.cancel();
         let heard = busy.hears_the_end().await;
         assert_eq!(heard.matches("RECEIPT\n").count(), 1000);

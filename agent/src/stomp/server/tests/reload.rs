@@ -1,4 +1,4 @@
-//! Sessions during a reload of the topology.
+//! Session behaviour during a topology reload.
 
 use topology::model::PasscodeHash;
 
@@ -107,7 +107,7 @@ async fn a_client_that_does_not_read_holds_up_no_reload() {
     with_server(with_limits(limits), async |rig: Rig| {
         let mut unread = rig.connect().await;
         let frames = send("x".repeat(1000), "a 1 1700000002").repeat(100);
-        // The server reads no more once its own buffers and those of the kernel are full.
+        // The server stops reading once its own buffers and the kernel's are full.
         while timeout(Duration::from_millis(500), unread.say(&frames)).await.is_ok() {}
         let paused = timeout(TIME_LIMIT, rig.intake.pause()).await.expect("a session holds up the reload");
         drop(paused);
@@ -118,7 +118,7 @@ async fn a_client_that_does_not_read_holds_up_no_reload() {
     .await;
 }
 
-/// A drain waits until no session has an earlier backend.
+/// A drain waits until every session has released the previous backend.
 #[tokio::test]
 async fn a_client_that_does_not_read_holds_up_a_drain_no_longer_than_a_stop() {
     let (write_time, stop_time) = (10 * TIME_LIMIT, Duration::from_millis(100));

@@ -24,7 +24,7 @@ fn header<'a>(head: &'a str, name: &str) -> &'a str {
 }
 
 impl Rig {
-    /// A client with one subscription, whose SUBSCRIBE has been answered.
+    /// A client with one confirmed subscription.
     async fn subscriber(&self, more: &str) -> Client {
         let mut client = self.connect().await;
         client.say(&subscribe("s", more)).await;
@@ -32,7 +32,7 @@ impl Rig {
         client
     }
 
-    /// Appends one batch that is not joined with others.
+    /// Appends one batch that is not merged with others.
     pub(super) async fn append(&self, name: &str) {
         let mut producer = self.connect().await;
         producer.say(&send("sent", &format!("{name} 1 1700000000"))).await;
@@ -141,9 +141,9 @@ async fn unacknowledged_batches_go_to_others_when_the_session_is_lost() {
     .await;
 }
 
-/// The batch rests for longer each time, so refusing it over and over does not become a busy loop.
+/// The retry backoff grows with each NACK, so repeated rejections do not become a busy loop.
 #[tokio::test]
-async fn a_repeatedly_refused_batch_rests_and_the_others_pass() {
+async fn a_repeatedly_rejected_batch_backs_off_and_the_others_pass() {
     with_server(serving(), async |rig: Rig| {
         let mut client = rig.subscriber("ack:client-individual\n").await;
         rig.append("refused").await;
@@ -167,7 +167,7 @@ async fn a_repeatedly_refused_batch_rests_and_the_others_pass() {
     .await;
 }
 
-/// A client connects, takes messages and dies, over and over.
+/// A client repeatedly connects, receives messages and crashes.
 #[tokio::test]
 async fn a_subscriber_that_crashes_loses_no_batch() {
     const BATCHES: usize = 20;
@@ -192,7 +192,7 @@ async fn a_subscriber_that_crashes_loses_no_batch() {
     .await;
 }
 
-/// A subscriber that holds its whole prefetch gets no more batches. Others do not wait for it.
+/// A subscriber at its prefetch limit gets no more batches, and does not block others.
 #[tokio::test]
 async fn a_subscriber_that_never_acks_holds_no_more_than_its_prefetch() {
     with_server(serving(), async |rig: Rig| {
@@ -214,9 +214,9 @@ async fn a_subscriber_that_never_acks_holds_no_more_than_its_prefetch() {
     .await;
 }
 
-/// After a host has lost its power, the server's kernel still accepts data for it for a while.
+/// After a client host loses power, writes to its socket still succeed for a while.
 #[tokio::test]
-async fn missing_heart_beats_are_noticed_while_batches_are_sent() {
+async fn missing_heartbeats_are_noticed_while_batches_are_sent() {
     let beats = Settings { beats_wished: Duration::from_millis(100), ..serving() };
     with_server(beats, async |rig: Rig| {
         // An fsync may take longer than the session lasts.
@@ -235,7 +235,7 @@ async fn missing_heart_beats_are_noticed_while_batches_are_sent() {
             never = appending => never,
         };
         assert!(heard.contains("MESSAGE\n"), "{heard}");
-        assert!(error_text(&heard).contains("nothing came for 0.25 s, not even a heart-beat"), "{heard}");
+        assert!(error_text(&heard).contains("no data or heartbeat received for 0.25 s"), "{heard}");
         rig.stop();
     })
     .await;
@@ -323,7 +323,7 @@ async fn nodes_get_batches_as_they_are_stored() {
         assert_eq!(header(&head, "packetboat-hops"), "us-east");
         assert_eq!(header(&head, "packetboat-seq"), "1-1");
         assert_eq!(header(&head, "content-encoding"), "zstd");
-        // A node says why it can never take a batch, and the batch is set aside at once.
+        // When a node rejects a batch with a reason, the batch is set aside immediately.
         let id = header(&head, "ack").to_owned();
         let reason = format!("loop: it has passed `eu` before {}", "and so on ".repeat(200));
         client.say(&format!("NACK\nid:{id}\npacketboat-reason:{}\n\n\0", reason.replace(':', "\\c"))).await;
@@ -333,7 +333,7 @@ async fn nodes_get_batches_as_they_are_stored() {
     .await;
 }
 
-/// The `packetboat-*` headers count only from nodes (I24).
+/// The `packetboat-*` headers are trusted only from nodes (I24).
 #[tokio::test]
 async fn only_a_node_that_gives_a_reason_has_a_batch_set_aside() {
     with_server(Settings { serves: true, ..nodes::trusting() }, async |rig: Rig| {
@@ -358,7 +358,7 @@ async fn only_a_node_that_gives_a_reason_has_a_batch_set_aside() {
 }
 
 #[tokio::test]
-async fn a_full_spool_still_takes_the_acks_of_subscribers() {
+async fn a_full_spool_still_accepts_the_acks_of_subscribers() {
     with_server(serving(), async |rig: Rig| {
         let mut client = rig.subscriber("ack:client-individual\n").await;
         rig.append("a").await;
@@ -373,7 +373,7 @@ async fn a_full_spool_still_takes_the_acks_of_subscribers() {
     .await;
 }
 
-/// Only a subscriber can make room, and it may come late.
+/// Only a subscriber can free space, and it may connect after the spool has filled up.
 #[tokio::test]
 async fn a_full_spool_serves_a_new_subscriber() {
     with_server(serving(), async |rig: Rig| {
@@ -395,7 +395,7 @@ async fn a_full_spool_serves_a_new_subscriber() {
 }
 
 #[tokio::test]
-async fn leases_of_a_former_subscriber_are_released_while_it_waits_for_room() {
+async fn leases_of_a_former_subscriber_are_released_while_it_waits_for_free_space() {
     with_server(serving(), async |rig: Rig| {
         rig.fill().await;
         let mut formers = Vec::new();
@@ -416,7 +416,7 @@ async fn leases_of_a_former_subscriber_are_released_while_it_waits_for_room() {
     .await;
 }
 
-/// If the subscriber waited for room, it would hold its leases for ever.
+/// If the subscriber waited for free space, it would hold its leases forever.
 #[tokio::test]
 async fn a_subscriber_whose_sends_fill_the_spool_gets_an_error() {
     with_server(serving(), async |rig: Rig| {
@@ -459,7 +459,7 @@ async fn a_subscriber_whose_sends_fill_the_spool_gets_an_error() {
 }
 
 #[tokio::test]
-async fn an_agent_that_does_not_serve_refuses_subscriptions() {
+async fn an_agent_that_does_not_serve_rejects_subscriptions() {
     with_server(settings(), async |rig: Rig| {
         let mut client = rig.connect().await;
         client.say(&subscribe("s", "")).await;
@@ -476,7 +476,7 @@ async fn an_agent_that_does_not_serve_refuses_subscriptions() {
     .await;
 }
 
-/// Each session that does not read holds some batches in memory, so their number is bounded.
+/// Each session that is not reading holds a few batches in memory, so the number of subscribers is bounded.
 #[tokio::test]
 async fn only_so_many_sessions_may_subscribe() {
     let limits = SessionLimits { subscribers: 1, ..SessionLimits::default() };
@@ -493,7 +493,7 @@ async fn only_so_many_sessions_may_subscribe() {
     .await;
 }
 
-/// After a cut, a node may be back before the agent has noticed the end of its last session.
+/// After an outage, a node may reconnect before the agent notices that its previous session is dead.
 #[tokio::test]
 async fn a_node_gets_no_batch_ahead_of_those_of_its_last_session() {
     with_server(serving(), async |rig: Rig| {

@@ -1,4 +1,4 @@
-//! Tests of the same server behind TLS.
+//! Tests of the STOMP server over TLS.
 
 use tokio::io::AsyncRead;
 
@@ -7,8 +7,7 @@ use crate::tls::testing::Leaf;
 use crate::tls::tests::Rig as Tls;
 use crate::tls::{Certificates, ClientCertificate};
 
-/// Runs `test` beside a server with a plain listener and one with TLS. `test` gets the
-/// address of the one with TLS.
+/// Runs `test` against a server with a plaintext listener and a TLS listener. `test` receives the TLS address.
 async fn with_both_ports<F: Future<Output = ()>>(
     settings: Settings,
     acceptor: Acceptor,
@@ -38,7 +37,7 @@ async fn certificates(tls: &Tls) -> Certificates {
     tls.certificates(&tls.server()).await
 }
 
-/// Reads until `expected` has come, and returns everything that came.
+/// Reads until `expected` arrives, and returns everything received.
 async fn heard_until(stream: &mut (impl AsyncRead + Unpin), expected: &str) -> String {
     let mut heard = String::new();
     while !heard.contains(expected) {
@@ -75,7 +74,7 @@ async fn a_send_gets_its_receipt_over_tls() {
 }
 
 #[tokio::test]
-async fn a_full_spool_does_not_keep_tls_clients_that_have_left() {
+async fn a_full_spool_does_not_keep_tls_clients_that_have_disconnected() {
     let tls = Tls::new();
     let acceptor = certificates(&tls).await.acceptor(ClientCertificate::Required);
     with_both_ports(settings(), acceptor, async |rig: Rig, address| {
@@ -131,7 +130,7 @@ async fn a_client_on_the_wrong_port_gets_an_error() {
         let heard = plain.hears_the_end().await;
         assert_eq!(
             error_text(&heard).trim_end_matches(['\0', '\n']),
-            "this port speaks STOMP over TLS only: connect with TLS, or to a port without it"
+            "this port requires STOMP over TLS: enable TLS, or use a plaintext port"
         );
 
         let error = tls.dial(rig.address, None).await.unwrap_err();
@@ -140,7 +139,7 @@ async fn a_client_on_the_wrong_port_gets_an_error() {
             Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
         hello.say("\x16\x03\x01\x02").await;
         let heard = hello.hears_the_end().await;
-        assert!(error_text(&heard).contains("to the port of listen.stomp+tls"), "{heard}");
+        assert!(error_text(&heard).contains("use the listen.stomp+tls port"), "{heard}");
         rig.stop();
     })
     .await;
@@ -181,7 +180,7 @@ async fn a_client_over_the_limit_gets_an_error_over_tls() {
         let _first = tls.dial(address, None).await.unwrap();
         let mut second = tls.dial(address, None).await.unwrap();
         let heard = heard_until(&mut second, "\0").await;
-        assert!(error_text(&heard).contains("1 connections are open"), "{heard}");
+        assert!(error_text(&heard).contains("the connection limit of 1 has been reached"), "{heard}");
         rig.stop();
     })
     .await;
@@ -198,7 +197,7 @@ async fn only_a_client_with_a_certificate_of_the_ca_gets_in() {
         client.flush().await.unwrap();
         heard_until(&mut client, "CONNECTED").await;
 
-        // In TLS 1.3 a client can send data before it learns that it is refused.
+        // In TLS 1.3 a client can send data before it learns that it was rejected.
         let mut nobody = tls.dial(address, None).await.unwrap();
         let error = match nobody.write_all(CONNECT.as_bytes()).await {
             Ok(()) => timeout(TIME_LIMIT, nobody.read(&mut [0; 1])).await.unwrap().unwrap_err(),

@@ -1,4 +1,4 @@
-//! No session makes its own subscriptions wait, or those of other sessions.
+//! Fairness: a session never starves its own subscriptions or those of other sessions.
 
 use super::subscribers::{serving, subscribe};
 use super::*;
@@ -55,7 +55,7 @@ async fn a_subscriber_that_sends_without_a_pause_gets_its_messages() {
     .await;
 }
 
-/// Such a subscriber may take a minute to read the rest of its data.
+/// A subscriber whose session is closing may take a minute to read the remaining data.
 #[tokio::test]
 async fn a_subscriber_that_is_no_longer_read_keeps_no_leases() {
     with_server(serving(), async |rig: Rig| {

@@ -1,4 +1,4 @@
-//! The rights of users over STOMP.
+//! Authentication and user permissions over STOMP.
 
 use topology::model::{PasscodeHash, User};
 
@@ -59,7 +59,7 @@ impl Rig {
     }
 }
 
-/// Sends `frame`, and returns the text of the ERROR that answers it.
+/// Sends `frame`, and returns the text of the resulting ERROR.
 async fn refused(client: &mut Client, frame: &str) -> String {
     client.say(frame).await;
     let heard = client.hears_the_end().await;
@@ -67,7 +67,7 @@ async fn refused(client: &mut Client, frame: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_session_needs_the_right_passcode() {
+async fn a_session_needs_the_correct_passcode() {
     with_guests(guarded(), access(), async |rig: Rig| {
         for (login, passcode) in [("web", "wrong"), ("nobody", "passcode of web"), ("web", "passcode of ops")]
         {
@@ -91,7 +91,7 @@ async fn a_producer_may_send_only_below_its_prefix_and_may_not_subscribe() {
         web.say(&send(1, "web.a 1 1700000000\nbank.a 1 1700000000\nweb.b 2 1700000000")).await;
         web.hears(&receipt_refusing(1, 1)).await;
         let report = rig.report().await;
-        assert_eq!((report.accepted.lines, report.rejects), (2, 1), "the refused line is a dead letter");
+        assert_eq!((report.accepted.lines, report.rejects), (2, 1), "the rejected line is a dead letter");
         web.say(&send(2, "bank.a 1 1700000000")).await;
         web.hears(&receipt_refusing(2, 1)).await;
         web.say("BEGIN\ntransaction:t\n\n\0").await;
@@ -139,7 +139,7 @@ async fn only_a_node_forwards_batches_and_only_under_its_own_name() {
 
         let mut other = rig.logs_in("dmz", "passcode of dmz", "packetboat-node:bank\n").await;
         let heard = other.hears_the_end().await;
-        assert!(error_text(&heard).contains("give each node a user of its own"), "{heard}");
+        assert!(error_text(&heard).contains("give each node its own user"), "{heard}");
         rig.stop();
     })
     .await;
@@ -154,7 +154,7 @@ async fn one_forbidden_metric_of_a_node_does_not_hold_up_the_others() {
         node.hears(&receipt(1)).await;
         let report = rig.report().await;
         assert_eq!((report.accepted.lines, report.rejects), (999, 1));
-        // The node's user lacks a right, so the node keeps the batch, and no line becomes a dead letter.
+        // The node's user lacks permission, so the node keeps the batch and no line becomes a dead letter.
         node.say(&nodes::sent(&nodes::batch("dmz", 2, &["dmz"], "bank.a 1 1700000000\n"), "2")).await;
         node.hears("packetboat-refused:the `prefixes` of user `dmz` allow none of its metrics").await;
         assert_eq!(rig.report().await.rejects, 1);
@@ -164,13 +164,13 @@ async fn one_forbidden_metric_of_a_node_does_not_hold_up_the_others() {
 }
 
 #[tokio::test]
-async fn a_node_reports_itself_whatever_its_prefixes() {
+async fn a_node_sends_self_metrics_regardless_of_its_prefixes() {
     with_guests(guarded(), access(), async |rig: Rig| {
         let mut node = rig.user("dmz", AS_DMZ).await;
         let own = "carbon.packetboat.dmz.backlog 1 1700000000\n";
         node.say(&nodes::sent(&nodes::batch("dmz", 1, &["dmz"], own), "1")).await;
         node.hears(&receipt(1)).await;
-        // The node keeps its other metrics until its user may send them, also if its own are among them.
+        // The node keeps its other metrics until its user may send them, even if the batch also contains self-metrics.
         let others = format!("{own}carbon.packetboat.bank.backlog 1 1700000000\n");
         node.say(&nodes::sent(&nodes::batch("dmz", 2, &["dmz"], &others), "2")).await;
         node.hears(&nodes::refused("2", "the `prefixes` of user `dmz` allow none of its metrics")).await;
@@ -181,10 +181,9 @@ async fn a_node_reports_itself_whatever_its_prefixes() {
     .await;
 }
 
-/// A node gets its receipt even for lines that this node refuses. Refused lines that are too many for the
-/// dead letters are listed as lost.
+/// A node gets a receipt even for rejected lines. Rejected lines beyond the dead letter limit are recorded as lost.
 #[tokio::test]
-async fn refused_lines_of_a_node_beyond_the_limit_count_as_dropped() {
+async fn rejected_lines_of_a_node_beyond_the_limit_count_as_dropped() {
     with_guests(guarded(), access(), async |rig: Rig| {
         let mut node = rig.user("dmz", AS_DMZ).await;
         let lines = "dmz.a 1 1700000000\n".to_owned() + &"bank.a 1 1700000000\n".repeat(400);
@@ -201,9 +200,9 @@ async fn refused_lines_of_a_node_beyond_the_limit_count_as_dropped() {
     .await;
 }
 
-/// Each address may have so many connections, and send so many lines a second. Other addresses do not notice.
+/// Connections and lines per second are limited per address. Other addresses are unaffected.
 #[tokio::test]
-async fn a_client_over_its_limits_gets_an_error_or_is_slowed() {
+async fn a_client_over_its_limits_gets_an_error_or_is_throttled() {
     let limits = topology::model::Limits {
         series_per_client: None,
         connections: 10,
@@ -216,11 +215,14 @@ async fn a_client_over_its_limits_gets_an_error_or_is_slowed() {
         let mut second = TcpStream::connect(rig.address).await.unwrap();
         let mut heard = String::new();
         second.read_to_string(&mut heard).await.unwrap();
-        assert!(error_text(&heard).contains("1 connections of this address are open"), "{heard}");
+        assert!(
+            error_text(&heard).contains("the per-client connection limit of 1 has been reached"),
+            "{heard}"
+        );
 
         first.say(&send(1, &"a 1 1700000000\n".repeat(12))).await;
         first.hears(&receipt(1)).await;
-        // The client is over its rate, which `clients` measures. Its lines are read later, and none is lost.
+        // The client has exceeded the rate limit in `clients`. Its lines are read later, and none is lost.
         first.say(&send(2, "a 1 1700000000")).await;
         first.hears(&receipt(2)).await;
         assert_eq!(rig.report().await.accepted.lines, 13);
@@ -229,9 +231,9 @@ async fn a_client_over_its_limits_gets_an_error_or_is_slowed() {
     .await;
 }
 
-/// The time in which the server does not read a client is not the client's.
+/// Time spent throttled does not count towards the transaction timeout.
 #[tokio::test]
-async fn a_slowed_client_can_finish_its_transactions() {
+async fn a_throttled_client_can_finish_its_transactions() {
     let limits = topology::model::Limits { lines_per_second: Some(100), ..Default::default() };
     let access = AccessControl { clients: Clients::new(limits), ..everybody() };
     let transaction_time = Duration::from_secs(1);

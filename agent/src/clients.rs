@@ -1,8 +1,8 @@
-//! Limits how many connections and how many lines a second one client may use. A client is one IPv4 address,
-//! the first 64 bits of an IPv6 address, or a local user of a Unix socket.
+//! Per-client connection and rate limits. A client is an IPv4 address, an IPv6 /64 prefix, or a local user on a Unix
+//! socket.
 //!
-//! Each protocol counts its own connections. Otherwise producers that wait at a full spool could keep out the
-//! subscriber that would empty it. If files are short, the inputs share them, see `files`.
+//! Connections are counted per protocol. Otherwise producers blocked by a full spool could lock out the subscriber that
+//! would empty it. When file descriptors are scarce, the inputs share them (see `files`).
 
 pub(crate) mod accept_loop;
 pub(crate) mod bind;
@@ -33,7 +33,7 @@ use crate::clients::files::InputFiles;
 use crate::clients::network::{Peer, with_a_share};
 use crate::line::Input;
 
-/// How much of its rate a quiet client can save up, so that a short burst is not slowed.
+/// Burst allowance: an idle client accumulates up to this much unused rate.
 const SAVED: Duration = Duration::from_secs(1);
 
 /// All clients of an agent. Cheap to clone.
@@ -46,8 +46,8 @@ struct Shared {
     files: RwLock<InputFiles>,
     /// The connections of all clients, by input.
     open: [AtomicUsize; Input::ALL.len()],
-    /// The clients that are connected, and the clients that left while their lines still counted against
-    /// their rate. At most twice as many as there may be connections.
+    /// Connected clients, and disconnected clients whose lines still count against their rate limit. Bounded by twice
+    /// the connection limit.
     present: Mutex<HashMap<Peer, Client>>,
     refused_logins: AtomicU64,
 }
@@ -58,7 +58,7 @@ struct Client {
     connections: [usize; Input::ALL.len()],
     /// When the client would have finished sending its lines at the allowed rate.
     paid_up: Option<Instant>,
-    /// How long its closed connections still had to wait. The next connection takes that over.
+    /// Throttling delay left over from closed connections. The client's next connection inherits it.
     left_to_wait: Duration,
 }
 
@@ -70,7 +70,7 @@ pub struct ConnectionPermit {
     input: Input,
     /// When the connection would have finished sending its lines with its share of the rate.
     paid_up: Option<Instant>,
-    /// Lives from [`ConnectionPermit::silence`] until the client has spoken.
+    /// Held from [`ConnectionPermit::silence`] until the client sends a line or frame.
     silence: Option<Arc<()>>,
 }
 
@@ -86,12 +86,12 @@ impl Clients {
         }))
     }
 
-    /// Sets other limits. Connections above them stay open.
+    /// Updates the limits. Existing connections over the new limits stay open.
     pub fn limit(&self, limits: model::Limits) {
         *self.0.limits.write() = limits;
     }
 
-    /// Lets the connections take no more than `files`.
+    /// Limits connections to the file descriptor budget `files`.
     pub(crate) fn fit(&self, files: InputFiles) {
         *self.0.files.write() = files;
     }
@@ -100,8 +100,7 @@ impl Clients {
         *self.0.limits.read()
     }
 
-    /// Admits one more connection of a client. The error is the number of
-    /// connections that the client may have.
+    /// Admits a new connection from a client. On failure, returns the client's connection limit.
     pub fn enter(&self, peer: impl Into<Peer>, input: Input) -> Result<ConnectionPermit, usize> {
         let peer = peer.into();
         let (client_id, most) = (peer.client(), self.connections_of(peer, input));
@@ -131,8 +130,8 @@ impl Clients {
         Ok(ConnectionPermit { clients: self.clone(), client: client_id, input, paid_up, silence: None })
     }
 
-    /// How many connections of one protocol a client may have. By default a quarter of all,
-    /// and all for this host itself.
+    /// Returns a client's connection limit for one protocol. The default is a quarter of the total, or the whole total
+    /// for loopback.
     fn connections_of(&self, peer: Peer, input: Input) -> usize {
         let model::Limits { connections, connections_per_client, .. } = self.limits();
         let all = connections.min(self.0.files.read().left_for(input, |_| 0));
@@ -141,22 +140,22 @@ impl Clients {
         connections_per_client.unwrap_or(usual)
     }
 
-    /// How many connections all clients together may have at `input` now.
+    /// Returns the current limit on the total number of connections to `input`.
     pub fn connections_max(&self, input: Input) -> usize {
         self.0.files.read().left_for(input, |other| self.connections(other)).min(self.limits().connections)
     }
 
-    /// The connections of one protocol that all clients have open.
+    /// Returns the number of open connections to `input`.
     pub(crate) fn connections(&self, input: Input) -> usize {
         self.0.open[input as usize].load(Ordering::Relaxed)
     }
 
-    /// Counts a client whose login was refused.
+    /// Counts a rejected login.
     pub(crate) fn refused_login(&self) {
         self.0.refused_logins.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The refused logins since the start.
+    /// Returns the number of rejected logins since startup.
     pub(crate) fn refused_logins(&self) -> u64 {
         self.0.refused_logins.load(Ordering::Relaxed)
     }
@@ -179,18 +178,19 @@ impl ConnectionPermit {
         self.input
     }
 
-    /// A reference that lives until the connection has sent a line, has [spoken](Self::spoke), or has ended.
+    /// Returns a reference that stays alive until the connection sends a line, is [marked active](Self::spoke), or
+    /// closes.
     pub(crate) fn silence(&mut self) -> Weak<()> {
         Arc::downgrade(self.silence.get_or_insert_default())
     }
 
-    /// Notes that the client is not silent, although it may never send a line.
+    /// Marks the connection as active, even though it may never send a line.
     pub(crate) fn spoke(&mut self) {
         self.silence = None;
     }
 
-    /// Counts `lines` that the client has sent. If it was too fast, returns when it may be read again. A connection that sends
-    /// less than its share of the rate does not wait for the client's other connections.
+    /// Charges `lines` to the client's rate limit. If the limit is exceeded, returns when reading may resume. A
+    /// connection below its fair share of the rate is not throttled because of the client's other connections.
     pub fn sent(&mut self, lines: u64, now: Instant) -> Option<Instant> {
         self.silence.take_if(|_| lines > 0);
         let rate = self.clients.limits().lines_per_second?;
@@ -206,7 +206,7 @@ impl ConnectionPermit {
         (due > now).then_some(due)
     }
 
-    /// Returns the time at which the client is within its rate again. All its connections count.
+    /// Returns when the client will be back within its rate limit, across all of its connections.
     pub(crate) fn client_due(&self) -> Option<Instant> {
         self.clients.limits().lines_per_second?;
         self.clients.0.present.lock().get(&self.client)?.paid_up?.checked_sub(SAVED)
@@ -221,8 +221,8 @@ impl Drop for ConnectionPermit {
             client.connections[self.input as usize] -= 1;
             let left_to_wait = self.paid_up.map(|paid_up| paid_up.saturating_duration_since(Instant::now()));
             client.left_to_wait += left_to_wait.unwrap_or_default();
-            // The entry stays while lines count against the rate. So a new connection
-            // for each burst does not help.
+            // Keep the entry while its lines count against the rate limit, so that reconnecting for each burst does not
+            // evade the limit.
             if !client.counts(Instant::now()) {
                 present.remove(&self.client);
             }
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_passes_and_a_steady_overload_is_slowed() {
+    fn a_burst_passes_and_a_steady_overload_is_throttled() {
         let (clients, now) = (clients(2, Some(100)), Instant::now());
         let mut one = clients.enter(WEB, Input::Stomp).unwrap();
         assert_eq!(one.sent(100, now), None);
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_rate_limit_no_client_is_slowed() {
+    fn without_a_rate_limit_no_client_is_throttled() {
         let clients = clients(1, None);
         assert_eq!(clients.enter(WEB, Input::Stomp).unwrap().sent(u64::MAX, Instant::now()), None);
     }

@@ -1,8 +1,8 @@
-//! Accepts the connections of one protocol, and keeps trying while accept fails. Without a free file
-//! descriptor, accept fails at once, for as long as the shortage lasts.
+//! Accepts connections for one protocol, and retries after a delay when accept fails. While file descriptors are
+//! exhausted, every accept fails immediately.
 //!
-//! `AcceptLoop::accept` does all the waiting and is cancel-safe. A caller that polls it in a `select!` can
-//! do other work meanwhile.
+//! `AcceptLoop::accept` does all the waiting and is cancel-safe, so a caller can poll it in a `select!` alongside other
+//! work.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -15,14 +15,14 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 /// The listeners of one protocol.
 pub(crate) trait Accept: Send + Sync {
-    /// A connection that was accepted, and its origin.
+    /// An accepted connection and its peer.
     type Accepted: Send;
 
     /// Waits for the next client. Cancel-safe.
     fn accept(&self) -> impl Future<Output = io::Result<Self::Accepted>> + Send;
 }
 
-/// Accepts connections, and decides when to log that this fails.
+/// Accepts connections and throttles the logging of failures.
 #[derive(Debug)]
 pub(super) struct AcceptLoop {
     input: &'static str,
@@ -46,8 +46,7 @@ impl AcceptLoop {
         }
     }
 
-    /// Waits until the next attempt is due, if the last one failed. After a cancelled call, the next one
-    /// waits for the rest.
+    /// Waits for the retry delay if the last attempt failed. After cancellation, the next call waits for the remainder.
     async fn pause(&mut self) {
         if let Some(at) = self.again_at {
             sleep_until(at).await;
@@ -79,12 +78,12 @@ impl AcceptLoop {
     fn is_over(&mut self, now: Instant) {
         if let Some(told) = self.outage.recovered(now) {
             let (times, lasted) = (told.attempts, Rounded(told.lasted));
-            tracing::info!(input = self.input, times, %lasted, "connections are accepted again");
+            tracing::info!(input = self.input, times, %lasted, "accepting connections again");
         }
     }
 }
 
-/// Whether the error concerns only one connection, whose client has already left.
+/// Whether the error affects only one connection, whose client has already disconnected.
 fn is_the_clients(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -98,7 +97,7 @@ mod tests {
 
     use super::*;
 
-    /// Makes attempts that fail until `end` for want of file descriptors, and counts them in `tried`.
+    /// Retries an accept that fails with EMFILE until `end`, and counts the attempts in `tried`.
     async fn overcome(shortage: &mut AcceptLoop, end: Instant, tried: &mut u32) {
         loop {
             shortage.pause().await;
@@ -124,9 +123,9 @@ mod tests {
         );
     }
 
-    /// A listener has other work while it waits, such as sessions that end.
+    /// A listener has other work while it waits, such as reaping closed sessions.
     #[tokio::test(start_paused = true)]
-    async fn other_work_goes_on_during_a_shortage_and_shortens_no_pause() {
+    async fn other_work_continues_during_a_shortage_and_shortens_no_pause() {
         let (end, mut tried) = (Instant::now() + Duration::from_secs(1), 0);
         let mut shortage = AcceptLoop::new("stomp");
         let mut turns = 0;

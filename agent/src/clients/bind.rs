@@ -1,4 +1,4 @@
-//! Opens the sockets on which a node listens, and tells why one cannot be opened.
+//! Binds a node's listening sockets, and explains bind failures.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
-/// How many connections the kernel holds until they are accepted. A client beyond that tries again a second later.
+/// Length of the kernel's accept queue. When it is full, clients retry a second later.
 const LISTEN_BACKLOG: i32 = 1024;
-/// The receive buffer that the agent asks for. The kernel may grant less (`net.core.rmem_max`).
+/// The requested receive buffer size. The kernel may grant less (`net.core.rmem_max`).
 const UDP_RECEIVE_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// A listener could not be opened.
@@ -33,7 +33,7 @@ pub(crate) fn tcp(what: &'static str, address: SocketAddr) -> Result<TcpListener
     bind().map_err(|cause| BindError { what, address, cause })
 }
 
-/// Does the same for UDP.
+/// Like [`tcp`], for a UDP socket.
 pub(crate) fn udp(what: &'static str, address: SocketAddr) -> Result<UdpSocket, BindError> {
     let bind = || {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
@@ -50,19 +50,19 @@ pub(crate) fn explain(error: &io::Error, address: SocketAddr) -> String {
     let (ip, port) = (address.ip(), address.port());
     match error.kind() {
         ErrorKind::AddrInUse => format!(
-            "another program has this port, and `ss -tulpn sport = :{port}` names it; stop it, or choose another port"
+            "the port is already in use; find the process with `ss -tulpn sport = :{port}` and stop it, or choose another port"
         ),
         ErrorKind::AddrNotAvailable => format!(
-            "{ip} is not an address of this host; choose one that `ip address` shows, or 0.0.0.0 for all of them"
+            "{ip} is not an address of this host; choose one that `ip address` shows, or 0.0.0.0 for all interfaces"
         ),
         ErrorKind::PermissionDenied if port < 1024 => {
-            "a port below 1024 needs the right CAP_NET_BIND_SERVICE; choose a higher port".to_owned()
+            "a port below 1024 needs the CAP_NET_BIND_SERVICE capability; choose a higher port".to_owned()
         }
         ErrorKind::PermissionDenied => {
-            format!("{error}; a policy such as SELinux or AppArmor forbids this port")
+            format!("{error}; a policy such as SELinux or AppArmor is blocking this port")
         }
         _ if error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error()) => {
-            "this host has no IPv6; choose an IPv4 address".to_owned()
+            "this host does not support IPv6; choose an IPv4 address".to_owned()
         }
         _ => error.to_string(),
     }
@@ -78,7 +78,7 @@ mod tests {
         let address = taken.local_addr().unwrap();
         let said = tcp("post", address).unwrap_err().to_string();
         assert!(
-            said.starts_with(&format!("cannot listen on {address} for post: another program has")),
+            said.starts_with(&format!("cannot listen on {address} for post: the port is already in use")),
             "{said}"
         );
         let said = |kind: ErrorKind| explain(&kind.into(), ([192, 0, 2, 1], 80).into());

@@ -1,6 +1,6 @@
-//! Bounds what all connections of a listener use together, such as the memory for large frames and transactions. All
-//! clients stay within one setting, and each client within a quarter of it. Only a client that holds nothing may wait
-//! for its share. Otherwise two sessions could wait for each other for ever.
+//! A resource budget shared by all connections of a listener, such as the memory for large frames and transactions. One
+//! setting limits the total, and each client may use a quarter of it. To prevent deadlock between sessions, a client
+//! may wait for a share only while it holds none.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// An amount that all connections share. Cheap to clone.
+/// A budget shared by all connections. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Budget(Arc<Shared>);
 
@@ -24,7 +24,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct InUse {
     all: usize,
-    /// The amount used by each client that is limited to a quarter.
+    /// Current usage of each client that is subject to the per-client limit.
     by_client: HashMap<IpAddr, usize>,
 }
 
@@ -41,12 +41,12 @@ impl Budget {
         Self(Arc::new(Shared { most, in_use: Mutex::default(), returned: Notify::new() }))
     }
 
-    /// Returns an empty share. `client` may take a quarter of the budget; `None` may take all of it.
+    /// Returns an empty share. A `client` may use a quarter of the budget; `None` may use all of it.
     pub(crate) fn share(&self, client: Option<IpAddr>) -> Share {
         Share { budget: self.clone(), client, amount: 0 }
     }
 
-    /// Waits until there is a share of `amount` for `client`. Cancel-safe.
+    /// Waits until `amount` is available for `client`. Cancel-safe.
     pub(crate) async fn wait_for(&self, client: Option<IpAddr>, amount: usize) -> Share {
         let mut share = self.share(client);
         loop {
@@ -88,7 +88,7 @@ impl Share {
         true
     }
 
-    /// Splits `amount` off into a share that is given back on its own.
+    /// Splits `amount` off into a share that is released independently.
     pub(crate) fn split(&mut self, amount: usize) -> Self {
         let amount = amount.min(self.amount);
         self.amount -= amount;
@@ -115,7 +115,7 @@ mod tests {
         let budget = Budget::new(10);
         let (mut one, mut two) = (budget.share(None), budget.share(None));
         assert!(one.resize(6));
-        assert!(!two.resize(5), "only four amount are left");
+        assert!(!two.resize(5), "only four units are left");
         assert!(two.resize(4));
         assert!(one.resize(3));
         assert!(two.resize(7));

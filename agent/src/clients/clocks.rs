@@ -1,9 +1,10 @@
-//! Compares the clocks of other nodes with this one's. Pure: callers pass in the time.
+//! Estimates the clock skew between this node and other nodes. No I/O: callers pass in the time.
 //!
-//! A node tells its time on a frame, and the frame takes a while. So a clock seems behind by that delay, and never ahead. The
-//! frame with the least delay counts.
+//! Nodes timestamp their frames. Transit delay makes the sender's clock appear behind, never ahead, so the estimate
+//! uses the frame with the lowest delay.
 //!
-//! A frame may wait in a broker for hours. There a clock counts as behind only if the frames of other nodes come on time.
+//! A frame can be queued in a broker for hours. A clock seen through a broker is therefore considered behind only if
+//! frames from other nodes are arriving on time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,35 +14,35 @@ use forwarder::{Lane, Offset, Reading, Steady, Wall};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// A clock that is further ahead than this is wrong.
+/// Skew threshold for a clock that is ahead.
 const AHEAD_MAX: Duration = Duration::from_secs(30);
-/// A clock that is further behind than this is wrong. A slow link delays its frames by less.
+/// Skew threshold for a clock that is behind. It exceeds the delay of a slow link.
 const BEHIND_MAX: Duration = Duration::from_secs(120);
-/// The frames of two periods of at least this length count. An idle agent sends one frame a minute.
+/// The estimate covers two periods of at least this length. An idle agent sends one frame per minute.
 const PERIOD: Duration = Duration::from_secs(45);
-/// A frame that came on time shows for this long that its broker delays nothing.
+/// After a frame arrives on time, its broker is assumed to have no delay for this long.
 const ON_TIME_FOR: Duration = Duration::from_secs(90);
-/// A node that has not told its time for this long is forgotten.
+/// A node is evicted if it has not reported its time for this long.
 const KEPT: Duration = Duration::from_secs(10 * 60);
-/// The limits on the names that come through a broker.
+/// Limits on the number and length of node names received through a broker.
 const NODES_MAX: usize = 4096;
 const NAME_BYTES_MAX: usize = 128;
 
-/// The clocks of the nodes whose batches come here.
+/// The clock offsets of the nodes that send batches to this node.
 #[derive(Debug, Default)]
 pub(crate) struct Clocks(Mutex<Known>);
 
 #[derive(Debug, Default)]
 struct Known {
     nodes: BTreeMap<Arc<str>, Measured>,
-    /// By broker: the node whose frame last came on time, and when.
+    /// For each broker, the sender and arrival time of the last frame that was on time.
     on_time: HashMap<String, (Arc<str>, Steady)>,
 }
 
 #[derive(Debug)]
 struct Measured {
     period_began: Steady,
-    /// How far the clock was ahead of the steady clock at most, in this period and in the one before.
+    /// The maximum offset from the steady clock, in the current and the previous period.
     ahead: [Offset; 2],
 }
 
@@ -54,19 +55,19 @@ pub(crate) struct ClockShown {
 }
 
 impl ClockShown {
-    /// Whether one of the two clocks is wrong.
+    /// Whether the skew exceeds the threshold.
     pub(crate) fn differs(&self) -> bool {
         self.ahead_ms.abs() > if self.ahead_ms.is_behind() { BEHIND_MAX } else { AHEAD_MAX }
     }
 }
 
 impl Clocks {
-    /// Notes the time on a frame that came straight from `node`.
+    /// Records the timestamp of a frame received directly from `node`.
     pub(crate) fn heard(&self, node: &str, clock: Wall, now: Reading) {
         self.0.lock().note(node, clock, now);
     }
 
-    /// Notes the time on a frame of `node` that came through `broker`, in this `lane`.
+    /// Records the timestamp of a frame from `node` received through `broker` in `lane`.
     pub(crate) fn heard_through(&self, broker: &str, node: &Arc<str>, lane: Lane, clock: Wall, now: Reading) {
         let mut known = self.0.lock();
         let ahead = clock.ahead_of(now.wall);
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_differs_until_it_is_corrected() {
+    fn clock_skew_is_reported_until_it_is_corrected() {
         for ahead_ms in [HOURS_MS, -HOURS_MS] {
             let clocks = Clocks::default();
             clocks.heard("us", Wall(at(0).wall.0 + ahead_ms), at(0));
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_that_were_delayed_show_no_wrong_clock() {
+    fn frames_that_were_delayed_show_no_clock_skew() {
         let clocks = Clocks::default();
         clocks.heard("us", at(0).wall, at(0));
         clocks.heard("us", at(1).wall, at(9));
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_with_a_backlog_shows_no_wrong_clock() {
+    fn a_broker_with_a_backlog_shows_no_clock_skew() {
         let clocks = Clocks::default();
         let through = |node: &str, lane, sent, came| {
             clocks.heard_through("mq", &node.into(), lane, at(sent).wall, at(came));

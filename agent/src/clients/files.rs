@@ -1,5 +1,5 @@
-//! Shares out the files that the process may open. Links, polls, the spool and the pages come first, and the inputs share
-//! the rest. So no crowd of clients keeps a link from dialling.
+//! Budgets the process's file descriptors. Links, polls, the spool and the HTTP endpoints have priority, and the inputs
+//! share the rest, so a flood of clients cannot prevent a link from connecting.
 
 use forwarder::sink::prometheus::CONNECTIONS_MAX;
 use rustix::process::{Resource, getrlimit};
@@ -7,22 +7,22 @@ use topology::model::{Agent, Database, Link, Upstream};
 
 use crate::line::{Input, Listener};
 
-/// For the spool, listeners, lookups of names, certificates, and clients that are being turned away.
+/// Reserved for the spool, listeners, DNS lookups, certificates, and connections that are being rejected.
 const OWN: usize = 128;
-/// For each queue of a link: the connections of both lanes, and those that are closing.
+/// Reserved per link and queue, for the connections of both lanes and for connections that are closing.
 const OF_LINK: usize = 16;
-/// For each program that is polled or collected from: a connection, and a lookup or a second lane.
+/// Reserved per poll or collect target: one connection, plus a DNS lookup or a second lane.
 const OF_SOURCE: usize = 2;
-/// The most connections to the pages.
+/// Maximum number of connections to the HTTP endpoints.
 const PAGES_MAX: usize = 1024;
 
-/// How many files the process may open.
+/// Returns the process's file descriptor limit.
 fn allowed() -> usize {
     getrlimit(Resource::Nofile).current.and_then(|files| files.try_into().ok()).unwrap_or(usize::MAX)
 }
 
-/// How many connections the pages may have. A listener for POST or remote write accepts this many more than its limit, to answer them
-/// with 429.
+/// Returns the connection limit for the HTTP endpoints. A POST or remote write listener also accepts this many
+/// connections beyond its own limit, in order to respond with 429.
 pub(crate) fn for_pages() -> usize {
     for_pages_of(allowed())
 }
@@ -31,14 +31,14 @@ fn for_pages_of(files: usize) -> usize {
     (files / 16).clamp(1, PAGES_MAX)
 }
 
-/// The files for the connections of the inputs.
+/// The file descriptor budget for input connections.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct InputFiles {
-    /// For each input that speaks HTTP. An idle connection makes room for a new one there, so a fixed part is enough.
+    /// Per HTTP input. A fixed quota is enough, because these inputs evict idle connections for new ones.
     of_http: usize,
     /// For all other inputs together.
     shared: usize,
-    /// The part of `shared` that each input keeps for itself.
+    /// The part of `shared` that is reserved for each input.
     own: [usize; Input::ALL.len()],
 }
 
@@ -46,7 +46,7 @@ impl InputFiles {
     pub(crate) const UNLIMITED: Self =
         Self { of_http: usize::MAX, shared: usize::MAX, own: [0; Input::ALL.len()] };
 
-    /// The files that `agent` can spare. Logs if they are fewer than its `limits` allow.
+    /// Computes the budget for `agent`. Logs a message if it allows fewer connections than the agent's `limits`.
     pub(crate) fn of(agent: &Agent, queues: usize) -> Self {
         let files = allowed();
         let (spared, inputs) = Self::out_of(files, agent, queues);
@@ -57,14 +57,14 @@ impl InputFiles {
                 files,
                 connections,
                 wanted,
-                "the limit on open files allows all inputs together fewer connections than `limits.connections`; \
+                "the file descriptor limit is too low for all inputs to reach `limits.connections`; \
                  raise LimitNOFILE or `ulimit -Hn` if you need more"
             );
         }
         spared
     }
 
-    /// Shares out `files` among the inputs of `agent`. Also returns the number of inputs.
+    /// Divides `files` descriptors among the inputs of `agent`. Also returns the number of inputs.
     fn out_of(files: usize, agent: &Agent, queues: usize) -> (Self, usize) {
         let by_http = http_inputs(agent);
         let has_stream =
@@ -73,13 +73,13 @@ impl InputFiles {
         let sources = agent.poll.len() + agent.collect.len();
         let pages = for_pages_of(files) * (1 + by_http);
         let of_link = |link: &Link| match link.upstream {
-            // Each connection has a second file that watches its path.
+            // Each connection uses a second descriptor to monitor its network path.
             Upstream::Database(Database::Prometheus(_)) => 2 * CONNECTIONS_MAX,
             _ => OF_LINK,
         };
         let kept =
             OWN + pages + agent.forward.iter().map(of_link).sum::<usize>() * queues + OF_SOURCE * sources;
-        // Links and polls seldom need all their files at once, so the inputs always get some.
+        // Links and polls rarely use their whole reservation at once, so the inputs always get a minimum.
         let all = files.saturating_sub(kept).max(files / 8);
         let of_http = if by_http > 0 { all / inputs } else { 0 };
         let shared = all - of_http * by_http;
@@ -87,7 +87,7 @@ impl InputFiles {
         (Self { of_http, shared, own }, inputs)
     }
 
-    /// How many connections `input` may have, beside those that are `open` at the others.
+    /// Returns the connection limit for `input`, given the connections that are `open` on the other inputs.
     pub(super) fn left_for(&self, input: Input, open: impl Fn(Input) -> usize) -> usize {
         if let Some(Listener::Http(_)) = input.listener() {
             return self.of_http;
@@ -100,7 +100,7 @@ impl InputFiles {
     }
 }
 
-/// How many inputs of `agent` speak HTTP.
+/// Returns the number of HTTP inputs of `agent`.
 fn http_inputs(agent: &Agent) -> usize {
     let listens =
         |input: &Input| matches!(input.listener(), Some(Listener::Http(it)) if agent.listen.has(it));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_inputs_share_what_links_and_pages_leave() {
+    fn the_inputs_share_what_links_and_endpoints_leave() {
         let left = |listen, queues, of_stomp| {
             let open = |input| if input == Input::Stomp { of_stomp } else { 0 };
             InputFiles::out_of(1024, &agent(listen), queues).0.left_for(Input::Graphite, open)
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_unit_has_files_for_the_most_connections_on_each_input() {
+    fn the_unit_has_descriptors_for_the_maximum_connections_on_each_input() {
         let unit = include_str!("../../../deploy/systemd/packetboat@.service");
         let files = unit.lines().find_map(|line| line.strip_prefix("LimitNOFILE=")).unwrap().parse().unwrap();
         let all = agent(

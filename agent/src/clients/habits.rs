@@ -1,4 +1,4 @@
-//! Notices a producer that has stopped, and one whose timestamps are hours off. Pure.
+//! Detects producers that have stopped sending or whose timestamps are off by hours. No I/O.
 
 use std::time::Duration;
 
@@ -9,29 +9,30 @@ use super::rhythm::{GAP_MAX, Rhythm};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// A producer is regular once it has sent for this long.
+/// A producer counts as regular once it has been sending for this long.
 const REGULAR_AFTER: Duration = Duration::from_secs(30 * 60);
-/// Where so many producers have arrived within a day, hosts come and go. There a producer needs a day to be regular.
+/// This many new producers within a day indicate short-lived hosts. A producer must then send for a day to count as
+/// regular.
 const ARRIVALS_OF_A_CHANGING_FLEET: usize = 3;
 /// A shorter silence may be a reboot.
 const STOPPED_AFTER: Duration = Duration::from_secs(5 * 60);
-/// Timestamps are off from this many seconds on. A wrong time zone makes an hour, less the delay of the metric.
+/// Minimum timestamp skew to report. An incorrect time zone shifts timestamps by an hour, minus the delivery delay.
 const OFF_SECONDS_MIN: u64 = 50 * 60;
-/// A wrong clock keeps its distance within so many seconds. A backfill or a fixed timestamp does not.
+/// Clock skew stays constant within this tolerance, unlike the offset of a backfill or a fixed timestamp.
 const DRIFT_SECONDS_MAX: u64 = 45;
 
-/// How one producer usually sends.
+/// The sending pattern of one producer.
 #[derive(Debug)]
 pub(super) struct Habits {
     arrived: Steady,
-    /// How often it has come back after a long gap.
+    /// The number of times it has resumed after a long gap.
     returns: u32,
     sends: Rhythm,
-    /// How many seconds its timestamps are ahead, and when they were.
+    /// The timestamp skew in seconds (positive if ahead), and when it was observed.
     off: Option<(i64, Rhythm)>,
 }
 
-/// A producer that has stopped or is off, in `/status.json`.
+/// A producer that has stopped or has skewed timestamps, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct OddProducer {
@@ -49,7 +50,7 @@ impl Habits {
         Self { arrived: now, returns: 0, sends: Rhythm::at(now), off: None }
     }
 
-    /// Notes lines whose smallest and largest `timestamps` are these.
+    /// Records that lines were received. `timestamps` are their minimum and maximum timestamps.
     pub(super) fn sent(&mut self, timestamps: Option<(i64, i64)>, now: Reading) {
         self.returns += u32::from(now.steady().since(self.sends.last) > GAP_MAX);
         self.sends.beat(now.steady());
@@ -66,12 +67,13 @@ impl Habits {
         self.sends.last
     }
 
-    /// Whether they may still tell something.
+    /// Whether this history may still be needed to detect a problem.
     pub(super) fn are_worth_keeping(&self, now: Steady) -> bool {
         now.since(self.sends.last) < if self.sends.lasted() >= GAP_MAX { DAY } else { GAP_MAX }
     }
 
-    /// How long a producer must send to be regular, among `all` producers of an agent that `started` then.
+    /// Returns how long a producer must send to count as regular, given `all` producers and the time the agent
+    /// `started`.
     pub(super) fn regular_after<'a>(
         all: impl Iterator<Item = &'a Self>,
         started: Steady,
@@ -83,9 +85,9 @@ impl Habits {
         if all.filter(has_arrived).count() >= ARRIVALS_OF_A_CHANGING_FLEET { DAY } else { REGULAR_AFTER }
     }
 
-    /// Since when the producer is odd, and its [`OddProducer::ahead_seconds`].
+    /// If the producer has stopped or is skewed, returns the start of the anomaly and [`OddProducer::ahead_seconds`].
     pub(super) fn oddity(&self, regular_after: Duration, now: Steady) -> Option<(Steady, Option<i64>)> {
-        // One gap may be an outage of the network.
+        // A single gap may have been a network outage.
         let regular_after = if self.returns > 1 { DAY } else { regular_after };
         if self.sends.lasted() >= regular_after && self.sends.has_stopped(STOPPED_AFTER, now) {
             return Some((self.sends.last, None));
@@ -108,7 +110,7 @@ mod tests {
         Reading { wall: Wall((START + second) * 1000), stepped: Offset(0) }
     }
 
-    /// A producer that sends at these seconds, with the timestamps that `stamp` makes of them.
+    /// A producer that sends at each of `seconds`, with the timestamp computed by `stamp`.
     fn sending(seconds: impl Iterator<Item = i64>, stamp: impl Fn(i64) -> i64) -> Habits {
         let mut habits = None;
         for second in seconds {
@@ -133,14 +135,14 @@ mod tests {
     }
 
     #[test]
-    fn a_manual_test_a_short_life_and_an_hourly_job_are_not_missed() {
+    fn a_manual_test_a_short_life_and_an_hourly_job_are_not_reported_as_stopped() {
         for (end, interval) in [(60, 1), (1500, 10), (86_400, 3600)] {
             assert_eq!(oddity(&sending((0..=end).step_by(interval), |second| second), end + 20_000), None);
         }
     }
 
     #[test]
-    fn where_hosts_come_and_go_a_producer_needs_a_day() {
+    fn among_short_lived_hosts_a_producer_is_regular_after_a_day() {
         let arriving = |first| sending((first..first + 3000).step_by(10), |second| second);
         let regular_after = |firsts: [i64; 3]| {
             Habits::regular_after(firsts.map(arriving).iter(), at(0).steady(), at(9000).steady())
@@ -149,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn one_gap_makes_no_host_come_and_go_and_two_gaps_do() {
+    fn a_host_counts_as_short_lived_after_two_gaps() {
         let [once, twice] =
             [2, 3].map(|stays| sending((0..stays * 4000).step_by(10).filter(|it| it % 4000 < 3000), |it| it));
         assert_eq!(
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn only_timestamps_that_stay_hours_off_are_named_and_only_while_they_are() {
+    fn only_timestamps_that_stay_hours_off_are_reported_and_only_while_they_are() {
         let check = |stamp: fn(i64) -> i64, expected| {
             assert_eq!(oddity(&sending((0..=600).step_by(10), stamp), 600), expected);
         };

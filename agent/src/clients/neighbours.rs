@@ -1,7 +1,7 @@
-//! Knows the nodes that send metrics to this one, directly or through a broker: when each last sent something, how much waits there, and its health.
-//! It also tells this agent's own backlog, time and health to the next nodes.
+//! Tracks the peers that send metrics to this node, directly or through a broker: their last-seen time, backlog and
+//! health. Also publishes this agent's own backlog, clock and health to its next hops.
 //!
-//! Only agents that the topology links to this one are kept, so the memory is bounded. Callers pass in the time.
+//! Memory is bounded, because only agents that the topology links to this node are tracked. Callers pass in the time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use topology::model;
 use crate::clients::clocks::Clocks;
 use crate::watermark::WatermarkTracker;
 
-/// A neighbour that sends nothing for this long is silent. It reports itself once a minute.
+/// A peer is silent if it sends nothing for this long. Peers send self-metrics once per minute.
 pub(crate) const SILENT_AFTER: Duration = Duration::from_secs(3 * 60);
 
-/// The neighbours of one node. Cheap to clone.
+/// The sending peers of one node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Neighbours(Arc<Inner>);
 
@@ -36,7 +36,7 @@ struct Inner {
 
 #[derive(Debug)]
 struct Known {
-    /// Whether it sends its own figures here every minute.
+    /// Whether the peer sends its self-metrics to this node every minute.
     reports: bool,
     /// See [`NeighbourShown::is_indirect`].
     is_indirect: bool,
@@ -45,37 +45,38 @@ struct Known {
 
 #[derive(Debug, Clone)]
 struct Heard {
-    /// When the node last sent something. Before that, when this agent started.
+    /// When the peer was last seen. Initially the time this agent started.
     at: Steady,
-    /// The time on its clock in its latest news.
+    /// The peer's clock reading in its latest report.
     sent_at: Option<Wall>,
     /// The last known backlog of the node.
     waiting: Option<Waiting>,
-    /// The last health that it has told, and when.
+    /// The peer's latest health report, and when it arrived.
     health: Option<(Bytes, Steady)>,
 }
 
-/// A neighbour in `/status.json`.
+/// A sending peer in `/status.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NeighbourShown {
-    /// Its name.
+    /// The peer's node name.
     pub name: String,
-    /// When it last sent something. If nothing has come, when this agent started.
+    /// When the peer was last seen, or when this agent started if it has never been seen.
     pub last_seen_ms: Wall,
-    /// The same time, if the node is silent although it should report itself every minute.
+    /// Equal to `last_seen_ms` if the peer is silent but expected to report every minute.
     pub silent_since_ms: Option<Wall>,
-    /// The metrics that waited there when it last said so.
+    /// The number of metrics in the peer's last reported backlog.
     pub backlog_metrics: Option<i64>,
     /// When the oldest of them was accepted. `None` without a backlog.
     pub backlog_oldest_ms: Option<Wall>,
-    /// Whether its reports pass a broker or go to a consumer. A slow database then delays them, so their absence proves nothing.
+    /// Whether the peer's reports pass through a broker or go to a consumer. A slow database can then delay them, so
+    /// missing reports do not indicate a failure.
     #[serde(skip)]
     pub is_indirect: bool,
 }
 
 impl Heard {
     fn update(&mut self, news: News, now: Reading) {
-        // The age of its backlog is right even if its clock is wrong.
+        // Convert to the local clock, so that the backlog age is correct despite clock skew.
         let here = |oldest| news.clock.map_or(oldest, |clock| now.wall - clock.since(oldest));
         let waiting = news.waiting.map(|it| Waiting { oldest: here(it.oldest), ..it });
         self.at = now.steady();
@@ -86,7 +87,7 @@ impl Heard {
 }
 
 impl Neighbours {
-    /// No neighbours yet.
+    /// Creates a tracker with no peers.
     pub fn none() -> Self {
         let reports = watch::Sender::default();
         let news = NewsFeed::of(&reports);
@@ -94,8 +95,8 @@ impl Neighbours {
         Self(Arc::new(Inner { known, reports, clocks, watermark_tracker, news }))
     }
 
-    /// Follows a topology that the node loads at `now`. Besides the direct `neighbours`, it tracks the senders of all `feeds`. It
-    /// keeps what it knows about those that stay.
+    /// Applies a topology loaded at `now`. Tracks the direct `neighbours` and the senders of all `feeds`, preserving
+    /// the state of peers that remain.
     pub(crate) fn set(&self, neighbours: &[model::Neighbour], feeds: &[model::Feed], now: Steady) {
         let mut known = self.0.known.lock();
         let entry = |name: &String, reports, is_indirect| {
@@ -107,17 +108,17 @@ impl Neighbours {
         *known = indirect.chain(neighbours.iter().map(|it| entry(&it.name, it.reports, false))).collect();
     }
 
-    /// This agent's own backlog, for the frames of one connection to another node.
+    /// Returns a feed of this agent's backlog reports, to piggyback on one connection to another node.
     pub fn news(&self) -> NewsFeed {
         self.0.news.clone()
     }
 
-    /// Tells the next nodes what waits in this agent's spool at `now`.
+    /// Publishes this agent's backlog at `now` to the next hops.
     pub fn report(&self, waiting: Waiting, now: Wall) {
         self.0.reports.send_modify(|news| (news.waiting, news.clock) = (Some(waiting), Some(now)));
     }
 
-    /// Tells the next agents this `health`, with the next report.
+    /// Sets the `health` to include in the next report.
     pub(crate) fn report_health(&self, health: Bytes) {
         self.0.reports.send_if_modified(|news| {
             news.health = Some(health);
@@ -125,7 +126,7 @@ impl Neighbours {
         });
     }
 
-    /// The health of each neighbour that has told it in the last minutes.
+    /// Returns the health of each peer that has reported it in the last few minutes.
     pub(crate) fn healths(&self, now: Steady) -> Vec<(String, Bytes)> {
         let told = |(name, known): (&String, &Known)| {
             let (health, at) = known.heard.health.clone()?;
@@ -134,7 +135,7 @@ impl Neighbours {
         self.0.known.lock().iter().filter_map(told).collect()
     }
 
-    /// Notes that the node `name` has sent a batch itself, and the news on its frame.
+    /// Records a batch received directly from the node `name`, and the report on its frame.
     pub fn heard(&self, name: &str, news: News, now: Reading) {
         news.clock.into_iter().for_each(|clock| self.0.clocks.heard(name, clock, now));
         if let Some(known) = self.0.known.lock().get_mut(name) {
@@ -142,8 +143,8 @@ impl Neighbours {
         }
     }
 
-    /// Notes `news` of the node `name` that have passed a broker. A broker reorders messages, so older news are ignored, unless they
-    /// last so long that the node's clock must have been set back.
+    /// Records a report from the node `name` received through a broker. Brokers reorder messages, so stale reports are
+    /// ignored, unless they persist for so long that the node's clock must have been set back.
     pub(crate) fn heard_through_broker(&self, name: &str, news: News, now: Reading) {
         if news.waiting.is_some()
             && let Some(Known { heard, .. }) = self.0.known.lock().get_mut(name)
@@ -153,17 +154,17 @@ impl Neighbours {
         }
     }
 
-    /// The clocks of the nodes whose batches come here, also through a broker.
+    /// The clock offsets of the nodes that send batches to this node, including through a broker.
     pub(crate) fn clocks(&self) -> &Clocks {
         &self.0.clocks
     }
 
-    /// The marks that come from other nodes, and those for the next ones.
+    /// The tracker for incoming and outgoing watermarks.
     pub(crate) fn watermark_tracker(&self) -> &WatermarkTracker {
         &self.0.watermark_tracker
     }
 
-    /// Everything that is known of each neighbour at `now`.
+    /// Returns the status of each peer at `now`.
     pub fn shown(&self, now: Reading) -> Vec<NeighbourShown> {
         let shown = |(name, known): (&String, &Known)| {
             let Heard { at, waiting, .. } = known.heard;
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_neighbour_that_should_report_is_silent_after_three_minutes() {
+    fn a_peer_that_should_report_is_silent_after_three_minutes() {
         let neighbours = neighbours();
         check_silent(&neighbours, START + SILENT_AFTER - MS, None);
         check_silent(&neighbours, START + SILENT_AFTER, Some(START));
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reload_does_not_hide_a_silent_neighbour() {
+    fn a_reload_does_not_hide_a_silent_peer() {
         let neighbours = neighbours();
         hear(&neighbours, "dmz", None, START + 7 * MS);
         let neighbour = |name: &str, reports| model::Neighbour { name: name.to_owned(), reports };
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_backlog_stays_known_until_the_node_tells_another() {
+    fn the_last_backlog_stays_known_until_the_node_reports_another() {
         let neighbours = neighbours();
         let backlog = || {
             let dmz = neighbours.shown(at(START)).swap_remove(0);
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn only_neighbours_are_kept() {
+    fn only_peers_are_kept() {
         let neighbours = neighbours();
         hear(&neighbours, "broker", Some(Waiting { lines: 12, oldest: Wall(700) }), START);
         assert_eq!(neighbours.shown(at(START)).len(), 2);
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_does_not_change_the_age_of_a_backlog() {
+    fn clock_skew_does_not_change_the_age_of_a_backlog() {
         let neighbours = neighbours();
         let news = News {
             waiting: Some(Waiting { lines: 1, oldest: Wall(700) }),
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_corrected_clock_does_not_hide_a_silent_neighbour() {
+    fn a_corrected_clock_does_not_hide_a_silent_peer() {
         let now = Reading { wall: Wall(7) + SILENT_AFTER, stepped: Wall(7).ahead_of(START) };
         assert_eq!(neighbours().shown(now)[0].silent_since_ms, Some(Wall(7)));
     }

@@ -1,4 +1,4 @@
-//! Tells clients apart, for the limits on logins, connections and memory.
+//! Identifies clients for the login, connection and memory limits.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 pub enum Peer {
     /// A host.
     Address(IpAddr),
-    /// A user of this host, by uid. The connection goes over a Unix socket.
+    /// A local user on a Unix socket, identified by uid.
     User(u32),
 }
 
@@ -43,8 +43,7 @@ impl fmt::Display for Peer {
     }
 }
 
-/// The part of an address that its owner cannot change at will: all of an IPv4 address, and the first 64 bits
-/// of an IPv6 one.
+/// Returns the part of an address that a client cannot choose freely: the whole IPv4 address, or the IPv6 /64 prefix.
 pub(crate) fn network(peer: IpAddr) -> IpAddr {
     match peer.to_canonical() {
         IpAddr::V6(address) => {
@@ -55,8 +54,8 @@ pub(crate) fn network(peer: IpAddr) -> IpAddr {
     }
 }
 
-/// Returns the network of a client that may use no more than its share of a limit. Returns `None` for this
-/// host itself, because a proxy or a tunnel may bring a whole fleet from there.
+/// Returns the network to which per-client quotas apply. Returns `None` for loopback, which is exempt because a local
+/// proxy or tunnel may carry a whole fleet's traffic.
 pub(crate) fn with_a_share(peer: IpAddr) -> Option<IpAddr> {
     (!peer.to_canonical().is_loopback()).then(|| network(peer))
 }

@@ -1,4 +1,4 @@
-//! Knows which producers have sent the most lines in the last minutes, and the habits of each. The memory is bounded.
+//! Tracks the top producers of the last few minutes and each producer's sending pattern, in bounded memory.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -14,9 +14,9 @@ use crate::line::{Input, Sender};
 
 const SHOWN_MAX: usize = 10;
 const ODD_SHOWN_MAX: usize = 100;
-/// Beyond this many producers, the smaller half is forgotten.
+/// At this many producers, the lower-volume half is evicted.
 const KNOWN_MAX: usize = 16_384;
-/// The lines of the present period and of the one before it count.
+/// Rates cover the current and the previous period.
 const PERIOD: Duration = Duration::from_secs(150);
 const EXAMPLE_BYTES_MAX: usize = 100;
 
@@ -24,14 +24,14 @@ const EXAMPLE_BYTES_MAX: usize = 100;
 #[derive(Debug)]
 pub(crate) struct Producers(Mutex<Known>);
 
-/// Each pair has the present period first.
+/// Each two-element array is `[current period, previous period]`.
 #[derive(Debug)]
 struct Known {
     counts: HashMap<Sender, Count>,
     lines: [u64; 2],
     began: [Steady; 2],
     started: Steady,
-    /// The time of the last tick. A read of the clock for each read of a socket would cost more.
+    /// The time of the last tick, cached to avoid reading the clock on every socket read.
     now: Reading,
 }
 
@@ -46,11 +46,11 @@ struct Count {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ProducerShown {
-    /// Its address or its uid. For the batches of another node, their origin.
+    /// The client's address or uid. For batches from another node, their origin.
     pub(crate) client: String,
     pub(crate) input: String,
     pub(crate) metrics_per_second: f64,
-    /// Its part of all lines, from 0 to 1.
+    /// The producer's fraction of all lines, from 0 to 1.
     pub(crate) share: f64,
     /// The name of one of its metrics.
     pub(crate) example: String,
@@ -62,7 +62,8 @@ impl Producers {
         Self(Mutex::new(Known { counts: HashMap::new(), lines: [0; 2], began: [started; 2], started, now }))
     }
 
-    /// Counts `lines` of `from`. `text` has the good ones among them, whose smallest and largest `timestamps` are these.
+    /// Counts `lines` sent by `from`. `text` contains the valid lines, and `timestamps` their minimum and maximum
+    /// timestamps.
     pub(crate) fn sent(&self, from: &Sender, lines: u64, text: &[u8], timestamps: Option<(i64, i64)>) {
         if lines == 0 {
             return;
@@ -81,7 +82,7 @@ impl Producers {
         count.habits.sent(timestamps, now);
     }
 
-    /// Begins the next period when it is due. Call this about once a second.
+    /// Starts the next period when it is due. Call this about once per second.
     pub(crate) fn tick(&self, reading: Reading) {
         let (mut known, now) = (self.0.lock(), reading.steady());
         known.now = reading;
@@ -94,10 +95,10 @@ impl Producers {
         }
     }
 
-    /// The producers that have stopped or whose timestamps are off, the latest first.
+    /// Returns the producers that have stopped or have skewed timestamps, most recent first.
     pub(crate) fn odd(&self, now: Reading) -> Vec<OddProducer> {
         let known = self.0.lock();
-        // Nodes and polls have problems of their own.
+        // Problems with nodes and polls are reported separately.
         let clients = || {
             known
                 .counts
@@ -131,7 +132,7 @@ impl Producers {
         odd
     }
 
-    /// The largest producers, the largest first.
+    /// Returns the top producers, in descending order of volume.
     pub(crate) fn shown(&self, now: Steady) -> Vec<ProducerShown> {
         let known = self.0.lock();
         let seconds = now.since(known.began[1]).as_secs_f64().max(1.0);
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_producer_that_has_stopped_is_named_for_a_day() {
+    fn a_producer_that_has_stopped_is_reported_for_a_day() {
         let (producers, minute) =
             (Producers::new(at(Steady(0))), |minutes: i64| at(Steady(minutes * 60_000)));
         let mut named = Vec::new();
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_hides_no_large_producer() {
+    fn many_small_producers_do_not_hide_a_large_one() {
         let producers = Producers::new(at(Steady(0)));
         for client in 0..10 * KNOWN_MAX {
             producers.sent(&from(client), 1, b"", None);

@@ -1,28 +1,28 @@
-//! Tells from the times of earlier events whether they have stopped. Pure.
+//! Detects that a recurring event has stopped, based on its past intervals. No I/O.
 
 use std::time::Duration;
 
 use forwarder::Steady;
 
-/// After a longer gap, events begin anew.
+/// A longer gap starts a new sequence.
 pub(super) const GAP_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Events that have followed each other without a long gap.
+/// A sequence of events without a long gap.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rhythm {
     pub(super) first: Steady,
     pub(super) last: Steady,
-    /// The longest gap. It shrinks while the gaps are shorter.
+    /// The longest gap, which decays while later gaps are shorter.
     gap: Duration,
 }
 
 impl Rhythm {
-    /// The first event.
+    /// Starts a sequence with its first event.
     pub(super) fn at(now: Steady) -> Self {
         Self { first: now, last: now, gap: Duration::ZERO }
     }
 
-    /// Notes a further event.
+    /// Records another event.
     pub(super) fn beat(&mut self, now: Steady) {
         *self = match now.since(self.last) {
             Duration::ZERO => return,
@@ -36,7 +36,7 @@ impl Rhythm {
         self.last.since(self.first)
     }
 
-    /// Whether two events are overdue, and none has come for at `least` this long.
+    /// Whether two events are overdue and the silence has lasted for `least` or longer.
     pub(super) fn has_stopped(&self, least: Duration, now: Steady) -> bool {
         now.since(self.last) >= least.max(3 * self.gap)
     }

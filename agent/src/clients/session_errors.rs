@@ -1,5 +1,5 @@
-//! Logs the errors that end the sessions of clients, and notes them for the status. One broken client does not fill
-//! the log.
+//! Logs the errors that close client sessions, and records them for the status output. Logging is throttled, so that
+//! one broken client cannot flood the log.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::clients::network::Peer;
 use crate::clients::troubled_clients::TroubledClients;
 
-/// The log lines about the sessions of one protocol.
+/// The session error log for one protocol.
 #[derive(Debug)]
 pub(crate) struct SessionErrors {
     /// The protocol of the clients, such as `stomp`.
@@ -25,20 +25,20 @@ impl SessionErrors {
         Self { protocol, throttle: LogThrottle::default(), noted_in: None }
     }
 
-    /// Notes the clients in `clients`, too.
+    /// Also records each error in `clients`.
     pub(crate) fn noted_in(self, clients: Arc<TroubledClients>) -> Self {
         Self { noted_in: Some(clients), ..self }
     }
 
-    /// Logs that the session of `peer` ended because of `error`. A new error or a new client gets a line at
-    /// once. Repeated ones get one line a minute.
+    /// Logs that the session of `peer` closed because of `error`. A new error or client is logged immediately, and
+    /// repeats once per minute.
     pub(crate) fn log(&mut self, peer: impl Into<Peer> + Display + Copy, error: &dyn Display) {
         let (now, error, client) = (Instant::now(), error.to_string(), peer.into());
         if let Some(clients) = &self.noted_in {
             clients.session_refused(client, &error);
         }
         let logged = self.throttle.failed(now, &format!("{client} {error}"));
-        // Sessions do not depend on each other. So after a quiet minute, every error is new again.
+        // Sessions are independent, so after a quiet minute any error is treated as new.
         self.throttle.recovered(now);
         match logged {
             Some(repeated) => {

@@ -1,5 +1,5 @@
-//! Runs the sessions of one listener: it accepts connections, keeps their number within the limits, and logs why they end.
-//! Every server is a loop around [`Sessions::accept`].
+//! Manages the sessions of one listener: accepts connections, enforces the connection limits, and logs why sessions
+//! close. Every server is a loop around [`Sessions::accept`].
 
 use std::fmt::Display;
 use std::sync::Weak;
@@ -16,15 +16,15 @@ use crate::clients::silent::SilentConnections;
 use crate::clients::{Clients, ConnectionPermit};
 use crate::line::Input;
 
-/// The end of a session. `Some` names a client whose trouble belongs into the log, and that trouble.
+/// The result of a session. `Some` contains the client and the error to log.
 pub(crate) type Ended<P> = Option<(P, String)>;
 
 /// The limit that a connection would exceed.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 pub(crate) enum Limit {
-    #[error("the limit of {0} connections is reached")]
+    #[error("the connection limit of {0} has been reached")]
     All(usize),
-    #[error("the limit of {0} connections of one client is reached")]
+    #[error("the per-client connection limit of {0} has been reached")]
     OfClient(usize),
 }
 
@@ -54,7 +54,7 @@ impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> 
         }
     }
 
-    /// At the limit of `input`, closes the oldest connection that has not spoken yet.
+    /// Closes the oldest silent connection if `input` is at its connection limit.
     pub(crate) async fn make_room(&mut self, clients: &Clients, input: Input) {
         let most = clients.connections_max(input);
         if self.tasks.len() >= most && self.silent.close_oldest().await {
@@ -62,7 +62,7 @@ impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> 
         }
     }
 
-    /// Admits one more connection of `peer`.
+    /// Admits a new connection from `peer`.
     pub(crate) fn enter(&self, clients: &Clients, peer: P, input: Input) -> Result<ConnectionPermit, Limit> {
         let most = clients.connections_max(input);
         if self.tasks.len() >= most {
@@ -71,7 +71,7 @@ impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> 
         clients.enter(peer, input).map_err(Limit::OfClient)
     }
 
-    /// Runs a `session`. It may have to make room for another one while its `silence` lives.
+    /// Spawns `session`. It may be evicted for a new connection while `silence` is alive.
     pub(crate) fn spawn(
         &mut self,
         silence: Weak<()>,
@@ -80,7 +80,7 @@ impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> 
         self.silent.add(silence, self.tasks.spawn(session));
     }
 
-    /// The sessions that run.
+    /// Returns the number of running sessions.
     pub(crate) fn count(&self) -> usize {
         self.tasks.len()
     }
@@ -92,7 +92,7 @@ impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> 
         }
     }
 
-    /// Logs why `peer` got no session.
+    /// Logs why `peer` was rejected.
     pub(crate) fn refused(&mut self, peer: P, why: &dyn Display) {
         self.errors.log(peer, why);
     }
@@ -117,7 +117,7 @@ fn report<P: Into<Peer> + Display + Copy>(ended: Result<Ended<P>, JoinError>, er
     match ended {
         Ok(None) => {}
         Ok(Some((peer, why))) => errors.log(peer, &why),
-        // The listener has closed this silent connection to make room for a new one.
+        // The listener evicted this silent connection for a new one.
         Err(error) if error.is_cancelled() => {}
         Err(error) => {
             tracing::error!(%error, "a {} session failed; its client got no receipt", errors.protocol)

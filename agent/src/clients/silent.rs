@@ -1,5 +1,5 @@
-//! Remembers the connections without TLS that have sent no whole line or frame. At the limit of their listener, the oldest of
-//! them makes room for a new one. So a crowd of silent clients does not keep producers out.
+//! Tracks non-TLS connections that have not yet sent a complete line or frame. When a listener is at its connection
+//! limit, the oldest is evicted for the new connection, so silent clients cannot lock producers out.
 
 use std::collections::VecDeque;
 use std::sync::Weak;
@@ -9,9 +9,10 @@ use forwarder::LogThrottle;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-/// A connection has this long to speak in any case.
+/// Grace period during which a new connection is never evicted.
 const GRACE: Duration = Duration::from_millis(250);
-/// A listener waits for the end of a grace only if so many connections are silent. Each wait then frees many places.
+/// A listener waits for a grace period to expire only if this many connections are silent, so that each wait frees many
+/// slots.
 const CROWD: usize = 32;
 
 /// The silent connections of a listener, the oldest first.
@@ -29,7 +30,7 @@ struct Connection {
 }
 
 impl SilentConnections {
-    /// Adds a new connection, which is silent while `silence` lives.
+    /// Adds a new connection, which counts as silent while `silence` is alive.
     pub(crate) fn add(&mut self, silence: Weak<()>, session: AbortHandle) {
         if self.connections.len() == self.connections.capacity() {
             self.connections.retain(Connection::is_silent);
@@ -38,7 +39,7 @@ impl SilentConnections {
         self.connections.push_back(Connection { accepted: Instant::now(), silence, session });
     }
 
-    /// Ends the session of the oldest one once its grace is over. Returns whether it did.
+    /// Closes the oldest silent connection once its grace period has expired. Returns whether a connection was closed.
     pub(crate) async fn close_oldest(&mut self) -> bool {
         while let Some(oldest) = self.connections.front() {
             let due = oldest.accepted + GRACE;
@@ -53,7 +54,7 @@ impl SilentConnections {
                 if let Some(since) = self.log.failed(Instant::now(), "") {
                     tracing::warn!(
                         closed = since.attempts,
-                        "at the limit of connections, silent ones are closed for new ones"
+                        "connection limit reached; closing silent connections to accept new ones"
                     );
                 }
                 return true;

@@ -1,5 +1,4 @@
-//! Remembers which clients send lines that are refused, or have sessions that end with an error, such as a
-//! failed login. The memory is bounded.
+//! Tracks clients with rejected lines or session errors, such as failed logins, in bounded memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,55 +12,55 @@ use crate::clients::network::Peer;
 use crate::clients::rhythm::{GAP_MAX, Rhythm};
 use crate::line::{self, Input, Refused, Sender};
 
-/// The most entries. Beyond that the one that has been quiet for longest is forgotten.
+/// Maximum number of entries. The least recently updated entry is evicted first.
 const KNOWN_MAX: usize = 100;
-/// A trouble is over once two refusals are overdue, but not before this time.
+/// A problem clears once two expected rejections have not occurred, but no sooner than this.
 const SHOWN_MIN: Duration = Duration::from_secs(2 * 60);
 
-/// The clients in trouble. All listeners of a node share them.
+/// The clients with recent errors, shared by all listeners of a node.
 #[derive(Debug)]
 pub(crate) struct TroubledClients {
     known: Mutex<BTreeMap<(String, Trouble), Known>>,
     clock: Clock,
 }
 
-/// The refusals of one client and one kind.
+/// The rejections of one kind for one client.
 #[derive(Debug)]
 struct Known {
     count: u64,
     reason: String,
     hint: Option<String>,
     refusals: Rhythm,
-    /// Whether a session of the client has begun since the last refusal.
+    /// Whether the client has opened a session since the last rejection.
     is_restored: bool,
 }
 
-/// A client, and what was refused.
+/// A client and a summary of its rejections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TroubledClient {
     /// Its address, its uid, or the queue, node or link that the lines came from.
     pub(crate) client: String,
     pub(crate) trouble: Trouble,
-    /// How many lines or sessions.
+    /// The number of rejected lines or sessions.
     pub(crate) count: u64,
-    /// Why the last one was refused.
+    /// The reason for the latest rejection.
     pub(crate) reason: String,
-    /// The likely cause of refused lines.
+    /// The likely cause of rejected lines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) hint: Option<String>,
     pub(crate) first_ms: Wall,
     pub(crate) last_ms: Wall,
 }
 
-/// The things of a client that a node may refuse.
+/// The kind of client error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Trouble {
     Lines,
-    /// A database refuses metrics that come from this link.
+    /// A database is rejecting metrics from this link.
     Samples,
     Sessions,
-    /// A program that the agent asks in vain.
+    /// Polls of this target are failing.
     Polls,
 }
 
@@ -70,36 +69,36 @@ impl TroubledClients {
         Arc::new(Self { known: Mutex::default(), clock })
     }
 
-    /// Notes that lines of `from` were refused, and the `last` of them.
+    /// Records rejected lines sent by `from`. `last` is the most recent one.
     pub(crate) fn lines_refused(&self, from: &Sender, lines: u64, last: &Refused) {
         let trouble = if from.input == Input::Link { Trouble::Samples } else { Trouble::Lines };
         let reason = last.reason.as_str();
         self.note(&from.peer, trouble, lines, reason, line::hint(reason, &last.line));
     }
 
-    /// Notes that a session of `client` ended with an error.
+    /// Records that a session of `client` closed with an error.
     pub(crate) fn session_refused(&self, client: impl Into<Peer>, reason: &str) {
         self.note(&client.into().to_string(), Trouble::Sessions, 1, reason, None);
     }
 
-    /// Notes that `client` has got a session. That ends its trouble with sessions, unless another one is refused.
+    /// Records that `client` has opened a session, which clears its session problem until the next rejection.
     pub(crate) fn session_began(&self, client: impl Into<Peer>) {
         if let Some(known) = self.known.lock().get_mut(&(client.into().to_string(), Trouble::Sessions)) {
             known.is_restored = true;
         }
     }
 
-    /// Notes that `node` did not tell its metrics.
+    /// Records a failed poll of `node`.
     pub(crate) fn poll_failed(&self, node: &str, reason: &str) {
         self.note(node, Trouble::Polls, 1, reason, None);
     }
 
-    /// Forgets the troubles of `node`.
+    /// Clears the poll failures of `node`.
     pub(crate) fn forget_poll(&self, node: &str) {
         self.known.lock().remove(&(node.to_owned(), Trouble::Polls));
     }
 
-    /// The clients that are in trouble now.
+    /// Returns the clients that currently have errors.
     pub(crate) fn shown(&self) -> Vec<TroubledClient> {
         let now = self.clock.read();
         let mut known = self.known.lock();
@@ -189,14 +188,14 @@ mod tests {
     }
 
     #[test]
-    fn a_trouble_ends_when_its_cause_does() {
+    fn a_problem_clears_when_its_cause_does() {
         let (now_ms, web) = (Arc::new(AtomicI64::new(0)), IpAddr::from([192, 0, 2, 7]));
         let clients = TroubledClients::new(Clock::manual(Arc::clone(&now_ms)));
         let is_shown_after = |seconds: i64| {
             now_ms.fetch_add(seconds * 1000, Ordering::Relaxed);
             !clients.shown().is_empty()
         };
-        clients.session_refused(web, "it rejected our certificate");
+        clients.session_refused(web, "the client rejected our certificate");
         clients.session_began(web);
         assert!(!is_shown_after(5));
         clients.session_refused(web, "wrong login");

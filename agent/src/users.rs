@@ -1,14 +1,14 @@
-//! The users of an agent: who may log in, and what they may do. This module does not know STOMP.
+//! Authentication and authorization of an agent's users, independent of STOMP.
 //!
-//! At CONNECT a session shows a [`Claim`]: a login with a passcode, or the client certificate of a user.
-//! [`Users::admit`] returns its [`Permissions`], which the session checks at each SEND and SUBSCRIBE. [`Peers`]
-//! decides whether its `packetboat-*` headers count.
+//! At CONNECT a session presents a [`Claim`]: a login and passcode, or a client certificate. [`Users::admit`] returns
+//! its [`Permissions`], which the session checks on each SEND and SUBSCRIBE. [`Peers`] decides whether its
+//! `packetboat-*` headers are trusted.
 //!
-//! A passcode is stored as an argon2 hash (`stored_hash`, `hash_file`), which is slow to check on purpose.
-//! `checker` limits how many checks run and wait. `remembered` makes most of them unnecessary. `penalties`
-//! delays clients that fail. A passcode that was right before is accepted in spite of a delay, so that nobody
-//! can lock out the producers at the same address. An unknown login costs as much as a known one and gets the
-//! same answer. No log line, error or `Debug` output contains a secret.
+//! Passcodes are stored as argon2 hashes (`stored_hash`, `hash_file`), which are deliberately slow to verify. `checker`
+//! limits the number of running and queued checks, `remembered` avoids most checks by caching results, and `penalties`
+//! applies backoff after failed logins. A cached correct passcode bypasses the backoff, so an attacker cannot lock out
+//! producers at the same address. To prevent user enumeration, an unknown login costs as much as a known one and gets
+//! the same response. No log line, error or `Debug` output contains a secret.
 
 mod checker;
 mod denied;
@@ -48,10 +48,10 @@ use penalties::{LoginSource, Penalties, REFUSED_AFTER};
 use remembered::{Remembered, WrongPasscodes};
 use stored_hash::StoredHash;
 
-/// How often the files with hashes are checked while nobody logs in.
+/// How often hash files are checked in the absence of logins.
 const POLL_EVERY: Duration = Duration::from_secs(10);
 
-/// The users of one agent. Cheap to clone. All listeners of an agent share them, and with them the limits.
+/// The users of one agent. Cheap to clone. All listeners share one instance, and therefore the login limits.
 #[derive(Clone)]
 pub struct Users(
     /// `None` if there are no users.
@@ -75,21 +75,21 @@ struct KnownUser {
     remembered: Arc<Remembered>,
 }
 
-/// The passcode of a user, which the agent knows only as a hash.
+/// The source of a user's passcode hash.
 #[derive(Debug)]
 enum UserPasscode {
     None,
-    /// The topology has the hash.
+    /// The hash is inline in the topology.
     Fixed(Arc<StoredHash>),
     File(Box<HashFile>),
 }
 
-/// The identity that a session claims. It has no `Debug`, which would show the passcode.
+/// The identity that a session claims. Does not implement `Debug`, which would leak the passcode.
 #[derive(Clone, Copy)]
 pub struct Claim<'a> {
-    /// The header `login` of CONNECT. An empty one counts as missing.
+    /// The `login` header from CONNECT. An empty value is treated as missing.
     pub login: Option<&'a [u8]>,
-    /// The header `passcode` of CONNECT.
+    /// The `passcode` header from CONNECT.
     pub passcode: Option<&'a [u8]>,
     /// The names in the client's verified certificate. Empty if there is none.
     pub certificate_names: &'a [String],
@@ -97,45 +97,45 @@ pub struct Claim<'a> {
     pub peer: IpAddr,
 }
 
-/// Copies of the login and the passcode of a CONNECT, for a session that releases the frame before it is
-/// admitted. `Debug` does not show the passcode.
+/// An owned copy of the login and passcode, for a session that releases the CONNECT frame before it is admitted.
+/// `Debug` omits the passcode.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// The header `login`.
+    /// The `login` header.
     pub login: Option<Vec<u8>>,
-    /// The header `passcode`.
+    /// The `passcode` header.
     pub passcode: Option<Vec<u8>>,
 }
 
-/// How a session was admitted. Its `Debug` shows no secret.
+/// The result of a successful authentication. Its `Debug` output contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admission {
-    /// The rights of the session.
+    /// The session's permissions.
     pub permissions: Permissions,
-    /// The stored hash that its passcode fits. `None` if it did not need a passcode.
+    /// The stored hash that the passcode matched. `None` if no passcode was needed.
     passcode: Option<Arc<StoredHash>>,
 }
 
-/// Why the users of a topology cannot be used.
+/// An error while loading the users of a topology.
 #[derive(Debug, thiserror::Error)]
 pub enum UsersError {
-    /// The passcode hash of a user has a fault.
-    #[error("the passcode_hash of the user {login:?} {fault}")]
+    /// A user's passcode hash is invalid.
+    #[error("the passcode_hash of user {login:?} {fault}")]
     Hash {
         /// The login of the user.
         login: String,
-        /// The fault in the hash.
+        /// The problem with the hash.
         fault: HashFault,
     },
-    /// The system gives no random bytes.
-    #[error("cannot draw a key")]
+    /// The system's random number generator failed.
+    #[error("cannot generate a random key")]
     Random(#[from] getrandom::Error),
 }
 
 /// The hash to check a passcode against.
 struct PasscodeCandidate<'a> {
-    /// `None` if no user has this login and a usable hash. The check runs all the same, so that the client
-    /// cannot tell.
+    /// `None` if there is no user with this login and a usable hash. The check still runs, so that timing does not
+    /// reveal this.
     user: Option<&'a KnownUser>,
     hash: Arc<StoredHash>,
     /// The keyed hash of login, stored hash and passcode.
@@ -153,7 +153,7 @@ impl Users {
         Self(None)
     }
 
-    /// The users of a changed topology. Passcodes that were right before are still known, and so are failed logins.
+    /// Returns the users of a reloaded topology, preserving cached passcodes and failed-login state.
     pub(crate) fn reload(&self, users: &[User], clock: &Clock) -> Result<Self, UsersError> {
         let Some(before) = self.0.as_ref().filter(|_| !users.is_empty()) else {
             return Self::new(users, clock.clone());
@@ -184,7 +184,7 @@ impl Users {
         Ok(Self(Some(Arc::new(LoginRules { users, key, checker, penalties, wrong }))))
     }
 
-    /// Checks the files with hashes again and again, so that a fault shows before the user's next login.
+    /// Polls the hash files, so that an error is reported before the user's next login.
     pub(crate) async fn poll_hash_files(self) {
         loop {
             for file in self.hash_files() {
@@ -194,7 +194,7 @@ impl Users {
         }
     }
 
-    /// The users whose files could not be used at the last read.
+    /// Returns the users whose hash files were unusable when last read.
     pub(crate) fn locked_out(&self) -> Vec<LockedOutUser> {
         self.hash_files().filter_map(HashFile::locked_out).collect()
     }
@@ -206,8 +206,8 @@ impl Users {
         })
     }
 
-    /// Admits a session, or returns why not. This may take some seconds: a check may have to wait for others,
-    /// and an attempt after a failed one is delayed. Cancel-safe.
+    /// Authenticates a session. This can take several seconds, because checks may be queued and attempts after a
+    /// failure are delayed. Cancel-safe.
     pub async fn admit(&self, claim: Claim<'_>) -> Result<Admission, Denied> {
         let Some(rules) = &self.0 else {
             return Ok(Admission { permissions: Permissions::of_everybody(), passcode: None });
@@ -222,15 +222,15 @@ impl Users {
         rules.by_passcode(login, passcode, network(claim.peer)).await
     }
 
-    /// Admits an open session after a reload, if its user still has the same passcode, or a certificate among
-    /// `certificate_names`. The rights may be others.
+    /// Re-authenticates an open session after a reload. Succeeds if its user still has the same passcode, or a
+    /// certificate in `certificate_names`. The permissions may have changed.
     pub async fn admit_again(
         &self,
         before: &Admission,
         certificate_names: &[String],
     ) -> Result<Admission, Denied> {
         let Some(rules) = &self.0 else {
-            // The session belongs to a user who is gone.
+            // If the session had a user, that user has been removed.
             return if before.permissions.login().is_none() {
                 Ok(before.clone())
             } else {
@@ -296,9 +296,8 @@ impl LoginRules {
         }
     }
 
-    /// Returns the user with this login and its hash. If either is missing, returns a hash that fits no
-    /// passcode and costs as much to check as the first usable one. Returns `None` if no user has a usable
-    /// hash.
+    /// Returns the user with this login and its hash. If either is missing, returns a dummy hash that matches no
+    /// passcode and costs as much to check as the first usable hash. Returns `None` if no user has a usable hash.
     async fn suspect(&self, login: &[u8], passcode: &[u8]) -> Option<PasscodeCandidate<'_>> {
         let tag = |hash: &StoredHash| self.key.tag(&[b"passcode", login, hash.text().as_bytes(), passcode]);
         let known = self.users.iter().find(|user| user.login.as_bytes() == login);
@@ -359,7 +358,7 @@ impl KnownUser {
 }
 
 impl Credentials {
-    /// Adds what else the session shows, and returns its claim.
+    /// Combines the credentials with the certificate names and the peer address into a claim.
     pub fn claim<'a>(&'a self, certificate_names: &'a [String], peer: IpAddr) -> Claim<'a> {
         let (login, passcode) = (self.login.as_deref(), self.passcode.as_deref());
         Claim { login, passcode, certificate_names, peer }

@@ -1,6 +1,6 @@
-//! Runs the argon2 checks. At most two run at a time, on threads that serve no sessions. One check answers
-//! all clients that send the same login and passcode at the same time. The number of waiting checks is
-//! limited, in total and per network, so that clients that guess cannot keep others out.
+//! Runs argon2 checks, at most two at a time, on threads that do not serve sessions. Concurrent attempts with the same
+//! login and passcode share one check (single flight). The queue is bounded in total and per network, so that a
+//! brute-force attack cannot lock others out.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -14,13 +14,14 @@ use crate::users::denied::Denied;
 use crate::users::keyed::Tag;
 use crate::users::stored_hash::StoredHash;
 
-/// The most checks that run at a time. A hash takes 19 MiB and 20 ms, or as much as its limits allow.
+/// Maximum number of concurrent checks. Each needs 19 MiB and 20 ms by default, or more up to the hash cost limits.
 const AT_A_TIME: usize = 2;
-/// The most checks that run or wait. At 20 ms each, the last one waits for 5 s.
+/// Maximum number of running and queued checks. At 20 ms each, the last waits for 5 s.
 const OPEN_CHECKS_MAX: usize = 512;
-/// The most checks of one network that run or wait. After a restart of the agent, all producers of a site log in at once.
+/// Maximum number of running and queued checks per network. After an agent restart, all producers at a site log in at
+/// once.
 const OPEN_CHECKS_PER_NETWORK: usize = 128;
-/// The same for a network whose logins have failed lately.
+/// The per-network limit after recent failed logins.
 const OPEN_CHECKS_PER_SUSPECT: usize = 16;
 
 /// The function that checks a passcode. Tests pass in one that counts its calls.
@@ -34,11 +35,11 @@ pub(super) struct PasscodeChecker {
     open_checks: OpenChecks,
 }
 
-/// The checks that run or wait.
+/// The running and queued checks.
 #[derive(Debug, Clone, Default)]
 struct OpenChecks(Arc<Mutex<HashMap<Tag, Check>>>);
 
-/// A check that runs or waits.
+/// A running or queued check.
 #[derive(Debug)]
 struct Check {
     network: IpAddr,
@@ -48,8 +49,7 @@ struct Check {
 /// The result of a check, or `None` until it is known.
 type Verdict = watch::Receiver<Option<bool>>;
 
-/// Belongs to the caller that runs a check. If it is dropped without a verdict, another caller that waits runs the
-/// check.
+/// Held by the caller that runs a check. If it is dropped without a verdict, a waiting caller takes over.
 #[derive(Debug)]
 struct RunGuard {
     tag: Tag,
@@ -61,7 +61,7 @@ struct RunGuard {
 enum CallerRole {
     /// The caller runs the check.
     Runs(RunGuard),
-    /// The caller waits for a check that another one runs.
+    /// The caller waits for another caller's check.
     Waits(Verdict),
 }
 
@@ -70,9 +70,9 @@ impl PasscodeChecker {
         Self { fits, permits: Arc::new(Semaphore::new(AT_A_TIME)), open_checks: OpenChecks::default() }
     }
 
-    /// Returns whether `passcode` fits `hash`. `tag` stands for both and for the login. The client is in `network`, and
-    /// `has_failed` tells whether its logins have failed lately. Cancel-safe: a check that has begun goes on for the other
-    /// callers.
+    /// Returns whether `passcode` matches `hash`. `tag` identifies the combination of login, hash and passcode.
+    /// `has_failed` is whether the client's `network` has recent failed logins. Cancel-safe: a check that has started
+    /// continues for the other callers.
     pub(super) async fn check(
         &self,
         tag: Tag,
@@ -101,7 +101,7 @@ impl PasscodeChecker {
             guard.verdict.send_replace(Some(verdict));
             verdict
         };
-        #[expect(clippy::disallowed_methods, reason = "it is no business of the spool, and two run at most")]
+        #[expect(clippy::disallowed_methods, reason = "unrelated to the spool, and at most two run at once")]
         let checked = tokio::task::spawn_blocking(check);
         // The task fails only if the runtime is shutting down.
         checked.await.map_err(|_| Denied::Busy)
@@ -153,7 +153,7 @@ pub(super) mod tests {
         now: AtomicUsize,
         most: AtomicUsize,
         total: AtomicUsize,
-        /// While it is set, no check ends.
+        /// No check completes while this is set.
         is_blocked: AtomicBool,
     }
 
@@ -197,7 +197,7 @@ pub(super) mod tests {
         attempts.await
     }
 
-    /// The logins of this network have failed lately.
+    /// A network with recent failed logins.
     const SUSPECT: u32 = 0;
     const PAUSE: Duration = Duration::from_millis(5);
 
@@ -239,7 +239,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn one_check_answers_all_equal_attempts() {
+    async fn one_check_serves_all_identical_attempts() {
         let rig = Rig::new();
         let right = all_at_once(&rig.checker, (0..50).map(|_| rig.check(1, "right"))).await;
         assert!(right.iter().all(|verdict| *verdict == Ok(true)));
@@ -269,7 +269,7 @@ pub(super) mod tests {
     #[tokio::test]
     async fn a_cancelled_attempt_does_not_cancel_the_check_for_others() {
         let rig = Rig::new();
-        // Both permits are taken. So the first of the two equal checks has to wait, and its caller leaves.
+        // Both permits are in use, so the first of the two identical checks is queued, and its caller is cancelled.
         let (a, b) = (rig.check(1, "a"), rig.check(1, "b"));
         let leaves = timeout(Duration::ZERO, rig.check(1, "right"));
         let stays = rig.check(1, "right");
@@ -277,7 +277,7 @@ pub(super) mod tests {
         assert_eq!((a, b, stayed), (Ok(false), Ok(false), Ok(true)));
         assert!(left.is_err(), "it did not wait");
         assert_eq!(rig.runs.most(), 2);
-        // If a caller leaves while its check runs, the check goes on for the others.
+        // If a caller is cancelled while its check is running, the check continues for the others.
         let before = rig.runs.total();
         rig.runs.is_blocked.store(true, Ordering::SeqCst);
         let mut leaves = Box::pin(rig.check(1, "c"));

@@ -1,26 +1,26 @@
-//! The answers to a login that fails.
+//! Authentication errors.
 
-/// Why a session is not admitted. The error does not reveal which logins exist.
+/// The reason a login was rejected. It does not reveal which logins exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    /// The session claims no identity.
+    /// The client sent no credentials.
     #[error(
-        "a login is required: send login and passcode with CONNECT, or connect with the client certificate of a user"
+        "a login is required: send login and passcode with CONNECT, or connect with a user's client certificate"
     )]
     Anonymous,
-    /// The login or the passcode is wrong.
+    /// The login or the passcode is incorrect. `status::problems` matches on this text.
     #[error("wrong login or passcode")]
     Wrong,
-    /// The login was not checked, because similar ones have failed lately.
+    /// The login was not checked because of recent failures. `status::problems` matches on the start of this text.
     #[error("too many logins from this address have failed: try again in {seconds} s")]
     TooOften {
-        /// The number of seconds until another attempt makes sense.
+        /// The number of seconds to wait before retrying.
         seconds: u64,
     },
     /// A reload has changed the user of an open session.
-    #[error("the user of this session was removed, or has another passcode now: log in again")]
+    #[error("this session's user was removed or its passcode has changed: log in again")]
     Changed,
-    /// The login was not checked, because too many others wait to be checked.
-    #[error("too many logins wait to be checked: try again in a few seconds")]
+    /// The login was not checked, because the queue of checks is full.
+    #[error("too many logins are waiting to be checked: try again in a few seconds")]
     Busy,
 }

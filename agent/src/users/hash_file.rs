@@ -1,5 +1,5 @@
-//! Reads the hash of a passcode from a file of its own, and reads it again when the file changes. So a new
-//! passcode needs no restart.
+//! Reads a passcode hash from a file and reloads it when the file changes, so passcodes can be rotated without a
+//! restart.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use topology::text::{SAVE_AS_UTF8, is_utf16};
 use crate::fingerprint::FileFingerprint;
 use crate::users::stored_hash::{HashFault, StoredHash};
 
-/// The size limit. A larger file does not hold a hash.
+/// Maximum file size. A larger file cannot be a hash file.
 const FILE_BYTES_MAX: u64 = 4096;
-/// A file is read again if it was read less than this long after its last change, in ms. Another change so
-/// soon may leave the file's time as it is.
+/// A hash is not cached if the file changed less than this long ago, because another change so soon may not update the
+/// file's timestamps.
 const SETTLED_AFTER_MS: i64 = 2000;
 
-/// The file with the hash of one user.
+/// One user's hash file.
 #[derive(Debug)]
 pub(super) struct HashFile {
     login: String,
@@ -45,16 +45,16 @@ struct LastRead {
 pub(crate) struct LockedOutUser {
     pub(crate) login: String,
     pub(crate) file: String,
-    /// The fault of the file, and its remedy.
+    /// The error and its remedy.
     pub(crate) fault: String,
 }
 
 /// Why the file cannot be used.
 #[derive(Debug, thiserror::Error)]
 enum FileFault {
-    #[error("cannot be read ({0}): make it readable for the user that the agent runs as")]
+    #[error("cannot be read ({0}): make it readable by the user that the agent runs as")]
     Read(#[from] std::io::Error),
-    #[error("is not a file: put the hash on the first line of a file")]
+    #[error("is not a regular file: put the hash on the first line of a file")]
     NoFile,
     #[error("is larger than {FILE_BYTES_MAX} bytes: put the hash, and nothing else, on its first line")]
     Large,
@@ -64,7 +64,7 @@ enum FileFault {
     Hash(#[from] HashFault),
 }
 
-/// Checks that the file at `path` holds the hash of a passcode.
+/// Checks that the file at `path` contains a valid passcode hash.
 pub(crate) async fn check_hash_file(path: &Path) -> Result<(), impl std::error::Error + Send + Sync + use<>> {
     HashFile::new(String::new(), path.to_owned(), Clock::system()).load().await.map(drop)
 }
@@ -74,8 +74,7 @@ impl HashFile {
         Self { login, path, clock, last_read: Mutex::default() }
     }
 
-    /// Returns the hash that the file holds now. Returns `None` if the file cannot be used, and the log says
-    /// why.
+    /// Returns the current hash. If the file is unusable, logs the reason and returns `None`.
     pub(super) async fn hash(&self) -> Option<Arc<StoredHash>> {
         let loaded = self.load().await;
         let mut last = self.last_read.lock();
@@ -94,17 +93,17 @@ impl HashFile {
         loaded.ok()
     }
 
-    /// The user, if the file could not be used at the last read.
+    /// Returns the user if the file was unusable when last read.
     pub(super) fn locked_out(&self) -> Option<LockedOutUser> {
         let fault = self.last_read.lock().fault.clone()?;
         Some(LockedOutUser { login: self.login.clone(), file: self.path.display().to_string(), fault })
     }
 
-    /// Returns the hash. It reads the file only if that has changed.
+    /// Returns the hash, reading the file only if it has changed.
     async fn load(&self) -> Result<Arc<StoredHash>, FileFault> {
         let metadata = tokio::fs::metadata(&self.path).await?;
         if !metadata.is_file() {
-            // Opening a named pipe might block for ever.
+            // Opening a named pipe might block forever.
             return Err(FileFault::NoFile);
         }
         if let Some((fingerprint, hash)) = &self.last_read.lock().hash
@@ -158,7 +157,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("web.hash");
         let file = file(&path);
-        // These writes keep the file and its length, and are faster than the file system's clock ticks.
+        // These writes keep the inode and the size, and happen within the file system's timestamp resolution.
         for passcode in ["first", "other", "third"] {
             std::fs::write(&path, format!("\u{feff}{} \r\n# a note\n", quick(passcode))).unwrap();
             assert!(file.hash().await.unwrap().fits(passcode.as_bytes()), "{passcode}");

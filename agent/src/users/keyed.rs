@@ -1,5 +1,5 @@
-//! Keyed hashes (HMAC-SHA256) of values that must not be stored as they are. Each start draws a new key,
-//! which never leaves the process. Without the key, nobody can guess the values from their hashes.
+//! Keyed hashes (HMAC-SHA256) of values that must not be kept in plaintext. The key is generated at startup and never
+//! leaves the process. Without it, the values cannot be brute-forced from their hashes.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use subtle::ConstantTimeEq;
 
-/// The key of this process. It has no `Debug`, so nothing can show it.
+/// The per-process key. Does not implement `Debug`, so it cannot be logged.
 #[derive(Clone)]
 pub(super) struct Key(Hmac<Sha256>);
 
@@ -16,14 +16,14 @@ pub(super) struct Key(Hmac<Sha256>);
 pub(super) struct Tag([u8; 32]);
 
 impl Key {
-    /// Draws a new key.
+    /// Generates a random key.
     pub(super) fn draw() -> Result<Self, getrandom::Error> {
         let mut key = [0; 64];
         getrandom::fill(&mut key)?;
         Ok(Self(Hmac::new(&key.into())))
     }
 
-    /// Returns the tag of `parts`. If a byte moves from one part to the next, the tag is another one.
+    /// Returns the tag of `parts`. Each part is length-prefixed, so moving a byte between parts changes the tag.
     pub(super) fn tag(&self, parts: &[&[u8]]) -> Tag {
         let mut hmac = self.0.clone();
         for part in parts {
@@ -35,7 +35,7 @@ impl Key {
 }
 
 impl Tag {
-    /// Whether both tags are equal. The comparison always takes the same time.
+    /// Compares two tags in constant time.
     pub(super) fn is(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
     }

@@ -1,6 +1,6 @@
-//! Decides whose `packetboat-*` headers count: only those of nodes with a declared link to this agent. The
-//! headers of other clients are stripped, and this agent becomes the origin of their batches. It also becomes
-//! the origin if the topology does not place a batch's own origin behind the node that sends it. Pure.
+//! Decides whose `packetboat-*` headers are trusted. Only nodes with a declared link to this agent qualify. For other
+//! clients the headers are stripped, and this agent becomes the origin of their batches. It also becomes the origin if
+//! the topology does not route a batch's origin through the sending node. No I/O.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::users::Permissions;
 #[derive(Debug, Clone, Default)]
 pub struct Peers(Arc<[Arc<Declared>]>);
 
-/// A node whose `packetboat-*` headers count. Cheap to clone.
+/// A node whose `packetboat-*` headers are trusted. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct TrustedPeer {
     declared: Arc<Declared>,
@@ -29,8 +29,8 @@ struct Declared {
 /// A node's user claims to be another node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the login {login:?} is that of the node {node:?}, and CONNECT says packetboat-node:{claimed}: \
-     give each node a user of its own"
+    "the login {login:?} belongs to node {node:?}, but CONNECT contains packetboat-node:{claimed}: \
+     give each node its own user"
 )]
 pub struct OtherNode {
     login: String,
@@ -39,17 +39,15 @@ pub struct OtherNode {
 }
 
 impl Peers {
-    /// Takes the nodes that the topology declares.
+    /// Creates the set from the peers that the topology declares.
     pub fn new(peers: &[Peer]) -> Self {
         Self(peers.iter().map(Declared::new).collect())
     }
 
-    /// Returns the node behind a session, if its headers count. `claimed` is the header `packetboat-node` of
-    /// CONNECT.
+    /// Returns the session's node if its headers are trusted. `claimed` is the `packetboat-node` header from CONNECT.
     ///
-    /// If the agent has users, a claim proves nothing. Only the user's own node counts, and the claim may
-    /// repeat it. Without users, nothing proves an identity. Then the claim counts if the topology declares a
-    /// link from that node.
+    /// If the agent has users, the authenticated user determines the node, and any claim must match it. Without users,
+    /// identities cannot be verified, so the claim is trusted if the topology declares a link from that node.
     pub fn trusted(
         &self,
         permissions: &Permissions,
@@ -67,10 +65,9 @@ impl Peers {
         }
     }
 
-    /// Whether a subscriber is a node. A node gets batches as they are stored, and names the ones that it can
-    /// never take. Its link need not be declared, because the topology files of the two nodes may have
-    /// different ages. A node also needs the number of a batch to detect that the batch comes round in a
-    /// loop.
+    /// Whether a subscriber is a node. A node receives batches in their stored form, and can permanently reject
+    /// individual batches. Its link need not be declared, because the two nodes may run different versions of the
+    /// topology. A node also needs a batch's sequence number to detect routing loops.
     pub fn is_node(permissions: &Permissions, claimed: Option<&[u8]>) -> bool {
         if permissions.login().is_none() { claimed.is_some() } else { permissions.node().is_some() }
     }
@@ -83,8 +80,8 @@ impl Peers {
     }
 }
 
-/// The prefix of the metrics in which a node reports itself. The node may send them whatever the prefixes of
-/// its user, and so may the nodes on their way.
+/// Returns the prefix of a node's self-metrics. The node and any node that relays them may send them regardless of
+/// their user's `prefixes`.
 pub(crate) fn own_metrics(node: &str) -> String {
     format!("carbon.packetboat.{node}.")
 }
@@ -97,7 +94,7 @@ impl Declared {
 }
 
 impl TrustedPeer {
-    /// Returns a peer that this node dials to collect from it.
+    /// Returns a peer that this node connects to and collects from.
     pub fn dialled(peer: &Peer) -> Self {
         Self { declared: Declared::new(peer), permissions: Permissions::of_everybody() }
     }
@@ -107,19 +104,19 @@ impl TrustedPeer {
         &self.declared.name
     }
 
-    /// The rights of this node: what it may send.
+    /// The permissions that determine what this node may send.
     pub fn permissions(&self) -> &Permissions {
         &self.permissions
     }
 
-    /// Whether the topology places `origin` behind this node. The two nodes may have topologies of different
-    /// ages.
+    /// Whether the topology routes `origin` through this peer. The two nodes may run different versions of the
+    /// topology.
     pub fn stands_before(&self, origin: &str) -> bool {
         self.declared.origins.contains(origin)
     }
 }
 
-/// Returns the beginning of a header, which is short enough for an error text.
+/// Truncates and escapes a header value for an error message.
 fn beginning(bytes: &[u8]) -> String {
     const SHOWN_BYTES_MAX: usize = 60;
     String::from_utf8_lossy(&bytes[..bytes.len().min(SHOWN_BYTES_MAX)]).escape_debug().to_string()
@@ -173,7 +170,7 @@ mod tests {
         for claimed in [&b"us-east"[..], b"", b"eu-edge\n", &[b'x'; 5000]] {
             let error = peers().trusted(&node_user("eu-edge"), Some(claimed)).unwrap_err();
             let text = error.to_string();
-            assert!(text.starts_with("the login \"link\" is that of the node \"eu-edge\""), "{text}");
+            assert!(text.starts_with("the login \"link\" belongs to node \"eu-edge\""), "{text}");
             assert!(text.len() < 300 && !text.contains('\n'), "{text}");
         }
     }
@@ -193,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_may_report_itself_and_the_nodes_behind_it_whatever_its_prefixes() {
+    fn a_node_may_send_and_relay_self_metrics_regardless_of_its_prefixes() {
         let allows = |prefixes: &[&str], node: &str| {
             let prefixes = prefixes.iter().map(|&prefix| prefix.into()).collect();
             let user = User { node: Some("eu-edge".into()), prefixes, ..user("link") };

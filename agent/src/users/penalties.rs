@@ -1,13 +1,12 @@
-//! Delays clients after failed logins, longer each time. Pure, apart from the waiting.
+//! Exponential backoff for failed logins. No I/O apart from sleeping.
 //!
-//! Failures are counted twice: for a network with one login, and for the network with all its logins. A
-//! network is an IPv4 address, or the 64 bits of an IPv6 address that its owner does not choose. The first
-//! count protects against guessing, with a delay of up to 5 s. The second protects against clients that try
-//! many logins, because each login costs a check. Its delay is at most half a second, so that a producer with
-//! a wrong passcode hardly delays the others on its host.
+//! Failures are counted per network and login, and also per network. A network is an IPv4 address or an IPv6 /64
+//! prefix. The first counter slows down brute-force attacks, with a delay of up to 5 s. The second slows down clients
+//! that try many logins, each of which costs a check. Its delay is capped at 500 ms, so that a producer with an
+//! incorrect passcode barely delays others on the same host.
 //!
-//! An attempt that would have to wait too long is refused, but not at once. This slows down a client that
-//! fails in a loop, and leaves the others at its address their share of the answers (`remembered`).
+//! An attempt that would have to wait too long is rejected after a short delay. This slows down a client that fails in
+//! a loop, and leaves other clients at its address their share of the rate-limited cache lookups (`remembered`).
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -21,21 +20,21 @@ use crate::users::keyed::Tag;
 
 /// The delay after the first failure.
 const DELAY_MIN: Duration = Duration::from_millis(100);
-/// The longest delay between attempts of one network on one login.
+/// Maximum delay between attempts per network and login.
 const LOGIN_DELAY_MAX: Duration = Duration::from_secs(5);
-/// The longest delay between attempts of one network on all logins.
+/// Maximum delay between attempts per network, across all logins.
 const NETWORK_DELAY_MAX: Duration = Duration::from_millis(500);
-/// An attempt that would have to wait longer than this is refused.
+/// An attempt that would have to wait longer than this is rejected.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-/// A refused client gets its answer after this time.
+/// Delay before responding to an attempt that is rejected without a check.
 pub(super) const REFUSED_AFTER: Duration = Duration::from_secs(1);
-/// The most sources that are remembered. A client could make the list forget it by failing with other
-/// logins. But these checks cost more than the delay that it would avoid.
+/// Maximum number of tracked sources. A client could evict its own entry by failing with other logins, but those checks
+/// would take longer than the delay it avoids.
 const KNOWN_MAX: usize = 4096;
-/// A source is forgotten if it makes no attempt for this long after its delay has ended.
+/// An entry expires if its source makes no attempt for this long after its delay ends.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
 
-/// The source of failed logins, which has to wait.
+/// The key under which failed logins are counted and delayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct LoginSource {
     network: IpAddr,
@@ -43,7 +42,7 @@ pub(super) struct LoginSource {
     login: Option<Tag>,
 }
 
-/// The sources that have failed lately.
+/// The sources with recent failed logins.
 #[derive(Debug, Default)]
 pub(super) struct Penalties(Mutex<HashMap<LoginSource, Penalty>>);
 
@@ -71,8 +70,8 @@ impl LoginSource {
 }
 
 impl Penalties {
-    /// Waits until all of `sources` may make their next attempt. This call counts as that attempt, so
-    /// attempts at the same time wait for each other.
+    /// Waits until all `sources` may make their next attempt. The call reserves that attempt, so concurrent attempts
+    /// queue behind each other.
     pub(super) async fn wait(&self, sources: &[LoginSource]) -> Result<(), Denied> {
         let next = self.next_attempt(sources);
         match next {
@@ -83,13 +82,13 @@ impl Penalties {
         next.map(drop)
     }
 
-    /// Whether `source` has failed lately.
+    /// Whether `source` has recent failed logins.
     pub(super) fn suspects(&self, source: &LoginSource) -> bool {
         let now = Instant::now();
         self.0.lock().get(source).is_some_and(|penalty| !penalty.is_forgotten(now))
     }
 
-    /// Records that an attempt of `sources` failed.
+    /// Records a failed attempt for `sources`.
     pub(super) fn failed(&self, sources: &[LoginSource]) {
         let now = Instant::now();
         let mut known = self.0.lock();
@@ -106,7 +105,7 @@ impl Penalties {
         }
     }
 
-    /// Records that an attempt of `sources` succeeded, and forgets their failures.
+    /// Records a successful attempt, which resets the backoff for `sources`.
     pub(super) fn succeeded(&self, sources: &[LoginSource]) {
         let mut known = self.0.lock();
         for source in sources {
@@ -129,8 +128,8 @@ impl Penalties {
         }
         for source in sources {
             if let Some(penalty) = known.get_mut(source) {
-                // Each delay counts from the source's own time. So a long delay of one login does not delay
-                // its whole network.
+                // Each source advances from its own deadline, so a long delay for one login does not delay the whole
+                // network.
                 penalty.free_at = penalty.free_at.max(now) + source.delay(penalty.failures);
             }
         }
@@ -138,7 +137,7 @@ impl Penalties {
     }
 }
 
-/// Makes room for one more source. Forgotten penalties go first, then the one that ends first.
+/// Frees a slot by removing expired penalties and, if necessary, the penalty that ends soonest.
 fn make_room(known: &mut HashMap<LoginSource, Penalty>, now: Instant) {
     known.retain(|_, penalty| !penalty.is_forgotten(now));
     if known.len() >= KNOWN_MAX
@@ -220,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn attempts_at_the_same_time_wait_for_each_other_and_too_many_are_refused() {
+    async fn attempts_at_the_same_time_wait_for_each_other_and_too_many_are_rejected() {
         let penalties = Penalties::default();
         let who = [login(1)];
         for _ in 0..4 {

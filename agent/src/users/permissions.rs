@@ -1,4 +1,4 @@
-//! The rights of a session that was admitted. Pure, and cheap enough to check for every line.
+//! The permissions of an admitted session. Checks do no I/O and are cheap enough to run on every line.
 
 use std::sync::Arc;
 
@@ -6,35 +6,35 @@ use topology::model::User;
 
 use crate::line::{Checked, Reason, Revision};
 
-/// The rights of a session, from its CONNECT to its end. Cheap to clone. They hold no secret.
+/// A session's permissions, from CONNECT until it closes. Cheap to clone, and contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Permissions(
-    /// `None` if the agent has no users. Then every client may do everything, except be a node by its login.
+    /// `None` if the agent has no users. Every client then has full access, but no login identifies it as a node.
     Option<Arc<Granted>>,
 );
 
-/// The rights of a user.
+/// A user's permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Granted {
-    /// Without its passcode and its certificate.
+    /// The user, with the passcode and certificate removed.
     user: User,
-    /// More prefixes, which a node has whatever its user may send.
+    /// Self-metric prefixes, which a node may use regardless of its user's `prefixes`.
     own_metrics: Vec<String>,
 }
 
 impl Permissions {
-    /// The rights of every client if the agent has no users.
+    /// Returns the permissions that every client has when the agent has no users.
     pub fn of_everybody() -> Self {
         Self(None)
     }
 
-    /// Returns the rights of `user`.
+    /// Returns the permissions of `user`.
     pub fn of(user: &User) -> Self {
         let user = User { passcode: None, certificate: None, ..user.clone() };
         Self(Some(Arc::new(Granted { user, own_metrics: Vec::new() })))
     }
 
-    /// Also allows a node to report itself: names with these prefixes.
+    /// Additionally allows a node's self-metrics, whose names start with `prefixes`.
     pub fn with_own_metrics(&self, prefixes: impl Iterator<Item = String>) -> Self {
         let Some(granted) = &self.0 else { return self.clone() };
         Self(Some(Arc::new(Granted { user: granted.user.clone(), own_metrics: prefixes.collect() })))
@@ -45,7 +45,7 @@ impl Permissions {
         self.0.as_ref().map(|granted| granted.user.login.as_str())
     }
 
-    /// The node that the user stands for. `None` if it stands for no node, or if the agent has no users.
+    /// The node that the user belongs to. `None` if the user is not a node, or if the agent has no users.
     pub fn node(&self) -> Option<&str> {
         self.0.as_ref()?.user.node.as_deref()
     }
@@ -70,8 +70,8 @@ impl Permissions {
         self.0.as_ref().is_some_and(|granted| has_prefix(name, &granted.own_metrics))
     }
 
-    /// Whether the prefixes of the user allow none of these lines, each ended by LF. The metrics of the node itself do
-    /// not count, because they are always allowed.
+    /// Whether the user's prefixes allow none of these LF-terminated lines. The node's self-metrics are ignored,
+    /// because they are always allowed.
     pub fn allows_none(&self, lines: &[u8]) -> bool {
         let Some(prefixes) = self.prefixes() else { return false };
         let names = lines.split(|&octet| octet == b'\n').filter_map(name);
@@ -79,7 +79,7 @@ impl Permissions {
         names.peek().is_some() && !names.any(|name| has_prefix(name, prefixes))
     }
 
-    /// Refuses the lines of `checked` from the number `from` on whose names are not allowed.
+    /// Rejects the lines in `checked` whose names are not allowed, starting at index `from`.
     pub fn refuse_names(&self, checked: &mut Checked, from: u32) {
         if self.prefixes().is_none() {
             return;
@@ -106,7 +106,7 @@ fn has_prefix(name: &[u8], prefixes: &[String]) -> bool {
     prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
 }
 
-/// Returns the name of a line, which ends at the first blank. Returns `None` for a blank line.
+/// Returns the metric name, which is the first whitespace-separated field. Returns `None` for a blank line.
 fn name(line: &[u8]) -> Option<&[u8]> {
     line.split(|&octet| matches!(octet, b' ' | b'\t')).find(|field| !field.is_empty())
 }
@@ -142,13 +142,13 @@ mod tests {
         }
         assert!(
             !permissions.may_subscribe("/queue/graphite"),
-            "the right to send does not include the right to subscribe"
+            "permission to send does not include permission to subscribe"
         );
         let reader = Permissions::of(&User { subscribe: vec!["/queue/graphite".into()], ..user("reader") });
         assert!(reader.may_subscribe("/queue/graphite") && !reader.may_subscribe("/queue/other"));
         assert!(
             !reader.may_send("/queue/graphite"),
-            "the right to subscribe does not include the right to send"
+            "permission to subscribe does not include permission to send"
         );
     }
 
@@ -168,9 +168,9 @@ mod tests {
         assert!(any.allows_name(b"a") && any.allows_name(b""));
     }
 
-    /// A node joins its own report with other batches. The report must not make the others pass as allowed.
+    /// A node merges its self-metrics with other batches. They must not make the other lines count as allowed.
     #[test]
-    fn the_own_metrics_of_a_node_say_nothing_about_the_other_lines() {
+    fn self_metrics_do_not_affect_the_check_of_the_other_lines() {
         let node = web().with_own_metrics(std::iter::once("carbon.packetboat.edge.".to_owned()));
         let check = |lines: &[u8], expected| {
             assert_eq!(node.allows_none(lines), expected, "{:?}", String::from_utf8_lossy(lines));

@@ -1,12 +1,12 @@
-//! Remembers the right passcode of each user, and some wrong ones. Classic producers connect once for each
-//! metric, and a check takes tens of milliseconds.
+//! Caches each user's correct passcode and recent incorrect ones. Traditional producers connect once per metric, and an
+//! argon2 check takes tens of milliseconds.
 //!
-//! A remembered passcode is accepted even while its address must wait after failed logins. So one client
-//! cannot lock out others behind the same address. The rate of these answers is limited, because they help
-//! somebody who guesses.
+//! A cached passcode is accepted even while its address is in backoff after failed logins, so one client cannot lock
+//! out others behind the same address. These lookups are rate-limited, because they would speed up a brute-force
+//! attack.
 //!
-//! A producer with an outdated passcode tries it again and again. That tells it nothing new, so it needs no check.
-//! Otherwise it would use up the checks of the others at its address.
+//! A producer with an outdated passcode retries it indefinitely. Repeating the rejection reveals nothing new, so it is
+//! served from the cache. Otherwise that producer would use up the checks of other clients at its address.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,34 +16,34 @@ use tokio::time::Instant;
 
 use crate::users::keyed::Tag;
 
-/// The time between two answers while somebody guesses, which allows 100 answers a second. With ten thousand
-/// a second, a guesser would find a word from a dictionary within minutes.
+/// Limits lookups by suspected attackers to 100 per second. At 10,000 per second, a dictionary attack would succeed
+/// within minutes.
 const ANSWER_EVERY: Duration = Duration::from_millis(10);
-/// Unused answers add up for at most this long.
+/// Burst allowance: unused lookups accumulate for at most this long.
 const SAVED: Duration = Duration::from_secs(1);
-/// Wrong passcodes that are remembered.
+/// Maximum number of cached incorrect passcodes.
 const WRONG_MAX: usize = 256;
 
-/// The right passcode of one user, as a keyed hash. There is at most one, because only one passcode is right
-/// at a time. The tag covers login, stored hash and passcode, so a new stored hash makes it useless.
+/// The keyed hash of one user's correct passcode. A user has only one valid passcode at a time. The tag covers the
+/// login, stored hash and passcode, so changing the stored hash invalidates it.
 #[derive(Debug, Default)]
 pub(super) struct Remembered(Mutex<RememberedPasscode>);
 
 #[derive(Debug, Default)]
 struct RememberedPasscode {
     right: Option<Tag>,
-    /// The limiter of the rate. Each answer to a possible guess moves this time on by `ANSWER_EVERY`.
+    /// Rate limiter state. Each lookup of a possible guess advances it by `ANSWER_EVERY`.
     next_answer_at: Option<Instant>,
 }
 
 impl Remembered {
-    /// Whether `tag` was found right.
+    /// Whether `tag` is cached as correct.
     pub(super) fn knows(&self, tag: &Tag) -> bool {
         self.0.lock().is_right(tag)
     }
 
-    /// Like [`Remembered::knows`], for an attempt that may be a guess. Also returns `false` if there were too
-    /// many of them lately.
+    /// Like [`Remembered::knows`], for an attempt that may be a guess. Also returns `false` if the rate limit is
+    /// exceeded.
     pub(super) fn knows_among_guesses(&self, tag: &Tag) -> bool {
         let now = Instant::now();
         let mut known = self.0.lock();
@@ -56,23 +56,23 @@ impl Remembered {
         known.is_right(tag)
     }
 
-    /// Remembers that `tag` was found right.
+    /// Caches `tag` as correct.
     pub(super) fn note(&self, tag: Tag) {
         self.0.lock().right = Some(tag);
     }
 }
 
-/// The latest wrong passcodes of all logins, as keyed hashes.
+/// The keyed hashes of the most recent incorrect passcodes, across all logins.
 #[derive(Debug, Default)]
 pub(super) struct WrongPasscodes(Mutex<VecDeque<Tag>>);
 
 impl WrongPasscodes {
-    /// Whether `tag` was found wrong lately.
+    /// Whether `tag` is cached as incorrect.
     pub(super) fn knows(&self, tag: &Tag) -> bool {
         self.0.lock().iter().any(|wrong| wrong.is(tag))
     }
 
-    /// Remembers that `tag` was found wrong.
+    /// Caches `tag` as incorrect.
     pub(super) fn note(&self, tag: Tag) {
         let mut wrong = self.0.lock();
         // Several sessions may have tried it at the same time.
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn guesses_get_a_hundred_quick_answers_a_second() {
+    async fn guesses_get_a_hundred_cache_lookups_per_second() {
         let right = Key::draw().unwrap().tag(&[b"right"]);
         let remembered = Remembered::default();
         remembered.note(right);

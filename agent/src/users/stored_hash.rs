@@ -1,5 +1,5 @@
-//! The stored hash of a passcode: argon2id in PHC form. There are limits on the cost of a check, so that
-//! neither a topology nor a file can ask for gigabytes. Only this module uses the crate argon2.
+//! Passcode hashes: argon2id in PHC string format. The cost parameters are capped, so that neither a topology nor a
+//! hash file can demand gigabytes of memory. Only this module uses the argon2 crate.
 
 use std::fmt;
 
@@ -9,17 +9,17 @@ use argon2::{
 };
 use topology::model::PASSCODE_COSTS_MAX;
 
-/// The shortest output. A shorter one could match by chance, or is a mistake.
+/// Minimum hash output length. A shorter output could match by chance, or is a mistake.
 const OUTPUT_BYTES_MIN: usize = 16;
 /// The cost of a new hash: 19 MiB, 2 passes and 1 lane, as OWASP recommends.
 const NEW: (u32, u32, u32) = (19 * 1024, 2, 1);
 const SALT_BYTES: usize = 16;
 
-/// A passcode's hash that can be checked at a bounded cost. Neither `Debug` nor an error shows it.
+/// A passcode hash with a bounded verification cost. It never appears in `Debug` output or errors.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct StoredHash(PasswordHash);
 
-/// Why a text is not a usable hash.
+/// The reason a string is not a usable hash.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HashFault {
     /// The text is not an argon2id hash, or a part of it is missing.
@@ -28,22 +28,22 @@ pub enum HashFault {
          paste the line that `packetboat passcode` prints"
     )]
     Form,
-    /// A check would cost too much.
-    #[error("asks for {what}={asked}, and at most {max} is allowed: make it with `packetboat passcode`")]
+    /// A cost parameter exceeds its limit.
+    #[error("specifies {what}={asked}, but the maximum is {max}: generate a hash with `packetboat passcode`")]
     Cost {
         /// The name of the parameter in the hash.
         what: &'static str,
         /// Its value.
         asked: u32,
-        /// The most that is allowed.
+        /// The maximum allowed value.
         max: u32,
     },
 }
 
-/// Why a hash could not be made.
+/// An error while hashing a passcode.
 #[derive(Debug, thiserror::Error)]
 pub enum MakeError {
-    /// The system gives no random bytes.
+    /// The system's random number generator failed.
     #[error("cannot generate a salt")]
     Random(#[from] getrandom::Error),
     /// argon2 could not run.
@@ -52,7 +52,7 @@ pub enum MakeError {
 }
 
 impl StoredHash {
-    /// Reads a PHC string.
+    /// Parses a PHC string.
     pub(super) fn parse(text: &str) -> Result<Self, HashFault> {
         let hash = PasswordHash::new(text).map_err(|_| HashFault::Form)?;
         let params = Params::try_from(&hash).map_err(|_| HashFault::Form)?;
@@ -73,14 +73,13 @@ impl StoredHash {
         Ok(Self(hash))
     }
 
-    /// Whether `passcode` is the right one. The check takes tens of milliseconds and as much memory as the
-    /// hash says. The comparison always takes the same time.
+    /// Whether `passcode` matches. This takes tens of milliseconds and as much memory as the hash specifies. The
+    /// comparison is constant-time.
     pub(super) fn fits(&self, passcode: &[u8]) -> bool {
         Argon2::default().verify_password(passcode, &self.0).is_ok()
     }
 
-    /// Returns a hash that costs as much to check and fits no known passcode. Each bit of its output is
-    /// inverted.
+    /// Returns a dummy hash with the same cost that matches no known passcode, by inverting every output bit.
     pub(super) fn stand_in(&self) -> Self {
         let mut stand_in = self.0.clone();
         stand_in.hash = self.0.hash.and_then(|output| {
@@ -90,7 +89,7 @@ impl StoredHash {
         Self(stand_in)
     }
 
-    /// Returns the PHC string. Each new hash has another one, because of its salt.
+    /// Returns the PHC string, which the salt makes unique to each generated hash.
     pub(super) fn text(&self) -> String {
         self.0.to_string()
     }
@@ -167,7 +166,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_malformed_or_too_costly_hash_is_refused_and_never_shown() {
+    fn a_malformed_or_too_costly_hash_is_rejected_and_never_shown() {
         const SALT: &str = "c29tZXNhbHQ";
         const HASH: &str = "CTFhFdXPJO1aFaMaO6Mm5c8y7cJHAph8ArZWb2GRPPc";
         let cost = |params: &str| format!("$argon2id$v=19${params}${SALT}${HASH}");

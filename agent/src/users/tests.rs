@@ -1,5 +1,4 @@
-//! Tests the way from a claim to rights: who is admitted, how many checks it takes, and that no secret is
-//! shown.
+//! Tests authentication from claim to permissions: who is admitted, how many checks run, and that no secret leaks.
 
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use super::*;
 use crate::users::checker::tests::{Runs, all_at_once};
 use crate::users::stored_hash::tests::quick;
 
-/// A user without any rights.
+/// A user without any permissions.
 pub(in crate::users) fn user(login: &str) -> User {
     User {
         login: login.into(),
@@ -130,14 +129,14 @@ async fn an_unknown_login_costs_as_much_as_a_wrong_passcode() {
         assert_eq!(runs.total(), number + 1, "{login}");
         advance(Duration::from_secs(5)).await;
     }
-    // The passcode of the user whose hash is the stand-in does not work either.
+    // The passcode of the user from whom the dummy hash is derived does not work either.
     assert_eq!(some.admit(claim("unknown", "sesame of web")).await, Err(Denied::Wrong));
     assert_eq!(some.admit(claim("cert", "sesame of web")).await, Err(Denied::Wrong));
     assert_eq!(runs.total(), 5);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_right_passcode_is_checked_once() {
+async fn a_correct_passcode_is_checked_once() {
     let (web, runs) = counted(&[with_passcode("web", "sesame of web")]);
     for _ in 0..100 {
         assert_eq!(admitted(&web, claim("web", "sesame of web")).await, name("web"));
@@ -145,7 +144,7 @@ async fn a_right_passcode_is_checked_once() {
     assert_eq!(runs.total(), 1);
 }
 
-/// Otherwise a producer with an outdated passcode would keep the others at its address out.
+/// Otherwise a producer with an outdated passcode would lock out other clients at its address.
 #[tokio::test(start_paused = true)]
 async fn a_wrong_passcode_is_checked_once() {
     let (web, runs) = counted(&[with_passcode("web", "sesame of web")]);
@@ -206,7 +205,7 @@ async fn any_number_of_logins_causes_two_checks_at_a_time() {
     let many = join_all(logins.iter().zip(0..).map(|(login, number)| all.admit(from(number, login)))).await;
     assert!(many.iter().all(Result::is_ok));
     assert_eq!((runs.most(), runs.total()), (2, 50));
-    // All passcodes are remembered now.
+    // All passcodes are cached now.
     let again = join_all((0..50).map(|number| all.admit(from(number, &logins[0])))).await;
     assert!(again.iter().all(Result::is_ok));
     assert_eq!((runs.most(), runs.total()), (2, 50));
@@ -232,7 +231,7 @@ async fn failed_logins_wait_longer_each_time_and_others_do_not_wait() {
         let verdict = admitted(&some, claim).await;
         (verdict, before.elapsed().as_millis())
     };
-    // The clock stands still while a check runs.
+    // Virtual time does not advance while a check runs.
     for (guess, expected_ms) in guesses.iter().zip([0, 100, 200, 400, 800, 1600, 3200, 5000, 5000]) {
         assert_eq!(timed(claim("web", guess)).await, (Err(Denied::Wrong), expected_ms));
     }
@@ -290,7 +289,7 @@ async fn a_host_that_tries_many_logins_is_delayed_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn guesses_at_the_same_time_are_refused_unchecked() {
+async fn guesses_at_the_same_time_are_rejected_unchecked() {
     let (web, runs) = counted(&[with_passcode("web", "sesame of web")]);
     let guess = |number: usize| format!("guess {number}");
     let guesses: Vec<String> = (0..1000).map(guess).collect();
@@ -330,18 +329,15 @@ async fn no_secret_is_shown() {
     let refused = User { passcode: Some(PasscodeHash::Text(broken)), ..user("web") };
     let error = Users::new(&[refused], Clock::system()).unwrap_err();
     shown += &format!("{error:?} {error}");
-    assert!(
-        shown.contains("the passcode_hash of the user \"web\" is not a complete argon2id hash"),
-        "{shown}"
-    );
+    assert!(shown.contains("the passcode_hash of user \"web\" is not a complete argon2id hash"), "{shown}");
     for secret in ["sesame", "guess", &end(&web_hash), &end(&mail_hash)] {
         assert!(!shown.contains(secret), "{secret} in {shown}");
     }
 }
 
-/// Otherwise somebody who guesses could lock out the producers at the same address.
+/// Otherwise a brute-force attack could lock out producers at the same address.
 #[tokio::test(start_paused = true)]
-async fn a_reload_forgets_neither_right_passcodes_nor_failed_logins() {
+async fn a_reload_forgets_neither_correct_passcodes_nor_failed_logins() {
     let web = with_passcode("web", "sesame");
     let (before, runs) = counted(std::slice::from_ref(&web));
     assert_eq!(admitted(&before, claim("web", "sesame")).await, name("web"));

@@ -4,15 +4,14 @@ use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The identity, size and times of a file. Every write and every replacement changes at least one of them.
+/// A file's identity, size and timestamps. Every write or replacement changes at least one of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileFingerprint {
     device: u64,
     inode: u64,
     size: u64,
     modified: (i64, i64),
-    /// The time of the last status change. It also changes with owner and mode, which may make the file
-    /// readable.
+    /// The ctime. It also reflects owner and mode changes, which may make the file readable.
     changed: (i64, i64),
 }
 

@@ -1,8 +1,7 @@
-//! TLS for the listeners. It holds the certificates in use, reads them again when their files change, and
-//! does the handshake with each client.
+//! Server-side TLS: loads the listener certificates, reloads them when their files change, and performs handshakes.
 //!
-//! Only this module and the forwarder's `tls` use the crate rustls. An agent may have ten thousand open
-//! sessions, so each one must need little memory: no session tickets, no session store, a small send buffer.
+//! Only this module and the forwarder's `tls` use the rustls crate. An agent may have ten thousand open sessions, so
+//! per-session memory is kept low: no session tickets, no session cache, and a small send buffer.
 
 mod acceptor;
 mod certificates;
@@ -24,22 +23,21 @@ pub(crate) use listeners::{ListenerKind, Listeners};
 pub(crate) use socket::{Socket, closed};
 pub(crate) use watch::watch;
 
-/// A TLS session with a client. It is boxed because it is large, and every future that it passes through
-/// would reserve room for it.
+/// A TLS session with a client. Boxed, because it is large and would inflate every future that holds it.
 pub(crate) type TlsStream = Box<tokio_rustls::server::TlsStream<Socket>>;
 
-/// How a listener treats a client without a certificate, if there is a `client_ca`. Every listener rejects a
-/// client with a wrong certificate.
+/// How a listener treats a client without a certificate when `client_ca` is set. An invalid certificate is always
+/// rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClientCertificate {
     /// The listener rejects the client.
     Required,
-    /// The listener accepts the client, which proves its identity in another way.
+    /// The listener accepts the client, which authenticates by other means.
     Optional,
 }
 
-/// Returns the names in the client's certificate. The handshake has verified that our `client_ca` signed it
-/// and that the client has its key. Empty if the client has shown none.
+/// Returns the names in the client certificate, or nothing if none was presented. The handshake has verified that
+/// `client_ca` signed the certificate and that the client has its private key.
 pub(crate) fn client_names(stream: &TlsStream) -> Vec<String> {
     let (_, session) = stream.get_ref();
     let shown = session.peer_certificates().and_then(|chain| chain.first());

@@ -1,4 +1,4 @@
-//! Does the handshake with one client, within a time limit.
+//! Performs the server side of a TLS handshake, with a timeout.
 
 use std::io;
 use std::path::Path;
@@ -15,10 +15,9 @@ use topology::model::TlsServer;
 
 use super::{Socket, TlsStream};
 
-/// The time limit from the accepted connection to the end of the handshake.
+/// Timeout from accepting the connection to completing the handshake.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
-/// The most bytes that rustls keeps for a client that does not read. A session has its own limits on waiting
-/// data.
+/// Maximum data that rustls buffers for a client that is not reading. Sessions have their own limits on queued data.
 const SEND_BUFFER_BYTES: usize = 16 * 1024;
 /// How long a rejected client may take to read the reason. Closing a connection with unread bytes resets it,
 /// and the reset may overtake the alert.
@@ -26,26 +25,25 @@ const LINGER: Duration = Duration::from_secs(2);
 /// The first byte from every TLS client: the type of a handshake record.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
-/// Starts the TLS session of a connection, with the certificate that was in use when the client connected. Cheap to clone.
+/// Starts a TLS session with the certificate that was current when the client connected. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Acceptor {
     config: Arc<ServerConfig>,
-    /// The files of `config`, which errors name.
+    /// The files that `config` was loaded from, for error messages.
     files: Arc<TlsServer>,
     limit: Duration,
 }
 
-/// Why there is no TLS session.
+/// The reason a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
-    /// The client left before it sent a byte, as a port check does.
-    #[error("it disconnected without sending anything")]
+    /// The client disconnected without sending anything, as a TCP health check does.
+    #[error("the client disconnected without sending anything")]
     Left,
-    /// The client does not speak TLS. The caller gets the connection, and may answer in the client's own
-    /// protocol.
-    #[error("it does not use TLS, but this port requires it: use TLS, or a port without TLS")]
+    /// The client is not using TLS. The connection is returned so that the caller can respond in the client's protocol.
+    #[error("the client is not using TLS, but this port requires it: enable TLS, or use a plaintext port")]
     NotTls(TcpStream),
-    /// The client was silent, or too slow.
+    /// The handshake timed out.
     #[error("no TLS handshake within {}", Rounded(*.0))]
     Time(Duration),
     /// One side rejected the other.
@@ -58,19 +56,19 @@ impl Acceptor {
         Self { config, files, limit: HANDSHAKE_TIME }
     }
 
-    /// Clients of gRPC leave unless the handshake has agreed on HTTP/2.
+    /// Offers HTTP/2 through ALPN. gRPC clients disconnect unless it is negotiated.
     pub(super) fn offering_http2(mut self) -> Self {
         Arc::make_mut(&mut self.config).alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
         self
     }
 
-    /// Gives a client `limit` instead of the usual time.
+    /// Overrides the handshake timeout.
     #[cfg(test)]
     pub(crate) fn within(self, limit: Duration) -> Self {
         Self { limit, ..self }
     }
 
-    /// Does the handshake.
+    /// Performs the handshake.
     pub(crate) async fn accept(&self, stream: TcpStream) -> Result<TlsStream, HandshakeError> {
         let deadline = Instant::now() + self.limit;
         let late = |_| HandshakeError::Time(self.limit);
@@ -86,7 +84,7 @@ impl Acceptor {
             Ok(stream) => return Ok(Box::new(stream)),
             Err(failed) => failed,
         };
-        // The client can still read the alert.
+        // Give the client time to read the alert.
         linger(&mut stream).await;
         Err(HandshakeError::Failed(self.words(&error)))
     }
@@ -97,9 +95,7 @@ impl Acceptor {
         let rustls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
         match (rustls, self.files.client_ca.as_deref().map(Path::display)) {
             (Some(Error::NoCertificatesPresented), Some(ca)) => {
-                format!(
-                    "it sent no client certificate, but this port requires one that a CA in {ca} has signed"
-                )
+                format!("the client sent no certificate, but this port requires one signed by a CA in {ca}")
             }
             (
                 Some(Error::InvalidCertificate(
@@ -107,23 +103,25 @@ impl Acceptor {
                 )),
                 Some(ca),
             ) => {
-                format!("its client certificate is not signed by a CA in {ca}")
+                format!("the client certificate is not signed by a CA in {ca}")
             }
             (Some(Error::InvalidCertificate(fault)), Some(_)) => {
-                format!("its client certificate is refused: {fault}")
+                format!("the client certificate was rejected: {fault}")
             }
             (Some(Error::AlertReceived(AlertDescription::UnknownCA)), _) => {
-                format!("it does not trust the CA of {own}: give it that CA's certificate")
+                format!(
+                    "the client does not trust the CA that signed {own}: add the CA certificate to its trust store"
+                )
             }
             (Some(Error::AlertReceived(alert)), _) => {
-                format!("it rejected our certificate {own} (alert {alert:?}): its own log says why")
+                format!("the client rejected our certificate {own} (alert {alert:?}): check the client's log")
             }
             (Some(Error::PeerIncompatible(fault)), _) => {
-                format!("no common TLS version or cipher: this side supports TLS 1.2 and 1.3 ({fault:?})")
+                format!("no common TLS version or cipher: this node supports TLS 1.2 and 1.3 ({fault:?})")
             }
             (Some(fault), _) => format!("the TLS handshake failed: {fault}"),
             (None, _) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                "it left during the TLS handshake: its own log may say why".to_owned()
+                "the client disconnected during the TLS handshake: check the client's log".to_owned()
             }
             (None, _) => format!("the TLS handshake failed: {error}"),
         }

@@ -1,6 +1,6 @@
-//! Holds the certificate in use, and watches its files. Changed files come into use once certificate, key and
-//! chain fit together. Until then the old certificate stays in use, and a gauge shows it. Open sessions keep
-//! the certificate that they began with.
+//! Holds the active listener certificate and reloads it when its files change. New files take effect once the
+//! certificate, key and chain match. Until then the old certificate stays active, and a gauge reports it as stale. Open
+//! sessions keep the certificate they started with.
 
 use std::sync::Arc;
 
@@ -27,13 +27,13 @@ struct Current {
     set: CertificateSet,
     /// The fingerprints of the files when they were last read.
     seen: FileFingerprints,
-    /// Whether the content that was read last is not in use.
+    /// Whether the last reload failed.
     is_stale: bool,
 }
 
 impl Certificates {
-    /// Reads `files`. A certificate that has expired or is not valid yet comes into use all the same, and is
-    /// logged as an error. There is no other certificate, and the agent has other work besides its listeners.
+    /// Loads `files`. A certificate that has expired or is not yet valid is logged as an error but still used, because
+    /// there is no alternative and the agent's other work must continue.
     pub(crate) async fn open(files: &TlsServer, clock: Clock) -> Result<Self, CertificateSetError> {
         let seen = fingerprints(files).await;
         let set = CertificateSet::read(files, &clock).await?;
@@ -55,12 +55,12 @@ impl Certificates {
         self.current.lock().set.config(client)
     }
 
-    /// Reads the files again if they have changed, or if their content was rejected before. Sets the gauges in `metrics`.
+    /// Reloads the files if they have changed or the last reload failed. Updates the gauges in `metrics`.
     pub(super) async fn poll(&self, metrics: &Metrics) {
-        // The fingerprints are taken before the files are read. So the next check finds a change in between.
+        // Fingerprint the files before reading them, so that the next poll detects a change in between.
         let seen = fingerprints(&self.files).await;
         let is_changed = self.current.lock().seen != seen;
-        // A rejected certificate may become valid later, without a change of its file.
+        // A rejected certificate may become valid later without its file changing.
         if is_changed || self.current.lock().is_stale {
             let read = self.read_in_time().await;
             self.take(read, seen, is_changed);
@@ -87,10 +87,10 @@ impl Certificates {
         match read {
             Ok(set) => {
                 current.set = set;
-                tracing::info!(%file, "the changed certificate is in use for new connections");
+                tracing::info!(%file, "reloaded the certificate; new connections will use it");
             }
             Err(reason) if is_changed => {
-                tracing::warn!(%file, %reason, "the changed certificate cannot be used; the old one stays in use");
+                tracing::warn!(%file, %reason, "cannot reload the certificate; still using the previous one");
             }
             Err(_) => {}
         }

@@ -1,4 +1,4 @@
-//! The listeners of one protocol: ports without TLS, ports with TLS, or both.
+//! The plaintext and TLS listeners of one protocol.
 
 use std::future::pending;
 use std::io;
@@ -24,7 +24,7 @@ pub(crate) struct Listeners {
     acceptor: Option<CurrentAcceptor>,
 }
 
-/// The kind of listener that a client came through.
+/// The kind of listener that accepted a connection.
 #[derive(Debug, Clone)]
 pub(crate) enum ListenerKind {
     /// Without TLS.
@@ -34,7 +34,7 @@ pub(crate) enum ListenerKind {
 }
 
 impl Listeners {
-    /// Combines the listeners that exist.
+    /// Combines plaintext and TLS listeners. Either list may be empty.
     pub(crate) fn new(
         plain: impl IntoIterator<Item = TcpListener>,
         tls: impl IntoIterator<Item = TcpListener>,
@@ -46,7 +46,7 @@ impl Listeners {
         Self { has_http2: true, ..self }
     }
 
-    /// The same listeners, which ask `acceptor` at each connection with TLS.
+    /// Sets the callback that provides the acceptor for each TLS connection.
     pub(crate) fn accepting_with(
         self,
         acceptor: impl Fn() -> Option<Acceptor> + Send + Sync + 'static,

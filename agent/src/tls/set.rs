@@ -1,4 +1,4 @@
-//! Reads the TLS files of the listeners, and makes a rustls configuration from them.
+//! Builds the rustls server configuration from the listeners' TLS files.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use topology::model::TlsServer;
 
 use super::ClientCertificate;
 
-/// A certificate, its key and chain, and the CA of clients, which fit together.
+/// A matching certificate, key and chain, together with the client CA.
 #[derive(Debug, Clone)]
 pub(super) struct CertificateSet {
     pub(super) identity: Identity,
@@ -25,15 +25,15 @@ pub(super) struct CertificateSet {
 /// Why the files cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CertificateSetError {
-    /// A file has a fault.
+    /// A file is unreadable or invalid.
     #[error(transparent)]
     File(#[from] FileError),
-    /// Each file is in order, but rustls does not accept them.
-    #[error("TLS cannot be set up with {file}: {fault}")]
+    /// Each file is valid, but rustls rejects the configuration.
+    #[error("cannot set up TLS with {file}: {fault}")]
     Config {
         /// The certificate's file.
         file: String,
-        /// The error text of rustls.
+        /// The rustls error message.
         fault: String,
     },
 }
@@ -87,8 +87,8 @@ fn config(
         }
     };
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified_key())));
-    // No session is resumed. Resumption would take memory and would not verify the client's certificate
-    // again. Also, a client that closes without reading its ticket would reset the connection.
+    // Disable session resumption, which would use memory and skip client certificate verification. Also, a client that
+    // closes without reading its session ticket would reset the connection.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))

@@ -1,4 +1,4 @@
-//! The socket under a TLS session. Other code can check its state while the session uses it.
+//! The TCP socket underlying a TLS session, shared so that other code can check its state while the session uses it.
 
 use std::io::{self, IoSlice};
 use std::net::Shutdown;
@@ -36,10 +36,10 @@ impl Socket {
     }
 }
 
-/// Waits until the peer has closed the connection, or it broke, even if there are unread bytes. Cancel-safe.
+/// Waits until the peer closes the connection or it fails, even if there is unread data. Cancel-safe.
 pub(crate) async fn closed(socket: &TcpStream) {
-    // Unread bytes do not wake this interest, and the end of the connection behind them does. No other
-    // interest behaves like that. An error occurs only while the runtime shuts down.
+    // This is the only interest that is woken by a close but not by unread data. It fails only while the runtime is
+    // shutting down.
     drop(socket.ready(Interest::PRIORITY).await);
 }
 

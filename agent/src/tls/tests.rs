@@ -21,7 +21,7 @@ use crate::metrics::Metrics;
 
 mod mesh;
 
-/// No test takes this long.
+/// Test timeout.
 const LIMIT: Duration = Duration::from_secs(20);
 
 /// A CA, and a certificate for `localhost` in files.
@@ -71,7 +71,7 @@ impl Rig {
         TlsClient { ca: Some(self.ca.file(self.dir.path(), "ca")), identity }
     }
 
-    /// Opens a session of such a client with the listener at `address`.
+    /// Connects to the listener at `address` as a client that trusts this CA.
     pub(crate) async fn dial(
         &self,
         address: std::net::SocketAddr,
@@ -87,7 +87,7 @@ impl Rig {
         self.dir.path().join(name)
     }
 
-    /// The value of a metric of the certificate.
+    /// The value of a certificate gauge.
     fn metric(&self, name: &str) -> i64 {
         let line = format!("{name}{{file=\"{}\"}} ", self.file("server.pem").display());
         let text = String::from_utf8(self.metrics.text().unwrap()).unwrap();
@@ -143,26 +143,26 @@ async fn mutual_tls_admits_only_certificates_of_the_ca() {
         let (heard, seen) = shake_hands(&rig, acceptor, Some(&strange)).await;
         assert!(heard.unwrap_err().contains("it may have refused our client certificate"));
         let ca = rig.file("ca.pem");
-        let fix = format!("its client certificate is not signed by a CA in {}", ca.display());
+        let fix = format!("the client certificate is not signed by a CA in {}", ca.display());
         assert_eq!(seen, Err(fix));
 
         let (_, seen) = shake_hands(&rig, acceptor, Some(&expired)).await;
         let seen = seen.unwrap_err();
-        assert!(seen.contains("its client certificate is refused") && seen.contains("expired"), "{seen}");
+        assert!(seen.contains("the client certificate was rejected") && seen.contains("expired"), "{seen}");
     }
 
     let (heard, seen) = shake_hands(&rig, &required, None).await;
     let heard = heard.unwrap_err();
     assert!(heard.contains("a client certificate is required"), "{heard}");
     assert!(heard.contains("give it tls.cert and tls.key"), "{heard}");
-    assert!(seen.unwrap_err().starts_with("it sent no client certificate, but this port requires one"));
+    assert!(seen.unwrap_err().starts_with("the client sent no certificate, but this port requires one"));
 
     let (heard, seen) = shake_hands(&rig, &optional, None).await;
     assert_eq!((heard, seen), (Ok("welcome".to_owned()), Ok(Vec::new())));
 }
 
 #[tokio::test]
-async fn without_a_client_ca_no_certificate_is_asked_for() {
+async fn without_a_client_ca_no_certificate_is_requested() {
     let rig = Rig::new();
     let certificates = rig.certificates(&rig.server()).await;
     let ours = rig.ca.issue(Leaf::named(&["web-1.test"]));
@@ -184,7 +184,7 @@ async fn verdict_on(opening: &[u8]) -> String {
 
 #[tokio::test]
 async fn clients_without_tls_and_slow_clients_get_different_errors() {
-    let plain = "it does not use TLS, but this port requires it: use TLS, or a port without TLS";
+    let plain = "the client is not using TLS, but this port requires it: enable TLS, or use a plaintext port";
     assert_eq!(verdict_on(b"CONNECT\n\n\0").await, plain);
     assert_eq!(verdict_on(b"a 1 1700000001\n").await, plain);
     assert_eq!(verdict_on(b"").await, "no TLS handshake within 100ms");

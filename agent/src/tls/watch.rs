@@ -1,4 +1,4 @@
-//! Polls the files of all certificates of a node: that of its listeners, and those that its links show.
+//! Polls all certificate files of a node: the listener certificate and the client certificates of its links.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::metrics::Metrics;
 /// How often the files are checked for changes.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 
-/// Checks all certificates of a node for changes until `stop`. A certificate that several links share counts once.
+/// Polls a node's certificates for changes until `stop`. A certificate shared by several links is checked once.
 pub(crate) async fn watch(
     own: Option<Certificates>,
     of_links: Vec<TlsIdentity>,
@@ -43,8 +43,8 @@ pub(crate) async fn watch(
     }
 }
 
-/// A certificate that a link shows to its upstream. The link reads it itself at each connect. This type only reports how
-/// long it is valid, and whether the next connect could use it.
+/// Monitors a link's client certificate. The link reloads the files itself on every connect. This type only reports the
+/// time until expiry, and whether the next connect could use the certificate.
 #[derive(Debug)]
 pub(super) struct LinkCertificate {
     files: TlsIdentity,
@@ -69,7 +69,7 @@ impl LinkCertificate {
             match read {
                 Ok(identity) => self.not_after_seconds = Some(identity.certificate().not_after_seconds),
                 Err(reason) => {
-                    tracing::warn!(%reason, "the client certificate of a link is not valid now, so the link could not connect")
+                    tracing::warn!(%reason, "cannot load a link's client certificate; the link will be unable to reconnect")
                 }
             }
         }

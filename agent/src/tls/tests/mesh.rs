@@ -1,4 +1,4 @@
-//! Tests two agents with a link over mutual TLS, and their pages over HTTPS.
+//! Tests two agents linked over mutual TLS, and their HTTPS endpoints.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -44,7 +44,7 @@ agents:
     )
 }
 
-/// Returns a node's answer to one GET. Empty if the node does not listen yet.
+/// Returns a node's response to a GET, or an empty string if the node is not listening yet.
 async fn get(rig: &Rig, identity: Option<&Issued>, port: u16, path: &str) -> String {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let files = TlsFiles::read(&rig.client(identity)).await.unwrap();
@@ -85,7 +85,7 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
     let client = rig.ca.issue(Leaf::named(&["localhost", "us.test"]));
     client.files(rig.dir.path(), "client");
     rig.ca.file(rig.dir.path(), "ca");
-    // A node on loopback is dialled by its address.
+    // Links connect to a loopback node by IP address.
     rig.ca.issue(Leaf::named(&["localhost", "127.0.0.1"])).files(rig.dir.path(), "server");
     let ports =
         Ports { us_stomp: free_port(), us_https: free_port(), eu_stomp: free_port(), eu_https: free_port() };
@@ -122,7 +122,7 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
         let expected = format!("packetboat_certificate_expiry_seconds{{file=\"{dir}/client.pem\"}} 2");
         wait_for_text(&rig, None, ports.us_https, "/metrics", &expected).await;
 
-        // A node with a `client_ca` shows nothing to a client without a certificate.
+        // A node with a `client_ca` serves nothing to a client without a certificate.
         let files = TlsFiles::read(&rig.client(None)).await.unwrap();
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.eu_https)).await.unwrap();
         if let Ok(mut stream) = files.begin(stream, "localhost").await {

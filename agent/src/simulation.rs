@@ -1,16 +1,17 @@
-//! Runs the spool, the pump and the sinks for hours of virtual time, from one seed.
+//! Deterministic simulation testing: runs the spool, the pump and the sinks for hours of virtual time from one seed.
 //!
-//! The seed draws a [`Scenario`]: the traffic, the receiver, the path, the settings and the faults. The product's own code
-//! runs on tokio's paused clock, over a simulated [`network`]. Each run asserts:
+//! The seed generates a [`Scenario`]: the traffic, receiver, network path, settings and injected faults. Production
+//! code runs on tokio's paused clock over a simulated [`network`]. Each run asserts:
 //!
 //! - No line with a receipt is lost, and the counters balance (I2, I3).
-//! - Once the faults have ended, a backlog leaves at 80 % or more of what the slowest part allows.
-//! - Without a fault, Graphite reads at most 1.05 copies of a line. One seed in thirty may add [`REPEATED_MAX`] lines.
-//! - Strict order holds where it is asked for, except with `confirm: kernel` (I27).
-//! - Graphite has each line that is older than its complete time, and an idle mesh is less than 90 s behind (I30).
-//! - A link that moves is neither down nor stalled (I6).
+//! - After the last fault, a backlog drains at 80% or more of the bottleneck rate.
+//! - Without faults, Graphite reads at most 1.05 copies per line. One seed in thirty may exceed this by up to
+//!   [`REPEATED_MAX`] lines.
+//! - Strict ordering holds where it is configured, except with `confirm: kernel` (I27).
+//! - Graphite has every line older than its watermark, and the watermark of an idle mesh lags by less than 90 s (I30).
+//! - A link that is making progress is never reported as down or stalled (I6).
 //!
-//! A failure prints its seed. `PACKETBOAT_SEED=N cargo test simulation::seeds::part_0` repeats it, with the log.
+//! A failure prints its seed. `PACKETBOAT_SEED=N cargo test simulation::seeds::part_0` reproduces it with logging.
 
 mod graphite;
 mod mesh;
@@ -34,11 +35,11 @@ use crate::watermark::LATE_AFTER;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
-/// The size of each line. Its name has its number.
+/// The size of each line. The metric name contains the line number.
 const LINE_BYTES: usize = 64;
 
-/// Now and then an answer comes just when a proxy or a timeout would close the connection. Its lines have to go again, and in
-/// a short run they are more than 5 %.
+/// Occasionally an acknowledgement arrives just when a proxy or a timeout would close the connection. Its lines must be
+/// resent, and in a short run they exceed 5%.
 const REPEATED_MAX: usize = 8192;
 
 /// One run of a scenario.
@@ -48,16 +49,16 @@ struct Run<'a> {
     mesh: Mesh,
     /// The lines that the spool has committed.
     accepted: usize,
-    /// How many of them it had at each time.
+    /// The value of `accepted` over time.
     accepted_by: Vec<(Wall, usize)>,
     /// When the last fault has ended, or will end.
     healed_at: Option<Instant>,
-    /// From when on each link must be up while it moves.
+    /// From this time on, every link that is making progress must be up.
     calm_at: Instant,
     began: Instant,
 }
 
-/// The end of a run.
+/// The result of a run.
 #[derive(Debug, PartialEq)]
 struct Outcome {
     lasted: Duration,
@@ -65,15 +66,15 @@ struct Outcome {
     /// Whether Graphite has read more than 1.05 copies of a line without a fault.
     is_wasteful: bool,
     dials: u64,
-    /// Whether the first link has delivered fewer stored bytes than the spool took. Packing does that.
+    /// Whether the first link delivered fewer stored bytes than the spool accepted, which indicates compaction.
     has_shrunk: bool,
 }
 
-/// Plays `scenario`, and panics if an assertion fails.
+/// Runs `scenario`, and panics if an assertion fails.
 fn simulate(scenario: &Scenario) -> Outcome {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    // The delays between dials are random.
+    // Seed the reconnect jitter.
     fastrand::seed(scenario.seed);
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let _log = std::env::var_os("PACKETBOAT_SEED").map(|_| log_in_virtual_time());
@@ -146,10 +147,7 @@ impl Run<'_> {
                 self.second().await;
             }
             let behind = self.mesh.complete_until().map(|until| self.mesh.now().since(until));
-            assert!(
-                behind.is_some_and(|behind| behind < LATE_AFTER),
-                "the complete time is {behind:?} behind"
-            );
+            assert!(behind.is_some_and(|behind| behind < LATE_AFTER), "the watermark is {behind:?} behind");
         }
     }
 
@@ -163,7 +161,7 @@ impl Run<'_> {
         let Some(until) = self.mesh.complete_until().filter(|_| !self.scenario.may_drop()) else { return };
         let due = self.accepted_by.iter().rfind(|(time, _)| *time < until).map_or(0, |(_, lines)| *lines);
         let read = self.world.ledger(|it| it.first_unread);
-        // The kernel's receipt comes before Graphite reads.
+        // With `confirm: kernel`, a batch is confirmed before Graphite reads it.
         assert!(
             read >= due || self.scenario.keys == "confirm: kernel",
             "line {read} is missing, and complete until {until:?}"
@@ -198,9 +196,9 @@ impl Run<'_> {
 
     async fn check_progress(&mut self, follows_fault: bool) {
         let (backlog, began) = (self.unread().await, Instant::now());
-        // A link needs some round trips to start. After a fault it may first wait for its next dial.
+        // A link needs a few round trips to start. After a fault it may still be in reconnect backoff.
         let start = self.scenario.pause * 2 + if follows_fault { MINUTE * 2 } else { SECOND * 10 };
-        // A batch that may be at fault rests for longer.
+        // A batch suspected of causing the failure has a longer retry backoff.
         let resting = if follows_fault { backlog / 20 } else { 0 };
         while self.unread().await > resting {
             let unread = self.unread().await;
@@ -231,7 +229,7 @@ struct Blamed<'a>(&'a Scenario);
 impl Drop for Blamed<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("PACKETBOAT_SEED={} repeats this run: {:?}", self.0.seed, self.0);
+            eprintln!("PACKETBOAT_SEED={} reproduces this run: {:?}", self.0.seed, self.0);
         }
     }
 }
@@ -283,7 +281,7 @@ mod seeds {
         run_part(3);
     }
 
-    /// They have a timeout, a port for pickles or a slow Graphite at just the wrong moment.
+    /// These seeds hit a timeout, a pickle port or a slow Graphite at the worst possible moment.
     #[test]
     #[ignore = "slow; tests/run includes it"]
     fn rare_seeds_lose_nothing_and_keep_their_order() {
@@ -300,7 +298,7 @@ mod seeds {
     }
 }
 
-/// Situations that sites have, at their full size.
+/// Realistic scenarios at full scale.
 mod situations {
     use super::scenario::{Fault, FaultKind, Route};
     use super::*;
@@ -353,10 +351,10 @@ mod situations {
         }
     }
 
-    /// Many agents may share one slow Graphite, so that each gets very little.
+    /// Many agents may share one slow Graphite, so that each gets very little throughput.
     #[test]
     #[ignore = "slow; tests/run includes it"]
-    fn a_graphite_that_reads_a_few_lines_a_second_gets_each_line_once() {
+    fn a_graphite_that_reads_a_few_lines_per_second_gets_each_line_once() {
         for (rate, fresh_first) in [(10, true), (10, false), (20, true)] {
             let episodes = backlog(10_000, 1000);
             let receiver = Scenario { rate, pause: SECOND / 10, ..Scenario::default() };
@@ -376,7 +374,7 @@ mod situations {
 
     #[test]
     #[ignore = "slow; tests/run includes it"]
-    fn small_batches_that_cannot_be_joined_leave_within_seconds() {
+    fn small_batches_that_cannot_be_merged_are_sent_within_seconds() {
         for (route, shards) in
             [(Route::Direct, 1), (Route::Direct, 12), (Route::Consumer, 1), (Route::Hub, 1)]
         {
@@ -440,7 +438,7 @@ mod situations {
 
     #[test]
     #[ignore = "slow; tests/run includes it"]
-    fn a_packed_backlog_arrives_through_further_faults() {
+    fn a_compacted_backlog_arrives_through_further_faults() {
         for route in [Route::Direct, Route::Consumer, Route::Hub] {
             for fresh_first in [true, false] {
                 let fault = |kind, at| Fault { kind, port: None, at, lasts: MINUTE };

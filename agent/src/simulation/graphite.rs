@@ -1,4 +1,4 @@
-//! The machine at the far end: how fast it reads, and which lines it has read.
+//! Simulates the Graphite host: models its read rate and records the lines it has read.
 
 use std::time::Duration;
 
@@ -20,12 +20,12 @@ pub(super) fn line(number: usize) -> String {
 pub(super) struct Ledger {
     pub(super) read: usize,
     pub(super) distinct: usize,
-    /// Lines that were first read after a later one of their store.
+    /// Lines that were first read after a later line on the same shard.
     pub(super) overtaken: usize,
     /// The number of the first line that was not read.
     pub(super) first_unread: usize,
     seen: Vec<bool>,
-    /// By store.
+    /// The highest line number read, per shard.
     highest: Vec<usize>,
 }
 
@@ -55,14 +55,14 @@ impl Ledger {
     }
 }
 
-/// A cache that takes lines at any speed, and writes them at a fixed rate. Once it is full, the machine reads nothing until
-/// it has written for a pause. A short pause makes a steady reader.
+/// A cache that accepts lines at any speed and writes them out at a fixed rate. When it is full, the host stops reading
+/// for the scenario's `pause`. A short pause models a steady reader.
 pub(super) struct Cache {
-    /// In bytes, and bytes a second.
+    /// `size` is in bytes, and `rate` in bytes per second.
     size: f64,
     rate: f64,
     resumes_at_room: f64,
-    /// The room, at this time.
+    /// The free space, and when it was computed.
     room: (f64, Instant),
 }
 
@@ -74,7 +74,7 @@ impl Cache {
         Self { size, rate, resumes_at_room, room: (size, Instant::now()) }
     }
 
-    /// Takes up to `bytes` from one connection. Returns how many.
+    /// Reads up to `bytes` from one connection. Returns the number of bytes read.
     pub(super) fn take(&mut self, bytes: usize, now: Instant) -> usize {
         let (room, at) = self.room;
         #[expect(clippy::cast_possible_truncation, reason = "the size of a read")]
@@ -87,7 +87,7 @@ impl Cache {
         self.room.1
     }
 
-    /// When the machine reads again, if the last read has filled the cache.
+    /// Returns when reading resumes, if the last read filled the cache.
     pub(super) fn paused_until(&self, now: Instant) -> Option<Instant> {
         let (room, at) = self.room;
         let until = at + Duration::from_secs_f64((self.resumes_at_room - room).max(0.0) / self.rate);

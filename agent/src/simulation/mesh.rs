@@ -1,4 +1,4 @@
-//! The nodes of a scenario, built from a topology as `node` builds them. They have no listeners and no threads.
+//! The nodes of a scenario, built from a topology as in `node`, but without listeners or threads.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -42,10 +42,10 @@ use crate::watermark::WatermarkTracker;
 const BEGIN_MS: i64 = 1_700_000_000_000;
 
 pub(super) struct Mesh {
-    /// The first one takes the traffic.
+    /// The first agent ingests the traffic.
     agents: Vec<Agent>,
     watches: Vec<LinkWatch>,
-    /// Of the node that writes to Graphite.
+    /// The tracker of the node that writes to Graphite.
     watermark_tracker: WatermarkTracker,
     now_ms: Arc<AtomicI64>,
     began: Instant,
@@ -57,7 +57,7 @@ struct Agent {
     router: Router,
     intake: Intake,
     neighbours: Neighbours,
-    /// The names of its backlogs of the first queue. Nobody drains those of the second.
+    /// The backlog names for the first queue. The second queue is never drained.
     backlogs: Vec<String>,
     senders: Vec<BacklogSender>,
     server: watch::Receiver<Arc<Backend>>,
@@ -98,7 +98,7 @@ fn topology(scenario: &Scenario, dir: &TempDir) -> model::Mesh {
 
 impl Mesh {
     pub(super) fn start(scenario: &Scenario, world: &World) -> Self {
-        // An fsync costs nothing there.
+        // An fsync is free on tmpfs.
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let mesh = topology(scenario, &dir);
         let now_ms = Arc::new(AtomicI64::new(BEGIN_MS));
@@ -174,7 +174,7 @@ impl Mesh {
         Wall(self.now_ms.load(Ordering::Relaxed))
     }
 
-    /// Up to when Graphite is said to have the metrics of the first agent.
+    /// Returns Graphite's watermark for the first agent's metrics.
     pub(super) fn complete_until(&self) -> Option<Wall> {
         self.watermark_tracker.shown(self.now()).into_iter().find(|it| it.origin == "edge")?.until_ms
     }
@@ -211,7 +211,7 @@ impl Mesh {
         commit.settled().await.unwrap();
     }
 
-    /// Does what each node does once a second.
+    /// Runs each node's once-per-second maintenance.
     pub(super) async fn tick(&self) {
         self.now_ms
             .store(BEGIN_MS + i64::try_from(self.began.elapsed().as_millis()).unwrap(), Ordering::Relaxed);
@@ -221,7 +221,7 @@ impl Mesh {
         self.watches.iter().for_each(|watch| watch.tick(0));
     }
 
-    /// Lets time pass in which nothing comes. The spool takes a minute without a tick for no step of the clock.
+    /// Advances time without traffic. The spool does not mistake up to a minute between ticks for a clock step.
     pub(super) async fn idle(&self, time: Duration) {
         for _ in 0..time.as_secs() / 30 {
             sleep(Duration::from_secs(30)).await;
@@ -251,13 +251,13 @@ impl Mesh {
         self.sum(dropped).await
     }
 
-    /// Whether the first link of the first agent has delivered fewer stored bytes than that agent took.
+    /// Whether the first agent's first link delivered fewer stored bytes than the agent accepted.
     pub(super) async fn has_shrunk(&self) -> bool {
         let accepted = self.agents[0].spool.inspect(|spool| spool.report().unwrap().accepted).await.unwrap();
         self.links().await[0][0].delivered.bytes < accepted.bytes
     }
 
-    /// Checks that each agent has delivered or dropped exactly the lines that came to it.
+    /// Checks that each agent has delivered or dropped exactly the lines it received.
     pub(super) async fn check_counters(&self, accepted: usize) {
         for links in self.links().await {
             let ended: i64 = links.iter().map(|link| link.delivered.lines + dropped(link)).sum();
@@ -266,7 +266,7 @@ impl Mesh {
     }
 }
 
-/// Runs the rounds of the node with this `setup`.
+/// Starts the periodic watermark updates for the node with this `setup`.
 fn start_watermark_updates(setup: &Setup, spool: &SpoolHandle, clock: &Clock) -> Neighbours {
     let neighbours = Neighbours::none();
     let mut plan = Arc::unwrap_or_clone(Arc::clone(&setup.watermarks));

@@ -1,5 +1,6 @@
-//! TCP in virtual time: finite buffers, a path with delay and bandwidth, half-closes and resets. One task plays the path and
-//! Graphite's machine, as a list of timed steps. `forwarder/src/sink/graphite/socket.rs` shows that the kernel acts alike.
+//! Discrete-event simulation of TCP with finite buffers, latency, limited bandwidth, half-closes and resets. One task
+//! simulates both the network path and the Graphite host. `forwarder/src/sink/graphite/socket.rs` shows that the real
+//! kernel behaves the same way.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -22,13 +23,13 @@ use super::graphite::{Cache, Ledger};
 use super::scenario::{Fault, FaultKind, Scenario};
 use super::{LINE_BYTES, SECOND};
 
-/// The port of the first store or endpoint.
+/// The port of the first shard or endpoint.
 pub(super) const FIRST_PORT: u16 = 3000;
-/// Keepalive ends a connection whose path is cut for this long.
+/// TCP keepalive closes a connection after a network outage of this length.
 const KEEPALIVE: Duration = Duration::from_secs(35);
-/// A process needs this long to wake up. A half-close may come meanwhile.
+/// Process wake-up latency, during which a half-close may arrive.
 const WAKES_UP: Duration = Duration::from_millis(2);
-/// A proxy without a Graphite reads so many bytes, and closes the connection at this age.
+/// A proxy whose Graphite is down reads this many bytes, and closes the connection at this age.
 const PROXY: (usize, Duration) = (100 * 1024, Duration::from_secs(3));
 
 /// The network and Graphite. Clones share them.
@@ -37,18 +38,18 @@ pub(super) struct World(Arc<(Mutex<State>, Notify)>);
 
 struct State {
     scenario: Scenario,
-    /// By their time, and then in the order in which they were planned.
+    /// The event queue, ordered by time and then by scheduling order.
     steps: BTreeMap<(Instant, u64), Step>,
     planned: u64,
     connections: BTreeMap<u64, Connection>,
     dials: u64,
-    /// The present fault of each port.
+    /// The active fault on each port.
     faults: Vec<Option<FaultKind>>,
-    /// When the present or the last cut began and ends.
+    /// The start and end of the current or most recent network outage.
     cut: (Instant, Instant),
     path_free_at: Instant,
     cache: Cache,
-    /// The connection that was read last, and whether a [`Step::Read`] is planned.
+    /// The connection that was read last, and whether a [`Step::Read`] is scheduled.
     read_last: u64,
     is_reading: bool,
     ledger: Ledger,
@@ -58,23 +59,23 @@ enum Step {
     Begin(Fault),
     End(Fault),
     Read,
-    /// The path takes the next segment of a connection.
+    /// Transmits a connection's next segment.
     Send(u64),
     /// An empty segment is the FIN.
     Arrive(u64, Vec<u8>),
     Acknowledge(u64, usize),
-    /// The near end learns of the far end's FIN, or of an error.
+    /// The client receives the server's FIN, or an error.
     Close(u64, Option<ErrorKind>),
-    /// The port for pickles has read a line.
+    /// The pickle port has read a plaintext line.
     Refuse(u64),
-    /// The far end looks at its timeouts.
+    /// The server checks its timeouts.
     Expire(u64),
 }
 
 struct Connection {
     port: usize,
     opened_at: Instant,
-    // The near end.
+    // Client side.
     unsent: Vec<u8>,
     is_fin_unsent: bool,
     is_sending: bool,
@@ -82,7 +83,7 @@ struct Connection {
     end: Option<Option<ErrorKind>>,
     is_dropped: bool,
     waker: Option<Waker>,
-    // The far end. The unread bytes include those on the path.
+    // Server side. The unread bytes include bytes in transit.
     unread: usize,
     received: Vec<u8>,
     half_closed_at: Option<Instant>,
@@ -139,12 +140,12 @@ impl World {
         read(&self.0.0.lock().ledger)
     }
 
-    /// Whether Graphite has given no sign of life for this `time`, so that nobody can tell it from one that hangs.
+    /// Whether Graphite has been unresponsive for `time`, which makes it indistinguishable from a hung server.
     pub(super) fn is_mute_for(&self, time: Duration) -> bool {
         let state = self.0.0.lock();
         let mute_since = |it: &Connection| match state.scenario.keys {
             "confirm: kernel" => Some(it.read_at).filter(|_| !it.unsent.is_empty()),
-            // It leaves even an empty connection without an answer.
+            // Graphite has not even responded on an empty connection.
             _ => it.half_closed_at.filter(|_| !it.is_closed && it.state.acknowledged_bytes == 1),
         };
         let paused_since = state.cache.paused_until(Instant::now()).map(|_| state.cache.read_at());
@@ -160,7 +161,7 @@ impl World {
         self.0.0.lock().dials
     }
 
-    /// A connection between two nodes. It has the delay of the path, and breaks if it has bytes during a cut.
+    /// Creates a connection between two nodes. It has the path's latency, and breaks if it is used during an outage.
     pub(super) fn pipe(&self) -> [DuplexStream; 2] {
         let [(one, near), (other, far)] = [(); 2].map(|()| tokio::io::duplex(1 << 20));
         let [(from_near, to_near), (from_far, to_far)] = [near, far].map(tokio::io::split);
@@ -218,7 +219,7 @@ impl State {
         self.steps.insert((at, self.planned), step);
     }
 
-    /// Takes the steps that are due. Returns when the next one is.
+    /// Runs the steps that are due. Returns the time of the next step.
     fn take_steps(&mut self, now: Instant) -> Instant {
         while let Some(first) = self.steps.first_entry() {
             if first.key().0 > now {
@@ -232,7 +233,7 @@ impl State {
                     | Step::Close(_, None | Some(ErrorKind::ConnectionReset))
             );
             if is_packet && (self.cut.0..self.cut.1).contains(&at) {
-                // TCP sends a lost segment again after the cut.
+                // TCP retransmits a lost segment after the outage.
                 self.steps.insert((self.cut.1, planned), step);
             } else {
                 self.take(step, now);
@@ -245,7 +246,7 @@ impl State {
         match step {
             Step::Begin(fault) => self.begin(fault, now),
             Step::End(fault) => {
-                // The proxy or the port for pickles goes away, too.
+                // The process on the pickle port exits when its fault ends.
                 if matches!(fault.kind, FaultKind::PicklePort) {
                     self.end_process(fault, now);
                 }
@@ -261,7 +262,8 @@ impl State {
             }),
             Step::Close(id, end) => {
                 self.at_near_end(id, |connection| _ = connection.end.get_or_insert(end));
-                // Nothing more arrives from a socket that has timed out. Graphite still reads what it has got.
+                // Nothing more arrives from a socket that has timed out. Graphite still reads the data already
+                // received.
                 if let Some(connection) = self.connections.get_mut(&id).filter(|_| end.is_some()) {
                     connection.half_closed_at.get_or_insert(now);
                     self.wake_reader(now);
@@ -342,7 +344,7 @@ impl State {
         Ok(self.dials)
     }
 
-    /// Closes the far end of a connection.
+    /// Closes the server side of a connection.
     fn close(&mut self, id: u64, resets: bool, now: Instant) {
         if self.connections.get_mut(&id).is_some_and(|it| !std::mem::replace(&mut it.is_closed, true)) {
             self.plan(
@@ -352,7 +354,7 @@ impl State {
         }
     }
 
-    /// Closes a connection that has timed out. Otherwise plans the next look.
+    /// Closes a connection that has timed out, or schedules the next check.
     fn expire(&mut self, id: u64, now: Instant) {
         let Some(connection) = self.connections.get(&id).filter(|it| !it.is_closed) else { return };
         let is_at_proxy = self.faults[connection.port] == Some(FaultKind::ProxyAlone);
@@ -373,7 +375,7 @@ impl State {
         }
     }
 
-    /// Puts one segment on the path. So the connections take turns there.
+    /// Transmits a single segment, so that connections share the path fairly.
     fn send(&mut self, id: u64, now: Instant) {
         let Scenario { bandwidth, buffer, delay, .. } = self.scenario;
         let Some(connection) = self.connections.get_mut(&id) else { return };
@@ -417,7 +419,7 @@ impl State {
         }
     }
 
-    /// Reads from the connections in turn, until the cache is full or nothing is left.
+    /// Reads from the connections round-robin, until the cache is full or no data is left.
     fn read(&mut self, now: Instant) {
         if self.scenario.reads_oldest_first {
             self.read_last = 0;
@@ -460,7 +462,7 @@ impl State {
     }
 }
 
-/// The socket that the product holds.
+/// The client socket used by the code under test.
 struct NearEnd {
     world: World,
     id: u64,
@@ -529,7 +531,7 @@ impl AsyncWrite for NearEnd {
     }
 }
 
-/// The kernel still sends the bytes that it has, and then a FIN.
+/// The kernel still sends the buffered data, followed by a FIN.
 impl Drop for NearEnd {
     fn drop(&mut self) {
         self.half_close().ok();

@@ -1,4 +1,4 @@
-//! Everything that a seed decides.
+//! The simulation parameters that are generated from a seed.
 
 use std::time::Duration;
 
@@ -6,13 +6,13 @@ use fastrand::Rng;
 
 use super::{LINE_BYTES, MINUTE, SECOND};
 
-/// The way from the agent to Graphite.
+/// The route from the agent to Graphite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Route {
     Direct,
-    /// A consumer subscribes at the agent.
+    /// A consumer subscribes to the agent.
     Consumer,
-    /// The agent forwards to a second one.
+    /// The agent forwards to a second agent.
     Hub,
 }
 
@@ -20,30 +20,30 @@ pub(super) enum Route {
 pub(super) struct Scenario {
     pub(super) seed: u64,
     pub(super) route: Route,
-    /// The stores of a ring, or the interchangeable endpoints of a consumer. One of the two is 1.
+    /// The number of ring shards, and of a consumer's interchangeable endpoints. At least one of the two is 1.
     pub(super) shards: usize,
     pub(super) endpoints: usize,
-    /// The Graphites behind the one address of a balancer, which takes them in turn.
+    /// The number of Graphite servers behind a round-robin load balancer.
     pub(super) backends: usize,
     pub(super) fresh_first: bool,
     pub(super) max_rate: Option<u32>,
-    /// Further keys of a link to Graphite, such as `hold` or a limit.
+    /// Extra topology keys for the link to Graphite, such as `hold` or a limit.
     pub(super) keys: &'static str,
-    /// The lines a second that Graphite's machine writes.
+    /// The write rate of the Graphite host, in lines per second.
     pub(super) rate: u32,
-    /// The lines that it reads ahead of that. Then it reads nothing for `pause`, as carbon does with a full cache.
+    /// The cache size in lines. When the cache is full, the host stops reading for `pause`, as carbon does.
     pub(super) cache: u32,
     pub(super) pause: Duration,
-    /// Whether it goes on with its oldest connection after a pause, as carbon does. Otherwise the connections take turns.
+    /// Whether reading resumes with the oldest connection after a pause, as in carbon, instead of round-robin.
     pub(super) reads_oldest_first: bool,
-    /// The connections that a port serves at a time. Further ones wait until it accepts them.
+    /// Maximum number of connections that a port serves concurrently. The rest wait in the accept queue.
     pub(super) connections_max: usize,
-    /// Timeouts of Graphite or of a proxy: for idle connections, and for half-closed ones.
+    /// Graphite or proxy timeouts for idle and for half-closed connections.
     pub(super) idle_timeout: Option<Duration>,
     pub(super) fin_timeout: Option<Duration>,
-    /// The time of one way over each path.
+    /// The one-way latency of each path.
     pub(super) delay: Duration,
-    /// Bytes a second on the path to Graphite.
+    /// The bandwidth to Graphite, in bytes per second.
     pub(super) bandwidth: u32,
     /// The size of the buffer at each end of a connection.
     pub(super) buffer: usize,
@@ -53,12 +53,12 @@ pub(super) struct Scenario {
 /// A backlog and live traffic, with faults. The link then drains, and is idle.
 #[derive(Debug, Clone)]
 pub(super) struct Episode {
-    /// The lines that come at once.
+    /// The number of lines in the initial burst.
     pub(super) backlog: usize,
     pub(super) seconds: u32,
     pub(super) lines_a_second: usize,
     pub(super) lines_a_batch: usize,
-    /// Whether batches of another queue lie between them, so that the spool leases each alone.
+    /// Whether batches are interleaved with another queue's, so that the spool leases them one at a time.
     pub(super) is_interleaved: bool,
     pub(super) faults: Vec<Fault>,
     pub(super) idle: Duration,
@@ -67,34 +67,34 @@ pub(super) struct Episode {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Fault {
     pub(super) kind: FaultKind,
-    /// The number of the store, endpoint or backend. `None`: all of them.
+    /// The index of the affected shard, endpoint or backend. `None` affects all of them.
     pub(super) port: Option<usize>,
-    /// Its beginning within the episode.
+    /// The start time, relative to the episode.
     pub(super) at: Duration,
     pub(super) lasts: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FaultKind {
-    /// The process reads nothing, and its kernel goes on.
+    /// The process stops reading, but its kernel keeps running.
     Freeze,
-    /// The same with a thread for each connection: it still closes those that have no lines.
+    /// Like `Freeze`, for a thread-per-connection server, which still closes empty connections.
     Block,
-    /// The process never reads the connections again that come meanwhile. Carbon can do that when its cache fills.
+    /// The process never reads connections opened during the fault. Carbon can do this when its cache fills up.
     Forget,
     /// `kill -9`: connections with unread bytes are reset.
     Kill,
-    /// Carbon's orderly end: each connection gets a FIN, even with unread bytes.
+    /// Graceful carbon shutdown: each connection gets a FIN, even with unread bytes.
     Terminate,
-    /// The same behind a proxy, which goes on to accept connections, and closes each after three seconds.
+    /// Like `Terminate`, behind a proxy that keeps accepting connections and closes each after three seconds.
     ProxyAlone,
-    /// The same, and then carbon's port for pickles has the address.
+    /// Like `Terminate`, after which carbon's pickle listener takes over the address.
     PicklePort,
-    /// All paths drop their packets.
+    /// A network outage: all paths drop packets.
     Cut,
 }
 
-/// A fast Graphite next to an agent that has no keys set.
+/// A fast local Graphite and an agent with default settings.
 impl Default for Scenario {
     fn default() -> Self {
         Self {
@@ -168,11 +168,11 @@ impl Scenario {
             buffer: one_of(rng, &[128 << 10, 1 << 20]),
             episodes: Vec::new(),
         };
-        // The kernel's receipt proves nothing once a timeout strikes.
+        // `confirm: kernel` does not guarantee delivery once a timeout fires.
         if scenario.keys == "confirm: kernel" {
             (scenario.idle_timeout, scenario.fin_timeout) = (None, None);
         }
-        // The stores share one machine here. With long pauses or a very low rate, one of them would get nothing for minutes.
+        // The simulated shards share one host. Long pauses or a very low rate would starve one of them for minutes.
         if scenario.ports() > 1 {
             scenario.pause = scenario.pause.min(SECOND * 3);
             scenario.reads_oldest_first = false;
@@ -191,11 +191,11 @@ impl Scenario {
         let backlog = (rate * rng.usize(..200)).min(rng.usize(..1500 * lines_a_batch)).min(40_000);
         let lines_a_second = one_of(rng, &[1, 20, 200]).min(10 * lines_a_batch);
         let seconds = rng.u32(..60);
-        // The kernel's receipt proves nothing once the process ends.
+        // `confirm: kernel` does not guarantee delivery if the process exits.
         let kinds: &[FaultKind] = if self.keys == "confirm: kernel" {
             &[Cut]
         } else if self.ports() > 1 && self.fin_timeout.is_some() {
-            // The manual names this loss: the other stores would delay the probes of a stuck one.
+            // `Block` would cause a documented loss: the other shards would delay the probes of a stuck shard.
             &[Freeze, Kill, Terminate, ProxyAlone, PicklePort, Cut]
         } else {
             &[Freeze, Block, Kill, Terminate, ProxyAlone, PicklePort, Cut]
@@ -217,7 +217,7 @@ impl Scenario {
         self.shards * self.endpoints
     }
 
-    /// The lines a second that the slowest part allows.
+    /// Returns the bottleneck rate in lines per second.
     pub(super) fn slowest_rate(&self) -> f64 {
         let path = f64::from(self.bandwidth) / LINE_BYTES as f64;
         f64::from(self.rate.min(self.max_rate.unwrap_or(u32::MAX))).min(path)

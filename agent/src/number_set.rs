@@ -1,4 +1,4 @@
-//! Sets of batch numbers or of tickets, to compare the records of two nodes. Pure.
+//! Range sets of batch or send sequence numbers, used to compare the records of two nodes. No I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,17 +9,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::humanize::grouped;
 
-/// Ranges that the text form shows for each epoch.
+/// Maximum number of ranges per epoch in text output.
 const RANGES_SHOWN: usize = 20;
 
-/// Batch numbers by epoch. The ranges of an epoch are in ascending order and do not touch.
+/// Sequence numbers by epoch. Each epoch's ranges are sorted, and neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "ByEpoch")]
 pub(crate) struct NumberSet(ByEpoch);
 
 type ByEpoch = BTreeMap<String, Vec<(u64, u64)>>;
 
-/// Takes the tickets that another node has told, as far as they are valid.
+/// Converts the send sequence numbers reported by another node, discarding invalid entries.
 impl From<ByEpoch> for NumberSet {
     fn from(mut told: ByEpoch) -> Self {
         told.retain(|run, ranges| {
@@ -30,7 +30,7 @@ impl From<ByEpoch> for NumberSet {
     }
 }
 
-/// Joins ranges that come in any order.
+/// Merges ranges given in any order.
 impl FromIterator<(String, Vec<(u64, u64)>)> for NumberSet {
     fn from_iter<T: IntoIterator<Item = (String, Vec<(u64, u64)>)>>(epochs: T) -> Self {
         let mut all = ByEpoch::new();
@@ -69,7 +69,7 @@ impl NumberSet {
         self.0.values().map(Vec::len).sum()
     }
 
-    /// The numbers that one of `others` has too. It reads only the epochs of this set.
+    /// The numbers that also appear in any of `others`. Only the epochs of this set are examined.
     pub(crate) fn found_in<'a>(&self, others: impl IntoIterator<Item = &'a Self>) -> Self {
         others.into_iter().fold(Self::default(), |found, other| found.union(&self.intersection(other)))
     }
@@ -79,7 +79,7 @@ impl NumberSet {
         Self(self.0.clone().into_iter().filter(|(epoch, _)| is_wanted(epoch)).collect())
     }
 
-    /// The numbers of both sets.
+    /// The numbers that are in either set.
     pub(crate) fn union(&self, other: &Self) -> Self {
         let mut all = self.0.clone();
         for (epoch, ranges) in &other.0 {
@@ -111,7 +111,7 @@ impl NumberSet {
         Self(spans.collect()).difference(self)
     }
 
-    /// The numbers that are lower than all those of their epoch in `other`.
+    /// The numbers below the minimum of the same epoch in `other`.
     pub(crate) fn before(&self, other: &Self) -> Self {
         let from_first = |(epoch, ranges): (&String, &Vec<(u64, u64)>)| {
             Some((epoch.clone(), vec![(ranges.first()?.0, u64::MAX - 1)]))
@@ -134,7 +134,7 @@ impl NumberSet {
     }
 }
 
-/// Shows the numbers of an epoch, such as `3, 7-9`.
+/// Formats the numbers of an epoch, such as `3, 7-9`.
 pub(crate) struct Ranges<'a>(&'a [(u64, u64)]);
 
 impl fmt::Display for Ranges<'_> {
@@ -145,7 +145,7 @@ impl fmt::Display for Ranges<'_> {
         }
         match self.0.len().saturating_sub(RANGES_SHOWN) {
             0 => Ok(()),
-            more => write!(f, ", and {} ranges more, which --json lists", grouped(more as u64)),
+            more => write!(f, ", and {} more ranges (--json lists all)", grouped(more as u64)),
         }
     }
 }
@@ -157,7 +157,7 @@ impl Ranges<'_> {
     }
 }
 
-/// Sorts ranges, and joins those that touch or overlap.
+/// Sorts ranges and merges adjacent or overlapping ones.
 fn joined(mut ranges: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
     ranges.sort_unstable();
     ranges.dedup_by(|next, range| {
@@ -231,10 +231,6 @@ mod tests {
             |numbers: &[u64]| Ranges(&joined(numbers.iter().map(|&at| (at, at)).collect())).to_string();
         assert_eq!(shown(&[9, 3, 7, 8]), "3, 7-9");
         let many: Vec<u64> = (0..1021).map(|number| 2 * number).collect();
-        assert!(
-            shown(&many).ends_with(", 38, and 1,001 ranges more, which --json lists"),
-            "{}",
-            shown(&many)
-        );
+        assert!(shown(&many).ends_with(", 38, and 1,001 more ranges (--json lists all)"), "{}", shown(&many));
     }
 }

@@ -1,20 +1,25 @@
-//! Knows for each origin the time before which all its metrics have passed this node, and so up to when a database is complete.
+//! Implements a low watermark per origin: the time before which all metrics accepted by that origin have passed through
+//! this node. At a database, the watermark is reported as "complete until".
 //!
 //! ```text
-//! marks of the feeds --> arrived, by queue --> minus the unsent batches --> passed, by backlog --> marks for the next nodes
-//!                                                                                           '--> complete until, by database
+//! feed watermarks --> arrived, by queue --> capped by unsent batches --> passed, by backlog --> next hops
+//!                                                                                          '--> complete until
 //! ```
 //!
-//! A [`Watermark`] says: "For each of these origins, my next hop has confirmed all that was accepted before this time." An origin
-//! begins with the time on its clock, so the time goes on while it is idle. Each node takes the earliest time of all its feeds,
-//! and holds it back while it has older batches itself. A feed that has told nothing makes the time unknown.
+//! A feed is another agent's backlog whose metrics come to this node. Its sender emits [`Watermark`] messages, which
+//! assert for each listed origin that the next hop has confirmed everything accepted before the given time. An origin
+//! derives its watermark from its own clock, so the watermark advances even while it is idle. Each node computes the
+//! minimum over all its feeds, and caps it at its own oldest unsent batch. The watermark is unknown until every feed
+//! has reported one.
 //!
-//! A broker's receipt does not mean that the nodes behind it have the metrics. So there a mark counts only once they have all
-//! the tickets that it lists (`feed`).
+//! A broker's receipt does not mean that the nodes reading from the broker have the metrics. A watermark received
+//! through a broker therefore takes effect only once those nodes have processed every send sequence number that it
+//! lists (`feed`).
 //!
-//! `progress` rates each site by its watermark, and `unverified` lists the ranges that a watermark has passed without evidence.
+//! `progress` classifies each site by its watermark, and `unverified` lists the ranges that a watermark has passed
+//! without evidence of delivery.
 //!
-//! This module does no I/O. `node/marking.rs` reads the spool and asks other nodes for it.
+//! This module does no I/O. `node/watermark_updater.rs` reads the spool and queries other nodes on its behalf.
 
 mod feed;
 mod gaps;
@@ -48,16 +53,16 @@ pub(crate) use progress::{BEHIND_AFTER, STALLED_AFTER, SiteState, WrittenMessage
 pub(crate) use report::CompleteShown;
 pub(crate) use unverified::{Unverified, UnverifiedReason};
 
-/// The time of a healthy mesh is less than this behind.
+/// In a healthy mesh, the watermark lags by less than this.
 pub(crate) const LATE_AFTER: Duration = Duration::from_secs(90);
-/// The file in the spool's directory that has the [`Saved`] state.
+/// The file in the spool directory that contains the [`Saved`] state.
 pub(crate) const FILE: &str = "marks.json";
-/// The ranges of tickets that all feeds together keep for their present runs.
+/// Maximum number of send sequence ranges kept for the current runs, across all feeds. A run is one start of a link.
 const RANGES_MAX: usize = 32 * 1024;
-/// Each feed may keep so many, and saves so many.
+/// The minimum number of ranges that each feed may keep, and the number that it saves to disk.
 const RANGES_MIN: usize = 256;
 
-/// Everything that follows from the topology.
+/// The watermark configuration derived from the topology.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Plan {
     pub(crate) mesh: String,
@@ -66,24 +71,24 @@ pub(crate) struct Plan {
     pub(crate) is_origin: bool,
     /// All nodes of the mesh.
     pub(crate) sites: BTreeSet<String>,
-    /// Whether it or a sharer is a consumer without a `host`, which may run on several hosts under one name.
+    /// Whether this node or a competing consumer has no `host`, and so may run on several hosts under one name.
     pub(crate) may_have_twins: bool,
-    /// Whether it writes its own figures as metrics.
+    /// Whether this node emits self-metrics.
     pub(crate) has_figures: bool,
     /// How long a line may wait for its commit.
     pub(crate) commit_time: Duration,
     pub(crate) feeds: Vec<Feed>,
     pub(crate) outlets: Vec<Outlet>,
-    /// The nodes that share a broker's queue with this one.
+    /// The competing consumers: other nodes that read the same broker queue.
     pub(crate) competitors: Vec<Member>,
-    /// For each database of this node and each origin, how many nodes write the one into the other.
+    /// The number of nodes that write an origin's metrics to a database, keyed by this node's databases and by origin.
     pub(crate) writers: BTreeMap<(String, String), usize>,
 }
 
-/// A way over which metrics leave this node.
+/// A route by which metrics leave this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Outlet {
-    /// Its backlog. A consumer may have none, and then the name is empty.
+    /// The backlog name. Empty for a consumer without a backlog.
     pub(crate) backlog: String,
     pub(crate) queue: String,
     pub(crate) leads_to: FarEnd,
@@ -91,15 +96,15 @@ pub(crate) struct Outlet {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FarEnd {
-    /// An agent or a consumer, which takes the batches itself.
+    /// An agent or a consumer that receives the batches directly.
     Node,
-    /// A queue at a broker, as the record of its tickets names it.
+    /// A broker queue, named as in the record of its send sequence numbers.
     Broker(String),
     /// The database with this name.
     Database(String),
 }
 
-/// The content of [`FILE`] and of `/marks.json`. An older copy is still true.
+/// The content of [`FILE`] and of `/marks.json`. A stale copy is still safe to use.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Saved {
@@ -107,16 +112,16 @@ pub(crate) struct Saved {
     pub(crate) name: String,
     /// By sender and backlog.
     pub(crate) feeds: BTreeMap<String, BTreeMap<String, Proof>>,
-    /// When each site was last an origin of this node. Only the file has that.
+    /// When each site was last an origin for this node. Present only in the file.
     #[serde(skip_serializing_if = "Times::is_empty")]
     planned_ms: Times,
-    /// The newest first.
+    /// Newest first.
     #[serde(rename = "holes")]
     pub(crate) gaps: Vec<Gap>,
-    /// When this node's spool was created. Only the file has that.
+    /// When this node's spool was created. Present only in the file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) spool_created_ms: Option<Wall>,
-    /// When the consumers last wrote backlog from a broker. Only the page has that.
+    /// When the consumers last wrote backlog from a broker. Present only in the HTTP response.
     #[serde(skip_serializing_if = "Option::is_none")]
     backlog_written_ms: Option<Wall>,
 }
@@ -130,23 +135,23 @@ impl Saved {
     }
 }
 
-/// When the batches were accepted that have not left a backlog.
+/// The accept times of the batches still queued in a backlog.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Waiting {
     pub(crate) by_site: HashMap<String, Period>,
-    /// For batches that name no site. Besides this node's own metrics, those of a ring have the lines of any site.
+    /// Covers batches without a site: this node's own metrics, and ring batches, which may contain lines from any site.
     pub(crate) of_any_site: Option<Period>,
 }
 
-/// A sharer that gave no answer.
+/// A competing consumer that could not be queried.
 #[derive(Debug)]
 pub(crate) struct Unasked {
     pub(crate) why: String,
-    /// Whether it runs without having the page, as a node of 0.1.0 does.
+    /// Whether it is running but lacks the endpoint, as in version 0.1.0.
     pub(crate) keeps_no_records: bool,
 }
 
-/// The times of one node. Cheap to clone.
+/// Tracks the low watermarks of one node. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct WatermarkTracker(Arc<Mutex<State>>);
 
@@ -157,12 +162,12 @@ struct State {
     feeds: BTreeMap<(String, String), FeedState>,
     /// The origins of all feeds.
     origins: BTreeSet<String>,
-    /// When each site was last among them.
+    /// When each site was last in `origins`.
     planned_at: Times,
-    /// The times that have left, by backlog.
+    /// The outgoing watermarks, by backlog.
     passed: HashMap<String, Times>,
     watermarks: HashMap<String, watch::Sender<Watermarks>>,
-    /// The sharers that gave no answer in the last round, by name.
+    /// The competing consumers that could not be queried in the last update, by name.
     unasked: HashMap<String, Unasked>,
     gaps: Gaps,
     progress: Progress,
@@ -170,7 +175,7 @@ struct State {
 }
 
 impl WatermarkTracker {
-    /// Follows `plan` from now on. Feeds and outlets that stay keep their times.
+    /// Switches to `plan`. Feeds and outlets that remain keep their watermarks.
     pub(crate) fn follow(&self, plan: Arc<Plan>) {
         let state = &mut *self.0.lock();
         let mut earlier = std::mem::take(&mut state.feeds);
@@ -191,12 +196,13 @@ impl WatermarkTracker {
         Arc::clone(&self.0.lock().plan)
     }
 
-    /// The marks of `backlog`, for its connections.
+    /// Returns the stream of watermarks that the connections of `backlog` send.
     pub(crate) fn watermarks_of(&self, backlog: &str) -> WatermarkFeed {
         WatermarkFeed::of(self.0.lock().watermarks.entry(backlog.to_owned()).or_default())
     }
 
-    /// Takes a `mark` that the agent `from` has sent itself, or one from a broker. Ignores one that belongs to no feed.
+    /// Processes a `watermark` received directly from the agent `from`, or through a broker if `from` is `None`.
+    /// Ignores watermarks that belong to no feed.
     pub(crate) fn heard(&self, from: Option<&str>, watermark: &[u8], now: Wall) {
         let Some(mut watermark) = Watermark::read(watermark) else { return };
         let state = &mut *self.0.lock();
@@ -210,19 +216,19 @@ impl WatermarkTracker {
         }
     }
 
-    /// Notes that a broker has delivered a `mark`. Returns the agent of this mesh that has sent it.
+    /// Records that a broker has delivered a `watermark`. Returns the sending agent, if it belongs to this mesh.
     pub(crate) fn received_watermark(&self, watermark: &[u8], now: Wall) -> Option<String> {
         let watermark = Watermark::read(watermark).filter(|watermark| watermark.mesh == self.plan().mesh)?;
         self.0.lock().progress.watermark_arrived(&watermark, now);
         Some(watermark.sender)
     }
 
-    /// Notes that a batch with this `label` has arrived.
+    /// Records the arrival of a batch with this `label`.
     pub(crate) fn received(&self, label: &Label, now: Wall) {
         self.0.lock().progress.arrived(label.site(), now);
     }
 
-    /// Notes that this consumer has written a `message` with this `label` from a broker.
+    /// Records that this consumer has written a broker `message` with this `label`.
     pub(crate) fn written(&self, label: &Label, message: WrittenMessage, now: Wall) {
         let State { plan, unasked, progress, .. } = &mut *self.0.lock();
         let consumers = 1 + plan.competitors.len().saturating_sub(unasked.len());
@@ -238,12 +244,13 @@ impl WatermarkTracker {
         self.0.lock().spool_created = created;
     }
 
-    /// Whether the metrics of `origin` may come here. The spool records the numbers of no others, so its records are bounded.
+    /// Whether metrics from `origin` are routed to this node. The spool records sequence numbers only for these
+    /// origins, which bounds its records.
     pub(crate) fn expects(&self, origin: &str) -> bool {
         self.0.lock().origins.contains(origin)
     }
 
-    /// Notes a `ticket` of `sender` that is done, and that the spool could not record.
+    /// Marks a send sequence number from `sender` as processed when the spool could not record it.
     pub(crate) fn redeem_unrecorded(&self, sender: &str, SendSeq { run, number }: SendSeq) {
         let send_seq = NumberSet::of_epoch(run, vec![(number, number)]);
         let mut state = self.0.lock();
@@ -254,7 +261,7 @@ impl WatermarkTracker {
             .for_each(|feed| feed.redeem(&send_seq));
     }
 
-    /// Takes over what a sharer knows, or what this node has saved.
+    /// Merges state from a competing consumer, or from this node's own state file.
     pub(crate) fn learn(&self, known: Saved, now: Wall) {
         let state = &mut *self.0.lock();
         if known.mesh != state.plan.mesh {
@@ -277,19 +284,19 @@ impl WatermarkTracker {
         }
     }
 
-    /// Notes which sharers gave no answer in this round, and why.
+    /// Records which competing consumers could not be queried in this update, and why.
     pub(crate) fn set_unasked(&self, unasked: HashMap<String, Unasked>) {
         self.0.lock().unasked = unasked;
     }
 
-    /// The tickets that marks wait for, with their feed and the ranges that it has room for.
+    /// Returns, per feed, its key, the send sequence numbers that its watermarks are waiting for, and its range limit.
     pub(crate) fn missing(&self) -> Vec<((String, String), NumberSet, usize)> {
         let state = self.0.lock();
         let missing = state.feeds.iter().map(|(key, feed)| (key.clone(), feed.missing(), feed.ranges_max));
         missing.filter(|(_, send_seqs, _)| !send_seqs.is_empty()).collect()
     }
 
-    /// Notes that `tickets` of a feed are done or listed as lost. Returns those that will never come.
+    /// Marks a feed's `send_seqs` as processed or recorded as lost. Returns any other numbers that are now overdue.
     pub(crate) fn settle(
         &self,
         key: &(String, String),
@@ -314,7 +321,8 @@ impl WatermarkTracker {
         overdue
     }
 
-    /// For each origin, the time before which all its metrics for `queue` are in the spool or have left it.
+    /// Returns the input watermark per origin: the time before which all its metrics for `queue` have reached the
+    /// spool.
     pub(crate) fn arrived(&self, queue: &str, now: Wall) -> Times {
         let state = self.0.lock();
         let Plan { node, is_origin, commit_time, .. } = &*state.plan;
@@ -328,10 +336,10 @@ impl WatermarkTracker {
         times.into_iter().filter_map(|(origin, time)| Some((origin.clone(), time?))).collect()
     }
 
-    /// Holds the `times` that have arrived back to the oldest metrics that are `waiting`.
+    /// Caps the input watermarks in `times` at the oldest metrics that are still `waiting`.
     pub(crate) fn hold_back(&self, times: &mut Times, waiting: &Waiting, now: Wall) {
         let State { plan, origins, planned_at, .. } = &*self.0.lock();
-        // A site that now takes another way may still have batches here, or lines in those of a ring.
+        // A site that has been rerouted may still have batches here, or lines in ring batches.
         let may_be_in_ring = planned_at
             .iter()
             .filter(|(_, at)| waiting.of_any_site.is_some_and(|it| it.first < **at + LATE_AFTER));
@@ -345,12 +353,14 @@ impl WatermarkTracker {
             let all = waiting.by_site.get(origin).into_iter().chain(&waiting.of_any_site);
             let oldest = all.map(|period| period.first).min();
             *time = oldest.unwrap_or(Wall::MAX).min(*time);
-            // The age of a batch from the future is unknown. The clocks of two nodes may differ a little.
+            // A batch with a future accept time has an unknown age, so the watermark is unknown too. Minor clock skew
+            // is tolerated.
             own.map(|period| period.last).max(oldest) < Some(now + LATE_AFTER)
         });
     }
 
-    /// Notes the `times` that have passed `outlet`, and tells them its next hop. A broker has confirmed these `tickets`.
+    /// Advances the watermarks of `outlet` to `times` and publishes them to its next hop. `send_seqs` identifies the
+    /// messages that a broker has confirmed.
     pub(crate) fn pass(&self, outlet: &Outlet, times: Times, send_seqs: &NumberSet, now: Wall) {
         let State { plan, origins, passed, watermarks, spool_created, .. } = &mut *self.0.lock();
         let passed = passed.entry(outlet.backlog.clone()).or_default();
@@ -370,12 +380,12 @@ impl WatermarkTracker {
         }
     }
 
-    /// Keeps a step of the clock from counting as a stall. Call it before rating the sites at `now`.
+    /// Prevents a clock step from being counted as a stall. Call this before classifying the sites at `now`.
     pub(crate) fn follow_clock(&self, now: Reading) {
         self.0.lock().progress.follow_clock(now.stepped);
     }
 
-    /// Notes the present origins, their progress, and the holes that have opened or were filled.
+    /// Completes an update: records the current origins, their progress, and any gaps that opened or were filled.
     pub(crate) fn flush_group(&self, now: Wall) {
         let complete = self.shown(now);
         let State { plan, origins, planned_at, gaps, progress, .. } = &mut *self.0.lock();
@@ -386,7 +396,7 @@ impl WatermarkTracker {
         planned_at.extend(origins.iter().map(|origin| (origin.clone(), now)));
     }
 
-    /// The newest first.
+    /// Returns the gaps, newest first.
     pub(crate) fn gaps(&self) -> Vec<Gap> {
         self.0.lock().gaps.all()
     }
@@ -398,7 +408,7 @@ impl WatermarkTracker {
         )
     }
 
-    /// The state that a restart needs.
+    /// Returns the state to persist across restarts.
     pub(crate) fn for_file(&self) -> Saved {
         let planned_ms = self.0.lock().planned_at.clone();
         Saved {
@@ -409,7 +419,7 @@ impl WatermarkTracker {
         }
     }
 
-    /// The state that sharers need.
+    /// Returns the state to share with competing consumers.
     pub(crate) fn for_competitors(&self) -> Saved {
         let backlog_written_ms = self.0.lock().progress.backlog_written_at;
         Saved {

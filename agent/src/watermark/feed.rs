@@ -1,10 +1,12 @@
-//! Decides when the marks of one feed count.
+//! Decides when the watermarks of one feed take effect.
 //!
-//! A mark from an agent counts at once. One that has passed a broker waits until each of its tickets is done, at this node or at
-//! one that shares the queue. Sharers take over each other's marks and tickets, so each of them comes to know the time.
+//! A watermark received directly from an agent takes effect immediately. A watermark received through a broker stays
+//! pending until every send sequence number it lists has been processed, by this node or by a competing consumer.
+//! Competing consumers merge each other's watermarks and sequence numbers, so they converge on the same watermark.
 //!
-//! A broker may lose messages. Then their tickets are listed as lost, and the time goes on. They are only unverified if a node may have
-//! written them whose records cannot be read: one of 0.1.0, one that was removed, or this one on another host.
+//! If a broker loses messages, their sequence numbers are recorded as lost and the watermark advances. They are
+//! reported as unverified instead if a node with inaccessible records may have written them: a 0.1.0 node, a removed
+//! node, or another instance of this node on a different host.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -20,51 +22,52 @@ use super::{LATE_AFTER, Unasked};
 use crate::humanize::grouped;
 use crate::number_set::NumberSet;
 
-/// The most marks that wait for tickets.
+/// Maximum number of pending watermarks.
 const WAITING_MAX: usize = 16;
-/// The most runs whose tickets are kept.
+/// Maximum number of runs (link starts) for which send sequence numbers are kept.
 const RUNS_MAX: usize = 32;
-/// Marks that are younger show that the broker has no backlog. The clocks of two nodes may differ by less.
+/// A watermark younger than this shows that the broker has no backlog. The value allows for clock skew.
 const FRESH_WITHIN: Duration = Duration::from_secs(5 * 60);
-/// Tickets are lost if none of them comes for this long. By then every node has returned the messages that it held.
+/// Missing messages are considered lost if none of them arrives for this long. By then every node has returned its
+/// unacknowledged messages to the broker.
 pub(super) const LOST_AFTER: Duration = UNACKED_MAX.saturating_add(Duration::from_secs(60));
 
-/// Everything that is known of a feed.
+/// The state of a feed that is persisted and shared with competing consumers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Proof {
-    /// The times of the marks that count. An origin that now takes another way stays until a mark without it counts.
+    /// The effective watermark per origin. A rerouted origin remains until a watermark that omits it takes effect.
     times: Times,
-    /// When the last of these marks was told.
+    /// When the latest effective watermark was sent.
     counted_ms: Option<Wall>,
-    /// Up to this time on the sender's clock, a node may have taken messages whose records cannot be read.
+    /// Until this time on the sender's clock, a node with inaccessible records may have consumed messages.
     unrecorded_ms: Option<Wall>,
-    /// When the last mark was told.
+    /// When the latest watermark was sent.
     pub(super) told_ms: Option<Wall>,
-    /// The tickets of that mark. Later ones list the same runs.
+    /// The send sequence numbers in the latest watermark. Later watermarks list the same runs.
     listed: NumberSet,
-    /// The tickets that are done, or listed as lost.
+    /// The send sequence numbers that have been processed or recorded as lost.
     done: NumberSet,
-    /// The marks that do not count yet, by the time at which they were told.
+    /// The pending watermarks, by send time.
     waiting: BTreeMap<Wall, Claim>,
     pub(super) gaps: Gaps,
 }
 
 impl Proof {
-    /// Forgets all times but those of these `sites`.
+    /// Discards the watermarks of all origins that are not in `sites`.
     pub(super) fn keep_to(&mut self, sites: &BTreeSet<String>) {
         let all = self.waiting.values_mut().map(|claim| &mut claim.times).chain([&mut self.times]);
         all.for_each(|times| times.retain(|origin, _| sites.contains(origin)));
     }
 }
 
-/// Tickets that will never come.
+/// Messages that are no longer expected to arrive.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Overdue {
     pub(crate) send_seqs: NumberSet,
     /// When their metrics were accepted.
     pub(crate) accepted_at: Period,
-    /// False if a node whose records cannot be read may have written them.
+    /// False if a node with inaccessible records may have written them.
     pub(crate) is_lost: bool,
 }
 
@@ -72,9 +75,9 @@ pub(crate) struct Overdue {
 pub(super) struct FeedState {
     pub(super) feed: Feed,
     proof: Proof,
-    /// The most ranges of a run that it keeps. They join as the tickets of all sharers come together.
+    /// Maximum number of ranges kept per run. Ranges coalesce as the numbers from all competing consumers are merged.
     pub(super) ranges_max: usize,
-    /// For waiting marks, the number of their missing tickets, and since when nothing speaks for their coming.
+    /// For each pending watermark, the number of missing messages and the last time there was reason to expect them.
     stuck: BTreeMap<Wall, (u64, Steady)>,
 }
 
@@ -87,7 +90,7 @@ impl FeedState {
         &self.proof
     }
 
-    /// The proof with which the feed goes on as `next`.
+    /// Returns the state to carry over when the feed is reconfigured as `next`.
     pub(super) fn into_proof(mut self, next: &Feed) -> Proof {
         if self.feed.competitors.iter().any(|competitor| !next.competitors.contains(competitor)) {
             self.note_unrecorded();
@@ -95,17 +98,17 @@ impl FeedState {
         self.proof
     }
 
-    /// Notes that a node takes messages now whose records cannot be read.
+    /// Records that a node with inaccessible records is currently consuming messages.
     pub(super) fn note_unrecorded(&mut self) {
         self.proof.unrecorded_ms = self.proof.told_ms.map(|told| told + LATE_AFTER / 2);
     }
 
-    /// The origins whose metrics may come over this feed, some of them twice.
+    /// The origins whose metrics may arrive on this feed. May contain duplicates.
     pub(super) fn origins(&self) -> impl Iterator<Item = &String> {
         self.feed.origins.iter().chain(self.proof.times.keys())
     }
 
-    /// The part that is worth saving.
+    /// Returns the part of the state to persist.
     pub(super) fn lasting(&self, ranges_max: usize) -> Proof {
         let proof = self.proof.clone();
         Proof { done: proof.done.first(ranges_max), waiting: BTreeMap::new(), ..proof }
@@ -115,7 +118,7 @@ impl FeedState {
         self.proof.times.get(origin).copied()
     }
 
-    /// Notes that the watermark passes messages of this `period` without a record of them.
+    /// Records that the watermark is passing messages from `period` for which there is no delivery record.
     pub(super) fn pass_unverified(&mut self, period: Period, now: Wall) {
         self.proof.gaps.unrecorded(&self.feed.sender, period, now);
     }
@@ -137,7 +140,7 @@ impl FeedState {
         self.settle(now);
     }
 
-    /// Takes over the `proof` of a sharer, or an earlier one of this node.
+    /// Merges a `proof` from a competing consumer, or one that this node saved earlier.
     pub(super) fn learn(&mut self, proof: Proof, now: Wall) {
         self.proof.gaps.merge(proof.gaps);
         self.count(proof.counted_ms, proof.times, now);
@@ -155,7 +158,8 @@ impl FeedState {
         }
     }
 
-    /// Takes the `times` of a mark that counts. Only the latest mark knows which former origins still have metrics on this way.
+    /// Applies the `times` of a watermark that has taken effect. Only the latest watermark determines which former
+    /// origins still have metrics on this route.
     fn count(&mut self, told: Option<Wall>, mut times: Times, now: Wall) {
         let Proof { times: known, counted_ms, .. } = &mut self.proof;
         let is_planned = |origin: &String| self.feed.origins.binary_search(origin).is_ok();
@@ -167,7 +171,8 @@ impl FeedState {
         advance(known, times, now);
     }
 
-    /// Lets a mark wait. If too many do, the one that is nearest to its predecessor becomes a part of the next one.
+    /// Adds a pending watermark. If there are too many, the one with the closest predecessor and successor is merged
+    /// into its successor.
     fn wait(&mut self, told: Wall, Claim { times, send_seqs }: Claim) {
         let waiting = &mut self.proof.waiting;
         let claim = waiting.entry(told).or_default();
@@ -182,19 +187,20 @@ impl FeedState {
         }
     }
 
-    /// Notes that `tickets` are done.
+    /// Marks `send_seqs` as processed.
     pub(super) fn redeem(&mut self, send_seqs: &NumberSet) {
         let needed = self.wanted().union(&self.proof.listed);
         self.proof.done = bounded(self.proof.done.union(send_seqs), self.ranges_max, &needed);
     }
 
-    /// Lets the oldest marks count whose tickets are all done.
+    /// Applies pending watermarks, oldest first, as long as all their messages have been processed.
     pub(super) fn settle(&mut self, now: Wall) {
         while let Some(oldest) = self.proof.waiting.first_entry()
             && oldest.get().send_seqs.difference(&self.proof.done).is_empty()
         {
             let (told, Claim { times, send_seqs }) = oldest.remove_entry();
-            // Each cut of the link leaves a gap. No later mark lists those before this one's tickets.
+            // Each link outage leaves a gap in the sequence. Close the gaps below this watermark's first number, since
+            // no later watermark lists those numbers.
             let earlier = send_seqs.firsts().map(|(run, first)| (run.to_owned(), vec![(0, first)]));
             self.proof.done = self.proof.done.union(&earlier.collect());
             self.count(Some(told), times, now);
@@ -205,19 +211,21 @@ impl FeedState {
         self.proof.waiting.values().fold(NumberSet::default(), |all, claim| all.union(&claim.send_seqs))
     }
 
-    /// The tickets that marks wait for.
+    /// Returns the send sequence numbers that pending watermarks are waiting for.
     pub(super) fn missing(&self) -> NumberSet {
         self.wanted().difference(&self.proof.done)
     }
 
-    /// Whether most of many marks lack messages of their own, as when another subscriber takes its share.
+    /// Whether the number of missing messages keeps growing across the pending watermarks, as it does when an unknown
+    /// subscriber consumes part of the queue.
     pub(super) fn keeps_missing(&self) -> bool {
         let Proof { done, waiting, .. } = &self.proof;
         let counts = Vec::from_iter(waiting.values().map(|claim| claim.send_seqs.difference(done).count()));
         counts.windows(2).filter(|two| two[0] < two[1]).count() > WAITING_MAX / 2
     }
 
-    /// The tickets that have not come for [`LOST_AFTER`], although the broker had no backlog and all sharers were asked.
+    /// Returns the messages that have been missing for [`LOST_AFTER`] even though the broker had no backlog and all
+    /// competing consumers responded.
     pub(super) fn overdue(&mut self, are_all_asked: bool, now: Reading) -> Option<Overdue> {
         let Proof { times, counted_ms, unrecorded_ms, told_ms, done, waiting, .. } = &self.proof;
         let earlier = std::mem::take(&mut self.stuck);
@@ -237,7 +245,7 @@ impl FeedState {
                 overdue = Some(Overdue { send_seqs, accepted_at, is_lost });
             }
         }
-        // Giving these up is no sign that the others are coming.
+        // Giving up on these messages must not count as progress for the remaining ones.
         let given_up = done.union(&overdue.as_ref()?.send_seqs);
         for ((count, _), claim) in self.stuck.values_mut().zip(waiting.values()) {
             *count = claim.send_seqs.difference(&given_up).count();
@@ -245,7 +253,8 @@ impl FeedState {
         overdue
     }
 
-    /// The node that holds up the watermark: a competing consumer that cannot be asked, unless the sender is silent too.
+    /// Returns the node that is blocking the watermark: an unreachable competing consumer, unless the sender is also
+    /// silent. Otherwise returns the sender.
     pub(super) fn blocked_at(&self, unasked: &HashMap<String, Unasked>, now: Wall) -> &String {
         self.feed
             .competitors
@@ -254,12 +263,12 @@ impl FeedState {
             .unwrap_or(&self.feed.sender)
     }
 
-    /// Whether the marks of the feed arrive.
+    /// Whether watermarks are arriving on this feed.
     pub(super) fn is_heard(&self, now: Wall) -> bool {
         self.proof.told_ms.is_some_and(|told| now.since(told) < LATE_AFTER)
     }
 
-    /// Why the time of `origin` is late or unknown.
+    /// Explains why the watermark of `origin` is late or unknown.
     pub(super) fn waits_for(&self, origin: &str, unasked: &HashMap<String, Unasked>, now: Wall) -> String {
         let sender = &self.feed.sender;
         let missing =
@@ -272,28 +281,31 @@ impl FeedState {
         ) {
             (Some((competitor, Unasked { why, .. })), ..) => {
                 let is_silent = self.blocked_at(unasked, now) == sender;
-                let silence =
-                    if is_silent { format!("no marks arrive from {sender}, and ") } else { String::new() };
-                format!("{silence}{competitor} shares the broker's queue, and cannot be asked: {why}")
+                let silence = if is_silent {
+                    format!("no watermarks are arriving from {sender}, and ")
+                } else {
+                    String::new()
+                };
+                format!("{silence}competing consumer {competitor} cannot be queried: {why}")
             }
             _ if self.keeps_missing() => format!(
-                "messages of {sender} keep missing; if a consumer runs on several hosts, give each a name of its own"
+                "messages from {sender} keep going missing; if a consumer runs on several hosts, give each a unique name"
             ),
-            (_, Some(1), _) => format!("a message of {sender} has not come from the broker"),
+            (_, Some(1), _) => format!("the broker has not delivered a message from {sender}"),
             (_, Some(missing), _) => {
-                format!("{} messages of {sender} have not come from the broker", grouped(missing))
+                format!("the broker has not delivered {} messages from {sender}", grouped(missing))
             }
-            (.., None) => format!("no mark has come from {sender}; releases before 0.2.0 send none"),
+            (.., None) => format!("no watermark received from {sender}; releases before 0.2.0 send none"),
             (.., Some(age)) if age >= LATE_AFTER / 2 => {
-                format!("no mark of {sender} has got through for {}", Rounded(age))
+                format!("no watermark received from {sender} for {}", Rounded(age))
             }
-            _ if self.time_of(origin).is_none() => format!("{sender} does not know the time either"),
+            _ if self.time_of(origin).is_none() => format!("the watermark is also unknown at {sender}"),
             _ => format!("its metrics have not left {sender} yet"),
         }
     }
 }
 
-/// The lowest `ranges_max` ranges of each run. If the runs are too many, only the `needed` ones stay.
+/// Keeps the lowest `ranges_max` ranges of each run. If there are too many runs, keeps only those in `needed`.
 fn bounded(send_seqs: NumberSet, ranges_max: usize, needed: &NumberSet) -> NumberSet {
     if send_seqs.firsts().count() <= RUNS_MAX {
         return send_seqs.first(ranges_max);

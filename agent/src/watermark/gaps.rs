@@ -1,4 +1,4 @@
-//! Lists the times in which a database lacked metrics of an origin, and when they had come.
+//! Records gaps, the periods for which a database was missing an origin's metrics, and when each gap was filled.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{CompleteShown, LATE_AFTER};
 
-/// The most filled holes to keep.
+/// Maximum number of filled gaps to keep.
 const FILLED_MAX: usize = 1000;
 
-/// A range in which metrics came late.
+/// A time range whose metrics were delayed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Gap {
@@ -18,7 +18,7 @@ pub(crate) struct Gap {
     pub(crate) database: String,
     /// The time at which the database stopped being complete.
     pub(crate) first_ms: Wall,
-    /// The last moment at which that time stood still.
+    /// The last time at which the watermark was stalled.
     pub(crate) last_ms: Wall,
     /// When the database was complete again.
     pub(crate) filled_ms: Option<Wall>,
@@ -26,9 +26,9 @@ pub(crate) struct Gap {
 
 #[derive(Debug, Default)]
 pub(super) struct Gaps {
-    /// By origin and database, each with the time up to which it is filled.
+    /// Keyed by origin and database. Each gap is paired with the time up to which it has been filled.
     open: HashMap<(String, String), (Gap, Wall)>,
-    /// The newest first.
+    /// Newest first.
     filled: VecDeque<Gap>,
 }
 
@@ -40,7 +40,7 @@ impl Gaps {
         Self { open: open.collect(), filled: filled.into_iter().take(FILLED_MAX).collect() }
     }
 
-    /// Takes the times of all origins and databases at `now`.
+    /// Updates the gaps from the watermarks of all origins and databases at `now`.
     pub(super) fn note(&mut self, complete: &[CompleteShown], now: Wall) {
         let mut earlier = std::mem::take(&mut self.open);
         for CompleteShown { origin, database, until_ms, .. } in complete {
@@ -64,7 +64,7 @@ impl Gaps {
         self.filled.truncate(FILLED_MAX);
     }
 
-    /// The open holes, and then the filled ones.
+    /// Returns the open gaps, followed by the filled gaps.
     pub(super) fn all(&self) -> Vec<Gap> {
         let mut open = Vec::from_iter(self.open.values().map(|(gap, _)| gap.clone()));
         open.sort_by(|one, other| (other.first_ms, &one.origin).cmp(&(one.first_ms, &other.origin)));

@@ -1,4 +1,4 @@
-//! A mark as it travels: JSON in a header.
+//! The wire format of a watermark: JSON in a frame header.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,23 +10,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::number_set::NumberSet;
 
-/// The times of one mark take about so many bytes at most. Names and tickets take less than the rest of its header.
+/// Approximate size limit for the timestamps in one message. Names and send sequence numbers fit in the rest of the
+/// header.
 const TIMES_BYTES_MAX: usize = 3500;
-/// The bytes of a time in JSON, besides the name of its origin.
+/// The JSON size of one timestamp entry, excluding the origin name.
 const TIME_BYTES: usize = 18;
 
-/// Two tasks may read the clock in another order than they use it. A time that is further ahead shows a step of the clock.
+/// A timestamp at least this far in the future indicates a clock step. Smaller differences occur when two tasks use
+/// their clock readings out of order.
 const STEP_MIN: Duration = Duration::from_secs(2);
 
-/// For each origin, a time on its clock. An origin whose time is unknown has no entry.
+/// The watermark of each origin, on that origin's clock. Origins with an unknown watermark have no entry.
 pub(crate) type Times = BTreeMap<String, Wall>;
 
-/// The next hop of a backlog has confirmed all that was accepted before these times, unless it is listed as lost.
+/// Asserts that a backlog's next hop has confirmed everything accepted before `times`, except for recorded losses.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Claim {
     pub(super) times: Times,
-    /// The messages in which a broker has got the latest of these metrics.
+    /// The messages that carried the most recent of these metrics to a broker.
     #[serde(skip_serializing_if = "NumberSet::is_empty")]
     #[serde(rename = "tickets")]
     pub(super) send_seqs: NumberSet,
@@ -37,9 +39,9 @@ pub(super) struct Watermark {
     pub(super) mesh: String,
     pub(super) sender: String,
     pub(super) backlog: String,
-    /// The time on the clock of the sender.
+    /// The send time, on the sender's clock.
     pub(super) told_ms: Wall,
-    /// When the sender's spool was created. `None` if a release before 0.3.0 has created it.
+    /// When the sender's spool was created. `None` if it was created by a release before 0.3.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) spool_created_ms: Option<Wall>,
     #[serde(flatten)]
@@ -51,7 +53,7 @@ impl Watermark {
         serde_json::from_slice(json).ok()
     }
 
-    /// As many marks as the `times` need.
+    /// Serializes `times`, split across as many messages as necessary.
     pub(super) fn write(
         [mesh, sender, backlog]: [&String; 3],
         spool_created_ms: Option<Wall>,
@@ -75,7 +77,8 @@ impl Watermark {
     }
 }
 
-/// Moves `times` on to the `later` ones, but not beyond `now`. None goes back, unless this node's clock was set back behind it.
+/// Advances `times` to `later`, capped at `now`. A watermark never moves backwards, unless this node's clock is set
+/// back to before it.
 pub(super) fn advance(times: &mut Times, later: Times, now: Wall) {
     times.retain(|_, time| time.since(now) < STEP_MIN);
     for (origin, later) in later {

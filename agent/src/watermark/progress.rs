@@ -1,11 +1,12 @@
-//! Rates each site by the progress of its watermark.
+//! Classifies each site by the progress of its watermark.
 //!
-//! A site is stalled if its watermark has not advanced for [`STALLED_AFTER`]. This needs no connection to the site, so it covers a
-//! cut link, a dead agent and a broker that the consumers do not read.
+//! A site is stalled if its watermark has not advanced for [`STALLED_AFTER`]. This needs no connection to the site, so
+//! it detects a link outage, a dead agent, and a broker that the consumers are not reading.
 //!
-//! At a broker, all watermarks wait behind the backlog of a returning site until a slow database has taken it. While the consumers
-//! write backlog, any sign of life from a site therefore counts as progress. Its silence is then measured in queue time, which is
-//! the send time of the marks that the broker delivers, because its messages may still be further back in the queue.
+//! When a site reconnects to a broker, all watermarks queue behind its backlog until a slow database has ingested it.
+//! While the consumers are writing backlog, any sign of life from a site therefore counts as progress. A site's
+//! messages may still be further back in the queue, so its silence is then measured in queue time: the send time of the
+//! watermarks that the broker is delivering.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -17,9 +18,9 @@ use super::{LATE_AFTER, Watermark};
 
 /// This leaves time for one scrape and one rule evaluation within five minutes of an outage.
 pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(150);
-/// A watermark of this age is a warning.
+/// A watermark of this age triggers a warning.
 pub(crate) const BEHIND_AFTER: Duration = Duration::from_secs(120);
-/// Queue time advances by at most this per round. The messages of a larger gap may have gone to a competing consumer.
+/// Maximum advance of queue time per update. The messages in a larger jump may have gone to a competing consumer.
 const QUEUE_STEP_MAX: Duration = Duration::from_secs(30);
 /// The ETA is based on the progress within this time.
 const ETA_WINDOW: Duration = Duration::from_secs(120);
@@ -34,10 +35,10 @@ pub(crate) enum SiteState {
     Stalled,
     /// The watermark is old, but has not stalled.
     Behind,
-    /// Metrics arrive, but there is no watermark.
+    /// Metrics are arriving, but there is no watermark.
     Unverified,
     Current,
-    /// The first watermark is not due yet, or the release of the node does not rate sites.
+    /// The first watermark is not due yet, or the node's version does not classify sites.
     #[default]
     #[serde(other)]
     Unknown,
@@ -54,7 +55,7 @@ pub(super) struct Progress {
     pub(super) backlog_written_at: Option<Wall>,
     queue_time: Wall,
     last_round: Option<Round>,
-    /// The sum of the clock steps that the timers have followed.
+    /// The sum of the clock steps already applied to the timers.
     stepped: Offset,
 }
 
@@ -67,11 +68,11 @@ struct Round {
 #[derive(Debug)]
 struct SiteProgress {
     until: Option<Wall>,
-    /// When the site last made progress, plus the time for which queue time has stood still since.
+    /// When the site last made progress, shifted forward by any time since then in which queue time did not advance.
     moved_at: Wall,
     /// When `until` last changed.
     advanced_at: Wall,
-    /// The rounds with progress within [`ETA_WINDOW`], oldest first.
+    /// The updates that made progress within [`ETA_WINDOW`], oldest first.
     samples: VecDeque<Sample>,
     eta: Option<Duration>,
 }
@@ -88,9 +89,9 @@ struct Sample {
 #[derive(Debug, Default)]
 struct Traffic {
     arrived_at: Option<Wall>,
-    /// Whether a batch or a mark has arrived in the current round.
+    /// Whether a batch or a watermark has arrived since the last update.
     is_alive: bool,
-    /// The earliest accept time of the backlog that was written in the current round.
+    /// The earliest accept time of the backlog written since the last update.
     backlog_position: Option<Wall>,
     /// An estimate for all competing consumers together.
     written_lines: u64,
@@ -108,7 +109,7 @@ pub(crate) struct WrittenMessage {
 }
 
 impl Progress {
-    /// Moves the stall timers along with a clock that has been `stepped` by this much in total.
+    /// Adjusts the stall timers for clock steps. `stepped` is the sum of all steps so far.
     pub(super) fn follow_clock(&mut self, stepped: Offset) {
         let step = stepped - std::mem::replace(&mut self.stepped, stepped);
         let timers = self.sites.values_mut().map(|it| &mut it.moved_at);
@@ -118,14 +119,14 @@ impl Progress {
         }
     }
 
-    /// Notes that a batch of `origin` has arrived.
+    /// Records the arrival of a batch from `origin`.
     pub(super) fn arrived(&mut self, origin: &str, now: Wall) {
         if let Some(traffic) = self.traffic.get_mut(origin) {
             (traffic.arrived_at, traffic.is_alive) = (Some(now), true);
         }
     }
 
-    /// Notes that a broker has delivered a `mark`, which may still have to wait for earlier messages.
+    /// Records that a broker has delivered a `watermark`, which may still have to wait for earlier messages.
     pub(super) fn watermark_arrived(&mut self, watermark: &Watermark, now: Wall) {
         self.queue_time = self.queue_time.max(watermark.told_ms).min(now);
         for (origin, time) in &watermark.claim.times {
@@ -135,7 +136,7 @@ impl Progress {
         }
     }
 
-    /// Notes a `message` of `origin`, from a queue with so many `consumers`.
+    /// Records a written `message` from `origin`. `consumers` is the number of consumers reading its queue.
     pub(super) fn written(&mut self, origin: &str, message: WrittenMessage, consumers: u64, now: Wall) {
         let Some(traffic) = self.traffic.get_mut(origin) else { return };
         if now.since(message.accepted_at) >= LATE_AFTER {
@@ -149,7 +150,7 @@ impl Progress {
         }
     }
 
-    /// Takes the `watermarks` by origin and database.
+    /// Completes an update. `sites` contains the current watermarks by origin and database.
     pub(super) fn flush_group(
         &mut self,
         sites: impl Iterator<Item = ((String, String), Option<Wall>)>,
@@ -208,7 +209,7 @@ impl Progress {
 }
 
 impl SiteProgress {
-    /// A watermark that was saved before a restart has stood still since its own time.
+    /// A watermark restored after a restart is treated as not having advanced since its own timestamp.
     fn new(until: Option<Wall>, now: Wall) -> Self {
         let advanced_at = until.unwrap_or(now);
         Self { until, moved_at: advanced_at, advanced_at, samples: VecDeque::new(), eta: None }
@@ -233,8 +234,8 @@ impl SiteProgress {
         self.eta = self.estimate(traffic.remaining_lines, now);
     }
 
-    /// Extrapolates the remaining lines if they are known, because a backlog may have been accepted in bursts. Otherwise it
-    /// extrapolates the rate at which the lag shrinks.
+    /// Extrapolates from the remaining lines if they are known, because a backlog may have been accepted in bursts.
+    /// Otherwise extrapolates the rate at which the lag shrinks.
     fn estimate(&self, remaining_lines: u64, now: Wall) -> Option<Duration> {
         let (first, last) = self.samples.front().zip(self.samples.back())?;
         let elapsed = last.at.since(first.at);

@@ -9,21 +9,22 @@ use super::feed::FeedState;
 use super::{FarEnd, LATE_AFTER, Outlet, SiteState, State, Times, WatermarkTracker};
 use crate::humanize::path_of;
 
-/// The time of one origin in one database, in `/status.json`.
+/// The watermark of one origin in one database, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct CompleteShown {
     pub(crate) origin: String,
     pub(crate) database: String,
-    /// Of the metrics that this node writes. `None` if that is unknown.
+    /// The watermark for the metrics that this node writes, or `None` if it is unknown.
     pub(crate) until_ms: Option<Wall>,
-    /// The number of nodes that write the origin's metrics there. The earliest of their times holds for the database.
+    /// The number of nodes that write the origin's metrics to the database. The database's watermark is the minimum
+    /// across these nodes.
     pub(crate) writers: usize,
-    /// Why the time is late or unknown.
+    /// The reason the watermark is late or unknown.
     pub(crate) waits_for: Option<String>,
-    /// The nearest node that holds up a late or unknown watermark.
+    /// The nearest node that is blocking a late or unknown watermark.
     pub(crate) blocked_at: Option<String>,
-    /// The link of that node from which no marks arrive, if that is the cause.
+    /// That node's link, if the cause is that no watermarks are arriving over it.
     pub(crate) blocked_link: Option<String>,
     pub(crate) state: SiteState,
     /// The estimated time until a site that is behind has caught up.
@@ -31,7 +32,7 @@ pub(crate) struct CompleteShown {
 }
 
 impl WatermarkTracker {
-    /// The time of each origin in each database of this node.
+    /// Returns the watermark of each origin in each of this node's databases.
     pub(crate) fn shown(&self, now: Wall) -> Vec<CompleteShown> {
         let state = self.0.lock();
         let mut feeds = HashMap::<_, Vec<_>>::new();
@@ -72,7 +73,8 @@ impl WatermarkTracker {
         state.writers().iter().map(shown).collect()
     }
 
-    /// The times as figures for Graphite, each with the end of its name. An unknown one is 0, so `minSeries` cannot pass it over.
+    /// Returns the watermarks as Graphite self-metrics, each with its name suffix. An unknown watermark is 0, so that
+    /// `minSeries` does not skip it.
     pub(crate) fn figures(&self, now: Wall) -> Vec<(String, i64)> {
         let figure = |CompleteShown { origin, database, until_ms, .. }| {
             (
@@ -86,7 +88,7 @@ impl WatermarkTracker {
 }
 
 impl State {
-    /// The writers of the plan, with the former origins that still have metrics on the way.
+    /// Returns the plan's writer counts, plus former origins that still have metrics in transit.
     fn writers(&self) -> BTreeMap<(String, String), usize> {
         let mut writers = self.plan.writers.clone();
         for outlet in &self.plan.outlets {
@@ -99,7 +101,8 @@ impl State {
         writers
     }
 
-    /// The earliest time of all outlets that bring metrics of `origin` to `database`. These come over `feeds`.
+    /// Returns the minimum watermark across all outlets that deliver metrics from `origin` to `database`. The metrics
+    /// arrive on `feeds`.
     fn complete_until(&self, database: &str, origin: &str, feeds: &[&FeedState]) -> Option<Wall> {
         let time = |outlet: &Outlet| self.passed.get(&outlet.backlog)?.get(origin).copied();
         let brings = |outlet: &&Outlet| {
@@ -111,7 +114,7 @@ impl State {
         self.plan.outlets.iter().filter(brings).map(time).min().flatten()
     }
 
-    /// Why the watermark of `origin` is late or unknown, and the node that holds it up.
+    /// Returns the reason the watermark of `origin` is late or unknown, and the node that is blocking it.
     fn waits_for(&self, origin: &str, feeds: &[&FeedState], now: Wall) -> (String, String) {
         let slowest = feeds.iter().min_by_key(|feed| feed.time_of(origin));
         match slowest.filter(|feed| feed.time_of(origin).is_none_or(|time| now.since(time) >= LATE_AFTER / 2))
@@ -119,10 +122,9 @@ impl State {
             Some(feed) => {
                 (feed.waits_for(origin, &self.unasked, now), feed.blocked_at(&self.unasked, now).clone())
             }
-            None => (
-                format!("its metrics wait at {}, or are set aside there", self.plan.node),
-                self.plan.node.clone(),
-            ),
+            None => {
+                (format!("its metrics are queued or set aside at {}", self.plan.node), self.plan.node.clone())
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Plays meshes without I/O.
+//! Tests watermark propagation in simulated meshes, without I/O.
 
 mod sites;
 
@@ -35,7 +35,7 @@ fn send_seqs(numbers: impl IntoIterator<Item = u64>) -> NumberSet {
 
 struct Node {
     watermark_tracker: WatermarkTracker,
-    /// The tickets in its spool.
+    /// The send sequence numbers recorded in the node's spool.
     redeemed: NumberSet,
     lost: Vec<Overdue>,
     unsent: Waiting,
@@ -56,7 +56,8 @@ impl Node {
         }
     }
 
-    /// Runs a round, and returns the marks of the first outlet. Its broker has confirmed the `issued` tickets.
+    /// Runs one update, and returns the watermarks of the first outlet. Its broker has confirmed the messages in
+    /// `issued`.
     fn round(&mut self, issued: &NumberSet, now: Wall) -> Watermarks {
         let Self { watermark_tracker, redeemed, lost, unsent } = self;
         let reading = Reading { wall: now, stepped: Offset(0) };
@@ -93,7 +94,7 @@ impl Node {
         self.watermark_tracker.learn(serde_json::from_slice(&page).unwrap(), now);
     }
 
-    /// The time of `us` after a round.
+    /// Runs one update, and returns the watermark of `us`.
     fn complete(&mut self, now: Wall) -> CompleteShown {
         self.round(&NumberSet::default(), now);
         self.watermark_tracker.shown(now).into_iter().find(|it| it.origin == "us").unwrap()
@@ -101,11 +102,11 @@ impl Node {
 }
 
 #[test]
-fn the_time_is_the_earliest_of_all_ways_and_unknown_while_one_is_silent() {
+fn the_watermark_is_the_minimum_of_all_routes_and_unknown_while_one_is_silent() {
     let [mut us, mut h1, mut h2, mut eu] = ["us", "h1", "h2", "eu"].map(|name| Node::new(HUBS, name));
     us.tell(&h1, at(11));
     h1.tell(&eu, at(12));
-    let waits_for = Some("no mark has come from h2; releases before 0.2.0 send none".to_owned());
+    let waits_for = Some("no watermark received from h2; releases before 0.2.0 send none".to_owned());
     assert_eq!((eu.complete(at(13)).until_ms, eu.complete(at(13)).waits_for), (None, waits_for));
     h2.tell(&eu, at(14));
     assert_eq!(eu.complete(at(15)).until_ms, None, "h2 has not heard from the site");
@@ -115,7 +116,7 @@ fn the_time_is_the_earliest_of_all_ways_and_unknown_while_one_is_silent() {
 }
 
 #[test]
-fn only_the_sender_of_a_feed_is_believed() {
+fn only_the_sender_of_a_feed_is_trusted() {
     let (mut us, h1) = (Node::new(HUBS, "us"), Node::new(HUBS, "h1"));
     let other_mesh =
         Node::new(&HUBS.replace("mesh: m", "mesh: other"), "us").round(&NumberSet::default(), at(5));
@@ -154,9 +155,10 @@ fn many_origins_need_several_watermarks() {
     );
 }
 
-/// A broker gives messages and marks to any consumer, in any order and more than once. Consumers crash and miss each other.
+/// The broker delivers messages and watermarks to any consumer, in any order and more than once. Consumers crash and
+/// sometimes fail to reach each other.
 #[test]
-fn no_message_before_the_time_is_missing_whatever_the_broker_does() {
+fn no_message_before_the_watermark_is_missing_whatever_the_broker_does() {
     for seed in 0..crate::cases::scaled(100).into() {
         let rng = &mut fastrand::Rng::with_seed(seed);
         let mut us = Node::new(BROKER, "us");
@@ -164,7 +166,8 @@ fn no_message_before_the_time_is_missing_whatever_the_broker_does() {
         let (mut issued, mut queue, mut watermarks) = (NumberSet::default(), Vec::new(), Vec::new());
         for second in 1..=300 {
             let (now, is_calm) = (at(second), second > 280);
-            // The message of each second has the ticket of its number. Without a receipt it is none of the broker's.
+            // Each message uses the current second as its send sequence number. Without a receipt it does not count as
+            // issued.
             if rng.u8(..10) > 0 {
                 issued = issued.union(&send_seqs([second.unsigned_abs()]));
                 queue.push(second);
@@ -203,7 +206,7 @@ fn no_message_before_the_time_is_missing_whatever_the_broker_does() {
     }
 }
 
-/// `us` gives the broker a message and a mark every ten seconds. The broker loses the messages `lost`.
+/// `us` sends a message and a watermark every ten seconds. The broker loses the messages in `lost`.
 fn lose_at_broker(lost: &[u64], is_competitor_asked: bool, backlog: Duration) -> Node {
     let (mut us, mut c1) = (Node::new(BROKER, "us"), Node::new(BROKER, "c1"));
     c1.watermark_tracker.set_unasked(HashMap::from_iter(
@@ -220,7 +223,7 @@ fn lose_at_broker(lost: &[u64], is_competitor_asked: bool, backlog: Duration) ->
 }
 
 #[test]
-fn messages_that_a_broker_has_lost_are_listed_before_the_time_goes_on() {
+fn messages_that_a_broker_has_lost_are_listed_before_the_watermark_advances() {
     let mut c1 = lose_at_broker(&[5, 6], true, Duration::ZERO);
     let lost = c1.lost.iter().fold(NumberSet::default(), |all, it| all.union(&it.send_seqs));
     assert_eq!(lost, send_seqs([5, 6]));
@@ -235,7 +238,7 @@ fn nothing_is_lost_while_a_competitor_or_a_backlog_may_have_it() {
     assert_eq!((c1.lost.len(), shown.until_ms), (0, Some(at(39))));
     assert_eq!(
         shown.waits_for.unwrap(),
-        "no marks arrive from us, and c2 shares the broker's queue, and cannot be asked: no route"
+        "no watermarks are arriving from us, and competing consumer c2 cannot be queried: no route"
     );
     assert_eq!(lose_at_broker(&[5], true, Duration::from_secs(600)).lost, []);
 }
@@ -266,11 +269,11 @@ fn a_gap_has_its_range_and_the_time_at_which_it_was_filled() {
 }
 
 #[test]
-fn a_wrong_clock_hides_no_backlog() {
+fn clock_skew_hides_no_backlog() {
     let (mut us, h1) = (Node::new(HUBS, "us"), Node::new(HUBS, "h1"));
     us.unsent.of_any_site = Some(Period::at(at(8700)));
     h1.watermark_tracker.heard(Some("us"), &us.round(&NumberSet::default(), at(9000))[0], at(1000));
-    // The clock is set right.
+    // The clock is corrected.
     us.tell(&h1, at(1010));
     assert_eq!(h1.watermark_tracker.arrived("/queue/graphite", at(1020))["us"], at(700));
     let mut times = h1.watermark_tracker.arrived("/queue/graphite", at(1020));
@@ -291,7 +294,7 @@ fn a_site_that_has_moved_waits_for_its_former_hub() {
     }
     us.tell(&h2, at(21));
     h2.tell(&eu, at(22));
-    assert_eq!(eu.complete(at(23)).until_ms, Some(at(5)), "h1 is cut off");
+    assert_eq!(eu.complete(at(23)).until_ms, Some(at(5)), "h1 is unreachable");
     h1.tell(&eu, at(24));
     assert_eq!(eu.complete(at(25)).until_ms, Some(at(5)), "h1 still has batches");
     let saved = h1.watermark_tracker.for_file();
@@ -306,7 +309,7 @@ fn a_site_that_has_moved_waits_for_its_former_hub() {
 }
 
 #[test]
-fn the_gaps_of_many_cuts_take_no_room() {
+fn the_gaps_of_many_outages_use_no_memory() {
     let feed = Node::new(BROKER, "c1").watermark_tracker.plan().feeds[0].clone();
     let mut feed = FeedState::new(feed, Proof::default(), RANGES_MIN);
     for cut in 1..=2 * RANGES_MIN as u64 {
@@ -319,7 +322,7 @@ fn the_gaps_of_many_cuts_take_no_room() {
     }
 }
 
-/// Another subscriber takes every second message for half an hour. Returns how many `c1` lists as lost.
+/// Another subscriber consumes every other message for half an hour. Returns how many messages `c1` records as lost.
 fn listed_beside_another_subscriber(text: &str, is_old_competitor: bool) -> u64 {
     let (mut us, mut c1) = (Node::new(text, "us"), Node::new(text, "c1"));
     for number in 1..=400_u64 {
@@ -335,7 +338,7 @@ fn listed_beside_another_subscriber(text: &str, is_old_competitor: bool) -> u64 
 }
 
 #[test]
-fn messages_that_an_old_competitor_or_a_twin_has_taken_are_no_loss() {
+fn messages_that_an_old_competitor_or_a_twin_has_consumed_are_no_loss() {
     assert_eq!(listed_beside_another_subscriber(BROKER, false), 90);
     assert_eq!(listed_beside_another_subscriber(BROKER, true), 0);
     assert_eq!(listed_beside_another_subscriber(&BROKER.replace("host: c1, ", ""), false), 0);

@@ -1,8 +1,8 @@
 //! Records the time ranges that a watermark has passed without evidence that their metrics were delivered.
 //!
-//! Each mark names the creation time of its sender's spool. A new spool knows nothing about the backlog of the old one, so the
-//! range between the old spool's last watermark and the new spool's creation is unverified. The records merge in any order, so
-//! competing consumers agree on them.
+//! Each watermark carries the creation time of its sender's spool. A new spool has no record of the old spool's
+//! backlog, so the range between the old spool's last watermark and the new spool's creation is unverified. Merging
+//! records is order-independent, so competing consumers agree on the ranges.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use forwarder::{Period, Wall};
 use serde::{Deserialize, Serialize};
 
-/// The most spools of one sender to remember.
+/// Maximum number of spools tracked per sender.
 const SPOOLS_MAX: usize = 8;
 
 /// A time range in which metrics from a node may be missing.
@@ -37,7 +37,8 @@ pub(crate) enum UnverifiedReason {
 }
 
 impl Unverified {
-    /// Sorts the `ranges` of several feeds or nodes, newest first. A replaced spool appears once, with its widest range.
+    /// Sorts the `ranges` of several feeds or nodes, newest first. A replaced spool appears once, with its widest
+    /// range.
     pub(crate) fn merged(ranges: impl Iterator<Item = Self>) -> Vec<Self> {
         let mut all = Vec::from_iter(ranges);
         all.sort_by_cached_key(|it| (Reverse(it.last_ms), it.node.clone(), it.first_ms));
@@ -55,7 +56,7 @@ impl UnverifiedReason {
     }
 }
 
-/// The evidence gaps of one feed.
+/// The unverified ranges of one feed.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Gaps {
@@ -70,12 +71,13 @@ struct KnownSpool {
     first_heard_ms: Wall,
     /// The spool had forwarded everything that was accepted before this time.
     forwarded_ms: Wall,
-    /// When an older spool took its place again, as after a boot without the spool's volume.
+    /// When the sender switched back to an older spool, for example after one boot without the spool volume.
     abandoned_ms: Option<Wall>,
 }
 
 impl Gaps {
-    /// Notes a mark from the spool that was `created` at this time, with the earliest of its watermarks and its `sent` time.
+    /// Records a watermark message. `created` identifies the sender's spool, `watermark` is the minimum across its
+    /// origins, and `sent` is its send time.
     pub(super) fn heard(&mut self, created: Option<Wall>, watermark: Wall, sent: Wall, now: Wall) {
         for (_, newer) in
             self.spools.range_mut(..sent).filter(|(other, _)| created.is_some_and(|it| it < **other))
@@ -88,7 +90,7 @@ impl Gaps {
         );
     }
 
-    /// Notes that nobody has a record of some messages that `node` has sent in this `period`.
+    /// Records that no consumer has a record of some messages that `node` sent during `period`.
     pub(super) fn unrecorded(&mut self, node: &str, period: Period, now: Wall) {
         let continued = self.unrecorded.take().filter(|earlier| period.first <= earlier.last_ms);
         self.unrecorded = Some(Unverified {

@@ -1,4 +1,4 @@
-//! How a consumer rates sites, in virtual time.
+//! Tests how a consumer classifies sites, in virtual time.
 
 use std::ops::Range;
 
@@ -28,7 +28,7 @@ fn label(site: &str) -> Label {
     }
 }
 
-/// Plays these `seconds`, in which only the `connected` sites reach the broker. Returns the states of `sa` and `us`.
+/// Simulates `seconds`, during which only the `connected` sites reach the broker. Returns the states of `sa` and `us`.
 fn play(consumer: &mut Node, connected: &mut [&mut Node], seconds: Range<i64>) -> Vec<SiteState> {
     for now in seconds.clone().step_by(10).map(at) {
         connected.iter_mut().for_each(|site| consumer.fetch(&site.round(&NumberSet::default(), now), now));
@@ -38,7 +38,7 @@ fn play(consumer: &mut Node, connected: &mut [&mut Node], seconds: Range<i64>) -
 }
 
 #[test]
-fn a_site_that_is_cut_off_stalls_and_stays_stalled_over_a_restart() {
+fn an_unreachable_site_stalls_and_stays_stalled_over_a_restart() {
     let [mut sa, mut us, mut consumer] = mesh();
     assert_eq!(play(&mut consumer, &mut [&mut sa, &mut us], 10..3600), [Current; 2]);
     assert_eq!(play(&mut consumer, &mut [&mut sa], 3600..3690), [Current; 2]);
@@ -77,7 +77,7 @@ fn a_site_that_drains_its_own_backlog_has_an_eta() {
     assert_eq!(consumer.watermark_tracker.shown(at(3790))[1].eta_seconds, Some(1010));
 }
 
-/// `us` has handed its backlog to the broker at once. All later marks wait behind it for a slow Graphite.
+/// `us` has sent its whole backlog to the broker. All later watermarks queue behind it, waiting for a slow Graphite.
 #[test]
 fn a_backlog_at_the_broker_is_no_stall_and_hides_no_earlier_one() {
     for (is_sa_alive, state_of_sa) in [(true, Behind), (false, Stalled)] {
@@ -96,7 +96,7 @@ fn a_backlog_at_the_broker_is_no_stall_and_hides_no_earlier_one() {
     }
 }
 
-/// Each message takes a minute to write. Marks arrive, but do not count before the backlog is written.
+/// Each message takes a minute to write. Watermarks arrive, but do not take effect until the backlog is written.
 #[test]
 fn during_a_slow_catch_up_only_a_silent_site_stalls() {
     let [mut sa, mut us, mut consumer] = mesh();

@@ -1,4 +1,4 @@
-//! The ways on from this node: links to the next hops, and nodes that it collects from.
+//! The outbound connections of a node: links to its next hops, and subscriptions to the nodes it collects from.
 
 pub(crate) mod backlog_sender;
 pub(crate) mod backlogs;

@@ -21,31 +21,31 @@ use crate::links::failover::Failover;
 use crate::links::uplink::{BacklogNeeds, DatabaseConnector, SendJob, StompUplink, WhileNeeded};
 use crate::spool::{SpoolHandle, SpoolSource};
 
-/// The time between two attempts to bring marks to an agent of a failover list.
+/// The retry interval for sending watermarks to an agent in a failover list.
 const WATERMARKS_RETRY: Duration = Duration::from_secs(10);
 
-/// Sends one backlog over connections of its own.
+/// Sends one backlog over dedicated connections.
 pub(crate) struct BacklogSender {
     pub(crate) mesh: String,
     pub(crate) node: String,
     pub(crate) link: Link,
     pub(crate) destination: String,
     pub(crate) spool: SpoolHandle,
-    /// The number of the backlog in the spool.
+    /// The index of the backlog in the spool.
     pub(crate) backlog: usize,
     pub(crate) pace: Pace,
-    /// Keeps the metrics that a database refuses.
+    /// Stores the metrics that a database rejects.
     pub(crate) intake: Intake,
-    /// This agent's backlog and time, which the next node learns.
+    /// This agent's backlog size and current time, reported to the next hop.
     pub(crate) news: NewsFeed,
-    /// They tell the next node up to which time the backlog is confirmed.
+    /// Reports to the next hop the time up to which the backlog is confirmed.
     pub(crate) watermarks: WatermarkFeed,
     pub(crate) watch: LinkWatch,
-    /// The way to a Graphite.
+    /// Opens connections to Graphite.
     pub(crate) network: Arc<dyn Network>,
 }
 
-/// Sends the lanes of a backlog to a database until the token stops it.
+/// Sends the lanes of a backlog to a database until the token is cancelled.
 struct SendLanes<'a>(&'a BacklogSender, CancellationToken);
 
 impl SendJob for SendLanes<'_> {
@@ -69,7 +69,7 @@ impl BacklogSender {
                 tokio::select! {
                     biased;
                     sent = self.send_lanes(uplink, &stop) => sent,
-                    never = self.mark_failover_list(upstream) => match never {},
+                    never = self.send_failover_watermarks(upstream) => match never {},
                 }
             }
             Upstream::Database(database) => {
@@ -85,9 +85,9 @@ impl BacklogSender {
         }
     }
 
-    /// Brings the marks to each agent of a failover list. One that is not in use may still have batches, and must learn that
-    /// no older ones will come.
-    async fn mark_failover_list(&self, upstream: &StompUpstream) -> Infallible {
+    /// Sends watermarks to every agent in a failover list. A standby agent may still have batches, and needs to know
+    /// that no older batches will arrive.
+    async fn send_failover_watermarks(&self, upstream: &StompUpstream) -> Infallible {
         let failover = Failover::new(upstream.clone(), &self.node);
         let keep_updating = async |endpoint| {
             loop {
@@ -128,8 +128,8 @@ impl BacklogSender {
         }
     }
 
-    /// Sends each lane over an `uplink` of its own. That of the backlog is connected only while there is one. In strict
-    /// order, the uplink for fresh batches carries everything.
+    /// Sends each lane over its own `uplink`. The backlog lane is connected only while there is a backlog. With strict
+    /// ordering, the uplink of the fresh lane carries everything.
     pub(crate) async fn send_lanes<C: Connect<Session: Sink> + Sync>(
         &self,
         uplink: impl Fn(Lane) -> C,

@@ -1,5 +1,5 @@
-//! Lists the backlogs of an agent: one for each queue of each link, and one for the subscribers of each
-//! queue. Pure: the list follows from the topology alone.
+//! Derives the backlogs of an agent from the topology, without I/O. There is one backlog per link and queue, and one
+//! per queue for subscribers.
 
 use topology::model::{
     Agent, Database, Encoding, Link, ListedDatabase, MeshView, Queue, WhenFull, backlog_name,
@@ -10,18 +10,18 @@ use crate::links::sequences;
 use crate::spool::{BacklogName, LinkConfig, QueueConfig, SpoolConfig};
 use crate::watermark::{FarEnd, Outlet};
 
-/// One backlog. Its index in [`Backlogs::all`] is its number in the spool.
+/// One backlog. It has the same index in [`Backlogs::all`] and in the spool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Backlog {
     /// The index of its queue in the topology.
     pub(crate) queue: usize,
-    /// The part that drains it.
+    /// The component that drains it.
     pub(crate) drained_by: DrainedBy,
-    /// Its settings in the spool. Metrics show its name as their label `to`.
+    /// Its spool settings. Its name is the value of the `to` metric label.
     pub(crate) link: LinkConfig,
 }
 
-/// The part that drains a backlog.
+/// The component that drains a backlog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DrainedBy {
     /// The link with this index in `forward`, which sends the backlog to `destination`.
@@ -30,7 +30,7 @@ pub(crate) enum DrainedBy {
     Subscribers,
 }
 
-/// All backlogs of an agent, and the router that leads lines into them.
+/// All backlogs of an agent, and the router that assigns lines to them.
 #[derive(Debug, Clone)]
 pub(crate) struct Backlogs {
     pub(crate) all: Vec<Backlog>,
@@ -96,7 +96,7 @@ impl Backlogs {
     }
 
     fn choose_sequences(&mut self, forward: &[Link]) {
-        // The subscribers count as one further link.
+        // The subscribers count as one additional link.
         let link_of = |backlog: &Backlog| match backlog.drained_by {
             DrainedBy::Link { link, .. } => link,
             DrainedBy::Subscribers => forward.len(),
@@ -112,7 +112,7 @@ impl Backlogs {
         self.all.iter_mut().for_each(|backlog| backlog.link.sequence = sequence[link_of(backlog)]);
     }
 
-    /// The backlogs that lead to a database, or to a node that needs their marks.
+    /// The backlogs that lead to a database, or to a node that needs their watermarks.
     pub(crate) fn outlets(&self, mesh: &MeshView, agent: &Agent) -> Vec<Outlet> {
         let outlet = |Backlog { queue, drained_by, link: LinkConfig { name, .. } }: &Backlog| {
             let leads_to = match drained_by {
@@ -160,7 +160,8 @@ fn queue(queue: &Queue) -> QueueConfig {
     QueueConfig { name: queue.name.clone(), refuse_at_bytes: queue.max_size_bytes.filter(|_| refuses) }
 }
 
-/// Names the `destination` of `link` in the record of its tickets. A link that gets a new name keeps them.
+/// The key under which the spool records the send sequence numbers for `destination`. It omits the link name, so a
+/// renamed link keeps its record.
 pub(super) fn queue_at_broker(link: &Link, destination: &str) -> String {
     format!("{} {destination}", link.to.join(","))
 }
@@ -207,7 +208,7 @@ agents: { a: { forward: { to: eu }, serve: true } }";
     }
 
     #[test]
-    fn each_backlog_knows_the_nodes_that_take_its_batches() {
+    fn each_backlog_lists_the_nodes_that_receive_its_batches() {
         let text = "mesh: m
 agents:
   a: { host: a, open: true, listen: { stomp: 0.0.0.0:1 }, serve: true, forward: [{ to: [b, c] }, { name: g, to: 'graphite://g' }] }

@@ -1,5 +1,5 @@
-//! Collects metrics from a node or a broker. The agent dials it and subscribes to a queue. It acknowledges a
-//! message only after its own spool has committed it.
+//! Collects metrics from a node or a broker. The agent connects and subscribes to a queue. It acknowledges a message
+//! only after its own spool has committed it.
 
 use std::sync::Arc;
 
@@ -30,7 +30,8 @@ pub(crate) struct Collector {
 }
 
 impl Collector {
-    /// Prepares the agent `node` of `mesh` to collect as `collect` says. The batches there may come from `origins`.
+    /// Creates the collector for the `collect` entry of agent `node` in `mesh`. `origins` lists the expected batch
+    /// origins.
     pub(crate) fn new(
         (mesh, node): (&str, &str),
         collect: &Collect,
@@ -76,7 +77,7 @@ impl Collector {
     }
 }
 
-/// The spool as the place where a link stores its batches.
+/// Stores collected batches in the spool.
 #[derive(Clone)]
 struct SpoolStore {
     intake: Intake,
@@ -86,7 +87,7 @@ struct SpoolStore {
     /// The node that is collected from.
     peer: TrustedPeer,
     clock: Clock,
-    /// Each session has its own.
+    /// The commit chain of the current session.
     chain: CommitChain,
 }
 
@@ -95,7 +96,7 @@ impl Store for SpoolStore {
         if self.intake.full().has(&self.queue) {
             return Err(StoreError::Full);
         }
-        // The lines would make an open batch fail, which other senders share.
+        // Appending to a failed chain would fail an open batch that other senders share.
         if let Some(failure) = self.chain.failure() {
             return Err(StoreError::Closed(failure.to_string()));
         }
@@ -112,7 +113,7 @@ impl Store for SpoolStore {
                 let mut checked = Checked::default();
                 // The inspector has checked these lines.
                 line::check_accepted(&lines, self.clock.now_seconds(), &mut checked);
-                // `accept` would wait for room if the spool became full just now.
+                // `accept` would wait for free space if the spool had just filled up.
                 self.intake.take_in(Some(&self.chain), &self.from, &self.queue, &mut checked).await
             }
         };
@@ -122,8 +123,8 @@ impl Store for SpoolStore {
     }
 }
 
-/// Opens the spool for a link. This fails while the spool is full, so that the agent takes no message that
-/// would have to wait.
+/// Opens the spool as a sink. This fails while the spool is full, so the agent does not fetch messages that it cannot
+/// store.
 #[derive(Clone)]
 struct SpoolConnector(SpoolStore);
 

@@ -1,9 +1,9 @@
-//! Fetches a queue of a broker or an agent, and writes it into a database.
+//! Consumes a queue of a broker or an agent, and writes the metrics to a database.
 //!
-//! A consumer acknowledges a message once the database has confirmed its good lines and its bad lines are on
-//! disk, as dead letters in its spool. While the disk is full, messages with bad lines wait at the
-//! broker, and the others go on. The spool records the numbers of each message before its ACK, unless its disk is full or hangs.
-//! The spool also keeps the samples that a Prometheus refuses, and sends them again.
+//! A consumer acknowledges a message once the database has confirmed the valid lines and the invalid lines are in the
+//! spool as dead letters. While the disk is full, messages with invalid lines wait at the broker and other messages
+//! keep flowing. The spool records the sequence numbers of each message before its ACK, unless the disk is full or
+//! hung. The spool also stores the samples that Prometheus rejects, so they can be retried.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,15 +32,15 @@ use crate::watermark::{FarEnd, Outlet};
 /// The size limit of a spool that holds only dead letters. They may use half of it.
 pub(crate) const DEAD_LETTERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// The backlog of the samples that the database has refused.
+/// The name of the backlog for samples that the database has rejected.
 const REFUSED: &str = "refused";
 
-/// The work of one consumer.
+/// A running consumer.
 pub(crate) struct Consuming {
     /// The name of its mesh.
     pub(crate) mesh: String,
     pub(crate) consumer: Consumer,
-    /// Keeps the lines that are not valid.
+    /// Stores invalid lines as dead letters.
     pub(crate) intake: Intake,
     pub(crate) neighbours: Neighbours,
     pub(crate) written: WrittenBatches,
@@ -48,7 +48,7 @@ pub(crate) struct Consuming {
 }
 
 impl Consuming {
-    /// Fetches the queue until `stop`, and sends the refused samples in `spool` again.
+    /// Consumes the queue until `stop`, and retries the rejected samples in `spool`.
     pub(crate) async fn run(
         &self,
         spool: SpoolHandle,
@@ -121,7 +121,7 @@ pub(crate) fn backlog(consumer: &Consumer) -> Option<&'static str> {
     matches!(consumer.database, Database::Prometheus(_)).then_some(REFUSED)
 }
 
-/// The way from `consumer` into its database.
+/// The outlet from `consumer` to its database.
 pub(crate) fn outlet(consumer: &Consumer) -> Outlet {
     Outlet {
         backlog: backlog(consumer).unwrap_or_default().to_owned(),

@@ -1,5 +1,5 @@
-//! Writes the times up to which Graphite is complete into that Graphite, once a minute. A consumer has no backlog for them. It
-//! needs none, because the next minute's figures replace those that are lost.
+//! Writes a consumer's watermarks to its Graphite as self-metrics, once per minute. They are not spooled, because the
+//! next minute's values supersede any that are lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,17 +15,17 @@ use topology::model::{Consumer, Database};
 use crate::ingest::self_metrics::{INTERVAL, lines_of, next_minute};
 use crate::watermark::WatermarkTracker;
 
-/// How long Graphite may take for the figures.
+/// The timeout for writing the self-metrics.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The owner of a batch that is not sent again.
+/// The lease owner of a batch that is never retried.
 struct Nobody;
 
 impl LeaseOwner for Nobody {
     fn release(&self, _: LeaseKey) {}
 }
 
-/// Writes the figures of `consumer` while its link, which has this `watch`, is up.
+/// Writes the self-metrics of `consumer` while `watch` reports that its link is up.
 pub(super) async fn keep_writing(
     consumer: &Consumer,
     watermark_tracker: &WatermarkTracker,
@@ -44,7 +44,7 @@ pub(super) async fn keep_writing(
         }
         let graphite = Graphite::new(&consumer.name, upstream, consumer.pacing, Arc::new(Tcp), |_: &[u8]| ());
         if let Ok(Err(error)) = timeout(PATIENCE, write(&graphite, lines, clock.now_ms())).await {
-            tracing::debug!(%error, "Graphite did not take the consumer's own figures");
+            tracing::debug!(%error, "cannot write the consumer's self-metrics to Graphite");
         }
     }
 }

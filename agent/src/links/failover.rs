@@ -1,4 +1,4 @@
-//! Decides which endpoint of an upstream to dial next, and when to return to the first one.
+//! Decides which endpoint of an upstream to connect to next, and when to fail back to the first endpoint.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,29 +9,28 @@ use forwarder::stomp::{self, ConnectError, Connection, StompSettings};
 use tokio::time::{Instant, sleep_until};
 use topology::model::{Endpoint, StompUpstream};
 
-/// How often the first endpoint is tried while another one is in use and the first is preferred.
+/// How often a preferred first endpoint is probed while another endpoint is in use.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// The longest time between two such attempts. The time doubles whenever the first endpoint accepts a session
-/// and then takes no messages.
+/// The maximum failback delay. The delay doubles whenever the first endpoint accepts a session but no messages.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// The endpoints of one upstream, in failover order.
 ///
-/// After a lost session, the next connect starts with the same endpoint, unless that one took no messages.
-/// With `prefer_first`, the first endpoint is used again as soon as it accepts a session. Each time that it
-/// then takes no messages, the next return is later.
+/// After a lost session, the link tries the same endpoint first, unless it accepted no messages. With `prefer_first`,
+/// the link fails back as soon as the first endpoint accepts a session. If that endpoint then accepts no messages,
+/// further failbacks are delayed with exponential backoff.
 pub(crate) struct Failover {
     upstream: StompUpstream,
     node: String,
     /// The index of the endpoint that was used last, or of the next one to try.
     at: usize,
-    /// The name that this node looked up for the last session, and its address. Behind a proxy, that is the proxy.
+    /// The name and resolved address of the last session's endpoint, or of the proxy if there is one.
     connected: Option<(Endpoint, SocketAddr)>,
-    /// Whether the previous endpoint took no messages.
+    /// Whether the previous endpoint accepted no messages.
     moves_on: bool,
-    /// The earliest time to return to the first endpoint.
+    /// The earliest time to fail back to the first endpoint.
     first_again_at: Instant,
-    /// How long to avoid the first endpoint when it takes no messages the next time.
+    /// The backoff to apply the next time the first endpoint accepts no messages.
     first_left_for: Duration,
 }
 
@@ -49,7 +48,7 @@ impl Failover {
         }
     }
 
-    /// Dials the endpoints in turn, each once, until one accepts a session.
+    /// Tries each endpoint once, in order, until one accepts a session.
     pub(crate) async fn connect(&mut self) -> Result<Connection<Transport>, ConnectError> {
         let mut around = self.upstream.clone();
         let may_go_back = !self.moves_on && self.first_again_at <= Instant::now();
@@ -69,15 +68,14 @@ impl Failover {
         self.dial(self.at).await
     }
 
-    /// Opens a session with the endpoint `at` this place.
+    /// Opens a session with the endpoint at index `at`.
     pub(crate) async fn dial(&self, at: usize) -> Result<Connection<Transport>, ConnectError> {
         let endpoints = vec![self.upstream.endpoints[at].clone()];
         let upstream = StompUpstream { endpoints, ..self.upstream.clone() };
         stomp::connect(&upstream, Some(&self.node), &StompSettings::default()).await
     }
 
-    /// Selects the next endpoint, because the current one accepts a session and takes no messages. A full
-    /// queue has this effect.
+    /// Selects the next endpoint, because the current one accepts a session but no messages, as with a full queue.
     pub(crate) fn move_on(&mut self) {
         if self.at == 0 {
             self.first_again_at = Instant::now() + self.first_left_for;
@@ -87,14 +85,15 @@ impl Failover {
         self.moves_on = true;
     }
 
-    /// Records that the current endpoint has taken messages.
+    /// Records that the current endpoint has accepted messages.
     pub(crate) fn worked(&mut self) {
         if self.at == 0 {
             self.first_left_for = PROBE_INTERVAL;
         }
     }
 
-    /// Waits until the link should connect again: the first endpoint is back, or the name of the present one has moved.
+    /// Waits until the link should reconnect: the first endpoint has recovered, or the current endpoint resolves to a
+    /// different address.
     pub(crate) async fn better(&self) {
         tokio::select! {
             () = self.first_is_back() => {}
@@ -102,8 +101,7 @@ impl Failover {
         }
     }
 
-    /// Waits until the first endpoint accepts a session again. Waits for ever if it is in use, or not
-    /// preferred.
+    /// Waits until the first endpoint accepts a session again. Never completes if it is in use or not preferred.
     async fn first_is_back(&self) {
         if !self.upstream.prefer_first || self.at == 0 {
             return std::future::pending().await;
@@ -112,7 +110,7 @@ impl Failover {
             sleep_until(self.first_again_at.max(Instant::now() + PROBE_INTERVAL)).await;
             if let Ok(connection) = self.dial(0).await {
                 let (from, to) = (&self.upstream.endpoints[self.at], &self.upstream.endpoints[0]);
-                tracing::info!(%from, %to, "the first endpoint is back, so the link returns to it");
+                tracing::info!(%from, %to, "the first endpoint has recovered; failing back to it");
                 drop(connection);
                 return;
             }
@@ -212,7 +210,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn an_endpoint_that_takes_no_messages_is_skipped() {
+    async fn an_endpoint_that_accepts_no_messages_is_skipped() {
         for prefer_first in [false, true] {
             let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
             let mut failover = failover(&[first_port, second_port], prefer_first);
@@ -224,16 +222,15 @@ pub(crate) mod tests {
         }
     }
 
-    /// Such an endpoint accepts every session. Each attempt costs the time to find out that it takes no
-    /// messages.
+    /// The endpoint accepts every session, so each failback wastes time discovering that it accepts no messages.
     #[tokio::test]
-    async fn the_wait_before_a_first_endpoint_that_takes_nothing_is_retried_doubles() {
+    async fn the_wait_before_a_first_endpoint_that_accepts_nothing_is_retried_doubles() {
         let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
         let mut failover = failover(&[first_port, second_port], true);
         connects_to(&mut failover, &first, first_port).await;
         failover.move_on();
         connects_to(&mut failover, &second, second_port).await;
-        // A lost session is no reason to return to the first endpoint either.
+        // A lost session does not trigger a failback either.
         connects_to(&mut failover, &second, second_port).await;
         for times in [2, 4, 8, 16, 32, 60, 60] {
             failover.at = 0;

@@ -1,5 +1,5 @@
-//! Checks the lines of messages from a subscription, and keeps the refused ones as dead letters. It also records the numbers of
-//! the messages that are done.
+//! Validates the lines in the messages of a subscription, and stores rejected lines as dead letters. Also records the
+//! sequence numbers of completed messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,15 +23,14 @@ use crate::links::written::WrittenBatches;
 use crate::spool::{DropReason, NewDeadLetter};
 use crate::watermark::WrittenMessage;
 
-/// The most messages with bad lines that wait for room while the disk is full. The upstream limits the
-/// messages without an answer, so more waiting ones would stop the good lines. The bad lines of further
-/// messages are only counted.
+/// The maximum number of messages with invalid lines that may wait for free disk space. The upstream limits
+/// unacknowledged messages, so more would block the valid lines. Beyond this limit, invalid lines are only counted.
 const WAITING_MAX: usize = 256;
-/// An ACK waits for the record of its message for no longer than this. A disk that hangs must not stop a consumer.
+/// How long an ACK waits for its message to be recorded. A hung disk must not stop a consumer.
 const RECORDED_WITHIN: Duration = Duration::from_secs(2);
 
-/// Checks lines, and keeps refused ones as dead letters. If an agent collects, the inspector does not check
-/// the batches of nodes, because [`Intake::accept_peer_batch`] does.
+/// Validates lines, and stores rejected lines as dead letters. In a collecting agent it skips batches from nodes,
+/// because [`Intake::accept_peer_batch`] validates them.
 #[derive(Clone)]
 pub(crate) struct Inspector {
     intake: Intake,
@@ -46,8 +45,8 @@ pub(crate) struct Inspector {
 }
 
 impl Inspector {
-    /// Creates an inspector for the messages of the node `name` at `upstream`. It keeps dead letters through `intake`, and
-    /// tells `neighbours` about each batch. `input` says how the checked lines came in.
+    /// Creates an inspector for messages from the node `name` at `upstream`. It stores dead letters through `intake`,
+    /// attributes them to `input`, and reports each batch to `neighbours`.
     pub(crate) fn new(
         (name, upstream): (&str, &StompUpstream),
         intake: Intake,
@@ -68,13 +67,13 @@ impl Inspector {
         }
     }
 
-    /// Lets it skip the `written` batches, and add those that it records.
+    /// Enables deduplication: the inspector skips batches in `written`, and adds each batch that it records.
     pub(crate) fn skipping(self, written: WrittenBatches) -> Self {
         Self { written, ..self }
     }
 
-    /// The name under which the batches of `origin` are remembered and counted. Origins that the topology does not expect share
-    /// the name of the upstream, which bounds the number of names.
+    /// The key for tracking and counting batches from `origin`. Origins that the topology does not expect share the
+    /// upstream's name, which bounds the cardinality.
     fn known_as<'a>(&'a self, origin: &'a str) -> &'a str {
         if self.neighbours.watermark_tracker().expects(origin) { origin } else { &self.upstream }
     }
@@ -83,7 +82,7 @@ impl Inspector {
         Sender { input: self.input, peer: sender.into() }
     }
 
-    /// Counts the refused lines, and keeps as many of them as the limits allow.
+    /// Counts the rejected lines, and stores as many as the limits allow.
     fn keep_refused(&self, sender: &str, checked: &mut Checked) -> Option<BadLines> {
         if checked.line_count() == u64::from(checked.count()) {
             return None;
@@ -117,12 +116,12 @@ impl Inspect for Inspector {
                 bad_lines,
             };
         }
-        // Most bodies pass unchanged and only get a last LF. The exact size matters, because a consumer holds
-        // thousands.
+        // Most bodies pass unchanged except for a trailing LF. The exact capacity matters, because a consumer buffers
+        // thousands of bodies.
         let mut checked = Checked::with_capacity(body.len() + 1);
         let check = if of_node { line::check_accepted } else { line::check };
         check(body, self.clock.now_seconds(), &mut checked);
-        // The lines of a consumer pass no intake.
+        // A consumer's lines bypass the intake, so the rules are applied here.
         let broken = if self.sink_checks_batches() { 0 } else { self.intake.rules().apply(&mut checked) };
         let mut lines = std::mem::take(&mut checked.lines);
         lines.shrink_to_fit();

@@ -1,15 +1,16 @@
-//! Decides which batches of a node share a series of numbers. Pure.
+//! Decides which links of a node draw their batch sequence numbers from the same sequence. No I/O.
 //!
-//! A broker pays for each message, and only batches with consecutive numbers can share one. So a link to a broker gets a
-//! series of its own. A batch has one number for all its links, so links that share a batch share a series. All queues of
-//! a link share one, too, because the next node remembers only a few series of each origin.
+//! Brokers have a per-message cost, and only consecutively numbered batches can share a message, so each link to a
+//! broker gets its own sequence. A batch has one sequence number for all its links, so links that share a batch share a
+//! sequence. All queues of a link also share a sequence, because the next hop tracks only a few sequences per origin.
 //!
-//! The stores of all rings share a series that no other link has. Otherwise a node that gets all metrics would miss their numbers.
+//! The shards of all rings share a sequence that no other link uses. Otherwise a node that receives all metrics would
+//! see the shards' sequence numbers as gaps.
 
-/// Every node remembers at least four epochs of an origin: series 0 and these. Further links share them.
+/// The highest sequence index. Every node tracks at least four epochs per origin, so additional links reuse sequences.
 const SEQUENCE_MAX: u8 = 3;
 
-/// The far end of a link.
+/// The kind of next hop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FarEnd {
     Broker,
@@ -17,9 +18,9 @@ pub(super) enum FarEnd {
     Other,
 }
 
-/// The series of each link. Each of `sets` has links that get the same batches.
+/// Returns the sequence index of each link. Each item of `sets` lists links that receive the same batches.
 pub(super) fn of_links(far_ends: &[FarEnd], sets: impl Iterator<Item = Vec<usize>>) -> Vec<u8> {
-    // Links that share batches, also through other links, get the same group.
+    // Find the connected components: links that share batches, directly or transitively, form one group.
     let mut groups = Vec::from_iter(0..far_ends.len());
     for set in sets {
         for pair in set.windows(2) {
@@ -46,7 +47,7 @@ pub(super) fn of_links(far_ends: &[FarEnd], sets: impl Iterator<Item = Vec<usize
 mod tests {
     use super::*;
 
-    /// Each letter of `links` is a link, `b` leads to a broker, and `s` to a store.
+    /// Each character of `links` is a link: `b` leads to a broker, and `s` to a shard.
     fn sequence(links: &str, sets: &[&[usize]]) -> Vec<u8> {
         let far_end = |letter| match letter {
             'b' => FarEnd::Broker,

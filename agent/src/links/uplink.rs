@@ -1,4 +1,4 @@
-//! Connects to the upstreams of the topology's links. The forwarder connects anew after each lost session.
+//! Connects links to their upstreams. The forwarder reconnects after each lost session.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,34 +30,35 @@ pub(crate) use stomp::StompUplink;
 
 /// How often a link checks whether it still has a backlog.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The connection for the backlog is closed after this many checks without one.
+/// The backlog connection is closed after this many consecutive checks find no backlog.
 const IDLE_POLLS_MAX: u32 = 10;
-/// The messages that a subscription holds without an acknowledgement, at first. With full batches that is 8 MiB.
+/// The initial limit on unacknowledged messages per subscription. With full batches that is 8 MiB.
 pub(crate) const PREFETCH: u16 = 128;
-/// The most that it ever holds. With fewer small messages, the time of a receipt would limit the throughput.
+/// The maximum prefetch. With a lower limit, receipt latency would cap the throughput of small messages.
 pub(crate) const PREFETCH_MAX: u16 = 16 * 1024;
-/// The lines of a batch of 64 KiB, about.
+/// The approximate number of lines in a 64 KiB batch.
 const LINES_OF_FULL_BATCH: u64 = 1500;
-/// After this many failed attempts in a row, the next hop seems to allow only one connection.
+/// After this many consecutive failures, the next hop is assumed to allow only one connection.
 const REFUSED_MAX: u32 = 3;
 
-/// Connects a link or a consumer to its database. Only this type knows which uplink a kind of database needs.
+/// Connects a link or a consumer to its database. Only this type maps database kinds to uplinks.
 pub(crate) struct DatabaseConnector {
     /// The name of the link or the consumer.
     pub(crate) name: String,
     pub(crate) database: Database,
     pub(crate) pacing: Pacing,
-    /// The way to a Graphite.
+    /// Opens connections to Graphite.
     pub(crate) network: Arc<dyn Network>,
-    /// Keeps the metrics that the database refuses.
+    /// Stores the metrics that the database rejects.
     pub(crate) intake: Intake,
 }
 
-/// Work that sends batches to a database of any kind. It is a generic closure: each kind has a sink of another type.
+/// A job that sends batches to any kind of database. It acts as a generic closure, because each kind has its own sink
+/// type.
 pub(crate) trait SendJob {
     type Output;
 
-    /// Does the work. Each call of `uplink` prepares one lane.
+    /// Runs the job. Each call to `uplink` creates the uplink for one lane.
     fn run<C: Connect<Session: Sink> + Sync>(
         self,
         uplink: impl Fn() -> C + Send + Sync,
@@ -104,7 +105,8 @@ pub(crate) struct GraphiteUplink {
 }
 
 impl GraphiteUplink {
-    /// Prepares one lane of the link or consumer `name`. `intake` keeps the metrics that Graphite cannot store.
+    /// Creates the uplink for one lane of the link or consumer `name`. `intake` keeps the metrics that Graphite cannot
+    /// store.
     pub(crate) fn new(
         name: &str,
         upstream: &GraphiteUpstream,
@@ -136,7 +138,7 @@ impl Connect for GraphiteUplink {
     }
 }
 
-/// Connects to a database that takes Prometheus remote write.
+/// Connects to a database that accepts Prometheus remote write.
 pub(crate) struct PrometheusUplink {
     upstream: PrometheusUpstream,
     memory: LinkMemory,
@@ -144,13 +146,13 @@ pub(crate) struct PrometheusUplink {
 }
 
 impl PrometheusUplink {
-    /// Prepares the connection of the link or consumer `name`. `intake` counts the metrics that the database refuses.
+    /// Creates the uplink for the link or consumer `name`. `intake` counts the metrics that the database rejects.
     pub(crate) fn new(name: &str, upstream: PrometheusUpstream, intake: Intake) -> Self {
         let refusals = Arc::new(RefusedSamples::new(name, intake));
         Self { upstream, memory: LinkMemory::default(), refusals }
     }
 
-    /// Prepares a connection for the metrics that the database has refused before.
+    /// Creates an uplink for retrying metrics that the database has rejected.
     pub(crate) fn for_refused(upstream: PrometheusUpstream) -> Self {
         Self { upstream, memory: LinkMemory::default(), refusals: Arc::new(RefusedBefore) }
     }
@@ -166,40 +168,42 @@ impl Connect for PrometheusUplink {
     }
 
     async fn better(&mut self) {
-        // Only the proxy looks up the name behind it.
+        // With a proxy, this node resolves only the proxy's name.
         let endpoint =
             self.upstream.proxy.as_ref().map_or(&self.upstream.url.endpoint, |proxy| &proxy.endpoint);
         name_moved(|| Vec::from_iter(self.memory.address().map(|address| (endpoint.clone(), address)))).await;
     }
 }
 
-/// An upstream that is dialled only while it is needed.
+/// An upstream that is connected only while it is needed.
 pub(crate) struct WhileNeeded<C> {
     /// The upstream.
     pub uplink: C,
-    /// Tells when.
+    /// Decides when the connection is needed.
     pub needed: BacklogNeeds,
 }
 
-/// Tells when a link needs a connection for its backlog besides the one for fresh batches.
+/// Decides when a link needs a backlog connection in addition to its connection for fresh batches.
 pub(crate) struct BacklogNeeds {
     spool: SpoolHandle,
-    /// The number of the backlog in the spool.
+    /// The index of the backlog in the spool.
     backlog: usize,
-    /// The link. While it has no session, only its first connection is dialled. A session is enough: if the next hop
-    /// took nothing before, the backlog may be all that can show that it does now.
+    /// The state of the first connection. The backlog connection is opened only while the first has a session. No
+    /// receipt is required, because backlog batches may be the only traffic that can show that the next hop has
+    /// recovered.
     link: LinkWatch,
-    /// Failed attempts in a row, each while the first connection was up.
+    /// The number of consecutive attempts that failed while the first connection was up.
     refused: u32,
 }
 
 impl BacklogNeeds {
-    /// `backlog` is the number of the backlog in `spool`, and `link` the watch of the first connection.
+    /// `backlog` is the index of the backlog in `spool`. `link` watches the first connection.
     pub(crate) fn new(spool: SpoolHandle, backlog: usize, link: LinkWatch) -> Self {
         Self { spool, backlog, link, refused: 0 }
     }
 
-    /// Notes how an attempt ended. If the next hop takes the first connection only, that one carries the backlog, too.
+    /// Records the result of a connection attempt. If the next hop accepts only the first connection, that connection
+    /// also carries the backlog.
     fn dialled(&mut self, is_connected: bool) {
         self.refused = if is_connected || !self.link.has_session() { 0 } else { self.refused + 1 };
         self.spool.strand_backlog(self.backlog, self.refused >= REFUSED_MAX);
@@ -216,7 +220,7 @@ impl BacklogNeeds {
         }
     }
 
-    /// Completes once there was no backlog for a while.
+    /// Completes once the backlog has been empty for a while.
     async fn end(&self) {
         let mut quiet = 0;
         while quiet < IDLE_POLLS_MAX {
@@ -253,14 +257,14 @@ impl<C: Connect + Sync> Connect for WhileNeeded<C> {
     }
 }
 
-/// Dials a broker, or an agent, to subscribe to a queue.
+/// Connects to a broker or an agent and subscribes to a queue.
 pub(crate) struct Subscriber<I> {
     upstream: Failover,
     subscription: SubscriptionSettings,
     inspect: Arc<I>,
-    /// Whether the upstream answered the last subscription with ERROR.
+    /// Whether the upstream responded to the last subscription with ERROR.
     is_refused: Arc<AtomicBool>,
-    /// Tells whether the broker pushed more than the last subscription could hold.
+    /// Reports whether the broker pushed more than the last subscription could buffer.
     overrun: Overrun,
     lane: Lane,
     pace: Pace,
@@ -281,8 +285,8 @@ impl<I> Subscriber<I> {
         }
     }
 
-    /// Creates the subscribers that `node` needs at `upstream`. An agent has fresh batches apart from its backlog, so
-    /// it gets two.
+    /// Creates the subscribers that `node` needs at `upstream`. An agent serves fresh batches separately from its
+    /// backlog, so it gets one subscriber per lane.
     pub(crate) fn all(
         upstream: &StompUpstream,
         node: &str,
@@ -330,7 +334,8 @@ impl<I: Inspect + 'static> Subscriber<I> {
     }
 }
 
-/// The first prefetch of a link with `max_rate`. Even full messages leave well before they would have to return.
+/// The initial prefetch of a link with `max_rate`, small enough that even full messages are delivered well within
+/// [`UNACKED_MAX`].
 fn prefetch_at(max_rate: Option<u32>, usual: u16) -> u16 {
     let batches = |rate| u64::from(rate) * UNACKED_MAX.as_secs() / 2 / LINES_OF_FULL_BATCH;
     max_rate
@@ -382,7 +387,7 @@ mod tests {
 
     /// A broker of a cluster may accept every session while the broker that holds the queue is down.
     #[tokio::test]
-    async fn an_endpoint_that_refuses_the_subscription_is_skipped() {
+    async fn an_endpoint_that_rejects_the_subscription_is_skipped() {
         let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
         let settings = SubscriptionSettings {
             queue: "/queue/graphite".to_owned(),
@@ -402,7 +407,7 @@ mod tests {
         assert!(matches!(driver.await, DriverEnd::Stomp(StompEnd::Error(_))));
         tokio::select! {
             (session, _) = async { tokio::join!(subscriber.connect(), accept(&second)) } => assert!(session.is_ok()),
-            _ = accept(&first) => panic!("the subscriber dialled the first endpoint again"),
+            _ = accept(&first) => panic!("the subscriber reconnected to the first endpoint"),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Remembers the batches that a consumer has written recently, so that it can skip duplicates.
+//! Caches the ids of the batches that a consumer has written recently, for deduplication.
 //!
-//! Lookups use memory only, because a slow disk must not slow down a consumer. The spool has the same records for the next start.
-//! Each origin has its own share, so busy sites cannot push out the last batches of a site that is cut off.
+//! Lookups use memory only, because a slow disk must not slow down a consumer. The spool persists the same records
+//! across restarts. Each origin has its own quota, so busy sites cannot evict the last batches of an unreachable site.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -13,14 +13,14 @@ use parking_lot::Mutex;
 
 /// The size of one generation, summed over all origins.
 const BATCHES_TOTAL: usize = 224 * 1024;
-/// The bounds of one origin's share. A session has at most 16,384 unacknowledged messages.
+/// The bounds of the per-origin quota. A session has at most 16,384 unacknowledged messages.
 const BATCHES_MIN: usize = 224;
 const BATCHES_MAX: usize = 28 * 1024;
 
 /// The recently written batches. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct WrittenBatches {
-    /// By origin, two generations of hashed ids, the newer one first.
+    /// Two generations of hashed ids per origin, newest first.
     origins: Arc<Mutex<HashMap<String, [HashSet<u64>; 2]>>>,
     hasher: RandomState,
 }

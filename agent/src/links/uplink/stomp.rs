@@ -1,4 +1,4 @@
-//! Dials a broker, or another agent, to send to it. Makes sure that RabbitMQ has the queue.
+//! Connects to a broker or another agent for sending. On RabbitMQ, also ensures that the queue exists.
 
 use std::future::pending;
 use std::time::Duration;
@@ -13,28 +13,28 @@ use tokio_util::sync::CancellationToken;
 
 use crate::links::failover::Failover;
 
-/// If a session cannot declare the queue by itself, another one does so this long after a SEND.
-/// Each attempt costs RabbitMQ a connection of a second, and two lines in its log.
+/// If a session cannot declare the queue itself, a separate session declares it this long after a SEND. Each attempt
+/// costs RabbitMQ a one-second connection and two log lines.
 const DECLARE_AFTER: Duration = Duration::from_secs(10);
-/// RabbitMQ never makes a queue with such a name.
+/// RabbitMQ never creates the queue for a destination with this prefix.
 const READY_MADE: &str = "/amq/queue/";
 
 /// A link to a broker, or to another agent.
 pub(crate) struct StompUplink {
     upstream: Failover,
     sink: StompSinkSettings,
-    /// Whether the last session was with a RabbitMQ.
+    /// Whether the last session was with RabbitMQ.
     is_rabbitmq: bool,
     /// See [`StompSink::declares_until`].
     declares_until: Option<CancellationToken>,
 }
 
-/// Why there is no session that keeps metrics.
+/// Why no usable session could be opened.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UplinkError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("the session that looks for the queue: {0}")]
+    #[error("the queue lookup failed: {0}")]
     Find(#[from] StompEnd),
     #[error("RabbitMQ has no queue `{0}`, and would lose metrics for {READY_MADE}{0}")]
     NoQueue(String),
@@ -51,12 +51,12 @@ impl Fault for UplinkError {
 }
 
 impl StompUplink {
-    /// `upstream` has the endpoints to dial. `sink` tells how to send the batches.
+    /// Creates an uplink to the endpoints of `upstream` that sends batches with the `sink` settings.
     pub(crate) fn new(upstream: Failover, sink: StompSinkSettings) -> Self {
         Self { upstream, sink, is_rabbitmq: false, declares_until: None }
     }
 
-    /// Returns an error if RabbitMQ would drop all metrics, because nobody has made the queue.
+    /// Returns an error if the queue does not exist, because RabbitMQ would then drop all metrics.
     async fn check_queue(&self) -> Result<(), UplinkError> {
         let Some(name) = self.sink.queue.strip_prefix(READY_MADE).filter(|_| self.is_rabbitmq) else {
             return Ok(());
@@ -68,15 +68,16 @@ impl StompUplink {
                 let queue = &self.sink.queue;
                 tracing::warn!(
                     queue,
-                    "cannot check that the queue exists; give the user the right to read from it"
+                    "cannot check that the queue exists; grant the user read permission on it"
                 );
                 Ok(())
             }
         }
     }
 
-    /// Makes the queue again if somebody deletes it while the link sends. Completes if the link needs a new session: this
-    /// one has used up its declarations, or RabbitMQ refuses the link's headers because the queue was made in another way.
+    /// Recreates the queue if it is deleted while the link is sending. Completes when the link needs a new session: the
+    /// current session has used up its declarations, or RabbitMQ rejects the link's headers because the queue was
+    /// created with different arguments.
     async fn keep_queue(&self) {
         if let Some(used_up) = &self.declares_until {
             return used_up.cancelled().await;
@@ -142,7 +143,7 @@ mod tests {
     use super::*;
     use crate::links::failover::tests::{accept, failover, listener};
 
-    /// A RabbitMQ that answers each look for a queue with `error`.
+    /// A mock RabbitMQ that responds to each queue lookup with `error`.
     async fn serve(listener: &TcpListener, error: &str) -> std::convert::Infallible {
         loop {
             let _link = accept(listener).await;

@@ -1,10 +1,12 @@
-//! Runs one node, an agent or a consumer, and connects its parts in the order in which a metric passes them: listeners,
-//! intake, spool, jobs.
+//! Runs one node, either an agent or a consumer, and wires up its components in data flow order: listeners, intake,
+//! spool, jobs.
 //!
-//! Spool, intake, counters and monitor live as long as the process. A reload compares the old [`Setup`] with the new one, and
-//! starts only those jobs again that differ. A consumer is a node whose only listeners serve the pages.
+//! The spool, intake, counters and monitor live as long as the process. A reload compares the old [`Setup`] with the
+//! new one, and restarts only the jobs that changed. A consumer is a node that listens only for its HTTP status
+//! endpoints.
 //!
-//! Every task is in a `TaskGroup`. If one ends early, the node ends with its name and its error, and systemd starts it again.
+//! Every task belongs to a `TaskGroup`. If a task exits early, the node exits with the task's name and error, and
+//! systemd restarts it.
 
 pub(crate) mod admin;
 pub(crate) mod control;
@@ -47,20 +49,20 @@ use crate::status::monitor::{Monitor, Watched};
 use crate::stomp;
 use crate::survey::SurveyHistory;
 
-/// How long a start waits for a process that owns the spool.
+/// How long startup waits for another process to release the spool lock.
 const OWNED_TIME: Duration = Duration::from_secs(5);
-/// How often it tries meanwhile.
+/// The retry interval for the spool lock.
 const OWNED_RETRY: Duration = Duration::from_millis(20);
-/// How often a reload tries again on a full disk.
+/// The retry interval for a reload while the disk is full.
 const ROOM_RETRY: Duration = Duration::from_millis(250);
-const NO_ROOM: &str = "the reload waits for room on the spool's disk; free some space";
+const NO_ROOM: &str = "the reload is waiting because the spool disk is full; free up space";
 
-/// Runs a node until `stop`, then stops its parts in order. After an error the process has to end.
+/// Runs a node until `stop`, then stops its components in order. After an error the process must exit.
 pub(crate) async fn run(setup: Setup, clock: Clock, reloads: Reloads, stop: CancellationToken) -> Result<()> {
     let setup = heap::compact(setup);
     let orders = if setup.is_agent() { Orders::read(&setup.spool.dir).await } else { Orders::default() };
     let is_draining = orders.wanted().borrow().is_draining();
-    // A fault in an address or a certificate must show before the spool opens.
+    // Address and certificate errors must be detected before the spool is opened.
     let sockets = Sockets::bind_all(&setup.listen, is_draining).await?;
     let guards = Guards::none().reload(None, &setup, &clock).await?;
     let metrics = Arc::new(Metrics::new()?);
@@ -70,7 +72,7 @@ pub(crate) async fn run(setup: Setup, clock: Clock, reloads: Reloads, stop: Canc
     if is_new_spool && setup.is_agent() {
         watermark_updater::note_new_spool(&setup.spool.dir, clock.now()).await;
     }
-    let ended = thread.spawn().context("cannot start the spool's thread")?;
+    let ended = thread.spawn().context("cannot start the spool thread")?;
     let dir = setup.spool.dir.display().to_string();
     let mut storing = TaskGroup::default();
     let closing = |stop| maintenance::close_spool(spool.clone(), ended, dir, stop);
@@ -82,14 +84,14 @@ pub(crate) async fn run(setup: Setup, clock: Clock, reloads: Reloads, stop: Canc
         error = task_group::first_end([&mut storing]) => return Err(error),
         served = node.serve(sockets, reloads, stop) => served,
     };
-    // The thread knows why the spool has closed.
+    // If the spool has closed, its thread returns the underlying error.
     if served.as_ref().err().is_none_or(|error| error.is::<SpoolClosed>()) {
         storing.finish().await?;
     }
     served.inspect(|()| tracing::info!("stopped"))
 }
 
-/// Opens the spool. Waits a while if another process owns it, because that may be a command.
+/// Opens the spool. Retries briefly if another process holds the lock, because that may be a CLI command.
 async fn open_spool(setup: &Setup, clock: &Clock) -> Result<Spool, OpenError> {
     let open = if setup.is_agent() { Spool::open } else { Spool::open_or_wait };
     let deadline = Instant::now() + OWNED_TIME;
@@ -101,18 +103,18 @@ async fn open_spool(setup: &Setup, clock: &Clock) -> Result<Spool, OpenError> {
     }
 }
 
-/// A node that runs.
+/// A running node.
 struct Node {
     setup: Setup,
     parts: Parts,
     jobs: Jobs,
-    /// They count what they take, so they stay as long as the topology has the same rules.
+    /// The rules carry match counters, so a reload replaces them only if they changed.
     rules: Arc<Rules>,
     clients: Clients,
     monitor: Monitor,
     surveys: SurveyHistory,
     asking: watch::Sender<Asking>,
-    /// The drain that is in force.
+    /// When the current drain started.
     draining_since_ms: Option<Wall>,
 }
 
@@ -156,7 +158,7 @@ impl Node {
         })
     }
 
-    /// Starts all tasks, follows reloads and drains until `stop`, and stops the tasks.
+    /// Starts all tasks, handles reloads and drains until `stop`, then stops the tasks.
     async fn serve(
         mut self,
         sockets: Vec<Sockets>,
@@ -200,9 +202,9 @@ impl Node {
             systemd::ready();
         }
         systemd::stopping();
-        // The listeners finish what they have received, and the links wait for the receipts of their batches.
+        // The listeners finish processing the data they have received, and the links wait for outstanding receipts.
         let pages = listening.finish_inputs().await?;
-        // First, the links get the newest lines, which wait for the end of a round or for a tick.
+        // Before the links stop, flush the lines that are still waiting for a group commit or a tick.
         drop(self.parts.intake.pause().await);
         self.parts.spool.flush().await?;
         self.jobs.finish().await?;
@@ -211,24 +213,25 @@ impl Node {
         pages.finish().await
     }
 
-    /// Starts the tasks that no reload stops: that of the intake, and those of spool, monitor and commands.
+    /// Starts the tasks that survive reloads. Returns one group for the intake, and one for the spool, monitor and
+    /// control socket.
     fn start_maintenance(&self) -> (TaskGroup, TaskGroup) {
         let Parts { spool, intake, orders, clock, neighbours, .. } = self.parts.clone();
         let mut sealing = TaskGroup::default();
         let sealer = intake.clone();
-        sealing.start("sealing batches", |stop| async move { sealer.keep_sealing(stop).await });
+        sealing.start("batch sealing", |stop| async move { sealer.keep_sealing(stop).await });
         let monitor = || self.monitor.clone();
         let mut maintenance = TaskGroup::default();
-        maintenance.start("telling the problems", |stop| maintenance::tell_problems(monitor(), stop));
-        maintenance.start("watching the topology", |stop| maintenance::watch_topology(monitor(), stop));
-        maintenance.try_start("the spool's upkeep", |stop| maintenance::tick(spool.clone(), monitor(), stop));
+        maintenance.start("problem reporting", |stop| maintenance::tell_problems(monitor(), stop));
+        maintenance.start("the topology watcher", |stop| maintenance::watch_topology(monitor(), stop));
+        maintenance.try_start("spool maintenance", |stop| maintenance::tick(spool.clone(), monitor(), stop));
         let certificates = maintenance::watch_next_hop_certificates(monitor(), clock.clone());
-        maintenance.start("the certificates of next hops", |stop| async move {
+        maintenance.start("the next hop certificate check", |stop| async move {
             _ = stop.run_until_cancelled(certificates).await
         });
         let updater =
             WatermarkUpdater::new(neighbours.watermark_tracker().clone(), spool.clone(), clock.clone());
-        maintenance.start("the marks", |stop| {
+        maintenance.start("the watermark updater", |stop| {
             updater.run(self.setup.spool.dir.clone(), self.asking.subscribe(), stop)
         });
         if self.setup.is_agent() {
@@ -246,7 +249,7 @@ impl Node {
                 changing: Mutex::default(),
                 admin: Mutex::default(),
             };
-            // Commands must reach the agent as soon as its pages say that it is ready.
+            // The control socket must be open by the time the HTTP endpoints report that the agent is ready.
             let control = control::serve(self.setup.spool.dir.clone(), agent);
             maintenance.start("the control socket", |stop| async move {
                 _ = stop.run_until_cancelled(control).await
@@ -255,7 +258,7 @@ impl Node {
         (sealing, maintenance)
     }
 
-    /// Starts the jobs that do not run yet, and lets the status show the present setup.
+    /// Starts the jobs that are not running yet, and publishes the current setup to the monitor.
     async fn start_jobs(&mut self) -> Result<()> {
         let Self { setup, parts, draining_since_ms, .. } = self;
         self.clients.limit(setup.limits);
@@ -277,7 +280,7 @@ impl Node {
         Ok(())
     }
 
-    /// The things that the listeners need from the node.
+    /// Builds the backends for the listeners.
     fn backends(&self) -> Backends {
         let Self { setup, parts: Parts { intake, neighbours, guards, clock, .. }, .. } = self;
         let is_draining = self.draining_since_ms.is_some();
@@ -306,7 +309,7 @@ impl Node {
         }
     }
 
-    /// Begins or ends a drain. Once the status shows a drain, every metric that came in is in the spool.
+    /// Starts or cancels a drain. Once the status shows a drain, every accepted metric is in the spool.
     async fn drain(&mut self, since_ms: Option<Wall>, listening: &mut Listening) -> Result<()> {
         let before = std::mem::replace(&mut self.draining_since_ms, since_ms);
         match (before, since_ms) {
@@ -322,7 +325,7 @@ impl Node {
         self.start_jobs().await
     }
 
-    /// Applies the `loaded` topology. Nothing changes if the node refuses it.
+    /// Applies the `loaded` topology. Nothing changes if the node rejects it.
     async fn reload(
         &mut self,
         loaded: Result<Mesh, String>,
@@ -349,7 +352,7 @@ impl Node {
                 tracing::warn!(dir = %new.spool.dir.display(), "{NO_ROOM}");
             }
             if stop.run_until_cancelled(sleep(ROOM_RETRY)).await.is_none() {
-                return Ok(Err("the spool's disk has no room for the reload".to_owned()));
+                return Ok(Err("not enough free space on the spool disk for the reload".to_owned()));
             }
         }
         let changed = new.differences(&self.setup).join(", ");
@@ -357,12 +360,12 @@ impl Node {
         self.start_jobs().await?;
         listening.publish(self.backends());
         let changed = if changed.is_empty() { "nothing for this node" } else { &changed };
-        tracing::info!(changed, "the topology is reloaded");
+        tracing::info!(changed, "topology reloaded");
         Ok(Ok(after_restart))
     }
 
-    /// Gives spool and intake the links of `new`, between two batches. The backlogs in `running` keep their leases. Returns
-    /// false if the spool cannot write now.
+    /// Switches the spool and the intake to the links of `new`, between two batches. The backlogs in `running` keep
+    /// their leases. Returns false if the spool cannot write right now.
     async fn reroute(&mut self, new: &Setup, running: &[String]) -> Result<bool, SpoolClosed> {
         let Parts { intake, spool, .. } = &mut self.parts;
         let paused = intake.pause().await;

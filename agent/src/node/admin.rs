@@ -1,7 +1,7 @@
-//! An operator's orders to a running agent: a drain, and paused links. A file in the spool's directory keeps them, so a restart
-//! changes nothing.
+//! Admin commands for a running agent: draining it and pausing links. The resulting state is saved in the spool
+//! directory, so it survives a restart.
 //!
-//! The control socket notes an order as wanted. The task of a link follows its pause, and the node follows a drain.
+//! The control socket records the desired state. Each link task applies its own pause, and the node applies a drain.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,16 +17,16 @@ use tokio_util::sync::CancellationToken;
 
 const FILE: &str = "steering.json";
 
-/// All orders in force.
+/// The desired state, as set by admin commands.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Admin {
     pub(super) draining_since_ms: Option<Wall>,
-    /// By the name of the link.
+    /// Keyed by link name.
     paused_since_ms: BTreeMap<String, Wall>,
 }
 
-/// One order of an operator.
+/// An admin command from an operator.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum AdminCommand {
@@ -37,7 +37,7 @@ pub(crate) enum AdminCommand {
     Resume(String),
 }
 
-/// Takes the orders to one agent. Cheap to clone.
+/// Applies and persists the admin commands for one agent. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Orders {
     file: PathBuf,
@@ -49,17 +49,17 @@ impl Admin {
         self.draining_since_ms.is_some()
     }
 
-    /// Since when the link with this name is paused.
+    /// When `link` was paused, if it is paused.
     pub(super) fn paused_since_ms(&self, link: &str) -> Option<Wall> {
         self.paused_since_ms.iter().find(|(paused, _)| covers(paused, link)).map(|(_, since_ms)| *since_ms)
     }
 
-    /// The paused link of which `part` is only a part.
+    /// The name of the enclosing link, if `part` is one queue of a link that is paused as a whole.
     pub(super) fn paused_around(&self, part: &str) -> Option<&str> {
         self.paused_since_ms.keys().map(String::as_str).find(|paused| *paused != part && covers(paused, part))
     }
 
-    /// Applies `order`. An order that is in force already keeps its time.
+    /// Applies a command. Repeating a command that is already in effect keeps the original timestamp.
     fn apply(&mut self, order: &AdminCommand, now_ms: Wall) {
         match order {
             AdminCommand::Drain => _ = self.draining_since_ms.get_or_insert(now_ms),
@@ -70,12 +70,12 @@ impl Admin {
     }
 }
 
-/// Whether an order for the link `named` applies to `link`. A link such as `eu` has the name `eu:QUEUE` for each further queue.
+/// Whether a command for the link `named` applies to `link`. Each additional queue of a link `eu` is named `eu:QUEUE`.
 pub(crate) fn covers(named: &str, link: &str) -> bool {
     link.strip_prefix(named).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
 }
 
-/// Runs a `link` until `stop`, except while the `orders` pause it.
+/// Runs `link` until `stop`, except while an admin command has paused it.
 pub(super) async fn unless_paused<F: Future<Output = anyhow::Result<()>>>(
     link: impl Fn(CancellationToken) -> F,
     watch: &LinkWatch,
@@ -86,7 +86,7 @@ pub(super) async fn unless_paused<F: Future<Output = anyhow::Result<()>>>(
         let paused_since_ms = orders.borrow().paused_since_ms(watch.name());
         let changed = async {
             if orders.wait_for(|now| now.paused_since_ms(watch.name()) != paused_since_ms).await.is_err() {
-                // The agent is about to end.
+                // The agent is shutting down.
                 std::future::pending().await
             }
         };
@@ -110,29 +110,29 @@ pub(super) async fn unless_paused<F: Future<Output = anyhow::Result<()>>>(
 }
 
 impl Orders {
-    /// Reads the orders that the spool's directory `dir` keeps.
+    /// Loads the saved state from the spool directory `dir`.
     pub(super) async fn read(dir: &Path) -> Self {
         let file = dir.join(FILE);
         let kept = match fs::read(&file).await {
             Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
-            // A fault of the directory shows when the spool opens.
+            // Directory errors are reported when the spool is opened.
             Err(_) if !file.exists() => Ok(Admin::default()),
             Err(error) => Err(error),
         };
         let admin = kept.unwrap_or_else(|error| {
-            tracing::warn!(file = %file.display(), %error, "cannot read this file, so the agent forgets a drain and paused links");
+            tracing::warn!(file = %file.display(), %error, "cannot read the admin state file; any drain or link pause is cancelled");
             Admin::default()
         });
         Self { file, wanted: watch::Sender::new(admin) }
     }
 
-    /// Tells what the operator wants.
+    /// Subscribes to the desired state.
     pub(super) fn wanted(&self) -> watch::Receiver<Admin> {
         self.wanted.subscribe()
     }
 
-    /// Takes an order. An error means that the file does not keep it. It is in force all the same, because a full disk
-    /// must not prevent a drain.
+    /// Applies and saves a command. An error means that it was not saved. The command takes effect anyway, because a
+    /// full disk must not prevent a drain.
     pub(super) async fn take(&self, order: &AdminCommand, now_ms: Wall) -> io::Result<()> {
         let mut admin = self.wanted.borrow().clone();
         admin.apply(order, now_ms);
@@ -141,7 +141,7 @@ impl Orders {
         kept
     }
 
-    /// Ends the pauses of all links but these, so that a later link with the same name does not begin paused.
+    /// Clears the pause of every link not in `links`, so that a future link with the same name does not start paused.
     pub(super) async fn forget_other_links(&self, links: &[&str]) {
         let is_gone =
             |paused: &String| !links.iter().any(|link| covers(paused, link) || covers(link, paused));
@@ -150,9 +150,9 @@ impl Orders {
         for link in gone {
             tracing::warn!(
                 link,
-                "the topology no longer has this paused link; a link that takes over its backlog is not paused"
+                "this paused link was removed from the topology; a link that takes over its backlog is not paused"
             );
-            // If the file keeps the pause, the next start ends it again.
+            // If saving fails, the next start clears the pause again.
             drop(self.take(&AdminCommand::Resume(link), Wall::EPOCH).await);
         }
     }
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn orders_outlive_a_restart_and_keep_their_first_time() {
+    async fn admin_commands_survive_a_restart_and_keep_their_first_timestamp() {
         let dir = tempfile::tempdir().unwrap();
         let orders = Orders::read(dir.path()).await;
         let link = || "eu".to_owned();
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_order_is_in_force_even_if_the_disk_does_not_keep_it() {
+    async fn an_admin_command_takes_effect_even_if_it_cannot_be_saved() {
         let dir = tempfile::tempdir().unwrap();
         let orders = Orders::read(&dir.path().join("gone")).await;
         assert!(orders.take(&AdminCommand::Drain, Wall(1)).await.is_err());

@@ -1,8 +1,8 @@
-//! The control socket of an agent. Commands use it to change the spool, and to steer the agent, while the agent runs. HTTP can only
-//! read.
+//! The control socket of an agent. CLI commands use it to modify the spool and to send admin commands while the agent
+//! is running. The HTTP API is read-only.
 //!
-//! The socket lies in the spool's directory. A request is one line of JSON, and so is its answer. Only a tap goes on after that. The agent
-//! accepts requests only from root and from its own user.
+//! The socket is in the spool directory. Requests and responses are single lines of JSON. Only a tap keeps streaming
+//! after the response. The agent accepts requests only from root and from its own user.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, Write};
@@ -36,31 +36,31 @@ use crate::status::monitor::Monitor;
 const REQUEST_BYTES_MAX: u64 = 64 * 1024;
 /// Clients are served concurrently, because a tap or a replay may run for a long time.
 const CLIENTS_MAX: usize = TAPS_MAX + 4;
-/// A client has this long to send its request, and as long to take its answer.
+/// The timeout for reading a request, and again for writing the response.
 const CLIENT_TIME: Duration = Duration::from_secs(5);
-/// How often the agent checks whether somebody has deleted the socket.
+/// How often the agent checks whether the socket has been deleted.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The time between two attempts to open the socket.
+/// The retry interval for opening the socket.
 const RETRY: Duration = Duration::from_secs(60);
 
 /// A request that a command sends to the running agent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
-    /// Change what the spool keeps. The answer is a list of [`crate::spool::Touched`].
+    /// Modify the spool contents. The response is a list of [`crate::spool::Touched`].
     Change(Change),
-    /// List the batches that rest. The answer is a list of [`crate::spool::RestingBatch`].
+    /// List the batches in retry backoff. The response is a list of [`crate::spool::RestingBatch`].
     Resting,
-    /// Drain the agent, or pause a link. The answer is `None`, or why a restart would forget the order. The status shows when it
-    /// is in force.
+    /// Drain the agent or pause a link. The response is `None`, or the error that prevented saving the command across
+    /// restarts. The status shows when the command has taken effect.
     Steer(AdminCommand),
-    /// The answer is the [`crate::status::Status`].
+    /// The response is the [`crate::status::Status`].
     Status,
-    /// The stream of a [tap](crate::ingest::taps) follows the empty answer.
+    /// Open a [tap](crate::ingest::taps). Its stream follows the empty response.
     Tap,
 }
 
-/// The parts of an agent that requests need.
+/// The agent components that request handlers need.
 pub(super) struct Controlled {
     pub(super) spool: SpoolHandle,
     pub(super) intake: Intake,
@@ -74,7 +74,7 @@ pub(super) struct Controlled {
     pub(super) admin: Mutex<()>,
 }
 
-/// Opens the socket in `dir` at once. The future answers its requests for ever.
+/// Opens the socket in `dir` immediately. The returned future serves requests forever.
 pub(super) fn serve(dir: PathBuf, agent: Controlled) -> impl Future<Output = ()> {
     let mut bound = bind(&dir);
     async move {
@@ -97,7 +97,7 @@ pub(super) fn serve(dir: PathBuf, agent: Controlled) -> impl Future<Output = ()>
 
 async fn answer_until_deleted(listener: UnixListener, dir: &Path, agent: &Controlled) {
     let mut clients = FuturesUnordered::new();
-    // The spool makes a deleted directory again.
+    // If the whole directory was deleted, wait for the spool to recreate it.
     while dir.join(CONTROL_SOCKET).exists() || !dir.exists() {
         tokio::select! {
             Some(served) = clients.next() => {
@@ -139,7 +139,7 @@ fn at_socket<T>(dir: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Res
     act(&Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(CONTROL_SOCKET))
 }
 
-/// Answers one request, and then streams the tap if it has opened one.
+/// Handles one request. If the request opened a tap, then streams the tap.
 async fn converse(mut stream: UnixStream, agent: &Controlled) -> io::Result<()> {
     let mut line = String::new();
     let mut reader = BufReader::new((&mut stream).take(REQUEST_BYTES_MAX));
@@ -160,7 +160,7 @@ async fn converse(mut stream: UnixStream, agent: &Controlled) -> io::Result<()> 
     }
 }
 
-/// Writes the stream of a tap until its command ends.
+/// Streams a tap until the client disconnects.
 async fn pass_on(tap: Arc<Tap>, mut stream: UnixStream) -> io::Result<()> {
     loop {
         tokio::select! {
@@ -172,7 +172,7 @@ async fn pass_on(tap: Arc<Tap>, mut stream: UnixStream) -> io::Result<()> {
 
 async fn carry_out(request: &str, agent: &Controlled, tap: &mut Option<Arc<Tap>>) -> Result<Value, String> {
     let request = serde_json::from_str(request).map_err(|error| {
-        format!("the agent has another version and does not understand the command: {error}")
+        format!("the agent runs a different version and does not support this command: {error}")
     })?;
     let answer = match request {
         Request::Change(change) => serde_json::to_value(make(change, agent).await?),
@@ -186,7 +186,7 @@ async fn carry_out(request: &str, agent: &Controlled, tap: &mut Option<Arc<Tap>>
         ),
         Request::Tap => {
             let opened = agent.intake.taps().open();
-            *tap = Some(opened.ok_or(format!("the agent has {TAPS_MAX} taps already: end one of them"))?);
+            *tap = Some(opened.ok_or(format!("the agent already has {TAPS_MAX} taps: stop one of them"))?);
             Ok(Value::Null)
         }
     };
@@ -208,18 +208,18 @@ async fn steer(order: &AdminCommand, agent: &Controlled) -> Result<Option<String
         AdminCommand::CancelDrain if wanted.is_draining() && watched.draining_since_ms.is_some() => {
             Sockets::bind_closed(&agent.listen)
                 .await
-                .map_err(|error| format!("the drain goes on: {error:#}"))?;
+                .map_err(|error| format!("cannot cancel the drain: {error:#}"))?;
         }
         AdminCommand::Resume(link) => {
             if let Some(whole) = wanted.paused_around(link) {
                 return Err(format!(
-                    "`{link}` is a part of `{whole}`, which is paused as a whole: resume `{whole}`"
+                    "`{link}` is part of `{whole}`, which is paused as a whole: resume `{whole}`"
                 ));
             }
         }
         _ => {}
     }
-    tracing::info!(?order, "a command steers the agent");
+    tracing::info!(?order, "received an admin command");
     Ok(agent.orders.take(order, agent.clock.now()).await.err().map(|error| error.to_string()))
 }
 
@@ -234,7 +234,7 @@ async fn make(change: Change, agent: &Controlled) -> Result<Vec<Touched>, String
     Ok(touched)
 }
 
-/// The answer of an agent or its error text. `None` if no agent runs.
+/// The agent's response or error message. `None` if no agent is running.
 pub(crate) type Asked<T> = io::Result<Option<Result<T, String>>>;
 
 /// Sends a request to the agent that owns the spool in `dir`.
@@ -242,7 +242,7 @@ pub(crate) fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> Asked<T
     Ok(open(dir, request)?.map(|answer| answer.map(|(answer, _)| answer)))
 }
 
-/// Does the same, and also returns the stream behind the answer.
+/// Like [`ask`], but also returns the stream that follows the response.
 pub(crate) fn open<T: DeserializeOwned>(
     dir: &Path,
     request: &Request,
@@ -262,8 +262,6 @@ pub(crate) fn open<T: DeserializeOwned>(
             Ok(Some(serde_json::from_str::<Result<T, String>>(&answer)?.map(|answer| (answer, stream))))
         }
         // The caller treats a broken pipe as a closed standard output, so this error must be of another kind.
-        Ok(0) | Err(_) => {
-            Err(io::Error::other("the agent stopped before it answered: run the command again"))
-        }
+        Ok(0) | Err(_) => Err(io::Error::other("the agent stopped before responding: run the command again")),
     }
 }

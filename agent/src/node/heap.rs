@@ -1,10 +1,10 @@
-//! Returns free memory to the system after a topology was read. With 5,000 agents that memory is several
-//! times as much as an agent needs, and glibc would keep it resident.
+//! Returns freed heap memory to the OS after loading a topology. Loading a topology with 5,000 agents uses several
+//! times the memory that an agent needs afterwards, and glibc would keep it resident.
 
-/// Returns a copy of `kept`, and gives all free memory back. The parts of `kept` lie scattered over the memory that is
-/// free now, and each of them would keep a whole page.
+/// Returns a copy of `kept`, and releases all free memory. The original's allocations are scattered across the freed
+/// heap, where each would pin a whole page.
 pub(super) fn compact<T: Clone>(kept: T) -> T {
-    // This also joins the small free pieces, so that the copy does not land in them.
+    // Trimming also coalesces small free chunks, so the copy is not allocated in them.
     trim();
     let copy = kept.clone();
     drop(kept);

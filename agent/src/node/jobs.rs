@@ -1,4 +1,4 @@
-//! Runs the jobs of a node: its links, its polls and the like. A job runs until a setup lacks it.
+//! Runs the jobs of a node, such as links and polls. A job runs until it is no longer in the setup.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -32,12 +32,12 @@ use crate::status::monitor::WatchedLink;
 use crate::status::next_hop::NextHop;
 use crate::tls;
 
-/// The parts of a node that its jobs share.
+/// The node components that all jobs share.
 #[derive(Clone)]
 pub(super) struct Parts {
     pub(super) clock: Clock,
     pub(super) metrics: Arc<Metrics>,
-    /// It numbers the backlogs as the present setup does.
+    /// Uses the backlog indexes of the current setup.
     pub(super) spool: SpoolHandle,
     pub(super) intake: Intake,
     pub(super) neighbours: Neighbours,
@@ -45,32 +45,32 @@ pub(super) struct Parts {
     pub(super) orders: Orders,
 }
 
-/// The jobs that run.
+/// The running jobs.
 pub(super) struct Jobs {
     running: Vec<(Job, TaskGroup)>,
-    /// By name. A link that starts again keeps its watch, and so its counters and its outage.
+    /// Keyed by link name. A restarted link keeps its watch, which preserves its counters and outage state.
     watches: HashMap<String, LinkWatch>,
-    /// By the name of their backlog.
+    /// Keyed by backlog name.
     subscribers: HashMap<String, Subscribers>,
-    /// The links that have series on the page for Prometheus.
+    /// The links that have series on the Prometheus metrics endpoint.
     counted: HashSet<String>,
     polls: Polls,
 }
 
-/// The things that all polls share.
+/// The state that all polls share.
 struct Polls {
     positions: Positions,
     claimed: ClaimedNames,
     memory: Budget,
 }
 
-/// One call of [`Jobs::start`].
+/// The context of one call to [`Jobs::start`].
 struct Start<'a> {
     setup: &'a Setup,
     parts: &'a Parts,
-    /// The spool at that time.
+    /// The spool report at the time of the call.
     report: Report,
-    /// The polls that it has started.
+    /// The number of polls started so far.
     polls: u32,
 }
 
@@ -94,14 +94,14 @@ impl Jobs {
         self.running.iter_mut().map(|(_, tasks)| tasks)
     }
 
-    /// Stops the jobs of `old` that `new` lacks. Returns the backlogs of the others.
+    /// Stops the jobs of `old` that are not in `new`. Returns the backlogs of the jobs that keep running.
     pub(super) async fn stop_others(
         &mut self,
         old: &Setup,
         new: &Setup,
         is_draining: bool,
     ) -> Result<Vec<String>> {
-        // Each link tells the name of the mesh to its next hop.
+        // Each link sends the mesh name to its next hop, so renaming the mesh restarts all jobs.
         let stays =
             |job: &Job| old.mesh.name == new.mesh.name && new.jobs(is_draining).any(|other| other == job);
         let stopped = self.running.extract_if(.., |(job, _)| !stays(job)).map(|(_, tasks)| tasks.finish());
@@ -114,7 +114,7 @@ impl Jobs {
         try_join_all(self.running.into_iter().map(|(_, tasks)| tasks.finish())).await.map(drop)
     }
 
-    /// Starts the jobs of `setup` that do not run yet. Returns the links of all jobs.
+    /// Starts the jobs of `setup` that are not running yet. Returns the links of all jobs.
     pub(super) async fn start(
         &mut self,
         setup: &Setup,
@@ -135,7 +135,7 @@ impl Jobs {
         Ok(links)
     }
 
-    /// Forgets the links that no job has any more. Their series would keep an alert firing.
+    /// Removes the state of links that no longer belong to a job. Their stale series would keep an alert firing.
     pub(super) fn forget_removed_links(&mut self, metrics: &Metrics) {
         let mut present = HashSet::new();
         for (job, _) in &self.running {
@@ -258,7 +258,7 @@ impl Jobs {
             let confirmed_ms =
                 report.links.iter().find(|link| link.name == name).and_then(|link| link.confirmed_ms);
             let watch = LinkWatch::new(name, parts.clock.clone(), observer).confirmed_before(confirmed_ms);
-            // The status must show a pause before the task of the link has begun.
+            // The status must show a pause even before the link task has started.
             if let Some(since_ms) = parts.orders.wanted().borrow().paused_since_ms(name) {
                 watch.pause(since_ms);
             }
@@ -268,7 +268,7 @@ impl Jobs {
     }
 }
 
-/// The links of `job` that the status shows, with their next hops. `host` is that of this node.
+/// The links of `job` that the status shows, with their next hops. `host` is this node's host.
 fn links_of<'j>(job: &'j Job, host: Option<&str>) -> Vec<(&'j str, Vec<NextHop>)> {
     match job {
         Job::Forward { link, backlogs } => {
@@ -281,7 +281,7 @@ fn links_of<'j>(job: &'j Job, host: Option<&str>) -> Vec<(&'j str, Vec<NextHop>)
 }
 
 impl Start<'_> {
-    /// The number of a backlog in the spool.
+    /// The index of a backlog in the spool.
     fn number(&self, backlog: &str) -> usize {
         // The jobs and the spool of a setup have the same backlogs.
         self.setup.spool.links.iter().position(|link| link.name == backlog).unwrap_or_default()
@@ -290,7 +290,7 @@ impl Start<'_> {
 
 impl Polls {
     fn start(&self, poll: &Poll, start: &mut Start<'_>, tasks: &mut TaskGroup) {
-        // The next question must not be missed because of a slow answer.
+        // Time out early enough that a slow response cannot delay the next poll.
         let limit = poll.every / 10 * 9;
         match poll.target.clone() {
             PollTarget::Munin { node, name, rate } => {

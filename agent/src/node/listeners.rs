@@ -1,8 +1,10 @@
-//! The listeners of a node. They outlive a reload: their sessions get new [`Backends`], and nobody waits for that.
+//! The listeners of a node. They stay open across a reload, and their sessions pick up the new [`Backends`]
+//! asynchronously.
 //!
-//! A drain lets every session that takes metrics finish what it has received. STOMP's server goes on for its subscribers. A
-//! server for HTTP gets a successor on the same sockets, which refuses metrics. The other sockets close. Their senders never read,
-//! but all of them understand a refused connection: they keep their metrics, or try another host.
+//! During a drain, every ingesting session finishes processing the data it has received. The STOMP server keeps running
+//! for its subscribers. Each HTTP input is replaced by a server on the same sockets that rejects metrics. The other
+//! sockets are closed: their clients never read responses, but they all handle a refused connection by buffering their
+//! metrics or trying another host.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -53,10 +55,10 @@ pub(super) struct Sockets {
 
 /// The servers of a node.
 pub(super) struct Listening {
-    /// With the TCP sockets of each.
+    /// Each server with its TCP sockets.
     servers: Vec<(Protocol, Listeners, TaskGroup)>,
     stomp: watch::Sender<Arc<stomp::Backend>>,
-    /// The earlier backends for STOMP. A drain waits until no session uses one.
+    /// The previous STOMP backends. A drain waits until no session uses any of them.
     replaced: Vec<Weak<stomp::Backend>>,
     posts: watch::Sender<post::Backend>,
     guards: watch::Sender<Guards>,
@@ -68,14 +70,15 @@ pub(super) struct Listening {
 }
 
 impl Guards {
-    /// Nothing protects the listeners.
+    /// No TLS and no authentication.
     pub(super) fn none() -> Self {
         Self { certificates: None, users: Users::everybody(), has_passcodes: false }
     }
 
-    /// The guards for `new`. Those that `old` had, too, stay in use, even if somebody is replacing their files right now.
+    /// Returns the guards for `new`. Guards whose settings are the same as in `old` are reused, even if their files are
+    /// being replaced right now.
     pub(super) async fn reload(&self, old: Option<&Setup>, new: &Setup, clock: &Clock) -> Result<Self> {
-        // A link reads its files at each connect. A reload must not trade a link that works for one that cannot.
+        // A link reads its TLS files on each connect. Check them now, so a reload cannot break a working link.
         for tls in old.into_iter().flat_map(|old| new.new_tls(old)) {
             TlsFiles::read(tls).await.context("cannot set up TLS for a link")?;
         }
@@ -103,18 +106,18 @@ impl Guards {
     }
 }
 
-/// Whether a drain closes the sockets of `protocol`. One without logins has no error messages either.
+/// Whether a drain closes the sockets of `protocol`. Protocols without logins cannot return errors either.
 fn closes(protocol: Protocol) -> bool {
     protocol.row().takes_metrics && !protocol.row().has_logins
 }
 
 impl Sockets {
-    /// Binds the sockets that a node has open.
+    /// Binds all configured sockets, except those that an active drain keeps closed.
     pub(super) async fn bind_all(listen: &Listen, is_draining: bool) -> Result<Vec<Self>> {
         Self::bind_those(listen, |protocol| !(is_draining && closes(protocol))).await
     }
 
-    /// Binds the sockets that a drain has closed. A successor may have taken them.
+    /// Binds the sockets that a drain has closed. This fails if a replacement process has bound them.
     pub(super) async fn bind_closed(listen: &Listen) -> Result<Vec<Self>> {
         Self::bind_those(listen, closes).await
     }
@@ -171,7 +174,7 @@ impl Listening {
         listening
     }
 
-    /// Starts the server of a protocol. A new input gets its arm here.
+    /// Starts the server for a protocol. Add a match arm here for each new input.
     fn serve(&mut self, Sockets { protocol, tcp: sockets, udp, unix }: Sockets) {
         let guards = self.guards.subscribe();
         let tcp = sockets.clone().accepting_with(move || guards.borrow().acceptor(protocol));
@@ -179,7 +182,7 @@ impl Listening {
         let clock = self.clock.clone();
         let intake = self.posts.borrow().intake.clone();
         let lines = |stop| graphite::SharedState::new(intake.clone(), self.clock.clone(), &self.listen, stop);
-        // Beyond the limit of the topology, a request still gets an answer.
+        // Allow spare connections, so that a request over the configured limit still gets a response.
         let requests_max = |input| {
             let clients = self.clients.clone();
             let spare = files::for_pages();
@@ -228,7 +231,7 @@ impl Listening {
         self.servers.iter_mut().map(|(.., tasks)| tasks)
     }
 
-    /// Lets all sessions go on with `backends`.
+    /// Switches all sessions to `backends`.
     pub(super) fn publish(&mut self, Backends { stomp, posts, guards, surveyor }: Backends) {
         self.replaced.retain(|backend| backend.strong_count() > 0);
         self.replaced.push(Arc::downgrade(&self.stomp.send_replace(stomp)));
@@ -237,7 +240,7 @@ impl Listening {
         self.surveyor.send_replace(surveyor);
     }
 
-    /// Begins a drain, and waits until no session takes metrics any more. `backends` refuse them.
+    /// Starts a drain, and waits until no session accepts metrics. `backends` must reject metrics.
     pub(super) async fn drain(&mut self, backends: Backends) -> Result<()> {
         let inputs = self.stop_inputs(|protocol| protocol != Protocol::Stomp);
         self.publish(backends);
@@ -254,14 +257,14 @@ impl Listening {
         try_join_all(ending).await.map(drop)
     }
 
-    /// Ends a drain.
+    /// Cancels a drain.
     pub(super) async fn reopen(&mut self, backends: Backends) -> Result<()> {
         self.publish(backends);
         Sockets::bind_closed(&self.listen).await?.into_iter().for_each(|sockets| self.serve(sockets));
         Ok(())
     }
 
-    /// Stops the servers that take metrics. Returns the tasks of the pages.
+    /// Stops the servers that ingest metrics. Returns the tasks that serve the status endpoints.
     pub(super) async fn finish_inputs(&mut self) -> Result<TaskGroup> {
         try_join_all(Vec::from_iter(
             self.stop_inputs(|_| true).into_iter().map(|(.., tasks)| tasks.finish()),
@@ -270,7 +273,7 @@ impl Listening {
         Ok(self.servers.pop().map(|(.., pages)| pages).unwrap_or_default())
     }
 
-    /// Tells the servers that take metrics to stop, and returns them.
+    /// Signals the selected input servers to stop, and returns them.
     fn stop_inputs(&mut self, is_meant: impl Fn(Protocol) -> bool) -> Vec<(Protocol, Listeners, TaskGroup)> {
         let inputs =
             self.servers.extract_if(.., |(protocol, ..)| protocol.row().takes_metrics && is_meant(*protocol));

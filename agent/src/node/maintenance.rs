@@ -1,4 +1,4 @@
-//! The tasks that keep the spool and the status of a node up to date.
+//! Background tasks that maintain the spool and keep the node status up to date.
 
 use std::future::pending;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::node::systemd;
 use crate::spool::{ReadConsistency, SpoolError, SpoolHandle};
 use crate::status::monitor::Monitor;
 
-/// The time between two runs of the spool's upkeep. The forecasts get a new report as often.
+/// The interval for spool maintenance and forecast updates.
 const TICK: Duration = Duration::from_secs(1);
-/// How often the node checks for its problems by itself.
+/// How often the node checks itself for problems.
 const TELL_EVERY: Duration = Duration::from_secs(5);
-/// How often the node reads the certificate of a next hop again while it is unknown or about to expire.
+/// How often the node rechecks a next hop's certificate while it is unknown or about to expire.
 const CERTIFICATES_EVERY: Duration = Duration::from_secs(60);
 
-/// Waits until the thread of the spool in `dir` has `ended`, and lets it end after `stop`.
+/// Waits for the thread of the spool in `dir` to exit. Closes the spool after `stop`.
 pub(super) async fn close_spool(
     spool: SpoolHandle,
     ended: oneshot::Receiver<Result<(), SpoolError>>,
@@ -40,7 +40,7 @@ pub(super) async fn close_spool(
     }
 }
 
-/// Lets the spool do its upkeep and updates the forecasts, until `stop`.
+/// Runs spool maintenance and updates the forecasts until `stop`.
 pub(super) async fn tick(spool: SpoolHandle, monitor: Monitor, stop: CancellationToken) -> Result<()> {
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -51,7 +51,7 @@ pub(super) async fn tick(spool: SpoolHandle, monitor: Monitor, stop: Cancellatio
     Ok(monitor.last_tick().await?)
 }
 
-/// Tells the monitor which topology the node's file has, until `stop`.
+/// Reports the fingerprint of the topology file on disk to the monitor until `stop`.
 pub(super) async fn watch_topology(monitor: Monitor, stop: CancellationToken) {
     let (mut seen, mut found) = (None, None);
     while stop.run_until_cancelled(sleep(TELL_EVERY)).await.is_some() {
@@ -70,20 +70,20 @@ pub(super) async fn watch_topology(monitor: Monitor, stop: CancellationToken) {
     }
 }
 
-/// Tells the problems of the node to the log, to systemd and to the next agents, until `stop`.
+/// Reports the node's problems to the log, to systemd and to the next hops until `stop`.
 pub(super) async fn tell_problems(monitor: Monitor, stop: CancellationToken) {
     let mut line = systemd::StatusLine::default();
     let mut tick = interval(TELL_EVERY);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
-        // Every request for a page gets the error as its answer.
+        // The status endpoints report this error on every request.
         let Ok(status) = monitor.status(ReadConsistency::Recent).await else { continue };
         monitor.tell_problems(&status);
         line.show(&status);
     }
 }
 
-/// Keeps the expiry times of the next hops' certificates up to date, for ever.
+/// Keeps the certificate expiry times of the next hops up to date. Never returns.
 pub(super) async fn watch_next_hop_certificates(monitor: Monitor, clock: Clock) {
     loop {
         sleep(CERTIFICATES_EVERY).await;

@@ -1,4 +1,4 @@
-//! Loads the topology of a node again after a SIGHUP, and reports how the reload has ended.
+//! Reloads the topology on SIGHUP, and reports the outcome.
 
 use std::future::pending;
 use std::io;
@@ -11,33 +11,33 @@ use topology::{Mesh, Topology};
 use crate::status::StaleTopology;
 use crate::status::monitor::Monitor;
 
-/// Tells a node when to load its topology again, and loads it.
+/// Waits for reload signals and loads the topology.
 #[derive(Debug)]
 pub(crate) struct Reloads {
     on_hangup: Option<(PathBuf, Signal)>,
-    /// The fingerprint of the last topology that was loaded without a fault.
+    /// The fingerprint of the last topology that loaded without errors.
     fingerprint: String,
 }
 
 impl Reloads {
-    /// The node keeps its topology.
+    /// Disables reloading.
     #[cfg(any(test, feature = "demo"))]
     pub(crate) fn never() -> Self {
         Self { on_hangup: None, fingerprint: String::new() }
     }
 
-    /// The node loads `topology` after each SIGHUP. Several signals during a reload count as one. It begins with the one that has this
-    /// `fingerprint`.
+    /// Reloads `topology` on each SIGHUP. Signals that arrive during a reload are coalesced. `fingerprint` identifies
+    /// the initial topology.
     pub(crate) fn on_hangup(topology: &Path, fingerprint: String) -> io::Result<Self> {
         Ok(Self { on_hangup: Some((topology.to_owned(), signal(SignalKind::hangup())?)), fingerprint })
     }
 
-    /// Lets `monitor` show that the node runs the last topology that was loaded.
+    /// Reports to `monitor` that the node is running the most recently loaded topology.
     pub(super) fn show_in(&self, monitor: &Monitor) {
         self.on_hangup.iter().for_each(|(file, _)| monitor.loaded(file.clone(), self.fingerprint.clone()));
     }
 
-    /// Waits for the next signal. Returns the file, and its mesh or its faults. Cancel-safe.
+    /// Waits for the next signal. Returns the file path, and the mesh or the validation errors. Cancel-safe.
     pub(super) async fn next(&mut self) -> (PathBuf, Result<Mesh, String>) {
         let Some((topology, hangup)) = &mut self.on_hangup else { return pending().await };
         hangup.recv().await;
@@ -49,10 +49,10 @@ impl Reloads {
     }
 }
 
-/// How a reload ended: with the changed keys that need a restart, or with the faults for which it was refused.
+/// The result of a reload: the changed keys that require a restart, or the errors that caused it to be rejected.
 pub(super) type Outcome = Result<Vec<&'static str>, String>;
 
-/// Logs and returns why the node does not use all of `file`.
+/// Logs and returns the reason if `file` was not fully applied.
 pub(super) fn report(outcome: Outcome, file: PathBuf, since_ms: Wall) -> Option<StaleTopology> {
     let stale = StaleTopology { file, since_ms, ..StaleTopology::default() };
     match outcome {
@@ -66,7 +66,7 @@ pub(super) fn report(outcome: Outcome, file: PathBuf, since_ms: Wall) -> Option<
         }
         Err(faults) => {
             faults.lines().for_each(|fault| tracing::error!("{fault}"));
-            tracing::error!("the changed topology is refused, and the old one stays in use");
+            tracing::error!("the new topology was rejected; the old one stays in use");
             Some(StaleTopology { fault: Some(faults.lines().next().unwrap_or_default().to_owned()), ..stale })
         }
     }

@@ -1,5 +1,5 @@
-//! Derives from the topology everything that one node runs with. Agents and consumers differ only here. Pure: a reload compares
-//! two setups.
+//! Derives the runtime configuration of one node from the topology. Agents and consumers differ only here. No I/O, so a
+//! reload can simply compare two setups.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ use crate::stomp;
 use crate::users::Peers;
 use crate::watermark::{Outlet, Plan};
 
-/// A line that nobody waits for is on the disk after this time, as a rule.
+/// The usual time within which a line is committed when no producer is waiting for a receipt.
 const COMMIT_TIME: Duration = Duration::from_secs(1);
 
 /// A node as its topology describes it.
@@ -39,7 +39,7 @@ pub(crate) struct Setup {
     pub(super) files: InputFiles,
     pub(super) stomp: stomp::Settings,
     pub(super) rules: Vec<Rule>,
-    /// It has no rules.
+    /// The router, without `rules` attached.
     pub(super) router: Router,
     pub(super) otlp_names: OtlpNames,
     pub(super) commit_interval: Option<Duration>,
@@ -48,12 +48,12 @@ pub(crate) struct Setup {
     pub(crate) watermarks: Arc<Plan>,
 }
 
-/// One thing that a node keeps doing, with all settings that it needs for that. A reload leaves a job running if the new
-/// setup has an equal one.
+/// A long-running activity of a node, with all its settings. A reload leaves a job running if the new setup contains an
+/// equal job.
 #[derive(Debug, Clone, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "most jobs of a large node are links")]
 pub(super) enum Job {
-    /// Send the backlogs of a link. Each has its name, and its destination at the next hop.
+    /// Send the backlogs of a link, given as pairs of backlog name and destination at the next hop.
     Forward {
         link: Link,
         backlogs: Vec<(String, String)>,
@@ -72,9 +72,9 @@ pub(super) enum Job {
     Consume(Consumer),
     Poll(Poll),
     SelfMetrics,
-    /// Watch the certificate of the listeners, and those that links show.
+    /// Watch the listener certificate and the client certificates of the links.
     Certificates(Option<TlsServer>, Vec<TlsIdentity>),
-    /// Watch the files with the hashes of these users.
+    /// Watch the passcode hash files of these users.
     Users(Vec<User>),
 }
 
@@ -93,7 +93,7 @@ impl Job {
         }
     }
 
-    /// The certificates with which it dials its next hop.
+    /// The TLS settings for connecting to its next hop.
     fn tls(&self) -> Option<&TlsClient> {
         match self {
             Self::Forward { link, .. } => link.upstream.tls(),
@@ -156,7 +156,7 @@ impl Setup {
         let unit = format!("packetboat-consumer@{name}");
         let identity = consumer.broker.tls.as_ref().and_then(|tls| tls.identity.clone());
         let certificates = Job::Certificates(consumer.tls.clone(), Vec::from_iter(identity));
-        // The job gives up the settings that it does not need, so that it outlives their changes.
+        // Move out the settings that the job does not need, so that changing them does not restart it.
         Ok(Self {
             node: monitor::Node {
                 mesh: mesh.name.clone(),
@@ -191,7 +191,7 @@ impl Setup {
         self.mesh.roster.members.iter().find(|member| member.name == self.node.name)?.host.as_deref()
     }
 
-    /// How the node asks those that share a queue with it.
+    /// The settings for querying competing consumers.
     pub(super) fn asking(&self) -> Asking {
         let own = self.mesh.roster.members.iter().find(|member| member.name == self.node.name);
         Asking { machine: own.and_then(Member::machine), tls: self.client_tls.clone() }
@@ -207,7 +207,7 @@ impl Setup {
         }
     }
 
-    /// The jobs to run. A drain ends those that take metrics in.
+    /// The jobs to run. A drain stops the jobs that ingest metrics.
     pub(super) fn jobs(&self, is_draining: bool) -> impl Iterator<Item = &Job> {
         self.jobs
             .iter()
@@ -224,13 +224,13 @@ impl Setup {
         names.collect()
     }
 
-    /// The files for TLS that links name, and that no link of `old` has named.
+    /// The TLS settings of links that no link in `old` used.
     pub(super) fn new_tls<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = &'a TlsClient> {
         let is_new = |tls: &&TlsClient| old.jobs.iter().all(|job| job.tls() != Some(tls));
         self.jobs.iter().filter_map(Job::tls).filter(|tls| **tls != TlsClient::default()).filter(is_new)
     }
 
-    /// Takes from `old` the settings that only a restart can change. Returns their keys, if they differ.
+    /// Keeps the `old` values of the settings that require a restart. Returns the keys that differ.
     pub(super) fn keep_until_restart(&mut self, old: &Self) -> Vec<&'static str> {
         let mut differ = Vec::new();
         if self.listen != old.listen {
@@ -247,7 +247,8 @@ impl Setup {
         differ
     }
 
-    /// Takes the listeners of `old` with everything that protects them. The new file may not protect these addresses.
+    /// Keeps the listeners of `old` along with their users and TLS settings, because the new topology might leave the
+    /// old addresses unprotected.
     fn keep_listeners(&mut self, old: &Self) {
         self.listen.clone_from(&old.listen);
         self.files = old.files;
@@ -258,7 +259,7 @@ impl Setup {
             Job::Users(users) => users.clone_from(&old.users),
             _ => {}
         });
-        // The node's own entry decides whether `/mesh.json` shows what other nodes guard.
+        // The node's own entry decides whether `/mesh.json` exposes data that other nodes protect.
         let name = &self.node.name;
         let before = old.mesh.roster.members.iter().find(|member| member.name == *name);
         let now = self.mesh.roster.members.iter_mut().find(|member| member.name == *name);
@@ -269,7 +270,7 @@ impl Setup {
         }
     }
 
-    /// Says in a few words what differs from `old`.
+    /// Summarizes the changes from `old`.
     pub(super) fn differences(&self, old: &Self) -> Vec<String> {
         let named = |setup: &'_ Self| Vec::from_iter(setup.jobs.iter().map(Job::name));
         let (before, now) = (named(old), named(self));
@@ -294,7 +295,7 @@ impl Setup {
 }
 
 fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
-    // Only the spool needs `when_full`, which a link inherits. So the job outlives its changes.
+    // A link inherits `when_full`, but only the spool uses it. Normalize it, so a change does not restart the job.
     let forward = |link: &Link| Job::Forward {
         link: Link { when_full: WhenFull::Refuse, ..link.clone() },
         backlogs: Vec::new(),
@@ -325,7 +326,7 @@ fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
     jobs
 }
 
-/// The plan of a `node` that takes no metrics in.
+/// The watermark plan for a `node` that is not an origin.
 fn plan_of_watermarks(mesh: &MeshView, node: &str, outlets: Vec<Outlet>) -> Plan {
     let members = &mesh.roster.members;
     let competitors = BTreeSet::from_iter(mesh.feeds.iter().flat_map(|feed| &feed.competitors));
@@ -377,7 +378,7 @@ mod tests {
         Setup::of_agent(&Topology::parse(&text).unwrap(), "a").unwrap()
     }
 
-    /// Otherwise a reload could open a guarded port to everybody.
+    /// Otherwise a reload could remove authentication from a listening port.
     #[test]
     fn listeners_that_stay_keep_their_guards() {
         let old = agent("users: { x: { passcode_hash_file: /x } }, listen: { stomp: 0.0.0.0:1 }");
@@ -389,7 +390,7 @@ mod tests {
         assert!(new.users.is_empty(), "the same listeners get the new guards");
     }
 
-    /// Otherwise `/mesh.json` would take the open port for one on loopback.
+    /// Otherwise `/mesh.json` would treat the public port as loopback-only.
     #[test]
     fn the_roster_has_the_listeners_that_stay() {
         let old = agent("open: true, listen: { stomp: 127.0.0.1:2, http: 0.0.0.0:1 }");

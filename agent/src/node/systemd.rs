@@ -1,25 +1,25 @@
-//! Tells systemd how this node is doing, if systemd has started it. Only this module uses the crate sd-notify.
+//! Reports the node's state to systemd, if it runs as a service. Only this module uses the sd-notify crate.
 //!
-//! There is no watchdog: a slow disk would restart the node again and again.
+//! There is no watchdog, because a slow disk would cause a restart loop.
 
 use sd_notify::NotifyState;
 
 use crate::humanize::grouped;
 use crate::status::Status;
 
-/// The node works, after its start or after a reload.
+/// Reports that the node is ready, after startup or a reload.
 pub(crate) fn ready() {
     tell(&[NotifyState::Ready]);
 }
 
-/// A reload has begun.
+/// Reports that a reload has started.
 pub(crate) fn reloading() {
-    // Newer releases of systemd want the time, too.
+    // Newer systemd versions also require the monotonic timestamp.
     let now = NotifyState::monotonic_usec_now().ok();
     tell(&[NotifyState::Reloading].into_iter().chain(now).collect::<Vec<_>>());
 }
 
-/// The node stops.
+/// Reports that the node is shutting down.
 pub(crate) fn stopping() {
     tell(&[NotifyState::Stopping]);
 }
@@ -29,7 +29,7 @@ pub(crate) fn stopping() {
 pub(crate) struct StatusLine(String);
 
 impl StatusLine {
-    /// Brings it up to date.
+    /// Updates the line if it has changed.
     pub(crate) fn show(&mut self, status: &Status) {
         let line = status_line(status);
         if line != self.0 {
@@ -39,20 +39,20 @@ impl StatusLine {
     }
 }
 
-/// The worst problem, or else the metrics that wait.
+/// The most severe problem, or the number of queued metrics if there are no problems.
 fn status_line(status: &Status) -> String {
     match status.problems.first() {
         Some(worst) => format!("{}: {}", worst.subject, worst.text),
         None => {
             let waiting = u64::try_from(status.spool.waiting_lines()).unwrap_or(0);
-            format!("no problems; {} metrics wait", grouped(waiting))
+            format!("no problems; {} metrics waiting", grouped(waiting))
         }
     }
 }
 
 fn tell(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
-        tracing::debug!(%error, "systemd did not take a notification");
+        tracing::debug!(%error, "cannot notify systemd");
     }
 }
 
@@ -67,15 +67,15 @@ mod tests {
         let backlog = Amount { lines: 3_100_000, ..Amount::default() };
         let links = vec![LinkReport { backlog, ..LinkReport::default() }];
         let mut status = Status { spool: Report { links, ..Report::default() }, ..Status::default() };
-        assert_eq!(status_line(&status), "no problems; 3,100,000 metrics wait");
+        assert_eq!(status_line(&status), "no problems; 3,100,000 metrics waiting");
         status.problems.push(Problem {
             severity: Severity::Critical,
             subject: "link eu".into(),
-            text: "down for 2h; 3,100,000 metrics wait".to_owned(),
+            text: "down for 2h; 3,100,000 metrics waiting".to_owned(),
             since_ms: None,
             remedy: String::new(),
             tense: Tense::Present,
         });
-        assert_eq!(status_line(&status), "link eu: down for 2h; 3,100,000 metrics wait");
+        assert_eq!(status_line(&status), "link eu: down for 2h; 3,100,000 metrics waiting");
     }
 }

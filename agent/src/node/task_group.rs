@@ -1,4 +1,4 @@
-//! Runs the tasks of one node in groups. If a task ends early, the node ends with the name of the task.
+//! Supervises the tasks of a node in groups. If a task exits early, the node exits with an error that names the task.
 
 use std::future::Future;
 
@@ -7,7 +7,7 @@ use futures_util::future::{FutureExt as _, select_all};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// Named tasks that are told to stop together.
+/// Named tasks that are stopped together.
 #[derive(Debug, Default)]
 pub(crate) struct TaskGroup {
     stop: CancellationToken,
@@ -15,7 +15,7 @@ pub(crate) struct TaskGroup {
 }
 
 impl TaskGroup {
-    /// Starts a task that cannot fail; `work` gets the token that tells it to stop.
+    /// Starts a task that cannot fail. `work` receives the cancellation token.
     pub(crate) fn start<F>(&mut self, name: impl Into<String>, work: impl FnOnce(CancellationToken) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -23,7 +23,7 @@ impl TaskGroup {
         self.try_start(name, |stop| work(stop).map(Ok));
     }
 
-    /// Starts a task; `work` gets the token that tells it to stop.
+    /// Starts a fallible task. `work` receives the cancellation token.
     pub(crate) fn try_start<F>(&mut self, name: impl Into<String>, work: impl FnOnce(CancellationToken) -> F)
     where
         F: Future<Output = Result<()>> + Send + 'static,
@@ -33,33 +33,33 @@ impl TaskGroup {
         self.tasks.spawn(async move { (name, work.await) });
     }
 
-    /// Tells the tasks to stop.
+    /// Signals the tasks to stop.
     pub(crate) fn stop(&self) {
         self.stop.cancel();
     }
 
-    /// Waits until a task ends early. Returns its name and its error. Waits for ever if there are no tasks.
+    /// Waits until a task exits early, and returns an error that names it. Never completes if there are no tasks.
     async fn first_end(&mut self) -> anyhow::Error {
         match self.tasks.join_next().await {
-            Some(Ok((name, Ok(())))) => anyhow!("{name} ended unexpectedly"),
+            Some(Ok((name, Ok(())))) => anyhow!("{name} exited unexpectedly"),
             Some(Ok((name, Err(error)))) => error.context(format!("{name} failed")),
-            Some(Err(panic)) => anyhow!(panic).context("a task ended by a panic"),
+            Some(Err(panic)) => anyhow!(panic).context("a task panicked"),
             None => std::future::pending().await,
         }
     }
 
-    /// Tells the tasks to stop, and waits until they have ended.
+    /// Signals the tasks to stop, and waits until they have exited.
     pub(crate) async fn finish(mut self) -> Result<()> {
         self.stop();
         while let Some(ended) = self.tasks.join_next().await {
-            let (name, done) = ended.context("a task ended by a panic")?;
+            let (name, done) = ended.context("a task panicked")?;
             done.with_context(|| format!("{name} failed while stopping"))?;
         }
         Ok(())
     }
 }
 
-/// Waits until a task of any group ends early. Returns its name and its error. Cancel-safe.
+/// Waits until a task in any group exits early, and returns an error that names it. Cancel-safe.
 pub(crate) async fn first_end(groups: impl IntoIterator<Item = &mut TaskGroup>) -> anyhow::Error {
     let (error, ..) = select_all(groups.into_iter().map(|group| Box::pin(group.first_end()))).await;
     error

@@ -1,7 +1,8 @@
-//! Moves the times of [`WatermarkTracker`] on, in rounds: it asks the sharers, reads the spool, and saves the result.
+//! Periodically advances the watermarks in [`WatermarkTracker`]: queries competing consumers, reads the spool, and
+//! saves the result.
 //!
-//! The order of the steps makes a mark true. A round first notes what has arrived, then reads what has not left, and last the
-//! tickets of what has.
+//! Correctness depends on the order of the steps. Each update first notes what has arrived, then reads the unsent
+//! batches, and finally reads the send sequence numbers of the sent batches.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -22,17 +23,17 @@ use crate::survey::fetch::{Cause, Fetcher, NoAnswer};
 use crate::survey::{PAGE_BYTES_MAX, PATIENCE};
 use crate::watermark::{FILE, FarEnd, Outlet, Overdue, Plan, Saved, Unasked, WatermarkTracker};
 
-/// Each node on the way adds up to this much to the age of the time.
+/// The update interval. Each node on the path adds up to this much watermark lag.
 pub(crate) const ROUND: Duration = Duration::from_secs(10);
-/// After a crash, the times are those of up to this long before, until new marks come.
+/// The save interval. A crash sets the watermarks back by up to this much, until new watermarks arrive.
 const SAVED_EVERY: Duration = Duration::from_secs(60);
-/// A backlog is read at so many slices a round, on average. That takes less than 1 % of a core.
+/// The average number of backlog slices read per update. This uses less than 1% of a core.
 const SLICES_A_ROUND: u32 = 16;
-/// Even the longest backlog is read after so many rounds, so that its watermark does not look stalled.
+/// The maximum number of updates that skip a long backlog, so that its watermark does not look stalled.
 const RESTS_MAX: u32 = 8;
 const COMPETITORS_AT_ONCE: usize = 8;
 
-/// The rounds of one node.
+/// Updates the watermarks of one node.
 pub(crate) struct WatermarkUpdater {
     watermark_tracker: WatermarkTracker,
     spool: SpoolHandle,
@@ -42,13 +43,13 @@ pub(crate) struct WatermarkUpdater {
 }
 
 struct LongBacklog {
-    /// The rounds before it is read again.
+    /// The number of updates to skip before the next scan.
     rests: u32,
-    /// The result of the last reading.
+    /// The result of the last scan.
     unsent: Unsent,
 }
 
-/// How a node asks its sharers.
+/// The settings for querying competing consumers.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Asking {
     /// See [`topology::model::Member::machine`].
@@ -61,7 +62,7 @@ impl WatermarkUpdater {
         Self { watermark_tracker, spool, clock, long: HashMap::new() }
     }
 
-    /// Runs a round every [`ROUND`] until `stop`. The file in `dir` keeps the times over a restart.
+    /// Runs an update every [`ROUND`] until `stop`. A file in `dir` preserves the watermarks across restarts.
     pub(super) async fn run(
         mut self,
         dir: PathBuf,
@@ -110,7 +111,7 @@ impl WatermarkUpdater {
         self.watermark_tracker.set_unasked(unasked);
     }
 
-    /// Moves all times on as far as the spool allows.
+    /// Advances all watermarks as far as the spool allows.
     pub(crate) async fn round(&mut self) {
         for (feed, missing, ranges_max) in self.watermark_tracker.missing() {
             let sender = feed.0.clone();
@@ -133,22 +134,22 @@ impl WatermarkUpdater {
         self.watermark_tracker.flush_group(now.wall);
     }
 
-    /// Lists messages of `sender` as lost. Returns false if that has to be tried again.
+    /// Records overdue messages from `sender` as lost. Returns false if this must be retried.
     async fn list(&self, sender: &str, Overdue { send_seqs, accepted_at, is_lost }: &Overdue) -> bool {
         let messages = send_seqs.count();
         if !is_lost {
             tracing::info!(
                 sender,
                 messages,
-                "messages at the broker have no record; a consumer of 0.1.0, a removed one, or one with the same name may have \
-                 written them"
+                "no delivery record for messages sent to the broker; they may have been written by a 0.1.0 consumer, \
+                 a removed consumer, or a consumer with the same name"
             );
             return true;
         }
         self.spool.lose_at_broker(messages, *accepted_at, self.clock.now()).await.unwrap_or(false)
     }
 
-    /// Finds the times that have passed `outlet`. `None` if they stay as they are.
+    /// Advances the watermarks of `outlet`. Returns `None` if they are left unchanged.
     async fn pass(&mut self, outlet: &Outlet) -> Option<()> {
         let mut times = self.watermark_tracker.arrived(&outlet.queue, self.clock.now());
         if !outlet.backlog.is_empty() {
@@ -163,7 +164,7 @@ impl WatermarkUpdater {
         Some(())
     }
 
-    /// Reads the unsent batches of `backlog`, unless it is long and was read lately.
+    /// Scans the unsent batches of `backlog`, unless it is long and was scanned recently.
     async fn unsent(&mut self, backlog: &str) -> Option<Unsent> {
         if let Some(LongBacklog { rests: rests @ 1.., .. }) = self.long.get_mut(backlog) {
             *rests -= 1;
@@ -171,7 +172,7 @@ impl WatermarkUpdater {
         }
         let name = backlog.to_owned();
         let mut unsent = self.read(move |spool| spool.unsent(&name)).await??;
-        // A backlog that has only grown holds the times back. One that has not changed needs no reading.
+        // If the backlog has only grown, the watermarks cannot advance. If it is unchanged, reuse the last scan.
         if let Some(LongBacklog { unsent: last, .. }) = self.long.get(backlog)
             && last.ended == unsent.ended
             && last.accepted <= unsent.accepted
@@ -193,7 +194,7 @@ impl WatermarkUpdater {
         Some(unsent)
     }
 
-    /// `None` after an error. The status shows that.
+    /// Returns `None` on a spool error, which the status already reports.
     async fn read<T: Send + 'static>(
         &self,
         read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
@@ -202,7 +203,8 @@ impl WatermarkUpdater {
     }
 }
 
-/// Records that the spool in `dir` was created at `now`. The marks report this time, so the next hops notice a replaced spool.
+/// Records that the spool in `dir` was created at `now`. Watermark messages include this timestamp, so the next hops
+/// can detect a replaced spool.
 pub(super) async fn note_new_spool(dir: &Path, now: Wall) {
     let mut saved = read(dir).await;
     let mut state = saved.clone();
@@ -210,7 +212,7 @@ pub(super) async fn note_new_spool(dir: &Path, now: Wall) {
     save(dir, state, &mut saved).await;
 }
 
-/// The state in `dir`. Without a readable file the times are unknown until new marks come.
+/// Loads the state from `dir`. Without a readable file, the watermarks are unknown until new ones arrive.
 async fn read(dir: &Path) -> Saved {
     fs::read(dir.join(FILE))
         .await
@@ -219,8 +221,8 @@ async fn read(dir: &Path) -> Saved {
         .unwrap_or_default()
 }
 
-/// Writes `state` into `dir`, unless it has nothing new. An older file is still true, so this may fail. An empty one
-/// would lose the creation time of the spool.
+/// Writes `state` to `dir` if it has changed. Failure is harmless, because older watermarks remain valid. The file is
+/// replaced atomically, because an empty file would lose the spool creation time.
 async fn save(dir: &Path, state: Saved, saved: &mut Saved) {
     if (&state.feeds, &state.gaps, state.spool_created_ms)
         == (&saved.feeds, &saved.gaps, saved.spool_created_ms)
@@ -236,7 +238,7 @@ async fn save(dir: &Path, state: Saved, saved: &mut Saved) {
     match written.await {
         Ok(()) => *saved = state,
         Err(error) => {
-            tracing::debug!(file = %file.display(), %error, "cannot save the marks");
+            tracing::debug!(file = %file.display(), %error, "cannot save the watermarks");
             drop(fs::remove_file(&new).await);
         }
     }

@@ -1,4 +1,5 @@
-//! The data that moves over a link: a [`Batch`] of metric lines or of a piece of a request, and the [`Part`]s in it.
+//! The data that moves over a link: a [`Batch`] and its [`Part`]s. A batch contains metric lines, or a piece of a
+//! remote write request.
 
 pub mod crc;
 mod lease;
@@ -19,12 +20,12 @@ use crate::remote_write::{self, LeftOut, Malformed, Piece};
 pub use crate::sizes::{BATCH_LINES_MAX, BATCH_PARTS_MAX, BATCH_RAW_BYTES_MAX, LINE_BYTES_MAX};
 pub use lease::{Lease, LeaseKey, LeaseOwner, Receipt, SendSeq};
 
-/// The bytes that a batch weighs besides its lines: about its memory, or the headers of its frame.
+/// The fixed overhead in a batch's weight. It approximates the batch's bookkeeping memory or frame headers.
 pub const BATCH_OVERHEAD_BYTES: usize = 512;
-/// While fresh batches wait, the backlog has one turn after this many of theirs.
+/// While fresh batches are waiting, one backlog batch is sent per this many fresh batches.
 pub(crate) const FRESH_PER_BACKLOG: u32 = 9;
 
-/// Identifies one series of numbers of an origin. It is drawn at random at each start.
+/// Identifies one sequence number space of an origin. It is chosen at random on each start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Epoch(pub [u8; 16]);
 
@@ -42,7 +43,7 @@ impl Epoch {
         Some(Self(bits.to_be_bytes()))
     }
 
-    /// Derives the epoch of `series` from this one, which is that of series 0.
+    /// Derives the epoch of `sequence`. `self` is the epoch of sequence 0.
     #[must_use]
     pub fn of_sequence(mut self, sequence: u8) -> Self {
         self.0[15] ^= sequence;
@@ -53,16 +54,17 @@ impl Epoch {
 /// How the bytes of a part are stored and sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
-    /// Lines, each ended by LF.
+    /// LF-terminated lines.
     Plain,
-    /// One zstd frame with content checksum over lines that each end in LF.
+    /// LF-terminated lines in one zstd frame with a content checksum.
     Zstd,
-    /// A zero byte, and such a frame over a [piece of a request](crate::remote_write). A batch has only one such part.
+    /// A zero byte, then a zstd frame containing a [request piece](crate::remote_write). The batch has exactly one
+    /// part.
     Request,
 }
 
 impl Encoding {
-    /// The encoding of `body`. No line begins as the others do.
+    /// Detects the encoding of `body`. No valid line starts with the magic bytes of the other encodings.
     pub fn of(body: &[u8]) -> Self {
         match body {
             [0x28, 0xb5, 0x2f, 0xfd, ..] => Self::Zstd,
@@ -90,7 +92,7 @@ impl Encoding {
     }
 }
 
-/// The metrics in the decoded `content` of a batch.
+/// Counts the metrics in the decoded `content` of a batch.
 pub fn count_metrics(content: &[u8]) -> u32 {
     match Piece::read(content) {
         Ok(piece) => piece.metrics(),
@@ -98,10 +100,10 @@ pub fn count_metrics(content: &[u8]) -> u32 {
     }
 }
 
-/// The two ways over a link. A fresh batch does not wait behind a backlog.
+/// The two lanes of a link, which keep fresh batches from queuing behind a backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Lane {
-    /// For batches that were committed within the last minute.
+    /// For recently committed batches.
     #[default]
     Fresh,
     /// For batches that have waited longer.
@@ -109,7 +111,7 @@ pub enum Lane {
 }
 
 impl Lane {
-    /// Both lanes, in the order of their numbers.
+    /// Both lanes, in index order.
     pub const ALL: [Self; 2] = [Self::Fresh, Self::Backlog];
 }
 
@@ -118,14 +120,14 @@ impl Lane {
 pub struct Label {
     /// The node that accepted the lines and numbered the batch.
     pub origin: Arc<str>,
-    /// The series in which that node numbered the batch.
+    /// The epoch in which that node numbered the batch.
     pub epoch: Epoch,
     /// Names of the nodes that the batch has passed, in order.
     pub hops: Vec<Arc<str>>,
     /// The lane in which the batch travels.
     pub lane: Lane,
-    /// Whether no producer waited for its lines. Then the next node lets it wait for others, as its origin did. Only a batch
-    /// that leaves from memory says so.
+    /// Whether no producer waited for a receipt. If so, the next hop may defer the batch to a group commit, as the
+    /// origin did. Set only on batches that are sent from memory.
     pub is_unawaited: bool,
 }
 
@@ -135,30 +137,31 @@ impl Label {
         Self { origin: origin.into(), epoch, hops: Vec::new(), lane: Lane::Fresh, is_unawaited: false }
     }
 
-    /// The first agent that the batch has passed. Unlike the origin, it stays the same if a later one renumbers the batch.
+    /// The first agent that the batch passed through. Unlike the origin, it is unchanged if a later agent renumbers the
+    /// batch.
     pub fn site(&self) -> &str {
         self.hops.first().unwrap_or(&self.origin)
     }
 
-    /// Whether the batch runs in a loop, because it has passed `node` twice. One earlier pass may be correct,
-    /// because the route can be reversed while the batch waits.
+    /// Whether the batch is in a routing loop, meaning that it has already passed through `node` twice. One earlier
+    /// pass can be legitimate, because the route may be reversed while the batch is queued.
     pub fn goes_round(&self, node: &str) -> bool {
         self.hops.iter().filter(|hop| ***hop == *node).count() > 1
     }
 }
 
-/// One batch as its origin created it. Every hop keeps its number and its lines.
+/// One batch as its origin created it. Every hop preserves its sequence number and lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
-    /// Its number within `(origin, epoch)`.
+    /// Its sequence number within `(origin, epoch)`.
     pub seq: u64,
     /// Number of lines.
     pub lines: u32,
     /// Size of the decoded lines in bytes.
     pub raw_bytes: u32,
-    /// The lines, encoded as [`Batch::encoding`] says.
+    /// The lines, encoded according to [`Batch::encoding`].
     pub body: Bytes,
-    /// The decoded lines, each ended by LF, if they are still in memory. Then `body` need not be decoded.
+    /// The decoded, LF-terminated lines, if they are still in memory. This avoids decoding `body`.
     pub plain: Option<Bytes>,
 }
 
@@ -179,27 +182,27 @@ pub struct Batch {
 /// Why the body of a part could not be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// zstd could not decode the body: it is cut off, corrupt, or larger than announced.
+    /// zstd could not decode the body: it is truncated, corrupt, or larger than announced.
     #[error("the zstd body of part {seq} does not decode to {raw_bytes} bytes: {cause}")]
     Zstd {
-        /// The number of the part.
+        /// The sequence number of the part.
         seq: u64,
         /// The decoded size that the sender announced.
         raw_bytes: u32,
         /// The error from zstd.
         cause: io::Error,
     },
-    /// The body decoded to another size than announced.
-    #[error("part {seq} holds {found} bytes, but {raw_bytes} were announced")]
+    /// The decoded size differs from the announced size.
+    #[error("part {seq} contains {found} bytes, but {raw_bytes} were announced")]
     Size {
-        /// The number of the part.
+        /// The sequence number of the part.
         seq: u64,
         /// The decoded size that the sender announced.
         raw_bytes: u32,
         /// The size of the decoded body.
         found: usize,
     },
-    /// A piece of a request cannot be read.
+    /// A request piece is malformed.
     #[error(transparent)]
     Request(#[from] Malformed),
 }
@@ -220,12 +223,13 @@ impl Batch {
         self.parts.iter().map(|part| part.raw_bytes as usize).sum()
     }
 
-    /// The bytes that it takes in a window. Windows never count batches, because most have only a few lines.
+    /// Its size in bytes for flow control. Windows never count batches, because most contain only a few lines.
     pub fn weight(&self) -> usize {
         self.raw_bytes() + BATCH_OVERHEAD_BYTES
     }
 
-    /// Appends the parts of `next` if their numbers follow and both fit into one SEND. Returns whether it did.
+    /// Appends the parts of `next` if the sequence numbers are consecutive and both batches fit in one SEND. Returns
+    /// whether it did.
     pub fn join(&mut self, next: &Self) -> bool {
         let ends = self.parts.last().zip(next.parts.first());
         let follows = ends.is_some_and(|(last, first)| last.seq.checked_add(1) == Some(first.seq));
@@ -243,13 +247,13 @@ impl Batch {
         true
     }
 
-    /// Appends the content of all parts to `out`, and decodes it where needed: lines that each end in LF, or a piece of a
-    /// request. Fails if a part does not decode to its announced size. Never decodes more than `out` has room for.
+    /// Appends the decoded content of all parts to `out`: LF-terminated lines, or a request piece. Fails if a part does
+    /// not decode to its announced size. Never decodes beyond the capacity of `out`.
     pub fn append_content(&self, out: &mut Vec<u8>) -> Result<(), DecodeError> {
         self.append_content_with(Trust::Checked, out)
     }
 
-    /// Does the same with so much `trust` in the bodies.
+    /// Like [`Self::append_content`], but `trust` decides whether zstd checksums are verified.
     pub(crate) fn append_content_with(&self, trust: Trust, out: &mut Vec<u8>) -> Result<(), DecodeError> {
         out.reserve(self.raw_bytes());
         for part in &self.parts {
@@ -261,7 +265,8 @@ impl Batch {
         Ok(())
     }
 
-    /// Does the same, and makes lines of a request. Returns the parts of it that have no line.
+    /// Like [`Self::append_content`], but converts a request piece to lines. Returns counts of the data that lines
+    /// cannot represent.
     pub fn append_lines(&self, out: &mut Vec<u8>) -> Result<LeftOut, DecodeError> {
         if self.encoding != Encoding::Request {
             return self.append_content(out).map(|()| LeftOut::default());
@@ -273,7 +278,8 @@ impl Batch {
         Ok(left_out)
     }
 
-    /// Replaces all parts by one with this `content`, under the first number. Lines are compressed only if `compresses`.
+    /// Replaces all parts with a single part containing `content`, under the first sequence number. Lines are
+    /// compressed only if `compresses` is set.
     pub(crate) fn replace(&mut self, content: Vec<u8>, compresses: bool) {
         let compress = || {
             let mut compressor = zstd::bulk::Compressor::new(1)?;
@@ -291,7 +297,7 @@ impl Batch {
         self.parts = vec![Part { seq, lines, raw_bytes, body, plain: Some(content) }];
     }
 
-    /// Decodes its parts now, so that the sink need not. The sink reports a part that does not decode.
+    /// Decodes and caches the parts, so the sink does not have to. Decoding errors are left for the sink to report.
     pub fn keep_plain(&mut self) {
         for part in self.parts.iter_mut().filter(|part| part.plain_content(self.encoding).is_none()) {
             let mut content = Vec::with_capacity(part.raw_bytes as usize);
@@ -300,7 +306,7 @@ impl Batch {
         }
     }
 
-    /// Frees the decoded lines. They only save decoding.
+    /// Frees the cached decoded lines.
     pub(crate) fn forget_plain(&mut self) {
         self.parts.iter_mut().for_each(|part| part.plain = None);
     }
@@ -316,8 +322,7 @@ impl Part {
     }
 }
 
-/// Decodes `part` and appends its lines to `out`, which must have room for them.
-/// Leaves `out` unchanged on failure.
+/// Decodes `part` and appends its lines to `out`, which must have enough capacity. Leaves `out` unchanged on failure.
 fn decode_zstd(part: &Part, encoding: Encoding, trust: Trust, out: &mut Vec<u8>) -> Result<(), DecodeError> {
     let seq = part.seq;
     let raw_bytes = part.raw_bytes;
@@ -333,20 +338,19 @@ fn decode_zstd(part: &Part, encoding: Encoding, trust: Trust, out: &mut Vec<u8>)
     }
 }
 
-/// Tells whether the checksum inside a zstd frame must be verified. That takes a tenth of the time of decoding.
+/// Whether the checksum in a zstd frame must be verified. Verification costs a tenth of the decoding time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trust {
-    /// The frame comes from another node or from a damaged file.
+    /// The frame comes from another node or from a corrupt file.
     Unchecked,
-    /// This node has made or verified the frame, and a CRC32C has guarded it on the disk.
+    /// This node created or verified the frame, and a CRC32C protected it on disk.
     Checked,
 }
 
-/// Decodes `body`, appends the result to `out`, and returns its size. Fails if `out` has too little room.
+/// Decodes `body`, appends the result to `out`, and returns its size. Fails if `out` has too little capacity.
 pub fn decompress(body: &[u8], trust: Trust, out: &mut Vec<u8>) -> io::Result<usize> {
     thread_local! {
-        /// Kept for the next part, because allocating a decompressor takes a fifth
-        /// of the time that decoding takes.
+        /// Reused, because allocating a decompressor costs a fifth of the decoding time.
         static KEPT: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
     }
     KEPT.with_borrow_mut(|kept| {

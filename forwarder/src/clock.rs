@@ -1,4 +1,4 @@
-//! The kinds of time, and the clock that tells them. It is passed in, so that a test can set it.
+//! Time types, and the clock that provides them. The clock is injected, so that tests can set it.
 //!
 //! | type | use |
 //! |---|---|
@@ -8,10 +8,10 @@
 //! | `Duration` | an age or a limit |
 //! | [`Offset`] | the difference between two clocks |
 //!
-//! Somebody may step the wall clock while the process runs. The steady clock is the wall clock without these steps, so it follows
-//! the monotonic clock. Only [`Clock::read`] detects a step.
+//! The wall clock may be stepped while the process is running. The steady clock is the wall clock without these steps,
+//! so it follows the monotonic clock. Only [`Clock::read`] detects a step.
 //!
-//! Other nodes and damaged files may tell any time, so all arithmetic saturates.
+//! Other nodes and corrupt files can supply arbitrary timestamps, so all arithmetic saturates.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -21,22 +21,23 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-/// A smaller difference between the wall clock and the monotonic clock is no step.
+/// The minimum divergence between the wall clock and the monotonic clock that counts as a step.
 const STEP_MIN_MS: i64 = 1000;
 
-/// A time on a wall clock, in ms since the Unix epoch. JSON, the spool and the wire have this number.
+/// A wall clock timestamp, in ms since the Unix epoch. JSON, the spool and the wire format use this representation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Wall(pub i64);
 
-/// A time on the steady clock, in ms. It keeps its age when the wall clock is stepped. [`Reading::to_wall`] shows it.
+/// A steady clock timestamp, in ms. Wall clock steps do not affect its age. [`Reading::to_wall`] converts it for
+/// display.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Steady(pub i64);
 
-/// How far one clock is ahead of another, in ms. It is negative if that clock is behind.
+/// Clock skew: how far one clock is ahead of another, in ms. Negative if it is behind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Offset(pub i64);
 
-/// The times of the first and the last of some events.
+/// The time range from a first event to a last event.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Period {
     /// The time of the first event.
@@ -45,11 +46,11 @@ pub struct Period {
     pub last: Wall,
 }
 
-/// Gives a kind of time its arithmetic with durations.
+/// Implements duration arithmetic for a timestamp type.
 macro_rules! arithmetic {
     ($time:ty) => {
         impl $time {
-            /// The time that has passed since `earlier`. It is zero if that is later.
+            /// The time elapsed since `earlier`, or zero if `earlier` is after `self`.
             pub fn since(self, earlier: Self) -> Duration {
                 Duration::from_millis(self.0.saturating_sub(earlier.0).max(0).unsigned_abs())
             }
@@ -86,14 +87,14 @@ impl Wall {
         self.0.div_euclid(1000)
     }
 
-    /// How far a clock that tells this time is ahead of one that tells `other`.
+    /// How far a clock that reads `self` is ahead of a clock that reads `other`.
     pub fn ahead_of(self, other: Self) -> Offset {
         Offset(self.0.saturating_sub(other.0))
     }
 }
 
 impl Steady {
-    /// The number of its minute.
+    /// The timestamp in whole minutes.
     pub fn minute(self) -> i64 {
         self.0.div_euclid(60_000)
     }
@@ -124,7 +125,7 @@ impl Period {
         Self { first: time, last: time }
     }
 
-    /// The period between two numbers of ms since the Unix epoch.
+    /// The period between two timestamps in ms since the Unix epoch.
     pub fn from_ms(first: i64, last: i64) -> Self {
         Self { first: Wall(first), last: Wall(last) }
     }
@@ -135,18 +136,18 @@ impl Period {
     }
 }
 
-/// Tells the time. Cheap to clone. Only clones have the same steady clock.
+/// The time source. Cheap to clone. Steady timestamps are comparable only between clones of one clock.
 #[derive(Clone)]
 pub struct Clock(Arc<Inner>);
 
 struct Inner {
     wall_ms: Box<dyn Fn() -> i64 + Send + Sync>,
-    /// It begins at the wall time.
+    /// Starts at the wall clock time.
     monotonic_ms: Box<dyn Fn() -> i64 + Send + Sync>,
     stepped_ms: AtomicI64,
 }
 
-/// Both times of a [`Clock`] at one moment.
+/// A simultaneous reading of the wall time and steady time of a [`Clock`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reading {
     /// The time on the wall clock.
@@ -161,12 +162,13 @@ impl Reading {
         self.to_steady(self.wall)
     }
 
-    /// A `time` on the wall clock as it is set now.
+    /// Converts `time` to the wall clock as it is currently set.
     pub fn to_wall(self, time: Steady) -> Wall {
         Wall(time.0.saturating_add(self.stepped.0))
     }
 
-    /// A past `time` on the steady clock. A clock that was ahead may have told it, so a later time counts as now.
+    /// Converts a past `time` to the steady clock. A future `time` is clamped to now, because it may come from a clock
+    /// that was ahead.
     pub fn to_steady(self, time: Wall) -> Steady {
         Steady(time.min(self.wall).0.saturating_sub(self.stepped.0))
     }
@@ -182,7 +184,7 @@ impl Clock {
         Self::new(wall_ms, move || began_ms.saturating_add(ms(began.elapsed())))
     }
 
-    /// A clock that returns the value of `now_ms`. No change of it counts as a step.
+    /// A clock that returns the value of `now_ms`. Changes to that value never count as steps.
     pub fn manual(now_ms: Arc<AtomicI64>) -> Self {
         let now_ms = move || now_ms.load(Ordering::Relaxed);
         Self::new(now_ms.clone(), now_ms)
@@ -204,12 +206,12 @@ impl Clock {
         Wall(self.now_ms())
     }
 
-    /// The same in ms since the Unix epoch, as samples have it.
+    /// The wall clock time in ms since the Unix epoch, as used in samples.
     pub fn now_ms(&self) -> i64 {
         (self.0.wall_ms)()
     }
 
-    /// The same in whole seconds, as lines have it.
+    /// The wall clock time in whole seconds, as used in lines.
     pub fn now_seconds(&self) -> i64 {
         self.now().seconds()
     }
@@ -221,7 +223,7 @@ impl Clock {
 
     /// The wall time, and how far it was stepped.
     pub fn read(&self) -> Reading {
-        // The thread may be suspended between two of these readings. That is no step.
+        // The thread may be suspended between these readings, which must not count as a step.
         let before_ms = (self.0.monotonic_ms)();
         let wall = self.now();
         let after_ms = (self.0.monotonic_ms)();
@@ -232,7 +234,7 @@ impl Clock {
             let step_ms = stepped_ms - self.0.stepped_ms.swap(stepped_ms, Ordering::Relaxed);
             // Another thread may have found the same step.
             if step_ms.abs() >= STEP_MIN_MS {
-                tracing::info!(seconds = step_ms / 1000, "the clock of this host was stepped");
+                tracing::info!(seconds = step_ms / 1000, "the system clock was stepped");
             }
         }
         Reading { wall, stepped: Offset(stepped_ms) }

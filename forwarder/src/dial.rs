@@ -1,7 +1,7 @@
 //! Opens a TCP connection to an endpoint.
 //!
-//! It resolves the name at each connect, so that a moved upstream is found again.
-//! `proxy` opens a tunnel in its place. It knows no protocol of a link, no failover and no retry. The caller handles those.
+//! The name is resolved on each connect, so links follow DNS changes. `proxy` opens a tunnel instead of a direct
+//! connection. Application protocols, failover and retries are left to the caller.
 
 pub(crate) mod kernel;
 mod names;
@@ -34,18 +34,18 @@ pub use tls_endpoint::{EXPIRY_WARNED, TlsEndpoint};
 /// The byte stream of a link: TCP, or TLS over it.
 pub type Transport = Either<TcpStream, Box<TlsStream>>;
 
-/// Default time limit for the connects to the addresses of a name.
+/// The default connect timeout, shared by all addresses of a name.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Minimum time for each address of a name, however many there are, because the first SYN may be lost.
+/// The minimum timeout per address, however many there are, because the first SYN may be lost.
 const ADDRESS_TIME_MIN: Duration = Duration::from_millis(1500);
 
-/// The kernel probes an idle connection after this long. This finds a dead peer on a
-/// connection without heart-beats, after [`path::VANISHED_AFTER`] in all.
+/// The idle time before TCP keepalive probes start. On a connection without heartbeats, they detect a dead peer after a
+/// total of [`path::VANISHED_AFTER`].
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 5;
-/// The kernel probes a peer that does not read at least this often, in ms.
+/// The maximum interval between zero window probes, in ms.
 const PROBE_EVERY_MS: i32 = 20_000;
 
 /// Why an endpoint could not be reached: every address that was tried, with its error.
@@ -64,7 +64,7 @@ impl fmt::Display for Unreachable {
             f.write_str(if place == 0 { " (" } else { ", " })?;
             match address {
                 Some(address) => write!(f, "{address}: {cause}")?,
-                None => write!(f, "looking up the name: {cause}")?,
+                None => write!(f, "DNS lookup failed: {cause}")?,
             }
         }
         f.write_str(if self.attempts.is_empty() { "" } else { ")" })
@@ -82,14 +82,14 @@ impl Fault for Unreachable {
     }
 }
 
-/// Whether `error` says that packets do not reach the peer.
+/// Whether `error` indicates that packets are not reaching the peer.
 pub(crate) fn is_unanswered(error: &io::Error) -> bool {
     use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
     matches!(error.kind(), TimedOut | HostUnreachable | NetworkUnreachable)
 }
 
-/// Connects to one endpoint. Looks its name up and tries every address in turn. The addresses share `limit`, but each gets a
-/// minimum time. So a few addresses that do not answer do not keep the next one from being tried.
+/// Resolves an endpoint and tries each address in turn. The addresses share the timeout `limit`, but each gets a
+/// minimum, so unresponsive addresses cannot prevent the next one from being tried.
 pub async fn dial_endpoint(endpoint: &Endpoint, limit: Duration) -> Result<TcpStream, Unreachable> {
     Ok(dial(endpoint, limit).await?.0)
 }
@@ -117,7 +117,7 @@ pub(crate) async fn dial(
     Err(Unreachable { endpoint: endpoint.clone(), attempts })
 }
 
-/// How long the next address may take, if `addresses` of them share what is `left` of `all`.
+/// The timeout for the next address: an equal share of the time `left` out of the total `all`.
 fn share(all: Duration, left: Duration, addresses: usize) -> Duration {
     let addresses = u32::try_from(addresses.max(1)).unwrap_or(u32::MAX);
     (left / addresses).max(ADDRESS_TIME_MIN.min(all))
@@ -137,10 +137,10 @@ pub(crate) async fn dial_watched(
 
 async fn dial_address(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
     let stream = within(limit, TcpStream::connect(address)).await?;
-    // A dial to a free port in the local ephemeral range may connect to itself,
-    // and would then confirm itself. A connection that is already reset has no peer, and its first use tells why.
+    // Connecting to an unused local port in the ephemeral range can cause a TCP self-connect, and the link would then
+    // confirm its own batches. A connection that was already reset has no peer address, and fails on first use.
     if stream.peer_addr().ok() == Some(stream.local_addr()?) {
-        return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "nobody listens there"));
+        return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "nothing is listening on that port"));
     }
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()
@@ -153,7 +153,8 @@ async fn dial_address(address: SocketAddr, limit: Duration) -> io::Result<TcpStr
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let silent = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {}", Rounded(limit)));
+    let silent =
+        |_| io::Error::new(io::ErrorKind::TimedOut, format!("no response within {}", Rounded(limit)));
     timeout(limit, work).await.map_err(silent)?
 }
 
@@ -166,7 +167,7 @@ mod tests {
         Endpoint { host: host.to_owned(), port }
     }
 
-    /// A port on which nobody listens, because its listener has just been closed.
+    /// A port whose listener has just been closed.
     async fn closed_port() -> u16 {
         TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port()
     }
@@ -201,7 +202,7 @@ mod tests {
 
         let unknown = endpoint("no-such-host.invalid", 61613);
         let text = dial_endpoint(&unknown, CONNECT_TIMEOUT).await.unwrap_err().to_string();
-        assert!(text.contains("cannot reach no-such-host.invalid:61613 (looking up the name: "), "{text}");
+        assert!(text.contains("cannot reach no-such-host.invalid:61613 (DNS lookup failed: "), "{text}");
     }
 
     #[test]
@@ -219,6 +220,6 @@ mod tests {
     async fn hanging_work_ends_at_the_timeout() {
         let error = within(CONNECT_TIMEOUT, std::future::pending::<io::Result<()>>()).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert_eq!(error.to_string(), "no answer within 5s");
+        assert_eq!(error.to_string(), "no response within 5s");
     }
 }

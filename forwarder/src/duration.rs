@@ -1,9 +1,9 @@
-//! Durations as people read them: `250ms`, `5s`, `2m`, `1h 5m`, `3d 4h`.
+//! Human-readable durations: `250ms`, `5s`, `2m`, `1h 5m`, `3d 4h`.
 
 use std::fmt;
 use std::time::Duration;
 
-/// Shows a duration with one unit, or with two from an hour on.
+/// Formats a duration with one unit, or with two if it is an hour or longer.
 #[derive(Debug, Clone, Copy)]
 pub struct Rounded(pub Duration);
 

@@ -1,9 +1,9 @@
-//! Labels of exporters that Graphite cannot keep as they are.
+//! Encodes exporter labels that are not valid as Graphite tags.
 //!
-//! Graphite has its own tag `name`, and takes no blanks and no `;` in a value. So an agent writes such a label twice:
-//! `;exported_name=|name=my%20disk;exported_name=my_disk`. The first tag holds the label. The second is for Graphite.
-//! Of two tags with one name, Graphite's receivers keep the last. So nodes that do not know this form can pass the
-//! line on, and Graphite gets the right name from them, too.
+//! Graphite reserves the tag `name`, and allows neither whitespace nor `;` in a value. An agent writes an affected
+//! label twice: `;exported_name=|name=my%20disk;exported_name=my_disk`. The first tag preserves the original label, and
+//! the second is for Graphite. Graphite receivers keep the last of two tags with the same name, so Graphite gets the
+//! correct name even from nodes that do not support this encoding and forward the line unchanged.
 
 pub mod sample;
 
@@ -14,11 +14,11 @@ use std::iter;
 use percent_encoding::percent_decode_str;
 use topology::text::is_invisible;
 
-/// The first character of a value that holds a label. Nodes that do not know this form write the smaller of two values
-/// into Prometheus. This character is larger than letters and digits.
+/// The first character of a tag value that encodes a label. It sorts after letters and digits, because nodes that do
+/// not support this encoding write the lower of two duplicate values to Prometheus.
 const MARKER: char = '|';
 
-/// Adds a tag for a label. With `keep`, the label travels beside it if they differ.
+/// Appends the tag for a label. With `keep`, also appends the original label if it differs from the tag.
 pub fn write_tag(tag: &str, (label, value): (&str, &str), keep: bool, line: &mut String) {
     let tag_value = tag_value(value);
     if keep && (tag != label || tag_value != value) {
@@ -27,7 +27,7 @@ pub fn write_tag(tag: &str, (label, value): (&str, &str), keep: bool, line: &mut
     line.extend([";", tag, "=", &tag_value]);
 }
 
-/// Puts `exported_` in front of a label until no other one has that name, as Prometheus does.
+/// Prefixes a label with `exported_` until its name is unique, as Prometheus does.
 pub fn exported(label: &str, is_taken: impl Fn(&str) -> bool) -> String {
     let mut name = format!("exported_{label}");
     while is_taken(&name) {
@@ -36,7 +36,7 @@ pub fn exported(label: &str, is_taken: impl Fn(&str) -> bool) -> String {
     name
 }
 
-/// Graphite splits names at `;` and at blanks, and a value must not begin with `~`.
+/// Sanitizes a tag value. Graphite splits names at `;` and whitespace, and a value must not start with `~`.
 fn tag_value(value: &str) -> Cow<'_, str> {
     let is_unfit = |char: char| matches!(char, ';' | ' ') || is_invisible(char);
     if (is_plain(value) || !value.contains(is_unfit)) && !value.starts_with('~') {
@@ -46,12 +46,12 @@ fn tag_value(value: &str) -> Cow<'_, str> {
     value.replace(is_unfit, "_").into()
 }
 
-/// Whether `value` has only visible ASCII that needs no escape. Without branches, the CPU checks many bytes at once.
+/// Whether `value` contains only visible ASCII that needs no escaping. Branch-free, so that it vectorizes.
 fn is_plain(value: &str) -> bool {
     value.bytes().fold(true, |all, byte| all & byte.is_ascii_graphic() & (byte != b';') & (byte != b'%'))
 }
 
-/// Adds a label to a tagged name. The `tag` that Graphite gets in its place must follow.
+/// Appends an encoded label to a tagged name. The caller must append the Graphite `tag` next.
 fn write(tag: &str, (label, value): (&str, &str), name: &mut String) {
     // Writing into a String cannot fail.
     _ = write!(name, ";{tag}={MARKER}{label}=");
@@ -61,7 +61,7 @@ fn write(tag: &str, (label, value): (&str, &str), name: &mut String) {
     }
 }
 
-/// Appends `text`, with its unfit characters percent-encoded.
+/// Appends `text`, percent-encoding the characters that `is_unfit` selects.
 fn escape(text: &str, is_unfit: impl Fn(char) -> bool, into: &mut String) {
     for char in text.chars() {
         if is_unfit(char) {
@@ -72,12 +72,12 @@ fn escape(text: &str, is_unfit: impl Fn(char) -> bool, into: &mut String) {
     }
 }
 
-/// Whether `tag` says that the names of its series are percent-encoded, and must arrive as they were sent.
+/// Whether `tag` indicates that the metric and label names are percent-encoded and must be delivered unchanged.
 pub(crate) fn is_verbatim(tag: &str) -> bool {
     tag == sample::VERBATIM
 }
 
-/// The labels of a series, from the `tags` behind its name. Each is as the exporter had it.
+/// Restores the original exporter labels from the `tags` of a series.
 pub(crate) fn labels<'a>(
     tags: impl Iterator<Item = &'a str>,
 ) -> impl Iterator<Item = (&'a str, Cow<'a, str>)> {
@@ -93,7 +93,7 @@ pub(crate) fn labels<'a>(
     iter::from_fn(next).flatten()
 }
 
-/// The name of a series as Graphite gets it. A sample without a number has the same one as the others of its series.
+/// The series name to send to Graphite. A non-finite sample gets the same name as the other samples of its series.
 pub fn for_graphite(name: &[u8]) -> Cow<'_, [u8]> {
     let tagged = memchr::memchr(b';', name).and_then(|_| std::str::from_utf8(name).ok());
     tagged.map_or(name.into(), |name| {
@@ -103,7 +103,7 @@ pub fn for_graphite(name: &[u8]) -> Cow<'_, [u8]> {
     })
 }
 
-/// Writes a tagged name as Graphite gets it.
+/// Writes a tagged name in the form that is sent to Graphite.
 pub(crate) fn write_for_graphite(name: &str, into: &mut Vec<u8>) {
     let mut parts = name.split(';').peekable();
     let path = parts.next().unwrap_or_default();
@@ -119,8 +119,8 @@ pub(crate) fn write_for_graphite(name: &str, into: &mut Vec<u8>) {
     }
 }
 
-/// Whether VictoriaMetrics may take a label or a tag with this `name` for the name of the series. It does so with `__name__`,
-/// and can be told to write `_` for other signs.
+/// Whether VictoriaMetrics could treat a label or tag called `name` as the metric name. It uses `__name__`, and can be
+/// configured to replace other special characters with `_`.
 pub(crate) fn is_like_name(name: &str) -> bool {
     let is_two_signs =
         |text: &str| text.chars().count() == 2 && !text.contains(|it: char| it.is_ascii_alphanumeric());
@@ -128,14 +128,14 @@ pub(crate) fn is_like_name(name: &str) -> bool {
         && name.split_once("name").is_some_and(|(before, after)| is_two_signs(before) && is_two_signs(after))
 }
 
-/// The label that a tag holds, if the `next` tag is for Graphite.
+/// The label encoded in `tag`, if `next` is the matching Graphite tag.
 fn label_in<'a>(tag: &'a str, next: Option<&&str>) -> Option<(&'a str, &'a str)> {
     let (name, value) = tag.split_once('=')?;
     let label = value.strip_prefix(MARKER)?.split_once('=')?;
     next?.strip_prefix(name)?.starts_with('=').then_some(label)
 }
 
-/// A `%` without two hexadecimal digits stays, because a `rename` may have put it into a name.
+/// Percent-decodes `value`. A `%` without two hex digits is preserved, because a `rename` rule may have added it.
 pub(crate) fn decoded(value: &str) -> Cow<'_, str> {
     if value.contains('%') { percent_decode_str(value).decode_utf8_lossy() } else { value.into() }
 }
@@ -182,7 +182,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_value_comes_back(value in "\\PC{0,12}|[ ;%~=|\"\\n\\t\u{a0}é]{0,12}") {
+        fn every_value_round_trips(value in "\\PC{0,12}|[ ;%~=|\"\\n\\t\u{a0}é]{0,12}") {
             let mut name = "a".to_owned();
             write("b", ("l", &value), &mut name);
             prop_assert!(!name.contains(|char: char| char.is_whitespace() || char.is_control()), "{}", name);

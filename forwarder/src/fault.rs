@@ -1,4 +1,4 @@
-//! The causes for which a link fails. An error keeps its text for people, and tells its cause for the choice of a remedy.
+//! Classifies link failures. Each error has a human-readable message, and a cause that selects the remedy.
 
 use std::error::Error;
 
@@ -17,60 +17,60 @@ pub struct LinkFault {
     pub kind: FaultKind,
     /// The endpoint that has failed, if the error names one.
     pub endpoint: Option<Endpoint>,
-    /// Whether the node that the link fetches from has failed.
+    /// Whether the failure is at the node that the link fetches from.
     pub is_of_source: bool,
 }
 
-/// The cause of a fault. If several endpoints fail, the cause that comes first here counts.
+/// The cause of a link failure. If several endpoints fail, the variant listed first takes precedence.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FaultKind {
-    /// A broker has named the cause.
+    /// A broker reported the cause.
     Broker(BrokerFault),
-    /// A database answers with this status of HTTP.
+    /// A database responded with this HTTP status.
     Database(u16),
-    /// The next hop refuses the login.
+    /// The next hop rejected the login.
     Login,
     /// The next hop is an agent that is being drained.
     Drained,
-    /// The proxy opens no tunnel. The error names the remedy.
+    /// The proxy tunnel could not be opened. The error message includes the remedy.
     Proxy,
-    /// A passcode file, a certificate or the TLS handshake is at fault.
+    /// A passcode file or certificate is unusable, or the TLS handshake failed.
     Credentials,
     /// The spool of this node is full.
     SpoolFull,
-    /// The address takes no remote write.
+    /// The URL is not a remote write endpoint.
     WrongPath,
-    /// The broker lacks a queue that it does not make by itself.
+    /// The queue does not exist, and the broker does not create it automatically.
     NoQueue,
     /// The port does not speak STOMP.
     WrongPort,
-    /// The name of the next hop has no address.
+    /// The next hop's name does not resolve.
     Name,
-    /// An established session has fallen silent.
+    /// An established session has stopped responding.
     Silent,
-    /// A dial gets no answer, or has no route.
+    /// The connection attempt timed out, or there is no route.
     Unreachable,
-    /// The next hop takes the connection, and closes it before it answers.
+    /// The next hop accepted the connection, and closed it without responding.
     HungUp,
-    /// The cause is not known, or nothing listens.
+    /// The cause is unknown, or nothing is listening.
     #[default]
     Other,
 }
 
-/// A cause that a broker names in an ERROR.
+/// A cause that a broker reports in an ERROR frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BrokerFault {
-    /// The user lacks a right at Artemis.
+    /// The user lacks a permission on Artemis.
     NoPermission,
-    /// RabbitMQ has the queue with other arguments.
+    /// The RabbitMQ queue exists with different arguments.
     OtherArguments,
-    /// The user lacks a right at RabbitMQ.
+    /// The user lacks a permission on RabbitMQ.
     AccessRefused,
-    /// The disk of Artemis is full.
+    /// The Artemis disk is full.
     DiskFull,
-    /// The node of a RabbitMQ cluster that has the queue is down.
+    /// The RabbitMQ cluster node that hosts the queue is down.
     NodeDown,
-    /// RabbitMQ lacks the virtual host, or the user has no right there.
+    /// The RabbitMQ virtual host does not exist, or the user has no permissions on it.
     NoVhost,
 }
 
@@ -81,7 +81,7 @@ impl From<FaultKind> for LinkFault {
 }
 
 impl FaultKind {
-    /// A fault of this kind at `endpoint`.
+    /// A failure of this kind at `endpoint`.
     pub fn at(self, endpoint: &Endpoint) -> LinkFault {
         LinkFault { endpoint: Some(endpoint.clone()), ..self.into() }
     }

@@ -1,5 +1,4 @@
-//! A client for HTTP/1.1, with or without TLS. It verifies certificates in the same way as links do, so that an error
-//! says what to do.
+//! An HTTP/1.1 client with optional TLS. It shares certificate verification with links, so its errors include a remedy.
 
 mod get;
 
@@ -24,34 +23,34 @@ use crate::fault::{Fault, FaultKind, LinkFault};
 use crate::tls::{FileError, TlsError, TlsOnce};
 pub use get::{ANSWER_BYTES_MAX, GetError, Page, endpoint, get};
 
-/// A TLS handshake may stand still for this long.
+/// The inactivity timeout for a TLS handshake.
 const HANDSHAKE_SILENCE_MAX: Duration = Duration::from_secs(30);
-/// The most memory for the reads of a connection. The head of an answer must fit.
+/// The maximum read buffer size per connection. The response headers must fit.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
-/// Why there is no answer.
+/// Why an HTTP request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     /// The server could not be reached.
     #[error(transparent)]
     Unreachable(#[from] Unreachable),
-    /// There is no tunnel through the proxy.
+    /// The proxy tunnel could not be opened.
     #[error(transparent)]
     Proxy(#[from] ProxyError),
-    /// A file for TLS cannot be used.
+    /// A TLS file cannot be used.
     #[error(transparent)]
     File(#[from] FileError),
-    /// There is no TLS session.
+    /// The TLS handshake failed.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The name of the host does not fit into a header.
-    #[error("the host is not valid")]
+    /// The host name is not a valid header value.
+    #[error("the host name is invalid")]
     Host(#[from] InvalidHeaderValue),
-    /// The connection broke before the end of the answer.
-    #[error("the connection broke: {0}")]
+    /// The connection was lost before the response was complete.
+    #[error("connection lost: {0}")]
     Broken(String),
-    /// The answer broke off, or is too long.
-    #[error("the answer cannot be read: {0}")]
+    /// The response body is truncated or too long.
+    #[error("cannot read the response: {0}")]
     Body(String),
 }
 
@@ -69,7 +68,7 @@ impl Fault for HttpError {
 
 impl From<hyper::Error> for HttpError {
     fn from(error: hyper::Error) -> Self {
-        // The first cause says more than "connection error", for example that the server wants a certificate.
+        // The root cause is more useful than "connection error". For example, the server may require a certificate.
         let mut cause: &dyn Error = &error;
         while let Some(earlier) = cause.source() {
             cause = earlier;
@@ -88,8 +87,8 @@ pub struct HttpConnection {
 }
 
 impl HttpConnection {
-    /// Connects to `endpoint`, with TLS if there are settings for it. The dial may take `limit`. The caller limits
-    /// each exchange, and gets the watch of the path for that.
+    /// Connects to `endpoint`, using TLS if `tls` is set. `limit` is the connect timeout. The caller uses the returned
+    /// path watch to time out each request.
     pub(crate) async fn open(
         endpoint: &Endpoint,
         proxy: Option<&Proxy>,
@@ -121,8 +120,8 @@ impl HttpConnection {
         !self.driver.is_terminated() && (&mut self.driver).now_or_never().is_none()
     }
 
-    /// Sends a request and reads the whole answer. It keeps only about the first `bytes_max`, because Prometheus may write a line
-    /// for each sample that it refuses.
+    /// Sends a request and reads the whole response. Keeps only about the first `bytes_max` bytes, because Prometheus
+    /// may return one line per rejected sample.
     pub async fn exchange(
         &mut self,
         request: Request<Bytes>,
@@ -140,19 +139,19 @@ impl HttpConnection {
         Ok(Response::from_parts(head, self.drive(read).await?.into()))
     }
 
-    /// Sends a request and reads the head of the answer.
+    /// Sends a request and reads the response headers.
     async fn send(&mut self, mut request: Request<Bytes>) -> Result<Response<Incoming>, HttpError> {
         request.headers_mut().insert(HOST, self.host.clone());
         let answer = self.requests.send_request(request.map(Full::new));
         self.drive(async { Ok(answer.await?) }).await
     }
 
-    /// Moves the bytes of the connection until `answer` is there.
+    /// Drives the connection's I/O until `answer` completes.
     async fn drive<T>(&mut self, answer: impl Future<Output = Result<T, HttpError>>) -> Result<T, HttpError> {
         let mut answer = pin!(answer);
         tokio::select! {
             answer = &mut answer => answer,
-            // The server has closed the connection; the end of its answer may still be unread.
+            // The server has closed the connection, but the end of its response may still be unread.
             ended = &mut self.driver => match (answer.await, ended) {
                 (Err(_), Err(error)) => Err(error.into()),
                 (answer, _) => answer,

@@ -1,8 +1,8 @@
-//! The engine that carries batches over one hop. It leases them from a [`Source`], sends them into a
-//! [`Sink`], and confirms a lease once the next hop has given a receipt.
+//! The engine that forwards batches over one hop. It leases them from a [`Source`], sends them to a [`Sink`], and
+//! confirms each lease once the next hop has returned a receipt.
 //!
-//! It knows neither SQLite nor the agent. Silence is never a confirmation: only a sink creates a
-//! [`Receipt`], and only a receipt confirms.
+//! This crate depends on neither SQLite nor the agent. Delivery is never assumed: only a sink can create a [`Receipt`],
+//! and confirming a lease requires one.
 
 pub mod batch;
 #[cfg(test)]

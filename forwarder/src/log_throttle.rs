@@ -1,22 +1,21 @@
-//! Decides which repeated failures are worth a log line, so that a link that is down for a week does not fill
-//! the disk. Pure: the caller passes the time in.
+//! Rate-limits log messages for repeated failures, so that a link that is down for a week does not fill the disk. Pure:
+//! the caller passes in the time.
 //!
-//! The first failure gets a line, and so does each new kind of failure (up to `KINDS_MAX`). After that, one
-//! failure a minute gets a line. The recovery gets one, too. A recovery that lasts less than a minute does
-//! not end the outage. So a link that flaps stays in one outage, and gets its lines once a minute.
+//! The first failure is logged, as is each new kind of failure (up to `KINDS_MAX`). After that, one failure per minute
+//! is logged. Recovery is logged too, but it ends the outage only if it lasts a minute. A flapping link therefore
+//! counts as one outage, and is logged once per minute.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Minimum time between two equal log lines. A link that fails again within this time
-/// after a recovery has not recovered.
+/// The minimum interval between repeated log messages. A failure this soon after a recovery continues the same outage.
 const QUIET: Duration = Duration::from_secs(60);
-/// Kinds of failure that get a line of their own in one outage. Without a limit, an error text with a counter
-/// or a port in it would always count as new.
+/// The maximum number of failure kinds that are logged immediately per outage. Without a limit, an error message
+/// containing a counter or a port would always count as new.
 const KINDS_MAX: usize = 8;
 
-/// Limits the log lines about one thing that fails and recovers.
+/// Rate-limits the failure and recovery messages of one component.
 #[derive(Debug, Default)]
 pub struct LogThrottle {
     began: Option<Instant>,
@@ -27,7 +26,7 @@ pub struct LogThrottle {
     recovery_logged: Option<Instant>,
 }
 
-/// The data of a log line about an outage.
+/// Outage statistics for a log message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Summary {
     /// Time since the first failure.
@@ -56,7 +55,7 @@ impl LogThrottle {
         Some(self.summary(began, now))
     }
 
-    /// Records that the thing works. Returns `Some` if the recovery should be logged.
+    /// Records a success. Returns `Some` if the recovery should be logged.
     pub fn recovered(&mut self, now: Instant) -> Option<Summary> {
         let began = self.began?;
         if self.recovered.is_some() {
@@ -93,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_failure_is_logged_and_then_one_a_minute() {
+    fn the_first_failure_is_logged_and_then_one_per_minute() {
         let (mut throttle, begin) = (LogThrottle::default(), Instant::now());
         let lines: Vec<_> =
             (0..=180).filter_map(|at| throttle.failed(begin + seconds(at), "connection refused")).collect();
@@ -125,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flapping_link_logs_two_lines_a_minute() {
+    fn a_flapping_link_logs_two_lines_per_minute() {
         let (mut throttle, begin) = (LogThrottle::default(), Instant::now());
         let (mut failing, mut mended) = (0, 0);
         for step in 0..(4 * 300) {

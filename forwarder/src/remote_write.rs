@@ -1,11 +1,11 @@
-//! Requests of Prometheus remote write, as nodes keep them. Pure.
+//! The storage format for Prometheus remote write requests. No I/O.
 //!
-//! A request is cut into pieces of the size of a batch. The content of such a batch is a zero byte, with which no line
-//! begins, then the [`Sender`], then a message of version 1.0. Each field of that message is an entry with at most
-//! one sample, as a line has. So pieces are joined and split by copying bytes. Two further fields of a series hold the
-//! metadata and the start time of version 2.0.
+//! A request is split into batch-sized pieces. A piece consists of a zero byte (no line starts with one), the
+//! [`Sender`], and a remote write 1.0 message. Each field of that message is an entry that, like a line, contains at
+//! most one sample, so pieces can be joined and split by copying bytes. Two extra series fields carry the metadata and
+//! start timestamp of version 2.0.
 //!
-//! A piece becomes lines only for a reader that knows nothing else. Those lines fit into one batch, too.
+//! A piece is converted to lines only for a receiver that supports nothing else. Those lines also fit in one batch.
 
 mod cutter;
 pub(crate) mod lines;
@@ -34,14 +34,14 @@ pub(crate) use self::writer::Writer;
 
 /// The first byte of a piece, and of its compressed form.
 pub(crate) const MAGIC: u8 = 0;
-/// The headers that name a tenant: for Mimir and Cortex, for Thanos, and for VictoriaMetrics.
+/// The tenant headers of Mimir and Cortex, Thanos, and VictoriaMetrics.
 pub const TENANT_HEADERS: [&str; 4] = ["x-scope-orgid", "thanos-tenant", "accountid", "projectid"];
-/// The longest value of such a header. Mimir allows 150 bytes for one tenant.
+/// The maximum length of a tenant header value. Mimir allows 150 bytes per tenant.
 pub const TENANT_BYTES_MAX: usize = 512;
-/// The series that has the attributes of a resource of OpenTelemetry. Its value is always 1.
+/// The series that carries OpenTelemetry resource attributes. Its value is always 1.
 pub const TARGET_INFO: &str = "target_info";
-/// The most bytes of all entries of a message. Samples repeat the labels of their series, and series repeat symbols. So a
-/// small message could stand for many gigabytes.
+/// The maximum total size of the entries from one message. Entries repeat their series labels and expand symbols, so a
+/// small message could otherwise grow to many gigabytes.
 const ENTRIES_BYTES_MAX: usize = 128 << 20;
 
 /// The version of the protocol.
@@ -53,52 +53,53 @@ pub enum Version {
     Two,
 }
 
-/// Why no part of a message is taken.
+/// Why a whole message is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// Its structure is wrong.
+    /// Its structure is invalid.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// It has the fields of the other version.
-    #[error("the message is of another version of remote write than its Content-Type says")]
+    /// It contains fields of the other protocol version.
+    #[error("the remote write version of the message does not match its Content-Type")]
     OtherVersion,
     /// It would take too much memory.
     #[error(
-        "the request has more than {} MiB of samples with their labels, or too many symbols or samples of one series; \
+        "the request contains more than {} MiB of samples and labels, too many symbols, or too many samples per series; \
          lower `max_samples_per_send`",
         ENTRIES_BYTES_MAX >> 20
     )]
     TooLarge,
 }
 
-/// Everything of a request besides its message. Only pieces of equal senders may share a request.
+/// The request attributes outside the message. Only pieces with equal senders may be merged into one request.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Sender {
-    /// Tells programs apart, also the two replicas of a pair.
+    /// Distinguishes clients, including the two replicas of an HA pair.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// Whether it writes version 2.0.
     #[prost(bool, tag = "2")]
     pub is_version_2: bool,
-    /// The values of the [`TENANT_HEADERS`], each empty if it is absent. The list ends with the last one that is there.
+    /// The values of the [`TENANT_HEADERS`], empty for an absent header. Trailing absent headers are omitted.
     #[prost(bytes = "vec", repeated, tag = "3")]
     pub tenant: Vec<Vec<u8>>,
 }
 
 impl Sender {
-    /// All programs of OpenTelemetry with this tenant. They are many and small, so they share the requests to a database.
+    /// The sender for all OpenTelemetry clients of a tenant. They are numerous and small, so they share database
+    /// requests.
     pub fn of_otlp(tenant: Vec<Vec<u8>>) -> Self {
         Self { id: 0, is_version_2: true, tenant }
     }
 
-    /// Whether an agent has made `entry` up for it.
+    /// Whether `entry` is a `target_info` sample that an agent generated for this sender.
     pub(crate) fn has_target_info_in(&self, entry: &[u8]) -> bool {
         let has_name =
             |item| matches!(item, Item::Series(it) if it.labels.contains(&(NAME, TARGET_INFO.as_bytes())));
         self.id == 0 && self.is_version_2 && Item::of_entry(entry).is_ok_and(has_name)
     }
 
-    /// The beginning of each of its pieces.
+    /// The prefix of each of its pieces.
     pub(crate) fn head(&self) -> Vec<u8> {
         [&[MAGIC][..], &self.encode_length_delimited_to_vec()].concat()
     }
@@ -122,12 +123,12 @@ impl Sender {
     }
 }
 
-/// Whether the decoded `content` of a batch is a piece of a request, and not lines.
+/// Whether the decoded `content` of a batch is a request piece rather than lines.
 pub fn is_request(content: &[u8]) -> bool {
     content.first() == Some(&MAGIC)
 }
 
-/// The parts of requests that no line can carry.
+/// Counts of the remote write data that lines cannot represent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LeftOut {
     /// Native histograms.
@@ -168,7 +169,7 @@ pub(crate) struct Entry<'a> {
     /// These bytes are the same in all entries of a series.
     pub(crate) labels: &'a [u8],
     pub(crate) kind: Kind,
-    /// In ms since the Unix epoch. 0 for a note.
+    /// In ms since the Unix epoch. 0 for [`Kind::Note`].
     pub(crate) time_ms: i64,
 }
 
@@ -199,7 +200,7 @@ pub(crate) fn entries(message: &[u8]) -> Result<Vec<Entry<'_>>, Malformed> {
     }
 }
 
-/// The name of the first series of a piece, as a line has it. `None` if `content` is no piece.
+/// The name of the first series in a piece, in line format. `None` if `content` is not a piece.
 pub fn first_name(content: &[u8]) -> Option<String> {
     match Item::of_entry(Sender::of(content).ok()?.1) {
         Ok(Item::Series(series)) => series.name(),
@@ -207,7 +208,7 @@ pub fn first_name(content: &[u8]) -> Option<String> {
     }
 }
 
-/// The lines of a piece, each ended by LF.
+/// Converts a piece to LF-terminated lines.
 pub fn to_lines(piece: &[u8]) -> Result<(Vec<u8>, LeftOut), Malformed> {
     let (mut text, mut left_out) = (String::new(), LeftOut::default());
     for entry in entries(Sender::of(piece)?.1)? {
@@ -216,14 +217,14 @@ pub fn to_lines(piece: &[u8]) -> Result<(Vec<u8>, LeftOut), Malformed> {
     Ok((text.into_bytes(), left_out))
 }
 
-/// The piece that [`to_lines`] has made these `lines` of, without the parts that it has left out.
+/// Reverses [`to_lines`], except for the data that it omitted.
 pub(crate) fn from_lines(sender: &Sender, lines: &[u8]) -> Result<Vec<u8>, Malformed> {
     let mut piece = sender.head();
     lines::read(lines, &[], &mut piece)?;
     Ok(piece)
 }
 
-/// The content of all `pieces` of one sender as one piece. Empty if there are none.
+/// Concatenates the `pieces` of one sender into one piece. Empty if there are none.
 pub fn join(pieces: impl Iterator<Item = Piece>) -> Vec<u8> {
     let mut pieces = pieces.map(|piece| piece.content);
     let mut joined = pieces.next().unwrap_or_default();
@@ -231,7 +232,7 @@ pub fn join(pieces: impl Iterator<Item = Piece>) -> Vec<u8> {
     joined
 }
 
-/// The entries of a piece that `is_kept` selects by their numbers, as a piece.
+/// Returns a piece with the entries that `is_kept` selects by index.
 pub(crate) fn select(piece: &[u8], is_kept: impl Fn(usize) -> bool) -> Result<Vec<u8>, Malformed> {
     let (sender, message) = Sender::of(piece)?;
     let mut kept = sender.head();
@@ -241,7 +242,7 @@ pub(crate) fn select(piece: &[u8], is_kept: impl Fn(usize) -> bool) -> Result<Ve
     Ok(kept)
 }
 
-/// The entries of a piece whose names, as lines have them, `is_kept` selects. `None` if there are none.
+/// Returns a piece with the entries that `is_kept` selects by their name in line format. `None` if none match.
 pub fn select_by_name(piece: &[u8], is_kept: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
     let is_kept = |entry: &Entry<'_>| match Item::of_entry(entry.bytes) {
         Ok(Item::Series(series)) => series.name().is_some_and(|name| is_kept(name.as_bytes())),

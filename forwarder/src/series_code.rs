@@ -1,11 +1,12 @@
-//! The series code: a name is said once, and a value is said as its difference to the last one. Pure.
+//! Dictionary and delta encoding for metrics, in the format "series code 1". Each name is written once, and each value
+//! as a delta from the previous value of its series. No I/O.
 //!
-//! An [`Encoder`] and its [`Decoder`] each keep the same `table` of series. The encoder cuts text into the `record`s of
-//! single metrics. It spreads their fields over the `columns` of a chunk, and zstd compresses each column. Lines and pieces
-//! of remote write become small. All other bytes come back exactly, too.
+//! An [`Encoder`] and its [`Decoder`] maintain identical series dictionaries (`table`). The encoder splits its input
+//! into `record`s, one per metric, and distributes their fields over the `columns` of a chunk. zstd then compresses
+//! each column. Lines and remote write pieces compress well, and any other input also round-trips exactly.
 //!
-//! A connection keeps its table as long as it lives. Spools keep the code in blocks, each with a table of its own, so
-//! the format must stay. `docs/formats.md` describes it.
+//! A connection keeps one dictionary for its lifetime. Spools store this encoding in blocks, each with its own
+//! dictionary, so the format must not change. `docs/formats.md` describes it.
 
 mod columns;
 mod decoder;
@@ -21,20 +22,20 @@ pub use encoder::Encoder;
 
 use crate::remote_write::Malformed;
 
-/// The most bytes of text in one chunk.
+/// The maximum decoded size of a chunk.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
-/// Why series code cannot be decoded. The decoder cannot be used any more.
+/// Why decoding failed. The decoder is unusable afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SeriesError {
-    /// No encoder has written these bytes.
-    #[error("the series code is damaged")]
+    /// The input is corrupt.
+    #[error("the dictionary-encoded data is corrupt")]
     Damaged,
-    /// The text is longer than the caller allows.
-    #[error("the series code holds more text than is allowed")]
+    /// The decoded data exceeds the caller's limit.
+    #[error("the dictionary-encoded data exceeds the decoded size limit")]
     TooLong,
-    /// The table would take more memory than it was granted.
-    #[error("the series code needs a larger table than was granted")]
+    /// The dictionary would exceed its memory grant.
+    #[error("the series dictionary exceeds its memory limit")]
     TableFull,
 }
 
@@ -44,45 +45,46 @@ impl From<Malformed> for SeriesError {
     }
 }
 
-/// One byte for each record. It has one of the constants of each group, and tells which columns have more about the record.
+/// The opcode byte of a record. It combines one constant from each group, and determines which columns contain the
+/// record's data.
 mod op {
-    /// The bits that tell the series.
+    /// The bit mask for the series.
     pub(super) const SERIES: u8 = 0b111;
-    /// The series that came behind the previous one last time.
+    /// The series that followed the previous series last time.
     pub(super) const FOLLOWER: u8 = 0;
-    /// The series with the next number.
+    /// The series with the next index.
     pub(super) const NEXT: u8 = 1;
-    /// The column `jumps` has the difference to that number.
+    /// The `jumps` column contains the delta from the next index.
     pub(super) const JUMP: u8 = 2;
-    /// The column `names` has a name, which gets the next free number.
+    /// The `names` column contains a new name, which gets the next free index.
     pub(super) const NEW: u8 = 3;
-    /// The column `names` has a name for which the table has no room.
+    /// The `names` column contains a name that does not fit in the dictionary.
     pub(super) const UNKEPT: u8 = 4;
-    /// The record is no metric. The column `texts` has its bytes.
+    /// The record is not a metric. The `texts` column contains its bytes.
     pub(super) const OTHER: u8 = 5;
 
-    /// The bits that tell the value.
+    /// The bit mask for the value.
     pub(super) const VALUE: u8 = 0b111 << 3;
     /// The last value of the series.
     pub(super) const SAME_VALUE: u8 = 0;
-    /// The column `values` has the difference to that.
+    /// The `values` column contains the delta from the last value.
     pub(super) const VALUE_DIFFERS: u8 = 1 << 3;
-    /// The same, and the column `scales` has another scale.
+    /// Like `VALUE_DIFFERS`, with a new scale in the `scales` column.
     pub(super) const VALUE_RESCALED: u8 = 2 << 3;
     /// Zero, in the scale of the last value.
     pub(super) const ZERO: u8 = 3 << 3;
-    /// The column `texts` has a value that is no plain decimal.
+    /// The `texts` column contains a value that is not a plain decimal.
     pub(super) const VALUE_TEXT: u8 = 4 << 3;
 
-    /// The bits that tell the time.
+    /// The bit mask for the timestamp.
     pub(super) const TIME: u8 = 0b11 << 6;
-    /// The time of the previous record.
+    /// The timestamp of the previous record.
     pub(super) const SAME_TIME: u8 = 0;
-    /// The time of the series has moved as far as that of the previous series.
+    /// The timestamp advanced by the same step as in the previous series.
     pub(super) const SAME_STEP: u8 = 1 << 6;
-    /// The column `times` has the difference to the time of the previous record.
+    /// The `times` column contains the delta from the previous record's timestamp.
     pub(super) const TIME_DIFFERS: u8 = 2 << 6;
-    /// The same, and the column `scales` has another scale.
+    /// Like `TIME_DIFFERS`, with a new scale in the `scales` column.
     pub(super) const TIME_RESCALED: u8 = 3 << 6;
 }
 

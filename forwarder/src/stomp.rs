@@ -1,9 +1,9 @@
-//! The STOMP client connection, and the rules of STOMP that the agent's server shares with it: `version` has the escapes
-//! of headers, `head` writes heads, and `heartbeat` agrees on intervals. This module knows no leases.
+//! The STOMP client, and the protocol code that it shares with the agent's server: `version` escapes headers, `head`
+//! writes frame heads (command and headers), and `heartbeat` negotiates intervals. This module does not handle leases.
 //!
-//! A received byte passes `inbox`, which cuts the stream into frames, and `codec`, which reads them. `codec` also writes
-//! frames. Only that module uses tokio-stomp, so that it can be replaced there. [`Connection`] logs in, and
-//! sends and receives frames and heart-beats over any stream. Between nodes, [`code`] makes frames small.
+//! `inbox` splits the received stream into frames, and `codec` parses them. `codec` also writes frames. It is the only
+//! module that uses tokio-stomp, which keeps that crate replaceable. [`Connection`] logs in, and exchanges frames and
+//! heartbeats over any stream. Between nodes, [`code`] compresses frames.
 
 use std::time::Duration;
 
@@ -38,20 +38,20 @@ pub use message::{AckToken, Headers, Message};
 pub use refusal::{DRAINED, GRAPHITE_PORT};
 pub use version::Version;
 
-/// Time limits and size limits of a connection.
+/// Timeouts and size limits of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StompSettings {
-    /// The heart-beat interval that we offer for both directions. Zero means no heart-beats.
+    /// The heartbeat interval that we offer for both directions. Zero disables heartbeats.
     pub heart_beat: Duration,
-    /// Time limit for the connects to the addresses of a name.
+    /// The connect timeout, shared by all addresses of a name.
     pub connect_timeout: Duration,
-    /// Time limit from the TCP connection to CONNECTED. It includes the TLS handshake.
+    /// The timeout from TCP connection to CONNECTED, including the TLS handshake.
     pub handshake_timeout: Duration,
-    /// A write that moves no byte for this long ends the connection.
+    /// The connection is closed if a write makes no progress for this long.
     pub stall_limit: Duration,
-    /// Maximum size of a head. A longer head loses the headers that we do not use.
+    /// Maximum size of a frame head. Unused headers are stripped from a longer head.
     pub head_bytes_max: usize,
-    /// Maximum size of a body. The rest of a longer body is cut off; see [`Message::cut_bytes`].
+    /// Maximum size of a body. A longer body is truncated; see [`Message::cut_bytes`].
     pub body_bytes_max: usize,
 }
 
@@ -68,13 +68,13 @@ impl Default for StompSettings {
     }
 }
 
-/// Why there is no session with any endpoint of an upstream.
+/// Why connecting to an upstream failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// The passcode cannot be read, so nothing was dialled.
+    /// The passcode cannot be read, so no connection was attempted.
     #[error(transparent)]
     Login(#[from] PasscodeError),
-    /// A TLS file cannot be used, so nothing was dialled.
+    /// A TLS file cannot be used, so no connection was attempted.
     #[error(transparent)]
     Files(#[from] FileError),
     /// Every endpoint failed.
@@ -85,19 +85,19 @@ pub enum ConnectError {
     },
 }
 
-/// Why there is no session with one endpoint.
+/// Why connecting to one endpoint failed.
 #[derive(Debug, thiserror::Error)]
 pub enum EndpointError {
-    /// There is no TCP connection.
+    /// The TCP connection failed.
     #[error(transparent)]
     Dial(#[from] Unreachable),
-    /// There is no tunnel through the proxy.
+    /// The proxy tunnel could not be opened.
     #[error(transparent)]
     Proxy(#[from] ProxyError),
-    /// There is a TCP connection, but no TLS session.
+    /// The TLS handshake failed.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// There is a connection, but no STOMP session.
+    /// The STOMP handshake failed.
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
 }
@@ -120,15 +120,15 @@ impl Fault for ConnectError {
 
 fn listed(failures: &[(Endpoint, EndpointError)]) -> String {
     let text = |(endpoint, error): &(Endpoint, EndpointError)| match error {
-        // These name the endpoint themselves.
+        // These errors already include the endpoint.
         EndpointError::Dial(_) | EndpointError::Proxy(_) => error.to_string(),
         EndpointError::Tls(_) | EndpointError::Handshake(_) => format!("{endpoint}: {error}"),
     };
     failures.iter().map(text).collect::<Vec<_>>().join("; ")
 }
 
-/// Connects to the first endpoint of `upstream` that accepts us, in failover order. Uses TLS if the upstream
-/// has it, and reads the TLS files now. `node` is the name of this node, if it is a node of the mesh.
+/// Connects to the first endpoint of `upstream` that accepts the session, in failover order. If TLS is configured, its
+/// files are read on each call. `node` is the name of this node, if it is part of the mesh.
 pub async fn connect(
     upstream: &StompUpstream,
     node: Option<&str>,
@@ -146,7 +146,7 @@ pub async fn connect(
             Ok(connection) => return Ok(connection),
             Err(error) => failures.push((endpoint.clone(), error)),
         }
-        // The other endpoints lie behind the same proxy.
+        // The other endpoints use the same proxy.
         if let Some((_, EndpointError::Proxy(ProxyError::ToProxy { .. }))) = failures.last() {
             break;
         }
@@ -163,7 +163,7 @@ struct ConnectOptions<'a> {
 }
 
 impl ConnectOptions<'_> {
-    /// Logs in at one endpoint. If the login is refused, it tries each other way to write it.
+    /// Logs in at one endpoint. If the login is rejected, tries the other encodings of the credentials.
     async fn enter(&self, endpoint: &Endpoint) -> Result<Connection<Transport>, EndpointError> {
         let mut refusal = String::new();
         for (login, spelling) in self.login.ways() {
@@ -195,7 +195,7 @@ impl ConnectOptions<'_> {
             },
         };
         let peer = endpoint.to_string();
-        // The TLS handshake has used a part of the time.
+        // The TLS handshake and the STOMP handshake share one deadline.
         let opened =
             timeout_at(deadline, Connection::open(transport, &peer, login, spelling, settings)).await;
         Ok(opened.map_err(|_| HandshakeError::Timeout(settings.handshake_timeout))??.over(path))

@@ -1,8 +1,8 @@
-//! TLS 1.2 and 1.3 to an upstream. It checks the peer's certificate and name, and its errors say what to do.
+//! The TLS 1.2 and 1.3 client for upstreams. It verifies the peer's certificate and host name, and its errors include a
+//! remedy.
 //!
-//! Only this module, its children and the agent's `tls` use rustls. All files are read anew for each
-//! connection, because operators replace them while the process runs. The agent's listeners use the
-//! same code to read their files.
+//! Only this module, its children and the agent's `tls` use rustls. All files are reread for each connection, because
+//! operators rotate them while the process is running. The agent's listeners use the same code to read their files.
 
 mod authorities;
 mod certificate;
@@ -39,29 +39,29 @@ use verifier::Verifier;
 
 use crate::duration::Rounded;
 
-/// Why there is no TLS session with a peer.
+/// Why a TLS session could not be established.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TlsError {
-    /// The topology's name for the peer's host is neither a DNS name nor an address, so it cannot be checked.
-    #[error("`{0}` is neither a DNS name nor an address, so no certificate can be for it")]
+    /// The host in the topology is neither a DNS name nor an IP address, so it cannot be verified.
+    #[error("`{0}` is neither a DNS name nor an IP address, so no certificate can match it")]
     Host(String),
-    /// The handshake did not end in time.
-    #[error("no TLS session within {} (is this its port for TLS?)", Rounded(*.0))]
+    /// The handshake timed out.
+    #[error("the TLS handshake timed out after {} (is this the TLS port?)", Rounded(*.0))]
     Silent(Duration),
-    /// The handshake failed. The text tells why, and what to do.
+    /// The handshake failed. The message contains the cause and the remedy.
     #[error("{0}")]
     Handshake(String),
 }
 
-/// The files of a link that a TLS session needs, with their current content.
+/// The loaded CA certificates and client identity of a link.
 #[derive(Debug, Clone)]
 pub struct TlsFiles {
     authorities: Authorities,
     identity: Option<Identity>,
 }
 
-/// Reads the files of a client at their first use. Many connections can share them, because the system's CAs take some
-/// milliseconds to read.
+/// Loads a client's TLS files on first use. Many connections can share them, which helps because loading the system CAs
+/// takes several milliseconds.
 #[derive(Debug, Clone, Default)]
 pub struct TlsOnce {
     client: TlsClient,
@@ -69,7 +69,7 @@ pub struct TlsOnce {
 }
 
 impl TlsOnce {
-    /// Reads nothing yet.
+    /// Creates the cache without reading any files.
     pub fn new(client: TlsClient) -> Self {
         Self { client, files: Default::default() }
     }
@@ -93,13 +93,13 @@ impl TlsFiles {
         Ok(Self { authorities, identity })
     }
 
-    /// Begins a TLS session over `stream`. The peer's certificate must be valid for
-    /// `host`. The caller limits the time.
+    /// Starts a TLS session over `stream`. The peer's certificate must be valid for `host`. The caller applies the
+    /// timeout.
     pub async fn begin(&self, stream: TcpStream, host: &str) -> Result<TlsStream, TlsError> {
         self.handshake(stream, host, &Arc::new(Verifier::new(&self.authorities, host)?)).await
     }
 
-    /// Does the same with the peer at `endpoint`, and records when its certificate expires.
+    /// Like [`Self::begin`], but also records the certificate expiry of `endpoint`.
     pub(crate) async fn begin_at(
         &self,
         stream: TcpStream,

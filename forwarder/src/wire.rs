@@ -1,18 +1,18 @@
-//! Encodes a batch for another node, and decodes it there: the `packetboat-*` headers and the body.
+//! The wire format for batches between nodes: the `packetboat-*` headers and the body.
 //!
-//! This module knows no protocol. Headers are just names and values. A body has one of three forms:
+//! This module is independent of the transport, and treats headers as name-value pairs. A body has one of three forms:
 //! - plain: the lines of all parts, joined by LF, without a final LF. Consumers that write each body into
 //!   Graphite's socket depend on this.
-//! - zstd: the zstd frames of the parts as they are stored, one after the other.
-//! - series: the decoded content of all parts. It travels in a [coded frame](crate::stomp::code), which makes it small and has
-//!   the checksum. The receiver compresses the parts again.
+//! - zstd: the stored zstd frames of the parts, concatenated.
+//! - series: the decoded content of all parts. It is sent in an [encoded frame](crate::stomp::code), which compresses
+//!   it and carries the checksum. The receiver recompresses the parts.
 //!
-//! A piece of a request goes as it is stored, with the wire version 2, to a reader that knows it. All others get its lines, and
-//! its sender in the header `packetboat-sender`.
+//! A remote write piece is sent as stored, with wire version 2, if the receiver supports that. Other receivers get it
+//! as lines, with its sender in the `packetboat-sender` header.
 //!
-//! The header `packetboat-parts` is `SEQ:BYTES:COUNT,...`. BYTES is the decoded size with the final LF of
-//! each line, and COUNT is the number of lines. The header is there if a batch has several parts, or if the
-//! frame of its only part does not state the decoded size.
+//! The `packetboat-parts` header is `SEQ:BYTES:COUNT,...`. BYTES is the decoded size including each line's LF, and
+//! COUNT is the number of lines. The header is present if a batch has several parts, or if the zstd frame of its only
+//! part omits the decoded size.
 
 use std::ops::RangeInclusive;
 
@@ -43,9 +43,9 @@ pub use watermark::{
 
 /// The version of this wire format.
 pub const WIRE_VERSION: &str = "1";
-/// The version of a body that is a piece of a request.
+/// The wire version for a body that is a remote write piece.
 const REQUEST_VERSION: &str = "2";
-/// The name of the encoding of such a body. A node that knows it says so with the same name.
+/// The encoding name for a remote write piece. Nodes advertise support under the same name.
 pub const REMOTE_WRITE: &str = "remote-write";
 const SENDER: &str = "packetboat-sender";
 
@@ -57,13 +57,13 @@ const SEQ: &str = "packetboat-seq";
 const COUNT: &str = "packetboat-count";
 const ACCEPTED: &str = "packetboat-accepted";
 const HOPS: &str = "packetboat-hops";
-/// The lane of a batch: [`FRESH`], which is the default, or [`BACKLOG`]. A subscriber asks for one of them.
+/// The lane of a batch: [`FRESH`] (the default) or [`BACKLOG`]. A subscriber uses it to select a lane.
 pub const LANE: &str = "packetboat-lane";
 /// The value of [`LANE`] for fresh batches.
 pub const FRESH: &str = "fresh";
 /// The value of [`LANE`] for batches of a backlog.
 pub const BACKLOG: &str = "backlog";
-/// A node subscribes with this header to limit its unacknowledged messages by their [`Batch::weight`], not by their number.
+/// A SUBSCRIBE header that limits a node's unacknowledged messages by [`Batch::weight`] instead of by count.
 pub const PREFETCH_BYTES: &str = "packetboat-prefetch-bytes";
 const UNAWAITED: &str = "packetboat-unawaited";
 const YES: &str = "1";
@@ -72,43 +72,42 @@ const PARTS: &str = "packetboat-parts";
 const CONTENT_ENCODING: &str = "content-encoding";
 /// The name of the zstd encoding in headers.
 pub const ZSTD: &str = "zstd";
-/// The name of the encoding of a body in a coded frame. A node that knows such frames says so with the same name.
+/// The encoding name for a body in an encoded frame. Nodes advertise support under the same name.
 pub const SERIES: &str = "series";
 
-/// The eight headers of a batch's identity, and [`LANE`] or [`UNAWAITED`], [`CRC`], [`PARTS`], [`CONTENT_ENCODING`], that of
-/// [`NewsFeed`], and a ticket.
+/// The eight identity headers, plus [`LANE`] or [`UNAWAITED`], [`CRC`], [`PARTS`], [`CONTENT_ENCODING`], a [`NewsFeed`]
+/// header, and the send sequence number.
 const HEADERS_MAX: usize = 8 + 6;
 
-/// A batch in the form in which it is sent.
+/// A batch in wire format.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Encoded {
     /// The headers to send with the body.
     pub headers: Vec<(&'static str, String)>,
     /// The lines, plain or as zstd frames.
     pub body: Bytes,
-    /// The parts of a request that the body lacks.
+    /// The remote write data that was omitted from the body.
     pub left_out: LeftOut,
-    /// Whether it must be sent as a coded frame.
+    /// Whether it must be sent as an encoded frame.
     pub is_for_code: bool,
 }
 
-/// Why a body with the header `packetboat-wire` is not accepted.
+/// Why a body with the `packetboat-wire` header is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
-    /// A node of a later version sent the body. This node can read it after an update.
-    /// All other errors are permanent.
-    #[error("wire version `{}` is unknown here: update this node", .0.escape_debug())]
+    /// The sender uses a newer wire version, which this node can read after an upgrade. All other errors are permanent.
+    #[error("wire version `{}` is not supported: upgrade this node", .0.escape_debug())]
     Version(String),
-    /// A header is missing or wrong.
-    #[error("header {name} is {}", value.as_ref().map_or("missing".to_owned(), |it| format!("wrong: `{}`", it.escape_debug())))]
+    /// A header is missing or invalid.
+    #[error("header {name} is {}", value.as_ref().map_or("missing".to_owned(), |it| format!("invalid: `{}`", it.escape_debug())))]
     Header {
         /// The name of the header.
         name: &'static str,
         /// The value of the header. `None` if it is missing.
         value: Option<String>,
     },
-    /// The checksum of the body is wrong.
-    #[error("the body's CRC32C is {found:08x}, and {announced:08x} was announced")]
+    /// The body checksum does not match.
+    #[error("the body's CRC32C is {found:08x}, but {announced:08x} was announced")]
     Crc {
         /// The checksum that the sender announced.
         announced: u32,
@@ -149,7 +148,8 @@ pub fn encode(batch: &Batch, mesh: &str, node: &str, form: model::Encoding) -> R
     Ok(Encoded { headers, body, left_out: LeftOut::default(), is_for_code: false })
 }
 
-/// Encodes `batch` for a node that takes coded frames. It goes as it is stored if the process has no time to code it.
+/// Encodes `batch` for a node that supports encoded frames. Falls back to the stored form if the CPU budget for
+/// encoding is exhausted.
 pub fn encode_for_code(batch: &Batch, mesh: &str, node: &str) -> Result<Encoded, DecodeError> {
     let Some(label) = batch.label.as_ref().filter(|_| coding_time::has_time_for(batch)) else {
         return encode(batch, mesh, node, model::Encoding::RemoteWrite);
@@ -163,7 +163,7 @@ pub fn encode_for_code(batch: &Batch, mesh: &str, node: &str) -> Result<Encoded,
     Ok(Encoded { headers, body: content.into(), left_out: LeftOut::default(), is_for_code: true })
 }
 
-/// Encodes the lines of a piece of a request.
+/// Encodes a remote write piece as lines.
 fn encode_as_lines(
     batch: &Batch,
     mesh: &str,
@@ -176,7 +176,7 @@ fn encode_as_lines(
     let has_sender = batch.label.is_some() && !lines.is_empty();
     let sender = Some((SENDER, Sender::of(&piece)?.0.to_header())).filter(|_| has_sender);
     let mut batch = batch.clone();
-    // Every reader skips an empty line. With it, the next hop still learns the number of the batch.
+    // Every receiver skips an empty line. Sending one still delivers the batch's sequence number to the next hop.
     batch.replace(if lines.is_empty() { b"\n".into() } else { lines }, form != model::Encoding::Plain);
     let Encoded { mut headers, body, .. } = encode(&batch, mesh, node, form)?;
     headers.extend(sender);
@@ -208,7 +208,7 @@ fn identity(
     always.into_iter().chain(urgency.map(|(name, value)| (name, value.to_owned())))
 }
 
-/// Times before 1970 are written as 0, because a minus sign would look like the dash between the two times.
+/// Timestamps before 1970 are written as 0, because a minus sign would be confused with the range separator.
 fn accepted(accepted_ms: &RangeInclusive<i64>) -> String {
     format!("{}-{}", (*accepted_ms.start()).max(0), (*accepted_ms.end()).max(0))
 }

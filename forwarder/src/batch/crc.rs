@@ -1,4 +1,4 @@
-//! The checksum of bodies, on the wire and in the spool.
+//! The checksum for batch bodies, on the wire and in the spool.
 
 /// CRC32C (Castagnoli) of `bytes`. This is the checksum of iSCSI (RFC 3720, section 12.1).
 pub fn crc32c(bytes: &[u8]) -> u32 {
@@ -18,7 +18,7 @@ mod tests {
         assert_eq!(crc32c(&rising), 0x46dd_794e);
     }
 
-    /// The crate uses other processor instructions for long inputs than for short ones.
+    /// The crate uses different CPU instructions for long and short inputs.
     #[test]
     fn crc32c_agrees_with_a_bitwise_computation_at_any_length() {
         let bytes: Vec<u8> = (0..5000u32).map(|index| (index * 31 % 251) as u8).collect();

@@ -12,23 +12,23 @@ use super::Epoch;
 use crate::batch::{Batch, Encoding};
 use crate::remote_write::LeftOut;
 
-/// Names one SEND to a broker. A batch that is sent again gets a new ticket.
+/// A send sequence number, which identifies one SEND to a broker. A resent batch gets a new number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SendSeq {
-    /// It is drawn at random whenever a link starts.
+    /// Chosen at random whenever a link starts.
     pub run: Epoch,
-    /// Its number in the run, from 1.
+    /// The position in the run, starting at 1.
     pub number: u64,
 }
 
-/// Identifies a lease to its source, and the batch in it to a link. [`crate::Source`] says
-/// how long a batch keeps its key.
+/// Identifies a lease to its source, and the leased batch to a link. See [`crate::Source`] for how long a batch keeps
+/// its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LeaseKey(pub u64);
 
 /// Receives dropped leases. It must not block, because `drop` calls it.
 pub trait LeaseOwner: Send + Sync {
-    /// The lease under `key` was dropped without an answer from the next hop.
+    /// The lease with `key` was dropped without a response from the next hop.
     fn release(&self, key: LeaseKey);
 }
 
@@ -36,13 +36,13 @@ pub trait LeaseOwner: Send + Sync {
 pub struct Lease {
     key: LeaseKey,
     batch: Batch,
-    /// The parts of a request that the next hop does not get, because it takes only lines.
+    /// The remote write data that was omitted because the next hop accepts only lines.
     pub(crate) left_out: LeftOut,
     owner: Option<Arc<dyn LeaseOwner>>,
 }
 
 impl Lease {
-    /// Leases `batch`. `owner` is told if the lease is dropped.
+    /// Leases `batch`. `owner` is notified if the lease is dropped.
     pub fn new(key: LeaseKey, batch: Batch, owner: Arc<dyn LeaseOwner>) -> Self {
         Self { key, batch, left_out: LeftOut::default(), owner: Some(owner) }
     }
@@ -52,18 +52,18 @@ impl Lease {
         &self.batch
     }
 
-    /// Frees the decoded lines once the batch is sent. They only save decoding, so nothing needs them
-    /// while the receipt is outstanding.
+    /// Frees the cached decoded lines once the batch is sent. They are not needed while the receipt is outstanding.
     pub(crate) fn forget_plain(&mut self) {
         self.batch.forget_plain();
     }
 
-    /// Leaves only this `content` in the lease, because the next hop has the rest.
+    /// Reduces the leased batch to `content`, because the next hop has accepted the rest.
     pub(crate) fn leave(&mut self, content: Vec<u8>) {
         self.batch.replace(content, false);
     }
 
-    /// Makes lines of a request. It still counts as the same number of metrics. One that does not decode stays as it is.
+    /// Converts a request piece to lines, preserving its metric count. A piece that cannot be decoded is left
+    /// unchanged.
     pub(crate) fn make_lines(&mut self) {
         let mut lines = Vec::new();
         if self.batch.encoding == Encoding::Request
@@ -76,13 +76,13 @@ impl Lease {
         }
     }
 
-    /// The key by which the source knows the lease.
+    /// The key that identifies the lease to its source.
     pub fn key(&self) -> LeaseKey {
         self.key
     }
 
-    /// Ends the lease without releasing the batch. Only sources call this, when they confirm a
-    /// batch, set it aside or let it rest.
+    /// Ends the lease without releasing the batch. Only sources call this, when they confirm a batch, set it aside or
+    /// put it in retry backoff.
     pub fn end(mut self) -> LeaseKey {
         self.owner = None;
         self.key
@@ -108,7 +108,7 @@ impl fmt::Debug for Lease {
 #[derive(Debug)]
 pub struct Receipt {
     key: LeaseKey,
-    /// The ticket under which a broker has confirmed it.
+    /// The send sequence number under which a broker confirmed the batch.
     pub send_seq: Option<SendSeq>,
 }
 

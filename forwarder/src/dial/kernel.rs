@@ -1,10 +1,11 @@
-//! Asks the kernel about a TCP connection. This is the only unsafe code of this crate. It does not know what the bytes mean.
+//! Queries the kernel for the state of a TCP connection, independent of its payload. This is the only unsafe code in
+//! this crate.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
-/// An option of linux/tcp.h.
+/// A socket option from linux/tcp.h.
 const TCP_RTO_MAX_MS: libc::c_int = 44;
 
 /// The state of a connection at one moment.
@@ -12,17 +13,17 @@ const TCP_RTO_MAX_MS: libc::c_int = 44;
 pub struct TcpState {
     /// The bytes that the peer's kernel has acknowledged.
     pub acknowledged_bytes: u64,
-    /// The bytes that this kernel has, and the peer's has not acknowledged. Our FIN counts as one.
+    /// The bytes in the send queue that the peer has not acknowledged. Our FIN counts as one byte.
     pub unacknowledged_bytes: u64,
-    /// The bytes that came from the peer.
+    /// The bytes received from the peer.
     pub received_bytes: u64,
-    /// Whether the peer has room for bytes.
+    /// Whether the peer's receive window is open.
     pub is_window_open: bool,
-    /// Probes of keepalive, or of a closed window.
+    /// The number of unacknowledged keepalive or zero window probes.
     pub unanswered_probes: u8,
     /// The time since the peer's kernel acknowledged anything, even a probe, or sent data.
     pub since_acknowledged: Duration,
-    /// The time since a packet with data left.
+    /// The time since data was last sent.
     pub since_sent: Duration,
 }
 
@@ -38,7 +39,7 @@ impl TcpState {
             acknowledged_bytes: info.tcpi_bytes_acked,
             unacknowledged_bytes: unacknowledged_bytes(socket)?,
             received_bytes: info.tcpi_bytes_received,
-            // Linux tells the window from version 5.4 on.
+            // Linux reports the window since version 5.4.
             is_window_open: info.tcpi_unacked > 0 || info.tcpi_snd_wnd >= info.tcpi_snd_mss,
             unanswered_probes: info.tcpi_probes,
             since_acknowledged: Duration::from_millis(
@@ -72,8 +73,8 @@ fn tcp_info(socket: &impl AsFd) -> io::Result<libc::tcp_info> {
     if result == -1 { Err(io::Error::last_os_error()) } else { Ok(info) }
 }
 
-/// Limits the time between two retransmissions, or two probes of a closed window. Linux before 6.15 refuses this, and keeps its
-/// limit of two minutes.
+/// Caps the interval between retransmissions and between zero window probes. Linux before 6.15 rejects this option and
+/// keeps its two-minute cap.
 pub(super) fn probe_at_least_every(socket: &impl AsFd, ms: i32) {
     let socket = socket.as_fd().as_raw_fd();
     #[expect(unsafe_code, reason = "no crate wraps TCP_RTO_MAX_MS; the kernel reads the four bytes of `ms`")]
@@ -125,7 +126,7 @@ mod tests {
         reader.read_to_end(&mut text).expect("read");
         assert_eq!(text.len(), written);
         drop(reader);
-        // The reader has read our FIN; only its acknowledgement may still be on its way.
+        // The reader has read our FIN; only its acknowledgement may still be in flight.
         sender.set_nonblocking(false).expect("blocking");
         assert_eq!(sender.read(&mut [0]).expect("the answering FIN"), 0);
         assert_eq!(unacknowledged_bytes(&sender).expect("ask"), 0);

@@ -1,7 +1,8 @@
-//! Looks up the addresses of names, and notices when a name moves.
+//! Resolves host names, and detects address changes.
 //!
-//! Each dial asks the system's resolver. If the answer is slow or missing, the dial takes the last addresses of the name. A lookup
-//! outlives its dial, so a late answer serves the next one. A name has at most one lookup at a time.
+//! Each connection attempt queries the system resolver. If the lookup is slow or fails, the attempt uses the last known
+//! addresses. The lookup continues in the background, so a late response is available to the next attempt. At most one
+//! lookup per name is in flight.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,16 +18,15 @@ use topology::model::Endpoint;
 
 use crate::duration::Rounded;
 
-/// How long a dial waits for the first lookup of a name. The resolver waits 5 s for each dead nameserver, and again for each
-/// search domain.
+/// The timeout for the first lookup of a name. The resolver waits 5 s per dead nameserver and search domain.
 const FIRST_WAIT: Duration = Duration::from_secs(30);
-/// How long it waits if the last lookup found no address.
+/// The timeout if the last lookup found no address.
 const FAILED_WAIT: Duration = Duration::from_secs(5);
-/// How long it waits if it can take the last addresses.
+/// The timeout if cached addresses are available.
 const KNOWN_WAIT: Duration = Duration::from_millis(250);
 /// How often the name of an open connection is looked up.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
-/// The words of glibc and musl for a name that does not exist. The standard library keeps only the text of the error.
+/// The glibc and musl messages for a name that does not exist. The standard library exposes only the error text.
 const NO_SUCH_NAME: [&str; 4] = [
     "Name or service not known",
     "No address associated",
@@ -34,7 +34,7 @@ const NO_SUCH_NAME: [&str; 4] = [
     "Name has no usable address",
 ];
 
-/// All names that this process has dialled. They come from its topology.
+/// The cache of all names that this process has resolved. The topology bounds its size.
 static NAMES: Mutex<BTreeMap<(String, u16), Name>> = Mutex::new(BTreeMap::new());
 
 type Resolver = dyn Fn() -> io::Result<Vec<SocketAddr>> + Send + Sync;
@@ -51,9 +51,9 @@ struct Known {
     addresses: Vec<SocketAddr>,
     /// Why the last lookup failed.
     error: Option<String>,
-    /// When the lookup began that is under way.
+    /// When the in-flight lookup started.
     asked_at: Option<Instant>,
-    /// The number of lookups that have ended.
+    /// The number of completed lookups.
     lookups: u64,
 }
 
@@ -70,16 +70,17 @@ pub(super) async fn resolve(endpoint: &Endpoint) -> io::Result<Vec<SocketAddr>> 
     name.addresses().await
 }
 
-/// Completes once a name no longer has the address to which a link is connected. `connected` tells the present connections.
+/// Completes once a name no longer resolves to the address that a link is connected to. `connected` returns the current
+/// connections.
 pub async fn name_moved(connected: impl Fn() -> Vec<(Endpoint, SocketAddr)>) {
     let mut missed = Vec::new();
     loop {
         sleep(CHECK_EVERY).await;
         let missing: Vec<_> =
             join_all(connected().into_iter().map(if_missing)).await.into_iter().flatten().collect();
-        // Some nameservers tell only a part of the addresses in each answer.
+        // Require two consecutive misses, because some nameservers return only a subset of the addresses.
         if let Some((name, from)) = missing.iter().find(|it| missed.contains(*it)) {
-            tracing::info!(%name, %from, "the name has another address, so the link connects again");
+            tracing::info!(%name, %from, "the name now resolves to a different address; reconnecting");
             return;
         }
         missed = missing;
@@ -99,17 +100,17 @@ impl Name {
 
     async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
         let (lookups, until) = self.ask();
-        // Without an answer in time, the last one counts.
+        // On timeout, use the previous result.
         drop(timeout_at(until, self.known.subscribe().wait_for(|known| known.lookups > lookups)).await);
         let known = self.known.borrow();
         if known.addresses.is_empty() {
-            let silent = || format!("no answer within {}", Rounded(FIRST_WAIT));
+            let silent = || format!("no response within {}", Rounded(FIRST_WAIT));
             return Err(io::Error::other(known.error.clone().unwrap_or_else(silent)));
         }
         Ok(known.addresses.clone())
     }
 
-    /// Begins a lookup, unless one is under way. Returns the number of earlier lookups, and until when to wait for this one.
+    /// Starts a lookup unless one is in flight. Returns the number of completed lookups, and the deadline for this one.
     fn ask(&self) -> (u64, Instant) {
         let now = Instant::now();
         let (mut is_new, mut waiting) = (false, (0, now));
@@ -118,7 +119,7 @@ impl Name {
             waiting = (known.lookups, *known.asked_at.get_or_insert(now) + known.wait());
         });
         if is_new {
-            // The end of the process would wait for a blocking task of the runtime. It does not wait for a thread.
+            // Use a plain thread, because a blocking task in the runtime would delay process exit.
             let name = self.clone();
             let thread = std::thread::Builder::new().name("lookup".to_owned());
             if let Err(error) = thread.spawn(move || name.answered((name.resolver)())) {
@@ -150,13 +151,13 @@ impl Known {
 
     fn failed(&mut self, name: &str, error: String) {
         if NO_SUCH_NAME.iter().any(|words| error.contains(words)) {
-            // Its addresses may belong to somebody else by now.
+            // The addresses may have been reassigned.
             self.addresses.clear();
         } else if self.error.is_none() && !self.addresses.is_empty() {
             tracing::warn!(
                 name,
                 error,
-                "a lookup failed, so the name keeps its last addresses; check the nameservers in /etc/resolv.conf"
+                "DNS lookup failed, using the last known addresses; check the nameservers in /etc/resolv.conf"
             );
         }
         self.error = Some(error);
@@ -181,7 +182,7 @@ mod tests {
             Self(Name::new("hub", move || answers.lock().recv().map_err(io::Error::other)?), answer)
         }
 
-        /// Ends the lookup that is under way.
+        /// Completes the in-flight lookup.
         async fn answer(&self, answer: Answer) {
             self.1.send(answer).unwrap();
             self.0.known.subscribe().wait_for(|known| known.asked_at.is_none()).await.unwrap();
@@ -193,9 +194,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_answer_serves_the_next_dial() {
+    async fn a_late_response_is_used_for_the_next_connect() {
         let rig = Rig::new();
-        assert_eq!(rig.0.addresses().await.unwrap_err().to_string(), "no answer within 30s");
+        assert_eq!(rig.0.addresses().await.unwrap_err().to_string(), "no response within 30s");
         for last in [1, 2] {
             rig.answer(Ok(at(last))).await;
             assert_eq!(rig.0.addresses().await.unwrap(), at(last));

@@ -1,5 +1,5 @@
-//! A passcode that an upstream expects. It is read from its file at each connect, so that a changed passcode needs no
-//! restart. It is never shown.
+//! The passcode for an upstream. It is read from its file on each connect, so rotating it needs no restart. It is never
+//! displayed or logged.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use topology::text::{is_invisible, is_utf16};
 
-/// A passcode file larger than this is the wrong file.
+/// A larger file cannot be a passcode file.
 const FILE_BYTES_MAX: usize = 4096;
 
 /// A secret; its `Debug` does not show it.
@@ -27,18 +27,18 @@ impl Passcode {
         &self.0
     }
 
-    /// The passcode as its owner means it, see [`trim`].
+    /// The passcode without surrounding invisible characters; see [`trim`].
     pub(crate) fn trimmed(&self) -> Self {
         Self::new(trim(&self.0))
     }
 }
 
-/// Removes everything around a passcode that nobody sees in an editor, such as blanks and a byte-order mark.
+/// Strips leading and trailing characters that are invisible in an editor, such as whitespace and a byte order mark.
 pub fn trim(passcode: &str) -> &str {
     passcode.trim_matches(|char| char == ' ' || is_invisible(char))
 }
 
-/// The value of HTTP's header `Authorization`. Without a login, the passcode is a token.
+/// The value of the HTTP `Authorization` header. Without a login, the passcode is a bearer token.
 pub async fn authorization(
     login: Option<&str>,
     file: Option<&Path>,
@@ -51,7 +51,7 @@ pub async fn authorization(
     }))
 }
 
-/// A login in the scheme Basic of HTTP.
+/// Encodes credentials for HTTP Basic authentication.
 pub(super) fn basic(login: &str, passcode: &Passcode) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(format!("{login}:{}", passcode.expose())))
 }
@@ -78,12 +78,12 @@ pub enum PasscodeError {
     Content {
         /// The path in the topology.
         file: PathBuf,
-        /// The fault of the file.
+        /// The problem with the file.
         fault: &'static str,
     },
 }
 
-/// Reads the first line that `file` has now.
+/// Reads the first line of `file`.
 pub(crate) async fn read(file: &Path) -> Result<Passcode, PasscodeError> {
     let content =
         read_bounded(file).await.map_err(|cause| PasscodeError::Read { file: file.to_owned(), cause })?;
@@ -99,7 +99,7 @@ pub(crate) async fn read(file: &Path) -> Result<Passcode, PasscodeError> {
     };
     match text.lines().next().unwrap_or_default() {
         line if trim(line).is_empty() => fail("has an empty first line"),
-        line if trim(line).contains(char::is_control) => fail("holds control characters"),
+        line if trim(line).contains(char::is_control) => fail("contains control characters"),
         line => Ok(Passcode::new(line.trim_matches(char::is_control))),
     }
 }
@@ -133,14 +133,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_error_for_a_wrong_file_names_the_file_and_the_remedy() {
+    async fn the_error_for_an_invalid_file_names_the_file_and_the_remedy() {
         let fix = ": its first line must be the passcode";
         for (content, fault) in [
             (&b""[..], "has an empty first line"),
             (b"\nsecret\n", "has an empty first line"),
             (b"\xff\xfea\0", "is UTF-16, not UTF-8"),
             (b"\xff\n", "is not UTF-8"),
-            (b"a\0b\n", "holds control characters"),
+            (b"a\0b\n", "contains control characters"),
             (&[b'a'; 5000], "is larger than 4096 bytes"),
         ] {
             assert_eq!(passcode_of(content).await, Err(format!("the passcode file FILE {fault}{fix}")));

@@ -1,10 +1,11 @@
-//! Tells a slow network path from one that has vanished, by what the kernel knows of a connection.
+//! Distinguishes a slow network path from a dead one, using the kernel's TCP state.
 //!
-//! The kernel takes many bytes at once, and a narrow path needs minutes for them. So a deadline for an answer does not count
-//! while bytes are still leaving.
+//! The kernel buffers large writes, which can take minutes to cross a low-bandwidth path. Response timeouts are
+//! therefore suspended while data is still being transmitted.
 //!
-//! A path vanishes without a notice if a NAT forgets it, a VPN ends, or this host gets another address. The kernel would try for
-//! 15 minutes. `TCP_USER_TIMEOUT` is no remedy: it also ends a connection whose peer is there and does not read (tcp(7)).
+//! A path dies silently if a NAT entry expires, a VPN goes down, or this host's address changes. The kernel would
+//! retransmit for 15 minutes. `TCP_USER_TIMEOUT` is unsuitable, because it also closes a connection whose peer is alive
+//! but not reading (tcp(7)).
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,35 +19,35 @@ use tokio::time::{Instant, timeout_at};
 
 use super::kernel::TcpState;
 
-/// A path has vanished if the far host owes an acknowledgement, and has sent none for this long. On an idle connection, it
-/// acknowledges the probes of keepalive.
+/// A path is dead if an acknowledgement is outstanding and the peer has sent none for this long. On an idle connection,
+/// the peer acknowledges keepalive probes.
 pub(crate) const VANISHED_AFTER: Duration = Duration::from_secs(35);
 const POLL_EVERY: Duration = Duration::from_secs(1);
 
 impl TcpState {
     pub(crate) fn has_vanished(&self) -> bool {
-        // The probes of a closed window are far apart, and the answer to the last one may be on its way.
+        // Zero window probes are far apart, and the response to the latest probe may still be in flight.
         (self.waits_for_path() || self.unanswered_probes >= 2) && self.since_acknowledged >= VANISHED_AFTER
     }
 
-    /// Whether bytes wait for the path, and not for a peer that does not read.
+    /// Whether data is waiting on the network, as opposed to a peer that is not reading.
     fn waits_for_path(&self) -> bool {
         self.unacknowledged_bytes > 0 && self.is_window_open
     }
 
-    /// Whether some of the bytes that waited `before` have arrived, and others still wait. Heart-beats do not have this effect.
+    /// Whether some, but not all, of the bytes queued at `before` have been acknowledged. This excludes heartbeats.
     pub(crate) fn is_leaving_since(&self, before: &Self) -> bool {
         let arrived = self.acknowledged_bytes.saturating_sub(before.acknowledged_bytes);
         (1..before.unacknowledged_bytes).contains(&arrived)
     }
 }
 
-/// Whether bytes have left `socket` within this time, and the far host acknowledges them.
+/// Whether `socket` has sent data within `time`, and the peer is still acknowledging.
 pub fn has_sent_within(socket: &TcpStream, time: Duration) -> bool {
     TcpState::of(socket).is_ok_and(|state| state.since_sent < time && !state.has_vanished())
 }
 
-/// Learns that batches are on their way over a slow path. The next hop cannot answer for them yet.
+/// A callback that reports batches in transit over a slow path, which the next hop cannot confirm yet.
 #[derive(Clone, Default)]
 pub struct Progress(Option<Arc<dyn Fn() + Send + Sync>>);
 
@@ -89,7 +90,7 @@ impl PathWatch {
         })
     }
 
-    /// When [`Self::poll`] asks the kernel again.
+    /// When [`Self::poll`] next queries the kernel.
     pub(crate) fn poll_at(&self) -> Instant {
         self.poll_at
     }
@@ -100,7 +101,7 @@ impl PathWatch {
             return Traffic::Still;
         }
         self.poll_at = now + POLL_EVERY;
-        // If the kernel does not tell, the deadlines count all the time.
+        // Without TCP state from the kernel, timeouts are never suspended.
         let Ok(state) = TcpState::of(&self.socket) else { return Traffic::Still };
         let before = std::mem::replace(&mut self.state, state);
         if state.has_vanished() {
@@ -115,7 +116,7 @@ impl PathWatch {
         }
     }
 
-    /// Waits for `work`. Returns `None` if no byte moves for `limit`, or if the path has vanished.
+    /// Waits for `work`. Returns `None` if there is no traffic for `limit`, or if the path is dead.
     pub(crate) async fn wait_for<T>(&mut self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         let (mut work, mut moved_at) = (pin!(work), Instant::now());
         loop {
@@ -141,10 +142,11 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// The near end of a [`narrow_pair`] takes this much at once.
+    /// The local end of a [`narrow_pair`] buffers this much without blocking.
     pub(crate) const QUEUED_BYTES: usize = 60_000;
 
-    /// A connection whose far end acknowledges little more than it has read. That end blocks, so paused time waits for it.
+    /// A connection whose remote end has a minimal receive buffer. That end uses blocking I/O, so paused time does not
+    /// advance during its reads.
     pub(crate) fn narrow_pair() -> (TcpStream, std::net::TcpStream) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         SockRef::from(&listener).set_recv_buffer_size(1).unwrap();
@@ -175,7 +177,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_peer_that_does_not_read_has_not_vanished_while_it_answers_probes() {
+    fn a_peer_that_does_not_read_has_not_vanished_while_it_acknowledges_probes() {
         let unread =
             TcpState { unacknowledged_bytes: 9, since_acknowledged: VANISHED_AFTER, ..TcpState::default() };
         assert!(!TcpState { unanswered_probes: 1, ..unread }.has_vanished());
@@ -186,7 +188,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn heart_beats_do_not_count_as_leaving_bytes() {
+    fn heartbeats_do_not_count_as_leaving_bytes() {
         let beat = |acknowledged_bytes| TcpState {
             acknowledged_bytes,
             unacknowledged_bytes: 1,

@@ -1,12 +1,12 @@
-//! Opens a tunnel through a proxy, by HTTP CONNECT or by SOCKS5.
+//! Opens a tunnel through an HTTP CONNECT or SOCKS5 proxy.
 //!
-//! The proxy looks up the name of the far end, because a host in a DMZ often cannot. The tunnel carries TLS unchanged. Plain HTTP
-//! goes through a tunnel too, so that an answer of the proxy is never taken for that of a database.
+//! The proxy resolves the target name, because a host in a DMZ often cannot. TLS passes through unchanged. Plain HTTP
+//! is tunnelled too, so that a proxy response is never mistaken for a database response.
 //!
-//! The kernel knows only the first half of such a connection. The watch of the path notices a proxy that has vanished.
-//! Heart-beats and the deadlines for answers notice a fault behind it.
+//! The kernel sees only the leg to the proxy, so the path watch detects only a dead proxy. Heartbeats and response
+//! timeouts detect failures beyond it.
 //!
-//! An error quotes no free text of the proxy, because that may repeat the login.
+//! Errors never quote free-form text from the proxy, because it may echo the credentials.
 
 mod connect;
 mod socks;
@@ -24,33 +24,33 @@ use super::path::PathWatch;
 use super::{Unreachable, dial_watched};
 use crate::duration::Rounded;
 
-/// Time limit from the TCP connection to the open tunnel. The proxy needs it for its own lookup and connect.
+/// The timeout for opening the tunnel once TCP is connected. It covers the proxy's own DNS lookup and connect.
 const TUNNEL_WITHIN: Duration = Duration::from_secs(15);
 
-/// Why there is no tunnel. The text names the half of the way that failed, and the remedy.
+/// Why a tunnel could not be opened. The message names the leg that failed, and the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
-    /// The first half failed: the proxy is away, or does not accept this node.
-    #[error("the way to the proxy {proxy} fails: {reason}")]
+    /// The first leg failed: the proxy is unreachable, or rejects this node.
+    #[error("the connection to the proxy {proxy} failed: {reason}")]
     ToProxy {
         /// The address of the proxy.
         proxy: String,
         /// The cause and the remedy.
         reason: String,
     },
-    /// The second half failed: the proxy does not connect to the far end.
-    #[error("the way from the proxy {proxy} to {far} fails: {reason}")]
+    /// The second leg failed: the proxy did not connect to the target.
+    #[error("the connection from the proxy {proxy} to {far} failed: {reason}")]
     FromProxy {
         /// The address of the proxy.
         proxy: String,
-        /// The far end.
+        /// The target endpoint.
         far: Endpoint,
         /// The cause and the remedy.
         reason: String,
     },
 }
 
-/// The half of the way that failed, with the cause and the remedy.
+/// The leg that failed, with the cause and the remedy.
 #[derive(Debug, PartialEq, Eq)]
 enum Failed {
     ToProxy(String),
@@ -66,23 +66,23 @@ impl From<PasscodeError> for Failed {
 impl From<Unreachable> for Failed {
     fn from(error: Unreachable) -> Self {
         let Endpoint { host, port } = &error.endpoint;
-        Self::ToProxy(format!("{error}; check that the proxy runs, and try nc -vz {host} {port}"))
+        Self::ToProxy(format!("{error}; check that the proxy is running, and try nc -vz {host} {port}"))
     }
 }
 
 impl From<io::Error> for Failed {
     fn from(error: io::Error) -> Self {
         let what = match error.kind() {
-            io::ErrorKind::UnexpectedEof => "it closes the connection without an answer".to_owned(),
-            _ => format!("the connection breaks: {error}"),
+            io::ErrorKind::UnexpectedEof => "it closed the connection without responding".to_owned(),
+            _ => format!("connection lost: {error}"),
         };
         Self::ToProxy(format!(
-            "{what}; let the proxy accept this host, and check the scheme and the port of its URL"
+            "{what}; allow this host on the proxy, and check the scheme and port in the proxy URL"
         ))
     }
 }
 
-/// The login at a proxy, with the passcode that its file has now.
+/// The proxy credentials, with the current passcode from the file.
 struct Login<'a> {
     name: &'a str,
     passcode: Passcode,
@@ -92,19 +92,19 @@ struct Login<'a> {
 /// The remedy for a proxy that does not accept `login`.
 fn login_remedy(login: Option<&Login<'_>>) -> String {
     match login {
-        None => "give the proxy a login and a passcode_file in the topology".to_owned(),
+        None => "set login and passcode_file for the proxy in the topology".to_owned(),
         Some(Login { name, file, .. }) => {
-            format!("write the passcode of {name} at the proxy into {}; no restart is needed", file.display())
+            format!("write the proxy passcode for {name} to {}; no restart is needed", file.display())
         }
     }
 }
 
 /// The remedy for a proxy that cannot reach `far`.
 fn far_remedy(far: &Endpoint) -> String {
-    format!("check that the next hop runs, and try nc -vz {} {} on the host of the proxy", far.host, far.port)
+    format!("check that the next hop is running, and try nc -vz {} {} on the proxy host", far.host, far.port)
 }
 
-/// Connects to `far` through `proxy`. The dial to the proxy may take `limit`.
+/// Connects to `far` through `proxy`. `limit` is the timeout for connecting to the proxy.
 pub(crate) async fn tunnel(
     proxy: &Proxy,
     far: &Endpoint,
@@ -131,7 +131,7 @@ async fn open(proxy: &Proxy, far: &Endpoint, limit: Duration) -> Result<(TcpStre
     Ok((stream, path))
 }
 
-/// Asks for the tunnel. It reads no byte that comes from the far end.
+/// Requests the tunnel, without consuming any bytes from the target.
 async fn handshake(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     kind: ProxyKind,
@@ -150,14 +150,12 @@ async fn handshake(
         }
     };
     timeout(TUNNEL_WITHIN, steps).await.unwrap_or_else(|_| {
-        let silent = format!("the proxy gives no answer within {}", Rounded(TUNNEL_WITHIN));
+        let silent = format!("the proxy did not respond within {}", Rounded(TUNNEL_WITHIN));
         Err(match has_asked {
             true => {
-                Failed::FromProxy(format!("{silent}; {}; if that works, the proxy hangs", far_remedy(far)))
+                Failed::FromProxy(format!("{silent}; {}; if that works, the proxy is hung", far_remedy(far)))
             }
-            false => {
-                Failed::ToProxy(format!("{silent}; if it is a proxy for HTTP, write http:// in its URL"))
-            }
+            false => Failed::ToProxy(format!("{silent}; if it is an HTTP proxy, use http:// in its URL")),
         })
     })
 }

@@ -1,7 +1,7 @@
 //! Keeps the certificate expiry of a next hop up to date.
 //!
-//! A session may outlive its certificate, and a standby endpoint has no session at all. So [`TlsEndpoint::refresh`] makes a handshake
-//! of its own when the recorded expiry is missing or old.
+//! A session may outlive its certificate, and a standby endpoint has no session at all. [`TlsEndpoint::refresh`]
+//! therefore performs a separate handshake when the recorded expiry is missing or stale.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use super::{CONNECT_TIMEOUT, dial_watched, tunnel};
 use crate::clock::Wall;
 use crate::tls::{TlsFiles, recorded_expiry};
 
-/// A certificate is a warning for this long before it expires.
+/// How long before its expiry a certificate triggers a warning.
 pub const EXPIRY_WARNED: Duration = Duration::from_secs(14 * 24 * 3600);
-/// The age at which the record of any other certificate is refreshed.
+/// The refresh interval for certificates that are not about to expire.
 const REFRESH_AFTER: Duration = Duration::from_secs(3600);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -36,7 +36,7 @@ impl TlsEndpoint {
         recorded_expiry(&self.endpoint).map(|(expiry, _)| expiry)
     }
 
-    /// Reads the certificate again, unless a recent handshake has shown one that is valid for long.
+    /// Fetches the certificate again, unless a recent handshake showed that it is not about to expire.
     pub async fn refresh(&self, now: Wall) {
         if recorded_expiry(&self.endpoint)
             .is_none_or(|(expiry, at)| expiry < now + EXPIRY_WARNED || at.elapsed() >= REFRESH_AFTER)

@@ -1,12 +1,13 @@
-//! The line for a sample of Prometheus: `name;label=value value seconds.ms`. Two tags carry what such a line cannot.
+//! The line format for a Prometheus sample: `name;label=value value seconds.ms`. Two special tags carry what this
+//! format cannot express.
 //!
-//! - `;packetboat%verbatim=|1` follows a name if it, or the name of a label, has characters beyond the classic ones of
-//!   Prometheus. These names are then percent-encoded, and no template changes them.
+//! - `;packetboat%verbatim=|1` follows the metric name if that name or a label name contains characters outside the
+//!   classic Prometheus character set. The names are then percent-encoded, and templates do not apply.
 //! - `;packetboat%bits=|7ff0000000000002` is the last tag if the value is NaN, infinite or the stale marker. The line
-//!   has the value 0, so it passes the line rule of every node.
+//!   has the value 0, so it passes validation on every node.
 //!
-//! No label can become one of these tags. A node that does not know them takes the line for one of another series, so
-//! the real series gets no wrong value.
+//! No label can collide with these tags. A node that does not support them treats the line as a different series, so
+//! the real series never gets an incorrect value.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
@@ -17,10 +18,10 @@ use super::{escape, write_tag};
 
 pub(super) const VERBATIM: &str = "packetboat%verbatim=|1";
 const BITS: &str = ";packetboat%bits=|";
-/// The hexadecimal digits of a value.
+/// The number of hex digits in an encoded value.
 const BITS_DIGITS: usize = 16;
 
-/// Appends the tagged name of a series. `labels` have different names, and lack `__name__`.
+/// Appends the tagged name of a series. `labels` must have unique names and exclude `__name__`.
 pub fn write_series(name: &str, labels: &[(&str, &str)], line: &mut String) {
     line.push_str(&encoded(name));
     if !is_classic(name.as_bytes(), b"_:")
@@ -30,19 +31,19 @@ pub fn write_series(name: &str, labels: &[(&str, &str)], line: &mut String) {
         line.push_str(VERBATIM);
     }
     let tag = |label| match label {
-        // Graphite has a tag `name` of its own.
+        // Graphite reserves the tag `name`.
         "name" => super::exported(label, |tag| labels.iter().any(|(other, _)| *other == tag)).into(),
         _ => encoded(label),
     };
     let mut tags: Vec<_> = labels.iter().map(|&(label, value)| (tag(label), label, value)).collect();
-    // This is carbon's order, which has `id2=` before `id=`. graphite-web hashes a name in that order to find its cache.
+    // Sort as carbon does, with `id2=` before `id=`. graphite-web hashes names in that order to find the cache.
     tags.sort_by(|(one, ..), (other, ..)| one.bytes().chain(*b"=").cmp(other.bytes().chain(*b"=")));
     for (tag, label, value) in &tags {
         write_tag(tag, (if *label == "name" { label } else { tag }, value), true, line);
     }
 }
 
-/// Shows a number with the fewest digits that give the same bits. A whole number gets no fraction.
+/// Formats a float with the fewest digits that round-trip. Integers have no fractional part.
 #[derive(Debug, Clone, Copy)]
 pub struct Shortest(pub f64);
 
@@ -57,7 +58,7 @@ impl fmt::Display for Shortest {
     }
 }
 
-/// Appends value, time and line end to the name of a series.
+/// Appends the value, timestamp and newline after a series name.
 pub fn write_sample(value: f64, time_ms: i64, line: &mut String) {
     // Writing into a String cannot fail.
     _ = if value.is_finite() {
@@ -68,7 +69,7 @@ pub fn write_sample(value: f64, time_ms: i64, line: &mut String) {
     _ = writeln!(line, " {}.{:03}", time_ms.div_euclid(1000), time_ms.rem_euclid(1000));
 }
 
-/// If the tagged `name` carries a value that is no number, returns the name of its series and that value.
+/// If the tagged `name` carries a non-finite value, returns the series name and that value.
 pub(crate) fn split_value(name: &str) -> Option<(&str, f64)> {
     let (rest, digits) = name.split_at_checked(name.len().checked_sub(BITS_DIGITS)?)?;
     let series = rest.strip_suffix(BITS)?;
@@ -76,14 +77,14 @@ pub(crate) fn split_value(name: &str) -> Option<(&str, f64)> {
     (!value.is_finite()).then_some((series, value))
 }
 
-/// Whether `name` has only ASCII letters, digits and these `signs`, and no digit at the beginning.
+/// Whether `name` contains only ASCII letters, digits and `signs`, and does not start with a digit.
 pub(crate) fn is_classic(name: &[u8], signs: &[u8]) -> bool {
     !name.first().is_some_and(u8::is_ascii_digit)
         && name.iter().all(|byte| byte.is_ascii_alphanumeric() || signs.contains(byte))
 }
 
-/// The name of a series whose line has this verbatim `path`. A needless escape would hide the name from rules and rights,
-/// so such a path stays as it is.
+/// Decodes a verbatim `path` into the metric name. A path with unnecessary escapes is left encoded, because they could
+/// be used to bypass rules and permissions.
 pub(crate) fn decoded_path(path: &str) -> Cow<'_, str> {
     let name = super::decoded(path);
     let escapes = |text: &str| text.matches('%').count();
@@ -114,7 +115,7 @@ mod tests {
         assert_eq!(line, "job:up;instance=a:1;job=node 1 1700000000.050\n");
     }
 
-    /// Spools keep these lines, so the form must stay.
+    /// Spools store these lines, so the format must not change.
     #[test]
     fn other_names_and_values_have_tags_of_their_own() {
         let mut line = String::new();

@@ -1,4 +1,4 @@
-//! Gets a page over HTTP, with or without TLS.
+//! HTTP GET requests, with optional TLS.
 
 use std::time::Duration;
 
@@ -13,41 +13,41 @@ use super::{HttpConnection, HttpError, Request, Response, StatusCode, Uri, heade
 use crate::duration::Rounded;
 use crate::tls::TlsOnce;
 
-/// The longest answer that is read.
+/// The maximum response size.
 pub const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Why there is no page.
+/// Why a GET request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum GetError {
     /// The exchange failed.
     #[error(transparent)]
     Http(#[from] HttpError),
-    /// The status is not one of success. The text is empty, or gives the server's reason.
-    #[error("the answer is {0}{1}")]
+    /// The server returned an error status. The string is empty or contains the server's reason.
+    #[error("the server returned {0}{1}")]
     Status(StatusCode, String),
-    /// The page is at another address now.
-    #[error("it has moved to {0}; use that address")]
+    /// The server responded with a redirect.
+    #[error("redirected to {0}; use that address")]
     Moved(String),
-    /// The page has no end, or is the wrong one.
-    #[error("the answer is longer than {} MiB", .0 >> 20)]
+    /// The response exceeds the size limit: it is endless, or comes from the wrong endpoint.
+    #[error("the response is larger than {} MiB", .0 >> 20)]
     TooLong(usize),
-    /// A header has characters that HTTP does not allow.
-    #[error("the value of the header `{0}` is not valid")]
+    /// A header contains characters that HTTP does not allow.
+    #[error("invalid value for header `{0}`")]
     Header(&'static str),
-    /// The page is not UTF-8.
-    #[error("the answer is no text")]
+    /// The response is not UTF-8.
+    #[error("the response is not UTF-8 text")]
     NoText,
-    /// The server took too long.
-    #[error("no answer within {0}")]
+    /// The request timed out.
+    #[error("no response within {0}")]
     Silent(Rounded),
 }
 
-/// Returns the answer to `GET url`, if its status is one of success.
+/// Returns the response body of `GET url` if the status is 2xx.
 pub async fn get(url: &Uri, limit: Duration, tls: &TlsOnce) -> Result<String, GetError> {
     Page::open(url, &[], limit, tls).await?.text(ANSWER_BYTES_MAX, Duration::ZERO).await
 }
 
-/// A page that is read piece by piece, so that its size costs no memory.
+/// A streamed response body. Memory use is independent of its size.
 pub struct Page {
     connection: HttpConnection,
     body: Incoming,
@@ -58,8 +58,8 @@ pub struct Page {
 }
 
 impl Page {
-    /// Sends `GET url` with `headers`, and checks that the status is one of success. The server has `limit` for the whole page.
-    /// The time between two calls of [`Page::next`] does not count.
+    /// Sends `GET url` with `headers`, and checks for a 2xx status. `limit` is the timeout for the whole response,
+    /// excluding the time between calls to [`Page::next`].
     pub async fn open(
         url: &Uri,
         headers: &[(&'static str, String)],
@@ -86,12 +86,12 @@ impl Page {
         Ok(Self { connection, body, bytes: 0, left: deadline - Instant::now(), limit })
     }
 
-    /// The bytes that are still to come, if the server has told them.
+    /// The number of remaining bytes, if the server sent a content length.
     pub fn length(&self) -> Option<u64> {
         self.body.size_hint().exact()
     }
 
-    /// Reads the rest, which may have `bytes_max`. Each byte gives the server `time_per_byte` more.
+    /// Reads the rest of the body, up to `bytes_max`. Each byte extends the timeout by `time_per_byte`.
     pub async fn text(mut self, bytes_max: usize, time_per_byte: Duration) -> Result<String, GetError> {
         let mut text = Vec::new();
         while let Some(piece) = self.next().await? {
@@ -104,7 +104,7 @@ impl Page {
         String::from_utf8(text).map_err(|_| GetError::NoText)
     }
 
-    /// The next piece. `None` means that the page is complete.
+    /// Returns the next chunk, or `None` at the end of the body.
     pub async fn next(&mut self) -> Result<Option<Bytes>, GetError> {
         let frame = async { self.body.frame().await.transpose().map_err(HttpError::from) };
         let deadline = Instant::now() + self.left;
@@ -145,7 +145,7 @@ async fn ask(
     if response.status().is_redirection()
         && let Some(place) = response.headers().get(header::LOCATION)
     {
-        // The query of a page for logins may hold a token.
+        // The query string of a login page may contain a token.
         let place = place.as_bytes().split(|byte| *byte == b'?').next().unwrap_or_default();
         return Err(GetError::Moved(Visible(place).to_string()));
     }
@@ -155,7 +155,7 @@ async fn ask(
     Ok((connection, response.into_body()))
 }
 
-/// The first line of a plain text that tells what is wrong with a request, such as a probe of an unknown module.
+/// The first line of a plain text 400 response. It explains the error, such as a probe for an unknown module.
 async fn reason(connection: &mut HttpConnection, mut response: Response<Incoming>) -> String {
     const SHOWN_BYTES: usize = 100;
     let kind = response.headers().get(header::CONTENT_TYPE);
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_error_names_the_new_address_of_a_page_that_has_moved() {
+    async fn the_error_names_the_new_address_after_a_redirect() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/metrics", listener.local_addr().unwrap()).parse().unwrap();
         let server = async {
@@ -190,7 +190,7 @@ mod tests {
         };
         let tls = TlsOnce::default();
         let (answer, _client) = tokio::join!(get(&url, Duration::from_secs(60), &tls), server);
-        assert_eq!(answer.unwrap_err().to_string(), "it has moved to https://new.example/; use that address");
+        assert_eq!(answer.unwrap_err().to_string(), "redirected to https://new.example/; use that address");
     }
 
     /// The reader may have to wait for a full spool.

@@ -1,4 +1,4 @@
-//! Cuts the series of one sender into pieces of the size of a batch.
+//! Splits the series of one sender into batch-sized pieces.
 
 use super::lines::line_bytes_max;
 use super::protobuf::put_bytes;
@@ -12,9 +12,9 @@ pub struct Piece {
     /// See [`super`].
     pub content: Vec<u8>,
     samples: u32,
-    /// The first and the last time of its samples, in ms since the Unix epoch.
+    /// The earliest and latest sample timestamps, in ms since the Unix epoch.
     times_ms: Option<(i64, i64)>,
-    /// The most bytes that its lines would have.
+    /// An upper bound on its size when converted to lines.
     lines_bytes: usize,
 }
 
@@ -23,7 +23,7 @@ impl Piece {
         Self { content, samples: 0, times_ms: None, lines_bytes: 0 }
     }
 
-    /// Measures the content of a batch that is a piece.
+    /// Reads the sample count and time range of the piece in `content`.
     pub fn read(content: &[u8]) -> Result<Self, Malformed> {
         let mut piece = Self::new(Vec::new());
         for entry in entries(Sender::of(content)?.1)?.iter().filter(|entry| entry.kind != Kind::Note) {
@@ -32,12 +32,12 @@ impl Piece {
         Ok(piece)
     }
 
-    /// The metrics that it counts as: its samples. A piece with only exemplars or metadata counts as one.
+    /// Its metric count, which is the number of samples. A piece with only exemplars or metadata counts as one.
     pub fn metrics(&self) -> u32 {
         self.samples.max(1)
     }
 
-    /// The first and the last time of its samples, in seconds since the Unix epoch.
+    /// The earliest and latest sample timestamps, in seconds since the Unix epoch.
     pub fn timestamps(&self) -> Option<(i64, i64)> {
         self.times_ms.map(|(first, last)| (first.div_euclid(1000), last.div_euclid(1000)))
     }
@@ -64,7 +64,8 @@ impl Cutter {
         Self { head: sender.head(), open: Piece::new(sender.head()), full: Vec::new(), entry: Vec::new() }
     }
 
-    /// Adds a series whose [name](Series::name) has so many bytes. Returns the samples that are too large for any piece.
+    /// Adds a series whose [name](Series::name) is `name_bytes` long. Returns the samples that are too large for any
+    /// piece.
     pub fn add<'a>(&mut self, series: &Series<'a>, name_bytes: usize) -> Vec<Point<'a>> {
         let mut too_large = Vec::new();
         for (point, exemplars) in series.entries() {
@@ -80,7 +81,7 @@ impl Cutter {
         too_large
     }
 
-    /// Adds a series of a message, of which so many bytes are `left`.
+    /// Copies a series from a message that has `left` unread bytes.
     pub(super) fn add_verbatim(&mut self, series: Verbatim<'_>, left: usize) {
         if self.make_room(series.field.len(), line_bytes_max(series.name_bytes)) {
             let content = &mut self.open.content;
@@ -94,7 +95,7 @@ impl Cutter {
         }
     }
 
-    /// Whether a piece has ended.
+    /// Whether a completed piece is available.
     pub(super) fn has_full(&self) -> bool {
         !self.full.is_empty()
     }
@@ -112,7 +113,8 @@ impl Cutter {
         fits
     }
 
-    /// Makes room in the open piece for an entry of so many `bytes`, unless it is too large for any piece.
+    /// Starts a new piece if an entry of size `bytes` does not fit in the open one. Returns false if the entry is too
+    /// large for any piece.
     fn make_room(&mut self, bytes: usize, line_bytes: usize) -> bool {
         if self.head.len() + bytes > BATCH_RAW_BYTES_MAX {
             return false;
@@ -125,14 +127,14 @@ impl Cutter {
         true
     }
 
-    /// Ends the open piece.
+    /// Completes the open piece.
     pub fn close(&mut self) {
         if self.open.content.len() > self.head.len() {
             self.full.push(std::mem::replace(&mut self.open, Piece::new(self.head.clone())));
         }
     }
 
-    /// Takes out the pieces that have ended.
+    /// Removes and returns the completed pieces.
     pub fn take(&mut self) -> Vec<Piece> {
         std::mem::take(&mut self.full)
     }

@@ -1,4 +1,4 @@
-//! Makes lines of entries, and entries of lines. [`exporter_label::sample`] describes such a line.
+//! Converts between entries and lines. [`exporter_label::sample`] describes the line format.
 
 use std::borrow::Cow;
 
@@ -10,16 +10,16 @@ use crate::exporter_label;
 use crate::exporter_label::sample::{split_value, write_sample};
 use crate::sizes::LINE_BYTES_MAX;
 
-/// The most bytes of a line behind the name of its series.
+/// The maximum length of a line after the series name.
 const SAMPLE_BYTES_MAX: usize = 56;
 const NAME_TEXT: &str = "__name__";
 
-/// The most bytes that a line takes whose series has a name of so many bytes.
+/// The maximum length of a line whose series name is `name_bytes` long.
 pub(super) fn line_bytes_max(name_bytes: usize) -> usize {
     (name_bytes + SAMPLE_BYTES_MAX).min(LINE_BYTES_MAX + 1)
 }
 
-/// Appends a line for each float of `item`. Returns the parts that have none.
+/// Appends one line per float sample in `item`. Returns counts of the omitted data.
 pub(super) fn write(item: &Item<'_>, text: &mut String) -> Result<LeftOut, Malformed> {
     let Item::Series(series) = item else { return Ok(LeftOut { metadata: 1, ..LeftOut::default() }) };
     let (exemplars, metadata) = (series.exemplars.len() as u64, u64::from(series.metadata.is_some()));
@@ -41,7 +41,7 @@ pub(super) fn write(item: &Item<'_>, text: &mut String) -> Result<LeftOut, Malfo
     Ok(left_out)
 }
 
-/// Appends an entry for each of the stored `lines`. `templates` make labels from dotted names.
+/// Appends an entry for each of the stored `lines`. `templates` extract labels from dotted names.
 pub(crate) fn read(
     lines: &[u8],
     templates: &[LabelTemplate],
@@ -51,7 +51,7 @@ pub(crate) fn read(
     for line in str::from_utf8(lines).map_err(|_| Malformed)?.lines() {
         let (name, value, time_ms) = fields(line).ok_or(Malformed)?;
         bytes.clear();
-        // Also a value of 0 is written, because -0 would count as the default and arrive as 0.
+        // Always write the value. Otherwise -0 would be omitted as the default and arrive as 0.
         put_fixed64(1, value.to_bits(), &mut bytes);
         put_number(2, time_ms.cast_unsigned(), &mut bytes);
         let point = Point { float: Some(value.to_bits()), time_ms, bytes: &bytes };
@@ -61,7 +61,7 @@ pub(crate) fn read(
     Ok(())
 }
 
-/// The name of a line's series, its value, and its time in ms since the Unix epoch.
+/// Parses a line into series name, value, and timestamp in ms since the Unix epoch.
 fn fields(line: &str) -> Option<(&str, f64, i64)> {
     let (rest, time) = line.rsplit_once(' ')?;
     let (name, value) = rest.rsplit_once(' ')?;
@@ -72,10 +72,10 @@ fn fields(line: &str) -> Option<(&str, f64, i64)> {
     Some((name, value, i64::from(seconds.parse::<u32>().ok()?) * 1000 + ms))
 }
 
-/// The labels of a series, in the order of their names. Graphite's tags (`name;tag=value`) become labels. A tag with the
-/// name of a label from the path gets a prefix, as in Prometheus. No tag decides the name of the series.
+/// The labels of a series, sorted by name. Graphite tags (`name;tag=value`) become labels. A tag that collides with a
+/// label from the path gets a prefix, as in Prometheus. A tag can never override the metric name.
 ///
-/// Names that came by remote write stay as they were sent.
+/// Names received by remote write are preserved.
 pub fn labels_of(name: &str, templates: &[LabelTemplate]) -> Vec<(String, String)> {
     let mut parts = name.split(';').peekable();
     let path = parts.next().unwrap_or_default();
@@ -96,7 +96,7 @@ pub fn labels_of(name: &str, templates: &[LabelTemplate]) -> Vec<(String, String
     with_name(name, of_path.chain(tags))
 }
 
-/// The same `labels` with names that every database takes. `None` if they have those already.
+/// Sanitizes the names in `labels` so that every database accepts them. `None` if no change is needed.
 pub(crate) fn plain_labels(labels: &[Label<'_>]) -> Option<Vec<(String, String)>> {
     let text = |bytes| String::from_utf8_lossy(bytes);
     let is_plain = |&(label, value): &Label<'_>| match label {
@@ -117,12 +117,12 @@ fn with_name(name: String, others: impl Iterator<Item = (String, String)>) -> Ve
     // Prometheus drops a series without a name.
     labels.push((NAME_TEXT.to_owned(), if name.is_empty() { "_".to_owned() } else { name }));
     labels.sort_unstable();
-    // A series with one label twice would be refused.
+    // A series with a duplicate label would be rejected.
     labels.dedup_by(|later, earlier| later.0 == earlier.0);
     labels
 }
 
-/// The name of a label in letters, digits and `_`, without a digit at the beginning. It is never that of the series' name.
+/// Sanitizes a label name to letters, digits and `_`, with no leading digit. The result is never `__name__`.
 fn label_name(name: Cow<'_, str>) -> Cow<'_, str> {
     let is_unfit = |char: char| !char.is_ascii_alphanumeric() && char != '_';
     let name = if name.contains(is_unfit) { name.replace(is_unfit, "_").into() } else { name };
@@ -131,7 +131,7 @@ fn label_name(name: Cow<'_, str>) -> Cow<'_, str> {
 }
 
 impl<'a> Series<'a> {
-    /// The same series with other `labels`, which are in the order of their names.
+    /// Replaces the labels of the series. `labels` must be sorted by name.
     #[must_use]
     pub fn with_labels(self, labels: &'a [(String, String)]) -> Self {
         Self {

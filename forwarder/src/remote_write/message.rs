@@ -1,22 +1,22 @@
-//! Reads a message of remote write 1.0 or 2.0.
+//! Parses a remote write 1.0 or 2.0 message.
 
 use super::protobuf::{Fields, Malformed};
 use super::verbatim::Verbatim;
 use super::{Cutter, ENTRIES_BYTES_MAX, MessageError, Series, Version};
 
-/// The most symbols in a message of version 2.
+/// The maximum number of symbols in a version 2 message.
 const SYMBOLS_MAX: usize = 1 << 19;
 
-/// A part of a message.
+/// A top-level element of a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Item<'a> {
     /// A series.
     Series(Series<'a>),
-    /// The metadata of all series with one name, in version 1.
+    /// The metadata of a metric family, in version 1.
     Family {
-        /// That name.
+        /// The metric family name.
         name: &'a [u8],
-        /// The metadata as it came.
+        /// The metadata as received.
         bytes: &'a [u8],
     },
 }
@@ -37,7 +37,7 @@ impl<'a> Item<'a> {
     }
 }
 
-/// A message, and the place up to which it was read.
+/// A message and the current read position.
 #[derive(Debug)]
 pub struct Message<'a> {
     symbols: Option<Vec<&'a [u8]>>,
@@ -46,12 +46,12 @@ pub struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// The most memory that [`Message::new`] takes for a message of so many bytes.
+    /// The maximum memory that [`Message::new`] allocates for a message of size `bytes`.
     pub fn memory_for(bytes: usize) -> usize {
         bytes.min(SYMBOLS_MAX) * size_of::<&[u8]>()
     }
 
-    /// Begins to read. The symbols of version 2 may come last, so it looks for them first.
+    /// Starts parsing. For version 2, first scans for the symbols, because they may come last.
     pub fn new(bytes: &'a [u8], version: Version) -> Result<Self, MessageError> {
         let (mut symbols, mut fields) = ((version == Version::Two).then(Vec::new), Fields(bytes));
         while let Some(symbols) = &mut symbols
@@ -66,8 +66,9 @@ impl<'a> Message<'a> {
         Ok(Self { symbols, rest: Fields(bytes), entries_bytes: 0 })
     }
 
-    /// Gives the next series to `cutter`, for as long as they can be copied and `is_plain` agrees. It gets the
-    /// [key](Series::write_key) and the time in ms. Stops when a piece is full. Each has one float. Returns their number.
+    /// Copies series to `cutter` while they can be copied verbatim and `is_plain` accepts their
+    /// [key](Series::write_key) and timestamp in ms. Stops when a piece is full. Returns the number of series copied,
+    /// each of which has one float sample.
     pub fn copy_into(&mut self, cutter: &mut Cutter, mut is_plain: impl FnMut(&[u8], i64) -> bool) -> u64 {
         let (mut rest, mut copied) = (self.rest.clone(), 0);
         while self.symbols.is_none()
@@ -83,12 +84,12 @@ impl<'a> Message<'a> {
         copied
     }
 
-    /// The bytes that are not read yet.
+    /// The number of unread bytes.
     pub fn bytes_left(&self) -> usize {
         self.rest.0.len()
     }
 
-    /// Reads the next part. `None` at the end.
+    /// Reads the next item. `None` at the end.
     pub fn next_item(&mut self) -> Result<Option<Item<'a>>, MessageError> {
         while let Some((number, value)) = self.rest.next()? {
             match (self.symbols.as_deref(), number) {

@@ -1,19 +1,19 @@
-//! Reads and writes the fields of a protobuf message, without copying them. A generated decoder would build the whole
-//! message in memory, and two bytes of a hostile one can become a hundred there.
+//! Zero-copy reading and writing of protobuf fields. A generated decoder would build the whole message in memory, where
+//! two bytes of malicious input can expand to a hundred.
 
-/// The bytes are no protobuf message of the expected kind.
+/// The input is not a protobuf message of the expected type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the body is no message of remote write")]
+#[error("the body is not a valid remote write message")]
 pub struct Malformed;
 
 /// The value of a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Value<'a> {
-    /// A number of any length.
+    /// A variable-length integer.
     Varint(u64),
     /// Eight bytes.
     Fixed64(u64),
-    /// A text, a message or a packed list.
+    /// A string, a nested message or a packed list.
     Bytes(&'a [u8]),
     /// Four bytes.
     Fixed32,
@@ -52,13 +52,13 @@ impl<'a> Fields<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// The content of a text or of a nested message.
+    /// The content of a string or nested message.
     pub fn bytes(self) -> Result<&'a [u8], Malformed> {
         if let Self::Bytes(bytes) = self { Ok(bytes) } else { Err(Malformed) }
     }
 }
 
-/// Takes a number off the front of `bytes`.
+/// Consumes a varint from the start of `bytes`.
 #[inline]
 pub(crate) fn varint(bytes: &mut &[u8]) -> Result<u64, Malformed> {
     if let [short @ ..0x80, rest @ ..] = *bytes {
@@ -76,7 +76,7 @@ pub(crate) fn varint(bytes: &mut &[u8]) -> Result<u64, Malformed> {
     Err(Malformed)
 }
 
-/// Appends a number without a key.
+/// Appends a varint without a key.
 #[inline]
 pub fn put_varint(mut number: u64, out: &mut Vec<u8>) {
     while number >= 0x80 {
@@ -86,7 +86,7 @@ pub fn put_varint(mut number: u64, out: &mut Vec<u8>) {
     out.push(number.to_le_bytes()[0]);
 }
 
-/// Appends a field with a number, unless that is the default.
+/// Appends a varint field, unless it has the default value.
 pub fn put_number(field: u8, number: u64, out: &mut Vec<u8>) {
     if number != 0 {
         out.push(field << 3);
@@ -101,7 +101,7 @@ pub fn put_fixed64(field: u8, bits: u64, out: &mut Vec<u8>) {
     out.extend(bits.to_le_bytes());
 }
 
-/// Appends a field with a text.
+/// Appends a length-delimited field.
 #[inline(always)]
 pub fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
     out.push(field << 3 | 2);
@@ -113,7 +113,7 @@ pub fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
 #[inline]
 pub fn put_nested(field: u8, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out.push(field << 3 | 2);
-    // Most lengths take one byte. Then nothing has to move.
+    // Reserve one byte for the length. That is usually enough, so the content rarely has to be shifted.
     out.push(0);
     let start = out.len();
     write(out);

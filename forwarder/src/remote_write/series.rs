@@ -1,4 +1,4 @@
-//! One series of a message of either version, and the entries that it becomes.
+//! Parses one series from either protocol version, and converts it to entries.
 
 use super::MessageError;
 use super::protobuf::{
@@ -9,33 +9,33 @@ use crate::exporter_label::sample::write_series;
 
 /// The label that holds the name of a series.
 pub const NAME: &[u8] = b"__name__";
-/// A series with more labels, samples and exemplars than this is not read. Each of them takes memory.
+/// The maximum total number of labels, samples and exemplars per series. This bounds memory use.
 const PARTS_MAX: usize = 1 << 18;
-/// The most exemplars of one entry.
+/// The maximum number of exemplars per entry.
 const EXEMPLARS_MAX: usize = 64;
 
 /// The name and the value of a label.
 pub type Label<'a> = (&'a [u8], &'a [u8]);
-/// The texts that a message of version 2 refers to by their numbers. `None` in version 1.
+/// The symbol table of a version 2 message. `None` in version 1.
 pub(super) type Symbols<'s, 'a> = Option<&'s [&'a [u8]]>;
 
-/// Gives a text its number in a message of version 2. `None` in version 1.
+/// Interns a string in the symbol table of a version 2 message, and returns its index. `None` in version 1.
 type Numbering<'n> = Option<&'n mut dyn FnMut(&[u8]) -> u64>;
 
 /// A series with its samples.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Series<'a> {
-    /// In the order of their names. For Prometheus an empty label is the same as none, so it is left out.
+    /// Sorted by name. Empty labels are omitted, because Prometheus treats them as absent.
     pub labels: Vec<Label<'a>>,
     /// Its floats and native histograms.
     pub points: Vec<Point<'a>>,
     pub(super) exemplars: Vec<Exemplar<'a>>,
     pub(super) metadata: Option<Metadata<'a>>,
-    /// When a counter began, in ms since the Unix epoch. 0 if that is unknown.
+    /// The start timestamp of a counter, in ms since the Unix epoch. 0 if unknown.
     pub(super) start_ms: u64,
 }
 
-/// A sample. Both versions encode it alike, so its bytes stay as they came.
+/// A sample. Both versions use the same encoding, so its bytes are kept as received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Point<'a> {
     /// The bits of its value. `None` for a native histogram.
@@ -105,8 +105,8 @@ impl<'a> Series<'a> {
         self.exemplars.len()
     }
 
-    /// Its name as a line has it, with a tag for each label. `None` if no Prometheus would take its labels, or
-    /// a database could take one of them for the name.
+    /// Its name in line format, with one tag per label. `None` if every Prometheus version would reject the labels, or
+    /// a database could mistake a label for the metric name.
     pub fn name(&self) -> Option<String> {
         let has_twice = self.labels.windows(2).any(|pair| pair[0].0 == pair[1].0);
         let text = |bytes| str::from_utf8(bytes).ok().filter(|text| !text.is_empty());
@@ -120,7 +120,7 @@ impl<'a> Series<'a> {
         Some(tagged)
     }
 
-    /// About the bytes of its entries.
+    /// The approximate size of its entries in bytes.
     pub(super) fn entries_bytes(&self) -> usize {
         let texts = |labels: &[Label<'_>]| {
             labels.iter().map(|(name, value)| name.len() + value.len() + 2).sum::<usize>()
@@ -143,7 +143,7 @@ impl<'a> Series<'a> {
             .chain(more.chunks(EXEMPLARS_MAX).map(|some| (None, some)))
     }
 
-    /// Appends the bytes that tell it from all other series: its labels, as a piece has them.
+    /// Appends the unique key of the series: its labels, encoded as in a piece.
     pub fn write_key(&self, out: &mut Vec<u8>) {
         write_labels(&self.labels, &mut None, out);
     }
@@ -192,7 +192,7 @@ impl<'a> Exemplar<'a> {
 }
 
 impl<'a> Metadata<'a> {
-    /// `None` if it says nothing.
+    /// Returns `None` if the metadata is empty.
     fn read(bytes: &'a [u8], symbols: Symbols<'_, 'a>) -> Result<Option<Self>, Malformed> {
         let (mut metadata, mut fields) = (Self::default(), Fields(bytes));
         while let Some(field) = fields.next()? {
@@ -219,7 +219,8 @@ impl<'a> Metadata<'a> {
     }
 }
 
-/// Reads the labels of a series or an exemplar, and hands its `other` fields on. Each label and field takes some `room`.
+/// Reads the labels of a series or an exemplar, and passes the remaining fields to `other`. Each label and field counts
+/// against the budget `room`.
 fn read_labels<'a>(
     bytes: &'a [u8],
     symbols: Symbols<'_, 'a>,

@@ -1,4 +1,4 @@
-//! Messages of both versions on their way into pieces, and out again.
+//! Round-trip tests from messages of both versions to pieces and back.
 
 use proptest::prelude::*;
 use topology::model::LabelTemplate;
@@ -32,7 +32,7 @@ fn label_fields(labels: &[Label<'_>]) -> Vec<u8> {
     labels.iter().flat_map(|(name, value)| field(1, &[field(1, name), field(2, value)].concat())).collect()
 }
 
-/// A message of version 1 with one series, which has these further fields.
+/// A version 1 message with one series, whose remaining fields are `rest`.
 fn series(labels: &[Label<'_>], rest: &[u8]) -> Vec<u8> {
     field(1, &[&label_fields(labels), rest].concat())
 }
@@ -62,7 +62,7 @@ fn written(piece: &[u8], version: Version, has_plain_names: bool) -> Vec<u8> {
     snap::raw::Decoder::new().decompress_vec(&writer.finish()).unwrap()
 }
 
-/// A piece with a native histogram and a float, each of a series of its own.
+/// A piece with a native histogram and a float, in separate series.
 pub(crate) fn piece(sender: &Sender) -> Vec<u8> {
     let message =
         [series(&[(NAME, b"h")], &histogram(4, TIME_MS)), series(&[(NAME, b"f")], &sample(1.5, TIME_MS))];
@@ -110,7 +110,7 @@ fn a_database_gets_everything_in_either_version() {
 
 #[test]
 fn a_piece_and_its_lines_both_fit_into_a_batch() {
-    // A blank takes four bytes in a line.
+    // A space expands to four bytes in a line.
     for (value, samples) in [(&[b'x'; 5][..], 2500), (&[b' '; 500], 100), (&[b'x'; 9000], 30)] {
         let pieces = cut(
             &series(&[(NAME, b"a"), (b"b", value)], &sample(-f64::MAX, TIME_MS).repeat(samples)),
@@ -145,7 +145,7 @@ fn labels_must_be_pairs_of_known_symbols() {
 }
 
 #[test]
-fn a_series_that_no_prometheus_takes_has_no_name() {
+fn a_series_that_no_prometheus_accepts_has_no_name() {
     let wrong: [&[Label<'_>]; 6] = [
         &[(NAME, b"a"), ("ä~name..".as_bytes(), b"b")],
         &[(b"a", b"b")],
@@ -179,7 +179,7 @@ fn tags_become_labels_and_a_dotted_name_stays() {
 }
 
 #[test]
-fn a_database_that_takes_only_plain_names_gets_them() {
+fn a_database_that_accepts_only_plain_names_gets_them() {
     let labels: [Label<'_>; 3] = [(b"--name--", b"a"), (NAME, b"a.b c"), (b"d.e f", b"g h")];
     assert_eq!(shown(&lines::plain_labels(&labels).unwrap()), "___name__=a __name__=a_b_c d_e_f=g h");
 }
@@ -199,7 +199,7 @@ fn a_line_is_a_sample() {
 }
 
 proptest! {
-    /// Prometheus drops a series without a word if its labels are not valid.
+    /// Prometheus silently drops a series with invalid labels.
     #[test]
     fn every_name_has_valid_labels_and_no_tag_decides_the_name(name in "\\PC{0,30}|[a.;=_1~é]{0,30}|z;[-_é]{2}name[-_.]{2}=a") {
         let labels = labels_of(&name, &[]);
@@ -223,7 +223,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_message_gives_an_error_or_valid_pieces(changes in prop::collection::vec((any::<usize>(), 0..50_u8), 1..4)) {
+    fn a_corrupt_message_gives_an_error_or_valid_pieces(changes in prop::collection::vec((any::<usize>(), 0..50_u8), 1..4)) {
         for (mut bytes, version) in both_versions().into_iter().zip([Version::One, Version::Two]) {
             for (place, byte) in &changes {
                 let place = place % bytes.len();

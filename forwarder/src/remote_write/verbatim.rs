@@ -1,7 +1,7 @@
-//! Finds the series of a message that are already entries of a piece, so that they can be copied.
+//! The fast path for series that are already encoded like the entries of a piece, and can be copied verbatim.
 //!
-//! Nearly all series of version 1.0 are: they have sorted labels with classic names, and one float. To take such a series
-//! apart and write it again would give the same bytes, in several times as long.
+//! Nearly all version 1.0 series qualify: they have sorted labels with classic names, and one float sample. Parsing and
+//! re-encoding them would produce the same bytes and take several times as long.
 
 use super::NAME;
 use super::protobuf::{Fields, varint};
@@ -10,7 +10,7 @@ use crate::exporter_label::write_tag;
 
 const IN_A_NAME: u8 = 1;
 const IN_A_VALUE: u8 = 2;
-/// The places at which each byte needs no escape in a line.
+/// For each byte, a bitmask of the contexts in a line where it needs no escaping.
 const PLACES: [u8; 256] = {
     let (mut places, mut byte) = ([0; 256], b'!');
     while byte <= b'~' {
@@ -23,9 +23,9 @@ const PLACES: [u8; 256] = {
     }
     places
 };
-/// No limit refuses a series of this size.
+/// A series up to this size is within all limits.
 const BYTES_MAX: usize = 4096;
-/// Graphite has a tag `name` of its own. Such a label gets this tag, unless another label has it.
+/// Graphite reserves the tag `name`. A `name` label maps to this tag, unless another label already uses it.
 const TAG_FOR_NAME: &str = "exported_name";
 
 /// A valid series with one float.
@@ -41,7 +41,7 @@ pub(super) struct Verbatim<'a> {
 }
 
 impl<'a> Verbatim<'a> {
-    /// Reads the next of the `fields` of a message, if that is such a series.
+    /// Reads the next of the message's `fields`, if it is a series that can be copied.
     pub(super) fn read(fields: &mut Fields<'a>) -> Option<Self> {
         // The length must be in its shortest form.
         let (&[0x0a, ..0x80, ..] | &[0x0a, _, 1..0x80, ..]) = fields.0 else { return None };
@@ -70,7 +70,7 @@ impl<'a> Verbatim<'a> {
     }
 }
 
-/// The bytes that a label takes in the name of its series. `None` if its value is no text.
+/// The number of bytes that a label adds to the tagged series name. `None` if its value is not UTF-8.
 #[inline]
 fn tag_bytes(label: &[u8], value: &[u8]) -> Option<usize> {
     if label != b"name" && fits(value, IN_A_VALUE) {
@@ -82,7 +82,7 @@ fn tag_bytes(label: &[u8], value: &[u8]) -> Option<usize> {
     Some(written.len())
 }
 
-/// Whether `rest` has metadata and perhaps a start time, as [`super::Series`] writes them.
+/// Whether `rest` consists of metadata and an optional start timestamp, as [`super::Series`] writes them.
 fn is_metadata_and_start(mut rest: &[u8]) -> bool {
     let Some([0x08, 1..0x80, texts @ ..]) = take_long(5, &mut rest) else { return false };
     let mut texts = texts;
@@ -94,7 +94,7 @@ fn is_metadata_and_start(mut rest: &[u8]) -> bool {
     is_start && take_long(4, &mut texts).and(take_short(5, &mut texts)).is_some() && texts.is_empty()
 }
 
-/// Does the same as [`take_short`], also if the length needs two bytes.
+/// Like [`take_short`], but also accepts a two-byte length.
 #[inline]
 fn take_long<'a>(number: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let &[key, low @ 0x80..=0xff, high @ 1..0x80, ..] = *rest else { return take_short(number, rest) };
@@ -103,7 +103,7 @@ fn take_long<'a>(number: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
         .filter(|_| key == number << 3 | 2)
 }
 
-/// The time of a sample that has only a float and a time, in this order. The float 0 may be left out.
+/// The timestamp of a sample that contains only a float and a timestamp, in that order. A zero float may be omitted.
 #[inline]
 fn time_of(sample: &[u8]) -> Option<i64> {
     let ([0x09, _, _, _, _, _, _, _, _, 0x10, time @ ..] | [0x10, time @ ..]) = sample else { return None };
@@ -118,7 +118,7 @@ fn take_label<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     fields.is_empty().then_some(label)
 }
 
-/// Takes the content of field `number` off the front, if its length has one byte.
+/// Consumes field `number` and returns its content, if it has a one-byte length.
 #[inline]
 fn take_short<'a>(number: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let &[key, length @ ..0x80] = rest.split_off(..2)? else { return None };
@@ -133,7 +133,7 @@ fn is_name(text: &[u8]) -> bool {
     matches!(text, [b'a'..=b'z', ..]) && fits(text, IN_A_NAME)
 }
 
-/// Whether each byte of `text` may stand at this `place` as it is.
+/// Whether `text` needs no escaping in the context `place`.
 fn fits(text: &[u8], place: u8) -> bool {
     text.iter().fold(place, |places, &byte| places & PLACES[usize::from(byte)]) != 0
 }

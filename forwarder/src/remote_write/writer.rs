@@ -1,4 +1,4 @@
-//! Writes entries as the message that a database gets.
+//! Encodes entries as a remote write message for a database.
 
 use std::collections::HashSet;
 
@@ -12,25 +12,26 @@ use super::{Item, Malformed, NAME, Point, Sender, Series, Version};
 /// A message that is being written.
 pub(crate) struct Writer {
     version: Version,
-    /// Whether the entries are in the form of the message already.
+    /// Whether entries can be copied into the message unchanged.
     copies: bool,
     has_plain_names: bool,
     series: Vec<u8>,
     symbols: HashMap<Vec<u8>, u64>,
-    /// The names whose metadata the message has, in version 1.
+    /// The metric families whose metadata has been written, in version 1.
     families: HashSet<Vec<u8>>,
     /// The symbols or the metadata.
     others: Vec<u8>,
 }
 
 impl Writer {
-    /// For entries of `sender`. With `has_plain_names`, names keep only the characters that every database takes.
+    /// Creates a writer for entries from `sender`. With `has_plain_names`, names are restricted to the characters that
+    /// every database accepts.
     pub(crate) fn new(sender: &Sender, version: Version, has_plain_names: bool) -> Self {
         let (series, symbols, families, others) = Default::default();
         let copies = version == Version::One && !sender.is_version_2 && !has_plain_names;
         let mut writer = Self { version, copies, has_plain_names, series, symbols, families, others };
         if version == Version::Two {
-            // The specification wants the empty text first.
+            // The specification requires the first symbol to be the empty string.
             number(b"", &mut writer.symbols, &mut writer.others);
         }
         writer
@@ -81,7 +82,7 @@ impl Writer {
         series.entries().for_each(|entry| series.write(entry, None, &mut self.series));
     }
 
-    /// The body of the request. Its fields are in the order of their numbers, as some readers expect.
+    /// Returns the request body. Fields are in field number order, as some receivers expect.
     pub(crate) fn finish(mut self) -> Bytes {
         if self.version == Version::Two {
             std::mem::swap(&mut self.series, &mut self.others);
@@ -90,13 +91,13 @@ impl Writer {
         compress(&self.series)
     }
 
-    /// The body of a request that no database stores: a histogram that says to have a bucket, and has none. Prometheus refuses
-    /// it, unless it drops series with such a `name`.
+    /// The body of a probe request that no database stores: a histogram that declares a bucket but contains none.
+    /// Prometheus rejects it, unless it drops series called `name`.
     pub(crate) fn broken(name: &str, time_ms: i64) -> Bytes {
         let (mut bytes, mut message) = (Vec::new(), Vec::new());
         put_nested(11, &mut bytes, |span| put_number(2, 1, span));
         put_number(15, time_ms.cast_unsigned(), &mut bytes);
-        // VictoriaMetrics and an agent do not check histograms. They drop a label that is so long.
+        // VictoriaMetrics and agents do not validate histograms, but the oversized label makes them drop it.
         let labels = vec![(NAME, name.as_bytes()), (b"probe", &[b'x'; 17_000])];
         let point = Point { float: None, time_ms, bytes: &bytes };
         Series { labels, ..Series::default() }.write((Some(&point), &[]), None, &mut message);
@@ -109,7 +110,7 @@ fn compress(message: &[u8]) -> Bytes {
     snap::raw::Encoder::new().compress_vec(message).unwrap_or_default().into()
 }
 
-/// The number of a symbol. A new one is appended to `written`.
+/// The index of a symbol. A new symbol is appended to `written`.
 fn number(text: &[u8], symbols: &mut HashMap<Vec<u8>, u64>, written: &mut Vec<u8>) -> u64 {
     if let Some(&number) = symbols.get(text) {
         return number;

@@ -1,7 +1,7 @@
-//! The layout of a chunk: the length of its text, then seven columns. Numbers are the varints of protobuf.
+//! The layout of a chunk: its decoded length, then seven columns. Integers are protobuf varints.
 //!
-//! A column begins with twice its length, plus one if it is compressed. A compressed one has the length of a zstd frame
-//! next, and that frame without its magic number. No state of zstd outlives a chunk, so a connection keeps none.
+//! A column starts with `length << 1 | is_compressed`. A compressed column continues with a length-prefixed zstd frame,
+//! without its magic number. zstd state does not carry over between chunks, so connections need not keep any.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -14,7 +14,7 @@ use crate::remote_write::protobuf::{put_varint, varint};
 const LEVEL: i32 = 1;
 /// zstd gains nothing on a shorter column.
 const COMPRESSED_BYTES_MIN: usize = 48;
-/// All columns of a chunk have at most so many bytes for each byte of its text.
+/// The maximum ratio of a chunk's total column size to its decoded size.
 const BYTES_PER_TEXT_BYTE_MAX: usize = 8;
 const MAGIC: [u8; 4] = MAGICNUMBER.to_le_bytes();
 
@@ -23,7 +23,7 @@ thread_local! {
     static DECOMPRESSOR: RefCell<DCtx<'static>> = RefCell::new(DCtx::create());
 }
 
-/// The fields of all records of a chunk. [`super::op`] tells which columns a record uses.
+/// The fields of all records in a chunk. [`super::op`] determines which columns a record uses.
 #[derive(Debug, Default)]
 pub(super) struct Columns<T> {
     pub(super) ops: T,
@@ -64,7 +64,7 @@ fn compressed(column: &[u8]) -> Option<Vec<u8>> {
     Some(frame)
 }
 
-/// Takes the columns of a text of `text_bytes` off the front of `code`.
+/// Consumes the columns of one chunk from `code`. `text_bytes` is the chunk's decoded size.
 pub(super) fn take_columns<'a>(
     code: &mut &'a [u8],
     text_bytes: usize,
@@ -99,7 +99,7 @@ pub(crate) fn take_length(column: &mut &[u8]) -> Result<usize, SeriesError> {
     usize::try_from(varint(column)?).map_err(|_| SeriesError::Damaged)
 }
 
-/// Appends bytes behind their length.
+/// Appends length-prefixed bytes.
 pub(crate) fn put_text(text: &[u8], out: &mut Vec<u8>) {
     put_length(text.len(), out);
     out.extend_from_slice(text);
@@ -110,14 +110,14 @@ pub(crate) fn take_text<'a>(column: &mut &'a [u8]) -> Result<&'a [u8], SeriesErr
     column.split_off(..length).ok_or(SeriesError::Damaged)
 }
 
-/// Appends the difference of `number` to `base`. Its sign is the lowest bit.
+/// Appends `number - base` as a zigzag-encoded varint.
 #[inline]
 pub(crate) fn put_difference(number: i64, base: i64, out: &mut Vec<u8>) {
     let difference = number.wrapping_sub(base);
     put_varint((difference << 1 ^ difference >> 63).cast_unsigned(), out);
 }
 
-/// Takes a difference, and adds it to `base`.
+/// Consumes a delta, and adds it to `base`.
 #[inline]
 pub(crate) fn take_difference(column: &mut &[u8], base: i64) -> Result<i64, SeriesError> {
     let folded = varint(column)?;

@@ -1,4 +1,4 @@
-//! Makes text of chunks. It trusts no number in them.
+//! Decodes chunks. All lengths and indexes in them are treated as untrusted.
 
 use super::columns::{Columns, take_columns, take_difference, take_length, take_text};
 use super::names::Names;
@@ -7,20 +7,20 @@ use super::record::{Metric, Name, RECORD_BYTES_MAX, Value, Writer};
 use super::table::Table;
 use super::{CHUNK_BYTES_MAX, SeriesError, op};
 
-/// Reads the chunks of one [`super::Encoder`], in their order.
+/// Decodes the chunks of one [`super::Encoder`], in order.
 #[derive(Debug, Default)]
 pub struct Decoder {
     table: Table<NameKey>,
     names: Names,
-    /// The head and the tail of the name that was read from `names` last.
+    /// The head and tail of the name most recently read from `names`.
     name: Vec<u8>,
-    /// The head and the tail of the last name that was spelled out.
+    /// The head and tail of the last literal name.
     spelled: Vec<u8>,
     writer: Writer,
     unkept: usize,
 }
 
-/// Finds a name in [`Decoder::names`], and tells its form.
+/// The location and layout of a name in [`Decoder::names`].
 #[derive(Debug, Clone, Copy, Default)]
 struct NameKey {
     first: u32,
@@ -38,28 +38,28 @@ impl NameKey {
 }
 
 impl Decoder {
-    /// Lets new series take so many `bytes` more. A new decoder has no room.
+    /// Allows the dictionary to grow by another `bytes`. A new decoder has no grant.
     pub fn grant(&mut self, bytes: usize) {
         self.table.room += bytes;
     }
 
-    /// The granted bytes that no series has taken yet.
+    /// The unused part of the grant, in bytes.
     pub fn room(&self) -> usize {
         self.table.room
     }
 
-    /// The memory that the table counts as. It is that of the encoder's table after the same chunk.
+    /// The accounted size of the dictionary. The encoder reports the same size after the same chunk.
     pub fn table_bytes(&self) -> usize {
         self.table.bytes()
     }
 
-    /// The metrics of the last chunk for whose series the encoder had no room.
+    /// The number of metrics in the last chunk whose series did not fit in the encoder's dictionary.
     pub fn unkept(&self) -> usize {
         self.unkept
     }
 
-    /// Takes one chunk off the front of `code`, and appends its text to `out`. Fails if that has more than `bytes_max`.
-    /// Meanwhile, the columns take at most eight times the memory of the text.
+    /// Consumes one chunk from `code`, and appends the decoded data to `out`. Fails if that exceeds `bytes_max`. While
+    /// decoding, the columns use at most eight times the decoded size in memory.
     pub fn take(&mut self, code: &mut &[u8], bytes_max: usize, out: &mut Vec<u8>) -> Result<(), SeriesError> {
         let text_bytes = take_length(code)?;
         if text_bytes > bytes_max.min(CHUNK_BYTES_MAX) {
@@ -86,7 +86,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// Keeps only the names that the table still has.
+    /// Compacts `names`, dropping the names of evicted series.
     fn close_gaps(&mut self) -> Option<()> {
         let all = std::mem::take(&mut self.names);
         for (key, bytes) in self.table.keys() {
@@ -96,7 +96,7 @@ impl Decoder {
         Some(())
     }
 
-    /// Adds the series whose name was spelled out last. Returns its number, unless there is no room for it.
+    /// Adds the series with the last literal name. Returns its index, or `None` if the dictionary is full.
     fn add_spelled(&mut self, head_bytes: usize, is_entry: bool) -> Option<u32> {
         let key = NameKey {
             first: self.names.add(&self.spelled)?,
@@ -162,7 +162,7 @@ impl Decoder {
     }
 }
 
-/// Takes an edit of the name that was `spelled` out last.
+/// Consumes a name that is encoded as an edit of `spelled`, the previous literal name.
 fn take_name<'a>(names: &mut &[u8], spelled: &'a mut Vec<u8>) -> Result<Name<'a>, SeriesError> {
     let (form, back, replaced) = (take_length(names)?, take_length(names)?, take_length(names)?);
     let new = take_text(names)?;
@@ -176,7 +176,7 @@ fn take_name<'a>(names: &mut &[u8], spelled: &'a mut Vec<u8>) -> Result<Name<'a>
     Ok(Name { is_entry: form & 1 == 1, head, tail })
 }
 
-/// Takes the difference of a number to `base`. It has the same scale, or the next of `scales`.
+/// Consumes a delta and applies it to `base`. The scale is read from `scales` if given, and is otherwise unchanged.
 #[inline]
 fn take_number(
     base: Number,

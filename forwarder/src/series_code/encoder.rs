@@ -1,8 +1,8 @@
-//! Makes chunks of text.
+//! Encodes data into chunks.
 //!
-//! The encoder keeps a hash of 64 bits in place of each name, which takes a third of the memory. Of a billion tables with 200,000
-//! series, one has two equal hashes. Its user notices that: a block is read back, and a coded frame has the checksum of its text.
-//! The next encoder has another seed.
+//! The encoder stores a 64-bit hash instead of each name, which cuts memory use to a third. With 200,000 series, one
+//! dictionary in a billion has a collision. Callers detect this: a spool block is read back, and an encoded frame
+//! carries a checksum of its content. The next encoder uses a different seed.
 
 use std::hash::BuildHasher as _;
 
@@ -15,37 +15,38 @@ use super::record::{Metric, Name, Records, Value};
 use super::table::Table;
 use super::{CHUNK_BYTES_MAX, op};
 
-/// Writes chunks. One [`super::Decoder`] must read all of them, in their order.
+/// Writes chunks. A single [`super::Decoder`] must read all of them, in order.
 #[derive(Debug, Default)]
 pub struct Encoder {
     table: Table<u64>,
-    /// The head and the tail of the last name that was spelled out.
+    /// The head and tail of the last literal name.
     spelled: Vec<u8>,
-    /// The numbers of all series, by the hashes of their names.
+    /// Series indexes, keyed by name hash.
     index: HashTable<u32>,
     hasher: RandomState,
-    /// The open chunk, and the bytes of its text.
+    /// The open chunk, and its decoded size.
     columns: Columns<Vec<u8>>,
     text_bytes: usize,
 }
 
 impl Encoder {
-    /// Lets new series take so many `bytes` more. Its decoder must have been granted as much. A new encoder has no room.
+    /// Allows the dictionary to grow by another `bytes`. The decoder must have been granted at least as much. A new
+    /// encoder has no grant.
     pub fn grant(&mut self, bytes: usize) {
         self.table.room += bytes;
     }
 
-    /// The granted bytes that no series has taken yet.
+    /// The unused part of the grant, in bytes.
     pub fn room(&self) -> usize {
         self.table.room
     }
 
-    /// The memory that the table counts as: its names, and 48 bytes for each.
+    /// The accounted size of the dictionary: the name lengths plus 48 bytes per series.
     pub fn table_bytes(&self) -> usize {
         self.table.bytes()
     }
 
-    /// Adds `text` to the open chunk. A chunk that has 1 MiB of text is appended to `out`.
+    /// Adds `text` to the open chunk. The chunk is flushed to `out` when it reaches 1 MiB of input.
     pub fn put(&mut self, text: &[u8], out: &mut Vec<u8>) {
         for (record, metric) in Records::of(text) {
             if self.text_bytes + record.len() > CHUNK_BYTES_MAX {
@@ -121,8 +122,8 @@ impl Encoder {
         self.index.insert_unique(hash, series, |&series| self.table.key(series).unwrap_or_default().0);
     }
 
-    /// Writes a name as an edit of the last one that was spelled out. The edits of similar hosts are alike, so zstd finds
-    /// one long match for all names of a host.
+    /// Writes a literal name, omitting the prefix and suffix that it shares with the previous one. Similar hosts
+    /// produce similar edits, so zstd finds one long match for all names of a host.
     fn spell(&mut self, name: Name<'_>) {
         let (spelled, names) = (&mut self.spelled, &mut self.columns.names);
         let last_bytes = spelled.len();
@@ -139,12 +140,12 @@ impl Encoder {
         spelled.drain(..last_bytes);
     }
 
-    /// Also returns the number that the table keeps.
+    /// Returns the opcode bits, and the value to store in the dictionary.
     #[inline]
     fn put_value(&mut self, value: Value<'_>, last: Number) -> (u8, Number) {
         let value = match value {
             Value::Number(value) => value,
-            // Most floats repeat, and this check costs less than the search for their digits.
+            // Most floats repeat, and this check is cheaper than converting them to decimal.
             Value::Float(bits) if bits == last.float() => last,
             Value::Float(bits) => Number::of_float(bits),
             Value::Text(text) => {
@@ -178,13 +179,13 @@ impl Encoder {
     }
 }
 
-/// The number of equal bytes at the front. It compares eight at a time.
+/// The length of the common prefix. Compares eight bytes at a time.
 fn equal_front(one: &[u8], other: &[u8]) -> usize {
     let bytes = 8 * count_equal(one.as_chunks::<8>().0.iter(), other.as_chunks().0.iter());
     bytes + count_equal(one[bytes..].iter(), other[bytes..].iter())
 }
 
-/// The same at the back.
+/// The length of the common suffix.
 fn equal_back(one: &[u8], other: &[u8]) -> usize {
     let bytes = 8 * count_equal(one.as_rchunks::<8>().1.iter().rev(), other.as_rchunks().1.iter().rev());
     bytes + count_equal(one.iter().rev().skip(bytes), other.iter().rev().skip(bytes))
@@ -194,7 +195,7 @@ fn count_equal<I: Iterator<Item: PartialEq>>(one: I, other: I) -> usize {
     one.zip(other).take_while(|(one, other)| one == other).count()
 }
 
-/// Writes the difference of `number` to `base`. Returns whether it has also written a scale.
+/// Writes the delta from `base` to `number`. Returns whether it also wrote a scale.
 #[inline]
 fn put_number(number: Number, base: Number, scales: &mut Vec<u8>, differences: &mut Vec<u8>) -> bool {
     put_difference(number.digits, base.digits_at(number.scale), differences);

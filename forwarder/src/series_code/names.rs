@@ -1,6 +1,6 @@
-//! The names that a decoder keeps. Hosts share their metrics, so most parts of a name are stored only once.
+//! Interned name storage for a decoder. Hosts report similar metrics, so most name components are stored only once.
 //!
-//! A name is cut into words at dots, tags and labels. It is kept as a list of places in a common text.
+//! A name is split into words at dots, tags and labels, and stored as a list of spans in a shared buffer.
 
 use std::hash::BuildHasher as _;
 
@@ -9,17 +9,17 @@ use hashbrown::HashTable;
 
 use super::table::reserve;
 
-/// A word has at least twice the bytes of its [`Place`]. So a list never takes more than its known words save.
+/// A word is at least twice the size of a [`Place`], so the span list never costs more than sharing words saves.
 const WORD_BYTES_MIN: usize = 8;
 const LENGTH_BITS: u32 = 7;
 const PLACE_BYTES_MAX: usize = (1 << LENGTH_BITS) - 1;
 
-/// A part of [`Names::text`]: its start, and its length in the lowest bits.
+/// A span of [`Names::text`]: the offset in the high bits, and the length in the low bits.
 #[derive(Debug, Clone, Copy)]
 struct Place(u32);
 
 impl Place {
-    /// `None` beyond 32 MiB, which no table has.
+    /// Returns `None` for offsets beyond 32 MiB, which no dictionary reaches.
     fn new(start: usize, bytes: usize) -> Option<Self> {
         (start << LENGTH_BITS | bytes).try_into().ok().filter(|_| bytes <= PLACE_BYTES_MAX).map(Self)
     }
@@ -30,18 +30,18 @@ impl Place {
         start..start + bytes
     }
 
-    /// One place for both, if `next` follows directly.
+    /// Merges two adjacent spans.
     fn joined(self, next: Self) -> Option<Self> {
         let (own, next) = (self.range(), next.range());
         Self::new(own.start, own.len() + next.len()).filter(|_| own.end == next.start)
     }
 }
 
-/// Names, each known by its first place and its length.
+/// A set of names, each identified by the index of its first span and by its length.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     text: Vec<u8>,
-    /// The places of all names, in their order.
+    /// The spans of all names, in order.
     places: Vec<Place>,
     /// The words that later names may share. Each name adds at most one, which bounds the memory.
     words: HashTable<Place>,
@@ -49,7 +49,7 @@ pub(super) struct Names {
 }
 
 impl Names {
-    /// Adds a name, and returns its first place.
+    /// Adds a name, and returns the index of its first span.
     pub(super) fn add(&mut self, name: &[u8]) -> Option<u32> {
         let Self { text, places, words, hasher } = self;
         let (first, mut may_share) = (places.len(), true);
@@ -75,7 +75,7 @@ impl Names {
         first.try_into().ok()
     }
 
-    /// Replaces `name` by the one with this `first` place and so many `bytes`.
+    /// Overwrites `name` with the name that starts at span `first` and has length `bytes`.
     #[inline]
     pub(super) fn read(&self, first: u32, bytes: usize, name: &mut Vec<u8>) {
         name.clear();
@@ -88,7 +88,7 @@ impl Names {
     }
 }
 
-/// The words of a name. LF is the key of a label in protobuf.
+/// Splits a name into words. LF is a separator because it is the protobuf key of a label.
 fn cut(mut name: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let longest = &name[..name.len().min(PLACE_BYTES_MAX)];
@@ -104,7 +104,7 @@ mod tests {
 
     use super::*;
 
-    /// Adds all names and reads them back. Returns their memory as a share of their length.
+    /// Adds all names and reads them back. Returns the ratio of memory use to total name length.
     fn memory_of(all: &[Vec<u8>]) -> f64 {
         let (mut names, mut read) = (Names::default(), Vec::new());
         let firsts: Vec<u32> = all.iter().map(|name| names.add(name).unwrap()).collect();
@@ -123,7 +123,7 @@ mod tests {
         assert!(share < 0.25, "{share}");
     }
 
-    /// A series counts 16 bytes more than its name and its row.
+    /// The accounted size of a series includes 16 bytes beyond its name and its row.
     #[test]
     fn names_that_share_nothing_take_no_more_than_they_count() {
         let name = |it| (0..8).map(|word| format!(".{it:06}{word}")).collect::<String>().into_bytes();
@@ -133,7 +133,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_names_come_back(all in prop::collection::vec("(aaaaaaa|[.;\nb]|c{130}){0,12}", 1..30)) {
+        fn any_names_round_trip(all in prop::collection::vec("(aaaaaaa|[.;\nb]|c{130}){0,12}", 1..30)) {
             memory_of(&Vec::from_iter(all.into_iter().map(String::into_bytes)));
         }
     }

@@ -1,17 +1,17 @@
-//! A value or a time as an integer and a scale. Only a number that comes back exactly is read as one.
+//! Represents a value or timestamp as a scaled integer. Only numbers that round-trip exactly are parsed.
 
-/// The most digits behind the point.
+/// The maximum number of decimal places.
 const SCALE_MAX: u8 = 32;
-/// The digits of a decimal are below this.
+/// The exclusive upper bound on the significand of a decimal.
 const DIGITS_END: u64 = 10u64.pow(18);
-/// The scale of a float that is no short decimal. Its digits are its bits.
+/// The sentinel scale for a float that is not a short decimal. `digits` then contains its raw bits.
 const BITS: u8 = u8::MAX;
-/// A float is a short decimal if its digits are below this.
+/// A float is a short decimal if its significand is below this.
 const FLOAT_DIGITS_END: f64 = 1e15;
-/// The scales of such floats. Each of these is exact.
+/// The scale factors for short decimals. Each is exactly representable.
 const FLOAT_POWERS: [f64; 13] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12];
 
-/// The number `digits / 10^scale`. Zeros at the end count, so `1.0` differs from `1`.
+/// The number `digits / 10^scale`. Trailing zeros are significant, so `1.0` differs from `1`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Number {
     pub(super) digits: i64,
@@ -19,7 +19,7 @@ pub(super) struct Number {
 }
 
 impl Number {
-    /// Reads `text` if [`Self::write`] writes it so.
+    /// Parses `text` only if [`Self::write`] would reproduce it exactly.
     #[inline]
     pub(super) fn read(text: &[u8]) -> Option<Self> {
         let (is_negative, unsigned) = text.strip_prefix(b"-").map_or((false, text), |rest| (true, rest));
@@ -61,7 +61,7 @@ impl Number {
         }
     }
 
-    /// Reads the bits of a float in protobuf. `None` stands for a field that is left out, which means 0.
+    /// Converts the bits of a protobuf float. `None` represents an omitted field, which means 0.
     #[expect(clippy::cast_possible_truncation, reason = "the result is checked")]
     pub(super) fn of_float(bits: Option<u64>) -> Self {
         let Some(bits) = bits else { return Self::default() };
@@ -84,7 +84,7 @@ impl Number {
         }
     }
 
-    /// Its digits in another `scale`, or 0 if they do not fit.
+    /// Its significand converted to `scale`, or 0 on overflow.
     #[inline]
     pub(super) fn digits_at(self, scale: u8) -> i64 {
         if scale == self.scale {

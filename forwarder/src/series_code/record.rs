@@ -1,22 +1,22 @@
-//! Cuts text into records, and puts a metric together again.
+//! Splits input into records, and reassembles metrics from their fields.
 //!
-//! A record is a line, or a field of a [piece of a request](crate::remote_write). The first byte tells which. A wrong
-//! guess costs only bytes.
+//! A record is a line, or a field of a [request piece](crate::remote_write). The kind is guessed from the first byte.
+//! An incorrect guess only hurts the compression ratio.
 
 use super::number::Number;
 use crate::remote_write::MAGIC;
 use crate::remote_write::protobuf::{put_fixed64, put_varint, varint};
 
-/// The longest record. A longer line is cut.
+/// The maximum record length. Longer lines are split.
 pub(super) const RECORD_BYTES_MAX: usize = u16::MAX as usize;
 
-/// The keys of protobuf: of an entry in a piece, and of a label in an entry.
+/// The protobuf key of an entry in a piece, and of a label in an entry.
 const FIRST_FIELD: u8 = 1 << 3 | 2;
-/// Of the sample in an entry.
+/// The key of the sample in an entry.
 const SAMPLE: u8 = 2 << 3 | 2;
-/// Of metadata in a piece, and of an exemplar in an entry.
+/// The key of metadata in a piece, and of an exemplar in an entry.
 const THIRD_FIELD: u8 = 3 << 3 | 2;
-/// Of the value and the time in a sample.
+/// The keys of the value and the timestamp in a sample.
 const FLOAT: u8 = 1 << 3 | 1;
 const TIME: u8 = 2 << 3;
 
@@ -27,7 +27,7 @@ pub(super) struct Name<'a> {
     pub(super) is_entry: bool,
     /// The name of a line, or the labels of an entry.
     pub(super) head: &'a [u8],
-    /// The bytes behind the value: its exponent in a line, or the metadata of an entry.
+    /// The bytes after the value: the exponent in a line, or the metadata of an entry.
     pub(super) tail: &'a [u8],
 }
 
@@ -36,7 +36,7 @@ pub(super) struct Name<'a> {
 pub(super) enum Value<'a> {
     Number(Number),
     Text(&'a [u8]),
-    /// That of an entry, as [`Number::of_float`] takes it.
+    /// The value of an entry, in the form that [`Number::of_float`] expects.
     Float(Option<u64>),
 }
 
@@ -48,11 +48,11 @@ pub(super) struct Metric<'a> {
     pub(super) time: Number,
 }
 
-/// Cuts text into records.
+/// Splits input into records.
 #[derive(Debug)]
 pub(super) struct Records<'a> {
     rest: &'a [u8],
-    /// The end of the previous line from its last blank on, and the time in it. Most lines end as the previous one does.
+    /// The previous line's suffix from its last space, and the parsed timestamp. Most lines repeat this suffix.
     last_time: Option<(&'a [u8], Number)>,
 }
 
@@ -97,7 +97,7 @@ impl<'a> Records<'a> {
     }
 }
 
-/// Reads the value of a line. Returns its exponent apart.
+/// Parses the value of a line. Returns the exponent separately.
 #[inline]
 fn value(text: &[u8]) -> (Value<'_>, &[u8]) {
     let with_exponent = || {
@@ -128,7 +128,7 @@ fn entry(content: &[u8]) -> Option<Metric<'_>> {
     })
 }
 
-/// The length of the labels of an entry. Mostly a sample of a usual size ends the entry, which saves the walk over them.
+/// The length of an entry's labels. Most entries end in a sample of a common size, which avoids scanning the labels.
 #[inline]
 fn labels_bytes(content: &[u8]) -> Option<usize> {
     if let [labels @ .., SAMPLE, 16, FLOAT, _, _, _, _, _, _, _, _, TIME, _, _, _, _, _, _]
@@ -144,14 +144,14 @@ fn labels_bytes(content: &[u8]) -> Option<usize> {
     Some(content.len() - rest.len())
 }
 
-/// Takes a length and so many bytes off the front.
+/// Consumes length-prefixed bytes.
 #[inline]
 fn nested<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(shortest_varint(bytes)?).ok()?;
     bytes.split_off(..length)
 }
 
-/// Takes a number off the front if [`put_varint`] writes it so, in at most nine bytes.
+/// Consumes a varint if it is at most nine bytes long, and in the canonical form that [`put_varint`] writes.
 #[inline]
 fn shortest_varint(bytes: &mut &[u8]) -> Option<u64> {
     let before = bytes.len();
@@ -163,10 +163,10 @@ fn varint_bytes(number: u64) -> usize {
     (number | 1).ilog2() as usize / 7 + 1
 }
 
-/// Appends the records of metrics to a text.
+/// Serializes metrics back into records.
 #[derive(Debug, Default)]
 pub(super) struct Writer {
-    /// The time of the previous line, and that line from its last blank on.
+    /// The previous line's timestamp, and that line's suffix from its last space.
     last_time: Option<Number>,
     line_end: Vec<u8>,
 }

@@ -1,84 +1,86 @@
-//! The state that an encoder and its decoder share. Both make the same calls in the same order.
+//! The series dictionary. An encoder and its decoder keep their copies in sync by making the same calls in the same
+//! order.
 //!
-//! A full table keeps its series, and further ones are spelled out each time. Series come in rounds, so a table that made
-//! room for each new one would never know any. Instead, it forgets those that have not come for many rounds.
+//! A full dictionary keeps its series, and additional names are written as literals each time. Series are reported
+//! cyclically, so LRU eviction would never produce a hit. Instead, a periodic sweep evicts series that have been absent
+//! for many cycles.
 
 use super::number::Number;
 
-/// The bytes that a series counts besides its name: its row, and its place in the encoder's index.
+/// The accounted overhead per series, besides its name: its row, and its slot in the encoder's index.
 const ROW_BYTES: usize = 48;
-/// The table is swept after this many records for each series that the last sweep has kept.
+/// A sweep runs after this many records per series that survived the last sweep.
 const ROUNDS_PER_SWEEP: usize = 8;
-/// But not before this many records.
+/// The minimum number of records between sweeps.
 const RECORDS_PER_SWEEP_MIN: usize = 1 << 16;
-/// A vector of this size is large.
+/// A vector of at least this size is moved to its own memory mapping.
 const LARGE_BYTES: usize = 32 << 10;
-/// glibc takes no allocation of this size from its heap.
+/// glibc always uses mmap for allocations of this size.
 const MAPPED_BYTES: usize = 32 << 20;
 
-/// One series. Its place in the table is its number.
+/// One series, identified by its index in the dictionary.
 #[derive(Debug, Clone, Copy, Default)]
 struct Row<K> {
-    /// Its last value and time.
+    /// Its last value and timestamp.
     digits: i64,
     time: i64,
     scale: u8,
-    /// The series that came behind it last time.
+    /// The series that followed it last time.
     follower: u32,
     key: K,
     name_bytes: u16,
-    /// Whether it has come since the last sweep.
+    /// Whether it has been seen since the last sweep.
     is_live: bool,
 }
 
-/// The known series, and the previous record. Each end knows the name of a series by a key `K` of its own.
+/// The known series, and the previous record. The encoder and the decoder identify names by different key types `K`.
 #[derive(Debug, Default)]
 pub(super) struct Table<K> {
     rows: Vec<Row<K>>,
     /// The length of all names.
     name_bytes: usize,
-    /// The bytes that new series may still take. A sweep adds none.
+    /// The bytes still available for new series. A sweep does not replenish them.
     pub(super) room: usize,
-    /// The last series that came and is in the table.
+    /// The most recently seen series that is in the dictionary.
     previous: u32,
-    /// The time of the previous record.
+    /// The timestamp of the previous record.
     pub(super) time: Number,
-    /// How far that time was from the earlier one of its series.
+    /// The delta between that timestamp and the preceding timestamp of the same series.
     step: i64,
     records_since_sweep: usize,
     rows_after_sweep: usize,
 }
 
 impl<K: Copy + Default> Table<K> {
-    /// The memory that it counts as. Its vectors have up to an eighth more.
+    /// The accounted size in bytes. The vectors may allocate up to an eighth more.
     pub(super) fn bytes(&self) -> usize {
         self.name_bytes + self.rows.len() * ROW_BYTES
     }
 
-    /// The key of a series, and the length of its name. `None` if there is none with this number.
+    /// The key and name length of a series. `None` if the index is out of range.
     #[inline]
     pub(super) fn key(&self, series: u32) -> Option<(K, usize)> {
         self.rows.get(series as usize).map(|row| (row.key, row.name_bytes.into()))
     }
 
-    /// The same for all series, in their order.
+    /// The keys and name lengths of all series, in index order.
     pub(super) fn keys(&mut self) -> impl Iterator<Item = (&mut K, usize)> {
         self.rows.iter_mut().map(|row| (&mut row.key, row.name_bytes.into()))
     }
 
-    /// The series that came behind the previous one last time. It may not exist.
+    /// The series that followed the previous series last time. The index may be out of range.
     #[inline]
     pub(super) fn follower(&self) -> u32 {
         self.rows.get(self.previous as usize).map_or(0, |row| row.follower)
     }
 
-    /// The number behind that of the previous series.
+    /// The index of the previous series plus one.
     #[inline]
     pub(super) fn next(&self) -> u32 {
         self.previous + 1
     }
 
-    /// Adds a series and returns its number, unless there is no room for it.
+    /// Adds a series and returns its index, or `None` if the dictionary is full.
     pub(super) fn add(&mut self, key: K, name_bytes: usize) -> Option<u32> {
         let series = u32::try_from(self.rows.len()).ok()?;
         let row =
@@ -90,7 +92,7 @@ impl<K: Copy + Default> Table<K> {
         Some(series)
     }
 
-    /// The last value of a series, and its time if that moves as far as the previous one did.
+    /// Predicts the next record of a series: its last value, and its last timestamp plus the previous record's step.
     #[inline]
     pub(super) fn expected(&self, series: Option<u32>) -> (Number, Number) {
         let row = series.and_then(|series| self.rows.get(series as usize)).copied().unwrap_or_default();
@@ -98,7 +100,7 @@ impl<K: Copy + Default> Table<K> {
         (Number { digits: row.digits, scale: row.scale }, time)
     }
 
-    /// Notes a record. `series` is `None` if it is not in the table.
+    /// Updates the state with a record. `series` is `None` if it is not in the dictionary.
     #[inline]
     pub(super) fn note(&mut self, series: Option<u32>, value: Number, time: Number) {
         self.records_since_sweep += 1;
@@ -114,7 +116,7 @@ impl<K: Copy + Default> Table<K> {
         }
     }
 
-    /// If a sweep is due, forgets the series that have not come since the last one. Returns whether numbers have changed.
+    /// If a sweep is due, evicts the series not seen since the last sweep. Returns whether indexes have changed.
     pub(super) fn sweep(&mut self) -> bool {
         if self.records_since_sweep < RECORDS_PER_SWEEP_MIN.max(ROUNDS_PER_SWEEP * self.rows_after_sweep) {
             return false;
@@ -138,10 +140,11 @@ impl<K: Copy + Default> Table<K> {
     }
 }
 
-/// Makes room for `more` elements. A vector that doubles could take twice the granted memory.
+/// Reserves capacity for `more` elements. The default doubling could use twice the granted memory.
 ///
-/// Vectors that grow in turns on the heap leave holes of their own size. So a large one first asks for [`MAPPED_BYTES`],
-/// and glibc gives it a mapping of its own. The vector keeps that mapping when it shrinks to the size that it needs.
+/// Vectors that grow alternately fragment the heap with free chunks of their own size. A large vector therefore first
+/// reserves [`MAPPED_BYTES`], so that glibc gives it a separate mapping, which it keeps when it shrinks to the required
+/// size.
 pub(super) fn reserve<T>(vector: &mut Vec<T>, more: usize) {
     if vector.capacity() - vector.len() < more {
         let more = more + vector.len() / 8;

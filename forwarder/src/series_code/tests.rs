@@ -4,13 +4,13 @@ use super::*;
 use crate::batch::crc::crc32c;
 use crate::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_varint};
 
-/// Values and times that a reader of numbers could change.
+/// Values and timestamps that a number parser might not round-trip.
 const ODD: &str = "0 -0 +1 007 00 1e3 1E-07 -2.50e+15 e 1e nan NaN -inf 0.0 -0.0 -0.001 .5 5. 1.2.3 - 1.50 0x10 1_0 1\r \
     999999999999999999 1000000000000000000 -9223372036854775808 18446744073709551616 12345678901234567890 \
     0.00000000000000000000000000000001 0.000000000000000000000000000000001 0.12345678901234567890 ";
 const ODD_FLOATS: [f64; 9] = [0.0, -0.0, 0.1, -1.5, 1e15, 1e-13, f64::MAX, f64::NAN, f64::NEG_INFINITY];
 
-/// Runs `check` with the seeds from 0 on. `PROPTEST_CASES` sets their number, as for other property tests.
+/// Runs `check` with consecutive seeds from 0. `PROPTEST_CASES` sets the count, as for other property tests.
 pub(crate) fn for_each_seed(check: impl Fn(&mut Rng)) {
     let cases = std::env::var("PROPTEST_CASES").map_or(300, |cases| cases.parse().unwrap());
     (0..cases).for_each(|seed| check(&mut Rng::with_seed(seed)));
@@ -37,7 +37,7 @@ fn put_entry(name: &str, bits: Option<u64>, time_ms: u64, tail: &[u8], out: &mut
     });
 }
 
-/// Lines, entries and other bytes. Some of it is damaged.
+/// A mix of lines, entries and other bytes, sometimes corrupted.
 pub(crate) fn text(rng: &mut Rng) -> Vec<u8> {
     let mut text = Vec::new();
     for _ in 0..rng.usize(..80) {
@@ -96,7 +96,7 @@ impl Pair {
         Ok(found)
     }
 
-    /// Checks that `text` arrives, and returns the bytes of its code.
+    /// Checks that `text` round-trips, and returns its encoded size.
     fn carry(&mut self, text: &[u8]) -> usize {
         let code = self.encode(text);
         let found = self.decode(&code, text.len()).unwrap();
@@ -116,7 +116,7 @@ pub(crate) fn round(hosts: std::ops::Range<u32>, turn: u32) -> Vec<u8> {
 }
 
 #[test]
-fn odd_numbers_come_back_as_they_were() {
+fn odd_numbers_round_trip() {
     let odd = || ODD.split(' ');
     let lines: String =
         odd().flat_map(|value| odd().map(move |time| format!("a {value} {time}\n"))).collect();
@@ -124,7 +124,7 @@ fn odd_numbers_come_back_as_they_were() {
 }
 
 #[test]
-fn any_bytes_come_back_over_a_connection_with_any_table() {
+fn any_bytes_round_trip_over_a_connection_with_any_table() {
     for_each_seed(|rng| {
         let table_bytes = rng.choice([0, 300, 1 << 20]).unwrap();
         let mut pair = Pair::new(table_bytes);
@@ -136,7 +136,7 @@ fn any_bytes_come_back_over_a_connection_with_any_table() {
 }
 
 #[test]
-fn a_text_of_several_chunks_comes_back_only_within_its_limit() {
+fn a_text_of_several_chunks_round_trips_only_within_its_limit() {
     let long_line = [&[b'x'; 200_000][..], b" 1 2\n"].concat();
     let text = [(0..25).flat_map(|turn| round(0..10, turn)).collect(), long_line].concat();
     let bytes = Pair::new(1 << 20).carry(&text);
@@ -176,7 +176,7 @@ fn a_full_table_keeps_the_series_that_it_has() {
 }
 
 #[test]
-fn series_that_have_gone_are_forgotten() {
+fn series_that_are_no_longer_sent_are_evicted() {
     let mut pair = Pair::new(1 << 20);
     pair.carry(&round(0..10, 0));
     let staying = pair.1.table_bytes();
@@ -188,7 +188,7 @@ fn series_that_have_gone_are_forgotten() {
 }
 
 #[test]
-fn a_decoder_refuses_a_larger_table_than_it_has_granted() {
+fn a_decoder_rejects_a_larger_table_than_it_has_granted() {
     let mut pair = Pair::new(1000);
     pair.0.grant(1 << 20);
     let code = pair.encode(&round(0..1, 0));
@@ -211,7 +211,7 @@ fn hostile_code_stays_within_the_granted_memory() {
     });
 }
 
-/// Spools keep the code, so this chunk must stay readable. It has most ops, and a compressed column.
+/// Spools store this format, so this chunk must stay readable. It covers most opcodes and a compressed column.
 #[test]
 fn a_stored_chunk_stays_readable() {
     let mut text =

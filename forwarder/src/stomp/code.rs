@@ -1,14 +1,14 @@
-//! Coded frames, which nodes may send to each other in place of ordinary ones. No I/O.
+//! Encoded frames: a compressed form of STOMP frames that nodes may use between each other. No I/O.
 //!
-//! A coded frame stands for exactly one ordinary frame. It has the head as differences to earlier `heads`, and the body in
-//! [series code](crate::series_code). The receiver restores each frame before it looks at it. So the tables of both ends stay
-//! in step, whatever a session does with the frame.
+//! An encoded frame represents exactly one ordinary frame. The head is delta-encoded against earlier `heads`, and the
+//! body uses [dictionary and delta encoding](crate::series_code). The receiver decodes every frame before processing
+//! it, so both dictionaries stay in sync whatever the session does with the frame.
 //!
-//! No ordinary frame begins as a coded one does, so the sender chooses for each frame. It sends stored batches as they are if
-//! it has no time to code them.
+//! The first byte distinguishes encoded from ordinary frames, so the sender can choose per frame. When its CPU budget
+//! for encoding is exhausted, it sends batches as stored.
 //!
-//! A receiver grants memory for its table step by step, in the frames that it sends back. `budget` bounds the tables of all
-//! connections of the process.
+//! The receiver grants dictionary memory incrementally, in the frames that it sends back. `budget` limits the total
+//! dictionary memory of the process.
 
 mod budget;
 mod heads;
@@ -19,53 +19,54 @@ use crate::batch::crc::crc32c;
 use crate::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
 use crate::series_code::{Decoder, Encoder, SeriesError, put_length, put_text, take_length, take_text};
 
-/// The first byte of a coded frame.
+/// The first byte of an encoded frame.
 const MAGIC: u8 = 0xc5;
-/// A frame with a longer head, or with a longer body than a batch has, is not coded.
+/// A frame is not encoded if its head is longer than this, or its body exceeds the maximum batch size.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
-/// No coded frame is longer, even if the code enlarges each byte.
+/// The maximum size of an encoded frame, allowing for worst-case expansion.
 const CODE_BYTES_MAX: usize = 10 * (HEAD_BYTES_MAX + BATCH_RAW_BYTES_MAX);
-/// The most bytes of its length.
+/// The maximum size of the length prefix.
 const LENGTH_BYTES_MAX: usize = 3;
-/// The largest table of one connection. It holds 200,000 series with the labels of node_exporter, which take about 110 bytes.
+/// The maximum dictionary size per connection. It fits 200,000 node_exporter series, whose labels are about 110 bytes.
 const TABLE_BYTES_MAX: usize = 32 << 20;
-/// A receiver grants half as much as its table has, and at least this.
+/// A receiver grants half its current dictionary size, and at least this much.
 const GRANT_BYTES_MIN: usize = 64 * 1024;
-/// If that was too little, it grants this for each series of a frame that found no room. Many such frames are on their way.
+/// If a grant was too small, the receiver grants this much per series in the frame that did not fit, because many
+/// similar frames are already in flight.
 const GRANT_BYTES_PER_UNKEPT: usize = 2048;
-/// So many such grants fit into the free memory for tables.
+/// A speculative grant is limited to the free dictionary budget divided by this.
 const GUESSES_OF_FREE_ROOM: usize = 64;
 /// The series of a full batch usually fit into this.
 const BATCH_TABLE_BYTES: usize = 2 * BATCH_RAW_BYTES_MAX;
 
-/// Whether `bytes` begin with a coded frame.
+/// Whether `bytes` starts with an encoded frame.
 pub fn is_coded(bytes: &[u8]) -> bool {
     bytes.first() == Some(&MAGIC)
 }
 
-/// An ordinary frame that came as a coded one.
+/// An ordinary frame restored from an encoded frame.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Restored {
     /// The head, the body and the NUL.
     pub frame: Vec<u8>,
     /// The length of the head.
     pub head_bytes: usize,
-    /// The length of the coded frame.
+    /// The length of the encoded frame.
     pub code_bytes: usize,
 }
 
-/// One end of a connection that may carry coded frames.
+/// One end of a connection that may carry encoded frames.
 #[derive(Debug)]
 pub struct FrameCode {
     sent_heads: Heads,
     encoder: Encoder,
     encoder_share: Share,
-    /// Bytes that the peer has granted, and that the encoder does not have yet.
+    /// Bytes granted by the peer but not yet passed to the encoder.
     granted: usize,
     received_heads: Heads,
     decoder: Decoder,
     decoder_share: Share,
-    /// Bytes that the decoder was granted, and of which the peer does not know yet.
+    /// Bytes granted to the decoder but not yet announced to the peer.
     untold: usize,
     has_received: bool,
 }
@@ -87,13 +88,13 @@ impl Default for FrameCode {
 }
 
 impl FrameCode {
-    /// Whether the peer has sent a coded frame. Its answers should then be coded too, because they carry the grants.
+    /// Whether the peer has sent an encoded frame. Responses should then be encoded too, because they carry the grants.
     pub fn has_received(&self) -> bool {
         self.has_received
     }
 
-    /// Appends the coded form of one `frame`, which may have line ends behind its NUL. The peer must get it before
-    /// any later one.
+    /// Appends the encoded form of `frame`, which may have newlines after its NUL. Frames must reach the peer in the
+    /// order they were encoded.
     pub fn put(&mut self, frame: &[u8], out: &mut Vec<u8>) {
         let Some((whole, head, body)) = split(frame) else { return out.extend_from_slice(frame) };
         let mut code = crc32c(whole).to_le_bytes().to_vec();
@@ -112,8 +113,8 @@ impl FrameCode {
         put_text(&code, out);
     }
 
-    /// Restores the coded frame with which `bytes` begin. Returns `None` if it is not whole yet. Each frame must be
-    /// restored once, and none after an error.
+    /// Decodes the encoded frame at the start of `bytes`. Returns `None` if it is incomplete. Each frame must be
+    /// decoded exactly once, and none after an error.
     pub fn take(&mut self, bytes: &[u8]) -> Result<Option<Restored>, SeriesError> {
         let mut rest = bytes.get(1..).unwrap_or_default();
         let mut code = match take_length(&mut rest) {
@@ -141,16 +142,16 @@ impl FrameCode {
         Ok(Some(Restored { frame, head_bytes, code_bytes: bytes.len() - rest.len() }))
     }
 
-    /// Grants more once the peer has used half of its room.
+    /// Grants more memory once the peer has used half of its grant.
     fn grant(&mut self) {
         let (table, room) = (self.decoder.table_bytes(), self.decoder.room());
-        // The first frames leave before any grant.
+        // The first frames are sent before any grant.
         let lacking = if table == 0 {
             0
         } else {
             self.decoder.unkept().min(BATCH_LINES_MAX as usize) * GRANT_BYTES_PER_UNKEPT
         };
-        // That is a guess, and unused room stays granted. So it takes only a small part of what others may need.
+        // This is an estimate and grants cannot be revoked, so use only a small part of the shared budget.
         let lacking = lacking.min(self.decoder_share.free() / GUESSES_OF_FREE_ROOM);
         let enough = (table / 2).max(GRANT_BYTES_MIN).max(lacking).min(TABLE_BYTES_MAX.saturating_sub(table));
         let more = self.decoder_share.hold(table + room, if room <= enough / 2 { enough - room } else { 0 });
@@ -159,7 +160,7 @@ impl FrameCode {
     }
 }
 
-/// A frame up to its NUL, its head and its body. `None` if it cannot be coded.
+/// Returns the frame up to its NUL, the head and the body. `None` if the frame cannot be encoded.
 fn split(frame: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let whole = frame.trim_ascii_end();
     let (head, rest) = whole.split_at(memchr::memmem::find(whole, b"\n\n")? + 2);

@@ -1,8 +1,8 @@
-//! Writes the frames of the client, and reads those of the upstream.
+//! Encodes client frames, and parses frames from the upstream.
 //!
-//! tokio-stomp writes the frames that look the same in each version of STOMP. This module adds the headers that
-//! tokio-stomp 0.4.0 leaves out, and bodies, which it would copy. It reads frames by itself, because tokio-stomp refuses
-//! valid ones: those after two heart-beats, those with a CR in a header, and those of STOMP 1.0.
+//! tokio-stomp encodes the frames that are the same in every STOMP version. This module adds the headers that
+//! tokio-stomp 0.4.0 omits, and the bodies, which it would copy. Parsing is implemented here, because tokio-stomp
+//! rejects some valid frames: frames after two heartbeats, frames with a CR in a header, and STOMP 1.0 frames.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio_stomp::client::ClientCodec;
@@ -30,7 +30,7 @@ pub(super) enum Frame {
     Receipt(ReceiptFrame),
     /// The error text of the upstream, on one line.
     Error(String),
-    /// An ERROR with which an agent refuses the batch of the SEND that has this `receipt`.
+    /// An ERROR in which an agent rejects the batch of the SEND with this `receipt`.
     Refused {
         receipt: String,
         text: String,
@@ -42,16 +42,16 @@ pub(super) enum Frame {
 pub struct ReceiptFrame {
     /// The `receipt` header of that frame.
     pub id: String,
-    /// Why the upstream refused the whole frame. Only agents say this.
+    /// Why the upstream rejected the whole frame. Only agents report this.
     pub refused: Option<String>,
-    /// Number of lines in the frame that the upstream refused. Only agents say this.
+    /// Number of lines in the frame that the upstream rejected. Only agents report this.
     pub refused_lines: u64,
 }
 
-/// The answer to CONNECT.
+/// The response to CONNECT.
 #[derive(Debug, Clone)]
 pub struct Connected {
-    /// The version that both ends agreed on.
+    /// The negotiated version.
     pub version: Version,
     /// Name and version of the server, such as `RabbitMQ/3.10.8`.
     pub server: Option<String>,
@@ -72,19 +72,19 @@ impl Connected {
         self.headers.get("packetboat-wire").is_some()
     }
 
-    /// Whether the upstream is a node that takes this `encoding` from this one.
+    /// Whether the upstream is a node that accepts `encoding` from this node.
     pub(crate) fn takes(&self, encoding: &str) -> bool {
         let header = |name| self.headers.get(name).unwrap_or_default();
         header("packetboat-wire") == WIRE_VERSION
             && header("packetboat-encodings").split(',').any(|taken| taken.trim() == encoding)
     }
 
-    /// Whether the upstream is a RabbitMQ. A broker without a name counts as one, because RabbitMQ can hide its name.
+    /// Whether the upstream is RabbitMQ. An unidentified broker counts as RabbitMQ, which can hide its name.
     pub fn is_rabbitmq(&self) -> bool {
         self.server.as_deref().is_none_or(|server| server.starts_with("RabbitMQ"))
     }
 
-    /// The major and minor version, if the upstream says that it is a RabbitMQ.
+    /// The major and minor version, if the upstream identifies itself as RabbitMQ.
     pub(crate) fn rabbitmq_version(&self) -> Option<(u32, u32)> {
         let mut numbers = self.server.as_deref()?.strip_prefix("RabbitMQ/")?.split('.');
         Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
@@ -237,7 +237,7 @@ pub(super) fn read(frame: RawFrame, version: Version) -> Result<Frame, FrameErro
     })
 }
 
-/// The version that CONNECTED names. Servers of STOMP 1.0 name none.
+/// Parses the version in CONNECTED. STOMP 1.0 servers omit it.
 fn chosen_version(name: Option<String>) -> Result<Version, FrameError> {
     let Some(name) = name else { return Ok(Version::V1_0) };
     let chosen = Version::ALL.into_iter().find(|version| version.as_str() == name.trim());
@@ -248,7 +248,7 @@ fn needed(headers: &mut Headers, name: &'static str) -> Result<String, FrameErro
     headers.take(name).ok_or(FrameError::HeaderMissing(name))
 }
 
-/// Makes one line of an ERROR's message and the first line of its body.
+/// Combines an ERROR's message and the first line of its body into one line.
 fn error_text(message: Option<String>, body: &Bytes) -> String {
     let body = String::from_utf8_lossy(body);
     let detail = body.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();

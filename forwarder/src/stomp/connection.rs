@@ -1,7 +1,7 @@
-//! A STOMP session over any stream. It sends and receives frames and heart-beats, and notices a dead peer.
+//! A STOMP session over any stream. It sends and receives frames and heartbeats, and detects a dead peer.
 //!
-//! It reads while it writes. Otherwise two ends that each wait for the other to read would deadlock. All
-//! waiting happens in [`Connection::turn`], which is cancel-safe, and so are its callers.
+//! It reads and writes concurrently, because two ends that each wait for the other to read would deadlock. All waiting
+//! happens in [`Connection::turn`]. That method and its callers are cancel-safe.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -30,7 +30,7 @@ const READ_BYTES: usize = 64 * 1024;
 const READ_BYTES_MIN: usize = 4 * 1024;
 /// After a failed write, the last frames of the peer are still read for this long.
 const LAST_READ_MAX: Duration = Duration::from_secs(2);
-/// When to check the timers again if none of them runs.
+/// The wake-up interval when no timer is running.
 const NO_CLOCK: Duration = Duration::from_secs(3600);
 /// The id of DISCONNECT's receipt. It differs from the ids of a sink, which are numbers.
 const DISCONNECT_RECEIPT: &str = "disconnect";
@@ -49,14 +49,14 @@ pub enum Incoming {
 /// Why a session ended. The connection cannot be used any more.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StompEnd {
-    /// No byte came, or none could be written, for this long.
+    /// Nothing was received, or nothing could be written, for this long.
     #[error("silent for {}", Rounded(*.0))]
     Silent(Duration),
-    /// The upstream answered ERROR.
-    #[error("the upstream says: {0}")]
+    /// The upstream responded with ERROR.
+    #[error("the upstream reported: {0}")]
     Error(String),
-    /// The upstream answered ERROR, and refused one batch by name. Agents of the release `079fea6` do so.
-    #[error("the upstream says: {text}")]
+    /// The upstream responded with an ERROR that rejects a specific batch, as agents of release `079fea6` do.
+    #[error("the upstream reported: {text}")]
     Refused {
         /// The `receipt` header of the batch's SEND.
         receipt: String,
@@ -67,7 +67,7 @@ pub enum StompEnd {
     #[error("connection lost: {0}")]
     Closed(String),
     /// The upstream sent something that is not STOMP.
-    #[error("the upstream sent something that is not STOMP: {0}")]
+    #[error("the upstream sent invalid STOMP: {0}")]
     Malformed(String),
 }
 
@@ -81,26 +81,26 @@ impl Fault for StompEnd {
     }
 }
 
-/// Why a stream did not become a STOMP session.
+/// Why the STOMP handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
-    /// The upstream answered with this ERROR.
-    #[error("the login was refused: {0} (check login, passcode_file and vhost)")]
+    /// The upstream responded with this ERROR.
+    #[error("the login was rejected: {0} (check login, passcode_file and vhost)")]
     Refused(String),
-    /// The upstream is an agent that is about to go.
-    #[error("that agent is being drained, and takes no new metrics")]
+    /// The upstream is an agent that is being drained.
+    #[error("that agent is being drained and is not accepting new metrics")]
     Drained,
-    /// Neither CONNECTED nor ERROR came in time.
-    #[error("no answer to CONNECT within {} (is this the STOMP port?)", Rounded(*.0))]
+    /// Neither CONNECTED nor ERROR arrived in time.
+    #[error("no response to CONNECT within {} (is this the STOMP port?)", Rounded(*.0))]
     Timeout(Duration),
-    /// The connection ended before the answer came.
-    #[error("no answer to CONNECT: {0}")]
+    /// The connection was lost before the response arrived.
+    #[error("no response to CONNECT: {0}")]
     Lost(StompEnd),
-    /// The answer is not valid.
-    #[error("a wrong answer to CONNECT: {0}")]
+    /// The response is invalid.
+    #[error("invalid response to CONNECT: {0}")]
     Answer(String),
-    /// The login has a value that CONNECT cannot carry.
-    #[error("the {0} holds a line end or NUL, which CONNECT cannot carry")]
+    /// The login contains a value that CONNECT cannot carry.
+    #[error("the {0} contains a newline or NUL, which is not allowed in CONNECT")]
     Value(&'static str),
 }
 
@@ -122,28 +122,28 @@ pub struct Connection<S> {
     reader: ReadHalf<S>,
     writer: WriteHalf<S>,
     inbox: Inbox,
-    /// Frames and heart-beats that are not written yet.
+    /// Frames and heartbeats that are waiting to be written.
     outbox: Outbox,
-    /// `None` if the upstream knows no coded frames.
+    /// `None` if the upstream does not support encoded frames.
     code: Option<Box<FrameCode>>,
     /// The ids of the open subscriptions.
     subscriptions: Vec<String>,
     /// Whether bytes were written since the last flush.
     unflushed: bool,
-    /// Whether bytes wait because the peer has no room for them.
+    /// Whether a write is blocked by backpressure from the peer.
     is_blocked: bool,
     peer: String,
     connected: Connected,
     timer: HeartbeatTimer,
-    /// `None` if the stream is no socket.
+    /// `None` if the stream is not a socket.
     path: Option<PathWatch>,
     leaving_at: Option<Instant>,
-    /// The error of the first failed write, and until when the last frames of the peer are awaited.
+    /// The first write error, and the deadline for reading the peer's last frames.
     write_failed: Option<(String, Instant)>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    /// Logs in over `stream`. This settles the version and the heart-beats. `peer` names the far end in logs.
+    /// Logs in over `stream`, and negotiates the version and heartbeats. `peer` identifies the upstream in logs.
     pub async fn open(
         stream: S,
         peer: &str,
@@ -190,7 +190,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Lets the timers heed the path of the stream.
+    /// Attaches a path watch, so that the timers account for TCP-level progress.
     pub(crate) fn over(self, path: PathWatch) -> Self {
         Self { path: Some(path), ..self }
     }
@@ -201,22 +201,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// When bytes were last seen leaving over a slow path.
+    /// When data was last seen in transit over a slow path.
     pub(crate) fn leaving_at(&self) -> Option<Instant> {
         self.leaving_at
     }
 
-    /// The address of the far end, or of the proxy before it.
+    /// The address of the peer, or of the proxy if there is one.
     pub fn address(&self) -> Option<SocketAddr> {
         self.path.as_ref().map(|path| path.address)
     }
 
-    /// The upstream's answer to CONNECT.
+    /// The upstream's response to CONNECT.
     pub fn connected(&self) -> &Connected {
         &self.connected
     }
 
-    /// The far end, as the topology names it.
+    /// The peer, as the topology names it.
     pub fn peer(&self) -> &str {
         &self.peer
     }
@@ -236,7 +236,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.queue(|version, out| codec::put_send(destination, headers, body, version, out));
     }
 
-    /// Queues a SEND as a coded frame, if the upstream knows those.
+    /// Queues a SEND as an encoded frame, if the upstream supports that.
     pub(crate) fn send_coded<'a>(
         &mut self,
         destination: &str,
@@ -246,7 +246,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.queue_coded(|version, out| codec::put_send(destination, headers, body, version, out));
     }
 
-    /// Queues a SEND without a body in a transaction, and aborts that. The upstream reads the SEND, and drops it.
+    /// Queues an empty SEND in a transaction, and aborts the transaction. The upstream parses the SEND and discards it.
     pub(crate) fn send_aborted<'a>(
         &mut self,
         destination: &str,
@@ -276,7 +276,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Queues a NACK that tells a node why it must never send the message again.
+    /// Queues a NACK with the reason why the node must never resend the message.
     pub fn nack(&mut self, token: &AckToken, reason: &str) {
         self.queue(|version, out| codec::put_nack(token, reason, version, out.end()));
     }
@@ -316,8 +316,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Writes queued frames and heart-beats without reading, because the receiver has no room. Returns only
-    /// when the session has ended. Cancel-safe.
+    /// Writes queued frames and heartbeats without reading, to apply backpressure. Returns only when the session has
+    /// ended. Cancel-safe.
     pub async fn hold(&mut self) -> StompEnd {
         self.timer.stop_listening();
         loop {
@@ -330,15 +330,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Ends the subscriptions, sends DISCONNECT, waits for its receipt and closes the stream, all within `limit`.
-    /// Collect the receipts of earlier frames first, because RabbitMQ forgets them.
+    /// Unsubscribes, sends DISCONNECT, waits for its receipt and closes the stream, all within `limit`. Wait for the
+    /// receipts of earlier frames first, because RabbitMQ discards them.
     pub async fn close(mut self, limit: Duration) -> Result<(), StompEnd> {
         timeout(limit, self.take_leave()).await.unwrap_or(Err(StompEnd::Silent(limit)))
     }
 
     async fn take_leave(&mut self) -> Result<(), StompEnd> {
-        // After a DISCONNECT alone, Artemis counts a failed delivery for the oldest message, and may keep one back until
-        // it restarts.
+        // After a DISCONNECT without UNSUBSCRIBE, Artemis counts a failed delivery for the oldest message, and may
+        // withhold a message until it restarts.
         let subscriptions = std::mem::take(&mut self.subscriptions);
         for id in &subscriptions {
             self.queue(|version, out| codec::put_unsubscribe(id, UNSUBSCRIBE_RECEIPT, version, out));
@@ -356,7 +356,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         loop {
             match self.next().await {
                 Ok(Incoming::Receipt(receipt)) if receipt.id == id => return Ok(()),
-                // RabbitMQ answers UNSUBSCRIBE with an ERROR for each message that was on its way, and goes on.
+                // RabbitMQ responds to UNSUBSCRIBE with an ERROR per in-flight message, but continues the session.
                 Ok(_) | Err(StompEnd::Error(_)) => {}
                 Err(end) => return Err(end),
             }
@@ -392,8 +392,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let may_write = self.write_failed.is_none() && (self.unflushed || !self.outbox.is_empty());
         self.make_room();
         tokio::select! {
-            // The timer comes last. So a process that was suspended polls for bytes
-            // before it calls the peer dead.
+            // The timer comes last, so a process that was suspended polls for data before it declares the peer dead.
             biased;
             written = write_some(&mut self.writer, &mut self.outbox, &mut self.is_blocked), if may_write => {
                 self.wrote(written);
@@ -413,7 +412,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.timer.has_written(now);
                 self.timer.has_shown_life(now);
             }
-            // TLS yields no byte before it has a whole record.
+            // TLS yields no data until a whole record has arrived.
             Some(Traffic::Arriving) => self.timer.has_shown_life(now),
             Some(Traffic::Still) | None => {}
         }
@@ -443,8 +442,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     fn has_read(&mut self, read: std::io::Result<usize>) -> Result<(), StompEnd> {
         match read {
-            // If a write met a reset, it has consumed the error, and the read
-            // just sees the end of the stream.
+            // If a write hit a connection reset, it consumed the error, and the read only sees EOF.
             Ok(0) => Err(StompEnd::Closed(match &self.write_failed {
                 Some((error, _)) => format!("the upstream closed it, and writing failed: {error}"),
                 None => "the upstream closed it".to_owned(),
@@ -497,7 +495,7 @@ impl<S> fmt::Debug for Connection<S> {
     }
 }
 
-/// Reads the `answer` to CONNECT.
+/// Interprets the response to CONNECT.
 fn connected(answer: Result<Frame, StompEnd>) -> Result<Connected, HandshakeError> {
     Err(match answer {
         Ok(Frame::Connected(connected)) => return Ok(connected),

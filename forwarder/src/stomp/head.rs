@@ -1,9 +1,9 @@
-//! The layout of a frame: a head with the command line, the header lines and a blank line, then the body and a NUL. The
-//! client and the agent's server write heads and find the ends of bodies in the same way.
+//! The layout of a frame: a head (command line, header lines and an empty line), then the body and a NUL. The client
+//! and the agent's server share the code that writes heads and finds the end of a body.
 //!
-//! The client also reads heads here. A broker passes on whatever a producer wrote into a header. If the client refused
-//! the frame, the broker would deliver the message again, and end the next session too. So it skips lines that are not
-//! headers, and shortens long heads.
+//! The client also parses heads here, leniently: it skips lines that are not headers, and shortens long heads. A broker
+//! forwards whatever a producer put in a header. If the client rejected the frame, the broker would redeliver it as a
+//! poison message that breaks every session.
 
 use bytes::{BufMut, BytesMut};
 
@@ -20,7 +20,7 @@ pub fn put_head(version: Version, command: &str, headers: &[(&str, &[u8])], out:
     out.put_u8(b'\n');
 }
 
-/// Reads the value of a `content-length`. A number that no computer can hold becomes the largest one.
+/// Parses a `content-length` value. Saturates on overflow.
 pub fn read_length(value: &[u8]) -> Option<usize> {
     let digits = std::str::from_utf8(value.trim_ascii()).ok()?;
     let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
@@ -31,8 +31,8 @@ pub fn read_length(value: &[u8]) -> Option<usize> {
 #[derive(Debug)]
 pub struct NoNul;
 
-/// Finds the NUL that ends a body. `bytes` begin with the body, or with a rest of it that has this `length`. Without a
-/// length, the first `searched` bytes are known to have no NUL.
+/// Finds the NUL that terminates a body. `bytes` starts with the body or its remainder, which is `length` bytes long.
+/// Without a length, the first `searched` bytes are known to contain no NUL.
 #[inline]
 pub fn body_end(bytes: &[u8], length: Option<usize>, searched: usize) -> Result<Option<usize>, NoNul> {
     let Some(length) = length else {
@@ -41,7 +41,7 @@ pub fn body_end(bytes: &[u8], length: Option<usize>, searched: usize) -> Result<
     bytes.get(length).map(|&byte| if byte == 0 { Ok(length) } else { Err(NoNul) }).transpose()
 }
 
-/// Removes the CR of a line that ends in CRLF. STOMP 1.2 allows it, and people with telnet send it to 1.0 and 1.1.
+/// Strips the CR from a line that ends in CRLF. STOMP 1.2 allows CRLF, and telnet users also send it with 1.0 and 1.1.
 #[inline]
 pub fn without_cr(line: &[u8]) -> &[u8] {
     line.strip_suffix(b"\r").unwrap_or(line)
@@ -98,8 +98,7 @@ const OWN_MAX: usize = 20;
 /// The longest header line of a shortened head.
 const SHORT_LINE_BYTES_MAX: usize = 4096;
 
-/// The head without header lines that we do not use, that are very long, or that repeat a name. The last line
-/// may be unfinished, because the rest of it is still to come.
+/// Returns the head without unused, oversized or repeated headers. The last line may be incomplete.
 pub(super) fn shortened(head: &[u8]) -> BytesMut {
     let (whole, unfinished) = head.split_at(memchr::memrchr(b'\n', head).map_or(0, |end| end + 1));
     let mut short = BytesMut::new();
@@ -121,8 +120,7 @@ pub(super) fn shortened(head: &[u8]) -> BytesMut {
             short.put_slice(line);
         }
     }
-    // The rest of an unfinished line is still to come. If the line is too long, it
-    // gets a name that we do not use.
+    // The rest of an incomplete line has yet to arrive. If the line is too long, give it an unused header name.
     short.put_slice(if unfinished.len() > SHORT_LINE_BYTES_MAX { b"cut:" } else { unfinished });
     short
 }

@@ -1,29 +1,29 @@
-//! The heart-beat intervals that both ends agreed on, and the timers of a connection. Pure: the caller passes the time in.
+//! Heartbeat negotiation and connection timers. Pure: the caller passes in the time.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The peer is dead after this many agreed intervals without a byte. ActiveMQ's first heart-beat may come
+/// The peer is considered dead after this many negotiated intervals without data. ActiveMQ's first heartbeat may arrive
 /// two intervals after CONNECTED.
 const TOLERANCE: u32 = 3;
 
-/// The heart-beat intervals of one connection. `None` means that a direction has no heart-beats.
+/// The heartbeat intervals of one connection. `None` disables heartbeats in that direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Beats {
-    /// We write something at least this often. This is half of the agreed interval.
+    /// The maximum time between writes, which is half the negotiated interval.
     send_every: Option<Duration>,
-    /// The peer is dead after this long without a byte.
+    /// The peer is considered dead after this long without data.
     silent_after: Option<Duration>,
 }
 
 impl Beats {
-    /// No heart-beats in either direction.
+    /// No heartbeats in either direction.
     const NONE: Self = Self { send_every: None, silent_after: None };
 
-    /// Agrees on intervals as "Heart-beating" of STOMP 1.1 and 1.2 says. `ours` was offered for
-    /// both directions. `theirs` is the `heart-beat` header of CONNECTED, `SX,SY` in ms. Returns
-    /// `None` if that header is malformed.
+    /// Negotiates intervals as specified in "Heart-beating" in STOMP 1.1 and 1.2. `ours` was offered for both
+    /// directions. `theirs` is the `heart-beat` header of CONNECTED, `SX,SY` in ms. Returns `None` if that header is
+    /// malformed.
     pub(super) fn agreed(ours: Duration, theirs: Option<&str>) -> Option<Self> {
         let Some(theirs) = theirs else {
             return Some(Self::NONE);
@@ -36,34 +36,34 @@ impl Beats {
     }
 }
 
-/// Reads a `heart-beat` header: how often its sender can send a heart-beat, and how often it wants one.
+/// Parses a `heart-beat` header: how often its sender can send heartbeats, and how often it wants to receive them.
 pub fn read_intervals(header: &str) -> Option<(Duration, Duration)> {
     let interval = |digits: &str| digits.trim().parse().ok().map(Duration::from_millis);
     let (can_send, wants) = header.split_once(',')?;
     Some((interval(can_send)?, interval(wants)?))
 }
 
-/// The interval of one direction. One end can send heart-beats this often, and the other wants them that often. The
-/// greater interval counts. If either is 0, there are none.
+/// The negotiated interval for one direction: the greater of the sender's and the receiver's values. `None` if either
+/// is 0.
 pub fn agreed_interval(can_send: Duration, wants: Duration) -> Option<Duration> {
     (!can_send.is_zero() && !wants.is_zero()).then(|| can_send.max(wants))
 }
 
-/// When the peer last gave a sign of life, when bytes were last written, and the agreed heart-beats.
+/// Tracks the peer's last activity and our last write against the negotiated heartbeat intervals.
 #[derive(Debug)]
 pub(super) struct HeartbeatTimer {
     pub(super) beats: Beats,
     stall_limit: Duration,
-    /// When bytes were last read, or when the peer took bytes that had to wait for it.
+    /// When data was last read, or a blocked write last made progress.
     last_alive: Instant,
-    /// When bytes were last written, or when there was something to write again.
+    /// When data was last written, or the write queue last became non-empty.
     last_written: Instant,
-    /// Whether bytes are read. While they are not, the peer does not count as silent.
+    /// Whether the connection is being read. The read timeout is suspended while it is not.
     is_reading: bool,
 }
 
 impl HeartbeatTimer {
-    /// The timers of a stream without agreed heart-beats.
+    /// Creates the timers for a stream that has not negotiated heartbeats yet.
     pub(super) fn new(stall_limit: Duration, now: Instant) -> Self {
         Self { beats: Beats::NONE, stall_limit, last_alive: now, last_written: now, is_reading: true }
     }
@@ -72,7 +72,7 @@ impl HeartbeatTimer {
         self.is_reading
     }
 
-    /// Bytes are read from `now` on. The peer's silence counts only from then on.
+    /// Resumes reading, and restarts the read timeout from `now`.
     pub(super) fn listen(&mut self, now: Instant) {
         if !self.is_reading {
             self.is_reading = true;
@@ -84,18 +84,18 @@ impl HeartbeatTimer {
         self.is_reading = false;
     }
 
-    /// Notes a sign of life: bytes were read, or the peer took bytes that had to wait. ActiveMQ sends no heart-beat while
-    /// it works through thousands of ACKs.
+    /// Records peer activity: data was read, or a blocked write made progress. ActiveMQ sends no heartbeats while it is
+    /// processing thousands of ACKs.
     pub(super) fn has_shown_life(&mut self, now: Instant) {
         self.last_alive = now;
     }
 
-    /// Records that bytes were written, or that the first byte began to wait.
+    /// Records that data was written, or that the write queue became non-empty.
     pub(super) fn has_written(&mut self, now: Instant) {
         self.last_written = now;
     }
 
-    /// When a heart-beat is due, if nothing else is written before.
+    /// When the next heartbeat is due, unless something else is written first.
     pub(super) fn beat_at(&self) -> Option<Instant> {
         Some(self.last_written + self.beats.send_every?)
     }
@@ -109,7 +109,7 @@ impl HeartbeatTimer {
         self.last_written + self.stall_limit
     }
 
-    /// When to check the timers again. `is_writing` means that bytes wait to be written.
+    /// When to check the timers again. `is_writing` means that data is waiting to be written.
     pub(super) fn wake_at(&self, is_writing: bool) -> Option<Instant> {
         let write = if is_writing { Some(self.stalled_at()) } else { self.beat_at() };
         [write, self.silent_at()].into_iter().flatten().min()

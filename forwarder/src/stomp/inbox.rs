@@ -1,8 +1,7 @@
-//! Cuts a byte stream into frames. Bytes go in and raw frames come out, without I/O and without a clock.
+//! Splits a byte stream into raw frames, without I/O or a clock.
 //!
-//! It holds at most one head and one body within the limits. A body beyond its limit is not an error. Its
-//! beginning is kept and the rest is skipped, so that the message can be set aside and acknowledged. After an
-//! error, the broker would deliver the message again for ever.
+//! It buffers at most one head and one body, within the size limits. An oversized body is truncated, so that the
+//! message can be set aside and acknowledged. Treating it as an error would make the broker redeliver it forever.
 
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr;
@@ -19,7 +18,7 @@ const COMMAND_BYTES_MAX: usize = 16;
 pub(super) struct FrameLimits {
     /// A longer head is shortened; see [`head::shortened`].
     pub(super) head_bytes_max: usize,
-    /// The rest of a longer body is cut off.
+    /// A longer body is truncated.
     pub(super) body_bytes_max: usize,
 }
 
@@ -39,11 +38,11 @@ pub(super) struct RawFrame {
 pub(super) enum FrameError {
     #[error("`{0}` is not a STOMP command")]
     Command(String),
-    #[error("the head of a frame is longer than {0} bytes")]
+    #[error("the frame headers exceed {0} bytes")]
     HeadTooLong(usize),
     #[error("content-length `{0}` is not a number")]
     ContentLength(String),
-    #[error("a frame of content-length {0} does not end in NUL")]
+    #[error("a frame with content-length {0} does not end in NUL")]
     NoNul(usize),
     #[error("the header {0} is missing")]
     HeaderMissing(&'static str),
@@ -53,13 +52,13 @@ pub(super) enum FrameError {
     Code(#[from] SeriesError),
 }
 
-/// The received bytes that are not a whole frame yet.
+/// Buffers received bytes until they form a complete frame.
 #[derive(Debug)]
 pub(super) struct Inbox {
     buffer: BytesMut,
     /// Bytes of the buffer that were already searched for the end of the head or the body.
     searched: usize,
-    /// The frame whose head is read, and its `content-length`.
+    /// The frame whose head has been parsed, and its `content-length`.
     open: Option<(RawFrame, Option<usize>)>,
     limits: FrameLimits,
 }
@@ -85,7 +84,7 @@ impl Inbox {
         let end = body_end(&self.buffer, length.map(|length| length - taken), self.searched)
             .map_err(|NoNul| FrameError::NoNul(length.unwrap_or_default()))?;
         let bytes_max = self.limits.body_bytes_max;
-        // A body stays in the buffer until it is whole or beyond its limit.
+        // A body stays in the buffer until it is complete or exceeds the limit.
         if end.is_none() && taken + self.buffer.len() <= bytes_max {
             self.searched = self.buffer.len();
             return Ok(None);
@@ -100,7 +99,7 @@ impl Inbox {
         Ok(self.open.take_if(|_| end.is_some()).map(|(frame, _)| frame))
     }
 
-    /// Does the same on a connection that may carry coded frames.
+    /// Like [`Self::next`], for a connection that may carry encoded frames.
     pub(super) fn next_with(&mut self, code: &mut FrameCode) -> Result<Option<RawFrame>, FrameError> {
         if self.open.is_some() || self.searched > 0 {
             return self.next();
@@ -118,7 +117,7 @@ impl Inbox {
         Ok(Some(RawFrame { head, body, cut_bytes: 0 }))
     }
 
-    /// Takes a whole head out of the buffer.
+    /// Removes a complete head from the buffer.
     fn head(&mut self) -> Result<Option<(RawFrame, Option<usize>)>, FrameError> {
         if self.searched == 0 {
             self.skip_line_ends();
@@ -138,8 +137,8 @@ impl Inbox {
         Ok(Some((RawFrame { head, body: Bytes::new(), cut_bytes: 0 }, length)))
     }
 
-    /// Removes headers from the head that we do not use. The head ends at `end`, or is incomplete if that is
-    /// `None`. Returns where it ends now.
+    /// Strips unused headers from the head, which ends at `end` or is incomplete if that is `None`. Returns the new
+    /// end.
     fn shorten_head(&mut self, end: Option<usize>) -> Option<usize> {
         let after = self.buffer.split_off(end.unwrap_or(self.buffer.len()));
         self.buffer = head::shortened(&self.buffer);
@@ -149,15 +148,14 @@ impl Inbox {
         end
     }
 
-    /// Skips line ends between frames. They are heart-beats, or the LF that brokers send after each NUL.
+    /// Skips newlines between frames. They are heartbeats, or the LF that brokers send after each NUL.
     fn skip_line_ends(&mut self) {
         let is_line_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
         let blank = self.buffer.iter().take_while(|byte| is_line_end(byte)).count();
         self.buffer.advance(blank);
     }
 
-    /// Checks the first line. So a peer that speaks TLS, AMQP or HTTP is noticed at once, and
-    /// not when the handshake times out.
+    /// Validates the first line, to detect a TLS, AMQP or HTTP peer without waiting for the handshake timeout.
     fn check_command(&self) -> Result<(), FrameError> {
         let start = &self.buffer[..self.buffer.len().min(COMMAND_BYTES_MAX)];
         let is_command = head::command(start).iter().all(u8::is_ascii_alphabetic);

@@ -1,4 +1,4 @@
-//! The login of this process at an upstream, and the CONNECT that carries it.
+//! The credentials for an upstream, and the CONNECT frame that carries them.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use crate::wire::{KNOWN_HERE, KNOWS, WIRE_VERSION};
 pub enum Spelling {
     /// As `\\`, because RabbitMQ and ActiveMQ unescape CONNECT.
     Doubled,
-    /// As it is, because the specification has no escapes in CONNECT.
+    /// Unescaped, because the specification defines no escapes for CONNECT.
     AsIs,
 }
 
 /// The identity that CONNECT sends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Login {
-    /// The `host` header. RabbitMQ takes it as the virtual host.
+    /// The `host` header. RabbitMQ uses it as the virtual host.
     pub host: String,
     /// The user name. `None` if CONNECT carries no login.
     pub login: Option<String>,
@@ -32,7 +32,7 @@ pub struct Login {
 }
 
 impl Login {
-    /// Reads the login of `node` at `upstream`, with the passcode that the file has now.
+    /// Builds the login of `node` for `upstream`, reading the current passcode from its file.
     pub async fn read(upstream: &StompUpstream, node: Option<&str>) -> Result<Self, PasscodeError> {
         let passcode = match &upstream.passcode_file {
             Some(file) => Some(passcode::read(file).await?),
@@ -44,10 +44,10 @@ impl Login {
         Ok(Self { host, login, passcode, node })
     }
 
-    /// The different ways to write this login, the likeliest first. Most logins have only one.
+    /// The encodings of this login to try, most likely first. Most logins have only one.
     ///
-    /// RabbitMQ and ActiveMQ unescape the values of CONNECT, against the specification, and other brokers do not. Blanks
-    /// around a passcode are usually a slip, but an upstream may have stored them.
+    /// RabbitMQ and ActiveMQ unescape CONNECT values, contrary to the specification, while other brokers do not.
+    /// Whitespace around a passcode is usually accidental, but the upstream may have stored it.
     pub(super) fn ways(&self) -> Vec<(Self, Spelling)> {
         let trimmed = Self { passcode: self.passcode.as_ref().map(Passcode::trimmed), ..self.clone() };
         let mut ways = vec![(trimmed, Spelling::Doubled), (self.clone(), Spelling::Doubled)];
@@ -58,7 +58,7 @@ impl Login {
         ways
     }
 
-    /// Writes CONNECT, which offers this `heart_beat` for both directions. `Err` names a value that it cannot carry.
+    /// Builds a CONNECT that offers `heart_beat` for both directions. `Err` names a header whose value cannot be sent.
     pub(super) fn frame(&self, spelling: Spelling, heart_beat: Duration) -> Result<Vec<u8>, &'static str> {
         let spell = |(name, value): (&'static str, &str)| match spelling {
             _ if value.contains(['\n', '\r', '\0']) => Err(name),
@@ -69,7 +69,7 @@ impl Login {
         let offer = format!("{0},{0}", heart_beat.as_millis());
         let mut headers = vec![("accept-version", &b"1.0,1.1,1.2"[..]), ("heart-beat", offer.as_bytes())];
         headers.extend(values.iter().map(|(name, value)| (*name, value.as_bytes())));
-        // The topology allows only plain names for nodes. Brokers ignore headers that they do not know.
+        // Node names need no escaping, because the topology restricts them. Brokers ignore unknown headers.
         if let Some(node) = &self.node {
             headers
                 .extend([("packetboat-wire", WIRE_VERSION.as_bytes()), ("packetboat-node", node.as_bytes())]);
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_passcode_is_tried_without_the_blanks_around_it_first() {
+    fn a_passcode_is_tried_without_surrounding_whitespace_first() {
         let tried = |written: &str| {
             let login =
                 Login { host: "/".into(), login: None, passcode: Some(Passcode::new(written)), node: None };

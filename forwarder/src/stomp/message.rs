@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Version, head};
 
-/// Header names and values, unescaped, in the order in which they came.
+/// Unescaped header names and values, in the order received.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Headers(Vec<(String, String)>);
 
@@ -15,13 +15,12 @@ impl Headers {
         Self(head::headers(head).map(|(name, value)| (text(name), text(value))).collect())
     }
 
-    /// The value of `name`. The first of repeated headers counts ("Repeated Header
-    /// Entries" in the specification).
+    /// The value of `name`. If a header is repeated, the first wins ("Repeated Header Entries" in the specification).
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// Takes out what [`Self::get`] returns.
+    /// Like [`Self::get`], but removes the header.
     pub(super) fn take(&mut self, name: &str) -> Option<String> {
         let place = self.0.iter().position(|(known, _)| known == name)?;
         Some(self.0.remove(place).1)

@@ -1,15 +1,14 @@
-//! Bytes that are not written yet. Small frames share one buffer. Large bodies are
-//! kept as they are, without a copy.
+//! The write queue of a connection. Small frames share one buffer, and large bodies are queued without copying.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// A body of this size or more is not copied. To copy a smaller one costs less than to keep it apart.
+/// Bodies of at least this size are not copied. Smaller bodies are cheaper to copy than to queue separately.
 const BODY_APART_BYTES: usize = 4 * 1024;
 
-/// Bytes that wait to be written. [`Buf`] takes them from the front.
+/// Bytes that are waiting to be written. [`Buf`] consumes them from the front.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     /// The bytes before `end`. No element is empty.
@@ -33,7 +32,7 @@ impl Outbox {
         self.front.extend([before, body.clone()].into_iter().filter(|bytes| !bytes.is_empty()));
     }
 
-    /// Whether nothing waits.
+    /// Whether the queue is empty.
     pub(super) fn is_empty(&self) -> bool {
         self.front.is_empty() && self.end.is_empty()
     }

@@ -1,4 +1,4 @@
-//! The far end of a connection in tests. It reads frames, and says what the test wants.
+//! A mock STOMP peer for tests. It reads frames, and sends scripted responses.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
@@ -28,7 +28,7 @@ impl Sent {
 pub(crate) struct Peer {
     pub(crate) stream: DuplexStream,
     buffer: Vec<u8>,
-    /// Heart-beats seen between frames.
+    /// The number of heartbeats seen between frames.
     pub(crate) beats: usize,
 }
 
@@ -74,7 +74,7 @@ impl Peer {
         Some(Sent { head, body })
     }
 
-    /// Confirms each frame that asks for a receipt, until the stream ends. Returns all frames.
+    /// Confirms each frame that requests a receipt, until the stream ends. Returns all frames.
     pub(crate) async fn confirm_all(mut self) -> Vec<Sent> {
         let mut frames = Vec::new();
         while let Some(frame) = self.frame().await {
@@ -97,10 +97,10 @@ pub(crate) fn login() -> Login {
     }
 }
 
-/// The answer to CONNECT of a broker that speaks STOMP 1.2 and has no heart-beats.
+/// The response to CONNECT from a STOMP 1.2 broker without heartbeats.
 pub(crate) const CONNECTED: &str = "CONNECTED\nversion:1.2\n\n\0\n";
 
-/// A session whose peer answered CONNECT with `connected`. The pipe between them holds `pipe_bytes`.
+/// A session whose peer responded to CONNECT with `connected`. The pipe between them buffers `pipe_bytes`.
 pub(crate) async fn session_over(
     pipe_bytes: usize,
     connected: &str,

@@ -1,10 +1,10 @@
-//! Reads the cause from the text of an ERROR. STOMP has no codes, so only this file knows the words of brokers.
+//! Classifies ERROR frames by their text, because STOMP has no error codes. Only this file matches on broker messages.
 
 use crate::fault::{BrokerFault, FaultKind};
 
-/// An agent says this to a client of another protocol at its port for Graphite.
+/// An agent sends this when a client uses another protocol on its Graphite port. Released nodes match on this text.
 pub const GRAPHITE_PORT: &str = "this port takes Graphite lines";
-/// An agent says this while it is drained.
+/// An agent sends this while it is being drained. Released nodes match on this text.
 pub const DRAINED: &str = "this agent is being drained, and takes no new metrics";
 
 const CAUSES: [(&str, FaultKind); 9] = [
@@ -19,12 +19,12 @@ const CAUSES: [(&str, FaultKind); 9] = [
     (DRAINED, FaultKind::Drained),
 ];
 
-/// The cause that an upstream names in the `text` of its ERROR.
+/// The cause that an upstream reports in the `text` of its ERROR.
 pub(crate) fn cause(text: &str) -> Option<FaultKind> {
     CAUSES.iter().find(|(words, _)| text.contains(words)).map(|&(_, kind)| kind)
 }
 
-/// Whether RabbitMQ says that it cannot find a queue. It also says so while the node of the queue is down.
+/// Whether RabbitMQ reports that a queue was not found. It also reports this while the queue's node is down.
 pub(crate) fn is_not_found(text: &str) -> bool {
     text.contains("NOT_FOUND")
 }

@@ -33,7 +33,7 @@ async fn connect_has_the_login_unescaped_and_our_stomp_versions() {
 }
 
 #[tokio::test]
-async fn each_version_is_taken() {
+async fn each_version_is_accepted() {
     for (answer, version) in [
         ("CONNECTED\nsession:1\n\n\0", Version::V1_0),
         ("CONNECTED\nversion:1.0\nheart-beat:x\n\n\0", Version::V1_0),
@@ -54,25 +54,25 @@ async fn frames_that_arrive_with_connected_are_kept() {
 }
 
 #[tokio::test]
-async fn the_error_for_a_refused_login_has_the_text_of_the_broker() {
+async fn the_error_for_a_rejected_login_has_the_text_of_the_broker() {
     let error = refusal("ERROR\nmessage:Bad CONNECT\n\nAccess refused for user 'packetboat'\n\0\n").await;
     assert_eq!(
         error,
-        "the login was refused: Bad CONNECT: Access refused for user 'packetboat' (check login, \
+        "the login was rejected: Bad CONNECT: Access refused for user 'packetboat' (check login, \
          passcode_file and vhost)"
     );
 }
 
 #[tokio::test]
-async fn each_wrong_answer_to_connect_has_its_own_error() {
+async fn each_invalid_response_to_connect_has_its_own_error() {
     for (answer, expected) in [
-        ("AMQP\0\0\x09\x01", "a wrong answer to CONNECT: `AMQP\\x00\\x00\\t\\x01` is not a STOMP command"),
-        ("CONNECTED\nversion:3.0\n\n\0", "a wrong answer to CONNECT: the upstream chose version `3.0`"),
+        ("AMQP\0\0\x09\x01", "invalid response to CONNECT: `AMQP\\x00\\x00\\t\\x01` is not a STOMP command"),
+        ("CONNECTED\nversion:3.0\n\n\0", "invalid response to CONNECT: the upstream chose version `3.0`"),
         (
             "CONNECTED\nversion:1.2\nheart-beat:fast\n\n\0",
-            "a wrong answer to CONNECT: heart-beat `fast` is not two numbers",
+            "invalid response to CONNECT: heart-beat `fast` is not two numbers",
         ),
-        ("RECEIPT\nreceipt-id:1\n\n\0", "a wrong answer to CONNECT: neither CONNECTED nor ERROR"),
+        ("RECEIPT\nreceipt-id:1\n\n\0", "invalid response to CONNECT: neither CONNECTED nor ERROR"),
     ] {
         assert_eq!(refusal(answer).await, expected);
     }
@@ -81,7 +81,7 @@ async fn each_wrong_answer_to_connect_has_its_own_error() {
 #[tokio::test(start_paused = true)]
 async fn a_silent_peer_ends_the_handshake_in_time() {
     let error = refusal("\n\nCONNECT").await;
-    assert_eq!(error, "no answer to CONNECT within 10s (is this the STOMP port?)");
+    assert_eq!(error, "no response to CONNECT within 10s (is this the STOMP port?)");
 }
 
 #[tokio::test]
@@ -94,7 +94,7 @@ async fn a_value_that_would_break_the_frame_is_not_sent() {
     assert!(Peer::new(far).frame().await.is_none());
 }
 
-/// Accepts one connection, answers its CONNECT, and returns the CONNECT.
+/// Accepts one connection, responds to its CONNECT, and returns the CONNECT.
 async fn answer_once(listener: &TcpListener, answer: &str) -> String {
     let (mut stream, _) = listener.accept().await.unwrap();
     let mut connect = Vec::new();
@@ -128,7 +128,7 @@ async fn listener() -> (TcpListener, u16) {
 }
 
 #[tokio::test]
-async fn a_broker_that_refuses_is_skipped_like_one_that_is_down() {
+async fn a_broker_that_rejects_is_skipped_like_one_that_is_down() {
     let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
     let upstream = upstream(&[first_port, second_port], None);
     let settings = StompSettings::default();
@@ -152,12 +152,12 @@ async fn if_all_endpoints_fail_the_error_lists_every_reason() {
         answer_once(&first, "ERROR\nmessage:standby\n\n\0")
     );
     let text = result.err().unwrap().to_string();
-    assert!(text.starts_with(&format!("127.0.0.1:{first_port}: the login was refused: standby")), "{text}");
+    assert!(text.starts_with(&format!("127.0.0.1:{first_port}: the login was rejected: standby")), "{text}");
     assert!(text.contains(&format!("; cannot reach 127.0.0.1:{gone_port} (")), "{text}");
 }
 
 #[tokio::test]
-async fn a_refused_passcode_with_a_backslash_is_tried_in_the_other_spelling() {
+async fn a_rejected_passcode_with_a_backslash_is_tried_in_the_other_spelling() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("passcode");
     std::fs::write(&file, "a\\b\n").unwrap();
@@ -175,7 +175,7 @@ async fn a_refused_passcode_with_a_backslash_is_tried_in_the_other_spelling() {
 }
 
 #[tokio::test]
-async fn without_a_passcode_nothing_is_dialled() {
+async fn without_a_passcode_no_connection_is_attempted() {
     let upstream = upstream(&[1], Some("/nonexistent/passcode".into()));
     let error = connect(&upstream, None, &StompSettings::default()).await.err().unwrap();
     assert!(matches!(error, ConnectError::Login(_)));

@@ -1,5 +1,5 @@
-//! The versions of STOMP, and how each escapes the names and the values of headers ("Value Encoding" in each
-//! specification). STOMP 1.0 has no escapes; 1.1 has `\\`, `\n` and `\c`; 1.2 adds `\r`.
+//! STOMP versions and their header escaping ("Value Encoding" in each specification). STOMP 1.0 has no escapes; 1.1 has
+//! `\\`, `\n` and `\c`; 1.2 adds `\r`.
 
 use std::borrow::Cow;
 
@@ -8,10 +8,10 @@ use bytes::BufMut;
 /// A version of the protocol. A later version compares as greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::IntoStaticStr)]
 pub enum Version {
-    /// No escapes, no heart-beats, ACK by `message-id`.
+    /// No escapes, no heartbeats, ACK by `message-id`.
     #[strum(serialize = "1.0")]
     V1_0,
-    /// Escapes and heart-beats.
+    /// Escapes and heartbeats.
     #[strum(serialize = "1.1")]
     V1_1,
     /// ACK by `id`.
@@ -45,7 +45,7 @@ impl Version {
         match (self, octet) {
             // A NUL ends the frame, and no version has an escape for it.
             (_, 0) => Some(b""),
-            // STOMP 1.0 cannot write an LF in a header. A blank is better than a header that is cut.
+            // STOMP 1.0 cannot represent an LF in a header. A space is better than a truncated header.
             (Self::V1_0, b'\n') => Some(b" "),
             (Self::V1_0, _) => None,
             (_, b'\n') => Some(b"\\n"),
@@ -70,7 +70,7 @@ impl Version {
         true
     }
 
-    /// Decodes the escapes in the name or the value of a header. An undefined escape stays as it is.
+    /// Unescapes a header name or value. Undefined escapes are left unchanged.
     #[inline]
     pub fn unescape(self, written: &[u8]) -> Cow<'_, [u8]> {
         if self == Self::V1_0 || memchr::memchr(b'\\', written).is_none() {
@@ -132,8 +132,8 @@ mod tests {
         check(Version::V1_0, r"a\cb\t\", r"a\cb\t\", true);
     }
 
-    /// STOMP 1.2, "Value Encoding": "Undefined escape sequences such as \t MUST be treated as a fatal
-    /// protocol error." A client is kinder to what a broker passes on.
+    /// STOMP 1.2, "Value Encoding": "Undefined escape sequences such as \t MUST be treated as a fatal protocol error."
+    /// The client is more lenient with headers that a broker forwards.
     #[test]
     fn undefined_escapes_are_noticed_and_stay() {
         check(Version::V1_2, r"a\t\\n", r"a\t\n", false);

@@ -1,4 +1,4 @@
-//! The CAs that are trusted: those in a file, or the system's.
+//! The trusted CAs, from a file or from the system trust store.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,29 +16,29 @@ pub struct Authorities {
 }
 
 impl Authorities {
-    /// Reads the CAs in `file`. Fails if one of them is broken.
+    /// Reads the CAs in `file`. Fails if any certificate is invalid.
     pub async fn read(file: &Path) -> Result<Self, FileError> {
         let pem = PemFile::new("CA", file);
         let mut roots = RootCertStore::empty();
         for (place, certificate) in pem.certificates().await?.into_iter().enumerate() {
             let taken = roots.add(certificate);
             taken.map_err(|fault| {
-                pem.error(format!("has a broken certificate, number {}: {fault}", place + 1))
+                pem.error(format!("contains an invalid certificate at position {}: {fault}", place + 1))
             })?;
         }
         Ok(Self { file: Some(file.to_owned()), roots: Arc::new(roots) })
     }
 
-    /// Reads the CAs that the system trusts (`SSL_CERT_FILE`, or a folder such as /etc/ssl/certs). This takes
-    /// some milliseconds. It is done for each dial, so that a change of the system is noticed.
+    /// Reads the system trust store (`SSL_CERT_FILE`, or a directory such as /etc/ssl/certs). This takes several
+    /// milliseconds, and is repeated on each connect to pick up changes.
     pub(super) fn of_the_system() -> Result<Self, FileError> {
         let mut roots = RootCertStore::empty();
         let found = rustls_native_certs::load_native_certs();
         let (taken, _broken) = roots.add_parsable_certificates(found.certs);
         if taken == 0 {
             let folder = PathBuf::from("/etc/ssl/certs");
-            return Err(PemFile::new("system's CA", &folder)
-                .error("gives no CA: install the package ca-certificates, or name a file as `ca`"));
+            return Err(PemFile::new("system CA", &folder)
+                .error("contains no CA: install the ca-certificates package, or set `ca` to a CA file"));
         }
         Ok(Self { file: None, roots: Arc::new(roots) })
     }
@@ -48,7 +48,7 @@ impl Authorities {
         Arc::clone(&self.roots)
     }
 
-    /// Says in an error message where the CAs come from.
+    /// Describes where the CAs come from, for error messages.
     pub(super) fn source(&self) -> String {
         match &self.file {
             Some(file) => format!("a CA in {}", file.display()),
@@ -56,11 +56,11 @@ impl Authorities {
         }
     }
 
-    /// Says in an error message how to add another CA.
+    /// Describes how to trust another CA, for error messages.
     pub(super) fn fix(&self) -> &'static str {
         match self.file {
-            Some(_) => "put that CA's certificate into the file",
-            None => "name a file with that CA's certificate as `ca`, or with `--ca` for a command",
+            Some(_) => "add that CA's certificate to the file",
+            None => "set `ca` (`--ca` on the command line) to a file with that CA's certificate",
         }
     }
 }

@@ -1,5 +1,4 @@
-//! The content of a certificate. Only this module uses x509-parser. rustls decides
-//! which certificates are trusted.
+//! Parses certificates. Only this module uses x509-parser. Trust decisions are left to rustls.
 
 use std::net::IpAddr;
 use std::time::{Duration, UNIX_EPOCH};
@@ -7,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
-/// The names and the validity of a certificate. Parsing does not check whether they are true.
+/// The names and validity period of a certificate. Parsing does not verify them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
     /// The DNS names of its subjectAltName.
@@ -16,9 +15,9 @@ pub struct Certificate {
     pub addresses: Vec<IpAddr>,
     /// Its common name, if it has exactly one.
     pub common_name: Option<String>,
-    /// The full name of its owner.
+    /// The distinguished name of the subject.
     pub subject: String,
-    /// The full name of the CA that signed it.
+    /// The distinguished name of the issuing CA.
     pub issuer: String,
     /// Valid from, in seconds since the Unix epoch.
     pub not_before_seconds: i64,
@@ -68,7 +67,7 @@ impl Certificate {
         !(self.dns_names.is_empty() && self.addresses.is_empty())
     }
 
-    /// The hosts and addresses that it is for, as text for a message.
+    /// The hosts and addresses that it is valid for, formatted for a message.
     pub fn hosts(&self) -> String {
         const SHOWN: usize = 8;
         let addresses = self.addresses.iter().map(IpAddr::to_string);
@@ -86,7 +85,7 @@ impl Certificate {
         }
         (now_seconds < self.not_before_seconds).then(|| {
             format!(
-                "is not valid yet: it will be from {} (or is the clock of this host wrong? It shows {})",
+                "is not valid yet: it becomes valid at {} (check this host's clock, which shows {})",
                 date(self.not_before_seconds),
                 date(now_seconds)
             )
@@ -101,7 +100,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     }
 }
 
-/// The common name, if there is exactly one. With several, each reader may pick another one.
+/// The common name, if there is exactly one. With several, implementations disagree on which applies.
 fn common_name(subject: &X509Name<'_>) -> Option<String> {
     let mut names = subject.iter_common_name();
     match (names.next(), names.next()) {
@@ -110,13 +109,13 @@ fn common_name(subject: &X509Name<'_>) -> Option<String> {
     }
 }
 
-/// Makes a peer's text fit for one line of a log.
+/// Sanitizes and truncates text from a peer for a single log line.
 fn printable(text: &str) -> String {
     const CHARS_MAX: usize = 200;
     text.chars().take(CHARS_MAX).map(|char| if char.is_control() { '?' } else { char }).collect()
 }
 
-/// A moment in seconds since the Unix epoch, as a date.
+/// Formats a Unix timestamp in seconds as a date.
 pub(super) fn date(seconds: i64) -> String {
     match u64::try_from(seconds) {
         Ok(seconds) => {
@@ -155,8 +154,8 @@ mod tests {
         let expired = "has expired: it was valid until 2021-01-01T00:00:00Z";
         assert_eq!(certificate.time_fault(end + 1).as_deref(), Some(expired));
         let early = certificate.time_fault(certificate.not_before_seconds - 1).unwrap();
-        assert!(early.starts_with("is not valid yet: it will be from 2020-01-01T00:00:00Z"), "{early}");
-        assert!(early.contains("It shows 2019-12-31T23:59:59Z"), "{early}");
+        assert!(early.starts_with("is not valid yet: it becomes valid at 2020-01-01T00:00:00Z"), "{early}");
+        assert!(early.contains("which shows 2019-12-31T23:59:59Z"), "{early}");
     }
 
     #[test]

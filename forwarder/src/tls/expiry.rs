@@ -1,4 +1,4 @@
-//! Records at every handshake when the certificate chain of a next hop expires.
+//! Records the expiry of a next hop's certificate chain on every handshake.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use crate::clock::Wall;
 /// Each intermediate certificate may cost one verification.
 const INTERMEDIATES_MAX: usize = 8;
 
-/// By address, the expiry and the time of the handshake. A process dials only the addresses in its topology.
+/// The expiry and the handshake time, keyed by address. Bounded, because a process connects only to addresses in its
+/// topology.
 static EXPIRIES: Mutex<BTreeMap<String, (Wall, Instant)>> = Mutex::new(BTreeMap::new());
 
 /// The expiry from the last handshake with `endpoint`, and the time of that handshake.
@@ -26,8 +27,8 @@ pub(super) fn record(endpoint: &Endpoint, expiry: Wall) {
     EXPIRIES.lock().insert(endpoint.to_string(), (expiry, Instant::now()));
 }
 
-/// The last time at which a chain `is_valid`, or the expiry of its leaf if it never is. Servers often send intermediates that this
-/// client does not need, so only a verification tells which ones count.
+/// The latest time at which the chain `is_valid`, or the leaf's expiry if it is never valid. Servers often send
+/// intermediates that this client does not need, so only verification shows which ones matter.
 pub(super) fn of_chain(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],

@@ -1,4 +1,4 @@
-//! Explains TLS errors: what the peer did, and what to do about it. These texts replace rustls' own.
+//! Replaces rustls error messages with a description of what the peer did, and a remedy.
 
 use std::io;
 
@@ -6,23 +6,23 @@ use rustls::{AlertDescription, Error};
 
 use super::presenter::Presenter;
 
-/// Explains why a handshake failed although the peer's certificate was good.
+/// Explains a handshake failure that was not caused by the peer's certificate.
 pub(super) fn handshake(error: &io::Error, presenter: &Presenter) -> String {
     let ended = |text| with_suspicion(text, presenter.suspicion());
     match rustls_error(error) {
         Some(Error::AlertReceived(alert)) => {
-            ended(format!("it ended the TLS handshake: {}", alert_text(*alert)))
+            ended(format!("the peer aborted the TLS handshake: {}", alert_text(*alert)))
         }
         Some(Error::InvalidMessage(_)) => {
-            "it does not speak TLS: name its port for TLS, or a scheme without TLS".to_owned()
+            "the peer does not speak TLS: use its TLS port, or a scheme without TLS".to_owned()
         }
         Some(Error::PeerIncompatible(fault)) => {
             format!("no common TLS version or cipher: this side supports TLS 1.2 and 1.3 ({fault:?})")
         }
         Some(other) => format!("the TLS handshake failed: {other}"),
-        None if error.kind() == io::ErrorKind::UnexpectedEof => {
-            ended("it closed the connection during the TLS handshake (is this its port for TLS?)".to_owned())
-        }
+        None if error.kind() == io::ErrorKind::UnexpectedEof => ended(
+            "the peer closed the connection during the TLS handshake (is this the TLS port?)".to_owned(),
+        ),
         None => ended(format!("the TLS handshake failed: {error}")),
     }
 }
@@ -31,10 +31,12 @@ pub(super) fn handshake(error: &io::Error, presenter: &Presenter) -> String {
 pub(super) fn session(error: io::Error, presenter: &Presenter, fresh: bool) -> io::Error {
     let suspicion = presenter.suspicion().filter(|_| fresh);
     let text = match rustls_error(&error) {
-        Some(Error::AlertReceived(alert)) => format!("it ended the TLS session: {}", alert_text(*alert)),
+        Some(Error::AlertReceived(alert)) => {
+            format!("the peer aborted the TLS session: {}", alert_text(*alert))
+        }
         Some(_) => return error,
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
-            "it closed the connection without ending TLS".to_owned()
+            "the peer closed the connection without a TLS shutdown".to_owned()
         }
         None if suspicion.is_none() => return error,
         None => error.to_string(),
@@ -53,12 +55,10 @@ fn rustls_error(error: &io::Error) -> Option<&Error> {
 fn alert_text(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::CertificateRequired => "a client certificate is required".to_owned(),
-        AlertDescription::UnknownCA => "it does not know the CA of our certificate".to_owned(),
+        AlertDescription::UnknownCA => "it does not trust the CA of our certificate".to_owned(),
         AlertDescription::CertificateExpired => "our certificate has expired".to_owned(),
-        AlertDescription::ProtocolVersion => "it speaks neither TLS 1.2 nor 1.3".to_owned(),
-        AlertDescription::UnrecognisedName => {
-            "it has no certificate for the name that was dialled".to_owned()
-        }
+        AlertDescription::ProtocolVersion => "it supports neither TLS 1.2 nor 1.3".to_owned(),
+        AlertDescription::UnrecognisedName => "it has no certificate for the requested host name".to_owned(),
         other => format!("alert {other:?}"),
     }
 }

@@ -8,22 +8,22 @@ use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use topology::text::{SAVE_AS_UTF8, is_utf16, without_mark};
 
-/// A larger file is the wrong file. A bundle of all public CAs has a quarter of this size.
+/// The maximum PEM file size. A bundle of all public CAs is a quarter of this size.
 const FILE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Why a file cannot be used. The file is read again when it is needed again.
+/// Why a file cannot be used. The file is reread the next time it is needed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the {what} file {} {fault}", file.display())]
 pub struct FileError {
-    /// The kind of content that the file should have.
+    /// The expected kind of content.
     pub what: &'static str,
     /// The path in the topology.
     pub file: PathBuf,
-    /// The fault, and what to do about it.
+    /// The problem and its remedy.
     pub fault: String,
 }
 
-/// A file, and the kind of content that it should have.
+/// A file, and its expected kind of content.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PemFile<'a> {
     what: &'static str,
@@ -48,8 +48,8 @@ impl<'a> PemFile<'a> {
             .map_err(|fault| self.not_pem(&fault))?;
         if certificates.is_empty() {
             return Err(self.error(
-                "holds no certificate in PEM: it should have a line -----BEGIN CERTIFICATE----- (openssl x509 \
-                 -inform DER makes PEM of DER)",
+                "contains no PEM certificate: expected the line -----BEGIN CERTIFICATE----- (openssl x509 \
+                 -inform DER converts DER to PEM)",
             ));
         }
         Ok(certificates)
@@ -60,14 +60,13 @@ impl<'a> PemFile<'a> {
         let content = self.read().await?;
         if memchr::memmem::find(&content, b"ENCRYPTED").is_some() {
             return Err(self.error(
-                "is encrypted, and nobody is there to type its passphrase: openssl pkey -in FILE -out NEW removes it",
+                "is encrypted, which is not supported: remove the passphrase with openssl pkey -in FILE -out NEW",
             ));
         }
         match PrivateKeyDer::from_pem_slice(&content) {
             Ok(key) => Ok(key),
             Err(pem::Error::NoItemsFound) => {
-                Err(self
-                    .error("holds no private key in PEM: it should have a line -----BEGIN PRIVATE KEY-----"))
+                Err(self.error("contains no PEM private key: expected the line -----BEGIN PRIVATE KEY-----"))
             }
             Err(fault) => Err(self.not_pem(&fault)),
         }
@@ -82,24 +81,25 @@ impl<'a> PemFile<'a> {
         };
         match read.await {
             Err(cause) => Err(self.error(format!("cannot be read: {cause}"))),
-            Ok(_) if content.len() > FILE_BYTES_MAX => Err(self
-                .error("is larger than 1 MiB: it should hold certificates or keys in PEM, and nothing else")),
+            Ok(_) if content.len() > FILE_BYTES_MAX => {
+                Err(self.error("is larger than 1 MiB: it should contain only PEM certificates or keys"))
+            }
             Ok(_) if is_utf16(&content) => Err(self.error(format!("is UTF-16: {SAVE_AS_UTF8}"))),
-            // A byte-order mark would hide the -----BEGIN behind it, also in the middle of a bundle.
+            // A byte order mark would hide the following -----BEGIN, even in the middle of a bundle.
             Ok(_) => {
                 Ok(content.split_inclusive(|byte| *byte == b'\n').flat_map(without_mark).copied().collect())
             }
         }
     }
 
-    /// Describes a PEM error. The parser's own text may quote the file, which may hold a key.
+    /// Describes a PEM error. The parser's own message is not used, because it could quote a private key.
     fn not_pem(self, fault: &pem::Error) -> FileError {
         self.error(match fault {
             pem::Error::MissingSectionEnd { .. } => {
-                "is cut off: a -----BEGIN has no -----END (is it still being written?)"
+                "is truncated: a -----BEGIN has no -----END (is it still being written?)"
             }
-            pem::Error::IllegalSectionStart { .. } => "has a broken line -----BEGIN",
-            _ => "is not PEM: what is between -----BEGIN and -----END is not base64",
+            pem::Error::IllegalSectionStart { .. } => "contains a malformed -----BEGIN line",
+            _ => "is not PEM: the text between -----BEGIN and -----END is not base64",
         })
     }
 }

@@ -1,5 +1,4 @@
-//! A certificate with its chain and its key. They are read from two files, which
-//! operators replace one after the other.
+//! A certificate chain and its private key. They come from two files, which operators cannot replace atomically.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use super::certificate::Certificate;
 use super::file::{FileError, PemFile};
 use super::provider;
 
-/// A certificate and the key that fits it. Cheap to clone; its `Debug` does not show the key.
+/// A certificate and its matching key. Cheap to clone; its `Debug` does not show the key.
 #[derive(Debug, Clone)]
 pub struct Identity {
     /// The path in the topology.
@@ -32,7 +31,7 @@ impl Identity {
         let certificate = parsed(&chain, cert)?;
         let der = key.key().await?;
         let signing = provider().key_provider.load_private_key(der).map_err(|_| {
-            key.error("holds a key that is not supported: use RSA, ECDSA (P-256, P-384) or Ed25519")
+            key.error("contains an unsupported key: use RSA, ECDSA (P-256, P-384) or Ed25519")
         })?;
         let pair = CertifiedKey::new(chain, signing);
         match pair.keys_match() {
@@ -42,7 +41,7 @@ impl Identity {
         Ok(Self { cert: files.cert.clone(), certificate: Arc::new(certificate), key: Arc::new(pair) })
     }
 
-    /// The certificate itself, which is the first of the chain.
+    /// The leaf certificate, which is first in the chain.
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
     }
@@ -58,19 +57,19 @@ impl Identity {
     }
 }
 
-/// Parses the whole chain, and returns its first certificate. Fails if any of them is broken.
+/// Parses the whole chain, and returns the leaf. Fails if any certificate is invalid.
 fn parsed(chain: &[CertificateDer<'_>], cert: PemFile<'_>) -> Result<Certificate, FileError> {
     let mut leaf = None;
     for (place, der) in chain.iter().enumerate() {
         let Some(certificate) = Certificate::parse(der) else {
-            return Err(cert.error(format!("has a broken certificate, number {}", place + 1)));
+            return Err(cert.error(format!("contains an invalid certificate at position {}", place + 1)));
         };
         leaf.get_or_insert(certificate);
     }
-    leaf.ok_or_else(|| cert.error("holds no certificate"))
+    leaf.ok_or_else(|| cert.error("contains no certificate"))
 }
 
-/// Explains why a key does not belong to its certificate.
+/// Explains why a key does not match its certificate.
 fn misfit(pair: &CertifiedKey, cert: &Path) -> String {
     let fits = |der: &CertificateDer<'static>| {
         CertifiedKey::new(vec![der.clone()], Arc::clone(&pair.key)).keys_match().is_ok()
@@ -83,6 +82,6 @@ fn misfit(pair: &CertifiedKey, cert: &Path) -> String {
                 place + 1
             )
         }
-        None => format!("does not belong to the certificate in {cert}: replace both"),
+        None => format!("does not match the certificate in {cert}: replace both"),
     }
 }

@@ -1,5 +1,5 @@
-//! Presents our own certificate, and remembers whether the peer has asked for one. In TLS 1.3 the peer
-//! refuses our certificate only after the handshake, so a later error needs this to be explained.
+//! Presents the client certificate, and records whether the peer requested one. In TLS 1.3 the peer rejects a client
+//! certificate only after the handshake, so this is needed to explain a later error.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use rustls::sign::CertifiedKey;
 
 use super::identity::Identity;
 
-/// Presents our certificate, if we have one, to a peer that asks.
+/// Presents the client certificate, if there is one, when the peer requests it.
 #[derive(Debug)]
 pub(super) struct Presenter {
     identity: Option<Identity>,
@@ -22,16 +22,16 @@ impl Presenter {
         Self { identity, asked: AtomicBool::new(false) }
     }
 
-    /// The likely fault if the peer ends a session that has hardly begun.
+    /// The likely cause if the peer closes the session during or just after the handshake.
     pub(super) fn suspicion(&self) -> Option<String> {
         if !self.asked.load(Ordering::Relaxed) {
             return None;
         }
         Some(match &self.identity {
-            None => "it asks for a client certificate, and the link has none: give it tls.cert and tls.key"
+            None => "it requested a client certificate, but the link has none: set tls.cert and tls.key"
                 .to_owned(),
             Some(identity) => format!(
-                "it may have refused our client certificate {} ({}): its CA must be one that the peer trusts",
+                "it may have rejected our client certificate {} ({}): the peer must trust the issuing CA",
                 identity.file().display(),
                 identity.certificate().subject
             ),

@@ -1,4 +1,4 @@
-//! An established TLS session whose errors are explained.
+//! An established TLS session that adds explanations to its errors.
 
 use std::io;
 use std::pin::Pin;
@@ -26,7 +26,7 @@ impl TlsStream {
         Self { inner, presenter, fresh: true }
     }
 
-    /// The socket beneath the session. Do not send anything over it directly.
+    /// The underlying socket. Do not write to it directly.
     pub fn socket(&self) -> &TcpStream {
         self.inner.get_ref().0
     }

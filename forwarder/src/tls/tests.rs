@@ -51,7 +51,7 @@ impl Upstream<'_> {
         Arc::new(builder.with_single_cert(chain, key).unwrap())
     }
 
-    /// Answers one CONNECT over TLS. Ignores errors, because the test reads them from the client.
+    /// Responds to one CONNECT over TLS. Ignores errors, because the test checks them on the client side.
     async fn serve_one(&self, listener: TcpListener, issued: &Issued) {
         let acceptor = TlsAcceptor::from(self.config(issued));
         let (stream, _) = listener.accept().await.unwrap();
@@ -109,7 +109,7 @@ fn trusting(ca: &Authority, dir: &Path) -> TlsClient {
     TlsClient { ca: Some(ca.file(dir, "ca")), identity: None }
 }
 
-/// Checks the client's verdict on one certificate of an upstream that the client's CA has signed.
+/// Checks the client's verification result for a server certificate signed by a trusted CA.
 async fn check(leaf: Leaf, expected: Result<(), &str>) {
     let (dir, ca) = (TempDir::new().unwrap(), Authority::new("our ca"));
     let issued = ca.issue(leaf);
@@ -125,15 +125,15 @@ async fn the_name_of_a_certificate_is_checked() {
     check(Leaf::named(&["mq1.test", "localhost"]), Ok(())).await;
     check(
         Leaf::named(&["mq1.test", "10.0.0.1"]),
-        Err("its certificate is for mq1.test, 10.0.0.1, and not for localhost: \
+        Err("its certificate is for mq1.test, 10.0.0.1, not for localhost: \
              use one of these names, or add this one to the certificate"),
     )
     .await;
     // A common name alone does not count.
     check(
         Leaf { common_name: "localhost".into(), ..Leaf::named(&[]) },
-        Err("its certificate (CN=localhost) has no subjectAltName, and the common name does not count: have it made \
-             again, with openssl by -addext subjectAltName=DNS:localhost"),
+        Err("its certificate (CN=localhost) has no subjectAltName, and the common name is ignored: reissue it \
+         with openssl's -addext subjectAltName=DNS:localhost"),
     )
     .await;
 }
@@ -148,11 +148,11 @@ async fn the_time_of_a_certificate_is_checked() {
     let (dir, ca) = (TempDir::new().unwrap(), Authority::new("our ca"));
     let issued = ca.issue(Leaf { days: (2110, 2120), ..Leaf::named(&["localhost"]) });
     let error = verdict_on(Upstream::default(), &issued, trusting(&ca, dir.path())).await.unwrap_err();
-    assert!(error.contains("is not valid yet: it will be from 2110-01-01T00:00:00Z"), "{error}");
+    assert!(error.contains("is not valid yet: it becomes valid at 2110-01-01T00:00:00Z"), "{error}");
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_ca_is_refused() {
+async fn a_certificate_of_another_ca_is_rejected() {
     let dir = TempDir::new().unwrap();
     let (ours, theirs, namesake) =
         (Authority::new("our ca"), Authority::new("their ca"), Authority::new("our ca"));
@@ -161,22 +161,22 @@ async fn a_certificate_of_another_ca_is_refused() {
         (
             theirs.issue(Leaf::named(&["localhost"])),
             format!(
-                "its certificate (CN=leaf) is not signed by a CA in {file}, but by CN=their ca: put that CA's \
-                 certificate into the file, or have the peer send its intermediate certificates"
+                "its certificate (CN=leaf) is not signed by a CA in {file}, but by CN=their ca: add that CA's \
+                 certificate to the file, or have the peer send its intermediate certificates"
             ),
         ),
         (
             namesake.issue(Leaf::named(&["localhost"])),
             format!(
                 "its certificate (CN=leaf) claims to be signed by CN=our ca, but not with the key of a CA in {file}: \
-                 put that CA's certificate into the file"
+                 add that CA's certificate to the file"
             ),
         ),
         (
             Leaf::named(&["localhost"]).self_signed(),
             format!(
-                "its certificate (CN=leaf) is signed by itself and not by a CA in {file}: put that CA's certificate \
-                 into the file"
+                "its certificate (CN=leaf) is self-signed, not signed by a CA in {file}: add that CA's certificate \
+                 to the file"
             ),
         ),
     ] {
@@ -226,9 +226,9 @@ async fn without_a_file_the_systems_cas_count() {
         connected = stomp::connect(&upstream, None, &settings) => connected.err().unwrap().to_string(),
         () = served.serve_one(listener, &issued) => panic!("the client waits for the result of the handshake"),
     };
-    let untrusted = "is not signed by a CA that this system trusts, but by CN=our ca: name a file with that CA's \
-                     certificate as `ca`, or with `--ca` for a command";
-    let none = "gives no CA: install the package ca-certificates, or name a file as `ca`";
+    let untrusted = "is not signed by a CA that this system trusts, but by CN=our ca: set `ca` (`--ca` on the \
+     command line) to a file with that CA's certificate";
+    let none = "contains no CA: install the ca-certificates package, or set `ca` to a CA file";
     assert!(error.contains(untrusted) || error.contains(none), "{error}");
 }
 
@@ -246,14 +246,14 @@ async fn a_client_certificate_is_sent_only_on_request() {
         assert_eq!(verdict_on(asking(), &issued, with(&ours)).await, Ok(()));
 
         let error = verdict_on(asking(), &issued, trusting(&ca, dir.path())).await.unwrap_err();
-        let fix = "it asks for a client certificate, and the link has none: give it tls.cert and tls.key";
+        let fix = "it requested a client certificate, but the link has none: set tls.cert and tls.key";
         assert!(error.contains(fix), "{only_tls12}: {error}");
 
         let error = verdict_on(asking(), &issued, with(&strange)).await.unwrap_err();
         let file = dir.path().join("client.pem");
-        let fix = format!("it may have refused our client certificate {} (CN=leaf)", file.display());
+        let fix = format!("it may have rejected our client certificate {} (CN=leaf)", file.display());
         assert!(error.contains(&fix), "{only_tls12}: {error}");
-        assert!(error.contains("it does not know the CA of our certificate"), "{only_tls12}: {error}");
+        assert!(error.contains("it does not trust the CA of our certificate"), "{only_tls12}: {error}");
 
         let quiet = Upstream { client_ca: None, only_tls12 };
         assert_eq!(
@@ -286,7 +286,7 @@ async fn a_peer_without_tls_is_recognized() {
         },
         StompSettings::default(),
     );
-    assert_eq!(error.await, "it does not speak TLS: name its port for TLS, or a scheme without TLS");
+    assert_eq!(error.await, "the peer does not speak TLS: use its TLS port, or a scheme without TLS");
 
     let error = without_tls(
         async |mut stream: TcpStream| {
@@ -294,14 +294,17 @@ async fn a_peer_without_tls_is_recognized() {
         },
         StompSettings::default(),
     );
-    assert_eq!(error.await, "it closed the connection during the TLS handshake (is this its port for TLS?)");
+    assert_eq!(
+        error.await,
+        "the peer closed the connection during the TLS handshake (is this the TLS port?)"
+    );
 
     let limit = Duration::from_millis(50);
     let error = without_tls(
         async |mut stream: TcpStream| drop(stream.read_to_end(&mut Vec::new()).await),
         StompSettings { handshake_timeout: limit, ..StompSettings::default() },
     );
-    assert_eq!(error.await, "no TLS session within 50ms (is this its port for TLS?)");
+    assert_eq!(error.await, "the TLS handshake timed out after 50ms (is this the TLS port?)");
 }
 
 #[tokio::test]
@@ -344,18 +347,18 @@ async fn errors_for_unusable_files_name_the_file_and_the_remedy() {
         (
             "",
             one.key_pem.as_str(),
-            "the certificate file CERT holds no certificate in PEM: it should have a line",
+            "the certificate file CERT contains no PEM certificate: expected the line",
         ),
-        (&one.key_pem, &one.key_pem, "the certificate file CERT holds no certificate in PEM"),
-        (cut, &one.key_pem, "the certificate file CERT is cut off: a -----BEGIN has no -----END"),
+        (&one.key_pem, &one.key_pem, "the certificate file CERT contains no PEM certificate"),
+        (cut, &one.key_pem, "the certificate file CERT is truncated: a -----BEGIN has no -----END"),
         ("-----BEGIN CERTIFICATE-----\n*\n-----END CERTIFICATE-----\n", &one.key_pem, "CERT is not PEM"),
-        ("-----BEGIN CERTIFICATE\nsecret\n", &one.key_pem, "CERT has a broken line -----BEGIN"),
+        ("-----BEGIN CERTIFICATE\nsecret\n", &one.key_pem, "CERT contains a malformed -----BEGIN line"),
         (
             "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
             &one.key_pem,
-            "CERT has a broken certificate, number 1",
+            "CERT contains an invalid certificate at position 1",
         ),
-        (&one.cert_pem, &one.cert_pem, "the key file KEY holds no private key in PEM"),
+        (&one.cert_pem, &one.cert_pem, "the key file KEY contains no PEM private key"),
         (
             &one.cert_pem,
             "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n",
@@ -364,9 +367,9 @@ async fn errors_for_unusable_files_name_the_file_and_the_remedy() {
         (
             &one.cert_pem,
             "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n",
-            "KEY holds a key that is not supported: use RSA, ECDSA (P-256, P-384) or Ed25519",
+            "KEY contains an unsupported key: use RSA, ECDSA (P-256, P-384) or Ed25519",
         ),
-        (&one.cert_pem, &other.key_pem, "KEY does not belong to the certificate in CERT: replace both"),
+        (&one.cert_pem, &other.key_pem, "KEY does not match the certificate in CERT: replace both"),
         (&chain, &one.key_pem, "KEY belongs to certificate number 2 in CERT: put that one first"),
     ] {
         let files = TlsIdentity {

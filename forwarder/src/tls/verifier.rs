@@ -1,5 +1,4 @@
-//! Verifies a peer's certificate. rustls' own verifier decides. This module explains why it refused
-//! a certificate, and what to do.
+//! Verifies a peer's certificate with the standard rustls verifier, and adds a cause and a remedy to each rejection.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
@@ -34,7 +33,7 @@ impl Verifier {
         Ok(Self { inner, authorities, host, refusal: OnceLock::new(), expiry: OnceLock::new() })
     }
 
-    /// Why the certificate was refused, if it was.
+    /// Why the certificate was rejected, if it was.
     pub(super) fn refusal(&self) -> Option<String> {
         self.refusal.get().cloned()
     }
@@ -51,21 +50,21 @@ impl Verifier {
             return format!("its certificate ({subject}) {fault}");
         }
         let Error::InvalidCertificate(fault) = error else {
-            return format!("its certificate ({subject}) is refused: {error}");
+            return format!("its certificate ({subject}) was rejected: {error}");
         };
         match fault {
             _ if !certificate.names_a_host() => format!(
-                "its certificate ({subject}) has no subjectAltName, and the common name does not count: have it made \
-                 again, with openssl by -addext subjectAltName={}",
+                "its certificate ({subject}) has no subjectAltName, and the common name is ignored: reissue it \
+                 with openssl's -addext subjectAltName={}",
                 alternative(host)
             ),
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => format!(
-                "its certificate is for {}, and not for {host}: \
+                "its certificate is for {}, not for {host}: \
                  use one of these names, or add this one to the certificate",
                 certificate.hosts()
             ),
             CertificateError::UnknownIssuer if subject == issuer => format!(
-                "its certificate ({subject}) is signed by itself and not by {}: {}",
+                "its certificate ({subject}) is self-signed, not signed by {}: {}",
                 authorities.source(),
                 authorities.fix()
             ),
@@ -82,9 +81,9 @@ impl Verifier {
             ),
             CertificateError::Other(_) if certificate.is_ca => format!(
                 "its certificate ({subject}) is a CA certificate, which a server cannot use: sign a new one with it, or \
-                 make it again with openssl's -addext basicConstraints=critical,CA:FALSE"
+                 reissue it with openssl's -addext basicConstraints=critical,CA:FALSE"
             ),
-            other => format!("its certificate ({subject}) is refused: {other}"),
+            other => format!("its certificate ({subject}) was rejected: {other}"),
         }
     }
 }
@@ -106,7 +105,7 @@ impl ServerCertVerifier for Verifier {
         if let Err(error) = &verdict {
             self.refusal.get_or_init(|| match Certificate::parse(end_entity) {
                 Some(certificate) => self.explain(error, &certificate, now_seconds),
-                None => format!("its certificate is refused: {error}"),
+                None => format!("its certificate was rejected: {error}"),
             });
         }
         verdict
@@ -135,7 +134,7 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// Writes `host` as openssl does.
+/// Formats `host` as a subjectAltName in openssl syntax.
 fn alternative(host: &str) -> String {
     let kind = if host.parse::<IpAddr>().is_ok() { "IP" } else { "DNS" };
     format!("{kind}:{host}")

@@ -1,27 +1,27 @@
-//! Bounds the time that a process spends on series code, over all its connections.
+//! A token bucket that limits the CPU time for dictionary and delta encoding across all connections of the process.
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::batch::Batch;
 
-/// The process codes batches of this weight in a microsecond: 16 MB, or about 200,000 metrics, a second.
+/// The refill rate, in batch weight. It equals 16 MB, or about 200,000 metrics, per second.
 const BYTES_PER_MICROSECOND: usize = 16;
-/// After a pause, it codes this much at once.
+/// The bucket capacity.
 const BURST_BYTES: usize = 4 << 20;
-/// Sending a batch as it is stored is about this many times as fast as coding it.
+/// Sending a batch as stored is about this many times as fast as encoding it.
 const STORED_SPEEDUP: usize = 8;
 
-/// Whether the process has the time to code `batch`. The time to send it counts as spent, in either form.
+/// Whether the budget allows encoding `batch`. The cost of sending it is charged in either case.
 ///
-/// A path that carries more than the process codes is fast, and there the processors are the limit. A stored batch costs
-/// them less at both ends. So a faster path gets fewer batches coded, and none from 128 MB a second on.
+/// On a path that is faster than the refill rate, the bottleneck is CPU, and stored batches cost less CPU at both ends.
+/// The share of encoded batches therefore falls as throughput rises, and reaches zero at 128 MB per second.
 pub(super) fn has_time_for(batch: &Batch) -> bool {
     static TIME: Mutex<Allowance> = Mutex::new(Allowance::FULL);
     TIME.lock().take(batch.weight(), Instant::now())
 }
 
-/// The bytes that may be coded, as of some time.
+/// The token bucket: the bytes that may be encoded, and the time of the last refill.
 struct Allowance {
     bytes: usize,
     at: Option<Instant>,
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_path_gets_all_batches_coded_and_a_fast_one_only_the_first() {
+    fn a_slow_path_gets_all_batches_encoded_and_a_fast_one_only_the_first() {
         let coded_in_ten_seconds = |batches: u32| {
             let (mut allowance, began) = (Allowance::FULL, Instant::now());
             let each = Duration::from_secs(10) / batches;

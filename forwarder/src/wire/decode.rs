@@ -1,4 +1,4 @@
-//! Decodes a body with `packetboat-*` headers into a batch. It trusts no header without a check.
+//! Decodes a body with `packetboat-*` headers into a batch, validating every header.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -15,19 +15,20 @@ const NAME_BYTES_MAX: usize = 255;
 /// A batch from a node, decoded and checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decoded {
-    /// The batch as it came.
+    /// The batch as received.
     pub batch: Batch,
-    /// The content of all its parts: lines that each end in LF, or a piece of a request. Another mesh gives only lines.
+    /// The content of all parts: LF-terminated lines, or a remote write piece. Always lines for a batch from another
+    /// mesh.
     pub lines: Vec<u8>,
     /// The name of the batch's mesh, if it is another mesh. The batch then has no label, and its lines count
     /// as lines of an ordinary producer.
     pub other_mesh: Option<String>,
-    /// The news of the node that sent the frame.
+    /// The status headers of the sending node.
     pub news: News,
 }
 
 impl Decoded {
-    /// Returns the batch together with its decoded lines, so that nobody decodes them again.
+    /// Returns the batch with its decoded lines cached, to avoid decoding them again.
     pub fn into_batch(self) -> Batch {
         let Self { mut batch, lines, .. } = self;
         if batch.encoding != Encoding::Plain {
@@ -43,8 +44,8 @@ impl Decoded {
 /// Decodes a body that a node sent to a node of `mesh`. Returns `Ok(None)` if there is no header
 /// `packetboat-wire`, because the body then comes from another producer.
 ///
-/// Every size is checked against its limit before it is used. Every part is decoded once to check it. The
-/// line rule is not applied. The caller must check whether `packetboat-hops` names this node.
+/// Every size is checked against its limit before it is used. Every part is decoded once to verify it. Line syntax is
+/// not validated. The caller must check whether `packetboat-hops` names this node.
 pub fn decode<'h>(
     header: impl Fn(&'static str) -> Option<&'h str>,
     body: &Bytes,
@@ -71,7 +72,7 @@ pub fn decode<'h>(
     match (encoding, remote_write::is_request(&lines)) {
         (Encoding::Request, true) => check_request(&lines, &batch)?,
         (Encoding::Plain | Encoding::Zstd, false) => parts::check_lines(&lines, &batch.parts)?,
-        _ => return Err(WireError::Disagree("its content is of another kind than announced".to_owned())),
+        _ => return Err(WireError::Disagree("its content does not match the announced encoding".to_owned())),
     }
     let has_sender = headers.0(SENDER).is_some() && encoding != Encoding::Request && batch.parts.len() == 1;
     match (&other_mesh, encoding) {
@@ -91,14 +92,14 @@ fn check_request(piece: &[u8], batch: &Batch) -> Result<(), WireError> {
     if batch.parts.len() == 1 && u64::from(found) == batch.lines() {
         return Ok(());
     }
-    Err(WireError::Disagree(format!("the request holds {found} metrics, not {}", batch.lines())))
+    Err(WireError::Disagree(format!("the request contains {found} metrics, not {}", batch.lines())))
 }
 
 fn is_later(version: &str) -> bool {
     version.parse::<u32>().is_ok_and(|version| version.to_string() != WIRE_VERSION && version > 0)
 }
 
-/// Headers that must be there and must be valid.
+/// Headers that must be present and valid.
 struct RequiredHeaders<F>(F);
 
 impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
@@ -108,7 +109,7 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
         value.and_then(parse).ok_or_else(wrong)
     }
 
-    /// Cuts `body` into its parts, and returns them with their encoding.
+    /// Splits `body` into its parts, and returns them with their encoding.
     fn parts(&self, body: &Bytes) -> Result<(Encoding, Vec<Part>), WireError> {
         if (self.0)(CONTENT_ENCODING) == Some(SERIES) {
             return parts::compress(body, &self.announced(Some(body.len() as u64))?);
@@ -148,8 +149,8 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
         })
     }
 
-    /// Returns the parts that the headers announce. Their sizes are within the limits, and
-    /// their numbers are consecutive. `body_bytes` is the decoded size that the body tells.
+    /// Returns the parts that the headers announce, after checking that their sizes are within the limits and their
+    /// sequence numbers are consecutive. `body_bytes` is the decoded size according to the body.
     fn announced(&self, body_bytes: Option<u64>) -> Result<Vec<Announced>, WireError> {
         let (first, last) = self.read(SEQ, range)?;
         let lines: u32 = self.read(COUNT, |text| text.parse().ok())?;
@@ -160,14 +161,16 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
         let raw_bytes: u64 = parts.iter().map(|part| u64::from(part.raw_bytes)).sum();
         if raw_bytes > BATCH_RAW_BYTES_MAX as u64 || parts.iter().any(|part| part.raw_bytes == 0) {
             return Err(WireError::Disagree(format!(
-                "a batch holds 1 to {BATCH_RAW_BYTES_MAX} bytes, not {raw_bytes}"
+                "a batch must contain 1 to {BATCH_RAW_BYTES_MAX} bytes, not {raw_bytes}"
             )));
         }
         if !parts.iter().map(|part| part.seq).eq(first..=last) {
-            return Err(WireError::Disagree(format!("its parts are not the batches {first} to {last}")));
+            return Err(WireError::Disagree(format!(
+                "its parts do not match sequence numbers {first} to {last}"
+            )));
         }
         if parts.iter().map(|part| u64::from(part.lines)).sum::<u64>() != u64::from(lines) {
-            return Err(WireError::Disagree(format!("its parts do not hold {lines} lines")));
+            return Err(WireError::Disagree(format!("its parts do not add up to {lines} lines")));
         }
         Ok(parts)
     }
@@ -182,7 +185,7 @@ pub(super) fn frame_size(encoding: Encoding, body: &[u8]) -> Option<u64> {
 fn only_part_bytes(body_bytes: Option<u64>) -> Result<u32, WireError> {
     body_bytes
         .and_then(|bytes| u32::try_from(bytes).ok())
-        .ok_or_else(|| WireError::Disagree("the body does not tell its decoded size".to_owned()))
+        .ok_or_else(|| WireError::Disagree("the body does not declare its decoded size".to_owned()))
 }
 
 fn name(text: &str) -> Option<Arc<str>> {
@@ -195,8 +198,7 @@ fn range(text: &str) -> Option<(u64, u64)> {
     Some((number(first)?, number(last)?))
 }
 
-/// Parses a number. It must fit into a spool, which stores signed 64-bit
-/// numbers, and so must the next number.
+/// Parses a number. Both it and its successor must fit in the signed 64-bit integers that a spool stores.
 fn number(text: &str) -> Option<u64> {
     text.parse().ok().filter(|&number| number < i64::MAX.unsigned_abs())
 }

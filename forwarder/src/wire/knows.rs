@@ -1,7 +1,8 @@
-//! The header `packetboat-knows: NAME,...` of CONNECT. With it, a node lists the answers that it understands.
+//! Capability negotiation. A node lists the responses that it supports in the CONNECT header
+//! `packetboat-knows: NAME,...`.
 //!
-//! Sites upgrade one by one. So an answer that a released node would misread gets a name here, and goes only to a
-//! node that lists the name. A header that the other node may ignore without harm needs no name.
+//! Sites are upgraded one at a time. Any response that a released node would misinterpret needs a capability name, and
+//! is sent only to nodes that advertise it. A header that is safe to ignore needs no capability.
 
 /// The name of the header.
 pub const KNOWS: &str = "packetboat-knows";
@@ -10,21 +11,21 @@ pub const KNOWN_HERE: &str = "refused-receipt,remote-write,series,marks";
 
 const REFUSED_RECEIPT: &str = "refused-receipt";
 
-/// The answers that the node at the other end of a session understands.
+/// The capabilities of the peer in a session.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Knows {
-    /// It keeps a batch whose RECEIPT has `packetboat-refused`. Other nodes would delete that batch.
+    /// The peer keeps a batch whose RECEIPT contains `packetboat-refused`. Other nodes would delete that batch.
     pub refused_receipt: bool,
-    /// It takes pieces of requests as they are stored.
+    /// The peer accepts remote write pieces in their stored form.
     pub remote_write: bool,
-    /// It takes coded frames.
+    /// The peer accepts encoded frames.
     pub series: bool,
-    /// It takes marks.
+    /// The peer accepts watermarks.
     pub watermarks: bool,
 }
 
 impl Knows {
-    /// Reads the value of [`KNOWS`]. It ignores the names of later versions.
+    /// Parses the value of [`KNOWS`], ignoring unknown capabilities from newer versions.
     pub fn read(names: &[u8]) -> Self {
         let has =
             |name: &str| names.split(|&byte| byte == b',').any(|one| one.trim_ascii() == name.as_bytes());
@@ -36,8 +37,8 @@ impl Knows {
         }
     }
 
-    /// Learns from the headers of a SEND. The release `e86179f` lists nothing, but it understands a refused RECEIPT.
-    /// No earlier release sends `packetboat-waiting`.
+    /// Infers capabilities from the headers of a SEND. Release `e86179f` advertises none, but supports rejection by
+    /// RECEIPT. It is the first release that sends `packetboat-waiting`.
     pub fn learn(&mut self, has_header: impl Fn(&'static str) -> bool) {
         self.refused_receipt = self.refused_receipt || has_header(super::news::WAITING);
     }

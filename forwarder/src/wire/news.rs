@@ -1,8 +1,9 @@
-//! The headers with which a node tells the next one about itself: `packetboat-waiting: LINES:OLDEST_MS` has its backlog,
-//! and `packetboat-clock: MS` its time. They stand on at most one frame a second of each connection.
-//! `packetboat-health` has a report in base64url, whenever there is a new one.
+//! Status headers that a node piggybacks on frames to its next hop. `packetboat-waiting: LINES:OLDEST_MS` reports its
+//! backlog, and `packetboat-clock: MS` its current time. Each connection sends them at most once per second.
+//! `packetboat-health` carries a base64url health report whenever the report changes.
 //!
-//! A broker gives each message to only one of the competing consumers. So there every mark repeats the latest news.
+//! A broker delivers each message to only one competing consumer, so every watermark sent to a broker repeats the
+//! latest status.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -14,31 +15,31 @@ use crate::clock::Wall;
 pub(super) const WAITING: &str = "packetboat-waiting";
 const CLOCK: &str = "packetboat-clock";
 const HEALTH: &str = "packetboat-health";
-/// The longest report. With all other headers it fits into the 16 KiB that an agent allows a head.
+/// The maximum health report size. With all other headers, it fits in an agent's 16 KiB limit for a frame head.
 pub const HEALTH_BYTES_MAX: usize = 4096;
 
-/// The news of the node that sends a frame. Most frames have none.
+/// The status of the sending node. Empty for most frames.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct News {
     /// Its backlog.
     pub waiting: Option<Waiting>,
     /// The time on its clock.
     pub clock: Option<Wall>,
-    /// A report on its state, which this crate does not read.
+    /// Its health report, which is opaque to this crate.
     pub health: Option<Bytes>,
 }
 
-/// The backlog of the node that sends a frame. It says nothing about the origin of the batch in the frame.
+/// The backlog of the sending node, which is not necessarily the origin of the batch in the frame.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Waiting {
-    /// The lines that wait, for all links together.
+    /// The number of queued lines, summed over all links.
     pub lines: i64,
     /// When the oldest of them was accepted. 0 without a backlog.
     pub oldest: Wall,
 }
 
 impl News {
-    /// Reads the headers of a frame, and ignores those that are not valid.
+    /// Parses the status headers of a frame, ignoring invalid values.
     pub(crate) fn read<'h>(header: impl Fn(&'static str) -> Option<&'h str>) -> Self {
         Self {
             waiting: header(WAITING).and_then(Waiting::parse),
@@ -50,7 +51,7 @@ impl News {
         }
     }
 
-    /// The headers that tell these news.
+    /// Encodes the status as headers.
     pub fn headers(self) -> impl Iterator<Item = (&'static str, String)> {
         let waiting = self.waiting.map(|it| (WAITING, format!("{}:{}", it.lines, it.oldest.0)));
         let health = self.health.map(|health| (HEALTH, BASE64_URL_SAFE_NO_PAD.encode(health)));
@@ -65,38 +66,38 @@ impl Waiting {
     }
 }
 
-/// Reads a number that is too small to overflow a sum.
+/// Parses a number, limited so that sums cannot overflow.
 fn number(text: &str) -> Option<i64> {
     text.parse().ok().filter(|number| (0..1 << 60).contains(number))
 }
 
-/// Brings the last news of this node to the frames of one connection. Each connection needs a clone.
+/// Supplies this node's latest status to one connection. Each connection needs its own clone.
 #[derive(Debug, Clone)]
 pub struct NewsFeed {
     reports: watch::Receiver<News>,
-    /// The last health that the connection has carried.
+    /// The last health report sent on this connection.
     told: Option<Bytes>,
 }
 
 impl NewsFeed {
-    /// The feed of a node that reports to `reports` once a second, from now on.
+    /// Subscribes to future updates of `reports`, which the node publishes once per second.
     pub fn of(reports: &watch::Sender<News>) -> Self {
         Self { reports: reports.subscribe(), told: None }
     }
 
-    /// A feed without news.
+    /// A feed that never has updates.
     pub fn none() -> Self {
         Self::of(&watch::Sender::default())
     }
 
-    /// The latest news, even if an earlier frame has carried them.
+    /// The latest status, even if it has already been sent.
     pub(crate) fn latest(&self) -> News {
         self.reports.borrow().clone()
     }
 
-    /// The news for the next frame. They are empty if an earlier frame has told the last report.
+    /// The status for the next frame. Empty if the latest update has already been sent.
     pub fn take(&mut self) -> News {
-        // An error means that the node stops, and reports nothing more.
+        // An error means that the node is shutting down and has stopped publishing.
         if !self.reports.has_changed().unwrap_or(false) {
             return News::default();
         }
@@ -117,19 +118,19 @@ mod tests {
     }
 
     #[test]
-    fn each_connection_tells_each_report_once() {
+    fn each_connection_sends_each_report_once() {
         let reports = watch::Sender::default();
         let link = NewsFeed::of(&reports);
         let mut first = link.clone();
         assert_eq!(first.take(), News::default(), "there was no report yet");
         reports.send_replace(news());
         assert_eq!((first.take(), first.take()), (news(), News::default()));
-        assert_eq!(link.clone().take(), news(), "a later connection tells it too");
+        assert_eq!(link.clone().take(), news(), "a later connection sends it too");
         reports.send_replace(news());
         assert_eq!(
             first.take(),
             News { health: None, ..news() },
-            "only the figures are news again after a second"
+            "an unchanged health report is not sent again"
         );
         assert_eq!(NewsFeed::none().take(), News::default());
     }

@@ -1,5 +1,4 @@
-//! The parts of a joined body. This module writes and reads the header
-//! `packetboat-parts`, and cuts a body by it.
+//! Writes and parses the `packetboat-parts` header, and uses it to split a body into its parts.
 
 use std::cell::RefCell;
 use std::io;
@@ -11,7 +10,7 @@ use zstd::zstd_safe::CParameter;
 use super::{BATCH_RAW_BYTES_MAX, WireError};
 use crate::batch::{Encoding, Part};
 
-/// The data of one part in the header.
+/// The header entry for one part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Announced {
     pub(super) seq: u64,
@@ -24,8 +23,8 @@ pub(super) fn write(parts: &[Part]) -> String {
     each.collect::<Vec<_>>().join(",")
 }
 
-/// Reads the header. Returns `None` if it is malformed. The announced values are not checked yet. Each part
-/// has at least one byte, so a list with more parts than a batch has bytes is refused early.
+/// Parses the header without validating the announced values. Returns `None` if it is malformed. Each part is at least
+/// one byte, so a list with more parts than a batch has bytes is rejected early.
 pub(super) fn read(text: &str) -> Option<Vec<Announced>> {
     let mut parts = Vec::new();
     for item in text.split(',') {
@@ -42,7 +41,7 @@ pub(super) fn read(text: &str) -> Option<Vec<Announced>> {
     Some(parts)
 }
 
-/// Cuts `body` into the parts that were announced.
+/// Splits `body` into the announced parts.
 pub(super) fn cut(body: &Bytes, encoding: Encoding, announced: &[Announced]) -> Result<Vec<Part>, WireError> {
     match encoding {
         Encoding::Plain => cut_plain(body, announced),
@@ -50,11 +49,13 @@ pub(super) fn cut(body: &Bytes, encoding: Encoding, announced: &[Announced]) -> 
         Encoding::Request if announced.len() == 1 && Encoding::of(body) == encoding => {
             Ok(vec![announced[0].with(body.clone())])
         }
-        Encoding::Request => Err(WireError::Disagree("the body is not one piece of a request".to_owned())),
+        Encoding::Request => {
+            Err(WireError::Disagree("the body is not a single remote write batch".to_owned()))
+        }
     }
 }
 
-/// Cuts a plain body. The body lacks the final LF, so this function adds it.
+/// Splits a plain body, after restoring its final LF.
 fn cut_plain(body: &Bytes, announced: &[Announced]) -> Result<Vec<Part>, WireError> {
     cut_content([body.as_ref(), b"\n"].concat().into(), announced)
 }
@@ -63,12 +64,14 @@ fn cut_content(mut rest: Bytes, announced: &[Announced]) -> Result<Vec<Part>, Wi
     let (found, raw_bytes) =
         (rest.len(), announced.iter().map(|part| part.raw_bytes as usize).sum::<usize>());
     if raw_bytes != found {
-        return Err(WireError::Disagree(format!("the body holds {found} bytes, {raw_bytes} were announced")));
+        return Err(WireError::Disagree(format!(
+            "the body contains {found} bytes, but {raw_bytes} were announced"
+        )));
     }
     Ok(announced.iter().map(|part| part.with(rest.split_to(part.raw_bytes as usize))).collect())
 }
 
-/// Cuts the decoded `content` of a batch, and compresses each part as its origin did.
+/// Splits the decoded `content` of a batch, and compresses each part as its origin did.
 pub(super) fn compress(content: &Bytes, announced: &[Announced]) -> Result<(Encoding, Vec<Part>), WireError> {
     let (mut encoding, mut parts) = (Encoding::Zstd, cut_content(content.clone(), announced)?);
     for part in &mut parts {
@@ -85,7 +88,7 @@ fn zstd_frame(content: &[u8]) -> io::Result<Vec<u8>> {
         static KEPT: RefCell<Compressor<'static>> = RefCell::default();
     }
     KEPT.with_borrow_mut(|compressor| {
-        // These are the parameters of a spool.
+        // Use the same parameters as the spool.
         compressor.set_parameter(CParameter::CompressionLevel(1))?;
         compressor.set_parameter(CParameter::HashLog(11))?;
         compressor.include_checksum(true)?;
@@ -93,7 +96,7 @@ fn zstd_frame(content: &[u8]) -> io::Result<Vec<u8>> {
     })
 }
 
-/// Cuts a zstd body. Each part is one zstd frame, which states its own end.
+/// Splits a zstd body. Each part is one self-delimiting zstd frame.
 fn cut_zstd(body: &Bytes, announced: &[Announced]) -> Result<Vec<Part>, WireError> {
     let mut rest = body.clone();
     let mut parts = Vec::with_capacity(announced.len());
@@ -101,7 +104,7 @@ fn cut_zstd(body: &Bytes, announced: &[Announced]) -> Result<Vec<Part>, WireErro
         let frame_bytes = zstd::zstd_safe::find_frame_compressed_size(&rest)
             .ok()
             .filter(|&bytes| bytes <= rest.len())
-            .ok_or_else(|| WireError::Disagree(format!("part {} is not a whole zstd frame", part.seq)))?;
+            .ok_or_else(|| WireError::Disagree(format!("part {} is not a complete zstd frame", part.seq)))?;
         parts.push(part.with(rest.split_to(frame_bytes)));
     }
     if !rest.is_empty() {
@@ -126,7 +129,9 @@ pub(super) fn check_lines(lines: &[u8], parts: &[Part]) -> Result<(), WireError>
         if own.last() != Some(&b'\n') || found != part.lines as usize {
             let seq = part.seq;
             let lines = part.lines;
-            return Err(WireError::Disagree(format!("part {seq} is not {lines} whole lines, but {found}")));
+            return Err(WireError::Disagree(format!(
+                "part {seq} should contain {lines} complete lines, found {found}"
+            )));
         }
         rest = after;
     }

@@ -93,7 +93,7 @@ fn a_batch_has_the_documented_headers() {
 }
 
 #[test]
-fn only_a_fresh_batch_says_that_nobody_waited_for_it() {
+fn only_a_fresh_batch_reports_that_nobody_waited_for_it() {
     for (lane, is_said) in [(Lane::Fresh, true), (Lane::Backlog, false)] {
         let label = Some(Label { lane, is_unawaited: true, ..label() });
         let encoded = sent(&Batch { label, ..two_parts(Encoding::Zstd) }, model::Encoding::Zstd);
@@ -102,7 +102,7 @@ fn only_a_fresh_batch_says_that_nobody_waited_for_it() {
     }
 }
 
-/// The smallest limit that is known of a broker is 8 kB for the whole head.
+/// The lowest known broker limit is 8 kB for the whole frame head.
 #[test]
 fn the_longest_headers_pass_where_a_head_may_have_8_kb() {
     let line = |bytes: usize| format!("{} 1 1700000000", "a".repeat(bytes - 14));
@@ -196,40 +196,40 @@ fn check_refused(encoded: Encoded, expected: &str) {
 fn each_header_is_checked() {
     let zstd = || sent(&two_parts(Encoding::Zstd), model::Encoding::Zstd);
     for (name, wrong, expected) in [
-        (WIRE, "3", "wire version `3` is unknown here"),
-        (MESH, "", "header packetboat-mesh is wrong: ``"),
-        (ORIGIN, "", "header packetboat-origin is wrong: ``"),
-        (EPOCH, "07", "header packetboat-epoch is wrong: `07`"),
-        (EPOCH, "+7070707070707070707070707070707", "header packetboat-epoch is wrong"),
-        (SEQ, "5", "header packetboat-seq is wrong: `5`"),
-        (SEQ, "5-7", "its parts are not the batches 5 to 7"),
-        (SEQ, "6-5", "its parts are not the batches 6 to 5"),
-        (SEQ, "0-9223372036854775806", "its parts are not the batches"),
-        (SEQ, "9223372036854775807-9223372036854775807", "header packetboat-seq is wrong"),
-        (SEQ, "0-18446744073709551615", "header packetboat-seq is wrong"),
-        (COUNT, "4", "its parts do not hold 4 lines"),
-        (COUNT, "-1", "header packetboat-count is wrong: `-1`"),
-        (ACCEPTED, "2000", "header packetboat-accepted is wrong"),
-        (ACCEPTED, "99999999999999999999-0", "header packetboat-accepted is wrong"),
-        (ACCEPTED, "0-9223372036854775807", "header packetboat-accepted is wrong"),
-        (HOPS, "us,,eu", "header packetboat-hops is wrong: `us,,eu`"),
-        (CRC, "00000000", "and 00000000 was announced"),
-        (PARTS, "", "header packetboat-parts is wrong"),
-        (PARTS, "5:12:2", "its parts are not the batches 5 to 6"),
-        (PARTS, "5:12:2,7:6:1", "its parts are not the batches 5 to 6"),
-        (PARTS, "5:12:1,6:6:2", "part 5 is not 1 whole lines, but 2"),
+        (WIRE, "3", "wire version `3` is not supported"),
+        (MESH, "", "header packetboat-mesh is invalid: ``"),
+        (ORIGIN, "", "header packetboat-origin is invalid: ``"),
+        (EPOCH, "07", "header packetboat-epoch is invalid: `07`"),
+        (EPOCH, "+7070707070707070707070707070707", "header packetboat-epoch is invalid"),
+        (SEQ, "5", "header packetboat-seq is invalid: `5`"),
+        (SEQ, "5-7", "its parts do not match sequence numbers 5 to 7"),
+        (SEQ, "6-5", "its parts do not match sequence numbers 6 to 5"),
+        (SEQ, "0-9223372036854775806", "its parts do not match sequence numbers"),
+        (SEQ, "9223372036854775807-9223372036854775807", "header packetboat-seq is invalid"),
+        (SEQ, "0-18446744073709551615", "header packetboat-seq is invalid"),
+        (COUNT, "4", "its parts do not add up to 4 lines"),
+        (COUNT, "-1", "header packetboat-count is invalid: `-1`"),
+        (ACCEPTED, "2000", "header packetboat-accepted is invalid"),
+        (ACCEPTED, "99999999999999999999-0", "header packetboat-accepted is invalid"),
+        (ACCEPTED, "0-9223372036854775807", "header packetboat-accepted is invalid"),
+        (HOPS, "us,,eu", "header packetboat-hops is invalid: `us,,eu`"),
+        (CRC, "00000000", "but 00000000 was announced"),
+        (PARTS, "", "header packetboat-parts is invalid"),
+        (PARTS, "5:12:2", "its parts do not match sequence numbers 5 to 6"),
+        (PARTS, "5:12:2,7:6:1", "its parts do not match sequence numbers 5 to 6"),
+        (PARTS, "5:12:1,6:6:2", "part 5 should contain 1 complete lines, found 2"),
         (PARTS, "5:11:2,6:7:1", "part 5"),
         (PARTS, "5:13:2,6:6:1", "part 5"),
-        (PARTS, "5:0:2,6:6:1", "a batch holds 1 to 65536 bytes"),
-        (PARTS, "5:4294967295:2,6:4294967295:1", "a batch holds 1 to 65536 bytes, not 8589934590"),
-        (CONTENT_ENCODING, "gzip", "header content-encoding is wrong: `gzip`"),
+        (PARTS, "5:0:2,6:6:1", "a batch must contain 1 to 65536 bytes"),
+        (PARTS, "5:4294967295:2,6:4294967295:1", "a batch must contain 1 to 65536 bytes, not 8589934590"),
+        (CONTENT_ENCODING, "gzip", "header content-encoding is invalid: `gzip`"),
     ] {
         check_refused(changed(zstd(), name, Some(wrong)), expected);
     }
     for name in [MESH, ORIGIN, EPOCH, SEQ, COUNT, ACCEPTED, HOPS, CRC] {
         check_refused(changed(zstd(), name, None), &format!("header {name} is missing"));
     }
-    check_refused(changed(zstd(), PARTS, None), "its parts are not the batches 5 to 6");
+    check_refused(changed(zstd(), PARTS, None), "its parts do not match sequence numbers 5 to 6");
 }
 
 #[test]
@@ -246,33 +246,39 @@ fn a_batch_of_another_mesh_is_lines_without_a_label() {
 }
 
 #[test]
-fn a_body_that_contradicts_its_headers_is_refused() {
+fn a_body_that_contradicts_its_headers_is_rejected() {
     let zstd = || sent(&two_parts(Encoding::Zstd), model::Encoding::Zstd);
     let body = zstd().body;
-    check_refused(with_body(zstd(), body.slice(..body.len() - 1)), "part 6 is not a whole zstd frame");
+    check_refused(with_body(zstd(), body.slice(..body.len() - 1)), "part 6 is not a complete zstd frame");
     check_refused(
         with_body(zstd(), [&body[..], b"x"].concat().into()),
         "1 bytes follow the last announced part",
     );
-    check_refused(with_body(zstd(), Bytes::new()), "part 5 is not a whole zstd frame");
+    check_refused(with_body(zstd(), Bytes::new()), "part 5 is not a complete zstd frame");
     check_refused(Encoded { body: body.slice(1..), ..zstd() }, "CRC32C");
 
     let plain = || sent(&two_parts(Encoding::Plain), model::Encoding::Plain);
     check_refused(
         with_body(plain(), "a 1 1\nb 2 2\nc 3 ".into()),
-        "the body holds 17 bytes, 18 were announced",
+        "the body contains 17 bytes, but 18 were announced",
     );
-    check_refused(with_body(plain(), "a 1 1 b 2 2\nc 3 3".into()), "part 5 is not 2 whole lines, but 1");
-    check_refused(with_body(changed(plain(), PARTS, None), Bytes::new()), "its parts are not the batches");
+    check_refused(
+        with_body(plain(), "a 1 1 b 2 2\nc 3 3".into()),
+        "part 5 should contain 2 complete lines, found 1",
+    );
+    check_refused(
+        with_body(changed(plain(), PARTS, None), Bytes::new()),
+        "its parts do not match sequence numbers",
+    );
 }
 
 #[test]
-fn a_zstd_bomb_is_refused_without_decoding_it() {
+fn a_zstd_bomb_is_rejected_without_decoding_it() {
     let bomb = zstd::bulk::compress(&vec![b'\n'; 100_000_000], 1).unwrap();
     let one = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
     let encoded = || with_body(sent(&one, model::Encoding::Zstd), bomb.clone().into());
     check_refused(changed(encoded(), PARTS, Some("5:6:1")), "does not decode to 6 bytes");
-    check_refused(encoded(), "a batch holds 1 to 65536 bytes, not 100000000");
+    check_refused(encoded(), "a batch must contain 1 to 65536 bytes, not 100000000");
 }
 
 fn any_batch() -> impl Strategy<Value = Batch> {
@@ -300,7 +306,7 @@ proptest! {
         }
     }
 
-    /// A column of a spool holds an `i64`. A larger number would end the node that takes it, again and again.
+    /// Spool columns are `i64`. A larger number would put the receiving node in a crash loop.
     #[test]
     fn every_accepted_batch_fits_into_a_spool(from_end in 0..4_u64, is_near in any::<bool>(), any_seq in any::<u64>(), times in any::<(u64, u64)>()) {
         let seq = if is_near { (1 << 63) + 1 - from_end } else { any_seq };
@@ -327,7 +333,7 @@ proptest! {
         prop_assert!(is_crc_error);
     }
 
-    /// With a right CRC over a wrong body, decoding still ends in an error or in whole lines.
+    /// An invalid body with a correct CRC still decodes to either an error or complete lines.
     #[test]
     fn any_body_under_good_headers_is_safe(batch in any_batch(), body in prop::collection::vec(any::<u8>(), 0..300)) {
         let encoded = with_body(sent(&batch, model::Encoding::Zstd), body.into());
@@ -338,7 +344,7 @@ proptest! {
 }
 
 #[test]
-fn a_request_stays_one_for_a_reader_that_knows_it_and_keeps_its_sender_as_lines() {
+fn a_request_stays_one_for_a_receiver_that_supports_it_and_keeps_its_sender_as_lines() {
     let sender = Sender { id: 7, is_version_2: false, tenant: vec![b"red".into()] };
     let mut batch = two_parts(Encoding::Plain);
     batch.replace(remote_write::tests::piece(&sender), true);
@@ -360,7 +366,7 @@ fn a_request_stays_one_for_a_reader_that_knows_it_and_keeps_its_sender_as_lines(
 }
 
 #[test]
-fn a_batch_that_came_in_a_coded_frame_is_compressed_again() {
+fn a_batch_that_came_in_an_encoded_frame_is_compressed_again() {
     for sent in [two_parts(Encoding::Zstd), two_parts(Encoding::Plain)] {
         let encoded = encode_for_code(&sent, "acme", "us-east").unwrap();
         assert!(encoded.is_for_code && encoded.body == lines_of(&sent));

@@ -1,9 +1,10 @@
-//! The headers with which nodes prove that metrics have arrived. This crate only carries them.
+//! The headers that nodes use to prove that metrics have been delivered. This crate only transports them.
 //!
-//! - `packetboat-mark` stands on a frame without a body. It tells up to which time a backlog has been confirmed.
-//! - `packetboat-ticket: RUN:NUMBER` stands on each batch for a broker. A mark lists the tickets that the broker has confirmed,
-//!   so the nodes behind it know which messages they must have. Batch numbers cannot tell that, because a queue may get any
-//!   part of them.
+//! - `packetboat-mark` is sent on a frame without a body. It contains a watermark: the time up to which a backlog has
+//!   been confirmed.
+//! - `packetboat-ticket: RUN:NUMBER` is the send sequence number on each batch for a broker. A watermark lists the
+//!   numbers that the broker has confirmed, so its consumers know which messages to expect. Batch sequence numbers
+//!   cannot be used for this, because a queue may receive any subset of them.
 
 use std::fmt;
 use std::future::pending;
@@ -18,44 +19,44 @@ use tokio::sync::watch;
 use crate::batch::Epoch;
 pub use crate::batch::SendSeq;
 
-/// The name of the header with a mark.
+/// The name of the watermark header.
 pub const WATERMARK: &str = "packetboat-mark";
-/// A node that takes marks says so with this name.
+/// The capability name for watermark support.
 pub const WATERMARKS: &str = "marks";
 pub(crate) const SEND_SEQ: &str = "packetboat-ticket";
-/// The longest mark. In base64 it fits into the 10 KiB that ActiveMQ allows a header.
+/// The maximum watermark size. In base64 it fits in ActiveMQ's 10 KiB header limit.
 pub const WATERMARK_BYTES_MAX: usize = 7 * 1024;
-/// No run gives so many tickets, and no sum of them overflows.
+/// The highest valid send sequence number. No run reaches it, and it keeps sums from overflowing.
 pub const SEND_SEQ_MAX: u64 = 1 << 48;
 
-/// The value of [`WATERMARK`] for `mark`.
+/// Encodes `watermark` as a [`WATERMARK`] header value.
 pub fn watermark_header(watermark: &[u8]) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(watermark)
 }
 
-/// The mark in a value of [`WATERMARK`]. It is empty if the value is not valid.
+/// Decodes a [`WATERMARK`] header value. The result is empty if the value is invalid.
 pub fn read_watermark(header: &[u8]) -> Bytes {
     let watermark =
         BASE64_URL_SAFE_NO_PAD.decode(header).ok().filter(|watermark| watermark.len() <= WATERMARK_BYTES_MAX);
     watermark.unwrap_or_default().into()
 }
 
-/// The latest marks of a backlog. It has several if one cannot name all origins.
+/// The latest watermark messages of a backlog. There are several if the origins do not fit in one message.
 pub type Watermarks = Arc<[Bytes]>;
 
-/// Brings the marks of one backlog to one connection. Each connection needs a clone.
+/// Supplies the watermarks of one backlog to one connection. Each connection needs its own clone.
 #[derive(Debug, Clone, Default)]
 pub struct WatermarkFeed(Option<watch::Receiver<Watermarks>>);
 
 impl WatermarkFeed {
-    /// A feed that begins with the present `marks`.
+    /// A feed that starts with the current `watermarks`.
     pub fn of(watermarks: &watch::Sender<Watermarks>) -> Self {
         let mut watermarks = watermarks.subscribe();
         watermarks.mark_changed();
         Self(Some(watermarks))
     }
 
-    /// Waits for marks that this feed has not brought yet. Cancel-safe.
+    /// Waits for watermarks that this feed has not returned yet. Cancel-safe.
     pub async fn next(&mut self) -> Watermarks {
         if let Some(watermarks) = &mut self.0
             && watermarks.changed().await.is_ok()
@@ -80,7 +81,7 @@ impl SendSeq {
     }
 }
 
-/// Gives the tickets of one run. Clones share it.
+/// Issues the send sequence numbers of one run. Clones share the counter.
 #[derive(Debug, Clone)]
 pub struct SendSequence {
     run: Epoch,

@@ -1,4 +1,4 @@
-//! Asks an HTTP proxy for a tunnel (RFC 9110, section 9.3.6).
+//! Requests a tunnel from an HTTP proxy (RFC 9110, section 9.3.6).
 
 use hyper::StatusCode;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -7,7 +7,7 @@ use topology::model::Endpoint;
 use super::{Failed, Login, far_remedy, login_remedy};
 use crate::dial::passcode::basic;
 
-/// The most bytes of the heads of an answer.
+/// The maximum total size of the response headers, including interim responses.
 const HEAD_BYTES_MAX: u64 = 16 * 1024;
 const VERSION: &[u8] = b"HTTP/1.";
 
@@ -36,14 +36,12 @@ pub(super) async fn ask(
     }
 }
 
-/// Reads byte by byte, because the bytes behind the head belong to the tunnel.
+/// Reads byte by byte, because everything after the headers belongs to the tunnel.
 async fn read_head(answer: &mut tokio::io::Take<impl AsyncRead + Unpin>) -> Result<String, Failed> {
     let mut head = Vec::new();
     while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
         if answer.limit() == 0 {
-            let reason = format!(
-                "the head of its answer exceeds {HEAD_BYTES_MAX} bytes; look at the log of the proxy"
-            );
+            let reason = format!("its response header exceeds {HEAD_BYTES_MAX} bytes; check the proxy log");
             return Err(Failed::ToProxy(reason));
         }
         head.push(answer.read_u8().await?);
@@ -55,32 +53,32 @@ async fn read_head(answer: &mut tokio::io::Take<impl AsyncRead + Unpin>) -> Resu
 }
 
 fn no_http() -> Failed {
-    Failed::ToProxy("its answer is not HTTP; check the scheme and the port of its URL".to_owned())
+    Failed::ToProxy("its response is not HTTP; check the scheme and port in the proxy URL".to_owned())
 }
 
 fn refusal(status: StatusCode, head: &str, login: Option<&Login<'_>>, far: &Endpoint) -> Failed {
-    let answer = format!("the proxy answers {status}");
+    let answer = format!("the proxy returned {status}");
     let schemes: Vec<_> = values(head, "proxy-authenticate").map(str::to_ascii_lowercase).collect();
     let takes_basic = schemes.is_empty() || schemes.iter().any(|scheme| scheme.contains("basic"));
     let is_unknown_name = values(head, "x-squid-error").any(|error| error.starts_with("ERR_DNS_FAIL"));
     match status.as_u16() {
         407 if !takes_basic => Failed::ToProxy(format!(
-            "{answer}, and offers no login by Basic; let it offer that, or let it accept this host without a login"
+            "{answer}, and does not offer Basic authentication; enable it, or allow this host without a login"
         )),
-        // tinyproxy answers a wrong passcode with 401.
+        // tinyproxy responds with 401 to an incorrect passcode.
         401 | 407 => Failed::ToProxy(format!("{answer}; {}", login_remedy(login))),
         403 => Failed::FromProxy(format!(
-            "{answer}; let it allow CONNECT from this host to port {}: by default, squid allows only 443 (SSL_ports)",
+            "{answer}; configure it to allow CONNECT from this host to port {}: by default, squid allows only 443 (SSL_ports)",
             far.port
         )),
         _ if is_unknown_name => Failed::FromProxy(format!(
-            "{answer}, because it cannot look up the name; try getent hosts {} on the host of the proxy",
+            "{answer}, because it cannot resolve the name; try getent hosts {} on the proxy host",
             far.host
         )),
-        // tinyproxy answers 500 if it cannot connect.
+        // tinyproxy responds with 500 if it cannot connect.
         500 | 502..=504 => Failed::FromProxy(format!("{answer}; {}", far_remedy(far))),
         _ => Failed::ToProxy(format!(
-            "{answer}; check that this is a proxy that takes CONNECT, and look at its log"
+            "{answer}; check that this is a proxy that supports CONNECT, and see its log"
         )),
     }
 }

@@ -1,4 +1,4 @@
-//! Asks a SOCKS5 proxy for a tunnel (RFC 1928), with a login if there is one (RFC 1929).
+//! Requests a tunnel from a SOCKS5 proxy (RFC 1928), with optional username/password authentication (RFC 1929).
 
 use std::net::IpAddr;
 
@@ -11,11 +11,11 @@ const VERSION: u8 = 5;
 const LOGIN_VERSION: u8 = 1;
 const SUCCESS: u8 = 0;
 const CONNECT: u8 = 1;
-// The methods of a login.
+// Authentication methods.
 const WITHOUT_LOGIN: u8 = 0;
 const BY_PASSCODE: u8 = 2;
 const NO_METHOD: u8 = 0xff;
-// The kinds of addresses.
+// Address types.
 const IPV4: u8 = 1;
 const NAME: u8 = 3;
 const IPV6: u8 = 4;
@@ -33,10 +33,10 @@ pub(super) async fn log_in(
         ([VERSION, WITHOUT_LOGIN], _) => Ok(()),
         ([VERSION, BY_PASSCODE], Some(login)) => send_passcode(stream, login).await,
         ([VERSION, NO_METHOD | BY_PASSCODE], None) => {
-            Err(Failed::ToProxy(format!("the proxy wants a login; {}", login_remedy(None))))
+            Err(Failed::ToProxy(format!("the proxy requires a login; {}", login_remedy(None))))
         }
         ([VERSION, NO_METHOD], Some(_)) => Err(Failed::ToProxy(
-            "the proxy takes no login by passcode from this host; let it offer the method username"
+            "the proxy does not accept password authentication from this host; enable its username method"
                 .to_owned(),
         )),
         _ => Err(no_socks()),
@@ -51,10 +51,10 @@ async fn send_passcode(
     put_text(&mut request, "the login", login.name)?;
     put_text(&mut request, &format!("the passcode in {}", login.file.display()), login.passcode.expose())?;
     stream.write_all(&request).await?;
-    // Proxies disagree about the version in this answer.
+    // Ignore the version byte of this response, which varies between proxies.
     match read(stream).await? {
         [_, SUCCESS] => Ok(()),
-        _ => Err(Failed::ToProxy(format!("the proxy refuses the login; {}", login_remedy(Some(login))))),
+        _ => Err(Failed::ToProxy(format!("the proxy rejected the login; {}", login_remedy(Some(login))))),
     }
 }
 
@@ -74,13 +74,13 @@ pub(super) async fn ask(
     request.extend(far.port.to_be_bytes());
     stream.write_all(&request).await?;
     // ssh closes the connection if it cannot connect.
-    let closed = |_| Failed::FromProxy(format!("the proxy closes the connection; {}", far_remedy(far)));
+    let closed = |_| Failed::FromProxy(format!("the proxy closed the connection; {}", far_remedy(far)));
     match read(stream).await.map_err(closed)? {
         [VERSION, SUCCESS] => {}
         [VERSION, code] => return Err(refusal(code, far)),
         _ => return Err(no_socks()),
     }
-    // The answer ends with the address and the port from which the proxy connects.
+    // The response ends with the proxy's bound address and port.
     let address_bytes = match read(stream).await? {
         [_, IPV4] => 4,
         [_, IPV6] => 16,
@@ -107,23 +107,20 @@ fn put_text(request: &mut Vec<u8>, what: &str, text: &str) -> Result<(), Failed>
 }
 
 fn no_socks() -> Failed {
-    Failed::ToProxy("its answer is not SOCKS5; check the scheme and the port of its URL".to_owned())
+    Failed::ToProxy("its response is not SOCKS5; check the scheme and port in the proxy URL".to_owned())
 }
 
 fn refusal(code: u8, far: &Endpoint) -> Failed {
     let (meaning, remedy) = match code {
         1 => ("general failure", far_remedy(far)),
-        2 => (
-            "not allowed by its rules",
-            "add a rule to the proxy that lets this host connect there".to_owned(),
-        ),
+        2 => ("not allowed by its rules", "add a proxy rule that allows this connection".to_owned()),
         3 => ("network unreachable", far_remedy(far)),
-        4 => ("host unreachable, or its name unknown", far_remedy(far)),
+        4 => ("host unreachable or name not found", far_remedy(far)),
         5 => ("connection refused", far_remedy(far)),
         6 => ("timed out", far_remedy(far)),
-        7 => ("command not supported", "let the proxy allow the command connect".to_owned()),
-        8 => ("kind of address not supported", "name the next hop by its IPv4 address".to_owned()),
-        _ => ("unknown", "look at the log of the proxy".to_owned()),
+        7 => ("command not supported", "allow the connect command on the proxy".to_owned()),
+        8 => ("address type not supported", "use the IPv4 address of the next hop".to_owned()),
+        _ => ("unknown", "check the proxy log".to_owned()),
     };
-    Failed::FromProxy(format!("the proxy answers with the SOCKS code {code} ({meaning}); {remedy}"))
+    Failed::FromProxy(format!("the proxy returned SOCKS code {code} ({meaning}); {remedy}"))
 }

@@ -1,4 +1,4 @@
-//! The answers that real proxies seldom give. `tests/tests/interop/through_proxies.rs` has the real ones.
+//! Tests for responses that real proxies rarely send. `tests/tests/interop/through_proxies.rs` tests real proxies.
 
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
@@ -8,7 +8,7 @@ use super::*;
 const SECRET: &str = "geheim";
 const SOCKS_LOGGED_IN: &[u8] = b"\x05\x02\x01\x00";
 
-/// The outcome of a handshake with a proxy that says `answer` and then nothing.
+/// The outcome of a handshake with a proxy that sends `answer` and then goes silent.
 struct Talk {
     result: Result<(), Failed>,
     sent: Vec<u8>,
@@ -69,7 +69,7 @@ fn the_proxy_gets_a_name_as_a_name_and_an_address_as_an_address() {
 
 #[test]
 fn a_handshake_is_bounded_in_time_and_in_bytes() {
-    let silent = "Proxy(\"the proxy gives no answer within 15s; ";
+    let silent = "Proxy(\"the proxy did not respond within 15s; ";
     assert!(failure(ProxyKind::Http, b"HTTP/1.1 200 OK\r\n").starts_with(&format!("From{silent}")));
     assert!(failure(ProxyKind::Socks5, SOCKS_LOGGED_IN).starts_with(&format!("From{silent}")));
     assert!(failure(ProxyKind::Socks5, b"").starts_with(&format!("To{silent}")));
@@ -81,19 +81,23 @@ fn a_handshake_is_bounded_in_time_and_in_bytes() {
 }
 
 #[test]
-fn an_unusual_answer_gets_its_remedy() {
+fn an_unusual_response_gets_its_remedy() {
     for (kind, answer, expected) in [
         (ProxyKind::Http, &b"SSH-2.0"[..], "is not HTTP; check the scheme"),
         (ProxyKind::Http, b"HTTP/1.1 2x\r\n\r\n", "is not HTTP; check the scheme"),
         (ProxyKind::Http, b"HTTP/1.1 405 No\r\n\r\n", "405 Method Not Allowed; check that this is a proxy"),
-        (ProxyKind::Http, b"HTTP/1.1 407 No\r\nproxy-authenticate: NTLM\r\n\r\n", "offers no login by Basic"),
+        (
+            ProxyKind::Http,
+            b"HTTP/1.1 407 No\r\nproxy-authenticate: NTLM\r\n\r\n",
+            "does not offer Basic authentication",
+        ),
         (
             ProxyKind::Http,
             b"HTTP/1.1 503 No\r\nX-Squid-Error: ERR_DNS_FAIL 0\r\n\r\n",
             "try getent hosts hub on",
         ),
         (ProxyKind::Socks5, b"HTTP/1.1 400", "is not SOCKS5; check the scheme"),
-        (ProxyKind::Socks5, b"\x05\xff", "takes no login by passcode"),
+        (ProxyKind::Socks5, b"\x05\xff", "does not accept password authentication"),
         (ProxyKind::Socks5, b"\x05\x00\x05\x63", "SOCKS code 99 (unknown)"),
     ] {
         let failure = failure(kind, answer);
@@ -103,7 +107,7 @@ fn an_unusual_answer_gets_its_remedy() {
 
 proptest! {
     #[test]
-    fn no_answer_makes_a_handshake_panic_or_show_the_passcode(status in 0..1000_u16, rest: Vec<u8>) {
+    fn no_response_makes_a_handshake_panic_or_show_the_passcode(status in 0..1000_u16, rest: Vec<u8>) {
         let head = format!("HTTP/1.1 {status} {SECRET}\r\nProxy-Authenticate: {SECRET}\r\n");
         for (kind, answer) in [
             (ProxyKind::Http, [head.as_bytes(), &rest, b"\r\n\r\n"].concat()),

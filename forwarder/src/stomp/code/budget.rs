@@ -1,13 +1,13 @@
-//! Bounds the memory that a process spends on series code, over all its connections.
+//! Limits the memory for series dictionaries across all connections of the process.
 
 use parking_lot::Mutex;
 
-/// The memory of the tables with which the process sends.
+/// The memory budget for encoder dictionaries.
 pub(super) static SENDING: Budget = Budget::new(32 << 20);
-/// The memory of the tables with which it receives.
+/// The memory budget for decoder dictionaries.
 pub(super) static RECEIVING: Budget = Budget::new(128 << 20);
 
-/// The bytes that are free.
+/// The number of unreserved bytes.
 #[derive(Debug)]
 pub(super) struct Budget(Mutex<usize>);
 
@@ -34,7 +34,7 @@ impl Share {
         *self.budget.0.lock()
     }
 
-    /// Keeps the `used` bytes of the share, and takes up to `wanted` more. Returns how many more it got.
+    /// Keeps `used` bytes reserved, and reserves up to `wanted` more. Returns the additional bytes reserved.
     pub(super) fn hold(&mut self, used: usize, wanted: usize) -> usize {
         let mut free = self.budget.0.lock();
         let available = (*free + self.bytes).saturating_sub(used);

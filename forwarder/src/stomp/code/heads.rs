@@ -1,27 +1,28 @@
-//! Codes the heads of frames. Most lines of a head are those of an earlier one, with slightly different numbers.
+//! Dictionary and delta encoding for frame heads. Most header lines repeat an earlier line with slightly different
+//! numbers.
 //!
-//! A head is cut behind each line end and each comma. The shape of such a piece is its text with `0` for each number.
-//! Both ends keep the last shapes, each with its last numbers. A piece takes one byte: twice the place of its shape, plus
-//! one if the differences of its numbers follow.
+//! A head is split into pieces after each newline and comma. The shape of a piece is its text with each number replaced
+//! by `0`. Both ends cache recent shapes, each with its last numbers. A piece is encoded as one byte,
+//! `shape_index << 1 | has_deltas`, followed by any deltas.
 
 use std::io::Write as _;
 
 use crate::series_code::{SeriesError, put_difference, put_text, take_difference, take_text};
 
-/// A new shape replaces the oldest of so many.
+/// The capacity of the shape cache, which evicts in FIFO order.
 const SHAPES_MAX: u8 = 127;
-/// The place that says that a new shape follows.
+/// The reserved index that announces a new shape.
 const NEW: u8 = SHAPES_MAX;
-/// A longer piece is cut.
+/// Longer pieces are split.
 const PIECE_BYTES_MAX: usize = 64;
-/// A longer number is cut.
+/// Larger numbers are split.
 const NUMBER_END: i64 = 10i64.pow(18);
 
 /// The shapes that one direction of a connection has used.
 #[derive(Debug, Default)]
 pub(super) struct Heads {
     known: Vec<Piece>,
-    /// The place of the next new shape.
+    /// The index for the next new shape.
     next: u8,
 }
 
@@ -52,7 +53,7 @@ impl Heads {
         code
     }
 
-    /// Fails if the head has more than `bytes_max`.
+    /// Fails if the decoded head exceeds `bytes_max`.
     pub(super) fn decode(&mut self, mut code: &[u8], bytes_max: usize) -> Result<Vec<u8>, SeriesError> {
         let mut head = Vec::new();
         while let Some(&first) = code.split_off_first() {
@@ -75,7 +76,7 @@ impl Heads {
         Ok(head)
     }
 
-    /// Keeps a shape, with 0 for all its numbers. Returns its place.
+    /// Caches a shape with all its numbers set to 0. Returns its index.
     fn add(&mut self, shape: &[u8]) -> u8 {
         let piece =
             Piece { shape: shape.to_vec(), numbers: vec![0; memchr::memchr_iter(b'0', shape).count()] };
@@ -90,7 +91,7 @@ impl Heads {
 }
 
 impl Piece {
-    /// A zero in front of other digits is a number of its own, so each text comes back.
+    /// Each leading zero is parsed as a separate number, so any text round-trips.
     fn read(&mut self, text: &[u8]) {
         self.shape.clear();
         self.numbers.clear();

@@ -23,7 +23,7 @@ fn any_frame(rng: &mut Rng) -> Vec<u8> {
     [&head[..], b"\n\n", &text(rng), b"\0"].concat()
 }
 
-/// Checks that `frame` arrives, and returns the bytes that it takes.
+/// Checks that `frame` round-trips, and returns its encoded size.
 fn pass(frame: &[u8], from: &mut FrameCode, to: &mut FrameCode) -> usize {
     let mut code = Vec::new();
     from.put(frame, &mut code);
@@ -45,7 +45,7 @@ struct Link {
 }
 
 impl Link {
-    /// Sends a batch, and its receipt. Returns the bytes of both.
+    /// Sends a batch and its receipt. Returns their total encoded size.
     fn carry(&mut self, lines: &[u8]) -> usize {
         self.sent += 1;
         let receipt = format!("RECEIPT\nreceipt-id:{}\n\n\0", self.sent);
@@ -59,7 +59,7 @@ impl Link {
 }
 
 #[test]
-fn any_frames_come_back_in_both_directions() {
+fn any_frames_round_trip_in_both_directions() {
     for_each_seed(|rng| {
         let mut ends = [FrameCode::default(), FrameCode::default()];
         for _ in 0..8 {
@@ -95,7 +95,7 @@ fn a_table_grows_with_its_grants() {
 }
 
 #[test]
-fn a_sender_that_runs_out_of_room_gets_much_more_at_once() {
+fn a_sender_that_exhausts_its_grant_gets_much_more_at_once() {
     let mut link = Link::default();
     for _ in 0..3 {
         link.carry(&round(0..10, 0));
@@ -121,7 +121,7 @@ fn all_tables_together_stay_within_their_budget_and_return_it() {
 }
 
 #[test]
-fn a_peer_that_ignores_its_grants_is_refused() {
+fn a_peer_that_ignores_its_grants_is_rejected() {
     let (mut link, mut code) = (Link::default(), Vec::new());
     link.sender.granted = usize::MAX;
     link.sender.put(&send(1, b"a 1 1\n"), &mut code);
@@ -129,7 +129,7 @@ fn a_peer_that_ignores_its_grants_is_refused() {
 }
 
 #[test]
-fn a_damaged_frame_never_becomes_another_one() {
+fn a_corrupt_frame_never_becomes_another_one() {
     for_each_seed(|rng| {
         let (mut link, frame, mut code) = (Link::default(), any_frame(rng), Vec::new());
         link.carry(&text(rng));

@@ -12,11 +12,11 @@ async fn end_of(connection: &mut Connection<DuplexStream>) -> StompEnd {
 }
 
 #[tokio::test(start_paused = true)]
-async fn heart_beats_are_sent_at_half_of_the_agreed_interval() {
+async fn heartbeats_are_sent_at_half_of_the_agreed_interval() {
     let (mut connection, mut peer) = session(BEATING).await;
     let ours = async { timeout(Duration::from_secs(26), connection.next()).await.unwrap_err() };
     let theirs = async {
-        // The peer's heart-beats keep the session alive. The peer counts ours.
+        // The peer's heartbeats keep the session alive. The peer counts ours.
         for _ in 0..5 {
             tokio::time::sleep(Duration::from_secs(5)).await;
             peer.say("\n").await;
@@ -56,7 +56,7 @@ async fn a_part_of_a_frame_is_a_sign_of_life() {
 
 /// ActiveMQ sends nothing while it works through thousands of ACKs.
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_takes_what_waits_for_it_is_alive() {
+async fn a_peer_that_reads_queued_data_is_alive() {
     let (mut connection, mut peer) = session_over(1000, BEATING, &StompSettings::default()).await.unwrap();
     connection.send("/queue/q", std::iter::empty(), &vec![b'x'; 10_000].into());
     let slowly = async {
@@ -80,7 +80,7 @@ async fn a_delayed_process_reads_before_it_declares_the_peer_dead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_heart_beats_silence_does_not_end_the_connection() {
+async fn without_heartbeats_silence_does_not_end_the_connection() {
     let (mut connection, peer) = session(CONNECTED).await;
     assert!(timeout(Duration::from_secs(100_000), connection.next()).await.is_err());
     drop(connection);
@@ -93,7 +93,7 @@ async fn drained_beats(mut peer: Peer) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_receiver_without_room_sends_heart_beats_and_never_times_out() {
+async fn a_receiver_applying_backpressure_sends_heartbeats_and_never_times_out() {
     let (mut connection, mut peer) = session(BEATING).await;
     peer.say("RECEIPT\nreceipt-id:7\n\n\0").await;
     assert!(timeout(Duration::from_secs(101), connection.hold()).await.is_err());
@@ -151,8 +151,7 @@ async fn frames_before_the_end_are_returned_first() {
     assert!(matches!(end_of(&mut connection).await, StompEnd::Closed(_)));
 }
 
-/// The stream takes no bytes, but still has some to read. A broker that closed its
-/// end after an ERROR is like that.
+/// Writes fail but data is still readable, as when a broker closes the connection after an ERROR.
 #[tokio::test]
 async fn an_error_frame_is_read_after_a_failed_write() {
     let stream = tokio_test_stream("ERROR\nmessage:queue is full\n\n\0");
@@ -163,7 +162,7 @@ async fn an_error_frame_is_read_after_a_failed_write() {
 }
 
 #[tokio::test]
-async fn an_end_after_a_failed_write_says_why_the_write_failed() {
+async fn an_end_after_a_failed_write_reports_why_the_write_failed() {
     let mut connection = Connection::raw(tokio_test_stream(""), "mq1:61613", &StompSettings::default());
     connection.send("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
     let end = connection.next().await.unwrap_err();
@@ -217,8 +216,8 @@ async fn close_waits_for_the_receipt_of_disconnect() {
     assert_eq!(frames.iter().map(|frame| frame.command()).collect::<Vec<_>>(), ["DISCONNECT"]);
 }
 
-/// Artemis has to end the subscriptions before it reads DISCONNECT. RabbitMQ answers with an ERROR for each message that
-/// was on its way, and goes on.
+/// Artemis must close the subscriptions before it reads DISCONNECT. RabbitMQ responds with an ERROR per in-flight
+/// message, but continues the session.
 #[tokio::test(start_paused = true)]
 async fn close_ends_the_subscriptions_before_the_session() {
     let (mut connection, mut peer) = session(CONNECTED).await;
@@ -255,7 +254,7 @@ async fn a_small_message_does_not_keep_a_whole_read_buffer_in_memory() {
         let Ok(Incoming::Message(message)) = connection.next().await else { panic!() };
         bodies.push(message.body);
     }
-    // Consecutive bodies share a buffer, so all but a few lie right behind the one before.
+    // Consecutive bodies share a buffer, so nearly all are adjacent in memory.
     let far = bodies.windows(2).filter(|pair| {
         let (one, next) = (pair[0].as_ptr() as usize, pair[1].as_ptr() as usize);
         next.wrapping_sub(one) > 1000

@@ -91,9 +91,9 @@ fn data_other_than_stomp_is_an_error_at_once() {
     inbox.buffer().extend_from_slice(b"AMQP\0\0\x09\x01");
     assert_eq!(inbox.next(), Err(FrameError::Command("AMQP\\x00\\x00\\t\\x01".to_owned())));
     check_error(b"MESSAGE\ncontent-length:x\n\n\0", "content-length `x` is not a number");
-    check_error(b"MESSAGE\ncontent-length:2\n\nabc\0", "a frame of content-length 2 does not end in NUL");
+    check_error(b"MESSAGE\ncontent-length:2\n\nabc\0", "a frame with content-length 2 does not end in NUL");
     let long = format!("MESSAGE\nack:{}", "y".repeat(300));
-    check_error(long.as_bytes(), "the head of a frame is longer than 200 bytes");
+    check_error(long.as_bytes(), "the frame headers exceed 200 bytes");
 }
 
 #[test]

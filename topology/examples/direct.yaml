@@ -1,9 +1,9 @@
-# An agent beside the application sends straight to Graphite. There is no broker.
+# An agent next to the application sends directly to Graphite, without a broker.
 #
 #   producers --> edge --> carbon on graphite.example.net:2003
 #
-# Metrics survive an outage of Graphite or of the network on the way to it. A broker would add a second place
-# that keeps them, and consumers that share the work.
+# Metrics survive a Graphite or network outage. A broker would add a second buffer, and let several consumers share the
+# load.
 
 mesh: acme
 
@@ -14,7 +14,7 @@ agents:
       max_size: 2GiB
       when_full: drop_oldest        # on this small disk, fresh metrics matter more than old ones
     forward:
-      # A link to a URL needs a name. The backlog and the metrics belong to the name, so a new address keeps them.
+      # A link to a URL needs a name. It identifies the link's backlog and metrics, which survive an address change.
       name: graphite
       to: graphite://graphite.example.net:2003
       connections: 2

@@ -3,8 +3,8 @@
 #   dmz-web, dmz-mail --> eu-edge --> broker eu --> graphite-eu --> carbon
 #                            `------- auth.** ----> carbon of the security team
 #
-# The firewall opens one port, to packetboat-1.eu.example.net:61613, from the two DMZ hosts. If
-# hosts in a DMZ may not connect to anything, an agent outside can collect from them: see mesh.yaml.
+# The firewall allows one flow: from the two DMZ hosts to packetboat-1.eu.example.net:61613. If DMZ hosts cannot open
+# any outbound connections, an agent outside can collect from them: see mesh.yaml.
 
 mesh: acme
 
@@ -20,7 +20,7 @@ agents:
     host: web-gw.dmz.example.net
     # Without `listen`, only programs on this host can reach the agent.
     spool: { max_size: 2GiB, when_full: drop_oldest }
-    # For the name of an agent, the link uses the `host` and the STOMP port of that agent.
+    # When `to` is an agent, the link uses that agent's `host` and STOMP port.
     forward: { to: eu-edge }
 
   dmz-mail:
@@ -38,11 +38,11 @@ agents:
       http: 127.0.0.1:9613
     spool: { max_size: 20GiB }
     forward:
-      # A metric goes to the first link whose `match` fits. If none fits, it goes to the links without `match`.
+      # A metric goes to the first link whose `match` selects it, or else to the links without `match`.
       - name: security
         to: graphite://graphite.security.example.net
-        match: [auth.**, "*.sshd.**"]           # a text that begins with a star needs quotes
-        max_size: 1GiB                          # above its own limit, a link drops only its own oldest metrics
+        match: [auth.**, "*.sshd.**"]           # quote strings that start with `*`
+        max_size: 1GiB                          # at this limit, the link drops only its own oldest metrics
       - to: eu
 
 consumers:

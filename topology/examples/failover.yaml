@@ -1,27 +1,27 @@
-# A failover pair of brokers, and a consumer that writes into Graphite.
+# A failover pair of brokers, and a consumer that writes to Graphite.
 #
 #   us-east --> mq1 or mq2 (ActiveMQ, Artemis or RabbitMQ) --> graphite-eu --> carbon
 #
-# Every machine has the same file. Each process finds its own part by name:
+# Every host uses the same file. Each process selects its own part by name:
 #   packetboat agent us-east -t failover.yaml          on packetboat-1.us.example.net
-#   packetboat consumer graphite-eu -t failover.yaml   beside Graphite
+#   packetboat consumer graphite-eu -t failover.yaml   on the Graphite host
 
 mesh: acme
-queue: /queue/graphite              # the default; a link or a consumer can name another queue
+queue: /queue/graphite              # the default; links and consumers can override it
 
 brokers:
   eu:
-    # Each connect tries the brokers in this order. It uses the second only if the first fails.
+    # Each connection attempt tries the brokers in order. The second is used only if the first fails.
     urls:
       - stomp://mq1.eu.example.net:61613
       - stomp://mq2.eu.example.net:61613
     vhost: /                        # RabbitMQ's default virtual host
     login: packetboat
-    # The passcode is the first line of this file. Each connect reads it again. The file belongs to the user
-    # packetboat and has mode 0600. A systemd credential works, too. Its path is
+    # The passcode is the first line of this file, which is read on every connection attempt. The file should be owned
+    # by the user packetboat, with mode 0600. To use a systemd credential instead, set the path to
     # /run/credentials/packetboat@us-east.service/eu.passcode.
     passcode_file: /etc/packetboat/eu.passcode
-    # With these headers, RabbitMQ keeps the queue on several machines. All producers and consumers must send them.
+    # These headers make RabbitMQ use a replicated quorum queue. All producers and consumers must send them.
     headers:
       send: { x-queue-type: quorum }
       subscribe: { x-queue-type: quorum }
@@ -30,16 +30,16 @@ agents:
   us-east:
     region: us
     host: packetboat-1.us.example.net
-    open: true                      # other machines may send here, too; the default is loopback only
-    listen:                         # with `listen`, there are no default listeners
+    open: true                      # also accept metrics from other hosts; the default is loopback only
+    listen:                         # `listen` replaces the default listeners
       stomp: 0.0.0.0:61613
       graphite: 0.0.0.0:2003        # plaintext lines, TCP and UDP
       http: 127.0.0.1:9613          # /metrics /status.json /healthz /readyz
     spool:
       dir: /var/lib/packetboat/us-east
-      max_size: 20GiB               # an hour of 100,000 lines a second takes about 3 GiB
-      when_full: refuse             # producers wait; `drop_oldest` would lose the oldest instead
-      commit_interval: 20ms         # the longest time that a receipt waits for a commit under load
+      max_size: 20GiB               # one hour at 100,000 lines per second needs about 3 GiB
+      when_full: refuse             # apply backpressure; `drop_oldest` would drop the oldest metrics instead
+      commit_interval: 20ms         # the maximum time that a receipt waits for a group commit under load
     forward:
       to: eu
 
@@ -48,5 +48,5 @@ consumers:
     from: eu
     graphite: [127.0.0.1:2003]
     connections: 4
-    confirm: half-close             # carbon has read every byte; use `kernel` for receivers that do not answer
+    confirm: half-close             # carbon has read every byte; use `kernel` if the receiver ignores a half-close
     listen: { http: 127.0.0.1:9614 }

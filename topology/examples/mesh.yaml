@@ -1,9 +1,9 @@
-# A mesh of agents, without a broker. The agent in the US forwards to the EU. The agent in the DMZ may not connect
-# to anything, so the EU collects from it. Every listener for other machines needs a certificate or a passcode.
+# A mesh of agents without a broker. The US agent forwards to the EU. The DMZ agent cannot open outbound connections, so
+# the EU agent collects from it. Every non-loopback listener requires a certificate or a passcode.
 #
-#   producers --> us-east ----- dials, pushes ----> eu-hub <-- graphite-eu --> carbon
-#   producers --> dmz-web <---- dials, pulls ------   ^  ^---- graphite-billing --> carbon of the accountants
-#                                                     `------- producers of the EU
+#   producers --> us-east --- connects, pushes ---> eu-hub <-- graphite-eu --> carbon
+#   producers --> dmz-web <-- connects, pulls -----   ^  ^---- graphite-billing --> carbon for accounting
+#                                                     `------- EU producers
 #
 # The firewalls allow packetboat-1.us -> packetboat-1.eu:61614, packetboat-1.eu -> web-gw.dmz:61614, and in the EU
 # both Graphite hosts -> packetboat-1.eu:61614. They allow no connection into the US or out of the DMZ.
@@ -26,23 +26,23 @@ agents:
     tls:
       cert: /etc/packetboat/us-east.pem         # the chain, with this agent's certificate first
       key: /etc/packetboat/us-east.key
-      ca: /etc/packetboat/ca.pem                # the CA of nodes that it connects to; the default is the system's CAs
-      # Clients of the TLS listeners need a certificate of this CA. Over STOMP, a user's passcode works instead.
+      ca: /etc/packetboat/ca.pem                # the CA to trust for outbound connections; default: the system CAs
+      # mTLS: clients need a certificate signed by this CA. STOMP clients may use a passcode instead.
       client_ca: /etc/packetboat/ca.pem
     listen:
       stomp: 127.0.0.1:61613        # for programs on this host
       stomp+tls: 0.0.0.0:61614      # for other machines, with a certificate
       graphite: 127.0.0.1:2003
       graphite+tls: 0.0.0.0:2004    # TCP only
-      https: 0.0.0.0:9613           # /metrics and the other pages, for clients with a certificate
+      https: 0.0.0.0:9613           # /metrics and the other endpoints, for clients with a certificate
     users:                          # without `users`, every login is accepted
-      # A program with a passcode. `packetboat passcode` makes the hash. This one is only an example.
+      # A client with a passcode. Create the hash with `packetboat passcode`. This hash is only an example.
       shop:
         passcode_hash: $argon2id$v=19$m=19456,t=2,p=1$+WdbgcQDQ05b8fhGv0Kevw$HCJ4hBDcqCjCxP25sJhJ2DnaBPeSrS4gMqfPiqetpuY
         send: [/queue/graphite, /queue/billing]
-        prefixes: [us.shop., us.web.]           # the names of its metrics must begin with one of these
+        prefixes: [us.shop., us.web.]           # the allowed metric name prefixes
     spool: { max_size: 20GiB }
-    # Forwards both queues, each over its own connection, with the certificate of this agent.
+    # Forwards both queues over separate connections, using this agent's certificate.
     forward: { to: eu-hub }
 
   dmz-web:
@@ -58,7 +58,7 @@ agents:
       eu-hub:                       # a node: the agent trusts its `packetboat-*` headers
         passcode_hash_file: /etc/packetboat/eu-hub.hash
         subscribe: [/queue/graphite, /queue/billing]
-        role: node                  # add `node: NAME` if the node has another name than the login
+        role: node                  # add `node: NAME` if the node name differs from the login
     # Without `forward`, the agent keeps its metrics until another node collects them.
     spool: { max_size: 2GiB, when_full: drop_oldest }
 
@@ -93,7 +93,7 @@ agents:
         queue: /queue/billing
         login: eu-hub
         passcode_file: /etc/packetboat/dmz-web.passcode
-    # Two consumers of this file subscribe here, so the agent keeps metrics for subscribers. An agent with `forward`
+    # Two consumers in this file subscribe here, so the agent keeps a backlog for subscribers. An agent with `forward`
     # needs `serve: true` if its subscribers are not in this file.
     spool: { dir: /srv/packetboat/eu-hub, max_size: 40GiB }
 
@@ -101,7 +101,7 @@ consumers:
   graphite-eu:
     from: eu-hub
     host: graphite.eu.example.net
-    tls:                            # for its `https` listener and for the login at eu-hub
+    tls:                            # for its `https` listener and for authenticating to eu-hub
       cert: /etc/packetboat/graphite-eu.pem
       key: /etc/packetboat/graphite-eu.key
       ca: /etc/packetboat/ca.pem

@@ -4,9 +4,8 @@
 #
 # Run it with:  packetboat agent edge -t smallest.yaml
 #
-# `edge` has no settings for listeners and spool, so it uses the defaults. It takes STOMP on 127.0.0.1:61613 and
-# Graphite lines on 127.0.0.1:2003. It serves its status on http://127.0.0.1:9613/. It keeps at most 4 GiB in
-# /var/lib/packetboat/edge.
+# `edge` uses the default listener and spool settings. It accepts STOMP on 127.0.0.1:61613 and Graphite plaintext on
+# 127.0.0.1:2003, serves its status on http://127.0.0.1:9613/, and stores up to 4 GiB in /var/lib/packetboat/edge.
 
 mesh: acme
 

@@ -1,4 +1,4 @@
-# Three regions. Each has its own agents and its own Graphite. The dashboards for the whole world are in the EU.
+# Three regions, each with its own agents and Graphite. The global dashboards are in the EU.
 #
 #   us-east-1, us-east-2 --> broker us --> graphite-us --> carbon (us)
 #            `----- world.** ----.
@@ -10,10 +10,10 @@
 
 mesh: acme
 
-# Top-level keys that begin with `x-` are ignored. They are a home for settings that several nodes share.
+# Top-level keys that start with `x-` are ignored. Use them for YAML anchors with shared settings.
 x-agent: &agent
   open: true
-  listen: { stomp: 0.0.0.0:61613, graphite: 0.0.0.0:2003, http: 0.0.0.0:9613 } # `http` is for the Prometheus of the region
+  listen: { stomp: 0.0.0.0:61613, graphite: 0.0.0.0:2003, http: 0.0.0.0:9613 } # `http` is for the regional Prometheus
 
 brokers:
   us:
@@ -22,7 +22,7 @@ brokers:
       - stomp://mq2.us.example.net:61613
     login: packetboat
     passcode_file: /etc/packetboat/us.passcode
-    headers:                        # a quorum queue of RabbitMQ, which survives the loss of a machine
+    headers:                        # a RabbitMQ quorum queue, which survives the loss of a host
       send: { x-queue-type: quorum }
       subscribe: { x-queue-type: quorum }
   eu:
@@ -47,17 +47,17 @@ agents:
     host: packetboat-1.us.example.net
     spool: { max_size: 40GiB }
     forward:
-      - to: us                      # metrics that fit no `match`
+      - to: us                      # metrics that no `match` selects
       - name: world
         to: eu
         match: world.**
         encoding: zstd              # all consumers of `eu` are Packetboat consumers
-        # This broker has a separate user for agents of other regions.
+        # This broker has a separate user for agents in other regions.
         login: packetboat-us
         passcode_file: /etc/packetboat/eu-from-us.passcode
 
   us-east-2:
-    <<: *us-east                    # the default directory of the spool contains the agent's name
+    <<: *us-east                    # the default spool directory contains the agent name
     host: packetboat-2.us.example.net
 
   eu-central:
@@ -89,12 +89,12 @@ consumers:
     graphite: [127.0.0.1:2003]
     listen: { http: 127.0.0.1:9614 }
 
-  # Two consumers share the queue. One of them alone can also do the work.
+  # Two competing consumers share the queue. Either can handle the load alone.
   graphite-eu-1: &graphite-eu
     from: eu
     host: consumer-1.eu.example.net
     open: true
-    graphite: [graphite.eu.example.net:2003]  # the store itself: a carbon-relay would lose lines
+    graphite: [graphite.eu.example.net:2003]  # the storage backend itself: a carbon-relay would lose lines
     connections: 8
     listen: { http: 0.0.0.0:9614 }
   graphite-eu-2:
@@ -106,5 +106,5 @@ consumers:
     host: graphite.ap.example.net
     graphite: [127.0.0.1:2003]
     connections: 2
-    confirm: kernel                 # this receiver does not answer a half-close
+    confirm: kernel                 # this receiver does not respond to a half-close
     listen: { http: 127.0.0.1:9614 }

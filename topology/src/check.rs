@@ -1,11 +1,11 @@
-//! Turns the nodes of the file into the model. Each check adds its faults to one list and goes on. Only a
-//! file without any fault becomes a mesh.
+//! Validates the YAML tree and builds the model. Each check appends its errors to a shared list and continues. A mesh
+//! is returned only if the list stays empty.
 //!
-//! `read` turns each node into a draft. `compare` checks the rules that concern several nodes. `resolve`
-//! turns names into addresses, and the drafts into the model. Each of them uses only those before it.
+//! There are three phases, each depending only on earlier ones. `read` parses each node into a draft. `compare` checks
+//! cross-node constraints. `resolve` resolves node names to addresses and turns the drafts into the model.
 //!
-//! A draft has the model of its node, as far as that needs no other node. A faulty value has its default there. Beside
-//! it, the draft keeps only the values on which other checks depend, so that one mistake gives one fault.
+//! A draft contains the part of a node's model that does not depend on other nodes, with defaults in place of invalid
+//! values. It also keeps the values that other checks depend on, so that one mistake produces one error.
 
 mod compare;
 mod read;
@@ -23,19 +23,19 @@ use crate::fault::Fault;
 use crate::model::Mesh;
 use crate::yaml::{Document, Node};
 
-/// The keys at the top of the file.
+/// The top-level keys.
 pub(crate) const KEYS: &[Key] = &[
-    Key::required("mesh", Shape::Text, "The name of the mesh. Every batch carries it."),
-    Key::new("queue", Shape::Text, "The default queue, by default /queue/graphite."),
+    Key::required("mesh", Shape::Text, "The mesh name, included in every batch."),
+    Key::new("queue", Shape::Text, "The default queue. Default: /queue/graphite."),
     Key::new(
         "queues",
         queues::SHAPE,
-        "More queues: a list, or a map with limits. Each has a backlog of its own.",
+        "Additional queues, as a list or as a map with limits. Each queue has its own backlog.",
     ),
     Key::new(
         "self_metrics",
         Shape::Switch,
-        "Whether each agent reports itself to Graphite once a minute, by default on.",
+        "Whether each agent sends self-metrics to Graphite every minute. Default: on.",
     ),
     Key::new(
         "brokers",
@@ -45,17 +45,17 @@ pub(crate) const KEYS: &[Key] = &[
     Key::new(
         "agents",
         Shape::Names(&Shape::Map(agents::KEYS)),
-        "Agents by name. They take metrics in, keep them, and forward them.",
+        "Agents by name. An agent accepts metrics, stores them on disk and forwards them.",
     ),
     Key::new(
         "consumers",
         Shape::Names(&Shape::Map(consumers::KEYS)),
-        "Consumers by name. They drain a queue into Graphite.",
+        "Consumers by name. A consumer reads a queue and writes the metrics to a database.",
     ),
 ];
 const QUEUE: &str = "/queue/graphite";
 
-/// The mesh that a file describes, or all faults of the file.
+/// Returns the mesh that a file describes, or all errors in the file.
 pub(crate) fn check(Document { root, misread }: Document) -> Result<Mesh, Vec<Fault>> {
     let fault_list = FaultList::default();
     let checked = mesh(&Value::root(&root, &fault_list));
@@ -66,7 +66,7 @@ pub(crate) fn check(Document { root, misread }: Document) -> Result<Mesh, Vec<Fa
             tests::check_schema(&root.node);
             Ok(mesh)
         }
-        // Only the fault list creates a `Reported`, so `faults` is not empty here.
+        // Only `FaultList` creates a `Reported`, so `faults` is not empty here.
         _ => Err(faults),
     }
 }
@@ -76,7 +76,7 @@ fn mesh(root: &Value<'_>) -> Checked<Mesh> {
         return Err(root.fault("is empty", "begin with `mesh: NAME` and an agent under `agents`"));
     }
     let top = Section::open(root, KEYS)?;
-    let name = top.need("mesh", "name the mesh; the name travels with every batch", Value::name);
+    let name = top.need("mesh", "set a mesh name, which is included in every batch", Value::name);
     let queue = top.read("queue", queues::destination);
     let self_metrics = top.read("self_metrics", Value::switch);
     let default_queue = queue.iter().flatten().next().map_or(QUEUE, String::as_str);
@@ -84,7 +84,7 @@ fn mesh(root: &Value<'_>) -> Checked<Mesh> {
     let drafts = Drafts::read(&top, queues.as_deref().unwrap_or_default());
     let has_nodes = |at: &Value<'_>| matches!(at.node(), Node::Map(nodes) if !nodes.is_empty());
     if !top.all("agents").chain(top.all("consumers")).any(has_nodes) {
-        top.fault("agents", "there is no agent and no consumer to run", "add one, such as `edge: {}`");
+        top.fault("agents", "no agents or consumers are defined", "add one, such as `edge: {}`");
     }
     compare::check(&top, &drafts);
     let (agents, consumers) = resolve::nodes(&drafts, default_queue);
@@ -108,8 +108,8 @@ mod tests {
 
     use crate::tests::check;
 
-    /// Whether a value has the form that the schema describes. Every topology that a test of this crate accepts must fit,
-    /// so the descriptions cannot be stricter than the parser.
+    /// Whether a value conforms to the schema. This runs on every topology that this crate's tests accept, so the
+    /// schema cannot be stricter than the parser.
     fn fits(node: &Node, shape: Shape) -> bool {
         match (shape, node) {
             (Shape::Text | Shape::Scalar, Node::Text(_)) => true,
@@ -142,12 +142,12 @@ mod tests {
     pub(super) fn check_schema(root: &Node) {
         let Node::Map(entries) = root else { panic!("{root:?}") };
         let entries = entries.iter().filter(|(key, _)| !key.starts_with("x-")).cloned().collect();
-        assert!(fits(&Node::Map(entries), Shape::Map(KEYS)), "the schema refuses a valid file: {root:?}");
+        assert!(fits(&Node::Map(entries), Shape::Map(KEYS)), "the schema rejects a valid file: {root:?}");
     }
 
     #[test]
     fn a_mesh_has_a_name() {
-        let fix = "name the mesh; the name travels with every batch";
+        let fix = "set a mesh name, which is included in every batch";
         check("agents: { a: {} }", &format!("line 1: mesh: is missing; {fix}"));
         check(
             "mesh: a/b\nagents: { a: {} }",
@@ -157,28 +157,28 @@ mod tests {
     }
 
     #[test]
-    fn a_mesh_without_agents_and_consumers_is_a_fault() {
-        let fault = "line 1: agents: there is no agent and no consumer to run; add one, such as `edge: {}`";
+    fn a_mesh_without_agents_and_consumers_is_an_error() {
+        let fault = "line 1: agents: no agents or consumers are defined; add one, such as `edge: {}`";
         check("mesh: m", fault);
         check("mesh: m\nbrokers: { eu: { urls: [stomp://mq] } }", fault);
     }
 
     #[test]
-    fn a_queue_has_no_blanks() {
+    fn a_queue_contains_no_whitespace() {
         check(
             "mesh: m\nqueue: /queue/a b\nagents: { a: {} }",
-            "line 2: queue: `/queue/a b` holds a blank; write it like /queue/graphite",
+            "line 2: queue: `/queue/a b` contains whitespace; use a name such as /queue/graphite",
         );
     }
 
     #[test]
-    fn agents_report_themselves_unless_that_is_off() {
+    fn self_metrics_are_enabled_by_default() {
         let text = |switch| format!("mesh: m\nself_metrics: {switch}\nagents: {{ a: {{}} }}");
         assert!(Topology::parse("mesh: m\nagents: { a: {} }").unwrap().self_metrics);
         for (switch, expected) in [("on", true), ("off", false), ("true", true), ("false", false)] {
             assert_eq!(Topology::parse(&text(switch)).unwrap().self_metrics, expected, "{switch}");
         }
-        check(&text("no"), "line 2: self_metrics: `no` is not a valid value; write `on` or `off`");
+        check(&text("no"), "line 2: self_metrics: `no` is not a valid value; use `on` or `off`");
     }
 
     #[test]
@@ -200,17 +200,17 @@ consumers: { c: { from: eu, graphite: [g] }, d: { from: eu, graphite: [g], queue
         assert!(Topology::parse("mesh: m\nbrokers:\nconsumers:\nagents: { a: }").is_ok());
         check(
             "mesh: m\nbrokers: [eu]\nagents: { a: {} }",
-            "line 2: brokers: is a list, and a map is wanted; write a map from names to settings",
+            "line 2: brokers: is a list, but must be a map; use a map from names to settings",
         );
     }
 
-    /// The second section counts too: its nodes are known, so the link to `us` is no fault.
+    /// The duplicate section is still parsed, so the link to `us` does not cause a second error.
     #[test]
-    fn a_section_given_twice_is_one_fault() {
+    fn a_section_given_twice_is_one_error() {
         let text = "mesh: m
 brokers: { eu: { urls: [stomp://mq] } }
 agents: { a: { forward: [{ to: eu }, { to: us }] } }
 brokers: { us: { urls: [stomp://mq] } }";
-        check(text, "line 4: brokers: is given twice, before this on line 2; keep one of the two");
+        check(text, "line 4: brokers: is already defined on line 2; remove the duplicate");
     }
 }

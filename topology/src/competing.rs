@@ -1,7 +1,7 @@
-//! The requirements of competing consumers, which are nodes that read the same queue.
+//! Checks the requirements of competing consumers: nodes that read the same queue.
 //!
-//! At a broker, each of them sees only a part of a site's messages, so they read each other's `/marks.json` to compute the watermark.
-//! They also write a site's samples out of order, which Prometheus rejects by default.
+//! Behind a broker, each consumer sees only some of a site's messages, so they query each other's `/marks.json` to
+//! compute the watermark. They also write a site's samples out of order, which Prometheus rejects by default.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use crate::Fault;
 use crate::model::{Feeds, Machine, Mesh, Node, Protocol};
 use crate::remote_write_paths::RemoteWritePaths;
 
-/// The pairs of nodes in which the first one asks the second one for its watermarks.
+/// The node pairs in which the first node queries the second for its watermarks.
 pub(crate) fn asking_pairs(mesh: &Mesh) -> Vec<(Node<'_>, Node<'_>)> {
     let mut pairs = Vec::new();
     for (from, readers) in Feeds::of(mesh).competing() {
@@ -47,7 +47,7 @@ pub(crate) fn warnings(mesh: &Mesh) -> Vec<Fault> {
             && warned.insert(asked.name)
         {
             let message = format!(
-                "`{}` reads the same queue and cannot reach it, so no site gets a watermark",
+                "`{}` reads the same queue but cannot reach this node, so no site gets a watermark",
                 asker.name
             );
             faults.push(Fault::of_key(asked.path(), message, fix));
@@ -58,7 +58,7 @@ pub(crate) fn warnings(mesh: &Mesh) -> Vec<Fault> {
         readers.retain(|reader| write_paths.leads_to_prometheus(reader.name));
         if let [first, second, ..] = readers[..] {
             let message = format!(
-                "it shares a queue of `{from}` with `{}`, so Prometheus rejects much of a backlog as out of order",
+                "competes for a queue on `{from}` with `{}`, so Prometheus rejects much of a backlog as out of order",
                 first.name
             );
             let fix = "set `storage.tsdb.out_of_order_time_window` in Prometheus to the longest outage, such as 7d, or use one consumer. VictoriaMetrics needs neither";

@@ -1,29 +1,29 @@
-//! Faults in a topology, in words for the operator. This module knows nothing about YAML.
+//! Topology errors, worded for operators. This module is independent of YAML.
 
 use std::error::Error;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-/// One mistake in a topology: its place, the message, and how to fix it.
+/// A topology error: its location, message and remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// The key, such as `agents.us-east.forward[0].to`. Empty if the fault concerns the whole file.
+    /// The key, such as `agents.us-east.forward[0].to`. Empty if the error applies to the whole file.
     pub path: String,
-    /// The line, counted from 1. `None` if it is unknown, or if the fault concerns the whole file.
+    /// The 1-based line number. `None` if it is unknown, or if the error applies to the whole file.
     pub line: Option<usize>,
-    /// The mistake: lower case, no full stop.
+    /// The problem, in lower case and without a full stop.
     pub message: String,
-    /// How to fix it, in the same form.
+    /// The remedy, in the same style.
     pub fix: String,
 }
 
 impl Fault {
-    /// A fault of the file as a whole.
+    /// Creates an error for the whole file.
     pub(crate) fn of_file(message: impl Into<String>, fix: impl Into<String>) -> Fault {
         Fault { path: String::new(), line: None, message: message.into(), fix: fix.into() }
     }
 
-    /// A fault of a key, without its line.
+    /// Creates an error for a key, without a line number.
     pub(crate) fn of_key(path: String, message: impl Into<String>, fix: impl Into<String>) -> Fault {
         Fault { path, ..Fault::of_file(message, fix) }
     }
@@ -38,7 +38,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// All faults of one topology, sorted by line and never empty. `Display` writes one line per fault.
+/// All errors in a topology, sorted by line and never empty. `Display` writes one line per error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Faults {
     file: Option<PathBuf>,
@@ -46,12 +46,12 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// The file that was read; `None` for a text from memory.
+    /// The source file, or `None` if the topology was parsed from a string.
     pub fn file(&self) -> Option<&Path> {
         self.file.as_deref()
     }
 
-    /// All faults, at least one.
+    /// All errors. Never empty.
     pub fn faults(&self) -> &[Fault] {
         &self.faults
     }

@@ -1,4 +1,4 @@
-//! Writes a first topology with comments: one agent, its next hop, and perhaps a consumer behind a broker.
+//! Generates a commented starter topology: one agent, its next hop, and optionally a consumer behind a broker.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use crate::names::{NAME_RULE, is_name, plain};
 
 /// The name of the broker.
 const BROKER: &str = "mq";
-/// The usual port of a listener, and the one that it takes instead if a next hop on this host has that.
+/// A listener's default port, followed by fallbacks in case a next hop on this host already uses it.
 const STOMP_PORTS: [u16; 3] = [STOMP_PORT, 61623, 61633];
 const GRAPHITE_PORTS: [u16; 3] = [GRAPHITE_PORT, 2113, 2213];
 const HTTP_PORTS: [u16; 4] = [HTTP_PORT, 9614, 9615, 9616];
@@ -25,20 +25,20 @@ pub struct NextHop {
 /// The protocol of a next hop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scheme {
-    /// Graphite's plaintext.
+    /// Graphite plaintext.
     Graphite,
     /// Prometheus remote write.
     Prometheus,
-    /// STOMP, as a broker does.
+    /// STOMP, for a broker.
     Stomp,
 }
 
 impl NextHop {
-    /// Parses an address as a topology has it. One without a scheme is a Graphite.
+    /// Parses an address in topology syntax. The scheme defaults to Graphite.
     ///
     /// # Errors
     ///
-    /// Says what is wrong with it, and what helps.
+    /// Returns a message with the problem and its remedy.
     pub fn parse(text: &str) -> Result<Self, String> {
         let hop = |protocol, endpoint| Ok(Self { protocol, url: text.to_owned(), endpoint });
         match addresses::split_scheme(text)? {
@@ -51,25 +51,26 @@ impl NextHop {
             }
             Some(_) => {
                 let fix =
-                    "write graphite://HOST:PORT, stomp://HOST:PORT or prometheus+https://HOST/api/v1/write";
-                let unknown = || format!("`{}` is no broker and no database; {fix}", plain(text));
+                    "use graphite://HOST:PORT, stomp://HOST:PORT or prometheus+https://HOST/api/v1/write";
+                let unknown = || format!("`{}` is not a broker or database URL; {fix}", plain(text));
                 hop(Scheme::Prometheus, prometheus::url(text)?.ok_or_else(unknown)?.endpoint)
             }
         }
     }
 
-    /// As [`NextHop::parse`], for a database.
+    /// Like [`NextHop::parse`], but accepts only databases.
     ///
     /// # Errors
     ///
-    /// Also if it is a broker.
+    /// Fails if the address is invalid or refers to a broker.
     pub fn parse_database(text: &str) -> Result<Self, String> {
         let hop = Self::parse(text)?;
-        let fault = "a consumer writes into a database; write graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
+        let fault = "a consumer must write to a database; use graphite://HOST:PORT or \
+                     prometheus+https://HOST/api/v1/write";
         if hop.protocol == Scheme::Stomp { Err(fault.to_owned()) } else { Ok(hop) }
     }
 
-    /// The name of the link, the broker or the consumer that stands for it.
+    /// The name of the link, broker or consumer generated for this next hop.
     pub fn name(&self) -> &'static str {
         match self.protocol {
             Scheme::Graphite => "graphite",
@@ -83,38 +84,38 @@ impl NextHop {
 ///
 /// # Errors
 ///
-/// Tells the rule for names.
+/// Returns a message that explains the naming rule.
 pub fn parse_name(text: &str) -> Result<String, String> {
     is_name(text)
         .then(|| text.to_owned())
-        .ok_or_else(|| format!("`{}` is not a name; {NAME_RULE}", plain(text)))
+        .ok_or_else(|| format!("`{}` is not a valid name; {NAME_RULE}", plain(text)))
 }
 
-/// The choices that make a first topology.
+/// The options for a starter topology.
 #[derive(Debug, Clone)]
 pub struct First {
     /// The name of the mesh.
     pub mesh: String,
     /// The name of the agent.
     pub agent: String,
-    /// Where the agent sends its metrics.
+    /// The agent's next hop.
     pub to: NextHop,
     /// The user at the next hop.
     pub login: Option<String>,
-    /// The database into which a consumer writes the metrics of the broker.
+    /// The database that a consumer writes the broker's metrics to.
     pub consumer: Option<NextHop>,
     /// Whether other hosts may send metrics.
     pub open: bool,
 }
 
-/// The machine that a first topology is for.
+/// The host that the topology is generated for.
 #[derive(Clone, Copy)]
 pub struct Here<'a> {
-    /// The directory of the spool.
+    /// The spool directory.
     pub spool_dir: &'a Path,
-    /// The file for the passcode, if there is a login.
+    /// The passcode file, used if there is a login.
     pub passcode_file: &'a Path,
-    /// Whether a host that is not loopback is this machine.
+    /// Whether a non-loopback host name refers to this machine.
     pub is_own: &'a dyn Fn(&str) -> bool,
 }
 
@@ -124,22 +125,22 @@ impl std::fmt::Debug for Here<'_> {
     }
 }
 
-/// The first lines of a file.
+/// The header of a generated file.
 pub(crate) fn head(mesh: &str) -> String {
     let mesh = scalar(mesh);
     format!(
         "# yaml-language-server: $schema=/usr/share/packetboat/topology.schema.json
-# The topology of a Packetboat mesh. It describes the whole mesh, so every host can have the same file.
-# After a change, run `packetboat topology check`. Every key: /usr/share/doc/packetboat/docs/topology.md
+# The topology of a Packetboat mesh. It describes the whole mesh, so every host can use the same file.
+# After a change, run `packetboat topology check`. Reference: /usr/share/doc/packetboat/docs/topology.md
 
-# The name of the mesh. Every batch carries it.
+# The mesh name, included in every batch.
 mesh: {mesh}
 "
     )
 }
 
 impl First {
-    /// The text of the file. [`crate::Topology::parse`] finds choices that do not fit together.
+    /// Renders the file. [`crate::Topology::parse`] detects incompatible options.
     pub fn text(&self, here: Here<'_>) -> String {
         let hops = std::iter::once(&self.to).chain(&self.consumer).map(|hop| &hop.endpoint);
         let near = hops.filter(|hop| is_loopback(&hop.host) || (here.is_own)(&hop.host));
@@ -156,7 +157,7 @@ impl First {
         format!(
             "
 brokers:
-  # A STOMP broker, such as RabbitMQ, ActiveMQ or Artemis. It keeps the metrics in /queue/graphite.
+  # A STOMP broker, such as RabbitMQ, ActiveMQ or Artemis. It queues the metrics in /queue/graphite.
   {BROKER}:
     urls: [{url}]
 {login}"
@@ -173,7 +174,8 @@ brokers:
         let (ip, access) = match self.open {
             true => (
                 "0.0.0.0",
-                "Every host that reaches these ports may send. docs/security.md tells how to add logins and TLS.\n    open: true",
+                "Any host that can reach these ports can send. See docs/security.md for authentication and TLS.\n    \
+                 open: true",
             ),
             false => (
                 "127.0.0.1",
@@ -184,17 +186,18 @@ brokers:
             [&STOMP_PORTS[..], &GRAPHITE_PORTS, &HTTP_PORTS].map(|it| ports.take(it));
         let moved = |port: u16, usual: u16| match port == usual {
             true => String::new(),
-            false => format!(". Another program on this host has port {usual}"),
+            false => format!(". Another program on this host uses port {usual}"),
         };
         let (stomp_moved, graphite_moved) =
             (moved(stomp, STOMP_PORTS[0]), moved(graphite, GRAPHITE_PORTS[0]));
         let forward = match self.to.protocol {
             Scheme::Stomp if self.consumer.is_some() => format!(
-                "      to: {BROKER}\n      encoding: zstd # write `plain` if other programs than Packetboat read the queue\n"
+                "      to: {BROKER}\n      encoding: zstd # use `plain` if programs other than Packetboat read the \
+                 queue\n"
             ),
             Scheme::Stomp => format!("      to: {BROKER}\n"),
             Scheme::Graphite | Scheme::Prometheus => format!(
-                "      name: {} # the backlog belongs to this name, so a new address keeps it\n      to: {}\n{}",
+                "      name: {} # identifies the backlog, which survives an address change\n      to: {}\n{}",
                 self.to.name(),
                 scalar(&self.to.url),
                 self.login(here, "      "),
@@ -204,15 +207,15 @@ brokers:
         format!(
             "
 agents:
-  # The agent of this host.
+  # The agent on this host.
   {name}:
     # {access}
     listen:
       stomp: {ip}:{stomp} # STOMP clients, such as `packetboat emit`{stomp_moved}
-      graphite: {ip}:{graphite} # Graphite's plaintext, TCP and UDP{graphite_moved}
-      http: {ip}:{http} # the page for browsers, `packetboat status` and Prometheus
+      graphite: {ip}:{graphite} # Graphite plaintext, TCP and UDP{graphite_moved}
+      http: {ip}:{http} # status page, `packetboat status` and Prometheus
 
-    # Metrics wait here until the next hop has confirmed them. The limit is 4GiB, and at most half of the free space.
+    # Stores metrics until the next hop confirms them. Default limit: 4GiB, capped at half of the free space.
     spool:
       dir: {dir}
       #max_size: 20GiB
@@ -229,7 +232,7 @@ agents:
         format!(
             "
 consumers:
-  # It drains the broker into the database.
+  # Reads metrics from the broker and writes them to the database.
   {name}:
     from: {BROKER}
     to: {url}
@@ -239,11 +242,11 @@ consumers:
     }
 }
 
-/// The ports that are taken on this host.
+/// The ports in use on this host.
 struct Ports(Vec<u16>);
 
 impl Ports {
-    /// Takes the first free one. Each list has more ports than the other programs and listeners can take.
+    /// Reserves the first free port. Each list is long enough that other programs and listeners cannot exhaust it.
     fn take(&mut self, choices: &[u16]) -> u16 {
         let port = choices.iter().copied().find(|port| !self.0.contains(port)).unwrap_or(choices[0]);
         self.0.push(port);
@@ -251,7 +254,7 @@ impl Ports {
     }
 }
 
-/// Writes a text so that YAML reads it back as that text.
+/// Formats a string as a YAML scalar, quoting it if necessary.
 pub(crate) fn scalar(text: &str) -> String {
     let is_word = text.starts_with(|it: char| it.is_ascii_alphabetic() || it == '/')
         && text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./".contains(it))
@@ -282,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn every_choice_makes_a_valid_topology() {
+    fn every_choice_produces_a_valid_topology() {
         let databases = ["g", "localhost", "[::1]:9613", "graphite://g:1", "prometheus+https://p/push?a=b"];
         for to in databases.into_iter().chain(["stomp://localhost", "stomp+tls://[2001:db8::1]"]) {
             for (open, name) in [(false, "edge"), (true, "007"), (false, "True"), (true, "1e3")] {
@@ -318,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_address_gets_its_remedy() {
+    fn an_invalid_address_gets_its_remedy() {
         for (text, fix) in
             [("amqp://mq", "stomp://HOST:PORT"), ("https://p", "prometheus+https://p"), ("g:x", "a number")]
         {

@@ -1,4 +1,5 @@
-//! Lists the connections of a mesh: who must reach whom, on which port. Connections within one machine are left out.
+//! Lists a mesh's network flows for firewall rules: source, destination and port. Connections within a host are
+//! omitted.
 
 use std::net::SocketAddr;
 
@@ -9,23 +10,24 @@ use crate::model::{
     StompUpstream, Upstream, is_loopback,
 };
 
-/// Opens the optional connections. Each node may show the whole mesh, and one flow for each pair would be millions.
+/// The source of optional flows. Any node can display the whole mesh, and listing every pair could produce millions of
+/// flows.
 pub(crate) const ANY_NODE: &str = "any node";
-/// Stands for a proxy. No node can have this name.
+/// The placeholder for a proxy. It is not a valid node name.
 const PROXY: &str = "the proxy";
 
 /// One connection that a firewall has to allow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Flow<'m> {
-    /// The node or the proxy that opens it. `None`: clients that the topology does not know, such as producers.
+    /// The node or proxy that opens the connection. `None` for clients outside the topology, such as producers.
     pub from: Option<&'m str>,
-    /// The machine of that node, if the topology names it.
+    /// The source host, if the topology specifies it.
     pub from_host: Option<&'m str>,
     /// The node that accepts it. For other programs, their kind, such as `Graphite` or `munin-node`.
     pub to: &'m str,
-    /// The machine of that node, if it is known.
+    /// The destination host, if known.
     pub to_host: Option<String>,
-    /// The port there.
+    /// The destination port.
     pub port: u16,
     /// `tcp` or `udp`.
     pub protocol: &'static str,
@@ -33,30 +35,30 @@ pub struct Flow<'m> {
     pub purpose: String,
 }
 
-/// An upstream that a node dials.
+/// An outbound connection of a node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Dial<'m> {
     /// The link that needs it, such as `link eu`.
     pub purpose: String,
-    /// The nodes at the far end. Empty for a database and for a polled program.
+    /// The remote nodes. Empty for a database or a poll target.
     pub to: Vec<&'m str>,
-    /// The server at the far end.
+    /// The remote server.
     pub server: Server<'m>,
 }
 
-/// A server that a node dials.
+/// A server that a node connects to.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Server<'m> {
     /// A broker or an agent.
     Stomp(&'m StompUpstream),
     /// A database.
     Database(&'m Database),
-    /// A program that the agent asks for its metrics.
+    /// A poll target.
     Polled(&'m PollTarget),
 }
 
 impl<'m> Server<'m> {
-    /// The proxy through which the node dials it.
+    /// The proxy used to reach the server.
     pub fn proxy(&self) -> Option<&'m Proxy> {
         match self {
             Server::Stomp(upstream) => upstream.proxy.as_ref(),
@@ -65,7 +67,7 @@ impl<'m> Server<'m> {
         }
     }
 
-    /// The addresses that the node may dial.
+    /// The addresses that the node may connect to.
     pub fn endpoints(&self) -> &[Endpoint] {
         match self {
             Server::Stomp(upstream) => &upstream.endpoints,
@@ -76,7 +78,7 @@ impl<'m> Server<'m> {
 }
 
 impl Agent {
-    /// Every upstream that the agent dials.
+    /// The agent's outbound connections.
     pub fn dials(&self) -> Vec<Dial<'_>> {
         let forward = self.forward.iter().map(|link| Dial {
             purpose: format!("link {}", link.name),
@@ -101,7 +103,7 @@ impl Agent {
 }
 
 impl Consumer {
-    /// Every server that the consumer dials.
+    /// The consumer's outbound connections.
     pub fn dials(&self) -> Vec<Dial<'_>> {
         let from =
             Dial { purpose: "from".to_owned(), to: vec![&self.from], server: Server::Stomp(&self.broker) };
@@ -111,7 +113,7 @@ impl Consumer {
 }
 
 impl<'m> Node<'m> {
-    /// Every server that the node dials.
+    /// The node's outbound connections.
     pub fn dials(self) -> Vec<Dial<'m>> {
         match self.entry {
             Entry::Agent(agent) => agent.dials(),
@@ -121,7 +123,7 @@ impl<'m> Node<'m> {
 }
 
 impl Mesh {
-    /// All connections between machines: first those that nodes open, then those of other clients, then the optional ones.
+    /// All flows between hosts, in this order: from nodes, from external clients, optional.
     pub fn flows(&self) -> Vec<Flow<'_>> {
         let mut opened = Vec::new();
         let mut accepted = Vec::new();
@@ -148,7 +150,8 @@ impl Mesh {
         joined(opened).chain(accepted).chain(self.optional_flows()).collect()
     }
 
-    /// The connections of a node whose page `/mesh` is open. Metrics flow without them.
+    /// The connections that a node opens while someone is viewing its `/mesh` page. Metric delivery does not depend on
+    /// them.
     fn optional_flows(&self) -> Vec<Flow<'_>> {
         let has_others = self.agents.len() + self.consumers.len() > 1;
         let pages = self.nodes().filter(|_| has_others).filter_map(|Node { name, host, listen, .. }| {
@@ -188,7 +191,7 @@ fn flows_of_dial<'m>(node: Opener<'m>, dial: &Dial<'m>) -> Vec<Flow<'m>> {
         let to = match dial.server {
             Server::Polled(target) => target.kind(),
             Server::Database(database) => database.kind(),
-            // The agents of a failover list have one endpoint each. A broker has all its endpoints.
+            // In a failover list, each agent has one endpoint. For a broker, all endpoints belong to the same node.
             Server::Stomp(_) => dial.to.get(number).or(dial.to.last()).copied().unwrap_or_default(),
         };
         flows.extend(flow(from, to, endpoint, &dial.purpose));
@@ -211,7 +214,7 @@ fn flow<'m>(
     Some(Flow { from: Some(from), from_host, to, to_host: Some(host), port, protocol: "tcp", purpose })
 }
 
-/// Lists each connection once. Several links may share a connection's route, and several nodes the way from a proxy.
+/// Merges duplicate flows. Several links may share a flow, and several nodes may share the flow from a proxy.
 fn joined(flows: Vec<Flow<'_>>) -> impl Iterator<Item = Flow<'_>> {
     let routes = flows.into_iter().map(|it| ((it.from, it.from_host, it.to_host.clone(), it.port), it));
     grouped(routes).into_iter().filter_map(|(_, flows)| {

@@ -1,4 +1,4 @@
-//! Draws a mesh as SVG: one box for each node, and one arrow for each way that metrics take, from left to right.
+//! Renders a mesh as a left-to-right SVG diagram, with a box per node and an arrow per hop.
 
 mod layout;
 
@@ -10,14 +10,14 @@ use crate::model::{Agent, Mesh};
 use crate::route::{Hop, Stop, Way};
 use layout::{Layout, Point, Size};
 
-/// The width of a character of a name. The font has a fixed width, so that every browser draws boxes that fit.
+/// The character width for names. The font is monospaced, so the text fits its box in every browser.
 const NAME_CHAR: f64 = 8.0;
-/// The same for the small texts.
+/// The character width for small text.
 const NOTE_CHAR: f64 = 6.7;
 const BOX_HEIGHT: f64 = 40.0;
 const PADDING: f64 = 12.0;
 const MARGIN: f64 = 20.0;
-/// The longest text beside an arrow, in characters. The whole text is shown when the pointer is on the arrow.
+/// Maximum length of an arrow label, in characters. The tooltip shows the full text.
 const LABEL_CHARS_MAX: usize = 24;
 
 const STYLE: &str = "
@@ -46,7 +46,7 @@ const STYLE: &str = "
     }
   ";
 
-/// A box of the picture.
+/// A box in the diagram.
 #[derive(Debug, PartialEq)]
 struct Node {
     class: &'static str,
@@ -54,19 +54,19 @@ struct Node {
     note: String,
 }
 
-/// An arrow of the picture. Several links between two nodes share one.
+/// An arrow in the diagram. Links between the same two nodes share an arrow.
 #[derive(Debug, PartialEq)]
 struct Arrow {
     ends: (usize, usize),
     /// The next node opens the connection.
     is_fetched: bool,
-    /// The metrics that it carries, if it does not carry all.
+    /// The patterns of the metrics it carries. Empty if it carries all metrics.
     patterns: Vec<String>,
-    /// How the metrics travel: the links, or the node that fetches.
+    /// Tooltip descriptions: the links, or the node that fetches.
     ways: Vec<String>,
 }
 
-/// The picture of a mesh, as an SVG document.
+/// Renders a mesh as an SVG document.
 pub fn svg(mesh: &Mesh) -> String {
     let (nodes, arrows) = parts(mesh);
     let mut document = String::new();
@@ -105,7 +105,7 @@ fn parts(mesh: &Mesh) -> (Vec<Node>, Vec<Arrow>) {
                 Some(arrow) if arrow.ways.contains(&way) => {}
                 Some(arrow) => {
                     arrow.ways.push(way);
-                    // A link without a `match` takes all others, so the arrow needs no patterns.
+                    // A link without a `match` is a catch-all, so the arrow needs no patterns.
                     let carries_all = arrow.patterns.is_empty() || patterns.is_empty();
                     arrow.patterns =
                         if carries_all { Vec::new() } else { [&*arrow.patterns, &patterns].concat() };
@@ -116,7 +116,7 @@ fn parts(mesh: &Mesh) -> (Vec<Node>, Vec<Arrow>) {
     (boxes.nodes, arrows)
 }
 
-/// How the metrics of a hop travel to `stop`, and their patterns.
+/// Describes the hop to `stop`, and returns its patterns.
 fn way_and_patterns(hop: &Hop<'_>, stop: &Stop<'_>) -> (String, Vec<String>) {
     match hop.way {
         Way::Link(link) => {
@@ -127,7 +127,7 @@ fn way_and_patterns(hop: &Hop<'_>, stop: &Stop<'_>) -> (String, Vec<String>) {
     }
 }
 
-/// The boxes that the picture has so far.
+/// The boxes created so far.
 struct Boxes<'m> {
     mesh: &'m Mesh,
     agents: HashMap<&'m str, &'m Agent>,
@@ -136,7 +136,7 @@ struct Boxes<'m> {
 }
 
 impl<'m> Boxes<'m> {
-    /// The number of the box of a place. A broker has one box for each queue, because metrics never change their queue there.
+    /// The box index for a stop. A broker has one box per queue, because metrics never move between its queues.
     fn number(&mut self, stop: &Stop<'m>) -> usize {
         let (agent, place) = match stop {
             Stop::Queue { node, .. } if self.agents.contains_key(node) => {
@@ -155,7 +155,7 @@ impl<'m> Boxes<'m> {
     }
 }
 
-/// The box of a place, which may be a queue of `agent`.
+/// Creates the box for a stop, which may be a queue of `agent`.
 fn node(mesh: &Mesh, stop: &Stop<'_>, agent: Option<&Agent>) -> Node {
     let (class, note) = match stop {
         Stop::Consumer(_) | Stop::Dropped(_) => ("consumer", "consumer".to_owned()),
@@ -179,7 +179,7 @@ fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt
     let label_chars = arrows.iter().map(|arrow| arrow.label().chars().count()).max().unwrap_or(0);
     let gap = 70.0_f64.max(label_chars as f64 * NOTE_CHAR + 40.0);
     let Layout { centers, routes, size } = layout::lay_out(&sizes, &ends, gap);
-    let legend = "dashed: the node at the arrow's end opens the connection";
+    let legend = "dashed: the receiving node opens the connection";
     let width = size.width.max(legend.len() as f64 * NOTE_CHAR) + 2.0 * MARGIN;
     let height = size.height + 4.0 * MARGIN;
     writeln!(
@@ -198,7 +198,7 @@ fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt
     for (arrow, route) in arrows.iter().zip(&routes) {
         arrow.write(out, nodes, route)?;
     }
-    // The texts come after all arrows, so that no arrow crosses them.
+    // Draw the labels after the arrows, so that no arrow covers them.
     for (arrow, route) in arrows.iter().zip(&routes) {
         if let ([from, to, ..], label) = (&**route, arrow.label())
             && !label.is_empty()
@@ -239,7 +239,7 @@ impl Node {
 }
 
 impl Arrow {
-    /// The patterns, cut to the length that has room.
+    /// The patterns, truncated to fit.
     fn label(&self) -> String {
         let text = self.patterns.join(" ");
         if text.chars().count() <= LABEL_CHARS_MAX {
@@ -269,7 +269,7 @@ impl Arrow {
     }
 }
 
-/// Writes a text so that XML takes it for text.
+/// Escapes text for XML.
 fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
@@ -280,7 +280,7 @@ mod tests {
     use crate::Topology;
 
     #[test]
-    fn every_node_has_a_box_and_every_way_an_arrow() {
+    fn every_node_has_a_box_and_every_hop_an_arrow() {
         let text = "mesh: m
 queues: [/queue/b]
 brokers: { eu: { urls: [stomp://eu] } }

@@ -1,9 +1,9 @@
-//! Groups values by a key, and keeps the order of the file.
+//! Groups values by key, preserving file order.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 
-/// The values of each key. No group is empty. Groups and values keep the order in which they come.
+/// Groups values by key. No group is empty. Groups and values keep their input order.
 pub(crate) fn grouped<K: Hash + Eq + Clone, V>(items: impl IntoIterator<Item = (K, V)>) -> Vec<(K, Vec<V>)> {
     let mut groups: Vec<(K, Vec<V>)> = Vec::new();
     let mut places = HashMap::new();
@@ -17,7 +17,7 @@ pub(crate) fn grouped<K: Hash + Eq + Clone, V>(items: impl IntoIterator<Item = (
     groups
 }
 
-/// Each value whose key came before, with the first value of that key.
+/// Yields each value with a duplicate key, paired with the first value for that key.
 pub(crate) fn repeats<K: Hash + Eq, V: Copy>(
     items: impl IntoIterator<Item = (K, V)>,
 ) -> impl Iterator<Item = (V, V)> {

@@ -1,27 +1,27 @@
-//! The topology file of a mesh, as a checked model.
+//! Parses a mesh's topology file into a validated model.
 //!
-//! One YAML file describes a whole mesh. Each agent and each consumer reads the same file and picks its own
-//! part. The text passes through these modules:
+//! One YAML file describes the whole mesh. Every agent and consumer reads the same file and selects its own part. The
+//! file passes through these modules:
 //!
 //! ```text
 //! text --yaml--> tree with lines --check--> model::Mesh        or every Fault at once
 //! ```
 //!
-//! - `yaml` reads the text into a tree that keeps duplicate keys and lines. It finds the values that YAML does not
-//!   read as written. Only this module names `serde_yaml`.
-//! - `check` turns the tree into the model and adds each [`Fault`] to one list. It does not stop at the first
-//!   fault, so an operator sees all of them in one run.
-//! - [`model`] is the part that the other crates work with. Its names are resolved and its limits are sane,
-//!   so no other code checks them again.
-//! - [`route`], [`plan`], [`flows`], [`targets`] and [`graph`] answer questions about a mesh: where a metric goes, what a
-//!   change does, who must reach whom, what Prometheus scrapes, and what the mesh looks like.
-//! - [`first`] writes the topology of a new user. [`convert`] writes one from the configuration of a Graphite relay.
-//! - [`text`] knows how people save text. The other crates use it for their files and inputs, too.
+//! - `yaml` parses the text into a tree that preserves duplicate keys and line numbers. It detects values that YAML
+//!   would silently change. Only this module imports `serde_yaml`.
+//! - `check` turns the tree into the model and collects every [`Fault`]. It does not stop at the first error, so an
+//!   operator sees all errors in one run.
+//! - [`model`] is the interface for the other crates. Names are resolved and limits are validated, so no other code
+//!   checks them again.
+//! - [`route`], [`plan`], [`flows`], [`targets`] and [`graph`] analyse a mesh: the route of a metric, the effects of a
+//!   change, the required network flows, the Prometheus scrape targets, and a diagram.
+//! - [`first`] generates a starter topology. [`convert`] generates one from a Graphite relay configuration.
+//! - [`text`] handles text encodings and invisible characters. The other crates also use it for their files and inputs.
 //!
 //! The crate is pure: it opens no sockets, does not use tokio, and reads no file but the topology. It does
 //! not know whether a directory exists, a host resolves or a port is free.
 //!
-//! # Assumptions of the checks
+//! # Validation assumptions
 //!
 //! - Nodes with the same `host` share a machine. Nodes without `host`, or with `localhost`, count as one
 //!   machine too: their ports and spool directories must differ.
@@ -29,9 +29,9 @@
 //!   receives.
 //! - Paths (`spool.dir`, `passcode_file`, `tls.cert`) are absolute. A service runs in `/` and an operator's
 //!   shell does not, and a path must mean the same file to both. The checks do not open these files.
-//! - YAML is read as version 1.2. `NO` and `on` are texts; only `true` and `false` are flags. A number must
-//!   be in its shortest form or in quotes, because `1.10` would become `1.1`. Anchors, aliases and the merge
-//!   key `<<` work. Top-level keys that begin with `x-` are ignored, so that anchors have a home.
+//! - The syntax is YAML 1.2. `NO` and `on` are strings; only `true` and `false` are booleans. A number must be in its
+//!   shortest form or quoted, because `1.10` would become `1.1`. Anchors, aliases and the merge key `<<` are supported.
+//!   Top-level keys that start with `x-` are ignored, so they can hold anchors.
 //!
 //! # Example
 //!
@@ -48,7 +48,7 @@
 //! let faults = Topology::parse("mesh: acme\nagents: { edge: { forward: { to: eu-hb } } }").unwrap_err();
 //! assert_eq!(
 //!     faults.to_string(),
-//!     "line 2: agents.edge.forward.to: no broker or agent is called `eu-hb`; \
+//!     "line 2: agents.edge.forward.to: unknown broker or agent `eu-hb`; \
 //!      declare it under `brokers` or `agents`"
 //! );
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -99,13 +99,13 @@ impl Topology {
     ///
     /// # Errors
     ///
-    /// Returns every fault of the file, each with its key path, how to fix it and, if known, its line. A file
-    /// that cannot be read, is larger than [`FILE_SIZE_BYTES_MAX`] or is not UTF-8 gives one fault.
+    /// Returns every error in the file, each with its key path, remedy and, if known, line number. A file that is
+    /// unreadable, larger than [`FILE_SIZE_BYTES_MAX`] or not UTF-8 produces a single error.
     pub fn load(path: &Path) -> Result<Mesh, Faults> {
         Topology::load_with_fingerprint(path).map(|(mesh, _)| mesh)
     }
 
-    /// Does the same, and also returns the [`fingerprint`] of the file.
+    /// Like [`Topology::load`], but also returns the file's [`fingerprint`].
     ///
     /// # Errors
     ///
@@ -115,11 +115,11 @@ impl Topology {
         Ok((Topology::parse(&text).map_err(|faults| faults.in_file(path))?, fingerprint(&text)))
     }
 
-    /// Reads the file at `path`, and does not check its content.
+    /// Reads the file at `path` without validating its content.
     ///
     /// # Errors
     ///
-    /// One fault, as for [`Topology::load`].
+    /// Returns a single error if the file is unreadable, too large or not UTF-8.
     pub fn read(path: &Path) -> Result<String, Faults> {
         read_text(path).map_err(|fault| Faults::from(vec![fault]).in_file(path))
     }
@@ -140,7 +140,7 @@ impl Topology {
     }
 }
 
-/// Tells whether two files have the same topology. Line ends, empty lines and lines with only a comment do not count.
+/// Hashes a topology so that two files can be compared. Ignores line endings, empty lines and comment-only lines.
 pub fn fingerprint(text: &str) -> String {
     let lines = text.strip_prefix(text::BYTE_ORDER_MARK).unwrap_or(text).lines().map(str::trim_end);
     let lines = lines.filter(|line| !line.is_empty() && !line.trim_start().starts_with('#'));
@@ -151,7 +151,7 @@ pub fn fingerprint(text: &str) -> String {
 
 fn read_text(path: &Path) -> Result<String, Fault> {
     let bytes = read_bounded(path).map_err(|cause| {
-        Fault::of_file(format!("cannot be read: {cause}"), "name a topology file that this user may read")
+        Fault::of_file(format!("cannot be read: {cause}"), "specify a topology file that this user can read")
     })?;
     if bytes.len() as u64 > FILE_SIZE_BYTES_MAX {
         return Err(too_large());
@@ -162,11 +162,11 @@ fn read_text(path: &Path) -> Result<String, Fault> {
     String::from_utf8(bytes).map_err(|cause| {
         let valid = &cause.as_bytes()[..cause.utf8_error().valid_up_to()];
         let line = 1 + valid.iter().filter(|&&byte| byte == b'\n').count();
-        Fault { line: Some(line), ..Fault::of_file("this is not UTF-8 text", "save the file as UTF-8") }
+        Fault { line: Some(line), ..Fault::of_file("is not valid UTF-8", "save the file as UTF-8") }
     })
 }
 
-/// Reads at most one byte more than allowed, so that reading an endless file stops.
+/// Reads at most one byte beyond the limit, so that an endless file cannot exhaust memory.
 fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(FILE_SIZE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
@@ -175,7 +175,7 @@ fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
 
 fn too_large() -> Fault {
     let message = format!("is larger than {} MiB", FILE_SIZE_BYTES_MAX >> 20);
-    Fault::of_file(message, "check that this is the topology; split a mesh that is really so large")
+    Fault::of_file(message, "check that this is the right file, or split the mesh")
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! The mesh, as the other crates see it. Only `check` creates one, so it is always valid.
+//! The mesh model used by the other crates. Only `check` creates it, so it is valid by construction.
 //!
-//! Names are resolved: a [`Link`] carries the addresses of the node it leads to. No other code looks them up.
+//! Node names are already resolved: a [`Link`] contains the addresses of its next hop. No other code looks them up.
 
 mod expression;
 mod feeds;
@@ -56,19 +56,19 @@ pub use view::MeshView;
 /// A whole mesh: every node of one topology file.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Mesh {
-    /// The name that travels in headers and metrics.
+    /// The mesh name, included in headers and metrics.
     pub name: String,
     /// The default destination, such as `/queue/graphite`.
     pub queue: String,
     /// All queues that agents accept metrics for. Never empty; the first one is `queue`.
     pub queues: Vec<Queue>,
-    /// Whether each agent sends its own figures as metrics, over its links.
+    /// Whether each agent sends self-metrics over its links.
     pub self_metrics: bool,
-    /// In the order of the file.
+    /// In file order.
     pub brokers: Vec<Broker>,
-    /// In the order of the file.
+    /// In file order.
     pub agents: Vec<Agent>,
-    /// In the order of the file.
+    /// In file order.
     pub consumers: Vec<Consumer>,
 }
 
@@ -79,7 +79,7 @@ pub struct Queue {
     pub name: String,
     /// Maximum size of each backlog of this queue, in stored bytes.
     pub max_size_bytes: Option<u64>,
-    /// How the queue acts at that limit.
+    /// The overflow policy at that limit.
     pub when_full: WhenFull,
 }
 
@@ -90,29 +90,29 @@ pub struct Broker {
     pub name: String,
     /// How to connect and log in.
     pub stomp: StompUpstream,
-    /// RabbitMQ's management API. `None`: the length of its queues is not known.
+    /// RabbitMQ's management API. Without it, queue depths are unknown.
     pub management: Option<Management>,
 }
 
-/// How to ask RabbitMQ's management API.
+/// Connection settings for RabbitMQ's management API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Management {
-    /// The addresses, without `/api`. The first one that answers counts. Never empty.
+    /// The URLs, without `/api`. The first one that responds is used. Never empty.
     pub urls: Vec<HttpUrl>,
     /// A user with the tag `monitoring`.
     pub login: String,
-    /// A file whose first line is the passcode; read for each question.
+    /// A file whose first line is the passcode; read for each query.
     pub passcode_file: PathBuf,
-    /// How to connect to https://.
+    /// TLS settings for HTTPS.
     pub tls: TlsClient,
 }
 
-/// The TLS settings of a client. The files are read at each connect.
+/// Client TLS settings. The files are read on every connection attempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsClient {
-    /// PEM file of the CAs to trust. `None`: the CAs of the system.
+    /// PEM file of trusted CAs. `None`: use the system CAs.
     pub ca: Option<PathBuf>,
-    /// The client certificate. `None`: the client shows none.
+    /// The client certificate, if any.
     pub identity: Option<TlsIdentity>,
 }
 
@@ -125,10 +125,10 @@ pub struct TlsIdentity {
     pub key: PathBuf,
 }
 
-/// The TLS settings for the listeners of a node. The files are read again when they change.
+/// TLS settings for a node's listeners. The files are reloaded when they change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsServer {
-    /// The certificate that the node shows.
+    /// The server certificate.
     pub identity: TlsIdentity,
     /// PEM file of the CAs to trust for client certificates. `None`: clients need no certificate.
     pub client_ca: Option<PathBuf>,
@@ -137,7 +137,7 @@ pub struct TlsServer {
 /// One store-and-forward agent.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Agent {
-    /// The key under `agents`. It is the origin of all batches that the agent numbers.
+    /// The key under `agents`. It is the origin of every batch that the agent assigns a sequence number to.
     pub name: String,
     /// The region, for information only.
     pub region: Option<String>,
@@ -147,27 +147,28 @@ pub struct Agent {
     pub listen: Listen,
     /// The certificate for its TLS listeners.
     pub tls: Option<TlsServer>,
-    /// The CAs that it trusts, and the certificate that it shows, when it asks other nodes for their state.
+    /// The trusted CAs and client certificate for querying the status of other nodes.
     pub client_tls: TlsClient,
     /// Limits on its clients.
     pub limits: Limits,
-    /// The STOMP users and their rights. Empty: every client may do everything.
+    /// The STOMP users and their permissions. Empty: every client has full access.
     pub users: Vec<User>,
     /// The settings of its spool.
     pub spool: SpoolSettings,
-    /// Its links to the next nodes, in the order of the file. Empty: it keeps its metrics.
+    /// Links to next hops, in file order. Empty: metrics stay in the spool.
     pub forward: Vec<Link>,
-    /// Its links that fetch metrics from other nodes, in the order of the file.
+    /// Links that pull metrics from other nodes, in file order.
     pub collect: Vec<Collect>,
-    /// The programs that it asks for their metrics, in the order of the file.
+    /// Poll targets, in file order.
     pub poll: Vec<Poll>,
-    /// How it names the metrics of OpenTelemetry.
+    /// The naming scheme for OpenTelemetry metrics.
     pub otlp_names: OtlpNames,
     /// Whether clients may subscribe to its queues.
     pub serve: bool,
-    /// The rules for all metrics that come in, in order.
+    /// The rules applied to all incoming metrics, in order.
     pub rules: Vec<Rule>,
-    /// Whether the file has it under `consumers`. A consumer with a ring needs a spool, so it is an agent that collects.
+    /// Whether it is declared under `consumers`. A consumer with a ring needs a spool, so it runs as an agent with
+    /// `collect`.
     pub is_consumer: bool,
 }
 
@@ -178,47 +179,47 @@ impl Agent {
     }
 }
 
-/// A program that an agent asks for its metrics, again and again.
+/// A target that an agent polls periodically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Poll {
-    /// The time between two questions.
+    /// The poll interval.
     pub every: Duration,
-    /// The program.
+    /// The target.
     pub target: PollTarget,
 }
 
-/// A program that tells its metrics.
+/// A service that exposes metrics for polling.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PollTarget {
     /// A munin-node.
     Munin {
         /// Its address.
         node: Endpoint,
-        /// The names of its metrics.
+        /// The metric name template.
         name: NameTemplate,
-        /// Whether its counters become rates per second.
+        /// Whether to convert counters to per-second rates.
         rate: bool,
     },
-    /// An exporter for Prometheus.
+    /// A Prometheus exporter.
     Prometheus(Exporter),
 }
 
-/// An exporter for Prometheus.
+/// A Prometheus exporter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exporter {
-    /// The page with its metrics.
+    /// The metrics endpoint.
     pub url: HttpUrl,
-    /// Its name: host and port. If other exporters share them, the path belongs to the name.
+    /// The instance name: host and port, plus the path if other exporters share the host and port.
     pub instance: String,
-    /// The value of the label `job`. With it, its series also get stale markers.
+    /// The `job` label. Setting it also enables stale markers.
     pub job: Option<String>,
-    /// The names of its metrics. `None`: labels become tags.
+    /// The metric name template. `None`: labels become tags.
     pub name: Option<NameTemplate>,
-    /// How to connect to https://.
+    /// TLS settings for HTTPS.
     pub tls: TlsClient,
     /// The user for Basic authentication.
     pub login: Option<String>,
-    /// The file with the passcode. Without a login, it has a bearer token.
+    /// The passcode file. Without a login, it contains a bearer token.
     pub passcode_file: Option<PathBuf>,
 }
 
@@ -231,7 +232,7 @@ impl PollTarget {
         }
     }
 
-    /// The word that operators use for such a program.
+    /// The user-facing name of this kind of target.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Munin { .. } => "munin-node",
@@ -240,7 +241,7 @@ impl PollTarget {
     }
 }
 
-/// Its address, which no other program of the agent has.
+/// Formats the address, which is unique among the agent's poll targets.
 impl fmt::Display for PollTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -253,31 +254,30 @@ impl fmt::Display for PollTarget {
 /// Limits on the clients of an agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum number of connections to one listener, for all clients together.
+    /// Maximum total number of connections per listener.
     pub connections: usize,
     /// Maximum number of connections per client address or local user. `None`: a quarter of `connections`, but no
     /// limit for loopback.
     pub connections_per_client: Option<usize>,
-    /// Maximum number of lines per second and client. The agent reads more slowly from a client that
-    /// sends more.
+    /// Maximum lines per second per client. The agent applies backpressure to faster clients.
     pub lines_per_second: Option<u32>,
-    /// Maximum number of series per client. The agent refuses the new series of a client that has so many.
+    /// Cardinality limit per client. The agent rejects new series from a client that has reached it.
     pub series_per_client: Option<u32>,
 }
 
-/// How fast a link or a consumer may send, and in which order.
+/// The rate limit and ordering of a link or a consumer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pacing {
-    /// Whether fresh metrics go ahead of the backlog. Otherwise all go in strict order.
+    /// Whether fresh metrics are sent ahead of the backlog. Otherwise metrics are sent in strict order.
     pub fresh_first: bool,
-    /// Whether the file says so. Otherwise it follows from the database at the end of the way.
+    /// Whether `fresh_first` is set explicitly. Otherwise it is derived from the destination database.
     pub is_order_given: bool,
     /// Maximum number of lines per second.
     pub max_rate: Option<u32>,
 }
 
 impl Pacing {
-    /// Whether only the metrics of each site keep their order, so that one site does not wait for the backlog of another.
+    /// Whether order is preserved only per site, so that one site does not wait for another site's backlog.
     pub fn is_by_site(self) -> bool {
         !self.fresh_first && !self.is_order_given
     }
@@ -288,7 +288,7 @@ impl Pacing {
     }
 }
 
-/// A node that dials an agent over a declared link.
+/// A node that connects to an agent over a declared link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     /// Its name.
@@ -303,8 +303,8 @@ pub struct Peer {
 pub struct Neighbour {
     /// Its name.
     pub name: String,
-    /// Whether its own figures come here every minute. They may go elsewhere if it has a choice: a failover
-    /// list, a `match`, or several nodes that fetch from it.
+    /// Whether its self-metrics are expected here every minute. They may take another route if it has a failover list,
+    /// a `match`, or competing consumers.
     pub reports: bool,
 }
 
@@ -319,7 +319,7 @@ pub struct Collect {
     pub upstream: StompUpstream,
     /// The queue to fetch. The metrics go into the queue of the same name here.
     pub queue: String,
-    /// How fast it may fetch, and in which order.
+    /// The rate limit and ordering.
     pub pacing: Pacing,
 }
 
@@ -374,62 +374,62 @@ pub const SPOOL_BYTES_DEFAULT: u64 = 4 << 30;
 pub struct SpoolSettings {
     /// The directory of the spool. Only one process may own it at a time.
     pub dir: PathBuf,
-    /// Limit on pages in use plus WAL, in bytes. `None`: see [`SPOOL_BYTES_DEFAULT`].
+    /// Limit on used database pages plus WAL, in bytes. `None`: see [`SPOOL_BYTES_DEFAULT`].
     pub max_size_bytes: Option<u64>,
-    /// How the spool acts at the limit.
+    /// The overflow policy at that limit.
     pub when_full: WhenFull,
-    /// The longest time that lines wait for others to share their commit. `None`: the agent chooses.
+    /// The maximum time that lines wait for a group commit. `None`: the agent chooses.
     pub commit_interval: Option<Duration>,
 }
 
-/// How a spool, queue or link acts at its limit.
+/// The overflow policy of a spool, queue or link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum WhenFull {
-    /// Accept nothing more until there is room.
+    /// Apply backpressure until space is available.
     #[default]
     Refuse,
     /// Drop the oldest unleased batch, and count it.
     DropOldest,
 }
 
-/// A link from an agent to the next node.
+/// A link from an agent to its next hop.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Link {
     /// The `to` label of its metrics, and the name of its backlog. Unique within the agent.
     pub name: String,
-    /// The names of the nodes it leads to, in failover order. Empty for a Graphite.
+    /// The next-hop node names, in failover order. Empty for a database.
     pub to: Vec<String>,
-    /// The far end.
+    /// The next hop.
     pub upstream: Upstream,
-    /// The metrics that it takes.
+    /// Selects the metrics for this link.
     pub takes: LinkFilter,
-    /// Its store, if it is one of the links that a `ring` stands for. It takes only the names that the ring gives to this store.
+    /// The shard, if this link was expanded from a `ring`. The link only receives metrics that hash to this shard.
     pub ring: Option<RingPlace>,
-    /// The queues that it carries, each over a connection of its own. Never empty. All links that carry every queue share
+    /// The queues that it carries, each over a separate connection. Never empty. All links that carry every queue share
     /// one list.
     pub queues: Arc<[LinkQueue]>,
     /// The encoding of message bodies.
     pub encoding: Encoding,
-    /// Whether the file says so. Otherwise it follows from the kind of the far end.
+    /// Whether `encoding` is set explicitly. Otherwise it depends on the kind of next hop.
     pub is_encoding_given: bool,
-    /// The link's own limit, in bytes. It is at most the limit of the spool.
+    /// The per-link size limit, in bytes. Never exceeds the spool limit.
     pub max_size_bytes: Option<u64>,
-    /// How the link acts at its own limit. Without such a limit, this is the setting of the spool.
+    /// The overflow policy at the link's limit. Inherited from the spool if the link has no limit.
     pub when_full: WhenFull,
-    /// How fast it may send, and in which order.
+    /// The rate limit and ordering.
     pub pacing: Pacing,
-    /// Batches that were accepted longer ago are dropped. `None`: no batch is too old.
+    /// Batches are dropped this long after they were accepted. `None`: no age limit.
     pub max_age: Option<Duration>,
-    /// How long to keep batches that the next node has confirmed. `None`: they are deleted at once.
+    /// Retention of confirmed batches. `None`: they are deleted immediately.
     pub hold: Option<Hold>,
 }
 
-/// How long a link keeps confirmed batches, to send them again on request.
+/// Retention of confirmed batches for replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hold {
-    /// The time since the next node confirmed them.
+    /// The retention time, counted from the next hop's confirmation.
     pub time: Duration,
-    /// Their limit in stored bytes. `None`: only that of the spool.
+    /// The size limit in stored bytes. `None`: only the spool limit applies.
     pub max_size_bytes: Option<u64>,
 }
 
@@ -438,7 +438,7 @@ pub struct Hold {
 pub struct LinkQueue {
     /// Its name in this agent.
     pub queue: String,
-    /// Its name at the far end.
+    /// Its name at the next hop.
     pub destination: String,
 }
 
@@ -450,11 +450,12 @@ pub enum Encoding {
     Plain,
     /// The zstd frames as they are stored. Only Packetboat can read them.
     Zstd,
-    /// The same, and requests of remote write stay requests. The releases up to `4ca7728` leave these at a broker.
+    /// Like `Zstd`, but remote write requests are not converted to lines. Releases up to `4ca7728` leave such messages
+    /// in the broker.
     RemoteWrite,
 }
 
-/// A process that fetches a queue of a broker or agent, and writes it into a database.
+/// A process that reads a queue from a broker or agent and writes the metrics to a database.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Consumer {
     /// The key under `consumers`.
@@ -471,12 +472,12 @@ pub struct Consumer {
     pub database: Database,
     /// The rules for all metrics that it fetches, in order.
     pub rules: Vec<Rule>,
-    /// How fast it may write, and in which order.
+    /// The rate limit and ordering.
     pub pacing: Pacing,
-    /// The addresses of its pages.
+    /// Its HTTP listeners.
     pub listen: Listen,
     /// The certificate for its `https` listener.
     pub tls: Option<TlsServer>,
-    /// The CAs that it trusts, and the certificate that it shows, when it asks other nodes for their state.
+    /// The trusted CAs and client certificate for querying the status of other nodes.
     pub client_tls: TlsClient,
 }

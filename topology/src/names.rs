@@ -1,16 +1,16 @@
-//! Checks names, quotes them in messages, and finds the known name that a typo was meant to be.
+//! Validates names, escapes them for messages, and suggests corrections for typos.
 
 use std::fmt::Write;
 
 use crate::text::is_invisible;
 
-/// The longest name of a mesh, node or link, in bytes.
+/// Maximum length of a mesh, node or link name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 /// Minimum similarity (Jaro-Winkler, 0 to 1) at which a known name is suggested.
 const LIKENESS_MIN: f64 = 0.8;
-/// Maximum number of names to compare with, so that a file full of wrong names still gets its answer at once.
+/// Maximum number of names to compare with, so that validation stays fast for a file with many unknown names.
 const CANDIDATES_MAX: usize = 1000;
-/// Maximum length of a text that a message quotes, in characters.
+/// Maximum length of a string quoted in a message, in characters.
 const QUOTED_CHARS_MAX: usize = 80;
 
 /// The rule that [`is_name`] checks, worded as a fix for the operator.
@@ -37,8 +37,7 @@ pub(crate) fn closest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a s
         .map(|(_, candidate)| candidate)
 }
 
-/// Makes a text from the file safe for a terminal and a log line. It escapes control characters and cuts a
-/// long text.
+/// Makes a string from the file safe for terminals and logs by escaping control characters and truncating it.
 pub(crate) fn plain(text: &str) -> String {
     let mut out = String::new();
     for (index, char) in text.chars().enumerate() {

@@ -1,5 +1,6 @@
-//! Compares two versions of a topology: what a change drops, leaves behind, refuses or reroutes, and which nodes need a
-//! restart. The spool decides by the same rules which link takes over a backlog; a test of the agent compares them.
+//! Compares two versions of a topology. Reports what the change drops, orphans, rejects or reroutes, and which nodes
+//! need a restart. The spool uses the same rules to decide which link inherits a backlog; an agent test checks that the
+//! two agree.
 
 mod backlogs;
 mod change;
@@ -19,7 +20,7 @@ use change::{ALL, Changes, Effects};
 
 pub use change::{Bound, Change, Effect, Limit};
 
-/// Everything that changes between two versions of a topology, with the worst first.
+/// All changes between two versions of a topology, most severe first.
 pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
     let mut changes = Changes::default();
     let new_units: HashMap<_, _> = new.nodes().map(|node| (node.unit(), node)).collect();
@@ -40,7 +41,7 @@ pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
             effects.add(Effect::Stop, format!("`{}` takes over its spool: {stop}", heir.name));
             successor(&mut changes.of(heir.name), &paths, before, heir);
         } else {
-            effects.add(Effect::Stop, format!("is gone: {stop}"));
+            effects.add(Effect::Stop, format!("is removed: {stop}"));
             if let Some((_, dir)) = spool_place(before) {
                 let fix = "let it drain before you stop the agent";
                 effects.add(Orphan, format!("its backlog stays in {}; {fix}", dir.display()));
@@ -59,13 +60,13 @@ pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
     if told.count() < new.nodes().count() && old != new {
         changes
             .of(ALL)
-            .add(Reload, "every other node needs a reload too, or it warns that its file has changed");
+            .add(Reload, "reload all other nodes too, or they will warn that the file has changed");
     }
     changes.0.sort_by_key(|change| change.effect);
     changes.0
 }
 
-/// Compares a node that both versions have. A consumer counts as an agent in a version in which it has a ring.
+/// Compares a node that exists in both versions. A consumer is treated as an agent in any version where it has a ring.
 fn node(
     effects: &mut Effects<'_>,
     paths: &[Paths<'_>; 2],
@@ -78,12 +79,12 @@ fn node(
     match [before, now].map(|node| spool_place(node).map(|(_, dir)| dir)) {
         [None, Some(dir)] => {
             effects.add(Reroute, format!("metrics: now to a ring, with backlogs in {}", dir.display()));
-            return effects.add(Restart, format!("a ring: systemctl restart {unit}"));
+            return effects.add(Restart, format!("ring added: systemctl restart {unit}"));
         }
         [Some(dir), None] => {
             let dir = dir.display();
-            effects.add(Orphan, format!("the backlogs of its ring stay in {dir}; let them drain first"));
-            return effects.add(Restart, format!("no ring: systemctl restart {unit}"));
+            effects.add(Orphan, format!("its shard backlogs stay in {dir}; let them drain first"));
+            return effects.add(Restart, format!("ring removed: systemctl restart {unit}"));
         }
         [old_dir, new_dir] => {
             places::host(effects, [before.host, now.host], &unit, old_dir);
@@ -97,7 +98,7 @@ fn node(
     successor(effects, paths, before, now);
     let surroundings = |paths: &Paths<'_>| paths.add_surroundings(now.name, MeshView::default());
     if !keys.is_empty() {
-        effects.add(Restart, format!("another {}: systemctl restart {unit}", keys.join(" and ")));
+        effects.add(Restart, format!("{} changed: systemctl restart {unit}", keys.join(" and ")));
     } else if before.entry != now.entry
         || !is_common_same
         || surroundings(&paths[0]) != surroundings(&paths[1])
@@ -106,7 +107,7 @@ fn node(
     }
 }
 
-/// Compares a node with the one that has its spool and its clients afterwards.
+/// Compares a node with the node that inherits its spool and clients.
 fn successor(effects: &mut Effects<'_>, [old, new]: &[Paths<'_>; 2], before: Node<'_>, now: Node<'_>) {
     match (before.entry, now.entry) {
         (Entry::Agent(old_agent), Entry::Agent(agent)) => {
@@ -126,7 +127,7 @@ fn successor(effects: &mut Effects<'_>, [old, new]: &[Paths<'_>; 2], before: Nod
     }
 }
 
-/// Compares the next hops of each place that both versions have.
+/// Compares the next hops of each stop that exists in both versions.
 fn reroutes(changes: &mut Changes, old: &Mesh, new: &Mesh, of_other_kind: &HashSet<&str>) {
     let [old_hops, new_hops] = [old, new].map(|mesh| Hops::of(mesh, untagged));
     let staying = &(&nodes(old) & &nodes(new)) - of_other_kind;
@@ -147,31 +148,31 @@ fn reroutes(changes: &mut Changes, old: &Mesh, new: &Mesh, of_other_kind: &HashS
             let [before, now] = [&old_hops, &new_hops].map(|hops| targets(&hops.next(&stop, &sample)));
             if before != now {
                 let effect = if now == NOWHERE && !agents.contains(&*node) { Orphan } else { Reroute };
-                changes.of(&node).add(effect, format!("{metrics}{queue}: now {now}, before {before}"));
+                changes.of(&node).add(effect, format!("{metrics}{queue}: now {now}, previously {before}"));
             }
         }
     }
 }
 
-/// The metrics that may take different ways from one place: those of each `match`, and all others. Each comes with the
-/// name of such a metric.
+/// The classes of metrics that may be routed differently from one stop: one per `match` pattern, and one for the rest.
+/// Each comes with an example name.
 fn kinds_of_metrics<'a>(hops: impl Iterator<Item = &'a Hop<'a>>) -> Vec<(String, String)> {
     let mut seen = HashSet::new();
     let patterns: Vec<_> = hops.flat_map(Hop::patterns).filter(|it| seen.insert(it.as_str())).collect();
     let mut kinds: Vec<_> = patterns.iter().map(|it| (format!("`{it}`"), it.sample())).collect();
     let others = if kinds.is_empty() { "metrics" } else { "other metrics" };
-    // A pattern fixes some segments, or their number.
+    // A pattern constrains the content or the number of segments, so try names of different lengths.
     let mut samples = (1..=SEGMENTS_MAX).map(|count| vec!["~"; count].join("."));
     let sample = samples.find(|sample| !patterns.iter().any(|pattern| pattern.matches(sample)));
     kinds.extend(sample.map(|sample| (others.to_owned(), sample)));
     kinds
 }
 
-/// A sample of a metric has at most so many segments.
+/// Maximum number of segments in an example name.
 const SEGMENTS_MAX: usize = 10;
 const NOWHERE: &str = "to no node";
 
-/// The places that the hops lead to.
+/// Describes the destinations of the hops.
 fn targets(hops: &[Hop<'_>]) -> String {
     let place = |stop: &Stop<'_>| match stop {
         Stop::DeadLetters { node, .. } => format!("the dead letters of {node}"),
@@ -188,7 +189,7 @@ fn nodes(mesh: &Mesh) -> HashSet<&str> {
     brokers.chain(mesh.nodes().map(|node| node.name)).collect()
 }
 
-/// Where the spool of an agent is. No two agents of a mesh have the same place.
+/// The host and directory of an agent's spool, which are unique within a mesh.
 fn spool_place(node: Node<'_>) -> Option<(Machine, &Path)> {
     let Entry::Agent(agent) = node.entry else { return None };
     Some((Machine::of(node.host), &agent.spool.dir))
@@ -229,10 +230,10 @@ mod tests {
             &agent("forward: { to: eu }"),
             &agent("forward: { to: eu }, listen: { stomp: 127.0.0.1:7 }"),
             &[
-                "Refuse a: clients of `stomp` at 127.0.0.1:61613 need another address",
-                "Refuse a: clients of `graphite` at 127.0.0.1:2003 need another address",
-                "Refuse a: clients of `http` at 127.0.0.1:9613 need another address",
-                "Restart a: another listen: systemctl restart packetboat@a",
+                "Refuse a: clients of `stomp` at 127.0.0.1:61613 must use a different address",
+                "Refuse a: clients of `graphite` at 127.0.0.1:2003 must use a different address",
+                "Refuse a: clients of `http` at 127.0.0.1:9613 must use a different address",
+                "Restart a: listen changed: systemctl restart packetboat@a",
             ],
         );
         check(
@@ -240,7 +241,7 @@ mod tests {
             &agent("forward: { to: eu }, spool: { dir: /b }"),
             &[
                 "Orphan a: its backlog stays in /a; while the agent is stopped, move that directory to /b",
-                "Restart a: another spool.dir: systemctl restart packetboat@a",
+                "Restart a: spool.dir changed: systemctl restart packetboat@a",
             ],
         );
         let reload = ["Reload a: systemctl reload packetboat@a"];
@@ -253,8 +254,8 @@ mod tests {
             &agent("forward: { to: eu }"),
             &agent("forward: { to: us }"),
             &[
-                "Reroute a: metrics: now to us, before to eu",
-                "Reroute a: the backlog of `eu` goes over to `us`",
+                "Reroute a: metrics: now to us, previously to eu",
+                "Reroute a: the backlog of `eu` moves to `us`",
                 "Reload a: systemctl reload packetboat@a",
             ],
         );
@@ -266,11 +267,7 @@ mod tests {
         let (old, reload) =
             (with("{ keep: db.a.* }, { drop: db.** }"), "Reload a: systemctl reload packetboat@a");
         check(&old, &with("{ drop: db.** }"), &["Drop a: no longer has the rule `keep db.a.*`", reload]);
-        check(
-            &old,
-            &with("{ drop: db.** }, { keep: db.a.* }"),
-            &["Drop a: has its rules in another order", reload],
-        );
+        check(&old, &with("{ drop: db.** }, { keep: db.a.* }"), &["Drop a: reorders its rules", reload]);
         check(&old, &with("{ keep: db.a.* }"), &[reload]);
     }
 
@@ -280,8 +277,8 @@ mod tests {
             &agent("forward: [{ to: eu, name: auth, match: auth.** }, { to: eu }]"),
             &agent("forward: [{ to: eu, name: billing, match: billing.** }, { to: eu }]"),
             &[
-                "Orphan a: nothing sends the backlog of `auth` any more; let it drain first, or move it afterwards: packetboat spool \
-                 move --dir /var/lib/packetboat/a --from auth --to LINK",
+                "Orphan a: no link will send the backlog of `auth`; let it drain first, or move it afterwards: \
+                 packetboat spool move --dir /var/lib/packetboat/a --from auth --to LINK",
                 "Reload a: systemctl reload packetboat@a",
             ],
         );
@@ -293,9 +290,9 @@ mod tests {
             &agent("forward: [{ to: eu }, { to: us }]"),
             &agent("forward: { to: eu }"),
             &[
-                "Orphan a: nothing sends the backlog of `us` any more; let it drain first, or move it afterwards: packetboat spool \
-                 move --dir /var/lib/packetboat/a --from us --to eu",
-                "Reroute a: metrics: now to eu, before to eu and us",
+                "Orphan a: no link will send the backlog of `us`; let it drain first, or move it afterwards: \
+                 packetboat spool move --dir /var/lib/packetboat/a --from us --to eu",
+                "Reroute a: metrics: now to eu, previously to eu and us",
                 "Reload a: systemctl reload packetboat@a",
             ],
         );
@@ -307,19 +304,22 @@ mod tests {
             &agent("forward: [{ to: eu, match: [a.**, b.*] }, { to: us }]"),
             &agent("forward: [{ to: eu, match: [a.**, c] }, { to: us }]"),
             &[
-                "Reroute a: `c`: now to eu, before to us",
-                "Reroute a: `b.*`: now to us, before to eu",
+                "Reroute a: `c`: now to eu, previously to us",
+                "Reroute a: `b.*`: now to us, previously to eu",
                 "Reload a: systemctl reload packetboat@a",
             ],
         );
     }
 
     #[test]
-    fn metrics_that_no_pattern_takes_are_compared_too() {
+    fn metrics_that_no_pattern_matches_are_compared_too() {
         check(
             &agent("forward: [{ to: eu, match: [a.**] }, { to: eu, name: rest }]"),
             &agent("forward: [{ to: eu, match: [a.**] }, { to: us, name: rest }]"),
-            &["Reroute a: other metrics: now to us, before to eu", "Reload a: systemctl reload packetboat@a"],
+            &[
+                "Reroute a: other metrics: now to us, previously to eu",
+                "Reload a: systemctl reload packetboat@a",
+            ],
         );
     }
 
@@ -338,7 +338,7 @@ mod tests {
             "agents: { b: { forward: { to: eu } } }",
             &[
                 "Orphan a: its backlog stays in /var/lib/packetboat/a; let it drain before you stop the agent",
-                "Stop a: is gone: systemctl disable --now packetboat@a",
+                "Stop a: is removed: systemctl disable --now packetboat@a",
                 "Start b: is new: systemctl enable --now packetboat@b",
             ],
         );
@@ -351,9 +351,9 @@ mod tests {
             &text("c: { from: eu, graphite: [g] }"),
             &text("c: { from: us, graphite: [h] }"),
             &[
-                "Orphan eu: metrics: now to no node, before to c",
-                "Reroute us: metrics: now to c, before to no node",
-                "Reroute c: metrics: now to h:2003, before to g:2003",
+                "Orphan eu: metrics: now to no node, previously to c",
+                "Reroute us: metrics: now to c, previously to no node",
+                "Reroute c: metrics: now to h:2003, previously to g:2003",
                 "Reload c: systemctl reload packetboat-consumer@c",
             ],
         );
@@ -368,7 +368,7 @@ mod tests {
   b: {{ host: b, listen: {{ stomp: 0.0.0.0:1 }}, users: {{ a: {{ passcode_hash_file: /h, send: /queue/graphite, role: node, {prefixes} }} }} }}"
             )
         };
-        let reroute = "Reroute a: metrics: now to the dead letters of b, before to b";
+        let reroute = "Reroute a: metrics: now to the dead letters of b, previously to b";
         let refuse = "Refuse b: the user `a` may send only a.*; its other lines become dead letters";
         check(
             &text(""),
@@ -385,7 +385,7 @@ mod tests {
         assert!(plan(&old, &new).iter().all(|change| !change.text.contains("backlog")));
     }
 
-    /// It lets the batches of the new agent keep their numbers.
+    /// The reload lets the new agent's batches keep their sequence numbers.
     #[test]
     fn a_collector_is_reloaded_for_a_new_agent_behind_its_broker() {
         let mesh = |more: &str| {

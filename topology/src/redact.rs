@@ -1,7 +1,7 @@
-//! Writes a topology for strangers, such as the readers of a bug report.
+//! Redacts a topology so that it can be shared, for example in a bug report.
 //!
-//! The text is made anew from the values, so comments are gone and aliases are expanded. In a file with faults, a secret may
-//! stand anywhere. So only its keys are written.
+//! The output is regenerated from the parsed values, which removes comments and expands aliases. An invalid file could
+//! contain a secret anywhere, so only its keys are written.
 
 use std::fmt::Write as _;
 
@@ -9,25 +9,25 @@ use crate::Topology;
 use crate::text::BYTE_ORDER_MARK;
 use crate::yaml::{self, Node};
 
-/// Stands in place of a secret.
+/// The placeholder for a secret.
 pub const HIDDEN: &str = "(hidden)";
-/// The keys of a valid topology that may have a secret.
+/// The keys that may contain a secret in a valid topology.
 const SECRET_KEYS: [&str; 2] = ["headers", "passcode_hash"];
 
-/// The topology in `text` without its secrets. `None` if the text is no map in YAML.
+/// Returns the topology in `text` with its secrets redacted. `None` if `text` is not a YAML map.
 pub fn topology(text: &str) -> Option<String> {
     let document = yaml::read(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)).ok()?;
     let Node::Map(mut entries) = document.root.node else { return None };
-    // These keys only hold anchors, and their names tell nothing about their values.
+    // These keys only hold anchors, and their names do not indicate whether the values are secret.
     entries.retain(|(key, _)| !key.starts_with("x-"));
     let has_faults = Topology::parse(text).is_err();
     let mut out =
-        String::from(if has_faults { "# The file has faults, so all its values are hidden." } else { "" });
+        String::from(if has_faults { "# The file has errors, so all its values are hidden." } else { "" });
     write(&Node::Map(entries), 0, has_faults, &mut out);
     Some(urls(out.trim_start()))
 }
 
-/// Appends `node` behind its key or its dash.
+/// Appends `node` after its key or list dash.
 fn write(node: &Node, depth: usize, is_secret: bool, out: &mut String) {
     let indent = "  ".repeat(depth);
     // Writing to a String cannot fail.
@@ -37,7 +37,7 @@ fn write(node: &Node, depth: usize, is_secret: bool, out: &mut String) {
         Node::Map(entries) => {
             out.push('\n');
             for (key, value) in entries {
-                // A slip makes a key of a secret, as in `{ passcode:secret }`. Such a key has no value.
+                // A typo such as `{ passcode:secret }` turns a secret into a key without a value.
                 let shown = if is_secret && value.node == Node::Null { HIDDEN } else { key };
                 _ = write!(out, "{indent}{}:", quoted(shown));
                 write(&value.node, depth + 1, is_secret || SECRET_KEYS.contains(&&**key), out);
@@ -70,7 +70,7 @@ fn quoted(text: &str) -> String {
     }
 }
 
-/// Hides the login and the query of each URL in `text`.
+/// Redacts the credentials and query string of each URL in `text`.
 pub fn urls(text: &str) -> String {
     let (mut out, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once("://") {

@@ -1,17 +1,16 @@
-//! Finds the links over which metrics travel to a database that takes remote write.
+//! Finds the links on a path to a remote write database.
 //!
-//! Prometheus refuses a sample that is older than the last one of its series. So on such a road, fresh metrics must not pass a
-//! backlog.
+//! Prometheus rejects out-of-order samples, so fresh metrics must not overtake a backlog on these paths.
 
 use std::collections::{HashMap, HashSet};
 
 use crate::model::{Mesh, Protocol};
 
-/// The nodes of a mesh by their places on the roads.
+/// Classifies nodes by their position on remote write paths.
 pub(crate) struct RemoteWritePaths {
-    /// Nodes that take remote write, or get metrics from one that does.
+    /// Nodes that accept remote write or OTLP, and all nodes that receive their metrics.
     after_listener: HashSet<String>,
-    /// Nodes whose metrics reach such a database, and nodes whose metrics reach a Graphite.
+    /// Nodes whose metrics reach a remote write database, and nodes whose metrics reach Graphite.
     before_prometheus: HashSet<String>,
     before_graphite: HashSet<String>,
 }
@@ -42,25 +41,25 @@ impl RemoteWritePaths {
         Self { after_listener, before_prometheus: before(true), before_graphite: before(false) }
     }
 
-    /// Whether requests of remote write travel from one node to another, and then into such a database.
+    /// Whether this hop carries remote write requests towards a remote write database.
     pub(crate) fn carries_requests(&self, from: &str, to: &str) -> bool {
         self.after_listener.contains(from) && self.before_prometheus.contains(to)
     }
 
-    /// Whether the metrics of `node` reach such a database.
+    /// Whether the metrics of `node` reach a remote write database.
     pub(crate) fn leads_to_prometheus(&self, node: &str) -> bool {
         self.before_prometheus.contains(node)
     }
 
-    /// Whether the metrics from one node to another must keep their order. Requests keep it also if the topology does not
-    /// tell where they end.
+    /// Whether this hop must preserve order. Remote write requests also stay in order if their destination is not in
+    /// the topology.
     fn needs_order(&self, from: &str, to: &str) -> bool {
         self.before_prometheus.contains(to)
             || self.after_listener.contains(from) && !self.before_graphite.contains(to)
     }
 }
 
-/// Lets each link on such a road keep the order, unless its `fresh_first` says otherwise.
+/// Enables in-order delivery on each link of a remote write path, unless the link sets `fresh_first` explicitly.
 pub(crate) fn keep_order(mesh: &mut Mesh) {
     let write_paths = RemoteWritePaths::of(mesh);
     for agent in &mut mesh.agents {
@@ -77,7 +76,7 @@ pub(crate) fn keep_order(mesh: &mut Mesh) {
     }
 }
 
-/// The nodes `to_see`, and all nodes that `steps` lead to from there.
+/// The nodes in `to_see`, and all nodes reachable from them through `steps`.
 fn reached<'m>(mut to_see: Vec<&'m str>, steps: impl Iterator<Item = (&'m str, &'m str)>) -> HashSet<String> {
     let mut seen = HashSet::new();
     if to_see.is_empty() {
@@ -97,7 +96,7 @@ mod tests {
     use crate::Topology;
 
     #[test]
-    fn the_way_to_prometheus_keeps_the_order_without_a_key() {
+    fn the_path_to_prometheus_keeps_the_order_without_a_key() {
         let fresh_first = |listen: &str, order: &str, last: &str| {
             let text = format!(
                 "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents:

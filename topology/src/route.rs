@@ -1,6 +1,6 @@
-//! Follows a metric through the mesh, hop by hop, to the places where it ends.
+//! Traces a metric through the mesh, hop by hop, to its final destinations.
 //!
-//! A checked mesh has no cycle, so every way ends.
+//! A validated mesh is acyclic, so every route terminates.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -12,25 +12,25 @@ use crate::model::{
     Rule, Ruling, StoredName, Upstream, User, is_loopback, try_rules,
 };
 
-/// A place where a metric can be.
+/// A location on a metric's route.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Stop<'m> {
     /// A queue of an agent or a broker.
     Queue {
         /// The name of the agent or broker.
         node: &'m str,
-        /// The name that the queue has there.
+        /// The queue name on that node.
         queue: &'m str,
     },
     /// A consumer.
     Consumer(&'m str),
-    /// The subscribers of this agent, which the topology does not name. It has `serve: true`.
+    /// The external subscribers of an agent with `serve: true`.
     Subscribers(&'m str),
-    /// A Graphite or a Prometheus. If a node writes to loopback, this is the `host` of the node.
+    /// A Graphite or Prometheus database. A loopback address is replaced with the writing node's `host`.
     Database(&'static str, Endpoint),
-    /// The dead letters of an agent, because the node that sends the metric logs in as a user who may not send this name.
+    /// An agent's dead letters. The sending node logs in as a user without permission to send this metric name.
     DeadLetters {
-        /// The name of the agent that refuses the metric.
+        /// The agent that rejects the metric.
         node: &'m str,
         /// The login of the user.
         user: &'m str,
@@ -39,20 +39,20 @@ pub enum Stop<'m> {
     Dropped(&'m str),
 }
 
-/// One hop: the way from a place to the next one.
+/// A hop from one stop to the next.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Hop<'m> {
-    /// The place where it begins.
+    /// The starting stop.
     pub from: Stop<'m>,
     /// How the metric travels.
     pub way: Way<'m>,
-    /// The places that may be next. A metric goes to one of them: to the first that works, or to the one whose turn it is.
+    /// The possible next stops. A metric goes to one of them, chosen by failover or in turn.
     pub to: Vec<Stop<'m>>,
-    /// The name that the rules of its link give the metric, if that is another one.
+    /// The new metric name, if the link's rules change it.
     pub new_name: Option<String>,
 }
 
-/// How a metric travels from one place to the next.
+/// How a metric travels from one stop to the next.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Way<'m> {
     /// The agent sends it over this link.
@@ -63,27 +63,27 @@ pub enum Way<'m> {
     Write,
 }
 
-/// What becomes of a metric, from good to bad.
+/// The outcome for a metric, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
     /// Every copy reaches a database.
     Arrives,
     /// A rule drops a copy.
     Dropped,
-    /// A copy waits in a queue from which no node of the topology takes it.
+    /// A copy stays in a queue that no node in the topology consumes.
     Waits,
-    /// An agent on the way refuses a copy.
+    /// An agent on the route rejects a copy.
     Refused,
 }
 
-/// The way of one metric.
+/// The route of one metric.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Route<'m> {
     /// Each hop once, in the order of travel.
     pub hops: Vec<Hop<'m>>,
-    /// The places where the metric ends, each once.
+    /// The distinct final destinations.
     pub ends: Vec<Stop<'m>>,
-    /// The nodes on the way whose rules match.
+    /// The nodes on the route whose rules match.
     pub ruled: Vec<Ruled<'m>>,
 }
 
@@ -104,14 +104,14 @@ impl<'m> Hop<'m> {
         if let Way::Link(link) = self.way { &link.takes.patterns } else { &[] }
     }
 
-    /// The metrics that take it. Nodes that fetch get all.
+    /// The filter for this hop. Subscribers receive all metrics.
     fn takes(&self) -> LinkFilter {
         if let Way::Link(link) = self.way { link.takes.clone() } else { LinkFilter::everything() }
     }
 }
 
 impl Route<'_> {
-    /// The worst that happens to a copy of the metric.
+    /// The worst outcome among all copies of the metric.
     pub fn outcome(&self) -> Outcome {
         let outcome = |end: &Stop<'_>| match end {
             Stop::Database(..) => Outcome::Arrives,
@@ -136,7 +136,7 @@ impl fmt::Display for Stop<'_> {
     }
 }
 
-/// All hops of a mesh, by the place where they begin.
+/// All hops of a mesh, indexed by starting stop.
 #[derive(Debug)]
 pub struct Hops<'m> {
     /// By agent and login.
@@ -167,8 +167,8 @@ impl<'m> Hops<'m> {
         self.from.get(stop).map(|(_, hops)| hops.as_slice()).unwrap_or_default()
     }
 
-    /// Whether every metric takes the same hops from `stop` as in `other`. It compares patterns as text, so `false` proves
-    /// nothing.
+    /// Whether every metric takes the same hops from `stop` as in `other`. Patterns are compared as strings, so false
+    /// negatives are possible.
     pub(crate) fn is_same_from(&self, stop: &Stop<'m>, other: &Self) -> bool {
         let is_same = |(own, theirs): (&Hop<'m>, &Hop<'m>)| {
             let permissions = |hops: &Self, hop, to| hops.user(hop, to).map(|user| &user.prefixes);
@@ -180,21 +180,21 @@ impl<'m> Hops<'m> {
         own.len() == theirs.len() && own.iter().zip(theirs).all(is_same)
     }
 
-    /// The user as which a hop logs in at the agent `to`.
+    /// The user that a hop logs in as on the agent `to`.
     fn user(&self, hop: &Hop<'m>, to: &Stop<'m>) -> Option<&'m User> {
         let Way::Link(Link { upstream: Upstream::Stomp(upstream), .. }) = hop.way else { return None };
         let Stop::Queue { node, .. } = to else { return None };
         self.users.get(&(*node, upstream.login.as_deref()?)).copied()
     }
 
-    /// The way of the metric `name` from these places on.
+    /// Traces the metric `name` from `starts`.
     pub fn route(&self, starts: impl IntoIterator<Item = Stop<'m>>, name: &str) -> Route<'m> {
         enum Visit<'m> {
             Begin(Stop<'m>, String),
             End(Vec<Hop<'m>>),
         }
-        // The hops of a place come after those of all places behind it, so the reversed list is in the order of travel.
-        // There is no recursion, because a long chain of agents would overflow the stack.
+        // Depth-first search: reversing the post-order gives a topological order, which is the order of travel. The
+        // search is iterative, because a long chain of agents would overflow the stack.
         let (mut seen, mut backwards, mut ends) = (HashSet::new(), Vec::new(), Vec::new());
         let mut visits: Vec<_> = starts.into_iter().map(|stop| Visit::Begin(stop, name.to_owned())).collect();
         let mut all_ruled = Vec::new();
@@ -231,7 +231,7 @@ impl<'m> Hops<'m> {
         }
         backwards.reverse();
         ends.reverse();
-        // A place may be reached under several names.
+        // A stop may be reached under several metric names.
         let mut known = HashSet::new();
         ends.retain(|end| known.insert(end.clone()));
         Route { hops: backwards, ends, ruled: all_ruled }
@@ -267,7 +267,7 @@ impl<'m> Hops<'m> {
         taken.collect()
     }
 
-    /// The hop, with the dead letters of each agent that refuses the metric `name`.
+    /// Returns the hop with each agent that rejects the metric `name` replaced by its dead letters.
     fn with_refusals(&self, hop: &Hop<'m>, name: &str) -> Hop<'m> {
         let refused = |stop: &Stop<'m>| {
             let Stop::Queue { node, .. } = stop else { return None };
@@ -281,7 +281,8 @@ impl<'m> Hops<'m> {
         Hop { to, ..hop.clone() }
     }
 
-    /// Whether the agent at `from`, or one behind it, reports itself under `name`. The next agent takes such a name from any user.
+    /// Whether `name` is a self-metric of the agent at `from`, or of an agent that sends through it. The next agent
+    /// accepts those names from any user.
     fn is_own_metric(&self, from: &Stop<'m>, name: &str) -> bool {
         let reporter = name.strip_prefix("carbon.packetboat.").and_then(|rest| rest.split_once('.'));
         reporter.is_some_and(|(node, _)| {
@@ -290,7 +291,7 @@ impl<'m> Hops<'m> {
     }
 }
 
-/// The routes over the `hops` of one place.
+/// Builds the routes for the `hops` of one stop.
 fn routes(hops: &[Hop<'_>]) -> Routes {
     let links = hops.iter().enumerate().map(|(number, hop)| {
         let ring = if let Way::Link(link) = hop.way { link.ring.clone() } else { None };
@@ -300,7 +301,7 @@ fn routes(hops: &[Hop<'_>]) -> Routes {
 }
 
 impl Mesh {
-    /// Every hop that some metric can take, in the order of the file.
+    /// Every hop that some metric can take, in file order.
     pub fn hops(&self) -> impl Iterator<Item = Hop<'_>> {
         let listeners = ListenerIndex::of(self.agents.iter().flat_map(|agent| {
             let addresses = agent.listen.addresses(Protocol::Graphite);
@@ -340,7 +341,7 @@ impl Mesh {
         let consumers = self.consumers.iter().map(|it| ((&*it.from, &*it.queue), Stop::Consumer(&it.name)));
         let fetched = grouped(collects.chain(consumers));
         let known: HashSet<_> = fetched.iter().map(|(place, _)| *place).collect();
-        // Beside those that the links send, a copy waits for subscribers.
+        // A copy is queued for subscribers in addition to the copies for the links.
         let serving = self.agents.iter().filter(|agent| agent.serve && !agent.forward.is_empty());
         let copies = serving.flat_map(|agent| self.queues.iter().map(|queue| (&*agent.name, &*queue.name)));
         let copies =
@@ -354,7 +355,7 @@ impl Mesh {
         fetched.into_iter().chain(copies).map(hop)
     }
 
-    /// The places to which a node on `host` writes. The address of a Graphite may be one of the `listeners` of the agents.
+    /// The stops that a node on `host` writes to. A Graphite address may point to one of the agents' `listeners`.
     fn databases<'m>(
         &'m self,
         listeners: &ListenerIndex<'_, &'m str>,
@@ -380,7 +381,7 @@ mod tests {
     use super::*;
     use crate::Topology;
 
-    /// Writes each hop and each end of a metric as a line.
+    /// Formats each hop and final destination of a metric as a line.
     fn route(mesh: &Mesh, from: &[&str], name: &str) -> (Vec<String>, Vec<String>, Outcome) {
         let starts =
             from.iter().map(|from| Stop::Queue { node: &mesh.agent(from).unwrap().name, queue: &mesh.queue });
@@ -430,7 +431,7 @@ consumers:
     }
 
     #[test]
-    fn a_metric_waits_where_no_node_takes_it() {
+    fn a_metric_waits_where_no_node_consumes_it() {
         check(MESH, &["edge"], "cpu", &["edge hub hub", "hub us us"], &["us"], Outcome::Waits);
         check("mesh: m\nagents: { a: {} }", &["a"], "cpu", &[], &["a"], Outcome::Waits);
         let only_matches =
@@ -449,7 +450,7 @@ consumers:
     }
 
     #[test]
-    fn a_metric_that_the_user_of_a_node_may_not_send_is_refused() {
+    fn a_metric_that_the_user_of_a_node_may_not_send_is_rejected() {
         let text = "mesh: m
 agents:
   eu:

@@ -1,15 +1,16 @@
-//! The JSON Schema of the topology file. Editors use it to complete keys and to show faults while an operator types.
+//! The JSON Schema of the topology file. Editors use it for completion and inline validation.
 
 use serde_json::{Map, Value, json};
 
 use crate::check::{self, Key, Shape};
 
-/// The schema, made from the keys that the parser accepts.
+/// Generates the schema from the keys that the parser accepts.
 pub fn schema() -> Value {
     let mut schema = map(check::KEYS);
     schema["$schema"] = json!("http://json-schema.org/draft-07/schema#");
     schema["title"] = json!("Packetboat topology");
-    schema["patternProperties"] = json!({ "^x-": { "description": "Ignored. A home for YAML anchors." } });
+    schema["patternProperties"] =
+        json!({ "^x-": { "description": "Ignored. Use it to define YAML anchors." } });
     schema
 }
 
@@ -33,7 +34,7 @@ fn value(shape: Shape) -> Value {
         Shape::Text => json!({ "type": "string" }),
         Shape::Scalar => json!({ "type": ["string", "number", "boolean"] }),
         Shape::Flag => json!({ "type": "boolean" }),
-        // Some YAML readers take `on` for a flag.
+        // Some YAML parsers treat `on` as a boolean.
         Shape::Switch => json!({ "enum": ["on", "off", true, false] }),
         Shape::Count(most) => json!({ "type": "integer", "minimum": 1, "maximum": most }),
         Shape::Choice(words) => json!({ "enum": words.words() }),

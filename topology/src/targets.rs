@@ -1,4 +1,4 @@
-//! Finds the address at which Prometheus can scrape each node.
+//! Determines the Prometheus scrape target for each node.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,9 +8,9 @@ use crate::model::{Endpoint, HttpUrl, Listen, Machine, Mesh, Protocol};
 /// The Prometheus that scrapes a mesh.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Scraper<'a> {
-    /// The `host` of its machine, where it also reaches listeners on loopback. `None`: no node runs there.
+    /// The `host` it runs on, where it can also reach loopback listeners. `None`: no node runs there.
     pub host: Option<&'a str>,
-    /// Whether it takes `https` where a node has both listeners.
+    /// Whether to use `https` if a node has both listeners.
     pub prefers_tls: bool,
 }
 
@@ -21,34 +21,36 @@ pub struct Target<'m> {
     pub name: &'m str,
     /// Its region, if the topology names one.
     pub region: Option<&'m str>,
-    /// Its page `/metrics`.
+    /// Its `/metrics` endpoint.
     pub url: Result<HttpUrl, Unreachable>,
 }
 
-/// Why Prometheus cannot scrape a node. Later ones come closer to an address.
+/// The reason why Prometheus cannot scrape a node. Later variants are closer to a usable address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Unreachable {
     /// It has neither `http` nor `https`.
     NoListener,
-    /// It listens on loopback of another machine.
+    /// It listens on loopback on another machine.
     Loopback,
-    /// It listens on all addresses of a machine that has no name.
+    /// It listens on a wildcard address and has no `host`.
     NoHost,
 }
 
-/// Parses the address of a node: `host:port`, or that behind http:// or https://.
+/// Parses a node address: `host:port`, optionally prefixed with http:// or https://.
 ///
 /// # Errors
 ///
-/// Says what is wrong with it, and what helps.
+/// Returns a message with the problem and its remedy.
 pub fn parse_url(text: &str) -> Result<HttpUrl, String> {
     let url = addresses::exporter(text)?;
     let has_no_path = ["/", "/metrics"].contains(&&*url.path);
-    has_no_path.then_some(url).ok_or_else(|| "it has a path; end it behind the port".to_owned())
+    has_no_path
+        .then_some(url)
+        .ok_or_else(|| "it contains a path; remove everything after the port".to_owned())
 }
 
 impl Mesh {
-    /// All agents and consumers, in the order of the file.
+    /// All agents and consumers, in file order.
     pub fn targets(&self, scraper: Scraper<'_>) -> Vec<Target<'_>> {
         self.nodes()
             .map(|it| Target { name: it.name, region: it.region, url: scraper.url(it.host, it.listen) })
@@ -76,7 +78,7 @@ impl Scraper<'_> {
         Err(reason)
     }
 
-    /// The name or address that leads to a listener on `ip` of `host`.
+    /// The name or address at which to reach a listener bound to `ip` on `host`.
     fn reach(self, host: Option<&str>, ip: IpAddr) -> Result<String, Unreachable> {
         let machine = Machine::of(host);
         let is_here = self.host.is_some() && Machine::of(self.host) == machine;

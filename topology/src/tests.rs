@@ -1,4 +1,4 @@
-//! Tests of whole files: texts that are no topology at all, and texts that are almost one.
+//! Whole-file tests, with inputs ranging from garbage to nearly valid topologies.
 
 mod examples;
 
@@ -11,14 +11,14 @@ use proptest::prelude::*;
 use super::*;
 use crate::model::Agent;
 
-/// Checks the faults of a text, as an operator sees them.
+/// Checks the errors for `text`, as an operator sees them.
 #[track_caller]
 pub(crate) fn check(text: &str, expected: &str) {
-    let faults = Topology::parse(text).expect_err("no fault was found").to_string();
+    let faults = Topology::parse(text).expect_err("no error was found").to_string();
     assert_eq!(faults, expected, "\n--- found:\n{faults}\n--- expected:\n{expected}\n--- in:\n{text}");
 }
 
-/// Checks the faults of one agent `a` on line 4, in a mesh `m` with a broker `eu`.
+/// Checks the errors for an agent `a` on line 4, in a mesh `m` with a broker `eu`.
 #[track_caller]
 pub(crate) fn check_agent(settings: &str, expected: &str) {
     check(&with_agent(settings), expected);
@@ -44,7 +44,7 @@ pub(crate) fn examples() -> BTreeMap<String, PathBuf> {
 }
 
 #[test]
-fn an_empty_file_is_a_fault() {
+fn an_empty_file_is_an_error() {
     let expected = "is empty; begin with `mesh: NAME` and an agent under `agents`";
     for text in ["", "\n\n", "# nothing yet\n"] {
         let faults = Topology::parse(text).unwrap_err();
@@ -53,47 +53,46 @@ fn an_empty_file_is_a_fault() {
 }
 
 #[test]
-fn a_list_at_the_top_is_a_fault() {
-    let fix = "write a map with keys like `mesh`, `queue`, `queues`, `self_metrics`, `brokers`, `agents`, `consumers`";
-    check("- mesh: m\n", &format!("line 1: is a list, and a map is wanted; {fix}"));
-    check("mesh", &format!("line 1: is the text `mesh`, and a map is wanted; {fix}"));
+fn a_list_at_the_top_is_an_error() {
+    let fix = "use a map with keys like `mesh`, `queue`, `queues`, `self_metrics`, `brokers`, `agents`, `consumers`";
+    check("- mesh: m\n", &format!("line 1: is a list, but must be a map; {fix}"));
+    check("mesh", &format!("line 1: is the string `mesh`, but must be a map; {fix}"));
 }
 
 #[test]
-fn several_documents_are_a_fault() {
+fn several_documents_are_an_error() {
     check(
         "mesh: m\n---\nmesh: n\n",
-        "holds more than one YAML document; give each mesh its own file, and remove the `---` after the first key",
+        "contains more than one YAML document; give each mesh its own file, and remove the `---` after the first key",
     );
 }
 
 #[test]
-fn a_tab_is_a_fault_with_its_own_remedy() {
+fn a_tab_is_an_error_with_its_own_remedy() {
     check(
         "mesh: m\nagents:\n\ta: {}\n",
-        "line 3: cannot be read as YAML: found character that cannot start any token at line 3 column 1, \
-         while scanning for the next token; indent with blanks, never with tabs",
+        "line 3: cannot be read as YAML: found character that cannot start any token at line 3 column 1, while \
+         scanning for the next token; indent with spaces instead of tabs",
     );
 }
 
 #[test]
-fn broken_yaml_is_a_fault_with_its_line() {
+fn broken_yaml_is_an_error_with_its_line() {
     check(
         "mesh: m\nagents: { a: {}\n",
         "line 3: cannot be read as YAML: did not find expected ',' or '}' at line 3 column 1, while parsing a flow \
-         mapping at line 2 column 9; check indentation and brackets there, and quote a text that begins with one \
-         of [ { * & ! % @ `",
+         mapping at line 2 column 9; check indentation and brackets there, and quote strings that start with one of [ \
+         { * & ! % @ `",
     );
     check(
         "mesh: !name m\n",
-        "line 1: cannot be read as YAML: mesh: invalid type: enum, expected a value without a tag (`!name`) at \
-         line 1 column 7; check indentation and brackets there, and quote a text that begins with one \
-         of [ { * & ! % @ `",
+        "line 1: cannot be read as YAML: mesh: invalid type: enum, expected a value without a tag (`!name`) at line 1 \
+         column 7; check indentation and brackets there, and quote strings that start with one of [ { * & ! % @ `",
     );
 }
 
 #[test]
-fn a_key_that_is_no_text_is_a_fault() {
+fn a_key_that_is_not_a_string_is_an_error() {
     let text = "mesh: m\n? [a]\n: b\n";
     let fault = &Topology::parse(text).unwrap_err().faults()[0].clone();
     assert_eq!(fault.line, Some(2));
@@ -112,7 +111,7 @@ agents: { a: { <<: *agent, host: a } }";
     assert_eq!(Topology::parse(text).unwrap().agents[0].region.as_deref(), Some("eu"));
     check(
         "mesh: m\nagents: { a: { x-region: eu } }",
-        "line 2: agents.a.x-region: there is no key `x-region` here; did you mean `region`?",
+        "line 2: agents.a.x-region: unknown key `x-region`; did you mean `region`?",
     );
     check(
         "mesh: m\nx-headers: &headers { send: { api-version: 1.10 } }\nbrokers: { eu: { urls: [stomp://mq], headers: *headers } }\n\
@@ -122,7 +121,7 @@ agents: { a: { <<: *agent, host: a } }";
 }
 
 #[test]
-fn a_merge_key_without_a_map_is_a_fault() {
+fn a_merge_key_without_a_map_is_an_error() {
     let fault = &Topology::parse("mesh: m\nagents: { a: { <<: 1 } }\n").unwrap_err().faults()[0].clone();
     assert!(fault.message.contains("`<<` without a map"), "{fault}");
     assert_eq!(fault.fix, "write `<<: *name` or `<<: [*name, *other]`");
@@ -152,7 +151,7 @@ fn aliases_cannot_blow_up_a_small_file() {
         text.push_str(&format!("a{depth}: &a{depth} [{}]\n", vec![alias; 8].join(", ")));
     }
     let fault = &Topology::parse(&text).unwrap_err().faults()[0].clone();
-    assert_eq!(fault.fix, "use fewer aliases (`*name`) of what stands there");
+    assert_eq!(fault.fix, "use fewer aliases (`*name`) of this value");
 }
 
 /// Each alias is a copy of the long text. Without a limit, this file takes 47 GB of memory.
@@ -161,12 +160,12 @@ fn aliases_of_a_long_text_cannot_blow_up_a_small_file() {
     let text =
         format!("mesh: m\nlong: &a {}\nall: [{}]\n", "k".repeat(500_000), vec!["*a"; 95_000].join(","));
     let fault = &Topology::parse(&text).unwrap_err().faults()[0].clone();
-    assert!(fault.message.contains("more text than a topology can have"), "{fault}");
-    assert_eq!((fault.line, &*fault.fix), (Some(2), "use fewer aliases (`*name`) of what stands there"));
+    assert!(fault.message.contains("too much text"), "{fault}");
+    assert_eq!((fault.line, &*fault.fix), (Some(2), "use fewer aliases (`*name`) of this value"));
 }
 
 #[test]
-fn a_value_that_yaml_changes_is_a_fault() {
+fn a_value_that_yaml_changes_is_an_error() {
     let headers = |value| {
         format!(
             "mesh: m\nbrokers:\n  eu: &eu\n    urls: [stomp://mq]\n    headers: {{ send: {{ api-version: {value} }} }}\n  \
@@ -188,33 +187,33 @@ fn a_value_that_yaml_changes_is_a_fault() {
 }
 
 #[test]
-fn a_value_of_the_wrong_type_has_only_one_fault() {
+fn a_value_of_the_wrong_type_has_only_one_error() {
     check_agent(
         "region: 1.10",
-        "line 4: agents.a.region: is the number 1.1, and a text is wanted; put it in quotes",
+        "line 4: agents.a.region: is the number 1.1, but must be a string; put it in quotes",
     );
 }
 
 #[test]
-fn deep_nesting_is_a_fault() {
+fn deep_nesting_is_an_error() {
     for open in ["[", "{", "- ", "? ", "{a: "] {
         let faults = Topology::parse(&open.repeat(1_000)).unwrap_err();
         assert!(faults.faults()[0].message.starts_with("cannot be read as YAML"), "{faults}");
     }
     check(
         &format!("mesh: m\nagents: {}", "{a: ".repeat(100_000)),
-        "line 2: 100000 brackets are open; close them; a topology needs no more than a few at a time",
+        "line 2: 100000 brackets are unclosed; close them; a topology needs only a few levels of nesting",
     );
 }
 
 #[test]
-fn a_byte_order_mark_and_crlf_are_no_fault() {
+fn a_byte_order_mark_and_crlf_are_accepted() {
     let mesh = Topology::parse("\u{feff}mesh: m\r\nagents:\r\n  a: {}\r\n").unwrap();
     assert_eq!(mesh.agents[0].name, "a");
 }
 
 #[test]
-fn the_booleans_of_yaml_1_1_are_texts() {
+fn the_booleans_of_yaml_1_1_are_strings() {
     let text = "mesh: NO\nbrokers: { on: { urls: [stomp://mq], login: 0123 } }\n\
                 agents: { 1: { region: yes, forward: { to: on } } }\n";
     let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
@@ -224,10 +223,10 @@ fn the_booleans_of_yaml_1_1_are_texts() {
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_a_fault() {
+fn a_file_that_cannot_be_read_is_an_error() {
     let dir = env!("CARGO_MANIFEST_DIR");
     let faults = Topology::load(&Path::new(dir).join("no-such.yaml")).unwrap_err();
-    let fix = "name a topology file that this user may read";
+    let fix = "specify a topology file that this user can read";
     assert_eq!(
         faults.to_string(),
         format!("{dir}/no-such.yaml: cannot be read: No such file or directory (os error 2); {fix}")
@@ -262,30 +261,29 @@ fn five_thousand_agents_with_tls_and_users_fit() {
 }
 
 #[test]
-fn an_endless_file_is_a_fault() {
+fn an_endless_file_is_an_error() {
     let faults = Topology::load(Path::new("/dev/zero")).unwrap_err();
-    let expected = "/dev/zero: is larger than 8 MiB; \
-                    check that this is the topology; split a mesh that is really so large";
+    let expected = "/dev/zero: is larger than 8 MiB; check that this is the right file, or split the mesh";
     assert_eq!(faults.to_string(), expected);
     let faults = Topology::parse(&" ".repeat(8 * 1024 * 1024 + 1)).unwrap_err();
     assert!(faults.to_string().starts_with("is larger than 8 MiB"));
 }
 
 #[test]
-fn a_file_that_is_not_utf8_is_a_fault() {
+fn a_file_that_is_not_utf8_is_an_error() {
     let path = std::env::temp_dir().join(format!("packetboat-topology-{}.yaml", std::process::id()));
     fs::write(&path, b"mesh: m\nregion: K\xf6ln\n").unwrap();
     let faults = Topology::load(&path).unwrap_err();
     fs::remove_file(&path).unwrap();
     assert_eq!(
         faults.to_string(),
-        format!("{}:2: this is not UTF-8 text; save the file as UTF-8", path.display())
+        format!("{}:2: is not valid UTF-8; save the file as UTF-8", path.display())
     );
 }
 
-/// The agent shows one line per fault, in the order of the file.
+/// The agent prints one line per error, in file order.
 #[test]
-fn all_faults_are_found_at_once() {
+fn all_errors_are_found_at_once() {
     let text = "mesh: acme
 brokers:
   eu: { urls: [stomp://mq], vhots: / }
@@ -303,28 +301,27 @@ mesh: emca
 ";
     let faults = Topology::parse(text).unwrap_err().in_file(Path::new("topology.yaml"));
     let expected = [
-        "3: brokers.eu.vhots: there is no key `vhots` here; did you mean `vhost`?",
-        "6: agents.us-east.spool.dir: `spool` is a relative path; write the whole path, from / on (`~` and `$` are \
-         not expanded)",
-        "6: agents.us-east.spool.max_size: `20` is a size without a unit; write a whole number and KiB, MiB, GiB or \
+        "3: brokers.eu.vhots: unknown key `vhots`; did you mean `vhost`?",
+        "6: agents.us-east.spool.dir: `spool` is a relative path; use an absolute path (`~` and `$` are not expanded)",
+        "6: agents.us-east.spool.max_size: `20` is a size without a unit; use an integer followed by KiB, MiB, GiB or \
          TiB (kB, MB, GB, TB), such as 4GiB",
-        "7: agents.us-east.listen.picle: there is no key `picle` here; did you mean `pickle`?",
-        "7: agents.us-east.listen.stomp: 0.0.0.0:61613 can be reached from other machines, by anybody; listen on \
-         127.0.0.1, give `us-east` `users`, or say `open: true` for `us-east`",
-        "9: agents.us-east.forward[0].to: no broker or agent is called `eu-hb`; did you mean `eu`?",
-        "12: agents.us-west.listen.stomp: port 61613 is taken by agents.us-east.listen.stomp on \
-         line 7; nodes without `host` count as one machine; give one of them another port, or each its own `host`",
-        "13: agents.us-west.forward.to: metrics would go in a circle: us-east -> us-west -> us-east; let one of \
-         these agents forward to a broker or a Graphite instead",
-        "13: agents.us-west.forward.to: the address of agent `us-east` is unknown; give `us-east` a `host`, the name \
-         that others reach it by",
-        "14: mesh: is given twice, before this on line 1; keep one of the two",
+        "7: agents.us-east.listen.picle: unknown key `picle`; did you mean `pickle`?",
+        "7: agents.us-east.listen.stomp: 0.0.0.0:61613 is reachable from other hosts without authentication; listen \
+         on 127.0.0.1, add `users` to `us-east`, or set `open: true` for `us-east`",
+        "9: agents.us-east.forward[0].to: unknown broker or agent `eu-hb`; did you mean `eu`?",
+        "12: agents.us-west.listen.stomp: port 61613 is already used by agents.us-east.listen.stomp on line 7; nodes \
+         without `host` are assumed to share a host; give one of them a different port, or set `host` on each node",
+        "13: agents.us-west.forward.to: creates a routing loop: us-east -> us-west -> us-east; point one of these \
+         agents at a broker or Graphite instead",
+        "13: agents.us-west.forward.to: the address of agent `us-east` is unknown; give `us-east` a `host` that other \
+         nodes can reach",
+        "14: mesh: is already defined on line 1; remove the duplicate",
     ];
     let expected: Vec<_> = expected.iter().map(|line| format!("topology.yaml:{line}")).collect();
     assert_eq!(faults.to_string().lines().collect::<Vec<_>>(), expected);
 }
 
-/// A text that is almost a topology: an example with a piece of it replaced.
+/// Generates nearly valid topologies by replacing a random part of an example.
 fn nearly_topology() -> impl Strategy<Value = String> {
     let texts: Vec<_> = examples().values().map(|path| fs::read_to_string(path).unwrap()).collect();
     let piece = "[a-z:{}\\[\\]&*!|>,#%@`~?<= \\-\n\t\"'0-9./]{0,12}|\\PC{0,4}|<<: \\*a|---\n|\\.\\.\\.\n";
@@ -349,7 +346,7 @@ proptest! {
         drop(Topology::parse(&text));
     }
 
-    /// Each fault has a message and a fix.
+    /// Each error has a message and a remedy.
     #[test]
     fn a_broken_topology_is_parsed_without_a_panic(text in nearly_topology()) {
         if let Err(faults) = Topology::parse(&text) {

@@ -1,11 +1,11 @@
-//! Text as people save and send it: with a byte-order mark, in UTF-16, or with characters that nobody sees.
+//! Handles byte-order marks, UTF-16 and invisible characters in user-supplied text.
 
 use std::fmt::{self, Display, Write};
 
 /// Notepad, PowerShell and spreadsheets put this at the start of a file. `cat` moves it to the start of any line.
 pub const BYTE_ORDER_MARK: &str = "\u{feff}";
 
-/// The remedy for a text in UTF-16.
+/// The remedy for UTF-16 input.
 pub const SAVE_AS_UTF8: &str = "save it as UTF-8, in PowerShell with -Encoding utf8";
 
 /// Removes the byte-order marks at the start.
@@ -24,8 +24,8 @@ pub fn is_utf16(text: &[u8]) -> bool {
         || (pairs.len() >= 2 && pairs.into_iter().all(is_latin))
 }
 
-/// Whether a reader cannot see `char`, or takes it for a blank. These are Unicode's control characters, its white space
-/// apart from the blank, and its default ignorable code points.
+/// Whether `char` is invisible or could be mistaken for a space: Unicode control characters, whitespace other than
+/// U+0020, and default ignorable code points.
 pub fn is_invisible(char: char) -> bool {
     if char.is_ascii() {
         return char.is_ascii_control();
@@ -39,7 +39,7 @@ pub fn is_invisible(char: char) -> bool {
             | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e0fff}')
 }
 
-/// Whether `text` has an invisible character beyond ASCII that does not belong to its spelling.
+/// Whether `text` contains a non-ASCII invisible character that its script does not require.
 pub fn has_stray_invisible(text: &str) -> bool {
     let mut last_visible = ' ';
     text.char_indices().any(|(at, char)| {
@@ -51,7 +51,7 @@ pub fn has_stray_invisible(text: &str) -> bool {
     })
 }
 
-/// Whether a script or an emoji needs the `invisible` character in this place.
+/// Whether a script or an emoji needs the `invisible` character at this position.
 fn belongs_between(before: char, invisible: char, after: char) -> bool {
     // Latin, Greek, Cyrillic and Armenian lie below U+0590, and need no invisible characters.
     let is_shaped = |char: char| char >= '\u{590}';
@@ -61,7 +61,7 @@ fn belongs_between(before: char, invisible: char, after: char) -> bool {
         '\u{200c}' => is_shaped(before) || is_right_to_left(after),
         // These selectors choose the form of an emoji. U+20E3 makes a digit a keycap.
         '\u{fe0e}' | '\u{fe0f}' => is_shaped(before) || matches!(before, '©' | '®') || after == '\u{20e3}',
-        // Joiners, other forms of a letter, and the tags of a flag.
+        // Joiners, variation selectors, and the tag characters of flag emoji.
         '\u{200d}'
         | '\u{34f}'
         | '\u{180b}'..='\u{180f}'
@@ -71,13 +71,13 @@ fn belongs_between(before: char, invisible: char, after: char) -> bool {
         '\u{200b}' => {
             matches!(before, '\u{e00}'..='\u{eff}' | '\u{1000}'..='\u{109f}' | '\u{1780}'..='\u{17ff}')
         }
-        // The direction of the text.
+        // Directional marks.
         '\u{200e}' | '\u{200f}' | '\u{61c}' => is_right_to_left(before) || is_right_to_left(after),
         _ => false,
     }
 }
 
-/// Shows bytes of a stranger so that a reader sees each of them: `a\u{200b}b`, `caf\xe9`, `\r`.
+/// Displays untrusted bytes with invisible and invalid characters escaped: `a\u{200b}b`, `caf\xe9`, `\r`.
 #[derive(Debug, Clone, Copy)]
 pub struct Visible<'a>(pub &'a [u8]);
 
@@ -93,7 +93,7 @@ impl Display for Visible<'_> {
     }
 }
 
-/// Writes a path as one word of a shell command.
+/// Quotes a path for the shell.
 pub fn shell_word(path: &std::path::Path) -> String {
     let text = path.to_string_lossy();
     let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./:@+".contains(it));

@@ -1,5 +1,5 @@
-//! Settings that are valid, and with which a broker or a database may lose or reorder metrics that have a receipt. Those that
-//! only waste bytes get a hint.
+//! Warns about valid settings that can make a broker or database lose or reorder acknowledged metrics. Settings that
+//! only waste bandwidth get a hint.
 
 use crate::model::{
     Agent, Broker, Database, Encoding, GraphiteConfirm, GraphiteUpstream, Link, Mesh, Pacing, Paths,
@@ -8,7 +8,7 @@ use crate::remote_write_paths::RemoteWritePaths;
 use crate::{Fault, competing};
 
 const QUEUE_TYPE: &str = "x-queue-type";
-/// With these headers, a broker drops messages that wait, or deletes their queue.
+/// Headers that make a broker drop queued messages or delete the queue.
 const DROPPING: [&str; 8] = [
     "expiration",
     "expires",
@@ -19,7 +19,7 @@ const DROPPING: [&str; 8] = [
     "x-max-length",
     "x-max-length-bytes",
 ];
-/// The ports on which the programs of carbon.conf take pickles.
+/// The pickle ports in the default carbon.conf.
 const PICKLE_PORTS: [u16; 5] = [2004, 2014, 2024, 2104, 2204];
 
 impl Mesh {
@@ -35,8 +35,9 @@ impl Mesh {
             .collect()
     }
 
-    /// The hints of `packetboat topology check`: the links that send plain lines to a broker only by default, although
-    /// all known readers take zstd. A link that carries requests gets a warning instead, which names another encoding.
+    /// The hints of `packetboat topology check`: links to a broker that default to plain lines although all known
+    /// consumers support zstd. A link that carries remote write requests gets a warning instead, which recommends
+    /// another encoding.
     pub fn hints(&self) -> Vec<Fault> {
         let (write_paths, paths) = (RemoteWritePaths::of(self), Paths::of(self));
         let has_own_readers = |link: &Link| {
@@ -51,8 +52,8 @@ impl Mesh {
             .map(|(agent, link)| {
                 Fault::of_key(
                     format!("agents.{}.forward", agent.name),
-                    format!("`{}` sends plain lines, and zstd would save more than half of the bytes", link.name),
-                    "give it `encoding: zstd`, or `encoding: plain` if other programs than Packetboat read its metrics",
+                    format!("`{}` sends plain lines, and zstd would cut traffic by more than half", link.name),
+                    "set `encoding: zstd`, or `encoding: plain` if programs other than Packetboat read its metrics",
                 )
             })
             .collect()
@@ -63,7 +64,7 @@ fn carries_requests(write_paths: &RemoteWritePaths, agent: &Agent, link: &Link) 
     link.to.iter().any(|to| write_paths.carries_requests(&agent.name, to))
 }
 
-/// The Graphites of all links and consumers, each with the path of its key and its pacing.
+/// The Graphite destinations of all links and consumers, each with its key path and pacing.
 fn graphites(mesh: &Mesh) -> impl Iterator<Item = (String, &GraphiteUpstream, Pacing)> {
     let of_agents = mesh.agents.iter().flat_map(|agent| {
         let path = || format!("agents.{}.forward", agent.name);
@@ -77,14 +78,16 @@ fn graphites(mesh: &Mesh) -> impl Iterator<Item = (String, &GraphiteUpstream, Pa
     })
 }
 
-/// A kernel acknowledges lines before Graphite reads them, so Graphite may read a new connection before the rest of the old one.
+/// The kernel acknowledges lines before Graphite reads them, so Graphite may read a new connection before the rest of
+/// the old one.
 fn unordered_receipts(mesh: &Mesh) -> Vec<Fault> {
     let mut warnings: Vec<Fault> = graphites(mesh)
         .filter(|(_, graphite, pacing)| graphite.confirm == GraphiteConfirm::Kernel && !pacing.fresh_first)
         .map(|(path, ..)| {
             Fault::of_key(
                 path,
-                "`fresh_first: false` asks for strict order, but `confirm: kernel` does not guarantee order across a reconnect",
+                "`fresh_first: false` requires strict order, but `confirm: kernel` does not guarantee order across a \
+                 reconnect",
                 "use `confirm: half-close`, or set `fresh_first: true` if the order does not matter",
             )
         })
@@ -94,20 +97,21 @@ fn unordered_receipts(mesh: &Mesh) -> Vec<Fault> {
     warnings
 }
 
-/// At its pickle port, carbon reads lines as a pickle that is too long, and closes. That close can pass for a receipt.
+/// On its pickle port, carbon interprets plaintext as an oversized pickle and closes the connection. That can be
+/// mistaken for an acknowledgement.
 fn pickle_ports(mesh: &Mesh) -> impl Iterator<Item = Fault> {
     graphites(mesh).filter_map(|(path, graphite, _)| {
         let endpoint = graphite.endpoints.iter().find(|endpoint| PICKLE_PORTS.contains(&endpoint.port))?;
-        let message = format!("{endpoint} is usually carbon's port for pickles, which takes no lines");
+        let message = format!("{endpoint} is usually carbon's pickle port, which does not accept plaintext");
         Some(Fault::of_key(
             path,
             message,
-            format!("write its LINE_RECEIVER_PORT, usually {}", endpoint.port - 1),
+            format!("use its LINE_RECEIVER_PORT, usually {}", endpoint.port - 1),
         ))
     })
 }
 
-/// The links between a listener for remote write and its database that would lose samples.
+/// Finds links that would lose samples between a remote write listener and its database.
 fn lossy_write_paths(mesh: &Mesh) -> Vec<Fault> {
     let write_paths = RemoteWritePaths::of(mesh);
     let mut faults = Vec::new();
@@ -115,7 +119,8 @@ fn lossy_write_paths(mesh: &Mesh) -> Vec<Fault> {
         let path = |key: &str| format!("agents.{}.{key}", agent.name);
         let overtakes = |key: &str, link: &str| {
             let message = format!(
-                "after an outage, `{link}` lets fresh samples of remote write overtake older ones, which Prometheus then refuses"
+                "after an outage, `{link}` lets fresh remote write samples overtake older ones, which Prometheus then \
+                 rejects as out of order"
             );
             Fault::of_key(path(key), message, "remove `fresh_first`")
         };
@@ -125,7 +130,7 @@ fn lossy_write_paths(mesh: &Mesh) -> Vec<Fault> {
             if *encoding == Encoding::Plain || *encoding == Encoding::Zstd && !upstream.is_agent() {
                 let message =
                     format!("`{name}` carries only lines, without native histograms, exemplars and metadata");
-                let fix = "give it `encoding: remote_write`, once only current nodes read its metrics";
+                let fix = "set `encoding: remote_write` after upgrading all nodes that read its metrics";
                 faults.push(Fault::of_key(path("forward"), message, fix));
             }
         }
@@ -136,14 +141,14 @@ fn lossy_write_paths(mesh: &Mesh) -> Vec<Fault> {
     faults
 }
 
-/// A classic queue is on one node of a RabbitMQ cluster. While that node is down, RabbitMQ 3.10 confirms metrics on the
-/// others and drops them.
+/// A classic queue lives on a single node of a RabbitMQ cluster. While that node is down, the other nodes of a RabbitMQ
+/// 3.10 cluster confirm metrics and then drop them.
 fn classic_queue(broker: &Broker) -> Option<Fault> {
     let has_type = broker.stomp.send_headers.iter().any(|(name, _)| name == QUEUE_TYPE);
     (broker.stomp.endpoints.len() > 1 && !has_type).then(|| Fault {
         path: format!("brokers.{}", broker.name),
         line: None,
-        message: "a cluster of RabbitMQ may lose confirmed metrics while one of its machines is down".to_owned(),
+        message: "a RabbitMQ cluster may lose confirmed metrics while one of its nodes is down".to_owned(),
         fix: format!(
             "use a quorum queue: `headers: {{ send: {{ {QUEUE_TYPE}: quorum }}, subscribe: {{ {QUEUE_TYPE}: quorum }} }}`. Other brokers \
              ignore these headers"
@@ -156,13 +161,13 @@ fn dropping(broker: &Broker) -> impl Iterator<Item = Fault> {
     let refuses =
         headers.iter().any(|(name, value)| name == "x-overflow" && value.starts_with("reject-publish"));
     let is_dropping = move |name: &str, value: &str| match name {
-        // A subscriber of a stream begins behind its last message.
+        // A stream subscriber starts after the last existing message.
         QUEUE_TYPE => value == "stream",
         "x-max-length" | "x-max-length-bytes" if refuses => false,
         _ => DROPPING.contains(&name) && value != "false",
     };
     headers.iter().filter(move |(name, value)| is_dropping(name, value)).map(|(name, _)| {
-        let message = "the broker drops confirmed metrics if no consumer takes them in time";
+        let message = "the broker drops confirmed metrics that are not consumed in time";
         Fault::of_key(format!("brokers.{}.headers.send.{name}", broker.name), message, "remove the header")
     })
 }
@@ -199,7 +204,7 @@ mod tests {
         let urls = "urls: [stomp://mq1, stomp://mq2]";
         let warned = warnings(urls);
         assert_eq!(warned.len(), 1);
-        assert!(warned[0].starts_with("brokers.eu: a cluster of RabbitMQ may lose"), "{warned:?}");
+        assert!(warned[0].starts_with("brokers.eu: a RabbitMQ cluster may lose"), "{warned:?}");
         let headers = warned[0].split('`').nth(1).unwrap();
         assert_eq!(warnings(&format!("{urls}, {headers}")), [""; 0]);
         assert_eq!(warnings("urls: [stomp://mq1]"), [""; 0]);
@@ -212,8 +217,8 @@ mod tests {
         assert_eq!(
             warned,
             [
-                "brokers.eu.headers.send.expiration: the broker drops confirmed metrics if no consumer takes them in time; \
-              remove the header"
+                "brokers.eu.headers.send.expiration: the broker drops confirmed metrics that are not consumed in \
+              time; remove the header"
             ]
         );
     }

@@ -1,12 +1,12 @@
-//! Turns YAML text into one tree, in which each value has its line. It does not know what any key means. Only
-//! this module names `serde_yaml`.
+//! Parses YAML into a tree with line numbers, without interpreting any keys. Only this module imports `serde_yaml`.
 //!
-//! `serde_yaml` lends texts as slices of the file, and the address of a slice gives its line. It hides how a number
-//! is written, so a second reading takes each number as a text. That one also applies the merge keys.
+//! `serde_yaml` returns strings as slices of the input, so the line number can be derived from a slice's address. It
+//! does not expose the source text of numbers, so a second pass reads each number as a string. That pass also applies
+//! merge keys.
 //!
-//! A map is a list of entries. So a duplicate key does not end the reading, and is reported together with all
-//! other faults. The number of nodes and the length of their texts are limited, because a few aliases can
-//! blow up a small file.
+//! Maps are stored as lists of entries, so a duplicate key does not abort parsing and is reported with all other
+//! errors. The node count and total string length are limited, because aliases can expand a small file exponentially
+//! ("billion laughs").
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashSet};
@@ -21,22 +21,22 @@ use crate::names::plain;
 
 /// Maximum number of nodes, with all aliases expanded. An agent with TLS and a user at its hub takes about 30.
 const NODES_MAX: usize = 500_000;
-/// Maximum length of all keys and texts together, in bytes, with all aliases expanded.
+/// Maximum total length of all keys and strings, in bytes, with all aliases expanded.
 const TEXT_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The longest key, in bytes.
+/// Maximum key length, in bytes.
 const KEY_BYTES_MAX: usize = 256;
-const FEWER_ALIASES: &str = "use fewer aliases (`*name`) of what stands there";
+const FEWER_ALIASES: &str = "use fewer aliases (`*name`) of this value";
 
 /// The content of the file.
 #[derive(Debug)]
 pub(crate) struct Document {
     pub(crate) root: Placed,
-    /// A fault for each value that YAML does not read as written: `1.10` becomes the number 1.1.
+    /// An error for each value that YAML would silently change, such as `1.10`, which becomes the number 1.1.
     pub(crate) misread: Vec<Fault>,
 }
 
-/// A value and its line, counted from 1: the line of its key or, for an item, of the first text in it. Empty items
-/// and the contents of an alias have the line of the value around them.
+/// A value and its 1-based line number: the line of its key or, for a list item, of its first string. Empty items and
+/// alias contents use the line of the enclosing value.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Placed {
     pub(crate) line: Option<usize>,
@@ -56,12 +56,12 @@ pub(crate) enum Node {
     Text(String),
     /// A sequence.
     List(Vec<Placed>),
-    /// A mapping in the order of the file, including duplicate keys.
+    /// A mapping in file order, including duplicate keys.
     Map(Vec<(String, Placed)>),
 }
 
-/// Maximum number of open brackets, including those in comments and quotes. `serde_yaml` has a stricter
-/// limit, but reaches it only after a time that grows with the square of the depth.
+/// Maximum number of open brackets, including those in comments and quotes. `serde_yaml` has a stricter limit, but
+/// takes quadratic time in the depth before enforcing it.
 const OPEN_BRACKETS_MAX: usize = 1_000;
 
 /// The path of an entry of the map at `path`, such as `agents.us-east`.
@@ -74,12 +74,12 @@ pub(crate) fn item_path(path: &str, index: usize) -> String {
     format!("{path}[{index}]")
 }
 
-/// Whether a path begins with a key such as `x-defaults`, where YAML anchors have their home.
+/// Whether a path starts with an extension key such as `x-defaults`, which holds YAML anchors.
 pub(crate) fn is_extension(path: &str) -> bool {
     path.starts_with("x-")
 }
 
-/// Reads the only document of a text.
+/// Parses `text`, which must contain a single document.
 pub(crate) fn read(text: &str) -> Result<Document, Fault> {
     bound_brackets(text)?;
     let reader = Reader::new(text);
@@ -93,7 +93,7 @@ pub(crate) fn read(text: &str) -> Result<Document, Fault> {
     };
     if documents.next().is_some() {
         return Err(Fault::of_file(
-            "holds more than one YAML document",
+            "contains more than one YAML document",
             "give each mesh its own file, and remove the `---` after the first key",
         ));
     }
@@ -110,23 +110,22 @@ fn bound_brackets(text: &str) -> Result<(), Fault> {
             open = if "[{".contains(bracket) { open + 1 } else { open.saturating_sub(1) };
         }
         if open > OPEN_BRACKETS_MAX {
-            let message = format!("{open} brackets are open");
-            let fault = Fault::of_file(message, "close them; a topology needs no more than a few at a time");
+            let message = format!("{open} brackets are unclosed");
+            let fault = Fault::of_file(message, "close them; a topology needs only a few levels of nesting");
             return Err(Fault { line: Some(index + 1), ..fault });
         }
     }
     Ok(())
 }
 
-/// The text, and the remaining budget of its reading. If this module itself ended the reading, `fix` says how to fix
-/// the file.
+/// The input and the remaining parsing budget. If this module aborts parsing, it stores the remedy in `fix`.
 struct Reader<'t> {
     text: &'t str,
     line_ends: Vec<usize>,
     nodes_left: Cell<usize>,
     text_bytes_left: Cell<usize>,
     fix: Cell<Option<&'static str>>,
-    /// By place in the text, because aliases repeat a value.
+    /// Keyed by byte offset, because aliases repeat a value.
     misread: RefCell<BTreeMap<usize, Misread>>,
 }
 
@@ -142,18 +141,19 @@ impl Reader<'_> {
         }
     }
 
-    /// Where in the text a slice of it begins.
+    /// The byte offset of a slice within the input.
     fn place(&self, slice: &str) -> usize {
         slice.as_ptr().addr() - self.text.as_ptr().addr()
     }
 
-    /// The line of a slice of the text. An alias stands behind its text, so its line is that of the value `around`.
+    /// The line number of a slice of the input. An alias follows its anchor, so it gets the line of the enclosing
+    /// value, `around`.
     fn line(&self, slice: &str, around: Option<usize>) -> Option<usize> {
         let place = self.place(slice);
         around.max(Some(1 + self.line_ends.partition_point(|end| *end < place)))
     }
 
-    /// Whether a tag stands before this slice of the text, such as `!!bool`. Then the type is no accident.
+    /// Whether a tag such as `!!bool` precedes this slice, which shows that the type is intentional.
     fn has_tag(&self, slice: &str) -> bool {
         let mut before = self.text[..self.place(slice)].split_ascii_whitespace();
         before.next_back().is_some_and(|word| word.starts_with('!'))
@@ -191,19 +191,19 @@ impl Reader<'_> {
 
     fn fault(&self, cause: &serde_yaml::Error) -> Fault {
         let line = cause.location().map(|location| location.line());
-        // `serde_yaml` has a limit of its own for aliases.
+        // `serde_yaml` has its own alias limit.
         let too_many = cause.to_string().starts_with("repetition limit").then_some(FEWER_ALIASES);
-        let fix = self.fix.get().or(too_many).unwrap_or_else(|| syntax_mend(line, self.text));
+        let fix = self.fix.get().or(too_many).unwrap_or_else(|| syntax_fix(line, self.text));
         Fault { line, ..Fault::of_file(format!("cannot be read as YAML: {cause}"), fix) }
     }
 }
 
-fn syntax_mend(line: Option<usize>, text: &str) -> &'static str {
+fn syntax_fix(line: Option<usize>, text: &str) -> &'static str {
     let line = line.and_then(|line| text.lines().nth(line.saturating_sub(1))).unwrap_or_default();
     if line.chars().take_while(|char| char.is_whitespace()).any(|char| char == '\t') {
-        "indent with blanks, never with tabs"
+        "indent with spaces instead of tabs"
     } else {
-        "check indentation and brackets there, and quote a text that begins with one of [ { * & ! % @ `"
+        "check indentation and brackets there, and quote strings that start with one of [ { * & ! % @ `"
     }
 }
 
@@ -211,9 +211,9 @@ fn syntax_mend(line: Option<usize>, text: &str) -> &'static str {
 #[derive(Clone, Copy)]
 struct Next<'r> {
     reader: &'r Reader<'r>,
-    /// The line of the value around it.
+    /// The line of the enclosing value.
     around: Option<usize>,
-    /// A key is read as a text, even if it is `1`, `NO` or `true`.
+    /// Keys are parsed as strings, even `1`, `NO` or `true`.
     is_key: bool,
 }
 
@@ -230,7 +230,7 @@ impl<'de> DeserializeSeed<'de> for Next<'_> {
         if self.is_key {
             return deserializer.deserialize_str(self);
         }
-        self.reader.spend(&self.reader.nodes_left, 1, "more values than a topology can have")?;
+        self.reader.spend(&self.reader.nodes_left, 1, "too many values")?;
         deserializer.deserialize_any(self)
     }
 }
@@ -272,16 +272,16 @@ impl<'de> Visitor<'de> for Next<'_> {
     }
 
     fn visit_f64<E: Error>(self, number: f64) -> Result<Placed, E> {
-        // This form keeps 1.0 apart from 1. `f64::to_string` does not.
+        // This format distinguishes 1.0 from 1, unlike `f64::to_string`.
         self.placed(Node::Number(serde_yaml::Number::from(number).to_string()))
     }
 
-    /// A text that is no slice of the file, such as one with escapes.
+    /// A string that cannot be borrowed from the input, for example because it contains escapes.
     fn visit_str<E: Error>(self, text: &str) -> Result<Placed, E> {
         if self.is_key && text.len() > KEY_BYTES_MAX {
             return Err(self.reader.refuse("a key of more than 256 bytes", "check for a missing `: `"));
         }
-        self.reader.spend(&self.reader.text_bytes_left, text.len(), "more text than a topology can have")?;
+        self.reader.spend(&self.reader.text_bytes_left, text.len(), "too much text")?;
         self.placed(Node::Text(text.to_owned()))
     }
 
@@ -310,14 +310,14 @@ impl<'de> Visitor<'de> for Next<'_> {
     }
 }
 
-/// A value that YAML does not read as written.
+/// A value that YAML would silently change.
 struct Misread {
     fault: Fault,
-    /// Whether it occurs outside of the `x-` keys. There only aliases count.
+    /// Whether it occurs outside the `x-` keys. Values under those keys only matter if an alias uses them.
     is_used: bool,
 }
 
-/// Reads a value again: compares each number and flag with its text, and applies the merge keys.
+/// The second pass: compares each number and boolean with its source text, and applies merge keys.
 struct Again<'r> {
     reader: &'r Reader<'r>,
     value: &'r mut Placed,
@@ -344,7 +344,7 @@ impl<'de> Visitor<'de> for Again<'_> {
         f.write_str("the same value as before")
     }
 
-    /// A number with a tag, in a form that no plain value has.
+    /// A tagged number in a form that a plain scalar cannot have.
     fn visit_str<E: Error>(self, _written: &str) -> Result<(), E> {
         Ok(())
     }
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_keys_are_kept_and_keys_are_texts() {
+    fn repeated_keys_are_kept_and_keys_are_strings() {
         let number = |number: &str| Node::Number(number.to_owned());
         let entries = [("a", number("1")), ("01", number("2")), ("a", number("3")), ("true", text("x"))];
         let entry = |(line, (key, node)): (_, (&str, _))| (key.to_owned(), Placed { line: Some(line), node });

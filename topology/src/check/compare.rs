@@ -1,4 +1,4 @@
-//! Checks the rules that concern several nodes.
+//! Checks cross-node constraints.
 
 mod cycles;
 mod ports;
@@ -8,8 +8,8 @@ mod spool_dirs;
 use super::read::drafts::Drafts;
 use super::read::section::Section;
 
-/// Reports two nodes of one machine with the same port or spool directory, metrics that go in a circle, metrics that have
-/// nowhere to go, and limits that never count.
+/// Reports port and spool directory conflicts, routing loops, metrics without a route, and limits that can never be
+/// reached.
 pub(super) fn check(top: &Section<'_>, drafts: &Drafts<'_>) {
     ports::check(drafts);
     spool_dirs::check(&drafts.agents.all);

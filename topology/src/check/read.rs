@@ -1,4 +1,4 @@
-//! Reads the file into drafts, each node by itself. The references between nodes stay names.
+//! Parses each node independently into a draft. References to other nodes remain unresolved names.
 
 pub(crate) mod addresses;
 pub(crate) mod agents;

@@ -1,4 +1,4 @@
-//! Builds the model from the drafts. It resolves the targets of links from names to addresses; no other code looks them up.
+//! Builds the model from the drafts. This is the only place that resolves link targets from node names to addresses.
 
 mod admission;
 mod reach;
@@ -24,7 +24,7 @@ use crate::names::plain;
 use admission::{LinkUse, Logins};
 use reach::reach;
 
-/// The agents and the consumers of the model. `queue` is the default destination. A node or a link with a fault is left out.
+/// Builds the model's agents and consumers, skipping invalid nodes and links. `queue` is the default destination.
 pub(super) fn nodes(drafts: &Drafts<'_>, queue: &str) -> (Vec<Agent>, Vec<Consumer>) {
     let carried = |queue: &Queue| LinkQueue { queue: queue.name.clone(), destination: queue.name.clone() };
     let all_carried = drafts.queues.iter().map(carried).collect();
@@ -55,12 +55,12 @@ impl Resolver<'_> {
         let forward = links.iter().flat_map(|link| self.links(node, link)).flatten().collect();
         collects::check_names(links, collects);
         let collect = collects.iter().flat_map(|collect| self.collect(node, collect)).collect();
-        // A user with `role: node` must be a node that dials the agent.
+        // A user with `role: node` must be a node that connects to the agent.
         for (other, at) in users.iter().flat_map(|user| &user.node) {
             if !self.drafts.dials.contains(&(other, node.name)) {
-                let ways = "none forwards to it, collects from it or drains it";
-                let message = format!("no node `{}` dials `{}`: {ways}", plain(other), node.name);
-                at.fault(message, "name the one that does in `node`, or remove the role");
+                let ways = "through `forward`, `collect` or `from`";
+                let message = format!("no node `{}` connects to `{}` {ways}", plain(other), node.name);
+                at.fault(message, "set `node` to the connecting node, or remove the role");
             }
         }
         Agent {
@@ -71,7 +71,7 @@ impl Resolver<'_> {
         }
     }
 
-    /// Completes a link. A ring gives one link for each store.
+    /// Resolves a link. A ring expands to one link per shard.
     fn links(&self, agent: &NodeDraft<'_>, draft: &LinkDraft<'_>) -> Checked<Vec<Link>> {
         let mut link = draft.model.clone();
         if let Ok(Target::Nodes(nodes)) = &draft.target {
@@ -97,7 +97,7 @@ impl Resolver<'_> {
         nodes: &[Named<'_>],
     ) -> Checked<StompUpstream> {
         if let Some((name, at)) = nodes.iter().find(|(name, _)| *name == agent.name) {
-            let fix = "name the broker or agent that comes next";
+            let fix = "specify another agent or a broker";
             return Err(at.fault(format!("`{name}` would forward to itself"), fix));
         }
         let upstream = self.dial(agent, &link.dial, nodes)?;
@@ -109,22 +109,21 @@ impl Resolver<'_> {
         Ok(upstream)
     }
 
-    /// Checks the `queue` of `dial`. An agent has only the queues of the mesh, but a broker may have any.
+    /// Checks the `queue` of `dial`. An agent accepts only the mesh's queues, whereas a broker accepts any queue.
     fn check_taken(&self, dial: &DialDraft<'_>, far_end: &str, queue: &str) -> Checked<()> {
         let Drafts { agents, queues, .. } = self.drafts;
         if agents.get(far_end).is_none() || queues::has(queues, queue) {
             return Ok(());
         }
-        let message =
-            format!("agent `{}` takes {} and no other destination", plain(far_end), queues::listed(queues));
-        let fix = if queues.len() == 1 { "remove the key" } else { "name one of these" };
+        let message = format!("agent `{}` only accepts {}", plain(far_end), queues::listed(queues));
+        let fix = if queues.len() == 1 { "remove the key" } else { "use one of these" };
         Err(dial.section.fault("queue", message, fix))
     }
 
     fn collect(&self, agent: &NodeDraft<'_>, collect: &CollectDraft<'_>) -> Checked<Collect> {
         let CollectDraft { from: from @ (name, at), dial, pacing, .. } = collect;
         if *name == agent.name {
-            return Err(at.fault(format!("`{name}` would collect from itself"), "name another node"));
+            return Err(at.fault(format!("`{name}` would collect from itself"), "specify another node"));
         }
         let queue = collect.queue.clone()?.unwrap_or_else(|| self.queue.to_owned());
         let upstream = self.dial(agent, dial, slice::from_ref(from))?;
@@ -138,7 +137,7 @@ impl Resolver<'_> {
         })
     }
 
-    /// Completes a consumer with the node that it fetches from.
+    /// Resolves a consumer's source node.
     fn consumer(
         &self,
         ConsumerDraft { model, node, dial, from, .. }: &ConsumerDraft<'_>,
@@ -152,16 +151,16 @@ impl Resolver<'_> {
         Some(Consumer { from: from.0.to_owned(), broker, queue, ..model.clone()? })
     }
 
-    /// Builds the agent that does the work of a consumer with a ring. `None` for other consumers.
+    /// Builds the agent that implements a consumer with a ring. `None` for other consumers.
     fn ring_agent(&self, draft: &ConsumerDraft<'_>, consumer: &Consumer) -> Option<Agent> {
         let (ring, spool) = draft.ring.as_ref()?;
         let Consumer { name, host, from, broker, queue, database, rules, pacing, listen, tls, client_tls } =
             consumer.clone();
         if !queues::has(self.drafts.queues, &queue) {
-            let message = "is no queue of the mesh, and a consumer with a ring needs a backlog for it";
+            let message = "is not a declared queue, but a consumer with a ring needs a backlog for it";
             draft.dial.section.fault("queue", message, "add it to `queues`");
         }
-        // Its own figures take the default queue.
+        // Self-metrics use the default queue.
         let carried = self.all_carried.iter().filter(|it| it.queue == self.queue || it.queue == queue);
         let link = Link {
             name: links::RING.to_owned(),
@@ -187,7 +186,7 @@ impl Resolver<'_> {
         })
     }
 
-    /// How `node` connects to the brokers or agents `to`, which are in failover order and never none.
+    /// Builds the connection settings from `node` to `to`, a non-empty list of brokers or agents in failover order.
     fn dial(&self, node: &NodeDraft<'_>, dial: &DialDraft<'_>, to: &[Named<'_>]) -> Checked<StompUpstream> {
         let host = by_ref(&node.host)?.as_deref();
         let of_node = node.client_tls()?;
@@ -209,7 +208,7 @@ impl Resolver<'_> {
         Ok(upstream)
     }
 
-    /// A broker or an agent, as the node `from` on `host` reaches it. It uses TLS if an agent has a TLS listener.
+    /// Resolves a broker or an agent as seen by the node `from` on `host`. Uses TLS if the agent has a TLS listener.
     fn far_end(&self, (name, at): &Named<'_>, from: &str, host: Option<&str>) -> Checked<StompUpstream> {
         let Drafts { brokers, agents, index, .. } = self.drafts;
         if let Some(broker) = brokers.get(name) {
@@ -233,24 +232,23 @@ fn unused_tls(at: &Value<'_>, name: &str, is_agent: bool) -> Reported {
     let fix = if is_agent {
         format!("add `stomp+tls: 0.0.0.0:61614` to the `listen` of `{name}`, or remove the key")
     } else {
-        "write stomp+tls:// in its `urls`, or remove the key".to_owned()
+        "use stomp+tls:// in its `urls`, or remove the key".to_owned()
     };
-    at.fault(format!("has no effect on `{name}`, which is not reached over TLS"), fix)
+    at.fault(format!("has no effect on `{name}`, which does not use TLS"), fix)
 }
 
-/// Joins the upstreams of the `nodes` of a failover list into one.
+/// Merges the upstreams of the `nodes` in a failover list.
 fn join(nodes: &[Named<'_>], each: Vec<StompUpstream>) -> Checked<StompUpstream> {
     for (upstream, (name, at)) in each.iter().zip(nodes) {
         if nodes.len() > 1 && !upstream.is_agent {
             return Err(at.wrong(
                 name,
                 "is a broker in a failover list",
-                "a broker has its own list: name it alone, with all its `urls`",
+                "specify only the broker, and list its failover addresses in `urls`",
             ));
         }
         if upstream.tls != each[0].tls {
-            let message =
-                format!("`{}` and `{}` are not both reached over TLS", plain(nodes[0].0), plain(name));
+            let message = format!("`{}` and `{}` mix TLS and plaintext", plain(nodes[0].0), plain(name));
             return Err(at.fault(message, "give both a `stomp+tls` listener, or neither"));
         }
     }
@@ -258,7 +256,7 @@ fn join(nodes: &[Named<'_>], each: Vec<StompUpstream>) -> Checked<StompUpstream>
     Ok(StompUpstream { endpoints, ..each.into_iter().next().unwrap_or_default() })
 }
 
-/// One link for each store of `ring`, with the settings of `link`.
+/// Creates one link per shard of `ring`, with the settings of `link`.
 fn links_of_ring(link: &Link, ring: &Arc<Ring>) -> Vec<Link> {
     let of_shard = |(number, shard): (usize, &Shard)| {
         let place = RingPlace { ring: Arc::clone(ring), shard: number };

@@ -1,11 +1,11 @@
-//! Places the boxes of a picture in columns, so that every arrow goes from left to right and few of them cross.
+//! Layered (Sugiyama) graph layout: arranges boxes in columns so that all arrows point right and few of them cross.
 //!
-//! This is the usual way to draw such graphs (Sugiyama). An arrow over several columns gets a point in each column between,
-//! which takes room like a small box. So no arrow runs through a box.
+//! An arrow that spans several columns gets a dummy vertex in each intermediate column. The vertex occupies space like
+//! a small box, which keeps the arrow from running through real boxes.
 
-/// The room between two boxes of a column.
+/// The vertical spacing between boxes.
 const ROW_GAP: f64 = 18.0;
-/// How often the columns are sorted and moved. More rounds change nothing that one can see.
+/// The number of sweeps over the columns. More make no visible difference.
 const ROUNDS: usize = 12;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -20,7 +20,7 @@ pub(super) struct Point {
     pub(super) y: f64,
 }
 
-/// The places of all boxes and arrows.
+/// The positions of all boxes and arrows.
 pub(super) struct Layout {
     pub(super) centers: Vec<Point>,
     /// The points of each arrow, from the right edge of a box to the left edge of another one.
@@ -28,16 +28,17 @@ pub(super) struct Layout {
     pub(super) size: Size,
 }
 
-/// A box, or the point where an arrow passes a column.
+/// A box, or a dummy vertex where an arrow crosses a column.
 struct Item {
     column: usize,
     height: f64,
     y: f64,
-    /// The items that arrows connect it with, in the column before and in the one after.
+    /// The adjacent items in the previous and the next column.
     neighbours: [Vec<usize>; 2],
 }
 
-/// Places boxes of these sizes. `arrows` are pairs of boxes, without a cycle. `gap` is the room between two columns.
+/// Lays out boxes of the given sizes. `arrows` are pairs of box indices and must be acyclic. `gap` is the column
+/// spacing.
 pub(super) fn lay_out(boxes: &[Size], arrows: &[(usize, usize)], gap: f64) -> Layout {
     let columns = columns(boxes.len(), arrows);
     let item = |(column, height)| Item { column, height, y: 0.0, neighbours: [Vec::new(), Vec::new()] };
@@ -90,8 +91,8 @@ pub(super) fn lay_out(boxes: &[Size], arrows: &[(usize, usize)], gap: f64) -> La
     }
 }
 
-/// The column of each box: one after the last box that leads to it. A box that none leads to stands directly before the
-/// first box that it leads to.
+/// Assigns columns by longest-path layering: each box follows its rightmost predecessor. A box without predecessors is
+/// placed directly before its leftmost successor.
 fn columns(count: usize, arrows: &[(usize, usize)]) -> Vec<usize> {
     let (mut columns, mut before, mut next) = (vec![0; count], vec![0; count], vec![Vec::new(); count]);
     for &(from, to) in arrows {
@@ -115,8 +116,8 @@ fn columns(count: usize, arrows: &[(usize, usize)]) -> Vec<usize> {
     columns
 }
 
-/// Sorts each column by the places of its neighbours, and moves its items towards them. It goes through the columns
-/// forwards and backwards in turn.
+/// Applies the barycenter heuristic: sorts each column by the mean position of adjacent items, and moves the items
+/// towards that position. Sweeps alternate between forwards and backwards.
 fn arrange(items: &mut [Item], order: &mut [Vec<usize>]) {
     for column in order.iter() {
         place(items, column, |items, item| items[item].y);
@@ -131,7 +132,7 @@ fn arrange(items: &mut [Item], order: &mut [Vec<usize>]) {
         let last = order.len().saturating_sub(1);
         for number in 0..order.len() {
             let column = &mut order[if side == 0 { number } else { last - number }];
-            // The later rounds only straighten the arrows.
+            // The later sweeps only straighten the arrows.
             if round < ROUNDS / 2 {
                 column.sort_by(|&a, &b| wanted(items, a).total_cmp(&wanted(items, b)));
             }
@@ -142,8 +143,8 @@ fn arrange(items: &mut [Item], order: &mut [Vec<usize>]) {
     items.iter_mut().for_each(|item| item.y -= top);
 }
 
-/// Places the items of a column as near as possible to where each `wanted` to be, in their order and without overlap.
-/// Items that would overlap form a block, which takes the mean of their wishes.
+/// Places a column's items as close as possible to their `wanted` positions, in order and without overlap. Overlapping
+/// items are merged into a block at their mean position (the pool adjacent violators algorithm).
 fn place(items: &mut [Item], column: &[usize], wanted: impl Fn(&[Item], usize) -> f64) {
     struct Block {
         sum: f64,

@@ -1,27 +1,27 @@
-//! Regular expressions over the names of metrics. The time of a search is linear in the length of the name.
+//! Regular expressions for metric names. Matching takes linear time in the length of the name.
 
 use regex_automata::PatternID;
 use regex_automata::meta::Regex;
 use regex_automata::util::captures::Captures;
 use regex_syntax::hir::{Class, Hir, HirKind};
 
-/// The most memory for the automaton of one expression. `\w` takes 50 KiB, because it knows all scripts.
+/// NFA size limit per expression. `\w` needs 50 KiB, because it is Unicode-aware.
 const AUTOMATON_BYTES_MAX: usize = 2 << 20;
-/// The most memory for the states that searches build. Beyond it they use a slower engine, which is linear, too.
+/// Cache limit for the lazy DFA. Beyond it, searches fall back to a slower engine that is also linear.
 const STATES_BYTES_MAX: usize = 128 << 10;
 
 /// A compiled expression.
 #[derive(Debug)]
 pub(super) struct Expression {
     regex: Regex,
-    /// Whether it reads the tags behind a name, too.
+    /// Whether it also matches against the tags after the name.
     pub(super) sees_tags: bool,
-    /// A name that it matches, as a rule.
+    /// A best-effort example of a matching name.
     pub(super) sample: String,
 }
 
 impl Expression {
-    /// Compiles `text`, or says what is wrong with it.
+    /// Compiles `text`, or returns an error message.
     pub(super) fn parse(text: &str, sees_tags: bool) -> Result<Self, String> {
         let tree = regex_syntax::parse(text).map_err(|error| match error {
             regex_syntax::Error::Parse(error) => error.kind().to_string(),
@@ -34,7 +34,7 @@ impl Expression {
             .nfa_size_limit(Some(AUTOMATON_BYTES_MAX))
             .hybrid_cache_capacity(STATES_BYTES_MAX);
         let regex = Regex::builder().configure(limits).build_from_hir(&tree);
-        let regex = regex.map_err(|_| "it repeats too much, so that it would take more than 2 MiB")?;
+        let regex = regex.map_err(|_| "too many repetitions (the compiled size exceeds 2 MiB)")?;
         Ok(Self { regex, sees_tags, sample: sample(&tree) })
     }
 
@@ -42,17 +42,17 @@ impl Expression {
         self.regex.is_match(text)
     }
 
-    /// The matches in `text` that do not overlap, from the left.
+    /// The non-overlapping matches in `text`, from left to right.
     pub(super) fn matches_in(&self, text: &[u8]) -> impl Iterator<Item = Captures> {
         self.regex.captures_iter(text)
     }
 
-    /// How many groups it has, without the whole match.
+    /// The number of capture groups, excluding the whole match.
     pub(super) fn groups(&self) -> usize {
         self.regex.captures_len() - 1
     }
 
-    /// The number of the group with this name.
+    /// The index of a named capture group.
     pub(super) fn group(&self, name: &str) -> Option<usize> {
         self.regex.group_info().to_index(PatternID::ZERO, name)
     }
@@ -73,7 +73,7 @@ fn sample(tree: &Hir) -> String {
     }
 }
 
-/// The letter of these ranges that is nearest to `x`.
+/// The character in these ranges that is closest to `x`.
 fn letter(ranges: impl Iterator<Item = (char, char)>) -> String {
     let letters = ranges.map(|(first, last)| 'x'.clamp(first, last));
     String::from_iter(letters.min_by_key(|&letter| u32::from(letter).abs_diff('x'.into())))

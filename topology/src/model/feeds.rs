@@ -1,27 +1,27 @@
-//! Follows each queue through the mesh, to tell which backlogs of which agents feed a node. A node has all metrics of an
-//! origin up to some time only if each of its feeds says so.
+//! Traces each queue through the mesh to find a node's feeds: the backlogs on other agents that deliver to it. A node's
+//! watermark for an origin is the low watermark across its feeds.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::{Agent, Entry, Link, ListedDatabase, Mesh, Node};
 
-/// Stands for the link in the name of a backlog that subscribers fetch.
+/// Replaces the link name in the name of a subscriber backlog.
 const SUBSCRIBERS: &str = "subscribers";
 
-/// A backlog of another agent whose metrics come to a node.
+/// A backlog on another agent that delivers metrics to this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Feed {
-    /// That agent.
+    /// The sending agent.
     pub sender: String,
-    /// The name of the backlog there.
+    /// The backlog name on the sender.
     pub backlog: String,
-    /// The queue that gets the metrics here.
+    /// The local queue that receives the metrics.
     pub queue: String,
-    /// The agents whose metrics it may have, sorted.
+    /// The agents whose metrics the backlog may contain, sorted.
     pub origins: Vec<String>,
-    /// Whether its metrics pass a broker.
+    /// Whether the metrics pass through a broker.
     pub is_through_broker: bool,
-    /// The other nodes to which that broker may give them, sorted.
+    /// The competing consumers at that broker, sorted.
     pub competitors: Vec<String>,
 }
 
@@ -29,7 +29,7 @@ pub struct Feed {
 type Place<'m> = (&'m str, &'m str);
 
 impl Feed {
-    /// The link of the sender that has the backlog. `None` if the backlog is fetched from the sender.
+    /// The sender's link for this backlog. `None` for a subscriber backlog.
     pub fn link(&self) -> Option<&str> {
         self.backlog.split(':').next().filter(|link| *link != SUBSCRIBERS)
     }
@@ -44,12 +44,12 @@ struct Backlog<'m> {
     queue: &'m str,
 }
 
-/// The ways into each queue of each node.
+/// The inbound routes of every queue on every node.
 #[derive(Debug)]
 pub(crate) struct Feeds<'m> {
     mesh: &'m Mesh,
     agents: HashMap<&'m str, &'m Agent>,
-    /// The backlogs that links bring.
+    /// The backlogs that links forward to each queue.
     brought: HashMap<Place<'m>, Vec<Backlog<'m>>>,
     /// The nodes that a queue is fetched from.
     fetched: HashMap<Place<'m>, Vec<&'m str>>,
@@ -57,13 +57,13 @@ pub(crate) struct Feeds<'m> {
     fetchers: HashMap<Place<'m>, Vec<&'m str>>,
 }
 
-/// The name of the backlog that `link` has for `queue`. That of the `default` queue has the name of its link, so it keeps its
-/// content when other queues are added.
+/// The backlog name for `link` and `queue`. The `default` queue uses the bare link name, so its backlog is preserved
+/// when other queues are added.
 pub fn backlog_name(link: &str, queue: &str, default: &str) -> String {
     if queue == default { link.to_owned() } else { format!("{link}:{queue}") }
 }
 
-/// RabbitMQ has two names for a queue.
+/// Normalizes a queue name. In RabbitMQ, `/amq/queue/x` and `/queue/x` refer to the same queue.
 fn place<'m>(node: &'m str, queue: &'m str) -> Place<'m> {
     (node, queue.strip_prefix("/amq").filter(|rest| rest.starts_with("/queue/")).unwrap_or(queue))
 }
@@ -119,7 +119,7 @@ impl<'m> Feeds<'m> {
         feeds.into_values().collect()
     }
 
-    /// The backlogs of `agent` that a node gets: from the agent itself, or from a broker.
+    /// The backlogs of `agent` that reach another node, directly or through a broker.
     pub(crate) fn out_of(&self, agent: &'m Agent) -> BTreeSet<String> {
         let mut backlogs = BTreeSet::new();
         for link in &agent.forward {
@@ -139,7 +139,7 @@ impl<'m> Feeds<'m> {
         backlogs
     }
 
-    /// The agents whose metrics `node` writes, by the name of the database.
+    /// The origins whose metrics `node` writes, keyed by database name.
     pub(crate) fn written_by(&self, node: Node<'m>) -> BTreeMap<String, BTreeSet<String>> {
         let mut queues = BTreeSet::new();
         match node.entry {
@@ -164,7 +164,8 @@ impl<'m> Feeds<'m> {
         written
     }
 
-    /// The queues that agents fill and that several nodes compete for: the name of the agent or broker, and those nodes.
+    /// Finds the queues that are fed by agents and have competing consumers. Returns the hosting agent or broker and
+    /// the consumers of each.
     pub(crate) fn competing(&self) -> Vec<(&'m str, Vec<Node<'m>>)> {
         let nodes = HashMap::<_, _>::from_iter(self.mesh.nodes().map(|node| (node.name, node)));
         let is_filled =
@@ -191,7 +192,7 @@ impl<'m> Feeds<'m> {
         backlogs
     }
 
-    /// The agents whose metrics come into `queue` of `node`. A consumer takes no metrics in.
+    /// The origins whose metrics reach `queue` on `node`. Consumers have no inputs, so they are never origins.
     fn origins(&self, node: &'m str, queue: &'m str) -> BTreeSet<&'m str> {
         let (mut seen, mut to_see) = (HashSet::new(), vec![(node, queue)]);
         while let Some((node, queue)) = to_see.pop() {
@@ -203,7 +204,7 @@ impl<'m> Feeds<'m> {
         seen.into_iter().map(|(node, _)| node).filter(is_origin).collect()
     }
 
-    /// The nodes that share the messages that `link` sends to `queue`.
+    /// The nodes that compete for the messages that `link` sends to `queue`.
     fn competitors(&self, link: &'m Link, queue: &'m str) -> Vec<String> {
         if is_broadcast(queue) {
             return Vec::new();
@@ -218,7 +219,7 @@ fn is_broadcast(queue: &str) -> bool {
     ["/topic/", "/exchange/"].iter().any(|kind| queue.starts_with(kind))
 }
 
-/// The queues that `node` fetches, each after the name of its agent or broker.
+/// The (agent or broker, queue) pairs that `node` subscribes to.
 fn fetches(node: Node<'_>) -> Vec<Place<'_>> {
     match node.entry {
         Entry::Agent(agent) => agent.collect.iter().map(|it| (&*it.from, &*it.queue)).collect(),
@@ -264,7 +265,7 @@ consumers:
     }
 
     #[test]
-    fn a_broker_that_no_node_fetches_from_gets_no_marks() {
+    fn a_broker_that_no_node_fetches_from_gets_no_watermarks() {
         let mesh = Topology::parse(TEXT).unwrap();
         assert_eq!(Vec::from_iter(mesh.view("asia").watermarked), ["hubs", "hubs:/queue/billing"]);
         assert_eq!(Vec::from_iter(mesh.view("dmz").watermarked), ["subscribers:/queue/graphite"]);

@@ -1,37 +1,37 @@
-//! Makes the labels of a Prometheus series from a dotted name, by a template such as `servers.{host}.{name}`.
+//! Extracts Prometheus labels from a dotted name, using a template such as `servers.{host}.{name}`.
 
-/// A template for names of Graphite. `check` makes it, with one `{name}`.
+/// A template for Graphite names. `check` ensures that it contains exactly one `{name}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LabelTemplate {
     pub(crate) before_name: Vec<LabelPart>,
     pub(crate) after_name: Vec<LabelPart>,
 }
 
-/// A part of a template between two dots.
+/// A dot-separated segment of a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum LabelPart {
     Text(String),
-    /// This part of the name becomes the value of a label.
+    /// This segment of the name becomes a label value.
     Label(String),
 }
 
 /// A name and labels.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Series<'a> {
-    /// The name, in characters that every Prometheus takes.
+    /// The metric name, restricted to characters that every Prometheus version accepts.
     pub name: String,
     /// Labels with their values, in the order of the template.
     pub labels: Vec<(&'a str, &'a str)>,
 }
 
 impl LabelTemplate {
-    /// The template `{name}`, which fits every name.
+    /// The template `{name}`, which matches every name.
     pub fn whole_name() -> Self {
         Self { before_name: Vec::new(), after_name: Vec::new() }
     }
 
-    /// Reads a dotted name. `{name}` takes one or more parts, joined by `_`, and each label takes one. `None` if the name
-    /// does not fit the template.
+    /// Parses a dotted name. `{name}` captures one or more segments, joined by `_`, and each label captures one.
+    /// Returns `None` if the name does not match.
     pub fn read<'a>(&'a self, dotted: &'a str) -> Option<Series<'a>> {
         let parts: Vec<&str> = dotted.split('.').collect();
         let after = parts.len().checked_sub(self.after_name.len())?;

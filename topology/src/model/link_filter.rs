@@ -1,4 +1,4 @@
-//! The metrics that a link takes, and whether it may take over the backlog of a link that is gone.
+//! Selects the metrics for a link, and decides whether it can inherit the backlog of a removed link.
 
 use std::sync::Arc;
 
@@ -6,19 +6,20 @@ use md5::{Digest as _, Md5};
 
 use super::{Pattern, Rule};
 
-/// Which metrics of a queue a link takes, and under which names. The default takes those that no `match` takes.
+/// Selects and renames the metrics that a link receives from a queue. The default receives all metrics that no `match`
+/// selects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkFilter {
     /// Its `match`. Empty if it has none.
     pub patterns: Arc<[Pattern]>,
-    /// Whether it takes copies, so that the other links get what they would get without it.
+    /// Whether the link receives copies, without affecting routing to other links.
     pub is_copy: bool,
-    /// The rules for the metrics that it takes.
+    /// The rules applied to the selected metrics.
     pub rules: Arc<[Rule]>,
 }
 
 impl LinkFilter {
-    /// Takes all metrics, including those that other links take.
+    /// Selects all metrics, including those routed to other links.
     pub fn everything() -> Self {
         Self { is_copy: true, ..Self::default() }
     }
@@ -33,7 +34,7 @@ impl LinkFilter {
         !self.patterns.is_empty() || !self.rules.is_empty()
     }
 
-    /// Whether it takes the names of its `match` away from the other links.
+    /// Whether metrics selected by its `match` are withheld from other links.
     pub(super) fn is_exclusive(&self) -> bool {
         !self.is_copy && !self.patterns.is_empty()
     }
@@ -42,8 +43,8 @@ impl LinkFilter {
         self.patterns.is_empty() || self.patterns.iter().any(|pattern| pattern.matches(name))
     }
 
-    /// The form in which a spool remembers it: its patterns between blanks. With a copy, rules or an expression, it is a hash
-    /// in braces.
+    /// The representation stored in the spool: space-separated patterns, or a hash in braces if the filter uses `copy`,
+    /// rules or a regular expression.
     pub fn stored(&self) -> String {
         let patterns = Vec::from_iter(self.patterns.iter().map(Pattern::as_str)).join(" ");
         if !self.is_copy && self.rules.is_empty() && !self.patterns.iter().any(Pattern::is_expression) {
@@ -61,14 +62,16 @@ impl LinkFilter {
     }
 }
 
-/// Whether a link would get the metrics of a link that is gone, so that it may take over the backlog. `links` are those of the
-/// queue, in order, and `heir` is the number of one. `gone` is the [stored](LinkFilter::stored) filter of the old link.
+/// Whether a link would receive the metrics of a removed link, and can therefore inherit its backlog. `links` lists the
+/// queue's links in order, and `heir` is the candidate's index. `gone` is the [stored](LinkFilter::stored) filter of
+/// the removed link.
 pub fn takes_metrics_of(links: &[LinkFilter], heir: usize, gone: &str) -> bool {
     if LinkFilter::from_stored(gone).is_none() || links[heir].is_copy || !links[heir].rules.is_empty() {
         return links[heir].stored() == gone;
     }
     let gone = if gone.is_empty() { "**" } else { gone };
-    // No pattern has a blank, so only stars match one. These names stand for the short and the long ones of a pattern.
+    // Patterns contain no spaces, so only wildcards match a space. These probes represent a pattern's short and long
+    // matches.
     let segments = [" ".to_owned(), [" "; 64].join(".")];
     let mut names = gone
         .split_whitespace()

@@ -1,14 +1,14 @@
-//! The protocols that a node can listen for, and the listeners of one node.
+//! Listener protocols, and the listeners of a node.
 //!
-//! Each protocol has one row in [`PROTOCOLS`]. The keys under `listen`, their schema, the checks, the flows and the plan follow
-//! from these rows.
+//! Each protocol has one row in [`PROTOCOLS`]. The `listen` keys, their schema, validation, flows and plan output are
+//! all derived from that table.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// The longest path that fits into the address of a Unix socket, in bytes.
+/// Maximum length of a Unix socket path, in bytes.
 pub const UNIX_PATH_BYTES_MAX: usize = 107;
 
 /// The protocol of a listener.
@@ -28,7 +28,7 @@ pub enum Protocol {
     Pickle,
     /// Graphite plaintext on a Unix socket.
     Unix,
-    /// `/metrics`, `/status.json`, `/healthz`, `/readyz` and the other pages.
+    /// `/metrics`, `/status.json`, `/healthz`, `/readyz` and the other HTTP endpoints.
     Pages,
 }
 
@@ -37,19 +37,19 @@ pub enum Protocol {
 pub struct ProtocolRow {
     /// The protocol.
     pub protocol: Protocol,
-    /// Its name in a sentence.
+    /// The display name used in messages.
     pub title: &'static str,
     /// Its key under `listen`, and the help text of that key.
     pub plain: (&'static str, &'static str),
-    /// The same for its listener with TLS. `None`: it has no such listener.
+    /// The key and help text of the TLS listener. `None` if TLS is not supported.
     pub tls: Option<(&'static str, &'static str)>,
-    /// The sockets of its listener without TLS.
+    /// The socket types of the plaintext listener.
     pub transport: Transport,
-    /// Its port on loopback at an agent without `listen`. `None`: such an agent lacks this listener.
+    /// The loopback port used if an agent omits `listen`. `None` if the listener is disabled by default.
     pub default_port: Option<u16>,
-    /// Whether its clients log in, so that `users` guard it.
+    /// Whether it supports logins, so that `users` protects it.
     pub has_logins: bool,
-    /// Whether it takes metrics in. A consumer has only the other protocols.
+    /// Whether it ingests metrics. Consumers only support protocols that do not.
     pub takes_metrics: bool,
 }
 
@@ -91,7 +91,7 @@ pub const PROTOCOLS: &[ProtocolRow] = &[
     ProtocolRow {
         protocol: Protocol::Post,
         title: "POST",
-        plain: ("post", "The address for metric lines by HTTP POST, such as 127.0.0.1:2005."),
+        plain: ("post", "The address for metric lines over HTTP POST, such as 127.0.0.1:2005."),
         tls: Some(("post+tls", "The same over TLS.")),
         transport: Transport::Tcp,
         default_port: None,
@@ -143,7 +143,7 @@ pub const PROTOCOLS: &[ProtocolRow] = &[
     },
     ProtocolRow {
         protocol: Protocol::Pages,
-        title: "the pages",
+        title: "the status endpoints",
         plain: ("http", "The address for metrics and status, such as 127.0.0.1:9613."),
         tls: Some(("https", "The same over TLS.")),
         transport: Transport::Tcp,
@@ -153,11 +153,11 @@ pub const PROTOCOLS: &[ProtocolRow] = &[
     },
 ];
 
-/// The usual port of STOMP.
+/// The default STOMP port.
 pub const STOMP_PORT: u16 = 61613;
-/// The usual port of Graphite plaintext.
+/// The default Graphite plaintext port.
 pub const GRAPHITE_PORT: u16 = 2003;
-/// The usual port of the pages.
+/// The default port for the status endpoints.
 pub const HTTP_PORT: u16 = 9613;
 
 impl Protocol {
@@ -176,7 +176,7 @@ impl Protocol {
         ListenKey { protocol: self, is_tls: true }
     }
 
-    /// The protocols that `users` guard, as a part of a sentence.
+    /// Lists the protocols that `users` protects, for use in a message.
     pub(crate) fn with_logins() -> String {
         let titles: Vec<_> = PROTOCOLS.iter().filter(|row| row.has_logins).map(|row| row.title).collect();
         let (others, last) = titles.split_at(titles.len() - 1);
@@ -194,7 +194,7 @@ pub struct ListenKey {
 }
 
 impl ListenKey {
-    /// All keys that `listen` may have.
+    /// All keys allowed under `listen`.
     pub fn all() -> impl Iterator<Item = ListenKey> {
         PROTOCOLS
             .iter()
@@ -202,7 +202,7 @@ impl ListenKey {
             .flatten()
     }
 
-    /// The key as the file spells it.
+    /// The key as written in the file.
     pub fn name(self) -> &'static str {
         let row = self.protocol.row();
         row.tls.filter(|_| self.is_tls).unwrap_or(row.plain).0
@@ -222,12 +222,12 @@ pub struct Listen {
     pub ports: BTreeSet<(ListenKey, SocketAddr)>,
     /// The path of the listener for [`Protocol::Unix`].
     pub unix: Option<PathBuf>,
-    /// Whether it leaves the ports of UDP to other programs.
+    /// Whether UDP is disabled, leaving the UDP port free for other programs.
     pub lacks_udp: bool,
 }
 
 impl Listen {
-    /// Whether the listener `key` takes UDP, too.
+    /// Whether the listener `key` also accepts UDP.
     pub fn has_udp(&self, key: ListenKey) -> bool {
         key.protocol.row().transport == Transport::TcpAndUdp && !key.is_tls && !self.lacks_udp
     }

@@ -1,4 +1,4 @@
-//! Finds a node of the mesh by the name that an operator typed.
+//! Looks up a node by a user-supplied name.
 
 use std::error::Error;
 use std::fmt;
@@ -32,7 +32,10 @@ impl Mesh {
         let found = self.consumers.iter().find(|consumer| consumer.name == name);
         found.ok_or_else(|| match self.agents.iter().find(|agent| agent.name == name) {
             Some(agent) if agent.is_consumer => NoSuchNode {
-                text: format!("the consumer `{name}` has a ring now: systemctl restart {}", agent.unit()),
+                text: format!(
+                    "the consumer `{name}` now uses a ring and needs a restart: systemctl restart {}",
+                    agent.unit()
+                ),
             },
             Some(_) => NoSuchNode::of_other_kind(name, "an", "agent"),
             None => {
@@ -52,8 +55,8 @@ impl NoSuchNode {
     fn new(kind: &str, name: &str, known: Vec<&str>) -> NoSuchNode {
         let fix = match closest(name, known.iter().copied()) {
             Some(meant) => format!("did you mean `{meant}`?"),
-            None if known.is_empty() => format!("it has no {kind} at all"),
-            None => format!("it has `{}`", known.join("`, `")),
+            None if known.is_empty() => format!("it defines no {kind}s"),
+            None => format!("it defines `{}`", known.join("`, `")),
         };
         NoSuchNode { text: format!("the topology has no {kind} called `{}`; {fix}", plain(name)) }
     }
@@ -82,10 +85,10 @@ mod tests {
         assert_eq!(mesh.agent("edge").unwrap().name, "edge");
         let error = |name| mesh.agent(name).unwrap_err().to_string();
         assert_eq!(error("us-eats"), "the topology has no agent called `us-eats`; did you mean `us-east`?");
-        assert_eq!(error("zz"), "the topology has no agent called `zz`; it has `us-east`, `edge`");
+        assert_eq!(error("zz"), "the topology has no agent called `zz`; it defines `us-east`, `edge`");
         assert_eq!(
             mesh.consumer("zz").unwrap_err().to_string(),
-            "the topology has no consumer called `zz`; it has no consumer at all"
+            "the topology has no consumer called `zz`; it defines no consumers"
         );
     }
 

@@ -1,4 +1,4 @@
-//! Decides which nodes share a machine, and with it ports and directories.
+//! Determines which nodes run on the same machine and therefore share ports and directories.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -26,14 +26,13 @@ impl Machine {
     }
 }
 
-/// Whether `host` always means the machine that dials it.
+/// Whether `host` is `localhost` or a loopback address.
 pub(crate) fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost")
         || host.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback())
 }
 
-/// Whether a node with the host `from` that dials `name` reaches a node with the host `to` that listens on
-/// `ip`.
+/// Whether a connection from host `from` to `name` reaches a listener bound to `ip` on host `to`.
 fn leads_to(name: &str, from: Option<&str>, ip: IpAddr, to: Option<&str>) -> bool {
     let named = name.parse().ok().map(|named: IpAddr| named.to_canonical());
     if is_loopback(name) {
@@ -43,7 +42,7 @@ fn leads_to(name: &str, from: Option<&str>, ip: IpAddr, to: Option<&str>) -> boo
     named == Some(ip) || (!ip.is_loopback() && Machine::of(Some(name)) == Machine::of(to))
 }
 
-/// Finds the listeners behind an address, without a search through all the others. `T` describes a listener.
+/// Looks up listeners by address without a linear search. `T` describes a listener.
 pub(crate) struct ListenerIndex<'h, T> {
     /// Each listener with its address and the host of its node.
     all: Vec<(T, IpAddr, Option<&'h str>)>,
@@ -52,7 +51,7 @@ pub(crate) struct ListenerIndex<'h, T> {
 }
 
 impl<'h, T> ListenerIndex<'h, T> {
-    /// Takes each listener with its address and the host of its node.
+    /// Builds the index from (listener, address, node host) tuples.
     pub(crate) fn of(listeners: impl IntoIterator<Item = (T, SocketAddr, Option<&'h str>)>) -> Self {
         let mut index = Self { all: Vec::new(), by_machine: HashMap::new(), by_address: HashMap::new() };
         for (number, (listener, address, host)) in listeners.into_iter().enumerate() {
@@ -64,7 +63,7 @@ impl<'h, T> ListenerIndex<'h, T> {
         index
     }
 
-    /// The listeners that a node with the host `from` reaches at one of `endpoints`, in the order in which they were given.
+    /// The listeners that host `from` reaches through any of `endpoints`, in insertion order.
     pub(crate) fn behind(&self, endpoints: &[Endpoint], from: Option<&str>) -> Vec<&T> {
         let mut found: Vec<usize> = Vec::new();
         for Endpoint { host, port } in endpoints {

@@ -1,46 +1,46 @@
-//! Makes metric names from a template such as `servers.{host}.{category}.{plugin}.{field}`.
+//! Builds metric names from a template such as `servers.{host}.{category}.{plugin}.{field}`.
 
 use std::net::IpAddr;
 
 use crate::text::is_invisible;
 
-/// The placeholder for the values of all labels that a template does not name, ordered by the names of the labels.
+/// The placeholder for the values of all labels not used elsewhere in the template, sorted by label name.
 pub const LABELS: &str = "labels";
-/// The placeholder for the same values, in the order of the exporter's page.
+/// Like [`LABELS`], but in the order of the exporter's response.
 pub const LABELS_AS_WRITTEN: &str = "labels_as_written";
 
-/// How an agent names the metrics of OpenTelemetry.
+/// The naming scheme for OpenTelemetry metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum OtlpNames {
-    /// As Prometheus 3 does by default.
+    /// The default translation of Prometheus 3.
     #[default]
     Prometheus,
-    /// Names and keys stay as they are.
+    /// Names and attribute keys are preserved.
     Unchanged,
     /// Dotted paths without labels.
     Path(NameTemplate),
 }
 
-/// A template for the names of metrics. `check` makes it.
+/// A metric name template, created by `check`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameTemplate(pub(crate) Vec<NamePart>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum NamePart {
     Text(String),
-    /// The name of the host, with `_` for its dots: `web1_example_net`.
+    /// The host name with dots replaced by `_`: `web1_example_net`.
     Host,
-    /// The name of the host up to its first dot: `web1`.
+    /// The host name up to the first dot: `web1`.
     ShortHost,
-    /// The name of the host from its end: `net.example.web1`.
+    /// The reversed host name: `net.example.web1`.
     ReversedHost,
-    /// A part that the polled program tells, such as `plugin`.
+    /// A value supplied by the poll target, such as `plugin`.
     Told(String),
 }
 
 impl NameTemplate {
-    /// Appends the name of a metric of `host` to `line`. `told` appends the part that a placeholder names, and may append
-    /// nothing. An empty part leaves no dot behind.
+    /// Appends a metric name for `host` to `line`. `told` appends the value of a placeholder. If the value is empty,
+    /// its separator dot is omitted too.
     pub fn write(&self, host: &str, line: &mut String, mut told: impl FnMut(&str, &mut String)) {
         let begin = line.len();
         for part in &self.0 {
@@ -50,7 +50,7 @@ impl NameTemplate {
                     line.push_str(if has_dot { text.trim_start_matches('.') } else { text });
                 }
                 NamePart::Host => write_word(host, line),
-                // An address has no parts that mean anything by themselves.
+                // An IP address cannot be meaningfully shortened or reversed.
                 NamePart::ShortHost | NamePart::ReversedHost if host.parse::<IpAddr>().is_ok() => {
                     write_word(host, line);
                 }
@@ -68,7 +68,7 @@ impl NameTemplate {
     }
 }
 
-/// Appends words with dots between them. Empty ones are left out.
+/// Appends dot-separated segments, skipping empty ones.
 pub fn write_path<'a>(words: impl Iterator<Item = &'a str>, line: &mut String) {
     for (number, word) in words.filter(|word| !word.is_empty()).enumerate() {
         if number > 0 {
@@ -78,7 +78,8 @@ pub fn write_path<'a>(words: impl Iterator<Item = &'a str>, line: &mut String) {
     }
 }
 
-/// Appends one part of a name. ASCII's punctuation and invisible characters would disturb Graphite, and become `_`.
+/// Appends one name segment. ASCII punctuation and invisible characters are unsafe in Graphite and are replaced with
+/// `_`.
 pub fn write_word(word: &str, line: &mut String) {
     let is_plain = |char: char| match char {
         '-' | '_' => true,

@@ -1,14 +1,15 @@
-//! The `to` of a rule that renames: text, and groups of the old name.
+//! The `to` template of a rename rule: literal text and capture groups from the old name.
 
 use std::fmt;
 
 use super::Pattern;
 use crate::names::plain;
 
-/// A name grows no further once it has so many bytes. No node takes such a name, and rules cannot double it without end.
+/// Replacement stops once a name exceeds this size, so that rules cannot grow it exponentially. No node accepts a name
+/// this long.
 const NAME_BYTES_MAX: usize = 64 * 1024;
 
-/// The words that may follow a group, as in `${1:lower}`, and what each does to a byte.
+/// The capture group modifiers, as in `${1:lower}`, and their per-byte transformations.
 const CHANGES: [(&str, Change); 3] = [
     ("lower", u8::make_ascii_lowercase),
     ("upper", u8::make_ascii_uppercase),
@@ -21,22 +22,22 @@ type Change = fn(&mut u8);
 pub struct NewName {
     text: String,
     parts: Vec<Part>,
-    /// It replaces at most so many matches.
+    /// The maximum number of matches to replace.
     times: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
     Text(String),
-    /// The number of a group, and those of its [`CHANGES`].
+    /// A capture group index, and its modifiers as indices into [`CHANGES`].
     Group(usize, Vec<usize>),
 }
 
-/// What is wrong with a new name, and how to mend it.
+/// An error message and its remedy.
 type Flaw = (String, &'static str);
 
 impl NewName {
-    /// Reads the replacement for at most so many `times` that `pattern` matches.
+    /// Parses a replacement for up to `times` matches of `pattern`.
     pub(crate) fn parse(text: &str, pattern: &Pattern, times: usize) -> Result<Self, Flaw> {
         let (mut parts, mut rest) = (Vec::new(), text);
         while let Some((before, after)) = rest.split_once('$') {
@@ -44,7 +45,7 @@ impl NewName {
             let single = after.split_at_checked(1).filter(|(sign, _)| "0123456789$".contains(sign));
             let group;
             (group, rest) =
-                in_braces.or(single).ok_or(("has a `$` without a number".to_owned(), "write $1 to $9"))?;
+                in_braces.or(single).ok_or(("has a `$` without a number".to_owned(), "use $1 to $9"))?;
             parts.push(Part::Text(before.to_owned()));
             parts.push(if group == "$" {
                 Part::Text(group.to_owned())
@@ -56,7 +57,8 @@ impl NewName {
         Ok(Self { text: text.to_owned(), parts, times })
     }
 
-    /// Replaces the matches of `pattern` in `old`. The text around them stays, and so do the tags that it does not see.
+    /// Replaces the matches of `pattern` in `old`. Preserves the surrounding text, and the tags if the pattern ignores
+    /// them.
     pub(super) fn of(&self, old: &[u8], pattern: &Pattern) -> Vec<u8> {
         let (mut name, mut copied) = (Vec::with_capacity(old.len() + self.text.len()), 0);
         for groups in pattern.groups_in(old, self.times) {
@@ -90,19 +92,19 @@ impl Part {
         let name = words.next().unwrap_or_default();
         let Some(number) = pattern.group(name) else {
             let flaw = format!(
-                "has ${}, but `{}` catches only {}",
+                "refers to ${}, but `{}` captures only {}",
                 plain(name),
                 plain(pattern.as_str()),
                 pattern.groups()
             );
             return Err(match pattern.is_expression() {
-                true => (flaw, "each `(…)` counts as one, and `(?<host>…)` has a name, too"),
-                false => (flaw, "each `*` and each `**` counts as one"),
+                true => (flaw, "each `(…)` is one capture group, and `(?<host>…)` is a named group"),
+                false => (flaw, "each `*` and each `**` is one capture group"),
             });
         };
         let change = |word| {
             let unknown =
-                || (format!("has the unknown change `{}`", plain(word)), "write lower, upper or nodots");
+                || (format!("uses the unknown modifier `{}`", plain(word)), "use lower, upper or nodots");
             CHANGES.iter().position(|(known, _)| *known == word).ok_or_else(unknown)
         };
         Ok(Self::Group(number, words.map(change).collect::<Result<_, _>>()?))

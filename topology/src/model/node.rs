@@ -1,4 +1,4 @@
-//! An agent or a consumer, for code that treats both alike.
+//! A common view of agents and consumers.
 
 use super::{Agent, Consumer, Listen, Mesh, Rule, TlsClient, TlsServer};
 
@@ -56,7 +56,7 @@ impl Mesh {
 }
 
 impl<'m> Node<'m> {
-    /// The TLS settings with which it asks other nodes.
+    /// The TLS settings for querying other nodes.
     pub fn client_tls(&self) -> &'m TlsClient {
         match self.entry {
             Entry::Agent(agent) => &agent.client_tls,

@@ -1,26 +1,26 @@
-//! Follows the paths of metrics through the mesh. It finds the agents whose metrics pass through a node, the
-//! agents whose metrics all reach a node, and the nodes that dial an agent.
+//! Traces metric paths through the mesh. Finds the agents whose metrics pass through a node, the agents whose metrics
+//! all reach a node, and the nodes that connect to an agent.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::{Agent, Link, Mesh, Neighbour, Pacing, Peer};
 
-/// The links of a mesh, sorted by the node that they lead to. An answer costs only the part of the mesh that it is about.
+/// A mesh's links, indexed by destination node. A query only visits the relevant part of the mesh.
 #[derive(Debug)]
 pub struct Paths<'m> {
     mesh: &'m Mesh,
-    /// The place of each agent in the file.
+    /// The index of each agent in the file.
     agents: HashMap<&'m str, usize>,
     /// For each node, the nodes that send metrics to it.
     before: HashMap<&'m str, Vec<&'m str>>,
-    /// For each node, the nodes that dial it, and whether they bring metrics.
+    /// For each node, the nodes that connect to it, and whether they send metrics.
     dialers: HashMap<&'m str, BTreeMap<&'m str, bool>>,
     /// For each queue of a node, the nodes that fetch it.
     fetchers: HashMap<(&'m str, &'m str), Vec<(&'m str, Pacing)>>,
 }
 
 impl<'m> Paths<'m> {
-    /// Sorts the links of `mesh`.
+    /// Indexes the links of `mesh`.
     pub fn of(mesh: &'m Mesh) -> Self {
         let (agents, before, dialers, fetchers) = Default::default();
         let mut paths = Self { mesh, agents, before, dialers, fetchers };
@@ -56,7 +56,7 @@ impl<'m> Paths<'m> {
         self.agents.get(name).map(|&place| &self.mesh.agents[place])
     }
 
-    /// The nodes that fetch a queue of `node`, each with its pace: first the agents, then the consumers.
+    /// The subscribers of a queue on `node`, each with its pacing. Agents come before consumers.
     pub fn fetchers<'a>(&'a self, node: &'a str, queue: &'a str) -> &'a [(&'a str, Pacing)] {
         self.fetchers.get(&(node, queue)).map(Vec::as_slice).unwrap_or_default()
     }
@@ -75,15 +75,15 @@ impl<'m> Paths<'m> {
         origins
     }
 
-    /// The agents whose every batch reaches `agent` whole and over other agents only, sorted by name. If a
-    /// batch of theirs does not arrive, it is missing. A path with a choice does not count: a failover list,
-    /// a `match`, several nodes that fetch the same queue, or a broker. Nor does one through rules or a ring.
+    /// The agents whose batches all reach `agent` intact and only through other agents, sorted by name. A gap in their
+    /// sequence numbers means that a batch is missing. Excludes paths with alternatives (a failover list, a `match`,
+    /// competing consumers or a broker), and paths through rules or a ring.
     pub fn complete_origins(&self, agent: &str) -> Vec<String> {
         let (mut complete_origins, mut to_see) = (BTreeSet::new(), vec![agent]);
         while let Some(to) = to_see.pop() {
             for from in self.before(to).iter().filter_map(|name| self.agent(name)) {
                 let is_complete = from.name != agent && self.hands_on_all(from, to);
-                // The batches of others get new numbers where rules or a ring change them.
+                // Relayed batches get new sequence numbers when rules or a ring modify them.
                 if is_complete && complete_origins.insert(&from.name) && keeps_numbers(from) {
                     to_see.push(&from.name);
                 }
@@ -92,7 +92,7 @@ impl<'m> Paths<'m> {
         complete_origins.into_iter().cloned().collect()
     }
 
-    /// The agents that send metrics to `agent` themselves, in the order of the file.
+    /// The agents that send metrics directly to `agent`, in file order.
     pub fn neighbours(&self, agent: &str) -> Vec<Neighbour> {
         let places: BTreeSet<usize> =
             self.before(agent).iter().filter_map(|name| self.agents.get(name).copied()).collect();
@@ -103,7 +103,7 @@ impl<'m> Paths<'m> {
         places.into_iter().map(|place| neighbour(&self.mesh.agents[place])).collect()
     }
 
-    /// The nodes that dial `agent` over a declared link, sorted by name. Each comes with the origins whose batches it
+    /// The nodes that connect to `agent` over a declared link, sorted by name. Each lists the origins whose batches it
     /// may send: none if it only subscribes.
     pub fn peers(&self, agent: &str) -> Vec<Peer> {
         let peer = |(name, brings): (&&str, &bool)| Peer {
@@ -119,7 +119,7 @@ impl<'m> Paths<'m> {
 
     /// Whether `from` sends the metrics of every queue to `to`.
     fn hands_on_all(&self, from: &Agent, to: &str) -> bool {
-        // A link with `match` or rules may take only a part of a batch, and the parts get new numbers.
+        // A link with `match` or rules may split a batch, and the parts get new sequence numbers.
         if from.forward.iter().any(|link| link.takes.reads_names()) {
             return false;
         }
@@ -128,7 +128,7 @@ impl<'m> Paths<'m> {
             || queues.iter().all(|queue| self.hands_on(from, to, &queue.name))
     }
 
-    /// Whether `from` sends all metrics of `queue` that no `match` takes to `to`.
+    /// Whether `from` sends `to` every metric in `queue` that no `match` selects.
     fn hands_on(&self, from: &Agent, to: &str, queue: &str) -> bool {
         links_to(from, to).any(|link| link.queues.iter().any(|carried| carried.queue == queue))
             || matches!(self.fetchers(&from.name, queue), [(only, _)] if *only == to)
@@ -139,7 +139,7 @@ fn keeps_numbers(agent: &Agent) -> bool {
     agent.rules.is_empty() && agent.forward.iter().all(|link| link.ring.is_none())
 }
 
-/// The links without `match` and rules that lead from an agent to the node `to`, and to no other one.
+/// The links without `match` or rules whose only next hop is `to`.
 fn links_to<'a>(from: &'a Agent, to: &'a str) -> impl Iterator<Item = &'a Link> {
     from.forward
         .iter()
@@ -181,7 +181,7 @@ consumers: { c: { from: web, graphite: [g] } }";
     }
 
     #[test]
-    fn a_neighbour_reports_if_its_figures_have_only_one_way() {
+    fn self_metrics_are_expected_if_they_have_only_one_route() {
         let text = "mesh: m
 agents:
   dmz: { host: dmz, open: true, listen: { stomp: 0.0.0.0:1 } }

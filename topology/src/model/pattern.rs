@@ -1,4 +1,4 @@
-//! Metric name patterns: which link takes a metric.
+//! Metric name patterns for routing and rules.
 
 use std::error::Error;
 use std::fmt;
@@ -9,18 +9,18 @@ use smallvec::{SmallVec, smallvec};
 
 use super::expression::Expression;
 
-/// The parts of a name that the stars or the groups of a pattern stand for.
+/// The byte ranges captured by a pattern's wildcards or groups.
 pub(super) type Caught = SmallVec<[Range<usize>; 4]>;
 
 /// A metric name pattern in the style of Graphite. `*` matches within a segment, and `**` also matches dots.
 /// Both may match nothing. A pattern must match the whole name up to its first tag (`;`).
 ///
-/// After the word `regex` and a blank, it is a regular expression, which may match anywhere before the tags. After `regex+tags`,
-/// it may also match in them.
+/// With the prefix `regex` and a space, the pattern is a regular expression that may match anywhere before the tags.
+/// With `regex+tags`, it may also match within the tags.
 #[derive(Debug, Clone)]
 pub struct Pattern {
     text: String,
-    /// The place of each `*` and each `**` in the text, unless it is an expression.
+    /// The position of each `*` and `**` in the text. Empty for a regular expression.
     stars: Box<[Range<usize>]>,
     expression: Option<Arc<Expression>>,
 }
@@ -34,7 +34,7 @@ impl PartialEq for Pattern {
 impl Eq for Pattern {}
 
 impl Pattern {
-    /// Checks and keeps a pattern.
+    /// Parses a pattern.
     ///
     /// # Errors
     ///
@@ -47,20 +47,26 @@ impl Pattern {
                 Ok(it) => {
                     Ok(Pattern { text: text.to_owned(), stars: Box::default(), expression: Some(it.into()) })
                 }
-                Err(why) => error(&format!("is no valid expression: {why}"), "docs/rules.md has the syntax"),
+                Err(why) => error(
+                    &format!("is not a valid regular expression: {why}"),
+                    "see docs/rules.md for the syntax",
+                ),
             }
         } else if text.is_empty() {
-            error("is empty and would match nothing", "write `**` for every metric")
+            error("is empty and would match nothing", "use `**` to match every metric")
         } else if is_regular_expression(text) {
-            error("is a regular expression, and would match nothing", REGULAR_EXPRESSION_FIX)
+            error("looks like a regular expression and would match nothing", REGULAR_EXPRESSION_FIX)
         } else if text.contains("***") {
-            error("has three stars in a row", "write `*` within a segment or `**` across dots")
+            error("contains `***`", "use `*` within a segment or `**` across dots")
         } else if text.contains(['?', '[', ']', '{', '}']) {
-            error("uses more than `*` and `**`, which are all there is", "write one pattern for each case")
+            error("uses wildcards other than `*` and `**`", "use a separate pattern for each case")
         } else if text.contains(';') {
-            error("names tags, which are not matched", "match the name, up to its first `;`")
+            error("contains tags, which glob patterns ignore", "match only the name before the first `;`")
         } else if text.contains(|char: char| char.is_whitespace() || char.is_control()) {
-            error("has blanks, and no metric name has", "write one pattern to an item of the list")
+            error(
+                "contains whitespace, which is not allowed in metric names",
+                "use one pattern per list item",
+            )
         } else {
             let firsts = text.match_indices('*').map(|(at, _)| at).filter(|&at| !text[..at].ends_with('*'));
             let stars = firsts.map(|at| at..at + if text[at..].starts_with("**") { 2 } else { 1 }).collect();
@@ -78,7 +84,7 @@ impl Pattern {
         self.text == "**"
     }
 
-    /// Whether a metric name matches. The time grows with the length of the name.
+    /// Whether a metric name matches. Runs in linear time in the length of the name.
     pub fn matches(&self, name: impl AsRef<[u8]>) -> bool {
         let seen = self.seen(name.as_ref());
         self.expression
@@ -91,12 +97,12 @@ impl Pattern {
         self.expression.is_some()
     }
 
-    /// The part of `name` that it reads.
+    /// The part of `name` to match against.
     fn seen<'n>(&self, name: &'n [u8]) -> &'n [u8] {
         if self.expression.as_ref().is_some_and(|it| it.sees_tags) { name } else { without_tags(name) }
     }
 
-    /// The parts of `path` that the stars stand for, if it matches. An earlier star takes as much as it can.
+    /// Returns the wildcard captures if `path` matches. Wildcards are greedy from left to right.
     fn catch(&self, path: &[u8]) -> Option<Caught> {
         let text = self.text.as_bytes();
         let (Some(first), Some(last)) = (self.stars.first(), self.stars.last()) else {
@@ -104,8 +110,9 @@ impl Pattern {
         };
         let inner = path.strip_prefix(&text[..first.start])?.strip_suffix(&text[last.end..])?;
         let mut caught: Caught = smallvec![first.start..first.start + inner.len(); self.stars.len()];
-        // From the last star to the first, each text between two stars takes the rightmost place that is left. If a `*` then has a
-        // dot, it must end there, and the text behind it needs a new place. Texts only move left, so no place is tried twice.
+        // Working from the last wildcard to the first, place each literal at its rightmost remaining position. If a `*`
+        // then spans a dot, end it at the dot and reposition the following literal. Literals only move left, so no
+        // position is tried twice.
         let mut star = self.stars.len() - 1;
         loop {
             if let Some(before) = star.checked_sub(1) {
@@ -127,7 +134,7 @@ impl Pattern {
         }
     }
 
-    /// The groups of the first matches in `name`, at most so many `times`. Group 0 is the whole match.
+    /// The capture groups of the first `times` matches in `name`. Group 0 is the whole match.
     pub(super) fn groups_in(&self, name: &[u8], times: usize) -> Vec<Caught> {
         let seen = self.seen(name);
         let Some(expression) = &self.expression else {
@@ -139,7 +146,7 @@ impl Pattern {
         matches.map(|found| found.iter().map(|group| group.map_or(0..0, Range::from)).collect()).collect()
     }
 
-    /// A name that it matches.
+    /// An example of a matching name.
     pub(crate) fn sample(&self) -> String {
         match &self.expression {
             Some(expression) => expression.sample.clone(),
@@ -147,12 +154,12 @@ impl Pattern {
         }
     }
 
-    /// How many groups it has. Each `*` and each `**` is one.
+    /// The number of capture groups. Each `*` and `**` counts as one.
     pub(super) fn groups(&self) -> usize {
         self.expression.as_deref().map_or(self.stars.len(), Expression::groups)
     }
 
-    /// The group with this number or `name`.
+    /// Resolves a group number or group name to its index.
     pub(super) fn group(&self, name: &str) -> Option<usize> {
         let number = name.parse().ok().filter(|&number| number <= self.groups());
         number.or_else(|| self.expression.as_ref()?.group(name))
@@ -164,12 +171,13 @@ pub(super) fn without_tags(name: &[u8]) -> &[u8] {
     &name[..memchr::memchr(b';', name).unwrap_or(name.len())]
 }
 
-/// The last place of `text`, which is not empty, in `path`.
+/// Finds the last occurrence of the non-empty `text` in `path`.
 fn rightmost(text: &[u8], path: &[u8]) -> Option<usize> {
     path.windows(text.len()).rposition(|window| window[0] == text[0] && window == text)
 }
 
-const REGULAR_EXPRESSION_FIX: &str = "put `regex ` in front of it, or write the whole name, with `*` within a segment and `**` across dots, such as `web.**`";
+const REGULAR_EXPRESSION_FIX: &str = "prefix it with `regex `, or match the whole name with `*` within a segment and \
+    `**` across dots, such as `web.**`";
 
 /// Whether the text contains characters that regular expressions often have and metric names never have.
 /// `web.*` could be either, and counts as a pattern.
@@ -187,10 +195,10 @@ impl fmt::Display for Pattern {
     }
 }
 
-/// A text that is not a [`Pattern`].
+/// The error for an invalid [`Pattern`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PatternError {
-    /// The reason why the text is no pattern.
+    /// The reason why the pattern is invalid.
     pub reason: String,
     /// How to fix it.
     pub fix: &'static str,
@@ -244,31 +252,32 @@ mod tests {
     }
 
     #[test]
-    fn patterns_that_can_never_match_are_refused() {
+    fn patterns_that_can_never_match_are_rejected() {
         let error = |text| Pattern::parse(text).unwrap_err().to_string();
-        assert_eq!(error(""), "is empty and would match nothing; write `**` for every metric");
-        assert_eq!(
-            error("a.***"),
-            "has three stars in a row; write `*` within a segment or `**` across dots"
-        );
+        assert_eq!(error(""), "is empty and would match nothing; use `**` to match every metric");
+        assert_eq!(error("a.***"), "contains `***`; use `*` within a segment or `**` across dots");
         assert_eq!(
             error("a.{b,c}"),
-            "uses more than `*` and `**`, which are all there is; write one pattern for each case"
+            "uses wildcards other than `*` and `**`; use a separate pattern for each case"
         );
-        assert_eq!(error("a;b=c"), "names tags, which are not matched; match the name, up to its first `;`");
+        assert_eq!(
+            error("a;b=c"),
+            "contains tags, which glob patterns ignore; match only the name before the first \
+            `;`"
+        );
         assert_eq!(
             error("a b"),
-            "has blanks, and no metric name has; write one pattern to an item of the list"
+            "contains whitespace, which is not allowed in metric names; use one pattern per list item"
         );
     }
 
     #[test]
-    fn a_regular_expression_is_refused() {
+    fn a_regular_expression_is_rejected() {
         for text in
             ["^web.*cpu$", "^web", "cpu$", ".*", ".*cpu", "web\\..*", r"web\d", "(a|b)", "web.+", "^[a-z]+"]
         {
             let error = Pattern::parse(text).unwrap_err();
-            assert_eq!(error.reason, "is a regular expression, and would match nothing", "{text}");
+            assert_eq!(error.reason, "looks like a regular expression and would match nothing", "{text}");
         }
         check("web.*", "web.cpu", true);
         check(".**", ".web.cpu", true);
@@ -284,7 +293,7 @@ mod tests {
         }
     }
 
-    /// The definition of a match and of what the stars catch, written as simply as possible. It is slow.
+    /// A simple but slow reference implementation of matching and capturing.
     fn defined<'n>(pattern: &str, name: &'n str) -> Option<Vec<&'n str>> {
         let (rest, most) = match (pattern.strip_prefix("**"), pattern.strip_prefix('*')) {
             (Some(rest), _) => (rest, name.len()),
@@ -307,9 +316,9 @@ mod tests {
         }
     }
 
-    /// A matcher that backtracks would not end.
+    /// A backtracking matcher would take exponential time.
     #[test]
-    fn many_stars_take_no_long_time() {
+    fn many_wildcards_match_quickly() {
         check("regex (a*)*b", &"a".repeat(4000), false);
         for piece in ["a*", "a**", "a*.**", "a**a*"] {
             for name in ["a", "a.", "aaaaaaa."] {

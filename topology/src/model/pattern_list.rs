@@ -1,4 +1,5 @@
-//! Finds the first of many patterns that matches a name. One automaton reads the name once for a whole group of patterns.
+//! Finds the first of many patterns that matches a name. Each group of patterns is compiled into a lazy DFA that scans
+//! the name once.
 
 use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson;
@@ -8,28 +9,28 @@ use regex_automata::{Anchored, MatchKind};
 use super::Pattern;
 use super::pattern::without_tags;
 
-/// Each state of an automaton names all patterns that may still match, so its memory grows with the square of their number.
+/// Each DFA state lists all patterns that can still match, so memory grows quadratically with the group size.
 const GROUP_PATTERNS_MAX: usize = 64;
-/// An automaton builds its states as names need them. It starts anew when they take this much.
+/// The lazy DFA builds states on demand, and clears its cache at this size.
 const STATES_BYTES_MAX: usize = 1 << 20;
 
 /// Patterns in order.
 #[derive(Debug)]
 pub struct PatternList {
     groups: Vec<Group>,
-    /// The regular expressions, with their numbers. Each has an automaton of its own.
+    /// The regular expressions and their indices. Each has its own automaton.
     expressions: Vec<(usize, Pattern)>,
 }
 
 impl PatternList {
-    /// Compiles `patterns`. That takes about 15 µs for each.
+    /// Compiles `patterns`, which takes about 15 µs per pattern.
     pub fn new<'p>(patterns: impl Iterator<Item = &'p Pattern>) -> Self {
         let (expressions, others): (Vec<_>, Vec<_>) =
             patterns.cloned().enumerate().partition(|(_, it)| it.is_expression());
         Self { groups: others.chunks(GROUP_PATTERNS_MAX).map(Group::new).collect(), expressions }
     }
 
-    /// The number of the first pattern that matches `name`. Patterns before `from` do not count.
+    /// The index of the first pattern at or after `from` that matches `name`.
     pub fn first(&mut self, from: usize, name: &[u8]) -> Option<usize> {
         let path = without_tags(name);
         let mut groups = self.groups.iter_mut().filter(|group| group.numbers.last() >= Some(&from));
@@ -43,14 +44,14 @@ impl PatternList {
 
 #[derive(Debug)]
 struct Group {
-    /// The numbers of its patterns in the list.
+    /// The indices of its patterns in the list.
     numbers: Vec<usize>,
     automaton: DFA,
     states: Cache,
 }
 
 impl Group {
-    #[expect(clippy::expect_used, reason = "the syntax is always right, and no limit is set")]
+    #[expect(clippy::expect_used, reason = "the generated syntax is always valid, and no limit is set")]
     fn new(patterns: &[(usize, Pattern)]) -> Self {
         let (numbers, expressions): (_, Vec<_>) =
             patterns.iter().map(|(number, it)| (number, expression(it))).unzip();
@@ -69,7 +70,7 @@ impl Group {
     }
 
     /// Reads `path` until no further pattern can match.
-    #[expect(clippy::expect_used, reason = "only an automaton that is told to give up has errors")]
+    #[expect(clippy::expect_used, reason = "the lazy DFA only fails if configured to give up")]
     fn first(&mut self, from: usize, path: &[u8]) -> Option<usize> {
         const NO_ERROR: &str = "the automaton never gives up";
         let Self { numbers, automaton, states } = self;
@@ -103,7 +104,7 @@ impl Group {
 fn expression(pattern: &Pattern) -> String {
     let escaped = |text: &str| text.bytes().map(|byte| format!("\\x{byte:02x}")).collect::<Vec<_>>().concat();
     let within = |part: &str| part.split('*').map(escaped).collect::<Vec<_>>().join("[^.]*");
-    // After a last `**`, the automaton need not read on.
+    // With a trailing `**`, the rest of the name need not be scanned.
     let (text, end) = pattern.as_str().strip_suffix("**").map_or((pattern.as_str(), "$"), |text| (text, ""));
     format!("^{}{end}", text.split("**").map(within).collect::<Vec<_>>().join(".*"))
 }

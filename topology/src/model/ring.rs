@@ -1,5 +1,6 @@
-//! The hash rings of Graphite clusters: which carbon-caches keep a name. The answers are those of the relay that has filled the
-//! cluster so far, so that each metric goes on in its old file. The relays differ in details, even with the same hash function.
+//! Consistent hashing for Graphite clusters: maps a metric name to its shards (carbon-caches). The placement matches
+//! the relay that previously fed the cluster, so each metric continues in its existing file. Relays differ in details,
+//! even with the same hash function.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -11,24 +12,24 @@ use md5::{Digest as _, Md5};
 use super::pattern::without_tags;
 use super::{Endpoint, Rule, Ruling, try_rules};
 
-/// Each store has this many points on the circle. carbon has no setting for it.
+/// The number of points (virtual nodes) per shard. It is not configurable in carbon.
 const POINTS_EACH: usize = 100;
 
-/// Some stores of a ring. Bit 0 stands for the first one.
+/// A bit set of shards. Bit 0 is the first shard.
 pub type Shards = u64;
 
-/// The stores of a Graphite cluster, and the way to choose among them.
+/// The shards of a Graphite cluster, and the hashing scheme that selects among them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ring {
     shards: Vec<Shard>,
     replicas: usize,
     hash: RingHash,
     relay: Relay,
-    /// These rename a metric only for its hash.
+    /// Rules that rewrite a name for hashing only.
     hash_as: Vec<Rule>,
-    /// By position on the circle: the stores of the names up to that position. Empty for the jump hash.
+    /// Sorted ring positions, each with the shards for names that hash up to that position. Empty for the jump hash.
     points: Vec<(u32, Shards)>,
-    /// The numbers of the stores, in the order of the jump hash.
+    /// The shard indices in jump hash bucket order.
     buckets: Vec<usize>,
 }
 
@@ -37,11 +38,11 @@ pub struct Ring {
 pub struct Shard {
     /// Its line receiver.
     pub endpoint: Endpoint,
-    /// The name that tells it from other caches of its host.
+    /// Distinguishes it from other caches on the same host.
     pub instance: Option<String>,
 }
 
-/// The function that spreads names over the stores, by the name that the relays have for it.
+/// The hash function, named as in the relays' configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RingHash {
     /// `carbon_ch`, the default of carbon.
@@ -52,36 +53,37 @@ pub enum RingHash {
     JumpFnv1a,
 }
 
-/// The program whose answers a ring gives.
+/// The relay whose placement the ring reproduces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Relay {
-    /// carbon-relay. A point whose position is taken gets the next free one, so the order of the stores matters.
+    /// carbon-relay. A colliding point moves to the next free position, so the shard order matters.
     Carbon,
-    /// carbon-relay 0.9. Points share such a position, and the lowest host comes first.
+    /// carbon-relay 0.9. Colliding points share the position, sorted by host.
     OldCarbon,
-    /// carbon-c-relay. The lowest host gets a position that several points want. Tags are not hashed.
+    /// carbon-c-relay. The host that sorts first wins a collision. Tags are not hashed.
     C,
-    /// `consistentHashing` of carbon-relay-ng. The lowest host gets such a position.
+    /// carbon-relay-ng with `consistentHashing`. The host that sorts first wins a collision.
     Ng,
-    /// Its `consistentHashing-v2`. A point moves on as in carbon, but only from the points of earlier stores.
+    /// carbon-relay-ng with `consistentHashing-v2`. A point moves as in carbon, but only if it collides with an earlier
+    /// shard.
     NgV2,
 }
 
-/// One store of a ring.
+/// One shard of a ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RingPlace {
     /// The ring.
     pub ring: Arc<Ring>,
-    /// The number of the store.
+    /// The shard index.
     pub shard: usize,
 }
 
 impl Ring {
-    /// The most stores of a ring.
+    /// Maximum number of shards per ring.
     pub(crate) const SHARDS_MAX: usize = Shards::BITS as usize;
 
-    /// A ring that gives each name to `replicas` stores. With `is_diverse`, these are on different hosts. The caller has checked
-    /// that there are enough of them.
+    /// Creates a ring that assigns each name to `replicas` shards, on different hosts if `is_diverse` is set. The
+    /// caller must ensure that there are enough shards and hosts.
     pub(crate) fn new(
         shards: Vec<Shard>,
         replicas: usize,
@@ -112,22 +114,22 @@ impl Ring {
         Self { shards, replicas, hash, relay, hash_as: Vec::new(), points, buckets }
     }
 
-    /// The same ring, which hashes the names that these rules give.
+    /// Sets the rules that rewrite names before hashing.
     pub(crate) fn hashing_as(self, hash_as: Vec<Rule>) -> Self {
         Self { hash_as, ..self }
     }
 
-    /// The stores, in the order of the file.
+    /// The shards, in file order.
     pub fn shards(&self) -> &[Shard] {
         &self.shards
     }
 
-    /// The addresses of the stores.
+    /// The shard addresses.
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         self.shards.iter().map(|shard| shard.endpoint.clone()).collect()
     }
 
-    /// Whether each name has the same caches as in the `other` ring. Their ports may differ.
+    /// Whether every name maps to the same shards as in the `other` ring, ignoring ports.
     pub(crate) fn places_names_as(&self, other: &Self) -> bool {
         let without_ports = |ring: &Self| {
             let mut ring = ring.clone();
@@ -137,7 +139,7 @@ impl Ring {
         without_ports(self) == without_ports(other)
     }
 
-    /// The stores that keep the metric `name`, with its tags.
+    /// The shards that store the metric `name`, which includes its tags.
     pub fn shards_of(&self, name: &[u8]) -> Shards {
         let ruling = try_rules(&self.hash_as, name).0;
         let name = if let Ruling::Passed(new) = &ruling { new } else { name };
@@ -149,7 +151,8 @@ impl Ring {
         self.points[self.points.partition_point(|&(at, _)| at < position) % self.points.len()].1
     }
 
-    /// Each further replica goes to one of the remaining stores, by a hash of the hash. Bytes have a sign, as in C on x86.
+    /// Each additional replica is chosen from the remaining shards by rehashing the hash. Bytes are signed, as in C on
+    /// x86.
     fn jump(&self, name: &[u8]) -> Shards {
         let fnv1a = |hash: u64, &byte: &u8| {
             (hash ^ i64::from(i8::from_ne_bytes([byte])).cast_unsigned()).wrapping_mul(0x100_0000_01b3)
@@ -167,7 +170,7 @@ impl Ring {
     }
 }
 
-/// The points of all stores, each with its position and the number of its store.
+/// The points of all shards, as (position, shard index).
 fn circle(shards: &[Shard], hash: RingHash, relay: Relay) -> Vec<(u32, usize)> {
     let rank = |number: usize| {
         let Shard { endpoint, instance } = &shards[number];
@@ -203,7 +206,7 @@ fn circle(shards: &[Shard], hash: RingHash, relay: Relay) -> Vec<(u32, usize)> {
     circle.into_iter().collect()
 }
 
-/// The numbers of the stores, sorted by their instances. Stores without an instance come last, and keep their order.
+/// The shard indices, sorted by instance. Shards without an instance come last, in their original order.
 fn buckets(shards: &[Shard]) -> Vec<usize> {
     let compare = |one: &Shard, other: &Shard| match (&one.instance, &other.instance) {
         (Some(one), Some(other)) => match (one.parse::<i64>(), other.parse::<i64>()) {
@@ -212,7 +215,7 @@ fn buckets(shards: &[Shard]) -> Vec<usize> {
         },
         (one, other) => one.is_none().cmp(&other.is_none()),
     };
-    // This is no total order, which `sort_by` needs: 9 < 10 < 1a < 9.
+    // Use insertion sort, because `sort_by` requires a total order and this is not one: 9 < 10 < 1a < 9.
     let mut buckets: Vec<usize> = Vec::new();
     for (number, shard) in shards.iter().enumerate() {
         let later = buckets.iter().position(|&other| compare(shard, &shards[other]) == Ordering::Less);
@@ -235,7 +238,7 @@ fn jump_bucket(mut key: u64, buckets: usize) -> usize {
 }
 
 impl RingHash {
-    /// The position of a text on the circle, which has 16 bits.
+    /// The 16-bit ring position of a key.
     fn position(self, text: &[u8], relay: Relay) -> u32 {
         if self == Self::Carbon {
             let digest = Md5::digest(text);
@@ -246,7 +249,7 @@ impl RingHash {
     }
 }
 
-/// FNV-1a with 32 bits. The bytes of carbon-c-relay have a sign.
+/// 32-bit FNV-1a. carbon-c-relay treats bytes as signed.
 pub(super) fn fnv1a(text: &[u8], relay: Relay) -> u32 {
     let widen = |byte: u8| match relay {
         Relay::C => i32::from(i8::from_ne_bytes([byte])).cast_unsigned(),
@@ -256,7 +259,7 @@ pub(super) fn fnv1a(text: &[u8], relay: Relay) -> u32 {
 }
 
 impl Shard {
-    /// The text that gives one of its points a position. carbon hashes the way in which Python prints a tuple.
+    /// The hash key for one of the shard's points. carbon hashes the Python string representation of a tuple.
     pub(crate) fn key(&self, hash: RingHash, relay: Relay, point: usize) -> String {
         let Endpoint { host, port } = &self.endpoint;
         match (hash, &self.instance) {
@@ -269,7 +272,7 @@ impl Shard {
     }
 }
 
-/// As the file names it: `HOST:PORT` or `HOST:PORT:INSTANCE`.
+/// Formats the shard in topology syntax: `HOST:PORT` or `HOST:PORT:INSTANCE`.
 impl fmt::Display for Shard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.endpoint.fmt(f)?;

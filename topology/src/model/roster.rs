@@ -1,4 +1,4 @@
-//! Every node of a mesh in a few words: enough to ask it for its state, and to tell where its metrics go.
+//! A summary of every node in a mesh, sufficient to query its status and show where its metrics go.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -7,7 +7,7 @@ use super::{
     Broker, Database, Endpoint, Entry, Feeds, Link, Machine, Management, Mesh, Node, Protocol, Upstream,
 };
 
-/// All nodes of a mesh, each kind in the order of the file.
+/// All nodes of a mesh, by kind and in file order.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Roster {
     /// The agents, then the consumers.
@@ -27,19 +27,19 @@ pub struct Member {
     pub region: Option<String>,
     /// The name or address by which other nodes reach it.
     pub host: Option<String>,
-    /// The listener for its pages.
+    /// The HTTP listener for its status endpoints.
     pub http: Option<SocketAddr>,
-    /// The same over TLS.
+    /// The HTTPS listener for its status endpoints.
     pub https: Option<SocketAddr>,
-    /// Whether `https` asks its clients for a certificate.
+    /// Whether `https` requires a client certificate.
     pub wants_certificate: bool,
     /// The agents and brokers that its links lead to.
     pub sends_to: Box<[String]>,
-    /// The queues that it fetches, each after the name of its agent or broker.
+    /// The (agent or broker, queue) pairs that it subscribes to.
     pub fetches: Box<[(String, String)]>,
     /// The databases that it writes to, sorted.
     pub writes_to: Box<[ListedDatabase]>,
-    /// The agents whose metrics it writes, by the name of the database.
+    /// The origins whose metrics it writes, keyed by database name.
     pub written: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -53,13 +53,13 @@ pub struct ListedDatabase {
 }
 
 impl ListedDatabase {
-    /// A database without a ring, to which a node with this `host` writes.
+    /// Describes an unsharded database that a node on `host` writes to.
     pub fn of(database: &Database, host: Option<&str>) -> Self {
         let addresses: BTreeSet<_> = database.endpoints().iter().map(|it| address(it, host)).collect();
         Self { kind: database.kind(), name: Vec::from_iter(addresses).join(", ") }
     }
 
-    /// The same for a link, if it leads to a database.
+    /// Describes a link's database, if it has one.
     pub fn of_link(link: &Link, host: Option<&str>) -> Option<Self> {
         let Upstream::Database(database) = &link.upstream else { return None };
         let Some(shards) = link.ring.as_ref().map(|place| place.ring.shards()) else {
@@ -70,7 +70,7 @@ impl ListedDatabase {
     }
 }
 
-/// The address that means `endpoint` everywhere, if a node with this `host` dials it.
+/// The mesh-wide address of `endpoint` as used by a node on `host`. Loopback is replaced with the host name.
 fn address(endpoint: &Endpoint, host: Option<&str>) -> String {
     match (Machine::of(Some(&endpoint.host)), Machine::of(host)) {
         (Machine::Unnamed, Machine::Named(host)) => Endpoint { host, port: endpoint.port }.to_string(),
@@ -87,7 +87,7 @@ pub struct ListedBroker {
     pub vhost: String,
     /// Its management API.
     pub management: Option<Management>,
-    /// The destinations that nodes fill or fetch there, sorted.
+    /// The destinations that nodes send to or subscribe to, sorted.
     pub queues: Vec<String>,
 }
 

@@ -1,10 +1,12 @@
-//! Decides which links of a queue get a metric. The agent, the salvage of a spool, and the commands `route` and `plan` all ask here.
+//! Routes a metric to a queue's links. Used by the agent, spool salvage, and the `route` and `plan` commands.
 //!
-//! The first link whose `match` fits takes the metric. If none fits, every link without a `match` does. Copies and subscribers
-//! get it in either case. Then the rules of each of these links apply. The links of a ring count as one, and share the names.
+//! A metric goes to the first link whose `match` selects it, or else to every link without a `match`. Copy links and
+//! subscribers receive it in either case. Each link's rules are then applied. A ring acts as a single link and
+//! distributes the metrics among its shards.
 //!
-//! Links that get a metric under the same name form a set, and share a batch. Each store of a ring is a set of its own, so a
-//! replica is a copy. With a set for each choice of stores, 12 stores would have 66 sets, and their batches only a few lines.
+//! Links that receive a metric under the same name form a link set and share a batch. Each shard is a separate set, so
+//! replicas are stored separately. With one set per combination of shards, 12 shards would need 66 sets, and each batch
+//! would contain only a few lines.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -12,18 +14,18 @@ use std::sync::Arc;
 
 use super::{LinkFilter, Ring, RingPlace, Ruling, try_rules};
 
-/// Each copy doubles the number of sets. So many unions serve all choices among seven copies beside one other link. Further
-/// copies have batches of their own.
+/// Each copy link doubles the number of sets. This limit covers every combination of seven copy links and one other
+/// link. Additional copy links get separate batches.
 const UNIONS_MAX: usize = 256;
 
-/// One link of a queue, and the metrics that it takes.
+/// One link of a queue, and its filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueueLink {
-    /// The number by which the caller knows the link.
+    /// The caller's index for the link.
     pub link: usize,
-    /// The metrics that it takes.
+    /// Selects the metrics for this link.
     pub takes: LinkFilter,
-    /// Its store, if it shares these metrics with the other links of a ring. Those stand beside it, in the order of the stores.
+    /// The shard, if the link belongs to a ring. The links of a ring must be adjacent and in shard order.
     pub ring: Option<RingPlace>,
 }
 
@@ -32,7 +34,7 @@ pub struct QueueLink {
 pub struct Routes {
     link_sets: Vec<Vec<usize>>,
     branches: Vec<Branch>,
-    /// For a set, and that of a later branch: the set with the links of both.
+    /// Maps a set and the set of a later branch to their union.
     unions: HashMap<(usize, usize), usize>,
 }
 
@@ -41,11 +43,11 @@ pub struct Routes {
 struct Branch {
     takes: LinkFilter,
     ring: Option<Arc<Ring>>,
-    /// Its set, or that of its first store. Those of the other stores follow.
+    /// The index of its link set. For a ring, the first of the shards' consecutive sets.
     set: usize,
 }
 
-/// Gives the name that Graphite stores for a metric. A ring hashes that name, as a relay in front of Graphite does.
+/// Returns the name under which Graphite stores a metric. A ring hashes that name, as a Graphite relay would.
 pub type StoredName = fn(&[u8]) -> Cow<'_, [u8]>;
 
 /// The [`StoredName`] of a metric without tags.
@@ -54,14 +56,15 @@ pub(crate) fn untagged(name: &[u8]) -> Cow<'_, [u8]> {
 }
 
 impl Routes {
-    /// The routes over these `links`, which are in the order of the topology file.
+    /// Builds the routes for `links`, which must be in file order.
     pub fn new(links: &[QueueLink]) -> Self {
         let mut routes = Self::default();
         if links.iter().all(|link| !link.takes.reads_names() && link.ring.is_none()) {
             routes.add(&LinkFilter::default(), None, links.iter().map(|link| link.link).collect());
             return routes;
         }
-        // A name takes only one branch that is not optional, apart from rings. So these need no unions with each other.
+        // Apart from rings, a metric follows only one non-optional branch, so those branches need no unions with each
+        // other.
         let is_optional = |takes: &LinkFilter| !takes.is_exclusive() && *takes != LinkFilter::default();
         let mut links = Vec::from_iter(links);
         links.sort_by_key(|link| (is_optional(&link.takes), link.takes.is_exclusive()));
@@ -98,17 +101,18 @@ impl Routes {
         self.link_sets.push(links);
     }
 
-    /// Every set of links that a name can get. Each set is sorted.
+    /// Every link set that a metric can be routed to. Each set is sorted.
     pub fn link_sets(&self) -> &[Vec<usize>] {
         &self.link_sets
     }
 
-    /// Whether the name of a metric matters. Otherwise the first set gets all metrics unchanged.
+    /// Whether routing depends on the metric name. Otherwise the first set receives all metrics unchanged.
     pub fn reads_names(&self) -> bool {
         self.link_sets.len() > 1 || self.branches.iter().any(|branch| branch.takes.reads_names())
     }
 
-    /// The numbers of the link sets for the metric `name`, each with the name that it has there. Only rules leave it without any.
+    /// The link set indices for the metric `name`, each with the name after link rules. Empty only if rules drop the
+    /// metric.
     pub fn sets_for<'n>(&self, name: &'n [u8], stored_name: StoredName) -> Vec<(usize, Cow<'n, [u8]>)> {
         let mut sets: Vec<(usize, Cow<'_, [u8]>)> = Vec::new();
         for Branch { takes, ring, set } in self.branches_for(name) {
@@ -138,7 +142,7 @@ impl Routes {
         })
     }
 
-    /// The links that get the metric `name`, sorted, each with the name that it has there.
+    /// The sorted links that receive the metric `name`, each with the name after link rules.
     pub fn links_for<'n>(&self, name: &'n [u8], stored_name: StoredName) -> Vec<(usize, Cow<'n, [u8]>)> {
         let mut links = Vec::new();
         for (set, name) in self.sets_for(name, stored_name) {
@@ -154,7 +158,7 @@ mod tests {
     use super::*;
     use crate::Topology;
 
-    /// The sets of a `name` among links with these `keys`.
+    /// The link sets for `name`, given links configured with `keys`.
     fn sets(keys: &[impl AsRef<str>], name: &str) -> Vec<String> {
         let link = |(number, keys): (usize, &str)| match keys.contains("ring") {
             true => format!("{{ name: l{number}, {keys} }}"),

@@ -1,4 +1,4 @@
-//! Rules that drop, keep and rename metrics by their names.
+//! Rules that drop, keep and rename metrics by name.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,33 +12,33 @@ use super::{NewName, Pattern};
 pub struct Rule {
     /// The names that it applies to.
     pub pattern: Pattern,
-    /// The exceptions among them.
+    /// The names to exclude.
     pub unless: Arc<[Pattern]>,
-    /// Its effect on them.
+    /// The action for matching metrics.
     pub action: Action,
 }
 
-/// The effect of a rule. After one that changes a name, the later rules see the new name.
+/// The action of a rule. If it changes the name, later rules see the new name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// The metric ends here.
+    /// Drop the metric.
     Drop,
-    /// The metric goes on, and no later rule applies.
+    /// Keep the metric and skip the remaining rules.
     Keep,
-    /// The metric gets this name.
+    /// Rename the metric.
     Rename(NewName),
-    /// The name is cleaned as carbon-c-relay does it. These signs stay, besides the usual ones.
+    /// Sanitize the name like carbon-c-relay, additionally allowing these characters.
     Clean(String),
-    /// The tags are sorted as carbon does it.
+    /// Sort the tags like carbon.
     SortTags,
 }
 
 /// The result of all rules for one name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ruling<'n> {
-    /// The metric ends here.
+    /// The metric is dropped.
     Dropped,
-    /// The metric goes on with this name.
+    /// The metric is forwarded under this name.
     Passed(Cow<'n, [u8]>),
 }
 
@@ -58,8 +58,8 @@ impl Rule {
     }
 }
 
-/// Applies `rules` to a name with its tags, and also returns the numbers of those that had an effect. `first` finds the first
-/// rule whose pattern matches a name, from a number on.
+/// Applies `rules` to a name, including its tags. Also returns the indices of the rules that had an effect. `first`
+/// finds the first matching rule at or after a given index.
 pub fn apply_rules<'n>(
     rules: &[Rule],
     name: &'n [u8],
@@ -90,14 +90,15 @@ pub fn apply_rules<'n>(
     (Ruling::Passed(name), applied)
 }
 
-/// Does the same, and tries the `rules` one by one. For a few names, that is faster than to compile them.
+/// Like [`apply_rules`], but tries the `rules` one by one. For a few names, that is faster than compiling them.
 pub fn try_rules<'n>(rules: &[Rule], name: &'n [u8]) -> (Ruling<'n>, Vec<usize>) {
     apply_rules(rules, name, |from, name| {
         (from..rules.len()).find(|&number| rules[number].pattern.matches(name))
     })
 }
 
-/// Removes empty segments, and writes `_` for each unusual byte. As in carbon-c-relay, tags stay, and so does a dot before them.
+/// Removes empty segments and replaces disallowed bytes with `_`. Like carbon-c-relay, preserves tags and a dot
+/// directly before them.
 fn cleaned(name: &[u8], allowed: &str) -> Vec<u8> {
     let (path, tags) = name.split_at(without_tags(name).len());
     let is_usual = |byte: &u8| {
@@ -111,7 +112,8 @@ fn cleaned(name: &[u8], allowed: &str) -> Vec<u8> {
     clean
 }
 
-/// Tags with one name keep their order, because the last one counts. Packetboat's own tags are the first or the last, and stay there.
+/// The sort is stable, because the last of duplicate tags wins. Packetboat's internal tags keep their position at the
+/// start or end.
 fn with_sorted_tags(name: &[u8]) -> Vec<u8> {
     let mut parts: Vec<&[u8]> = name.split(|&byte| byte == b';').collect();
     for tags in parts[1..].split_mut(|tag| tag.starts_with(b"packetboat%")) {
@@ -120,7 +122,7 @@ fn with_sorted_tags(name: &[u8]) -> Vec<u8> {
     parts.join(&b';')
 }
 
-/// As metrics, status and routes name it, such as `drop web.**`.
+/// Formats the rule as shown in metrics, status and routes, such as `drop web.**`.
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let pattern = &self.pattern;
@@ -150,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn drop_and_keep_end_the_list_and_rename_goes_on() {
+    fn drop_and_keep_end_the_list_and_rename_continues() {
         let rules =
             "{ rename: old.**, to: web.$1 }, { keep: web.debug.on }, { drop: web.debug.** }, { clean: '**' }";
         for (name, new, applied) in [

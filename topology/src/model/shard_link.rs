@@ -1,8 +1,8 @@
-//! The links to the stores of rings, as their names tell them. A backlog outlives the topology, and then has only its name.
+//! Parses shard link names. A backlog can outlive its topology, and then its name is all that identifies the shard.
 
 use std::collections::BTreeSet;
 
-/// The parts of `RING:HOST:PORT` or `RING:HOST:PORT:INSTANCE`. The name of no other link has a colon.
+/// The parts of `RING:HOST:PORT` or `RING:HOST:PORT:INSTANCE`. Only shard link names contain a colon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardLink<'n> {
     ring: &'n str,
@@ -12,7 +12,7 @@ pub struct ShardLink<'n> {
 }
 
 impl<'n> ShardLink<'n> {
-    /// Reads the name of a link or of one of its backlogs, which may end in its queue. `None` if the link leads to no store.
+    /// Parses a link name, or a backlog name with an optional queue suffix. `None` if it is not a shard link.
     pub fn parse(name: &'n str) -> Option<Self> {
         let (ring, shard) = name.split(":/").next()?.split_once(':')?;
         let host_end = shard.find("]:").map(|bracket| bracket + 1).or(shard.find(':'))?;
@@ -21,33 +21,34 @@ impl<'n> ShardLink<'n> {
         Some(Self { ring, host, port: port.parse().ok()?, instance })
     }
 
-    /// The name that all backlogs of a ring share for one queue: `name` without its store. `None` if the link leads to no
-    /// store.
+    /// Strips the shard from `name`, giving the name shared by all of a ring's backlogs for one queue. `None` if it is
+    /// not a shard link.
     pub fn ring_of(name: &'n str) -> Option<String> {
         let queue = name.find(":/").map_or("", |start| &name[start..]);
         Some(format!("{}{queue}", Self::parse(name)?.ring))
     }
 
-    /// The names with which `spool move --to` reaches these `backlogs`, in alphabetical order. All stores of a ring have one.
+    /// The `spool move --to` targets for these `backlogs`, in alphabetical order. All shards of a ring share one
+    /// target.
     pub fn targets(backlogs: impl Iterator<Item = &'n str>) -> Vec<String> {
         let targets = backlogs.map(|name| Self::ring_of(name).unwrap_or_else(|| name.to_owned()));
         Vec::from_iter(BTreeSet::from_iter(targets))
     }
 }
 
-/// Finds the `new` stores that take over the backlogs of the `gone` ones. Each link comes with an id and its name, and all carry one
-/// queue. Returns the ids in pairs, the old one first. A store never shares a backlog with another kind of link, which has other
-/// metrics.
+/// Finds the `new` shards that inherit the backlogs of the removed (`gone`) shards. Links are given as (id, name) and
+/// must all carry the same queue. Returns (old, new) id pairs. A backlog never moves between a shard and another kind
+/// of link, because they carry different metrics.
 pub fn heirs_of_shards<'n, Id: Copy>(
     gone: impl Iterator<Item = (Id, &'n str)>,
     new: impl Iterator<Item = (Id, &'n str)>,
 ) -> Vec<(Id, Id)> {
     let likenesses: [fn(ShardLink<'_>, ShardLink<'_>) -> bool; 3] = [
-        // The ring has a new name.
+        // The ring was renamed.
         |old, new| (old.host, old.port, old.instance) == (new.host, new.port, new.instance),
-        // The store has a new port.
+        // The shard's port changed.
         |old, new| (old.ring, old.host, old.instance) == (new.ring, new.host, new.instance),
-        // One store takes the place of another.
+        // One shard replaces another.
         |old, new| old.ring == new.ring,
     ];
     let shard = |(id, name)| Some((id, ShardLink::parse(name)?));
@@ -68,7 +69,7 @@ pub fn heirs_of_shards<'n, Id: Copy>(
     pairs
 }
 
-/// The place of the store that `fits`, if there is exactly one.
+/// The index of the shard that satisfies `fits`, if there is exactly one.
 fn only<Id>(shards: &[(Id, ShardLink<'_>)], fits: impl Fn(ShardLink<'_>) -> bool) -> Option<usize> {
     let mut places = (0..shards.len()).filter(|&place| fits(shards[place].1));
     places.next().filter(|_| places.next().is_none())

@@ -1,4 +1,4 @@
-//! The far ends of links, and how to connect to them.
+//! Next hops and their connection settings.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -25,38 +25,38 @@ pub struct StompUpstream {
     pub subscribe_headers: Vec<(String, String)>,
     /// `None`: the connection is not encrypted.
     pub tls: Option<TlsClient>,
-    /// Whether to return to the first endpoint as soon as it accepts sessions again.
+    /// Whether to fail back to the first endpoint as soon as it accepts sessions again.
     pub prefer_first: bool,
     /// Whether the endpoints are Packetboat agents.
     pub is_agent: bool,
-    /// `None`: the node connects straight to the endpoints.
+    /// `None`: the node connects directly to the endpoints.
     pub proxy: Option<Proxy>,
 }
 
-/// A proxy that opens tunnels. It looks up the names of the far ends.
+/// A tunnelling proxy. The proxy resolves the destination host names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proxy {
     /// Its protocol.
     pub kind: ProxyKind,
     /// Its own address.
     pub endpoint: Endpoint,
-    /// `None`: it gets no login.
+    /// `None`: no authentication.
     pub login: Option<ProxyLogin>,
 }
 
 /// The protocol of a proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProxyKind {
-    /// The method CONNECT of HTTP.
+    /// HTTP CONNECT.
     Http,
     /// SOCKS, version 5.
     Socks5,
 }
 
-/// The login at a proxy.
+/// Proxy credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProxyLogin {
-    /// The name of the user.
+    /// The user name.
     pub login: String,
     /// A file whose first line is the passcode; read at each connect.
     pub passcode_file: PathBuf,
@@ -103,7 +103,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// The address of a page.
+/// An HTTP or HTTPS URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpUrl {
     /// Whether it begins with https://.
@@ -120,7 +120,7 @@ impl fmt::Display for HttpUrl {
     }
 }
 
-/// The far end of a link.
+/// The next hop of a link.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Upstream {
     /// A broker or another agent.
@@ -129,7 +129,7 @@ pub enum Upstream {
     Database(Database),
 }
 
-/// A STOMP upstream without endpoints. It stands in until the names of nodes are resolved.
+/// A STOMP upstream without endpoints, used as a placeholder until node names are resolved.
 impl Default for Upstream {
     fn default() -> Self {
         Self::Stomp(StompUpstream::default())
@@ -165,12 +165,12 @@ impl Upstream {
     }
 }
 
-/// A database that keeps metrics. Other code asks its methods, so that a new kind needs no change there.
+/// A metrics database. Callers use its methods, so that they need no change when a variant is added.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Database {
-    /// A Graphite.
+    /// Graphite.
     Graphite(GraphiteUpstream),
-    /// A Prometheus, or another database that takes its remote write.
+    /// Prometheus, or another database that accepts remote write.
     Prometheus(PrometheusUpstream),
 }
 
@@ -183,7 +183,7 @@ impl Database {
         }
     }
 
-    /// The proxy through which it is reached. A Graphite has none, because a proxy would confirm in its place.
+    /// The proxy used to reach it. Graphite never has one, because the proxy would acknowledge on its behalf.
     pub fn proxy(&self) -> Option<&Proxy> {
         match self {
             Self::Graphite(_) => None,
@@ -191,7 +191,7 @@ impl Database {
         }
     }
 
-    /// The file with the passcode of its login.
+    /// The passcode file for its login.
     pub fn passcode_file(&self) -> Option<&Path> {
         match self {
             Self::Graphite(_) => None,
@@ -199,7 +199,7 @@ impl Database {
         }
     }
 
-    /// Whether it refuses a sample that is older than the last one of its series. Then the metrics must keep their order.
+    /// Whether it rejects out-of-order samples, so that metrics must be delivered in order.
     pub fn needs_order(&self) -> bool {
         match self {
             Self::Graphite(_) => false,
@@ -216,51 +216,51 @@ impl Database {
     }
 }
 
-/// Where and how to send by Prometheus remote write.
+/// Settings for a Prometheus remote write endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrometheusUpstream {
-    /// The address that takes the samples.
+    /// The endpoint URL.
     pub url: HttpUrl,
     /// `None`: the passcode, if there is one, is a bearer token.
     pub login: Option<String>,
     /// A file whose first line is the passcode; read at each connect.
     pub passcode_file: Option<PathBuf>,
-    /// How to connect to https://.
+    /// TLS settings for HTTPS.
     pub tls: TlsClient,
     /// Extra headers for each request.
     pub headers: Vec<(String, String)>,
-    /// The first that fits makes labels of a name. A name that fits none stays as it is.
+    /// Label templates. The first match wins. A name that matches none is left unchanged.
     pub labels: Vec<LabelTemplate>,
-    /// `None`: the node connects straight to the database. The box keeps [`Database`] small.
+    /// `None`: the node connects directly to the database. Boxed to keep [`Database`] small.
     pub proxy: Option<Box<Proxy>>,
 }
 
-/// A Graphite and the pool of connections to it.
+/// A Graphite destination and its connection pool settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GraphiteUpstream {
-    /// Interchangeable addresses, such as two carbon-clickhouse of one ClickHouse. Never empty.
+    /// Interchangeable addresses, such as two carbon-clickhouse instances in front of one ClickHouse. Never empty.
     pub endpoints: Vec<Endpoint>,
-    /// Which of them gets a metric.
+    /// The load balancing strategy.
     pub spread: Spread,
-    /// The most connections to one endpoint that wait for a receipt.
+    /// Maximum number of connections per endpoint that are waiting for an acknowledgement.
     pub connections: usize,
-    /// The signal that counts as Graphite's receipt.
+    /// The signal that counts as a Graphite acknowledgement.
     pub confirm: GraphiteConfirm,
 }
 
-/// How the endpoints of a Graphite share the metrics. While one has failed, the next one that works stands in for it.
+/// The load balancing strategy for Graphite endpoints. While an endpoint is down, the next healthy one takes over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Spread {
-    /// Each gets metrics until it has no room.
+    /// Each endpoint in turn receives metrics until it has no capacity left.
     InTurn,
-    /// The first gets all.
+    /// The first endpoint receives all metrics.
     Failover,
-    /// Each name has its own, the same as with `any_of` of carbon-c-relay.
+    /// The endpoint is chosen by hashing the name, like `any_of` in carbon-c-relay.
     ByName,
 }
 
 impl Spread {
-    /// The first choice for the metric `name` among so many `endpoints`.
+    /// The index of the preferred endpoint for the metric `name`, given the number of `endpoints`.
     pub fn first_choice(self, name: &[u8], endpoints: usize) -> usize {
         match self {
             Self::InTurn | Self::Failover => 0,
@@ -269,11 +269,11 @@ impl Spread {
     }
 }
 
-/// The signal that counts as Graphite's receipt.
+/// The signal that counts as a Graphite acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GraphiteConfirm {
-    /// Graphite answers our half-close with a FIN: its process has read every byte.
+    /// Graphite responds to our half-close with a FIN, which shows that the process has read every byte.
     HalfClose,
-    /// The receiver's kernel has every byte (`SIOCOUTQ` is zero).
+    /// The receiver's kernel has acknowledged every byte (`SIOCOUTQ` is zero).
     Kernel,
 }

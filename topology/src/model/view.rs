@@ -1,23 +1,23 @@
-//! The part of a mesh that one node needs while it runs. It keeps only a few words about each other node.
+//! The subset of a mesh that one node needs at run time. It contains only a summary of the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Feed, Feeds, Mesh, Neighbour, Pacing, Paths, Peer, Queue, Roster};
 
-/// All that a node knows of its mesh, besides its own entry. A consumer has only the first five fields filled.
+/// A node's view of its mesh, excluding its own entry. For a consumer, only the first five fields are populated.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct MeshView {
     /// The name of the mesh.
     pub name: String,
     /// All queues of the mesh, with the default queue first.
     pub queues: Vec<Queue>,
-    /// Whether each agent sends its own figures as metrics.
+    /// Whether each agent sends self-metrics.
     pub self_metrics: bool,
-    /// All nodes, for the page that shows the whole mesh.
+    /// All nodes, for the `/mesh` page.
     pub roster: Roster,
-    /// The backlogs of other agents whose metrics come here.
+    /// The backlogs on other agents that deliver to this node.
     pub feeds: Vec<Feed>,
-    /// The backlogs here that are feeds of other nodes.
+    /// The local backlogs that feed other nodes.
     pub watermarked: BTreeSet<String>,
     /// The names of all agents and brokers.
     pub nodes: Vec<String>,
@@ -47,7 +47,7 @@ impl Mesh {
         paths.add_surroundings(node, view)
     }
 
-    /// The settings that every node works with.
+    /// The settings common to all nodes.
     pub(crate) fn common_view(&self) -> MeshView {
         let (name, queues, self_metrics) = (self.name.clone(), self.queues.clone(), self.self_metrics);
         MeshView { name, queues, self_metrics, ..MeshView::default() }

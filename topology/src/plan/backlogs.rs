@@ -1,4 +1,5 @@
-//! Finds out which link takes over each backlog of an agent, which backlogs stay behind, and which limits become tighter.
+//! Determines which link inherits each of an agent's backlogs, which backlogs are orphaned, and which limits are
+//! lowered.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,8 +11,8 @@ use crate::model::{
     takes_metrics_of,
 };
 
-/// Finds the backlogs whose link is gone. A new link takes over the backlog if it is the only new one of the queue,
-/// there is only one such backlog, and the link would get its metrics. The stores of rings have [rules of their own](heirs_of_stores).
+/// Finds the backlogs of removed links. A link inherits a backlog if the queue has exactly one added and one removed
+/// link, and the added link would receive the same metrics. Shards follow [separate rules](heirs_of_shards).
 pub(super) fn compare<'m>(
     effects: &mut Effects<'_>,
     before: (&'m Mesh, &'m Agent),
@@ -23,7 +24,7 @@ pub(super) fn compare<'m>(
         return;
     }
     let [old, new] = [before, now].map(Backlog::all);
-    // The default queue may have a new name.
+    // The default queue may have been renamed.
     let is_renamed = now.0.queues.iter().all(|declared| declared.name != before.0.queue);
     let key_now = |backlog: &Backlog<'m>| match backlog.key() {
         (link, queue) if is_renamed && queue == before.0.queue => (link, &*now.0.queue),
@@ -38,7 +39,7 @@ pub(super) fn compare<'m>(
         }
     }
     let known: HashSet<_> = old.iter().map(key_now).collect();
-    // For each queue, the backlogs that are gone and those that are new.
+    // The removed and the added backlogs of each queue.
     let mut rivals: HashMap<&str, [Vec<_>; 2]> = HashMap::new();
     gone.iter().for_each(|&backlog| rivals.entry(&backlog.queue.name).or_default()[0].push(backlog));
     for backlog in new.iter().filter(|backlog| !known.contains(&backlog.key())) {
@@ -48,7 +49,7 @@ pub(super) fn compare<'m>(
     let heirs: HashMap<_, _> = pairs.map(|(old, heir)| (old.key(), heir)).collect();
     for backlog @ Backlog { name, .. } in gone {
         if let Some(heir) = heirs.get(&backlog.key()) {
-            effects.add(Reroute, format!("the backlog of `{name}` goes over to `{}`", heir.name));
+            effects.add(Reroute, format!("the backlog of `{name}` moves to `{}`", heir.name));
             limits(effects, before.1, backlog, heir);
         } else {
             let (dir, queue) = (now.1.spool.dir.display(), key_now(backlog).1);
@@ -56,7 +57,7 @@ pub(super) fn compare<'m>(
                 ShardLink::targets(new.iter().filter(|it| it.queue.name == queue).map(|it| &*it.name));
             let to = if let [only] = &*targets { only } else { "LINK" };
             let text = format!(
-                "nothing sends the backlog of `{name}` any more; let it drain first, or move it afterwards: packetboat \
+                "no link will send the backlog of `{name}`; let it drain first, or move it afterwards: packetboat \
                  spool move --dir {dir} --from {name} --to {to}"
             );
             effects.add(Orphan, text);
@@ -64,7 +65,7 @@ pub(super) fn compare<'m>(
     }
 }
 
-/// Compares the limits of a backlog of `agent` with those of the one that has its metrics afterwards.
+/// Compares the limits of one of `agent`'s backlogs with those of its successor.
 fn limits(effects: &mut Effects<'_>, agent: &Agent, before: &Backlog<'_>, now: &Backlog<'_>) {
     let mut add = |effect, text: &str, bound| {
         let limit = Limit { agent: agent.name.clone(), backlog: Some(before.name.clone()), bound };
@@ -78,12 +79,12 @@ fn limits(effects: &mut Effects<'_>, agent: &Agent, before: &Backlog<'_>, now: &
     }
     let [old_age, age] = [before, now].map(|backlog| backlog.link?.max_age);
     if let Some(age) = tighter(old_age, age) {
-        add(Drop, &format!("drops metrics that have waited for {}", write_duration(age)), Bound::Age(age));
+        add(Drop, &format!("drops metrics queued for more than {}", write_duration(age)), Bound::Age(age));
     }
     match [before, now].map(|backlog| backlog.link?.hold) {
-        // A link that takes over held metrics keeps them for the time of the old link.
+        // A link that inherits held metrics keeps the old link's retention time for them.
         [Some(_), None] if before.link_name() == now.link_name() => {
-            add(Drop, "deletes the metrics that it holds for a replay", Bound::HeldSize(0));
+            add(Drop, "deletes the metrics held for replay", Bound::HeldSize(0));
         }
         [Some(old_hold), Some(Hold { time, max_size_bytes })] => {
             if time < old_hold.time {
@@ -114,7 +115,7 @@ pub(super) fn spool_limit(effects: &mut Effects<'_>, before: &Agent, now: &Agent
     let (effect, action) = at_limit(now.spool.when_full);
     let size = write_size(bytes);
     if now.spool.max_size_bytes.is_none() {
-        let limit = format!("{size}, half of the free space, or the size that it has already");
+        let limit = format!("{size}, half of the free space, or its current size");
         return effects.add(effect, format!("its spool {action} beyond its default limit: {limit}"));
     }
     let limit = |bound| Limit { agent: before.name.clone(), backlog: None, bound };
@@ -129,7 +130,7 @@ pub(super) fn spool_limit(effects: &mut Effects<'_>, before: &Agent, now: &Agent
 fn at_limit(when_full: WhenFull) -> (Effect, &'static str) {
     match when_full {
         WhenFull::DropOldest => (Drop, "drops its oldest metrics"),
-        WhenFull::Refuse => (Refuse, "lets producers wait"),
+        WhenFull::Refuse => (Refuse, "applies backpressure"),
     }
 }
 
@@ -172,7 +173,7 @@ impl<'m> Backlog<'m> {
         self.link.map(|link| link.takes.clone()).unwrap_or_default()
     }
 
-    /// The size at which it acts as `when_full` says, because of its link or its queue.
+    /// The size at which the `when_full` policy applies, from the link limit or the queue limit.
     fn max_bytes(&self, when_full: WhenFull) -> Option<u64> {
         let of_queue = self.queue.max_size_bytes.filter(|_| self.queue.when_full == when_full);
         let of_link =
@@ -180,7 +181,8 @@ impl<'m> Backlog<'m> {
         of_queue.into_iter().chain(of_link).min()
     }
 
-    /// Pairs the backlogs of one queue that are `gone` with the `added` ones that take them over. These are among `all`.
+    /// Pairs one queue's removed (`gone`) backlogs with the `added` backlogs that inherit them. `added` is a subset of
+    /// `all`.
     fn heirs<'b>(
         mut gone: Vec<&'b Self>,
         mut added: Vec<&'b Self>,
@@ -198,7 +200,7 @@ impl<'m> Backlog<'m> {
         pairs
     }
 
-    /// Whether this one of `all` backlogs would get the metrics of `gone`.
+    /// Whether this backlog, which is in `all`, would receive the metrics of `gone`.
     fn takes_metrics_of(&self, gone: &Self, all: &[Self]) -> bool {
         if [self, gone].iter().any(|backlog| backlog.link_name().and_then(ShardLink::parse).is_some()) {
             return false;

@@ -1,8 +1,8 @@
-//! The effects of a change, and the list that collects them.
+//! Types that describe and collect the effects of a topology change.
 
 use std::time::Duration;
 
-/// Stands for the node of an effect that concerns the whole mesh.
+/// The placeholder node name for mesh-wide effects.
 pub(super) const ALL: &str = "(all)";
 
 /// One effect of a change.
@@ -10,32 +10,32 @@ pub(super) const ALL: &str = "(all)";
 pub struct Change {
     /// The kind of effect.
     pub effect: Effect,
-    /// The node that it concerns.
+    /// The affected node.
     pub node: String,
     /// Describes the effect and the remedy: lower case, no full stop.
     pub text: String,
-    /// The limit that causes it, if it is one of a spool.
+    /// The spool limit that causes the effect, if any.
     pub limit: Option<Limit>,
 }
 
-/// The kind of an effect, with the worst first.
+/// The kind of effect, most severe first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub enum Effect {
-    /// A limit deletes metrics that it kept before.
+    /// A limit deletes metrics that were previously kept.
     #[strum(serialize = "DROP")]
     Drop,
-    /// Metrics that wait stay behind.
+    /// Queued metrics are left without a route.
     #[strum(serialize = "ORPHAN")]
     Orphan,
-    /// Clients that got in before are refused, or have to wait.
+    /// Previously accepted clients are rejected or get backpressure.
     #[strum(serialize = "REFUSE")]
     Refuse,
-    /// Metrics take another way.
+    /// Metrics take a different route.
     Reroute,
-    /// Something else changes that an operator should know, or has to prepare.
+    /// Another change that the operator should know about or prepare for.
     Note,
-    /// The node is gone.
+    /// The node is removed.
     Stop,
     /// The node is new.
     Start,
@@ -45,7 +45,7 @@ pub enum Effect {
     Reload,
 }
 
-/// A new or tighter limit. Only the spool can tell how many metrics are beyond it.
+/// A new or lower limit. Only the spool knows how many metrics exceed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limit {
     /// The agent that owns the spool, by its name in the old topology.
@@ -59,9 +59,9 @@ pub struct Limit {
 /// The bound of a [`Limit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bound {
-    /// The bytes on disk of the metrics that wait.
+    /// The size of queued metrics on disk, in bytes.
     Size(u64),
-    /// The time that metrics have waited.
+    /// The age of queued metrics.
     Age(Duration),
     /// The time since held metrics were confirmed.
     HeldFor(Duration),

@@ -1,4 +1,5 @@
-//! Changes each key of the file by itself, and checks what the plan says. A new key fails here until it has a row.
+//! Changes each topology key in isolation and checks the plan output. A new key fails these tests until a row is added
+//! for it.
 
 use std::collections::BTreeSet;
 
@@ -69,13 +70,13 @@ consumers:
   d: { from: mq, to: { url: 'prometheus+https://p', login: l, passcode_file: /p, tls: *tls } }
 ";
 
-/// A key, its new value, and the beginning of a line that the plan must have. `~` removes the key. `nothing` stands for a
-/// value that the nodes do not get, because it only allows others or repeats a default.
+/// Each row contains a key, its new value, and the prefix of an expected plan line. `~` removes the key. `nothing`
+/// marks a value that leaves the model unchanged, because it only permits other settings or repeats a default.
 const CHANGES: &str = "
 mesh | n | Note (all): the mesh is now `n`
-queue | /queue/new | Refuse (all): agents refuse STOMP clients that still send to /queue/graphite
-queues./queue/c | ~ | Orphan a: nothing sends the backlog of `mq:/queue/c`
-queues./queue/b.max_size | 64MiB | Refuse a: `g:/queue/b` lets producers wait beyond 64MiB
+queue | /queue/new | Refuse (all): agents reject STOMP clients that still send to /queue/graphite
+queues./queue/c | ~ | Orphan a: no link will send the backlog of `mq:/queue/c`
+queues./queue/b.max_size | 64MiB | Refuse a: `g:/queue/b` applies backpressure beyond 64MiB
 queues./queue/b.when_full | drop_oldest | Drop a: `subscribers:/queue/b` drops its oldest metrics beyond 1GiB
 agents.r.rules.0.keep | x | Note r: no longer has the rule `keep a`
 agents.r.rules.1.drop | x | Drop r: has the new rule `drop x`
@@ -86,127 +87,127 @@ agents.r.rules.3.times | all | Note r: has the new rule `rename regex e to f eve
 agents.r.rules.4.{clean,allow} | / | Note r: has the new rule `clean
 agents.r.rules.5.sort_tags | x | Note r: has the new rule `sort_tags x`
 agents.r.forward.rules | [{ drop: x }] | Drop r: `graphite` has the new rule `drop x`
-agents.r.forward.graphite.hash_as | [{ rename: x, to: y }] | Note r: has another ring
-consumers.q.graphite.hash_as | [{ rename: x, to: y }] | Note q: has another ring
+agents.r.forward.graphite.hash_as | [{ rename: x, to: y }] | Note r: changes its ring
+consumers.q.graphite.hash_as | [{ rename: x, to: y }] | Note q: changes its ring
 agents.s.forward.0.copy | true | Reroute s: `regex ^a+`
-agents.s.forward.1.spread | by_name | Note s: `h` gives some names to another Graphite
-agents.a.listen.udp | false | Refuse a: takes no UDP
-agents.r.forward.graphite.ring | [a:1:a, b:1:c] | Note r: has another ring
-agents.r.forward.graphite.relay | carbon-c-relay | Note r: has another ring
-agents.r.forward.graphite.replicas | 1 | Note r: has another ring
-agents.r.forward.graphite.hash | fnv1a_ch | Note r: has another ring
-agents.r.forward.graphite.diverse_replicas | false | Note r: has another ring
+agents.s.forward.1.spread | by_name | Note s: `h` sends some metrics to a different Graphite server
+agents.a.listen.udp | false | Refuse a: no longer accepts UDP
+agents.r.forward.graphite.ring | [a:1:a, b:1:c] | Note r: changes its ring
+agents.r.forward.graphite.relay | carbon-c-relay | Note r: changes its ring
+agents.r.forward.graphite.replicas | 1 | Note r: changes its ring
+agents.r.forward.graphite.hash | fnv1a_ch | Note r: changes its ring
+agents.r.forward.graphite.diverse_replicas | false | Note r: changes its ring
 consumers.q.rules.0.keep | x | Note q: no longer has the rule `keep a`
 consumers.q.rules.1.drop | x | Drop q: has the new rule `drop x`
 consumers.q.rules.2.rename | x | Note q: has the new rule `rename x to d`
 consumers.q.rules.2.to | x | Note q: has the new rule `rename c to x`
-consumers.q.graphite.ring | [a:1:a, b:1:c] | Note q: has another ring
-consumers.q.graphite.relay | carbon-c-relay | Note q: has another ring
-consumers.q.graphite.replicas | 1 | Note q: has another ring
-consumers.q.graphite.hash | fnv1a_ch | Note q: has another ring
-consumers.q.graphite.diverse_replicas | false | Note q: has another ring
-consumers.q.spool.dir | /new | Restart q: another spool.dir: systemctl restart packetboat-consumer@q
+consumers.q.graphite.ring | [a:1:a, b:1:c] | Note q: changes its ring
+consumers.q.graphite.relay | carbon-c-relay | Note q: changes its ring
+consumers.q.graphite.replicas | 1 | Note q: changes its ring
+consumers.q.graphite.hash | fnv1a_ch | Note q: changes its ring
+consumers.q.graphite.diverse_replicas | false | Note q: changes its ring
+consumers.q.spool.dir | /new | Restart q: spool.dir changed: systemctl restart packetboat-consumer@q
 consumers.q.spool.max_size | 64MiB | Refuse q:
 consumers.q.spool.when_full | drop_oldest | Drop q:
 consumers.q.spool.commit_interval | 1s | Reload q: systemctl reload packetboat-consumer@q
 agents.a.spool.max_size | 3GiB | Drop a: its spool deletes the held metrics that do not fit into 3GiB
-self_metrics | off | Note (all): carbon.packetboat.* ends
+self_metrics | off | Note (all): carbon.packetboat.* is no longer sent
 brokers.mq.urls | [stomp+tls://new] | Orphan mq: no node uses vhost / of mq:61614 any more
-brokers.mq.urls | [stomp+tls://mq, stomp+tls://mq2] | Note (all): brokers.mq: a cluster of RabbitMQ may lose
-brokers.mq.urls | ['stomp+tls://mq:9'] | Note a: the firewall has to let it reach mq:9
+brokers.mq.urls | [stomp+tls://mq, stomp+tls://mq2] | Note (all): brokers.mq: a RabbitMQ cluster may lose
+brokers.mq.urls | ['stomp+tls://mq:9'] | Note a: the firewall must allow it to reach mq:9
 brokers.mq.vhost | v | Orphan mq: no node uses vhost / of mq:61614 any more
 brokers.mq.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload d
 brokers.mq.prefer_first | true | Reload d
-brokers.mq.headers.{send,subscribe} | { x-queue-type: quorum } | Refuse mq: RabbitMQ refuses other `headers`
+brokers.mq.headers.{send,subscribe} | { x-queue-type: quorum } | Refuse mq: RabbitMQ rejects `headers`
 brokers.mq.management.urls | https://new | Reload (all)
 brokers.mq.management.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload (all)
-agents.a.region | r | Note (all): Prometheus needs a new list
-agents.a.host | new | Orphan a: its host is new, before a. If that is another machine, its backlog stays in /var/lib/packetboat/a on a
-agents.b.host | ~ | Note b: its host is none, before b
+agents.a.region | r | Note (all): the Prometheus scrape targets change
+agents.a.host | new | Orphan a: its host changes from a to new. If that is another machine, its backlog stays in /var/lib/packetboat/a on a
+agents.b.host | ~ | Note b: its host changes from b to none
 agents.b.open | true | nothing
-agents.e.serve | false | Refuse e: refuses subscribers
+agents.e.serve | false | Refuse e: rejects subscribers
 agents.a.listen.{stomp,stomp+tls,graphite,graphite+tls,post,post+tls,http,https} | 0.0.0.0:9 | Refuse a: clients of
 agents.a.listen.{remote_write,remote_write+tls,pickle,otlp,otlp+tls} | 0.0.0.0:9 | Refuse a: clients of
 agents.a.otlp_names | unchanged | Reload a
-agents.a.listen.unix | ~ | Refuse a: clients of `unix` at /s need another address
+agents.a.listen.unix | ~ | Refuse a: clients of `unix` at /s must use a different address
 agents.b.listen | { unix: /s } | Restart b
 agents.a.tls.{ca,cert,key} | /x | Reload a
-agents.a.tls.client_ca | /x | Refuse a: takes only client certificates of /x
-agents.a.limits.{connections,connections_per_client} | 100 | Refuse a: takes at most 100 connections
-agents.a.limits.lines_per_second | 100 | Refuse a: lets a client wait that sends more than 100 lines
-agents.a.limits.series_per_client | 100 | Refuse a: refuses new series of a client that has 100
-agents.a.users | ~ | Note a: has no `users` any more
-agents.b.users | { u: { passcode_hash_file: /h } } | Refuse b: refuses clients of STOMP, POST, remote write and OTLP without a login
-agents.a.users.u | ~ | Refuse a: the user `u` is gone
-agents.a.users.u.passcode_hash_file | /x | Refuse a: the user `u` may no longer get in with its old passcode
+agents.a.tls.client_ca | /x | Refuse a: only accepts client certificates signed by /x
+agents.a.limits.{connections,connections_per_client} | 100 | Refuse a: accepts at most 100 connections
+agents.a.limits.lines_per_second | 100 | Refuse a: throttles clients that send more than 100 lines
+agents.a.limits.series_per_client | 100 | Refuse a: rejects new series from clients that have 100 series
+agents.a.users | ~ | Note a: no longer has `users`
+agents.b.users | { u: { passcode_hash_file: /h } } | Refuse b: rejects STOMP, POST, remote write and OTLP clients without a login
+agents.a.users.u | ~ | Refuse a: the user `u` is removed
+agents.a.users.u.passcode_hash_file | /x | Refuse a: the user `u` may be unable to log in with its old passcode
 agents.a.users.v.passcode_hash | '$argon2id$v=19$m=19456,t=3,p=1$+WdbgcQDQ05b8fhGv0Kevw$HCJ4hBDcqCjCxP25sJhJ2DnaBPeSrS4gMqfPiqetpuY' | Refuse a: the user `v`
-agents.a.users.u.certificate | x | Refuse a: the user `u` no longer gets in with the certificate of u
+agents.a.users.u.certificate | x | Refuse a: the user `u` can no longer log in with the certificate for u
 agents.a.users.u.{send,subscribe} | /queue/c | Refuse a: the user `u` may no longer s
 agents.a.users.u.prefixes | web. | Refuse a: the user `u` may send only web.*
 agents.a.users.y.role | node | Reload a
 agents.a.users.n.node | y | Reload a
 agents.a.spool.dir | /x | Orphan a: its backlog stays in /var/lib/packetboat/a
-agents.a.spool.max_size | 3GiB | Refuse a: its spool lets producers wait beyond 3GiB
-agents.a.spool.max_size | ~ | Refuse a: its spool lets producers wait beyond its default limit
+agents.a.spool.max_size | 3GiB | Refuse a: its spool applies backpressure beyond 3GiB
+agents.a.spool.max_size | ~ | Refuse a: its spool applies backpressure beyond its default limit
 agents.a.spool.when_full | drop_oldest | Drop a: its spool drops its oldest metrics beyond 8GiB
 agents.a.spool.commit_interval | 1s | Reload a
 agents.a.forward.1.to | graphite://h | Reroute a: metrics of /queue/graphite: now to mq and h:2003
-agents.a.forward.1.name | h | Reroute a: the backlog of `g` goes over to `h`
-agents.a.forward.1 | { name: h, to: 'graphite://g', max_age: 1h } | Drop a: `h` drops metrics that have waited for 1h
+agents.a.forward.1.name | h | Reroute a: the backlog of `g` moves to `h`
+agents.a.forward.1 | { name: h, to: 'graphite://g', max_age: 1h } | Drop a: `h` drops metrics queued for more than 1h
 agents.a.forward.1.match | web.** | Reroute a: `web.**`
-agents.a.forward.0.queue | /queue/b | Orphan a: nothing sends the backlog of `mq`
+agents.a.forward.0.queue | /queue/b | Orphan a: no link will send the backlog of `mq`
 agents.a.forward.0.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload a
 agents.a.forward.0.prefer_first | true | Reload a
 agents.a.forward.0.encoding | zstd | Note a: `mq` sends zstd
 agents.a.forward.0.max_size | 100MB | Drop a: `mq` drops its oldest metrics beyond 100MB
 agents.a.forward.0.when_full | drop_oldest | nothing
-agents.a.forward.0.max_age | 7d | Drop a: `mq` drops metrics that have waited for 7d
-agents.a.forward.0.max_rate | 5/s | Note a: `mq` moves at most 5 metrics a second
-agents.a.forward.0.fresh_first | false | Note a: `mq` lets fresh metrics wait
-agents.a.forward.0.hold | ~ | Drop a: `mq` deletes the metrics that it holds
+agents.a.forward.0.max_age | 7d | Drop a: `mq` drops metrics queued for more than 7d
+agents.a.forward.0.max_rate | 5/s | Note a: `mq` transfers at most 5 metrics per second
+agents.a.forward.0.fresh_first | false | Note a: `mq` queues fresh metrics
+agents.a.forward.0.hold | ~ | Drop a: `mq` deletes the metrics held for replay
 agents.a.forward.0.hold.for | 90m | Drop a: `mq` deletes held metrics after 90m
 agents.a.forward.0.hold.max_size | 1GiB | Drop a: `mq` deletes held metrics beyond 1GiB
 agents.a.forward.1.connections | 9 | Reload a
-agents.a.forward.1.confirm | kernel | Note a: `g` takes a weaker receipt
-agents.a.forward.2.headers | { X-Scope-OrgID: x } | Note a: `p` has other `headers`
-agents.a.forward.2.labels | 'servers.{host}.{name}' | Note a: `p` has other `labels`
+agents.a.forward.1.confirm | kernel | Note a: `g` uses a weaker acknowledgement
+agents.a.forward.2.headers | { X-Scope-OrgID: x } | Note a: `p` changes its `headers`
+agents.a.forward.2.labels | 'servers.{host}.{name}' | Note a: `p` changes its `labels`
 agents.e.collect.from | other | Reroute other
 agents.b.collect.queue | /queue/b | Reroute mq
 agents.b.collect.name | x | Reload b
 agents.b.collect.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload b
 agents.b.collect.prefer_first | true | Reload b
-agents.b.collect.fresh_first | false | Note b: `mq` lets fresh metrics wait
-agents.b.collect.max_rate | 5/s | Note b: `mq` moves at most 5 metrics
-agents.a.poll.0.munin | n | Note a: the metrics of the munin-node m:4949 end
-agents.a.poll.0.rate | true | Note a: the metrics of the munin-node m:4949 get other names or units
-agents.a.poll.0.name | 'x.{host}.{plugin}.{field}' | Note a: the metrics of the munin-node m:4949 get other names
-agents.a.poll.0.every | 5m | Note a: the metrics of the munin-node m:4949 come less often
-agents.a.poll.1.prometheus | https://f | Note a: the metrics of the exporter https://e:443/metrics end
-agents.a.poll.1.job | j | Note a: the metrics of the exporter https://e:443/metrics get other names
+agents.b.collect.fresh_first | false | Note b: `mq` queues fresh metrics
+agents.b.collect.max_rate | 5/s | Note b: `mq` transfers at most 5 metrics
+agents.a.poll.0.munin | n | Note a: the metrics of the munin-node m:4949 stop
+agents.a.poll.0.rate | true | Note a: the metrics of the munin-node m:4949 get different names or units
+agents.a.poll.0.name | 'x.{host}.{plugin}.{field}' | Note a: the metrics of the munin-node m:4949 get different names
+agents.a.poll.0.every | 5m | Note a: the metrics of the munin-node m:4949 are polled less often
+agents.a.poll.1.prometheus | https://f | Note a: the metrics of the exporter https://e:443/metrics stop
+agents.a.poll.1.job | j | Note a: the metrics of the exporter https://e:443/metrics get different names
 agents.a.poll.1.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload a
-consumers.c.host | new | Note c: its host is new, before c. If that is another machine, stop packetboat-consumer@c
+consumers.c.host | new | Note c: its host changes from c to new. If that is another machine, stop packetboat-consumer@c
 consumers.d.open | true | nothing
 consumers.d.from | other | Reroute other
 consumers.c.queue | /queue/b | Reroute mq
 consumers.c.graphite | h | Reroute c: metrics: now to h:2003
 consumers.c.connections | 9 | Reload c
-consumers.c.confirm | kernel | Note c: takes a weaker receipt
-consumers.c.fresh_first | false | Note c: lets fresh metrics wait
-consumers.c.max_rate | 5/s | Note c: moves at most 5 metrics
+consumers.c.confirm | kernel | Note c: uses a weaker acknowledgement
+consumers.c.fresh_first | false | Note c: queues fresh metrics
+consumers.c.max_rate | 5/s | Note c: transfers at most 5 metrics
 consumers.c.prefer_first | true | Reload c
 consumers.c.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload c
-consumers.c.tls.client_ca | ~ | Note c: asks no client for a certificate
+consumers.c.tls.client_ca | ~ | Note c: no longer requests client certificates
 consumers.c.listen.{http,https} | 0.0.0.0:9 | Note c: other hosts can reach
-agents.w.{forward.proxy.url,collect.proxy.url} | socks5://new:1080 | Note w: the firewall has to let it reach new:1080
+agents.w.{forward.proxy.url,collect.proxy.url} | socks5://new:1080 | Note w: the firewall must allow it to reach new:1080
 agents.w.forward.proxy.{login,passcode_file} | /x | Reload w
 agents.w.collect.proxy.{login,passcode_file} | /x | Reload w
-consumers.v.{proxy.url,to.proxy.url} | socks5://new:1080 | Note v: the firewall has to let it reach new:1080
+consumers.v.{proxy.url,to.proxy.url} | socks5://new:1080 | Note v: the firewall must allow it to reach new:1080
 consumers.v.{proxy.login,proxy.passcode_file,to.proxy.login,to.proxy.passcode_file} | /x | Reload v
 consumers.d.to.url | prometheus+https://q | Reroute d
 consumers.d.to.url | prometheus+https://p/other | Reload d
 consumers.d.to.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload d
-consumers.d.to.headers | { X-Scope-OrgID: x } | Note d: has other `headers`
-consumers.d.to.labels | 'servers.{host}.{name}' | Note d: has other `labels`
+consumers.d.to.headers | { X-Scope-OrgID: x } | Note d: changes its `headers`
+consumers.d.to.labels | 'servers.{host}.{name}' | Note d: changes its `labels`
 ";
 
 /// Each row of [`CHANGES`], once for each key in its braces.
@@ -240,7 +241,7 @@ fn changed(path: &str, value: &str) -> String {
 }
 
 #[test]
-fn the_plan_tells_the_effect_of_each_key() {
+fn the_plan_reports_the_effect_of_each_key() {
     let old = base();
     let mut wrong = Vec::new();
     for (path, value, expected) in rows() {
@@ -273,11 +274,11 @@ fn looser_limits_drop_nothing() {
     }
 }
 
-/// Adds the paths of all keys below `shape` that have no keys of their own. `*` stands for a name.
+/// Collects the paths of all leaf keys below `shape`. `*` stands for a name.
 fn leaves(shape: Shape, path: &str, found: &mut BTreeSet<String>) {
     let are_rules = path.ends_with(".rules.") || path.ends_with(".hash_as.");
     match shape {
-        // All lists of rules have the keys of an agent's.
+        // All rule lists use the same keys as agent rules.
         _ if are_rules && path != "agents.*.rules." => drop(found.insert(path.to_owned())),
         Shape::Map(keys) => {
             keys.iter().for_each(|key| leaves(key.shape, &format!("{path}{}.", key.name), found))

@@ -1,4 +1,4 @@
-//! Finds what a change means outside the nodes: for hosts, brokers, firewalls and Prometheus.
+//! Finds the effects of a change on external systems: hosts, brokers, firewalls and Prometheus.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -17,16 +17,19 @@ pub(super) fn host(effects: &mut Effects<'_>, hosts: [Option<&str>; 2], unit: &s
         return;
     }
     let [old, new] = hosts.map(|host| host.unwrap_or("none"));
-    let moves = format!("its host is {new}, before {old}. If that is another machine,");
+    let moves = format!("its host changes from {old} to {new}. If that is another machine,");
     if let Some(dir) = backlog.filter(|_| !machines.contains(&Machine::Unnamed)) {
         let fix = "let it drain first, or move that directory while the agent is stopped";
         effects.add(Orphan, format!("{moves} its backlog stays in {} on {old}; {fix}", dir.display()));
     }
-    let fix = format!("stop {unit} on the old one and start it there. A certificate needs the new name");
+    let fix = format!(
+        "stop {unit} on the old host and start it on the new one. Any certificate must include the new \
+                       name"
+    );
     effects.add(Note, format!("{moves} {fix}"));
 }
 
-/// Finds the brokers in which metrics may stay behind, or which may refuse their queue.
+/// Finds brokers where metrics may be orphaned, or that may reject the new queue settings.
 pub(super) fn brokers(changes: &mut Changes, old: &Mesh, new: &Mesh) {
     let [was_used, is_used] = [old, new].map(used_brokers);
     let machines = |stomp: &StompUpstream| -> HashSet<_> {
@@ -44,25 +47,25 @@ pub(super) fn brokers(changes: &mut Changes, old: &Mesh, new: &Mesh) {
                 let fix = "let the queue drain, and delete it";
                 effects.add(
                     Refuse,
-                    format!("RabbitMQ refuses other `headers` than its queue was made with; {fix}"),
+                    format!("RabbitMQ rejects `headers` that differ from those of the existing queue; {fix}"),
                 );
             }
             None => {
                 let place = format!("vhost {} of {}", before.vhost, before.endpoints[0]);
-                let fix = "If metrics wait there, let them drain first";
+                let fix = "If metrics are queued there, let them drain first";
                 effects.add(Orphan, format!("no node uses {place} any more. {fix}"));
             }
         }
     }
 }
 
-/// The brokers that a node dials.
+/// The brokers that at least one node connects to.
 fn used_brokers(mesh: &Mesh) -> Vec<&Broker> {
     let dialled: HashSet<&str> = mesh.nodes().flat_map(Node::dials).flat_map(|dial| dial.to).collect();
     mesh.brokers.iter().filter(|broker| dialled.contains(&*broker.name)).collect()
 }
 
-/// RabbitMQ takes these headers as the settings of a queue, and refuses other ones than the queue has.
+/// RabbitMQ treats these headers as queue arguments, and rejects values that differ from those of the existing queue.
 fn queue_settings(stomp: &StompUpstream) -> [HashSet<&(String, String)>; 2] {
     let is_setting = |(name, _): &&(String, String)| {
         name.starts_with("x-") || ["durable", "auto-delete", "exclusive"].contains(&&**name)
@@ -70,7 +73,7 @@ fn queue_settings(stomp: &StompUpstream) -> [HashSet<&(String, String)>; 2] {
     [&stomp.send_headers, &stomp.subscribe_headers].map(|headers| headers.iter().filter(is_setting).collect())
 }
 
-/// Finds the connections that a node opens and did not open before.
+/// Finds each node's new outbound connections.
 pub(super) fn firewall(changes: &mut Changes, old: &Mesh, new: &Mesh) {
     let [before, now] = [old, new].map(|mesh| -> Vec<_> {
         let flows = mesh.flows().into_iter().filter(|flow| flow.from != Some(ANY_NODE));
@@ -81,7 +84,7 @@ pub(super) fn firewall(changes: &mut Changes, old: &Mesh, new: &Mesh) {
     let known: HashSet<_> = before.iter().map(|(_, way)| way).collect();
     let added = now.iter().filter(|(_, way)| !known.contains(way));
     for (node, addresses) in grouped(added.map(|(node, (_, to))| (node, to.to_string()))) {
-        changes.of(node).add(Note, format!("the firewall has to let it reach {}", addresses.join(", ")));
+        changes.of(node).add(Note, format!("the firewall must allow it to reach {}", addresses.join(", ")));
     }
 }
 
@@ -93,7 +96,7 @@ pub(super) fn monitoring(effects: &mut Effects<'_>, old: &Mesh, new: &Mesh) {
         );
     }
     if old.self_metrics && !new.self_metrics {
-        effects.add(Note, "carbon.packetboat.* ends, and nobody notices a silent agent any more");
+        effects.add(Note, "carbon.packetboat.* is no longer sent, so silent agents go undetected");
     }
     let [before, now] = [old, new].map(|mesh| {
         let mut targets = mesh.targets(Scraper::default());
@@ -102,7 +105,7 @@ pub(super) fn monitoring(effects: &mut Effects<'_>, old: &Mesh, new: &Mesh) {
         (targets.first().map(|_| &mesh.name), targets)
     });
     if before != now {
-        effects.add(Note, "Prometheus needs a new list: packetboat topology targets -o FILE");
+        effects.add(Note, "the Prometheus scrape targets change: packetboat topology targets -o FILE");
     }
     let known = old.warnings();
     for warning in new.warnings().iter().filter(|warning| !known.contains(warning)) {

@@ -1,4 +1,4 @@
-//! Finds the settings of links and polls whose change has an effect that the reload itself does not show.
+//! Finds changes to link and poll settings whose effects are not apparent from the reload itself.
 
 use std::collections::{HashMap, HashSet};
 
@@ -24,7 +24,7 @@ pub(super) fn agent(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
             (Upstream::Stomp(old_stomp), Upstream::Stomp(stomp)) => {
                 let was_readable = old.encoding == Encoding::Plain || old_stomp.is_agent;
                 let compresses = was_readable && new.encoding != Encoding::Plain && !stomp.is_agent;
-                notes.push(when(compresses, "sends zstd, which only Packetboat's consumers can read"));
+                notes.push(when(compresses, "sends zstd, which only Packetboat consumers can read"));
                 notes.push(encryption(old_stomp, stomp));
             }
             _ => {}
@@ -40,7 +40,8 @@ pub(super) fn agent(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
     polls(effects, before, now);
     rules(effects, "", &before.rules, &now.rules);
     if rings(before).any(|ring| !rings(now).any(|new| new.places_names_as(ring))) {
-        let text = "has another ring, so names move to other stores; let its backlog drain first, and move their files";
+        let text = "changes its ring, so metrics move to other shards; let its backlog drain first, and move their \
+                    files";
         effects.add(Note, text);
     }
 }
@@ -57,10 +58,10 @@ pub(super) fn consumer(effects: &mut Effects<'_>, before: &Consumer, now: &Consu
     rules(effects, "", &before.rules, &now.rules);
 }
 
-/// Compares the rules of a node, or those of the `link` with which each text then begins.
+/// Compares the rules of a node or a link. `link` is the prefix for each message, and is empty for a node.
 fn rules(effects: &mut Effects<'_>, link: &str, before: &[Rule], now: &[Rule]) {
     let [old, new] = [before, now].map(|rules| rules.iter().map(Rule::to_string).collect::<HashSet<_>>());
-    // A `keep` that goes, for example, lets a later `drop` take its metrics.
+    // For example, removing a `keep` exposes its metrics to a later `drop`.
     let is_now_dropped = |rule: &Rule| {
         let name = rule.pattern.sample();
         let is_dropped = |rules| try_rules(rules, name.as_bytes()).0 == Ruling::Dropped;
@@ -75,7 +76,7 @@ fn rules(effects: &mut Effects<'_>, link: &str, before: &[Rule], now: &[Rule]) {
         effects.add(effect(is_now_dropped(rule)), format!("{link}no longer has the rule `{rule}`"));
     }
     if old == new && before != now {
-        effects.add(effect(now.iter().any(is_now_dropped)), format!("{link}has its rules in another order"));
+        effects.add(effect(now.iter().any(is_now_dropped)), format!("{link}reorders its rules"));
     }
 }
 
@@ -83,9 +84,12 @@ fn polls(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
     let staying: HashMap<_, _> = now.poll.iter().map(|poll| (poll.target.to_string(), poll)).collect();
     for old in &before.poll {
         let note = match staying.get(&old.target.to_string()) {
-            None => "end",
-            Some(new) if !has_same_series(&old.target, &new.target) => "get other names or units",
-            Some(new) if new.every > old.every => "come less often; a database with a finer step shows gaps",
+            None => "stop",
+            Some(new) if !has_same_series(&old.target, &new.target) => "get different names or units",
+            Some(new) if new.every > old.every => {
+                "are polled less often; a database with a finer resolution will \
+                show gaps"
+            }
             Some(_) => continue,
         };
         effects.add(Note, format!("the metrics of the {} {} {note}", old.target.kind(), old.target));
@@ -109,8 +113,8 @@ fn when(applies: bool, note: &str) -> Option<String> {
 fn pacing(before: Pacing, now: Pacing) -> Vec<Option<String>> {
     let rate = tighter(before.max_rate, now.max_rate);
     vec![
-        rate.map(|rate| format!("moves at most {rate} metrics a second; if more come, they pile up")),
-        when(before.fresh_first && !now.fresh_first, "lets fresh metrics wait behind a backlog"),
+        rate.map(|rate| format!("transfers at most {rate} metrics per second; any excess builds a backlog")),
+        when(before.fresh_first && !now.fresh_first, "queues fresh metrics behind a backlog"),
     ]
 }
 
@@ -123,17 +127,17 @@ fn database(before: &Database, now: &Database) -> Vec<Option<String>> {
         (Database::Graphite(old), Database::Graphite(new)) => vec![
             when(
                 old.confirm != new.confirm && new.confirm == GraphiteConfirm::Kernel,
-                "takes a weaker receipt; a Graphite that dies loses what it has not read",
+                "uses a weaker acknowledgement; unread metrics are lost if Graphite crashes",
             ),
             when(
                 [old.spread, new.spread].contains(&Spread::ByName)
                     && (old.spread, &old.endpoints) != (new.spread, &new.endpoints),
-                "gives some names to another Graphite",
+                "sends some metrics to a different Graphite server",
             ),
         ],
         (Database::Prometheus(old), Database::Prometheus(new)) => vec![
-            when(old.labels != new.labels, "has other `labels`, so its metrics begin new series"),
-            when(old.headers != new.headers, "has other `headers`, which may name another tenant"),
+            when(old.labels != new.labels, "changes its `labels`, so its metrics start new series"),
+            when(old.headers != new.headers, "changes its `headers`, which may select a different tenant"),
             when(old.url.is_tls && !new.url.is_tls, IN_CLEAR),
         ],
         _ => Vec::new(),

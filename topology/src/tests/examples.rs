@@ -34,8 +34,7 @@ fn every_example_is_tested_below() {
     assert_eq!(names, expected);
 }
 
-/// Checks the shipped file as it is, and with all its examples in use. No blank follows the `#` of an
-/// example.
+/// Checks the shipped file both unchanged and with all examples uncommented. An example has no space after its `#`.
 #[test]
 fn the_shipped_topology_is_valid_with_all_its_examples() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/topology.yaml");

@@ -1,6 +1,5 @@
-//! Finds cycles, because metrics that go in a circle never arrive. A cycle may consist of `forward`,
-//! `collect` and consumers. It may also contain an address that is meant as a Graphite or a broker but is an
-//! agent's own listener.
+//! Detects routing loops. A loop can pass through `forward` links, `collect` entries and consumers. It can also pass
+//! through a Graphite or broker address that actually points to an agent's listener.
 
 use std::collections::{HashMap, HashSet};
 
@@ -17,13 +16,14 @@ use crate::groups::grouped;
 use crate::model::{Database, Endpoint, ListenerIndex, Protocol};
 use crate::names::plain;
 
-/// Maximum number of nodes of a cycle that a message shows.
+/// Maximum number of nodes to list when reporting a cycle.
 const SHOWN_MAX: usize = 20;
 
-/// An agent without a queue, or a broker with one. A message sent to one queue of a broker cannot be collected from another.
+/// An agent (no queue), or one queue of a broker. A broker's queues are separate vertices, because messages never move
+/// between them.
 type Vertex<'d> = (&'d str, Option<&'d str>);
 
-/// A way of metrics, and the value in the file that causes it.
+/// A hop that metrics can take, and the YAML value that configures it.
 struct Edge<'d> {
     from: Vertex<'d>,
     to: Vertex<'d>,
@@ -34,7 +34,7 @@ struct Edge<'d> {
 enum Cause<'d> {
     Link,
     Collect,
-    /// The address of a supposed Graphite or broker is in fact this listener of an agent.
+    /// A Graphite or broker address actually points to this agent listener.
     Listener(&'d Listener<'d>),
 }
 
@@ -46,11 +46,11 @@ enum Mark {
     Done,
 }
 
-/// Reports each cycle once. It searches depth first, and keeps its own path instead of recursing, so that a long chain of agents
-/// does not overflow the stack.
+/// Reports each cycle once. The depth-first search is iterative, so that a long chain of agents cannot overflow the
+/// stack.
 pub(super) fn check(drafts: &Drafts<'_>) {
     let mut ends = HashSet::new();
-    // An agent that names itself has its own fault already.
+    // An agent that refers to itself by name is reported separately.
     let counts = |edge: &Edge<'_>| edge.from != edge.to || matches!(edge.cause, Cause::Listener(_));
     let edges =
         Graph::edges(drafts).into_iter().filter(|edge| counts(edge) && ends.insert((edge.from, edge.to)));
@@ -58,7 +58,7 @@ pub(super) fn check(drafts: &Drafts<'_>) {
     let enter = |vertex| (vertex, edges.get(&vertex).map(Vec::as_slice).unwrap_or_default());
     let mut marks = HashMap::new();
     for agent in &drafts.agents.all {
-        // Each vertex has the edges that are left. The search follows the first one.
+        // Each stack entry holds a vertex and its remaining edges. The search follows the first edge.
         let mut path = vec![enter((agent.node.name, None))];
         while let Some((vertex, left)) = path.last_mut() {
             let is_done = *marks.entry(*vertex).or_insert(Mark::OnPath) == Mark::Done;
@@ -85,12 +85,13 @@ struct Graph<'d> {
     drafts: &'d Drafts<'d>,
     /// The listeners of all agents.
     listeners: ListenerIndex<'d, &'d Listener<'d>>,
-    /// For each broker, the queues whose metrics go on to an agent. A large mesh has many others, which cannot be on a cycle.
+    /// For each broker, the queues whose metrics continue to an agent. Other queues cannot be part of a cycle, and a
+    /// large mesh has many of them.
     onward: HashMap<&'d str, HashSet<&'d str>>,
 }
 
 impl<'d> Graph<'d> {
-    /// All ways of metrics that may be on a cycle, in the order of the file.
+    /// All edges that could be part of a cycle, in file order.
     fn edges(drafts: &'d Drafts<'d>) -> Vec<Edge<'d>> {
         let agents = &drafts.agents.all;
         let nodes =
@@ -149,7 +150,7 @@ impl<'d> Graph<'d> {
         Some(self.mistaken(from, &consumer.node, &graphite.endpoints, Protocol::Graphite, at))
     }
 
-    /// `None` if the node is unknown, or a faulty agent.
+    /// `None` if the node is unknown or an invalid agent.
     fn vertex(&self, name: &'d str, queue: &'d str) -> Option<Vertex<'d>> {
         match self.drafts.agents.get(name) {
             Some(agent) => agent.ok().map(|_| (name, None)),
@@ -177,25 +178,25 @@ fn target<'d>(section: &'d Section<'d>) -> &'d Value<'d> {
     section.get("to").or(section.get("graphite")).unwrap_or(&section.at)
 }
 
-/// Reports a cycle at its last edge. If it passes through a listener, the fault is at the setting that leads to this listener,
-/// because that is most likely the mistake.
+/// Reports a cycle at its last edge. If the cycle passes through a listener, reports it at the setting that points to
+/// the listener instead, because that is the likely mistake.
 fn report(cycle: &[&Edge<'_>]) {
     let mut names: Vec<_> = cycle.iter().take(SHOWN_MAX).map(|edge| plain(edge.from.0)).collect();
     names.extend((cycle.len() > SHOWN_MAX).then(|| "...".to_owned()));
-    let circle = format!("metrics would go in a circle: {} -> {}", names.join(" -> "), names[0]);
+    let circle = format!("creates a routing loop: {} -> {}", names.join(" -> "), names[0]);
     for Edge { at, cause, .. } in cycle {
         let Cause::Listener(listener) = cause else { continue };
         let fix = match listener.key.protocol {
-            Protocol::Graphite => "name the address of a Graphite",
-            _ => "write the address of a broker into its `urls`",
+            Protocol::Graphite => "use the address of a Graphite server",
+            _ => "set `urls` to the broker's address",
         };
-        let fix = format!("{fix}, and give that listener another port if they share a machine");
-        at.fault(format!("leads to {}, so that {circle}", listener.place()), fix);
+        let fix = format!("{fix}, and move that listener to another port if they share a host");
+        at.fault(format!("points to {}, which {circle}", listener.place()), fix);
         return;
     }
     let fix = match cycle.iter().all(|edge| matches!(edge.cause, Cause::Link)) {
-        true => "let one of these agents forward to a broker or a Graphite instead",
-        false => "let one of these agents forward to, or collect from, somewhere else",
+        true => "point one of these agents at a broker or Graphite instead",
+        false => "change the `forward` or `collect` of one of these agents",
     };
     cycle[cycle.len() - 1].at.fault(circle, fix);
 }
@@ -205,8 +206,7 @@ mod tests {
     use crate::Topology;
     use crate::tests::check;
 
-    /// Agents on hosts of their own, one per line from line 3. Each edge is an agent and the nodes that it
-    /// forwards to.
+    /// Agents on separate hosts, one per line from line 3. Each edge is an agent and its next hops.
     fn mesh(edges: &[(&str, &[&str])]) -> String {
         let mut text = "mesh: m\nagents:\n".to_owned();
         for (name, next) in edges {
@@ -220,13 +220,13 @@ mod tests {
         text
     }
 
-    const FIX: &str = "let one of these agents forward to a broker or a Graphite instead";
+    const FIX: &str = "point one of these agents at a broker or Graphite instead";
 
     #[test]
     fn a_cycle_is_shown() {
         check(
             &mesh(&[("a", &["b"]), ("b", &["c"]), ("c", &["b"])]),
-            &format!("line 5: agents.c.forward[0].to: metrics would go in a circle: b -> c -> b; {FIX}"),
+            &format!("line 5: agents.c.forward[0].to: creates a routing loop: b -> c -> b; {FIX}"),
         );
     }
 
@@ -235,13 +235,13 @@ mod tests {
         check(
             &mesh(&[("a", &["b", "c"]), ("b", &["a"]), ("c", &["d"]), ("d", &["a"])]),
             &format!(
-                "line 4: agents.b.forward[0].to: metrics would go in a circle: a -> b -> a; {FIX}\n\
-                 line 6: agents.d.forward[0].to: metrics would go in a circle: a -> c -> d -> a; {FIX}"
+                "line 4: agents.b.forward[0].to: creates a routing loop: a -> b -> a; {FIX}\n\
+                 line 6: agents.d.forward[0].to: creates a routing loop: a -> c -> d -> a; {FIX}"
             ),
         );
     }
 
-    /// `a` on line 5 and `b` on line 6, on hosts of their own. The mesh has two queues and a broker `eu`.
+    /// `a` on line 5 and `b` on line 6, on separate hosts. The mesh has two queues and a broker `eu`.
     fn two(a: &str, b: &str) -> String {
         let on = |host| format!("host: {host}, open: true, listen: {{ stomp: 0.0.0.0:1 }}");
         format!(
@@ -253,13 +253,13 @@ mod tests {
     }
 
     const GRAPHITE_FIX: &str =
-        "name the address of a Graphite, and give that listener another port if they share a machine";
+        "use the address of a Graphite server, and move that listener to another port if they share a host";
 
-    const BROKER_FIX: &str = "write the address of a broker into its `urls`, and give that listener another port if \
-        they share a machine";
+    const BROKER_FIX: &str = "set `urls` to the broker's address, and move that listener to another port if they \
+        share a host";
 
     #[test]
-    fn an_agents_own_listener_is_no_broker() {
+    fn an_agents_own_listener_is_not_a_broker() {
         let own = |listen: &str, url: &str| {
             format!(
                 "mesh: m\nbrokers: {{ eu: {{ urls: ['{url}'] }} }}\nagents:\n  a: {{ {listen} forward: {{ to: eu }} }}\n"
@@ -268,8 +268,8 @@ mod tests {
         check(
             &own("", "stomp://localhost"),
             &format!(
-                "line 4: agents.a.forward.to: leads to agents.a (stomp, by default), so that \
-                 metrics would go in a circle: a -> a; {BROKER_FIX}"
+                "line 4: agents.a.forward.to: points to agents.a (stomp, by default), which creates a routing loop: a \
+                 -> a; {BROKER_FIX}"
             ),
         );
         for (listen, url) in [
@@ -286,14 +286,14 @@ mod tests {
         check(
             each_other,
             &format!(
-                "line 4: agents.a.forward.to: leads to agents.b.listen.stomp, so that metrics would go in a \
-                 circle: a -> b -> a; {BROKER_FIX}"
+                "line 4: agents.a.forward.to: points to agents.b.listen.stomp, which creates a routing loop: a -> b \
+                 -> a; {BROKER_FIX}"
             ),
         );
     }
 
     #[test]
-    fn an_agents_own_listener_is_no_graphite() {
+    fn an_agents_own_listener_is_not_a_graphite_server() {
         let one = |host: &str, listen: &str, to: &str| {
             format!(
                 "mesh: m\nagents:\n  a: {{ {host} open: true, listen: {{ graphite: '{listen}' }}, \
@@ -308,8 +308,8 @@ mod tests {
             ("", "10.0.0.1:2003", "10.0.0.1:2003"),
         ] {
             let fault = format!(
-                "line 3: agents.a.forward.to: leads to agents.a.listen.graphite, so that metrics would go in a \
-                 circle: a -> a; {GRAPHITE_FIX}"
+                "line 3: agents.a.forward.to: points to agents.a.listen.graphite, which creates a routing loop: a -> \
+                 a; {GRAPHITE_FIX}"
             );
             check(&one(host, listen, to), &fault);
         }
@@ -334,8 +334,8 @@ mod tests {
         check(
             &text("graphite: [g, '127.0.0.1:2003']"),
             &format!(
-                "line 4: consumers.c.graphite: leads to agents.a (graphite, by default), so that metrics would go in a \
-                 circle: a -> eu -> a; {GRAPHITE_FIX}"
+                "line 4: consumers.c.graphite: points to agents.a (graphite, by default), which creates a routing \
+                 loop: a -> eu -> a; {GRAPHITE_FIX}"
             ),
         );
         for fine in [
@@ -347,17 +347,17 @@ mod tests {
         }
     }
 
-    const OTHER_FIX: &str = "let one of these agents forward to, or collect from, somewhere else";
+    const OTHER_FIX: &str = "change the `forward` or `collect` of one of these agents";
 
     #[test]
     fn cycles_through_collects_are_found() {
         check(
             &two("forward: { to: b }", "collect: [{ from: a, name: x }], forward: { to: a }"),
-            &format!("line 6: agents.b.forward.to: metrics would go in a circle: a -> b -> a; {FIX}"),
+            &format!("line 6: agents.b.forward.to: creates a routing loop: a -> b -> a; {FIX}"),
         );
         check(
             &two("collect: b", "collect: a"),
-            &format!("line 5: agents.a.collect: metrics would go in a circle: a -> b -> a; {OTHER_FIX}"),
+            &format!("line 5: agents.a.collect: creates a routing loop: a -> b -> a; {OTHER_FIX}"),
         );
     }
 
@@ -365,16 +365,14 @@ mod tests {
     fn cycles_are_found_for_each_queue_of_a_broker() {
         check(
             &two("forward: { to: eu }", "collect: { from: eu, queue: /queue/b }, forward: { to: a }"),
-            &format!(
-                "line 6: agents.b.forward.to: metrics would go in a circle: a -> eu -> b -> a; {OTHER_FIX}"
-            ),
+            &format!("line 6: agents.b.forward.to: creates a routing loop: a -> eu -> b -> a; {OTHER_FIX}"),
         );
         let bridge = "forward: [{ to: eu, queue: /queue/graphite }, { to: b, queue: /queue/b, name: b }]";
         assert!(Topology::parse(&two(bridge, "collect: { from: eu, queue: /queue/b }")).is_ok());
     }
 
     #[test]
-    fn two_routes_to_one_agent_are_no_cycle() {
+    fn two_routes_to_one_agent_are_not_a_cycle() {
         assert!(
             Topology::parse(&mesh(&[("a", &["b", "c"]), ("b", &["d"]), ("c", &["d"]), ("d", &[])])).is_ok()
         );
@@ -388,6 +386,6 @@ mod tests {
         let edges: Vec<_> = names.iter().zip(&next).map(|(name, next)| (name.as_str(), &next[..])).collect();
         assert!(Topology::parse(&mesh(&edges[..4999]).replace("{ to: a4999 }", "")).is_ok());
         let fault = Topology::parse(&mesh(&edges)).unwrap_err();
-        assert!(fault.to_string().contains("a18 -> a19 -> ... -> a0; let one"), "{fault}");
+        assert!(fault.to_string().contains("a18 -> a19 -> ... -> a0; point one"), "{fault}");
     }
 }

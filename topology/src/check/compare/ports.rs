@@ -1,4 +1,4 @@
-//! Reports ports and Unix sockets that are taken twice on one machine.
+//! Reports port and Unix socket conflicts between listeners on the same host.
 
 use std::collections::HashMap;
 use std::ptr;
@@ -9,12 +9,13 @@ use crate::check::read::value::Value;
 use crate::groups::repeats;
 use crate::model::Machine;
 
-/// A node with a faulty `host` or `listen` is left out.
+/// Skips nodes with an invalid `host` or `listen`.
 pub(super) fn check(drafts: &Drafts<'_>) {
     let agents = drafts.agents.all.iter().map(|agent| &agent.node);
     let nodes = agents.chain(drafts.consumers.all.iter().map(|consumer| &consumer.node));
     let nodes: Vec<_> = nodes.filter_map(|node| node.machine().zip(node.listeners.as_ref().ok())).collect();
-    // The first listener of each port. A later one is admitted only if both have addresses of their own.
+    // The first listener on each port. Another listener may share the port only if both bind distinct, specific
+    // addresses.
     let mut first = HashMap::new();
     let mut later = HashMap::new();
     for (machine, listeners) in &nodes {
@@ -33,7 +34,7 @@ pub(super) fn check(drafts: &Drafts<'_>) {
     for ((machine, (path, at)), (_, (_, first))) in repeats(sockets.map(|it| ((it.0, &it.1.0), it))) {
         taken_by_another_node(
             at,
-            &format!("{} is taken by {}", path.display(), first.place()),
+            &format!("{} is already used by {}", path.display(), first.place()),
             "path",
             machine,
         );
@@ -42,10 +43,14 @@ pub(super) fn check(drafts: &Drafts<'_>) {
 
 fn taken_twice(listener: &Listener<'_>, earlier: &Listener<'_>, machine: &Machine) {
     let port = listener.addr.port();
-    let taken =
-        format!("port {port}{} is taken by {}{}", listener.note(), earlier.place(), earlier.at.on_line());
+    let taken = format!(
+        "port {port}{} is already used by {}{}",
+        listener.note(),
+        earlier.place(),
+        earlier.at.on_line()
+    );
     if listener.owner == earlier.owner {
-        listener.at.fault(taken, "give one of them another port");
+        listener.at.fault(taken, "give one of them a different port");
     } else {
         taken_by_another_node(&listener.at, &taken, "port", machine);
     }
@@ -55,11 +60,11 @@ fn taken_twice(listener: &Listener<'_>, earlier: &Listener<'_>, machine: &Machin
 fn taken_by_another_node(at: &Value<'_>, taken: &str, thing: &str, machine: &Machine) {
     if *machine == Machine::Unnamed {
         at.fault(
-            format!("{taken}; nodes without `host` count as one machine"),
-            format!("give one of them another {thing}, or each its own `host`"),
+            format!("{taken}; nodes without `host` are assumed to share a host"),
+            format!("give one of them a different {thing}, or set `host` on each node"),
         );
     } else {
-        at.fault(format!("{taken}, on the same host"), format!("give one of them another {thing}"));
+        at.fault(format!("{taken}, on the same host"), format!("give one of them a different {thing}"));
     }
 }
 
@@ -71,14 +76,14 @@ mod tests {
     fn listeners_of_one_agent_need_different_ports() {
         check_agent(
             "listen: { stomp: 127.0.0.1:1, http: 127.0.0.1:1 }",
-            "line 4: agents.a.listen.http: port 1 is taken by agents.a.listen.stomp on line 4; \
-             give one of them another port",
+            "line 4: agents.a.listen.http: port 1 is already used by agents.a.listen.stomp on line 4; give one of \
+             them a different port",
         );
         agent("listen: { stomp: 127.0.0.1:1, http: '[::1]:1' }");
         check_agent(
             "listen: { stomp: 127.0.0.1:1, stomp+tls: 127.0.0.1:1 }, tls: { cert: /c, key: /k }",
-            "line 4: agents.a.listen.stomp+tls: port 1 is taken by agents.a.listen.stomp on line 4; \
-             give one of them another port",
+            "line 4: agents.a.listen.stomp+tls: port 1 is already used by agents.a.listen.stomp on line 4; give one \
+             of them a different port",
         );
     }
 
@@ -89,8 +94,8 @@ mod tests {
     #[test]
     fn agents_on_one_host_need_different_ports() {
         let on = |host: &str, addr: &str| format!("host: {host}, listen: {{ stomp: '{addr}' }}");
-        let taken = "line 4: agents.b.listen.stomp: port 1 is taken by agents.a.listen.stomp on line 3, on the same host; \
-                     give one of them another port";
+        let taken = "line 4: agents.b.listen.stomp: port 1 is already used by agents.a.listen.stomp on line 3, on the \
+                     same host; give one of them a different port";
         check(&two(&on("x", "10.0.0.1:1"), &on("x", "10.0.0.1:1")), taken);
         check(&two(&on("x", "0.0.0.0:1"), &on("X.", "10.0.0.1:1")), taken);
         check(&two(&on("x", "127.0.0.1:1"), &on("x", "[::]:1")), taken);
@@ -106,13 +111,13 @@ mod tests {
         let on = |host: &str, path: &str| format!("host: {host}, listen: {{ unix: {path} }}");
         check(
             &two(&on("x", "/run/a"), &on("x", "/run//a")),
-            "line 4: agents.b.listen.unix: /run//a is taken by agents.a.listen.unix on line 3, on the same host; \
-             give one of them another path",
+            "line 4: agents.b.listen.unix: /run//a is already used by agents.a.listen.unix on line 3, on the same \
+             host; give one of them a different path",
         );
         check(
             &two("listen: { unix: /run/a }", "listen: { unix: /run/a }"),
-            "line 4: agents.b.listen.unix: /run/a is taken by agents.a.listen.unix on line 3; nodes without `host` \
-             count as one machine; give one of them another path, or each its own `host`",
+            "line 4: agents.b.listen.unix: /run/a is already used by agents.a.listen.unix on line 3; nodes without \
+             `host` are assumed to share a host; give one of them a different path, or set `host` on each node",
         );
         assert!(crate::Topology::parse(&two(&on("x", "/run/a"), &on("y", "/run/a"))).is_ok());
     }
@@ -120,17 +125,19 @@ mod tests {
     #[test]
     fn agents_without_host_count_as_one_machine() {
         let on = |port| format!("listen: {{ stomp: 127.0.0.1:{port} }}");
-        let rest = "nodes without `host` count as one machine; give one of them another port, or each its own `host`";
+        let rest = "nodes without `host` are assumed to share a host; give one of them a different port, or set \
+                    `host` on each node";
         check(
             &two(&on(1), &on(1)),
             &format!(
-                "line 4: agents.b.listen.stomp: port 1 is taken by agents.a.listen.stomp on line 3; {rest}"
+                "line 4: agents.b.listen.stomp: port 1 is already used by agents.a.listen.stomp on line 3; {rest}"
             ),
         );
         check(
             &two("host: localhost", &on(2003)),
             &format!(
-                "line 4: agents.b.listen.stomp: port 2003 is taken by agents.a (graphite, by default) on line 3; {rest}"
+                "line 4: agents.b.listen.stomp: port 2003 is already used by agents.a (graphite, by default) on line \
+                 3; {rest}"
             ),
         );
         assert!(crate::Topology::parse(&two(&on(1), &on(2))).is_ok());

@@ -1,15 +1,15 @@
-//! Reports a spool directory that two agents share.
+//! Reports spool directory conflicts between agents.
 
 use crate::check::read::agents::AgentDraft;
 use crate::check::read::spools::Spool;
 use crate::groups::grouped;
 use crate::model::Machine;
 
-/// Reports spool directories that two agents of one machine share, or that lie in one another.
+/// Reports identical or nested spool directories on the same host.
 pub(super) fn check(agents: &[AgentDraft<'_>]) {
     let spools = agents.iter().filter_map(|agent| agent.node.machine().zip(agent.spool.as_ref().ok()));
     for (machine, mut spools) in grouped(spools) {
-        // Paths sort by component, so a directory comes directly before everything that lies in it.
+        // Paths sort by component, so a directory immediately precedes its descendants.
         spools.sort_by(|a, b| a.settings.dir.cmp(&b.settings.dir));
         let mut outer: Option<&Spool<'_>> = None;
         for spool in spools {
@@ -22,13 +22,13 @@ pub(super) fn check(agents: &[AgentDraft<'_>]) {
 }
 
 fn shared(spool: &Spool<'_>, outer: &Spool<'_>, machine: &Machine) {
-    let how = if spool.settings.dir == outer.settings.dir { "is" } else { "lies in" };
+    let how = if spool.settings.dir == outer.settings.dir { "is" } else { "is inside" };
     let dir = spool.settings.dir.display();
-    let mut message = format!("the spool directory {dir} {how} that of {}", outer.dir_at.place());
-    let mut fix = "give each spool a directory of its own".to_owned();
+    let mut message = format!("the spool directory {dir} {how} the one used by {}", outer.dir_at.place());
+    let mut fix = "use a separate directory for each spool".to_owned();
     if *machine == Machine::Unnamed {
-        message.push_str("; nodes without `host` count as one machine");
-        fix.push_str(", or each agent its own `host`");
+        message.push_str("; nodes without `host` are assumed to share a host");
+        fix.push_str(", or set `host` on each agent");
     }
     spool.dir_at.fault(message, fix);
 }
@@ -43,25 +43,27 @@ mod tests {
     }
 
     #[test]
-    fn two_spools_in_one_directory_are_a_fault() {
-        let rest = "nodes without `host` count as one machine; \
-                    give each spool a directory of its own, or each agent its own `host`";
+    fn two_spools_in_one_directory_are_an_error() {
+        let rest = "nodes without `host` are assumed to share a host; use a separate directory for each spool, or set \
+                    `host` on each agent";
         check(
             &two("spool: { dir: /s/x }", "spool: { dir: /s//x/. }"),
             &format!(
-                "line 4: agents.b.spool.dir: the spool directory /s//x/. is that of agents.a.spool.dir on line 3; {rest}"
+                "line 4: agents.b.spool.dir: the spool directory /s//x/. is the one used by agents.a.spool.dir on \
+                 line 3; {rest}"
             ),
         );
         check(
             &two("region: x", "spool: { dir: /var/lib/packetboat/a }"),
             &format!(
-                "line 4: agents.b.spool.dir: the spool directory /var/lib/packetboat/a is that of agents.a on line 3; {rest}"
+                "line 4: agents.b.spool.dir: the spool directory /var/lib/packetboat/a is the one used by agents.a on \
+                 line 3; {rest}"
             ),
         );
         check(
             &two("host: h, spool: { dir: /s }", "host: h, spool: { dir: /s }"),
-            "line 4: agents.b.spool.dir: the spool directory /s is that of agents.a.spool.dir on line 3; \
-             give each spool a directory of its own",
+            "line 4: agents.b.spool.dir: the spool directory /s is the one used by agents.a.spool.dir on line 3; use \
+             a separate directory for each spool",
         );
         assert!(
             crate::Topology::parse(&two("host: x, spool: { dir: /s }", "host: y, spool: { dir: /s }"))
@@ -70,11 +72,11 @@ mod tests {
     }
 
     #[test]
-    fn a_spool_inside_another_is_a_fault() {
+    fn a_spool_inside_another_is_an_error() {
         check(
             &two("host: h, spool: { dir: /s/a/b }", "host: h, spool: { dir: /s }"),
-            "line 3: agents.a.spool.dir: the spool directory /s/a/b lies in that of agents.b.spool.dir on line 4; \
-             give each spool a directory of its own",
+            "line 3: agents.a.spool.dir: the spool directory /s/a/b is inside the one used by agents.b.spool.dir on \
+             line 4; use a separate directory for each spool",
         );
         assert!(
             crate::Topology::parse(&two("host: h, spool: { dir: /s/a }", "host: h, spool: { dir: /s/ab }"))

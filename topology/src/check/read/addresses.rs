@@ -1,4 +1,4 @@
-//! Parses hosts, ports and URLs. It does not resolve any host.
+//! Parses hosts, ports and URLs, without DNS lookups.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -9,33 +9,33 @@ use crate::names::plain;
 const STOMP_TLS_PORT: u16 = 61614;
 const MUNIN_PORT: u16 = 4949;
 
-/// Parses one of a broker's `urls`: `stomp://host[:port]` or `stomp+tls://host[:port]`. Tells whether it uses
+/// Parses one of a broker's `urls`: `stomp://host[:port]` or `stomp+tls://host[:port]`. Also returns whether it uses
 /// TLS.
 pub(crate) fn broker_url(text: &str) -> Parsed<(Endpoint, bool)> {
     let Some((scheme, rest)) = split_scheme(text)? else {
-        return wrong(text, "has no scheme", format!("write stomp://{}", plain(text)));
+        return wrong(text, "has no scheme", format!("use stomp://{}", plain(text)));
     };
     match scheme {
         "stomp" => Ok((endpoint(rest, STOMP_PORT)?, false)),
         "stomp+tls" => Ok((endpoint(rest, STOMP_TLS_PORT)?, true)),
         "stomp+ssl" | "stomps" => {
-            refused(format!("{scheme}:// is not supported"), format!("write stomp+tls://{}", plain(rest)))
+            refused(format!("{scheme}:// is not supported"), format!("use stomp+tls://{}", plain(rest)))
         }
         _ => refused(
             format!("{}:// is not supported", plain(scheme)),
-            "write stomp://HOST:PORT, or stomp+tls://HOST:PORT, with the port of the broker's STOMP listener",
+            "use stomp://HOST:PORT or stomp+tls://HOST:PORT with the broker's STOMP port",
         ),
     }
 }
 
-/// Parses the address of a Graphite: `host[:port]` or `graphite://host[:port]`.
+/// Parses a Graphite address: `host[:port]` or `graphite://host[:port]`.
 pub(crate) fn graphite(text: &str) -> Parsed<Endpoint> {
     match split_scheme(text)? {
         None => endpoint(text, GRAPHITE_PORT),
         Some(("graphite", rest)) => endpoint(rest, GRAPHITE_PORT),
         Some((scheme, _)) => refused(
-            format!("{}:// is no Graphite", plain(scheme)),
-            "write HOST:PORT with the port of carbon's line receiver",
+            format!("{}:// is not supported for Graphite", plain(scheme)),
+            "use HOST:PORT with the port of carbon's line receiver",
         ),
     }
 }
@@ -44,7 +44,7 @@ pub(crate) fn graphite(text: &str) -> Parsed<Endpoint> {
 pub(crate) fn munin(text: &str) -> Parsed<Endpoint> {
     match split_scheme(text)? {
         None => endpoint(text, MUNIN_PORT),
-        Some(_) => wrong(text, "is a URL", "write HOST or HOST:PORT"),
+        Some(_) => wrong(text, "is a URL", "use HOST or HOST:PORT"),
     }
 }
 
@@ -52,34 +52,36 @@ pub(crate) fn munin(text: &str) -> Parsed<Endpoint> {
 pub(crate) fn exporter(text: &str) -> Parsed<HttpUrl> {
     match split_scheme(text)?.unwrap_or(("http", text)) {
         (scheme @ ("http" | "https"), rest) => http_url(scheme == "https", rest, "/metrics"),
-        (scheme, _) => refused(format!("{}:// is no exporter", plain(scheme)), "write http:// or https://"),
+        (scheme, _) => {
+            refused(format!("{}:// is not supported for exporters", plain(scheme)), "use http:// or https://")
+        }
     }
 }
 
-/// Parses a URL behind its scheme.
+/// Parses the part of a URL after the scheme.
 pub(crate) fn http_url(is_tls: bool, rest: &str, default_path: &str) -> Parsed<HttpUrl> {
     let port = if is_tls { 443 } else { 80 };
     let (address, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let path = if path.is_empty() { default_path } else { path };
     if !path.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#') {
-        return wrong(path, "is no path of a URL", "write other characters than letters and digits as %XX");
+        return wrong(path, "is not a valid URL path", "percent-encode special characters as %XX");
     }
-    // People write `?match[]={job="x"}`, but a request cannot have all of these characters.
+    // Users write `?match[]={job="x"}`, but some of these characters are not allowed in an HTTP request target.
     let path = path.replace('"', "%22").replace('<', "%3C").replace('>', "%3E").replace('`', "%60");
     Ok(HttpUrl { is_tls, endpoint: endpoint(address, port)?, path })
 }
 
-/// Splits a URL into scheme and rest. `None` if the text is no URL. The error for a login inside an address
-/// does not repeat the text, because it may contain a passcode.
+/// Splits a URL into its scheme and the rest, or returns `None` if it is not a URL. The error for embedded credentials
+/// does not quote the input, which may contain a passcode.
 pub(crate) fn split_scheme(text: &str) -> Parsed<Option<(&str, &str)>> {
-    // Behind the `/` of a URL in a query, `@` is an ordinary character: `probe?target=https://social.example/@shop`.
+    // `@` is allowed in the path of a URL nested in the query: `probe?target=https://social.example/@shop`.
     let has_login = |url: &str| url.split('/').next().is_some_and(|host| host.contains('@'));
     let (address, query) =
         text.split_once('?').filter(|(it, _)| it.replace("://", "").contains('/')).unwrap_or((text, ""));
     if address.contains('@') || query.split("://").skip(1).any(has_login) {
         return refused(
-            "a login inside an address ends up in logs and process lists",
-            "remove it, and use `login` and `passcode_file`",
+            "credentials in a URL would leak into logs and process lists",
+            "use `login` and `passcode_file` instead",
         );
     }
     // The query of an address without a scheme may contain a URL: `web1:9115/probe?target=https://shop`.
@@ -90,8 +92,8 @@ pub(super) fn endpoint(text: &str, default_port: u16) -> Parsed<Endpoint> {
     if let Some(extra) = text.find(['/', '?', '#']) {
         return wrong(
             text,
-            "says more than host and port",
-            format!("end it before `{}`", plain(&text[extra..])),
+            "must contain only a host and port",
+            format!("remove `{}`", plain(&text[extra..])),
         );
     }
     let (host_text, port_text) = split_port(text)?;
@@ -108,15 +110,15 @@ fn split_port(text: &str) -> Parsed<(&str, Option<&str>)> {
             (host, port) if port.starts_with(':') => Ok((host, Some(&port[1..]))),
             _ => wrong(
                 text,
-                "is not an address",
-                "write a colon between the bracket and the port: [2001:db8::1]:61613",
+                "is not a valid address",
+                "add a colon between the bracket and the port: [2001:db8::1]:61613",
             ),
         };
     }
     match text.split_once(':') {
         None => Ok((text, None)),
         Some((_, rest)) if rest.contains(':') => {
-            wrong(text, "is an IPv6 address without brackets", "write it like [2001:db8::1]:61613, in quotes")
+            wrong(text, "is an IPv6 address without brackets", "use the form [2001:db8::1]:61613, in quotes")
         }
         Some((host, port)) => Ok((host, Some(port))),
     }
@@ -125,21 +127,21 @@ fn split_port(text: &str) -> Parsed<(&str, Option<&str>)> {
 fn port(digits: &str) -> Parsed<u16> {
     match digits.parse() {
         Ok(port) if port > 0 && digits.bytes().all(|byte| byte.is_ascii_digit()) => Ok(port),
-        _ => wrong(digits, "is not a port", "write a number from 1 to 65535"),
+        _ => wrong(digits, "is not a valid port", "use a number from 1 to 65535"),
     }
 }
 
-/// A DNS name or an IP address. IPv6 may have brackets, but the result has none.
+/// Parses a DNS name or an IP address. Strips the optional brackets from an IPv6 address.
 pub(crate) fn host(text: &str) -> Parsed<String> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     let host = match bare.unwrap_or(text).parse::<Ipv6Addr>() {
         Ok(address) => address.to_string(),
         Err(_) if is_host_name(text) => text.to_owned(),
-        Err(_) => return wrong(text, "is not a host", "write a DNS name or an IP address, and nothing else"),
+        Err(_) => return wrong(text, "is not a valid host", "use only a DNS name or an IP address"),
     };
     if host.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_unspecified()) {
-        let what = "is an address to listen on; a node that connects to it reaches itself";
-        return wrong(text, what, "write the name or the address by which others reach it");
+        let what = "is a wildcard address, so a node would connect to itself";
+        return wrong(text, what, "use a name or address that other hosts can reach");
     }
     Ok(host)
 }
@@ -160,7 +162,7 @@ fn is_host_name(text: &str) -> bool {
 pub(crate) fn listen(text: &str) -> Parsed<SocketAddr> {
     match text.parse::<SocketAddr>() {
         Ok(addr) if addr.port() == 0 => {
-            refused("port 0 means another port at each start", "write a number from 1 to 65535")
+            refused("port 0 selects a different port on every start", "use a number from 1 to 65535")
         }
         Ok(addr) => Ok(addr),
         Err(_) => wrong(text, "is not an IP address with a port", listen_fix(text)),
@@ -170,13 +172,13 @@ pub(crate) fn listen(text: &str) -> Parsed<SocketAddr> {
 fn listen_fix(text: &str) -> String {
     let port = text.strip_prefix("*:").or(text.strip_prefix(':')).unwrap_or_default();
     if port.parse::<u16>().is_ok() {
-        format!("write 0.0.0.0:{port} for all interfaces")
+        format!("use 0.0.0.0:{port} for all interfaces")
     } else if text.parse::<u16>().is_ok() {
-        format!("write 127.0.0.1:{text} for this machine, or 0.0.0.0:{text} for all interfaces")
+        format!("use 127.0.0.1:{text} for this machine, or 0.0.0.0:{text} for all interfaces")
     } else if let Some(port) = text.strip_prefix("localhost:") {
-        format!("write 127.0.0.1:{}", plain(port))
+        format!("use 127.0.0.1:{}", plain(port))
     } else {
-        "write it like 0.0.0.0:61613, or \"[::]:61613\" in quotes".to_owned()
+        "use an address such as 0.0.0.0:61613, or \"[::]:61613\" in quotes".to_owned()
     }
 }
 
@@ -196,19 +198,18 @@ mod tests {
     }
 
     #[test]
-    fn an_unspecified_address_is_no_address_to_dial() {
+    fn a_wildcard_address_is_not_a_valid_target() {
         for unspecified in ["0.0.0.0", "::", "[::]", "::ffff:0.0.0.0"] {
             assert_eq!(
                 complaint(host(unspecified)),
                 format!(
-                    "`{unspecified}` is an address to listen on; a node that connects to it reaches itself; write the name or the \
-                     address by which others reach it"
+                    "`{unspecified}` is a wildcard address, so a node would connect to itself; use a name or address \
+                     that other hosts can reach"
                 )
             );
         }
         assert!(
-            complaint(broker_url("stomp://0.0.0.0:61613"))
-                .starts_with("`0.0.0.0` is an address to listen on")
+            complaint(broker_url("stomp://0.0.0.0:61613")).starts_with("`0.0.0.0` is a wildcard address")
         );
     }
 
@@ -222,22 +223,21 @@ mod tests {
     }
 
     #[test]
-    fn another_scheme_is_a_fault() {
-        let rest =
-            "write stomp://HOST:PORT, or stomp+tls://HOST:PORT, with the port of the broker's STOMP listener";
+    fn another_scheme_is_an_error() {
+        let rest = "use stomp://HOST:PORT or stomp+tls://HOST:PORT with the broker's STOMP port";
         assert_eq!(complaint(broker_url("amqp://mq")), format!("amqp:// is not supported; {rest}"));
-        assert_eq!(complaint(broker_url("mq:61613")), "`mq:61613` has no scheme; write stomp://mq:61613");
-        assert_eq!(complaint(broker_url("stomps://mq")), "stomps:// is not supported; write stomp+tls://mq");
+        assert_eq!(complaint(broker_url("mq:61613")), "`mq:61613` has no scheme; use stomp://mq:61613");
+        assert_eq!(complaint(broker_url("stomps://mq")), "stomps:// is not supported; use stomp+tls://mq");
         assert_eq!(
             complaint(graphite("http://g")),
-            "http:// is no Graphite; write HOST:PORT with the port of carbon's line receiver"
+            "http:// is not supported for Graphite; use HOST:PORT with the port of carbon's line receiver"
         );
     }
 
     #[test]
-    fn a_login_in_a_url_is_a_fault_that_does_not_repeat_it() {
-        let rest = "a login inside an address ends up in logs and process lists; \
-                    remove it, and use `login` and `passcode_file`";
+    fn a_login_in_a_url_is_an_error_that_does_not_repeat_it() {
+        let rest = "credentials in a URL would leak into logs and process lists; use `login` and `passcode_file` \
+                    instead";
         for url in ["stomp://me:geheim@mq", "me:geheim@mq", "amqp://me:geheim@mq"] {
             assert_eq!(complaint(broker_url(url)), rest);
         }
@@ -248,16 +248,16 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_port_is_a_fault() {
+    fn an_invalid_port_is_an_error() {
         for port in ["0", "65536", "x", "", "+1", "-1"] {
-            let expected = format!("`{port}` is not a port; write a number from 1 to 65535");
+            let expected = format!("`{port}` is not a valid port; use a number from 1 to 65535");
             assert_eq!(complaint(broker_url(&format!("stomp://mq:{port}"))), expected);
         }
     }
 
     #[test]
-    fn text_after_the_port_is_a_fault() {
-        let expected = "`mq:1/vhost` says more than host and port; end it before `/vhost`";
+    fn text_after_the_port_is_an_error() {
+        let expected = "`mq:1/vhost` must contain only a host and port; remove `/vhost`";
         assert_eq!(complaint(broker_url("stomp://mq:1/vhost")), expected);
     }
 
@@ -265,12 +265,12 @@ mod tests {
     fn an_ipv6_address_needs_brackets() {
         assert_eq!(
             complaint(broker_url("stomp://2001:db8::1")),
-            "`2001:db8::1` is an IPv6 address without brackets; write it like [2001:db8::1]:61613, in quotes"
+            "`2001:db8::1` is an IPv6 address without brackets; use the form [2001:db8::1]:61613, in quotes"
         );
         assert_eq!(
             complaint(graphite("[2001:db8::1]2003")),
-            "`[2001:db8::1]2003` is not an address; \
-             write a colon between the bracket and the port: [2001:db8::1]:61613"
+            "`[2001:db8::1]2003` is not a valid address; add a colon between the bracket and the port: \
+             [2001:db8::1]:61613"
         );
     }
 
@@ -283,8 +283,7 @@ mod tests {
         for bad in
             ["", "a..b", "a b", "é", "1.2.3", "1.2.3.400", "[mq]", "[::1", "a:1", "http://a", &"a".repeat(64)]
         {
-            let expected =
-                format!("`{bad}` is not a host; write a DNS name or an IP address, and nothing else");
+            let expected = format!("`{bad}` is not a valid host; use only a DNS name or an IP address");
             assert_eq!(complaint(host(bad)), expected);
         }
     }
@@ -302,18 +301,18 @@ mod tests {
     #[test]
     fn a_listener_has_an_ip_address_and_a_port() {
         assert!(listen("0.0.0.0:61613").is_ok() && listen("[::]:61613").is_ok());
-        check_listen("*:61613", "write 0.0.0.0:61613 for all interfaces");
-        check_listen(":61613", "write 0.0.0.0:61613 for all interfaces");
-        check_listen("61613", "write 127.0.0.1:61613 for this machine, or 0.0.0.0:61613 for all interfaces");
-        check_listen("localhost:61613", "write 127.0.0.1:61613");
+        check_listen("*:61613", "use 0.0.0.0:61613 for all interfaces");
+        check_listen(":61613", "use 0.0.0.0:61613 for all interfaces");
+        check_listen("61613", "use 127.0.0.1:61613 for this machine, or 0.0.0.0:61613 for all interfaces");
+        check_listen("localhost:61613", "use 127.0.0.1:61613");
         for text in ["edge.example.net:61613", "0.0.0.0", "::1:61613", "0.0.0.0:70000"] {
-            check_listen(text, "write it like 0.0.0.0:61613, or \"[::]:61613\" in quotes");
+            check_listen(text, "use an address such as 0.0.0.0:61613, or \"[::]:61613\" in quotes");
         }
     }
 
     #[test]
     fn a_listener_has_a_fixed_port() {
-        let expected = "port 0 means another port at each start; write a number from 1 to 65535";
+        let expected = "port 0 selects a different port on every start; use a number from 1 to 65535";
         assert_eq!(complaint(listen("127.0.0.1:0")), expected);
     }
 }

@@ -1,4 +1,4 @@
-//! Reads each agent, as far as this is possible without the other nodes.
+//! Parses the agent settings that do not depend on other nodes.
 
 use super::collects::{self, CollectDraft};
 use super::links::{self, LinkDraft};
@@ -13,34 +13,34 @@ use crate::model::{Agent, Protocol, Queue};
 
 keys! { Agent:
     Key::new("region", Shape::Text, "The region, for information only.") => region = Value::string,
-    Key::new("host", Shape::Text, "The name or address by which other nodes reach this machine."),
+    Key::new("host", Shape::Text, "The host name or address that other nodes use to reach this agent."),
     nodes::OPEN,
     Key::new(
         "listen",
         Shape::Map(AGENT_KEYS),
-        "The listeners. By default `stomp`, `graphite` and `http` on loopback.",
+        "The listeners. Default: `stomp`, `graphite` and `http` on loopback.",
     ),
     nodes::TLS,
     Key::new(
         "users",
         Shape::Names(&Shape::Map(users::KEYS)),
-        "The STOMP users by login. By default everybody may do everything.",
+        "The STOMP users by login. By default, every client has full access.",
     ),
-    Key::new("limits", Shape::Map(limits::KEYS), "Limits on the clients.") => limits = limits::read,
+    Key::new("limits", Shape::Map(limits::KEYS), "Connection, rate and cardinality limits for clients.") => limits = limits::read,
     rules::RULES => rules = rules::read,
-    Key::new("spool", Shape::Map(spools::KEYS), "Where metrics wait until the next hop has confirmed them."),
+    Key::new("spool", Shape::Map(spools::KEYS), "The disk queue that stores metrics until the next hop confirms them."),
     Key::new("forward", links::SHAPE, "The next hop: an agent or a broker, one link, or a list of them."),
     Key::new("collect", collects::SHAPE, "The agents and brokers to fetch metrics from."),
-    Key::new("poll", polls::SHAPE, "The munin-nodes and exporters to ask for their metrics.")
+    Key::new("poll", polls::SHAPE, "The munin-nodes and exporters to scrape.")
         => poll = polls::read,
     Key::new("serve", Shape::Flag, "Keep a backlog for subscribers that are not in this file."),
-    Key::new("otlp_names", Shape::Text, "Names for OpenTelemetry's metrics: `prometheus`, `unchanged`, or a template.")
+    Key::new("otlp_names", Shape::Text, "How to name OpenTelemetry metrics: `prometheus`, `unchanged`, or a template.")
         => otlp_names = |at| at.parse(name_templates::otlp),
 }
 
 /// An agent whose links are not resolved yet.
 pub(crate) struct AgentDraft<'c> {
-    /// The agent without its links. It has no users if one of them is faulty.
+    /// The agent without its links. Its user list is empty if any user is invalid.
     pub(crate) model: Agent,
     pub(crate) node: NodeDraft<'c>,
     pub(crate) spool: Checked<Spool<'c>>,
@@ -48,7 +48,7 @@ pub(crate) struct AgentDraft<'c> {
     pub(crate) collects: Vec<CollectDraft<'c>>,
     pub(crate) users: Vec<UserDraft<'c>>,
     pub(crate) serve: Checked<Option<bool>>,
-    /// The value of `forward`, if every link under it could be read.
+    /// The value of `forward`, if all its links could be parsed.
     pub(crate) forward_at: Option<Value<'c>>,
 }
 
@@ -59,7 +59,7 @@ impl<'c> AgentDraft<'c> {
         let users = section.value("users", |at| users::read(at, queues)).unwrap_or_default();
         let serve = section.read("serve", Value::flag);
         check_listeners(&section, &node, &users, serve == Ok(Some(true)));
-        // A faulty item does not hide the others.
+        // Keep checking the other items after an invalid one.
         let items = |key| section.get(key).map(Value::zero_or_more).unwrap_or_default();
         let collects = items("collect").iter().flat_map(|at| CollectDraft::read(at, queues)).collect();
         let spool = Spool::read(&section, name);
@@ -67,7 +67,7 @@ impl<'c> AgentDraft<'c> {
         let forward = items("forward");
         let links: Vec<_> = forward.iter().flat_map(|at| LinkDraft::read(at, queues, settings)).collect();
         links::check_names(&links);
-        // With a faulty link, it is unknown which queues and metrics the links take.
+        // If a link is invalid, it is unknown which queues and metrics the links cover.
         let forward_at = section.get("forward").filter(|_| links.len() == forward.len()).cloned();
         let mut model = Agent {
             name: name.to_owned(),
@@ -96,11 +96,11 @@ fn check_listeners(agent: &Section<'_>, node: &NodeDraft<'_>, users: &[UserDraft
     if !(node.asks_for_certificates() && listeners.has(|key| key.protocol.row().has_logins && key.is_tls)) {
         for at in users.iter().flat_map(|user| &user.certificate) {
             let fix = "add `stomp+tls` to `listen`, and `client_ca` to the agent's `tls`";
-            at.fault("no listener asks for a client certificate", fix);
+            at.fault("no listener requests a client certificate", fix);
         }
     }
     if agent.has("otlp_names") && !listeners.has(|key| key.protocol == Protocol::Otlp) {
-        agent.fault("otlp_names", "has no effect without a listener for OTLP", "add `otlp` to `listen`");
+        agent.fault("otlp_names", "has no effect without an OTLP listener", "add `otlp` to `listen`");
     }
     if serves && !listeners.has(|key| key.protocol == Protocol::Stomp) {
         fault("serve");

@@ -1,4 +1,4 @@
-//! Reads the brokers: STOMP servers that are not Packetboat agents.
+//! Parses brokers: STOMP servers other than Packetboat agents.
 
 use super::dials::{Credentials, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
 use super::section::{Key, Section, Shape, TEXTS, keys};
@@ -11,9 +11,9 @@ keys! { Broker:
     Key::required(
         "urls",
         Shape::List(&Shape::Text),
-        "Where the broker speaks STOMP, in failover order: stomp://HOST:PORT or stomp+tls://HOST:PORT.",
+        "The broker's STOMP URLs, in failover order: stomp://HOST:PORT or stomp+tls://HOST:PORT.",
     ),
-    Key::new("vhost", Shape::Text, "The virtual host, by default `/`.") => stomp.vhost = Value::text,
+    Key::new("vhost", Shape::Text, "The virtual host. Default: `/`.") => stomp.vhost = Value::text,
     LOGIN,
     PASSCODE_FILE,
     TLS => stomp.tls = tls::client,
@@ -29,24 +29,24 @@ const MANAGEMENT_KEYS: &[Key] = &[
     Key::required(
         "urls",
         TEXTS,
-        "Where the API listens, such as http://HOST:15672. The first that answers counts.",
+        "The API URLs, such as http://HOST:15672. The first one that responds is used.",
     ),
     Key::required("login", Shape::Text, "A user with the tag `monitoring`."),
-    Key::required("passcode_file", Shape::Text, "A file whose first line is the passcode of that user."),
+    Key::required("passcode_file", Shape::Text, "A file whose first line is that user's passcode."),
     TLS,
 ];
 const HEADER_KEYS: &[Key] = &[
     Key::new("send", Shape::Names(&Shape::Scalar), "Extra headers for each SEND."),
     Key::new("subscribe", Shape::Names(&Shape::Scalar), "Extra headers for each SUBSCRIBE."),
 ];
-const URLS_FIX: &str = "write a list such as [stomp://mq.example.net:61613]";
-const MANAGEMENT_FIX: &str = "write an address such as http://mq.example.net:15672";
+const URLS_FIX: &str = "use a list such as [stomp://mq.example.net:61613]";
+const MANAGEMENT_FIX: &str = "use a URL such as http://mq.example.net:15672";
 
 /// Default virtual host of a broker.
 pub(crate) const VHOST: &str = "/";
 
-/// Headers that Packetboat writes itself. The first of two equal headers wins. So a configured one could send
-/// batches elsewhere, or turn off their persistence or their receipts.
+/// Headers reserved by Packetboat. In STOMP the first occurrence of a header wins, so a configured value could redirect
+/// batches or disable persistence or receipts.
 const OURS: [&str; 14] = [
     "ack",
     "activemq.prefetchSize",
@@ -74,8 +74,8 @@ pub(crate) fn read(name: &str, at: &Value<'_>) -> Checked<Broker> {
     let mut broker = Broker { name: name.to_owned(), stomp, management: None };
     let filled = fill(&mut broker, &section);
     if is_plain && section.has("tls") {
-        let fix = "write stomp+tls:// in `urls`, or remove the key";
-        section.fault("tls", "has no effect on stomp:// urls, which are not encrypted", fix);
+        let fix = "use stomp+tls:// in `urls`, or remove the key";
+        section.fault("tls", "has no effect on stomp:// URLs, which are not encrypted", fix);
     }
     urls.and(credentials).and(headers).and(filled).map(|()| broker)
 }
@@ -84,24 +84,23 @@ fn management(at: &Value<'_>) -> Checked<Management> {
     let section = Section::open(at, MANAGEMENT_KEYS)?;
     let urls =
         section.need("urls", MANAGEMENT_FIX, |at| at.each(MANAGEMENT_FIX, |it| it.parse(management_url)));
-    let login = section.need("login", "name a user with the tag `monitoring`", Value::string);
-    let passcode_file =
-        section.need("passcode_file", "name the file with the passcode of `login`", Value::file);
+    let login = section.need("login", "specify a user with the `monitoring` tag", Value::string);
+    let passcode_file = section.need("passcode_file", "specify the passcode file for `login`", Value::file);
     let tls = section.read("tls", tls::client);
     let urls = urls?;
     if let Some(at) = section.get("tls").filter(|_| urls.iter().all(|url| !url.is_tls)) {
-        return Err(at.fault("has no effect on http://", "write https:// in `urls`, or remove the key"));
+        return Err(at.fault("has no effect on http://", "use https:// in `urls`, or remove the key"));
     }
     Ok(Management { urls, login: login?, passcode_file: passcode_file?, tls: tls?.unwrap_or_default() })
 }
 
-/// The address of the management pages. It has a path behind a proxy, or with `management.path_prefix`.
+/// Parses a management URL. It includes a path if RabbitMQ is behind a reverse proxy or sets `management.path_prefix`.
 fn management_url(text: &str) -> Parsed<HttpUrl> {
     let (is_tls, rest) = match addresses::split_scheme(text)? {
         Some((scheme @ ("http" | "https"), rest)) if !rest.contains('?') => (scheme == "https", rest),
-        _ => return wrong(text, "is no address of a management API", MANAGEMENT_FIX),
+        _ => return wrong(text, "is not a valid management API URL", MANAGEMENT_FIX),
     };
-    // People copy the address from a browser, or from the manual of the API.
+    // Accept URLs copied from a browser or from the API documentation.
     let url = addresses::http_url(is_tls, rest.split('#').next().unwrap_or(rest), "")?;
     let path = url.path.trim_end_matches('/');
     Ok(HttpUrl { path: path.strip_suffix("/api").unwrap_or(path).to_owned(), ..url })
@@ -112,8 +111,8 @@ fn urls(at: &Value<'_>, stomp: &mut StompUpstream) -> Checked<()> {
     let urls = every(at.items(URLS_FIX)?.iter().map(|url| url.parse(addresses::broker_url)))?;
     let (endpoints, over_tls): (Vec<Endpoint>, Vec<bool>) = urls.into_iter().unzip();
     if over_tls.contains(&true) && over_tls.contains(&false) {
-        let message = "mixes stomp:// and stomp+tls://, and a failover would go on in clear";
-        return Err(at.fault(message, "write all of them with stomp+tls://"));
+        let message = "mixes stomp:// and stomp+tls://, so a failover could disable encryption";
+        return Err(at.fault(message, "use stomp+tls:// for all URLs"));
     }
     stomp.endpoints = endpoints;
     stomp.tls = over_tls.contains(&true).then(TlsClient::default);
@@ -122,7 +121,7 @@ fn urls(at: &Value<'_>, stomp: &mut StompUpstream) -> Checked<()> {
 
 fn headers(section: &Section<'_>, stomp: &mut StompUpstream) -> Checked<()> {
     let read = |at: &Value<'_>| {
-        every(at.map("write a map such as { x-queue-type: quorum }")?.iter().map(|(key, at)| header(key, at)))
+        every(at.map("use a map such as { x-queue-type: quorum }")?.iter().map(|(key, at)| header(key, at)))
     };
     let [send, subscribe] = ["send", "subscribe"].map(|key| section.read(key, read));
     stomp.send_headers = send?.unwrap_or_default();
@@ -135,12 +134,12 @@ fn header(key: &str, at: &Value<'_>) -> Checked<(String, String)> {
     if key.is_empty() || !key.bytes().all(fits) {
         return Err(at.wrong(
             key,
-            "is not a header name",
+            "is not a valid header name",
             "use visible ASCII characters other than `:` and `\\`",
         ));
     }
     if OURS.contains(&key) || key.starts_with("packetboat-") {
-        return Err(at.fault(format!("packetboat writes the header `{key}` itself"), "remove it"));
+        return Err(at.fault(format!("Packetboat sets the header `{key}` itself"), "remove it"));
     }
     let value = match at.node() {
         Node::Number(number) => number.clone(),
@@ -165,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_broker_has_urls() {
-        let fix = "write a list such as [stomp://mq.example.net:61613]";
+        let fix = "use a list such as [stomp://mq.example.net:61613]";
         check_broker("vhost: /", &format!("line 3: brokers.eu.urls: is missing; {fix}"));
     }
 
@@ -179,16 +178,16 @@ mod tests {
         assert_eq!(urls, ["http://a:15672", "https://b:443/rabbit"]);
         check_broker(
             "urls: [stomp://mq], management: { urls: 'mq:15672', login: l, passcode_file: /p }",
-            "line 3: brokers.eu.management.urls: `mq:15672` is no address of a management API; write an address such as \
+            "line 3: brokers.eu.management.urls: `mq:15672` is not a valid management API URL; use a URL such as \
              http://mq.example.net:15672",
         );
         check_broker(
             "urls: [stomp://mq], management: { urls: 'http://mq', login: l }",
-            "line 3: brokers.eu.management.passcode_file: is missing; name the file with the passcode of `login`",
+            "line 3: brokers.eu.management.passcode_file: is missing; specify the passcode file for `login`",
         );
         check_broker(
             "urls: [stomp://mq], management: { urls: 'http://mq', login: l, passcode_file: /p, tls: { ca: /ca } }",
-            "line 3: brokers.eu.management.tls: has no effect on http://; write https:// in `urls`, or remove the key",
+            "line 3: brokers.eu.management.tls: has no effect on http://; use https:// in `urls`, or remove the key",
         );
     }
 
@@ -196,8 +195,8 @@ mod tests {
     fn each_url_is_checked() {
         check_broker(
             "urls: [mq1, stomp://ok, 'stomp://mq2:0']",
-            "line 3: brokers.eu.urls[0]: `mq1` has no scheme; write stomp://mq1\n\
-             line 3: brokers.eu.urls[2]: `0` is not a port; write a number from 1 to 65535",
+            "line 3: brokers.eu.urls[0]: `mq1` has no scheme; use stomp://mq1\n\
+             line 3: brokers.eu.urls[2]: `0` is not a valid port; use a number from 1 to 65535",
         );
     }
 
@@ -220,30 +219,30 @@ mod tests {
     fn a_header_does_not_replace_ours() {
         check_broker(
             "urls: [stomp://mq], headers: { send: { persistent: false, packetboat-seq: 1 }, subscribe: { ack: auto } }",
-            "line 3: brokers.eu.headers.send.persistent: packetboat writes the header `persistent` itself; remove it\n\
-             line 3: brokers.eu.headers.send.packetboat-seq: packetboat writes the header `packetboat-seq` itself; \
+            "line 3: brokers.eu.headers.send.persistent: Packetboat sets the header `persistent` itself; remove it\n\
+             line 3: brokers.eu.headers.send.packetboat-seq: Packetboat sets the header `packetboat-seq` itself; \
              remove it\n\
-             line 3: brokers.eu.headers.subscribe.ack: packetboat writes the header `ack` itself; remove it",
+             line 3: brokers.eu.headers.subscribe.ack: Packetboat sets the header `ack` itself; remove it",
         );
     }
 
     #[test]
-    fn invalid_header_names_and_values_are_faults() {
+    fn invalid_header_names_and_values_are_errors() {
         check_broker(
             r#"urls: [stomp://mq], headers: { send: { "a:b": c, d: "e\nf", g: [h] } }"#,
-            "line 3: brokers.eu.headers.send.a:b: `a:b` is not a header name; use visible ASCII characters other than \
-             `:` and `\\`\n\
-             line 3: brokers.eu.headers.send.d: `e\\u{a}f` holds a control character; write it as one line of plain \
+            "line 3: brokers.eu.headers.send.a:b: `a:b` is not a valid header name; use visible ASCII characters \
+             other than `:` and `\\`\n\
+             line 3: brokers.eu.headers.send.d: `e\\u{a}f` contains a control character; use a single line of plain \
              text\n\
-             line 3: brokers.eu.headers.send.g: is a list, and a text is wanted; write one text",
+             line 3: brokers.eu.headers.send.g: is a list, but must be a string; use a single string",
         );
     }
 
     #[test]
-    fn a_repeated_header_is_a_fault() {
+    fn a_repeated_header_is_an_error() {
         check_broker(
             "urls: [stomp://mq], headers: { send: { a: 1, a: 2 } }",
-            "line 3: brokers.eu.headers.send.a: is given twice, before this on line 3; keep one of the two",
+            "line 3: brokers.eu.headers.send.a: is already defined on line 3; remove the duplicate",
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the `collect` of an agent: the nodes from which it fetches metrics.
+//! Parses an agent's `collect` section: the nodes it pulls metrics from.
 
 use std::collections::HashMap;
 
@@ -14,8 +14,8 @@ use crate::model::{Pacing, Queue};
 
 const KEYS: &[Key] = &[
     Key::required("from", Shape::Text, "The agent or broker to fetch metrics from."),
-    Key::new("name", Shape::Text, "The name in metrics and logs, by default that of the node."),
-    Key::new("queue", Shape::Text, "The queue to fetch, by default the default queue."),
+    Key::new("name", Shape::Text, "The name used in metrics and logs. Default: the source node's name."),
+    Key::new("queue", Shape::Text, "The queue to fetch. Default: the mesh's default queue."),
     LOGIN,
     PASSCODE_FILE,
     TLS,
@@ -30,7 +30,7 @@ pub(crate) const SHAPE: Shape = Shape::AnyOf(&[
     Shape::Map(KEYS),
     Shape::List(&Shape::AnyOf(&[Shape::Text, Shape::Map(KEYS)])),
 ]);
-const FIX: &str = "name an agent or a broker, or write a list of them";
+const FIX: &str = "specify an agent, a broker, or a list of them";
 
 /// An entry of `collect` whose node is not resolved yet.
 pub(crate) struct CollectDraft<'c> {
@@ -61,15 +61,15 @@ impl<'c> CollectDraft<'c> {
     }
 }
 
-/// Reports an entry that has the name of a link or of another entry.
+/// Reports an entry whose name is already used by a link or another entry.
 pub(crate) fn check_names(links: &[LinkDraft<'_>], collects: &[CollectDraft<'_>]) {
-    // The first of several links with one name counts.
+    // If links share a name, the first one wins.
     let mut taken: HashMap<_, _> = links.iter().rev().map(|link| (&link.model.name, &link.dial)).collect();
     for CollectDraft { name, dial, .. } in collects {
         let Ok(name) = name else { continue };
         if let Some(first) = taken.get(name) {
-            let message = format!("`{name}` is the name of {} too", first.section.at.place());
-            dial.section.at.fault(message, "give one of them a `name` of its own");
+            let message = format!("`{name}` is already used by {}", first.section.at.place());
+            dial.section.at.fault(message, "give one of them a different `name`");
         }
         taken.entry(name).or_insert(dial);
     }
@@ -111,55 +111,55 @@ mod tests {
         assert!(!upstream("{ from: eu, prefer_first: false }").prefer_first);
     }
 
-    /// A message does not repeat an address that may hold a secret.
+    /// Error messages must not quote an address that may contain a secret.
     #[test]
     fn a_collect_names_a_node_and_not_its_url() {
-        let rest = "a login inside an address ends up in logs and process lists; remove it, and use `login` and \
-                    `passcode_file`";
+        let rest = "credentials in a URL would leak into logs and process lists; use `login` and `passcode_file` \
+                    instead";
         check_agent("collect: ['stomp://me:geheim@mq']", &format!("line 4: agents.a.collect[0]: {rest}"));
-        let rest = "a STOMP broker is not named by its URL; declare it under `brokers`, with its `urls`, and write its \
-                    name here";
+        let rest = "a STOMP broker must be referenced by name; declare it with its `urls` under `brokers`, and use \
+                    its name here";
         check_agent("collect: { from: stomp+tls://mq }", &format!("line 4: agents.a.collect.from: {rest}"));
         check_agent(
             "collect: { from: graphite://g }",
-            "line 4: agents.a.collect.from: nothing is fetched over graphite://; name a broker or an agent",
+            "line 4: agents.a.collect.from: cannot fetch metrics over graphite://; specify a broker or an agent",
         );
     }
 
     #[test]
-    fn bad_collects_are_faults() {
+    fn invalid_collects_are_errors() {
         check_agent(
             "collect: [eu-hb]",
-            "line 4: agents.a.collect[0]: no broker or agent is called `eu-hb`; did you mean `eu`?",
+            "line 4: agents.a.collect[0]: unknown broker or agent `eu-hb`; did you mean `eu`?",
         );
         check_agent(
             "collect: a",
-            "line 4: agents.a.collect: `a` would collect from itself; name another node",
+            "line 4: agents.a.collect: `a` would collect from itself; specify another node",
         );
         check_agent(
             "collect: [{ name: x }]",
-            "line 4: agents.a.collect[0].from: is missing; name an agent or a broker, or write a list of them",
+            "line 4: agents.a.collect[0].from: is missing; specify an agent, a broker, or a list of them",
         );
         check_agent(
             "collect: eu, forward: { to: eu }",
-            "line 4: agents.a.collect: metrics would go in a circle: a -> eu -> a; let one of these agents forward to, \
-             or collect from, somewhere else\n\
-             line 4: agents.a.collect: `eu` is the name of agents.a.forward on line 4 too; give one of them a `name` of \
-             its own",
+            "line 4: agents.a.collect: creates a routing loop: a -> eu -> a; change the `forward` or `collect` of one \
+             of these agents\n\
+             line 4: agents.a.collect: `eu` is already used by agents.a.forward on line 4; give one of them a \
+             different `name`",
         );
         check_agent(
             "collect: { from: eu, queue: /queue/x }",
-            "line 4: agents.a.collect.queue: `/queue/x` is not a queue of the mesh; name one of `/queue/graphite`, or add \
+            "line 4: agents.a.collect.queue: `/queue/x` is not a declared queue; use one of `/queue/graphite`, or add \
              it to `queues`",
         );
         check_agent(
             "collect: [eu, { from: eu }]",
-            "line 4: agents.a.collect[1]: `eu` is the name of agents.a.collect[0] on line 4 too; give one of them a `name` of \
-             its own",
+            "line 4: agents.a.collect[1]: `eu` is already used by agents.a.collect[0] on line 4; give one of them a \
+             different `name`",
         );
         check_agent(
             "collect: 7",
-            "line 4: agents.a.collect: is the number 7, and a text is wanted; put it in quotes",
+            "line 4: agents.a.collect: is the number 7, but must be a string; put it in quotes",
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the consumers, which fetch from a broker or an agent and write into a database.
+//! Parses consumers, which read from a broker or an agent and write to a database.
 
 use std::sync::Arc;
 
@@ -17,47 +17,50 @@ use crate::names::plain;
 use crate::yaml::Node;
 
 pub(crate) const KEYS: &[Key] = &[
-    Key::required("from", Shape::Text, "The broker or agent to drain."),
+    Key::required("from", Shape::Text, "The broker or agent to consume from."),
     Key::new(
         "graphite",
         Shape::AnyOf(&[Shape::Text, Shape::List(&Shape::Text), Shape::Map(graphite::RING_KEYS)]),
-        "The addresses of Graphite, such as 127.0.0.1:2003. Each of them may take every metric. Or a cluster with a hash `ring`.",
+        "Interchangeable Graphite addresses, such as 127.0.0.1:2003, or a sharded cluster with a consistent hash \
+         `ring`.",
     ),
     Key::new(
         "to",
         Shape::AnyOf(&[Shape::Text, Shape::List(&Shape::Text), Shape::Map(prometheus::KEYS)]),
-        "The database, instead of `graphite`: graphite://HOST:PORT or a list of those, prometheus+https://HOST/api/v1/write, or a map with this `url`.",
+        "The database, instead of `graphite`: graphite://HOST:PORT or a list of those, \
+         prometheus+https://HOST/api/v1/write, or a map with a `url`.",
     ),
     graphite::CONNECTIONS,
     graphite::CONFIRM,
-    Key::new("spool", Shape::Map(spools::KEYS), "Where metrics wait for the stores of a `ring`."),
+    Key::new("spool", Shape::Map(spools::KEYS), "The disk queue for the shards of a `ring`."),
     rules::RULES,
-    Key::new("queue", Shape::Text, "The queue to drain, by default the default queue."),
+    Key::new("queue", Shape::Text, "The queue to consume. Default: the mesh's default queue."),
     LOGIN,
     PASSCODE_FILE,
     nodes::TLS,
     Key {
-        about: "The proxy on the way to `from`: http://HOST:PORT, socks5://HOST:PORT, or a map with this `url` and a login.",
+        about: "The proxy for connecting to `from`: http://HOST:PORT, socks5://HOST:PORT, or a map with a `url` and a \
+                login.",
         ..PROXY
     },
     PREFER_FIRST,
     FRESH_FIRST,
     MAX_RATE,
-    Key::new("host", Shape::Text, "The name or address of the machine that it runs on."),
+    Key::new("host", Shape::Text, "The name or address of the consumer's host."),
     nodes::OPEN,
-    Key::new("listen", Shape::Map(CONSUMER_KEYS), "The listeners. By default there is none."),
+    Key::new("listen", Shape::Map(CONSUMER_KEYS), "The listeners. Default: none."),
 ];
 const GRAPHITE: &str = "graphite://";
-const GRAPHITE_FIX: &str = "write a list such as [127.0.0.1:2003]";
-const TO_FIX: &str = "write graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
+const GRAPHITE_FIX: &str = "use a list such as [127.0.0.1:2003]";
+const TO_FIX: &str = "use graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
 
 /// Default number of connections to Graphite.
 const CONNECTIONS: usize = 4;
 
 /// A consumer whose `from` is not resolved yet.
 pub(crate) struct ConsumerDraft<'c> {
-    /// The consumer without the node and the queue that it fetches. With a ring, its database has the addresses of all stores.
-    /// `None` if its database is faulty.
+    /// The consumer without its source node and queue. With a ring, the database lists the addresses of all shards.
+    /// `None` if the database is invalid.
     pub(crate) model: Option<Consumer>,
     pub(crate) node: NodeDraft<'c>,
     pub(crate) dial: DialDraft<'c>,
@@ -70,7 +73,7 @@ impl<'c> ConsumerDraft<'c> {
     pub(crate) fn read(name: &'c str, at: &Value<'c>) -> Checked<ConsumerDraft<'c>> {
         let section = Section::open(at, KEYS)?;
         let node = NodeDraft::read(&section, name, Listeners::of_consumer(&section, name));
-        let from = section.need("from", "name the broker or agent to drain", node_name);
+        let from = section.need("from", "specify the broker or agent to consume from", node_name);
         let ring = ring(&section, name);
         let database = match &ring {
             Ok(Some((ring, _))) => graphite::pool(&section, ring.endpoints(), Spread::Failover, CONNECTIONS),
@@ -97,7 +100,7 @@ impl<'c> ConsumerDraft<'c> {
         Ok(ConsumerDraft { model, node, dial, from, ring: ring.unwrap_or_default() })
     }
 
-    /// The queue that it fetches, if it can be read.
+    /// The queue to consume, or `None` if the setting is invalid.
     pub(crate) fn queue<'q>(&'q self, queues: &'q [Queue]) -> Option<&'q str> {
         match self.dial.section.get("queue").map(Value::node) {
             Some(Node::Text(name)) => Some(name),
@@ -125,21 +128,21 @@ fn database(section: &Section<'_>) -> Option<Database> {
         graphite::pool(section, endpoints.unwrap_or_default(), Spread::InTurn, CONNECTIONS)
     };
     let Some(to) = section.get("to") else {
-        let fix = "write a list such as [127.0.0.1:2003], or name the database under `to`";
+        let fix = "use a list such as [127.0.0.1:2003], or specify the database under `to`";
         return pool(
             section.need("graphite", fix, |at| at.each(GRAPHITE_FIX, |it| it.parse(listed_graphite))),
         );
     };
     if let Some(at) = section.get("graphite") {
-        at.fault("has no effect beside `to`", "remove the key");
+        at.fault("cannot be combined with `to`", "remove the key");
     }
-    // No other database has a list of addresses.
+    // Only Graphite supports a list of addresses.
     if matches!(to.node(), Node::List(_)) || matches!(to.node(), Node::Text(url) if url.starts_with(GRAPHITE))
     {
         return pool(to.each(GRAPHITE_FIX, |it| it.parse(pooled_graphite)));
     }
     let to = Section::open_or_short(to, prometheus::KEYS).ok()?;
-    let url = to.need("url", "write prometheus+https://HOST/api/v1/write", |at| at.parse(remote_write));
+    let url = to.need("url", "use prometheus+https://HOST/api/v1/write", |at| at.parse(remote_write));
     let database = prometheus::database(&DialDraft::read(&to, tls::client), url.ok())?;
     section.refuse(&["connections", "confirm", "fresh_first"], "Prometheus remote write");
     Some(database)
@@ -148,19 +151,19 @@ fn database(section: &Section<'_>) -> Option<Database> {
 /// An address under `graphite`.
 fn listed_graphite(text: &str) -> Parsed<Endpoint> {
     match prometheus::url(text) {
-        Ok(Some(_)) => refused("is remote write, and no Graphite", "write it under `to`"),
+        Ok(Some(_)) => refused("is a remote write URL, not a Graphite address", "move it to `to`"),
         _ => addresses::graphite(text),
     }
 }
 
-/// The address of a Graphite under `to`. It has a scheme, as that of a link.
+/// Parses a Graphite address under `to`. As on a link, the scheme is required.
 fn pooled_graphite(text: &str) -> Parsed<Endpoint> {
     match addresses::split_scheme(text)? {
         Some(("graphite", _)) => addresses::graphite(text),
         _ => wrong(
             text,
             "cannot be in a list",
-            "list only addresses like graphite://HOST:PORT, or write one address without brackets",
+            "list only addresses like graphite://HOST:PORT, or use a single address without brackets",
         ),
     }
 }
@@ -169,9 +172,9 @@ fn remote_write(text: &str) -> Parsed<HttpUrl> {
     match prometheus::url(text)? {
         Some(url) => Ok(url),
         None if text.starts_with(GRAPHITE) => {
-            refused("is only for remote write", format!("write `to: {}`", plain(text)))
+            refused("is only for remote write", format!("use `to: {}`", plain(text)))
         }
-        None => wrong(text, "is no address of a database", TO_FIX),
+        None => wrong(text, "is not a valid database URL", TO_FIX),
     }
 }
 
@@ -217,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_takes_the_address_of_graphite_as_a_link_does() {
+    fn a_consumer_accepts_the_address_of_graphite_as_a_link_does() {
         let read = |database: &str| {
             let settings =
                 format!("from: eu, {database}, connections: 2, confirm: kernel, fresh_first: false");
@@ -234,16 +237,19 @@ mod tests {
     #[test]
     fn a_misplaced_address_gets_its_remedy() {
         for (database, expected) in [
-            ("to: 'g:2003'", format!("to: `g:2003` is no address of a database; {}", super::TO_FIX)),
+            ("to: 'g:2003'", format!("to: `g:2003` is not a valid database URL; {}", super::TO_FIX)),
             (
                 "to: { url: 'graphite://g' }",
-                "to.url: is only for remote write; write `to: graphite://g`".into(),
+                "to.url: is only for remote write; use `to: graphite://g`".into(),
             ),
             (
                 "graphite: 'prometheus+http://p'",
-                "graphite: is remote write, and no Graphite; write it under `to`".into(),
+                "graphite: is a remote write URL, not a Graphite address; move it to `to`".into(),
             ),
-            ("graphite: g, to: 'graphite://g'", "graphite: has no effect beside `to`; remove the key".into()),
+            (
+                "graphite: g, to: 'graphite://g'",
+                "graphite: cannot be combined with `to`; remove the key".into(),
+            ),
         ] {
             check_consumer(&format!("from: eu, {database}"), &format!("line 4: consumers.c.{expected}"));
         }
@@ -278,8 +284,9 @@ mod tests {
     fn a_consumer_has_a_broker_and_a_graphite() {
         check_consumer(
             "connections: 1",
-            "line 4: consumers.c.from: is missing; name the broker or agent to drain\n\
-             line 4: consumers.c.graphite: is missing; write a list such as [127.0.0.1:2003], or name the database under `to`",
+            "line 4: consumers.c.from: is missing; specify the broker or agent to consume from\n\
+             line 4: consumers.c.graphite: is missing; use a list such as [127.0.0.1:2003], or specify the database \
+             under `to`",
         );
     }
 
@@ -287,7 +294,7 @@ mod tests {
     fn a_consumer_has_only_http_listeners() {
         check_consumer(
             "from: eu, graphite: [g], listen: { stomp: 127.0.0.1:1 }",
-            "line 4: consumers.c.listen.stomp: there is no key `stomp` here; the keys here are `http`, `https`",
+            "line 4: consumers.c.listen.stomp: unknown key `stomp`; valid keys are `http`, `https`",
         );
     }
 
@@ -303,15 +310,15 @@ mod tests {
         assert_eq!(consumer.tls.unwrap().client_ca.as_deref(), Some(Path::new("/ca")));
         check_consumer(
             settings,
-            "line 4: consumers.c.listen.https: has no certificate to show; add `tls: { cert: /etc/packetboat/c.pem, key: \
+            "line 4: consumers.c.listen.https: requires a certificate; add `tls: { cert: /etc/packetboat/c.pem, key: \
              /etc/packetboat/c.key }` to `c`",
         );
         check_consumer(
             &format!("from: eu, graphite: [g], {tls}"),
-            "line 4: consumers.c.tls.client_ca: has no effect without a TLS listener; add `https` to `listen`, or remove the \
-             key\n\
-             line 4: consumers.c.tls: has no effect on `eu`, which is not reached over TLS; write stomp+tls:// in its \
-             `urls`, or remove the key",
+            "line 4: consumers.c.tls.client_ca: has no effect without a TLS listener; add `https` to `listen`, or \
+             remove the key\n\
+             line 4: consumers.c.tls: has no effect on `eu`, which does not use TLS; use stomp+tls:// in its `urls`, \
+             or remove the key",
         );
     }
 
@@ -325,8 +332,8 @@ mod tests {
         };
         check(
             &text(c("x", "host: h,"), c("y", "host: h,")),
-            "line 5: consumers.y.listen.http: port 8 is taken by consumers.x.listen.http on line 4, on the same host; give \
-             one of them another port",
+            "line 5: consumers.y.listen.http: port 8 is already used by consumers.x.listen.http on line 4, on the \
+             same host; give one of them a different port",
         );
         assert!(Topology::parse(&text(c("x", "host: h,"), c("y", "host: i,"))).is_ok());
     }

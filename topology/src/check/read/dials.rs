@@ -1,4 +1,4 @@
-//! Reads the keys with which a node dials a server: login, passcode file and TLS. A link may override those of its broker.
+//! Parses outbound connection settings: login, passcode file and TLS. A link may override its broker's settings.
 
 use std::path::PathBuf;
 
@@ -7,28 +7,28 @@ use super::tls;
 use super::value::{Checked, Reported, Value};
 use crate::model::{StompUpstream, TlsClient};
 
-pub(crate) const LOGIN: Key = Key::new("login", Shape::Text, "The login at the upstream.");
+pub(crate) const LOGIN: Key = Key::new("login", Shape::Text, "The login for the remote server.");
 pub(crate) const PASSCODE_FILE: Key = Key::new(
     "passcode_file",
     Shape::Text,
-    "A file whose first line is the passcode. Each connect reads it again.",
+    "A file whose first line is the passcode. It is read on every connection attempt.",
 );
-/// The `tls` of everything that has no listener.
+/// The client-only `tls` key, for sections without listeners.
 pub(crate) const TLS: Key =
-    Key::new("tls", Shape::Map(tls::CLIENT_KEYS), "The CA to trust, and the certificate to show.");
+    Key::new("tls", Shape::Map(tls::CLIENT_KEYS), "The trusted CAs, and the client certificate for mTLS.");
 pub(crate) const PREFER_FIRST: Key = Key::new(
     "prefer_first",
     Shape::Flag,
-    "Return to the first address as soon as it accepts connections again, by default false.",
+    "Fail back to the first address as soon as it accepts connections again. Default: false.",
 );
 
-/// The settings with which a link, a `collect` or a consumer dials. They replace those of the node at the far end.
+/// The connection settings of a link, a `collect` entry or a consumer. They override the upstream node's settings.
 pub(crate) struct DialDraft<'c> {
-    /// The map that has them.
+    /// The map that contains the settings.
     pub(crate) section: Section<'c>,
     pub(crate) credentials: Checked<Credentials>,
     pub(crate) tls: Checked<TlsClient>,
-    /// Whether a listener may use `tls` too, so that it has an effect in any case.
+    /// Whether a listener may also use `tls`, in which case the key is not reported as unused.
     pub(crate) is_tls_shared: bool,
     pub(crate) prefer_first: Option<bool>,
 }
@@ -67,12 +67,11 @@ impl Credentials {
         Ok(self)
     }
 
-    /// Replaces the credentials of `upstream` with those that `section` has. A passcode needs a login there.
+    /// Overrides the credentials of `upstream` with those from `section`. STOMP requires a login with a passcode.
     pub(crate) fn override_in(self, upstream: &mut StompUpstream, section: &Section<'_>) -> Checked<()> {
         if self.login.is_some() && self.passcode_file.is_none() && upstream.passcode_file.is_some() {
-            let message =
-                "replaces the broker's login but not its passcode, which belongs to the other login";
-            return Err(section.fault("login", message, "add the `passcode_file` of this login"));
+            let message = "overrides the broker's login but not its passcode";
+            return Err(section.fault("login", message, "add a `passcode_file` for the new login"));
         }
         upstream.login = self.login.or(upstream.login.take());
         upstream.passcode_file = self.passcode_file.or(upstream.passcode_file.take());
@@ -83,9 +82,9 @@ impl Credentials {
     }
 }
 
-/// Reports a `key` that needs the `other` one.
+/// Reports that `key` is set without the `other` key that it requires.
 pub(crate) fn given_without(section: &Section<'_>, key: &str, other: &str) -> Reported {
-    section.fault(key, format!("is given without a `{other}`"), format!("add the `{other}`"))
+    section.fault(key, format!("is set without a `{other}`"), format!("add the `{other}`"))
 }
 
 #[cfg(test)]
@@ -123,8 +122,8 @@ mod tests {
     }
 
     #[test]
-    fn a_passcode_without_a_login_is_a_fault() {
-        let fix = "is given without a `login`; add the `login`";
+    fn a_passcode_without_a_login_is_an_error() {
+        let fix = "is set without a `login`; add the `login`";
         check(
             &mesh_text("passcode_file: /x", "login: a, passcode_file: /y"),
             &format!("line 2: brokers.eu.passcode_file: {fix}"),
@@ -139,14 +138,14 @@ mod tests {
     fn a_login_does_not_inherit_the_passcode_of_another() {
         check(
             &mesh_text("login: all, passcode_file: /all", "login: own"),
-            "line 3: agents.a.forward.login: replaces the broker's login but not its passcode, which belongs to the \
-             other login; add the `passcode_file` of this login",
+            "line 3: agents.a.forward.login: overrides the broker's login but not its passcode; add a `passcode_file` \
+             for the new login",
         );
     }
 
     #[test]
     fn a_path_is_absolute() {
-        let rest = "is a relative path; write the whole path, from / on (`~` and `$` are not expanded)";
+        let rest = "is a relative path; use an absolute path (`~` and `$` are not expanded)";
         for path in ["eu.passcode", "~/eu.passcode", "$CREDENTIALS_DIRECTORY/eu"] {
             check_agent(
                 &format!("forward: {{ to: eu, login: x, passcode_file: {path} }}"),
@@ -157,10 +156,10 @@ mod tests {
     }
 
     #[test]
-    fn a_path_with_two_dots_is_a_fault() {
+    fn a_path_with_two_dots_is_an_error() {
         check_agent(
             "spool: { dir: /var/lib/../x }",
-            "line 4: agents.a.spool.dir: `/var/lib/../x` goes up by `..`; write the path without `..`",
+            "line 4: agents.a.spool.dir: `/var/lib/../x` contains `..`; use a path without `..`",
         );
     }
 }

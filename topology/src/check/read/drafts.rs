@@ -1,4 +1,4 @@
-//! All nodes of a file, and which of them dial each other.
+//! The drafts of all nodes, and the connections between them.
 
 use std::collections::HashSet;
 
@@ -10,15 +10,15 @@ use super::section::Section;
 use super::value::Checked;
 use crate::model::{Broker, Queue};
 
-/// All nodes, as far as each can be read without the others.
+/// All nodes, each parsed independently of the others.
 pub(crate) struct Drafts<'c> {
-    /// All queues of the mesh, with the default queue first. Empty if they are faulty.
+    /// All queues of the mesh, with the default queue first. Empty if the queue settings are invalid.
     pub(crate) queues: &'c [Queue],
     pub(crate) index: NodeIndex<'c>,
     pub(crate) brokers: Nodes<'c, Broker>,
     pub(crate) agents: Nodes<'c, AgentDraft<'c>>,
     pub(crate) consumers: Nodes<'c, ConsumerDraft<'c>>,
-    /// Each node with a node that it dials over a declared link of any kind.
+    /// The (client, server) node pairs of all declared links, of any kind.
     pub(crate) dials: HashSet<(&'c str, &'c str)>,
     /// The nodes from which another node fetches metrics.
     fetched: HashSet<&'c str>,
@@ -42,8 +42,8 @@ impl<'c> Drafts<'c> {
         Drafts { queues, index, brokers, agents, consumers, dials, fetched }
     }
 
-    /// Whether clients may subscribe to the queues of `agent`. They may if `serve` says so, if the agent has
-    /// no links, or if a node subscribes to it.
+    /// Whether clients may subscribe to the queues of `agent`: it sets `serve`, has no links, or a node subscribes to
+    /// it.
     pub(crate) fn serves(&self, agent: &AgentDraft<'_>) -> Checked<bool> {
         Ok(agent.serve?.unwrap_or(false) || agent.links.is_empty() || self.fetched.contains(agent.node.name))
     }

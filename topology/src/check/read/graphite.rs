@@ -1,4 +1,4 @@
-//! Reads the Graphite of a link or a consumer: its pool of connections, and the `ring` of a cluster.
+//! Parses the Graphite settings of a link or a consumer: the connection pool, and the `ring` of a cluster.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,12 +17,12 @@ const CONNECTIONS_MAX: usize = 64;
 pub(crate) const CONNECTIONS: Key = Key::new(
     "connections",
     Shape::Count(CONNECTIONS_MAX),
-    "How many connections to a Graphite may wait for a receipt.",
+    "Maximum number of connections per Graphite server that can be waiting for an acknowledgement.",
 );
 pub(crate) const CONFIRM: Key = Key::new(
     "confirm",
     Shape::Choice(&RECEIPTS),
-    "The signal that counts as Graphite's receipt: it answers a half-close, or its kernel has every byte.",
+    "When delivery counts as confirmed: Graphite responds to a half-close, or its kernel acknowledges every byte.",
 );
 const RECEIPTS: [(&str, GraphiteConfirm); 2] =
     [("half-close", GraphiteConfirm::HalfClose), ("kernel", GraphiteConfirm::Kernel)];
@@ -34,22 +34,30 @@ pub(crate) const RING_KEYS: &[Key] = &[
         Shape::List(&Shape::Text),
         "The carbon-caches as HOST:PORT or HOST:PORT:INSTANCE, in the order of the relay's DESTINATIONS, each with its line port.",
     ),
-    Key::new("replicas", Shape::Count(REPLICAS_MAX), "How many stores keep each metric, by default 1."),
-    Key::new("hash", Shape::Choice(&HASHES), "The function that chooses the stores, by default carbon_ch."),
+    Key::new(
+        "replicas",
+        Shape::Count(REPLICAS_MAX),
+        "The number of shards that store each metric. Default: 1.",
+    ),
+    Key::new(
+        "hash",
+        Shape::Choice(&HASHES),
+        "The hash function that selects the shards. Default: carbon_ch.",
+    ),
     Key::new(
         "relay",
         Shape::Choice(&RELAYS),
-        "The relay that has filled the cluster so far, because their rings differ in details. By default carbon-relay.",
+        "The relay that previously fed the cluster. Each relay hashes slightly differently. Default: carbon-relay.",
     ),
     Key::new(
         "diverse_replicas",
         Shape::Flag,
-        "Whether the replicas of a metric are on different hosts. By default on for carbon-relay, and off for the other relays.",
+        "Whether to place replicas on different hosts. Default: true for carbon-relay, false for other relays.",
     ),
     Key::new(
         "hash_as",
         rules::RULES.shape,
-        "Rules that rename a metric only for the hash, as `route using` of carbon-c-relay does.",
+        "Rules that rewrite a name for hashing only, like `route using` in carbon-c-relay.",
     ),
 ];
 const HASHES: [(&str, RingHash); 3] =
@@ -63,7 +71,8 @@ const RELAYS: [(&str, Relay); 5] = [
 ];
 const RING_FIX: &str = "list the carbon-caches, such as [a:2003:1, b:2003:1]";
 
-/// Reads the pool of connections to `endpoints`. It has so many `connections` by default. `None` without endpoints.
+/// Parses the connection pool settings for `endpoints`. `connections` is the default pool size. Returns `None` if there
+/// are no endpoints.
 pub(crate) fn pool(
     section: &Section<'_>,
     endpoints: Vec<Endpoint>,
@@ -90,16 +99,16 @@ pub(crate) fn ring(at: &Value<'_>) -> Checked<Arc<Ring>> {
     let shards = section.need("ring", RING_FIX, |at| shards(at, hash?, relay?))?;
     let replicas = replicas?.unwrap_or(1);
     if hash? == RingHash::JumpFnv1a && is_diverse? == Some(true) {
-        return Err(at.fault_at("diverse_replicas", "is not possible with jump_fnv1a_ch", "remove the key"));
+        return Err(at.fault_at("diverse_replicas", "is not supported with jump_fnv1a_ch", "remove the key"));
     }
     let is_diverse = is_diverse?.unwrap_or(relay? == Relay::Carbon);
     let hosts: HashSet<_> = shards.iter().map(|shard| &shard.endpoint.host).collect();
     if replicas > shards.len() {
-        return Err(at.fault_at("replicas", "is more than the ring has stores", "lower it, or add stores"));
+        return Err(at.fault_at("replicas", "exceeds the number of shards", "lower it, or add shards"));
     }
     if is_diverse && replicas > hosts.len() {
         let fix = "lower it, or allow replicas on one host with `diverse_replicas: false`";
-        return Err(at.fault_at("replicas", "is more than the ring has hosts", fix));
+        return Err(at.fault_at("replicas", "exceeds the number of hosts in the ring", fix));
     }
     Ok(Arc::new(Ring::new(shards, replicas, hash?, relay?, is_diverse).hashing_as(hash_as)))
 }
@@ -112,13 +121,13 @@ fn hash_as(at: &Value<'_>) -> Checked<Vec<Rule>> {
     Ok(rules)
 }
 
-/// Only carbon-c-relay has the jump hash, so that needs no `relay`.
+/// Only carbon-c-relay supports the jump hash, so it is the default `relay` for that hash.
 fn relay(section: &Section<'_>, hash: Checked<RingHash>) -> Checked<Relay> {
     let relay = section.read("relay", |at| match (at.choice(&RELAYS)?, hash?) {
         (relay, RingHash::Carbon) | (relay @ Relay::Carbon, RingHash::Fnv1a) | (relay @ Relay::C, _) => {
             Ok(relay)
         }
-        _ => Err(at.fault("does not have this `hash`", "write carbon-c-relay, or remove `hash`")),
+        _ => Err(at.fault("does not support this `hash`", "use carbon-c-relay, or remove `hash`")),
     });
     Ok(relay?.unwrap_or(if hash? == RingHash::JumpFnv1a { Relay::C } else { Relay::Carbon }))
 }
@@ -127,7 +136,7 @@ fn shards(at: &Value<'_>, hash: RingHash, relay: Relay) -> Checked<Vec<Shard>> {
     let items = at.items(RING_FIX)?;
     if items.len() > Ring::SHARDS_MAX {
         return Err(
-            at.fault(format!("has more than {} stores", Ring::SHARDS_MAX), "split the cluster with `match`")
+            at.fault(format!("has more than {} shards", Ring::SHARDS_MAX), "split the cluster with `match`")
         );
     }
     let shards = every(items.iter().map(|item| item.parse(shard)))?;
@@ -140,8 +149,8 @@ fn shards(at: &Value<'_>, hash: RingHash, relay: Relay) -> Checked<Vec<Shard>> {
             ));
         }
         if let Some(other) = earlier().find(|other| other.key(hash, relay, 0) == shard.key(hash, relay, 0)) {
-            let message = format!("has the same place on the ring as {other}");
-            let mut fix = "give it an instance of its own, as in HOST:PORT:b".to_owned();
+            let message = format!("hashes to the same ring position as {other}");
+            let mut fix = "give it a unique instance, as in HOST:PORT:b".to_owned();
             if (hash, relay, &shard.instance) == (RingHash::Fnv1a, Relay::Carbon, &None) {
                 fix += ", or add `relay: carbon-c-relay`";
             }
@@ -155,17 +164,18 @@ fn shards(at: &Value<'_>, hash: RingHash, relay: Relay) -> Checked<Vec<Shard>> {
 fn shard(text: &str) -> Parsed<Shard> {
     if let Some((address, instance)) = text.split_once('=') {
         let fix = format!("write {}:{}", plain(address), plain(instance));
-        return refused("names its instance as carbon-c-relay does", fix);
+        return refused("uses carbon-c-relay's instance syntax", fix);
     }
     let host_end = text.find("://").or(text.find(']')).map_or(0, |at| at + 1);
     let second_colon = text[host_end..].match_indices(':').nth(1).map(|(at, _)| host_end + at);
     let instance = second_colon.map(|at| &text[at + 1..]);
     let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    // With carbon-c-relay, a store that has moved has its former HOST:PORT as its instance.
+    // With carbon-c-relay, a shard that has moved uses its former HOST:PORT as its instance.
     let mut parts = instance.iter().flat_map(|instance| instance.splitn(2, ':'));
     if parts.any(|part| part.is_empty() || !part.bytes().all(is_fit)) {
-        let fix = "write HOST:PORT:INSTANCE, with an IPv6 address in brackets, and letters or digits as the instance";
-        return wrong(text, "is no carbon-cache", fix);
+        let fix =
+            "use HOST:PORT:INSTANCE, with an IPv6 address in brackets, and letters or digits as the instance";
+        return wrong(text, "is not a valid carbon-cache address", fix);
     }
     let endpoint = addresses::graphite(&text[..second_colon.unwrap_or(text.len())])?;
     Ok(Shard { endpoint, instance: instance.map(str::to_owned) })
@@ -202,26 +212,28 @@ consumers: { c: { from: mq, graphite: { ring: [a, b], replicas: 2 }, spool: { ma
     }
 
     #[test]
-    fn a_wrong_ring_has_a_remedy() {
+    fn an_invalid_ring_has_a_remedy() {
         for (ring, fault) in [
             (
                 "ring: [a:1, a:2]",
-                "ring[1]: has the same place on the ring as a:1; give it an instance of its own, as in HOST:PORT:b",
+                "ring[1]: hashes to the same ring position as a:1; give it a unique instance, as in HOST:PORT:b",
             ),
             ("ring: [a:1:x, a:1:y]", "ring[1]: a:1 is in the ring twice; give each cache its own line port"),
             (
                 "ring: [a:1, b:1], hash: fnv1a_ch",
-                "ring[1]: has the same place on the ring as a:1; give it an instance of its own, as in HOST:PORT:b, or add `relay: carbon-c-relay`",
+                "ring[1]: hashes to the same ring position as a:1; give it a unique instance, as in HOST:PORT:b, or \
+                 add `relay: carbon-c-relay`",
             ),
             (
                 "ring: [a], hash: jump_fnv1a_ch, relay: carbon-relay",
-                "relay: does not have this `hash`; write carbon-c-relay, or remove `hash`",
+                "relay: does not support this `hash`; use carbon-c-relay, or remove `hash`",
             ),
-            ("ring: [a:1=x]", "ring[0]: names its instance as carbon-c-relay does; write a:1:x"),
-            ("ring: [a], replicas: 2", "replicas: is more than the ring has stores; lower it, or add stores"),
+            ("ring: [a:1=x]", "ring[0]: uses carbon-c-relay's instance syntax; write a:1:x"),
+            ("ring: [a], replicas: 2", "replicas: exceeds the number of shards; lower it, or add shards"),
             (
                 "ring: [a:1:x, a:2:y], replicas: 2",
-                "replicas: is more than the ring has hosts; lower it, or allow replicas on one host with `diverse_replicas: false`",
+                "replicas: exceeds the number of hosts in the ring; lower it, or allow replicas on one host with \
+                 `diverse_replicas: false`",
             ),
         ] {
             check(
@@ -231,8 +243,8 @@ consumers: { c: { from: mq, graphite: { ring: [a, b], replicas: 2 }, spool: { ma
         }
         check(
             &text("{ graphite: 'a:2003' }"),
-            "line 3: agents.a.forward.graphite: is no map with a `ring`; write `to: graphite://HOST:PORT` for one Graphite, or \
-             `graphite: { ring: [a:2003, b:2003] }` for a cluster",
+            "line 3: agents.a.forward.graphite: must be a map with a `ring`; use `to: graphite://HOST:PORT` for a \
+             single server, or `graphite: { ring: [a:2003, b:2003] }` for a cluster",
         );
     }
 }

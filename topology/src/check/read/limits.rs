@@ -1,35 +1,36 @@
-//! Reads the limits on the clients of an agent, for one client and for all together.
+//! Parses an agent's client limits, both per client and in total.
 
 use super::section::{Key, Section, Shape, keys};
 use super::value::{Checked, Value};
 use crate::model::Limits;
 
-/// `LimitNOFILE` of the systemd unit has room for this many on each input.
+/// `LimitNOFILE` in the systemd unit allows this many connections per input.
 const CONNECTIONS_MAX: usize = 60_000;
 /// A node has one connection for fresh metrics, and one for its backlog.
 const NODE_CONNECTIONS: usize = 2;
 /// A higher limit would make no difference.
 const RATE_MAX: usize = 100_000_000;
-/// An agent remembers 1,800,000 series of all clients.
+/// An agent tracks 1,800,000 series across all clients.
 const SERIES_MAX: usize = 1_000_000;
 
 keys! { Limits:
-    Key::new("connections", Shape::Count(CONNECTIONS_MAX), "Maximum number of connections to one listener.")
+    Key::new("connections", Shape::Count(CONNECTIONS_MAX), "Maximum number of connections per listener.")
         => connections = |at| at.count::<usize>(CONNECTIONS_MAX),
     Key::new(
         "connections_per_client",
         Shape::Count(CONNECTIONS_MAX),
-        "Maximum number of connections per client address, by default a quarter of `connections`.",
+        "Maximum number of connections per client address. Default: a quarter of `connections`.",
     ) => connections_per_client = |at| at.count::<usize>(CONNECTIONS_MAX),
     Key::new(
         "lines_per_second",
         Shape::Count(RATE_MAX),
-        "Maximum number of metrics per second and client address. The agent reads more slowly from a client that sends more.",
+        "Rate limit per client address, in metrics per second. Faster clients get backpressure.",
     ) => lines_per_second = |at| at.count::<u32>(RATE_MAX),
     Key::new(
         "series_per_client",
         Shape::Count(SERIES_MAX),
-        "Maximum number of series per client address. Its further new series become dead letters. Known series always pass.",
+        "Cardinality limit per client address. New series above the limit become dead letters. Known series are \
+         always accepted.",
     ) => series_per_client = |at| at.count::<u32>(SERIES_MAX),
 }
 
@@ -51,12 +52,12 @@ pub(crate) fn read(at: &Value<'_>) -> Checked<Limits> {
     let fault = |message, fix| Err(at.fault_at("connections_per_client", message, fix));
     match limits.connections_per_client {
         Some(most) if most > limits.connections => {
-            let fix = format!("write at most {}, or raise `connections`", limits.connections);
-            fault("is more than all clients together may have", fix)
+            let fix = format!("use at most {}, or raise `connections`", limits.connections);
+            fault("exceeds the total connection limit", fix)
         }
         Some(..NODE_CONNECTIONS) => {
-            let fix = format!("write at least {NODE_CONNECTIONS}");
-            fault("keeps the backlogs of other nodes out: each queue of a node needs two connections", fix)
+            let fix = format!("use at least {NODE_CONNECTIONS}");
+            fault("would block backlogs from other nodes, which need two connections per queue", fix)
         }
         _ => Ok(limits),
     }
@@ -77,20 +78,20 @@ mod tests {
     }
 
     #[test]
-    fn a_client_limit_above_the_total_is_a_fault() {
+    fn a_client_limit_above_the_total_is_an_error() {
         check_agent(
             "limits: { connections: 10, connections_per_client: 11 }",
-            "line 4: agents.a.limits.connections_per_client: is more than all clients together may have; write at most \
-             10, or raise `connections`",
+            "line 4: agents.a.limits.connections_per_client: exceeds the total connection limit; use at most 10, or \
+             raise `connections`",
         );
     }
 
     #[test]
-    fn a_client_has_room_for_the_backlog_of_a_node() {
+    fn the_client_limit_must_allow_a_backlog_connection() {
         check_agent(
             "limits: { connections_per_client: 1 }",
-            "line 4: agents.a.limits.connections_per_client: keeps the backlogs of other nodes out: each queue of a node \
-             needs two connections; write at least 2",
+            "line 4: agents.a.limits.connections_per_client: would block backlogs from other nodes, which need two \
+             connections per queue; use at least 2",
         );
     }
 }

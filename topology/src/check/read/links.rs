@@ -1,4 +1,4 @@
-//! Reads the links under an agent's `forward`. Their targets are not resolved yet.
+//! Parses the links under an agent's `forward`, without resolving their targets.
 
 use std::sync::Arc;
 
@@ -20,20 +20,23 @@ keys! { Link:
     Key::new(
         "to",
         TEXTS,
-        "The next hop: a broker, an agent, graphite://HOST:PORT, or prometheus+https://HOST/api/v1/write. Agents or Graphites may form a failover list.",
+        "The next hop: a broker, an agent, graphite://HOST:PORT, or prometheus+https://HOST/api/v1/write. List \
+         several agents or Graphite servers for failover.",
     ),
-    Key::new("spread", Shape::Choice(&SPREADS), "Which Graphite of a list gets a metric: by default the first that works, or one by its name."),
+    Key::new("spread", Shape::Choice(&SPREADS), "How to choose among Graphite servers: the first healthy one \
+        (default), or by hashing the metric name."),
     Key::new("graphite", Shape::Map(graphite::RING_KEYS), "A Graphite cluster with a hash ring, instead of `to`."),
-    Key::new("name", Shape::Text, "The name of the link and its backlog, by default that of the next hop."),
+    Key::new("name", Shape::Text, "The name of the link and its backlog. Default: the next hop's name."),
     Key::new(
         "match",
         rules::PATTERNS,
-        "The metrics that the link takes, such as web.**. `*` stays within a segment. Without it, the link takes the others.",
+        "The metrics to route to this link, such as web.**. `*` matches within a segment. Default: all unmatched \
+         metrics.",
     ) => takes.patterns = rules::patterns,
-    Key::new("copy", Shape::Flag, "The link takes copies, so the other links get what they would get without it.")
+    Key::new("copy", Shape::Flag, "Mirror metrics to this link without affecting routing to other links.")
         => takes.is_copy = Value::flag,
     Key { about: "Rules for this link alone. They apply after `match`.", ..rules::RULES } => takes.rules = rules::read,
-    Key::new("queue", Shape::Text, "The only queue that the link carries, by default all."),
+    Key::new("queue", Shape::Text, "Restrict the link to one queue. Default: all queues."),
     LOGIN,
     PASSCODE_FILE,
     TLS,
@@ -42,8 +45,8 @@ keys! { Link:
     Key::new(
         "encoding",
         Shape::Choice(&ENCODINGS),
-        "`zstd` compresses, for Packetboat nodes only. It is the default to agents. `remote_write` also carries native histograms, \
-         exemplars and metadata through a broker.",
+        "`zstd` is compressed and readable only by Packetboat nodes. It is the default for links to agents. \
+         `remote_write` also carries native histograms, exemplars and metadata through a broker.",
     ) => encoding = |at| at.choice(&ENCODINGS),
     MAX_SIZE,
     WHEN_FULL,
@@ -53,12 +56,12 @@ keys! { Link:
     prometheus::LABELS,
     FRESH_FIRST,
     MAX_RATE,
-    Key::new("max_age", Shape::Text, "Drop metrics that have waited longer, such as 7d.")
+    Key::new("max_age", Shape::Text, "Drop metrics queued for longer than this, such as 7d.")
         => max_age = |at| at.parse(measures::age),
     Key::new(
         "hold",
         Shape::Map(spools::HOLD_KEYS),
-        "Keep what the next hop has confirmed, so that it can be sent again.",
+        "Retain confirmed metrics for replay.",
     ),
 }
 const ENCODINGS: [(&str, Encoding); 3] =
@@ -70,28 +73,30 @@ pub(crate) const SHAPE: Shape = Shape::AnyOf(&[
     Shape::Map(KEYS),
     Shape::List(&Shape::AnyOf(&[Shape::Text, Shape::Map(KEYS)])),
 ]);
-/// Default number of connections to a Graphite.
+/// Default number of connections to Graphite.
 const CONNECTIONS: usize = 2;
-/// The name of a ring that has none.
+/// The default link name for a ring.
 pub(crate) const RING: &str = "graphite";
-const TO_FIX: &str = "name a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
-const RING_FIX: &str = "write `to: graphite://HOST:PORT` for one Graphite, or `graphite: { ring: [a:2003, b:2003] }` for a cluster";
-/// Keys that do not fit a STOMP upstream, a Graphite, and Prometheus remote write.
+const TO_FIX: &str =
+    "specify a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
+const RING_FIX: &str = "use `to: graphite://HOST:PORT` for a single server, or `graphite: { ring: [a:2003, b:2003] }` \
+                        for a cluster";
+/// Keys that do not apply to STOMP, Graphite and Prometheus remote write, respectively.
 const NOT_FOR_STOMP: &[&str] = &["connections", "confirm", "headers", "labels"];
 const NOT_FOR_GRAPHITE: &[&str] =
     &["queue", "login", "passcode_file", "tls", "prefer_first", "encoding", "headers", "labels"];
 const NOT_FOR_PROMETHEUS: &[&str] =
     &["queue", "prefer_first", "encoding", "connections", "confirm", "fresh_first"];
 
-/// The name of the backlogs that wait for subscribers of an agent.
+/// The name reserved for subscriber backlogs.
 const SUBSCRIBERS: &str = "subscribers";
 
-/// The name of a node, and the value that has it.
+/// A node name, and the YAML value that contains it.
 pub(crate) type Named<'c> = (&'c str, Value<'c>);
 
 /// A link whose target is not resolved yet.
 pub(crate) struct LinkDraft<'c> {
-    /// The link without its queues, and without a STOMP upstream. Its name is empty if it is faulty.
+    /// The link without its queues or STOMP upstream. An invalid name is left empty.
     pub(crate) model: Link,
     pub(crate) target: Checked<Target<'c>>,
     pub(crate) queue: Checked<Option<String>>,
@@ -100,18 +105,19 @@ pub(crate) struct LinkDraft<'c> {
 
 /// The target of a link.
 pub(crate) enum Target<'c> {
-    /// Names of nodes in failover order, never empty. `resolve` checks that they exist, and that several are all agents.
+    /// Node names in failover order, never empty. `resolve` checks that they exist, and that a failover list contains
+    /// only agents.
     Nodes(Vec<Named<'c>>),
-    /// The addresses of Graphites that share one backlog. Never empty.
+    /// The addresses of Graphite servers that share one backlog. Never empty.
     Graphite(Vec<Endpoint>),
-    /// The stores of a Graphite cluster.
+    /// The shards of a Graphite cluster.
     Ring(Arc<Ring>),
-    /// The address that takes Prometheus remote write.
+    /// A Prometheus remote write endpoint.
     Prometheus(HttpUrl),
 }
 
 impl<'c> LinkDraft<'c> {
-    /// Reads a link. `spool` is `None` if the spool is faulty.
+    /// Parses a link. `spool` is `None` if the spool settings are invalid.
     pub(crate) fn read(at: &Value<'c>, queues: &[Queue], spool: Option<&SpoolSettings>) -> Checked<Self> {
         let section = match at.node() {
             Node::Text(_) => Section::open_or_short(at, KEYS)?,
@@ -119,7 +125,7 @@ impl<'c> LinkDraft<'c> {
         };
         let target = target(&section).inspect(|target| check_options(&section, target));
         let mut model = Link { name: name(&section, &target).unwrap_or_default(), ..Link::default() };
-        // With several queues, any other name would be a typo. Otherwise `queue` is the name at the far end.
+        // If the mesh has several queues, an unknown name is a typo. With only one, `queue` renames it at the next hop.
         let queue =
             section.read("queue", |at| queues::known(at, if queues.len() > 1 { queues } else { &[] }));
         let dial = DialDraft::read(&section, tls::client);
@@ -132,18 +138,18 @@ impl<'c> LinkDraft<'c> {
         Ok(LinkDraft { model, target, queue, dial })
     }
 
-    /// The nodes that it leads to.
+    /// The next-hop nodes.
     pub(crate) fn nodes(&self) -> &[Named<'c>] {
         if let Ok(Target::Nodes(nodes)) = &self.target { nodes } else { &[] }
     }
 
-    /// Whether the link carries `queue`, which is one of `queues`. A link without a `queue` of its own carries all. If the mesh
-    /// has only the default queue, every link carries it. Nobody knows which queues a faulty key would carry.
+    /// Whether the link carries `queue`, which is one of `queues`. A link whose `queue` key is missing or invalid
+    /// carries all queues. If the mesh has only the default queue, every link carries it.
     pub(crate) fn carries(&self, queue: &Queue, queues: &[Queue]) -> bool {
         !matches!(&self.queue, Ok(Some(named)) if queues.len() > 1 && *named != queue.name)
     }
 
-    /// The names that its queues have at the far end.
+    /// The names of the link's queues at the next hop.
     pub(crate) fn destinations<'q>(&'q self, queues: &'q [Queue]) -> impl Iterator<Item = &'q str> {
         let (named, all) = match &self.queue {
             Ok(Some(named)) if !queues.is_empty() => (Some(&**named), &[][..]),
@@ -153,13 +159,13 @@ impl<'c> LinkDraft<'c> {
         named.into_iter().chain(all.iter().map(|queue| &*queue.name))
     }
 
-    /// A faulty `match` counts as none, because nobody knows which metrics it would take.
+    /// Whether the link is a catch-all. An invalid `match` is treated as missing, because its meaning is unknown.
     pub(crate) fn takes_what_is_left(&self) -> bool {
         self.model.takes.patterns.is_empty() || self.model.takes.patterns.iter().any(Pattern::matches_all)
     }
 }
 
-/// The database that a link leads to. It checks the keys of each kind, whatever the target is.
+/// The link's database. Validates both the Graphite and the Prometheus keys, regardless of the target.
 fn database(dial: &DialDraft<'_>, target: &Checked<Target<'_>>) -> Option<Database> {
     let (endpoints, url) = match target {
         Ok(Target::Graphite(endpoints)) => (endpoints.clone(), None),
@@ -174,15 +180,15 @@ fn database(dial: &DialDraft<'_>, target: &Checked<Target<'_>>) -> Option<Databa
 fn target<'c>(section: &Section<'c>) -> Checked<Target<'c>> {
     match (section.get("graphite"), section.get("to")) {
         (Some(at), None) if matches!(at.node(), Node::Map(_)) => graphite::ring(at).map(Target::Ring),
-        (Some(at), None) => Err(at.fault("is no map with a `ring`", RING_FIX)),
-        (Some(at), Some(_)) => Err(at.fault("is a second next hop beside `to`", "write one link for each")),
+        (Some(at), None) => Err(at.fault("must be a map with a `ring`", RING_FIX)),
+        (Some(at), Some(_)) => Err(at.fault("cannot be combined with `to`", "use one link per next hop")),
         (None, Some(at)) if matches!(at.node(), Node::List(_)) => failover_list(at),
         (None, _) => section.need("to", TO_FIX, one_target),
     }
 }
 
 fn failover_list<'c>(at: &Value<'c>) -> Checked<Target<'c>> {
-    let items = at.items("name agents in failover order, such as [eu-a, eu-b]")?;
+    let items = at.items("list agents in failover order, such as [eu-a, eu-b]")?;
     let (mut nodes, mut graphites) = (Vec::new(), Vec::new());
     let names = every(items.iter().map(|item| match one_target(item)? {
         Target::Nodes(node) if graphites.is_empty() => {
@@ -193,10 +199,10 @@ fn failover_list<'c>(at: &Value<'c>) -> Checked<Target<'c>> {
             graphites.extend_from_slice(&graphite);
             Ok(graphite[0].to_string())
         }
-        _ => Err(item.fault("does not fit into this list", "list only agents, or only Graphites")),
+        _ => Err(item.fault("is not allowed in this list", "list only agents, or only Graphite servers")),
     }))?;
     if let Some(((name, at), _)) = repeats(names.iter().zip(&items).map(|named| (named.0, named))).next() {
-        return Err(at.wrong(name, "is named twice", "keep one of the two"));
+        return Err(at.wrong(name, "is listed twice", "remove the duplicate"));
     }
     Ok(if graphites.is_empty() { Target::Nodes(nodes) } else { Target::Graphite(graphites) })
 }
@@ -219,7 +225,7 @@ pub(crate) fn node_name<'c>(at: &Value<'c>) -> Checked<Named<'c>> {
     at.parse(|text| match scheme(text)? {
         None => Ok((name, at.clone())),
         Some(scheme) => {
-            refused(format!("nothing is fetched over {}://", plain(scheme)), "name a broker or an agent")
+            refused(format!("cannot fetch metrics over {}://", plain(scheme)), "specify a broker or an agent")
         }
     })
 }
@@ -228,8 +234,8 @@ pub(crate) fn node_name<'c>(at: &Value<'c>) -> Checked<Named<'c>> {
 fn scheme(text: &str) -> Parsed<Option<&str>> {
     let scheme = addresses::split_scheme(text)?.map(|(scheme, _)| scheme);
     if let Some("stomp" | "stomp+tls") = scheme {
-        let fix = "declare it under `brokers`, with its `urls`, and write its name here";
-        return refused("a STOMP broker is not named by its URL", fix);
+        let fix = "declare it with its `urls` under `brokers`, and use its name here";
+        return refused("a STOMP broker must be referenced by name", fix);
     }
     Ok(scheme)
 }
@@ -240,7 +246,7 @@ fn name(section: &Section<'_>, target: &Checked<Target<'_>>) -> Checked<String> 
         (None, Ok(Target::Nodes(nodes))) => Ok(nodes[0].0.to_owned()),
         (None, Ok(Target::Ring(_))) => Ok(RING.to_owned()),
         (None, Ok(Target::Graphite(_) | Target::Prometheus(_))) => {
-            let fix = "name each link to a URL: its backlog and its metrics go by that name";
+            let fix = "a link to a URL needs a name to identify its backlog and metrics";
             Err(section.fault("name", "is missing", fix))
         }
         (None, Err(reported)) => Err(*reported),
@@ -249,28 +255,28 @@ fn name(section: &Section<'_>, target: &Checked<Target<'_>>) -> Checked<String> 
 
 fn check_options(section: &Section<'_>, target: &Target<'_>) {
     if !matches!(target, Target::Graphite(_)) {
-        section.refuse(&["spread"], "anything but a list of Graphites");
+        section.refuse(&["spread"], "anything but a list of Graphite servers");
     }
     match target {
-        Target::Nodes(_) => section.refuse(NOT_FOR_STOMP, "a STOMP upstream"),
+        Target::Nodes(_) => section.refuse(NOT_FOR_STOMP, "a STOMP link"),
         Target::Prometheus(_) => section.refuse(NOT_FOR_PROMETHEUS, "Prometheus remote write"),
         Target::Graphite(_) | Target::Ring(_) => {
-            section.refuse(NOT_FOR_GRAPHITE, "a Graphite");
+            section.refuse(NOT_FOR_GRAPHITE, "a Graphite link");
             proxies::refuse_for_graphite(section);
         }
     }
 }
 
-/// Reports links of one agent that have the same name, or the name of the subscribers' backlogs.
+/// Reports duplicate link names within an agent, and use of the name reserved for subscriber backlogs.
 pub(crate) fn check_names(links: &[LinkDraft<'_>]) {
     for link in links.iter().filter(|link| link.model.name == SUBSCRIBERS) {
-        let message = format!("`{SUBSCRIBERS}` is what the backlogs of subscribers are called");
-        link.dial.section.fault("name", message, "give the link another `name`");
+        let message = format!("`{SUBSCRIBERS}` is reserved for subscriber backlogs");
+        link.dial.section.fault("name", message, "give the link a different `name`");
     }
     let named = links.iter().filter(|link| !link.model.name.is_empty());
     for (link, first) in repeats(named.map(|link| (&link.model.name, link))) {
-        let message = format!("`{}` is the name of {} too", link.model.name, first.dial.section.at.place());
-        link.dial.section.fault("name", message, "give each link a `name` of its own");
+        let message = format!("`{}` is already used by {}", link.model.name, first.dial.section.at.place());
+        link.dial.section.fault("name", message, "give each link a unique `name`");
     }
 }
 

@@ -1,5 +1,5 @@
-//! Reads the listeners of nodes. Each needs a port of its own. If other machines can reach a listener, it
-//! needs a guard or `open: true`.
+//! Parses listeners. Each needs its own port. A listener that other hosts can reach requires authentication or
+//! `open: true`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -13,10 +13,10 @@ use crate::model::{Listen, ListenKey, PROTOCOLS, Protocol, Transport, UNIX_PATH_
 pub(crate) const AGENT_KEYS: &[Key] = filled(&keys(true));
 pub(crate) const CONSUMER_KEYS: &[Key] = filled(&keys(false));
 
-/// Room for both keys of each protocol and for `udp`, and the number of keys in it.
+/// An array large enough for both keys of every protocol plus `udp`, and the number of entries in use.
 type Keys = ([Key; 2 * PROTOCOLS.len() + 1], usize);
 
-/// The keys of all protocols, with or without those that take metrics in.
+/// The keys of all protocols, with or without the protocols that ingest metrics.
 const fn keys(with_inputs: bool) -> Keys {
     let mut keys = [Key::new("", Shape::Text, ""); 2 * PROTOCOLS.len() + 1];
     let mut count = 0;
@@ -33,7 +33,8 @@ const fn keys(with_inputs: bool) -> Keys {
             }
         }
     }
-    keys[count] = Key::new("udp", Shape::Flag, "Whether `graphite` takes UDP, too. It does by default.");
+    keys[count] =
+        Key::new("udp", Shape::Flag, "Whether the `graphite` listener also accepts UDP. Default: true.");
     (keys, count + with_inputs as usize)
 }
 
@@ -41,7 +42,7 @@ const fn filled((keys, count): &Keys) -> &[Key] {
     keys.split_at(*count).0
 }
 
-/// A listener, and its place in the file.
+/// A listener, and its location in the file.
 pub(crate) struct Listener<'c> {
     pub(crate) at: Value<'c>,
     pub(crate) owner: &'c str,
@@ -51,10 +52,10 @@ pub(crate) struct Listener<'c> {
     pub(crate) addr: SocketAddr,
 }
 
-/// The listeners of one node. Faulty ones are reported already.
+/// The listeners of one node. Invalid listeners have already been reported.
 pub(crate) struct Listeners<'c> {
     ports: Vec<(ListenKey, Checked<Listener<'c>>)>,
-    /// The path of its Unix socket, and its place in the file.
+    /// The Unix socket path, and its location in the file.
     pub(crate) unix: Option<(PathBuf, Value<'c>)>,
     lacks_udp: bool,
 }
@@ -75,12 +76,12 @@ impl<'c> Listeners<'c> {
         let mut inputs = ListenKey::all().filter(|key| key.protocol.row().takes_metrics);
         if !(inputs.any(|key| section.has(key.name())) || agent.has("collect") || agent.has("poll")) {
             let fix = "add `stomp: 127.0.0.1:61613` or `graphite: 127.0.0.1:2003`";
-            at.fault("names no listener that takes metrics in", fix);
+            at.fault("has no listener that accepts metrics", fix);
         }
         Ok(Listeners::read(&section, owner))
     }
 
-    /// The listeners of a consumer, which takes no metrics in.
+    /// The listeners of a consumer, which has no metric inputs.
     pub(crate) fn of_consumer(consumer: &Section<'c>, owner: &'c str) -> Checked<Listeners<'c>> {
         Ok(Listeners::read(&consumer.inner("listen", CONSUMER_KEYS)?, owner))
     }
@@ -96,7 +97,7 @@ impl<'c> Listeners<'c> {
             }
             let places = match key.protocol.row().transport {
                 Transport::TcpPorts => {
-                    at.one_or_more("write an address, such as 127.0.0.1:4317").unwrap_or_default()
+                    at.one_or_more("use an address such as 127.0.0.1:4317").unwrap_or_default()
                 }
                 _ => vec![at],
             };
@@ -110,7 +111,7 @@ impl<'c> Listeners<'c> {
         listeners
     }
 
-    /// The addresses of those that could be read.
+    /// The addresses of the valid listeners.
     pub(crate) fn listen(&self) -> Listen {
         let ports = self.all().map(|listener| (listener.key, listener.addr)).collect();
         Listen { ports, unix: self.unix.clone().map(|(path, _)| path), lacks_udp: self.lacks_udp }
@@ -120,12 +121,12 @@ impl<'c> Listeners<'c> {
         self.ports.iter().find(|(it, _)| *it == key).map(|(_, listener)| by_ref(listener)).transpose()
     }
 
-    /// Whether the key of a listener with a port `fits`. A faulty listener counts.
+    /// Whether the key of any TCP listener, valid or not, satisfies `fits`.
     pub(crate) fn has(&self, fits: impl FnMut(ListenKey) -> bool) -> bool {
         self.ports.iter().map(|(key, _)| *key).any(fits)
     }
 
-    /// All listeners with a port that could be read. Those without TLS come first.
+    /// All valid TCP listeners, plaintext before TLS.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Listener<'c>> {
         let with = |is_tls| {
             self.ports.iter().flat_map(|(_, it)| it).filter(move |listener| listener.key.is_tls == is_tls)
@@ -133,8 +134,9 @@ impl<'c> Listeners<'c> {
         with(false).chain(with(true))
     }
 
-    /// Without `open: true`, a listener must be on loopback or have a guard. `users` guard the protocols with logins, and
-    /// client certificates guard TLS listeners. A faulty key counts as a guard, because its meaning is unknown.
+    /// Without `open: true`, a listener must bind to loopback or authenticate clients. `users` protects the protocols
+    /// that support logins, and client certificates protect TLS listeners. An invalid key counts as protection, because
+    /// its meaning is unknown.
     pub(crate) fn check_guards(&self, has_users: bool, asks_for_certificates: bool) {
         for listener in self.all().filter(|listener| !listener.is_loopback()) {
             let users_could = listener.key.protocol.row().has_logins;
@@ -143,17 +145,18 @@ impl<'c> Listeners<'c> {
                 continue;
             }
             let owner = listener.owner;
-            let mut message = format!("{} can be reached from other machines, by anybody", listener.addr);
+            let mut message =
+                format!("{} is reachable from other hosts without authentication", listener.addr);
             if has_users {
-                message += &format!(", for `users` guard {} only", Protocol::with_logins());
+                message += &format!(", because `users` protects {} only", Protocol::with_logins());
             }
             let guard = match (users_could, certificates_could) {
-                (true, true) => format!("give `{owner}` `users` or a `tls.client_ca`, "),
-                (true, false) => format!("give `{owner}` `users`, "),
-                (false, true) => format!("give `{owner}` a `tls.client_ca`, "),
+                (true, true) => format!("add `users` or `tls.client_ca` to `{owner}`, "),
+                (true, false) => format!("add `users` to `{owner}`, "),
+                (false, true) => format!("add `tls.client_ca` to `{owner}`, "),
                 (false, false) => String::new(),
             };
-            let fix = format!("listen on 127.0.0.1, {guard}or say `open: true` for `{owner}`");
+            let fix = format!("listen on 127.0.0.1, {guard}or set `open: true` for `{owner}`");
             listener.at.fault(message, fix);
         }
     }
@@ -171,7 +174,7 @@ impl<'c> Listeners<'c> {
                 let fix = format!(
                     "add `tls: {{ cert: /etc/packetboat/{owner}.pem, key: /etc/packetboat/{owner}.key }}` to `{owner}`"
                 );
-                listener.at.fault("has no certificate to show", fix);
+                listener.at.fault("requires a certificate", fix);
             }
         }
     }
@@ -181,7 +184,7 @@ fn unix_path(at: &Value<'_>) -> Checked<PathBuf> {
     let path = at.file()?;
     let bytes = path.as_os_str().len();
     if bytes > UNIX_PATH_BYTES_MAX {
-        let message = format!("is {bytes} bytes long, and a Unix socket allows {UNIX_PATH_BYTES_MAX}");
+        let message = format!("is {bytes} bytes long, but the Unix socket limit is {UNIX_PATH_BYTES_MAX}");
         return Err(at.fault(message, "choose a shorter path, such as /run/packetboat/edge.sock"));
     }
     Ok(path)
@@ -196,18 +199,18 @@ impl Listener<'_> {
         self.addr.ip().to_canonical()
     }
 
-    /// The place of the listener in the file, for a message.
+    /// The listener's location in the file, for error messages.
     pub(crate) fn place(&self) -> String {
         format!("{}{}", self.at.path(), self.note())
     }
 
-    /// Tells in a message that the file does not mention the listener.
+    /// A message suffix that identifies a default listener.
     pub(crate) fn note(&self) -> String {
         if self.is_default { format!(" ({}, by default)", self.key) } else { String::new() }
     }
 
-    /// Whether one machine cannot have both listeners. An unspecified address collides with every other one,
-    /// even of the other IP version, because Linux binds `[::]` that way.
+    /// Whether the two listeners would conflict on one host. A wildcard address conflicts with every other address,
+    /// even of the other IP version, because Linux binds `[::]` as dual-stack.
     pub(crate) fn collides(&self, other: &Listener<'_>) -> bool {
         self.addr.port() == other.addr.port()
             && (self.ip() == other.ip() || self.ip().is_unspecified() || other.ip().is_unspecified())
@@ -229,8 +232,8 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_without_an_input_is_a_fault() {
-        let rest = "names no listener that takes metrics in; add `stomp: 127.0.0.1:61613` or `graphite: 127.0.0.1:2003`";
+    fn an_agent_without_an_input_is_an_error() {
+        let rest = "has no listener that accepts metrics; add `stomp: 127.0.0.1:61613` or `graphite: 127.0.0.1:2003`";
         check_agent("listen: { http: 127.0.0.1:1 }", &format!("line 4: agents.a.listen: {rest}"));
         check_agent("listen:", &format!("line 4: agents.a.listen: {rest}"));
         agent("listen: { graphite+tls: 127.0.0.1:1 }, tls: { cert: /c, key: /k }");
@@ -243,20 +246,20 @@ mod tests {
         assert_eq!(agent(&format!("listen: {{ unix: {path} }}")).listen.unix, Some(path.clone().into()));
         check_agent(
             &format!("listen: {{ unix: {path}x }}"),
-            "line 4: agents.a.listen.unix: is 108 bytes long, and a Unix socket allows 107; choose a shorter path, \
-             such as /run/packetboat/edge.sock",
+            "line 4: agents.a.listen.unix: is 108 bytes long, but the Unix socket limit is 107; choose a shorter \
+             path, such as /run/packetboat/edge.sock",
         );
         check_agent(
             "listen: { unix: edge.sock }",
-            "line 4: agents.a.listen.unix: `edge.sock` is a relative path; write the whole path, from / on (`~` and \
-             `$` are not expanded)",
+            "line 4: agents.a.listen.unix: `edge.sock` is a relative path; use an absolute path (`~` and `$` are not \
+             expanded)",
         );
     }
 
     fn not_open(key: &str, addr: &str, why: &str, guard: &str) -> String {
         format!(
-            "line 4: agents.a.listen.{key}: {addr} can be reached from other machines, by anybody{why}; \
-             listen on 127.0.0.1, {guard}or say `open: true` for `a`"
+            "line 4: agents.a.listen.{key}: {addr} is reachable from other hosts without authentication{why}; listen \
+             on 127.0.0.1, {guard}or set `open: true` for `a`"
         )
     }
 
@@ -266,27 +269,27 @@ mod tests {
     #[test]
     fn users_protect_only_the_stomp_listeners() {
         let users = "users: { x: { passcode_hash_file: /x } }";
-        let why = ", for `users` guard STOMP, POST, remote write and OTLP only";
+        let why = ", because `users` protects STOMP, POST, remote write and OTLP only";
         let expected = [
             not_open("http", "0.0.0.0:5", why, ""),
-            not_open("graphite+tls", "0.0.0.0:2", why, "give `a` a `tls.client_ca`, "),
-            not_open("https", "0.0.0.0:3", why, "give `a` a `tls.client_ca`, "),
+            not_open("graphite+tls", "0.0.0.0:2", why, "add `tls.client_ca` to `a`, "),
+            not_open("https", "0.0.0.0:3", why, "add `tls.client_ca` to `a`, "),
         ];
         check_agent(&format!("{TLS} }}, {users}"), &expected.join("\n"));
         agent(&format!("listen: {{ stomp: 0.0.0.0:1 }}, {users}"));
     }
 
     #[test]
-    fn remote_write_has_the_guards_of_post_and_pickle_has_none() {
+    fn remote_write_has_the_authentication_of_post_and_pickle_has_none() {
         let users = "users: { x: { passcode_hash_file: /x } }";
         agent(&format!("listen: {{ remote_write: 0.0.0.0:1 }}, {users}"));
         agent("listen: { remote_write+tls: 0.0.0.0:1 }, tls: { cert: /c, key: /k, client_ca: /ca }");
-        let open = not_open("remote_write", "0.0.0.0:1", "", "give `a` `users`, ");
+        let open = not_open("remote_write", "0.0.0.0:1", "", "add `users` to `a`, ");
         check_agent("listen: { remote_write: 0.0.0.0:1 }", &open);
         let open = not_open(
             "pickle",
             "0.0.0.0:1",
-            ", for `users` guard STOMP, POST, remote write and OTLP only",
+            ", because `users` protects STOMP, POST, remote write and OTLP only",
             "",
         );
         check_agent(&format!("listen: {{ stomp: 0.0.0.0:2, pickle: 0.0.0.0:1 }}, {users}"), &open);
@@ -294,10 +297,12 @@ mod tests {
 
     #[test]
     fn client_certificates_protect_only_tls_listeners() {
-        let expected =
-            [not_open("stomp", "0.0.0.0:4", "", "give `a` `users`, "), not_open("http", "0.0.0.0:5", "", "")];
+        let expected = [
+            not_open("stomp", "0.0.0.0:4", "", "add `users` to `a`, "),
+            not_open("http", "0.0.0.0:5", "", ""),
+        ];
         check_agent(&format!("{TLS}, client_ca: /ca }}"), &expected.join("\n"));
-        let open = not_open("stomp+tls", "0.0.0.0:1", "", "give `a` `users` or a `tls.client_ca`, ");
+        let open = not_open("stomp+tls", "0.0.0.0:1", "", "add `users` or `tls.client_ca` to `a`, ");
         check_agent("listen: { stomp+tls: 0.0.0.0:1 }, tls: { cert: /c, key: /k }", &open);
         agent(
             "listen: { stomp+tls: 0.0.0.0:1, https: 0.0.0.0:2 }, tls: { cert: /c, key: /k, client_ca: /ca }",
@@ -308,7 +313,7 @@ mod tests {
     fn beyond_loopback_needs_open() {
         let all = "listen: { stomp: 0.0.0.0:1, graphite: 192.0.2.1:2, http: '[::]:3' }";
         let expected = [
-            not_open("stomp", "0.0.0.0:1", "", "give `a` `users`, "),
+            not_open("stomp", "0.0.0.0:1", "", "add `users` to `a`, "),
             not_open("graphite", "192.0.2.1:2", "", ""),
             not_open("http", "[::]:3", "", ""),
         ];
@@ -328,8 +333,8 @@ mod tests {
         };
         check(
             &text(""),
-            "line 4: consumers.c.listen.http: 0.0.0.0:1 can be reached from other machines, by anybody; \
-             listen on 127.0.0.1, or say `open: true` for `c`",
+            "line 4: consumers.c.listen.http: 0.0.0.0:1 is reachable from other hosts without authentication; listen \
+             on 127.0.0.1, or set `open: true` for `c`",
         );
         assert!(crate::Topology::parse(&text("open: true,")).is_ok());
     }

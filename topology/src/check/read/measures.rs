@@ -1,4 +1,4 @@
-//! Parses sizes, durations and rates. A number without a unit is a fault.
+//! Parses sizes, durations and rates. The unit is required.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -16,17 +16,17 @@ const UNITS: [(&str, u64); 9] = [
     ("GB", 1_000_000_000),
     ("TB", 1_000_000_000_000),
 ];
-const SIZE_FIX: &str = "write a whole number and KiB, MiB, GiB or TiB (kB, MB, GB, TB), such as 4GiB";
+const SIZE_FIX: &str = "use an integer followed by KiB, MiB, GiB or TiB (kB, MB, GB, TB), such as 4GiB";
 
-/// A smaller spool has no room for even a few batches of 64 KiB.
+/// A smaller spool cannot hold even a few 64 KiB batches.
 const SIZE_BYTES_MIN: u64 = 16 << 20;
-/// SQLite counts in signed 64 bits, and no disk is larger.
+/// SQLite uses signed 64-bit integers, and no disk is larger.
 const SIZE_BYTES_MAX: u64 = i64::MAX as u64;
 
 /// A producer may wait this long for its receipt.
 const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
 const POLL_INTERVALS: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(24 * 3600);
-/// Fresh metrics may be as old as the shortest age.
+/// The minimum leaves a margin so that fresh metrics do not expire.
 const AGES: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(3650 * 24 * 3600);
 
 /// A size on disk, in bytes.
@@ -35,7 +35,7 @@ pub(crate) fn size(text: &str) -> Parsed<u64> {
     let (number, unit) = text.split_at(digits);
     let unit = unit.trim();
     if number.is_empty() {
-        return wrong(text, "is not a size", SIZE_FIX);
+        return wrong(text, "is not a valid size", SIZE_FIX);
     }
     if unit.is_empty() {
         return wrong(text, "is a size without a unit", SIZE_FIX);
@@ -43,22 +43,22 @@ pub(crate) fn size(text: &str) -> Parsed<u64> {
     let Some((_, factor)) = UNITS.iter().find(|(known, _)| *known == unit) else {
         return match likely_unit(unit) {
             Some(meant) => wrong(text, "has an unknown unit", format!("did you mean {number}{meant}?")),
-            None => wrong(text, "is not a size", SIZE_FIX),
+            None => wrong(text, "is not a valid size", SIZE_FIX),
         };
     };
     match number.parse::<u64>().ok().and_then(|number| number.checked_mul(*factor)) {
-        Some(bytes) if bytes < SIZE_BYTES_MIN => wrong(text, "is too small", "write 16MiB or more"),
+        Some(bytes) if bytes < SIZE_BYTES_MIN => wrong(text, "is too small", "use at least 16MiB"),
         Some(bytes) if bytes <= SIZE_BYTES_MAX => Ok(bytes),
-        _ => wrong(text, "is more than any disk holds", "write less than 8000000TiB"),
+        _ => wrong(text, "is too large", "use less than 8000000TiB"),
     }
 }
 
-/// Writes a size as a topology would, in the largest unit that divides it.
+/// Formats a size in topology syntax, using the largest unit that divides it evenly.
 pub(crate) fn write_size(bytes: u64) -> String {
     in_largest_unit(bytes, &UNITS)
 }
 
-/// The same for a duration of whole seconds.
+/// Formats a duration in whole seconds, like [`write_size`].
 pub(crate) fn write_duration(time: Duration) -> String {
     in_largest_unit(time.as_secs(), &[("s", 1), ("m", 60), ("h", 3600), ("d", 24 * 3600)])
 }
@@ -76,38 +76,40 @@ fn likely_unit(unit: &str) -> Option<&'static str> {
     UNITS.iter().map(|(known, _)| *known).find(|known| same(known) || first(known))
 }
 
-/// Parses the longest time that an open batch may wait.
+/// Parses the commit interval: the maximum time that an open batch may wait.
 pub(crate) fn interval(text: &str) -> Parsed<Duration> {
     if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
-        return wrong(text, "is a duration without a unit", "write a number and a unit, such as 20ms");
+        return wrong(text, "is a duration without a unit", "use a number and a unit, such as 20ms");
     }
-    duration(text, INTERVALS, "write 1ms to 10s", "20ms")
+    duration(text, INTERVALS, "use 1ms to 10s", "20ms")
 }
 
-/// Parses the time between two questions to a polled program.
+/// Parses a poll interval.
 pub(crate) fn poll_interval(text: &str) -> Parsed<Duration> {
-    duration(text, POLL_INTERVALS, "write 10s to 1d", "1m")
+    duration(text, POLL_INTERVALS, "use 10s to 1d", "1m")
 }
 
 /// Parses a number of lines per second.
 pub(crate) fn rate(text: &str) -> Parsed<u32> {
     match text.strip_suffix("/s").map(|number| number.trim().parse()) {
         Some(Ok(rate @ 1..)) => Ok(rate),
-        _ => wrong(text, "is no rate", "write metrics per second, such as 50000/s"),
+        _ => wrong(text, "is not a valid rate", "specify metrics per second, such as 50000/s"),
     }
 }
 
-/// Parses the age from which metrics are of no use.
+/// Parses the age at which metrics expire.
 pub(crate) fn age(text: &str) -> Parsed<Duration> {
-    duration(text, AGES, "write 1m to 3650d", "7d")
+    duration(text, AGES, "use 1m to 3650d", "7d")
 }
 
-/// Parses a duration within `range`. `fix` names its limits.
+/// Parses a duration within `range`. `fix` describes the range to the user.
 fn duration(text: &str, range: RangeInclusive<Duration>, fix: &str, example: &str) -> Parsed<Duration> {
     match humantime::parse_duration(text) {
         Ok(duration) if range.contains(&duration) => Ok(duration),
         Ok(_) => wrong(text, "is out of range", fix),
-        Err(_) => wrong(text, "is not a duration", format!("write a number and a unit, such as {example}")),
+        Err(_) => {
+            wrong(text, "is not a valid duration", format!("use a number and a unit, such as {example}"))
+        }
     }
 }
 
@@ -135,12 +137,12 @@ mod tests {
     }
 
     #[test]
-    fn a_size_without_a_unit_is_a_fault() {
-        let rest = "write a whole number and KiB, MiB, GiB or TiB (kB, MB, GB, TB), such as 4GiB";
+    fn a_size_without_a_unit_is_an_error() {
+        let rest = "use an integer followed by KiB, MiB, GiB or TiB (kB, MB, GB, TB), such as 4GiB";
         assert_eq!(size_error("20"), format!("`20` is a size without a unit; {rest}"));
-        assert_eq!(size_error("GiB"), format!("`GiB` is not a size; {rest}"));
-        assert_eq!(size_error("1.5GiB"), format!("`1.5GiB` is not a size; {rest}"));
-        assert_eq!(size_error("-1GiB"), format!("`-1GiB` is not a size; {rest}"));
+        assert_eq!(size_error("GiB"), format!("`GiB` is not a valid size; {rest}"));
+        assert_eq!(size_error("1.5GiB"), format!("`1.5GiB` is not a valid size; {rest}"));
+        assert_eq!(size_error("-1GiB"), format!("`-1GiB` is not a valid size; {rest}"));
     }
 
     #[test]
@@ -152,9 +154,9 @@ mod tests {
 
     #[test]
     fn sizes_are_neither_too_small_nor_too_large() {
-        assert_eq!(size_error("0GiB"), "`0GiB` is too small; write 16MiB or more");
-        assert_eq!(size_error("16383KiB"), "`16383KiB` is too small; write 16MiB or more");
-        let rest = "is more than any disk holds; write less than 8000000TiB";
+        assert_eq!(size_error("0GiB"), "`0GiB` is too small; use at least 16MiB");
+        assert_eq!(size_error("16383KiB"), "`16383KiB` is too small; use at least 16MiB");
+        let rest = "is too large; use less than 8000000TiB";
         assert_eq!(size_error("8388608TiB"), format!("`8388608TiB` {rest}"));
         assert_eq!(size_error("99999999999999999999B"), format!("`99999999999999999999B` {rest}"));
         assert_eq!(size("8388607TiB"), Ok(8_388_607 << 40));
@@ -164,14 +166,14 @@ mod tests {
     fn durations_have_units_and_bounds() {
         assert_eq!(interval("20ms"), Ok(Duration::from_millis(20)));
         assert_eq!(interval("1s 500ms"), Ok(Duration::from_millis(1500)));
-        let rest = "write a number and a unit, such as 20ms";
+        let rest = "use a number and a unit, such as 20ms";
         assert_eq!(interval_error("20"), format!("`20` is a duration without a unit; {rest}"));
-        assert_eq!(interval_error("soon"), format!("`soon` is not a duration; {rest}"));
+        assert_eq!(interval_error("soon"), format!("`soon` is not a valid duration; {rest}"));
         assert_eq!(
             interval_error("99999999999999999999s"),
-            format!("`99999999999999999999s` is not a duration; {rest}")
+            format!("`99999999999999999999s` is not a valid duration; {rest}")
         );
-        assert_eq!(interval_error("0ms"), "`0ms` is out of range; write 1ms to 10s");
-        assert_eq!(interval_error("11s"), "`11s` is out of range; write 1ms to 10s");
+        assert_eq!(interval_error("0ms"), "`0ms` is out of range; use 1ms to 10s");
+        assert_eq!(interval_error("11s"), "`11s` is out of range; use 1ms to 10s");
     }
 }

@@ -1,10 +1,10 @@
-//! Reads the templates for the names of polled metrics, and of those of OpenTelemetry.
+//! Parses the name templates for polled metrics and OpenTelemetry metrics.
 
 use super::value::{Parsed, wrong};
 use crate::model::{LABELS, LABELS_AS_WRITTEN, NamePart, NameTemplate, OtlpNames};
 use crate::names::plain;
 
-/// The usual names of the bridges between Munin and Graphite.
+/// The naming convention of Munin-to-Graphite bridges.
 pub(crate) const MUNIN: &str = "servers.{host}.{category}.{plugin}.{field}";
 
 /// Parses a template for the metrics of munin-nodes.
@@ -12,18 +12,18 @@ pub(crate) fn munin(text: &str) -> Parsed<NameTemplate> {
     parse(text, Some(&["category", "plugin", "field"]), &["plugin", "field"])
 }
 
-/// Parses a template for the metrics of exporters. It may name any label.
+/// Parses a template for exporter metrics. It may refer to any label.
 pub(crate) fn prometheus(text: &str) -> Parsed<NameTemplate> {
     let is_as_written = text.contains(&format!("{{{LABELS_AS_WRITTEN}}}"));
     let template = parse(text, None, &["metric", if is_as_written { LABELS_AS_WRITTEN } else { LABELS }])?;
     if is_as_written && template.names(LABELS) {
         let fix = format!("remove {{{LABELS}}} or {{{LABELS_AS_WRITTEN}}}");
-        return wrong(text, "has the labels twice", fix);
+        return wrong(text, "includes the labels twice", fix);
     }
     Ok(template)
 }
 
-/// Parses `otlp_names`. A template may name any attribute.
+/// Parses `otlp_names`. A template may refer to any attribute.
 pub(crate) fn otlp(text: &str) -> Parsed<OtlpNames> {
     match text {
         "prometheus" => Ok(OtlpNames::Prometheus),
@@ -34,13 +34,13 @@ pub(crate) fn otlp(text: &str) -> Parsed<OtlpNames> {
         }
         _ => wrong(
             text,
-            "is no way to name metrics",
-            "write `prometheus`, `unchanged`, or a template such as \"{service.name}.{host.name}.{name}\"",
+            "is not a valid naming scheme",
+            "use `prometheus`, `unchanged`, or a template such as \"{service.name}.{host.name}.{name}\"",
         ),
     }
 }
 
-/// Cuts a template into its parts. An error names the `examples` of placeholders.
+/// Splits a template into parts. Errors suggest the placeholders in `examples`.
 fn parts(text: &str, is_told: impl Fn(&str) -> bool, examples: &[&str]) -> Parsed<Vec<NamePart>> {
     let mut parts = Vec::new();
     let mut rest = text;
@@ -62,9 +62,10 @@ fn parts(text: &str, is_told: impl Fn(&str) -> bool, examples: &[&str]) -> Parse
         let (Some((_, behind)), Some(part)) = (placeholder, part) else {
             let told = examples.join("}, {");
             let fix = format!(
-                "write letters, digits, `.`, `-`, `_`, and any of {{host}}, {{short_host}}, {{reversed_host}}, {{{told}}}"
+                "use letters, digits, `.`, `-`, `_`, and any of {{host}}, {{short_host}}, {{reversed_host}}, \
+                 {{{told}}}"
             );
-            return wrong(text, format!("has an unknown part at `{}`", plain(rest)), fix);
+            return wrong(text, format!("has an invalid character or placeholder at `{}`", plain(rest)), fix);
         };
         parts.push(part);
         rest = behind;
@@ -72,7 +73,8 @@ fn parts(text: &str, is_told: impl Fn(&str) -> bool, examples: &[&str]) -> Parse
     Ok(parts)
 }
 
-/// Parses a template of a poll. It must give every metric a name of its own, so it needs a host and the `required` placeholders.
+/// Parses a poll template. To keep metric names unique, it must contain a host placeholder and the `required`
+/// placeholders.
 fn parse(text: &str, known: Option<&[&str]>, required: &[&str]) -> Parsed<NameTemplate> {
     let parts = parts(text, |name| is_told(name, known), known.unwrap_or(required))?;
     let has_host = parts
@@ -81,12 +83,14 @@ fn parse(text: &str, known: Option<&[&str]>, required: &[&str]) -> Parsed<NameTe
     let template = NameTemplate(parts);
     let missing = if has_host { required.iter().find(|name| !template.names(name)) } else { Some(&"host") };
     match missing {
-        Some(missing) => wrong(text, "gives several metrics the same name", format!("add {{{missing}}}")),
+        Some(missing) => {
+            wrong(text, "would give several metrics the same name", format!("add {{{missing}}}"))
+        }
         None => Ok(template),
     }
 }
 
-/// Whether the polled program tells such a part. `known` is `None` for labels, which may have any name.
+/// Whether the poll target supplies this placeholder. `known` is `None` for labels, which may have any name.
 fn is_told(name: &str, known: Option<&[&str]>) -> bool {
     let is_label = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     known.map_or_else(|| !name.is_empty() && name.bytes().all(is_label), |known| known.contains(&name))
@@ -97,20 +101,20 @@ mod tests {
     use crate::tests::{agent, check_agent};
 
     #[test]
-    fn bad_templates_are_faults() {
+    fn invalid_templates_are_errors() {
         let check = |kind: &str, template: &str, rest: &str| {
             let expected = format!("line 4: agents.a.poll.name: `{template}` {rest}");
             check_agent(&format!("poll: {{ {kind}: w, name: '{template}' }}"), &expected);
         };
-        check("munin", "{host}.{plugin}", "gives several metrics the same name; add {field}");
-        check("munin", "m.{plugin}.{field}", "gives several metrics the same name; add {host}");
-        check("munin", "{short_host}.{field}", "gives several metrics the same name; add {plugin}");
-        check("prometheus", "{host}.{metric}", "gives several metrics the same name; add {labels}");
-        let twice = "has the labels twice; remove {labels} or {labels_as_written}";
+        check("munin", "{host}.{plugin}", "would give several metrics the same name; add {field}");
+        check("munin", "m.{plugin}.{field}", "would give several metrics the same name; add {host}");
+        check("munin", "{short_host}.{field}", "would give several metrics the same name; add {plugin}");
+        check("prometheus", "{host}.{metric}", "would give several metrics the same name; add {labels}");
+        let twice = "includes the labels twice; remove {labels} or {labels_as_written}";
         check("prometheus", "{host}.{metric}.{labels}.{labels_as_written}", twice);
-        let fix = "write letters, digits, `.`, `-`, `_`, and any of {host}, {short_host}, {reversed_host}, {category}, \
+        let fix = "use letters, digits, `.`, `-`, `_`, and any of {host}, {short_host}, {reversed_host}, {category}, \
                    {plugin}, {field}";
-        let unknown = |rest| format!("has an unknown part at `{rest}`; {fix}");
+        let unknown = |rest| format!("has an invalid character or placeholder at `{rest}`; {fix}");
         check("munin", "m.{hots}.{plugin}", &unknown("{hots}.{plugin}"));
         check("munin", "m é", &unknown(" é"));
         check("munin", "m.{host", &unknown("{host"));

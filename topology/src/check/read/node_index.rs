@@ -1,4 +1,4 @@
-//! All nodes of the mesh by name. Each name is used once, whatever the kind of the node.
+//! Indexes nodes by name. Brokers, agents and consumers share one namespace.
 
 use std::collections::HashMap;
 
@@ -11,7 +11,7 @@ const LISTED_MAX: usize = 5;
 
 /// The nodes of one kind.
 pub(crate) struct Nodes<'c, T> {
-    /// The nodes that could be read, in the order of the file.
+    /// The nodes that could be parsed, in file order.
     pub(crate) all: Vec<T>,
     numbers: HashMap<&'c str, Checked<usize>>,
 }
@@ -22,18 +22,18 @@ impl<T> Nodes<'_, T> {
     }
 }
 
-/// The names that are taken.
+/// The node names in use.
 #[derive(Default)]
 pub(crate) struct NodeIndex<'c> {
-    /// The kind of the first node with each name, and its place.
+    /// The kind and location of the first node with each name.
     firsts: HashMap<&'c str, (&'static str, Value<'c>)>,
-    /// The names of brokers and agents, in the order of the file.
+    /// The names of brokers and agents, in file order.
     servers: Vec<&'c str>,
 }
 
 impl<'c> NodeIndex<'c> {
-    /// Reads each node under `key` with `reader`. `kind` names such a node in a message. A node whose name is taken is read
-    /// only to report its faults.
+    /// Parses each node under `key` with `reader`. `kind` describes the node in messages. A node with a duplicate name
+    /// is parsed only to report its errors.
     pub(crate) fn read<T>(
         &mut self,
         top: &Section<'c>,
@@ -41,8 +41,7 @@ impl<'c> NodeIndex<'c> {
         reader: impl Fn(&'c str, &Value<'c>) -> Checked<T>,
     ) -> Nodes<'c, T> {
         let mut nodes = Nodes { all: Vec::new(), numbers: HashMap::new() };
-        for (name, at) in
-            top.all(key).flat_map(|at| at.entries("write a map from names to settings")).flatten()
+        for (name, at) in top.all(key).flat_map(|at| at.entries("use a map from names to settings")).flatten()
         {
             self.servers.extend((key != "consumers").then_some(name));
             let is_free = self.take(name, kind, &at);
@@ -63,7 +62,7 @@ impl<'c> NodeIndex<'c> {
             Some((first_kind, first)) if *first_kind == kind => Err(at.repeats(first)),
             Some((first_kind, first)) => {
                 let what = format!("is already {first_kind}{}", first.on_line());
-                Err(at.wrong(name, what, "give each broker, agent and consumer a name of its own"))
+                Err(at.wrong(name, what, "give each broker, agent and consumer a unique name"))
             }
             None => {
                 self.firsts.insert(name, (kind, at.clone()));
@@ -72,11 +71,12 @@ impl<'c> NodeIndex<'c> {
         }
     }
 
-    /// Reports that `name` is no broker and no agent. `owner` is the node whose settings contain the name, so it is not suggested.
+    /// Reports that `name` is neither a broker nor an agent. The referring node, `owner`, is excluded from the
+    /// suggestions.
     pub(crate) fn missing(&self, at: &Value<'_>, name: &str, owner: &str) -> Reported {
         if self.firsts.contains_key(name) {
-            let message = format!("`{name}` is a consumer, and consumers fetch for themselves");
-            return at.fault(message, "name the node that it drains");
+            let message = format!("`{name}` is a consumer, which only pulls metrics");
+            return at.fault(message, "specify the node that it consumes from");
         }
         let known = self.servers.iter().copied().filter(|server| *server != owner);
         let fix = match closest(name, known.clone()) {
@@ -84,11 +84,11 @@ impl<'c> NodeIndex<'c> {
             None => {
                 let listed: Vec<_> =
                     known.take(LISTED_MAX).map(|name| format!("`{}`", plain(name))).collect();
-                let or_name = if listed.is_empty() { "" } else { ", or name one that is there, such as " };
+                let or_name = if listed.is_empty() { "" } else { ", or use an existing one, such as " };
                 format!("declare it under `brokers` or `agents`{or_name}{}", listed.join(", "))
             }
         };
-        at.fault(format!("no broker or agent is called `{}`", plain(name)), fix)
+        at.fault(format!("unknown broker or agent `{}`", plain(name)), fix)
     }
 }
 
@@ -97,23 +97,23 @@ mod tests {
     use crate::tests::{check, check_agent};
 
     #[test]
-    fn the_fault_for_an_unknown_node_suggests_a_similar_name() {
+    fn the_error_for_an_unknown_node_suggests_a_similar_name() {
         check_agent(
             "forward: { to: eu-hb }",
-            "line 4: agents.a.forward.to: no broker or agent is called `eu-hb`; did you mean `eu`?",
+            "line 4: agents.a.forward.to: unknown broker or agent `eu-hb`; did you mean `eu`?",
         );
     }
 
     #[test]
-    fn without_a_similar_name_the_fault_for_an_unknown_node_names_the_sections() {
+    fn without_a_similar_name_the_error_for_an_unknown_node_names_the_sections() {
         check_agent(
             "forward: { to: zzz }",
-            "line 4: agents.a.forward.to: no broker or agent is called `zzz`; declare it under `brokers` or \
-             `agents`, or name one that is there, such as `eu`",
+            "line 4: agents.a.forward.to: unknown broker or agent `zzz`; declare it under `brokers` or `agents`, or \
+             use an existing one, such as `eu`",
         );
         check(
             "mesh: m\nconsumers: { c: { from: eu, graphite: [g] } }",
-            "line 2: consumers.c.from: no broker or agent is called `eu`; declare it under `brokers` or `agents`",
+            "line 2: consumers.c.from: unknown broker or agent `eu`; declare it under `brokers` or `agents`",
         );
     }
 
@@ -125,19 +125,18 @@ agents: { x: { host: a }, y: { host: b } }
 consumers: { y: { from: x, graphite: [g] } }";
         check(
             text,
-            "line 3: agents.x: `x` is already a broker on line 2; \
-             give each broker, agent and consumer a name of its own\n\
-             line 4: consumers.y: `y` is already an agent on line 3; \
-             give each broker, agent and consumer a name of its own",
+            "line 3: agents.x: `x` is already a broker on line 2; give each broker, agent and consumer a unique name\n\
+             line 4: consumers.y: `y` is already an agent on line 3; give each broker, agent and consumer a unique \
+             name",
         );
     }
 
     #[test]
-    fn a_repeated_agent_is_one_fault_and_both_copies_are_checked() {
+    fn a_repeated_agent_is_one_error_and_both_copies_are_checked() {
         check(
             "mesh: m\nagents:\n  a: {}\n  a: { hots: b }\n",
-            "line 4: agents.a: is given twice, before this on line 3; keep one of the two\n\
-             line 4: agents.a.hots: there is no key `hots` here; did you mean `host`?",
+            "line 4: agents.a: is already defined on line 3; remove the duplicate\n\
+             line 4: agents.a.hots: unknown key `hots`; did you mean `host`?",
         );
     }
 
@@ -149,14 +148,14 @@ consumers: { y: { from: x, graphite: [g] } }";
     }
 
     #[test]
-    fn a_link_to_a_consumer_is_a_fault() {
+    fn a_link_to_a_consumer_is_an_error() {
         check(
             "mesh: m
 brokers: { eu: { urls: [stomp://mq] } }
 agents: { a: { forward: { to: c } } }
 consumers: { c: { from: eu, graphite: [g] } }",
-            "line 3: agents.a.forward.to: `c` is a consumer, and consumers fetch for themselves; \
-             name the node that it drains",
+            "line 3: agents.a.forward.to: `c` is a consumer, which only pulls metrics; specify the node that it \
+             consumes from",
         );
     }
 }

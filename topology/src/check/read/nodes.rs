@@ -1,4 +1,4 @@
-//! Reads the keys that agents and consumers share.
+//! Parses the keys common to agents and consumers.
 
 use super::addresses;
 use super::listeners::Listeners;
@@ -8,9 +8,9 @@ use super::value::{Checked, Value};
 use crate::model::{Listen, Machine, TlsClient, TlsServer};
 
 pub(crate) const OPEN: Key =
-    Key::new("open", Shape::Flag, "Allow listeners that other machines can reach without protection.");
+    Key::new("open", Shape::Flag, "Allow unauthenticated listeners on non-loopback addresses.");
 pub(crate) const TLS: Key =
-    Key::new("tls", Shape::Map(tls::NODE_KEYS), "The certificate of this node, and the CAs to trust.");
+    Key::new("tls", Shape::Map(tls::NODE_KEYS), "The node certificate and trusted CAs.");
 
 /// The machine, the listeners and the certificates of an agent or a consumer.
 pub(crate) struct NodeDraft<'c> {
@@ -21,7 +21,7 @@ pub(crate) struct NodeDraft<'c> {
 }
 
 impl<'c> NodeDraft<'c> {
-    /// Reads the node, and checks that its `listeners` have guards and a certificate.
+    /// Parses the node, and checks that its `listeners` are protected and have a certificate where needed.
     pub(crate) fn read(section: &Section<'c>, name: &'c str, listeners: Checked<Listeners<'c>>) -> Self {
         let host = section.read("host", |at| at.parse(addresses::host));
         let node = Self { name, host, listeners, tls: tls::node(section) };
@@ -36,12 +36,12 @@ impl<'c> NodeDraft<'c> {
         node
     }
 
-    /// `None` if `host` is faulty.
+    /// `None` if `host` is invalid.
     pub(crate) fn machine(&self) -> Option<Machine> {
         Some(Machine::of(self.host.as_ref().ok()?.as_deref()))
     }
 
-    /// Whether the TLS listeners ask clients for a certificate. With a faulty `tls`, the answer is yes.
+    /// Whether the TLS listeners request a client certificate. Returns `true` if `tls` is invalid.
     pub(crate) fn asks_for_certificates(&self) -> bool {
         self.tls.as_ref().map_or(true, |tls| tls.client_ca.is_some())
     }

@@ -1,4 +1,4 @@
-//! Reads how fast a link or a consumer may send, and in which order.
+//! Parses the rate limit and ordering of a link or a consumer.
 
 use super::measures;
 use super::section::{Key, Section, Shape};
@@ -8,12 +8,13 @@ use crate::model::{Database, Pacing};
 pub(crate) const FRESH_FIRST: Key = Key::new(
     "fresh_first",
     Shape::Flag,
-    "Whether fresh metrics go ahead of the backlog, by default true except on the way to Prometheus. `false` keeps strict order.",
+    "Send fresh metrics ahead of the backlog. `false` preserves strict order. Default: true, except on paths to \
+     Prometheus.",
 );
 pub(crate) const MAX_RATE: Key =
     Key::new("max_rate", Shape::Text, "Maximum number of metrics per second, such as 50000/s.");
 
-/// Reads `fresh_first` and `max_rate`. A `database` that the section writes to may demand strict order.
+/// Parses `fresh_first` and `max_rate`. Forces strict order if the target `database` requires it.
 pub(crate) fn read(section: &Section<'_>, database: Option<&Database>) -> Pacing {
     let fresh_first = section.value("fresh_first", Value::flag);
     let pacing = Pacing {
@@ -48,24 +49,24 @@ mod tests {
         assert_eq!(link.max_age, Some(Duration::from_secs(7 * 24 * 3600)));
         check_agent(
             "forward: { to: eu, max_age: 10s }",
-            "line 4: agents.a.forward.max_age: `10s` is out of range; write 1m to 3650d",
+            "line 4: agents.a.forward.max_age: `10s` is out of range; use 1m to 3650d",
         );
     }
 
     #[test]
     fn a_rate_has_a_unit() {
-        let fix = "write metrics per second, such as 50000/s";
+        let fix = "specify metrics per second, such as 50000/s";
         check_agent(
             "forward: { to: eu, max_rate: 50000 }",
-            &format!("line 4: agents.a.forward.max_rate: `50000` is no rate; {fix}"),
+            &format!("line 4: agents.a.forward.max_rate: `50000` is not a valid rate; {fix}"),
         );
         check_agent(
             "forward: { to: eu, max_rate: 0/s }",
-            &format!("line 4: agents.a.forward.max_rate: `0/s` is no rate; {fix}"),
+            &format!("line 4: agents.a.forward.max_rate: `0/s` is not a valid rate; {fix}"),
         );
         check_agent(
             "forward: { to: eu, max_rate: 5MB/s }",
-            &format!("line 4: agents.a.forward.max_rate: `5MB/s` is no rate; {fix}"),
+            &format!("line 4: agents.a.forward.max_rate: `5MB/s` is not a valid rate; {fix}"),
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the `poll` of an agent: the programs that it asks for their metrics.
+//! Parses an agent's `poll` section: the munin-nodes and exporters it scrapes.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -10,39 +10,39 @@ use super::{addresses, measures, name_templates, tls};
 use crate::model::{Endpoint, Exporter, HttpUrl, NameTemplate, Poll, PollTarget, write_word};
 
 const KEYS: &[Key] = &[
-    Key::new("munin", TEXTS, "The munin-nodes to ask, such as web1 or web1:4949."),
+    Key::new("munin", TEXTS, "The munin-nodes to poll, such as web1 or web1:4949."),
     Key::new("prometheus", TEXTS, "The exporters to scrape, such as web1:9100 or https://web1/metrics."),
-    Key::new("every", Shape::Text, "The time between two questions, by default 1m."),
+    Key::new("every", Shape::Text, "The poll interval. Default: 1m."),
     Key::new(
         "name",
         Shape::Text,
-        "The names of the metrics. The default for munin is servers.{host}.{category}.{plugin}.{field}. Those of exporters \
-         have tags by default.",
+        "The metric name template. The default for munin is servers.{host}.{category}.{plugin}.{field}. Exporter \
+         metrics use tags by default.",
     ),
     Key::new(
         "job",
         Shape::Text,
-        "The label `job` of the exporters. With it, their series end with stale markers, as in Prometheus.",
+        "The `job` label for the exporters. Setting it also enables stale markers, as in Prometheus.",
     ),
-    Key::new("rate", Shape::Flag, "Whether the counters of munin become rates per second, by default false."),
+    Key::new("rate", Shape::Flag, "Convert munin counters to per-second rates. Default: false."),
     Key::new(
         "tls",
         Shape::Map(tls::CLIENT_KEYS),
-        "The CA to trust for https://, and the certificate to show.",
+        "The trusted CAs and client certificate for https:// targets.",
     ),
-    Key::new("login", Shape::Text, "The login at the exporters."),
+    Key::new("login", Shape::Text, "The login for the exporters."),
     Key::new(
         "passcode_file",
         Shape::Text,
-        "A file whose first line is the passcode. Without a login, it is a bearer token. Each scrape reads it again.",
+        "A file whose first line is the passcode. Without a login, it is a bearer token. It is read on every scrape.",
     ),
 ];
 /// A map or a list of maps.
 pub(crate) const SHAPE: Shape = Shape::AnyOf(&[Shape::Map(KEYS), Shape::List(&Shape::Map(KEYS))]);
-const FIX: &str = "write { munin: [HOST] } or { prometheus: [HOST:PORT] }, or a list of such maps";
+const FIX: &str = "use { munin: [HOST] } or { prometheus: [HOST:PORT] }, or a list of such maps";
 const EVERY: Duration = Duration::from_secs(60);
 
-/// Reads one entry or a list of entries. The result has one [`Poll`] for each program.
+/// Parses one entry or a list of entries into one [`Poll`] per target.
 pub(crate) fn read(at: &Value<'_>) -> Checked<Vec<Poll>> {
     let mut taken = Taken::default();
     let mut polls = every(at.zero_or_more().iter().map(|item| entry(item, &mut taken)))?.concat();
@@ -61,11 +61,11 @@ pub(crate) fn read(at: &Value<'_>) -> Checked<Vec<Poll>> {
     Ok(polls)
 }
 
-/// The programs so far.
+/// The targets seen so far.
 #[derive(Default)]
 struct Taken {
     programs: HashSet<String>,
-    /// The exporters by the names of their metrics.
+    /// Exporter instances, keyed by their partially expanded name template.
     names: HashMap<String, String>,
 }
 
@@ -75,17 +75,15 @@ fn entry(at: &Value<'_>, taken: &mut Taken) -> Checked<Vec<Poll>> {
     let targets = match (section.get("munin"), section.get("prometheus")) {
         (Some(nodes), None) => munin(&section, nodes)?,
         (None, Some(urls)) => prometheus(&section, urls)?,
-        (None, None) => return Err(at.fault("names no program to ask", FIX)),
+        (None, None) => return Err(at.fault("has no target to poll", FIX)),
         (Some(_), Some(at)) => {
-            return Err(
-                at.fault("stands beside `munin`", "give each of them an entry of its own in the list")
-            );
+            return Err(at.fault("cannot be combined with `munin`", "use a separate list entry for each"));
         }
     };
     let once = |(at, target): (Value<'_>, PollTarget)| {
         let name = target.to_string();
         if taken.programs.contains(&name) {
-            return Err(at.fault(format!("`{name}` is asked twice"), "remove one of the two"));
+            return Err(at.fault(format!("`{name}` is polled twice"), "remove one of them"));
         }
         if let PollTarget::Prometheus(Exporter { url, instance, name: Some(template), .. }) = &target
             && let Some(other) = taken.names.insert(names(template, url, instance), instance.clone())
@@ -120,7 +118,7 @@ fn prometheus<'c>(section: &Section<'c>, urls: &Value<'c>) -> Checked<Vec<(Value
     let name = section.read("name", |at| at.parse(name_templates::prometheus))?;
     let job = section.read("job", Value::string)?;
     if let Some(at) = section.get("job").filter(|_| name.is_some()) {
-        return Err(at.fault("has no effect beside `name`", "remove one of the two"));
+        return Err(at.fault("cannot be combined with `name`", "remove one of them"));
     }
     let tls = section.read("tls", tls::client)?;
     let Credentials { login, passcode_file } = Credentials::read(section)?.for_http(section)?;
@@ -140,13 +138,13 @@ fn prometheus<'c>(section: &Section<'c>, urls: &Value<'c>) -> Checked<Vec<(Value
     })?;
     let is_tls = |(_, target): &(_, _)| matches!(target, PollTarget::Prometheus(it) if it.url.is_tls);
     if section.has("tls") && !targets.iter().any(is_tls) {
-        let fix = "write https:// before the hosts, or remove the key";
+        let fix = "prefix the hosts with https://, or remove the key";
         return Err(section.fault("tls", "has no effect on http://", fix));
     }
     Ok(targets)
 }
 
-/// The names of an exporter's metrics, with the placeholders that only the metrics fill.
+/// Expands an exporter's name template, leaving the per-metric placeholders in place.
 fn names(template: &NameTemplate, url: &HttpUrl, instance: &str) -> String {
     let mut names = String::new();
     template.write(&url.endpoint.host, &mut names, |told, names| match told {
@@ -168,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_asks_each_program_every_minute() {
+    fn an_agent_polls_each_target_every_minute() {
         assert_eq!(targets("{ munin: [web1, 'web2:5000'] }"), ["web1:4949", "web2:5000"]);
         let urls =
             "[{ prometheus: ['web1:9100', 'https://web2/probe?x=1'], every: 15s }, { munin: a, every: 5m }]";
@@ -185,31 +183,31 @@ mod tests {
     }
 
     #[test]
-    fn bad_polls_are_faults() {
+    fn invalid_polls_are_errors() {
         let check = |poll: &str, rest: &str| {
             check_agent(&format!("poll: {poll}"), &format!("line 4: agents.a.poll{rest}"));
         };
         check(
             "[{ munin: w }, { munin: [x, 'w:4949'] }]",
-            "[1].munin[1]: `w:4949` is asked twice; remove one of the two",
+            "[1].munin[1]: `w:4949` is polled twice; remove one of them",
         );
-        let fix = "write { munin: [HOST] } or { prometheus: [HOST:PORT] }, or a list of such maps";
-        check("{ every: 1m }", &format!(": names no program to ask; {fix}"));
+        let fix = "use { munin: [HOST] } or { prometheus: [HOST:PORT] }, or a list of such maps";
+        check("{ every: 1m }", &format!(": has no target to poll; {fix}"));
         check(
             "{ munin: a, prometheus: b }",
-            ".prometheus: stands beside `munin`; give each of them an entry of its own in the list",
+            ".prometheus: cannot be combined with `munin`; use a separate list entry for each",
         );
-        check("{ munin: w, every: 1s }", ".every: `1s` is out of range; write 10s to 1d");
-        check("{ munin: 'munin://w' }", ".munin: `munin://w` is a URL; write HOST or HOST:PORT");
+        check("{ munin: w, every: 1s }", ".every: `1s` is out of range; use 10s to 1d");
+        check("{ munin: 'munin://w' }", ".munin: `munin://w` is a URL; use HOST or HOST:PORT");
         check("{ munin: w, login: a }", ".login: has no effect on munin-nodes; remove the key");
         check(
             "{ prometheus: w, login: a }",
-            ".login: is given without a `passcode_file`; add the `passcode_file`",
+            ".login: is set without a `passcode_file`; add the `passcode_file`",
         );
         check("{ munin: w, tls: {} }", ".tls: has no effect on munin-nodes; remove the key");
         check(
             "{ prometheus: w, tls: {} }",
-            ".tls: has no effect on http://; write https:// before the hosts, or remove the key",
+            ".tls: has no effect on http://; prefix the hosts with https://, or remove the key",
         );
         check(
             "{ prometheus: w, rate: true }",
@@ -227,6 +225,10 @@ mod tests {
              {instance} to `name`",
         );
         agent("poll: { prometheus: ['w:1', 'w:2'], name: '{host}_{port}.{metric}.{labels}' }");
-        check("{ prometheus: 'ftp://w' }", ".prometheus: ftp:// is no exporter; write http:// or https://");
+        check(
+            "{ prometheus: 'ftp://w' }",
+            ".prometheus: ftp:// is not supported for exporters; use http:// or \
+            https://",
+        );
     }
 }

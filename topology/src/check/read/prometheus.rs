@@ -1,4 +1,4 @@
-//! Reads the settings of Prometheus remote write.
+//! Parses Prometheus remote write settings.
 
 use super::addresses;
 use super::dials::{Credentials, DialDraft, LOGIN, PASSCODE_FILE, TLS};
@@ -16,15 +16,11 @@ pub(crate) const HEADERS: Key = Key::new(
 pub(crate) const LABELS: Key = Key::new(
     "labels",
     TEXTS,
-    "Templates that make Prometheus labels from dotted names, such as servers.{host}.{name}. The first that fits counts.",
+    "Templates that extract Prometheus labels from dotted names, such as servers.{host}.{name}. The first match wins.",
 );
-/// The keys of a database that stands in a map of its own.
+/// The keys of a remote write database in map form.
 pub(crate) const KEYS: &[Key] = &[
-    Key::required(
-        "url",
-        Shape::Text,
-        "Where the database takes remote write: prometheus+https://HOST/api/v1/write.",
-    ),
+    Key::required("url", Shape::Text, "The remote write endpoint: prometheus+https://HOST/api/v1/write."),
     LOGIN,
     PASSCODE_FILE,
     TLS,
@@ -32,9 +28,9 @@ pub(crate) const KEYS: &[Key] = &[
     HEADERS,
     LABELS,
 ];
-/// The path of Prometheus and of most others.
+/// The default path, used by Prometheus and most compatible databases.
 const PATH: &str = "/api/v1/write";
-/// Headers that Packetboat writes itself, in small letters.
+/// Headers reserved by Packetboat, in lower case.
 const OURS: [&str; 8] = [
     "authorization",
     "connection",
@@ -46,49 +42,49 @@ const OURS: [&str; 8] = [
     "x-prometheus-remote-write-version",
 ];
 
-/// Parses the address of remote write. `None` if the text has another scheme.
+/// Parses a remote write URL. Returns `None` for other schemes.
 pub(crate) fn url(text: &str) -> Parsed<Option<HttpUrl>> {
     match addresses::split_scheme(text)? {
         Some(("prometheus+http", rest)) => addresses::http_url(false, rest, PATH).map(Some),
         Some(("prometheus+https", rest)) => addresses::http_url(true, rest, PATH).map(Some),
         Some((scheme @ ("http" | "https" | "prometheus"), rest)) => {
             let scheme = if scheme == "http" { "prometheus+http" } else { "prometheus+https" };
-            let fix = format!("write {scheme}://{}", plain(rest));
-            refused("has to name the protocol, which is Prometheus remote write", fix)
+            let fix = format!("use {scheme}://{}", plain(rest));
+            refused("needs a Prometheus remote write scheme", fix)
         }
         _ => Ok(None),
     }
 }
 
-/// Reads the database at `url`. If there is no such address, it only reports the faults of `headers` and `labels`.
+/// Parses the settings of the database at `url`. If `url` is `None`, only validates `headers` and `labels`.
 pub(crate) fn database(dial: &DialDraft<'_>, url: Option<HttpUrl>) -> Option<Database> {
     let section = &dial.section;
     let headers = section.value("headers", headers).unwrap_or_default();
-    let fix = "write a template such as servers.{host}.{name}, or a list of them";
+    let fix = "use a template such as servers.{host}.{name}, or a list of them";
     let labels = section.value("labels", |at| at.each(fix, |item| item.parse(template))).unwrap_or_default();
     let url = url?;
     let proxy = proxies::read(section, std::slice::from_ref(&url.endpoint)).ok().flatten().map(Box::new);
     let tls = dial.tls.clone().ok()?;
     let Credentials { login, passcode_file } = dial.credentials.clone().ok()?.for_http(section).ok()?;
     if let (Some(at), false) = (section.get("tls"), url.is_tls) {
-        at.fault("has no effect on prometheus+http://", "write prometheus+https://, or remove the key");
+        at.fault("has no effect on prometheus+http://", "use prometheus+https://, or remove the key");
     }
     Some(Database::Prometheus(PrometheusUpstream { url, login, passcode_file, tls, headers, labels, proxy }))
 }
 
 fn headers(at: &Value<'_>) -> Checked<Vec<(String, String)>> {
-    let entries = at.map("write a map such as { X-Scope-OrgID: acme }")?;
+    let entries = at.map("use a map such as { X-Scope-OrgID: acme }")?;
     every(entries.iter().map(|(name, at)| {
         let fits = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
         if name.is_empty() || !name.bytes().all(fits) {
-            return Err(at.wrong(name, "is no name of a header", "use letters, digits, `-` and `_`"));
+            return Err(at.wrong(name, "is not a valid header name", "use letters, digits, `-` and `_`"));
         }
         if OURS.contains(&&*name.to_ascii_lowercase()) {
-            return Err(at.fault(format!("packetboat writes the header `{name}` itself"), "remove it"));
+            return Err(at.fault(format!("Packetboat sets the header `{name}` itself"), "remove it"));
         }
         at.parse(|text| match text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
             true => Ok(((*name).to_owned(), text.to_owned())),
-            false => refused("is no value of a header", "use ASCII characters"),
+            false => refused("is not a valid header value", "use ASCII characters"),
         })
     }))
 }
@@ -108,8 +104,8 @@ fn template(text: &str) -> Parsed<LabelTemplate> {
                 LabelPart::Text(part.to_owned())
             }
             _ => {
-                let fix = "write words and labels with dots between them, such as servers.{host}.{name}";
-                return wrong(text, "is no template", fix);
+                let fix = "use dot-separated words and labels, such as servers.{host}.{name}";
+                return wrong(text, "is not a valid template", fix);
             }
         });
     }
@@ -118,10 +114,10 @@ fn template(text: &str) -> Parsed<LabelTemplate> {
         matches!(part, LabelPart::Label(_)) && parts[..index].contains(part)
     };
     if parts.iter().enumerate().any(repeats) {
-        return wrong(text, "names a label twice", "give each part a label of its own");
+        return wrong(text, "uses a label twice", "use a different label for each segment");
     }
     let Some(place) = parts.iter().position(is_name) else {
-        return wrong(text, "has no {name}", "write {name} for the parts that become the name of the metric");
+        return wrong(text, "has no {name}", "add {name} for the segments that form the metric name");
     };
     let after_name = parts.split_off(place + 1);
     parts.pop();
@@ -158,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_settings_of_remote_write_are_faults() {
+    fn invalid_settings_of_remote_write_are_errors() {
         let check = |settings: &str, rest: &str| {
             check_agent(
                 &format!("forward: {{ name: p, {settings} }}"),
@@ -168,39 +164,33 @@ mod tests {
         let to = "to: 'prometheus+http://p'";
         check(
             "to: 'https://p/api/v1/write'",
-            "to: has to name the protocol, which is Prometheus remote write; write prometheus+https://p/api/v1/write",
+            "to: needs a Prometheus remote write scheme; use prometheus+https://p/api/v1/write",
         );
         check(
             &format!("{to}, tls: {{}}"),
-            "tls: has no effect on prometheus+http://; write prometheus+https://, or remove the key",
+            "tls: has no effect on prometheus+http://; use prometheus+https://, or remove the key",
         );
         check(
             &format!("{to}, fresh_first: true"),
             "fresh_first: has no effect on Prometheus remote write; remove the key",
         );
-        check(
-            &format!("{to}, login: l"),
-            "login: is given without a `passcode_file`; add the `passcode_file`",
-        );
+        check(&format!("{to}, login: l"), "login: is set without a `passcode_file`; add the `passcode_file`");
         check(
             &format!("{to}, headers: {{ Authorization: x }}"),
-            "headers.Authorization: packetboat writes the header `Authorization` itself; remove it",
+            "headers.Authorization: Packetboat sets the header `Authorization` itself; remove it",
         );
         let template = |template: &str, rest: &str| {
             check(&format!("{to}, labels: '{template}'"), &format!("labels: `{template}` {rest}"));
         };
-        template(
-            "{host}.cpu",
-            "has no {name}; write {name} for the parts that become the name of the metric",
-        );
-        template("{name}.{a}.{a}", "names a label twice; give each part a label of its own");
+        template("{host}.cpu", "has no {name}; add {name} for the segments that form the metric name");
+        template("{name}.{a}.{a}", "uses a label twice; use a different label for each segment");
         let fix =
-            "is no template; write words and labels with dots between them, such as servers.{host}.{name}";
+            "is not a valid template; use dot-separated words and labels, such as servers.{host}.{name}";
         ["a..{name}", "{a-b}.{name}", "x{a}.{name}"].iter().for_each(|bad| template(bad, fix));
     }
 
     #[test]
-    fn a_template_makes_labels_from_a_name() {
+    fn a_template_extracts_labels_from_a_name() {
         let read = |text: &str, name: &str| {
             let template = template(text).unwrap_or_else(|fault| panic!("{}", fault.message));
             template.read(name).map(|series| format!("{} {:?}", series.name, series.labels))

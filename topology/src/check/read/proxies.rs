@@ -1,4 +1,4 @@
-//! Reads the proxy through which a link, a `collect` or a consumer connects.
+//! Parses the proxy settings of a link, a `collect` entry or a consumer.
 
 use super::addresses;
 use super::dials::{Credentials, PASSCODE_FILE, given_without};
@@ -9,14 +9,14 @@ use crate::model::{Endpoint, Proxy, ProxyKind, ProxyLogin, is_loopback};
 pub(crate) const PROXY: Key = Key::new(
     "proxy",
     Shape::AnyOf(&[Shape::Text, Shape::Map(KEYS)]),
-    "The proxy to connect through: http://HOST:PORT, socks5://HOST:PORT, or a map with this `url` and a login.",
+    "The proxy to connect through: http://HOST:PORT, socks5://HOST:PORT, or a map with a `url` and a login.",
 );
 const KEYS: &[Key] = &[
-    Key::required("url", Shape::Text, "The address of the proxy: http://HOST:PORT or socks5://HOST:PORT."),
-    Key::new("login", Shape::Text, "The login at the proxy."),
+    Key::required("url", Shape::Text, "The proxy URL: http://HOST:PORT or socks5://HOST:PORT."),
+    Key::new("login", Shape::Text, "The proxy login."),
     PASSCODE_FILE,
 ];
-const URL_FIX: &str = "write http://HOST:PORT or socks5://HOST:PORT";
+const URL_FIX: &str = "use http://HOST:PORT or socks5://HOST:PORT";
 
 /// Reads the `proxy` of `section`, through which the node connects to `far`.
 pub(crate) fn read(section: &Section<'_>, far: &[Endpoint]) -> Checked<Option<Proxy>> {
@@ -24,21 +24,22 @@ pub(crate) fn read(section: &Section<'_>, far: &[Endpoint]) -> Checked<Option<Pr
         let proxy = proxy(at)?;
         match far.iter().find(|far| is_loopback(&far.host) && !is_loopback(&proxy.endpoint.host)) {
             Some(far) => Err(at.fault(
-                format!("would connect to {far} on its own machine, and not on that of this node"),
-                "name the next hop as the proxy knows it, or remove the key",
+                format!("would connect to {far} on the proxy's host instead of this node's host"),
+                "use a next-hop address that the proxy can reach, or remove the key",
             )),
             None => Ok(proxy),
         }
     })
 }
 
-/// Reports a proxy in front of Graphite. squid and tinyproxy answer a half-close themselves, and dante turns a reset into a FIN.
-/// The kernel of a proxy also acknowledges bytes that Graphite never gets. So neither receipt would be true.
+/// Rejects a proxy in front of Graphite, because it would make both `confirm` modes unreliable. squid and tinyproxy
+/// respond to a half-close themselves, and dante turns a reset into a FIN. The proxy's kernel also acknowledges bytes
+/// that Graphite never receives.
 pub(crate) fn refuse_for_graphite(section: &Section<'_>) {
     if let Some(at) = section.get("proxy") {
         at.fault(
             "would confirm metrics that Graphite has not read",
-            "run an agent beside Graphite, and forward to that agent through the proxy",
+            "run an agent next to Graphite, and forward to that agent through the proxy",
         );
     }
 }
@@ -58,38 +59,43 @@ fn proxy(at: &Value<'_>) -> Checked<Proxy> {
     let fault = |message, fix| Err(section.fault("login", message, fix));
     match (passcode_file, proxy.kind) {
         (None, _) => Err(given_without(&section, "login", "passcode_file")),
-        (_, ProxyKind::Http) if login.contains(':') => {
-            fault("has a colon, which HTTP cannot carry in a login", "write only the name of the user")
-        }
+        (_, ProxyKind::Http) if login.contains(':') => fault(
+            "contains a colon, which HTTP Basic authentication does not allow",
+            "specify only the user name",
+        ),
         (_, ProxyKind::Socks5) if login.len() > usize::from(u8::MAX) => {
-            fault("is longer than the 255 bytes that SOCKS5 can carry", "use a shorter login")
+            fault("exceeds the SOCKS5 limit of 255 bytes", "use a shorter login")
         }
         (Some(passcode_file), _) => Ok(Proxy { login: Some(ProxyLogin { login, passcode_file }), ..proxy }),
     }
 }
 
 fn url(text: &str) -> Parsed<Proxy> {
-    // The passcode of a URL may contain any character, so no other fault may quote the text.
+    // Check this first: a passcode in a URL may contain any character, and other errors would quote it.
     if text.contains('@') {
         return refused(
-            "a login inside an address ends up in logs and process lists",
-            "write a map with `url`, `login` and `passcode_file`",
+            "credentials in a URL would leak into logs and process lists",
+            "use a map with `url`, `login` and `passcode_file`",
         );
     }
     let (kind, rest) = match text.split_once("://") {
         Some(("http", rest)) => (ProxyKind::Http, rest),
-        // curl writes socks5h for a proxy that looks up the names, as it always does here.
+        // socks5h is curl's scheme for DNS resolution by the proxy, which Packetboat always uses.
         Some(("socks5" | "socks5h", rest)) => (ProxyKind::Socks5, rest),
         Some(("https", _)) => {
-            let fix = "write http://HOST:PORT; the TLS of the link passes through the proxy";
+            let fix = "use http://HOST:PORT; the link's TLS is tunnelled through the proxy";
             return refused("TLS to the proxy itself is not supported", fix);
         }
-        _ => return wrong(text, "is no address of a proxy", URL_FIX),
+        _ => return wrong(text, "is not a valid proxy URL", URL_FIX),
     };
-    // Programs disagree about the default port of a proxy, so there is none.
+    // Require a port, because tools disagree on the default.
     let endpoint = addresses::endpoint(rest.strip_suffix('/').unwrap_or(rest), 0)?;
     if endpoint.port == 0 {
-        return wrong(text, "has no port", "add it; squid has 3128, tinyproxy 8888, and SOCKS5 1080");
+        return wrong(
+            text,
+            "has no port",
+            "add one (usually 3128 for squid, 8888 for tinyproxy, 1080 for SOCKS5)",
+        );
     }
     Ok(Proxy { kind, endpoint, login: None })
 }
@@ -129,48 +135,50 @@ mod tests {
     }
 
     #[test]
-    fn a_link_to_graphite_takes_no_proxy() {
+    fn a_link_to_graphite_cannot_use_a_proxy() {
         for target in
             ["to: 'graphite://g'", "to: 'graphite://g', confirm: kernel", "graphite: { ring: [a:1, b:1] }"]
         {
             check_agent(
                 &format!("forward: {{ name: g, {target}, proxy: 'socks5://p:1080' }}"),
-                "line 4: agents.a.forward.proxy: would confirm metrics that Graphite has not read; run an agent beside \
-                 Graphite, and forward to that agent through the proxy",
+                "line 4: agents.a.forward.proxy: would confirm metrics that Graphite has not read; run an agent next \
+                 to Graphite, and forward to that agent through the proxy",
             );
         }
     }
 
     #[test]
-    fn a_bad_proxy_gets_its_remedy() {
+    fn an_invalid_proxy_gets_its_remedy() {
         let long = format!("{{ url: 'socks5://p:1', login: {}, passcode_file: /p }}", "x".repeat(256));
         for (proxy, expected) in [
-            ("'p:3128'", ": `p:3128` is no address of a proxy; write http://HOST:PORT or socks5://HOST:PORT"),
+            ("'p:3128'", ": `p:3128` is not a valid proxy URL; use http://HOST:PORT or socks5://HOST:PORT"),
             (
                 "'http://p'",
-                ": `http://p` has no port; add it; squid has 3128, tinyproxy 8888, and SOCKS5 1080",
+                ": `http://p` has no port; add one (usually 3128 for squid, 8888 for tinyproxy, 1080 for SOCKS5)",
             ),
             (
                 "'https://p:1'",
-                ": TLS to the proxy itself is not supported; write http://HOST:PORT; the TLS of the link passes through the proxy",
+                ": TLS to the proxy itself is not supported; use http://HOST:PORT; the link's TLS is tunnelled \
+                 through the proxy",
             ),
             (
                 "'http://me:ge/he?im@p:1'",
-                ": a login inside an address ends up in logs and process lists; write a map with `url`, `login` and `passcode_file`",
+                ": credentials in a URL would leak into logs and process lists; use a map with `url`, `login` and \
+                 `passcode_file`",
             ),
             (
                 "{ url: 'http://p:1', login: l }",
-                ".login: is given without a `passcode_file`; add the `passcode_file`",
+                ".login: is set without a `passcode_file`; add the `passcode_file`",
             ),
             (
                 "{ url: 'http://p:1', passcode_file: /p }",
-                ".passcode_file: is given without a `login`; add the `login`",
+                ".passcode_file: is set without a `login`; add the `login`",
             ),
             (
                 "{ url: 'http://p:1', login: 'me:geheim', passcode_file: /p }",
-                ".login: has a colon, which HTTP cannot carry in a login; write only the name of the user",
+                ".login: contains a colon, which HTTP Basic authentication does not allow; specify only the user name",
             ),
-            (&long, ".login: is longer than the 255 bytes that SOCKS5 can carry; use a shorter login"),
+            (&long, ".login: exceeds the SOCKS5 limit of 255 bytes; use a shorter login"),
         ] {
             check_agent(
                 &format!("forward: {{ to: eu, proxy: {proxy} }}"),
@@ -186,8 +194,8 @@ mod tests {
         assert_eq!(proxies(&link("socks5://127.0.0.1:1")).len(), 1);
         check_agent(
             &link("http://p:1"),
-            "line 4: agents.a.forward.proxy: would connect to localhost:9 on its own machine, and not on that of this node; \
-             name the next hop as the proxy knows it, or remove the key",
+            "line 4: agents.a.forward.proxy: would connect to localhost:9 on the proxy's host instead of this node's \
+             host; use a next-hop address that the proxy can reach, or remove the key",
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the queues of the mesh. Each agent keeps a separate backlog for each queue.
+//! Parses the mesh's queues. Each agent keeps a separate backlog per queue.
 
 use super::measures;
 use super::section::{Key, Section, Shape};
@@ -13,12 +13,12 @@ const LIMIT_KEYS: &[Key] = &[MAX_SIZE, WHEN_FULL];
 /// A list of queues, or a map from queues to their limits.
 pub(crate) const SHAPE: Shape =
     Shape::AnyOf(&[Shape::List(&Shape::Text), Shape::Names(&Shape::Map(LIMIT_KEYS))]);
-pub(crate) const FIX: &str = "write a list such as [/queue/graphite, /queue/billing]";
+pub(crate) const FIX: &str = "use a list such as [/queue/graphite, /queue/billing]";
 
 /// The queues under `queues`, with the default queue first.
 ///
-/// If `queue` or `queues` is faulty, the other checks get an empty list of queues. They then accept any
-/// queue, because nobody knows which ones were meant.
+/// If `queue` or `queues` is invalid, the other checks receive an empty list. They then accept any queue name, because
+/// the intended queues are unknown.
 pub(crate) fn read(top: &Section<'_>, default: &str) -> Checked<Vec<Queue>> {
     let mut queues = top.read("queues", queues)?.unwrap_or_default();
     if queues.iter().all(|queue| queue.name != default) {
@@ -32,45 +32,44 @@ pub(crate) fn has(queues: &[Queue], name: &str) -> bool {
     queues.is_empty() || queues.iter().any(|queue| queue.name == name)
 }
 
-/// The names of all queues, as a message lists them.
+/// Formats all queue names for an error message.
 pub(crate) fn listed(queues: &[Queue]) -> String {
     let names: Vec<_> = queues.iter().map(|queue| format!("`{}`", plain(&queue.name))).collect();
     names.join(", ")
 }
 
-/// A STOMP destination. It has no blanks, because ActiveMQ trims them.
+/// Parses a STOMP destination. Whitespace is rejected, because ActiveMQ trims it.
 pub(crate) fn destination(at: &Value<'_>) -> Checked<String> {
     let text = at.text()?;
     if text.contains(char::is_whitespace) {
-        return Err(at.wrong(text, "holds a blank", "write it like /queue/graphite"));
+        return Err(at.wrong(text, "contains whitespace", "use a name such as /queue/graphite"));
     }
     check_kept(at, text)?;
     Ok(text.to_owned())
 }
 
-/// Reports a destination whose broker confirms metrics and then drops them, because nobody receives them at that
-/// moment.
+/// Rejects destinations where the broker acknowledges metrics and then drops them if no subscriber is connected.
 fn check_kept(at: &Value<'_>, name: &str) -> Checked<()> {
     let keeps_nothing = ["/topic/", "/exchange/", "/temp-queue/", "/temp-topic/", "/reply-queue/"];
     if keeps_nothing.iter().any(|kind| name.starts_with(kind)) {
         return Err(at.wrong(
             name,
-            "keeps no metrics that nobody receives at that moment",
-            "write a queue, such as /queue/graphite",
+            "drops metrics while no subscriber is connected",
+            "use a queue, such as /queue/graphite",
         ));
     }
     Ok(())
 }
 
-/// Reads the name of a queue, which must be one of the mesh.
+/// Parses a queue name, which must be declared in the mesh.
 pub(crate) fn known(at: &Value<'_>, queues: &[Queue]) -> Checked<String> {
     let name = destination(at)?;
     if has(queues, &name) {
         return Ok(name);
     }
-    // Queue names begin alike, so every one of them would look like the name that was meant.
-    let fix = format!("name one of {}, or add it to `queues`", listed(queues));
-    Err(at.wrong(&name, "is not a queue of the mesh", fix))
+    // No "did you mean" suggestion: queue names share a prefix, so they all look similar.
+    let fix = format!("use one of {}, or add it to `queues`", listed(queues));
+    Err(at.wrong(&name, "is not a declared queue", fix))
 }
 
 fn queues(at: &Value<'_>) -> Checked<Vec<Queue>> {
@@ -81,7 +80,7 @@ fn queues(at: &Value<'_>) -> Checked<Vec<Queue>> {
             let items = at.items(FIX)?;
             let names = every(items.iter().map(destination))?;
             if let Some((again, _)) = repeats(names.iter().zip(&items)).next() {
-                return Err(again.fault("is given twice", "keep one of the two"));
+                return Err(again.fault("is listed twice", "remove the duplicate"));
             }
             Ok(names.iter().map(|name| without_limit(name)).collect())
         }
@@ -90,7 +89,7 @@ fn queues(at: &Value<'_>) -> Checked<Vec<Queue>> {
 
 fn with_limit(name: &str, at: &Value<'_>) -> Checked<Queue> {
     if name.trim().is_empty() || name.contains(|char: char| char.is_whitespace() || char.is_control()) {
-        return Err(at.wrong(name, "is not a destination", "write it like /queue/graphite"));
+        return Err(at.wrong(name, "is not a valid destination", "use a name such as /queue/graphite"));
     }
     check_kept(at, name)?;
     let section = Section::open(at, LIMIT_KEYS)?;
@@ -98,7 +97,7 @@ fn with_limit(name: &str, at: &Value<'_>) -> Checked<Queue> {
     let policy = section.read("when_full", when_full)?;
     let max_size_bytes = max_size?;
     if max_size_bytes.is_none() && policy.is_some() {
-        let fix = "add the queue's own `max_size`, or set it under `spool`";
+        let fix = "add `max_size` to the queue, or move `when_full` to `spool`";
         return Err(at.fault_at("when_full", "has no effect without a `max_size`", fix));
     }
     Ok(Queue { name: name.to_owned(), max_size_bytes, when_full: policy.unwrap_or(WhenFull::Refuse) })
@@ -139,39 +138,39 @@ mod tests {
     }
 
     #[test]
-    fn invalid_queues_are_faults() {
+    fn invalid_queues_are_errors() {
         check(
             &text("/queue/b"),
-            "line 2: queues: is the text `/queue/b`, and a list is wanted; write a list such as [/queue/graphite, \
+            "line 2: queues: is the string `/queue/b`, but must be a list; use a list such as [/queue/graphite, \
              /queue/billing]",
         );
         check(
             &text("{ /queue/b: {}, /queue/b: }"),
-            "line 2: queues./queue/b: is given twice, before this on line 2; keep one of the two",
+            "line 2: queues./queue/b: is already defined on line 2; remove the duplicate",
         );
         check(
             &text("{ /queue/b: { size: 1GiB } }"),
-            "line 2: queues./queue/b.size: there is no key `size` here; the keys here are `max_size`, `when_full`",
+            "line 2: queues./queue/b.size: unknown key `size`; valid keys are `max_size`, `when_full`",
         );
-        check(&text("[/queue/b, /queue/b]"), "line 2: queues[1]: is given twice; keep one of the two");
+        check(&text("[/queue/b, /queue/b]"), "line 2: queues[1]: is listed twice; remove the duplicate");
         check(
             &text("{ /queue/b: { when_full: refuse } }"),
-            "line 2: queues./queue/b.when_full: has no effect without a `max_size`; add the queue's own `max_size`, or \
-             set it under `spool`",
+            "line 2: queues./queue/b.when_full: has no effect without a `max_size`; add `max_size` to the queue, or \
+             move `when_full` to `spool`",
         );
         check(
             &text("[/queue/a b]"),
-            "line 2: queues[0]: `/queue/a b` holds a blank; write it like /queue/graphite",
+            "line 2: queues[0]: `/queue/a b` contains whitespace; use a name such as /queue/graphite",
         );
         check(
             &text("{ /queue/a b: }"),
-            "line 2: queues./queue/a b: `/queue/a b` is not a destination; write it like /queue/graphite",
+            "line 2: queues./queue/a b: `/queue/a b` is not a valid destination; use a name such as /queue/graphite",
         );
     }
 
-    /// A queue that a faulty section hides is not reported as missing.
+    /// An invalid section must not cause follow-up errors about unknown queues.
     #[test]
-    fn faulty_queues_are_reported_once() {
+    fn invalid_queues_are_reported_once() {
         let text = |queues| {
             format!(
                 "mesh: m\n{queues}\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents: {{ a: {{ collect: {{ from: eu, queue: /queue/b \
@@ -179,7 +178,7 @@ mod tests {
                  /c, key: /k, client_ca: /ca }} }} }}"
             )
         };
-        let fix = "holds a blank; write it like /queue/graphite";
+        let fix = "contains whitespace; use a name such as /queue/graphite";
         check(&text("queues: [/queue/b, a b]"), &format!("line 2: queues[1]: `a b` {fix}"));
         check(&text("queue: a b"), &format!("line 2: queue: `a b` {fix}"));
     }

@@ -1,4 +1,4 @@
-//! Reads the `rules` of an agent, a consumer or a link.
+//! Parses the `rules` of an agent, a consumer or a link.
 
 use std::sync::Arc;
 
@@ -16,57 +16,63 @@ const KEYS: &[Key] = &[
         PATTERNS,
         "Drop the metrics with these names, such as web.debug.** or regex ^web[0-9]+.",
     ),
-    Key::new("keep", PATTERNS, "Let these metrics pass. No later rule applies to them."),
-    Key::new("rename", PATTERNS, "Give these metrics the name in `to`. Later rules see the new name."),
-    Key::new("to", Shape::Scalar, "The new name. $1 to $9 stand for the stars or groups of `rename`."),
+    Key::new("keep", PATTERNS, "Keep matching metrics and skip the remaining rules."),
+    Key::new(
+        "rename",
+        PATTERNS,
+        "Rename matching metrics as specified by `to`. Later rules see the new name.",
+    ),
+    Key::new(
+        "to",
+        Shape::Scalar,
+        "The new name. $1 to $9 refer to the wildcards or capture groups in `rename`.",
+    ),
     Key::new(
         "times",
         Shape::AnyOf(&[Shape::Count(TIMES_MAX), Shape::Choice(&ALL)]),
-        "How many matches of an expression `rename` replaces, by default 1.",
+        "The number of regex matches that `rename` replaces. Default: 1.",
     ),
     Key::new(
         "clean",
         PATTERNS,
-        "Remove empty segments from these names, and write _ for unusual signs, as carbon-c-relay does.",
+        "Sanitize matching names like carbon-c-relay: remove empty segments and replace special characters with _.",
     ),
-    Key::new("allow", Shape::Text, "Further signs that `clean` keeps, as in the -c of carbon-c-relay."),
+    Key::new("allow", Shape::Text, "Additional characters that `clean` allows, like -c in carbon-c-relay."),
     Key::new(
         "sort_tags",
         PATTERNS,
-        "Sort the tags of these metrics, so that their order does not choose the store.",
+        "Sort the tags of these metrics, so that tag order does not affect sharding.",
     ),
     Key::new("unless", PATTERNS, "The rule does not apply to these names."),
 ];
 const ACTIONS: [&str; 5] = ["drop", "keep", "rename", "clean", "sort_tags"];
-/// The keys that only one action has.
+/// Keys that apply to only one action.
 const OPTIONS: [(&str, &str); 3] = [("to", "rename"), ("times", "rename"), ("allow", "clean")];
 const ALL: [(&str, usize); 1] = [("all", usize::MAX)];
-/// No line has more bytes.
+/// The maximum line length in bytes, which bounds the number of matches.
 const TIMES_MAX: usize = 4096;
 pub(crate) const RULES: Key =
     Key::new("rules", Shape::List(&Shape::Map(KEYS)), "Rules that drop, keep and rename metrics, in order.");
 const FIX: &str = "write { drop: PATTERN }, { keep: PATTERN } or { rename: PATTERN, to: NAME }";
-/// `docs/limits.md` has the memory that so many patterns take.
+/// `docs/limits.md` lists the memory usage at this limit.
 const RULES_MAX: usize = 10_000;
 
-/// Reads a list of rules. An entry with several patterns gives one rule for each.
+/// Parses a list of rules. An entry with several patterns expands to one rule per pattern.
 pub(crate) fn read(at: &Value<'_>) -> Checked<Vec<Rule>> {
     let items = match at.node() {
         Node::List(list) if list.is_empty() => Vec::new(),
-        _ => at.items(&format!("write a list, and in each item {}", &FIX["write ".len()..]))?,
+        _ => at.items(&format!("use a list in which each item is {}", &FIX["write ".len()..]))?,
     };
     let entries = every(items.iter().map(entry))?;
     let is_final = |rule: &Rule| rule.pattern.matches_all() && rule.unless.is_empty() && !rule.renames();
     if let Some(never) =
         entries.iter().position(|rules| rules.iter().any(is_final)).and_then(|last| items.get(last + 1))
     {
-        return Err(
-            never.fault("is never reached, because the rule before it takes every name", "move it up")
-        );
+        return Err(never.fault("is unreachable because the previous rule matches every name", "move it up"));
     }
     let rules = entries.concat();
     if rules.len() > RULES_MAX {
-        return Err(at.fault(format!("has more than {RULES_MAX} patterns"), "join them with `*` or `**`"));
+        return Err(at.fault(format!("has more than {RULES_MAX} patterns"), "combine them with `*` or `**`"));
     }
     Ok(rules)
 }
@@ -76,14 +82,14 @@ fn entry(at: &Value<'_>) -> Checked<Vec<Rule>> {
     let mut given = ACTIONS.into_iter().filter_map(|key| Some((key, section.get(key)?)));
     let (key, patterns) = match (given.next(), given.next()) {
         (Some((key, names)), None) => (key, no_expression(names, patterns(names)?)?),
-        (None, _) => return Err(at.fault("does nothing", FIX)),
+        (None, _) => return Err(at.fault("has no action", FIX)),
         (Some(_), Some((_, other))) => {
-            return Err(other.fault("is a second action in one rule", "begin a new item with `-`"));
+            return Err(other.fault("is a second action in one rule", "start a new list item with `-`"));
         }
     };
     for (option, action) in OPTIONS.into_iter().filter(|(_, action)| *action != key) {
-        let fix = format!("remove it, or write `{action}`");
-        section.read(option, |at| Err::<(), _>(at.fault(format!("has no effect beside `{key}`"), fix)))?;
+        let fix = format!("remove it, or use `{action}`");
+        section.read(option, |at| Err::<(), _>(at.fault(format!("cannot be combined with `{key}`"), fix)))?;
     }
     let unless: Arc<[Pattern]> = section.value("unless", self::patterns).unwrap_or_default().into();
     let rule =
@@ -100,8 +106,8 @@ fn action(section: &Section<'_>, key: &str, pattern: &Pattern) -> Checked<Action
         _ => {
             let times = section.read("times", |at| match at.node() {
                 _ if !pattern.is_expression() => Err(at.fault(
-                    "has no effect, because a pattern matches the whole name",
-                    "write `rename: regex …`",
+                    "has no effect because a glob pattern matches the whole name",
+                    "use `rename: regex …`",
                 )),
                 Node::Number(_) => at.count(TIMES_MAX),
                 _ => at.choice(&ALL),
@@ -109,7 +115,7 @@ fn action(section: &Section<'_>, key: &str, pattern: &Pattern) -> Checked<Action
             let parse = |text| new_name(text, pattern, times.unwrap_or(1));
             Action::Rename(section.need(
                 "to",
-                "write the new name, such as web.$1",
+                "specify the new name, such as web.$1",
                 |at| match at.node() {
                     Node::Text(text) if text.is_empty() && pattern.is_expression() => at.checked(parse("")),
                     _ => at.parse(parse),
@@ -123,17 +129,18 @@ fn signs(text: &str) -> Parsed<String> {
     if text.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(text.to_owned());
     }
-    wrong(text, "has blanks, or signs beyond ASCII", "write signs such as '/%'")
+    wrong(text, "contains whitespace or non-ASCII characters", "use characters such as '/%'")
 }
 
 /// One pattern or a list of them.
 pub(crate) fn patterns(at: &Value<'_>) -> Checked<Vec<Pattern>> {
-    at.each("write patterns such as [cpu.*, disk.**]", |at| {
+    at.each("use patterns such as [cpu.*, disk.**]", |at| {
         at.parse(|text| Pattern::parse(text).or_else(|error| wrong(text, error.reason, error.fix)))
     })
 }
 
-/// Refuses `node_.*`, as Prometheus has it. As a pattern it would match none of the names that it means.
+/// Rejects Prometheus-style expressions such as `node_.*`. As a glob pattern, it would match none of the intended
+/// names.
 fn no_expression(at: &Value<'_>, patterns: Vec<Pattern>) -> Checked<Vec<Pattern>> {
     let mut starts =
         patterns.iter().filter(|it| !it.is_expression()).filter_map(|it| it.as_str().strip_suffix("_.*"));
@@ -143,10 +150,14 @@ fn no_expression(at: &Value<'_>, patterns: Vec<Pattern>) -> Checked<Vec<Pattern>
 
 fn new_name(text: &str, pattern: &Pattern, times: usize) -> Parsed<NewName> {
     if text.contains(|char: char| char.is_whitespace() || char.is_control()) || has_stray_invisible(text) {
-        return wrong(text, "is no name of a metric", "write a name without blanks");
+        return wrong(text, "is not a valid metric name", "use a name without whitespace");
     }
     if text.contains(['*', '\\']) {
-        return wrong(text, "has `*` or `\\`", "write $1 for the first star or group, $2 for the second");
+        return wrong(
+            text,
+            "contains `*` or `\\`",
+            "use $1 for the first wildcard or group, $2 for the second",
+        );
     }
     NewName::parse(text, pattern, times).or_else(|(flaw, fix)| wrong(text, flaw, fix))
 }
@@ -169,41 +180,48 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_rule_has_a_remedy() {
+    fn an_invalid_rule_has_a_remedy() {
         for (rules, fault) in [
-            ("[{ drop: a, keep: b }]", "[0].keep: is a second action in one rule; begin a new item with `-`"),
-            ("[{ drop: a, to: b }]", "[0].to: has no effect beside `drop`; remove it, or write `rename`"),
+            (
+                "[{ drop: a, keep: b }]",
+                "[0].keep: is a second action in one rule; start a new list item with `-`",
+            ),
+            ("[{ drop: a, to: b }]", "[0].to: cannot be combined with `drop`; remove it, or use `rename`"),
             ("[{ keep: [up, node_.*] }]", "[0].keep: `node_.*` is a regular expression; write `node_*`"),
             (
                 "[{ drop: regex (a }]",
-                "[0].drop: `regex (a` is no valid expression: unclosed group; docs/rules.md has the syntax",
+                "[0].drop: `regex (a` is not a valid regular expression: unclosed group; see docs/rules.md for the \
+                 syntax",
             ),
             (
                 "[{ rename: a*, to: '${1:low}' }]",
-                "[0].to: `${1:low}` has the unknown change `low`; write lower, upper or nodots",
+                "[0].to: `${1:low}` uses the unknown modifier `low`; use lower, upper or nodots",
             ),
             (
                 "[{ rename: a, to: b, times: all }]",
-                "[0].times: has no effect, because a pattern matches the whole name; write `rename: regex …`",
+                "[0].times: has no effect because a glob pattern matches the whole name; use `rename: regex …`",
             ),
             (
                 "[{ clean: a, allow: é }]",
-                "[0].allow: `é` has blanks, or signs beyond ASCII; write signs such as '/%'",
+                "[0].allow: `é` contains whitespace or non-ASCII characters; use characters such as '/%'",
             ),
-            ("[{ rename: a }]", "[0].to: is missing; write the new name, such as web.$1"),
+            ("[{ rename: a }]", "[0].to: is missing; specify the new name, such as web.$1"),
             (
                 "[{ rename: a.*, to: b.$2 }]",
-                "[0].to: `b.$2` has $2, but `a.*` catches only 1; each `*` and each `**` counts as one",
+                "[0].to: `b.$2` refers to $2, but `a.*` captures only 1; each `*` and each `**` is one capture group",
             ),
-            ("[{ rename: a.*, to: b$ }]", "[0].to: `b$` has a `$` without a number; write $1 to $9"),
+            ("[{ rename: a.*, to: b$ }]", "[0].to: `b$` has a `$` without a number; use $1 to $9"),
             (
                 "[{ rename: a.*, to: b.* }]",
-                "[0].to: `b.*` has `*` or `\\`; write $1 for the first star or group, $2 for the second",
+                "[0].to: `b.*` contains `*` or `\\`; use $1 for the first wildcard or group, $2 for the second",
             ),
-            ("[{ rename: a, to: b c }]", "[0].to: `b c` is no name of a metric; write a name without blanks"),
+            (
+                "[{ rename: a, to: b c }]",
+                "[0].to: `b c` is not a valid metric name; use a name without whitespace",
+            ),
             (
                 "[{ drop: '**' }, { keep: a }]",
-                "[1]: is never reached, because the rule before it takes every name; move it up",
+                "[1]: is unreachable because the previous rule matches every name; move it up",
             ),
         ] {
             check(&text(rules), &format!("line 3: agents.a.rules{fault}"));

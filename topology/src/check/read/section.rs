@@ -1,30 +1,30 @@
-//! Describes the keys that a map may have, and reads such a map. The parser refuses every key that is not described, and the
-//! JSON Schema is made from the same descriptions.
+//! Declares the keys allowed in a map, and parses such maps. The parser rejects undeclared keys, and the JSON Schema is
+//! generated from the same declarations.
 
 use super::value::{Checked, Reported, Value};
 use crate::names::{closest, plain};
 use crate::yaml::Node;
 
-/// A key that a map may have.
+/// A key allowed in a map.
 #[derive(Clone, Copy)]
 pub(crate) struct Key {
     pub(crate) name: &'static str,
     pub(crate) shape: Shape,
-    /// An explanation for the editor of an operator.
+    /// The schema description, which editors display.
     pub(crate) about: &'static str,
     pub(crate) is_required: bool,
 }
 
-/// The form of a value. A value of the right form may still be faulty.
+/// The type of a value. A value of the right type may still be invalid.
 #[derive(Clone, Copy)]
 pub(crate) enum Shape {
     Text,
-    /// A text, a number or a flag. All of them count as texts.
+    /// A string, number or boolean, all treated as strings.
     Scalar,
     Flag,
     /// `on` or `off`.
     Switch,
-    /// A whole number from 1 to this one.
+    /// An integer from 1 to this maximum.
     Count(usize),
     /// One of these words.
     Choice(&'static dyn Words),
@@ -36,10 +36,10 @@ pub(crate) enum Shape {
     AnyOf(&'static [Shape]),
 }
 
-/// One text or a list of texts.
+/// A string or a list of strings.
 pub(crate) const TEXTS: Shape = Shape::AnyOf(&[Shape::Text, Shape::List(&Shape::Text)]);
 
-/// A table of words with their meanings, as [`Value::choice`] takes it.
+/// A table of keywords and their values, as passed to [`Value::choice`].
 pub(crate) trait Words {
     fn words(&self) -> Vec<&'static str>;
 }
@@ -52,8 +52,8 @@ impl<T, const N: usize> Words for [(&'static str, T); N] {
 
 /// Declares the `KEYS` of a map, and the function `fill` that reads them into a model.
 ///
-/// A row `KEY => field = reader` is all that a key needs if no other value concerns it. A missing or faulty value leaves its
-/// field as it is. The code beside the table reads the keys without `=>`.
+/// A row `KEY => field = reader` fully defines a key that does not interact with other values. A missing or invalid
+/// value leaves the field unchanged. The calling module parses the keys without `=>` itself.
 macro_rules! keys {
     ($model:ty: $($key:expr $(=> $($field:ident).+ = $reader:expr)?,)*) => {
         pub(crate) const KEYS: &[Key] = &[$($key),*];
@@ -80,10 +80,10 @@ impl Key {
     }
 }
 
-/// Keys that people use to put a secret into the topology.
+/// Keys that users are likely to try for an inline secret.
 const SECRETS: [&str; 4] = ["passcode", "passwd", "password", "secret"];
 
-/// A map with known keys. Its unknown and duplicate keys are reported already.
+/// A map with known keys. Unknown and duplicate keys have already been reported.
 #[derive(Clone)]
 pub(crate) struct Section<'c> {
     /// The map itself.
@@ -92,10 +92,10 @@ pub(crate) struct Section<'c> {
 }
 
 impl<'c> Section<'c> {
-    /// Reads the map at `at`, which may have the keys `known`.
+    /// Parses the map at `at`, allowing the keys in `known`.
     pub(crate) fn open(at: &Value<'c>, known: &[Key]) -> Checked<Section<'c>> {
         let known: Vec<&str> = known.iter().map(|key| key.name).collect();
-        let mut entries = at.map(&format!("write a map with keys like `{}`", known.join("`, `")))?;
+        let mut entries = at.map(&format!("use a map with keys like `{}`", known.join("`, `")))?;
         for (key, value) in entries.extract_if(.., |(key, _)| !known.contains(key)) {
             if !value.is_extension() {
                 unknown(key, &value, &known);
@@ -104,7 +104,8 @@ impl<'c> Section<'c> {
         Ok(Section { at: at.clone(), entries })
     }
 
-    /// Also reads a short form such as `collect: eu`, as a map with only the first of the `known` keys.
+    /// Like [`Section::open`], but also accepts a shorthand such as `collect: eu`, which sets the first of the `known`
+    /// keys.
     pub(crate) fn open_or_short(at: &Value<'c>, known: &[Key]) -> Checked<Section<'c>> {
         match at.node() {
             Node::Map(_) => Section::open(at, known),
@@ -112,7 +113,7 @@ impl<'c> Section<'c> {
         }
     }
 
-    /// Reads the map under `key`. If the file leaves it out, it is empty, and its faults stand at this map.
+    /// Parses the map under `key`. A missing map is treated as empty, and its errors are reported at the parent.
     pub(crate) fn inner(&self, key: &str, known: &[Key]) -> Checked<Section<'c>> {
         let inner = self.read(key, |at| Section::open(at, known))?;
         Ok(inner.unwrap_or_else(|| Section { at: self.at.clone(), entries: Vec::new() }))
@@ -122,19 +123,19 @@ impl<'c> Section<'c> {
         self.get(key).is_some()
     }
 
-    /// Reports a fault of a key, which may be missing.
+    /// Reports an error for a key, which need not be present.
     pub(crate) fn fault(&self, key: &str, message: impl Into<String>, fix: impl Into<String>) -> Reported {
         self.at.fault_at(key, message, fix)
     }
 
-    /// Reports each of these keys that the map has, because it has no effect on `far_end`.
+    /// Reports each of `keys` that is present as having no effect on `far_end`.
     pub(crate) fn refuse(&self, keys: &[&str], far_end: &str) {
         for at in keys.iter().filter_map(|key| self.get(key)) {
             at.fault(format!("has no effect on {far_end}"), "remove the key");
         }
     }
 
-    /// The value of a key; the first one if it is given twice.
+    /// The value of a key, or the first value of a duplicate key.
     pub(crate) fn get(&self, key: &str) -> Option<&Value<'c>> {
         self.all(key).next()
     }
@@ -144,7 +145,7 @@ impl<'c> Section<'c> {
         self.entries.iter().filter(move |(entry, _)| *entry == key).map(|(_, value)| value)
     }
 
-    /// Reads the value of a key with `reader`, if the key is there.
+    /// Parses the value of a key with `reader`, if the key is present.
     pub(crate) fn read<T>(
         &self,
         key: &str,
@@ -153,13 +154,13 @@ impl<'c> Section<'c> {
         self.get(key).map(reader).transpose()
     }
 
-    /// Like [`Section::read`], for a value on which no other check depends. A faulty value counts as missing. Its fault is in
-    /// the list, so the default in its place never reaches a node.
+    /// Like [`Section::read`], for a value that no other check depends on. An invalid value is treated as missing. Its
+    /// error has been recorded, so the substituted default never reaches a running node.
     pub(crate) fn value<T>(&self, key: &str, reader: impl FnOnce(&Value<'c>) -> Checked<T>) -> Option<T> {
         reader(self.get(key)?).ok()
     }
 
-    /// Like [`Section::read`], for a required key. `fix` says what to write if the key is missing.
+    /// Like [`Section::read`], for a required key. `fix` is the remedy for a missing key.
     pub(crate) fn need<T>(
         &self,
         key: &str,
@@ -173,18 +174,17 @@ impl<'c> Section<'c> {
 fn unknown(key: &str, value: &Value<'_>, known: &[&str]) -> Reported {
     if SECRETS.contains(&key) {
         let fix = if known.contains(&"passcode_hash") {
-            "write its hash as `passcode_hash`, or into a file that `passcode_hash_file` names; `packetboat passcode` makes \
-             one"
+            "create a hash with `packetboat passcode`, and set `passcode_hash` or `passcode_hash_file`"
         } else {
-            "put it into a file that only packetboat may read, and name the file in `passcode_file`"
+            "put the secret in a file that only packetboat can read, and set `passcode_file`"
         };
-        return value.fault("secrets do not belong into the topology", fix);
+        return value.fault("secrets are not allowed in the topology", fix);
     }
     let fix = match closest(key, known.iter().copied()) {
         Some(meant) => format!("did you mean `{meant}`?"),
-        None => format!("the keys here are `{}`", known.join("`, `")),
+        None => format!("valid keys are `{}`", known.join("`, `")),
     };
-    value.fault(format!("there is no key `{}` here", plain(key)), fix)
+    value.fault(format!("unknown key `{}`", plain(key)), fix)
 }
 
 #[cfg(test)]
@@ -192,36 +192,36 @@ mod tests {
     use crate::tests::{check, check_agent};
 
     #[test]
-    fn the_fault_for_an_unknown_key_suggests_a_similar_one() {
+    fn the_error_for_an_unknown_key_suggests_a_similar_one() {
         check_agent(
             "forwrad: { to: eu }",
-            "line 4: agents.a.forwrad: there is no key `forwrad` here; did you mean `forward`?",
+            "line 4: agents.a.forwrad: unknown key `forwrad`; did you mean `forward`?",
         );
     }
 
     #[test]
-    fn without_a_similar_key_the_fault_lists_all_keys() {
+    fn without_a_similar_key_the_error_lists_all_keys() {
         check(
             "mesh: m\nxyz: 1\nagents: { a: {} }",
-            "line 2: xyz: there is no key `xyz` here; the keys here are `mesh`, `queue`, `queues`, `self_metrics`, `brokers`, `agents`, \
-             `consumers`",
+            "line 2: xyz: unknown key `xyz`; valid keys are `mesh`, `queue`, `queues`, `self_metrics`, `brokers`, \
+             `agents`, `consumers`",
         );
     }
 
     #[test]
-    fn the_fault_for_a_repeated_key_names_both_lines() {
+    fn the_error_for_a_repeated_key_names_both_lines() {
         check(
             "mesh: m\nagents:\n  a:\n    region: x\n    host: b\n    region: y\n",
-            "line 6: agents.a.region: is given twice, before this on line 4; keep one of the two",
+            "line 6: agents.a.region: is already defined on line 4; remove the duplicate",
         );
     }
 
     #[test]
-    fn a_secret_in_the_topology_is_a_fault() {
+    fn a_secret_in_the_topology_is_an_error() {
         check_agent(
             "forward: { to: eu, login: x, password: geheim }",
-            "line 4: agents.a.forward.password: secrets do not belong into the topology; put it into a file that \
-             only packetboat may read, and name the file in `passcode_file`",
+            "line 4: agents.a.forward.password: secrets are not allowed in the topology; put the secret in a file \
+             that only packetboat can read, and set `passcode_file`",
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the settings of a spool, and the shares that links have of it: their own limit, and their `hold`.
+//! Parses spool settings, and the per-link settings that use spool space: `max_size` and `hold`.
 
 use std::path::Path;
 
@@ -8,13 +8,13 @@ use super::value::{Checked, Value};
 use crate::model::{Hold, SPOOL_BYTES_DEFAULT, SpoolSettings, WhenFull};
 
 keys! { SpoolSettings:
-    Key::new("dir", Shape::Text, "The directory of the spool, by default /var/lib/packetboat/NAME."),
+    Key::new("dir", Shape::Text, "The spool directory. Default: /var/lib/packetboat/NAME."),
     MAX_SIZE,
     WHEN_FULL => when_full = when_full,
     Key::new(
         "commit_interval",
         Shape::Text,
-        "The longest time that metrics wait for others before they are written, such as 20ms.",
+        "The maximum time that metrics wait for a group commit, such as 20ms.",
     ) => commit_interval = |at| at.parse(measures::interval),
 }
 pub(crate) const HOLD_KEYS: &[Key] = &[
@@ -29,11 +29,11 @@ pub(crate) const MAX_SIZE: Key = Key::new("max_size", Shape::Text, "The size lim
 pub(crate) const WHEN_FULL: Key = Key::new(
     "when_full",
     Shape::Choice(&POLICIES),
-    "At the limit, let producers wait (`refuse`), or drop the oldest metrics (`drop_oldest`).",
+    "At the limit, apply backpressure (`refuse`) or drop the oldest metrics (`drop_oldest`).",
 );
 const POLICIES: [(&str, WhenFull); 2] = [("refuse", WhenFull::Refuse), ("drop_oldest", WhenFull::DropOldest)];
 
-/// The parent of the default spool directories. Each of them has the name of its agent.
+/// The parent of the default spool directories, which are named after their agents.
 const HOME: &str = "/var/lib/packetboat";
 
 /// The settings of a spool, and the value that names its directory.
@@ -43,7 +43,8 @@ pub(crate) struct Spool<'c> {
 }
 
 impl<'c> Spool<'c> {
-    /// Reads the `spool` of the node `name`. Only a faulty directory or size makes it faulty, because other checks need them.
+    /// Parses the `spool` of the node `name`. An invalid value fails the result only if it is the directory or the
+    /// size, which other checks depend on.
     pub(crate) fn read(node: &Section<'c>, name: &str) -> Checked<Spool<'c>> {
         let section = node.inner("spool", KEYS)?;
         let dir = section.read("dir", Value::file);
@@ -60,17 +61,19 @@ pub(crate) fn when_full(at: &Value<'_>) -> Checked<WhenFull> {
     at.choice(&POLICIES)
 }
 
-/// Reads the `max_size` of a link or of its `hold`. Their batches lie in the `spool`, so they cannot take more than it may.
+/// Parses the `max_size` of a link or of its `hold`. The batches are stored in the `spool`, so this cannot exceed the
+/// spool limit.
 fn share(section: &Section<'_>, spool: Option<&SpoolSettings>) -> Checked<Option<u64>> {
     let bytes = section.read("max_size", |at| at.parse(measures::size))?;
     if spool.is_some_and(|spool| bytes > spool.max_size_bytes.or(Some(SPOOL_BYTES_DEFAULT))) {
-        let message = "is more than the whole spool may hold, so it would never count";
+        let message = "exceeds the spool limit and can never be reached";
         return Err(section.fault("max_size", message, "lower it, or raise the spool's `max_size`"));
     }
     Ok(bytes)
 }
 
-/// The link's own limit, and how the link acts there. It drops its own oldest batches, because it must not stop the other links.
+/// Parses a link's size limit and overflow policy. A full link always drops its oldest batches, because it must not
+/// block other links.
 pub(crate) fn link_limit(
     section: &Section<'_>,
     spool: Option<&SpoolSettings>,
@@ -82,20 +85,20 @@ pub(crate) fn link_limit(
         (None, None) => Ok((None, spool.map(|it| it.when_full).unwrap_or_default())),
         (None, Some(_)) => fault(
             "has no effect without a `max_size`",
-            "add the link's own `max_size`, or set it under `spool`",
+            "add `max_size` to the link, or move `when_full` to `spool`",
         ),
         (Some(_), Some(WhenFull::Refuse)) => fault(
-            "would let one link stop the others; a link can only drop its own oldest metrics",
-            "write `drop_oldest`, or set `when_full: refuse` under `spool`",
+            "would let one full link block the others",
+            "use `drop_oldest`, or set `when_full: refuse` under `spool`",
         ),
         (Some(bytes), _) => Ok((Some(bytes), WhenFull::DropOldest)),
     }
 }
 
-/// Reads how long a link keeps the batches that the next node has confirmed.
+/// Parses how long a link retains batches that the next hop has confirmed.
 pub(crate) fn hold(at: &Value<'_>, spool: Option<&SpoolSettings>) -> Checked<Hold> {
     let section = Section::open(at, HOLD_KEYS)?;
-    let fix = "write how long to keep confirmed metrics, such as 24h";
+    let fix = "specify how long to keep confirmed metrics, such as 24h";
     let time = section.need("for", fix, |at| at.parse(measures::age));
     let max_size = share(&section, spool);
     Ok(Hold { time: time?, max_size_bytes: max_size? })
@@ -128,9 +131,9 @@ mod tests {
     fn sizes_and_durations_have_units() {
         check_agent(
             "spool: { max_size: 20, commit_interval: 20 }",
-            "line 4: agents.a.spool.max_size: `20` is a size without a unit; write a whole number and KiB, MiB, GiB or \
-             TiB (kB, MB, GB, TB), such as 4GiB\n\
-             line 4: agents.a.spool.commit_interval: `20` is a duration without a unit; write a number and a unit, such \
+            "line 4: agents.a.spool.max_size: `20` is a size without a unit; use an integer followed by KiB, MiB, GiB \
+             or TiB (kB, MB, GB, TB), such as 4GiB\n\
+             line 4: agents.a.spool.commit_interval: `20` is a duration without a unit; use a number and a unit, such \
              as 20ms",
         );
     }
@@ -157,21 +160,14 @@ mod tests {
         };
         check(
             "{ max_size: 1GiB }",
-            ".for: is missing; write how long to keep confirmed metrics, such as 24h",
+            ".for: is missing; specify how long to keep confirmed metrics, such as 24h",
         );
-        check("{ for: 0s }", ".for: `0s` is out of range; write 1m to 3650d");
-        check(
-            "24h",
-            ": is the text `24h`, and a map is wanted; write a map with keys like `for`, `max_size`",
-        );
-        check(
-            "{ for: 1h, size: 1GiB }",
-            ".size: there is no key `size` here; the keys here are `for`, `max_size`",
-        );
+        check("{ for: 0s }", ".for: `0s` is out of range; use 1m to 3650d");
+        check("24h", ": is the string `24h`, but must be a map; use a map with keys like `for`, `max_size`");
+        check("{ for: 1h, size: 1GiB }", ".size: unknown key `size`; valid keys are `for`, `max_size`");
         check(
             "{ for: 1h, max_size: 5GiB }",
-            ".max_size: is more than the whole spool may hold, so it would never count; lower it, or raise the \
-             spool's `max_size`",
+            ".max_size: exceeds the spool limit and can never be reached; lower it, or raise the spool's `max_size`",
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the TLS settings: the certificate and key of a node, and the CAs that it trusts.
+//! Parses TLS settings: a node's certificate, private key and trusted CAs.
 
 use std::path::PathBuf;
 
@@ -6,9 +6,9 @@ use super::section::{Key, Section, Shape};
 use super::value::{Checked, Value};
 use crate::model::{TlsClient, TlsIdentity};
 
-const CA: Key = Key::new("ca", Shape::Text, "PEM file of the CAs to trust, by default those of the system.");
-const CERT: Key = Key::new("cert", Shape::Text, "PEM file of the certificate to show, with its chain.");
-const KEY: Key = Key::new("key", Shape::Text, "PEM file of the private key that belongs to `cert`.");
+const CA: Key = Key::new("ca", Shape::Text, "PEM file of trusted CAs. Default: the system CAs.");
+const CERT: Key = Key::new("cert", Shape::Text, "PEM file of the certificate and its chain.");
+const KEY: Key = Key::new("key", Shape::Text, "PEM file of the private key for `cert`.");
 pub(crate) const CLIENT_KEYS: &[Key] = &[CA, CERT, KEY];
 pub(crate) const NODE_KEYS: &[Key] = &[
     CA,
@@ -17,11 +17,11 @@ pub(crate) const NODE_KEYS: &[Key] = &[
     Key::new(
         "client_ca",
         Shape::Text,
-        "PEM file of the CAs that sign the certificates of clients. Clients then need one.",
+        "PEM file of the CAs that sign client certificates. Setting it enables mTLS.",
     ),
 ];
 
-/// The TLS settings of a node, for the connections that it opens and for its listeners.
+/// A node's TLS settings, for both outbound connections and listeners.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NodeTls {
     pub(crate) client: TlsClient,
@@ -43,10 +43,10 @@ pub(crate) fn node(node: &Section<'_>) -> Checked<NodeTls> {
 
 fn read(section: &Section<'_>) -> Checked<TlsClient> {
     let [ca, cert, key] = ["ca", "cert", "key"].map(|key| section.read(key, Value::file));
-    let missing = |key, other, fix| Err(section.fault(key, format!("is missing beside `{other}`"), fix));
+    let missing = |key, other, fix| Err(section.fault(key, format!("is required with `{other}`"), fix));
     match (cert?, key?) {
-        (Some(_), None) => missing("key", "cert", "name the file of the certificate's private key"),
-        (None, Some(_)) => missing("cert", "key", "name the file of the certificate that belongs to the key"),
+        (Some(_), None) => missing("key", "cert", "specify the certificate's private key file"),
+        (None, Some(_)) => missing("cert", "key", "specify the matching certificate file"),
         (cert, key) => {
             Ok(TlsClient { ca: ca?, identity: cert.zip(key).map(|(cert, key)| TlsIdentity { cert, key }) })
         }
@@ -84,7 +84,7 @@ agents: { a: { forward: { to: eu } } }";
     }
 
     #[test]
-    fn a_certificate_without_a_key_is_a_fault() {
+    fn a_certificate_without_a_key_is_an_error() {
         let text = |tls| {
             format!(
                 "mesh: m\nbrokers:\n  eu: {{ urls: [stomp+tls://mq], tls: {{ {tls} }} }}\nagents: {{ a: {{}} }}"
@@ -92,36 +92,35 @@ agents: { a: { forward: { to: eu } } }";
         };
         check(
             &text("cert: /c"),
-            "line 3: brokers.eu.tls.key: is missing beside `cert`; name the file of the certificate's private key",
+            "line 3: brokers.eu.tls.key: is required with `cert`; specify the certificate's private key file",
         );
         check(
             &text("key: /k"),
-            "line 3: brokers.eu.tls.cert: is missing beside `key`; name the file of the certificate that belongs to \
-             the key",
+            "line 3: brokers.eu.tls.cert: is required with `key`; specify the matching certificate file",
         );
         check(
             &text("ca: ca.pem"),
-            "line 3: brokers.eu.tls.ca: `ca.pem` is a relative path; write the whole path, from / on (`~` and `$` are \
-             not expanded)",
+            "line 3: brokers.eu.tls.ca: `ca.pem` is a relative path; use an absolute path (`~` and `$` are not \
+             expanded)",
         );
     }
 
     #[test]
-    fn tls_without_the_scheme_is_a_fault() {
+    fn tls_without_the_scheme_is_an_error() {
         check(
             "mesh: m\nbrokers: { eu: { urls: [stomp://mq], tls: { ca: /x } } }\nagents: { a: {} }",
-            "line 2: brokers.eu.tls: has no effect on stomp:// urls, which are not encrypted; write stomp+tls:// in \
+            "line 2: brokers.eu.tls: has no effect on stomp:// URLs, which are not encrypted; use stomp+tls:// in \
              `urls`, or remove the key",
         );
         check(
             "mesh: m\nbrokers: { eu: { urls: [stomp://mq, stomp+tls://mq] } }\nagents: { a: {} }",
-            "line 2: brokers.eu.urls: mixes stomp:// and stomp+tls://, and a failover would go on in clear; write all of \
-             them with stomp+tls://",
+            "line 2: brokers.eu.urls: mixes stomp:// and stomp+tls://, so a failover could disable encryption; use \
+             stomp+tls:// for all URLs",
         );
         check_agent(
             "forward: { to: eu, tls: { ca: /x } }",
-            "line 4: agents.a.forward.tls: has no effect on `eu`, which is not reached over TLS; write stomp+tls:// in \
-             its `urls`, or remove the key",
+            "line 4: agents.a.forward.tls: has no effect on `eu`, which does not use TLS; use stomp+tls:// in its \
+             `urls`, or remove the key",
         );
     }
 
@@ -134,8 +133,8 @@ agents: { a: { forward: { to: eu } } }";
         assert_eq!((a.listen.plain(Stomp), a.listen.tls(Stomp).map(|addr| addr.port())), (None, Some(1)));
         check_agent(
             "listen: { stomp+tls: 127.0.0.1:1 }",
-            "line 4: agents.a.listen.stomp+tls: has no certificate to show; add `tls: { cert: /etc/packetboat/a.pem, \
-             key: /etc/packetboat/a.key }` to `a`",
+            "line 4: agents.a.listen.stomp+tls: requires a certificate; add `tls: { cert: /etc/packetboat/a.pem, key: \
+             /etc/packetboat/a.key }` to `a`",
         );
         check_agent(
             "tls: { cert: /c, key: /k, client_ca: /ca }",

@@ -1,4 +1,4 @@
-//! Reads the users of an agent's STOMP listeners, and their rights.
+//! Parses the users of an agent's STOMP listeners, and their permissions.
 
 use super::queues;
 use super::section::{Key, Section, Shape, TEXTS};
@@ -11,28 +11,28 @@ pub(crate) const KEYS: &[Key] = &[
     Key::new("passcode_hash", Shape::Text, "The hash that `packetboat passcode` prints."),
     Key::new("passcode_hash_file", Shape::Text, "A file whose first line is the hash."),
     Key::new("certificate", Shape::Text, "A name in the client's certificate, instead of a passcode."),
-    Key::new("send", TEXTS, "The queues that the user may send to, by default none."),
-    Key::new("prefixes", TEXTS, "The allowed beginnings of metric names, by default any."),
-    Key::new("subscribe", TEXTS, "The queues that the user may subscribe to, by default none."),
+    Key::new("send", TEXTS, "The queues that the user may send to. Default: none."),
+    Key::new("prefixes", TEXTS, "The allowed metric name prefixes. Default: any."),
+    Key::new("subscribe", TEXTS, "The queues that the user may subscribe to. Default: none."),
     Key::new(
         "role",
         Shape::Choice(&ROLES),
-        "`node`: an agent or consumer of this file logs in as this user.",
+        "`node`: an agent or consumer in this file logs in as this user.",
     ),
-    Key::new("node", Shape::Text, "The name of that node, if it is not the login."),
+    Key::new("node", Shape::Text, "The node name, if it differs from the login."),
 ];
 const ROLES: [(&str, ()); 1] = [("node", ())];
-const FIX: &str = "write a map from logins to what each may do, or remove the key";
+const FIX: &str = "use a map from logins to permissions, or remove the key";
 /// Minimum lengths in base64. The salt needs 8 bytes, the least that argon2 accepts. The hash needs 16 bytes,
 /// because a shorter one could match by chance.
 const SALT_CHARS_MIN: usize = 11;
 const HASH_CHARS_MIN: usize = 22;
-const HASH_FIX: &str = "make one with `packetboat passcode`";
+const HASH_FIX: &str = "create one with `packetboat passcode`";
 
 /// A user whose node is not checked yet.
 pub(crate) struct UserDraft<'c> {
     pub(crate) certificate: Option<Value<'c>>,
-    /// The node that logs in as this user, and the value that says so.
+    /// The node that logs in as this user, and the YAML value that declares it.
     pub(crate) node: Option<(String, Value<'c>)>,
     pub(crate) user: Checked<User>,
 }
@@ -41,8 +41,8 @@ pub(crate) struct UserDraft<'c> {
 pub(crate) fn read<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<Vec<UserDraft<'c>>> {
     let entries = at.map(FIX)?;
     if entries.is_empty() {
-        // In the model, an empty list of users means that every client may do everything.
-        return Err(at.fault("names nobody", FIX));
+        // In the model, an empty user list gives every client full access.
+        return Err(at.fault("defines no users", FIX));
     }
     let users = every(entries.iter().map(|(login, at)| user(login, at, queues)))?;
     let certificates = users.iter().flat_map(|user| &user.certificate);
@@ -54,19 +54,19 @@ pub(crate) fn read<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<Vec<UserDraf
 
 fn user<'c>(login: &'c str, at: &Value<'c>, queues: &[Queue]) -> Checked<UserDraft<'c>> {
     if login.trim().is_empty() || login.contains(char::is_control) {
-        return Err(at.wrong(login, "is not a valid login", "write one line of plain text"));
+        return Err(at.wrong(login, "is not a valid login", "use a single line of plain text"));
     }
     let section = Section::open(at, KEYS)?;
     let passcode = passcode(&section);
     let certificate = section.read("certificate", Value::string);
-    let known = |at: &Value<'_>| at.each("write a queue, or a list of them", |it| queues::known(it, queues));
+    let known = |at: &Value<'_>| at.each("use a queue, or a list of them", |it| queues::known(it, queues));
     let send = section.read("send", known);
-    let prefixes = section.read("prefixes", |at| at.each("write a list such as [dmz.web.]", prefix));
+    let prefixes = section.read("prefixes", |at| at.each("use a list such as [dmz.web.]", prefix));
     let subscribe = section.read("subscribe", known);
     let node = node(&section, login);
     if matches!((&passcode, &certificate), (Ok(None), Ok(None))) {
-        let fix = "add a `passcode_hash`, which `packetboat passcode` makes, or a `certificate`";
-        return Err(at.fault("could never log in", fix));
+        let fix = "add a `passcode_hash` (see `packetboat passcode`) or a `certificate`";
+        return Err(at.fault("has no credentials", fix));
     }
     if let (Some(at), Ok(None)) = (section.get("prefixes"), &send) {
         return Err(at.fault("has no effect without `send`", "add the queues that it may `send` to"));
@@ -92,36 +92,34 @@ fn passcode(section: &Section<'_>) -> Checked<Option<PasscodeHash>> {
     match (text?, file?) {
         (Some(_), Some(_)) => Err(section.fault(
             "passcode_hash_file",
-            "stands beside `passcode_hash`, and only one can count",
-            "remove one of the two",
+            "cannot be combined with `passcode_hash`",
+            "remove one of them",
         )),
         (Some(text), None) => Ok(Some(PasscodeHash::Text(text))),
         (None, file) => Ok(file.map(PasscodeHash::File)),
     }
 }
 
-/// Reads a hash. A message never repeats the text, because it may be a passcode.
+/// Parses a hash. Errors never quote the value, because it may be a plaintext passcode.
 fn hash(at: &Value<'_>) -> Checked<String> {
     let text = match at.node() {
         Node::Text(text) if text.starts_with("$argon2id$") => text,
         _ => {
-            return Err(
-                at.fault("is not an argon2id hash, and a passcode itself does not belong here", HASH_FIX)
-            );
+            return Err(at.fault("must be an argon2id hash, not a plaintext passcode", HASH_FIX));
         }
     };
     let Some(costs) = costs_of(text) else {
-        return Err(at.fault("is cut off, or is not a complete argon2 hash", HASH_FIX));
+        return Err(at.fault("is a truncated or malformed argon2 hash", HASH_FIX));
     };
     for ((what, asked), most) in ["m", "t", "p"].into_iter().zip(costs).zip(PASSCODE_COSTS_MAX) {
         if asked > most {
-            return Err(at.fault(format!("asks for {what}={asked}, and at most {most} is allowed"), HASH_FIX));
+            return Err(at.fault(format!("uses {what}={asked}, but the maximum is {most}"), HASH_FIX));
         }
     }
     Ok(text.clone())
 }
 
-/// The costs of checking a hash: KiB of memory, passes and lanes. `None` if the text is no whole hash in the
+/// The cost parameters of a hash: memory in KiB, passes and lanes. `None` unless the input is a complete hash in the
 /// PHC string format, `$argon2id$v=19$m=..,t=..,p=..$SALT$HASH`.
 fn costs_of(text: &str) -> Option<[u32; 3]> {
     let ["", "argon2id", "v=19" | "v=16", parameters, salt, hash] = text.split('$').collect::<Vec<_>>()[..]
@@ -151,8 +149,8 @@ fn node<'c>(section: &Section<'c>, login: &str) -> Checked<Option<(String, Value
 fn prefix(at: &Value<'_>) -> Checked<String> {
     let text = at.string()?;
     if text.contains(char::is_whitespace) || text.contains('*') {
-        let fix = "write it like `dmz.web.`, without blanks and stars";
-        return Err(at.wrong(&text, "is not the beginning of a metric name", fix));
+        let fix = "use a prefix such as `dmz.web.`, without whitespace or wildcards";
+        return Err(at.wrong(&text, "is not a valid metric name prefix", fix));
     }
     Ok(text)
 }
@@ -189,33 +187,33 @@ mod tests {
     }
 
     #[test]
-    fn two_hashes_for_one_user_are_a_fault() {
+    fn two_hashes_for_one_user_are_an_error() {
         check_agent(
             &format!("users: {{ web: {{ passcode_hash: {HASH}, passcode_hash_file: /x }} }}"),
-            "line 4: agents.a.users.web.passcode_hash_file: stands beside `passcode_hash`, and only one can count; remove \
-             one of the two",
+            "line 4: agents.a.users.web.passcode_hash_file: cannot be combined with `passcode_hash`; remove one of \
+             them",
         );
         check_agent(
             "users: { web: { passcode_hash_file: web.hash } }",
-            "line 4: agents.a.users.web.passcode_hash_file: `web.hash` is a relative path; write the whole path, from / on \
-             (`~` and `$` are not expanded)",
+            "line 4: agents.a.users.web.passcode_hash_file: `web.hash` is a relative path; use an absolute path (`~` \
+             and `$` are not expanded)",
         );
     }
 
-    /// An empty map would let everybody in.
+    /// An empty map would disable authentication.
     #[test]
-    fn empty_users_are_a_fault() {
-        let rest = "names nobody; write a map from logins to what each may do, or remove the key";
+    fn empty_users_are_an_error() {
+        let rest = "defines no users; use a map from logins to permissions, or remove the key";
         check_agent("open: true, users: {}", &format!("line 4: agents.a.users: {rest}"));
         check_agent("users:", &format!("line 4: agents.a.users: {rest}"));
         check_agent(
             "users: [web]",
-            "line 4: agents.a.users: is a list, and a map is wanted; write a map from logins to what each may do, or remove \
+            "line 4: agents.a.users: is a list, but must be a map; use a map from logins to permissions, or remove \
              the key",
         );
         check_agent(
             "users: { \"a\\nb\": {} }",
-            "line 4: agents.a.users.a\\u{a}b: `a\\u{a}b` is not a valid login; write one line of plain text",
+            "line 4: agents.a.users.a\\u{a}b: `a\\u{a}b` is not a valid login; use a single line of plain text",
         );
     }
 
@@ -231,11 +229,11 @@ mod tests {
     }
 
     #[test]
-    fn a_user_without_credentials_is_a_fault() {
+    fn a_user_without_credentials_is_an_error() {
         check_agent(
             "users: { web: { send: /queue/graphite } }",
-            "line 4: agents.a.users.web: could never log in; add a `passcode_hash`, which `packetboat passcode` makes, \
-             or a `certificate`",
+            "line 4: agents.a.users.web: has no credentials; add a `passcode_hash` (see `packetboat passcode`) or a \
+             `certificate`",
         );
     }
 
@@ -243,19 +241,19 @@ mod tests {
     fn a_passcode_is_never_repeated() {
         check_agent(
             "users: { web: { passcode_hash: geheim } }",
-            "line 4: agents.a.users.web.passcode_hash: is not an argon2id hash, and a passcode itself does not belong here; \
-             make one with `packetboat passcode`",
+            "line 4: agents.a.users.web.passcode_hash: must be an argon2id hash, not a plaintext passcode; create one \
+             with `packetboat passcode`",
         );
         check_agent(
             "users: { web: { passcode_hash: 123456 } }",
-            "line 4: agents.a.users.web.passcode_hash: is not an argon2id hash, and a passcode itself does not belong here; \
-             make one with `packetboat passcode`",
+            "line 4: agents.a.users.web.passcode_hash: must be an argon2id hash, not a plaintext passcode; create one \
+             with `packetboat passcode`",
         );
         for value in ["true", "[geheim]", "~", r#""ge\nheim""#] {
             check_agent(
                 &format!("users: {{ web: {{ passcode_hash: {value} }} }}"),
-                "line 4: agents.a.users.web.passcode_hash: is not an argon2id hash, and a passcode itself does not belong here; \
-                 make one with `packetboat passcode`",
+                "line 4: agents.a.users.web.passcode_hash: must be an argon2id hash, not a plaintext passcode; create \
+                 one with `packetboat passcode`",
             );
         }
         let fields = [
@@ -271,30 +269,30 @@ mod tests {
         for rest in fields {
             check_agent(
                 &format!("users: {{ web: {{ passcode_hash: '$argon2id$v=19${rest}' }} }}"),
-                "line 4: agents.a.users.web.passcode_hash: is cut off, or is not a complete argon2 hash; make one with \
+                "line 4: agents.a.users.web.passcode_hash: is a truncated or malformed argon2 hash; create one with \
                  `packetboat passcode`",
             );
         }
         check_agent(
             "users: { web: { passcode_hash: '$argon2id$v=19$m=1048576,t=3,p=4$c2FsdHNhbHQ$aGFzaGhhc2hoYXNoaGFzaA' } }",
-            "line 4: agents.a.users.web.passcode_hash: asks for m=1048576, and at most 65536 is allowed; make one with \
+            "line 4: agents.a.users.web.passcode_hash: uses m=1048576, but the maximum is 65536; create one with \
              `packetboat passcode`",
         );
         check_agent(
             "users: { web: { passcode: geheim } }",
-            "line 4: agents.a.users.web.passcode: secrets do not belong into the topology; write its hash as \
-             `passcode_hash`, or into a file that `passcode_hash_file` names; `packetboat passcode` makes one\n\
-             line 4: agents.a.users.web: could never log in; add a `passcode_hash`, which `packetboat passcode` makes, or \
-             a `certificate`",
+            "line 4: agents.a.users.web.passcode: secrets are not allowed in the topology; create a hash with \
+             `packetboat passcode`, and set `passcode_hash` or `passcode_hash_file`\n\
+             line 4: agents.a.users.web: has no credentials; add a `passcode_hash` (see `packetboat passcode`) or a \
+             `certificate`",
         );
     }
 
     #[test]
-    fn permissions_for_unknown_queues_are_faults() {
+    fn permissions_for_unknown_queues_are_errors() {
         check_agent(
             &format!("users: {{ web: {{ passcode_hash: {HASH}, send: /queue/x }} }}"),
-            "line 4: agents.a.users.web.send: `/queue/x` is not a queue of the mesh; name one of `/queue/graphite`, or add it \
-             to `queues`",
+            "line 4: agents.a.users.web.send: `/queue/x` is not a declared queue; use one of `/queue/graphite`, or \
+             add it to `queues`",
         );
         check_agent(
             &format!("users: {{ web: {{ passcode_hash: {HASH}, prefixes: web }} }}"),
@@ -304,17 +302,17 @@ mod tests {
             &format!(
                 "users: {{ web: {{ passcode_hash: {HASH}, send: /queue/graphite, prefixes: 'web.*' }} }}"
             ),
-            "line 4: agents.a.users.web.prefixes: `web.*` is not the beginning of a metric name; write it like `dmz.web.`, \
-             without blanks and stars",
+            "line 4: agents.a.users.web.prefixes: `web.*` is not a valid metric name prefix; use a prefix such as \
+             `dmz.web.`, without whitespace or wildcards",
         );
     }
 
     #[test]
-    fn a_node_user_that_no_node_uses_is_a_fault() {
+    fn a_node_user_that_no_node_uses_is_an_error() {
         check_agent(
             &format!("users: {{ web: {{ passcode_hash: {HASH}, role: node }} }}"),
-            "line 4: agents.a.users.web.role: no node `web` dials `a`: none forwards to it, collects from it or drains it; \
-             name the one that does in `node`, or remove the role",
+            "line 4: agents.a.users.web.role: no node `web` connects to `a` through `forward`, `collect` or `from`; \
+             set `node` to the connecting node, or remove the role",
         );
         check_agent(
             &format!("users: {{ web: {{ passcode_hash: {HASH}, node: b }} }}"),
@@ -323,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_an_agent_or_a_consumer_that_dials_here() {
+    fn a_node_is_an_agent_or_a_consumer_that_connects_here() {
         let text = |user: &str| {
             format!(
                 "mesh: m
@@ -350,25 +348,25 @@ consumers: {{ e: {{ from: a, login: e, passcode_file: /p, graphite: [g] }} }}"
             check(
                 &text(&[user("b", &format!("role: node, node: {node}")), others.clone()].join(", ")),
                 &format!(
-                    "line 4: agents.a.users.b.{key}: no node `{node}` dials `a`: none forwards to it, collects from it or \
-                     drains it; name the one that does in `node`, or remove the role"
+                    "line 4: agents.a.users.b.{key}: no node `{node}` connects to `a` through `forward`, `collect` or \
+                     `from`; set `node` to the connecting node, or remove the role"
                 ),
             );
         }
         check(
             &text(&[user("b", "role: admin"), others].join(", ")),
-            "line 4: agents.a.users.b.role: `admin` is not a valid value; write `node`",
+            "line 4: agents.a.users.b.role: `admin` is not a valid value; use `node`",
         );
     }
 
     #[test]
-    fn one_certificate_for_two_users_is_a_fault() {
+    fn one_certificate_for_two_users_is_an_error() {
         let tls = "listen: { stomp+tls: 127.0.0.1:1 }, tls: { cert: /c, key: /k, client_ca: /ca }";
         let a = agent(&format!("{tls}, users: {{ web: {{ certificate: web.example.net }} }}"));
         assert_eq!(a.users[0].certificate.as_deref(), Some("web.example.net"));
         check_agent(
             &format!("{tls}, users: {{ web: {{ certificate: w }}, app: {{ certificate: w }} }}"),
-            "line 4: agents.a.users.app.certificate: is given twice, before this on line 4; keep one of the two",
+            "line 4: agents.a.users.app.certificate: is already defined on line 4; remove the duplicate",
         );
     }
 
@@ -385,16 +383,16 @@ consumers: {{ e: {{ from: a, login: e, passcode_file: /p, graphite: [g] }} }}"
         }
         check_agent(
             &settings("post: 127.0.0.1:2, graphite+tls"),
-            "line 4: agents.a.users.web.certificate: no listener asks for a client certificate; add `stomp+tls` to \
+            "line 4: agents.a.users.web.certificate: no listener requests a client certificate; add `stomp+tls` to \
              `listen`, and `client_ca` to the agent's `tls`",
         );
     }
 
     #[test]
-    fn a_certificate_without_a_listener_that_asks_for_it_is_a_fault() {
+    fn a_certificate_without_a_listener_that_asks_for_it_is_an_error() {
         check_agent(
             "users: { web: { certificate: web.example.net } }",
-            "line 4: agents.a.users.web.certificate: no listener asks for a client certificate; add `stomp+tls` to \
+            "line 4: agents.a.users.web.certificate: no listener requests a client certificate; add `stomp+tls` to \
              `listen`, and `client_ca` to the agent's `tls`",
         );
     }

@@ -1,5 +1,5 @@
-//! A value of the file together with its place. Each method that reads it returns the wanted type, or adds a fault to one
-//! list and goes on.
+//! A YAML value and its location. Each accessor returns the requested type, or records an error in a shared list so
+//! that validation can continue.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -11,27 +11,26 @@ use crate::groups::repeats;
 use crate::names::{NAME_RULE, is_name, plain};
 use crate::yaml::{Node, Placed, entry_path, is_extension, item_path};
 
-/// The faults found so far.
+/// The errors found so far.
 #[derive(Default)]
 pub(crate) struct FaultList(RefCell<Vec<Fault>>);
 
-/// The proof that a fault is in the list. Only [`FaultList::write`] creates one. A check that returns it has
-/// reported the reason, so its caller need not report anything.
+/// Proof that an error has been recorded. Only [`FaultList::write`] creates one, so a caller that receives it has
+/// nothing more to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Reported(());
 
-/// The value that a check has read, or the proof that its fault is in the list.
+/// A validated value, or proof that its error has been recorded.
 pub(crate) type Checked<T> = Result<T, Reported>;
 
-/// A fault without a place. The parser of a text returns it, and the caller adds the place.
+/// An error without a location. String parsers return it, and the caller adds the location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FaultText {
     pub(crate) message: String,
     pub(crate) fix: String,
 }
 
-/// All values, if all could be read. It evaluates every item first, because an early stop would hide later
-/// faults.
+/// Collects all values if all are valid. Does not short-circuit, because that would hide later errors.
 pub(crate) fn every<T>(read: impl IntoIterator<Item = Checked<T>>) -> Checked<Vec<T>> {
     let all: Vec<_> = read.into_iter().collect();
     all.into_iter().collect()
@@ -42,15 +41,15 @@ pub(crate) fn by_ref<T>(read: &Checked<T>) -> Checked<&T> {
     read.as_ref().map_err(|reported| *reported)
 }
 
-/// The result of a parser of a text.
+/// The result of a string parser.
 pub(crate) type Parsed<T> = Result<T, FaultText>;
 
-/// The fault of a parser.
+/// Returns a parser error.
 pub(crate) fn refused<T>(message: impl Into<String>, fix: impl Into<String>) -> Parsed<T> {
     Err(FaultText { message: message.into(), fix: fix.into() })
 }
 
-/// The same with a message that quotes `text`, and then says `what` is wrong with it.
+/// Returns a parser error whose message is the quoted `text` followed by `what`.
 pub(crate) fn wrong<T>(text: &str, what: impl Display, fix: impl Into<String>) -> Parsed<T> {
     refused(format!("`{}` {what}", plain(text)), fix)
 }
@@ -67,8 +66,9 @@ impl FaultList {
         Reported(())
     }
 
-    /// All faults, and those of misread values. The reader cannot know whether the written text matters: the value may
-    /// be a header that an alias repeats. A value with another fault is left out, since one fix is enough.
+    /// Returns all errors, including those for values that YAML does not preserve as written. The YAML reader cannot
+    /// know whether the exact spelling matters: an alias may reuse the value as a header. Such an error is omitted if
+    /// the value already has another error, since one fix is enough.
     pub(crate) fn into_faults(self, misread: Vec<Fault>) -> Vec<Fault> {
         let mut faults = self.0.into_inner();
         let faulty: HashSet<String> = faults.iter().map(|fault| fault.path.clone()).collect();
@@ -77,7 +77,7 @@ impl FaultList {
     }
 }
 
-/// A value, its place, and the list for its faults.
+/// A value, its location, and the list that collects its errors.
 #[derive(Clone)]
 pub(crate) struct Value<'c> {
     placed: &'c Placed,
@@ -95,7 +95,7 @@ impl<'c> Value<'c> {
         &self.placed.node
     }
 
-    /// The key path, as a fault shows it.
+    /// The key path, as shown in errors.
     pub(crate) fn path(&self) -> &str {
         &self.path
     }
@@ -110,7 +110,7 @@ impl<'c> Value<'c> {
         self.placed.line.map_or_else(String::new, |line| format!(" on line {line}"))
     }
 
-    /// The key path and the line, for the message of another value.
+    /// The key path and line, for use in an error about another value.
     pub(crate) fn place(&self) -> String {
         format!("{}{}", self.path, self.on_line())
     }
@@ -120,17 +120,17 @@ impl<'c> Value<'c> {
             .write(Fault { line: self.placed.line, ..Fault::of_key(self.path.clone(), message, fix) })
     }
 
-    /// Reports a fault whose message quotes `text`, and then says `what` is wrong with it.
+    /// Reports an error whose message is the quoted `text` followed by `what`.
     pub(crate) fn wrong(&self, text: &str, what: impl Display, fix: impl Into<String>) -> Reported {
         self.fault(format!("`{}` {what}", plain(text)), fix)
     }
 
-    /// Reports a key or a name that occurs twice.
+    /// Reports a duplicate key or name.
     pub(crate) fn repeats(&self, first: &Value<'_>) -> Reported {
-        self.fault(format!("is given twice, before this{}", first.on_line()), "keep one of the two")
+        self.fault(format!("is already defined{}", first.on_line()), "remove the duplicate")
     }
 
-    /// Reports a fault of one key in this map: a key that is missing, or one that should not be there.
+    /// Reports an error for one key of this map, such as a missing or disallowed key.
     pub(crate) fn fault_at(&self, key: &str, message: impl Into<String>, fix: impl Into<String>) -> Reported {
         let line = match self.node() {
             Node::Map(map) => map.iter().find(|(entry, _)| entry == key).and_then(|(_, value)| value.line),
@@ -143,28 +143,28 @@ impl<'c> Value<'c> {
     fn wrong_type(&self, wanted: &str, fix: impl Into<String>) -> Reported {
         let found = match self.node() {
             Node::Null => "empty",
-            Node::Flag(flag) => &format!("the flag {flag}"),
+            Node::Flag(flag) => &format!("the boolean {flag}"),
             Node::Number(number) => &format!("the number {number}"),
-            Node::Text(text) => &format!("the text `{}`", plain(text)),
+            Node::Text(text) => &format!("the string `{}`", plain(text)),
             Node::List(_) => "a list",
             Node::Map(_) => "a map",
         };
-        self.fault(format!("is {found}, and {wanted} is wanted"), fix)
+        self.fault(format!("is {found}, but must be {wanted}"), fix)
     }
 
-    /// A text that is not empty and has no control characters, so that it fits a header and a log line.
+    /// A non-empty string without control characters, which is safe to use in headers and logs.
     pub(crate) fn text(&self) -> Checked<&'c str> {
         match self.node() {
             Node::Text(text) if text.trim().is_empty() => {
-                Err(self.fault("is empty", "write a text, or remove the key"))
+                Err(self.fault("is empty", "set a value, or remove the key"))
             }
             Node::Text(text) if text.contains(char::is_control) => {
-                Err(self.wrong(text, "holds a control character", "write it as one line of plain text"))
+                Err(self.wrong(text, "contains a control character", "use a single line of plain text"))
             }
             Node::Text(text) => Ok(text),
-            Node::Flag(_) | Node::Number(_) => Err(self.wrong_type("a text", "put it in quotes")),
-            Node::Null => Err(self.wrong_type("a text", "write one, or remove the key")),
-            Node::List(_) | Node::Map(_) => Err(self.wrong_type("a text", "write one text")),
+            Node::Flag(_) | Node::Number(_) => Err(self.wrong_type("a string", "put it in quotes")),
+            Node::Null => Err(self.wrong_type("a string", "set a value, or remove the key")),
+            Node::List(_) | Node::Map(_) => Err(self.wrong_type("a string", "use a single string")),
         }
     }
 
@@ -172,7 +172,8 @@ impl<'c> Value<'c> {
         self.text().map(str::to_owned)
     }
 
-    /// A text that `parser` accepts. A number counts as a text here: `20` may lack a unit, not quotes.
+    /// Parses a string with `parser`. Numbers are passed as strings, so that `20` is reported as missing a unit rather
+    /// than quotes.
     pub(crate) fn parse<T>(&self, parser: impl FnOnce(&'c str) -> Parsed<T>) -> Checked<T> {
         let text = match self.node() {
             Node::Number(number) => number,
@@ -181,7 +182,7 @@ impl<'c> Value<'c> {
         self.checked(parser(text))
     }
 
-    /// Reports the fault of a parser at this value.
+    /// Reports a parser error at this value.
     pub(crate) fn checked<T>(&self, parsed: Parsed<T>) -> Checked<T> {
         parsed.map_err(|FaultText { message, fix }| self.fault(message, fix))
     }
@@ -191,17 +192,15 @@ impl<'c> Value<'c> {
         if is_name(&text) { Ok(text) } else { Err(self.wrong(&text, "is not a valid name", NAME_RULE)) }
     }
 
-    /// An absolute path without `..`. A relative path would mean different files to a service, which runs in `/`,
-    /// and to an operator's shell.
+    /// An absolute path without `..`. A relative path would resolve differently in a service, which runs in `/`, and in
+    /// an operator's shell.
     pub(crate) fn file(&self) -> Checked<PathBuf> {
         self.parse(|text| match Path::new(text) {
-            path if !path.is_absolute() => wrong(
-                text,
-                "is a relative path",
-                "write the whole path, from / on (`~` and `$` are not expanded)",
-            ),
+            path if !path.is_absolute() => {
+                wrong(text, "is a relative path", "use an absolute path (`~` and `$` are not expanded)")
+            }
             path if path.components().any(|component| component == Component::ParentDir) => {
-                wrong(text, "goes up by `..`", "write the path without `..`")
+                wrong(text, "contains `..`", "use a path without `..`")
             }
             path => Ok(path.to_owned()),
         })
@@ -210,11 +209,11 @@ impl<'c> Value<'c> {
     pub(crate) fn flag(&self) -> Checked<bool> {
         match self.node() {
             Node::Flag(flag) => Ok(*flag),
-            _ => Err(self.wrong_type("a flag", "write true or false")),
+            _ => Err(self.wrong_type("a boolean", "use true or false")),
         }
     }
 
-    /// `on` or `off`. YAML reads these as texts. A flag means the same.
+    /// `on` or `off`, which YAML parses as strings. Booleans are also accepted.
     pub(crate) fn switch(&self) -> Checked<bool> {
         match self.node() {
             Node::Flag(flag) => Ok(*flag),
@@ -222,9 +221,9 @@ impl<'c> Value<'c> {
         }
     }
 
-    /// A whole number from 1 to `most`.
+    /// An integer from 1 to `most`.
     pub(crate) fn count<T: TryFrom<usize>>(&self, most: usize) -> Checked<T> {
-        let fix = format!("write a whole number from 1 to {most}");
+        let fix = format!("use an integer from 1 to {most}");
         let Node::Number(number) = self.node() else { return Err(self.wrong_type("a number", fix)) };
         let count = number.parse().ok().filter(|count| (1..=most).contains(count));
         count
@@ -238,11 +237,11 @@ impl<'c> Value<'c> {
         let found = choices.iter().find(|(word, _)| *word == text);
         found.map(|(_, choice)| *choice).ok_or_else(|| {
             let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
-            self.wrong(text, "is not a valid value", format!("write {}", words.join(" or ")))
+            self.wrong(text, "is not a valid value", format!("use {}", words.join(" or ")))
         })
     }
 
-    /// The items of a list that is not empty. `fix` says what to write instead of any other value.
+    /// The items of a non-empty list. `fix` is the remedy for any other value.
     pub(crate) fn items(&self, fix: &str) -> Checked<Vec<Value<'c>>> {
         match self.node() {
             Node::List(list) if list.is_empty() => Err(self.fault("is an empty list", fix)),
@@ -270,8 +269,8 @@ impl<'c> Value<'c> {
         list.iter().enumerate().map(|(index, item)| self.inner(item, item_path(&self.path, index))).collect()
     }
 
-    /// The entries of a map in the order of the file, including duplicate keys. An empty value (`brokers:`)
-    /// counts as an empty map.
+    /// The entries of a map in file order, including duplicate keys. A null value (`brokers:`) is treated as an empty
+    /// map.
     pub(crate) fn entries(&self, fix: &str) -> Checked<Vec<(&'c str, Value<'c>)>> {
         let map = match self.node() {
             Node::Map(map) => map.as_slice(),
@@ -284,7 +283,7 @@ impl<'c> Value<'c> {
         Ok(map.iter().map(entry).collect())
     }
 
-    /// Like [`Value::entries`], and reports each key that occurs twice.
+    /// Like [`Value::entries`], but also reports duplicate keys.
     pub(crate) fn map(&self, fix: &str) -> Checked<Vec<(&'c str, Value<'c>)>> {
         let entries = self.entries(fix)?;
         for (again, first) in repeats(entries.iter().map(|(key, value)| (key, value))) {
@@ -303,31 +302,31 @@ mod tests {
     use crate::tests::{check, check_agent};
 
     #[test]
-    fn a_value_that_is_no_text_is_a_fault() {
+    fn a_value_that_is_not_a_string_is_an_error() {
         let region = |value, rest| {
             check_agent(&format!("region: {value}"), &format!("line 4: agents.a.region: {rest}"))
         };
-        region("7", "is the number 7, and a text is wanted; put it in quotes");
-        region("true", "is the flag true, and a text is wanted; put it in quotes");
-        region("[a]", "is a list, and a text is wanted; write one text");
-        region("{ a: b }", "is a map, and a text is wanted; write one text");
-        region("~", "is empty, and a text is wanted; write one, or remove the key");
-        region("' '", "is empty; write a text, or remove the key");
+        region("7", "is the number 7, but must be a string; put it in quotes");
+        region("true", "is the boolean true, but must be a string; put it in quotes");
+        region("[a]", "is a list, but must be a string; use a single string");
+        region("{ a: b }", "is a map, but must be a string; use a single string");
+        region("~", "is empty, but must be a string; set a value, or remove the key");
+        region("' '", "is empty; set a value, or remove the key");
     }
 
     #[test]
-    fn a_text_with_control_characters_is_a_fault() {
+    fn a_text_with_control_characters_is_an_error() {
         check_agent(
             r#"region: "a\nb""#,
-            r"line 4: agents.a.region: `a\u{a}b` holds a control character; write it as one line of plain text",
+            r"line 4: agents.a.region: `a\u{a}b` contains a control character; use a single line of plain text",
         );
     }
 
     #[test]
-    fn a_flag_is_true_or_false() {
+    fn a_boolean_is_true_or_false() {
         check_agent(
             "open: yes",
-            "line 4: agents.a.open: is the text `yes`, and a flag is wanted; write true or false",
+            "line 4: agents.a.open: is the string `yes`, but must be a boolean; use true or false",
         );
     }
 
@@ -336,7 +335,7 @@ mod tests {
         let connections = |value, rest| {
             check_agent(
                 &format!("forward: {{ name: g, to: graphite://g, connections: {value} }}"),
-                &format!("line 4: agents.a.forward.connections: {rest}; write a whole number from 1 to 64"),
+                &format!("line 4: agents.a.forward.connections: {rest}; use an integer from 1 to 64"),
             );
         };
         connections("0", "0 is out of range");
@@ -344,36 +343,36 @@ mod tests {
         connections("-1", "-1 is out of range");
         connections("1.5", "1.5 is out of range");
         connections("99999999999999999999999", "99999999999999999999999 is out of range");
-        connections("four", "is the text `four`, and a number is wanted");
+        connections("four", "is the string `four`, but must be a number");
     }
 
     #[test]
-    fn an_unknown_choice_is_a_fault() {
+    fn an_unknown_choice_is_an_error() {
         check_agent(
             "spool: { when_full: drop }",
-            "line 4: agents.a.spool.when_full: `drop` is not a valid value; write `refuse` or `drop_oldest`",
+            "line 4: agents.a.spool.when_full: `drop` is not a valid value; use `refuse` or `drop_oldest`",
         );
         check_agent(
             "forward: { to: eu, encoding: gzip }",
-            "line 4: agents.a.forward.encoding: `gzip` is not a valid value; write `plain` or `zstd` or `remote_write`",
+            "line 4: agents.a.forward.encoding: `gzip` is not a valid value; use `plain` or `zstd` or `remote_write`",
         );
         check_agent(
             "forward: { name: g, to: graphite://g, confirm: fin }",
-            "line 4: agents.a.forward.confirm: `fin` is not a valid value; write `half-close` or `kernel`",
+            "line 4: agents.a.forward.confirm: `fin` is not a valid value; use `half-close` or `kernel`",
         );
     }
 
     #[test]
-    fn an_empty_list_is_a_fault() {
+    fn an_empty_list_is_an_error() {
         let urls = |value, rest| {
             check(
                 &format!("mesh: m\nbrokers: {{ eu: {{ urls: {value} }} }}\nagents: {{ a: {{}} }}"),
                 &format!(
-                    "line 2: brokers.eu.urls: {rest}; write a list such as [stomp://mq.example.net:61613]"
+                    "line 2: brokers.eu.urls: {rest}; use a list such as [stomp://mq.example.net:61613]"
                 ),
             );
         };
         urls("[]", "is an empty list");
-        urls("stomp://mq", "is the text `stomp://mq`, and a list is wanted");
+        urls("stomp://mq", "is the string `stomp://mq`, but must be a list");
     }
 }

@@ -1,5 +1,5 @@
-//! Checks that an agent with `users` admits the nodes that dial it over declared links. The operator learns
-//! of a refusal here, and not from an ERROR frame once the agents run.
+//! Checks that an agent with `users` will accept the nodes that connect to it over declared links. The operator then
+//! sees login and permission errors during validation, instead of in an ERROR frame at run time.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,7 +9,7 @@ use crate::check::read::value::Value;
 use crate::model::{Queue, StompUpstream, User};
 use crate::names::{closest, plain};
 
-/// The use that a link makes of queues at its far end.
+/// The queue operations that a link performs on the remote agent.
 #[derive(Clone, Copy)]
 pub(super) enum LinkUse<'q> {
     /// The link sends to its destinations among these queues of the mesh.
@@ -17,18 +17,18 @@ pub(super) enum LinkUse<'q> {
     Subscribe(&'q str),
 }
 
-/// The users of each agent that admits nobody else, in the order of the file and by login.
+/// The users of each agent that requires authentication, both in file order and indexed by login.
 pub(super) struct Logins<'d>(HashMap<&'d str, (&'d [User], HashMap<&'d str, &'d User>)>);
 
 impl<'d> Logins<'d> {
     pub(super) fn of(drafts: &'d Drafts<'d>) -> Self {
         let agents = drafts.agents.all.iter().map(|it| &it.model).filter(|agent| !agent.users.is_empty());
-        // The first of several users with one login counts.
+        // If users share a login, the first one wins.
         let by_login = |users: &'d [User]| users.iter().rev().map(|user| (&*user.login, user)).collect();
         Self(agents.map(|agent| (&*agent.name, (&*agent.users, by_login(&agent.users)))).collect())
     }
 
-    /// Reports why the agent at the far end would refuse the `link` of `node`, or the use that it makes of its queues.
+    /// Reports why the remote agent would reject the login or the queue operations of `node`'s `link`.
     pub(super) fn check(
         &self,
         node: &str,
@@ -38,7 +38,7 @@ impl<'d> Logins<'d> {
     ) {
         let Some((users, by_login)) = self.0.get(agent) else { return };
         let agent = plain(agent);
-        // The topology does not know the names in a certificate, so it does not know the user either.
+        // The topology does not contain the names in a certificate, so the matching user is unknown.
         let shows_certificate = link.tls.as_ref().is_some_and(|tls| tls.identity.is_some());
         let login = link.login.as_deref().map(plain).unwrap_or_default();
         let fault = |what: &str, fix: &str| _ = at.fault(format!("agent `{agent}` {what}"), fix);
@@ -48,7 +48,7 @@ impl<'d> Logins<'d> {
             }
             _ if shows_certificate => {}
             Some(Ok(_)) => fault(
-                &format!("wants a passcode of `{login}`, and this link has none"),
+                &format!("requires a passcode for `{login}`, but this link has none"),
                 "add a `passcode_file`",
             ),
             Some(Err(unknown)) => {
@@ -56,18 +56,19 @@ impl<'d> Logins<'d> {
                     Some(meant) => format!("did you mean `{}`?", plain(meant)),
                     None => format!("add `{login}` to the `users` of `{agent}`"),
                 };
-                fault(&format!("has no user `{login}`, as which this link logs in"), &fix);
+                fault(&format!("has no user `{login}`, which is this link's login"), &fix);
             }
             None => fault(
-                "accepts only its `users`, and this link has no `login`",
+                "requires authentication, but this link has no `login`",
                 "add `login` and `passcode_file`",
             ),
         }
     }
 }
 
-/// Reports missing rights, and a node that logs in as a user without `role: node`. The agent would treat it as a plain client. It
-/// would ignore the `packetboat-*` headers, and suspect every batch that the node gives back.
+/// Reports missing permissions, and a node that logs in as a user without `role: node`. The agent would treat that node
+/// as an ordinary client: it would ignore the `packetboat-*` headers, and suspect every batch that the node returns of
+/// being invalid.
 fn check_user(at: &Value<'_>, node: &str, agent: &str, user: &User, link_use: LinkUse<'_>) {
     let login = plain(&user.login);
     if user.node.is_none() {
@@ -75,7 +76,7 @@ fn check_user(at: &Value<'_>, node: &str, agent: &str, user: &User, link_use: Li
             if user.login == node { "`role: node`" } else { &format!("`role: node` and `node: {node}`") };
         let message =
             format!("`{node}` logs in as user `{login}` of agent `{agent}`, which has no `role: node`");
-        at.fault(message, format!("add {role} to `{login}` there"));
+        at.fault(message, format!("add {role} to user `{login}`"));
     }
     let (verb, key, permissions, queues) = match link_use {
         LinkUse::Send(link, queues) => ("send to", "send", &user.send, link.destinations(queues).collect()),
@@ -83,9 +84,10 @@ fn check_user(at: &Value<'_>, node: &str, agent: &str, user: &User, link_use: Li
     };
     let permissions: HashSet<&str> = permissions.iter().map(String::as_str).collect();
     for queue in queues.iter().filter(|queue| !permissions.contains(*queue)).map(|queue| plain(queue)) {
-        let message =
-            format!("user `{login}` of agent `{agent}` may not {verb} `{queue}`, as this link would");
-        at.fault(message, format!("add the queue to its `{key}` there"));
+        let message = format!(
+            "user `{login}` of agent `{agent}` lacks permission to {verb} `{queue}`, which this link uses"
+        );
+        at.fault(message, format!("add the queue to the user's `{key}`"));
     }
 }
 
@@ -94,7 +96,7 @@ mod tests {
     use crate::Topology;
     use crate::tests::check;
 
-    /// `a` on line 4 has users, `b` on line 5 dials it.
+    /// `a` on line 4 has users, and `b` on line 5 connects to it.
     fn text(users: &str, dial: &str) -> String {
         format!(
             "mesh: m\nqueues: [/queue/b]\nagents:\n  a: {{ host: a, listen: {{ stomp+tls: 0.0.0.0:1 }}, tls: {{ cert: /c, key: /k, \
@@ -110,7 +112,7 @@ mod tests {
 
     #[test]
     fn a_link_has_a_login_or_a_certificate() {
-        let rest = "agent `a` accepts only its `users`, and this link has no `login`; add `login` and `passcode_file`";
+        let rest = "agent `a` requires authentication, but this link has no `login`; add `login` and `passcode_file`";
         check_dial("forward: { to: a }", &format!("line 5: agents.b.forward.to: {rest}"));
         check_dial("collect: a", &format!("line 5: agents.b.collect: {rest}"));
         let collect = "collect: { from: a, queue: /queue/b, login: us, passcode_file: /p }";
@@ -120,7 +122,8 @@ mod tests {
         );
         check_dial(
             "forward: { to: a, login: us }",
-            "line 5: agents.b.forward.to: agent `a` wants a passcode of `us`, and this link has none; add a `passcode_file`",
+            "line 5: agents.b.forward.to: agent `a` requires a passcode for `us`, but this link has none; add a \
+             `passcode_file`",
         );
         for dial in [
             "forward: { to: a, login: us, passcode_file: /p }",
@@ -132,23 +135,24 @@ mod tests {
     }
 
     #[test]
-    fn a_link_with_an_unknown_login_is_a_fault() {
+    fn a_link_with_an_unknown_login_is_an_error() {
         check_dial(
             "forward: { to: a, login: u, passcode_file: /p }",
-            "line 5: agents.b.forward.to: agent `a` has no user `u`, as which this link logs in; did you mean `us`?",
+            "line 5: agents.b.forward.to: agent `a` has no user `u`, which is this link's login; did you mean `us`?",
         );
         check_dial(
             "forward: { to: a, login: zz, passcode_file: /p }",
-            "line 5: agents.b.forward.to: agent `a` has no user `zz`, as which this link logs in; add `zz` to the `users` of `a`",
+            "line 5: agents.b.forward.to: agent `a` has no user `zz`, which is this link's login; add `zz` to the \
+             `users` of `a`",
         );
     }
 
     #[test]
-    fn a_link_without_the_permissions_that_it_needs_is_a_fault() {
+    fn a_link_without_the_permissions_that_it_needs_is_an_error() {
         check_dial(
             "collect: { from: a, login: us, passcode_file: /p }",
-            "line 5: agents.b.collect.from: user `us` of agent `a` may not subscribe to `/queue/graphite`, as this link \
-             would; add the queue to its `subscribe` there",
+            "line 5: agents.b.collect.from: user `us` of agent `a` lacks permission to subscribe to \
+             `/queue/graphite`, which this link uses; add the queue to the user's `subscribe`",
         );
         let dial = "collect: { from: a, queue: /queue/b, login: us, passcode_file: /p }";
         assert!(Topology::parse(&text(USERS, dial)).is_ok());
@@ -157,8 +161,8 @@ mod tests {
                 "us: { passcode_hash_file: /h, send: /queue/graphite, role: node, node: b }",
                 "forward: { to: a, login: us, passcode_file: /p }",
             ),
-            "line 5: agents.b.forward.to: user `us` of agent `a` may not send to `/queue/b`, as this link would; add the \
-             queue to its `send` there",
+            "line 5: agents.b.forward.to: user `us` of agent `a` lacks permission to send to `/queue/b`, which this \
+             link uses; add the queue to the user's `send`",
         );
     }
 
@@ -167,8 +171,8 @@ mod tests {
         let check_role = |login, role| {
             let users = format!("{login}: {{ passcode_hash_file: /h, subscribe: /queue/graphite }}");
             let message = format!(
-                "line 5: agents.b.collect.from: `b` logs in as user `{login}` of agent `a`, which has no `role: node`; add {role} to \
-                 `{login}` there"
+                "line 5: agents.b.collect.from: `b` logs in as user `{login}` of agent `a`, which has no `role: \
+                 node`; add {role} to user `{login}`"
             );
             check(
                 &text(&users, &format!("collect: {{ from: a, login: {login}, passcode_file: /p }}")),

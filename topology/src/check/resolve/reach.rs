@@ -1,4 +1,4 @@
-//! Finds the address at which a node reaches the STOMP listener of an agent. It does not resolve any host.
+//! Determines the address at which a node reaches an agent's STOMP listener, without DNS lookups.
 
 use crate::check::read::agents::AgentDraft;
 use crate::check::read::value::{Checked, Value, by_ref};
@@ -17,7 +17,7 @@ pub(crate) fn reach(
     let over_tls = listeners.get(Protocol::Stomp.tls())?;
     let is_tls = over_tls.is_some();
     let Some(listener) = over_tls.or(listeners.get(Protocol::Stomp.plain())?) else {
-        let message = format!("agent `{name}` has no stomp listener");
+        let message = format!("agent `{name}` has no STOMP listener");
         return Err(at.fault(message, format!("add `stomp: 0.0.0.0:61613` to the `listen` of `{name}`")));
     };
     let host = next.node.host.clone()?;
@@ -30,8 +30,9 @@ pub(crate) fn reach(
         if same_machine {
             return Ok((by_ip, is_tls));
         }
-        let message = format!("agent `{name}` takes STOMP on {} only, on another machine", listener.addr);
-        let fix = format!("let `{name}` listen on 0.0.0.0:{port}, with `users` or `open: true`");
+        let message =
+            format!("agent `{name}` is on another host and accepts STOMP on {} only", listener.addr);
+        let fix = format!("make `{name}` listen on 0.0.0.0:{port}, with `users` or `open: true`");
         return Err(at.fault(message, fix));
     }
     match host {
@@ -39,7 +40,7 @@ pub(crate) fn reach(
         _ if !listener.ip().is_unspecified() => Ok((by_ip, is_tls)),
         _ => {
             let message = format!("the address of agent `{name}` is unknown");
-            Err(at.fault(message, format!("give `{name}` a `host`, the name that others reach it by")))
+            Err(at.fault(message, format!("give `{name}` a `host` that other nodes can reach")))
         }
     }
 }
@@ -85,15 +86,15 @@ mod tests {
     fn an_agent_on_loopback_is_not_reached_from_another_machine() {
         check(
             &two("host: a.net,", "host: b.net, listen: { stomp: 127.0.0.1:7 }"),
-            "line 3: agents.a.forward.to: agent `b` takes STOMP on 127.0.0.1:7 only, on another machine; let `b` listen \
-             on 0.0.0.0:7, with `users` or `open: true`",
+            "line 3: agents.a.forward.to: agent `b` is on another host and accepts STOMP on 127.0.0.1:7 only; make \
+             `b` listen on 0.0.0.0:7, with `users` or `open: true`",
         );
     }
 
     #[test]
     fn an_agent_without_host_is_not_reached() {
-        let expected = "line 3: agents.a.forward.to: the address of agent `b` is unknown; give `b` a `host`, the name that \
-                        others reach it by";
+        let expected = "line 3: agents.a.forward.to: the address of agent `b` is unknown; give `b` a `host` that \
+                        other nodes can reach";
         check(&two("host: a.net,", "listen: { stomp: 0.0.0.0:7 }"), expected);
         check(&two("", "listen: { stomp: 0.0.0.0:7 }"), expected);
         check(&two("host: a.net,", "host: localhost, listen: { stomp: 0.0.0.0:7 }"), expected);
@@ -103,7 +104,8 @@ mod tests {
     fn an_agent_without_a_stomp_listener_is_not_reached() {
         check(
             &two("", "host: b.net, listen: { graphite: 0.0.0.0:7 }"),
-            "line 3: agents.a.forward.to: agent `b` has no stomp listener; add `stomp: 0.0.0.0:61613` to the `listen` of `b`",
+            "line 3: agents.a.forward.to: agent `b` has no STOMP listener; add `stomp: 0.0.0.0:61613` to the `listen` \
+             of `b`",
         );
     }
 
@@ -120,8 +122,8 @@ mod tests {
                 "host: a.net,",
                 &format!("host: b.net, listen: {{ stomp: 0.0.0.0:7, stomp+tls: 127.0.0.1:8 }}, {tls}"),
             ),
-            "line 3: agents.a.forward.to: agent `b` takes STOMP on 127.0.0.1:8 only, on another machine; let `b` listen \
-             on 0.0.0.0:8, with `users` or `open: true`",
+            "line 3: agents.a.forward.to: agent `b` is on another host and accepts STOMP on 127.0.0.1:8 only; make \
+             `b` listen on 0.0.0.0:8, with `users` or `open: true`",
         );
     }
 
@@ -132,7 +134,7 @@ mod tests {
                 "mesh: m\nagents:\n  b: {{ host: b.net, open: true, listen: {{ graphite: 0.0.0.0:7 }} }}\n{fetch}\n"
             )
         };
-        let rest = "agent `b` has no stomp listener; add `stomp: 0.0.0.0:61613` to the `listen` of `b`";
+        let rest = "agent `b` has no STOMP listener; add `stomp: 0.0.0.0:61613` to the `listen` of `b`";
         check(&text("  a: { collect: b }"), &format!("line 4: agents.a.collect: {rest}"));
         check(
             &text("consumers: { c: { from: b, graphite: [g] } }"),

@@ -17,12 +17,12 @@ fn two(a: &str, b: &str) -> String {
 fn an_agent_does_not_forward_to_itself() {
     check_agent(
         "forward: { to: a }",
-        "line 4: agents.a.forward.to: `a` would forward to itself; name the broker or agent that comes next",
+        "line 4: agents.a.forward.to: `a` would forward to itself; specify another agent or a broker",
     );
 }
 
 #[test]
-fn an_agent_takes_the_queue_of_the_mesh_only() {
+fn an_agent_accepts_the_queue_of_the_mesh_only() {
     let text = |queue| {
         format!(
             "mesh: m\nagents:\n  a: {{ host: x, forward: {{ to: b, queue: {queue} }} }}\n  \
@@ -31,12 +31,12 @@ fn an_agent_takes_the_queue_of_the_mesh_only() {
     };
     check(
         &text("/queue/other"),
-        "line 3: agents.a.forward.queue: agent `b` takes `/queue/graphite` and no other destination; remove the key",
+        "line 3: agents.a.forward.queue: agent `b` only accepts `/queue/graphite`; remove the key",
     );
     assert!(Topology::parse(&text("/queue/graphite")).is_ok());
 }
 
-/// `a` on line 4 dials. `eu` is a broker with TLS and `us` one without. `b` and `c` are agents with TLS, `d`
+/// `a` on line 4 is the client. `eu` is a broker with TLS and `us` one without. `b` and `c` are agents with TLS, `d`
 /// and `e` agents without.
 fn dialers(a: &str) -> String {
     let tls = "tls: { cert: /b.pem, key: /b.key }";
@@ -88,20 +88,24 @@ fn a_failover_list_may_name_only_agents() {
         );
     };
     let broker =
-        "is a broker in a failover list; a broker has its own list: name it alone, with all its `urls`";
+        "is a broker in a failover list; specify only the broker, and list its failover addresses in `urls`";
     check_to("[us, d]", &format!("[0]: `us` {broker}"));
     check_to("[d, us]", &format!("[1]: `us` {broker}"));
-    check_to("[d, graphite://g]", "[1]: does not fit into this list; list only agents, or only Graphites");
-    check_to("[d, d]", "[1]: `d` is named twice; keep one of the two");
-    check_to("[]", ": is an empty list; name agents in failover order, such as [eu-a, eu-b]");
-    check_to("[d, a]", "[1]: `a` would forward to itself; name the broker or agent that comes next");
+    check_to(
+        "[d, graphite://g]",
+        "[1]: is not allowed in this list; list only agents, or only Graphite servers",
+    );
+    check_to("[d, d]", "[1]: `d` is listed twice; remove the duplicate");
+    check_to("[]", ": is an empty list; list agents in failover order, such as [eu-a, eu-b]");
+    check_to("[d, a]", "[1]: `a` would forward to itself; specify another agent or a broker");
     check_to(
         "[d, f]",
-        "[1]: no broker or agent is called `f`; declare it under `brokers` or `agents`, or name one that is there, such as `eu`, `us`, `b`, `c`, `d`",
+        "[1]: unknown broker or agent `f`; declare it under `brokers` or `agents`, or use an existing one, such as \
+         `eu`, `us`, `b`, `c`, `d`",
     );
     check_to(
         "[b, d]",
-        "[1]: `b` and `d` are not both reached over TLS; give both a `stomp+tls` listener, or neither",
+        "[1]: `b` and `d` mix TLS and plaintext; give both a `stomp+tls` listener, or neither",
     );
 }
 
@@ -141,10 +145,11 @@ fn the_most_specific_tls_settings_count() {
 }
 
 #[test]
-fn tls_settings_for_an_upstream_without_tls_are_a_fault() {
-    let agent = "has no effect on `d`, which is not reached over TLS; add `stomp+tls: 0.0.0.0:61614` to the `listen` of `d`, \
+fn tls_settings_for_an_upstream_without_tls_are_an_error() {
+    let agent = "has no effect on `d`, which does not use TLS; add `stomp+tls: 0.0.0.0:61614` to the `listen` of `d`, \
                      or remove the key";
-    let broker = "has no effect on `us`, which is not reached over TLS; write stomp+tls:// in its `urls`, or remove the key";
+    let broker =
+        "has no effect on `us`, which does not use TLS; use stomp+tls:// in its `urls`, or remove the key";
     for (settings, expected) in [
         ("forward: { to: d, tls: { ca: /x } }", format!("forward.tls: {agent}")),
         ("forward: { to: [d, e], tls: { ca: /x } }", format!("forward.tls: {agent}")),
@@ -183,30 +188,29 @@ fn a_consumer_can_drain_the_queue_of_an_agent() {
     assert_eq!((&*consumer.from, consumer.broker.is_agent, &*consumer.queue), ("d", true, "/queue/graphite"));
     check(
         &text("queue: /queue/other"),
-        "line 9: consumers.x.queue: agent `d` takes `/queue/graphite` and no other destination; remove the key",
+        "line 9: consumers.x.queue: agent `d` only accepts `/queue/graphite`; remove the key",
     );
     let secret = "mesh: m\nconsumers: { x: { from: 'stomp://me:geheim@mq', graphite: [g] } }";
     check(
         secret,
-        "line 2: consumers.x.from: a login inside an address ends up in logs and process lists; remove it, and use \
-             `login` and `passcode_file`",
+        "line 2: consumers.x.from: credentials in a URL would leak into logs and process lists; use `login` and \
+             `passcode_file` instead",
     );
 }
 
-/// The fault of a node is not reported again for each link that leads to it.
+/// An error in a node is not repeated for each link to that node.
 #[test]
-fn a_faulty_node_is_reported_once() {
-    let rest =
-        "`x` is not an IP address with a port; write it like 0.0.0.0:61613, or \"[::]:61613\" in quotes";
+fn an_invalid_node_is_reported_once() {
+    let rest = "`x` is not an IP address with a port; use an address such as 0.0.0.0:61613, or \"[::]:61613\" in quotes";
     check(&two("", "listen: { stomp: x }"), &format!("line 4: agents.b.listen.stomp: {rest}"));
     check(
         "mesh: m\nbrokers: { eu: 7 }\nagents: { a: { forward: { to: eu } } }",
-        "line 2: brokers.eu: is the number 7, and a map is wanted; write a map with keys like `urls`, `vhost`, \
-             `login`, `passcode_file`, `tls`, `prefer_first`, `headers`, `management`",
+        "line 2: brokers.eu: is the number 7, but must be a map; use a map with keys like `urls`, `vhost`, `login`, \
+             `passcode_file`, `tls`, `prefer_first`, `headers`, `management`",
     );
     check(
         "mesh: m\nagents: { a: { forward: { to: b } }, b: [] }",
-        "line 2: agents.b: is a list, and a map is wanted; write a map with keys like `region`, `host`, `open`, \
-             `listen`, `tls`, `users`, `limits`, `rules`, `spool`, `forward`, `collect`, `poll`, `serve`, `otlp_names`",
+        "line 2: agents.b: is a list, but must be a map; use a map with keys like `region`, `host`, `open`, `listen`, \
+             `tls`, `users`, `limits`, `rules`, `spool`, `forward`, `collect`, `poll`, `serve`, `otlp_names`",
     );
 }

@@ -1,4 +1,4 @@
-//! Tests of the settings of a link.
+//! Tests for link settings.
 
 use crate::Topology;
 use crate::model::{Database, GraphiteConfirm, Upstream, WhenFull};
@@ -12,10 +12,12 @@ fn a_forward_is_a_link_or_a_list_of_links() {
     assert_eq!(agent("forward: { to: eu }").forward, agent("forward: [eu]").forward);
     check_agent(
         "forward: [5]",
-        "line 4: agents.a.forward[0]: is the number 5, and a map is wanted; write a map with keys like `to`, `spread`, `graphite`, `name`, \
-             `match`, `copy`, `rules`, `queue`, `login`, `passcode_file`, `tls`, `proxy`, `prefer_first`, `encoding`, `max_size`, `when_full`, `connections`, `confirm`, `headers`, `labels`, `fresh_first`, `max_rate`, `max_age`, `hold`",
+        "line 4: agents.a.forward[0]: is the number 5, but must be a map; use a map with keys like `to`, `spread`, \
+             `graphite`, `name`, `match`, `copy`, `rules`, `queue`, `login`, `passcode_file`, `tls`, `proxy`, \
+             `prefer_first`, `encoding`, `max_size`, `when_full`, `connections`, `confirm`, `headers`, `labels`, \
+             `fresh_first`, `max_rate`, `max_age`, `hold`",
     );
-    let fix = "name a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
+    let fix = "specify a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
     check_agent("forward: {}", &format!("line 4: agents.a.forward.to: is missing; {fix}"));
     check_agent(
         "forward: { to: ftp://x }",
@@ -27,17 +29,16 @@ fn a_forward_is_a_link_or_a_list_of_links() {
 fn a_link_names_a_broker_and_not_its_url() {
     check_agent(
         "forward: { name: x, to: stomp://mq }",
-        "line 4: agents.a.forward.to: a STOMP broker is not named by its URL; declare it under `brokers`, with its \
-             `urls`, and write its name here",
+        "line 4: agents.a.forward.to: a STOMP broker must be referenced by name; declare it with its `urls` under \
+             `brokers`, and use its name here",
     );
 }
 
 #[test]
-fn a_link_to_a_url_without_a_name_is_a_fault() {
+fn a_link_to_a_url_without_a_name_is_an_error() {
     check_agent(
         "forward: { to: graphite://g }",
-        "line 4: agents.a.forward.name: is missing; name each link to a URL: its backlog and its metrics go by that \
-             name",
+        "line 4: agents.a.forward.name: is missing; a link to a URL needs a name to identify its backlog and metrics",
     );
 }
 
@@ -45,13 +46,13 @@ fn a_link_to_a_url_without_a_name_is_a_fault() {
 fn link_names_are_used_once_in_an_agent() {
     check_agent(
         "forward: [{ to: eu }, { name: eu, to: graphite://g }]",
-        "line 4: agents.a.forward[1].name: `eu` is the name of agents.a.forward[0] on line 4 too; give each link a \
-             `name` of its own",
+        "line 4: agents.a.forward[1].name: `eu` is already used by agents.a.forward[0] on line 4; give each link a \
+             unique `name`",
     );
     check_agent(
         "forward: { to: eu, name: subscribers }",
-        "line 4: agents.a.forward.name: `subscribers` is what the backlogs of subscribers are called; give the link \
-             another `name`",
+        "line 4: agents.a.forward.name: `subscribers` is reserved for subscriber backlogs; give the link a different \
+             `name`",
     );
     check_agent(
         "forward: { to: eu, name: 'a:b' }",
@@ -61,16 +62,18 @@ fn link_names_are_used_once_in_an_agent() {
 }
 
 #[test]
-fn options_that_do_not_apply_to_the_upstream_are_faults() {
+fn options_that_do_not_apply_to_the_upstream_are_errors() {
     let fault =
         |key, far_end| format!("line 4: agents.a.forward.{key}: has no effect on {far_end}; remove the key");
     check_agent(
         "forward: { to: eu, connections: 2, confirm: kernel }",
-        &[fault("connections", "a STOMP upstream"), fault("confirm", "a STOMP upstream")].join("\n"),
+        &[fault("connections", "a STOMP link"), fault("confirm", "a STOMP link")].join("\n"),
     );
     check_agent(
         "forward: { name: g, to: graphite://g, queue: /q, login: x, tls: {}, prefer_first: true, encoding: plain }",
-        &["queue", "login", "tls", "prefer_first", "encoding"].map(|key| fault(key, "a Graphite")).join("\n"),
+        &["queue", "login", "tls", "prefer_first", "encoding"]
+            .map(|key| fault(key, "a Graphite link"))
+            .join("\n"),
     );
 }
 
@@ -85,11 +88,11 @@ fn a_graphite_link_has_the_options_of_its_pool() {
 }
 
 #[test]
-fn a_metric_without_a_matching_link_is_a_fault() {
+fn a_metric_without_a_matching_link_is_an_error() {
     check_agent(
         "forward: [{ to: eu, match: cpu.* }, { to: eu, name: b, match: [disk.*, net.*] }]",
-        "line 4: agents.a.forward: each link has a `match`, and metrics that match none would have nowhere to go; add \
-             a link without `match`, or one with `match: \"**\"`",
+        "line 4: agents.a.forward: each link has a `match`, so unmatched metrics have no route; add a link without \
+             `match`, or one with `match: \"**\"`",
     );
     agent("forward: [{ to: eu, match: cpu.* }, { to: eu, name: b, match: '**' }]");
     agent("forward: [{ to: eu, match: cpu.* }, { to: eu, name: b }]");
@@ -123,14 +126,14 @@ fn a_link_carries_every_queue_or_the_one_it_names() {
 }
 
 #[test]
-fn a_queue_without_a_link_is_a_fault() {
+fn a_queue_without_a_link_is_an_error() {
     check(
         &with_queues("forward: { to: eu, queue: /queue/b }"),
         "line 5: agents.a.forward: no link carries the queue `/queue/graphite`; add a link without `queue`, or one with \
              this queue, or `serve: true`",
     );
-    let rest = "has a `match`, and metrics that match none would have nowhere to go; add a link without `match`, or one \
-                    with `match: \"**\"`";
+    let rest = "has a `match`, so unmatched metrics have no route; add a link without `match`, or one with `match: \
+                    \"**\"`";
     for (missing, left) in [("/queue/graphite", "/queue/b"), ("/queue/b", "/queue/graphite")] {
         let links = format!("[{{ to: eu, match: cpu.* }}, {{ to: eu, name: c, queue: {left} }}]");
         check(
@@ -142,10 +145,10 @@ fn a_queue_without_a_link_is_a_fault() {
 }
 
 #[test]
-fn a_link_with_an_unknown_queue_is_a_fault() {
+fn a_link_with_an_unknown_queue_is_an_error() {
     let fault = |at: &str| {
         format!(
-            "line 5: agents.a.forward{at}.queue: `/queue/x` is not a queue of the mesh; name one of `/queue/graphite`, \
+            "line 5: agents.a.forward{at}.queue: `/queue/x` is not a declared queue; use one of `/queue/graphite`, \
                  `/queue/b`, or add it to `queues`"
         )
     };
@@ -154,16 +157,16 @@ fn a_link_with_an_unknown_queue_is_a_fault() {
 }
 
 #[test]
-fn an_invalid_pattern_is_a_fault() {
+fn an_invalid_pattern_is_an_error() {
     check_agent(
         "forward: [{ to: eu }, { to: eu, name: b, match: ['cpu.[0-9]', ok, ''] }]",
-        "line 4: agents.a.forward[1].match[0]: `cpu.[0-9]` uses more than `*` and `**`, which are all there is; write one pattern for \
-             each case\n\
-             line 4: agents.a.forward[1].match[2]: is empty; write a text, or remove the key",
+        "line 4: agents.a.forward[1].match[0]: `cpu.[0-9]` uses wildcards other than `*` and `**`; use a separate \
+             pattern for each case\n\
+             line 4: agents.a.forward[1].match[2]: is empty; set a value, or remove the key",
     );
     check_agent(
         "forward: [{ to: eu }, { to: eu, name: b, match: [] }]",
-        "line 4: agents.a.forward[1].match: is an empty list; write patterns such as [cpu.*, disk.**]",
+        "line 4: agents.a.forward[1].match: is an empty list; use patterns such as [cpu.*, disk.**]",
     );
 }
 
@@ -186,17 +189,17 @@ fn a_link_may_have_a_limit_of_its_own() {
 fn a_link_limit_cannot_refuse() {
     check_agent(
         "forward: { to: eu, max_size: 1GiB, when_full: refuse }",
-        "line 4: agents.a.forward.when_full: would let one link stop the others; a link can only drop its own \
-         oldest metrics; write `drop_oldest`, or set `when_full: refuse` under `spool`",
+        "line 4: agents.a.forward.when_full: would let one full link block the others; use `drop_oldest`, or set \
+         `when_full: refuse` under `spool`",
     );
 }
 
 #[test]
-fn a_limit_without_effect_is_a_fault() {
+fn a_limit_without_effect_is_an_error() {
     check_agent(
         "forward: { to: eu, when_full: drop_oldest }",
-        "line 4: agents.a.forward.when_full: has no effect without a `max_size`; add the link's own `max_size`, or set it \
-             under `spool`",
+        "line 4: agents.a.forward.when_full: has no effect without a `max_size`; add `max_size` to the link, or move \
+             `when_full` to `spool`",
     );
     for too_much in [
         "spool: { max_size: 1GiB }, forward: { to: eu, max_size: 2GiB }",
@@ -204,8 +207,8 @@ fn a_limit_without_effect_is_a_fault() {
     ] {
         check_agent(
             too_much,
-            "line 4: agents.a.forward.max_size: is more than the whole spool may hold, so it would never count; lower it, or \
-             raise the spool's `max_size`",
+            "line 4: agents.a.forward.max_size: exceeds the spool limit and can never be reached; lower it, or raise \
+             the spool's `max_size`",
         );
     }
 }

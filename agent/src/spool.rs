@@ -1,29 +1,29 @@
 //! The durable queue of one agent: one directory, one SQLite file, one owner, one writer.
 //!
-//! **Format.** `tables/schema.sql` has every table with its columns. A batch is a narrow row in `batch` and its compressed
-//! lines in `body`. `delivery` says over which links it still has to go, and whether it waits there, is set aside or is
-//! held. The spool deletes a batch once no link needs it. `tally` counts what the rows hold, so that no gauge reads the
-//! backlog. A transaction that changes rows also changes the tallies that count them. `seen` records the numbers of
-//! batches that came from other nodes or have left.
+//! **Format.** `tables/schema.sql` defines the tables. A batch is a narrow row in `batch` plus its compressed lines in
+//! `body`. `delivery` records the batch's state per link: waiting, set aside or held. The spool deletes a batch once no
+//! link needs it. `tally` keeps running counters, so that no gauge has to scan the backlog; they are updated in the
+//! same transaction as the rows they count. `seen` records the sequence numbers of batches that came from other nodes
+//! or have left the spool.
 //!
-//! **Writing.** [`Spool`] is synchronous and takes `now` from its caller. `handle` runs it on its own thread and joins
-//! the batches of many senders into one [`SpoolTransaction`]. SQLite writes it to the write-ahead log and fsyncs it.
-//! Only then a sender gets its receipt. Leases live in memory alone (`leases`): after a crash, every batch that has no
-//! receipt of the next hop waits again. `upkeep` runs once a second: it returns pages to the disk, and tries set-aside
-//! batches again.
+//! **Writing.** [`Spool`] is synchronous and gets `now` from its caller. `handle` runs it on a dedicated thread and
+//! combines the batches of many senders into one [`SpoolTransaction`] (group commit). A sender gets its receipt only
+//! after SQLite has fsynced the transaction to the write-ahead log (WAL). Leases exist only in memory (`leases`), so
+//! after a crash every unconfirmed batch is queued again. `maintenance` runs once per second to return free pages to
+//! the file system and retry set-aside batches.
 //!
-//! **Packing.** The bodies of batches that have waited a while move into blocks, which say each name only once (`block`,
-//! `upkeep/packing.rs`). All other rows of such a batch stay, except that the small batches of a store become one
-//! (`transaction/runs.rs`). `tables/bodies.rs` reads a body wherever it is.
+//! **Compaction.** The bodies of batches that have been queued for a while move into blocks, which use dictionary and
+//! delta encoding (`block`, `maintenance/compaction.rs`). A compacted batch keeps its other rows, except that a shard's
+//! small batches are merged (`transaction/merges.rs`). `tables/bodies.rs` reads a body in either form.
 //!
-//! **Room.** The spool claims disk space for confirmations before it appends a batch, and keeps a reserve for file
-//! systems that cannot promise space (`file/reserve.rs`). So the backlog can leave while the disk is full.
+//! **Disk space.** The spool preallocates space for confirmations before it appends a batch, and keeps a reserve file
+//! for file systems that cannot preallocate (`file/reserve.rs`). This lets the backlog drain while the disk is full.
 //!
-//! **Recovery.** A corrupt file is moved away, and the spool goes on in a new one. `salvage` copies the readable batches
-//! in slices while the agent works. If somebody deletes the file, the agent writes it again. A start writes the log
-//! that it finds to the disk again, because an fsync may have failed before (`file/durable.rs`).
+//! **Recovery.** A corrupt file is renamed, and the spool continues in a new file. `salvage` copies the readable
+//! batches in slices while the agent keeps running. If the file is deleted, the agent recreates it. Any WAL found at
+//! startup is rewritten to disk, because an earlier fsync may have failed (`file/durable.rs`).
 //!
-//! Only this module and its children name rusqlite. They know no sockets and no protocol.
+//! Only this module and its children import rusqlite. They contain no socket or protocol code.
 
 mod block;
 mod change;
@@ -111,13 +111,13 @@ use transaction::{DroppedWhileLeased, Postponed};
 pub use transaction::{InsertOutcome, SpoolTransaction};
 pub(crate) use unsent::Unsent;
 
-/// Roughly the bytes that a transaction writes besides the bodies of its batches: four pages in the
-/// write-ahead log, and the same pages in the database.
+/// Approximate bytes written per transaction, excluding batch bodies: four pages in the WAL and the same pages in the
+/// database.
 const TRANSACTION_BYTES: u64 = 2 * 4 * PAGE_BYTES;
 /// A batch whose lines are not compressed yet.
 #[derive(Debug, Default)]
 pub struct RawBatch {
-    /// Lines, each ended by LF, or a piece of a request.
+    /// LF-terminated lines, or a piece of a remote write request.
     pub raw: Vec<u8>,
     /// Number of lines.
     pub lines: u32,
@@ -125,18 +125,18 @@ pub struct RawBatch {
     pub accepted_at: Period,
     /// Bounds of the lines' timestamps, in seconds since the Unix epoch.
     pub timestamps: (i64, i64),
-    /// How many of the lines count as accepted in another batch, such as replicas in a ring.
+    /// Number of lines that are counted as accepted in another batch, such as ring replicas.
     pub copies: u32,
-    /// The other lines by [`Input`], for the counters.
+    /// Number of remaining lines per [`Input`], for the counters.
     pub inputs: [u32; Input::ALL.len()],
-    /// Refused lines that came with them.
+    /// Rejected lines that arrived with the batch.
     pub dead_letters: Vec<NewDeadLetter>,
 }
 
-/// A refused line, or a whole body, on its way to the dead letters.
+/// A rejected line or message body that is about to be stored as a dead letter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewDeadLetter {
-    /// When it was refused.
+    /// When it was rejected.
     pub at: Wall,
     /// The sender.
     pub from: Sender,
@@ -146,21 +146,21 @@ pub struct NewDeadLetter {
     pub line: Vec<u8>,
 }
 
-/// Why an operation of an open spool failed. The variants differ in what the owner does next.
+/// An error from an open spool. The variant determines how the owner recovers.
 #[derive(Debug, thiserror::Error)]
 pub enum SpoolError {
-    /// The disk is full. The owner refuses new batches and keeps sending.
+    /// The disk is full. The owner rejects new batches and keeps sending.
     #[error("the disk is full")]
     Full(#[source] rusqlite::Error),
-    /// The file is corrupt. The owner sets it aside, salvages it and goes on.
-    #[error("the spool's file is corrupt")]
+    /// The file is corrupt. The owner sets it aside, salvages it and continues.
+    #[error("the spool file is corrupt")]
     Corrupt(#[source] rusqlite::Error),
-    /// Any other error. The owner ends the process before it sends another receipt.
+    /// Any other error. The owner exits the process without sending another receipt.
     #[error("the spool failed: check its disk and the kernel log")]
     Fatal(#[source] rusqlite::Error),
-    /// A new file could not be opened, after the old one was corrupt or after a full disk had room again. The
-    /// owner ends the process.
-    #[error("the spool could not be opened again")]
+    /// A new file could not be opened, either to replace a corrupt file or after space was freed on a full disk. The
+    /// owner exits the process.
+    #[error("the spool could not be reopened")]
     Open(#[from] OpenError),
 }
 
@@ -181,14 +181,14 @@ pub struct Spool {
     config: SpoolConfig,
     db: Connection,
     disk: Disk,
-    /// In the order of the configuration.
+    /// In configuration order.
     links: Vec<SpoolLink>,
     records: Records,
     in_memory: InMemory,
     maintenance: Maintenance,
 }
 
-/// The file, and its room on the disk.
+/// The spool file and its disk space.
 struct Disk {
     file: SpoolFile,
     reserve: Reserve,
@@ -198,20 +198,21 @@ struct Disk {
     usage: Usage,
     /// Bytes by which the usage may have grown since that measurement.
     unmeasured_bytes: u64,
-    /// When a corrupt file was replaced last.
+    /// When a corrupt file was last replaced.
     replaced_at: Option<Wall>,
-    /// The warnings about another process that reads the file.
+    /// Throttles warnings about another process reading the file.
     reader_warnings: LogThrottle,
-    /// The errors about a deleted file that cannot be written again.
+    /// Throttles errors about a deleted file that cannot be recreated.
     copy_warnings: LogThrottle,
 }
 
-/// Numbers, names and blocks that the file has, too. They are read anew with another file or another topology.
+/// Cached sequence numbers, names and blocks from the file. They are reloaded when the file is replaced or the topology
+/// changes.
 struct Records {
-    /// The epoch of series 0 in this start.
+    /// The current epoch of sequence 0.
     epoch: Epoch,
     next_id: i64,
-    /// The next number of each series.
+    /// The next number in each sequence.
     next_seqs: Vec<u64>,
     names: Names,
     seen: SeenBatches,
@@ -222,13 +223,13 @@ struct Records {
     readers: BodyReaders,
 }
 
-/// State that no file has.
+/// State that is not stored in the database.
 #[derive(Default)]
 struct InMemory {
     recent: RecentBatches,
     postponed: Vec<Postponed>,
     dropped_while_leased: DroppedWhileLeased,
-    /// Rows whose bytes are damaged, and that are not dropped yet.
+    /// Rows with a corrupt body that have not been dropped yet.
     damaged: BTreeSet<i64>,
     pin: Option<Pin>,
 }
@@ -256,24 +257,25 @@ impl Disk {
     }
 }
 
-/// The next hop's answer about a leased batch.
+/// The next hop's response to a leased batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// The next hop has the batch.
+    /// The next hop accepted the batch.
     Delivered,
-    /// The next hop refused the batch. The spool keeps it with this reason.
+    /// The next hop rejected the batch. The spool keeps it with this reason.
     SetAside(String),
-    /// The next hop has the batch except for the lines `left`. The spool keeps these with the reason.
+    /// The next hop accepted the batch except for the lines in `left`, which the spool keeps with the reason.
     TakenInPart {
-        /// Whole lines, each ended by LF, or a piece of a request.
+        /// Complete LF-terminated lines, or a piece of a remote write request.
         left: Bytes,
-        /// Why the next hop did not take them.
+        /// Why the next hop rejected them.
         reason: String,
     },
 }
 
 impl RawBatch {
-    /// Counts so many of its `lines` as those of `input`. The first ones are taken off `copies` instead.
+    /// Attributes `lines` of the batch to `input`. Up to `copies` of them count as copies instead, and are subtracted
+    /// from `copies`.
     pub(crate) fn count(&mut self, lines: u32, input: Input, copies: &mut u32) {
         let copied = lines.min(*copies);
         *copies -= copied;
@@ -281,14 +283,15 @@ impl RawBatch {
         self.inputs[input as usize] += lines - copied;
     }
 
-    /// A piece of a request. One without samples gets the time at which it was accepted.
+    /// Creates a batch from a piece of a remote write request. A piece without samples uses its acceptance time as its
+    /// timestamp.
     pub(crate) fn of_piece(piece: Piece, accepted_at: Period) -> Self {
         let timestamps =
             piece.timestamps().unwrap_or((accepted_at.first.seconds(), accepted_at.last.seconds()));
         Self { lines: piece.metrics(), raw: piece.content, accepted_at, timestamps, ..Self::default() }
     }
 
-    /// Stored lines, or a piece of a request.
+    /// Creates a batch from stored content: lines, or a piece of a remote write request.
     pub(crate) fn of_content(content: Vec<u8>, accepted_at: Period) -> Self {
         if let Ok(mut piece) = Piece::read(&content) {
             piece.content = content;
@@ -302,13 +305,13 @@ impl RawBatch {
 }
 
 impl Spool {
-    /// Opens the spool of `config`, or creates it. The caller has checked the whole topology.
+    /// Opens or creates the spool. The caller must have validated the whole topology.
     pub fn open(config: SpoolConfig, now: Wall) -> Result<Self, OpenError> {
         let mut file = SpoolFile::lock(&config.dir)?;
         let epoch = draw_epoch().map_err(|cause| OpenError::Io { path: config.dir.clone(), cause })?;
         let disk_free = disk_free_bytes(&config.dir)
             .map_err(|cause| OpenError::Io { path: config.dir.clone(), cause })?;
-        // Space that the spool already takes counts as free. Otherwise each start would find a lower limit.
+        // Space that the spool already uses counts as free. Otherwise every restart would compute a lower limit.
         let free_to_us = disk_free + file.disk_bytes();
         let limits =
             SpoolLimits::new(config.max_size_bytes, config.when_full, free_to_us, file.database_bytes());
@@ -339,7 +342,7 @@ impl Spool {
         Self { config, db, disk, links, records, in_memory, maintenance: Maintenance::default() }
     }
 
-    /// Runs `work` in one transaction and fsyncs it. After an error nothing has changed.
+    /// Runs `work` in one transaction and fsyncs it. On error, nothing changes.
     pub fn transact<T>(
         &mut self,
         work: impl FnOnce(&mut SpoolTransaction<'_>) -> Result<T, rusqlite::Error>,
@@ -361,7 +364,7 @@ impl Spool {
         written.remember_dropped(&mut self.in_memory.dropped_while_leased);
         for (link, row, site) in written.by_site {
             if self.links[link].leases.came_from(row, &site) {
-                // The batches in memory would still have it after it has left.
+                // This row overtakes the backlog, so the cache would still contain it after it has been sent.
                 self.forget_recent();
             }
         }
@@ -388,10 +391,10 @@ impl Spool {
         Ok(done)
     }
 
-    /// Continues in a new file. [`Spool::salvage`] then copies the readable batches of the corrupt file into
-    /// it. Leases stay valid.
+    /// Switches to a new file. [`Spool::salvage`] then copies the readable batches from the corrupt file. Leases stay
+    /// valid.
     fn replace_corrupt(&mut self, now: Wall, cause: rusqlite::Error) -> Result<(), SpoolError> {
-        // A disk that damages each new file within a minute would fill up with corrupt files.
+        // A disk that corrupts each new file within a minute would fill up with corrupt files.
         if self.disk.replaced_at.is_some_and(|last| now < last + Duration::from_secs(60)) {
             return Err(SpoolError::Fatal(cause));
         }
@@ -409,7 +412,7 @@ impl Spool {
         self.switch_to(db)
     }
 
-    /// Continues in another file, which `db` has opened.
+    /// Switches to the file that `db` has opened.
     fn switch_to(&mut self, db: Connection) -> Result<(), SpoolError> {
         let begun = OpenedSpool::enter(db, &self.config, &self.disk.limits, self.records.epoch)?;
         self.forget_recent();
@@ -437,7 +440,7 @@ impl Spool {
         Ok(losses::since(&self.db, since)?)
     }
 
-    /// Writes outages into the list, new ones and changed ones. Returns false if the disk has no room for that.
+    /// Inserts or updates entries in the outage list. Returns false if the disk is full.
     pub fn write_outages(&mut self, outages: &[Outage]) -> Result<bool, SpoolError> {
         if self.disk.is_full {
             return Ok(false);
@@ -448,17 +451,17 @@ impl Spool {
         Ok(true)
     }
 
-    /// All outages that the spool remembers, the newest first.
+    /// All stored outages, newest first.
     pub fn outages(&self) -> Result<Vec<Outage>, SpoolError> {
         Ok(outages::all(&self.db)?)
     }
 
-    /// Applies `config`, which has the same directory, and begins a new epoch. The links named in `running` keep their leases.
-    /// All batches of the others wait again, as after a start. After an error nothing has changed.
+    /// Applies `config`, which must have the same directory, and starts a new epoch. The links named in `running` keep
+    /// their leases. The batches of all other links are queued again, as after a restart. On error, nothing changes.
     ///
-    /// The file stays open, so it keeps its room on a full disk, and a deleted file keeps its backlog. The numbers of the links
-    /// change. A [`SpoolHandle`] from before stays valid, because it reaches a link through its leases, and those know the
-    /// present number.
+    /// The file stays open, so it keeps its space on a full disk, and a deleted file keeps its backlog. Link numbers
+    /// change, but an existing [`SpoolHandle`] stays valid: it refers to a link through its leases, which track the
+    /// current number.
     fn reconfigure(&mut self, config: SpoolConfig, running: &[String]) -> Result<(), SpoolError> {
         let epoch = draw_epoch().map_err(|cause| OpenError::io(&config.dir, cause))?;
         let limits = self.limits_for(&config);
@@ -469,7 +472,7 @@ impl Spool {
             number.inspect(|number| *link = *number).is_some()
         });
         records.dead_letters.trimmed += self.records.dead_letters.trimmed;
-        // The leases that stay have passed all earlier rows, even those that are deleted now.
+        // Never reuse an id: the cursors of the running links are past all earlier rows, including deleted ones.
         self.records = Records { next_id: records.next_id.max(self.records.next_id), ..records };
         self.config = config;
         self.links = links;
@@ -482,14 +485,14 @@ impl Spool {
     }
 
     fn limits_for(&self, config: &SpoolConfig) -> SpoolLimits {
-        // A disk that is full for a while must not lower a default limit, or `drop_oldest` would drop for it.
+        // A temporarily full disk must not lower the default limit, or `drop_oldest` would drop metrics to meet it.
         let default = self.config.max_size_bytes.is_none().then_some(self.disk.limits.max_size_bytes);
         let max_size_bytes = config.max_size_bytes.or(default);
         let free_to_us = disk_free_bytes(&config.dir).unwrap_or(0) + self.disk.file.disk_bytes();
         SpoolLimits::new(max_size_bytes, config.when_full, free_to_us, self.disk.file.database_bytes())
     }
 
-    /// Moves retries and leases from the present links to the new `links`. Returns the rows of the present links.
+    /// Moves retries and leases from the current links to the new `links`. Returns the rows of the replaced links.
     fn replace_links(
         &mut self,
         links: &mut [SpoolLink],

@@ -1,24 +1,25 @@
-//! A block has the content of many batches in the [series code](forwarder::series_code). Pure.
+//! A block stores the content of many batches with [dictionary and delta encoding](forwarder::series_code). No I/O.
 //!
-//! A block needs no other one. It grows by segments, which share its table of series. So few batches wait unpacked, and a
-//! name is still said only once in many rounds. A segment can only be read after all earlier ones of its block.
+//! A block is self-contained. It grows by segments, which share its series dictionary. This keeps the number of
+//! uncompacted batches low, while each name is still stored only once across many reporting intervals. The segments of
+//! a block must be decoded in order.
 //!
-//! A segment begins with the number of its batches. For each batch follow its id less that of the block, and the length of its
-//! content. All these numbers have four bytes, in little-endian order. The rest are chunks of the series code.
+//! A segment starts with its batch count. Each batch then has two fields: its id minus the block id, and its content
+//! length. All of these are 4-byte little-endian integers. The encoder's output follows.
 
 use std::ops::RangeInclusive;
 
 use forwarder::crc::crc32c;
 use forwarder::series_code::{Decoder, Encoder};
 
-/// The format allows no block more segments.
+/// Format limit on the number of segments per block.
 pub(super) const SEGMENTS_MAX: i64 = 1024;
-/// It allows no more for all series of a block together.
+/// Format limit on the size of a block's series dictionary.
 const TABLE_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// It allows no segment more content.
+/// Format limit on the decoded content of one segment.
 const CONTENT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// A part of a block, as it is stored.
+/// A part of a block, in stored form.
 #[derive(Debug)]
 pub(super) struct Segment {
     /// Its last batch.
@@ -27,16 +28,16 @@ pub(super) struct Segment {
     pub(super) bytes: Vec<u8>,
 }
 
-/// The batches of one segment, in the order of their ids.
+/// The batches of one segment, in id order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Contents {
-    /// The id of each batch, and the length of its content.
+    /// The id and content length of each batch.
     batches: Vec<(i64, usize)>,
     bytes: Vec<u8>,
 }
 
 impl Contents {
-    /// Adds a batch whose content `append` writes, unless that fails. Returns the length of the content.
+    /// Adds a batch whose content `append` writes. Returns the content length, or `None` if `append` fails.
     pub(super) fn push(&mut self, id: i64, append: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> Option<usize> {
         let start = self.bytes.len();
         if append(&mut self.bytes).is_none() {
@@ -47,7 +48,7 @@ impl Contents {
         Some(self.bytes.len() - start)
     }
 
-    /// Gives the content of the batches in `rows` to the last of them.
+    /// Merges the batches in `rows` into the last of them.
     pub(super) fn join(&mut self, rows: &RangeInclusive<i64>) {
         self.batches.dedup_by(|(id, bytes), before| {
             let joins = rows.contains(&before.0) && rows.contains(id);
@@ -70,13 +71,13 @@ impl Contents {
     }
 }
 
-/// Reads the segments of one block, in their order.
+/// Reads the segments of one block in order.
 #[derive(Debug)]
 pub(super) struct BlockReader {
     pub(super) block: i64,
-    /// How many segments it has read.
+    /// Number of segments read so far.
     pub(super) segments: i64,
-    /// The last batch of these, and their checksum.
+    /// The last batch read so far. `checksum` covers the same segments.
     pub(super) last: i64,
     checksum: u32,
     decoder: Decoder,
@@ -93,7 +94,7 @@ impl BlockReader {
         self.decoder.table_bytes()
     }
 
-    /// Reads the next segment. `None` if it is damaged. Then the reader cannot be used any more.
+    /// Reads the next segment. Returns `None` if it is corrupt, which leaves the reader unusable.
     pub(super) fn read(&mut self, segment: &Segment) -> Option<Contents> {
         if segment.checksum != self.checksum_with(&segment.bytes) {
             return None;
@@ -113,7 +114,8 @@ impl BlockReader {
         Some(contents)
     }
 
-    /// The checksum of the next segment. It fits no other place, where the same bytes would decode to other metrics.
+    /// The checksum of the next segment. It is chained to the earlier segments, because the same bytes would decode to
+    /// different metrics at any other position.
     fn checksum_with(&self, bytes: &[u8]) -> u32 {
         self.checksum.rotate_left(1) ^ crc32c(bytes)
     }
@@ -123,13 +125,13 @@ fn take_number(bytes: &mut &[u8]) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.split_off(..4)?.try_into().ok()?))
 }
 
-/// Writes the segments of one block, and reads each one back.
+/// Writes the segments of one block, and verifies each by decoding it.
 #[derive(Debug)]
 pub(super) struct BlockWriter {
     encoder: Encoder,
-    /// The bytes that the format still allows for new series.
+    /// Dictionary bytes that the format still allows for new series.
     ungranted: usize,
-    /// It has read all segments so far.
+    /// A reader that has decoded every segment written so far.
     pub(super) reader: BlockReader,
 }
 
@@ -139,13 +141,13 @@ impl BlockWriter {
         Self { encoder: Encoder::default(), ungranted: TABLE_BYTES_MAX, reader: BlockReader::new(block) }
     }
 
-    /// The memory that its table takes or may take, as a reader counts it.
+    /// Memory used by or granted to the dictionary, as a reader counts it.
     pub(super) fn table_bytes(&self) -> usize {
         self.encoder.table_bytes() + self.encoder.room()
     }
 
-    /// Makes the next segment. The table grows by at most `more_bytes`. `None` if the segment would not give `contents`
-    /// back. Then the writer cannot be used any more.
+    /// Encodes the next segment. The dictionary grows by at most `more_bytes`. Returns `None` if the segment does not
+    /// decode back to `contents`, which leaves the writer unusable.
     pub(super) fn write(&mut self, contents: &Contents, more_bytes: usize) -> Option<Segment> {
         let mut bytes = u32::try_from(contents.batches.len()).ok()?.to_le_bytes().to_vec();
         for &(id, length) in &contents.batches {
@@ -154,7 +156,7 @@ impl BlockWriter {
         }
         let mut spare = self.ungranted.min(more_bytes);
         for (_, content) in contents.iter() {
-            // Other blocks cannot have granted memory. So the encoder gets only as much as this batch may need.
+            // Granted memory is unavailable to other blocks, so grant only as much as this batch may need.
             let granted = (2 * content.len()).saturating_sub(self.encoder.room()).min(spare);
             (spare, self.ungranted) = (spare - granted, self.ungranted - granted);
             self.encoder.grant(granted);
@@ -179,7 +181,7 @@ mod tests {
         contents
     }
 
-    /// Its values are differences to those of the missing one.
+    /// Its values are deltas against the missing segment.
     #[test]
     fn a_segment_is_not_read_without_an_earlier_one() {
         let mut writer = BlockWriter::new(7);
@@ -192,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tables_stay_within_their_memory() {
+    fn the_dictionary_stays_within_its_memory() {
         let lines: String = (0..1000).map(|host| format!("host{host}.load 1 1\n")).collect();
         let mut writer = BlockWriter::new(1);
         writer.write(&contents(1, &lines), 10_000).unwrap();

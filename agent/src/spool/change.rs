@@ -1,5 +1,5 @@
-//! Changes that an operator makes to the batches of a spool. The spool makes them in slices, each in its own
-//! transaction, so that producers and links do not wait long.
+//! Operator changes to the batches in a spool: retry, move, discard and replay. A change is applied in slices, one
+//! transaction each, so that it does not block producers and links for long.
 
 pub(super) mod pin;
 mod replay;
@@ -20,23 +20,23 @@ use crate::spool::{DropReason, LinkConfig, Spool, SpoolClosed, SpoolError, sqlit
 use replay::Replay;
 use ring::RingMove;
 
-/// Batches that one slice changes.
+/// Batches changed per slice.
 const CHANGED_AT_ONCE: usize = 200;
-/// Batches that one slice of a dry run looks at.
+/// Batches scanned per slice in a dry run.
 const SCANNED_AT_ONCE: usize = 2000;
-/// Batches whose lines one slice reads.
+/// Batches per slice when their lines must be read.
 const READ_AT_ONCE: usize = 50;
-/// Batches that one slice copies. The spool may exceed its limit by so much.
+/// Batches copied per slice. The spool may exceed its limit by this much.
 const COPIED_AT_ONCE: usize = 20;
 
-/// A change that an operator asks for.
+/// A change requested by an operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// The batches to change.
     pub selection: Selection,
     /// The action.
     pub action: ChangeAction,
-    /// Only report which batches the change would touch.
+    /// Only report which batches the change would affect.
     pub is_dry_run: bool,
 }
 
@@ -46,20 +46,20 @@ pub struct Change {
 pub enum ChangeAction {
     /// Return set-aside batches to the backlog, to be sent again.
     Retry,
-    /// Move them to the link or the ring of this name.
+    /// Move the batches to the named link or ring.
     MoveTo(String),
     /// Drop them.
     Discard,
-    /// Send again what the next hop confirmed and the link holds, and nothing else.
+    /// Resend held batches, which the next hop has already confirmed. Affects no other batches.
     Replay {
-        /// When the next hop confirmed it.
+        /// Only batches that the next hop confirmed in this time range.
         confirmed_ms: RangeInclusive<Wall>,
         /// Only metrics whose names match this pattern.
         pattern: Option<String>,
-        /// Leave out the batches that an earlier run of the same replay has sent.
+        /// Skip batches that an earlier run of the same replay has sent.
         #[serde(default)]
         only_once: bool,
-        /// Whether that time reaches up to now. Then it includes the confirmations of earlier replays.
+        /// Whether the range extends to now, in which case it includes the confirmations of earlier replays.
         #[serde(default)]
         until_now: bool,
     },
@@ -79,9 +79,9 @@ impl fmt::Display for ChangeAction {
 /// Selects batches that the spool keeps. `Default` selects none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selection {
-    /// Only batches of the link of this name.
+    /// Only batches of the named link.
     pub link: Option<String>,
-    /// Include batches that wait to be sent.
+    /// Include batches that are waiting to be sent.
     pub waiting: bool,
     /// Include batches that are set aside.
     pub set_aside: bool,
@@ -89,7 +89,7 @@ pub struct Selection {
     pub accepted_before_ms: Option<Wall>,
 }
 
-/// The batches of one link that a change touches.
+/// The batches of one link that a change affects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Touched {
     /// The link's name.
@@ -102,7 +102,7 @@ pub struct Touched {
     pub accepted_first_ms: Wall,
     /// When the last line was accepted.
     pub accepted_last_ms: Wall,
-    /// Whether a move into a ring has left batches of the link, because the spool has no room until the stores drain.
+    /// Whether a move into a ring stopped early, because the spool has no free space until the shards drain.
     #[serde(default)]
     pub is_unfinished: bool,
 }
@@ -115,12 +115,11 @@ pub struct ChangeProgress {
     ring: Option<RingMove>,
     is_dry_run: bool,
     accepted_before: Wall,
-    /// Lists that are still to be done, each with the name of a link and a state of its
-    /// deliveries. The last one is next.
+    /// The remaining delivery lists, each as a link name and a delivery state. The last entry is processed next.
     lists: Vec<(String, i64)>,
-    /// In the next list, every batch up to this one is done.
+    /// The last batch processed in the current list.
     after: i64,
-    /// The last batch when the change began. The change leaves later batches alone.
+    /// The newest batch when the change started. Later batches are not affected.
     last: i64,
     touched: Vec<Touched>,
 }
@@ -128,81 +127,81 @@ pub struct ChangeProgress {
 /// Why a change cannot be made.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
-    /// The agent got other links while it made the change.
-    #[error(
-        "the agent has reloaded its topology, so a part of the change may be missing: run the command again"
-    )]
+    /// The agent's links were reconfigured during the change.
+    #[error("the agent reloaded its topology, so the change may be incomplete: run the command again")]
     Reloaded,
-    /// The spool does not know the link.
+    /// The spool has no such link.
     #[error("the spool has no link `{name}`; its links are {}", known.join(", "))]
     NoSuchLink {
-        /// The name that was asked for.
+        /// The requested name.
         name: String,
         /// The links and rings that the command could name instead.
         known: Vec<String>,
     },
-    /// The batches would end in another queue.
-    #[error("`{from}` has batches of {queue}, and `{to}` carries {other}: name a link that carries {queue}")]
+    /// The batches would end up in a different queue.
+    #[error(
+        "`{from}` has batches for {queue}, but `{to}` carries {other}: specify a link that carries {queue}"
+    )]
     OtherQueue {
-        /// The link that has them.
+        /// The source link.
         from: String,
         /// The queue of `from`.
         queue: String,
-        /// The link that should get them.
+        /// The target link.
         to: String,
         /// The queue of `to`.
         other: String,
     },
-    /// One store would get the metrics of a whole ring.
+    /// One shard would receive the metrics of a whole ring.
     #[error(
-        "`{to}` is one store of a ring, and `{from}` has names of other stores too: name the whole ring, with `--to {ring}`"
+        "`{to}` is a single shard, but `{from}` also has metrics for other shards: specify the whole ring with `--to {ring}`"
     )]
     IntoRing {
-        /// The link that has them.
+        /// The source link.
         from: String,
-        /// The store.
+        /// The shard.
         to: String,
         /// Its ring.
         ring: String,
     },
-    /// The file does not tell which names a store gets.
-    #[error("only the running agent knows the ring `{0}`: start the agent, and run the command again")]
+    /// The file does not record which metrics belong to which shard.
+    #[error("moving to the ring `{0}` requires a running agent: start the agent and run the command again")]
     UnknownRing(String),
     /// Source and target are the same.
-    #[error("`--from` and `--to` both name the link `{0}`: name two different links")]
+    #[error("`--from` and `--to` are both `{0}`: specify two different links")]
     SameLink(String),
-    /// The ring would give the store its share back, and the move would never end.
+    /// The ring would route the shard's metrics back to it, and the move would never finish.
     #[error(
-        "`{0}` is a store of the ring in `--to`, so its metrics would come back to it: let its backlog drain"
+        "`{0}` is a shard of the ring in `--to`, so its metrics would be routed back to it: let its backlog drain"
     )]
     OwnRing(String),
-    /// The pattern of a replay is not valid.
+    /// The replay pattern is invalid.
     #[error("`--match` {0}")]
     Pattern(#[from] PatternError),
     /// The spool could not be read.
     #[error(transparent)]
     Spool(#[from] SpoolError),
-    /// A replay has no space to continue, and its link does not free any.
+    /// A replay has run out of space, and its link is not freeing any.
     #[error(
         "the replay stopped after {} metrics, because the spool or the link is near its `max_size` and the link is not \
          delivering: run the command again once the agent is running and the link is up, or choose another `--link`", grouped(*lines)
     )]
     NoRoom {
-        /// The metrics that are sent again.
+        /// Number of metrics replayed so far.
         lines: u64,
     },
     /// A slice failed twice.
     #[error(
-        "the change is only half done, because the spool cannot be written: read the agent's log, then run \
+        "the change is incomplete because the spool cannot be written: check the agent log, then run \
          the command again"
     )]
     Failed,
-    /// The agent is about to end.
+    /// The agent is shutting down.
     #[error("the agent stopped: run the command again")]
     Closed(#[from] SpoolClosed),
 }
 
-/// A delivery that a slice looks at.
+/// A delivery that a slice examines.
 struct FoundDelivery {
     link: i64,
     state: i64,
@@ -211,19 +210,19 @@ struct FoundDelivery {
     accepted_at: Period,
     /// When the next hop confirmed it, if the link holds it.
     confirmed_at: Option<Wall>,
-    /// The marks of earlier replays, if the link holds it.
+    /// The markers left by earlier replays, if the link holds it.
     marks: String,
 }
 
-/// The deliveries that one step of a change touches.
+/// The deliveries that one step of a change affects.
 #[derive(Default)]
 struct Slice {
     selected: Vec<FoundDelivery>,
-    /// The batch after which the list goes on; `None` at its end.
+    /// The batch after which the next slice starts, or `None` at the end of the list.
     next: Option<i64>,
 }
 
-/// The batches that `change` would touch in a file that is only read.
+/// Reports which batches `change` would affect, without writing to the file.
 pub(super) fn dry_run(db: &Connection, change: Change) -> Result<Vec<Touched>, ChangeError> {
     let mut progress = ChangeProgress::begin(db, &[], Change { is_dry_run: true, ..change }, i64::MAX)?;
     let (mut names, mut bodies) = (Names::default(), BodyReader::default());
@@ -259,7 +258,7 @@ impl ChangeProgress {
         let only = selection.link.as_ref().map(|name| find(name, names.collect())).transpose()?;
         let mut ring = None;
         if let ChangeAction::MoveTo(target) = &action {
-            // A ring comes first, because it may have the name of the link that it has replaced.
+            // Look for a ring first, because a ring may have the same name as the link that it replaced.
             let is_shard =
                 |it: &&StoredLink| it.is_declared && ShardLink::ring_of(&it.name).as_ref() == Some(target);
             if let Some(from) = only.filter(is_shard) {
@@ -284,7 +283,7 @@ impl ChangeProgress {
         let states = [(selection.set_aside, ASIDE), (selection.waiting, WAITING), (replay.is_some(), HELD)];
         let states = states.into_iter().filter(|(is_selected, _)| *is_selected);
         let links = known.iter().rev().filter(|link| only.is_none_or(|only| only.row == link.row));
-        // A replay skips a link that is not in the topology, because nobody would send its batches.
+        // A replay skips links that are not in the topology, because their batches would never be sent.
         let links = links.filter(|link| link.is_declared || replay.is_none());
         let lists =
             links.flat_map(|link| states.clone().map(|(_, state)| (link.name.clone(), state))).collect();
@@ -357,7 +356,7 @@ impl ChangeProgress {
         Ok(found.collect::<Result<_, _>>()?)
     }
 
-    /// Notes that `slice` is done. Returns whether there is more to do.
+    /// Advances past `slice`. Returns whether there is more to do.
     fn pass(&mut self, slice: &Slice) -> bool {
         let Some((link, _)) = self.lists.last().cloned() else { return false };
         slice.selected.iter().filter(|found| found.lines > 0).for_each(|found| self.touch(&link, found));
@@ -369,12 +368,12 @@ impl ChangeProgress {
         !self.lists.is_empty()
     }
 
-    /// While a replay waits for space: the number of lines that its link has delivered so far.
+    /// The number of lines that the link has delivered so far, if a replay is blocked waiting for space.
     pub(super) fn blocked_at_delivered(&self) -> Option<i64> {
         self.replay.as_ref()?.blocked_at_delivered
     }
 
-    /// The batches that the change has touched, by link. It is an error if a replay ended early.
+    /// The affected batches per link. Fails if a replay stopped early.
     pub fn into_touched(mut self) -> Result<Vec<Touched>, ChangeError> {
         let Some((link, _)) = self.lists.pop() else { return Ok(self.touched) };
         if self.ring.is_none() {
@@ -412,7 +411,7 @@ impl ChangeProgress {
 }
 
 impl Spool {
-    /// Prepares a change. [`Self::change_slice`] then makes it, slice by slice.
+    /// Prepares a change. [`Self::change_slice`] then applies it slice by slice.
     pub fn begin_change(&mut self, change: Change) -> Result<ChangeProgress, ChangeError> {
         let progress = ChangeProgress::begin(&self.db, &self.config.links, change, self.records.next_id - 1)?;
         if let Some(replay) = progress.replay.as_ref().filter(|_| !progress.is_dry_run) {
@@ -421,7 +420,7 @@ impl Spool {
         Ok(progress)
     }
 
-    /// Makes the next slice of a change. Returns false if the change is done, or has no space to continue.
+    /// Applies the next slice of a change. Returns false if the change is done or has run out of space.
     pub fn change_slice(&mut self, progress: &mut ChangeProgress, now: Wall) -> Result<bool, SpoolError> {
         if let Some(ring) = &progress.ring
             && !progress.is_dry_run
@@ -463,7 +462,7 @@ impl Spool {
                     .try_for_each(|it| transaction.drop_batch(it.link, it.batch, DropReason::Discarded, now))
             }),
             ChangeAction::Retry => {
-                // Batches that are not set aside wait already.
+                // Batches that are not set aside are already queued.
                 let set_aside: Vec<&FoundDelivery> =
                     found.iter().filter(|found| found.state == ASIDE).collect();
                 let Some(first) = set_aside.first() else { return Ok(()) };
@@ -473,7 +472,7 @@ impl Spool {
                 Some(target) => self.move_to(target, found),
                 None => Ok(()),
             },
-            // `change_slice` replays by itself, because it has to count the lines.
+            // `change_slice` handles replays itself, because it has to count the lines.
             ChangeAction::Replay { .. } => Ok(()),
         }
     }

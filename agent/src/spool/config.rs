@@ -1,4 +1,4 @@
-//! The configuration of a spool: its directory, its names and its limits.
+//! The spool configuration: directory, names and limits.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,35 +8,36 @@ use topology::model::{Hold, LinkFilter, RingPlace, ShardLink, WhenFull};
 
 use crate::humanize::ShellWord;
 
-/// The configuration of a spool. Its names come from a checked topology.
+/// The spool configuration. Its names come from a validated topology.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SpoolConfig {
     /// The directory that holds the spool.
     pub dir: PathBuf,
-    /// The node that owns the spool. It is the origin of the lines that it takes in.
+    /// The node that owns the spool. It is the origin of the lines that it ingests.
     pub node: String,
     /// The queues that metrics are sent to.
     pub queues: Vec<QueueConfig>,
     /// The links, with their own limits.
     pub links: Vec<LinkConfig>,
-    /// Each set of links that a batch can be for.
+    /// Every set of links that a batch can be routed to.
     pub link_sets: Vec<LinkSet>,
-    /// The origins whose batches all come to this node. Only for these does a gap in the numbers mean that a
-    /// batch is missing.
+    /// The origins that route all their batches to this node. Only for these origins does a gap in the sequence numbers
+    /// mean that a batch is missing.
     pub gathered: Vec<String>,
-    /// The agents and brokers of the topology, if it is known. The spool forgets the records of other nodes.
+    /// The agents and brokers in the topology, if known. The spool deletes the records of all other nodes.
     pub nodes: Option<Vec<String>>,
     /// Limit on pages in use plus write-ahead log. `None` means 4 GiB, but at most
     /// half of the free disk space.
     pub max_size_bytes: Option<u64>,
-    /// Whether a full spool refuses new metrics or drops its oldest.
+    /// Whether a full spool rejects new metrics or drops the oldest ones.
     pub when_full: WhenFull,
-    /// Whether the links come from the file and not from a topology.
+    /// Whether the links were read from the spool file instead of a topology.
     pub is_from_file: bool,
 }
 
 impl SpoolConfig {
-    /// The number of a set that has link number `link`. Each link is in a set, and all its sets carry the same queue.
+    /// The index of a link set that contains `link`. Every link is in at least one set, and all its sets carry the same
+    /// queue.
     pub(super) fn set_of(&self, link: usize) -> usize {
         self.link_sets.iter().position(|set| set.links.contains(&link)).unwrap_or(0)
     }
@@ -46,8 +47,8 @@ impl SpoolConfig {
         &self.queues[self.link_sets.get(self.set_of(link)).map_or(0, |set| set.queue)].name
     }
 
-    /// The command that moves the orphaned backlog of `from`. Unless `queue` has exactly one link or ring, the command
-    /// has `LINK` as its target. Also returns the names that may replace `LINK`.
+    /// The command that moves the orphaned backlog of `from`. Its target is the placeholder `LINK` unless `queue` has
+    /// exactly one link or ring. Also returns the valid values for `LINK`.
     pub(super) fn move_command(&self, from: &str, queue: &str) -> (String, Vec<String>) {
         let links = self.links.iter().enumerate().filter(|(link, _)| self.queue_of(*link) == queue);
         let of_queue = ShardLink::targets(links.map(|(_, it)| &*it.name));
@@ -62,16 +63,16 @@ impl SpoolConfig {
     }
 }
 
-/// A queue as the spool knows it.
+/// The spool's settings for a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueueConfig {
     /// Its name.
     pub name: String,
-    /// Once one of its links has this many stored bytes waiting, the spool takes nothing more for the queue.
+    /// The spool stops accepting metrics for the queue once one of its links has a backlog of this many stored bytes.
     pub refuse_at_bytes: Option<u64>,
 }
 
-/// The links that a batch is for. All of them carry the same queue.
+/// The links that a batch is routed to. They all carry the same queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkSet {
     /// Index into [`SpoolConfig::queues`].
@@ -80,10 +81,10 @@ pub struct LinkSet {
     pub links: Vec<usize>,
 }
 
-/// The name of a backlog, as the spool stores it and as the pages show it.
+/// A backlog name, as stored in the spool and shown by the HTTP endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BacklogName<'a> {
-    /// The backlog of a link that the node dials. The name ends with `:QUEUE`, unless that is the default queue.
+    /// The backlog of an outbound link. The name ends with `:QUEUE`, except for the default queue.
     Link(&'a str),
     /// The backlog for the subscribers of this queue. No link may be called `subscribers`.
     Subscribers(&'a str),
@@ -104,33 +105,34 @@ impl fmt::Display for BacklogName<'_> {
     }
 }
 
-/// A link as the spool knows it.
+/// The spool's settings for a link.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkConfig {
     /// Its name. It identifies the backlog.
     pub name: String,
-    /// The nodes that may take its batches, joined by commas; empty for a database.
+    /// The comma-separated nodes that may receive its batches. Empty for a database.
     pub leads_to: String,
-    /// The series from which its batches get their numbers. It is the same for all links of a set.
+    /// The sequence that numbers its batches. All links in a set use the same sequence.
     pub sequence: u8,
-    /// The metrics that it takes. Subscribers have the default.
+    /// Selects the metrics that it carries. Subscribers use the default.
     pub takes: LinkFilter,
-    /// Its store, if it belongs to a ring.
+    /// Its shard, if it belongs to a ring.
     pub ring: Option<RingPlace>,
     /// Once the backlog exceeds this many stored bytes, the link drops its own oldest batches.
     pub max_size_bytes: Option<u64>,
-    /// Whether fresh batches go ahead of the backlog. Otherwise all go in strict order.
+    /// Whether fresh batches are sent ahead of the backlog. Otherwise all batches are sent in strict order.
     pub fresh_first: bool,
-    /// Whether strict order holds only among the batches of each site.
+    /// Whether strict order applies only within each site.
     pub is_by_site: bool,
-    /// Whether the next hop refuses metrics that it has already. Then its receipts are written at once, so that few are
-    /// sent again after a crash.
+    /// Whether the next hop rejects duplicates. If so, its receipts are committed immediately, so that few batches are
+    /// resent after a crash.
     pub refuses_repeats: bool,
-    /// Whether it sends plain bodies over STOMP. The next hop may take them faster than one core decodes them.
+    /// Whether it sends uncompressed bodies over STOMP. The next hop may read them faster than one core can decode
+    /// them.
     pub is_plain: bool,
-    /// Batches that were accepted longer ago are dropped.
+    /// Batches that were accepted longer ago than this are dropped.
     pub max_age: Option<Duration>,
-    /// How long to keep confirmed batches. Without it they are deleted at once.
+    /// How long to keep confirmed batches. With `None` they are deleted immediately.
     pub hold: Option<Hold>,
 }
 

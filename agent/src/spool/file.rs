@@ -1,5 +1,4 @@
-//! The directory of a spool. This module locks it for one owner and opens the database in it. It replaces a
-//! corrupt database by a new one.
+//! The spool directory. This module locks it for a single owner, opens the database, and replaces a corrupt database.
 
 pub(super) mod durable;
 pub(super) mod header;
@@ -28,7 +27,7 @@ use crate::spool::{salvage, tables::migration, tables::schema};
 const DATABASE: &str = "spool.db";
 const LOCK: &str = "spool.lock";
 pub(super) const RESERVE: &str = "spool.reserve";
-/// The socket over which commands reach the owner of the spool.
+/// The socket that commands use to reach the spool's owner.
 pub(crate) const CONTROL_SOCKET: &str = "control.sock";
 /// The write-ahead log grows by less than this between two measurements.
 const LOG_GROWTH_BYTES: u64 = 32 * 1024 * 1024;
@@ -39,7 +38,7 @@ const REPLACEMENT: &str = "spool.db.replacement";
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process owns the spool.
-    #[error("the spool {} belongs to process {pid}; stop it, or give this agent its own `spool.dir`", dir.display())]
+    #[error("the spool {} is in use by process {pid}; stop it, or give this agent its own `spool.dir`", dir.display())]
     Owned {
         /// The directory.
         dir: PathBuf,
@@ -48,7 +47,7 @@ pub enum OpenError {
     },
     /// The file system is read-only.
     #[error(
-        "{} cannot be written: its file system is read-only; if `dmesg` shows errors of the disk, repair it, or copy the spool's \
+        "{} cannot be written: its file system is read-only; if `dmesg` shows disk errors, repair the disk, or copy the spool \
          directory to another disk and set `spool.dir`; otherwise mount it writable, or add it to the unit's `ReadWritePaths=`",
         path.display()
     )]
@@ -56,46 +55,46 @@ pub enum OpenError {
         /// The path.
         path: PathBuf,
     },
-    /// The disk has no room.
-    #[error("{} cannot be written: its disk is full, or the quota is used up; free some space, `df -h` shows it", path.display())]
+    /// The disk is full.
+    #[error("{} cannot be written: its disk is full or over quota; free some space (check with `df -h`)", path.display())]
     NoRoom {
         /// The path.
         path: PathBuf,
     },
-    /// The disk can hold no more files.
-    #[error("{} cannot be opened: its disk has no free inode; delete files there, `df -i` counts them", path.display())]
+    /// The disk is out of inodes.
+    #[error("{} cannot be opened: its disk has no free inodes; delete some files (check with `df -i`)", path.display())]
     NoInode {
         /// The path.
         path: PathBuf,
     },
-    /// This user may not write to the path.
-    #[error("{} cannot be written: {cause}; it must belong to the user that runs packetboat", path.display())]
+    /// The user has no write permission for the path.
+    #[error("{} cannot be written: {cause}; it must be owned by the user that runs packetboat", path.display())]
     Denied {
         /// The path.
         path: PathBuf,
         /// The cause.
         cause: io::Error,
     },
-    /// A file stands in the place of the directory.
-    #[error("{} is not a directory; move it away, or choose another `spool.dir`", path.display())]
+    /// A file exists where the directory should be.
+    #[error("{} is not a directory; move it, or choose another `spool.dir`", path.display())]
     NotADirectory {
         /// The path.
         path: PathBuf,
     },
     /// There is no spool.
-    #[error("there is no spool in {}; `--dir` takes the `spool.dir` of an agent", dir.display())]
+    #[error("there is no spool in {}; set `--dir` to an agent's `spool.dir`", dir.display())]
     Missing {
         /// The directory.
         dir: PathBuf,
     },
     /// The file is not a spool.
-    #[error("{} is not a packetboat spool; move it away, or choose another `spool.dir`", path.display())]
+    #[error("{} is not a packetboat spool; move it, or choose another `spool.dir`", path.display())]
     NotOurs {
         /// The file.
         path: PathBuf,
     },
     /// A later release wrote the file.
-    #[error("{} has schema version {found}, this packetboat knows up to {}; install the newer release again", path.display(), schema::VERSION)]
+    #[error("{} has schema version {found}, but this release supports up to {}; reinstall the newer release", path.display(), schema::VERSION)]
     Newer {
         /// The file.
         path: PathBuf,
@@ -105,7 +104,7 @@ pub enum OpenError {
     /// The spool was read, but standard output could not be written.
     #[error("cannot write to standard output")]
     Output(#[source] io::Error),
-    /// Any other error of the file system.
+    /// Any other file system error.
     #[error("{}: {cause}", path.display())]
     Io {
         /// The path.
@@ -113,7 +112,7 @@ pub enum OpenError {
         /// The cause.
         cause: io::Error,
     },
-    /// Any other error of SQLite.
+    /// Any other SQLite error.
     #[error("{}: {cause}", path.display())]
     Sqlite {
         /// The path.
@@ -137,7 +136,7 @@ impl OpenError {
     }
 
     pub(super) fn sqlite(path: &Path, cause: rusqlite::Error) -> Self {
-        // SQLite does not say why it cannot create a file.
+        // SQLite does not report why it cannot create a file.
         let is_inode = cause.sqlite_error_code() == Some(ErrorCode::CannotOpen) && lacks_inodes(path);
         if is_inode || is_disk_full(&cause) {
             return Self::io(path, io::ErrorKind::StorageFull.into());
@@ -151,11 +150,11 @@ impl OpenError {
     }
 }
 
-/// The mode of a spool's directory. Metrics tell a lot about a host, so not every user may read them. systemd
-/// creates the directories of the package's spools with the same mode.
+/// Permissions of the spool directory. Metrics reveal a lot about a host, so they are not world-readable. systemd
+/// creates the packaged spool directories with the same mode.
 const DIR_MODE: u32 = 0o750;
 
-/// Whether `dir` has a spool database that is not empty.
+/// Whether `dir` contains a non-empty spool database.
 pub(crate) fn has_database(dir: &Path) -> bool {
     fs::metadata(dir.join(DATABASE)).is_ok_and(|file| file.len() > 0)
 }
@@ -165,7 +164,7 @@ pub(crate) fn is_owned(dir: &Path) -> io::Result<bool> {
     Ok(flock(File::open(dir.join(LOCK))?, FlockOperation::NonBlockingLockShared).is_err())
 }
 
-/// The directory of a spool while this process owns it. Dropping it releases the lock.
+/// A spool directory that this process owns. Dropping it releases the lock.
 #[derive(Debug)]
 pub(super) struct SpoolFile {
     dir: PathBuf,
@@ -174,7 +173,7 @@ pub(super) struct SpoolFile {
     database: Option<File>,
     /// Open for as long as `database`.
     log: Option<LogFiles>,
-    /// `None` if the disk had no room for the spool.
+    /// `None` if the disk was too full to create the spool.
     lock: Option<File>,
 }
 
@@ -207,22 +206,22 @@ impl SpoolFile {
         Ok(Self { dir: dir.to_owned(), database: None, log: None, lock: Some(lock) })
     }
 
-    /// The directory of a spool that the disk has no room for.
+    /// A placeholder for a spool that could not be created because the disk is full.
     pub(super) fn missing(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), database: None, log: None, lock: None }
     }
 
-    /// Whether the disk had no room for the spool.
+    /// Whether the disk was too full to create the spool.
     pub(super) fn is_missing(&self) -> bool {
         self.lock.is_none()
     }
 
-    /// Whether this process has the lock, and nobody has deleted its file.
+    /// Whether this process holds the lock and the lock file still exists.
     pub(super) fn has_lock(&self) -> bool {
         self.lock.as_ref().is_some_and(|lock| is_at(lock, &self.dir.join(LOCK)))
     }
 
-    /// Locks the directory again if somebody has deleted the lock, or the whole directory.
+    /// Reacquires the lock if the lock file or the whole directory was deleted.
     pub(super) fn keep_lock(&mut self) -> Result<(), OpenError> {
         if !self.is_missing() && !self.has_lock() {
             self.lock = Self::lock(&self.dir)?.lock;
@@ -230,7 +229,8 @@ impl SpoolFile {
         Ok(())
     }
 
-    /// Deletes the socket of the last start. SQLite needs two inodes to open the database, and the reserve has one.
+    /// Deletes the stale control socket if the disk is out of inodes. SQLite needs two inodes to open the database, and
+    /// releasing the reserve frees only one.
     pub(super) fn free_an_inode(&self) {
         if lacks_inodes(&self.dir) {
             drop(fs::remove_file(self.dir.join(CONTROL_SOCKET)));
@@ -252,18 +252,18 @@ impl SpoolFile {
         fs::metadata(with_suffix(&self.database(), "-wal")).map_or(0, |file| file.len())
     }
 
-    /// Reserves `bytes` of disk space for the write-ahead log, whatever it holds now.
+    /// Preallocates `bytes` for the WAL, regardless of its current length.
     pub(super) fn claim_log(&self, bytes: u64) -> io::Result<()> {
         self.log.as_ref().map_or(Ok(()), |log| log.claim_log(bytes))
     }
 
-    /// Reserves disk space for the index of the write-ahead log, well ahead of the log.
+    /// Preallocates space for the WAL index, well ahead of the WAL's growth.
     pub(super) fn claim_log_index(&self) {
-        // If there is no room for this, the log cannot grow either.
+        // If there is no space for the index, the WAL cannot grow either.
         drop(self.log.as_ref().map(|log| log.claim_index(LOG_GROWTH_BYTES)));
     }
 
-    /// Reserves disk space so that the database can grow to `bytes`. A checkpoint ends the reservation.
+    /// Preallocates space for the database to grow to `bytes`. A checkpoint releases the preallocation.
     pub(super) fn claim_database(&self, bytes: u64) -> io::Result<()> {
         let Some(database) = &self.database else { return Ok(()) };
         let now = database.metadata()?;
@@ -273,20 +273,20 @@ impl SpoolFile {
         claim(database, now.len(), bytes - now.len())
     }
 
-    /// Free disk space that it takes to reserve these lengths.
+    /// Free disk space needed to preallocate these lengths.
     pub(super) fn unclaimed_bytes(&self, database_bytes: u64, log_bytes: u64) -> u64 {
         let room =
             |suffix| fs::metadata(with_suffix(&self.database(), suffix)).map_or(0, |file| room_bytes(&file));
         database_bytes.saturating_sub(room("")) + log_bytes.saturating_sub(room("-wal"))
     }
 
-    /// Whether the database is no longer at its path, because somebody deleted or replaced the file.
+    /// Whether the database file was deleted or replaced while open.
     pub(super) fn is_gone(&self) -> bool {
         self.database.as_ref().is_some_and(|database| !is_at(database, &self.database()))
     }
 
-    /// Copies everything that `db` holds to a new file. Returns its path. A copy that fails leaves no file, because the
-    /// disk may be full.
+    /// Copies the content of `db` to a new file and returns its path. A failed copy is deleted, because the disk may be
+    /// full.
     pub(super) fn copy(&self, db: &Connection) -> Result<PathBuf, OpenError> {
         let new = self.dir.join(format!("{DATABASE}.new"));
         drop(fs::remove_file(&new));
@@ -300,7 +300,7 @@ impl SpoolFile {
         copied.map(|()| new)
     }
 
-    /// Opens the file `new` in the database's place. A file that is there is kept under another name.
+    /// Moves `new` to the database path and opens it. Any existing file is kept under another name.
     pub(super) fn put_back(&mut self, new: &Path, now: Wall) -> Result<Connection, OpenError> {
         let path = self.database();
         for suffix in ["", "-wal", "-shm"] {
@@ -311,7 +311,7 @@ impl SpoolFile {
         self.open_existing().map_err(|cause| OpenError::sqlite(&path, cause))
     }
 
-    /// Disk space that the spool takes, including the reserve.
+    /// Disk space used by the spool, including the reserve.
     pub(super) fn disk_bytes(&self) -> u64 {
         let reserve = fs::metadata(self.reserve()).map_or(0, |file| file.len());
         self.database_bytes() + self.wal_bytes() + reserve
@@ -327,7 +327,7 @@ impl SpoolFile {
         let path = self.database();
         let replacement = self.dir.join(REPLACEMENT);
         if path.exists() {
-            // The process crashed before it moved the corrupt file away. The replacement is made again.
+            // If a replacement exists, the process crashed before it renamed the corrupt file. Start over.
             drop(fs::remove_file(&replacement));
         } else if replacement.exists() {
             self.put_in_place(&replacement)?;
@@ -343,13 +343,12 @@ impl SpoolFile {
         }
     }
 
-    /// Moves the corrupt database away, to a name that contains the time, and opens a new one in its place.
-    /// The new one notes what to copy from the old one (see `salvage`). No batch has a higher id than `last`.
-    /// After a crash at any point, the corrupt file is still in its place, or the next start puts the
-    /// replacement there.
+    /// Renames the corrupt database to a timestamped name and opens a new database in its place. The new database
+    /// records what to copy from the old one (see `salvage`). `last` is an upper bound on the batch ids. After a crash
+    /// at any point, either the corrupt file is still in place or the next startup installs the replacement.
     pub(super) fn replace_corrupt(&mut self, now: Wall, last: i64) -> Result<Connection, OpenError> {
         let path = self.database();
-        // SQLite has closed the database. The room of its log is free once nobody has that open.
+        // SQLite has closed the database. The WAL's disk space is freed only when its last descriptor is closed.
         self.log = None;
         let mut names = (now.0..).map(|ms| format!("{DATABASE}.corrupt-{ms}"));
         let aside = names.find(|name| !self.dir.join(name).exists()).unwrap_or_default();
@@ -365,13 +364,12 @@ impl SpoolFile {
         self.put_in_place(&replacement)?;
         tracing::warn!(
             aside = %self.dir.join(&aside).display(),
-            "the spool's file is corrupt; its batches are being copied into a new file"
+            "the spool file is corrupt; its batches are being copied to a new file"
         );
         self.open_existing().map_err(|cause| OpenError::sqlite(&path, cause))
     }
 
-    /// Moves the corrupt database and its log away, if they are still there, and
-    /// `replacement` into their place.
+    /// Renames the corrupt database and its WAL, if they still exist, and moves `replacement` into place.
     fn put_in_place(&self, replacement: &Path) -> Result<(), OpenError> {
         let path = self.database();
         let name = Connection::open(replacement).and_then(|db| salvage::replaced_by(&db));
@@ -401,8 +399,8 @@ impl SpoolFile {
         Ok(db)
     }
 
-    /// Creates a new database under a temporary name. The caller renames it, so that a crash leaves no
-    /// database or a complete one.
+    /// Creates a database under a temporary name. The caller renames it, so that a crash never leaves a partial
+    /// database.
     fn create(&self) -> Result<PathBuf, OpenError> {
         let new = self.dir.join(format!("{DATABASE}.new"));
         for suffix in ["", "-journal", "-wal", "-shm"] {
@@ -416,7 +414,7 @@ impl SpoolFile {
         Ok(new)
     }
 
-    /// Gives a new database its name, so that a power cut keeps the whole path.
+    /// Renames a new database and syncs its directories, so that the whole path survives a power failure.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), OpenError> {
         durable::sync_parents(&self.dir).map_err(|cause| OpenError::io(&self.dir, cause))?;
         fs::rename(from, to).map_err(|cause| OpenError::io(to, cause))?;
@@ -445,13 +443,13 @@ pub(super) fn existing_database(dir: &Path) -> Result<PathBuf, OpenError> {
     }
 }
 
-/// Whether an error means that the disk is full or the user's quota is used up. SQLite cannot tell a quota
-/// from a broken disk. So the spool reserves space before it writes, if the file system supports that.
+/// Whether an error means that the disk is full or the user's quota is exceeded. SQLite cannot distinguish an exceeded
+/// quota from a failing disk, so the spool preallocates before it writes where the file system supports it.
 pub(super) fn lacks_room(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Whether the disk of `path` can hold no more files. Some file systems have no fixed number of inodes.
+/// Whether the file system of `path` is out of inodes. Some file systems have no fixed number of inodes.
 fn lacks_inodes(path: &Path) -> bool {
     let disk = path.ancestors().find_map(|path| statvfs(path).ok());
     disk.is_some_and(|disk| disk.f_files > 0 && disk.f_favail == 0)
@@ -460,7 +458,7 @@ fn lacks_inodes(path: &Path) -> bool {
 /// Whether an open file is still at `path`.
 fn is_at(open: &File, path: &Path) -> bool {
     let identity = |file: fs::Metadata| (file.dev(), file.ino());
-    // If the open file cannot be asked, SQLite will report the error.
+    // If `fstat` fails on the open file, SQLite will report the error.
     let Ok(open) = open.metadata() else { return true };
     fs::metadata(path).map(identity).ok() == Some(identity(open))
 }
@@ -470,8 +468,8 @@ fn room_bytes(file: &fs::Metadata) -> u64 {
     file.len().max(file.blocks() * 512)
 }
 
-/// Reserves disk blocks without changing the file's content. It is no error if the file system does not
-/// support that. Then the spool has only its reserve.
+/// Preallocates disk space without changing the file's content. Succeeds if the file system does not support
+/// preallocation, in which case the spool relies on its reserve.
 fn claim(file: &File, from: u64, bytes: u64) -> io::Result<()> {
     match fallocate(file, FallocateFlags::KEEP_SIZE, from, bytes) {
         Err(Errno::OPNOTSUPP) => Ok(()),

@@ -1,5 +1,5 @@
-//! The way to the spool thread for all other tasks. A [`SpoolHandle`] sends it commands. Acks and lease
-//! requests wait in lists that the thread reads.
+//! The interface between the spool thread and all other tasks. A [`SpoolHandle`] sends commands to the thread. Acks and
+//! lease requests are queued in separate lists that the thread reads.
 
 mod change;
 pub(super) mod commit;
@@ -31,18 +31,18 @@ use crate::spool::{
     SpoolConfig, SpoolError, Verdict,
 };
 
-/// Full batches that may be sealed and not committed yet. This bounds the memory between intake and disk.
+/// Maximum number of full batches that are sealed but not yet committed. This bounds the memory between ingest and
+/// disk.
 const SLOTS: usize = 64;
-/// So many small batches share the room of a full one.
+/// Number of small batches that can share one slot.
 const SHARES_OF_A_SLOT: usize = 16;
-/// A link that takes nothing for this long is probably down.
+/// A link that leases nothing for this long is probably down.
 const FLUSH_WAIT_MAX: Duration = Duration::from_millis(200);
 
-/// Sends work to the spool thread. Cheap to clone. The thread ends once all clones are dropped, or after
+/// Sends work to the spool thread. Cheap to clone. The thread exits when all clones are dropped, or after
 /// [`SpoolHandle::close`].
 ///
-/// A handle knows the links by the numbers that they had when it was made. It stays valid for all links that
-/// a reload leaves running.
+/// A handle uses the link numbers from when it was created. It stays valid for all links that a reload leaves running.
 #[derive(Clone)]
 pub struct SpoolHandle {
     commands: mpsc::Sender<Command>,
@@ -56,9 +56,9 @@ pub struct SpoolHandle {
 
 /// The links of one configuration.
 struct Links {
-    /// By link.
+    /// Indexed by link.
     leases: Vec<Arc<LinkLeases>>,
-    /// By link, whether its acks are written at once.
+    /// Whether each link's acks are committed immediately.
     urgent_acks: Vec<bool>,
     sets: Vec<LinkSet>,
 }
@@ -73,18 +73,18 @@ impl Links {
     }
 }
 
-/// Batches and acknowledgements that become durable together, or not at all.
+/// Batches and acknowledgements that are committed atomically.
 #[derive(Debug, Default)]
 pub struct Entry {
-    /// Lines that this node took in.
+    /// Lines that this node ingested.
     pub sealed: Vec<Sealed>,
     /// Batches from other nodes.
     pub peer_batches: Vec<PeerBatch>,
     /// Deliveries that subscribers have acknowledged.
     pub(super) ends: Vec<Delivery>,
-    /// A message whose ACK waits for its record.
+    /// The sequence numbers of a message, which must be recorded before its ACK is sent.
     pub(super) done: Option<Box<Numbers>>,
-    /// Why it comes now.
+    /// Why the entry is submitted now.
     pub trigger: CommitTrigger,
 }
 
@@ -97,12 +97,12 @@ impl From<Numbers> for Entry {
 /// Why an [`Entry`] is handed to the spool now.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum CommitTrigger {
-    /// It has one sender, who waits, and who sends it again after a refusal.
+    /// A single sender is waiting for the result, and resends if the entry is rejected.
     #[default]
     Request,
-    /// A batch that all senders share is full, or one of them waits.
+    /// A batch shared by all senders is full, or one of its senders is waiting.
     Urgent,
-    /// The time is over in which lines wait for others. The batches of other links and the pending acks share the commit.
+    /// The flush interval has elapsed. The batches of other links and the pending acks share the commit.
     FlushInterval,
 }
 
@@ -119,9 +119,8 @@ impl From<Vec<PeerBatch>> for Entry {
 }
 
 impl Entry {
-    /// Adds deliveries that subscribers have acknowledged. Do not wait for anything between this call and
-    /// [`SpoolHandle::append`]. From here on only the commit ends their leases, and only its failure gives
-    /// the batches back.
+    /// Adds deliveries that subscribers have acknowledged. Do not await between this call and [`SpoolHandle::append`]:
+    /// from here on, only a successful commit ends their leases, and only a failed commit releases the batches.
     pub fn end(&mut self, deliveries: Vec<Delivery>) {
         self.ends.extend(deliveries.into_iter().filter_map(Delivery::acknowledge));
     }
@@ -131,7 +130,8 @@ impl Entry {
         self.sealed.iter().chain(self.peer_batches.iter().flat_map(PeerBatch::sealed))
     }
 
-    /// Whether it has batches or numbers of another node that may wait for [`SpoolHandle::flush_group`].
+    /// Whether the entry contains another node's batches or sequence numbers and may be deferred until
+    /// [`SpoolHandle::flush_group`].
     pub(crate) fn may_wait(&self) -> bool {
         self.done.as_ref().is_some_and(|done| done.label.is_unawaited)
             || self.sealed.is_empty() && self.appends() && self.all_sealed().all(|sealed| sealed.is_unawaited)
@@ -146,12 +146,12 @@ impl Entry {
     }
 }
 
-/// The right to append one batch without waiting. A sealed batch has the lines of many senders, so a
-/// cancelled task must not drop it half-way.
+/// A permit to append one batch without waiting. A sealed batch contains lines from many senders, so it must not be
+/// lost when one task is cancelled.
 #[derive(Debug)]
 pub struct Slot {
     uncommitted: Uncommitted,
-    /// `None` if the spool thread has ended.
+    /// `None` if the spool thread has exited.
     place: Option<mpsc::OwnedPermit<Command>>,
 }
 
@@ -159,8 +159,8 @@ pub struct Slot {
 #[derive(Debug)]
 struct Uncommitted(#[expect(dead_code, reason = "kept until the batch is committed")] OwnedSemaphorePermit);
 
-/// Makes sure that the senders of a commit get a result. If it is dropped without one, it tells them that the
-/// spool is closed, so that nobody waits for ever.
+/// Guarantees that the senders of a commit get a result. If it is dropped without one, it reports that the spool is
+/// closed, so that no sender waits forever.
 #[derive(Debug)]
 struct CommitGuard(Arc<Commit>);
 
@@ -171,20 +171,20 @@ impl Drop for CommitGuard {
     }
 }
 
-/// The spool thread has ended, and the process is about to end.
+/// The spool thread has exited, and the process is shutting down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the spool is closed")]
 pub struct SpoolClosed;
 
-/// Work on the spool between two transactions. Its error is treated like that of a transaction.
+/// Work to run on the spool between transactions. Its errors are handled like transaction errors.
 type Work = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
 
-/// Which confirmations of the next hops a read sees.
+/// Which next-hop confirmations a read must see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadConsistency {
-    /// All of them. That may cost a commit.
+    /// All confirmations. This may cost a commit.
     Exact,
-    /// Those of the last moment may be missing. This is for reads that the node repeats by itself.
+    /// The latest confirmations may be missing. Intended for the node's own periodic reads.
     Recent,
 }
 
@@ -194,19 +194,19 @@ enum Command {
         owed: CommitGuard,
         uncommitted: Uncommitted,
     },
-    /// Wakes the thread, because there are acks to write or a lease request can be answered.
+    /// Wakes the thread to write acks or serve a lease request.
     Nudge,
-    /// Entries may not wait for others any longer.
+    /// Commits the deferred entries.
     Flush,
     Work(Work, ReadConsistency),
-    /// Time for the upkeep of the file.
+    /// Runs periodic maintenance.
     Tick,
-    /// Take no further commands.
+    /// Stops accepting commands.
     Close,
 }
 
 impl SpoolHandle {
-    /// Returns a handle for `spool`, and the worker to run on a thread of its own.
+    /// Returns a handle for `spool`, and the worker to run on a dedicated thread.
     pub fn new(spool: Spool, metrics: Arc<Metrics>, clock: Clock) -> (Self, SpoolThread) {
         let (commands, inbox) = mpsc::channel(SLOTS * SHARES_OF_A_SLOT);
         let (tell_full, full) = watch::channel(FullQueues::of(&spool));
@@ -238,9 +238,9 @@ impl SpoolHandle {
         (handle, worker)
     }
 
-    /// Applies `config`, and returns a handle with the new numbers of the links. The links named in `running` keep their leases.
-    /// Nobody may append meanwhile, or later append a batch that was sealed before. `None`: nothing has changed, because the
-    /// disk is full or the file was corrupt.
+    /// Applies `config` and returns a handle with the new link numbers. The links named in `running` keep their leases.
+    /// Callers must not append during the call, or append a previously sealed batch after it. Returns `None` and
+    /// changes nothing if the disk is full or the file was corrupt.
     pub(crate) async fn reconfigure(
         &self,
         config: SpoolConfig,
@@ -248,27 +248,27 @@ impl SpoolHandle {
     ) -> Result<Option<Self>, SpoolClosed> {
         let links = self.attempt(move |spool| spool.reconfigure(config, &running).map(|()| Links::of(spool)));
         let Some(links) = links.await? else { return Ok(None) };
-        // The thread tells the new queues before it answers the next command.
+        // The thread publishes the new queues before it responds to the next command.
         self.inspect(|_| ()).await?;
         Ok(Some(Self { links, ..self.clone() }))
     }
 
-    /// Waits until the spool takes metrics for a queue. Cancel-safe.
+    /// Waits until the spool accepts metrics for `queue`. Cancel-safe.
     pub async fn room(&self, queue: &str) {
         self.wait_until(|full| !full.has(queue)).await;
     }
 
-    /// Waits until the spool takes metrics for any queue. Cancel-safe.
+    /// Waits until the spool accepts metrics for at least one queue. Cancel-safe.
     pub async fn any_room(&self) {
         self.wait_until(|full| !full.all()).await;
     }
 
     async fn wait_until(&self, has_room: impl Fn(&FullQueues) -> bool) {
-        // Each read of a listener asks, and nearly always there is room.
+        // Fast path: listeners call this on every read, and there is nearly always space.
         if has_room(&self.full.borrow()) {
             return;
         }
-        // Once the thread has ended, the spool takes nothing more. Wait until the process ends.
+        // Once the thread has exited, the spool accepts nothing more. Wait for the process to exit.
         if self.full.clone().wait_for(has_room).await.is_err() {
             std::future::pending().await
         }
@@ -279,25 +279,24 @@ impl SpoolHandle {
         self.full.borrow().clone()
     }
 
-    /// Changes each time lines could not be committed. It is closed once the spool thread has
-    /// ended. It is for tasks that only want to learn of failures. A task that waits for a
-    /// [`Commit`] learns of them there.
+    /// Signals each failure to commit lines, and closes when the spool thread exits. A task that waits for a [`Commit`]
+    /// gets the failure from there and does not need this channel.
     pub fn failures(&self) -> watch::Receiver<()> {
         self.failures.clone()
     }
 
-    /// Whether a link of set number `link_set` is behind: new batches wait, and it has not asked for them.
+    /// Whether a link in set `link_set` is behind: new batches are waiting, and the link has not requested them.
     pub fn is_behind(&self, link_set: usize) -> bool {
         let mut leases = self.links.sets[link_set].links.iter().map(|&link| &self.links.leases[link]);
         leases.any(|it| it.has_waiting(it.newest_lane()) && !self.pending.has_asked(it, it.newest_lane()))
     }
 
-    /// Waits for the right to append one batch. Cancel-safe.
+    /// Waits for a permit to append one batch. Cancel-safe.
     pub async fn slot(&self) -> Slot {
         self.slot_for(BATCH_RAW_BYTES_MAX).await
     }
 
-    /// Waits for the right to append one batch that weighs `bytes`. Cancel-safe.
+    /// Waits for a permit to append one batch of weight `bytes`. Cancel-safe.
     pub async fn slot_for(&self, bytes: usize) -> Slot {
         let shares = bytes.div_ceil(BATCH_RAW_BYTES_MAX / SHARES_OF_A_SLOT).clamp(1, SHARES_OF_A_SLOT);
         let shares = u32::try_from(shares).unwrap_or(u32::MAX);
@@ -314,7 +313,7 @@ impl SpoolHandle {
         self.compressors.seal(batch, link_set)
     }
 
-    /// Appends `entry` in one transaction. `commit` is settled once that is durable or has failed.
+    /// Appends `entry` in one transaction. `commit` is settled once the transaction is durable or has failed.
     pub fn append(&self, entry: impl Into<Entry>, commit: Arc<Commit>, slot: Slot) {
         let Slot { uncommitted, place } = slot;
         let entry = entry.into();
@@ -326,13 +325,13 @@ impl SpoolHandle {
         }
     }
 
-    /// Lets the spool commit the entries that wait for others.
+    /// Triggers the group commit of the deferred entries.
     pub(crate) async fn flush_group(&self) {
-        // If the thread has ended, their senders know it already.
+        // If the thread has exited, their senders have already been notified.
         self.send(Command::Flush).await.ok();
     }
 
-    /// Commits all entries, and gives the links without a backlog a moment to take their fresh batches.
+    /// Commits all entries, then waits briefly for links without a backlog to lease their fresh batches.
     pub(crate) async fn flush(&self) -> Result<(), SpoolClosed> {
         self.inspect(|_| ()).await?;
         let end = Instant::now() + FLUSH_WAIT_MAX;
@@ -343,13 +342,13 @@ impl SpoolHandle {
         Ok(())
     }
 
-    /// Counts `lines` that were lost without the knowledge of their sender. They came at `now`.
-    /// The next tick writes them into the list of losses.
+    /// Counts `lines` that arrived at `now` and were lost without their sender knowing. The next tick adds them to the
+    /// loss list.
     pub fn lose(&self, reason: DropReason, lines: u32, now: Wall) {
         self.pending.add_loss(InputLoss { reason, lines: u64::from(lines), came_at: Period::at(now) });
     }
 
-    /// Lists so many `messages` as lost at a broker. Returns false if that has to be tried again.
+    /// Records that a broker lost this many `messages`. Returns false if the caller must retry.
     pub(crate) async fn lose_at_broker(
         &self,
         messages: u64,
@@ -381,7 +380,7 @@ impl SpoolHandle {
         self.read_at(ReadConsistency::Exact, read).await
     }
 
-    /// Does the same as [`Self::read`], at a chosen `currency`.
+    /// Like [`Self::read`], with the given `consistency`.
     pub async fn read_at<T: Send + 'static>(
         &self,
         consistency: ReadConsistency,
@@ -393,15 +392,15 @@ impl SpoolHandle {
                 Err(corrupt @ SpoolError::Corrupt(_)) => Err(corrupt),
                 read => Ok(read),
             });
-            // The thread ends if the next file is corrupt as well.
+            // This loop terminates because the thread exits if the next file is also corrupt.
             if let Some(read) = read.await? {
                 return Ok(read);
             }
         }
     }
 
-    /// Runs `work` between two transactions. `None`: it has failed, and the thread has made room on a full disk or replaced a
-    /// corrupt file.
+    /// Runs `work` between transactions. Returns `None` if it failed and the thread recovered, by freeing space on a
+    /// full disk or replacing a corrupt file.
     async fn attempt<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Spool) -> Result<T, SpoolError> + Send + 'static,
@@ -420,19 +419,19 @@ impl SpoolHandle {
         Ok(answer.await.ok())
     }
 
-    /// Writes outages into the list. Returns false if that has to be tried again.
+    /// Writes to the outage list. Returns false if the caller must retry.
     pub async fn write_outages(&self, outages: Vec<Outage>) -> Result<bool, SpoolClosed> {
         Ok(self.attempt(move |spool| spool.write_outages(&outages)).await?.unwrap_or(false))
     }
 
-    /// Lets the spool do the upkeep of its file. Call it about once a second.
+    /// Runs spool maintenance. Call this about once per second.
     pub async fn tick(&self) -> Result<(), SpoolClosed> {
         self.send(Command::Tick).await
     }
 
-    /// Lets the thread end once it has done the work that was sent before.
+    /// Stops the thread after it has finished the work that was already sent.
     pub async fn close(&self) {
-        // If this fails, the thread has ended already.
+        // If this fails, the thread has already exited.
         self.send(Command::Close).await.ok();
     }
 
@@ -461,20 +460,20 @@ impl SpoolHandle {
         self.links.leases[link].has_backlog()
     }
 
-    /// Waits until link number `link` may have a backlog. Each tick wakes the links that have one. Only the task of its
-    /// backlog lane may call this.
+    /// Waits until link number `link` may have a backlog. Each tick wakes the links that have one. Only the link's
+    /// backlog lane task may call this.
     pub async fn backlog_noticed(&self, link: usize) {
         self.links.leases[link].given_back(Lane::Backlog).await;
     }
 
-    /// Notes whether the next hop of link number `link` refuses a connection for the backlog. Then the connection for
-    /// fresh batches carries the backlog, too.
+    /// Records whether the next hop of link number `link` refuses the backlog connection. If so, the fresh connection
+    /// also carries the backlog.
     pub fn strand_backlog(&self, link: usize, is_stranded: bool) {
         self.links.leases[link].strand_backlog(is_stranded);
     }
 
-    /// Lets the spool read ahead in a lane of link number `link`. The answer comes once a batch has waited there.
-    /// A limit may have dropped that batch meanwhile.
+    /// Requests read-ahead in a lane of link number `link`. The receiver completes once a batch has become available in
+    /// that lane, although a limit may have dropped the batch since.
     pub(super) fn read_ahead(&self, link: usize, lane: Lane) -> Result<oneshot::Receiver<()>, SpoolClosed> {
         let (reply, answer) = oneshot::channel();
         self.pending.requests.lock().push(LeaseRequest { link: self.leases(link), lane, reply });

@@ -1,5 +1,5 @@
-//! Reads a spool without owning it, whether or not its agent runs. Most reads are short, so that the owner's
-//! write-ahead log does not grow.
+//! Reads a spool without owning it, whether or not its agent is running. Most read transactions are short, so that the
+//! owner's write-ahead log does not grow.
 
 mod numbers;
 
@@ -24,7 +24,7 @@ use crate::spool::{
 
 pub use numbers::{EpochNumbers, EpochTimes, NumberAccount};
 
-/// Rows that one read fetches.
+/// Rows fetched per read.
 const SLICE: usize = 1000;
 
 /// A spool that another process may own, opened for reading.
@@ -33,12 +33,12 @@ pub struct Inspection {
     path: PathBuf,
 }
 
-/// A line that was refused.
+/// A rejected line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct DeadLetter {
     /// The id. Later letters have higher ids.
     pub id: i64,
-    /// When it was refused.
+    /// When it was rejected.
     pub at_ms: Wall,
     /// The input that it came through.
     pub input: String,
@@ -48,7 +48,7 @@ pub struct DeadLetter {
     pub reason: String,
     /// The line. Bytes that are not UTF-8 are replaced.
     pub line: String,
-    /// The likely cause and its remedy, if the reason does not tell them.
+    /// The likely cause and its remedy, if they are not obvious from the reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<&'static str>,
 }
@@ -56,49 +56,48 @@ pub struct DeadLetter {
 /// A batch that a spool keeps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredBatch {
-    /// Its number.
+    /// Its origin, epoch and sequence number.
     pub number: Number,
     /// Its queue.
     pub queue: String,
-    /// The names of the nodes that it passed before this one.
+    /// The nodes that it passed through before this one.
     pub hops: Option<String>,
-    /// The number that it had before it was split or sent again.
+    /// Its original sequence number, if it was split or replayed.
     pub part_of: Option<String>,
-    /// The lines, each ended by LF, or the reason why they cannot be read.
+    /// The LF-terminated lines, or the reason why they cannot be read.
     pub lines: Result<Vec<u8>, String>,
 }
 
-/// The time in which the next hop confirmed the batches that a link holds.
+/// The time range in which the next hop confirmed a link's held batches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldTime {
     /// The name of the link.
     pub link: String,
     /// The first and the last confirmation.
     pub confirmed: Period,
-    /// Whether the topology has the link.
+    /// Whether the link is in the topology.
     pub is_declared: bool,
 }
 
 /// Selects the batches to show.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BatchFilter<'a> {
-    /// Only batches of the link of this name.
+    /// Only batches of the named link.
     pub link: Option<&'a str>,
-    /// Include batches that wait to be sent.
+    /// Include batches that are waiting to be sent.
     pub waiting: bool,
     /// Include batches that are set aside.
     pub set_aside: bool,
-    /// Include these resting batches, if they still wait.
+    /// Include these batches in retry backoff, if they are still queued.
     pub resting: &'a [RestingBatch],
 }
 
-/// A batch that rests. Only the running agent knows of it.
+/// A batch in retry backoff. This state exists only in the running agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestingBatch {
     /// The name of its link.
     pub link: String,
-    /// Its first row. A resting batch may cover several rows, because neighbouring
-    /// rows are sent as one batch.
+    /// Its first row. The batch may span several rows, because adjacent rows are sent as one batch.
     pub first_row: i64,
     /// Its last row.
     pub last_row: i64,
@@ -112,7 +111,7 @@ struct DeliveryRange {
 }
 
 impl Spool {
-    /// The batches that rest.
+    /// The batches in retry backoff.
     pub fn resting_batches(&self) -> Vec<RestingBatch> {
         let links = self.config.links.iter().zip(&self.links);
         let resting = links.flat_map(|(link, SpoolLink { leases, .. })| {
@@ -153,8 +152,8 @@ impl Inspection {
         Self::read(file::existing_database(dir)?)
     }
 
-    /// Opens the spool that this process owns. Only SQLite may open the file here: when a process closes a file, it loses
-    /// all locks that it has on it, also those of other handles.
+    /// Opens the spool that this process owns. Only SQLite may open the file here, because closing any descriptor of a
+    /// file releases all of the process's locks on it.
     pub(crate) fn open_own(dir: &Path) -> Result<Self, OpenError> {
         Self::read(file::database(dir))
     }
@@ -162,7 +161,7 @@ impl Inspection {
     fn read(path: PathBuf) -> Result<Self, OpenError> {
         match sqlite::open_to_read(&path) {
             Ok(db) => {
-                // Damage may let this fail. Then each read reports the part that it cannot get.
+                // This may fail on a corrupt file. Each later read then reports its own error.
                 drop(migration::read_as_present(&db));
                 Ok(Self { db, path })
             }
@@ -196,23 +195,22 @@ impl Inspection {
         read.map_err(|cause| self.failed(cause))
     }
 
-    /// The batches that `change` would touch.
+    /// The batches that `change` would affect.
     pub fn dry_run(&self, change: Change) -> Result<Vec<Touched>, ChangeError> {
         change::dry_run(&self.db, change)
     }
 
-    /// Every loss that the spool remembers, the newest first.
+    /// All stored losses, newest first.
     pub fn losses(&self) -> Result<Vec<Loss>, OpenError> {
         losses::since(&self.db, Wall::MIN).map_err(|cause| self.failed(cause))
     }
 
-    /// Every outage that the spool remembers, the newest first.
+    /// All stored outages, newest first.
     pub fn outages(&self) -> Result<Vec<Outage>, OpenError> {
         outages::all(&self.db).map_err(|cause| self.failed(cause))
     }
 
-    /// A configuration to open the spool with while its agent does not run. It has the links and
-    /// queues that the file knows.
+    /// A configuration for opening the spool while its agent is stopped, with the links and queues stored in the file.
     pub fn config(&self) -> Result<SpoolConfig, OpenError> {
         self.read_config().map_err(|cause| self.failed(cause))
     }
@@ -227,9 +225,9 @@ impl Inspection {
             links.push(LinkConfig { name, ..LinkConfig::default() });
         }
         let dir = self.path.parent().map(Path::to_owned).unwrap_or_default();
-        // The size of the reserve depends on the limit. Choose the limit so that the
-        // reserve keeps its present size. The reserve has a maximum, so the limit may be higher: held batches leave an
-        // eighth of it free.
+        // The reserve size depends on the limit, so choose a limit that keeps the reserve at its current size. The
+        // reserve is capped, so the real limit may be higher. The usage gives a second lower bound, because held
+        // batches leave an eighth of the limit free.
         let reserve = fs::metadata(dir.join(file::RESERVE));
         let (pages, free) = schema::page_counts(&self.db)?;
         let least_bytes = pages.saturating_sub(free) * file::limits::PAGE_BYTES / 7 * 8;
@@ -247,7 +245,7 @@ impl Inspection {
         })
     }
 
-    /// Calls `show` with the dead letters, oldest first, from those accepted at `since` on.
+    /// Calls `show` with each dead letter from `since` onward, oldest first.
     pub fn dead_letters(
         &self,
         since: Wall,
@@ -264,8 +262,8 @@ impl Inspection {
         }
     }
 
-    /// Counts every row again and compares the sums with the tallies, and the tallies with each other. Then reads every
-    /// batch and checks its checksum. Returns one message for each fault.
+    /// Recounts all rows against the tallies, checks that the tallies balance, and verifies every batch's checksum.
+    /// Returns one message per error.
     pub fn verify(&self) -> Result<Vec<String>, OpenError> {
         let mut faults = self.recount().map_err(|cause| self.failed(cause))?;
         faults.extend(self.unbalanced().map_err(|cause| self.failed(cause))?);
@@ -278,8 +276,8 @@ impl Inspection {
         Ok(faults)
     }
 
-    /// Uses a single read, so that rows and tallies are from the same moment. 100,000
-    /// batches take a second or two.
+    /// Compares the rows with the tallies in a single query, so that both come from one snapshot. 100,000 batches take
+    /// a second or two.
     fn recount(&self) -> Result<Vec<String>, rusqlite::Error> {
         let mut statement = self.db.prepare(
             "WITH rows AS (
@@ -302,15 +300,16 @@ impl Inspection {
             if counted != tallied {
                 let link = row.get::<_, Option<String>>(0)?.unwrap_or_else(|| "unknown".to_owned());
                 let account: String = row.get(1)?;
-                faults
-                    .push(format!("link {link}, {account}: found {counted}, but the counters say {tallied}"));
+                faults.push(format!(
+                    "link {link}, {account}: found {counted}, but the counters show {tallied}"
+                ));
             }
         }
         Ok(faults)
     }
 
-    /// Checks for each link that everything it has accepted is delivered, dropped or still there. That is so once no
-    /// corrupt file is being copied.
+    /// Checks that everything each link has accepted is delivered, dropped or still in the spool. Skipped during a
+    /// salvage, when this does not hold.
     fn unbalanced(&self) -> Result<Vec<String>, rusqlite::Error> {
         let mut statement = self.db.prepare(
             "SELECT name, total(lines) FILTER (WHERE reason = 'accepted') AS accepted,
@@ -321,13 +320,13 @@ impl Inspection {
         let faults = statement.query_map([], |row| {
             let (link, accepted, rest): (String, f64, f64) = (row.get(0)?, row.get(1)?, row.get(2)?);
             Ok(format!(
-                "link {link}: it accepted {accepted} lines, but {rest} are delivered, dropped or still there"
+                "link {link}: accepted {accepted} lines, but {rest} are delivered, dropped or still in the spool"
             ))
         })?;
         faults.collect()
     }
 
-    /// Checks the bytes of some batches after `after`. Returns the last one; `None` at the end.
+    /// Verifies the bodies of one slice of batches after `after`. Returns the last id, or `None` at the end.
     fn check_bytes(
         &self,
         after: i64,
@@ -343,14 +342,14 @@ impl Inspection {
         while let Some(row) = rows.next()? {
             let id: i64 = row.get(0)?;
             if bodies.of_row(&self.db, row)?.is_none() {
-                faults.push(format!("batch {id}: its bytes are missing or damaged"));
+                faults.push(format!("batch {id}: its data is missing or corrupt"));
             }
             last = Some(id);
         }
         Ok(last)
     }
 
-    /// Calls `show` with every batch of `filter`, oldest first.
+    /// Calls `show` with every batch that matches `filter`, oldest first.
     pub fn batches(
         &self,
         filter: &BatchFilter<'_>,
@@ -358,7 +357,7 @@ impl Inspection {
     ) -> Result<(), OpenError> {
         let ranges = self.ranges(filter).map_err(|cause| self.failed(cause))?;
         let (mut after, mut bodies) = (0, BodyReader::default());
-        // Read one batch at a time, so that each read is short, whatever the batches hold.
+        // Read one batch at a time, so that each read is short regardless of batch size.
         while let Some(id) = self.next_of(&ranges, after).map_err(|cause| self.failed(cause))? {
             after = id;
             if let Some(stored_batch) =
@@ -372,7 +371,7 @@ impl Inspection {
 
     fn ranges(&self, filter: &BatchFilter<'_>) -> Result<Vec<DeliveryRange>, rusqlite::Error> {
         let mut ranges = Vec::new();
-        // The file may be damaged, so this reads no more columns than it needs.
+        // The file may be corrupt, so read only the required columns.
         let mut links = self.db.prepare("SELECT id, name FROM link ORDER BY id")?;
         for link in links.query_map([], |row| row.try_into())? {
             let (link, name): (i64, String) = link?;

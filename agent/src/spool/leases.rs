@@ -1,12 +1,12 @@
-//! Keeps the leases of one link: which batches are leased, read ahead, given back, resting, or still waiting. It
-//! keeps them in memory only. After a crash every batch is still in the file and waits again.
+//! Tracks the leases of one link: which batches are leased, read ahead, released, in retry backoff or still queued.
+//! This state is only in memory. After a crash, every batch is still in the file and is queued again.
 //!
-//! A batch has left once a source takes it from here. Until then a limit or a command can recall it. The link then
-//! reads its rows again, and finds only those that still wait.
+//! A batch is in flight once it is handed to a source. Until then a limit or a command can recall it. The link then
+//! rereads the batch's rows and finds only those that are still queued.
 //!
-//! A link may have two lanes, so that fresh batches do not wait behind a backlog. The border between them is a
-//! row number, which moves on as batches grow old. Each lane has a cursor. A link in strict order has only the
-//! backlog lane, and no border. If it keeps the order by site, single rows may pass in the fresh lane; see `passing.rs`.
+//! A link may have two lanes, so that fresh batches do not wait behind a backlog. The border between the lanes is a row
+//! id that advances as batches age. Each lane has a cursor. A link in strict order has only the backlog lane and no
+//! border. With per-site ordering, individual rows may overtake in the fresh lane; see `passing.rs`.
 
 pub(super) mod freshness;
 mod leasing;
@@ -27,29 +27,29 @@ use self::passing::Passing;
 use self::table::{LeaseTable, LeasedRows, ReadyBatch};
 use crate::spool::LeasedBatch;
 
-/// With fewer batches ready than this, a source requests more. At full speed they last for 10 to 20 ms, in which
-/// the spool thread writes and fsyncs the confirmations.
+/// A source requests more batches when fewer than this are ready. At full speed they last 10 to 20 ms, during which the
+/// spool thread writes and fsyncs the confirmations.
 const READY_MIN: usize = 96;
-/// After a read, the spool thread decodes the 13th to the 24th ready batch, while the link's task takes the first twelve. A read
-/// has about 36 full batches, so both threads then have about the same work.
+/// After a read, the spool thread decodes the 13th to 24th ready batch while the link's task handles the first twelve.
+/// A read returns about 36 full batches, so this balances the work between the two threads.
 const DECODED_AHEAD: Range<usize> = 12..24;
-/// The number of leases that belong to no link any more.
+/// The link number used for leases that no longer belong to a link.
 const RETIRED: usize = usize::MAX;
 
-/// The leases of one link. The first row identifies a lease, so that a batch that is given back and leased
-/// again keeps its key.
+/// The leases of one link. A lease is identified by its first row, so a batch keeps its key when it is released and
+/// leased again.
 #[derive(Debug)]
 pub(super) struct LinkLeases {
-    /// The number of the link in the present configuration, or [`RETIRED`]. The spool thread sets it.
+    /// The link's number in the current configuration, or [`RETIRED`]. Set by the spool thread.
     number: AtomicUsize,
-    /// The lane of batches that were committed a moment ago.
+    /// The lane for newly committed batches.
     newest_lane: Lane,
     table: Mutex<LeaseTable>,
     /// The last row committed for the link.
     last_committed: AtomicI64,
     /// Whether the backlog lane has no connection, so that the fresh lane has to carry the backlog, too.
     is_backlog_stranded: AtomicBool,
-    /// By lane. Notified when a lease is given back, or begins to rest.
+    /// Indexed by lane. Notified when a lease is released or goes into retry backoff.
     given_back: [Notify; Lane::ALL.len()],
 }
 
@@ -59,7 +59,7 @@ pub(super) struct Span {
     pub(super) rows: RangeInclusive<i64>,
     pub(super) lane: Lane,
     kind: SpanKind,
-    /// First and last rows that may not be leased now, in order.
+    /// Sorted inclusive ranges of rows that cannot be leased now.
     taken: Vec<(i64, i64)>,
 }
 
@@ -67,9 +67,9 @@ pub(super) struct Span {
 enum SpanKind {
     /// The rows follow the cursor of the lane.
     Next,
-    /// The rows were one lease that was given back.
+    /// The rows are one released lease.
     GivenBack,
-    /// The rows came here a moment ago, and an earlier node had sent them in the backlog lane.
+    /// The rows arrived recently, but an earlier node sent them in the backlog lane.
     Late,
 }
 
@@ -79,12 +79,12 @@ impl Span {
         self.kind == SpanKind::Next && *self.rows.end() == i64::MAX
     }
 
-    /// Whether the rows were one lease that was given back.
+    /// Whether the rows are one released lease.
     pub(super) fn is_given_back(&self) -> bool {
         self.kind == SpanKind::GivenBack
     }
 
-    /// Whether a batch that came in `lane` a moment ago may belong to the span.
+    /// Whether a batch that recently arrived in `lane` may belong to the span.
     pub(super) fn takes(&self, lane: Lane) -> bool {
         self.lane == Lane::Backlog || lane == Lane::Fresh
     }
@@ -97,7 +97,7 @@ impl Span {
 }
 
 impl LinkLeases {
-    /// The leases of a link for which a batch waits up to row `last_committed`. Rows after `border` are fresh.
+    /// Creates the leases for a link with batches queued up to row `last_committed`. Rows after `border` are fresh.
     /// Without a border, the link keeps strict order.
     pub(super) fn new(last_committed: i64, border: Option<i64>) -> Self {
         let mut table = LeaseTable {
@@ -126,7 +126,7 @@ impl LinkLeases {
         }
     }
 
-    /// The present number of the link. `None` after [`Self::retire`].
+    /// The current link number. `None` after [`Self::retire`].
     pub(super) fn number(&self) -> Option<usize> {
         Some(self.number.load(Ordering::Acquire)).filter(|&number| number != RETIRED)
     }
@@ -135,18 +135,18 @@ impl LinkLeases {
         self.number.store(number, Ordering::Release);
     }
 
-    /// Ends all leases, because a reload has removed the link or given it new ones. Later answers count for nothing.
+    /// Ends all leases, because a reload removed the link or replaced its leases. Later responses are ignored.
     pub(super) fn retire(&self) {
         self.renumber(RETIRED);
         *self.table.lock() = Self::new(0, None).table.into_inner();
     }
 
-    /// The lane of batches that were committed a moment ago.
+    /// The lane for newly committed batches.
     pub(super) fn newest_lane(&self) -> Lane {
         self.newest_lane
     }
 
-    /// Keeps batches that were just leased in `lane` until a source takes them.
+    /// Buffers batches that were just leased in `lane` until a source picks them up.
     pub(super) fn keep_ready(&self, lane: Lane, leased: Vec<LeasedBatch>) {
         let mut table = self.table.lock();
         for LeasedBatch { first, batch, .. } in leased {
@@ -157,13 +157,14 @@ impl LinkLeases {
                 table.ready[lane as usize].insert(first, ReadyBatch { rows, batch });
             }
         }
-        // The source of the fresh lane may wait for batches that the other source has requested.
+        // The fresh lane's source may be waiting for batches that the other source requested.
         if self.is_backlog_stranded() {
             self.wake();
         }
     }
 
-    /// Decodes some batches that will soon leave in `lane`. Only the spool thread may call this. So nobody reads these rows anew meanwhile.
+    /// Decodes some batches that will soon be sent in `lane`. Only the spool thread may call this, which guarantees
+    /// that the rows are not reread concurrently.
     pub(super) fn decode_ahead(&self, lane: Lane) {
         let table = self.table.lock();
         let soon = table.ready[lane as usize].iter().take(DECODED_AHEAD.end).skip(DECODED_AHEAD.start);
@@ -175,7 +176,7 @@ impl LinkLeases {
         }
     }
 
-    /// Hands out the oldest batch that is ready for the source of `lane`. From now on the batch has left.
+    /// Hands out the oldest batch that is ready for the source of `lane`. From now on the batch is in flight.
     pub(super) fn take_ready(&self, lane: Lane) -> Option<(LeaseKey, Batch)> {
         let mut table = self.table.lock();
         let carries_backlog = self.is_backlog_stranded() && table.ready[lane as usize].is_empty();
@@ -196,24 +197,25 @@ impl LinkLeases {
         table.ready[lane as usize].len() < READY_MIN || table.is_out_of_order(lane)
     }
 
-    /// The row before which `lane` needs batches: any row if few are ready, and otherwise the first one that is ready.
+    /// The exclusive upper bound of the rows that `lane` needs: unbounded if few batches are ready, otherwise the first
+    /// ready row.
     pub(super) fn needed_before(&self, lane: Lane) -> i64 {
         let ready = &self.table.lock().ready[lane as usize];
         ready.keys().next().copied().filter(|_| ready.len() >= READY_MIN).unwrap_or(i64::MAX)
     }
 
-    /// Whether a lease that begins before `row` was given back and goes out in `lane`.
+    /// Whether `lane` has a released lease that starts before `row`.
     pub(super) fn has_given_back_before(&self, lane: Lane, row: i64) -> bool {
         self.table.lock().first_given_back(lane).is_some_and(|(first, _)| first < row)
     }
 
-    /// Whether row `id` is in no lease, not even in one that was read ahead, was given back, or rests.
+    /// Whether row `id` is not part of any lease, including leases that are read ahead, released or in backoff.
     pub(super) fn is_free(&self, id: i64) -> bool {
         self.table.lock().leases(id, id).next().is_none()
     }
 
-    /// Gives back the lease of row `id` if it was read ahead or rests, because the row is about to be dropped or
-    /// moved. Returns false if the batch has left already.
+    /// Releases the lease on row `id` if it is read ahead or in backoff, because the row is about to be dropped or
+    /// moved. Returns false if the batch is already in flight.
     pub(super) fn recall(&self, id: i64) -> bool {
         let mut table = self.table.lock();
         let ready =
@@ -229,7 +231,7 @@ impl LinkLeases {
         !table.is_out(id)
     }
 
-    /// Gives back the batches that were read ahead and have a line that was accepted before `before`.
+    /// Releases the read-ahead batches that contain a line accepted before `before`.
     pub(super) fn recall_older(&self, before: Wall) {
         let mut table = self.table.lock();
         for lane in Lane::ALL {
@@ -239,7 +241,7 @@ impl LinkLeases {
         }
     }
 
-    /// The last row of the backlog, and later rows that belong to the backlog all the same, in order.
+    /// The last row of the backlog, and the sorted ranges of later rows that also belong to the backlog.
     pub(super) fn border(&self) -> (i64, Vec<(i64, i64)>) {
         let table = self.table.lock();
         let ready = table.ready.iter().flatten().map(|(first, ready)| (first, &ready.rows));
@@ -253,7 +255,7 @@ impl LinkLeases {
         (table.border, late)
     }
 
-    /// Moves the border, because batches up to `row` are no longer fresh. Those that still wait go on in the
+    /// Advances the border, because batches up to `row` are no longer fresh. Any that are still queued move to the
     /// backlog lane.
     pub(super) fn grow_old(&self, row: i64) {
         let last_committed = self.last_committed();
@@ -269,7 +271,7 @@ impl LinkLeases {
         }
         table.cursors[Lane::Fresh as usize] = fresh.max(row);
         table.border = row;
-        // The backlog lane finds the late rows up to here from its cursor on.
+        // Late rows up to the new border are now reachable from the backlog cursor.
         let mut later = table.late.split_off(&(row + 1));
         let straddling = table.late.last_key_value().map(|(_, &last)| last).filter(|&last| last > row);
         later.extend(straddling.map(|last| (row + 1, last)));
@@ -280,8 +282,8 @@ impl LinkLeases {
         backlog.extend(std::mem::replace(fresh, still_fresh));
     }
 
-    /// Notes that `rows`, which are committed now, belong to the backlog, as they did before they came here.
-    /// Call it before [`LinkLeases::committed`].
+    /// Assigns the newly committed `rows` to the backlog lane, in which they arrived. Call this before
+    /// [`LinkLeases::committed`].
     pub(super) fn came_late(&self, rows: &RangeInclusive<i64>) {
         let mut table = self.table.lock();
         if *rows.start() <= table.border {
@@ -293,13 +295,13 @@ impl LinkLeases {
         }
     }
 
-    /// Notes that `row` of `site` is committed now, on a link that keeps the order by site. Returns whether it passes the
-    /// others. Call it before [`LinkLeases::committed`].
+    /// Registers the newly committed `row` of `site` on a link with per-site ordering. Returns whether it overtakes the
+    /// queued rows. Call this before [`LinkLeases::committed`].
     pub(super) fn came_from(&self, row: i64, site: &str) -> bool {
         let others_wait = self.has_more(Lane::Backlog);
         let mut table = self.table.lock();
         let passes = table.passing.passes(row, site, others_wait, Instant::now());
-        // Under the lock, so that a lease that is released now stops this row from passing, too.
+        // Do this under the lock, so that a concurrent release also stops this row from overtaking.
         self.committed(row);
         if passes {
             table.given_back[Lane::Fresh as usize].insert(row, LeasedRows { last: row, lane: Lane::Backlog });
@@ -308,7 +310,7 @@ impl LinkLeases {
         passes
     }
 
-    /// Notes whether the next hop refuses a connection for the backlog.
+    /// Records whether the next hop refuses the backlog connection.
     pub(super) fn strand_backlog(&self, is_stranded: bool) {
         self.is_backlog_stranded.store(is_stranded, Ordering::Relaxed);
         self.wake();
@@ -333,12 +335,12 @@ impl LinkLeases {
         self.given_back.iter().for_each(Notify::notify_one);
     }
 
-    /// Sets the rule by which batches rest. Call it before the first one rests.
+    /// Sets the retry backoff policy. Call this before any batch goes into backoff.
     pub(super) fn set_backoff_policy(&self, rule: BackoffPolicy) {
         self.table.lock().resting = RetryQueue::new(rule);
     }
 
-    /// Ends a lease without an answer from the next hop. The batch may be at fault, so it rests.
+    /// Ends a lease that got no response from the next hop. The batch may be the cause, so it goes into retry backoff.
     pub(super) fn back_off(&self, key: LeaseKey) {
         let first = row_of(key);
         let mut table = self.table.lock();
@@ -350,8 +352,8 @@ impl LinkLeases {
         self.wake();
     }
 
-    /// Makes a lease available whose rest is over. It may join many batches, of which one is at fault. So each
-    /// batch of a link now goes alone.
+    /// Requeues a lease whose backoff has expired. A lease may combine many batches, of which only one caused the
+    /// failure, so an outbound link retries each batch separately.
     fn end_backoff(&self, table: &mut LeaseTable, key: LeaseKey, rows: LeasedRows) {
         let first = row_of(key);
         if table.resting.is_of_link() {
@@ -362,7 +364,7 @@ impl LinkLeases {
         self.wake();
     }
 
-    /// Makes the batches available whose rest is over. Returns when the next rest ends.
+    /// Requeues the batches whose backoff has expired. Returns the next expiry time.
     pub(super) fn wake_rested(&self) -> Option<Instant> {
         let (mut table, now) = (self.table.lock(), Instant::now());
         while let Some((key, rows)) = table.resting.take_due(now) {
@@ -371,7 +373,7 @@ impl LinkLeases {
         table.resting.next_due()
     }
 
-    /// Makes all resting batches available.
+    /// Requeues all batches that are in backoff.
     pub(super) fn end_backoffs(&self) {
         let mut table = self.table.lock();
         while let Some((key, rows)) = table.resting.take(|_, _| true) {
@@ -379,7 +381,7 @@ impl LinkLeases {
         }
     }
 
-    /// If nothing waits in either lane, ends the rest of one batch early that is not to blame; see
+    /// If both lanes are empty, ends the backoff early for one batch that is not a suspect; see
     /// [`RetryQueue::take_blameless`].
     pub(super) fn wake_blameless(&self) {
         if Lane::ALL.into_iter().any(|lane| self.has_more(lane)) {
@@ -391,22 +393,22 @@ impl LinkLeases {
         }
     }
 
-    /// Whether a batch has come back since the next hop last answered for it.
+    /// Whether a batch has been requeued since the next hop last responded to it.
     pub(super) fn has_come_back(&self, key: LeaseKey) -> bool {
         self.table.lock().resting.has_come_back(key)
     }
 
-    /// The rows of each resting batch.
+    /// The rows of each batch in backoff.
     pub(super) fn resting(&self) -> Vec<RangeInclusive<i64>> {
         self.table.lock().resting.iter().map(|(key, rows)| row_of(key)..=rows.last).collect()
     }
 
-    /// Notes that row `row`, which is set aside, is leased again.
+    /// Marks the set-aside `row` as leased again.
     pub(super) fn lease_again(&self, row: i64) {
         self.table.lock().out.insert(row, LeasedRows { last: row, lane: Lane::Backlog });
     }
 
-    /// Makes rows available that were set aside. Each is leased alone. A row that is leased now stays leased.
+    /// Requeues set-aside rows, to be leased one at a time. A row that is currently leased stays leased.
     pub(super) fn wait_again(&self, rows: &[i64]) {
         self.committed(rows.iter().copied().max().unwrap_or(0));
         let mut table = self.table.lock();
@@ -418,7 +420,7 @@ impl LinkLeases {
         self.wake();
     }
 
-    /// Notes that rows up to `last` are committed.
+    /// Records that rows up to `last` are committed.
     pub(super) fn committed(&self, last: i64) {
         self.last_committed.fetch_max(last, Ordering::AcqRel);
     }
@@ -431,18 +433,19 @@ impl LinkLeases {
             || table.first_given_back(lane).is_some()
     }
 
-    /// Whether the link needs its backlog lane: a batch waits there, or was leased there and has no answer yet.
+    /// Whether the link needs its backlog lane, because a batch is queued or in flight there.
     pub(super) fn has_backlog(&self) -> bool {
         let is_backlog = |rows: &LeasedRows| rows.lane == Lane::Backlog;
         self.has_more(Lane::Backlog) || self.table.lock().out.values().any(is_backlog)
     }
 
-    /// Whether a batch of `lane` waits, or was read ahead.
+    /// Whether `lane` has a batch that is queued or read ahead.
     pub(super) fn has_more(&self, lane: Lane) -> bool {
         self.has_waiting(lane) || !self.table.lock().ready[lane as usize].is_empty()
     }
 
-    /// If nothing new waits, lets the next lease begin with row `next`, the first row that is not committed yet.
+    /// If nothing new is queued, advances the cursor so that the next lease starts at `next`, the first uncommitted
+    /// row.
     pub(super) fn skip_to(&self, next: i64) {
         let mut table = self.table.lock();
         let cursor = table.cursor(self.newest_lane);
@@ -451,20 +454,20 @@ impl LinkLeases {
         }
     }
 
-    /// Every new row up to this one has been leased, or never waited.
+    /// Every new row up to this one has been leased or was never queued for this link.
     pub(super) fn cursor(&self) -> i64 {
         self.table.lock().cursor(self.newest_lane)
     }
 
-    /// Notes that some rows between `first` and `last` wait now, although later rows may have been leased.
-    /// Existing leases stay.
+    /// Records that some rows between `first` and `last` are now queued, although later rows may already have been
+    /// leased. Existing leases are kept.
     pub(super) fn added(&self, first: i64, last: i64) {
         let mut table = self.table.lock();
         table.stop_passing(first, last.max(self.last_committed()));
         let [fresh, backlog] = table.cursors;
         table.cursors = [fresh.min(table.border.max(first - 1)), backlog.min(first - 1)];
-        // Remove these leases after the cursors. Their rows are found again from there on, in order. The backlog lane
-        // finds no row after the border, so leases with such a row stay.
+        // Remove the released leases that start after the cursors, which will find their rows again in order. Keep
+        // backlog leases that extend past the border, because the backlog cursor stops there.
         let (border, [fresh, backlog]) = (table.border, table.cursors);
         table.given_back[Lane::Fresh as usize].retain(|&first, _| first <= fresh);
         table.given_back[Lane::Backlog as usize]
@@ -473,7 +476,7 @@ impl LinkLeases {
         self.committed(last);
     }
 
-    /// Notes that `rows` wait again, in order and in the backlog lane. The next hop had confirmed them.
+    /// Requeues the previously confirmed `rows`, in order and in the backlog lane.
     pub(super) fn replayed(&self, rows: &[i64]) {
         let border = self.table.lock().border;
         let (old, recent) = rows.split_at(rows.partition_point(|&row| row <= border));
@@ -484,7 +487,7 @@ impl LinkLeases {
         self.committed(rows.last().copied().unwrap_or(0));
     }
 
-    /// The number of rows that are read ahead, leased, given back or resting. `None` if others wait, too.
+    /// The number of rows that are read ahead, leased, released or in backoff. `None` if other rows are also queued.
     pub(super) fn known_rows(&self) -> Option<u64> {
         let table = self.table.lock();
         let is_through = |lane| table.cursor(lane) >= table.end_of(lane, self.last_committed());
@@ -492,18 +495,17 @@ impl LinkLeases {
         are_through.then(|| table.leases(0, i64::MAX).map(|(first, last)| first.abs_diff(last) + 1).sum())
     }
 
-    /// Waits until a lease is given back or begins to rest. Cancel-safe. Only one task of each lane may wait.
+    /// Waits until a lease is released or goes into backoff. Cancel-safe. Only one task per lane may wait.
     pub(super) async fn given_back(&self, lane: Lane) {
         self.given_back[lane as usize].notified().await;
     }
 
-    /// The last row that may wait.
+    /// The last row that may be queued.
     pub(super) fn last_committed(&self) -> i64 {
         self.last_committed.load(Ordering::Acquire)
     }
 
-    /// The rows that `lane` leases from next: the oldest lease that was given back, or else rows that were never
-    /// leased.
+    /// The rows that `lane` leases from next: the oldest released lease, or else rows that were never leased.
     pub(super) fn next_span(&self, lane: Lane) -> Span {
         let table = self.table.lock();
         let next = table.cursor(lane) + 1;
@@ -521,7 +523,7 @@ impl LinkLeases {
         Span { rows: next..=end, lane, kind: SpanKind::Next, taken: table.taken(lane, next, end) }
     }
 
-    /// Notes the leases that were taken from `span`. `leased` holds all of them.
+    /// Records the leases created from `span`. `leased` must contain all of them.
     pub(super) fn leased(&self, span: &Span, leased: &[LeasedBatch]) {
         let mut table = self.table.lock();
         for leased in leased {
@@ -532,7 +534,7 @@ impl LinkLeases {
         match span.kind {
             SpanKind::GivenBack => drop(table.given_back[span.lane as usize].remove(span.rows.start())),
             SpanKind::Next => {
-                // If no row was found, nothing waits up to the last commit. The rows have been dropped.
+                // If no row was found, nothing is queued up to the last commit: the rows have been dropped.
                 let last = last.unwrap_or_else(|| self.last_committed().min(span_end));
                 let cursor = table.cursor(span.lane).max(last);
                 table.cursors[span.lane as usize] = cursor;
@@ -547,7 +549,7 @@ impl LinkLeases {
         }
     }
 
-    /// Ends a lease because the next hop has answered. Returns its rows.
+    /// Ends a lease because the next hop has responded. Returns its rows.
     pub(super) fn end(&self, key: LeaseKey) -> Option<RangeInclusive<i64>> {
         let first = row_of(key);
         let mut table = self.table.lock();
@@ -557,7 +559,7 @@ impl LinkLeases {
         Some(first..=rows.last)
     }
 
-    /// Notes that the verdicts on the leases of `rows` are written.
+    /// Records that the verdicts for the leases on `rows` are committed.
     pub(super) fn settled(&self, rows: &RangeInclusive<i64>) {
         let ended = &mut self.table.lock().ended;
         while let Some((&first, _)) = ended.range(rows.clone()).next() {
@@ -571,12 +573,12 @@ impl LinkLeases {
         self.table.lock().out.get(&first).map(|rows| first..=rows.last)
     }
 
-    /// Whether row `id` has left: it is leased, or its verdict is not written yet.
+    /// Whether row `id` is in flight: it is leased, or its verdict is not committed yet.
     pub(super) fn is_out(&self, id: i64) -> bool {
         self.table.lock().is_out(id)
     }
 
-    /// Whether the link has the lines of row `id` in memory, because they were read ahead or have left.
+    /// Whether the link has the lines of row `id` in memory, because they are read ahead or in flight.
     pub(super) fn has_lines_of(&self, id: i64) -> bool {
         let table = self.table.lock();
         table.is_out(id) || table.ready_with(id).is_some()
@@ -601,7 +603,7 @@ pub(super) fn key_of(first: i64) -> LeaseKey {
 }
 
 fn row_of(key: LeaseKey) -> i64 {
-    // Only `key_of` makes keys. It makes them from rows, which are positive.
+    // All keys come from `key_of`, and row ids are positive.
     i64::try_from(key.0).unwrap_or(i64::MAX)
 }
 
@@ -613,9 +615,9 @@ mod tests {
 
     use super::*;
 
-    /// One of the joined batches may be at fault. The others must not rest with it for ever.
+    /// One batch in the lease may be causing the failure. It must not keep the others in backoff forever.
     #[tokio::test(start_paused = true)]
-    async fn batches_that_rested_together_go_apart() {
+    async fn batches_that_backed_off_together_are_retried_separately() {
         let leases = LinkLeases::new(3, None);
         leases.set_backoff_policy(BackoffPolicy::LINK);
         leases.table.lock().out.insert(1, LeasedRows { last: 3, lane: Lane::Backlog });
@@ -631,7 +633,7 @@ mod tests {
         }
     }
 
-    /// The fresh lane gives back what has grown old. That may be 100,000 batches of one line.
+    /// The fresh lane releases the batches that have aged, which may be 100,000 single-line batches.
     #[test]
     fn a_span_leaves_out_the_leases_behind_it() {
         let leases = LinkLeases::new(1000, Some(1000));

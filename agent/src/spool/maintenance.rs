@@ -1,7 +1,7 @@
-//! The upkeep of the spool's file. It measures the disk usage, and returns space that the spool does not need.
+//! Periodic maintenance of the spool file. It measures disk usage and returns unused space to the file system.
 //!
-//! Held batches lie in the spool's own room. They go first when that room is needed, so they never make the spool
-//! full. Deleting them is no loss.
+//! Held batches are stored within the spool limit. They are evicted first when space is needed, so they never make the
+//! spool full. Evicting them does not count as a loss.
 
 pub(super) mod aside;
 pub(super) mod compaction;
@@ -32,55 +32,55 @@ use crate::spool::{Amount, Spool, SpoolError, SpoolTransaction};
 
 /// Free pages that a file keeps for new batches.
 pub(crate) const FREE_PAGES_KEPT: u64 = 2048;
-/// The spool runs VACUUM on a file if no more of its pages than this are in use. That takes milliseconds.
+/// VACUUM runs only if at most this many pages are in use, so that it takes milliseconds.
 const REWRITE_PAGES_MAX: u64 = 512;
-/// The spool does not run VACUUM on a file with more pages than this. Truncating a file at once takes a
-/// quarter of a second for each GiB.
+/// VACUUM does not run on a file with more pages than this. Truncating a file in one step takes a quarter of a second
+/// per GiB.
 pub(crate) const REWRITE_FILE_PAGES_MAX: u64 = 64 * 1024 * 1024 / PAGE_BYTES;
 /// SQLite keeps one pointer map page for this many other pages.
 const PAGES_OF_A_MAP: u64 = PAGE_BYTES / 5;
-/// Commands wait no longer than about this while the spool returns pages to the disk.
+/// Approximate maximum time that commands wait for an incremental vacuum.
 const SHRINK_SLICE: Duration = Duration::from_millis(5);
-/// In an idle second, the spool returns pages for no longer than this.
+/// Time budget for shrinking the file per idle second.
 const SHRINK_IN_A_SECOND: Duration = Duration::from_millis(100);
-/// In a full spool, a link beyond its own limit makes room as if this much came for it each second.
+/// In a full spool, a link over its own limit drops batches as if it received this many bytes per second.
 const ROOM_IN_A_SECOND_BYTES: u64 = 4 * 1024 * 1024;
-/// The reason with which released versions set a damaged batch aside.
+/// The reason under which earlier releases set a corrupt batch aside.
 const RELEASED_REASON: &str = "checksum";
-/// The spool deletes held batches for no longer than this in a second.
+/// Time budget per second for evicting held batches.
 const DELETES_FOR: Duration = Duration::from_millis(20);
-/// On a full disk, producers wait for the room anyway.
+/// The budget on a full disk, where producers are waiting for the space anyway.
 const DELETES_FOR_FULL_DISK: Duration = Duration::from_millis(200);
 
-/// How long the batches of a link that is gone stay, if the file does not know its `hold`.
+/// Retention of a removed link's held batches, if its `hold` is not stored in the file.
 const UNKNOWN_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Notes for the next [`Spool::tick`].
+/// State carried over to the next [`Spool::tick`].
 #[derive(Default)]
 pub(super) struct Maintenance {
     pub(super) freshness: Freshness,
-    /// The steps of the clock that the spool has seen, and when the last one was a jump.
+    /// The sum of the clock steps seen so far. `jumped_at` is the time of the last step that counted as a jump.
     stepped: Offset,
     jumped_at: Option<Steady>,
-    /// By link, the row after which the search for expired batches goes on.
+    /// The row after which each link's expiry sweep resumes.
     pub(super) swept_for_expired: HashMap<usize, i64>,
     pub(super) returning: Vec<ReturningBatches>,
     pub(super) refusals: RefCell<KnownRefusals>,
     removed_nodes: records::RemovedNodes,
-    /// Whether the set-aside batches were checked for damage since the start.
+    /// Whether the set-aside batches have been checked for corruption since startup.
     has_checked_set_aside: bool,
-    /// Bytes beyond the limit that a move into a ring may take. Nothing is dropped for them, because the stores will free them.
+    /// Bytes by which a move into a ring may exceed the limit. They cause no drops, because the shards will drain them.
     pub(super) lent_bytes: u64,
-    /// Whether a transaction was committed since the last one.
+    /// Whether a transaction was committed since the last tick.
     pub(super) was_used: bool,
-    /// The file has accepted at least this many lines.
+    /// A lower bound on the file's count of accepted lines.
     pub(super) accepted_lines: i64,
-    /// Whether the log was damaged at the start, and the list of losses does not say so yet.
+    /// Whether the WAL was corrupt at startup and this is not in the loss list yet.
     pub(super) was_log_damaged: bool,
 }
 
 impl Maintenance {
-    /// Forgets the notes that depend on the topology.
+    /// Resets the state that depends on the topology.
     pub(super) fn forget_links(&mut self) {
         self.swept_for_expired.clear();
         self.returning.clear();
@@ -89,8 +89,7 @@ impl Maintenance {
 }
 
 impl Spool {
-    /// Measures the disk usage. That takes a tenth as long as a small commit, so the spool measures only when
-    /// the result is about to matter.
+    /// Measures disk usage. This costs a tenth of a small commit, so the spool measures only when it needs the result.
     pub(crate) fn measure(&mut self) {
         // If the usage cannot be read, the next transaction reports the error.
         if let Ok(usage) = self.usage() {
@@ -111,13 +110,13 @@ impl Spool {
         })
     }
 
-    /// Does a slice of the work that takes turns with commands: a salvage, or else packing. Returns whether more can be done
-    /// at once.
+    /// Runs one slice of background work between commands: salvage if there is any, otherwise compaction. Returns
+    /// whether more work is ready.
     pub(crate) fn work_a_slice(&mut self, now: Wall) -> Result<bool, SpoolError> {
         if self.records.salvages.is_empty() { self.compact() } else { self.salvage(now) }
     }
 
-    /// Copies the next slice of a corrupt file. Returns whether more can be copied at once. Without room, the
+    /// Copies the next slice of a corrupt file. Returns whether more can be copied immediately. If space is short, the
     /// next slice waits until the links have drained the copied batches.
     pub(crate) fn salvage(&mut self, now: Wall) -> Result<bool, SpoolError> {
         let Some(salvage) = self.records.salvages.first_mut() else { return Ok(false) };
@@ -135,9 +134,9 @@ impl Spool {
         copied
     }
 
-    /// Whether there is room to copy a slice. Batches that the links have drained leave free pages in the
-    /// file. The file may also grow while the disk has twice the reserve free for incoming batches. On a
-    /// fuller disk, it may grow up to a quarter of the size of the reserve.
+    /// Whether there is space to copy a slice. Drained batches leave free pages in the file. The file may also grow
+    /// while the disk has twice the reserve free for incoming batches. On a fuller disk, it may grow to a quarter of
+    /// the reserve size.
     fn has_room_to_salvage(&self) -> Result<bool, SpoolError> {
         let (pages, free) = schema::page_counts(&self.db)?;
         if free * PAGE_BYTES >= 2 * SLICE_BYTES {
@@ -160,7 +159,7 @@ impl Spool {
         tx.commit()?;
         salvage.committed(&slice);
         if !slice.waiting.is_empty() {
-            // The links begin again at the salvaged rows. Some of the later rows in memory are delivered already.
+            // The links rewind to the salvaged rows, and some of the later cached rows are already delivered.
             self.forget_recent();
         }
         for (row, batches) in &slice.waiting {
@@ -175,7 +174,7 @@ impl Spool {
             self.end_salvage(salvaged);
         }
         self.measure();
-        // The next hops have answered for some of the batches meanwhile.
+        // Apply the verdicts that arrived while their batches were still in the corrupt file.
         let postponed = std::mem::take(&mut self.in_memory.postponed);
         let settle = |transaction: &mut SpoolTransaction<'_>| {
             postponed
@@ -205,22 +204,22 @@ impl Spool {
             aside = %salvage.path().display(),
             batches = salvaged.batches, lines = salvaged.lines, unreadable = salvaged.unreadable_batches,
             lost_lines = salvaged.lost_lines,
-            "the spool's file was corrupt: every readable batch was copied; {advice}"
+            "the spool file was corrupt: every readable batch was copied; {advice}"
         );
         if self.disk.is_full {
             salvage.delete_file();
         }
     }
 
-    /// Writes the file again if somebody deleted or replaced it while the agent runs. Until then, the spool works
-    /// on in the deleted file, which the disk keeps as long as it is open.
+    /// Recreates the file if it was deleted or replaced while the agent is running. Until then the spool keeps using
+    /// the unlinked file, which exists as long as it is open.
     pub(super) fn put_back_if_gone(&mut self, now: Wall) -> Result<(), SpoolError> {
         let locked = self.disk.file.keep_lock();
         if !self.disk.file.is_gone() {
             return Ok(());
         }
         let path = self.disk.file.database();
-        // A copy that does not fit would take long and fail.
+        // A copy that does not fit would take a long time and then fail.
         let is_room = disk_free_bytes(&self.config.dir).is_ok_and(|free| free > self.disk.usage.pages_bytes);
         let copied = locked.and_then(|()| is_room.then(|| self.disk.file.copy(&self.db)).transpose());
         let new = match copied {
@@ -232,8 +231,8 @@ impl Spool {
                         file = %path.display(),
                         error,
                         needed_bytes = self.disk.usage.pages_bytes,
-                        "the spool's file was deleted or replaced, and cannot be written again; the agent still has \
-                         all metrics, but loses them if it stops: make room on the disk, and let the agent run"
+                        "the spool file was deleted or replaced and cannot be recreated; the agent still has \
+                         all metrics but will lose them if it stops: free some disk space and keep the agent running"
                     );
                 }
                 return Ok(());
@@ -245,14 +244,14 @@ impl Spool {
         self.switch_to(db)?;
         tracing::error!(
             file = %path.display(),
-            "the spool's file was deleted or replaced while the agent runs; it is written again, and nothing is lost"
+            "the spool file was deleted or replaced while the agent was running; it has been recreated, and nothing is lost"
         );
         Ok(())
     }
 
-    /// Does the upkeep of the file. Call it about once a second. It takes the reserve again once there is room, and
-    /// empties a write-ahead log that fills the spool. It returns free pages to the disk, and most of them
-    /// after an idle second, together with an overlong log. `is_wanted` tells whether other work waits.
+    /// Runs periodic maintenance. Call this about once per second. It restores the reserve once there is space,
+    /// truncates a WAL that fills the spool, and returns free pages to the file system. Most pages are returned after
+    /// an idle second, when an oversized WAL is also truncated. `is_wanted` returns true if other work is waiting.
     pub(crate) fn tick(&mut self, reading: Reading, is_wanted: impl Fn() -> bool) -> Result<(), SpoolError> {
         let now = reading.wall;
         if self.is_without_file() {
@@ -276,7 +275,7 @@ impl Spool {
             self.forget_recent();
             self.shrink(is_wanted)?;
         } else {
-            // A live stream keeps the spool busy for ever, so a large file returns a few pages in every second.
+            // A spool with a live stream is never idle, so shrink a large file by a few pages every second.
             self.shrink_large()?;
         }
         self.measure();
@@ -290,8 +289,8 @@ impl Spool {
         Ok(())
     }
 
-    /// Applies the own limits of links while the spool refuses metrics that another link could send. Otherwise only
-    /// incoming batches apply them, so a limit that is given to a dead link would never free a full spool.
+    /// Enforces per-link limits while the spool is rejecting metrics that another link could send. Normally only
+    /// incoming batches trigger these limits, so setting a limit on a dead link would never free a full spool.
     fn make_room_for_idle_links(&mut self, now: Wall) -> Result<(), SpoolError> {
         let has_limits = self.config.links.iter().any(|link| link.max_size_bytes.is_some());
         if has_limits && self.full_queues().contains(&true) && !self.report()?.behind_and_idle().1.is_empty()
@@ -299,14 +298,14 @@ impl Spool {
             let incoming = vec![ROOM_IN_A_SECOND_BYTES; self.links.len()];
             let was_used = self.maintenance.was_used;
             self.transact(|transaction| transaction.drop_excess_of_links(&incoming, now))?;
-            // The spool stays idle, so that it returns free pages to a full disk.
+            // Do not count this as activity, so that the spool still returns free pages to a full disk.
             self.maintenance.was_used = was_used;
         }
         Ok(())
     }
 
-    /// Finds damage that SQLite does not notice. A damaged row of the table `delivery` can hide the rows after
-    /// it. Then a link has sent all that it finds, and the counters still know of a backlog.
+    /// Detects corruption that SQLite misses. A corrupt `delivery` row can hide the rows after it. The link has then
+    /// sent everything that it can find, but the counters still show a backlog.
     fn find_hidden_batches(&self) -> Result<(), SpoolError> {
         if !self.records.salvages.is_empty() {
             return Ok(());
@@ -314,17 +313,17 @@ impl Spool {
         for link in &self.links {
             let Some(known) = link.leases.known_rows() else { continue };
             if tally::amount(&self.db, link.row, Account::Backlog)?.batches > known.cast_signed() {
-                return Err(schema::corrupt("some batches of the backlog cannot be found").into());
+                return Err(schema::corrupt("some batches in the backlog cannot be found").into());
             }
         }
         Ok(())
     }
 
-    /// Empties a write-ahead log that grew beyond its usual length while another process read the file. The
-    /// log counts as used space. Usually the next commit empties it, but a spool that is full of its log and
-    /// has nothing to confirm has no next commit.
+    /// Truncates a WAL that grew beyond its normal size while another process was reading the file. The WAL counts as
+    /// used space. Usually the next commit truncates it, but there is no next commit if the WAL fills the spool and
+    /// there is nothing to confirm.
     fn cut_log(&mut self) -> Result<(), SpoolError> {
-        // Do not wait for a reader. The next second brings another attempt.
+        // Do not wait for a reader. The next tick retries.
         self.db.busy_timeout(Duration::ZERO)?;
         let cut = checkpoint(&self.db, "TRUNCATE");
         self.db.busy_timeout(BUSY_TIMEOUT)?;
@@ -344,20 +343,20 @@ impl Spool {
         let path = self.disk.file.database();
         tracing::warn!(
             log_bytes = self.disk.usage.wal_bytes,
-            "the spool refuses metrics: another process reads {0} and keeps its write-ahead log from shrinking; \
-             `fuser -v {0}` shows that process, end it",
+            "the spool is rejecting metrics: another process is reading {0}, so the write-ahead log cannot shrink; \
+             find the process with `fuser -v {0}` and stop it",
             path.display()
         );
     }
 
-    /// Returns free pages to the disk until other work waits.
+    /// Returns free pages to the file system until other work is waiting.
     fn shrink(&self, is_wanted: impl Fn() -> bool) -> Result<(), SpoolError> {
         let until = Instant::now() + SHRINK_IN_A_SECOND;
         while self.shrink_a_little()? && !is_wanted() && Instant::now() < until {}
         Ok(())
     }
 
-    /// Returns some free pages of a large file. A small file would only grow again.
+    /// Shrinks a large file a little. A small file would only grow again.
     fn shrink_large(&self) -> Result<(), SpoolError> {
         if schema::page_counts(&self.db)?.0 > REWRITE_FILE_PAGES_MAX {
             self.shrink_a_little()?;
@@ -365,8 +364,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Returns some free pages if more than a quarter of the file is free. The result tells
-    /// whether there may be more.
+    /// Shrinks the file a little if more than a quarter of it is free. Returns whether it may shrink further.
     fn shrink_a_little(&self) -> Result<bool, SpoolError> {
         let (pages, free) = schema::page_counts(&self.db)?;
         if free <= FREE_PAGES_KEPT || free * 4 <= pages {
@@ -382,7 +380,7 @@ impl Spool {
         let tx = self.db.unchecked_transaction()?;
         let mut vacuum = tx.prepare_cached("PRAGMA incremental_vacuum")?;
         let mut returned = vacuum.query([])?;
-        // Each row stands for one returned page.
+        // Each result row is one vacuumed page.
         while returned.next()?.is_some() && Instant::now() < until {}
         drop(returned);
         drop(vacuum);
@@ -390,7 +388,7 @@ impl Spool {
         Ok(true)
     }
 
-    /// Notes the damaged batches that a released version has set aside. It looks once after each start.
+    /// Finds corrupt batches that an earlier release set aside. Runs once after startup.
     fn find_damaged_set_aside(&mut self) -> Result<(), SpoolError> {
         if self.maintenance.has_checked_set_aside {
             return Ok(());
@@ -408,8 +406,8 @@ impl Spool {
         Ok(())
     }
 
-    /// Drops the damaged batches that reads have found. No retry can send them, so they are a loss. After an error they
-    /// stay noted for the next call.
+    /// Drops the corrupt batches that reads have found. No retry can send them, so they count as a loss. On error they
+    /// are kept for the next call.
     pub(super) fn drop_damaged(&mut self, now: Wall) -> Result<(), SpoolError> {
         if self.in_memory.damaged.is_empty() {
             return Ok(());
@@ -420,12 +418,12 @@ impl Spool {
         tracing::error!(
             dir = %self.config.dir.display(),
             batches = damaged.len(),
-            "batches are damaged on disk, and their metrics are lost; check the disk"
+            "batches are corrupt on disk, and their metrics are lost; check the disk"
         );
         Ok(())
     }
 
-    /// Bytes of held batches that have to make room for others.
+    /// Bytes of held batches to evict to free space for other batches.
     pub(crate) fn held_excess_bytes(&self) -> u64 {
         match self.config.is_from_file {
             // Only the agent knows the limit.
@@ -435,8 +433,8 @@ impl Spool {
         }
     }
 
-    /// Deletes the held batches that are beyond the time or the size that their link allows, or that take room from
-    /// others. Call it about once a second.
+    /// Evicts held batches that exceed their link's retention time or size, or whose space is needed. Call this about
+    /// once per second.
     pub(crate) fn trim_held(&mut self, now: Reading) -> Result<(), SpoolError> {
         self.expire_pin(now.steady());
         if self.disk.usage.held_bytes == 0 {
@@ -450,7 +448,7 @@ impl Spool {
             let bytes_max = bytes_max.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(i64::MAX);
             let before = match held::time(&self.db, row)?.unwrap_or(UNKNOWN_HOLD) {
                 Duration::ZERO => Wall::MAX,
-                // The batches from before a jump of the clock may be younger than they seem.
+                // Batches from before a clock jump may be newer than they appear.
                 time if self.maintenance.jumped_at.is_some_and(|at| now.steady().since(at) < time) => {
                     Wall::MIN
                 }
@@ -480,13 +478,13 @@ impl Spool {
         now: Wall,
     ) -> Result<bool, SpoolError> {
         let excess = tally::amount(&self.db, link, Account::Held)?.bytes.saturating_sub(bytes_max);
-        // The clock may have been corrected between two starts.
+        // The clock may have been corrected while the agent was stopped.
         let young = young_timestamps(before, now);
         let is_wanted = |dropped: &Amount, held: HeldBatch| {
             let is_old = held.confirmed_at < before && !young.contains(&held.timestamp_max);
             dropped.batches < DELETED_AT_ONCE && (is_old || dropped.bytes < excess)
         };
-        // An idle spool must stay idle, so look before the transaction.
+        // Check before starting a transaction, so that an idle spool stays idle.
         match held::oldest(&self.db, &[link], &self.pinned())? {
             Some(oldest) if is_wanted(&Amount::default(), oldest) => {}
             _ => return Ok(false),

@@ -1,4 +1,4 @@
-//! A batch from another node, on its way into the spool.
+//! A batch from another node that is about to be stored in the spool.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,13 +8,13 @@ use forwarder::{Epoch, Lane, Period, Wall};
 use crate::spool::Sealed;
 use crate::spool::tables::seen::Record;
 
-/// The number that a batch got from its origin. Only a machine that returns to a snapshot with its memory gives
-/// a number twice.
+/// The unique number that the origin assigned to a batch. A number is reused only if a machine is restored from a
+/// memory snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Number {
-    /// The node that took the lines in.
+    /// The node that ingested the lines.
     pub origin: Arc<str>,
-    /// The start of that node.
+    /// Identifies one run of that node.
     pub epoch: Epoch,
     /// The sequence number. There are no gaps within an epoch.
     pub seq: u64,
@@ -26,39 +26,38 @@ impl fmt::Display for Number {
     }
 }
 
-/// A batch from another node. The transaction that stores it also records its number, so that it is stored
-/// once however often it comes.
+/// A batch from another node. Its sequence number is recorded in the transaction that stores it, so that resends are
+/// deduplicated.
 #[derive(Debug)]
 pub struct PeerBatch {
-    /// Its number.
+    /// Its origin, epoch and sequence number.
     pub number: Number,
-    /// The CRC32C of its lines as they came, without compression.
+    /// The CRC32C of its uncompressed lines, as received.
     pub content: u32,
     /// When its first and its last line were accepted.
     pub accepted_at: Period,
     /// The node that sent it.
     pub sent_by: Arc<str>,
-    /// Whether batches of its origin come through that node according to the topology.
+    /// Whether the topology routes its origin's batches through that node.
     pub is_expected: bool,
-    /// The lane in which it came.
+    /// The lane in which it arrived.
     pub lane: Lane,
-    /// The names of the nodes that it passed, joined by commas.
+    /// The comma-separated nodes that it passed through.
     pub hops: String,
     /// The form in which the spool stores it.
     pub kept: StoredAs,
-    /// Refused lines that were too many for the dead letters.
+    /// Number of rejected lines that did not fit into the dead letters.
     pub lost_lines: u64,
-    /// When it came.
+    /// When it arrived.
     pub came_at: Wall,
 }
 
 /// How the spool stores a batch from another node.
 #[derive(Debug)]
 pub enum StoredAs {
-    /// Unchanged, under its own number.
+    /// Unchanged, with its original sequence number.
     Whole(Sealed),
-    /// As batches of this node, each under a new number. The old number is stored with
-    /// each of them as `part_of`.
+    /// As batches of this node with new sequence numbers. Each stores the original number in `part_of`.
     Renumbered(Vec<Sealed>),
 }
 
@@ -71,14 +70,14 @@ impl PeerBatch {
         }
     }
 
-    /// The name of a node of the topology that the metrics show for it, whatever its origin is called.
+    /// The node name to use in self-metrics. It is always a node in the topology, whatever origin the batch claims.
     pub(super) fn known_as(&self) -> &str {
         if self.is_expected { &self.number.origin } else { &self.sent_by }
     }
 
-    /// The names of two records of the table `seen`. The first gets the number of the batch. The second
-    /// has it already if the batch came before under another topology. A batch that comes back to `node` on a
-    /// new route is not a duplicate, so it has records of its own.
+    /// The names of two records in the `seen` table. The batch's sequence number is added to the first. The second
+    /// already contains it if the batch arrived earlier under a different topology. A batch that returns to `node` on a
+    /// new route is not a duplicate, so it uses separate records.
     pub(super) fn records(&self, node: &str) -> (String, String) {
         let comes_back = self.hops.split(',').any(|hop| hop == node);
         let [of_origin, of_bringer] =

@@ -18,8 +18,8 @@ use crate::spool::tables::schema::{self, StoredLink};
 use crate::spool::tables::tally::{Account, Accounts, NODE};
 use crate::spool::{DropReason, Spool, SpoolConfig, SpoolError, SpoolLink};
 
-/// The next nodes learn of a backlog only once it has this age. Younger lines are usually in flight, and a quiet link would
-/// take a minute to correct the figure.
+/// A backlog is reported downstream only once it is this old. Newer lines are usually in flight, and a quiet link would
+/// take a minute to correct the value.
 const UNDER_WAY: Duration = Duration::from_secs(1);
 
 /// A summary of a spool.
@@ -31,30 +31,30 @@ pub struct Report {
     /// Metrics that were lost before the node accepted them, by reason. In JSON as in [`LinkReport`].
     #[serde(flatten, serialize_with = "serialize_dropped", skip_deserializing)]
     pub dropped: BTreeMap<DropReason, Amount>,
-    /// Every link that the file knows, in the order in which they were first declared.
+    /// Every link in the file, in the order in which they were first declared.
     pub links: Vec<LinkReport>,
-    /// Dead letters that are kept.
+    /// Number of stored dead letters.
     pub rejects: i64,
-    /// Dead letters that were deleted to make room, since the start.
+    /// Dead letters evicted since startup.
     pub rejects_trimmed: u64,
-    /// Missing batches by origin. It covers only the origins whose batches all come to this node.
+    /// Missing batches per origin. Covers only origins that route all their batches to this node.
     pub missing: BTreeMap<String, i64>,
     /// The database file, in bytes.
     pub file_bytes: u64,
-    /// Pages in use, in bytes, without the records of numbers.
+    /// Pages in use, in bytes, excluding the sequence number records.
     pub used_bytes: u64,
     /// The write-ahead log, in bytes.
     pub wal_bytes: u64,
     /// The limit on pages in use plus write-ahead log, in bytes.
     pub limit_bytes: u64,
-    /// How far the spool can grow before its disk is full, in bytes. `None` if the system does not tell.
+    /// How far the spool can grow before its disk is full, in bytes. `None` if the system does not report it.
     pub disk_room_bytes: Option<u64>,
-    /// Bytes that a full disk lacks before the spool takes metrics again. 0 if a quota lacks them. `None` if the disk is
-    /// not full.
+    /// Bytes that must be freed before the spool accepts metrics again. 0 if a quota is the cause, and `None` if the
+    /// disk is not full.
     pub disk_lacks_bytes: Option<u64>,
-    /// Whether the spool takes nothing more, because of its limit or a full disk.
+    /// Whether the spool has stopped accepting metrics, because of its limit or a full disk.
     pub is_full: bool,
-    /// The queues for which the spool takes nothing more.
+    /// The queues for which the spool has stopped accepting metrics.
     pub full_queues: Vec<String>,
 }
 
@@ -82,9 +82,9 @@ impl fmt::Display for Amount {
 pub struct LinkReport {
     /// Its name.
     pub name: String,
-    /// Whether the topology still has it.
+    /// Whether the link is still in the topology.
     pub is_configured: bool,
-    /// The command that moves its backlog to another link, if the topology no longer has this one.
+    /// The command that moves its backlog to another link, if the backlog is orphaned.
     pub remedy: Option<String>,
     /// The links and rings that may replace `LINK` in that command.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -95,7 +95,7 @@ pub struct LinkReport {
     pub backlog: Amount,
     /// When the oldest line of the backlog was accepted.
     pub oldest_ms: Option<Wall>,
-    /// The same for the fresh lane only, see `leases/freshness.rs`.
+    /// Like `oldest_ms`, for the fresh lane only; see `leases/freshness.rs`.
     pub fresh_oldest_ms: Option<Wall>,
     /// Everything that the next hop has confirmed.
     pub delivered: Amount,
@@ -103,11 +103,11 @@ pub struct LinkReport {
     pub confirmed_ms: Option<Wall>,
     /// Batches that are set aside.
     pub aside: Amount,
-    /// The metrics among them that a database has refused.
+    /// The set-aside metrics that a database rejected.
     pub refused: Vec<Refusal>,
     /// Batches that the next hop has confirmed and that are kept for a replay. They are part of `delivered`.
     pub held: Amount,
-    /// Batches of the backlog that rest, because the running agent suspects that the next hop rejects them.
+    /// Backlog batches in retry backoff, because the running agent suspects that the next hop rejects them.
     pub resting_batches: usize,
     /// Everything that was dropped, by reason. In JSON each reason is a key of its own, such as
     /// `dropped_spool_limit`.
@@ -116,12 +116,12 @@ pub struct LinkReport {
 }
 
 impl Report {
-    /// The lines that wait, for all links together.
+    /// Queued lines, summed over all links.
     pub fn waiting_lines(&self) -> i64 {
         self.links.iter().map(|link| link.backlog.lines).sum()
     }
 
-    /// The lines that wait or are set aside, for all links together.
+    /// Queued and set-aside lines, summed over all links.
     pub(crate) fn unsent_lines(&self) -> i64 {
         self.links.iter().map(|link| link.backlog.lines + link.aside.lines).sum()
     }
@@ -131,15 +131,14 @@ impl Report {
         self.links.iter().filter_map(|link| link.oldest_ms).min()
     }
 
-    /// The links of the topology in two groups: those whose backlogs take the room, and those that have next to nothing
-    /// to send.
+    /// Splits the configured links into those whose backlogs are using the space and those with almost nothing to send.
     pub(crate) fn behind_and_idle(&self) -> (Vec<&LinkReport>, Vec<&LinkReport>) {
         let links = self.links.iter().filter(|link| link.is_configured);
         let most = self.links.iter().map(|link| link.backlog.bytes).max().unwrap_or(0);
         links.partition(|link| link.backlog.bytes > most / 10)
     }
 
-    /// The waiting lines and their age, as the next nodes learn them at `now`.
+    /// The number and age of the queued lines, as reported downstream at `now`.
     pub(crate) fn waiting(&self, now: Wall) -> Waiting {
         match self.oldest().unwrap_or_default() {
             oldest if (now - UNDER_WAY..=now).contains(&oldest) => Waiting::default(),
@@ -149,7 +148,7 @@ impl Report {
 }
 
 impl LinkReport {
-    /// Metrics that the spool still keeps for this link although the topology no longer has it.
+    /// Metrics still stored for this link although it is no longer in the topology.
     pub fn orphaned_lines(&self) -> i64 {
         if self.is_configured { 0 } else { self.backlog.lines + self.aside.lines }
     }
@@ -210,13 +209,13 @@ impl Spool {
         })
     }
 
-    /// Adds what only the running agent knows of a link.
+    /// Adds the link state that exists only in the running agent.
     fn add_running(&self, report: &mut LinkReport, link: &SpoolLink) -> Result<(), rusqlite::Error> {
         report.resting_batches = link.leases.resting().len();
         if report.aside.batches > 0 {
             report.refused = self.maintenance.refusals.borrow_mut().read(&self.db, link.row, report.aside)?;
         }
-        // Fresh batches soon count as backlog. They are still late, as long as the next hop confirms nothing.
+        // Fresh batches soon become backlog, but still count as delayed while the next hop confirms nothing.
         let stuck = report.oldest_ms.max(report.confirmed_ms).unwrap_or(Wall::MAX);
         let fresh = fresh_oldest(&self.db, link.row, &link.leases)?;
         report.fresh_oldest_ms = fresh.map(|fresh| stuck.clamp(fresh - Duration::from_secs(60), fresh));
@@ -224,7 +223,8 @@ impl Spool {
     }
 }
 
-/// The pages in use without the records. The estimate of these may be too high, but it must not hide batches.
+/// Bytes in use, excluding the records. The records' size may be overestimated, so a lower bound keeps it from hiding
+/// batches.
 fn used_bytes(usage: Usage, links: &[LinkReport]) -> u64 {
     const EMPTY_TABLES_BYTES: u64 = 80 * 1024;
     let kept = links.iter().map(|link| link.backlog.plus(link.aside).plus(link.held).bytes).max();
@@ -239,7 +239,7 @@ fn rejects(db: &Connection) -> Result<i64, rusqlite::Error> {
     Ok(db.prepare_cached(sql)?.query_row([], |row| row.get::<_, Option<i64>>(0))?.unwrap_or(0))
 }
 
-/// The tallies of every link that the file knows. Without a `config`, no link counts as configured.
+/// The tallies of every link in the file. Without a `config`, no link counts as configured.
 pub(super) fn links(
     db: &Connection,
     config: Option<&SpoolConfig>,
@@ -272,7 +272,7 @@ pub(super) fn links(
     Ok(links)
 }
 
-/// When the oldest line was accepted that waits in the fresh lane of link `row`.
+/// The acceptance time of the oldest line in the fresh lane of link `row`.
 fn fresh_oldest(db: &Connection, row: i64, leases: &LinkLeases) -> Result<Option<Wall>, rusqlite::Error> {
     let (border, late) = leases.border();
     let mut oldest = schema::next_waiting(db, row, border)?;
@@ -299,9 +299,9 @@ fn dropped(accounts: &Accounts, reasons: &[DropReason]) -> BTreeMap<DropReason, 
 fn backlog(accounts: &Accounts) -> Amount {
     let copied = accounts.get(Account::Backlog);
     let left = accounts.get(Account::Salvage);
-    // If a batch had a damaged count of lines, the tallies still show lines after it has left.
+    // If a batch had a corrupt line count, the tallies still show lines after it is deleted.
     let copied_lines = if copied.batches == 0 { 0 } else { copied.lines };
-    // Damaged tallies may have counted too little, so that the account `salvage` is negative.
+    // Corrupt tallies may undercount, which makes the `salvage` account negative.
     Amount {
         batches: copied.batches + left.batches.max(0),
         lines: copied_lines + left.lines.max(0),
@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_that_are_under_way_are_no_backlog_for_the_next_nodes() {
+    fn lines_that_are_in_flight_are_no_backlog_for_the_next_nodes() {
         let backlog = Amount { lines: 30, ..Amount::default() };
         let link = LinkReport { backlog, oldest_ms: Some(Wall(5000)), ..LinkReport::default() };
         let report = Report { links: vec![link], ..Report::default() };

@@ -1,19 +1,17 @@
-//! Copies the readable part of a corrupt spool into its replacement: every batch whose bytes are intact, and
-//! the dead letters.
+//! Copies the readable part of a corrupt spool into its replacement: every intact batch, and the dead letters.
 //!
-//! [`begin`] copies the small tables and notes in the new file where the batches are. Then the agent starts
-//! to serve, and a [`Salvage`] copies the batches in slices. Each transaction records how far it came, so
-//! that a crash costs nothing. A batch keeps its id, so that leases stay valid and the oldest batch stays the
-//! oldest. If the deliveries of a batch cannot be read, it waits again for each link that takes it. To send a batch twice
-//! is harmless, to lose it is not. Batches that links only hold stay behind, because the next hops have them and
-//! the backlog must not wait for them.
+//! [`begin`] copies the small tables and records the corrupt file's name in the new file. The agent then starts serving
+//! while a [`Salvage`] copies the batches in slices. Each transaction records its progress, so a crash loses nothing.
+//! Batches keep their ids, which preserves their order and keeps leases valid. If a batch's deliveries are unreadable,
+//! it is queued again for every matching link, because a duplicate is harmless and a loss is not. Batches that are only
+//! held are skipped: the next hops already have them, and they must not delay the backlog.
 //!
-//! A damaged page costs only the lines that it holds. `inner_pages` mends the pages that lead to others, and `body`
-//! stands in for the damaged row of a batch. Packed batches are the exception: a damaged segment costs the rest of its
-//! block, and a damaged row costs its batch.
+//! A corrupt page loses only the lines that it contains. `inner_pages` rebuilds interior B-tree pages, and `body`
+//! reconstructs a corrupt batch row. Compacted batches are the exception: a corrupt segment loses the rest of its
+//! block, and a corrupt row loses its batch.
 //!
-//! Until the end, the account `salvage` counts the batches that are not copied yet, as part of the backlog.
-//! The rest of it at the end is lost, and `balance` counts it as dropped.
+//! During a salvage, the `salvage` account counts the batches that are not copied yet as part of the backlog. Whatever
+//! remains in it at the end is lost, and `balance` counts it as dropped.
 
 pub(super) mod balance;
 mod batch;
@@ -55,12 +53,11 @@ fn open(path: &Path) -> Result<Connection, rusqlite::Error> {
     drop(LogFiles::prepare(path)?);
     let db = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     db.busy_timeout(sqlite::BUSY_TIMEOUT)?;
-    // The first read needs disk space for the index of the write-ahead log. After it, only damage makes a
-    // page unreadable.
+    // The first read needs disk space for the WAL index. After that, only corruption makes a page unreadable.
     match db.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())) {
         Err(error) if sqlite::is_disk_full(&error) => Err(error),
         _ => {
-            // Damage may let this fail. Then the salvage reads what it can.
+            // This may fail on a corrupt file. The salvage then reads what it can.
             drop(migration::read_as_present(&db));
             Ok(db)
         }
@@ -82,7 +79,7 @@ pub(super) struct Salvage {
 /// The result of one transaction.
 pub(super) struct Slice {
     ids: Ids,
-    /// For each link, by its row: the first and the last copied batch that waits for it.
+    /// Each link's row, with the range of copied batches that are queued for it.
     pub(super) waiting: Vec<(i64, RangeInclusive<i64>)>,
     /// Reasons for which copied batches are set aside, each with the row of the link.
     pub(super) set_aside: Vec<(i64, String)>,
@@ -96,7 +93,7 @@ pub(super) struct Slice {
 pub(super) struct Salvaged {
     pub(super) batches: u64,
     pub(super) lines: u64,
-    /// Batches that were found, but whose rows or bytes are damaged.
+    /// Batches that were found but have a corrupt row or body.
     pub(super) unreadable_batches: u64,
     /// Lost lines, summed over all links.
     pub(super) lost_lines: i64,
@@ -122,7 +119,7 @@ impl Salvage {
         &self.path
     }
 
-    /// Deletes the corrupt file, to make room on a full disk. Everything readable in it is copied already.
+    /// Deletes the corrupt file to free space on a full disk. Everything readable must already have been copied.
     pub(super) fn delete_file(self) {
         drop(self.from);
         for suffix in ["", "-wal", "-shm"] {
@@ -141,8 +138,8 @@ impl Salvage {
         *rows.end() > self.ids.after && *rows.start() <= self.ids.last
     }
 
-    /// Opens the corrupt file, before a slice is copied. After an error the caller tries again later. If the
-    /// file was deleted, there is nothing more to copy.
+    /// Opens the corrupt file before a slice is copied. On error, the caller retries later. If the file was deleted,
+    /// there is nothing more to copy.
     pub(super) fn open_file(&mut self) -> Result<(), rusqlite::Error> {
         if self.from.is_none() && self.path.exists() {
             self.from = Some(open(&self.path)?);
@@ -150,8 +147,8 @@ impl Salvage {
         Ok(())
     }
 
-    /// Copies the next batches within the transaction `tx`. If the deliveries of a batch cannot be read, it
-    /// waits for those of `links` that carry its queue. Call [`Salvage::committed`] after the commit.
+    /// Copies the next batches in transaction `tx`. A batch with unreadable deliveries is queued for the `links` that
+    /// carry its queue. Call [`Salvage::committed`] after the commit.
     pub(super) fn copy_slice(
         &mut self,
         tx: &Connection,
@@ -173,7 +170,7 @@ impl Salvage {
                 continue;
             }
             let found = match read(from, id, &mut self.bodies) {
-                // A higher id is damaged itself. It may belong to a new batch by now.
+                // A higher id is itself corrupt, and may already belong to a new batch.
                 no_row @ (Ok(None) | Err(Damaged)) if id <= self.ids.last => {
                     Row::of_body(from, id, &mut numbers, now).map_or(no_row, |found| Ok(Some(found)))
                 }
@@ -218,7 +215,7 @@ impl Salvage {
         Ok(slice)
     }
 
-    /// Notes that `slice` is committed.
+    /// Records that `slice` is committed.
     pub(super) fn committed(&mut self, slice: &Slice) {
         self.ids = slice.ids;
     }
@@ -241,7 +238,7 @@ impl Slice {
     }
 }
 
-/// Records how far a salvage came. Returns its totals so far.
+/// Records a salvage's progress. Returns its totals so far.
 fn note(tx: &Connection, name: &str, after: i64, copied: Salvaged) -> Result<Salvaged, rusqlite::Error> {
     let sql = "UPDATE salvage SET after = ?2, batches = batches + ?3, lines = lines + ?4, unreadable = unreadable + ?5,
                    lost = lost + ?6,
@@ -258,7 +255,7 @@ fn note(tx: &Connection, name: &str, after: i64, copied: Salvaged) -> Result<Sal
     })
 }
 
-/// Ends the salvage of the file `name`. The last salvage to end also balances the tallies.
+/// Finishes the salvage of the file `name`. The last salvage to finish also balances the tallies.
 fn end(tx: &Connection, name: &str, salvaged: Salvaged, now: Wall) -> Result<Salvaged, rusqlite::Error> {
     tx.execute("DELETE FROM salvage WHERE file = ?1", [name])?;
     if tx.query_row("SELECT EXISTS (SELECT 1 FROM salvage)", [], |row| row.get(0))? {

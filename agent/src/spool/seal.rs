@@ -1,4 +1,4 @@
-//! Compresses each batch. All later hops store and send it in this form, unless they pack it.
+//! Compresses each batch. All later hops store and send it in this form, unless they compact it.
 
 use std::io;
 use std::sync::LazyLock;
@@ -15,12 +15,11 @@ use crate::spool::{Amount, NewDeadLetter, RawBatch};
 
 /// Level 1: higher ones cost more and gain nothing on metric lines.
 const ZSTD_LEVEL: i32 = 1;
-/// The size of the match table, a quarter of the default of this level. Metric lines repeat text from a few
-/// lines before. A smaller table forgets older text and finds nearer matches, which saves 3 % of the bytes.
-/// It also stays in the fastest CPU cache.
+/// The size of the match table, a quarter of this level's default. Metric lines repeat text from a few lines earlier. A
+/// smaller table favours those nearby matches, which saves 3% of the bytes. It also fits in the L1 cache.
 const ZSTD_HASH_LOG: u32 = 11;
 
-/// The compressors of the spool's thread.
+/// The spool thread's compressors.
 pub(super) static COMPRESSORS: LazyLock<CompressorPool> = LazyLock::new(CompressorPool::default);
 
 /// A batch in the form in which it is stored and sent.
@@ -28,13 +27,12 @@ pub(super) static COMPRESSORS: LazyLock<CompressorPool> = LazyLock::new(Compress
 pub struct Sealed {
     pub(super) link_set: usize,
     pub(super) lines: u32,
-    /// The lines that are no copies.
+    /// Number of lines that are not copies.
     pub(super) originals: u32,
     pub(super) raw_bytes: u32,
     pub(super) encoding: Encoding,
     pub(super) body: Bytes,
-    /// The uncompressed lines, if they are still in memory. With them, a link that sends the batch at once
-    /// need not decode it.
+    /// The uncompressed lines, if still in memory. They save decompression when a link sends the batch immediately.
     pub(super) plain: Option<Bytes>,
     pub(super) checksum: u32,
     pub(super) accepted_at: Period,
@@ -47,8 +45,8 @@ pub struct Sealed {
 }
 
 impl Sealed {
-    /// A batch that keeps the form in which another node sealed it. The tuple holds the times at which its
-    /// lines were accepted and the bounds of their timestamps, as in [`RawBatch`].
+    /// Wraps a batch that another node sealed, without recompressing it. The tuple contains its acceptance period and
+    /// timestamp bounds, as in [`RawBatch`].
     pub fn passed(
         part: &Part,
         encoding: Encoding,
@@ -80,7 +78,7 @@ impl Sealed {
         }
     }
 
-    /// Lines of another node for a store of a ring. They stay plain, because their commit joins them with others.
+    /// Wraps another node's lines for a shard. They stay uncompressed, because the commit joins them with other lines.
     pub fn to_be_joined(mut batch: RawBatch, link_set: usize) -> Self {
         let raw = Bytes::from(std::mem::take(&mut batch.raw));
         Self { is_to_be_joined: true, ..Self::new(batch, link_set, raw.clone(), (Encoding::Plain, raw)) }
@@ -111,23 +109,23 @@ impl Sealed {
         Amount { batches: 1, lines: i64::from(self.lines), bytes }
     }
 
-    /// Its smallest and its largest timestamp, unless it has only metadata.
+    /// The minimum and maximum timestamp, unless the batch contains only metadata.
     pub(crate) fn timestamps(&self) -> Option<(i64, i64)> {
         Some(self.timestamps).filter(|&(earliest, latest)| (1..=latest).contains(&earliest))
     }
 
-    /// The memory that its body takes.
+    /// Memory used by the body.
     pub(crate) fn body_bytes(&self) -> usize {
         self.body.len()
     }
 
-    /// Keeps its uncompressed content only if that fits into `room_bytes`, and takes it off these.
+    /// Keeps the uncompressed content only if it fits in `room_bytes`, and subtracts its size from that budget.
     pub(crate) fn keep_plain_within(&mut self, room_bytes: &mut usize) {
         self.plain.take_if(|plain| plain.len() > *room_bytes);
         *room_bytes -= self.plain.as_ref().map_or(0, Bytes::len);
     }
 
-    /// Roughly the disk space that the batch takes.
+    /// Approximate disk space used by the batch.
     pub(super) fn stored_bytes(&self) -> u64 {
         self.body.len() as u64
     }
@@ -152,7 +150,7 @@ impl CompressorPool {
         Sealed::new(batch, link_set, raw, body)
     }
 
-    /// Compresses `raw`. The result takes no more memory than it needs, because it may wait for its commit.
+    /// Compresses `raw`. The result has no spare capacity, because it may stay in memory until its commit.
     pub(super) fn compress(&self, raw: &[u8]) -> io::Result<(Encoding, Bytes)> {
         let kept = self.0.lock().pop();
         let mut compressor = match kept {

@@ -1,4 +1,4 @@
-//! Sorts SQLite's errors by their meaning for a spool, opens a database for readers, reads rows and times, and names the files beside a database.
+//! SQLite helpers: error classification, read-only connections, reading rows and timestamps, and sidecar file names.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,23 +9,22 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, Params, Row, ffi};
 
 /// SQLite waits this long for another writer. Then the error is fatal.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The least size of the index of a log. A running agent always has one.
+/// The minimum size of a WAL index. A running agent always has one.
 const INDEX_BYTES_MIN: u64 = 32 * 1024;
 
-/// Whether an error means that the disk has no room. SQLite has a code of its own for the index of the
-/// write-ahead log.
+/// Whether an error means that the disk is full. SQLite uses a separate code for the WAL index.
 pub(super) fn is_disk_full(error: &rusqlite::Error) -> bool {
     let Some(error) = error.sqlite_error() else { return false };
     error.code == ErrorCode::DiskFull || error.extended_code == ffi::SQLITE_IOERR_SHMSIZE
 }
 
-/// The error for a lack of room that the spool has noticed before SQLite.
+/// The error for a full disk that the spool detects before SQLite does.
 pub(super) fn disk_full() -> rusqlite::Error {
     rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_FULL), None)
 }
 
-/// Whether an error means that the file's content is damaged. SQLite notices some damage. Other damage shows in
-/// a value or in a missing row that no release would leave behind, or in a table or column that has lost its name.
+/// Whether an error means that the file is corrupt. SQLite detects some corruption itself. The rest shows up as a value
+/// or missing row that no release would produce, or as an unknown table or column name.
 pub(super) fn is_corrupt(error: &rusqlite::Error) -> bool {
     use rusqlite::Error::{
         FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, QueryReturnedNoRows,
@@ -46,14 +45,13 @@ pub(super) fn is_corrupt(error: &rusqlite::Error) -> bool {
     ) || matches!(error, SqliteFailure(_, Some(text)) if text.starts_with("no such ") || text == "unsupported file format")
 }
 
-/// Whether an error means that a row breaks a constraint. No release writes such a row, but a damaged page
-/// may look like one.
+/// Whether an error is a constraint violation. No release writes such a row, but a corrupt page may produce one.
 pub(super) fn is_nonsense(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation)
 }
 
-/// Opens a database for reading. SQLite cannot create the index of its log on a full or read-only disk. Without a log, the
-/// file is complete, and is read as it is. A log that has no index gets one in memory.
+/// Opens a database for reading, even on a full or read-only disk where SQLite cannot create the WAL index. In that
+/// case a file without a WAL is complete and is opened as immutable, and a WAL without an index gets one in memory.
 pub(super) fn open_to_read(path: &Path) -> Result<Connection, rusqlite::Error> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let db = Connection::open_with_flags(path, flags)?;
@@ -76,7 +74,7 @@ pub(super) fn open_to_read(path: &Path) -> Result<Connection, rusqlite::Error> {
         flags | OpenFlags::SQLITE_OPEN_URI,
     )?;
     if has_log {
-        // SQLite keeps the index in memory if it believes that it is alone. `unix-none` takes no real lock.
+        // In exclusive locking mode, SQLite keeps the index in memory. `unix-none` takes no real lock.
         db.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         db.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
     }
@@ -91,7 +89,7 @@ where
     db.prepare_cached(sql)?.query_map(values, |row| row.try_into())?.collect()
 }
 
-/// Reads a time that may be NULL.
+/// Reads a timestamp that may be NULL.
 pub(super) fn optional_time(row: &Row<'_>, column: usize) -> Result<Option<Wall>, rusqlite::Error> {
     Ok(row.get::<_, Option<i64>>(column)?.map(Wall))
 }

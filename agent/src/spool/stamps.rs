@@ -1,6 +1,6 @@
-//! Corrects the times in a spool's report, which a wrong clock may have written. Pure: the caller passes in each report.
+//! Corrects the timestamps in a spool report for clock skew. Pure: the caller passes in each report.
 //!
-//! A time ages by the monotonic clock from the moment at which it is first seen. It is never later than that moment.
+//! A timestamp ages on the monotonic clock from when it is first seen, and is never later than that moment.
 
 use std::collections::HashMap;
 
@@ -8,19 +8,19 @@ use forwarder::{Reading, Steady, Wall};
 
 use crate::spool::Report;
 
-/// The times of the last report, by link.
+/// The timestamps of the last report, per link.
 #[derive(Debug, Default)]
 pub(crate) struct Stamps(HashMap<String, [Option<Stamp>; 3]>);
 
 #[derive(Debug, Clone, Copy)]
 struct Stamp {
     written: Wall,
-    /// The same moment on the steady clock.
+    /// The same moment on the monotonic clock.
     steady: Steady,
 }
 
 impl Stamps {
-    /// Moves the times of `report` to the wall clock as it is set at `now`.
+    /// Converts the timestamps in `report` to the wall clock setting at `now`.
     pub(crate) fn correct(&mut self, report: &mut Report, now: Reading) {
         for link in &mut report.links {
             let times = [&mut link.oldest_ms, &mut link.fresh_oldest_ms, &mut link.confirmed_ms];
@@ -36,7 +36,7 @@ impl Stamp {
     fn after(before: Option<Self>, written: Wall, now: Reading) -> Self {
         let steady = match before {
             Some(before) if written == before.written => before.steady,
-            // The same wrong clock has written the next batch of a backlog.
+            // The next batch in the backlog was written with the same clock skew.
             Some(before) if written > before.written.max(now.wall) => {
                 before.steady + written.since(before.written)
             }

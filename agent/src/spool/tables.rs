@@ -1,4 +1,4 @@
-//! The tables of the spool's file, and the rows that a batch, a link or a dead letter has in them.
+//! The tables in the spool file, and the rows that represent batches, links and dead letters.
 
 pub(super) mod bodies;
 pub(super) mod dead_letters;

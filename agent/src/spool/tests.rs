@@ -63,7 +63,7 @@ fn raw(lines: &str) -> RawBatch {
     }
 }
 
-/// Replaces the file of an open spool, as after damage, and salvages the old file to the end.
+/// Replaces the file of an open spool as if it were corrupt, and runs the salvage to completion.
 fn replace(spool: &mut Spool) {
     begin_to_replace(spool);
     finish_salvage(spool);
@@ -80,7 +80,7 @@ fn begin_to_replace(spool: &mut Spool) {
     spool.replace_corrupt(Wall(now_ms), corrupt).unwrap();
 }
 
-/// SQLite's locks keep other programs from removing its log. A process that closes a file loses all its locks on it.
+/// SQLite's locks keep other programs from removing the WAL. A process that closes a file loses all its locks on it.
 #[test]
 fn reading_the_own_spool_keeps_the_locks_of_its_writer() {
     let dir = tempfile::tempdir().unwrap();
@@ -98,7 +98,7 @@ fn reading_the_own_spool_keeps_the_locks_of_its_writer() {
     assert_eq!(locks(), before);
 }
 
-/// Runs the spool thread beside `test`.
+/// Runs the spool thread concurrently with `test`.
 async fn with_spool_thread<F: Future>(spool: Spool, test: impl FnOnce(SpoolHandle) -> F) -> F::Output {
     let metrics = Arc::new(Metrics::new().unwrap());
     let (handle, worker) = SpoolHandle::new(spool, metrics, Clock::system());
@@ -131,7 +131,7 @@ async fn appended_batches_are_leased_and_survive_a_reopen() {
         append(&handle, "b 2 2\n").await;
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
         let lease = source.lease().await.unwrap();
-        assert_eq!(lines_of(&lease), "a 1 1\nb 2 2\n", "neighbouring batches share a lease");
+        assert_eq!(lines_of(&lease), "a 1 1\nb 2 2\n", "adjacent batches share a lease");
     })
     .await;
 
@@ -174,10 +174,9 @@ async fn the_time_of_the_last_confirmation_survives_a_reopen() {
     assert!(confirmed_ms(&spool) >= Some(before_ms), "{:?}", confirmed_ms(&spool));
 }
 
-/// A verdict of the next hop must not wait for space in the queue to the spool thread, because a stopping
-/// pump has only its grace period.
+/// A verdict must not wait for space in the spool thread's inbox, because a stopping pump has only its grace period.
 #[tokio::test]
-async fn a_verdict_does_not_wait_for_room_in_the_queue() {
+async fn a_verdict_does_not_wait_for_space_in_the_queue() {
     let dir = tempfile::tempdir().unwrap();
     let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     with_spool_thread(spool, async |handle| {
@@ -197,7 +196,7 @@ async fn a_verdict_does_not_wait_for_room_in_the_queue() {
     .await;
 }
 
-/// The batches that are left in an almost empty file keep their order and their numbers.
+/// The batches that remain in an almost empty file keep their order and sequence numbers.
 #[test]
 fn a_drained_file_shrinks() {
     let dir = tempfile::tempdir().unwrap();
@@ -305,8 +304,8 @@ async fn verdicts_share_a_commit_and_are_written_before_any_read() {
     assert_eq!((link.delivered.lines, link.backlog.lines), (4, 1));
 }
 
-/// The delivered lines according to the tally in the file. This reads the file directly, because a look
-/// through the handle would write the pending acks first.
+/// The delivered lines according to the stored tally. Reads the file directly, because a read through the handle would
+/// write the pending acks first.
 fn delivered_in(dir: &Path) -> i64 {
     let file = Connection::open(dir.join("spool.db")).unwrap();
     let delivered = "SELECT coalesce(sum(lines), 0) FROM tally WHERE link > 0 AND reason = 'delivered'";

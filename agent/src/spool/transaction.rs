@@ -1,4 +1,4 @@
-//! The changes that one transaction can make to a spool. Each change of rows also changes the tallies.
+//! The changes that one transaction can make to a spool. Every row change also updates the tallies.
 
 mod compacted;
 mod drops;
@@ -36,18 +36,18 @@ use ring::Joined;
 pub(super) use held::{DELETED_AT_ONCE, ReplayNumbers};
 pub(super) use merges::Merge;
 
-/// So many batches from the oldest one on may keep their body in their row, if it has at most half a page.
-/// The oldest one may have twice as much.
+/// This many batches, counted from the oldest, may store their body inline if it is at most half a page. The oldest
+/// batch's body may be twice as large.
 const INLINE_BATCHES: i64 = 8;
 const INLINE_BYTES_MAX: usize = 1800;
 
-/// The hops of the first batch between two rows, and its number, or the one that it had before.
+/// Selects the hops and the original sequence number of the first batch in a row range.
 const READ_FIRST: &str = "
     SELECT hops, coalesce(part_of, (
         SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
     FROM batch WHERE id BETWEEN ?1 AND ?2 ORDER BY id LIMIT 1";
 
-/// One transaction. Everything done through it becomes durable together, or not at all.
+/// One transaction. Everything done through it is committed atomically.
 pub struct SpoolTransaction<'a> {
     tx: &'a Connection,
     config: &'a SpoolConfig,
@@ -59,24 +59,24 @@ pub struct SpoolTransaction<'a> {
     tallies: Tallies,
     ends: BatchEnds,
     joined: Joined,
-    /// The batches that a link has just delivered. Others may still need them.
+    /// Batches that a link has just delivered. Other links may still need them.
     delivered: Vec<i64>,
-    /// The blocks that may have lost their last batch, with the bytes of the batches that they have lost.
+    /// Blocks that may now be empty, with the bytes of the batches deleted from each.
     thinned: BTreeMap<i64, i64>,
-    /// The oldest batch, if small batches may keep their body in their row.
+    /// The oldest batch, if small bodies may be stored inline.
     inline_from: Option<i64>,
     written: Written,
 }
 
-/// A change of the set-aside batches of a link.
+/// A change to a link's set-aside batches.
 pub(super) enum AsideChange {
     /// A batch was set aside for this reason, for the first time or again.
     SetAside(String),
-    /// The next hop took a batch that had been set aside for this reason.
+    /// The next hop accepted a batch that had been set aside for this reason.
     Delivered(String),
 }
 
-/// The changes of a transaction that the spool takes over into memory after the commit.
+/// The changes that the spool applies to its in-memory state after the commit.
 #[derive(Default)]
 pub(super) struct Written {
     pub(super) next_id: i64,
@@ -86,9 +86,9 @@ pub(super) struct Written {
     pub(super) last_appended: Vec<i64>,
     /// Appended rows that came from other nodes in the backlog lane.
     pub(super) late: Vec<RangeInclusive<i64>>,
-    /// Link, row and site of each batch that was appended for a link that keeps the order by site.
+    /// Link, row and site of each batch appended for a link with per-site ordering.
     pub(super) by_site: Vec<(usize, i64, String)>,
-    /// The appended batches. `None` if no link wants them, or if a batch was dropped or moved.
+    /// The appended batches, for the cache. `None` if no link needs them, or if a batch was dropped or moved.
     pub(super) recent: Option<Vec<RecentBatch>>,
     /// The appended bytes, in whole pages.
     pub(super) appended_bytes: u64,
@@ -104,9 +104,8 @@ pub(super) struct Written {
     pub(super) asides: Vec<(usize, AsideChange)>,
 }
 
-/// Batches that a limit dropped while they were leased, by link and row. A late receipt still counts them as
-/// delivered. The spool forgets them when the next hop answers, or when their lease was given back and the
-/// rows are read again.
+/// Batches that a limit dropped while they were leased, by link and row. A late receipt still counts them as delivered.
+/// An entry is removed when the next hop responds, or when the lease is released and its rows are reread.
 pub(super) type DroppedWhileLeased = HashMap<(i64, i64), Dropped>;
 
 /// Link number, rows and verdict of a lease whose batches are still in a corrupt file. The spool writes the
@@ -116,9 +115,9 @@ pub(super) type Postponed = (usize, RangeInclusive<i64>, Verdict);
 /// The outcome for a batch from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InsertOutcome {
-    /// The spool keeps it.
+    /// The spool stored it.
     New,
-    /// The spool took it before. It may be confirmed again.
+    /// The spool has accepted it before. It may be confirmed again.
     Duplicate,
 }
 
@@ -133,7 +132,7 @@ struct RowLabel<'a> {
     lane: Lane,
 }
 
-/// Successive batches with one identity, as the tallies count them.
+/// Consecutive batches with the same identity, summed for the tallies.
 struct Counted {
     identity: i64,
     origin: Arc<str>,
@@ -189,7 +188,8 @@ impl<'a> SpoolTransaction<'a> {
         }
     }
 
-    /// Appends the joined batches. Deletes the blocks that have no batch any more. Writes the tallies and the records of numbers. The caller commits.
+    /// Appends the joined batches, deletes empty blocks, and writes the tallies and sequence number records. The caller
+    /// commits.
     pub(super) fn finish(mut self) -> Result<Written, rusqlite::Error> {
         self.append_joined()?;
         for (&block, &bytes) in &self.thinned {
@@ -205,28 +205,27 @@ impl<'a> SpoolTransaction<'a> {
             }
         }
         self.ends.write(self.tx, &mut self.records.seen)?;
-        // Only a transaction that appends has claimed disk space.
+        // Only a transaction that appends has preallocated disk space.
         if self.written.appended_bytes > 0 {
             self.records.seen.trim(self.tx)?;
         }
         Ok(self.written)
     }
 
-    /// Lets small batches keep their body in their row while the spool is nearly empty. A commit of a trickle then writes four
-    /// pages: those of `batch`, `delivery`, `tally` and `seen`. The rows of a backlog stay narrow.
+    /// Stores small bodies inline while the spool is nearly empty. A low-volume commit then writes only four pages, one
+    /// each for `batch`, `delivery`, `tally` and `seen`. Backlog rows stay narrow.
     pub(super) fn spare_pages(&mut self) -> Result<(), rusqlite::Error> {
         self.inline_from = Some(schema::next_batch(self.tx, 0)?.unwrap_or(self.written.next_id));
         Ok(())
     }
 
-    /// Appends a sealed batch for its link set, under the next number of this node. Also stores the lines
-    /// that were refused beside it.
+    /// Appends a sealed batch for its link set with this node's next sequence number, and stores its dead letters.
     pub fn append(&mut self, sealed: &Sealed) -> Result<(), rusqlite::Error> {
         self.append_own(sealed, None, None, Lane::Fresh)
     }
 
-    /// Appends a batch from another node, unless it came before. If only its number came before, it gets a number of
-    /// this node, so that no later hop takes it for a duplicate.
+    /// Appends a batch from another node, unless it is a duplicate. If only its sequence number was seen before, it is
+    /// renumbered so that no later hop mistakes it for a duplicate.
     pub fn take(&mut self, peer_batch: &PeerBatch) -> Result<InsertOutcome, rusqlite::Error> {
         let PeerBatch { number, hops, content, accepted_at, .. } = peer_batch;
         let (record, earlier) = peer_batch.records(&self.config.node);
@@ -269,7 +268,7 @@ impl<'a> SpoolTransaction<'a> {
         Ok(InsertOutcome::New)
     }
 
-    /// Records a message that is done: its ticket, and the batches that a consumer has written.
+    /// Records a processed message: its send sequence number, and the batches that a consumer has written.
     pub(super) fn record(&mut self, numbers: &Numbers) {
         let Numbers { label, parts, accepted_at, send_seq, .. } = numbers;
         if !parts.is_empty() {
@@ -282,19 +281,19 @@ impl<'a> SpoolTransaction<'a> {
         }
     }
 
-    /// Records a ticket that a broker has confirmed for `queue`.
+    /// Records a send sequence number that a broker has confirmed for `queue`.
     pub(super) fn record_issued(&mut self, queue: &str, send_seq: SendSeq) {
         self.ends.add(Record::Issued(queue), send_seq.run, [send_seq.number]);
     }
 
-    /// Notes that the rows from `first` on came from other nodes in `lane`.
+    /// Records that the rows from `first` onward arrived from other nodes in `lane`.
     fn note_lane(&mut self, first: i64, lane: Lane) {
         if lane == Lane::Backlog && first < self.written.next_id {
             self.written.late.push(first..=self.written.next_id - 1);
         }
     }
 
-    /// Appends a batch under the next number of this node. Also stores the lines that were refused beside it.
+    /// Appends a batch with this node's next sequence number, and stores its dead letters.
     fn append_own(
         &mut self,
         sealed: &Sealed,
@@ -311,7 +310,7 @@ impl<'a> SpoolTransaction<'a> {
         self.written.dead_letters.keep(self.tx, &sealed.dead_letters)
     }
 
-    /// Takes the next number of this node for a batch of `link_set`.
+    /// Allocates this node's next sequence number for a batch of `link_set`.
     fn next_label(&mut self, link_set: usize) -> Result<RowLabel<'static>, rusqlite::Error> {
         let link = self.config.link_sets[link_set].links.first();
         let sequence = link.map_or(0, |&link| usize::from(self.config.links[link].sequence));
@@ -327,7 +326,7 @@ impl<'a> SpoolTransaction<'a> {
         self.append_for(&self.config.link_sets[sealed.link_set].links, sealed, label)
     }
 
-    /// Appends a batch that waits for `links`.
+    /// Appends a batch and queues it for `links`.
     fn append_for(
         &mut self,
         links: &[usize],
@@ -378,7 +377,7 @@ impl<'a> SpoolTransaction<'a> {
         Ok(())
     }
 
-    /// Lets the link in row `link` accept batch `id`, which then waits with these `marks`.
+    /// Queues batch `id` for the link in row `link` with the replay markers in `marks`, and counts it as accepted.
     fn add_to_backlog(
         &mut self,
         link: i64,
@@ -404,7 +403,8 @@ impl<'a> SpoolTransaction<'a> {
         self.settle_all([(link, rows, verdict)])
     }
 
-    /// Does the same for several verdicts. The rows of a ring's stores alternate, and together form a range that is cheap to delete.
+    /// Like [`Self::settle`], for several verdicts. The rows of a ring's shards are interleaved, and together form a
+    /// range that is cheap to delete.
     pub(super) fn settle_all<'v>(
         &mut self,
         verdicts: impl IntoIterator<Item = (usize, RangeInclusive<i64>, &'v Verdict)>,
@@ -433,14 +433,14 @@ impl<'a> SpoolTransaction<'a> {
             Verdict::SetAside(reason) => Some(reason.as_str()),
             Verdict::TakenInPart { left, reason } => return self.settle_in_part(link, rows, left, reason),
         };
-        // The next hop refuses a batch that announces a wrong number of lines. It takes the next attempt.
+        // The next hop rejects a batch with an incorrect line count. Recount so that the retry succeeds.
         if refusal.is_some() {
             schema::recount_lines(self.tx, &rows)?;
         }
         self.written.settled.push((link, rows.clone()));
         let expected = rows.clone().count();
         let mut settled = self.settle_state(link, WAITING, &rows, refusal)?;
-        // The other rows were set aside and sent again, or a limit has dropped them meanwhile.
+        // The remaining rows are retries of set-aside batches, or a limit has dropped them in the meantime.
         if settled < expected {
             settled += self.settle_state(link, ASIDE, &rows, refusal)?;
         }
@@ -453,8 +453,7 @@ impl<'a> SpoolTransaction<'a> {
         Ok(())
     }
 
-    /// Settles those of `rows` that are in `state`. Sets them aside if there is a `refusal`, which is its reason. Returns how
-    /// many there were.
+    /// Settles the `rows` that are in `state` and returns their count. If `refusal` gives a reason, they are set aside.
     fn settle_state(
         &mut self,
         link: usize,
@@ -498,7 +497,7 @@ impl<'a> SpoolTransaction<'a> {
         }
     }
 
-    /// Notes that the next hop took the set-aside batches between two rows.
+    /// Records that the next hop accepted the set-aside batches in a row range.
     fn note_taken(&mut self, link: usize, first: i64, last: i64) -> Result<(), rusqlite::Error> {
         let sql = "SELECT DISTINCT reason FROM delivery
                    WHERE link = ?1 AND state = 1 AND batch BETWEEN ?2 AND ?3 AND reason IS NOT NULL";
@@ -510,14 +509,14 @@ impl<'a> SpoolTransaction<'a> {
         Ok(())
     }
 
-    /// Notes that the next hop of link number `link` has confirmed a batch. Call it before [`Self::settle`], which
-    /// gives held batches this time.
+    /// Records that the next hop of link number `link` confirmed a batch. Call this before [`Self::settle`], which
+    /// stamps held batches with this time.
     pub fn note_confirmed(&self, link: usize, now: Wall) -> Result<(), rusqlite::Error> {
         self.tx.prepare_cached(schema::NOTE_CONFIRMED)?.execute([self.links[link].row, now.0])?;
         Ok(())
     }
 
-    /// The deliveries of a link in `state` between two rows. Successive ones with one identity are summed up.
+    /// A link's deliveries in `state` within a row range. Consecutive deliveries with the same identity are summed.
     fn list_deliveries(
         &mut self,
         link: i64,
@@ -546,11 +545,11 @@ impl<'a> SpoolTransaction<'a> {
         Ok(counted)
     }
 
-    /// Settles `rows` as delivered over link number `link`, except for the lines `left`. If no more lines than these are in
-    /// the rows, the next hop took nothing, and the rows themselves are set aside.
+    /// Settles `rows` as delivered over link number `link`, except for the lines in `left`. If `left` covers all lines,
+    /// the next hop accepted nothing and the rows themselves are set aside.
     ///
-    /// Otherwise the lines become a batch of their own, which is set aside. So the spool does not fill with metrics that have
-    /// arrived, and only the missing ones are sent again.
+    /// Otherwise `left` becomes a new set-aside batch, so that delivered metrics do not fill the spool and only the
+    /// missing ones are resent.
     fn settle_in_part(
         &mut self,
         link: usize,
@@ -577,12 +576,12 @@ impl<'a> SpoolTransaction<'a> {
         self.end_deliveries(link, rows, &Verdict::Delivered)?;
 
         if let Some(Counted { origin, .. }) = counted {
-            // The link accepts the rest anew, as a batch of its own.
+            // Subtract the remainder, because the link counts it as accepted again in the new batch.
             let rest = Amount { lines: -i64::from(batch.lines), ..Amount::default() };
             self.tallies.add(self.links[link].row, &origin, Account::Accepted, rest);
             self.tallies.add(self.links[link].row, &origin, Account::Delivered, rest);
         }
-        // The batches in memory would include the new one, which does not wait.
+        // Clear the cache, which would otherwise serve the new batch although it is set aside.
         self.written.recent = None;
         let sealed = COMPRESSORS.seal(batch, self.config.set_of(link));
         let id = self.written.next_id;
@@ -594,9 +593,9 @@ impl<'a> SpoolTransaction<'a> {
         Ok(())
     }
 
-    /// Moves batch `id`, which is in `state`, from the link in row `from` to the backlog of the link in row
-    /// `to`. The tallies change as if the new link had accepted it. If the new link has the batch already,
-    /// its state there does not change. A batch that has left over the old link may arrive over both.
+    /// Moves batch `id`, which is in `state`, from the link in row `from` to the backlog of the link in row `to`. The
+    /// tallies change as if the new link had accepted it. If the new link already has the batch, its state there does
+    /// not change. A batch that is in flight on the old link may be delivered over both.
     pub(super) fn move_delivery(
         &mut self,
         from: i64,
@@ -613,7 +612,7 @@ impl<'a> SpoolTransaction<'a> {
         Ok(())
     }
 
-    /// Takes batch `id`, which is in `state`, from the link in row `link`, as if that had never accepted it.
+    /// Removes batch `id`, which is in `state`, from the link in row `link`, as if the link had never accepted it.
     fn withdraw(&mut self, link: i64, state: i64, id: i64) -> Result<Option<Counted>, rusqlite::Error> {
         self.written.recent = None;
         let Some(counted) = self.list_deliveries(link, state, id, id)?.pop() else { return Ok(None) };
@@ -626,12 +625,13 @@ impl<'a> SpoolTransaction<'a> {
         Ok(Some(counted))
     }
 
-    /// Keeps batch `id` from leaving over the link in row `link`, even if it is in memory. Returns false if it has left already.
+    /// Prevents the link in row `link` from sending batch `id`, even from memory. Returns false if it is already in
+    /// flight.
     fn recall(&self, link: i64, id: i64) -> bool {
         self.links.iter().find(|known| known.row == link).is_none_or(|known| known.leases.recall(id))
     }
 
-    /// Whether batch `id` waits for the link in row `link`, or is set aside there.
+    /// Whether batch `id` is queued or set aside for the link in row `link`.
     fn is_needed_by(&self, link: i64, id: i64) -> Result<bool, rusqlite::Error> {
         let sql = "SELECT EXISTS (SELECT 1 FROM delivery WHERE link = ?1 AND state IN (0, 1) AND batch = ?2)";
         self.tx.prepare_cached(sql)?.query_row([link, id], |row| row.get(0))

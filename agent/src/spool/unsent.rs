@@ -1,4 +1,5 @@
-//! Reads what a mark of a backlog needs: the oldest metrics of each site that have not left, and the tickets of those that have.
+//! Reads the inputs for a backlog's watermark: each site's oldest unsent metrics, and the send sequence numbers of the
+//! sent metrics.
 
 use forwarder::{Epoch, Period};
 use rusqlite::Connection;
@@ -10,11 +11,12 @@ use crate::spool::tables::tally::{Account, Accounts};
 use crate::spool::{Spool, SpoolError};
 use crate::watermark::Waiting;
 
-/// A slice reads at most so many batches, which takes some ms.
+/// Maximum batches read per slice, which takes a few milliseconds.
 const SLICE_BATCHES: i64 = 8192;
-/// A mark lists the tickets of so many starts of its link. Earlier marks have listed the others.
+/// A watermark lists the send sequence numbers of this many runs (link starts). Earlier watermarks covered the older
+/// runs.
 const RUNS_MAX: usize = 8;
-/// It lists so many ranges of them. Each cut of the link begins a new one.
+/// Maximum number of ranges in a watermark. Each link outage starts a new range.
 const RANGES_MAX: usize = 48;
 
 const NEXT_UNSENT: &str = "
@@ -25,16 +27,16 @@ const OLDEST_BY_HOPS: &str = "
     SELECT hops, min(accepted_first_ms), max(accepted_first_ms) FROM delivery JOIN batch ON batch.id = delivery.batch
     WHERE link = ?1 AND state IN (0, 1) AND delivery.batch BETWEEN ?2 AND ?3 GROUP BY hops";
 
-/// The batches that wait in a backlog or are set aside there, as far as they are read. Batches may come and go between two
-/// slices. Those that were there before the first slice, and still are after the last, are all counted.
+/// An incremental scan of a backlog's queued and set-aside batches. Batches may be added or removed between slices, but
+/// every batch that exists for the whole scan is counted.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Unsent {
     pub(crate) waiting: Waiting,
-    /// The links that are still to be read, the next one last. Each has the last batch that was read.
+    /// The remaining links, each with the last batch read. The last entry is read next.
     to_read: Vec<(i64, i64)>,
-    /// The number of lines that had come before the first slice. That of batches also changes when they are joined.
+    /// Lines accepted before the first slice. This counts lines because merging changes the batch count.
     pub(crate) accepted: i64,
-    /// The number of those that had left.
+    /// How many of those lines were no longer queued or set aside.
     pub(crate) ended: i64,
 }
 
@@ -68,8 +70,8 @@ impl Unsent {
 }
 
 impl Spool {
-    /// Begins to read the unsent batches of `backlog`. Those of gone links count too, because a command may move them there.
-    /// `None` if the spool has no such backlog, or cannot tell because it copies a damaged file.
+    /// Starts scanning the unsent batches of `backlog`. Orphaned batches are included, because a command may move them
+    /// into it. `None` if there is no such backlog or a salvage is in progress.
     pub(crate) fn unsent(&self, backlog: &str) -> Result<Option<Unsent>, SpoolError> {
         let links = schema::links(&self.db)?;
         let own = links.iter().find(|link| link.name == backlog).filter(|_| self.records.salvages.is_empty());
@@ -87,13 +89,13 @@ impl Spool {
         Ok(Some(unsent))
     }
 
-    /// Reads the next slice. `None` if the file turns out to be damaged.
+    /// Reads the next slice. `None` if the file turns out to be corrupt.
     pub(crate) fn read_unsent(&self, mut unsent: Unsent) -> Result<Option<Unsent>, SpoolError> {
         unsent.read_slice(&self.db)?;
         Ok(self.records.salvages.is_empty().then_some(unsent))
     }
 
-    /// The latest tickets that a broker has confirmed for `queue`.
+    /// The latest send sequence numbers that a broker has confirmed for `queue`.
     pub(crate) fn issued(&self, queue: &str) -> Result<NumberSet, SpoolError> {
         let (record, mut room) = (Record::Issued(queue).to_string(), RANGES_MAX);
         let mut issued = NumberSet::default();
@@ -106,7 +108,8 @@ impl Spool {
         Ok(issued)
     }
 
-    /// Those of the `wanted` tickets of `sender` whose messages are done here. Reads about `ranges_max` ranges of each run.
+    /// Looks up which of the `wanted` send sequence numbers of `sender` have been processed here. Reads about
+    /// `ranges_max` ranges per run.
     pub(crate) fn redeemed(
         &self,
         sender: &str,

@@ -1,7 +1,8 @@
 //! Protects the selection of a replay from eviction and expiry.
 //!
-//! A replay may fill the spool beyond the limit for held batches. If it is then interrupted, the upkeep would evict the very batches
-//! that it has not sent yet. So the pin outlives a failed replay and a restart, which gives the operator time to run it again.
+//! A replay may fill the spool beyond the limit for held batches. If it is then interrupted, maintenance would evict
+//! exactly the batches that it has not sent yet. The pin therefore survives a failed replay and a restart, which gives
+//! the operator time to run the replay again.
 
 use std::fs;
 use std::ops::Range;
@@ -13,7 +14,7 @@ use forwarder::{Steady, Wall};
 use crate::spool::tables::held;
 use crate::spool::{Spool, SpoolError};
 
-/// The file in the spool's directory that has the pinned ids.
+/// The file in the spool directory that stores the pinned ids.
 const FILE: &str = "replay.json";
 /// How long the pin of an interrupted replay lasts.
 const IDLE_MAX: Duration = Duration::from_secs(3600);
@@ -21,14 +22,14 @@ const IDLE_MAX: Duration = Duration::from_secs(3600);
 /// The pin of a replay that has not finished.
 #[derive(Debug)]
 pub(in crate::spool) struct Pin {
-    /// The batch ids from the first selected batch to the last batch that existed at the start.
+    /// The ids from the first selected batch to the newest batch when the replay started.
     ids: Range<i64>,
-    /// The first upkeep after the replay's last slice.
+    /// Time of the first maintenance tick after the replay's last slice.
     idle_since: Option<Steady>,
 }
 
 impl Pin {
-    /// The pin that an earlier process has left in `dir`.
+    /// Loads the pin that an earlier process left in `dir`.
     pub(in crate::spool) fn load(dir: &Path) -> Option<Self> {
         let ids = serde_json::from_slice(&fs::read(dir.join(FILE)).ok()?).ok()?;
         Some(Self { ids, idle_since: None })
@@ -50,7 +51,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Notes that the replay is still running.
+    /// Records that the replay is still running.
     pub(super) fn renew_pin(&mut self) {
         if let Some(pin) = &mut self.in_memory.pin {
             pin.idle_since = None;
@@ -71,12 +72,12 @@ impl Spool {
 
     pub(super) fn unpin(&mut self) {
         self.in_memory.pin = None;
-        // A file that stays only delays evictions after the next start.
+        // A leftover file only delays evictions after the next restart.
         _ = fs::remove_file(self.config.dir.join(FILE));
     }
 
-    /// The ids of the pinned batches. Undelivered metrics take precedence, so nothing is pinned while the disk or the spool is
-    /// full (I19).
+    /// The ids of the pinned batches. Undelivered metrics take precedence, so nothing is pinned while the disk or the
+    /// spool is full (I19).
     pub(in crate::spool) fn pinned(&self) -> Range<i64> {
         let has_space = !self.disk.is_full && self.disk.limits.fits_with_held(self.disk.usage);
         self.in_memory.pin.as_ref().filter(|_| has_space).map(|pin| pin.ids.clone()).unwrap_or_default()

@@ -1,7 +1,8 @@
-//! Sends held batches again.
+//! Resends held batches.
 //!
-//! A replay copies the batches that it filters or that several links share, and a copy is about five times as large as a compacted
-//! original. So the replay pins its selection against eviction, and copies only as fast as the link delivers once space is short.
+//! A replay copies the batches that it filters or that several links share, and a copy is about five times as large as
+//! a compacted original. The replay therefore pins its selection against eviction and, when space is low, copies only
+//! as fast as the link delivers.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -19,12 +20,12 @@ use crate::spool::tables::tally::{self, Account};
 use crate::spool::transaction::ReplayNumbers;
 use crate::spool::{Spool, SpoolError};
 
-/// The time of a confirmation is up to this much later than the spool says.
+/// A confirmation may have happened up to this much later than its stored timestamp.
 const CONFIRMED_LATER: Duration = Duration::from_secs(1);
-/// A time that lies this far in the future is from a clock that was ahead.
+/// A timestamp this far in the future was written by a clock that was ahead.
 const AHEAD: Duration = Duration::from_secs(60);
-/// A replay keeps this much space free for its next copies, and less in a small spool. If the pinned batches leave no such space, it
-/// borrows that much from the headroom that held batches leave for new metrics.
+/// Space that a replay keeps free for its next copies (less in a small spool). If the pinned batches do not leave this
+/// much, the replay borrows it from the headroom for new metrics.
 const WINDOW_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
 /// The progress of a replay.
@@ -34,14 +35,14 @@ pub(super) struct Replay {
     pattern: Option<Pattern>,
     only_once: bool,
     until_now: bool,
-    /// The numbers for the present link, once it has a batch to send again.
+    /// The sequence numbers for the current link, allocated when its first batch is replayed.
     numbers: Option<ReplayNumbers>,
-    /// While the replay waits for space: the number of lines that the link has delivered so far.
+    /// The number of lines that the link has delivered so far, if the replay is blocked waiting for space.
     pub(super) blocked_at_delivered: Option<i64>,
 }
 
 impl Replay {
-    /// The replay that `action` asks for, if it is one.
+    /// Creates the replay for `action`. Returns `None` for other actions.
     pub(super) fn of(action: &ChangeAction) -> Result<Option<Self>, PatternError> {
         let ChangeAction::Replay { confirmed_ms: confirmed, pattern, only_once, until_now } = action else {
             return Ok(None);
@@ -57,7 +58,7 @@ impl Replay {
         }))
     }
 
-    /// Those of the held batches `found` that the replay sends.
+    /// Filters the held batches in `found` down to the ones to replay.
     pub(super) fn select(
         &self,
         db: &Connection,
@@ -78,7 +79,7 @@ impl Replay {
         at.is_some_and(|at| self.confirmed.contains(&at) || self.until_now && at > future)
     }
 
-    /// Whether an earlier run has sent the lines. A replayed batch counts as accepted at the time of that run.
+    /// Whether an earlier run already sent these lines. A replayed batch's acceptance time is the time of that run.
     fn is_repeat(&self, found: &FoundDelivery) -> bool {
         found.marks.split(' ').any(|mark| match mark.strip_prefix(MATCHED) {
             Some(matched) => self.pattern.as_ref().is_some_and(|pattern| pattern.as_str() == matched),
@@ -86,15 +87,15 @@ impl Replay {
         })
     }
 
-    /// Whether `found` is a copy of lines that the replay also finds in their own batch. Without a pattern it cannot
-    /// tell, because it takes that batch away first.
+    /// Whether `found` is a copy of lines whose original batch is also selected. Always false without a pattern,
+    /// because such a replay removes the original from the held batches first.
     fn covers_original(&self, db: &Connection, found: &FoundDelivery) -> Result<bool, rusqlite::Error> {
         let original = found.marks.split(' ').find_map(|mark| mark.strip_prefix(COPY_OF)?.parse().ok());
         let Some(original) = original.filter(|_| self.reads_lines()) else { return Ok(false) };
         Ok(self.covers(held::confirmed_at(db, found.link, original)?))
     }
 
-    /// Sets the number of lines that each of `found` would send.
+    /// Sets the number of lines that each batch in `found` would send.
     pub(super) fn count_lines(
         &self,
         db: &Connection,
@@ -110,20 +111,20 @@ impl Replay {
         Ok(())
     }
 
-    /// Whether it sends only some lines of a batch.
+    /// Whether the replay filters the lines of each batch.
     pub(super) fn reads_lines(&self) -> bool {
         self.pattern.is_some()
     }
 
-    /// Gets ready for the next link.
+    /// Resets the state for the next link.
     pub(super) fn begin_list(&mut self) {
         self.numbers = None;
     }
 }
 
 impl Spool {
-    /// Evicts unpinned held batches to make space for replaying `found` over link number `link`. Returns false if the link has to
-    /// deliver some of its backlog first.
+    /// Evicts unpinned held batches to make space for replaying `found` over link number `link`. Returns false if the
+    /// link has to deliver some of its backlog first.
     fn make_space_for(
         &mut self,
         replay: &Replay,
@@ -155,8 +156,8 @@ impl Spool {
         Ok(limits.held_excess_bytes(usage) == 0 || may_borrow)
     }
 
-    /// Sends the held batches `found` again and sets their numbers of lines, unless this is a dry run. If there is no space, it
-    /// only sets [`Replay::blocked_at_delivered`].
+    /// Resends the held batches in `found` and sets their line counts, unless this is a dry run. If there is no space,
+    /// it only sets [`Replay::blocked_at_delivered`].
     pub(super) fn replay(
         &mut self,
         replay: &mut Replay,
@@ -167,7 +168,7 @@ impl Spool {
         replay.blocked_at_delivered = None;
         let row = found.first().map(|first| first.link);
         let Some(link) = self.links.iter().position(|link| Some(link.row) == row) else {
-            // There is nothing, or the topology no longer has the link.
+            // The slice is empty, or the link is no longer in the topology.
             found.clear();
             return Ok(());
         };
@@ -195,7 +196,7 @@ impl Spool {
         })?;
         replay.numbers = Some(numbers);
         self.links[link].leases.replayed(&waiting);
-        // The next slice depends on the room that the copies have left.
+        // The next slice needs to know how much space is left after these copies.
         self.measure();
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Moves a backlog into a ring. Its lines become new batches of the stores, which may take more room than the old ones.
+//! Moves a backlog into a ring. Its lines become new per-shard batches, which may need more space than the originals.
 
 use forwarder::Wall;
 use rusqlite::Connection;
@@ -10,19 +10,19 @@ use crate::spool::tables::schema;
 use crate::spool::transaction::ReplayNumbers;
 use crate::spool::{LinkConfig, Spool, SpoolError};
 
-/// The room that the new batches of one slice may need.
+/// Space that the new batches of one slice may need.
 const SLICE_BYTES: u64 = 2 * 1024 * 1024;
 
 /// The progress of a move into a ring.
 #[derive(Debug, Clone)]
 pub(super) struct RingMove {
-    /// The number of the link to each store.
+    /// The link number of each shard.
     shards: Vec<usize>,
     numbers: ReplayNumbers,
 }
 
 impl RingMove {
-    /// Finds the stores of `ring` among the `links` of the topology.
+    /// Finds the shards of `ring` among the topology's `links`.
     pub(super) fn begin(db: &Connection, links: &[LinkConfig], ring: &str) -> Result<Self, ChangeError> {
         let is_shard = |link: &LinkConfig| {
             link.ring.is_some() && ShardLink::ring_of(&link.name).as_deref() == Some(ring)
@@ -34,14 +34,14 @@ impl RingMove {
         Ok(Self { shards, numbers: ReplayNumbers::draw(db).map_err(SpoolError::from)? })
     }
 
-    /// Whether the next slice has to wait for the stores, because it could exceed the limit of the spool or of a store. It
-    /// goes on if they have no backlog, because the old backlog may be all that fills the spool.
+    /// Whether the next slice must wait for the shards to drain, because it could exceed the spool limit or a shard
+    /// limit. The move continues if the shards have no backlog, because the old backlog alone may be filling the spool.
     pub(super) fn lacks_room(&self, spool: &Spool) -> Result<bool, rusqlite::Error> {
         let usage = Usage { pages_bytes: spool.disk.usage.pages_bytes + SLICE_BYTES, ..spool.disk.usage };
         let fills_spool = spool.disk.limits.excess_bytes(usage) > 0;
         for &shard in &self.shards {
             let bytes = schema::backlog_bytes(&spool.db, spool.links[shard].row)?.unsigned_abs();
-            // The other half of a store's limit stays free for fresh metrics.
+            // The other half of a shard's limit stays free for fresh metrics.
             let fills_shard = spool.config.links[shard].max_size_bytes.is_some_and(|max| bytes > max / 2);
             if fills_shard || fills_spool && spool.links[shard].leases.has_backlog() {
                 return Ok(true);
@@ -52,7 +52,7 @@ impl RingMove {
 }
 
 impl Spool {
-    /// Gives the lines of `found` to the stores, in one transaction.
+    /// Distributes the lines of `found` to the shards in one transaction.
     pub(super) fn move_into_ring(
         &mut self,
         ring: &mut RingMove,
@@ -65,7 +65,7 @@ impl Spool {
         let mut numbers = ring.numbers;
         self.transact(|tx| tx.move_into_ring((link, state), &batches, &ring.shards, &mut numbers, now))?;
         ring.numbers = numbers;
-        // The next slice depends on the room that this one has left.
+        // The next slice needs to know how much space is left.
         self.measure();
         self.maintenance.lent_bytes = self.disk.limits.margin_bytes();
         Ok(())

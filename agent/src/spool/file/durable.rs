@@ -1,8 +1,8 @@
-//! Keeps receipts true after the disk has failed a write (I17).
+//! Preserves the durability guarantee of receipts after a disk write error (I17).
 //!
 //! Linux marks the pages of a failed fsync as clean. They stay readable in the page cache, and the next fsync succeeds
-//! without them. So the spool never repeats a failed fsync. The process ends and leaves the log, and the next start
-//! writes that log again.
+//! without writing them. The spool therefore never retries a failed fsync. The process exits and leaves the WAL in
+//! place, and the next startup rewrites it.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,32 +18,33 @@ use super::lacks_room;
 use crate::spool::OpenError;
 use crate::spool::sqlite::with_suffix;
 
-/// The log is written again in pieces of this size. Linux forgets only whole folios, which have up to 2 MiB.
+/// The WAL is rewritten in pieces of this size. Linux evicts only whole folios, which are up to 2 MiB.
 const PIECE_BYTES: u64 = 2 * 1024 * 1024;
-/// The index of the log begins with two copies of its header, of 48 bytes each.
+/// The WAL index starts with two copies of its 48-byte header.
 const INDEX_HEAD_BYTES: usize = 96;
 
-/// Writes the log of `database` to the disk again, if it has one. The next checkpoint then copies all of it. Call this
-/// before SQLite opens the file.
+/// Rewrites the WAL of `database` to disk, if there is one. The next checkpoint then copies all of it. Call this before
+/// SQLite opens the file.
 ///
-/// A checkpoint cannot do this job: a reader blocks it, it needs room, and it hides damage in the log.
+/// A checkpoint is no substitute: a reader can block it, it needs free space, and it hides WAL corruption.
 pub(super) fn rewrite_log(database: &Path) -> Result<(), OpenError> {
     let open = |suffix| File::options().read(true).write(true).open(with_suffix(database, suffix));
-    // SQLite reports a file that is there and cannot be opened.
+    // If a file exists but cannot be opened, SQLite reports the error.
     let (Ok(file), Ok(log)) = (open(""), open("-wal")) else { return Ok(()) };
     let rewritten = match rewrite(&log) {
-        // A file system that copies on write needs room for this. Without room, SQLite reads the log that the disk has.
+        // A copy-on-write file system needs free space for the rewrite. If there is none, make SQLite read the WAL from
+        // disk instead of the page cache.
         Err(error) if lacks_room(&error) => log.sync_data().and_then(|()| forget(&log, 0, None)),
         rewritten => rewritten,
     };
-    // The log has every page of a failed checkpoint, so the database need not be written here.
+    // The WAL contains every page of a failed checkpoint, so the database does not need to be rewritten.
     let done = rewritten.and_then(|()| forget(&file, 0, None));
     done.and_then(|()| open("-shm").map_or(Ok(()), |index| reset(&index)))
         .map_err(|cause| OpenError::io(database, cause))
 }
 
-/// The index notes how much of the log is in the database, even before an fsync. A reader keeps that note over a
-/// restart. SQLite builds an index anew if its header is void.
+/// Zeroes the WAL index header, which makes SQLite rebuild the index. The index records checkpoint progress even before
+/// the fsync, and an open reader would preserve that state across a restart.
 fn reset(index: &File) -> io::Result<()> {
     if index.metadata()?.len() == 0 { Ok(()) } else { index.write_all_at(&[0; INDEX_HEAD_BYTES], 0) }
 }
@@ -60,13 +61,13 @@ fn rewrite(file: &File) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Removes the clean pages of a range from the page cache. The next write then cannot rely on the state that a failed
-/// write has left with them. Without `bytes`, the range ends where the file ends.
+/// Evicts the clean pages in a range from the page cache, so that the next write cannot rely on state left by a failed
+/// write. Without `bytes`, the range extends to the end of the file.
 fn forget(file: &File, from: u64, bytes: Option<NonZeroU64>) -> io::Result<()> {
     Ok(fadvise(file, from, bytes, Advice::DontNeed)?)
 }
 
-/// Makes a checkpoint after each commit that leaves this many pages in the log. SQLite's own automatic checkpoint would
+/// Runs a checkpoint after each commit that leaves at least `log_pages` in the WAL. SQLite's automatic checkpoint would
 /// ignore a failed fsync.
 pub(crate) fn checkpoint_at(db: &mut Connection, log_pages: u64) -> Result<(), rusqlite::Error> {
     db.wal_hook(Some(move |log: &mut Wal, pages| {
@@ -77,27 +78,26 @@ pub(crate) fn checkpoint_at(db: &mut Connection, log_pages: u64) -> Result<(), r
     }))
 }
 
-/// Copies the log into the database, with this `mode` of SQLite. A reader or a full disk may prevent that. Then the log
-/// stays as it is.
+/// Runs a checkpoint in the given SQLite `mode`. If a reader or a full disk prevents it, the WAL is left unchanged.
 pub(crate) fn checkpoint(db: &Connection, mode: &str) -> Result<(), rusqlite::Error> {
     db.pragma(None, "wal_checkpoint", mode, |_| Ok(())).inspect_err(end_if_fsync_failed)
 }
 
-/// Ends the process at once, as a kill would. Any further commit could repeat the checkpoint and overwrite the log, and so
-/// would SQLite when it closes the file.
+/// Exits immediately after a failed fsync, as if killed. Another commit, or closing the database, could retry the
+/// checkpoint and overwrite the WAL.
 fn end_if_fsync_failed(error: &rusqlite::Error) {
     if error.sqlite_error().is_some_and(|error| error.extended_code == ffi::SQLITE_IOERR_FSYNC) {
-        tracing::error!(%error, "the spool failed in a checkpoint: check its disk and the kernel log");
+        tracing::error!(%error, "the spool failed during a checkpoint: check its disk and the kernel log");
         std::process::exit(1);
     }
 }
 
-/// Syncs the directories above `dir` on its file system. Any of them may be new, and a power cut would take the spool
-/// with it.
+/// Syncs the ancestors of `dir` on the same file system. Any of them may be new, and losing one in a power failure
+/// would lose the spool.
 pub(super) fn sync_parents(dir: &Path) -> io::Result<()> {
     let dir = dir.canonicalize()?;
     let device = fs::metadata(&dir)?.dev();
-    // This user has not created a directory that it may not read.
+    // Skip unreadable directories, which this user did not create.
     for parent in dir.ancestors().skip(1).flat_map(File::open) {
         if parent.metadata()?.dev() == device {
             parent.sync_all()?;

@@ -1,6 +1,5 @@
-//! The first page of a spool's file. This module reads it before SQLite opens the file, to see whether the
-//! file is a spool. SQLite would rewrite a foreign file that has a hot write-ahead log. The module can also
-//! repair a damaged first page.
+//! Reads and repairs the first page of the spool file. The page is checked before SQLite opens the file, because SQLite
+//! would modify another program's database if it has a hot WAL.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
@@ -11,7 +10,7 @@ use crate::spool::file::DATABASE;
 use crate::spool::file::limits::PAGE_BYTES;
 use crate::spool::{OpenError, tables::schema};
 
-/// The mark in the table `owner` lies within this many bytes from the start of the file.
+/// The magic number in the `owner` table is within this many bytes of the start of the file.
 const MARK_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The kind of a file, according to its first bytes.
@@ -19,12 +18,12 @@ const MARK_BYTES_MAX: u64 = 1024 * 1024;
 pub(crate) enum Header {
     /// There is no file, or it is empty.
     None,
-    /// A spool of a known version, or a damaged spool.
+    /// A spool of a supported version, or a corrupt spool.
     Spool,
 }
 
-/// Reads `user_version` (byte 60) and `application_id` (byte 68) by hand; see "The Database Header" in
-/// SQLite's file format. A file with a damaged first page is a spool if it contains the mark of one.
+/// Reads `user_version` (byte 60) and `application_id` (byte 68) directly; see "The Database Header" in SQLite's file
+/// format. A file with a corrupt first page counts as a spool if it contains the magic number.
 pub(crate) fn read(path: &Path, options: &OpenOptions) -> Result<Header, OpenError> {
     let file = match options.open(path) {
         Ok(file) => file,
@@ -46,22 +45,22 @@ pub(crate) fn read(path: &Path, options: &OpenOptions) -> Result<Header, OpenErr
     }
 }
 
-/// The version of the spool in `dir`, if there is one. Call it before this process opens the spool, because closing a file
-/// ends SQLite's locks on it.
+/// The schema version of the spool in `dir`, if any. Call this before the process opens the spool, because closing a
+/// file releases SQLite's locks on it.
 pub(crate) fn stored_version(dir: &Path) -> Option<i32> {
     let mut version = [0; 4];
     File::open(dir.join(DATABASE)).ok()?.read_exact_at(&mut version, 60).ok()?;
     Some(i32::from_be_bytes(version))
 }
 
-/// Reads the beginning of a file. A page that the disk cannot read counts as zeros.
+/// Reads the start of a file. Unreadable pages are filled with zeros.
 fn beginning(file: &File) -> io::Result<Vec<u8>> {
     let bytes = file.metadata()?.len().min(MARK_BYTES_MAX);
     let mut start = vec![0; usize::try_from(bytes).unwrap_or(0)];
     let mut offset = 0;
     for page in start.chunks_mut(4096) {
         if let Err(error) = file.read_exact_at(page, offset) {
-            tracing::warn!(%error, offset, "a part of the spool's file cannot be read");
+            tracing::warn!(%error, offset, "part of the spool file cannot be read");
             page.fill(0);
         }
         offset += page.len() as u64;
@@ -69,15 +68,15 @@ fn beginning(file: &File) -> io::Result<Vec<u8>> {
     Ok(start)
 }
 
-/// Copies the first page of the spool `new` over that of the spool `damaged`. The first page holds the list of
-/// tables, and the tables begin at the same pages in every spool.
+/// Overwrites the first page of `damaged` with the first page of `new`. This works because the first page contains the
+/// schema, and the tables have the same root pages in every spool.
 pub(crate) fn restore(damaged: &Path, new: &Path) -> io::Result<()> {
     let mut page = Vec::new();
     File::open(new)?.take(PAGE_BYTES).read_to_end(&mut page)?;
-    // The number of pages. If it is 0, SQLite asks the file system.
+    // Clear the page count, so that SQLite derives it from the file size.
     page[28..32].fill(0);
     let damaged = File::options().write(true).open(damaged)?;
-    // The file of an earlier release has fewer tables. SQLite reads nothing if a table begins beyond the end.
+    // A file from an earlier release has fewer tables. SQLite reads nothing if a root page is past the end of the file.
     damaged.set_len(damaged.metadata()?.len().max(new.metadata()?.len()))?;
     damaged.write_all_at(&page, 0)
 }

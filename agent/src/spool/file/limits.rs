@@ -6,15 +6,15 @@ const MIB: u64 = 1024 * 1024;
 pub(crate) const PAGE_BYTES: u64 = 4096;
 /// Disk space in reserve, so that confirm, delete and checkpoint succeed on a full disk.
 const RESERVE_BYTES: u64 = 64 * MIB;
-/// Room for batches that are still on their way when the spool stops taking more.
+/// Headroom for batches that are still in flight when the spool stops accepting metrics.
 const MARGIN_BYTES: u64 = 8 * MIB;
 
-/// The bounds of one spool, in bytes.
+/// The limits of one spool, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SpoolLimits {
     /// Limit on pages in use plus write-ahead log.
     pub(crate) max_size_bytes: u64,
-    /// If the pages in use exceed this, the spool takes nothing more, or drops the oldest batches.
+    /// When the pages in use exceed this, the spool stops accepting metrics or drops the oldest batches.
     pub(crate) close_at_bytes: u64,
     /// The size of the reserve file.
     pub(crate) reserve_bytes: u64,
@@ -28,21 +28,22 @@ pub(crate) struct Usage {
     pub(crate) pages_bytes: u64,
     /// The write-ahead log.
     pub(crate) wal_bytes: u64,
-    /// The part of `pages_bytes` that set-aside batches take. They have some room of their own.
+    /// The part of `pages_bytes` used by set-aside batches. They have an allowance on top of the limit.
     pub(crate) set_aside_bytes: u64,
-    /// The part of `pages_bytes` that held batches take. They make room for others, so they never count.
+    /// The part of `pages_bytes` used by held batches. They are evicted on demand, so they never count against the
+    /// limit.
     pub(crate) held_bytes: u64,
-    /// The part of `pages_bytes` that the records of numbers take. They have room of their own.
+    /// The part of `pages_bytes` used by sequence number records, which have a separate budget.
     pub(crate) records_bytes: u64,
-    /// The part of `pages_bytes` that blocks take for batches that have left. New batches may use this room. Otherwise
-    /// a full spool would take nothing until a whole block has crossed a slow link.
+    /// The part of `pages_bytes` that blocks still use for deleted batches. It counts as available for new batches.
+    /// Otherwise a full spool would accept nothing until a whole block had been sent over a slow link.
     pub(crate) spent_bytes: u64,
 }
 
 impl SpoolLimits {
-    /// Computes the limits. Without a declared size the limit is 4 GiB, but at most half of the free disk
-    /// space. It is never less than the `taken_bytes` that the spool takes already. So a restart on a disk
-    /// that others have filled drops nothing.
+    /// Computes the limits. The default is 4 GiB or half the free disk space, whichever is smaller. It is never below
+    /// the `taken_bytes` that the spool already uses, so a restart drops nothing if other programs have filled the
+    /// disk.
     pub(crate) fn new(
         max_size_bytes: Option<u64>,
         when_full: WhenFull,
@@ -61,29 +62,29 @@ impl SpoolLimits {
         }
     }
 
-    /// The room between `close_at_bytes` and the limit, for the write-ahead log and for batches on their way.
+    /// The headroom between `close_at_bytes` and the limit, for the WAL and in-flight batches.
     pub(crate) fn margin_bytes(&self) -> u64 {
         self.max_size_bytes - self.close_at_bytes
     }
 
-    /// The usual length of the write-ahead log. At this length SQLite copies the log into the database.
+    /// The normal WAL size. Reaching it triggers a checkpoint.
     pub(crate) fn log_bytes(&self) -> u64 {
         log_bytes(self.max_size_bytes)
     }
 
-    /// The most bytes that the growing blocks of all links may have together.
+    /// Maximum combined size of the growing blocks of all links.
     pub(crate) fn blocks_bytes(&self) -> u64 {
         self.max_size_bytes / 128
     }
 
-    /// Bytes of pages in use above `close_at_bytes`; 0 while there is room. The write-ahead log does not
-    /// count, because dropping batches makes it longer.
+    /// Bytes by which the pages in use exceed `close_at_bytes`, or 0. The WAL does not count, because dropping batches
+    /// makes it grow.
     pub(crate) fn excess_bytes(&self, usage: Usage) -> u64 {
         self.counted_bytes(usage).saturating_sub(self.close_at_bytes)
     }
 
-    /// Bytes of set-aside batches to drop. Beyond their own room they may use that which the backlog leaves. A spool that
-    /// refuses when full drops none.
+    /// Bytes of set-aside batches to drop. They may use their allowance plus any space that the backlog leaves free.
+    /// Always 0 with `when_full: refuse`.
     pub(crate) fn set_aside_excess_bytes(&self, usage: Usage) -> u64 {
         let left_bytes = self.close_at_bytes.saturating_sub(self.counted_bytes(usage));
         match self.when_full {
@@ -98,7 +99,7 @@ impl SpoolLimits {
     fn counted_bytes(&self, usage: Usage) -> u64 {
         let own_room = match self.when_full {
             WhenFull::Refuse => usage.set_aside_bytes.min(self.set_aside_room_bytes()),
-            // The next tick drops those that have no room.
+            // The next tick drops the set-aside batches that do not fit.
             WhenFull::DropOldest => usage.set_aside_bytes,
         };
         // The margin of a large spool cannot cover all blocks, so its file may exceed the limit by their size.
@@ -106,8 +107,8 @@ impl SpoolLimits {
         usage.pages_bytes.saturating_sub(own_room + usage.held_bytes + usage.records_bytes + lent)
     }
 
-    /// Bytes of held batches to delete. An eighth of the limit stays free of them, so that they are gone before
-    /// the spool needs their room.
+    /// Bytes of held batches to evict. They leave an eighth of the limit free, so that they are gone before the spool
+    /// needs their space.
     pub(crate) fn held_excess_bytes(&self, usage: Usage) -> u64 {
         let hold_up_to_bytes = self.close_at_bytes - self.max_size_bytes / 8;
         usage.pages_bytes.saturating_sub(hold_up_to_bytes + usage.records_bytes).min(usage.held_bytes)
@@ -118,31 +119,30 @@ impl SpoolLimits {
         self.excess_bytes(Usage { held_bytes: 0, ..usage }) == 0
     }
 
-    /// Room that set-aside batches have on top of the limit.
+    /// The allowance for set-aside batches on top of the limit.
     fn set_aside_room_bytes(&self) -> u64 {
         self.max_size_bytes / 8
     }
 
-    /// Whether a write-ahead log beyond its usual length fills the room that the pages leave. Only another
-    /// process that reads the file can cause that.
+    /// Whether an oversized WAL fills the remaining space. This happens only while another process is reading the file.
     pub(crate) fn is_full_of_log(&self, usage: Usage) -> bool {
         usage.wal_bytes > self.log_bytes()
             && self.counted_bytes(usage) + usage.wal_bytes >= self.max_size_bytes
     }
 
-    /// Whether the spool takes nothing more.
+    /// Whether the spool has stopped accepting metrics.
     pub(crate) fn is_full(&self, usage: Usage) -> bool {
         let is_over = self.when_full == WhenFull::Refuse && self.excess_bytes(usage) > 0;
         is_over || self.is_full_of_log(usage)
     }
 }
 
-/// The part of `max_size_bytes` that is left beside the write-ahead log and the batches on their way.
+/// The part of `max_size_bytes` that remains after the WAL and the headroom for in-flight batches.
 pub(crate) fn close_at_bytes(max_size_bytes: u64) -> u64 {
     max_size_bytes.saturating_sub(MARGIN_BYTES.min(max_size_bytes / 8) + log_bytes(max_size_bytes))
 }
 
-/// The usual length of the write-ahead log: 4 MiB, less for a small spool.
+/// The normal WAL size: 4 MiB, or less for a small spool.
 fn log_bytes(max_size_bytes: u64) -> u64 {
     (max_size_bytes / 16).clamp(32 * PAGE_BYTES, 1000 * PAGE_BYTES)
 }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_follows_the_disk_has_room_for_the_existing_backlog() {
+    fn a_limit_that_follows_the_disk_has_space_for_the_existing_backlog() {
         for held_bytes in [MIB, 100 * MIB, 3000 * MIB] {
             let limits = SpoolLimits::new(None, WhenFull::DropOldest, held_bytes, held_bytes);
             let usage = Usage { pages_bytes: held_bytes, ..Usage::default() };
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn the_spool_refuses_early_enough_for_batches_on_their_way() {
+    fn the_spool_rejects_early_enough_for_in_flight_batches() {
         for size_mib in [16, 64, 1024, 20 * 1024] {
             let limits = SpoolLimits::new(Some(size_mib * MIB), WhenFull::Refuse, 0, 0);
             assert!(limits.close_at_bytes + limits.log_bytes() < limits.max_size_bytes);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_that_have_left_the_blocks_of_all_links_make_room() {
+    fn metrics_that_have_left_the_blocks_of_all_links_free_space() {
         for size_mib in [16, 512, 4096, 100 * 1024] {
             let limits = SpoolLimits::new(Some(size_mib * MIB), WhenFull::Refuse, 0, 0);
             let spent_bytes = limits.blocks_bytes();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_log_makes_a_spool_refuse_and_never_drop() {
+    fn a_long_log_makes_a_spool_reject_and_never_drop() {
         for when_full in [WhenFull::Refuse, WhenFull::DropOldest] {
             let limits = SpoolLimits::new(Some(64 * MIB), when_full, 0, 0);
             let usage = |pages_bytes, wal_bytes| Usage { pages_bytes, wal_bytes, ..Usage::default() };

@@ -1,7 +1,8 @@
-//! Claims disk space for SQLite's write-ahead log and for its index, the file `-shm`.
+//! Preallocates disk space for SQLite's write-ahead log (WAL) and its index, the `-shm` file.
 //!
-//! SQLite maps the index into memory, and allocates only one block of each 4 KiB. With smaller blocks, a write to that
-//! memory on a full disk ends the process by SIGBUS. So the spool claims the room before SQLite needs it.
+//! SQLite memory-maps the index and allocates only one file system block per 4 KiB. If the block size is smaller,
+//! writing to the mapping on a full disk kills the process with SIGBUS. The spool therefore allocates the space before
+//! SQLite needs it.
 
 use std::fs::File;
 use std::io;
@@ -14,10 +15,10 @@ use crate::spool::sqlite::{self, with_suffix};
 
 /// The index grows in steps of this size.
 const INDEX_STEP_BYTES: u64 = 32 * 1024;
-/// One step has room for a log of this length.
+/// The WAL length that one step can index.
 const LOG_BYTES_OF_A_STEP: u64 = 4062 * PAGE_BYTES;
 
-/// The two files. Drop them only while SQLite does not have them open, because that releases its locks.
+/// The WAL and its index. Do not drop this while SQLite has the files open, because closing them releases its locks.
 #[derive(Debug)]
 pub(crate) struct LogFiles {
     log: File,
@@ -25,8 +26,8 @@ pub(crate) struct LogFiles {
 }
 
 impl LogFiles {
-    /// Creates the files before SQLite opens `database`. Fails if the disk has no room or no inodes for them. Returns
-    /// `None` after any other error, which SQLite reports.
+    /// Creates the files before SQLite opens `database`. Fails if the disk is out of space or inodes. Returns `None` on
+    /// any other error, which SQLite will report.
     pub(crate) fn prepare(database: &Path) -> Result<Option<Self>, rusqlite::Error> {
         match Self::open(database) {
             Err(error) if lacks_room(&error) => Err(sqlite::disk_full()),
@@ -43,19 +44,19 @@ impl LogFiles {
         Ok(files)
     }
 
-    /// Claims room for the index of a log that is `more_bytes` longer than now.
+    /// Preallocates enough of the index for the WAL to grow by `more_bytes`.
     pub(crate) fn claim_index(&self, more_bytes: u64) -> io::Result<()> {
         let steps = (self.log.metadata()?.len() + more_bytes) / LOG_BYTES_OF_A_STEP + 1;
         claim_whole(&self.index, steps * INDEX_STEP_BYTES)
     }
 
-    /// Claims room for a log of `bytes`, whatever it holds now.
+    /// Preallocates `bytes` for the WAL, regardless of its current length.
     pub(crate) fn claim_log(&self, bytes: u64) -> io::Result<()> {
         claim_whole(&self.log, bytes)
     }
 }
 
-/// On a full disk, a claim may fail even for blocks that the file has.
+/// Preallocates only if necessary. On a full disk, `fallocate` may fail even for space that is already allocated.
 fn claim_whole(file: &File, bytes: u64) -> io::Result<()> {
     if file.metadata()?.blocks() * 512 >= bytes { Ok(()) } else { claim(file, 0, bytes) }
 }

@@ -1,5 +1,4 @@
-//! Opens the spool's file for a new start. The first transaction stores the new epoch and
-//! the links of the topology.
+//! Opens the spool file at startup. The first transaction stores the new epoch and the topology's links.
 
 use std::sync::Arc;
 
@@ -21,17 +20,17 @@ use crate::spool::tables::schema::{self, Names};
 use crate::spool::tables::seen::SeenBatches;
 use crate::spool::{OpenError, Records, SpoolConfig, SpoolLink};
 
-/// Draws a new epoch. Each start has its own.
+/// Generates a random epoch. Every startup gets a new one.
 pub(crate) fn draw_epoch() -> Result<Epoch, std::io::Error> {
     let mut epoch = [0; 16];
     getrandom::fill(&mut epoch).map_err(std::io::Error::from)?;
-    // The length of a coded frame depends on the epoch, and a seed of the simulation must repeat its run.
+    // The length of an encoded frame depends on the epoch, and a simulation must be reproducible from its seed.
     #[cfg(test)]
     epoch.fill_with(|| fastrand::u8(..));
     Ok(Epoch(epoch))
 }
 
-/// An open file in which this start is recorded.
+/// An open file in which the current epoch and links are recorded.
 pub(crate) struct OpenedSpool {
     pub(crate) db: Connection,
     pub(crate) links: Vec<SpoolLink>,
@@ -74,7 +73,7 @@ impl OpenedSpool {
     ) -> Result<(Vec<SpoolLink>, Records), rusqlite::Error> {
         schema::set_up(db, limits.log_bytes())?;
         let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        // Read every page of the tallies, so that damage is found while the file can still be replaced.
+        // Read every page of `tally`, so that corruption is detected while the file can still be replaced.
         tx.query_row("SELECT total(batches + lines + bytes) FROM tally", [], |_| Ok(()))?;
         let last_sequence = config.links.iter().map(|link| link.sequence).max().unwrap_or(0);
         let epochs = (0..=last_sequence).map(|sequence| epoch.of_sequence(sequence));
@@ -90,7 +89,7 @@ impl OpenedSpool {
             let mut retries = AsideRetries::default();
             let reasons = schema::set_aside_reasons(&tx, row)?;
             reasons.iter().for_each(|reason| retries.set_aside(reason, Instant::now()));
-            // Everything that waits at the start is backlog.
+            // Everything that is already queued at startup is backlog.
             let border = link.fresh_first.then_some(last_id);
             let leases = Arc::new(LinkLeases::new(last_waiting, border));
             leases.renumber(number);

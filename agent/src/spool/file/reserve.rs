@@ -1,8 +1,9 @@
-//! A preallocated file. The spool deletes it when the disk is full, because even DELETE and a checkpoint need
-//! some room. Otherwise it could never delete the batches that it has sent.
+//! A preallocated ballast file that the spool deletes when the disk is full. Even DELETE and checkpoints need free
+//! space, so without it the spool could never delete the batches that it has sent.
 //!
-//! Before the spool takes metrics again, the reserve takes back what other programs have left of it. So new metrics never
-//! use up the reserve, and they do not wait for a whole one. The reserve grows to its size once the disk has twice that.
+//! Before the spool accepts metrics again, it reclaims whatever part of the reserve other programs have not used. New
+//! metrics therefore never consume the reserve, and do not have to wait until all of it is restored. The reserve grows
+//! back to full size once twice that much space is available.
 
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -14,41 +15,41 @@ use rustix::io::Errno;
 
 use super::lacks_inodes;
 
-/// The smallest reserve. It is enough for a start.
+/// The minimum reserve, which is enough to start the agent.
 const LEAST_BYTES: u64 = 2 * 1024 * 1024;
-/// Room that stays free beside a reserve that is taken back, for the file system's own records.
+/// Space left free for file system metadata when the reserve is reclaimed.
 const SPARE_BYTES: u64 = 512 * 1024;
 
 /// The reserve of one spool.
 #[derive(Debug, Clone)]
 pub(crate) struct Reserve {
     path: PathBuf,
-    /// Its whole size.
+    /// Its full size.
     bytes: u64,
     /// The part of the released reserve that has stayed free.
     left_bytes: u64,
-    /// The size that this process has given the file. ZFS shows the blocks only later.
+    /// The size that this process allocated. ZFS reports allocations only after a delay.
     given_bytes: u64,
-    /// Whether the disk had room when the spool gave up the reserve. If it had, a quota is used up, and only
-    /// an attempt shows how much the quota leaves.
+    /// Whether the disk still had free space when the reserve was released. If so, a quota was exceeded, and the only
+    /// way to find the remaining quota is to try allocating.
     is_quota: bool,
 }
 
 impl Reserve {
-    /// Allocates `bytes` of disk space, unless the file has them already. It is no error if the disk has no
-    /// room. [`Self::grow`] tries again later.
+    /// Allocates `bytes`, unless the file already has that size. A full disk is not an error: [`Self::grow`] retries
+    /// later.
     pub(crate) fn take(path: PathBuf, bytes: u64) -> Self {
         let mut reserve = Self { path, bytes, left_bytes: 0, given_bytes: 0, is_quota: false };
         reserve.grow();
         reserve
     }
 
-    /// Sets the size that [`Self::grow`] gives the file.
+    /// Sets the target size for [`Self::grow`].
     pub(crate) fn resize(&mut self, bytes: u64) {
         self.bytes = bytes;
     }
 
-    /// Gives the file its whole size, or else the least one, if the disk has room for twice as much.
+    /// Grows the file to its full size, or failing that to the minimum size, if twice as much space is available.
     pub(crate) fn grow(&mut self) {
         let present = self.allocated_bytes();
         let room = present + disk_free_bytes(&self.path).unwrap_or(0);
@@ -59,7 +60,7 @@ impl Reserve {
         }
     }
 
-    /// Deletes the file because the disk is full, so that the spool can use the room.
+    /// Deletes the file so that the spool can use its space on a full disk.
     pub(crate) fn release(&mut self) -> io::Result<()> {
         self.left_bytes = self.allocated_bytes().min(self.bytes.saturating_sub(2 * SPARE_BYTES));
         self.is_quota = disk_free_bytes(&self.path).is_ok_and(|free| free >= self.bytes * 2);
@@ -68,7 +69,7 @@ impl Reserve {
 
     /// Deletes the file, if there is one.
     pub(crate) fn delete(&self) -> io::Result<()> {
-        // After this the blocks count as free at once. Those of a deleted file may take seconds.
+        // Truncating and syncing frees the space immediately. After a plain delete it may take seconds.
         drop(File::options().write(true).truncate(true).open(&self.path).and_then(|file| file.sync_all()));
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -76,7 +77,7 @@ impl Reserve {
         }
     }
 
-    /// Notes the free space of the disk while the reserve is released.
+    /// Records the free disk space while the reserve is released.
     pub(crate) fn note_free(&mut self, free_bytes: u64) {
         self.left_bytes = self.left_bytes.min(free_bytes);
     }
@@ -86,7 +87,7 @@ impl Reserve {
         self.left_bytes.max(LEAST_BYTES) + SPARE_BYTES
     }
 
-    /// Takes back what is left of the released reserve. Without an inode for it, the spool goes on without one.
+    /// Reclaims what is left of the released reserve. If no inode is free, the spool continues without a reserve.
     pub(crate) fn retake(&mut self) -> io::Result<()> {
         let bytes = self.left_bytes.max(LEAST_BYTES);
         if lacks_inodes(&self.path) { Ok(()) } else { self.allocate(bytes, bytes) }
@@ -99,7 +100,7 @@ impl Reserve {
             .map_or(0, |file| file.len())
     }
 
-    /// Gives the file `bytes` if there is room for `attempted`. After an error it has its old size.
+    /// Resizes the file to `bytes` if `attempted` bytes can be allocated. On error, the file keeps its old size.
     fn allocate(&mut self, bytes: u64, attempted: u64) -> io::Result<()> {
         let present = self.allocated_bytes();
         let file = File::options().write(true).create(true).truncate(false).open(&self.path)?;
@@ -113,14 +114,12 @@ impl Reserve {
     }
 }
 
-/// Whether the disk has allocated blocks for the whole length of a file. ZFS accepts `fallocate` and
-/// allocates nothing.
+/// Whether disk space is allocated for the file's whole length. On ZFS, `fallocate` succeeds but allocates nothing.
 fn is_allocated(file: &Metadata) -> bool {
     file.blocks() * 512 >= file.len()
 }
 
-/// Fills a file with random bytes if the disk has not allocated all of its blocks. Other
-/// bytes might be compressed.
+/// Fills a sparse file with random bytes, which the file system cannot compress.
 fn occupy(file: &File) -> io::Result<()> {
     let found = file.metadata()?;
     if is_allocated(&found) {
@@ -146,7 +145,7 @@ pub(crate) fn disk_free_bytes(path: &Path) -> io::Result<u64> {
 mod tests {
     use super::*;
 
-    /// Makes a file as ZFS leaves it after `fallocate`: it has its length, but no blocks.
+    /// Creates a sparse file, as `fallocate` does on ZFS.
     fn empty_promise(path: &Path, bytes: u64) -> File {
         let file = File::create(path).unwrap();
         file.set_len(bytes).unwrap();

@@ -1,5 +1,5 @@
-//! The spool's room on its disk: what it claims before it writes, when it or a queue is full, what it does on a full
-//! disk, and when it takes metrics again.
+//! Disk space management: preallocation before writes, detecting a full spool or queue, handling a full disk, and
+//! resuming once space is free.
 
 use std::io;
 use std::sync::Arc;
@@ -16,21 +16,22 @@ use crate::spool::file::{SpoolFile, lacks_inodes, lacks_room};
 use crate::spool::tables::{migration, schema};
 use crate::spool::{Disk, OpenError, QueueConfig, Sealed, Spool, SpoolConfig, SpoolError, sqlite};
 
-/// Disk space that the write-ahead log has from the start. The confirmations of one group need less.
+/// Space preallocated for the WAL at startup. It is enough for the confirmations of one group commit.
 const LOG_CLAIMED_BYTES: u64 = 1024 * 1024;
-/// The database grows by no more than this for a full write-ahead log and one more group.
+/// Maximum database growth from a full WAL plus one more group commit.
 const GROWTH_CLAIMED_BYTES: u64 = 8 * 1024 * 1024;
-/// A full disk must have this much room for new batches, so that the next one does not fill it again.
+/// Free space for new batches that a full disk must regain, so that the next batch does not fill it again.
 const NEW_BATCHES_BYTES: u64 = 2 * 1024 * 1024;
 
 impl Disk {
-    /// The length of the database that must be claimed before batches are appended. Free pages are room, too.
+    /// The database length to preallocate before appending batches. Free pages count as available space.
     fn claimed_bytes(&self) -> u64 {
         let used_bytes = (self.usage.pages_bytes + self.unmeasured_bytes).min(self.file.database_bytes());
         used_bytes + GROWTH_CLAIMED_BYTES.min(self.limits.reserve_bytes)
     }
 
-    /// Claims everything that the spool needs to take metrics again. Under a quota, only this attempt tells.
+    /// Preallocates everything that the spool needs to accept metrics again. Under a quota, trying is the only way to
+    /// find out whether there is enough space.
     fn claim_all(&mut self) -> io::Result<()> {
         self.reserve.retake()?;
         self.file.claim_log(self.limits.log_bytes())?;
@@ -39,26 +40,25 @@ impl Disk {
 }
 
 impl Spool {
-    /// Gives up the reserve because the disk is full, so that confirm, delete and checkpoint succeed. The
-    /// spool takes nothing more until [`Spool::regain_room`] finds room.
+    /// Releases the reserve on a full disk, so that confirmations, deletes and checkpoints succeed. The spool accepts
+    /// nothing more until [`Spool::regain_room`] finds free space.
     pub(crate) fn give_up_reserve(&mut self) {
         if !std::mem::replace(&mut self.disk.is_full, true) {
             log_full_disk(self.disk.reserve.release(), &self.config);
         }
-        // Another process may take the free space at once. The write-ahead log has disk space of its own. It
-        // starts over once a checkpoint has copied all of it into the database, which has reserved space too.
+        // Another process may use up the freed space immediately. A checkpoint lets the WAL start over in the space
+        // that it already has, and the database has preallocated space for the copied pages.
         drop(checkpoint(&self.db, "PASSIVE"));
     }
 
-    /// Reserves disk space for the write-ahead log, so that confirmations can be written even on a full disk.
+    /// Preallocates space for the WAL, so that confirmations can be written even on a full disk.
     pub(crate) fn claim_log(&self) {
-        // If there is no room now, the spool gives up its reserve when it needs some.
+        // If this fails, the spool releases its reserve when it needs the space.
         self.disk.file.claim_log(LOG_CLAIMED_BYTES).unwrap_or_default();
     }
 
-    /// Reserves the disk space that the database needs when the write-ahead log is copied into it. Without
-    /// that space nothing may be appended, because the log could never be emptied again. Returns
-    /// [`SpoolError::Full`] if there is none.
+    /// Preallocates the space that the database needs for the next checkpoint, or returns [`SpoolError::Full`]. Nothing
+    /// may be appended without that space, because the WAL could never be emptied again.
     pub(crate) fn claim_growth(&self) -> Result<(), SpoolError> {
         match self.disk.file.claim_database(self.disk.claimed_bytes()) {
             Err(error) if lacks_room(&error) => Err(SpoolError::Full(sqlite::disk_full())),
@@ -67,7 +67,7 @@ impl Spool {
         }
     }
 
-    /// Bytes that a full disk lacks before the spool takes metrics again. `None` if the disk is not full.
+    /// Bytes that must be freed before the spool accepts metrics again. `None` if the disk is not full.
     pub(crate) fn disk_lacks_bytes(&self) -> Option<u64> {
         let disk = &self.disk;
         disk.is_full.then(|| {
@@ -78,10 +78,11 @@ impl Spool {
         })
     }
 
-    /// Uses the room that the disk has by now: first for metrics, then for the whole reserve and a higher default limit.
+    /// Uses newly freed disk space: first to accept metrics again, then to restore the full reserve and raise the
+    /// default limit.
     pub(crate) fn regain_room(&mut self) -> Result<(), SpoolError> {
         if self.disk.is_full {
-            // Only a checkpoint cuts returned pages off the file, and without new batches no commit brings one.
+            // Only a checkpoint truncates vacuumed pages from the file, and without new batches no commit triggers one.
             drop(checkpoint(&self.db, "PASSIVE"));
         }
         let Ok(free) = disk_free_bytes(&self.config.dir) else { return Ok(()) };
@@ -102,12 +103,12 @@ impl Spool {
         Ok(())
     }
 
-    /// A start on a full disk finds a limit that leaves no room beside the backlog.
+    /// Raises the default limit. If it was computed on a full disk, it leaves no space beyond the existing backlog.
     fn raise_default_limit(&mut self, free: u64) -> Result<(), SpoolError> {
         let (config, disk) = (&self.config, &mut self.disk);
         let limits =
             SpoolLimits::new(config.max_size_bytes, config.when_full, free + disk.file.disk_bytes(), 0);
-        // The limit does not follow small changes, so that its gauge stands still.
+        // Ignore small changes to keep the limit gauge stable.
         if limits.max_size_bytes.saturating_sub(disk.limits.max_size_bytes) > disk.limits.max_size_bytes / 4 {
             schema::set_up(&mut self.db, limits.log_bytes())?;
             disk.limits = limits;
@@ -117,10 +118,10 @@ impl Spool {
     }
 
     pub(crate) fn log_room(&self) {
-        tracing::info!(dir = %self.config.dir.display(), "the spool's disk has room again");
+        tracing::info!(dir = %self.config.dir.display(), "the spool's disk has free space again");
     }
 
-    /// Whether the spool takes nothing more, because of its limit or a full disk.
+    /// Whether the spool has stopped accepting metrics, because of its limit or a full disk.
     pub fn is_full(&self) -> bool {
         self.disk.is_full || self.disk.limits.is_full(self.disk.usage)
     }
@@ -131,8 +132,8 @@ impl Spool {
             || self.config.links.iter().any(|link| link.max_size_bytes.is_some())
     }
 
-    /// By queue number, whether the spool takes nothing more for the queue. The reason is the queue's own
-    /// limit, or [`Self::is_full`].
+    /// Whether each queue is full, indexed by queue number. A queue is full if it is at its own limit or if
+    /// [`Self::is_full`] is true.
     pub(in crate::spool) fn full_queues(&self) -> Arc<[bool]> {
         let is_full = self.is_full();
         let queues = self.config.queues.iter().enumerate();
@@ -150,13 +151,13 @@ impl Spool {
         sets.flat_map(|set| &set.links).any(waits)
     }
 
-    /// Whether the disk is full. Then the spool takes nothing, whatever its limit.
+    /// Whether the disk is full, in which case the spool accepts nothing regardless of its limit.
     pub(in crate::spool) fn is_disk_full(&self) -> bool {
         self.disk.is_full
     }
 
-    /// Bytes of the oldest batches to drop before `sealed` is appended. Lines that are yet to be joined have no stored size,
-    /// so they count as excess of the next commit.
+    /// Bytes of the oldest batches to drop before `sealed` is appended. Lines that are still to be joined have no
+    /// stored size yet, so they count toward the excess of the next commit.
     pub(in crate::spool) fn bytes_to_drop<'a>(&self, sealed: impl Iterator<Item = &'a Sealed>) -> u64 {
         if self.disk.limits.when_full == WhenFull::Refuse {
             return 0;
@@ -167,7 +168,7 @@ impl Spool {
         }
     }
 
-    /// Bytes that `sealed` takes in the file, by link.
+    /// Bytes that `sealed` will use in the file, per link.
     pub(in crate::spool) fn incoming_bytes<'a>(&self, sealed: impl Iterator<Item = &'a Sealed>) -> Vec<u64> {
         let mut incoming = vec![0; self.links.len()];
         for sealed in sealed {
@@ -182,14 +183,14 @@ impl Spool {
         self.disk.limits.excess_bytes(self.disk.usage)
     }
 
-    /// Like [`Spool::open`], but a full disk is no error. The spool then has no file and takes nothing, and it creates
-    /// the file once there is room. So a consumer can start on a full disk. It needs its spool for bad lines only.
+    /// Like [`Spool::open`], but tolerates a full disk: the spool then has no file and accepts nothing until there is
+    /// space to create one. This lets a consumer, which needs its spool only for invalid lines, start on a full disk.
     pub fn open_or_wait(config: SpoolConfig, now: Wall) -> Result<Self, OpenError> {
         match Self::open(config.clone(), now) {
             Err(error) if error.is_disk_full() => {
                 tracing::error!(
                     dir = %config.dir.display(), %error,
-                    "the disk has no room for dead letters: messages with bad lines stay at the broker; free some space"
+                    "no disk space for dead letters: messages with invalid lines stay at the broker; free some space"
                 );
                 Self::without_file(config)
             }
@@ -210,19 +211,19 @@ impl Spool {
         Ok(Self::new(config, Disk::new(file, reserve, limits, true), begun))
     }
 
-    /// Whether there is no file yet. Everything that is written now is gone once there is one.
+    /// Whether the file has not been created yet. Anything written in this state is discarded when it is created.
     pub(crate) fn is_without_file(&self) -> bool {
         self.disk.file.is_missing()
     }
 
-    /// Creates the file if there is room by now.
+    /// Creates the file if there is enough free space now.
     pub(crate) fn make_file(&mut self, now: Wall) -> Result<(), SpoolError> {
         if self.disk_lacks_bytes() != Some(0) {
             return Ok(());
         }
         match Self::open(self.config.clone(), now) {
             Ok(mut opened) => {
-                // The sources know the present leases.
+                // Keep the current leases, because the sources hold references to them.
                 for (link, present) in opened.links.iter_mut().zip(&self.links) {
                     present.leases.added(1, link.leases.last_committed());
                     link.leases = Arc::clone(&present.leases);
@@ -237,17 +238,17 @@ impl Spool {
     }
 }
 
-/// Logs that the disk is full. `released` tells whether the reserve could be given up.
+/// Logs that the disk is full. `released` is the result of releasing the reserve.
 pub(crate) fn log_full_disk(released: io::Result<()>, config: &SpoolConfig) {
     let dir = config.dir.display();
     let effect = if config.links.is_empty() {
-        "messages with bad lines stay at the broker"
+        "messages with invalid lines stay at the broker"
     } else {
-        "new metrics are refused, and the backlog is still sent"
+        "new metrics are rejected, but the backlog is still being sent"
     };
     match released {
         Ok(()) if lacks_inodes(&config.dir) => {
-            tracing::error!(%dir, "the spool's disk has no free inode; delete files there, `df -i` counts them")
+            tracing::error!(%dir, "the spool's disk has no free inodes; delete some files (check with `df -i`)")
         }
         Ok(()) => tracing::error!(%dir, "the spool's disk is full: {effect}; free some space"),
         Err(error) => {

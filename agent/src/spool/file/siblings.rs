@@ -1,24 +1,23 @@
-//! Finds other spools of the same node beside a new one. After a typo in `spool.dir`, one of
-//! them may hold a backlog.
+//! Finds existing spools of the same node next to a new spool directory. After a typo in `spool.dir`, one of them may
+//! contain a backlog.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::spool::Inspection;
 
-/// The most directories to look into. The spools of a host are side by side in a
-/// directory that holds little else.
+/// Maximum number of directories to examine. A host's spools share a parent directory that contains little else.
 const LOOKED_AT_MAX: usize = 1000;
 
 /// A spool of the same node.
 #[derive(Debug, PartialEq, Eq)]
 struct Sibling {
     dir: PathBuf,
-    /// Lines that wait in it.
+    /// Number of queued lines.
     backlog: i64,
 }
 
-/// Warns about each other spool of `node` beside `dir`, if that has no spool yet.
+/// Warns about each spool of `node` in a sibling directory of `dir`, if `dir` contains no spool yet.
 pub(crate) fn warn_of_siblings(dir: &Path, node: &str) {
     if super::database(dir).exists() {
         return;
@@ -26,7 +25,7 @@ pub(crate) fn warn_of_siblings(dir: &Path, node: &str) {
     for sibling in siblings(dir, node) {
         tracing::warn!(
             dir = %dir.display(), other = %sibling.dir.display(), backlog = sibling.backlog,
-            "this spool is new, but the agent `{node}` has another one beside it; if that is the right one, correct `spool.dir` \
+            "this spool is new, but the agent `{node}` already has one in a sibling directory; to use that spool, correct `spool.dir` \
              and restart"
         );
     }

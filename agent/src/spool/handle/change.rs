@@ -14,8 +14,8 @@ const BLOCKED_RETRY: Duration = Duration::from_millis(100);
 const BLOCKED_MAX: Duration = Duration::from_secs(60);
 
 impl SpoolHandle {
-    /// Makes a change for an operator. Producers and links have their turn between two slices. If the future is dropped, the
-    /// change ends after the current slice.
+    /// Applies an operator's change. Producers and links are served between slices. If the future is dropped, the
+    /// change stops after the current slice.
     pub async fn change(&self, change: Change, now: Wall) -> Result<Vec<Touched>, ChangeError> {
         let begun = self.attempt(|spool| {
             Ok((spool.begin_change(change), spool.records.epoch, spool.config.is_from_file))
@@ -25,7 +25,7 @@ impl SpoolHandle {
         let began = Instant::now();
         let (mut is_retried, mut moved_at) = (false, began);
         loop {
-            // A replay may take hours, and the watermark goes by the time at which it queues each batch.
+            // A replay may take hours, and the watermark depends on when each batch is queued.
             let now = now + Duration::from_secs(began.elapsed().as_secs());
             let mut next = progress.clone();
             let slice = self.attempt(move |spool| {

@@ -1,4 +1,4 @@
-//! Tells senders whether the spool has committed their lines.
+//! Reports to senders whether the spool has committed their lines.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,19 +10,19 @@ use tokio::sync::SetOnce;
 #[derive(Debug, Default)]
 pub struct Commit {
     result: SetOnce<Result<(), CommitError>>,
-    /// Set once a sender waits for the result. Until then the lines wait for others.
+    /// Set once a sender is waiting for the result. Until then the lines wait for a group commit.
     awaited: SetOnce<()>,
-    /// The chains of the sessions that have lines in it.
+    /// The chains of the sessions that have lines in this commit.
     chains: Mutex<Vec<CommitChain>>,
 }
 
-/// Keeps the batches of one session in order: once one of its commits has failed, all later ones fail, too. The disk
-/// may have room again by then, and the later batches would overtake the one that the sender has to repeat.
+/// Keeps the batches of one session in order: once one of its commits fails, all later ones fail too. Otherwise, if
+/// disk space were freed in between, later batches would overtake the batch that the sender has to resend.
 #[derive(Debug, Clone, Default)]
 pub struct CommitChain(Arc<OnceLock<CommitError>>);
 
 impl CommitChain {
-    /// Why the first commit of the chain failed, if one did.
+    /// The first error in the chain, if any.
     pub fn failure(&self) -> Option<&CommitError> {
         self.0.get()
     }
@@ -34,7 +34,7 @@ pub enum CommitError {
     /// The disk is full. The sender may try again later.
     #[error("the spool's disk is full; send it again later")]
     Full,
-    /// A reload removed the queue while the lines were on their way.
+    /// A reload removed the queue while the lines were in flight.
     #[error("the agent no longer has the queue {0}")]
     NoQueue(String),
     /// The spool failed.
@@ -43,7 +43,7 @@ pub enum CommitError {
 }
 
 impl Commit {
-    /// Waits for the result, without asking for an early commit. Cancel-safe.
+    /// Waits for the result without requesting an early commit. Cancel-safe.
     pub async fn settled(&self) -> Result<(), CommitError> {
         self.result.wait().await.clone()
     }
@@ -53,12 +53,12 @@ impl Commit {
         self.result.get()
     }
 
-    /// Notes that a sender waits for the result.
+    /// Signals that a sender is waiting for the result.
     pub fn hurry(&self) {
         self.awaited.set(()).ok();
     }
 
-    /// Whether a sender waits for the result, or will: a session with a chain confirms each of its lines.
+    /// Whether a sender is or will be waiting for the result. A session with a chain confirms all its lines.
     pub(super) fn is_awaited(&self) -> bool {
         self.awaited.initialized() || !self.chains.lock().is_empty()
     }
@@ -68,7 +68,7 @@ impl Commit {
         self.awaited.wait().await;
     }
 
-    /// Makes the commit a part of `chain`. Call it before the spool gets the lines.
+    /// Adds the commit to `chain`. Call this before submitting the lines to the spool.
     pub fn join(&self, chain: &CommitChain) {
         let mut chains = self.chains.lock();
         if !chains.iter().any(|known| Arc::ptr_eq(&known.0, &chain.0)) {
@@ -76,7 +76,7 @@ impl Commit {
         }
     }
 
-    /// Why an earlier commit of one of its chains has failed, if one did.
+    /// The error of an earlier commit in one of its chains, if any.
     pub(super) fn earlier_failure(&self) -> Option<CommitError> {
         self.chains.lock().iter().find_map(|chain| chain.failure().cloned())
     }

@@ -1,13 +1,13 @@
-//! Tells senders which queues are full. Senders know a queue by its name, because a reload may change its number.
+//! Reports to senders which queues are full. Senders identify a queue by name, because a reload may change its number.
 
 use std::sync::Arc;
 
 use crate::spool::Spool;
 
-/// Stands for the first queue of the topology. Metrics that name no queue go there.
+/// An alias for the topology's first queue, which receives metrics that do not specify a queue.
 pub const DEFAULT_QUEUE: &str = "";
 
-/// The queues of a spool, and whether each is full. A queue is full if it or the spool is at its limit, or if the disk is
+/// A spool's queues, and whether each is full. A queue is full if it or the spool is at its limit, or if the disk is
 /// full. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct FullQueues {
@@ -21,7 +21,7 @@ impl FullQueues {
         Self { names, is_full: spool.full_queues() }
     }
 
-    /// Takes the present state of `spool`. Returns whether it differs.
+    /// Updates the state from `spool`. Returns whether it changed.
     pub(super) fn update(&mut self, spool: &Spool) -> bool {
         let names = spool.config.queues.iter().map(|queue| &queue.name);
         let differs = self.is_full != spool.full_queues() || !self.names.iter().eq(names);
@@ -31,7 +31,7 @@ impl FullQueues {
         differs
     }
 
-    /// The present number of a queue. `None` if the spool has no such queue.
+    /// The current number of a queue. `None` if the spool has no such queue.
     pub fn number(&self, queue: &str) -> Option<usize> {
         if queue == DEFAULT_QUEUE { Some(0) } else { self.names.iter().position(|name| name == queue) }
     }
@@ -50,7 +50,7 @@ impl FullQueues {
         }
     }
 
-    /// Whether the spool takes nothing at all.
+    /// Whether every queue is full.
     pub fn all(&self) -> bool {
         !self.is_full.contains(&false)
     }

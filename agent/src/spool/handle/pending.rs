@@ -1,11 +1,11 @@
-//! The work that waits for the spool thread beside its inbox, so that it does not wake the thread each time.
+//! Work that is queued outside the spool thread's inbox, so that it does not wake the thread each time.
 //!
 //! - An ack is the next hop's verdict on a lease. There are never more acks than leases.
-//! - The ticket of an ack comes before it, so no transaction deletes a batch without recording its ticket.
-//! - A lease request wakes the thread only if a batch waits already. Otherwise the next commit serves it. Each source has one
-//!   at most.
-//! - Senders that do not wait, as over UDP, lose metrics while there is no room. These losses have no transaction of their
-//!   own, and a full disk may have no room for one.
+//! - A send sequence number is queued before its ack, so no transaction deletes a batch without recording that number.
+//! - A lease request wakes the thread only if a batch is already waiting. Otherwise the next commit serves it. Each
+//!   source has at most one request.
+//! - Senders without backpressure, such as UDP, lose metrics while the spool is full. These losses are collected here
+//!   because they have no transaction of their own, and a full disk may have no space for one.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -19,17 +19,17 @@ use tokio::sync::oneshot;
 use crate::spool::leases::LinkLeases;
 use crate::spool::{DropReason, Verdict};
 
-/// At this number, the spool thread writes the acks together with the next lines. Nobody waits for an ack,
-/// and so many at once cost little more than one.
+/// With this many acks pending, the spool thread writes them with the next lines. Nothing waits for an ack, and writing
+/// this many costs little more than writing one.
 pub(super) const ACKS_WITH_LINES: usize = 16;
-/// At this number, the spool thread writes the acks even if no lines come.
+/// With this many acks pending, the spool thread writes them even if no lines arrive.
 pub(super) const ACKS_ALONE_MAX: usize = 128;
 
-/// An ack: the link, the rows of the lease, and the verdict. Only a transaction names the link by its number, because a
-/// reload changes that.
+/// An ack: the link, the leased rows and the verdict. The link is resolved to its number only inside a transaction,
+/// because a reload changes link numbers.
 pub(super) type Ack<Link = Arc<LinkLeases>> = (Link, RangeInclusive<i64>, Verdict);
 
-/// A request to read batches ahead in one lane of a link. It is answered once that is done.
+/// A request to read batches ahead in one lane of a link. The reply signals completion.
 #[derive(Debug)]
 pub(super) struct LeaseRequest {
     pub(super) link: Arc<LinkLeases>,
@@ -37,20 +37,20 @@ pub(super) struct LeaseRequest {
     pub(super) reply: oneshot::Sender<()>,
 }
 
-/// Metrics that the spool did not take for one reason, and that nobody sends again.
+/// Metrics that the spool did not accept and that will not be resent, summed for one reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::spool) struct InputLoss {
     pub(in crate::spool) reason: DropReason,
     pub(in crate::spool) lines: u64,
-    /// When the first and the last of them came.
+    /// When the first and the last of them arrived.
     pub(in crate::spool) came_at: Period,
 }
 
-/// The work that the spool thread has not taken yet.
+/// Work that the spool thread has not picked up yet.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     acks: Mutex<Vec<Ack>>,
-    /// Each with the queue for which a broker has confirmed it.
+    /// Send sequence numbers that a broker has confirmed, each with its queue.
     pub(super) send_seqs: Mutex<Vec<(Arc<str>, SendSeq)>>,
     pub(super) requests: Mutex<Vec<LeaseRequest>>,
     losses: Mutex<BTreeMap<DropReason, InputLoss>>,
@@ -68,7 +68,7 @@ impl Pending {
         std::mem::take(&mut *self.acks.lock())
     }
 
-    /// Whether a source waits for batches in `lane` of `link`.
+    /// Whether a source is waiting for batches in `lane` of `link`.
     pub(super) fn has_asked(&self, link: &Arc<LinkLeases>, lane: Lane) -> bool {
         self.requests
             .lock()
@@ -76,7 +76,7 @@ impl Pending {
             .any(|it| Arc::ptr_eq(&it.link, link) && it.lane == lane && !it.reply.is_closed())
     }
 
-    /// Takes out the requests that `is_due` selects. Forgets requests whose sender no longer waits.
+    /// Removes and returns the requests that `is_due` selects. Discards cancelled requests.
     pub(super) fn take_requests(&self, is_due: impl Fn(&LeaseRequest) -> bool) -> Vec<LeaseRequest> {
         let mut requests = self.requests.lock();
         requests.retain(|request| !request.reply.is_closed());
@@ -98,7 +98,7 @@ impl Pending {
     }
 }
 
-/// Joins acks that have the same verdict and whose leases follow each other.
+/// Coalesces acks that have the same verdict and adjacent rows.
 pub(super) fn joined(mut acks: Vec<Ack<usize>>) -> Vec<Ack<usize>> {
     acks.sort_unstable_by_key(|(link, rows, _)| (*link, *rows.start()));
     acks.dedup_by(|(link, rows, verdict), (last_link, last_rows, last_verdict)| {

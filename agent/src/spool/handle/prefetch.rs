@@ -1,7 +1,7 @@
-//! Limits the deliveries that one subscription has not answered yet.
+//! Limits the unacknowledged deliveries of one subscription.
 //!
-//! No limit and no operator reaches a batch that a subscriber has. So a node that counts bytes gets only as many as it answers
-//! for in a few seconds, whatever it has asked for.
+//! Spool limits and admin commands cannot recall a batch that a subscriber already has. A node with a byte-based
+//! prefetch therefore gets only as much as it acknowledges in a few seconds, even if it requested more.
 
 use std::time::Duration;
 
@@ -10,22 +10,24 @@ use forwarder::window::{Answer, FIRST_BYTES, Window};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-/// The time in which a node should answer for its whole window. A consumer collects lines for 5 s before it asks Graphite.
+/// Target time for a node to acknowledge its whole window. A consumer collects lines for 5 s before it requests
+/// Graphite's acknowledgement.
 const ALLOWED: Duration = Duration::from_secs(6);
-/// Deliveries that fill the window for this long count no more. They may rest at the node, and must not stop the others.
+/// Deliveries that fill the window for this long stop counting against it. They may be in retry backoff at the node,
+/// and must not block other batches.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 
-/// The limit that a subscription has asked for. It is at least 1.
+/// The limit that a subscription requested. It is at least 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Prefetch {
     /// A number of deliveries.
     Count(usize),
-    /// The [`Batch::weight`] of the deliveries. The last one may exceed it: to learn the weight of a batch, the subscription
-    /// has to lease it, and then no other subscriber can have it.
+    /// The total [`Batch::weight`] of the deliveries. The last delivery may exceed the limit, because a batch's weight
+    /// is known only after it is leased, when no other subscriber can get it.
     Bytes(usize),
 }
 
-/// The use of one subscription's limit. Clones share it.
+/// Tracks one subscription's usage of its limit. Clones share the state.
 #[derive(Debug, Clone)]
 pub struct PrefetchWindow {
     limit: Prefetch,
@@ -34,20 +36,20 @@ pub struct PrefetchWindow {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The use of the limit.
+    /// Usage, in the unit of the limit.
     used: usize,
-    /// The lines without an answer, and those of them that do not count against the window. Both are in bytes.
+    /// Unacknowledged bytes. `stuck` is the part that does not count against the window.
     bytes: usize,
     stuck: usize,
     window: Window,
 }
 
-/// The part of a window that one delivery takes, until it is dropped.
+/// The part of a window that one delivery occupies until it is dropped.
 #[derive(Debug)]
 pub struct Prefetched {
     amount: usize,
     bytes: usize,
-    /// The bytes without an answer, including these.
+    /// Unacknowledged bytes, including this delivery.
     in_flight: usize,
     at: Instant,
     state: watch::Sender<State>,
@@ -59,7 +61,7 @@ impl PrefetchWindow {
         Self { limit, state: watch::Sender::default() }
     }
 
-    /// Waits until another delivery may go. Cancel-safe.
+    /// Waits until another delivery may be sent. Cancel-safe.
     pub async fn room(&self) {
         let mut changes = self.state.subscribe();
         while !self.has_room(&changes.borrow_and_update()) {
@@ -118,7 +120,7 @@ mod tests {
 
     const ASKED: Prefetch = Prefetch::Bytes(8 << 20);
 
-    /// Takes as many deliveries of `raw_bytes` each as go without an answer.
+    /// Fills the window with unacknowledged deliveries of `raw_bytes` each.
     fn fill(window: &PrefetchWindow, raw_bytes: u32) -> VecDeque<Prefetched> {
         let parts = vec![Part { seq: 1, lines: 1, raw_bytes, body: Bytes::new(), plain: None }];
         let batch = Batch { label: None, encoding: Encoding::Plain, parts, accepted_ms: 0..=0 };
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn quick_answers_widen_a_window_up_to_the_number_or_weight_that_was_asked_for() {
+    async fn quick_responses_widen_a_window_up_to_the_number_or_weight_that_was_requested() {
         for (limit, raw_bytes, first, most) in [
             (Prefetch::Count(16), 60_000, 16, 16),
             (Prefetch::Bytes(600_000), 88, 1000, 1000),
@@ -152,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn batches_that_rest_at_the_node_do_not_stop_the_others() {
+    async fn batches_in_backoff_at_the_node_do_not_stop_the_others() {
         let window = PrefetchWindow::new(ASKED);
         let _resting = fill(&window, 59_488);
         window.room().await;

@@ -9,34 +9,33 @@ use tokio::time::{Instant, sleep_until};
 use crate::spool::leases::LinkLeases;
 use crate::spool::{SpoolHandle, Verdict};
 
-/// Leases the batches that wait in one lane of a link. Each lane has its own source.
+/// Leases the batches that are queued in one lane of a link. Each lane has its own source.
 pub struct SpoolSource {
     handle: SpoolHandle,
     link: usize,
     lane: Lane,
     leases: Arc<LinkLeases>,
-    /// The lease request that is not answered yet, and its lane. It is kept here, so that a cancelled wait loses
-    /// nothing.
+    /// The outstanding lease request and its lane. Storing it here makes waiting cancel-safe.
     asked: Option<(Lane, oneshot::Receiver<()>)>,
-    /// The queue at a broker for which receipts have tickets.
+    /// The broker queue that the send sequence numbers in receipts belong to.
     queue_at_broker: Arc<str>,
 }
 
 impl SpoolSource {
-    /// A source for a lane of link number `link`. A link in strict order has only the backlog lane. No batch rests
-    /// any longer, because an operator who resumes a link has usually mended something.
+    /// Creates a source for a lane of link number `link`. A link in strict order has only the backlog lane. Cancels all
+    /// retry backoffs, because an operator who resumes a link has usually fixed something.
     pub fn new(handle: SpoolHandle, link: usize, lane: Lane) -> Self {
         let leases = handle.leases(link);
         leases.end_backoffs();
         Self { handle, link, lane, leases, asked: None, queue_at_broker: Arc::default() }
     }
 
-    /// The same source, which records the tickets of its receipts for this queue.
+    /// Makes the source record the send sequence numbers of its receipts under this queue.
     pub(crate) fn with_send_seqs_for(self, queue_at_broker: Arc<str>) -> Self {
         Self { queue_at_broker, ..self }
     }
 
-    /// Requests more batches if few are ready, unless a request is open already.
+    /// Requests more batches if few are ready and no request is outstanding.
     fn request(&mut self) -> Result<(), SourceEnd> {
         let lane = self.leases.lane_to_lease(self.lane);
         self.asked.take_if(|(asked, answer)| *asked != lane || answer.try_recv() != Err(TryRecvError::Empty));
@@ -48,8 +47,7 @@ impl SpoolSource {
         Ok(())
     }
 
-    /// Waits for the answer to the open request. Returns early if a batch was given back or
-    /// has rested. Cancel-safe.
+    /// Waits for the outstanding request. Returns early if a lease is released or a backoff expires. Cancel-safe.
     async fn receive(&mut self) {
         let Some((_, asked)) = &mut self.asked else { return };
         let next_rested = self.leases.wake_rested();
@@ -72,7 +70,7 @@ impl SpoolSource {
 impl Source for SpoolSource {
     async fn lease(&mut self) -> Result<Lease, SourceEnd> {
         loop {
-            // A request that is open before the next commit gets its batches without a read.
+            // A request made before the next commit gets its batches without a disk read.
             self.request()?;
             if let Some((key, batch)) = self.leases.take_ready(self.lane) {
                 let owner: Arc<dyn LeaseOwner> = self.leases.clone();
@@ -90,7 +88,8 @@ impl Source for SpoolSource {
         self.end(lease, Verdict::Delivered)
     }
 
-    /// The last lines of a backlog do not wait for more. Those of a trickle do, so that they share a receipt.
+    /// The tail of a backlog needs its receipt immediately. A low-volume stream waits for more lines to share a
+    /// receipt.
     fn needs_receipts(&self) -> bool {
         self.lane != self.leases.newest_lane() && !self.leases.has_more(self.lane)
     }

@@ -1,8 +1,8 @@
-//! Leases the batches of one queue to any number of subscribers. They take turns, so that they share the
-//! queue fairly. A batch that comes back is leased again.
+//! Leases the batches of one queue to any number of competing subscribers. They take turns, so that they share the
+//! queue fairly. A released batch is leased again.
 //!
-//! A batch that subscribers take again and again without an acknowledgement rests for a while. So it causes no busy
-//! loop, and no batch is lost if a subscriber crashes. This module knows no protocol.
+//! A batch that is repeatedly delivered but not acknowledged goes into retry backoff. This avoids a busy loop without
+//! losing batches when a subscriber crashes. This module is protocol-independent.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -24,7 +24,7 @@ use crate::spool::handle::SpoolClosed;
 use crate::spool::leases::LinkLeases;
 use crate::spool::{Prefetched, SpoolHandle, SpoolSource, Verdict};
 
-/// How a batch rests if subscribers do not acknowledge it.
+/// The retry backoff for batches that subscribers do not acknowledge.
 pub const SUBSCRIBER_BACKOFF: BackoffPolicy = BackoffPolicy {
     first: Duration::from_millis(100),
     longest: Duration::from_secs(30),
@@ -36,19 +36,20 @@ pub const SUBSCRIBER_BACKOFF: BackoffPolicy = BackoffPolicy {
 #[derive(Clone)]
 pub struct Subscribers {
     shared: Arc<Shared>,
-    /// The lane that they take batches from. `None`: both, in order.
+    /// The lane to lease from. `None` means both lanes, in order.
     lane: Option<Lane>,
     seat: Option<Arc<Seat>>,
 }
 
-/// Subscribers are equal if they take from the same backlog.
+/// Subscribers are equal if they consume the same backlog.
 impl PartialEq for Subscribers {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.shared, &other.shared)
     }
 }
 
-/// Lets one session of a node lease at a time. The seat is free once that session and all its deliveries are gone.
+/// Lets only one session per node lease at a time. The seat is freed when that session and all its deliveries are
+/// dropped.
 struct Seat {
     of_node: Arc<tokio::sync::Mutex<()>>,
     taken: OnceCell<OwnedMutexGuard<()>>,
@@ -56,12 +57,12 @@ struct Seat {
 
 struct Shared {
     handle: SpoolHandle,
-    /// The number of the link that stands for them.
+    /// The number of the link that represents the subscribers.
     link: usize,
     leases: Arc<LinkLeases>,
-    /// By lane. Subscribers that wait for a batch wait for these locks, in turn.
+    /// Indexed by lane. Subscribers queue on these locks while they wait for a batch.
     sources: [tokio::sync::Mutex<SpoolSource>; Lane::ALL.len()],
-    /// By the name of a node.
+    /// Keyed by node name.
     seats: Mutex<HashMap<Vec<u8>, Arc<tokio::sync::Mutex<()>>>>,
     set_asides: Mutex<LogThrottle>,
     count: AtomicUsize,
@@ -69,19 +70,19 @@ struct Shared {
     clock: Clock,
 }
 
-/// A batch that is leased to a subscriber. If it is dropped, the batch is given back.
+/// A batch that is leased to a subscriber. Dropping it releases the lease.
 pub struct Delivery {
     key: LeaseKey,
     lines: u64,
     accepted_at: Wall,
     of: Subscribers,
     leased_at: Instant,
-    /// Whether a subscriber took it before and did not acknowledge it.
+    /// Whether the batch was delivered before and not acknowledged.
     is_redelivered: bool,
-    /// Whether the subscriber got it. Then it rests if it comes back.
+    /// Whether the subscriber received the batch. If so, it goes into retry backoff when released.
     is_delivered: bool,
     has_ended: bool,
-    /// Its place in the prefetch limit of a subscription.
+    /// Its share of the subscription's prefetch limit.
     prefetched: Option<Prefetched>,
     /// The rows that it covers, set while its acknowledgement is part of a transaction. The batch stays
     /// leased until the transaction is committed.
@@ -116,13 +117,14 @@ impl Subscribers {
         Self { shared, lane: None, seat: None }
     }
 
-    /// The same subscribers, which take batches from one lane only.
+    /// Restricts the subscribers to one lane.
     pub fn in_lane(self, lane: Option<Lane>) -> Self {
         Self { lane, ..self }
     }
 
-    /// The same subscribers for one session of `node`, which needs the batches in order. They lease nothing until its earlier
-    /// sessions have given their batches back. After a cut, the node may be back before this agent has noticed the cut.
+    /// Returns a view for one session of `node`, which needs the batches in order. It leases nothing until the node's
+    /// earlier sessions have released their batches, because the node may reconnect before this agent notices the
+    /// outage.
     pub fn in_order_for(self, node: &[u8]) -> Self {
         let mut seats = self.shared.seats.lock();
         seats.retain(|_, seat| Arc::strong_count(seat) > 1);
@@ -139,8 +141,8 @@ impl Subscribers {
         SubscriberGuard(self.clone())
     }
 
-    /// Waits for the next batch, in turn with the others that wait. From both lanes, the backlog goes first, so that
-    /// the batches come in order. Cancel-safe.
+    /// Waits in turn for the next batch. When leasing from both lanes, the backlog goes first to keep the batches in
+    /// order. Cancel-safe.
     pub async fn lease(&self) -> Result<(Delivery, Batch), SourceEnd> {
         if let Some(seat) = &self.seat {
             seat.taken.get_or_init(|| Arc::clone(&seat.of_node).lock_owned()).await;
@@ -190,24 +192,24 @@ impl Delivery {
         self.is_redelivered
     }
 
-    /// Notes that the subscriber gets the batch. From now on the batch may rest if it comes back.
+    /// Marks the batch as sent to the subscriber. From now on it may go into retry backoff when released.
     pub fn delivered(&mut self) {
         self.is_delivered = true;
     }
 
-    /// Takes a place in the prefetch limit of a subscription until the subscriber has answered.
+    /// Holds a share of the subscription's prefetch limit until the subscriber responds.
     pub fn prefetched(mut self, place: Prefetched) -> Self {
         self.prefetched = Some(place);
         self
     }
 
-    /// Frees the place in the prefetch limit, because the subscriber has answered. It may get the next batch.
+    /// Frees the prefetch share after the subscriber has responded, so that it can get the next batch.
     pub fn answered(mut self) -> Self {
         self.prefetched = None;
         self
     }
 
-    /// Gives the batch back to rest, because the subscriber refuses it without a reason.
+    /// Puts the batch into retry backoff, because the subscriber rejected it without a reason.
     pub fn refused(mut self) {
         self.is_delivered = true;
     }
@@ -229,7 +231,7 @@ impl Delivery {
         Some((self.of.shared.leases.number()?, self.acknowledged.clone()?))
     }
 
-    /// Ends the delivery after its transaction. `committed` tells whether the commit succeeded.
+    /// Ends the delivery after its transaction. `committed` is true if the commit succeeded.
     pub(crate) fn settle(mut self, committed: bool) {
         // A failed commit is not the subscriber's fault.
         self.is_delivered = false;
@@ -247,7 +249,7 @@ impl Delivery {
         self.end(Verdict::Delivered)
     }
 
-    /// Sets the batch aside, because the subscriber refuses it for this reason.
+    /// Sets the batch aside, because the subscriber rejected it for this reason.
     pub fn set_aside(self, reason: &str) -> Result<(), SpoolClosed> {
         let of = self.of.clone();
         self.end(Verdict::SetAside(reason.to_owned()))?;
@@ -289,7 +291,7 @@ impl Drop for Delivery {
 
 impl Drop for SubscriberGuard {
     fn drop(&mut self) {
-        // After a reload, other subscribers may tell the state of the link.
+        // After a reload, a new `Subscribers` may be reporting the link state.
         if self.0.shared.count.fetch_sub(1, Ordering::AcqRel) == 1 && self.0.shared.leases.number().is_some()
         {
             self.0.shared.observer.link_up(false);

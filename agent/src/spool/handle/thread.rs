@@ -1,15 +1,14 @@
-//! The spool thread is the only one that works on the spool. It takes the first command, gathers the others
-//! that wait, runs one transaction, and answers all of them. So many small senders share one fsync. Batches of other
-//! nodes that no producer has waited for share the next commit.
+//! The spool thread, which has exclusive access to the spool. It implements group commit: it receives a command,
+//! collects the other queued commands, runs one transaction and responds to them all, so that many small senders share
+//! one fsync. Batches from other nodes are deferred to the next commit if no producer was waiting for them.
 //!
-//! The thread also decides what to do after an error:
+//! The thread also handles errors:
 //!
-//! - The disk is full: the thread refuses new batches. It still writes acks and deletes sent batches. If
-//!   there is no room even for that, it keeps the acks in memory and leases nothing more until they are
-//!   written.
-//! - The file is corrupt: the thread sets it aside, salvages it and goes on.
-//! - Any other error ends the thread before another receipt is sent, because a repeated fsync can report
-//!   success although pages are lost.
+//! - Disk full: the thread rejects new batches, but still writes acks and deletes sent batches. If even that fails, it
+//!   keeps the acks in memory and leases nothing more until they are written.
+//! - Corrupt file: the thread sets the file aside, salvages it and continues.
+//! - Any other error: the thread exits without sending another receipt, because a retried fsync can report success even
+//!   though pages were lost.
 
 use std::io;
 use std::sync::Arc;
@@ -29,47 +28,47 @@ use crate::spool::{
     CommitError, Delivery, DropReason, InsertOutcome, Sealed, Spool, SpoolError, SpoolTransaction, Verdict,
 };
 
-/// Commands that come within this time after a commit belong to a steady stream. The thread waits this long
-/// at a time to gather more of them.
+/// Commands that arrive within this time after a commit count as a steady stream. It is also the polling interval for
+/// gathering more commands.
 const STREAM_QUIET: Duration = Duration::from_millis(1);
 /// In a steady stream, the thread gathers batches until this long after the last commit.
 const STREAM_APART: Duration = Duration::from_millis(5);
-/// With this many bytes to commit, the thread stops gathering. A commit costs about as much for one full
-/// batch as for ten. The number is not larger, because the batches that are on their way into a spool must
-/// fit into the margin below its limit.
+/// The thread stops gathering once it has this many bytes to commit. A commit costs about as much for one full batch as
+/// for ten, but in-flight batches must fit into the headroom below the spool limit, which caps this value.
 const ENOUGH_BYTES: u64 = 128 * 1024;
-/// The work of each second writes the acks if none were written for this long. Until then the next lines are expected.
+/// Periodic work writes the pending acks if none were written for this long. Until then they wait to share a commit
+/// with new lines.
 const ACKS_ALONE_AFTER: Duration = Duration::from_millis(600);
-/// The most commands that run after one transaction. The slots limit its appends.
+/// Maximum number of commands that run after one transaction. Appends are limited by the slots instead.
 const AFTER_MAX: usize = 64;
-/// Entries wait for the end of their round only while they are fewer and lighter than this. So they fill no sender's
-/// window, and no prefetch at a broker.
+/// Entries are deferred to the end of the flush interval only while their count and weight are below these limits, so
+/// that they never fill a sender's window or a broker's prefetch.
 const DEFERRED_MAX: usize = 32;
 const DEFERRED_WEIGHT_MAX: usize = BATCH_RAW_BYTES_MAX;
-/// More content than this between two ticks is no trickle.
+/// Traffic counts as a trickle while less than this much content arrives between two ticks.
 const TRICKLE_BYTES_MAX: usize = 1024 * 1024;
-/// The inputs whose usual senders never repeat a line.
+/// The inputs whose senders usually never resend a line.
 const MOSTLY_UNAWAITED: [Input; 3] = [Input::Udp, Input::Graphite, Input::Pickle];
 
 type Append = (Entry, CommitGuard, Uncommitted);
 
-/// Owns the spool. Call [`SpoolThread::run`] on a thread of its own.
+/// Owns the spool. Call [`SpoolThread::run`] on a dedicated thread.
 pub struct SpoolThread {
     pub(super) spool: Spool,
     pub(super) inbox: mpsc::Receiver<Command>,
     pub(super) pending: Arc<Pending>,
     /// Acks that were taken out of [`Pending`] and are not written yet.
     pub(super) left_over: Vec<Ack>,
-    /// Entries that wait for the next commit.
+    /// Entries that are deferred to the next commit.
     pub(super) deferred: Vec<Append>,
-    /// Whether a salvage or the packing can do more at once.
+    /// Whether salvage or compaction has more work ready.
     pub(super) has_slices: bool,
-    /// The bytes of content that have come since the last tick or exact read. A commit that ends no round sets it to the maximum,
-    /// because a producer waits or a batch is full.
+    /// Content bytes received since the last tick or exact read. A commit before the end of the flush interval sets
+    /// this to the maximum, because it means that a producer is waiting or a batch is full.
     pub(super) trickle_bytes: usize,
     /// When the last commit ended.
     pub(super) committed_at: Option<Instant>,
-    /// When acks were written last.
+    /// When acks were last written.
     pub(super) acked_at: Option<Instant>,
     pub(super) full: watch::Sender<FullQueues>,
     pub(super) failures: watch::Sender<()>,
@@ -78,8 +77,8 @@ pub struct SpoolThread {
 }
 
 impl SpoolThread {
-    /// Works until every [`super::SpoolHandle`] is dropped, or one is closed. After an error the spool cannot be used any more,
-    /// and the caller must end the process.
+    /// Runs until every [`super::SpoolHandle`] is dropped or one is closed. After an error the spool is unusable, and
+    /// the caller must exit the process.
     pub fn run(mut self) -> Result<(), SpoolError> {
         while let Some(first) = self.next_command() {
             let mut group = self.begin_group(first);
@@ -89,7 +88,7 @@ impl SpoolThread {
         self.finish()
     }
 
-    /// Runs the spool on a thread of its own. The receiver gets the result of [`Self::run`].
+    /// Runs the spool on a dedicated thread. The receiver gets the result of [`Self::run`].
     pub(crate) fn spawn(self) -> io::Result<oneshot::Receiver<Result<(), SpoolError>>> {
         let (ended, result) = oneshot::channel();
         std::thread::Builder::new().name("spool".to_owned()).spawn(|| drop(ended.send(self.run())))?;
@@ -101,7 +100,7 @@ impl SpoolThread {
     #[cfg(test)]
     pub(crate) async fn run_here(mut self) -> Result<(), SpoolError> {
         loop {
-            // A salvage never waits, so the other tasks need a turn.
+            // A salvage never awaits, so yield to the other tasks.
             tokio::task::yield_now().await;
             let next = if self.has_slices { self.next_command() } else { self.inbox.recv().await };
             let Some(first) = next else { return self.finish() };
@@ -110,7 +109,7 @@ impl SpoolThread {
         }
     }
 
-    /// The group of `first`, and of the commands that wait behind it.
+    /// Starts a group with `first` and the commands queued behind it.
     fn begin_group(&mut self, first: Command) -> Group {
         let mut group = self.carried_over();
         group.take(first);
@@ -121,13 +120,13 @@ impl SpoolThread {
         group
     }
 
-    /// The entries and the acks that earlier groups have left.
+    /// The entries and acks left over from earlier groups.
     fn carried_over(&mut self) -> Group {
         let (appends, acks) = (std::mem::take(&mut self.deferred), std::mem::take(&mut self.left_over));
         Group { appends, acks, ..Group::default() }
     }
 
-    /// Serves one group, and works on one slice of a salvage or of the packing.
+    /// Serves one group, then runs one slice of salvage or compaction.
     fn step(&mut self, group: Group) -> Result<(), SpoolError> {
         self.work(group)?;
         self.work_a_slice()
@@ -142,7 +141,7 @@ impl SpoolThread {
         if !group.appends.is_empty() || !group.acks.is_empty() {
             self.commit(&mut group)?;
         }
-        // If there is no room for the file, the log says so.
+        // If there is no space to recreate the file, this logs an error.
         self.spool.put_back_if_gone(self.clock.now())
     }
 
@@ -157,7 +156,7 @@ impl SpoolThread {
         }
     }
 
-    /// Copies the next slice from a corrupt file, or packs a slice of the backlog. Commands and slices take turns.
+    /// Salvages the next slice of a corrupt file, or compacts a slice of the backlog. Commands and slices alternate.
     fn work_a_slice(&mut self) -> Result<(), SpoolError> {
         self.has_slices = match self.spool.work_a_slice(self.clock.now()) {
             Ok(goes_on) => goes_on,
@@ -173,8 +172,8 @@ impl SpoolThread {
         }
     }
 
-    /// In a steady stream, or at the end of a round, waits for more batches to commit. Stops when no more come or other work
-    /// waits.
+    /// Waits for more batches to commit, in a steady stream or at the end of a flush interval. Stops when no more
+    /// arrive or other work is waiting.
     fn gather(&mut self, group: &mut Group) {
         let in_stream = self.committed_at.filter(|last| last.elapsed() < STREAM_QUIET);
         let others_follow = group.is_flush() && self.spool.config.link_sets.len() > 1;
@@ -189,7 +188,7 @@ impl SpoolThread {
             before = group.appends.len();
             #[expect(
                 clippy::disallowed_methods,
-                reason = "this thread is the spool's own, and time is all it waits for"
+                reason = "the spool has a dedicated thread, and this delay has no condition to wait for"
             )]
             std::thread::sleep(STREAM_QUIET);
             self.take_waiting(group);
@@ -258,7 +257,7 @@ impl SpoolThread {
             Command::Append { .. } | Command::Nudge | Command::Flush | Command::Close => false,
         });
         let enough = if group.appends.is_empty() { ACKS_ALONE_MAX } else { ACKS_WITH_LINES };
-        // If room is scarce, delivered batches are deleted first.
+        // When space is low, delete delivered batches first.
         let wants_room = self.spool.drops_oldest() || self.full.borrow().any();
         let is_urgent = |(link, ..): &Ack| {
             link.number().is_some_and(|link| self.spool.config.links[link].refuses_repeats)
@@ -270,8 +269,8 @@ impl SpoolThread {
             || group.acks.iter().any(is_urgent)
     }
 
-    /// Writes a group and answers its callers. If that fails and the thread can recover, it refuses the new
-    /// batches. Then it writes the rest, with the room that the reserve gave.
+    /// Commits a group and responds to its callers. On a recoverable error, rejects the new batches and writes the rest
+    /// using the space released from the reserve.
     fn commit(&mut self, group: &mut Group) -> Result<(), SpoolError> {
         let error = match self.write(&group.appends, &group.acks) {
             Ok(()) => {
@@ -303,8 +302,8 @@ impl SpoolThread {
         }
     }
 
-    /// Writes the lost metrics of [`Pending`] into the list of losses. If that fails, for example on a
-    /// full disk, they wait for the next tick.
+    /// Writes the losses in [`Pending`] to the loss list. If that fails, for example on a full disk, the next tick
+    /// retries.
     fn write_pending_losses(&mut self) -> Result<(), SpoolError> {
         if self.spool.is_without_file() {
             return Ok(());
@@ -322,8 +321,9 @@ impl SpoolThread {
         })
     }
 
-    /// Refuses the new batches, except the shared ones. Nobody would send some of their lines again, so they may use the
-    /// reserve. They are few, because no listener reads while the disk is full.
+    /// Rejects the new batches, except those shared by several senders. Some lines in a shared batch would never be
+    /// resent, so it may use the reserve. There are few such batches, because listeners stop reading while the disk is
+    /// full.
     fn refuse_requests(&self, group: &mut Group, refusal: &CommitError) {
         let is_spared = |(entry, ..): &mut (Entry, _, _)| {
             entry.trigger != CommitTrigger::Request && entry.sealed.iter().any(|sealed| sealed.lines > 0)
@@ -334,7 +334,7 @@ impl SpoolThread {
     }
 
     fn refuse(&self, group: &mut Group, refusal: &CommitError) {
-        // Lines for which no sender waits are lost.
+        // Lines are lost if their sender is not waiting for the result.
         for (entry, owed, _) in &group.appends {
             for sealed in entry.all_sealed() {
                 let unawaited: u32 =
@@ -354,7 +354,7 @@ impl SpoolThread {
         }
     }
 
-    /// Refuses the batches that would overtake one of their session whose commit has failed.
+    /// Rejects batches that would overtake a failed commit of the same session.
     fn refuse_overtaking(&self, group: &mut Group) {
         for append in std::mem::take(&mut group.appends) {
             let (entry, owed, _) = &append;
@@ -370,13 +370,12 @@ impl SpoolThread {
     fn write(&mut self, appends: &[Append], acks: &[Ack]) -> Result<(), SpoolError> {
         let start = Instant::now();
         let entries = || appends.iter().map(|(entry, ..)| entry);
-        // A group that only deletes makes room by itself, although the write-ahead log grows for a moment. So
-        // nothing is dropped for it.
+        // Drop nothing for a delete-only group. It frees space, even though the WAL grows briefly.
         let appends_any = entries().any(Entry::appends);
         let sealed = || entries().flat_map(Entry::all_sealed);
         let excess =
             appends_any.then(|| (self.spool.bytes_to_drop(sealed()), self.spool.incoming_bytes(sealed())));
-        // The few batches that a full disk takes fit into the last claim.
+        // The few batches that are accepted on a full disk fit into the last preallocation.
         if appends_any && !self.spool.is_disk_full() {
             self.spool.claim_growth()?;
         }
@@ -400,7 +399,7 @@ impl SpoolThread {
             }
             transaction
                 .settle_all(acks.iter().map(|(link, rows, verdict)| (*link, rows.clone(), verdict)))?;
-            // While a next hop confirms batches, the new ones will soon be gone, too.
+            // While a next hop is confirming batches, the new batches will also be deleted soon.
             if appends_any && (confirmed.is_some() || has_lately_acked) {
                 transaction.spare_pages()?;
             }
@@ -436,22 +435,23 @@ impl SpoolThread {
         Ok(())
     }
 
-    /// Answers the lease requests for which a batch waits. The others stay.
+    /// Serves the lease requests for which a batch is waiting. The other requests stay queued.
     fn lease(&mut self) -> Result<(), SpoolError> {
         for request in self.pending.take_requests(|request| self.can_lease(request)) {
             let Some(link) = request.link.number() else { continue };
             let read = self.spool.read_ahead(link, request.lane, self.clock.read());
             read.or_else(|error| self.recover(error))?;
-            // If nobody waits any more, the batches stay ready for the next source.
+            // If the request was cancelled, the batches stay ready for the next source.
             request.reply.send(()).ok();
         }
         Ok(())
     }
 
-    /// If the disk has no room for acks, nothing is leased, so that there are few of them.
+    /// Whether a request can be served now. Nothing is leased while the disk is too full to write acks, which bounds
+    /// their number.
     ///
-    /// A store of a ring that keeps up gets a trickle with the next tick. A write to its socket costs about as much for a few lines
-    /// as for hundreds.
+    /// A trickle for a shard without a backlog is delayed until the next tick, because a socket write costs about as
+    /// much for a few lines as for hundreds.
     fn can_lease(&self, &LeaseRequest { ref link, lane, .. }: &LeaseRequest) -> bool {
         let Some(number) = link.number() else { return false };
         let acks_wait = self.spool.is_disk_full() && !self.left_over.is_empty();
@@ -479,7 +479,7 @@ impl SpoolThread {
     }
 }
 
-/// Tells the senders of present and later lease requests that no answer will come.
+/// Fails all pending and future lease requests.
 impl Drop for SpoolThread {
     fn drop(&mut self) {
         self.inbox.close();
@@ -487,11 +487,11 @@ impl Drop for SpoolThread {
     }
 }
 
-/// The commands that one transaction serves, until they are answered.
+/// The commands of one group commit that have not received a response yet.
 #[derive(Default)]
 struct Group {
     appends: Vec<Append>,
-    /// Whether it has got [`Command::Flush`].
+    /// Whether the group has received [`Command::Flush`].
     is_flush_due: bool,
     acks: Vec<Ack>,
     /// Commands that run after the commit, so that they see its result.
@@ -499,7 +499,7 @@ struct Group {
 }
 
 impl Group {
-    /// Whether the group takes another command.
+    /// Whether the group can accept another command.
     fn has_room(&self) -> bool {
         self.after.len() < AFTER_MAX
     }
@@ -512,7 +512,7 @@ impl Group {
                 .all(|(entry, ..)| entry.trigger == CommitTrigger::FlushInterval || entry.may_wait())
     }
 
-    /// Whether its entries may wait for a later commit. A command that must see all of them ends the wait.
+    /// Whether the entries may be deferred to a later commit. A command that must see them prevents this.
     fn may_wait(&self) -> bool {
         let is_routine =
             |command: &Command| matches!(command, Command::Tick | Command::Work(_, ReadConsistency::Recent));
@@ -546,8 +546,8 @@ impl Group {
         }
     }
 
-    /// Tells the senders of new batches that the commit failed, and returns whether there were any. Entries
-    /// that only delete batches stay in the group.
+    /// Reports the failed commit to the senders of new batches, and returns whether there were any. Delete-only entries
+    /// stay in the group.
     fn answer_appending(&mut self, error: &CommitError) -> bool {
         let (appending, rest): (Vec<_>, _) =
             std::mem::take(&mut self.appends).into_iter().partition(|(entry, ..)| entry.appends());

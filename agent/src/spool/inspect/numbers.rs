@@ -1,4 +1,4 @@
-//! Reads the records of batch numbers, for `packetboat audit`.
+//! Reads the sequence number records for `packetboat audit`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,38 +11,38 @@ use crate::spool::tables::seen::{self, Chunks, Record};
 use crate::spool::{Inspection, Number, OpenError};
 use crate::watermark::Unverified;
 
-/// Which batches a node took in, and what became of each.
+/// The batches that a node accepted, and the outcome of each.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct NumberAccount {
-    /// Whether batches are still being copied from a damaged file, so that [`Self::kept`] is not complete.
+    /// Whether batches are still being copied from a corrupt file, which makes [`Self::kept`] incomplete.
     pub is_salvaging: bool,
     /// The batches that the spool keeps.
     pub kept: EpochNumbers,
-    /// Every record of the spool, by its name.
+    /// All records in the spool, keyed by name.
     pub records: BTreeMap<String, EpochNumbers>,
-    /// The times of each epoch of the records, by its public name.
+    /// The timestamps of each recorded epoch, keyed by its public name.
     #[serde(default)]
     pub epochs: BTreeMap<String, EpochTimes>,
-    /// The origins of which the spool has forgotten whole epochs. No batch of these was accepted after this time, by
-    /// the origin's clock. The empty name stands for all origins.
+    /// The origins for which whole epochs were evicted, each with the latest acceptance time of an evicted batch, by
+    /// the origin's clock. The empty name means all origins.
     #[serde(default)]
     pub forgotten_ms: BTreeMap<String, Wall>,
-    /// The ranges for which senders have no records any more. The running node fills this in.
+    /// The ranges for which senders no longer have records. The running node fills this in.
     #[serde(default)]
     pub(crate) unverified: Vec<Unverified>,
 }
 
-/// The times of an epoch at one node, by the clock of its origin.
+/// The timestamps of an epoch at one node, by the origin's clock.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct EpochTimes {
-    /// No batch in the records `confirmed by` was accepted earlier.
+    /// A lower bound on the acceptance time of the batches in the `confirmed by` records.
     pub first_ms: Option<Wall>,
-    /// The node may have taken and forgotten batches of the epoch that were accepted up to this time.
+    /// The node may have evicted the records of this epoch's batches that were accepted up to this time.
     pub forgotten_ms: Option<Wall>,
 }
 
 impl NumberAccount {
-    /// The time up to which the node may have taken batches of an epoch and forgotten them with the whole epoch.
+    /// The time up to which the records of received batches may be missing because their whole epoch was evicted.
     pub fn forgotten_until(&self, epoch: &str, origin: Option<&str>) -> Option<Wall> {
         match (self.epochs.get(epoch), origin) {
             (Some(times), _) => times.forgotten_ms,
@@ -54,11 +54,11 @@ impl NumberAccount {
     }
 }
 
-/// Batch numbers by the public name of their epoch.
+/// Sequence numbers, keyed by the public name of their epoch.
 pub type EpochNumbers = BTreeMap<String, Vec<Chunks>>;
 
-/// The public name of an epoch. Whoever knows the epoch itself may forge the numbers of that node, so that its real
-/// batches count as duplicates.
+/// The public name of an epoch. It is a hash, because anyone who knows the epoch could forge the node's sequence
+/// numbers and get its real batches treated as duplicates.
 fn public(epoch: Epoch) -> String {
     let digest: [u8; 32] = Sha256::digest(epoch.0).into();
     let mut short = [0; 16];
@@ -67,14 +67,14 @@ fn public(epoch: Epoch) -> String {
 }
 
 impl Number {
-    /// Shows the number as `packetboat audit` does.
+    /// Formats the number as `packetboat audit` does.
     pub fn shown(&self) -> String {
         format!("{}:{}:{}", self.origin, public(self.epoch), self.seq)
     }
 }
 
 impl Inspection {
-    /// Reads the whole account in one transaction, so that all of it is from the same moment.
+    /// Reads all records in one transaction, for a consistent snapshot.
     pub fn numbers(&self) -> Result<NumberAccount, OpenError> {
         self.read_numbers().map_err(|cause| self.failed(cause))
     }
@@ -115,7 +115,7 @@ impl Inspection {
     }
 }
 
-/// Collects rows of a key and a number into blocks.
+/// Collects (key, sequence number) rows into chunks.
 fn collect<K: rusqlite::types::FromSql + Ord + Copy>(
     mut rows: rusqlite::Rows<'_>,
 ) -> Result<BTreeMap<(K, u64), Chunks>, rusqlite::Error> {

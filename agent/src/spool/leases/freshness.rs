@@ -1,26 +1,25 @@
-//! Remembers which rows were committed when, to tell fresh batches from a backlog. Pure: the caller passes
-//! the time.
+//! Tracks when rows were committed, to distinguish fresh batches from backlog. Pure: the caller passes the time.
 //!
-//! A link that keeps up sends a batch at once. So a batch that still waits after a few seconds is backlog, and newer
-//! ones pass it. Only the last batch of a link stays fresh for longer. It holds up nobody, and the link's first
-//! connection needs a batch to find out whether the next hop takes any.
+//! A link that keeps up sends each batch immediately. A batch that is still queued after a few seconds therefore counts
+//! as backlog, and newer batches overtake it. Only a link's newest batch stays fresh for longer: it delays nothing, and
+//! the link's first connection needs a batch to probe whether the next hop accepts any.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a batch is fresh at least. With one mark a second, it is fresh for two to three seconds.
+/// Minimum time that a batch is fresh. With one sample per second, it is fresh for two to three seconds.
 const FRESH_FOR: Duration = Duration::from_millis(1500);
-/// How long the last batch of a link is fresh.
+/// How long a link's newest batch is fresh.
 const LAST_FRESH_FOR: Duration = Duration::from_secs(60);
 
-/// The last row at each of the past seconds.
+/// Recent samples of the newest row id, one per second.
 #[derive(Debug, Default)]
 pub(crate) struct Freshness(VecDeque<(Instant, i64)>);
 
 impl Freshness {
-    /// Notes the last row that is there now. Call it about once a second.
+    /// Samples the newest row id. Call this about once per second.
     pub(crate) fn note(&mut self, last_row: i64, now: Instant) {
         self.0.push_back((now, last_row));
         while self.0.get(1).is_some_and(|&(at, _)| now >= at + LAST_FRESH_FOR) {

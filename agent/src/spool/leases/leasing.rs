@@ -12,16 +12,17 @@ use crate::spool::tables::leased_batch::LeaseReply;
 use crate::spool::tables::schema;
 use crate::spool::{LeasedBatch, Spool, SpoolError, SpoolLink};
 
-/// The [weight](forwarder::Batch::weight) of the rows to read ahead at a time. Full batches take about a sixth of that in memory.
+/// Total [weight](forwarder::Batch::weight) of the rows to read ahead at a time. Full batches use about a sixth of that
+/// in memory.
 const READ_AHEAD_BYTES: usize = 2 * 1024 * 1024;
-/// The first batch that waits for a link within a range, and its block.
+/// Selects a link's first queued batch within a range, and its block.
 const NEXT_BLOCK: &str = "
     SELECT id, block FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
     WHERE link = ?1 AND state = 0 AND delivery.batch BETWEEN ?2 AND ?3 ORDER BY delivery.batch LIMIT 1";
 
 impl Spool {
-    /// Reads batches ahead for the source of a lane of link number `link`. It drops those that have expired at
-    /// `now`, so that no link is quicker than its `max_age`.
+    /// Reads batches ahead for one lane of link number `link`. Drops batches that have expired at `now`, so that a fast
+    /// link cannot send them before the `max_age` sweep finds them.
     pub(in crate::spool) fn read_ahead(
         &mut self,
         link: usize,
@@ -35,7 +36,7 @@ impl Spool {
             row => leases.has_given_back_before(lane, row),
         };
         let mut bytes = 0;
-        // Each lease that was given back is a read of its own, and there may be thousands.
+        // Each released lease needs a separate read, and there may be thousands.
         while bytes < READ_AHEAD_BYTES / 2 && is_needed(self) && self.approach(link, lane)? {
             let leased = self.lease(link, lane, READ_AHEAD_BYTES - bytes)?;
             let weight =
@@ -44,21 +45,22 @@ impl Spool {
             match self.drop_expired_of(link, &leased, now) {
                 Ok(false) => leases.keep_ready(lane, leased),
                 dropped => {
-                    // The next read finds the batches that are left.
+                    // The next read finds the remaining batches.
                     self.take_back(link, &leased);
                     dropped?;
                 }
             }
         }
-        // This thread has time to help only while it decodes no blocks.
+        // This thread has spare time for decompression only while it is not decoding blocks.
         if self.config.links[link].is_plain && self.records.readers.table_bytes() == 0 {
             leases.decode_ahead(lane);
         }
         self.drop_damaged(now.wall)
     }
 
-    /// Decodes a slice of the block that has the next batch of a lane. Returns false if that batch is still far away, as after
-    /// a start. The source then asks again, so that commits do not wait for a whole block.
+    /// Decodes a slice of the block that contains the lane's next batch. Returns false if it has not reached that batch
+    /// yet, for example after a restart. The source then repeats its request, so that commits never wait for a whole
+    /// block.
     fn approach(&mut self, link: usize, lane: Lane) -> Result<bool, SpoolError> {
         if lane == Lane::Fresh {
             return Ok(true);
@@ -76,10 +78,9 @@ impl Spool {
             .approach(&self.db, block, id)?)
     }
 
-    /// Leases the oldest batches that wait in a lane of link number `link`. A set-aside batch that is due comes first,
-    /// then batches that were given back, then batches that were never leased. The rows weigh at most
-    /// `bytes_max`, but there is at least one lease. It skips damaged batches, and notes them for
-    /// `drop_damaged`.
+    /// Leases the oldest queued batches in a lane of link number `link`: first a set-aside batch that is due, then
+    /// released batches, then batches that were never leased. Their total weight is at most `bytes_max`, except that
+    /// the first batch is always included. Corrupt batches are skipped and recorded for `drop_damaged`.
     pub fn lease(
         &mut self,
         link: usize,
@@ -93,7 +94,7 @@ impl Spool {
             return Ok(vec![due]);
         }
         let span = self.links[link].leases.next_span(lane);
-        // The table forgets a lease that was given back, so all of its rows must go.
+        // A released lease is removed from the table as a whole, so all its rows must be leased now.
         let mut reply = LeaseReply::new(if span.is_given_back() { usize::MAX } else { bytes_max });
         if !self.in_memory.recent.lease(link, &self.config.link_sets, &span, &mut reply) {
             self.read_waiting(link, &span, &mut reply)?;
@@ -102,20 +103,20 @@ impl Spool {
         let sent_in = if newest_lane == Lane::Fresh { lane } else { Lane::Fresh };
         let labels = leased.iter_mut().filter_map(|leased| leased.batch.label.as_mut());
         labels.for_each(|label| label.lane = sent_in);
-        // Mark the batches as leased only after the read. If the read failed, they would stay
-        // leased until the next start.
+        // Mark the batches as leased only after the read. Otherwise a failed read would leave them leased until the
+        // next restart.
         let SpoolLink { row, leases, .. } = &self.links[link];
         leases.leased(&span, &leased);
         self.in_memory.recent.forget_leased(&self.links);
         if span.is_given_back() {
-            // A limit may have dropped some of these batches. No late receipt can come for them any more.
+            // A limit may have dropped some of these batches. A late receipt can no longer arrive for them.
             span.rows.for_each(|id| drop(self.in_memory.dropped_while_leased.remove(&(*row, id))));
         }
         Ok(leased)
     }
 
-    /// Lets the batches that have waited for too long go on as backlog, and wakes the links that have one. Call it about once
-    /// a second.
+    /// Moves batches that are no longer fresh to the backlog lane, and wakes the links that have a backlog. Call this
+    /// about once per second.
     pub(in crate::spool) fn move_borders(&mut self) {
         let (freshness, now) = (&mut self.maintenance.freshness, tokio::time::Instant::now());
         freshness.note(self.records.next_id - 1, now);
@@ -127,7 +128,7 @@ impl Spool {
         }
     }
 
-    /// Forgets the recent batches in memory. The next leases are read from the file, as after an idle second.
+    /// Clears the cache of recent batches, as an idle second does. The next leases are read from the file.
     pub fn forget_recent(&mut self) {
         self.in_memory.recent = RecentBatches::default();
     }
@@ -153,7 +154,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Gives back batches that were just leased.
+    /// Releases batches that were just leased.
     pub(in crate::spool) fn take_back(&self, link: usize, unwanted: &[LeasedBatch]) {
         for leased in unwanted {
             self.links[link].leases.release(leases::key_of(leased.first));

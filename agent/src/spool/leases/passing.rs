@@ -1,26 +1,27 @@
-//! Lets the batches of one site pass the backlog of others, on a link that keeps the order of each site. Pure.
+//! Lets one site's batches overtake the backlog of other sites, on a link with per-site ordering. No I/O.
 //!
-//! Such a link sends its rows in their order. A new row may pass those that wait if none of them is of its site. So a site that
-//! returns after an outage delays only itself.
+//! Such a link sends its rows in id order, but a new row may overtake the queued rows if none of them is from the same
+//! site. This avoids head-of-line blocking: a site that is catching up after an outage delays only itself.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A site may have so many rows that pass and have not left yet. With more it has a backlog of its own.
+/// Maximum number of unsent overtaking rows per site. A site with more has a backlog of its own.
 const PASSING_MAX: usize = 256;
-/// The names of sites come from other nodes. Beyond so many, no row passes until all that wait have left.
+/// Bounds the site table, because the names come from other nodes. Beyond this limit, no row overtakes until all queued
+/// rows have been sent.
 const SITES_MAX: usize = 10_000;
-/// No row passes on a link that has sent nothing for this long. After an outage, the oldest samples must go first.
+/// No row overtakes on a link that has sent nothing for this long. After an outage, the oldest samples must go first.
 const STANDS_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct Passing {
     sites: HashMap<String, Site>,
-    /// A row up to this one may be of any site.
+    /// The site of rows up to this one is unknown.
     unknown_until: i64,
-    /// The last row that has left in its order, and the last one that has passed.
+    /// The last row sent in id order. `passed` is the last row sent by overtaking.
     left: i64,
     passed: i64,
     left_at: Option<Instant>,
@@ -28,26 +29,26 @@ pub(super) struct Passing {
 
 #[derive(Debug, Default)]
 struct Site {
-    /// Its last row that goes in the order of the rows.
+    /// The site's last row that is queued in id order.
     queued: i64,
     passing: VecDeque<i64>,
 }
 
 impl Passing {
-    /// Notes that the rows up to `last` wait, and that their sites are not known. Those from `first` on have not left.
+    /// Records that rows up to `last` are queued with unknown sites, and that rows from `first` onward are unsent.
     pub(super) fn restart(&mut self, first: i64, last: i64) {
         self.sites.clear();
         self.unknown_until = self.unknown_until.max(last);
         self.left = self.left.min(first - 1);
     }
 
-    /// Whether the new `row` of `site` passes. `others_wait` tells whether there is anything to pass.
+    /// Whether the new `row` of `site` overtakes. `others_wait` is true if there is anything to overtake.
     pub(super) fn passes(&mut self, row: i64, site: &str, others_wait: bool, now: Instant) -> bool {
         if self.sites.len() >= SITES_MAX {
             self.restart(row, row);
         }
         if !others_wait {
-            // The rows that had not left were dropped.
+            // Any unsent rows must have been dropped.
             self.left = self.left.max(self.unknown_until);
         }
         let moves = self.left_at.is_some_and(|at| now < at + STANDS_AFTER);
@@ -63,12 +64,12 @@ impl Passing {
         passes
     }
 
-    /// Whether a `row` that was to pass may still do so.
+    /// Whether a `row` that was selected to overtake may still do so.
     pub(super) fn still_passes(&self, row: i64) -> bool {
         row > self.unknown_until
     }
 
-    /// Notes that the rows up to `last` leave now.
+    /// Records that the rows up to `last` are being sent.
     pub(super) fn leaves(&mut self, last: i64, has_passed: bool, now: Instant) {
         let mark = if has_passed { &mut self.passed } else { &mut self.left };
         *mark = last.max(*mark);

@@ -1,5 +1,5 @@
-//! Keeps the most recent batches in memory. A link that keeps up gets its batches from here. Reading them
-//! back from the file, checking and decoding them took a fifth of the CPU of a live stream.
+//! Caches the most recent batches in memory for links that keep up. Reading them back from the file, verifying and
+//! decoding them would cost a fifth of a live stream's CPU time.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use crate::spool::leases::Span;
 use crate::spool::tables::leased_batch::LeaseReply;
 use crate::spool::{LinkSet, SpoolLink};
 
-/// The most bytes that are kept in memory: the [`Batch::weight`] of all batches.
+/// Maximum cache size, as the total [`Batch::weight`].
 const BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A batch that was appended.
@@ -26,12 +26,12 @@ impl RecentBatch {
     }
 }
 
-/// Every batch that was committed from one row on.
+/// All batches committed since a given row.
 pub(crate) struct RecentBatches {
-    /// In the order of their rows.
+    /// In row order.
     batches: VecDeque<RecentBatch>,
     bytes: usize,
-    /// Every batch from this row on is here.
+    /// Every batch from this row onward is cached.
     first: i64,
 }
 
@@ -42,8 +42,8 @@ impl Default for RecentBatches {
 }
 
 impl RecentBatches {
-    /// Prepares for a transaction that appends from row `next` on. Returns whether one of `links` keeps up,
-    /// so that it can get the new batches from here.
+    /// Prepares for a transaction that appends starting at row `next`. Returns whether any of `links` is keeping up and
+    /// can use the cache for the new batches.
     pub(crate) fn prepare(&mut self, links: &[SpoolLink], next: i64) -> bool {
         if self.batches.is_empty() {
             self.first = next;
@@ -52,8 +52,8 @@ impl RecentBatches {
         links.iter().any(|link| link.leases.cursor() + 1 >= self.first)
     }
 
-    /// Adds the batches that the transaction appended. `None` means that no link wants them, or that some
-    /// batches may be gone from the file. Then everything here is forgotten.
+    /// Adds the batches that the transaction appended. `None` clears the cache: either no link needs it, or some
+    /// batches may have been removed from the file.
     pub(crate) fn committed(&mut self, recent: Option<Vec<RecentBatch>>) {
         let Some(recent) = recent else {
             *self = Self::default();
@@ -66,8 +66,8 @@ impl RecentBatches {
         }
     }
 
-    /// Adds to `reply` the batches in `span` that wait for link number `link`. Returns false if some of
-    /// them may no longer be in memory.
+    /// Adds the batches in `span` that are queued for link number `link` to `reply`. Returns false if some of them may
+    /// no longer be cached.
     pub(crate) fn lease(
         &self,
         link: usize,
@@ -90,7 +90,7 @@ impl RecentBatches {
         true
     }
 
-    /// Forgets the batches before the cursors of all `links`.
+    /// Evicts the batches that the cursors of all `links` have passed.
     pub(crate) fn forget_leased(&mut self, links: &[SpoolLink]) {
         let leased = links.iter().map(|link| link.leases.cursor()).min().unwrap_or(0);
         while self.batches.front().is_some_and(|oldest| oldest.id <= leased) {

@@ -1,4 +1,4 @@
-//! Sorts the leases of one link by their state, and finds those that have a row. It takes no lock.
+//! Indexes the leases of one link by state and by row. The caller handles locking.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use forwarder::{Batch, Lane, RetryQueue};
 use super::passing::Passing;
 use super::row_of;
 
-/// A lease that is read ahead, out, given back or resting. The maps lead to it from its first row.
+/// A lease that is read ahead, in flight, released or in retry backoff. The maps are keyed by its first row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LeasedRows {
     pub(super) last: i64,
@@ -26,20 +26,20 @@ pub(super) struct ReadyBatch {
 pub(super) struct LeaseTable {
     /// Rows up to this one belong to the backlog, and later ones are fresh. `i64::MAX`: no row is fresh.
     pub(super) border: i64,
-    /// By lane. Every row of the lane up to this one has been leased since the file was opened or replaced, or
-    /// never waited.
+    /// Indexed by lane. Every row of the lane up to the cursor has been leased since the file was opened or replaced,
+    /// or was never queued for this link.
     pub(super) cursors: [i64; Lane::ALL.len()],
-    /// Rows after the border that belong to the backlog all the same, and were not leased yet. From the first row
-    /// of each range to its last.
+    /// Rows after the border that belong to the backlog anyway and have not been leased yet. Maps the first row of each
+    /// range to its last.
     pub(super) late: BTreeMap<i64, i64>,
-    /// By the lane in which they go out.
+    /// Read-ahead batches, indexed by the lane that will send them.
     pub(super) ready: [BTreeMap<i64, ReadyBatch>; Lane::ALL.len()],
     pub(super) out: BTreeMap<i64, LeasedRows>,
-    /// Leases that the next hop has answered. The spool has not written the verdict yet.
+    /// Leases that the next hop has responded to, but whose verdict is not committed yet.
     pub(super) ended: BTreeMap<i64, LeasedRows>,
-    /// By the lane in which they go out again.
+    /// Released leases, indexed by the lane that will resend them.
     pub(super) given_back: [BTreeMap<i64, LeasedRows>; Lane::ALL.len()],
-    /// Leases that were given back and are not leased again before their rest is over.
+    /// Released leases that are in retry backoff.
     pub(super) resting: RetryQueue<LeasedRows>,
     pub(super) passing: Passing,
 }
@@ -49,13 +49,13 @@ impl LeaseTable {
         self.cursors[lane as usize]
     }
 
-    /// Lets a lease go out again. One that has grown old goes in the backlog lane.
+    /// Requeues a lease. If it is no longer fresh, it moves to the backlog lane.
     pub(super) fn give_back(&mut self, first: i64, rows: LeasedRows) {
         let lane = if first <= self.border { Lane::Backlog } else { rows.lane };
         self.given_back[lane as usize].insert(first, rows);
     }
 
-    /// Gives back the batches of `lane` that were read ahead and that `is_stale` selects. Returns whether there were any.
+    /// Releases the read-ahead batches in `lane` that `is_stale` selects. Returns whether there were any.
     pub(super) fn recall(&mut self, lane: Lane, is_stale: impl Fn(i64, &ReadyBatch) -> bool) -> bool {
         let stale = self.ready[lane as usize].iter().filter(|(first, ready)| is_stale(**first, ready));
         let stale: Vec<_> = stale.map(|(&first, ready)| (first, ready.rows)).collect();
@@ -66,13 +66,14 @@ impl LeaseTable {
         !stale.is_empty()
     }
 
-    /// Whether rows pass, and have not left yet.
+    /// Whether there are unsent overtaking rows.
     pub(super) fn has_passing(&self) -> bool {
         let lane = Lane::Fresh as usize;
         self.border == i64::MAX && !(self.given_back[lane].is_empty() && self.ready[lane].is_empty())
     }
 
-    /// Returns the rows that pass to their places, because those from `first` on wait again. `last` is the last row that waits.
+    /// Puts overtaking rows back in id order, because the rows from `first` onward are queued again. `last` is the last
+    /// queued row.
     pub(super) fn stop_passing(&mut self, first: i64, last: i64) {
         self.passing.restart(first, last);
         if self.has_passing() {
@@ -82,7 +83,7 @@ impl LeaseTable {
         }
     }
 
-    /// The last row that `lane` can lease from its cursor on. In strict order, the fresh lane has none.
+    /// The last row that the cursor of `lane` can reach. In strict order, the fresh lane has no rows.
     pub(super) fn end_of(&self, lane: Lane, last_committed: i64) -> i64 {
         match lane {
             Lane::Backlog => self.border.min(last_committed),
@@ -91,18 +92,18 @@ impl LeaseTable {
         }
     }
 
-    /// The oldest lease that was given back and goes out in `lane`.
+    /// The oldest released lease in `lane`.
     pub(super) fn first_given_back(&self, lane: Lane) -> Option<(i64, i64)> {
         self.given_back[lane as usize].first_key_value().map(|(&first, rows)| (first, rows.last))
     }
 
-    /// Whether the link keeps strict order, and a batch that was given back goes before those that are ready.
+    /// Whether the link keeps strict order and a released batch must be sent before the ready batches.
     pub(super) fn is_out_of_order(&self, lane: Lane) -> bool {
         let firsts = self.first_given_back(lane).zip(self.ready[lane as usize].keys().next());
         self.border == i64::MAX && firsts.is_some_and(|((given_back, _), &ready)| given_back < ready)
     }
 
-    /// The lane and the first row of the batch that was read ahead and has row `id`.
+    /// The lane and first row of the read-ahead batch that contains row `id`.
     pub(super) fn ready_with(&self, id: i64) -> Option<(Lane, i64)> {
         Lane::ALL.into_iter().find_map(|lane| {
             let (first, _) = touching(&self.ready[lane as usize], id, id, |ready| ready.rows.last).next()?;
@@ -116,7 +117,7 @@ impl LeaseTable {
             .any(|leases| touching(leases, id, id, |rows| rows.last).count() > 0)
     }
 
-    /// The first and the last row of each lease that has a row from `next` to `end`.
+    /// The first and last row of each lease that overlaps `next..=end`.
     pub(super) fn leases(&self, next: i64, end: i64) -> impl Iterator<Item = (i64, i64)> {
         let known = [&self.out, &self.ended].into_iter().chain(&self.given_back);
         let known = known.flat_map(move |leases| touching(leases, next, end, |rows| rows.last));
@@ -126,7 +127,7 @@ impl LeaseTable {
         known.chain(ready).chain(resting.filter(move |&(first, last)| first <= end && last >= next))
     }
 
-    /// The rows from `next` to `end` that `lane` must leave out, in order.
+    /// The sorted ranges overlapping `next..=end` that `lane` must skip.
     pub(super) fn taken(&self, lane: Lane, next: i64, end: i64) -> Vec<(i64, i64)> {
         let mut taken: Vec<_> = self.leases(next, end).collect();
         if lane == Lane::Fresh {
@@ -137,8 +138,8 @@ impl LeaseTable {
     }
 }
 
-/// The first and the last row of those `ranges` that have a row from `next` to `end`, from the last range backwards. The
-/// ranges must not overlap. The time does not depend on the other ranges, of which there may be 30,000.
+/// The first and last row of each range that overlaps `next..=end`, in descending order. The `ranges` must be disjoint.
+/// It does not scan the other ranges, of which there may be 30,000.
 fn touching<T>(
     ranges: &BTreeMap<i64, T>,
     next: i64,

@@ -1,8 +1,8 @@
-//! Set-aside batches: when they are sent again, and how much room they have.
+//! Retry schedule and space limit for set-aside batches.
 //!
-//! The next hop refused each of these batches by name and gave a reason. It may have been wrong, or the cause
-//! may be fixed since. So the spool sends one batch of each reason again from time to time. Once the next hop
-//! takes it, the others with that reason return to the backlog.
+//! The next hop explicitly rejected each of these batches with a reason. The rejection may have been a mistake, or the
+//! cause may have been fixed since, so the spool periodically resends one batch per reason as a probe. Once the next
+//! hop accepts it, the other batches with that reason return to the backlog.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,37 +15,37 @@ use tokio::time::Instant;
 use crate::spool::transaction::AsideChange;
 use crate::spool::{LeasedBatch, Spool, SpoolError, SpoolLink, tables::schema};
 
-/// How long a set-aside batch waits before it is sent again. The waits grow as the rests of a batch do.
+/// The exponential backoff between retries of set-aside batches.
 const WAITS: BackoffPolicy = BackoffPolicy {
     first: Duration::from_secs(10 * 60),
     longest: Duration::from_secs(24 * 3600),
     ..BackoffPolicy::LINK
 };
 
-/// The same if a database has refused it. The operator changes a setting there, and expects the samples to arrive.
+/// The backoff for batches that a database rejected. It is short because an operator who changes a database setting
+/// expects the samples to arrive soon.
 const DATABASE_WAITS: BackoffPolicy =
     BackoffPolicy { first: Duration::from_secs(5), longest: Duration::from_secs(30), ..BackoffPolicy::LINK };
-/// Set-aside batches that one transaction returns to the backlog.
+/// Set-aside batches returned to the backlog per transaction.
 const RETRIED_AT_ONCE: usize = 1000;
 
-/// The set-aside batch of a link and a reason that has the earliest sample.
+/// Selects the set-aside batch with the earliest sample, for one link and reason.
 const EARLIEST: &str = "
     SELECT id FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
     WHERE link = ?1 AND state = 1 AND reason = ?2 ORDER BY timestamp_min, id LIMIT 1";
 
-/// The reasons for which batches of one link are set aside, and when the next batch of each is sent again.
-/// Pure: the caller passes the time.
+/// The retry schedule of one link's set-aside batches, per reason. Pure: the caller passes the time.
 #[derive(Debug, Default)]
 pub(crate) struct AsideRetries(HashMap<String, ReasonRetry>);
 
 #[derive(Debug)]
 struct ReasonRetry {
-    /// How often the next hop has refused a batch that was sent again.
+    /// Number of retries that the next hop rejected.
     refusals: u32,
     due: Instant,
-    /// Whether a batch was sent again and the next hop has not answered yet.
+    /// Whether a retry is waiting for the next hop's response.
     is_tried: bool,
-    /// How often a batch was sent again.
+    /// Number of retries.
     tries: u32,
 }
 
@@ -54,7 +54,7 @@ fn waits(reason: &str) -> BackoffPolicy {
 }
 
 impl AsideRetries {
-    /// Notes that the next hop refused a batch for this reason, for the first time or again.
+    /// Records that the next hop rejected a batch for this reason, on the first attempt or on a retry.
     pub(crate) fn set_aside(&mut self, reason: &str, now: Instant) {
         let first = ReasonRetry { refusals: 0, due: now + waits(reason).first, is_tried: false, tries: 0 };
         let retry = self.0.entry(reason.to_owned()).or_insert(first);
@@ -64,7 +64,8 @@ impl AsideRetries {
         }
     }
 
-    /// Keeps the times from before a reload where they are earlier. Otherwise frequent reloads would prevent every retry.
+    /// Keeps the due times from before a reload if they are earlier. Otherwise frequent reloads would prevent every
+    /// retry.
     pub(crate) fn keep_earlier(&mut self, before: &Self) {
         for (reason, retry) in &mut self.0 {
             if let Some(before) = before.0.get(reason) {
@@ -79,8 +80,8 @@ impl AsideRetries {
         self.0.iter().find(|(_, retry)| retry.due <= now).map(|(reason, _)| reason.as_str())
     }
 
-    /// Notes that a batch is sent again. If the session is lost before the next hop answers,
-    /// another batch is sent after the same wait.
+    /// Records a retry. If the session is lost before the next hop responds, another batch is sent after the same
+    /// delay.
     pub(crate) fn tried(&mut self, reason: &str, now: Instant) {
         if let Some(retry) = self.0.get_mut(reason) {
             retry.due = now + waits(reason).length(retry.refusals);
@@ -88,20 +89,20 @@ impl AsideRetries {
         }
     }
 
-    /// The place of the next batch to try: 0 is the oldest, and 1 is the end of the list. The places are spread, so
-    /// that a few batches that stay refused do not keep the healthy ones waiting.
+    /// The relative position of the next batch to retry, from 0 (oldest) to 1 (newest). A golden-ratio sequence spreads
+    /// the positions, so that a few permanently rejected batches do not block the healthy ones.
     fn next_place(&self, reason: &str) -> f64 {
         const GOLDEN_RATIO: f64 = 0.618_033_988_75;
         self.0.get(reason).map_or(0.0, |retry| (f64::from(retry.tries) * GOLDEN_RATIO).fract())
     }
 
-    /// Forgets this reason, because its batches are gone or return to the backlog.
+    /// Removes this reason, because its batches are gone or are returning to the backlog.
     pub(crate) fn forget(&mut self, reason: &str) {
         self.0.remove(reason);
     }
 }
 
-/// Set-aside batches that return to the backlog, because the next hop took one with the same reason.
+/// Set-aside batches that are returning to the backlog, because the next hop accepted one with the same reason.
 #[derive(Debug)]
 pub(crate) struct ReturningBatches {
     link: usize,
@@ -111,13 +112,13 @@ pub(crate) struct ReturningBatches {
 }
 
 impl Spool {
-    /// Whether a batch waits in a lane of link number `link`, or a set-aside batch is due there.
+    /// Whether a lane of link number `link` has a queued batch, or a set-aside batch that is due for a retry.
     pub(crate) fn can_lease(&self, link: usize, lane: Lane) -> bool {
         let SpoolLink { leases, retries, .. } = &self.links[link];
         leases.has_waiting(lane) || lane == leases.newest_lane() && retries.due(Instant::now()).is_some()
     }
 
-    /// Leases a set-aside batch that is due. It counts as set aside until the next hop has answered.
+    /// Leases a set-aside batch that is due. It counts as set aside until the next hop responds.
     pub(crate) fn lease_set_aside(&mut self, link: usize) -> Result<Option<LeasedBatch>, SpoolError> {
         let (now, SpoolLink { row, leases, retries }) = (Instant::now(), &mut self.links[link]);
         let Some(reason) = retries.due(now).map(str::to_owned) else { return Ok(None) };
@@ -125,10 +126,11 @@ impl Spool {
         let mut next_after =
             |after| find.query_row(params![*row, reason, after, 1], |found| found.get(0)).optional();
         let (first, last) = schema::set_aside_bounds(&self.db, *row, &reason)?;
-        #[expect(clippy::cast_possible_truncation, reason = "the place lies between two rows")]
+        #[expect(clippy::cast_possible_truncation, reason = "the position is between two row ids")]
         let place = first + (retries.next_place(&reason) * (last - first + 1) as f64) as i64;
         let next: Option<i64> = match next_after(place - 1)? {
-            // Their time comes in order, and a later one would make the others out of order.
+            // Future samples become valid in timestamp order, and sending a later one first would put the rest out of
+            // order.
             _ if SampleFault::of_reason(&reason) == Some(SampleFault::InFuture) => self
                 .db
                 .prepare_cached(EARLIEST)?
@@ -170,8 +172,8 @@ impl Spool {
         }
     }
 
-    /// Returns set-aside batches of the link in row `link` to its backlog. Each is leased alone, so that a
-    /// batch that is refused again does not take others with it.
+    /// Returns set-aside batches of the link in row `link` to its backlog. Each is leased separately, so that another
+    /// rejection affects only that batch.
     pub(crate) fn wait_again(&mut self, link: i64, ids: &[i64]) -> Result<(), SpoolError> {
         self.transact(|transaction| {
             ids.iter().try_for_each(|&id| transaction.move_delivery(link, link, schema::ASIDE, id))
@@ -182,8 +184,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Returns the next batches of `returning` to the backlog. The result is the last of them;
-    /// `None` if there was none.
+    /// Moves the next batches of `returning` to the backlog. Returns the last id, or `None` if none were left.
     fn return_to_backlog(&mut self, returning: &ReturningBatches) -> Result<Option<i64>, SpoolError> {
         let row = self.links[returning.link].row;
         let mut find = self.db.prepare_cached(schema::FIND_SET_ASIDE)?;
@@ -197,10 +198,10 @@ impl Spool {
         Ok(ids.last().copied())
     }
 
-    /// Returns set-aside batches to the backlog if the next hop took one with the same reason. Then drops the
-    /// oldest set-aside batches if they exceed their room.
+    /// Returns set-aside batches to the backlog if the next hop accepted one with the same reason. Then drops the
+    /// oldest set-aside batches if they exceed their space limit.
     pub(crate) fn tick_set_aside(&mut self, now: Wall) -> Result<(), SpoolError> {
-        // Each batch returns once. One that is refused again stays set aside.
+        // Each batch is requeued once. If it is rejected again, it stays set aside.
         if let Some(returning) = self.maintenance.returning.pop()
             && let Some(after) = self.return_to_backlog(&returning)?
         {
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn without_an_answer_the_wait_does_not_grow() {
+    fn without_a_response_the_backoff_does_not_grow() {
         let (mut retries, now) = (AsideRetries::default(), Instant::now());
         retries.set_aside("loop", now);
         retries.tried("loop", now + MINUTE * 10);

@@ -1,8 +1,9 @@
-//! Packs the batches that have waited a while into [blocks](crate::spool::block).
+//! Compacts batches that have been queued for a while into [blocks](crate::spool::block).
 //!
-//! The batches of a block wait for the same links. So they leave together, and a link decodes no batches of others. One
-//! transaction swaps the bodies of some batches for their segments. It takes a few milliseconds, and takes turns with commands.
-//! Packing only saves room. After a start, a reload or an error, some batches keep their bodies, and new blocks begin.
+//! All batches in a block are queued for the same links, so they drain together and a link never decodes another link's
+//! batches. Each transaction replaces some batch bodies with segments. It takes a few milliseconds and alternates with
+//! commands. Compaction is best effort, because it only saves space: after a restart, a reload or an error, some
+//! batches stay uncompacted and new blocks are started.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -18,80 +19,84 @@ use crate::spool::transaction::Merge;
 use crate::spool::{Spool, SpoolError};
 
 const MIB: u64 = 1024 * 1024;
-/// A batch is packed after it has waited for this many ticks.
+/// A batch is compacted after it has been queued for this many ticks.
 const WAITS_TICKS: usize = 10;
-/// The work for a batch is that for its content, and for this many bytes more. Their sum is its cost.
+/// Fixed overhead per batch, in bytes. The cost of compacting a batch is its content length plus this overhead.
 const BATCH_COST: u64 = 1024;
-/// A group is due at this cost. A segment with less than half of it would leave much of its page empty.
+/// A group is due at this cost. A segment below half this cost would leave much of its page empty.
 const SEGMENT_COST_MIN: u64 = MIB / 4;
-/// A segment ends at this cost, so that commits wait only a few milliseconds for it.
+/// A segment is closed at this cost, so that it delays commits by only a few milliseconds.
 const SEGMENT_COST_MAX: u64 = MIB / 4 * 3;
-/// So many groups with small segments may share a transaction. That transaction takes up to three times as long as a full segment.
+/// Maximum number of groups with small segments per transaction. Such a transaction takes up to three times as long as
+/// a full segment.
 const NEIGHBOURS: usize = 6;
-/// The cost that is packed after one tick at most: about 200,000 metrics.
+/// Compaction budget per tick: about 200,000 metrics.
 const TICK_COST_MAX: u64 = 16 * MIB;
-/// Nothing is packed after a tick in which more metrics have come or left. The spool's thread is needed for these.
+/// Compaction pauses after a tick in which more metrics than this were accepted or delivered, to leave the spool thread
+/// free for that traffic.
 const BUSY_LINES: i64 = 500_000;
-/// A block ends at this cost. That is eight rounds of 200,000 series of remote write.
+/// A block is closed at this cost, which equals eight scrapes of 200,000 remote write series.
 const BLOCK_COST_MAX: u64 = 192 * MIB;
-/// A block ends at this size, or when the blocks of all groups have their share of `max_size`. Its pages are free only after its last batch.
+/// A block is closed at this size, or when the blocks of all groups reach their share of `max_size`. Its pages are
+/// freed only when its last batch is deleted.
 const BLOCK_BYTES_MAX: u64 = 8 * MIB;
-/// A block takes no segment whose batches were accepted this much later than its first ones. Damage may cost a whole block.
+/// Maximum span of acceptance times from a block's first segment to its last, because corruption may destroy a whole
+/// block.
 const BLOCK_TIME_MAX: Duration = Duration::from_secs(600);
-/// The memory for the tables of series of all open blocks. Packing gets the part that readers leave.
+/// Memory budget for the series dictionaries of all open blocks. Compaction gets whatever the readers are not using.
 const TABLES_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// The next batches between two rows, with the length of their content. The last column tells whether one has no block.
+/// Selects the next batches in a row range, with their content length and whether they are uncompacted.
 const SCAN: &str =
     "SELECT id, raw_bytes, block IS NULL FROM batch WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT 256";
-/// The batches that wait between two rows, each with the row of its link.
+/// Selects the queued batches in a row range, each with its link's row.
 const WAITING: &str = "
     SELECT batch, link.id FROM link CROSS JOIN delivery
     WHERE delivery.link = link.id AND state = 0 AND batch > ?1 AND batch <= ?2 ORDER BY link.id";
-/// A batch that still waits for a link. The first columns are those of `BodyReader::of_row`.
+/// Selects a batch if it is still queued for a link. The leading columns match `BodyReader::of_row`.
 const STILL_WAITING: &str = "
     SELECT id, encoding, checksum, block, bytes, accepted_last_ms FROM delivery CROSS JOIN batch CROSS JOIN body USING (id)
     WHERE link = ?1 AND state = 0 AND delivery.batch = ?2 AND id = ?2";
-/// The batches of a block up to its last one, with the length of their content.
+/// Selects a block's batches, with their content length.
 const OF_BLOCK: &str =
     "SELECT id, raw_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id";
 
-/// The rows of some links, in ascending order.
+/// Link row ids in ascending order.
 type Links = Vec<i64>;
 
-/// Knows how far the backlog is packed.
+/// Tracks compaction progress.
 #[derive(Default)]
 pub(in crate::spool) struct Compactor {
-    /// The last batch at each of the latest ticks, oldest first.
+    /// The newest batch at each recent tick, oldest tick first.
     ticks: VecDeque<i64>,
     /// Batches up to this one have waited long enough.
     until: i64,
-    /// Batches up to this one are packed, in a group, or left as they are.
+    /// Batches up to this one are compacted, assigned to a group, or skipped.
     scanned: i64,
-    /// The cost that may still be packed before the next tick.
+    /// The remaining compaction budget for this tick.
     allowance: u64,
     segment_cost_min: u64,
-    /// The lines that had come or left until the last tick.
+    /// Total lines accepted or delivered as of the last tick.
     moved_lines: i64,
     groups: BTreeMap<Links, Group>,
     /// The block that was last checked for set-aside batches.
     swept: i64,
-    /// The blocks of which batches have left lately, with the ticks since then.
+    /// Blocks from which batches were recently deleted, with the number of ticks since then.
     thinned: BTreeMap<i64, usize>,
-    /// By block, the bytes of its batches that have left.
+    /// Bytes of deleted batches, per block.
     spent: BTreeMap<i64, u64>,
 }
 
-/// Batches that wait for the same links.
+/// Batches that are queued for the same links.
 #[derive(Default)]
 struct Group {
-    /// The id and the cost of the batches for the next segments, and the sum of the costs.
+    /// The id and cost of each batch for the next segments. `cost` is their sum.
     next: VecDeque<(i64, u64)>,
     cost: u64,
     block: Option<GrowingBlock>,
 }
 
-/// A block that takes further segments.
+/// A block that is open for more segments.
 struct GrowingBlock {
     writer: BlockWriter,
     /// When the last batch of its first segment was accepted.
@@ -105,7 +110,7 @@ struct GrowingBlock {
 #[derive(Default)]
 struct Taken {
     contents: Contents,
-    /// The id and the cost of each, and the sum of the costs.
+    /// The id and cost of each batch. `cost` is their sum.
     batches: Vec<(i64, u64)>,
     cost: u64,
     /// When the last of them was accepted.
@@ -122,9 +127,9 @@ struct Swap {
 }
 
 impl Compactor {
-    /// Goes on behind the newest block of `db`.
+    /// Resumes after the newest block in `db`.
     pub(in crate::spool) fn new(db: &Connection) -> Result<Self, rusqlite::Error> {
-        // A damaged page must not fail the start here. The link finds it later.
+        // A corrupt page must not fail startup here. The link detects it later.
         let spent = segments::spent(db).unwrap_or_default().into_iter().collect();
         Ok(Self {
             scanned: segments::last_block(db)?,
@@ -134,7 +139,7 @@ impl Compactor {
         })
     }
 
-    /// Notes that batches with so many `bytes` have left `block`. `None`: the block is gone with them.
+    /// Records that `bytes` of batches were deleted from `block`. `None` means that the block itself was deleted.
     pub(in crate::spool) fn note_thinned(&mut self, block: i64, bytes: Option<u64>) {
         self.thinned.remove(&block);
         let before = self.spent.remove(&block).unwrap_or(0);
@@ -148,12 +153,13 @@ impl Compactor {
         }
     }
 
-    /// The bytes that blocks still take for batches that have left.
+    /// Bytes that blocks still use for deleted batches.
     pub(in crate::spool) fn spent_bytes(&self) -> u64 {
         self.spent.values().sum()
     }
 
-    /// Notes a tick at which batch `last` is the newest one, and `moved_lines` have ever come or left.
+    /// Records a tick. `last` is the newest batch, and `moved_lines` is the running total of accepted and delivered
+    /// lines.
     fn tick(&mut self, last: i64, moved_lines: i64) {
         self.ticks.push_back(last);
         if self.ticks.len() > WAITS_TICKS {
@@ -168,7 +174,7 @@ impl Compactor {
         });
     }
 
-    /// The memory that the tables of series may still take. Ends all blocks if `readers` need their memory.
+    /// Memory still available for series dictionaries. Closes all growing blocks if `readers` need their memory.
     fn spare_table_bytes(&mut self, readers: &BodyReaders) -> usize {
         let left = TABLES_BYTES_MAX.saturating_sub(readers.table_bytes());
         let blocks = self.groups.values().flat_map(|group| &group.block);
@@ -178,7 +184,7 @@ impl Compactor {
         })
     }
 
-    /// Sorts the next batches into their groups.
+    /// Assigns the next batches to their groups.
     fn scan(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
         let batches: Vec<(i64, i64, bool)> = all_rows(db, SCAN, [self.scanned, self.until])?;
         let last = batches.last().map_or(self.until, |&(id, ..)| id);
@@ -196,10 +202,11 @@ impl Compactor {
         Ok(())
     }
 
-    /// Takes out a group that has enough batches for a segment. Segments are as large as the waiting batches allow.
+    /// Removes and returns a group that has enough batches for a segment. Segments are as large as the queued batches
+    /// allow.
     ///
-    /// With a small group, it also takes the small groups beside it. The rows of a ring's stores share pages, and one transaction
-    /// writes each page only once.
+    /// If the group is small, adjacent small groups are included. The rows of a ring's shards share pages, and a single
+    /// transaction writes each page only once.
     fn take_due(&mut self) -> Vec<(Links, Group)> {
         let least = if self.scanned < self.until { SEGMENT_COST_MAX } else { self.segment_cost_min };
         let due = self.groups.iter().enumerate().find(|(_, (_, group))| group.cost >= least);
@@ -213,7 +220,7 @@ impl Compactor {
     }
 }
 
-/// The length of a batch's content by its column `raw_bytes`, which no checksum covers.
+/// Estimates a batch's content length from its `raw_bytes` column, which no checksum covers.
 fn estimate(raw_bytes: i64) -> u64 {
     raw_bytes.unsigned_abs().min(SEGMENT_COST_MAX)
 }
@@ -224,7 +231,7 @@ impl Group {
         self.cost += cost;
     }
 
-    /// Takes the batches for a segment. Leaves out damaged ones, and those that wait for none of the `links` any more.
+    /// Reads the batches for a segment. Skips batches that are corrupt or no longer queued for any of the `links`.
     fn take(
         &mut self,
         db: &Connection,
@@ -256,20 +263,21 @@ impl Group {
 }
 
 impl GrowingBlock {
-    /// Whether a segment with batches that were accepted at `accepted` may follow.
+    /// Whether the block can be extended with a segment whose batches were accepted at `accepted`.
     fn takes(&self, db: &Connection, accepted: Wall, bytes_max: u64) -> Result<bool, rusqlite::Error> {
         let reader = &self.writer.reader;
         Ok(self.cost < BLOCK_COST_MAX
             && self.bytes < bytes_max
             && reader.segments < SEGMENTS_MAX
             && (self.began - BLOCK_TIME_MAX..self.began + BLOCK_TIME_MAX).contains(&accepted)
-            // It is deleted once all of its batches have left.
+            // The block may have been deleted with its last batch.
             && segments::last_batch(db, reader.block)? == Some(reader.last))
     }
 }
 
 impl Spool {
-    /// Lets more batches be packed, and frees the memory and the room of old blocks. Call it about once a second.
+    /// Refills the compaction budget, and frees the memory and disk space of old blocks. Call this about once per
+    /// second.
     pub(in crate::spool) fn tick_compaction(&mut self) -> Result<(), SpoolError> {
         let sql = "SELECT CAST(total(lines) AS INTEGER) FROM tally WHERE reason = iif(link = 0, 'accepted', 'delivered')";
         let moved_lines = self.db.prepare_cached(sql)?.query_row([], |row| row.get(0))?;
@@ -281,7 +289,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Packs the groups that are due, or looks for their batches. Returns whether more can be done at once.
+    /// Compacts the groups that are due, or scans for more batches. Returns whether more work is ready.
     pub(super) fn compact(&mut self) -> Result<bool, SpoolError> {
         let compactor = &mut self.records.compactor;
         let spare_bytes = compactor.spare_table_bytes(&self.records.readers);
@@ -304,8 +312,8 @@ impl Spool {
         Ok(self.records.compactor.allowance > 0)
     }
 
-    /// Packs the next batches of `groups` in one transaction. A block ends at `bytes_max`. The tables of series grow by at most
-    /// `spare_bytes`.
+    /// Compacts the next batches of `groups` in one transaction. A block is closed at `bytes_max`. The series
+    /// dictionaries grow by at most `spare_bytes`.
     fn compact_groups(
         &mut self,
         groups: &mut [(Links, Group)],
@@ -339,7 +347,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Makes a segment with the next batches of the `group` of `links`, if they are enough. Takes the growth of its table off
+    /// Encodes a segment from the next batches in `group`, if there are enough. Subtracts the dictionary growth from
     /// `spare_bytes`.
     fn prepare_swap(
         &mut self,
@@ -371,7 +379,7 @@ impl Spool {
         else {
             tracing::warn!(
                 batches = batches.len(),
-                "packed batches did not read back the same, so they stay unpacked; please report this"
+                "compacted batches failed verification, so they stay uncompacted; please report this"
             );
             return Ok(None);
         };
@@ -385,13 +393,14 @@ impl Spool {
         }))
     }
 
-    /// Whether the disk has room for a transaction that nobody needs. A reader of the file may keep the log from shrinking.
+    /// Whether the disk has space for an optional transaction. A reader may be preventing the WAL from shrinking.
     fn has_room_to_swap(&self) -> bool {
         let is_log_long = self.disk.usage.wal_bytes > 2 * self.disk.limits.log_bytes();
         !self.disk.is_full && !is_log_long && self.claim_growth().is_ok()
     }
 
-    /// A block that a few batches may keep for long: its others have stopped leaving, or the spool has set-aside batches.
+    /// The next block that a few batches may be keeping alive: either it has stopped draining, or the spool has
+    /// set-aside batches.
     fn next_to_inspect(&mut self) -> Result<Option<i64>, SpoolError> {
         let Compactor { thinned, swept, .. } = &mut self.records.compactor;
         if !self.records.salvages.is_empty() {
@@ -410,11 +419,11 @@ impl Spool {
         Ok(next)
     }
 
-    /// Unpacks the batches that are left of `block`, if that saves room.
+    /// Expands the remaining batches of `block` into separate bodies, if that saves space.
     fn expand_if_thin(&mut self, block: i64) -> Result<(), SpoolError> {
         let bounds = params![block, segments::last_batch(&self.db, block)?];
         let left: Vec<(i64, i64)> = all_rows(&self.db, OF_BLOCK, bounds)?;
-        // A body has less than a quarter of the bytes of its content.
+        // A body compresses to less than a quarter of its content size.
         let bodies_bytes: u64 = left.iter().map(|&(_, raw_bytes)| estimate(raw_bytes) / 4).sum();
         if bodies_bytes < segments::bytes(&self.db, block)?.unsigned_abs() && self.has_room_to_swap() {
             let ids: Vec<i64> = left.iter().map(|&(id, ..)| id).collect();
@@ -425,7 +434,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Packs all batches that wait, however few and young they are.
+    /// Compacts all queued batches, regardless of their number and age.
     #[cfg(test)]
     pub(in crate::spool) fn compact_all(&mut self) {
         let compactor = &mut self.records.compactor;

@@ -1,11 +1,11 @@
 //! Drops batches that have waited longer than the `max_age` of their link.
 //!
-//! The age of a batch is only known while the clock is right. If the clock jumps, the batches from before the
-//! jump may have wrong times, so they never expire. The agent does not see a correction of its clock between two starts,
-//! nor the clock of the agent that took a batch in. So a batch also stays while the timestamp of one of its lines is young.
+//! A batch's age is reliable only while the clock is correct. Batches from before a clock jump may have incorrect
+//! acceptance times, so they never expire. The agent cannot detect a clock correction while it was stopped, or clock
+//! skew on the agent that ingested a batch, so a batch is also kept while one of its lines has a recent timestamp.
 //!
-//! Old batches usually come first. But one from another agent may lie anywhere, so a slow sweep looks at all of them.
-//! A link may be quicker than the sweep, so the spool also checks each batch that it reads for the link.
+//! Old batches usually come first, but a batch from another agent may be anywhere in the backlog, so a slow sweep
+//! checks them all. A link may outrun the sweep, so the spool also checks each batch that it reads for the link.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -17,42 +17,42 @@ use tokio::time::Instant;
 use crate::spool::sqlite::all_rows;
 use crate::spool::{DropReason, LeasedBatch, Spool, SpoolError, tables::schema};
 
-/// A step of the clock by more than this is a jump.
+/// A clock step larger than this counts as a jump.
 const JUMP: Duration = Duration::from_secs(60);
-/// Batches that one slice looks at. One transaction drops the expired ones. No lease has more rows.
+/// Batches checked per slice. The expired ones are dropped in one transaction. No lease has more rows than this.
 const SLICE: usize = forwarder::batch::BATCH_PARTS_MAX;
 /// The sweep of a link pauses for a second after this many slices without an expired batch.
 const SWEPT_SLICES: usize = 10;
-/// The batches of a link in state `?7` after row `?2` and up to row `?8`, and whether they are from before `?3`. `?4` and `?5` are the
-/// bounds of [`young_timestamps`]. Replayed batches never expire, because the operator has asked for them.
+/// Selects a link's batches in state `?7`, after row `?2` and up to row `?8`, and whether each is older than `?3`. `?4`
+/// and `?5` are the bounds of [`young_timestamps`]. Replayed batches never expire, because the operator requested them.
 const FIND: &str = "
     SELECT batch.id, accepted_last_ms < ?3 AND timestamp_max NOT BETWEEN ?4 AND ?5 AND coalesce(reason, '') NOT LIKE '%replayed'
     FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
     WHERE delivery.link = ?1 AND delivery.state = ?7
       AND delivery.batch > max(?2, (SELECT clock_jump FROM owner)) AND delivery.batch <= ?8
     ORDER BY delivery.batch LIMIT ?6";
-/// The spool drops batches of a link for about this long in a second.
+/// Approximate time budget for dropping batches, per link and second.
 const DROPS_FOR: Duration = Duration::from_millis(20);
 
-/// The timestamps that show that a batch is not from before `before`, in seconds. A line from the future does not count,
-/// because it would keep its batch for ever.
+/// The range of timestamps, in seconds, that show a batch to be newer than `before`. Future timestamps are excluded,
+/// because they would keep a batch forever.
 pub(super) fn young_timestamps(before: Wall, now: Wall) -> RangeInclusive<i64> {
     before.seconds() + 1..=(now + JUMP).seconds()
 }
 
-/// The search for the expired batches of one link, in one second.
+/// One tick's search for the expired batches of one link.
 struct Sweep {
     link: usize,
     /// Batches from before this time are expired.
     before: Wall,
     now: Wall,
     until: Instant,
-    /// The last row that was looked at. It is 0 at the start, and again at the end of the backlog.
+    /// The last row checked. It starts at 0 and wraps to 0 at the end of the backlog.
     after: i64,
 }
 
 impl Spool {
-    /// Drops the batches that are too old for their link. Call it about once a second.
+    /// Drops the batches that are too old for their link. Call this about once per second.
     pub(crate) fn drop_expired(&mut self, now: Reading) -> Result<(), SpoolError> {
         self.note_clock_jump(now)?;
         let now = now.wall;
@@ -131,7 +131,7 @@ impl Spool {
         })
     }
 
-    /// Drops expired batches until the backlog ends, the time is up, or so many slices had none.
+    /// Drops expired batches until the backlog ends, time runs out, or `young_slices` slices contained none.
     fn sweep(&mut self, sweep: &mut Sweep, mut young_slices: usize) -> Result<(), SpoolError> {
         loop {
             young_slices -= usize::from(!self.sweep_slice(sweep)?);
@@ -141,7 +141,7 @@ impl Spool {
         }
     }
 
-    /// Drops the expired batches of the next slice, except those that have left. Returns whether any were expired.
+    /// Drops the expired batches in the next slice, except those in flight. Returns whether any were expired.
     fn sweep_slice(&mut self, sweep: &mut Sweep) -> Result<bool, SpoolError> {
         let Sweep { link, before, now, after, .. } = *sweep;
         let found = self.find_expired(link, schema::WAITING, after + 1..=i64::MAX, before, now)?;

@@ -1,4 +1,4 @@
-//! Deletes what old starts and removed nodes leave behind in the file.
+//! Deletes the rows left behind by old epochs and removed nodes.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use tokio::time::Instant;
 
 use crate::spool::{Spool, SpoolError};
 
-/// The records of a removed node stay this long after the start. Its last batches may come again over other agents, and
-/// the topology may be wrong.
+/// How long after startup a removed node's records are kept. Its last batches may be resent through other agents, and
+/// the removal may be a mistake.
 pub(in crate::spool) const REMOVED_GRACE: Duration = Duration::from_secs(10 * 60);
-/// Removed nodes that are forgotten in one second.
+/// Removed nodes purged per second.
 const REMOVED_AT_ONCE: usize = 16;
 
-/// The time at which the spool forgets removed nodes; `None` once it has done so.
+/// When the spool will purge removed nodes, or `None` once it has done so.
 pub(super) struct RemovedNodes(Option<Instant>);
 
 impl Default for RemovedNodes {
@@ -23,7 +23,7 @@ impl Default for RemovedNodes {
 }
 
 impl Spool {
-    /// Trims the records, and deletes unused identities. A full disk has room for confirmations only.
+    /// Trims the records and deletes unused identities. Skipped on a full disk, which has space only for confirmations.
     pub(super) fn trim_records(&mut self) -> Result<(), SpoolError> {
         if self.disk.is_full || !self.records.salvages.is_empty() {
             return Ok(());
@@ -55,7 +55,8 @@ impl Spool {
     }
 }
 
-/// Adds the tallies of `origin` to those of `node`, unless the spool still has batches of it. No sum changes.
+/// Folds the tallies of `origin` into the tallies of `node`, unless the spool still has batches from `origin`. The
+/// totals do not change.
 fn fold_tallies(tx: &Connection, origin: &str, node: &str) -> Result<(), rusqlite::Error> {
     let kept =
         "SELECT 1 FROM tally WHERE origin = ?1 AND reason IN ('backlog', 'aside', 'held') AND batches <> 0";

@@ -1,10 +1,10 @@
 //! Balances the tallies after a salvage: accepted = delivered + backlog + dropped + set aside.
 //!
-//! The totals of accepted, delivered and dropped metrics come from the corrupt file. The backlog and the
-//! set-aside batches are counted again while they are copied. If more was accepted than the other accounts
-//! hold, the rest was in unreadable batches. It is lost and counts as dropped. If less was accepted, some
-//! delivered batches wait again, so they no longer count as delivered. Batches that were copied under an unknown
-//! origin are not lost, although their real origin misses them.
+//! The accepted, delivered and dropped totals come from the corrupt file. The backlog and the set-aside batches are
+//! recounted as they are copied. If accepted exceeds the sum of the other accounts, the difference was in unreadable
+//! batches and counts as dropped. If it is lower, some delivered batches were queued again and no longer count as
+//! delivered. Batches copied under the unknown origin do not count as lost, although they are missing from their real
+//! origin's tallies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ struct Correction {
     dropped: Amount,
 }
 
-/// Balances the tallies of each link within `tx`, the transaction that ends a salvage at `at`. The lost
-/// metrics were accepted roughly within the time `accepted_at`. Returns the sum of the losses of all links.
+/// Balances each link's tallies in `tx`, the transaction that finishes a salvage at time `at`. `accepted_at`
+/// approximates when the lost metrics were accepted. Returns the total loss across all links.
 pub(crate) fn balance(tx: &Connection, at: Wall, accepted_at: Period) -> Result<Amount, rusqlite::Error> {
     let mut tallies = Tallies::default();
     let mut lost = Amount::default();
@@ -103,7 +103,7 @@ impl LinkTallies {
         };
         let open = accepted.minus(known);
         let zero = Amount::default();
-        // Delivered never falls below zero. If that does not suffice, accepted was too low and is raised.
+        // Delivered never goes below zero. Any remaining difference means that accepted was too low, so raise it.
         let delivered = open.each(zero, i64::min).each(zero.minus(self.delivered), i64::max);
         let dropped = open.each(zero, i64::max);
         Correction { accepted: delivered.plus(dropped).minus(open), delivered, dropped }

@@ -16,7 +16,7 @@ use crate::spool::tables::segments;
 use crate::spool::tables::tally::{Account, Tallies};
 use crate::spool::{Amount, DropReason, tables::seen};
 
-/// The columns of the table `batch`, and the places of two of them.
+/// The number of columns in the `batch` table, followed by the indices of two of them.
 const COLUMNS: usize = 17;
 const QUEUE_AT: usize = 1;
 const IDENTITY_AT: usize = 2;
@@ -27,11 +27,11 @@ pub(super) struct Row {
     columns: Vec<Value>,
     identity: Identity,
     seq: u64,
-    /// The number under which another node sent the batch, if this node has renumbered it.
+    /// The batch's original sequence number, if this node renumbered it.
     part_of: Option<String>,
     /// `None` if it cannot be read.
     queue: Option<i64>,
-    /// The block that has its content.
+    /// The block that stores its content.
     block: Option<i64>,
     lines: i64,
     stored_bytes: i64,
@@ -43,19 +43,19 @@ pub(super) struct Row {
 enum Identity {
     /// A row of the table `identity` in the corrupt file.
     Stored(i64),
-    /// The batch has a new number in this epoch.
+    /// The batch gets a new sequence number in this epoch.
     New(Epoch),
 }
 
 /// A batch in the corrupt file.
 pub(super) enum FoundBatch {
-    /// Its bytes are intact.
+    /// Its body is intact.
     Whole(Row, Vec<u8>),
-    /// Its bytes are damaged.
+    /// Its body is corrupt.
     Lost(Row),
 }
 
-/// The row of a batch is damaged.
+/// The batch's row is corrupt.
 pub(super) struct Damaged;
 
 impl From<rusqlite::Error> for Damaged {
@@ -64,7 +64,7 @@ impl From<rusqlite::Error> for Damaged {
     }
 }
 
-/// Whether links hold batch `id` and none needs it. If that cannot be read, the batch counts as needed.
+/// Whether batch `id` is held and no link still needs it. On a read error, the batch counts as needed.
 pub(super) fn is_only_held(from: &Connection, tx: &Connection, id: i64) -> bool {
     let has = |state| {
         let links = schema::link_rows(tx)?;
@@ -127,8 +127,8 @@ pub(super) struct Copied {
 }
 
 impl Row {
-    /// Makes the row of batch `id` from its body, if that is intact. The batch counts as accepted at `now`, so that
-    /// `max_age` drops nothing on a guess.
+    /// Reconstructs the row of batch `id` from its body, if the body is intact. The acceptance time is set to `now`, so
+    /// that `max_age` drops nothing based on a guess.
     pub(super) fn of_body(
         from: &Connection,
         id: i64,
@@ -139,7 +139,7 @@ impl Row {
         let Content { encoding, lines, raw_bytes, timestamps } = Content::of(&bytes)?;
         let (lines, stored_bytes) = (i64::from(lines), i64::try_from(bytes.len()).ok()?);
         let (epoch, seq) = numbers.draw();
-        // In the order of the table. `copy` fills in the queue and the identity.
+        // In column order. `copy` fills in the queue and the identity.
         let names = [id, 0, 0, seq.into()];
         let body =
             [lines, raw_bytes.into(), stored_bytes, schema::encoding_to_row(encoding), crc32c(&bytes).into()];
@@ -160,7 +160,8 @@ impl Row {
         Some(FoundBatch::Whole(row, bytes))
     }
 
-    /// Copies the batch, with its `bytes` and deliveries, within the transaction `tx`. A packed batch takes its block along.
+    /// Copies the batch with its `bytes` and deliveries in transaction `tx`. For a compacted batch, also copies its
+    /// block.
     pub(super) fn copy(
         mut self,
         bytes: &[u8],
@@ -204,8 +205,8 @@ impl Row {
         })
     }
 
-    /// Records the batch as lost within the transaction `tx`. Forgets its number, so that the spool takes the
-    /// batch if the node that sent it sends it again. Returns the lost lines, summed over all links.
+    /// Records the batch as lost in transaction `tx`, and exempts its sequence number from deduplication so that a
+    /// resend is accepted. Returns the lost lines, summed over all links.
     pub(super) fn lose(
         &self,
         from: &Connection,
@@ -240,9 +241,9 @@ impl Row {
         Amount { batches: 1, lines: self.lines, bytes: self.stored_bytes }
     }
 
-    /// The origin and the epoch of the batch. If they cannot be read, the batch gets an epoch that is made
-    /// from `epoch`, so that it never counts as a batch of another node. Its origin is then the only one in
-    /// the tallies, or `unknown` if there is not exactly one.
+    /// The batch's origin and epoch. If they are unreadable, the batch gets an epoch derived from `epoch`, so that it
+    /// is never mistaken for another node's batch. Its origin is then the only origin in the tallies, or `unknown` if
+    /// there is not exactly one.
     fn identity(
         &self,
         from: &Connection,
@@ -262,7 +263,7 @@ impl Row {
     }
 }
 
-/// Reads a row of `identity`. The index of that table has all of its columns, too.
+/// Reads a row of `identity`, falling back to the table's covering index.
 fn read_identity(from: &Connection, id: i64) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
     let read = |sql| from.prepare_cached(sql)?.query_row([id], |row| Ok((row.get(0)?, Epoch(row.get(1)?))));
     read("SELECT origin, epoch FROM identity WHERE id = ?1").or_else(|_| {

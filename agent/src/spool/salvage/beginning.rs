@@ -1,4 +1,4 @@
-//! Begins a salvage. It copies the small tables of the corrupt file into the file that replaces it.
+//! Starts a salvage by copying the small tables of the corrupt file into its replacement.
 
 use std::path::Path;
 
@@ -13,19 +13,19 @@ use crate::spool::tables::seen::SeenBatches;
 use crate::spool::tables::tally::NODE;
 use crate::spool::tables::{losses, migration, schema};
 
-/// Limit on the dead letters to copy, newest first. They must not keep the metrics waiting.
+/// Limit on the dead letters to copy, newest first, so that they do not delay the metrics.
 const REJECTS_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Reads the queues from the index of their names.
+/// Reads the queues from their name index.
 const QUEUES_OF_INDEX: &str = "SELECT id, name FROM queue INDEXED BY sqlite_autoindex_queue_1 ORDER BY name";
-/// Reads the links from the index of their names. A link carries the queue of its batches.
+/// Reads the links from their name index, and infers each link's queue from its batches.
 const LINKS_OF_INDEX: &str = "
     SELECT id, name, 1 AS declared, coalesce((
         SELECT queue.name FROM delivery CROSS JOIN batch ON batch.id = delivery.batch CROSS JOIN queue ON queue.id = batch.queue
         WHERE delivery.link = link.id), '') AS queue
     FROM main.link INDEXED BY sqlite_autoindex_link_1 ORDER BY name";
 
-/// Whether SQLite finds the tables of the file `corrupt` as they were made. Its first page leads to them.
+/// Whether the schema on the first page of the file `corrupt` is intact.
 pub(in crate::spool) fn has_tables(corrupt: &Path) -> Result<bool, rusqlite::Error> {
     match migration::check_tables(&open(corrupt)?) {
         Err(error) if sqlite::is_disk_full(&error) => Err(error),
@@ -33,9 +33,9 @@ pub(in crate::spool) fn has_tables(corrupt: &Path) -> Result<bool, rusqlite::Err
     }
 }
 
-/// Copies the small tables of the file `corrupt` into the new and empty `into`, as far as they can be read.
-/// Notes in `into` that the batches are to be copied from the file `name`. That is the later name of
-/// `corrupt`. No batch has a higher id than `last`. Returns only errors of `into` and of a full disk.
+/// Copies the readable rows of the small tables from `corrupt` into the empty database `into`, and records that the
+/// batches are to be copied from `name`, the future name of `corrupt`. `last` is an upper bound on the batch ids. Fails
+/// only on errors from `into` or on a full disk.
 pub(in crate::spool) fn begin(
     corrupt: &Path,
     into: &mut Connection,
@@ -43,10 +43,10 @@ pub(in crate::spool) fn begin(
     last: i64,
     now: Wall,
 ) -> Result<(), rusqlite::Error> {
-    // A mended table no longer shows that it lacks rows.
+    // Check this first, because a rebuilt table no longer shows that rows are missing.
     let has_all_rows = open(corrupt)?.query_row("SELECT total(lines) FROM batch", [], |_| Ok(())).is_ok();
     if let Err(error) = inner_pages::rebuild(corrupt) {
-        tracing::warn!(%error, "the corrupt file cannot be mended, so fewer of its batches may be readable");
+        tracing::warn!(%error, "the corrupt file cannot be repaired, so fewer batches may be recovered");
     }
     let from = open(corrupt)?;
     let tx = into.transaction()?;
@@ -65,12 +65,12 @@ pub(in crate::spool) fn begin(
     if !copy_table(&from, &tx, "SELECT * FROM loss", "loss", usize::MAX)? {
         losses::restore(&tx)?;
     }
-    // Either of the two tells how many lines a lost batch had.
+    // Either the batch rows or the tallies are enough to count the lost lines.
     if !has_all_rows && !has_all_tallies {
         losses::add_uncounted(&tx, now)?;
     }
     copy_table(&from, &tx, "SELECT * FROM reject ORDER BY id DESC", "reject", REJECTS_BYTES_MAX)?;
-    // The salvage counts the backlog and the set-aside batches again while it copies them.
+    // The salvage recounts the backlog and the set-aside batches as it copies them.
     tx.execute_batch(
         "INSERT OR REPLACE INTO tally
              SELECT link, origin, 'salvage', sum(batches), sum(lines), sum(bytes) FROM tally
@@ -85,7 +85,8 @@ pub(in crate::spool) fn begin(
     tx.commit()
 }
 
-/// Copies the records of numbers. Returns false if some are lost. Lost contents only let duplicates pass.
+/// Copies the sequence number records. Returns false if some are lost. Lost checksums are ignored, because they only
+/// let duplicates through.
 fn copy_records(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Error> {
     if let Some(is_whole) = migration::copy_old_records(from, tx)? {
         return Ok(is_whole);
@@ -100,14 +101,14 @@ fn copy_tallies(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Er
     if copy_table(from, tx, "SELECT * FROM tally", "tally", usize::MAX)? {
         return Ok(true);
     }
-    // The counters of the last link and origin are not all there. Without `delivered`, all that was ever
-    // accepted would count as lost.
+    // The counters of the last link and origin are incomplete. Without `delivered`, everything that was ever accepted
+    // would count as lost.
     tx.execute(
         "DELETE FROM tally WHERE (link, origin) =
              (SELECT link, origin FROM tally ORDER BY link DESC, origin DESC LIMIT 1)",
         [],
     )?;
-    // This empty account of the node marks the tallies as damaged until the salvage ends.
+    // This empty node account flags the tallies as corrupt until the salvage finishes.
     tx.execute(
         "INSERT OR REPLACE INTO tally VALUES (?1, ?2, 'salvage', 0, 0, 0)",
         params![NODE, UNKNOWN_ORIGIN],
@@ -125,7 +126,7 @@ fn copy_tallies(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Er
     Ok(false)
 }
 
-/// The name under which the corrupt file is set aside. `replacement` takes the place of that file.
+/// The name under which the corrupt file is set aside, as recorded in its `replacement`.
 pub(in crate::spool) fn replaced_by(replacement: &Connection) -> Result<String, rusqlite::Error> {
     replacement.query_row("SELECT file FROM salvage ORDER BY rowid DESC LIMIT 1", [], |row| row.get(0))
 }

@@ -1,4 +1,4 @@
-//! Finds out from the body of a batch what its damaged row said.
+//! Reconstructs a batch's corrupt row from its body.
 
 use forwarder::remote_write::Piece;
 use forwarder::{Encoding, Epoch};
@@ -6,7 +6,7 @@ use forwarder::{Encoding, Epoch};
 use crate::line::{self, Checked};
 use crate::spool::tables::schema;
 
-/// The facts that a body tells of itself.
+/// The metadata that can be derived from a body.
 pub(super) struct Content {
     pub(super) encoding: Encoding,
     pub(super) lines: u32,
@@ -15,7 +15,8 @@ pub(super) struct Content {
 }
 
 impl Content {
-    /// `None` if the body is damaged. A zstd frame has a checksum of its own, and each line must be a metric.
+    /// Returns `None` if the body is corrupt: the zstd frame checksum must match, and every line must be a valid
+    /// metric.
     pub(super) fn of(body: &[u8]) -> Option<Self> {
         let encoding = schema::encoding_of_row(0, body)?;
         let raw = schema::decode(body, encoding)?;
@@ -36,17 +37,17 @@ pub(super) fn lines(body: &[u8]) -> Option<Vec<u8>> {
     schema::lines(schema::decode(body, schema::encoding_of_row(0, body)?)?)
 }
 
-/// Numbers the batches of one slice that have lost their numbers. Each slice has an epoch of its own, so the numbers
-/// have no holes and do not repeat after a crash (I10).
+/// Assigns new sequence numbers to the batches in one slice that lost theirs. Each slice has its own epoch, so the
+/// numbers have no gaps and are not reused after a crash (I10).
 pub(super) struct NewNumbers {
     epoch: Epoch,
     last: u32,
 }
 
 impl NewNumbers {
-    /// For the slice that begins after the id `after`, in the salvage with `epoch`.
+    /// Creates the sequence for the slice that starts after id `after`, in the salvage with `epoch`.
     pub(super) fn new(epoch: Epoch, after: i64) -> Self {
-        // The lower half tells unreadable identities apart.
+        // The lower 64 bits are used to distinguish unreadable identities.
         let own = u128::from_be_bytes(epoch.0) ^ (u128::from(after.unsigned_abs()) << 64);
         Self { epoch: Epoch(own.to_be_bytes()), last: 0 }
     }
@@ -61,9 +62,9 @@ impl NewNumbers {
 mod tests {
     use super::*;
 
-    /// An older version has given a receipt for it.
+    /// An older version accepted the line and sent a receipt for it.
     #[test]
-    fn a_line_with_a_slip_is_no_damage() {
+    fn a_malformed_line_is_not_corruption() {
         let body = zstd::bulk::compress(b"a 3 900000000\nb 1 1700000000\n", 1).unwrap();
         assert_eq!(Content::of(&body).map(|content| content.lines), Some(2));
     }

@@ -1,7 +1,8 @@
-//! Finds damage in the write-ahead log that a killed agent has left. SQLite takes the first damaged frame for the end of
-//! the log, and says nothing. See "WAL File Format" in SQLite's file format.
+//! Detects corruption in the write-ahead log (WAL) left by a killed agent. SQLite silently treats the first corrupt
+//! frame as the end of the WAL. See "WAL File Format" in SQLite's file format.
 //!
-//! A power cut may tear the last transaction, which has no receipt. But a transaction that another one follows was fsynced.
+//! A power failure may tear the last transaction, for which no receipt was sent. Any transaction that is followed by
+//! another one was fsynced.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -13,7 +14,7 @@ const HEAD_BYTES: usize = 32;
 const FRAME_HEAD_BYTES: usize = 24;
 const FRAME_BYTES: usize = FRAME_HEAD_BYTES + 4096;
 
-/// Whether SQLite will ignore fsynced commits in the log of `database`. Call it before SQLite writes to the file.
+/// Whether SQLite will ignore fsynced commits in the WAL of `database`. Call this before SQLite writes to the file.
 pub(in crate::spool) fn hides_commits(database: &Path) -> bool {
     let (mut head, mut frame) = ([0; HEAD_BYTES], [0; FRAME_BYTES]);
     let Ok(mut log) = File::open(with_suffix(database, "-wal")) else { return false };
@@ -39,13 +40,13 @@ pub(in crate::spool) fn hides_commits(database: &Path) -> bool {
     false
 }
 
-/// The first two numbers of `bytes`.
+/// The first two big-endian words of `bytes`.
 fn pair(bytes: &[u8]) -> [u32; 2] {
     let words = bytes.as_chunks().0;
     [words[0], words[1]].map(u32::from_be_bytes)
 }
 
-/// Continues a checksum. SQLite adds the words in the byte order of the machine.
+/// Continues a checksum. SQLite adds the words in native byte order.
 fn checksum(start: [u32; 2], bytes: &[u8]) -> [u32; 2] {
     bytes.as_chunks::<4>().0.as_chunks::<2>().0.iter().fold(start, |[first, second], words| {
         let [one, other] = words.map(u32::from_ne_bytes);

@@ -1,5 +1,5 @@
-//! Finds the links for which a batch of a corrupt file waits. If its deliveries are damaged, the names of its metrics
-//! decide, by the [`Routes`] of their queue.
+//! Finds the links that a batch in a corrupt file is queued for. If its deliveries are corrupt, its metric names are
+//! routed again using the queue's [`Routes`].
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,8 @@ type DeliveryRow = (i64, i64, Option<String>);
 /// A link of the topology: its row, and its settings.
 pub(super) type KnownLink<'c> = (i64, &'c LinkConfig);
 
-/// The links of a queue. A removed link counts while the tallies miss batches of it, or if the queue has no other.
+/// Selects the links of a queue. A removed link is included while it has batches left to salvage, or if the queue has
+/// no declared link.
 const LINKS_OF_QUEUE: &str = "
     SELECT link.id, declared, link.name LIKE 'subscribers:%', coalesce(patterns, '')
     FROM link JOIN queue ON queue.name = link.queue
@@ -29,7 +30,7 @@ const LINKS_OF_QUEUE: &str = "
 struct Candidate<'c> {
     row: i64,
     is_declared: bool,
-    /// Whether the names of a batch cannot tell if the link had it.
+    /// Whether the metric names are not enough to determine if the link had the batch.
     is_unclear: bool,
     takes: LinkFilter,
     ring: Option<&'c RingPlace>,
@@ -51,7 +52,7 @@ pub(super) fn find(
             Err(_) => is_damaged = true,
         }
     }
-    // The spool deletes a batch that no link needs. So if nothing was found, the deliveries are damaged.
+    // The spool deletes batches that no link needs, so finding no delivery also indicates corruption.
     if is_damaged || found.is_empty() {
         let mut routed = route(&candidates(tx, links, queue)?, body);
         if routed.is_empty() {
@@ -85,7 +86,8 @@ fn candidates<'c>(
     let rows = rows.query_map([queue], |row| {
         let known = place(row.get(0)?).map(|place| links[place].1);
         let stored = LinkFilter::from_stored(row.get_ref(3)?.as_str()?);
-        // A stored name may be a new one already. So a link that renames gets every batch, and so does an unknown filter.
+        // A stored metric may already have been renamed. A link with rename rules or an unknown filter therefore gets
+        // every batch.
         let takes =
             stored.or(known.map(|link| link.takes.clone())).filter(|it| !it.rules.iter().any(Rule::renames));
         let is_of_subscribers: bool = row.get(2)?;
@@ -102,7 +104,7 @@ fn candidates<'c>(
     Ok(all)
 }
 
-/// The links that take a line of `body`. Without its lines, these are all of them.
+/// The links that match at least one line of `body`, or all links if the lines are unreadable.
 fn route(links: &[Candidate<'_>], body: Option<&[u8]>) -> BTreeSet<i64> {
     let has_declared = links.iter().any(|link| link.is_declared);
     let is_present = |link: &Candidate<'_>| link.is_declared || link.is_unclear || !has_declared;
@@ -110,7 +112,7 @@ fn route(links: &[Candidate<'_>], body: Option<&[u8]>) -> BTreeSet<i64> {
     let Some(lines) = body.filter(|_| names_matter).and_then(body::lines) else {
         return links.iter().filter(|link| is_present(link)).map(|link| link.row).collect();
     };
-    // A removed link gets only the names of its own `match`.
+    // A removed link gets only the metrics that its own `match` selects.
     let routed = links.iter().enumerate().filter(|(_, link)| is_present(link) || link.takes.reads_names());
     let routed = routed.map(|(number, link)| QueueLink {
         link: number,
@@ -125,7 +127,7 @@ fn route(links: &[Candidate<'_>], body: Option<&[u8]>) -> BTreeSet<i64> {
     let of_names: Vec<Vec<usize>> =
         of_names.map(|links| links.iter().map(|(link, _)| *link).collect()).collect();
     let any: BTreeSet<usize> = of_names.iter().flatten().copied().collect();
-    // A store has batches of its own, so it takes all of their lines, unless the ring has changed.
+    // Each shard has its own batches, so the owning shard matches every line unless the ring has changed.
     let may_own = |link: &usize| links[*link].ring.is_none() || of_names.iter().all(|of| of.contains(link));
     let has_owner = any.iter().any(may_own);
     any.iter().filter(|link| !has_owner || may_own(link)).map(|&link| links[link].row).collect()

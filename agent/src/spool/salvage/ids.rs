@@ -1,13 +1,15 @@
-//! Finds the ids of the batches that a damaged file may hold.
+//! Finds the ids of the batches that a corrupt file may contain.
 //!
-//! Each batch is in `batch` and in `delivery`, so the second table stands in for a damaged page of the first. `body` cannot do
-//! that, because it lacks packed batches and some small ones. It adds the batches of which only the body is readable.
+//! Every batch appears in both `batch` and `delivery`, so `delivery` is the fallback for a corrupt `batch` page. `body`
+//! cannot serve that purpose, because it lacks compacted and inline batches. It contributes the batches of which only
+//! the body is readable.
 
 use rusqlite::{Connection, OptionalExtension};
 
 use super::batch::Damaged;
 
-/// The next batch after an id that has a delivery, and the last one. Each link and state is a lookup by the primary key.
+/// These two queries select the next and the last batch that has a delivery, with one primary key lookup per link and
+/// state.
 const NEXT_DELIVERY: &str = "
     SELECT min((SELECT min(batch) FROM delivery WHERE link = link.id AND state = column1 AND batch > ?1))
     FROM (VALUES (0), (1), (2)) CROSS JOIN link";
@@ -17,20 +19,20 @@ const LAST_DELIVERY: &str = "
 const NEXT_BATCH: &str = "SELECT id FROM batch WHERE id > ?1 ORDER BY id LIMIT 1";
 const NEXT_BODY: &str = "SELECT id FROM body WHERE id > ?1 ORDER BY id LIMIT 1";
 
-/// Goes through every id that may be in the file, in ascending order. If the next id cannot be looked up, it
-/// tries one number after the other, so that a damaged page hides only its own rows.
+/// Iterates over every id that may be in the file, in ascending order. If the next id cannot be looked up, it probes
+/// consecutive ids, so that a corrupt page hides only its own rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ids {
     pub(super) after: i64,
-    /// It tries no higher number.
+    /// The highest id to probe.
     pub(super) last: i64,
-    /// Numbers that were tried one after the other since the last successful lookup.
+    /// Number of ids probed since the last successful lookup.
     tried: u32,
 }
 
 impl Ids {
-    /// A damaged leaf page hides fewer ids than this. A damaged inner page may hide any number of ids, and
-    /// they cannot be read one by one either.
+    /// A corrupt leaf page hides fewer ids than this. A corrupt interior page may hide any number of ids, but probing
+    /// cannot reach those anyway.
     const TRIED_MAX: u32 = 65_536;
 
     pub(super) fn new(after: i64, last: i64) -> Self {
@@ -69,7 +71,7 @@ impl Ids {
         Some(next)
     }
 
-    /// The smallest id after `after` that the tables know. Fails if damage may hide a smaller one.
+    /// The smallest id in the tables after `after`. Fails if corruption may be hiding a smaller one.
     fn known(&self, from: &Connection, after: i64) -> Result<Option<i64>, Damaged> {
         let batch =
             next_by(from, NEXT_BATCH, after).or_else(|Damaged| next_by(from, NEXT_DELIVERY, after))?;
@@ -79,7 +81,7 @@ impl Ids {
         }
     }
 
-    /// The smallest known id after the damaged part.
+    /// Finds the smallest id after the corrupt range by exponential search.
     fn behind_damage(&self, from: &Connection) -> Option<i64> {
         let (mut damaged, mut step) = (self.after, 1_i64);
         let mut known = loop {
@@ -152,9 +154,9 @@ mod tests {
         std::iter::from_fn(move || ids.next(&db))
     }
 
-    /// The newest page is the most likely one to be damaged.
+    /// The newest page is the most likely to be corrupt.
     #[test]
-    fn after_a_damaged_last_page_only_ids_of_the_other_table_are_tried() {
+    fn after_a_corrupt_last_page_only_ids_of_the_other_table_are_tried() {
         const LAST: i64 = 5000;
         let (_dir, path) = tables(1..=LAST, 1);
         let mut file = fs::read(&path).unwrap();
@@ -180,9 +182,9 @@ mod tests {
         assert_eq!(walk(&path, all_of(&path)).take(100).collect::<Vec<_>>(), [5, 9]);
     }
 
-    /// This holds for both ways to find the next id: one number after the other, and growing steps.
+    /// Covers both ways of finding the next id: probing consecutive ids, and exponential search.
     #[test]
-    fn no_row_after_a_damaged_page_is_skipped() {
+    fn no_row_after_a_corrupt_page_is_skipped() {
         const LAST: i64 = 5000;
         let (_dir, path) = tables(1..=LAST, 1);
         let mut file = fs::read(&path).unwrap();

@@ -1,9 +1,9 @@
-//! Writes the damaged inner pages of a table again. Such a page holds no rows, but it is the only way to the pages
-//! below it. A damaged root page hides the whole table.
+//! Rebuilds a table's corrupt interior B-tree pages. An interior page contains no rows, but is the only path to the
+//! pages below it. A corrupt root page hides the whole table.
 //!
-//! The pointer map of the file names the parent of each page, so the children of a damaged page can be found. See
-//! "B-tree Pages" and "Pointer Map or Ptrmap Pages" in SQLite's file format. Only tables with a rowid are mended,
-//! because the inner pages of the others hold rows.
+//! The file's pointer map records the parent of each page, which identifies the children of a corrupt page. See "B-tree
+//! Pages" and "Pointer Map or Ptrmap Pages" in SQLite's file format. Only rowid tables are rebuilt, because the
+//! interior pages of other tables contain rows.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -15,38 +15,38 @@ use crate::spool::file::limits::PAGE_BYTES;
 
 #[expect(clippy::cast_possible_truncation, reason = "a page has 4 KiB")]
 const PAGE_LEN: usize = PAGE_BYTES as usize;
-/// The first byte of an inner page of a table with a rowid.
+/// The first byte of an interior page in a rowid table.
 const INNER: u8 = 5;
-/// The first byte of a leaf page of such a table.
+/// The first byte of a leaf page in a rowid table.
 const LEAF: u8 = 13;
 const INNER_HEAD_BYTES: usize = 12;
 const LEAF_HEAD_BYTES: usize = 8;
-/// An entry of the pointer map has the kind of a page and the number of its parent.
+/// A pointer map entry contains the page type and the parent's page number.
 const ENTRY_BYTES: usize = 5;
-/// The kind of a page that belongs to a tree and is not its root.
+/// The pointer map type of a non-root B-tree page.
 const CHILD: u8 = 5;
-/// No table has more levels. Damaged pages may point at each other in a circle.
+/// Maximum tree depth. It bounds the recursion, because corrupt pages may form a cycle.
 const LEVELS_MAX: u8 = 20;
 
 type Page = [u8; PAGE_LEN];
 
-/// A page below an inner page.
+/// A child of an interior page.
 #[derive(Clone, Copy)]
 struct Child {
     number: u32,
-    /// None of its rows has a higher id.
+    /// An upper bound on its row ids.
     last_id: u64,
 }
 
-/// The pages of a file. The first one has the number 1.
+/// The pages of a file, numbered from 1.
 struct Pages {
     file: File,
     count: u32,
-    /// The children of each damaged page that is not mended yet.
+    /// The children of each corrupt page that is not rebuilt yet.
     orphans: BTreeMap<u32, Vec<u32>>,
 }
 
-/// Mends the file at `path`, which SQLite must not have open. A mended page leaves out its damaged children.
+/// Repairs the file at `path`, which SQLite must not have open. A rebuilt page omits its corrupt children.
 pub(super) fn rebuild(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let count = u32::try_from(file.metadata()?.len() / PAGE_BYTES).unwrap_or(u32::MAX);
@@ -59,7 +59,7 @@ pub(super) fn rebuild(path: &Path) -> io::Result<()> {
 }
 
 impl Pages {
-    /// A page that the disk cannot read counts as zeros.
+    /// Reads a page. An unreadable page is returned as zeros.
     fn read(&self, number: u32) -> Page {
         let mut page = [0; PAGE_LEN];
         if self.file.read_exact_at(&mut page, offset(number)).is_err() {
@@ -68,7 +68,7 @@ impl Pages {
         page
     }
 
-    /// Whether a table can have this page. The first two are the list of tables and a pointer map.
+    /// Whether this page can belong to a table. The first two pages are the schema and a pointer map.
     fn has(&self, number: u32) -> bool {
         (3..=self.count).contains(&number)
     }
@@ -89,7 +89,7 @@ impl Pages {
         }
     }
 
-    /// The last child but one, and the number of the last. `None` if `page` is no sound inner page.
+    /// The second-to-last child and the page number of the last child. `None` if `page` is not a valid interior page.
     fn last_children(&self, page: &Page) -> Option<(Child, u32)> {
         let last = number_at(page, 8).filter(|&last| page[0] == INNER && self.has(last))?;
         let child = |cell: &[u8]| {
@@ -101,7 +101,7 @@ impl Pages {
         children.is_sorted_by_key(|child| child.last_id).then_some((*children.last()?, last))
     }
 
-    /// Writes page `number` again if it is damaged.
+    /// Rebuilds page `number` if it is corrupt.
     fn rebuild(&mut self, number: u32, levels: u8) -> io::Result<()> {
         let mut children = Vec::new();
         for number in self.orphans.remove(&number).unwrap_or_default() {
@@ -111,7 +111,7 @@ impl Pages {
         inner_page(&children).map_or(Ok(()), |page| self.file.write_all_at(&page, offset(number)))
     }
 
-    /// The highest id that can be read in page `number` or below it. Mends the pages on the way.
+    /// The highest readable id in or below page `number`. Rebuilds the corrupt pages that it visits.
     fn last_id(&mut self, number: u32, levels: u8) -> io::Result<Option<u64>> {
         let Some(levels) = levels.checked_sub(1) else { return Ok(None) };
         self.rebuild(number, levels)?;
@@ -129,7 +129,8 @@ fn last_id_of_leaf(page: &Page) -> Option<u64> {
     Some(read_varint(rest)?.0)
 }
 
-/// The page that leads to `children`. It takes two of them, so one damaged entry of the pointer map changes no page.
+/// Builds the interior page for `children`. Requires at least two, so that a single corrupt pointer map entry cannot
+/// overwrite a page.
 fn inner_page(children: &[Child]) -> Option<Page> {
     let (last, others) = children.split_last().filter(|(_, others)| !others.is_empty())?;
     let short = |number: usize| u16::try_from(number).ok().map(u16::to_be_bytes);
@@ -148,7 +149,7 @@ fn inner_page(children: &[Child]) -> Option<Page> {
     Some(page)
 }
 
-/// The cells of a page in their order, each with the rest of the page.
+/// The cells of a page in order, each as a slice that extends to the end of the page.
 fn cells(page: &Page, head_bytes: usize) -> Option<Vec<&[u8]>> {
     let short = |at: usize| Some(usize::from(u16::from_be_bytes(*page.get(at..)?.first_chunk()?)));
     (0..short(3)?).map(|index| page.get(short(head_bytes + 2 * index)?..)).collect()
@@ -162,7 +163,8 @@ fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// Reads a number of SQLite: up to eight bytes with seven bits each, and a ninth with eight. Also returns the rest.
+/// Reads an SQLite varint: up to eight bytes of seven bits each, and a ninth of eight bits. Also returns the remaining
+/// bytes.
 fn read_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0;
     for (index, &byte) in bytes.iter().enumerate() {

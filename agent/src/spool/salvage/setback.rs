@@ -1,5 +1,6 @@
-//! Notices that the file has lost its latest commits. SQLite ignores a log from its first damaged page on. The rows and
-//! the counters of the older state then agree with each other. Only the running agent knows better, or the rest of the log.
+//! Detects that the file has lost its latest commits. SQLite ignores the WAL from its first corrupt page onward, which
+//! rolls the file back to an older but consistent state. Only the running agent's counters or the rest of the WAL
+//! reveal the rollback.
 
 use forwarder::Wall;
 
@@ -9,18 +10,18 @@ use crate::spool::tables::tally::NODE;
 use crate::spool::{Spool, SpoolError};
 
 impl Spool {
-    /// Lists a loss, because the log was damaged before this start.
+    /// Records a loss because the WAL was corrupt at startup.
     pub(in crate::spool) fn note_damaged_log(&mut self, now: Wall) {
         self.maintenance.was_log_damaged = true;
-        // After an error, the next tick tries again.
+        // On error, the next tick retries.
         if self.detect_setback(now).is_ok() {
-            // The next start must not find the same damage.
+            // Truncate the WAL, so that the next startup does not report the same corruption.
             drop(checkpoint(&self.db, "TRUNCATE"));
         }
     }
 
-    /// Lists a loss if the file has accepted fewer lines than this process has seen. Its size is unknown, because the
-    /// links may have delivered these lines.
+    /// Records a loss if the file counts fewer accepted lines than this process has seen. The size of the loss is
+    /// unknown, because the links may have delivered those lines.
     pub(in crate::spool) fn detect_setback(&mut self, now: Wall) -> Result<(), SpoolError> {
         let sql = "SELECT coalesce(sum(lines), 0), coalesce(max(reason = 'salvage'), 0) FROM tally
                    WHERE link = ?1 AND reason IN ('accepted', 'salvage')";

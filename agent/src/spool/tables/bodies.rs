@@ -1,5 +1,5 @@
-//! Reads the body of a batch wherever it is. A packed batch gets a new body with the same content. The next hop still knows
-//! it for a duplicate, because it compares the content (I23).
+//! Reads a batch's body wherever it is stored. A compacted batch gets a new body with the same content. The next hop
+//! can still deduplicate it, because it compares the content (I23).
 
 use std::collections::{HashMap, VecDeque};
 
@@ -13,14 +13,14 @@ use crate::spool::block::BlockReader;
 use crate::spool::seal::COMPRESSORS;
 use crate::spool::tables::{schema, segments};
 
-/// A reader keeps this many bytes of the bodies that it has passed. A link that gives back its latest leases then needs no
-/// second pass through their block.
+/// Bytes of already-read bodies that a reader caches, so that a link that releases its latest leases does not have to
+/// decode their block again.
 const PASSED_BYTES_MAX: usize = 256 * 1024;
-/// A reader keeps so many bodies of batches that were given back. Full ones take about 10 kB.
+/// Maximum number of bodies that a reader caches for released batches. A full batch uses about 10 kB.
 const SERVED_MAX: usize = 512;
 /// One call of [`BodyReader::approach`] decodes this many segments. Each takes a few milliseconds.
 const SEGMENTS_OF_A_SLICE: usize = 1;
-/// A block that nobody has read for this many ticks gives up its memory.
+/// An open block is closed to free its memory after this many ticks without a read.
 const IDLE_TICKS_MAX: u32 = 60;
 
 /// The intact body of a batch.
@@ -32,7 +32,8 @@ pub(crate) struct Body {
 }
 
 impl Body {
-    /// `None` if the body is damaged. Its encoding and length come from the bytes, because no checksum covers their columns.
+    /// Returns `None` if the body is corrupt. The encoding and length are derived from the bytes, because no checksum
+    /// covers their columns.
     fn of(bytes: Bytes, encoding: i64) -> Option<Self> {
         let encoding = schema::encoding_of_row(encoding, &bytes)?;
         let raw_bytes = match encoding.frame(&bytes) {
@@ -45,13 +46,13 @@ impl Body {
         Some(Self { bytes, encoding, raw_bytes: raw_bytes.try_into().ok()? })
     }
 
-    /// Its content; `None` if that cannot be decoded.
+    /// The decoded content, or `None` if decoding fails.
     pub(crate) fn content(&self) -> Option<Vec<u8>> {
         let mut content = Vec::new();
         self.append_content(&mut content).map(|()| content)
     }
 
-    /// Appends that content to `out`.
+    /// Appends the decoded content to `out`.
     pub(crate) fn append_content(&self, out: &mut Vec<u8>) -> Option<()> {
         out.reserve(schema::CONTENT_BYTES_MAX.min(self.raw_bytes as usize));
         match self.encoding.frame(&self.bytes) {
@@ -62,18 +63,18 @@ impl Body {
     }
 }
 
-/// The readers of a spool. Each lane has its own, because the links are at different places of a backlog.
+/// A spool's readers. Each lane has its own, because links are at different positions in a backlog.
 #[derive(Default)]
 pub(crate) struct BodyReaders {
-    /// By the row of the link, and by whether the reader is that for leases that were given back.
+    /// Keyed by link row, lane, and whether the reader serves released leases.
     lanes: HashMap<(i64, Lane, bool), BodyReader>,
-    /// For set-aside batches, replays and upkeep.
+    /// For set-aside batches, replays and maintenance.
     pub(crate) other: BodyReader,
 }
 
 impl BodyReaders {
-    /// The reader for a lane, or for the lease that it has `given_back` with this first batch. A batch that comes back again and
-    /// again must not take the lane's reader away from its place.
+    /// The reader for a lane, or for the released lease that starts at batch `given_back`. They are separate so that a
+    /// repeatedly retried batch does not rewind the lane's reader.
     pub(crate) fn of_lane(&mut self, link: i64, lane: Lane, given_back: Option<i64>) -> &mut BodyReader {
         let ahead = self.lanes.get(&(link, lane, false));
         let is_behind = given_back.is_some_and(|id| !ahead.is_some_and(|reader| reader.has_decoded(id)));
@@ -82,13 +83,13 @@ impl BodyReaders {
         reader
     }
 
-    /// The memory of their tables of series.
+    /// Memory used by the readers' series dictionaries.
     pub(crate) fn table_bytes(&self) -> usize {
         let open = self.lanes.values().chain([&self.other]).flat_map(|reader| &reader.open);
         open.map(|open| open.reader.table_bytes()).sum()
     }
 
-    /// Closes the blocks that nobody reads any more. Call it about once a second.
+    /// Closes idle blocks. Call this about once per second.
     pub(crate) fn tick(&mut self) {
         for reader in self.lanes.values_mut().chain([&mut self.other]) {
             reader.open.iter_mut().for_each(|open| open.idle_ticks += 1);
@@ -99,25 +100,25 @@ impl BodyReaders {
     }
 }
 
-/// Reads bodies. If the ids ascend, it decodes each block once.
+/// Reads bodies. Each block is decoded only once if the ids are read in ascending order.
 #[derive(Default)]
 pub(crate) struct BodyReader {
     /// The batches of several blocks interleave if they are for different sets of links.
     open: Vec<OpenBlock>,
-    /// Whether it keeps the bodies that it was asked for, because they may be asked for again.
+    /// Whether to cache requested bodies, because they may be requested again.
     keeps_served: bool,
-    /// These bodies by their batch, with the ticks since their last use.
+    /// The cached bodies by batch id, with the number of ticks since their last use.
     served: HashMap<i64, (Bytes, u32)>,
 }
 
-/// A block that is read up to some segment.
+/// A partly decoded block.
 struct OpenBlock {
     reader: BlockReader,
     /// The last batch that the block had when it was opened.
     end: i64,
-    /// Whether the next segment is damaged or missing.
+    /// Whether the next segment is corrupt or missing.
     is_damaged: bool,
-    /// The latest batches that were decoded, in the order of their ids.
+    /// The most recently decoded batches, in id order.
     bodies: VecDeque<(i64, Bytes)>,
     /// Batches before this one are not in `bodies` any more.
     kept_from: i64,
@@ -125,8 +126,8 @@ struct OpenBlock {
 }
 
 impl BodyReader {
-    /// Reads the body for a row that begins with `id`, `encoding`, `checksum`, `block` and its own bytes. `None` if it is
-    /// missing or damaged.
+    /// Reads the body for a row whose leading columns are `id`, `encoding`, `checksum`, `block` and the stored bytes.
+    /// `None` if it is missing or corrupt.
     pub(crate) fn of_row(&mut self, db: &Connection, row: &Row<'_>) -> Result<Option<Body>, rusqlite::Error> {
         let own = row.get_ref(4)?.as_blob_or_null()?;
         if let Some(own) = own
@@ -138,14 +139,15 @@ impl BodyReader {
         Ok(bytes.and_then(|bytes| Body::of(bytes, encoding)))
     }
 
-    /// Reads the body of batch `id`. `None` if it is missing or damaged.
+    /// Reads the body of batch `id`. `None` if it is missing or corrupt.
     pub(crate) fn of_batch(&mut self, db: &Connection, id: i64) -> Result<Option<Body>, rusqlite::Error> {
         let sql = "SELECT id, encoding, checksum, block, coalesce(bytes, inline)
                    FROM batch LEFT JOIN body USING (id) WHERE id = ?1";
         Ok(db.prepare_cached(sql)?.query_row([id], |row| self.of_row(db, row)).optional()?.flatten())
     }
 
-    /// The `own` body of batch `id` as it is, or else the one from its `block`. `None` if that is damaged.
+    /// Returns the `own` body of batch `id` unverified, or else decodes it from its `block`. `None` if the block is
+    /// corrupt.
     pub(crate) fn unchecked(
         &mut self,
         db: &Connection,
@@ -168,7 +170,8 @@ impl BodyReader {
         self.open.iter().any(|open| open.body(id).is_some())
     }
 
-    /// Decodes a slice of `block` on the way to batch `id`. Returns whether the batch can be read at once now.
+    /// Decodes one slice of `block` toward batch `id`. Returns whether the batch can now be read without further
+    /// decoding.
     pub(crate) fn approach(&mut self, db: &Connection, block: i64, id: i64) -> Result<bool, rusqlite::Error> {
         Ok(self.served.contains_key(&id) || !self.decode(db, block, id, SEGMENTS_OF_A_SLICE)?.is_before(id))
     }
@@ -195,7 +198,7 @@ impl BodyReader {
         Ok(open)
     }
 
-    /// The place of an open `block` that has not forgotten batch `id`.
+    /// The index of an open `block` that has not evicted batch `id`. Reopens the block if necessary.
     fn open_for(&mut self, db: &Connection, block: i64, id: i64) -> Result<usize, rusqlite::Error> {
         if let Some(place) = self.open.iter().position(|it| it.reader.block == block && it.kept_from <= id) {
             return Ok(place);
@@ -219,12 +222,12 @@ impl OpenBlock {
         self.bodies.binary_search_by_key(&id, |(id, _)| *id).ok().map(|place| &self.bodies[place].1)
     }
 
-    /// Whether a further segment may have batch `id`.
+    /// Whether a later segment may contain batch `id`.
     fn is_before(&self, id: i64) -> bool {
         self.reader.last < id && !self.is_damaged
     }
 
-    /// Reads the next segment. Makes bodies of its batches, unless all of them are before `wanted`.
+    /// Decodes the next segment and creates bodies for its batches, unless they all precede `wanted`.
     fn read_segment(&mut self, db: &Connection, wanted: i64) -> Result<(), rusqlite::Error> {
         let segment = segments::read(db, self.reader.block, self.reader.segments)?;
         match segment.and_then(|segment| self.reader.read(&segment)) {
@@ -244,7 +247,7 @@ impl OpenBlock {
         Ok(())
     }
 
-    /// Forgets the oldest bodies until the others take at most `bytes_max`.
+    /// Evicts the oldest bodies until the rest fit in `bytes_max`.
     fn forget_beyond(&mut self, bytes_max: usize) {
         let mut bytes: usize = self.bodies.iter().map(|(_, body)| body.len()).sum();
         while bytes > bytes_max

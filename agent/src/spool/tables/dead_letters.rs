@@ -1,5 +1,5 @@
-//! The dead letters of a spool. They help to find mistakes, and must not take the room of good metrics. So
-//! the oldest are deleted first.
+//! A spool's dead letters. They are a debugging aid and must not displace valid metrics, so they are bounded and the
+//! oldest are evicted first.
 
 use std::path::Path;
 
@@ -8,13 +8,13 @@ use rusqlite::{Connection, params};
 use crate::spool::file::limits::SpoolLimits;
 use crate::spool::{NewDeadLetter, SpoolConfig};
 
-/// The most dead letters that a spool keeps.
+/// Maximum number of dead letters.
 const ROWS_MAX: i64 = 10_000;
-/// Limit on their bytes, whatever the spool may hold.
+/// Maximum total size, regardless of the spool limit.
 const BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// In a spool with links, dead letters may take one part in this many.
+/// In a spool with links, dead letters may use the spool limit divided by this.
 const SHARE: u64 = 8;
-/// The same for a spool without links, which holds nothing else.
+/// The divisor for a spool without links, which stores nothing else.
 const SHARE_ALONE: u64 = 2;
 
 const INSERT: &str = "INSERT INTO reject (at_ms, input, sender, reason, line) VALUES (?1, ?2, ?3, ?4, ?5)";
@@ -23,14 +23,14 @@ const DELETE_OLDEST: &str =
 /// SQLite knows the length of a blob without reading it.
 const COUNT: &str = "SELECT count(*), coalesce(sum(length(line)), 0) FROM reject";
 
-/// The number and bytes of the dead letters, and the limit. Each transaction works on a copy. The copy
-/// replaces the original after the commit.
+/// The count, size and size limit of the dead letters. Each transaction works on a copy, which replaces the original
+/// after the commit.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DeadLetters {
     rows: i64,
     bytes: i64,
     bytes_max: i64,
-    /// Dead letters that were deleted to make room, since the start.
+    /// Dead letters evicted since startup.
     pub(crate) trimmed: u64,
 }
 
@@ -53,13 +53,13 @@ impl DeadLetters {
         Ok(counted)
     }
 
-    /// Takes over the copy of a committed transaction. Logs a warning when the first dead letter is deleted
-    /// to make room. The metrics count them all.
+    /// Adopts the copy from a committed transaction. Only the first eviction is logged; the self-metrics count them
+    /// all.
     pub(crate) fn committed(&mut self, left: Self, dir: &Path) {
         if self.trimmed == 0 && left.trimmed > 0 {
             tracing::warn!(
                 dir = %dir.display(),
-                "the dead letters have reached their limit; from now on the oldest are deleted"
+                "the dead letter limit was reached; from now on the oldest are deleted"
             );
         }
         *self = left;
@@ -86,8 +86,8 @@ impl DeadLetters {
         self.trim(db)
     }
 
-    /// Deletes the oldest dead letters beyond the limits. The newest one stays whatever its size, because it
-    /// may be a whole body that was taken off a queue.
+    /// Evicts the oldest dead letters beyond the limits. The newest is kept regardless of its size, because it may be a
+    /// whole message that was removed from a queue.
     fn trim(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
         while self.rows > 1 && (self.rows > ROWS_MAX || self.bytes > self.bytes_max) {
             let bytes: i64 = db.prepare_cached(DELETE_OLDEST)?.query_row([], |row| row.get(0))?;

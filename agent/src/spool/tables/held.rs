@@ -1,4 +1,4 @@
-//! Finds and reads held batches, and marks what replays did with them. Marks are words in `delivery.reason`.
+//! Finds and reads held batches, and records their replay history as space-separated markers in `delivery.reason`.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,14 +12,14 @@ use crate::spool::tables::bodies::BodyReader;
 use crate::spool::tables::schema::{self, HELD, Names};
 use crate::spool::{Number, RawBatch};
 
-/// The mark of a delivery that a replay has added. It stays while the link holds the batch.
+/// Marks a delivery that a replay added. The marker stays while the link holds the batch.
 pub(crate) const REPLAYED: &str = "replayed";
-/// Before a pattern: a replay has copied the lines that match it.
+/// Followed by a pattern: a replay has copied the lines that match it.
 pub(crate) const MATCHED: &str = "match:";
-/// Before the id of a held batch: this one is a copy of some of its lines.
+/// Followed by the id of a held batch: this batch is a copy of some of its lines.
 pub(crate) const COPY_OF: &str = "copy:";
 
-/// Adds marks to a delivery that waits or is held.
+/// Adds markers to a queued or held delivery.
 pub(crate) fn mark(tx: &Connection, link: i64, batch: i64, marks: &str) -> Result<(), rusqlite::Error> {
     let sql = "UPDATE delivery SET reason = concat_ws(' ', reason, ?3)
                WHERE link = ?1 AND state IN (0, 2) AND batch = ?2";
@@ -32,7 +32,7 @@ pub(crate) fn confirmed_at(db: &Connection, link: i64, batch: i64) -> Result<Opt
     db.prepare_cached(sql)?.query_row([link, batch], |row| row.get(0).map(Wall)).optional()
 }
 
-/// How long the batches of a link are held, if the file knows it. The time outlives the link.
+/// The retention time of a link's held batches, if stored. It still applies after the link is removed.
 pub(crate) fn time(db: &Connection, link: i64) -> Result<Option<Duration>, rusqlite::Error> {
     let mut read = db.prepare_cached("SELECT hold_ms FROM link WHERE id = ?1")?;
     let ms: Option<i64> = read.query_row([link], |row| row.get(0))?;
@@ -99,16 +99,16 @@ pub(crate) fn oldest(
 
 /// Lines of a held batch.
 pub(crate) struct HeldLines {
-    /// The number of the batch.
+    /// The batch's origin, epoch and sequence number.
     pub(crate) number: Number,
-    /// The names of the nodes that it passed, joined by commas.
+    /// The comma-separated nodes that it passed through.
     pub(crate) hops: Option<String>,
     pub(crate) batch: RawBatch,
 }
 
 impl HeldLines {
-    /// Reads the lines that `pattern` matches in a batch that a link holds, by the rows of both. Returns `None` if
-    /// there are none, or if the bytes are damaged.
+    /// Reads the lines that match `pattern` from batch `id`, held by the link in row `link`. Returns `None` if there
+    /// are none or the body is corrupt.
     pub(crate) fn read(
         db: &Connection,
         names: &mut Names,

@@ -1,22 +1,23 @@
-//! Deletes the rows of `identity` that no batch refers to. Each start of a neighbour adds one.
+//! Garbage-collects `identity` rows that no batch refers to. Every restart of a sending agent adds a row.
 //!
-//! `batch` has no index for that, because each commit would pay for it. So a sweep reads the backlog in slices.
+//! `batch` has no index on `identity`, because it would slow down every commit. A mark-and-sweep pass scans the backlog
+//! in slices instead.
 
 use std::collections::HashSet;
 
 use rusqlite::Connection;
 
-/// A sweep begins once there are this many rows more than after the last one.
+/// A sweep starts once this many rows have been added since the last sweep.
 const NEW_ROWS_MAX: usize = 256;
-/// Batches that one step reads. That takes some ms.
+/// Batches read per step, which takes a few milliseconds.
 const SLICE_BATCHES: usize = if cfg!(test) { 100 } else { 32 * 1024 };
-/// Rows that one step deletes.
+/// Rows deleted per step.
 const SLICE_DELETED: usize = 8 * 1024;
 
 /// The progress of a sweep through one file.
 #[derive(Debug, Default)]
 pub(crate) struct IdentitySweep {
-    /// The rows that the last sweep left.
+    /// Number of rows remaining after the last sweep.
     left: usize,
     /// The last batch that this sweep has read.
     after: i64,
@@ -25,15 +26,15 @@ pub(crate) struct IdentitySweep {
 }
 
 impl IdentitySweep {
-    /// Takes the next step, if a sweep is due. Returns whether it deleted rows. `own` is the first row of this start. No salvage
-    /// may run, because it adds batches behind the sweep.
+    /// Runs the next step if a sweep is due, and returns whether it deleted rows. `own` is the first row of this node's
+    /// current epochs. Must not run during a salvage, which inserts batches behind the sweep's cursor.
     pub(crate) fn step(&mut self, db: &Connection, own: i64) -> Result<bool, rusqlite::Error> {
         let rows: usize =
             db.prepare_cached("SELECT count(*) FROM identity")?.query_row([], |row| row.get(0))?;
         if rows < self.left + NEW_ROWS_MAX || !self.read_slice(db)? {
             return Ok(false);
         }
-        // A replay gives an old batch a new identity of this node, maybe behind the sweep.
+        // Keep this node's newer identities: a replay may assign one to an old batch behind the cursor.
         let sql =
             "SELECT id FROM identity WHERE id < ?1 OR origin <> (SELECT origin FROM identity WHERE id = ?1)";
         let mut all = db.prepare(sql)?;

@@ -1,8 +1,8 @@
-//! Joins neighbouring rows of the file into one batch to send.
+//! Combines adjacent rows into one batch for sending.
 
 use forwarder::Batch;
 
-/// A leased batch. It joins neighbouring rows of the file.
+/// A leased batch, made up of adjacent rows.
 #[derive(Debug)]
 pub struct LeasedBatch {
     /// The first row. It identifies the lease.
@@ -13,8 +13,7 @@ pub struct LeasedBatch {
     pub batch: Batch,
 }
 
-/// The batches that answer one lease request. The [`Batch::weight`] of their rows is limited, but there is at
-/// least one batch.
+/// The response to one lease request. Its total [`Batch::weight`] is limited, but the first batch always fits.
 pub(crate) struct LeaseReply {
     bytes_max: usize,
     bytes: usize,
@@ -32,7 +31,8 @@ impl LeaseReply {
         if self.bytes > self.bytes_max && !self.leased.is_empty() {
             return false;
         }
-        // A receipt deletes the whole range of a lease. So the range has no gap, which `spool move` could fill meanwhile.
+        // A receipt deletes a lease's whole row range, so the range must have no gap that `spool move` could fill in
+        // the meantime.
         if let Some(leased) = self.leased.last_mut()
             && leased.last + 1 == id
             && leased.batch.join(&batch)
@@ -71,8 +71,7 @@ mod tests {
         reply.into_leased()[0].batch.parts.len()
     }
 
-    /// A slow stream leaves many small batches. Joined, they must not make the headers
-    /// longer than brokers accept.
+    /// A slow stream produces many small batches. Joining them must not exceed the brokers' header size limits.
     #[test]
     fn the_parts_of_one_send_are_bounded_in_bytes_and_in_number() {
         assert_eq!(joined(1024), 64);

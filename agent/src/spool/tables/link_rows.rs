@@ -1,15 +1,15 @@
-//! Finds the row of the table `link` for each link of the topology. A backlog belongs to a row. So a renamed
-//! link keeps its backlog if its row gets the new name.
+//! Maps each link in the topology to a row in the `link` table. A backlog belongs to a row, so a renamed link keeps its
+//! backlog if its row gets the new name.
 //!
-//! A link that is gone from the topology may leave a backlog behind. A new link of the same queue takes it
-//! over if there is exactly one such link and one such backlog, and if its `match` takes those metrics. Backlogs
-//! that were left behind at an earlier start count only if there is no newer one. If there is no such backlog, the
-//! same rule applies to the held batches of a removed link.
+//! A link that is removed from the topology may leave an orphaned backlog. A new link on the same queue takes it over
+//! if there is exactly one such link and one such backlog, and if its `match` covers those metrics. Backlogs orphaned
+//! at an earlier startup are considered only if there is no newer one. If there is no orphaned backlog, the same rule
+//! applies to a removed link's held batches.
 //!
-//! The stores of rings have [rules of their own](heirs_of_stores).
+//! Ring shards have [their own rules](heirs_of_shards).
 //!
-//! A link of the last start never takes over a backlog. Otherwise the removal of an
-//! archive link would send days of metrics twice.
+//! A link that existed at the previous startup never takes over a backlog. Otherwise removing an archive link would
+//! send days of metrics twice.
 
 use rusqlite::{Connection, params};
 use topology::model::{LinkFilter, ShardLink, heirs_of_shards, takes_metrics_of};
@@ -26,20 +26,19 @@ struct LinkRow {
     name: String,
     queue: String,
     confirmed_ms: Option<i64>,
-    /// The `match` of its link, joined by blanks. A link whose `match` is unknown may have had any metric.
+    /// The link's space-separated `match` patterns. If they are unknown, the link may have carried any metric.
     patterns: Option<String>,
-    /// How long its held batches stay, in ms. `None` if that is unknown.
+    /// Retention of its held batches in milliseconds, if known.
     hold_ms: Option<i64>,
-    /// Whether that time is not from its own link, but from one that it replaced.
+    /// Whether the retention was inherited from a link that this link replaced.
     is_hold_inherited: bool,
     /// Whether it has a backlog or set-aside batches.
     has_backlog: bool,
     /// Whether it holds batches that the next hop has confirmed.
     holds_confirmed: bool,
-    /// Whether the topology has its link. While links are assigned: whether the topology
-    /// had it at the last start.
+    /// Whether its link is in the topology. During assignment, this still refers to the previous startup.
     is_declared: bool,
-    /// The number of its link in the topology; `None` if the topology no longer has it.
+    /// Its link's number in the topology, or `None` if the link was removed.
     link: Option<usize>,
     /// Its old name, if a new link took over its backlog.
     adopted_from: Option<String>,
@@ -71,7 +70,7 @@ impl LinkRows {
         owned.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Logs each backlog that a new link took over, and each that no link carries any more.
+    /// Logs each backlog that a new link took over, and each orphaned backlog.
     pub(crate) fn log(&self, config: &SpoolConfig) {
         for row in &self.0 {
             if let Some(from) = &row.adopted_from {
@@ -79,13 +78,13 @@ impl LinkRows {
                     from,
                     to = row.name,
                     queue = row.queue,
-                    "the topology has a new link instead of an old one; the new link takes over its metrics"
+                    "a new link replaces an old one in the topology and takes over its metrics"
                 );
             } else if row.is_orphaned() {
                 tracing::warn!(
                     link = row.name,
                     queue = row.queue,
-                    "a backlog waits for a link that the topology no longer has; to send it over another link, run: {}",
+                    "a backlog is orphaned because its link is no longer in the topology; to send it over another link, run: {}",
                     config.move_command(&row.name, &row.queue).0
                 );
             }
@@ -143,10 +142,9 @@ impl LinkRows {
             })
             .collect();
         let is_same = |row: &LinkRow, link: &Declared<'_>| row.queue == link.queue && row.name == link.name;
-        // A link that returns counts as new if its old row is empty. So a rename that is undone takes the backlog back.
+        // A re-added link counts as new if its old row is empty, so that reverting a rename moves the backlog back.
         self.claim(&declared, |row, link| is_same(row, link) && (row.is_declared || row.has_batches()));
-        // The name of a link contains its queue, unless that is the default queue. The
-        // default queue may have changed.
+        // A link name includes its queue, except for the default queue, which may have changed.
         self.claim(&declared, |row, link| {
             row.queue == link.queue
                 && (row.name == with_queue(link.name, link.queue)
@@ -176,11 +174,11 @@ impl LinkRows {
         }
     }
 
-    /// Gives the new link of a queue the row of a link that is gone, if there is exactly one new link and one row
-    /// that `has_batches`.
+    /// Assigns a removed link's row to a new link on the same queue, if there is exactly one new link and one row that
+    /// `has_batches`.
     fn adopt(&mut self, declared: &[Declared<'_>], queue: &str, has_batches: impl Fn(&LinkRow) -> bool) {
         let new: Vec<usize> = self.new_links(declared, queue).collect();
-        // If links are gone since the last start, the new link replaces one of them, and no older one.
+        // If links were removed since the previous startup, the new link replaces one of them, never an older link.
         let is_replaced = self.gone_rows(queue).any(|(_, row)| row.is_declared);
         let is_orphan = |(_, row): &(usize, &LinkRow)| has_batches(row) && (row.is_declared || !is_replaced);
         let orphans: Vec<_> = self.gone_rows(queue).filter(is_orphan).collect();
@@ -191,7 +189,7 @@ impl LinkRows {
         }
     }
 
-    /// Gives the new stores of a queue the rows of the stores that the last start had in their place.
+    /// Assigns each new shard on a queue the row of the shard that it replaces.
     fn pair_shards(&mut self, declared: &[Declared<'_>], queue: &str) {
         let gone =
             self.gone_rows(queue).filter(|(_, row)| row.is_declared).map(|(place, row)| (place, &*row.name));
@@ -201,13 +199,13 @@ impl LinkRows {
         }
     }
 
-    /// Gives the row at `place` to a new link.
+    /// Assigns the row at index `place` to a new link.
     fn hand_over(&mut self, place: usize, declared: &[Declared<'_>], link: usize) {
         let row = &mut self.0[place];
         let from = row.name.clone();
         row.adopted_from = row.has_batches().then(|| from.clone());
         row.link = Some(link);
-        // An empty row that had the name of the link before gets the other one.
+        // If an empty row already has the link's name, the two rows swap names.
         let Declared { name, queue, .. } = declared[link];
         let former = |row: &&mut LinkRow| row.link.is_none() && row.queue == queue && row.name == name;
         if let Some(former) = self.0.iter_mut().find(former) {
@@ -220,12 +218,12 @@ impl LinkRows {
         (0..declared.len()).filter(move |&link| declared[link].queue == queue && !self.has_row(link))
     }
 
-    /// The rows of a queue that have no link yet, with their places.
+    /// The unassigned rows of a queue, with their indices.
     fn gone_rows(&self, queue: &str) -> impl Iterator<Item = (usize, &LinkRow)> {
         self.0.iter().enumerate().filter(move |(_, row)| row.link.is_none() && row.queue == queue)
     }
 
-    /// Gives each row the present name and queue of its link. Adds a row for each link that has none.
+    /// Updates each row with its link's current name and queue. Adds a row for each link that has none.
     fn rename(&mut self, declared: &[Declared<'_>]) {
         for row in &mut self.0 {
             match row.link {
@@ -259,7 +257,7 @@ impl LinkRows {
 }
 
 impl LinkRow {
-    /// Notes the settings of its link, which still count once the link is gone.
+    /// Stores the link's settings, which still apply after the link is removed.
     fn declare(&mut self, link: Option<&LinkConfig>) {
         self.is_declared = link.is_some();
         let Some(link) = link else { return };

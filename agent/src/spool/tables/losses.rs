@@ -1,10 +1,9 @@
-//! The list of losses: when metrics were dropped, how many, over which link, and why. The spool's file holds
-//! the list. Its length is bounded.
+//! The loss list: when metrics were dropped, how many, on which link, and why. It is stored in the spool file and
+//! bounded in length.
 //!
-//! Successive drops of one link for one reason are one loss, so that a long outage is one entry. The time
-//! range of an entry tells when the lost metrics were accepted. It does not use their own timestamps. For
-//! live metrics both ranges match the gap in the graphs, but one sender with a wrong clock would stretch the
-//! second one back to 1970.
+//! Consecutive drops with the same link and reason are combined, so that a long outage is one entry. An entry's time
+//! range is when the lost metrics were accepted, not their own timestamps. For live metrics both match the gap in the
+//! graphs, but a single sender with an unset clock would stretch the timestamp range back to 1970.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::spool::Amount;
 use crate::spool::tables::tally::NODE;
 
-/// The most entries to keep. Beyond that the oldest are deleted.
+/// Maximum number of entries. Beyond that the oldest are deleted.
 const KEPT_MAX: i64 = 1000;
 /// A drop within this time of the last one belongs to the same loss.
 const GAP: Duration = Duration::from_secs(10 * 60);
@@ -36,20 +35,18 @@ pub enum DropReason {
     Expired,
     /// An operator discarded them.
     Discarded,
-    /// Their bytes are damaged, or they were in a part of the file that can no longer be read.
+    /// Their data is corrupt, or they were in an unreadable part of the file.
     Corrupt,
-    /// They came while the spool was full, and their sender did not wait, as over UDP.
-    /// They were never accepted.
+    /// They arrived while the spool was full, over an input without backpressure such as UDP. They were never accepted.
     SpoolFull,
-    /// They came over UDP faster than the agent read them, and the kernel dropped them.
-    /// Each datagram counts as one.
+    /// They arrived over UDP faster than the agent could read them, and the kernel dropped them. Each datagram counts
+    /// as one.
     UdpBuffer,
-    /// This node refused them although their sender has its receipt, and they were too
-    /// many for the dead letters.
+    /// This node rejected them although their sender has a receipt, and they did not fit into the dead letters.
     Refused,
-    /// They came while the agent was being drained, and their sender asked for no receipt.
+    /// They arrived while the agent was draining, and their sender did not request a receipt.
     Drained,
-    /// A broker has confirmed them, and no node that fetches its queue has a record of them. Each message counts as one.
+    /// A broker confirmed them, but no node that consumes the queue has a record of them. Each message counts as one.
     AtBroker,
 }
 
@@ -85,7 +82,7 @@ impl fmt::Display for DropReason {
     }
 }
 
-/// An entry of the list. Its times are [`Wall::EPOCH`] if a damaged file no longer tells them.
+/// An entry in the loss list. Its timestamps are [`Wall::EPOCH`] if they were lost to corruption.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
     /// The link that lost them; empty if they were never accepted, or if it is unknown.
@@ -98,7 +95,7 @@ pub struct Loss {
     pub ended_ms: Wall,
     /// Batches.
     pub batches: i64,
-    /// Metrics; 0 if a damaged file no longer tells how many.
+    /// Number of metrics, or 0 if the count was lost to corruption.
     pub lines: i64,
     /// When the first lost metric was accepted.
     pub accepted_first_ms: Wall,
@@ -144,13 +141,13 @@ pub(crate) fn add(tx: &Connection, link: i64, dropped: &Dropped) -> Result<(), r
     Ok(())
 }
 
-/// Lists that damage may have cost metrics which nothing counts any more.
+/// Records that corruption may have lost an unknown number of metrics.
 pub(crate) fn add_uncounted(tx: &Connection, at: Wall) -> Result<(), rusqlite::Error> {
     let (reason, amount) = (DropReason::Corrupt, Amount::default());
     add(tx, NODE, &Dropped { origin: Arc::default(), reason, amount, accepted_at: Period::default(), at })
 }
 
-/// Lists the drops that the tallies count and that a damaged list lacks.
+/// Restores the entries missing from a corrupt loss list, using the drop counts in the tallies.
 pub(crate) fn restore(tx: &Connection) -> Result<(), rusqlite::Error> {
     tx.execute_batch(
         "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
@@ -162,7 +159,7 @@ pub(crate) fn restore(tx: &Connection) -> Result<(), rusqlite::Error> {
     )
 }
 
-/// Takes a drop off the list, because the metrics turned out to be delivered.
+/// Removes a drop from the list, because the metrics turned out to be delivered.
 pub(crate) fn take_back(tx: &Connection, link: i64, dropped: &Dropped) -> Result<(), rusqlite::Error> {
     let Dropped { reason, amount, at, .. } = dropped;
     tx.prepare_cached(

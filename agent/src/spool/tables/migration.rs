@@ -1,8 +1,8 @@
 //! Opens the files of earlier releases. The owner migrates a file, and readers see it through views.
 //!
-//! A migration is one transaction. After a kill or on a full disk the file is still the old one. It reads and writes no
-//! batch, so its time and its room do not grow with the backlog. A migrated file has the same list of tables as a new
-//! one, and its tables begin at the same pages. `file::header` depends on that.
+//! A migration is one transaction, so a crash or a full disk leaves the old file intact. It does not read or write
+//! batches, so its duration and disk usage are independent of the backlog size. A migrated file has the same schema and
+//! root pages as a new file, which `file::header` relies on.
 
 mod records;
 
@@ -11,14 +11,14 @@ use rusqlite::{Connection, TransactionBehavior, ffi};
 use crate::spool::file::durable::checkpoint;
 use crate::spool::tables::schema::{APPLICATION_ID, MAGIC, VERSION, corrupt};
 
-/// A list of tables that a release has written. Version 1 has two of them.
+/// A released schema. Version 1 has two variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
-    /// Version 1 of the release 079fea6.
+    /// Version 1 as written by release 079fea6.
     Early1,
-    /// Version 1 of the release e86179f.
+    /// Version 1 as written by release e86179f.
     Late1,
-    /// Versions 2 and 3. Version 3 has the same tables, and a further kind of batch.
+    /// Versions 2 and 3. Version 3 has the same tables and one more kind of batch.
     Unpacked,
     /// [`VERSION`].
     Present,
@@ -34,12 +34,12 @@ const EARLY_LINKS: &str = "
         (SELECT name FROM main.queue
          ORDER BY name IN (SELECT queue FROM named WHERE named.name NOT LIKE 'subscribers:%'), id DESC), '')
     FROM main.link";
-/// The default queue may have changed. The newest batch of a link shows its queue for certain.
+/// Corrects each link's queue from its newest batch, because the default queue may have changed.
 const EARLY_QUEUES: &str = "
     UPDATE temp.link SET queue = coalesce((
         SELECT queue.name FROM main.batch JOIN main.queue ON queue.id = batch.queue WHERE batch.id = (
             SELECT batch FROM main.delivery WHERE delivery.link = link.id ORDER BY state DESC, batch DESC)), queue)";
-/// The owner of [`Form::Early1`] is the last origin of which the file took no batch from another node.
+/// The owner of a [`Form::Early1`] file is the last origin with no batches received from other nodes.
 const EARLY_OWNER: &str = "
     UPDATE temp.owner SET node = coalesce((
         SELECT origin FROM main.identity WHERE origin NOT IN (
@@ -53,14 +53,15 @@ const UNPACKED_BATCHES: &str = "
                accepted_last_ms, timestamp_min, timestamp_max, hops, part_of, NULL AS block, NULL AS inline FROM main.batch";
 
 impl Form {
-    /// The form of `db`. A file of no known form is damaged. SQLite does not notice if damage has renamed a column.
+    /// Identifies the schema of `db`. An unknown schema means corruption: SQLite does not notice a corrupted column
+    /// name.
     fn of(db: &Connection) -> Result<Self, rusqlite::Error> {
         let mut found = db.prepare("SELECT sql FROM main.sqlite_schema WHERE sql IS NOT NULL")?;
         let found = found.query_map([], |row| Ok(without_comments(row.get_ref(0)?.as_str()?)))?;
         let found: Vec<String> = found.collect::<Result<_, _>>()?;
         let fits = |form: &Self| form.tables().iter().all(|(_, sql)| found.contains(sql));
         let form = [Self::Present, Self::Unpacked, Self::Late1, Self::Early1].into_iter().find(fits);
-        form.ok_or_else(|| corrupt("the list of tables is damaged"))
+        form.ok_or_else(|| corrupt("the schema is corrupt"))
     }
 
     fn sql(self) -> String {
@@ -99,11 +100,11 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
     let version: i32 = db.pragma_query_value(None, "user_version", |row| row.get(0))?;
     if version > VERSION {
         // `file::header` does not see a version that is only in the write-ahead log.
-        let text = format!("the file has schema version {version}; install the newer release again");
+        let text = format!("the file has schema version {version}; reinstall the newer release");
         return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_ERROR), Some(text)));
     }
     if version == 0 {
-        // This can only be chosen before the first table.
+        // This must be set before the first table is created.
         db.pragma_update(None, "auto_vacuum", "INCREMENTAL")?;
     }
     db.pragma_update(None, "temp_store", "MEMORY")?;
@@ -121,13 +122,13 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
     tx.pragma_update(None, "user_version", VERSION)?;
     tx.commit()?;
     if form != Form::Present {
-        // An earlier release leaves the file alone once the version is in the database itself. If the disk has no room
-        // for that now, the next checkpoint writes it.
+        // An earlier release leaves the file alone only once the version is in the main database file. If the disk is
+        // too full now, the next checkpoint writes it.
         drop(checkpoint(db, "TRUNCATE"));
         tracing::info!(
             from = version,
             to = VERSION,
-            "the spool is migrated to a new version; earlier releases cannot open it"
+            "the spool was migrated to a new schema version; earlier releases cannot open it"
         );
     }
     Ok(())
@@ -138,7 +139,7 @@ fn upgrade_version_1(tx: &Connection, form: Form) -> Result<(), rusqlite::Error>
     if form == Form::Early1 {
         make_early_tables(tx, &["link", "owner"])?;
         fill_early_tables(tx)?;
-        // Other tables begin at the pages of these two in a new file.
+        // In a new file, the root pages of these two tables belong to other tables.
         tx.execute_batch(
             "CREATE TEMP TABLE reject AS SELECT * FROM main.reject;
              DROP TABLE main.reject; DROP TABLE main.seen; DELETE FROM main.link",
@@ -157,8 +158,8 @@ fn upgrade_version_1(tx: &Connection, form: Form) -> Result<(), rusqlite::Error>
     records::copy(&records, tx)
 }
 
-/// Gives each table its present statement, and creates the missing tables. A table with rows only gains or loses last
-/// columns that are NULL, so no row changes. "Making Other Kinds Of Table Schema Changes" in SQLite's manual has the steps.
+/// Updates each table definition and creates the missing tables. A non-empty table only gains or loses trailing NULL
+/// columns, so no row changes. See "Making Other Kinds Of Table Schema Changes" in SQLite's manual.
 fn define_tables(tx: &Connection) -> Result<(), rusqlite::Error> {
     let cookie: i32 = tx.pragma_query_value(None, "schema_version", |row| row.get(0))?;
     tx.pragma_update(None, "writable_schema", "ON")?;
@@ -173,8 +174,8 @@ fn define_tables(tx: &Connection) -> Result<(), rusqlite::Error> {
     missing.iter().try_for_each(|sql| tx.execute_batch(sql))
 }
 
-/// Lets `db` read an old file like one of this release, except for its records of numbers. Temporary tables and views
-/// hide those of the file, which does not change.
+/// Lets `db` read an old file with the current schema, except for its sequence number records. Temporary tables and
+/// views shadow the stored tables, so the file does not change.
 pub(crate) fn read_as_present(db: &Connection) -> Result<(), rusqlite::Error> {
     db.pragma_update(None, "temp_store", "MEMORY")?;
     let form = Form::of(db)?;
@@ -196,20 +197,21 @@ pub(crate) fn read_as_present(db: &Connection) -> Result<(), rusqlite::Error> {
     }
 }
 
-/// Creates these tables of the present form as temporary ones.
+/// Creates temporary versions of the named tables with the current schema.
 fn make_early_tables(db: &Connection, names: &[&str]) -> Result<(), rusqlite::Error> {
     let mut tables = Form::Present.tables().into_iter().filter(|(name, _)| names.contains(&name.as_str()));
     tables.try_for_each(|(_, sql)| db.execute_batch(&sql.replacen("TABLE", "TEMP TABLE", 1)))
 }
 
-/// Fills the temporary tables `link` and `owner`. A salvage needs the first steps most, so these read the fewest pages.
+/// Fills the temporary `link` and `owner` tables. The first steps matter most to a salvage, so they read the fewest
+/// pages.
 fn fill_early_tables(db: &Connection) -> Result<(), rusqlite::Error> {
     db.execute("INSERT INTO temp.owner VALUES (?1, '', 0)", [MAGIC])?;
     [EARLY_LINKS, EARLY_QUEUES, EARLY_OWNER].into_iter().try_for_each(|sql| db.execute_batch(sql))
 }
 
-/// Copies the records of numbers from the damaged file `from`, if it is of version 1. Returns whether they could
-/// be read, or `None` for any other file.
+/// Copies the sequence number records from the corrupt version 1 file `from`. Returns whether they were readable, or
+/// `None` for any other version.
 pub(crate) fn copy_old_records(
     from: &Connection,
     into: &Connection,

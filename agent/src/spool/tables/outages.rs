@@ -1,19 +1,19 @@
-//! The list of outages in the spool's file. Its length is bounded.
+//! The outage list in the spool file. Its length is bounded.
 
 use forwarder::Wall;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
-/// The most outages to keep. Beyond that the oldest are deleted.
+/// Maximum number of outages. Beyond that the oldest are deleted.
 pub(crate) const KEPT_MAX: usize = 300;
 
-/// A time in which a link carried nothing or lagged, or in which producers were refused.
+/// A period in which a link delivered nothing or lagged, or in which producers were rejected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outage<Time = Wall> {
     /// The name of the link. Empty for the producers.
     pub link: String,
-    /// The last state of the link before it was up again: `down`, `stalled`, `refused`, `paused` or `lagging`. For the
-    /// producers, that of the agent: `full` or `draining`.
+    /// The link's last state before it recovered: `down`, `stalled`, `refused`, `paused` or `lagging`. For producers,
+    /// the agent's state: `full` or `draining`.
     pub state: String,
     /// The last error of the link.
     pub error: Option<String>,
@@ -21,14 +21,14 @@ pub struct Outage<Time = Wall> {
     pub began_ms: Time,
     /// When the link was up again. `None` while the outage lasts.
     pub ended_ms: Option<Time>,
-    /// When the metrics had left that waited because of it.
+    /// When the backlog from the outage finished draining.
     pub drained_ms: Option<Time>,
-    /// The most metrics that waited.
+    /// The peak number of queued metrics.
     pub waited_lines: i64,
 }
 
 impl<Time: Copy> Outage<Time> {
-    /// The same outage on another clock.
+    /// Converts the timestamps to another clock.
     pub(crate) fn map<Other>(&self, time: impl Fn(Time) -> Other) -> Outage<Other> {
         Outage {
             link: self.link.clone(),
@@ -42,8 +42,8 @@ impl<Time: Copy> Outage<Time> {
     }
 }
 
-/// Writes new outages, and replaces those that are known. `outages` has all of their links that are not drained yet, because a step
-/// of the clock changes the times by which the list knows them.
+/// Inserts or replaces outages. `outages` must include every undrained outage of the links that it mentions, because a
+/// clock step changes the timestamps that identify them.
 pub(crate) fn write(tx: &Connection, outages: &[Outage]) -> Result<(), rusqlite::Error> {
     for it in outages {
         tx.execute("DELETE FROM outage WHERE link = ?1 AND drained_ms IS NULL", [&it.link])?;

@@ -1,4 +1,4 @@
-//! Sums up the batches that a database has refused, and that are set aside.
+//! Summarizes the set-aside batches that a database rejected.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use crate::spool::Amount;
 
-/// The most sums of one link.
+/// Maximum number of summaries per link.
 const SUMS_MAX: usize = 100;
-/// The sums read every row. So they stay for this long for each batch, and take about a fiftieth of the time.
+/// Cache lifetime per set-aside batch. The query reads every row, so this limits it to about 2% of the time.
 const KEPT_FOR_EACH: Duration = Duration::from_micros(100);
 
 const SUMS: &str = "
@@ -22,23 +22,23 @@ const SUMS: &str = "
     FROM delivery CROSS JOIN batch ON batch.id = delivery.batch CROSS JOIN identity ON identity.id = batch.identity
     WHERE link = ?1 AND state = 1 GROUP BY reason, site ORDER BY sum(lines) DESC";
 
-/// The samples of one site that a database lacks for one reason.
+/// The samples from one site that a database rejected for one reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Refusal {
-    /// The first agent that had them.
+    /// The first agent that they passed through.
     pub site: String,
-    /// The [name](SampleFault::name) of their fault.
+    /// The [name](SampleFault::name) of the error.
     pub reason: String,
-    /// Their number.
+    /// Number of samples.
     pub lines: i64,
-    /// The time of the first sample.
+    /// The earliest sample timestamp.
     pub first_ms: Wall,
-    /// The time of the last one.
+    /// The latest sample timestamp.
     pub last_ms: Wall,
 }
 
-/// The refusals of the link in row `link`, the largest first.
+/// The rejections for the link in row `link`, largest first.
 pub(crate) fn read(db: &Connection, link: i64) -> Result<Vec<Refusal>, rusqlite::Error> {
     let mut sums = db.prepare_cached(SUMS)?;
     let sums = sums.query_map([link], |row| {
@@ -57,12 +57,12 @@ pub(crate) fn read(db: &Connection, link: i64) -> Result<Vec<Refusal>, rusqlite:
     sums.filter_map(Result::transpose).take(SUMS_MAX).collect()
 }
 
-/// The latest sums of each link, with the batches that were set aside then, and their time.
+/// Caches each link's summaries, with the set-aside amount and the time when they were computed.
 #[derive(Debug, Default)]
 pub(crate) struct KnownRefusals(HashMap<i64, (Vec<Refusal>, Amount, Instant)>);
 
 impl KnownRefusals {
-    /// Does the same as [`read`], for a link that has these batches set `aside`. Sums of many batches may be a little old.
+    /// A cached [`read`] for a link with this amount set `aside`. With many batches, the result may be slightly stale.
     pub(crate) fn read(
         &mut self,
         db: &Connection,
@@ -70,7 +70,7 @@ impl KnownRefusals {
         aside: Amount,
     ) -> Result<Vec<Refusal>, rusqlite::Error> {
         let kept_for = KEPT_FOR_EACH * u32::try_from(aside.batches).unwrap_or(0);
-        // A batch that is refused again may have another reason.
+        // Refresh even if the amount is unchanged, because a retry may be rejected for a different reason.
         let kept_for = |then| if then == aside { 100 * kept_for } else { kept_for };
         if self.0.get(&link).is_none_or(|(_, then, at)| at.elapsed() >= kept_for(*then)) {
             self.0.insert(link, (read(db, link)?, aside, Instant::now()));

@@ -1,4 +1,4 @@
-//! The tables of a spool's file, the version of the schema, and small queries that several modules share.
+//! The spool file's tables, the schema version, and small queries that several modules share.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -19,23 +19,24 @@ use crate::spool::tables::tally::{self, Account};
 
 /// `application_id` of a spool: "PKTB".
 pub(crate) const APPLICATION_ID: i32 = 0x504b_5442;
-/// The mark in the table `owner`.
+/// The magic number in the `owner` table.
 pub(crate) const MAGIC: [u8; 16] = 0xb7f0_4be1_6c1d_4f5e_9a31_d8c7_025f_e6a9_u128.to_be_bytes();
 /// The version that this release writes.
 pub(crate) const VERSION: i32 = 4;
 
-/// The most content of a body. A piece of a request that a consumer keeps may have grown, for example by a rule.
+/// Maximum decoded size of a body. A remote write piece that a consumer stores may have grown, for example through a
+/// rule.
 pub(crate) const CONTENT_BYTES_MAX: usize = 4 * BATCH_RAW_BYTES_MAX;
 
-/// A delivery that waits for its link.
+/// A delivery that is queued for its link.
 pub(crate) const WAITING: i64 = 0;
 /// A delivery that is set aside with a reason.
 pub(crate) const ASIDE: i64 = 1;
 /// A delivery that the next hop has confirmed. The batch is kept for a replay.
 pub(crate) const HELD: i64 = 2;
 
-/// Sets the pragmas of the owner's connection. With `synchronous = FULL` a commit survives a power cut. With
-/// `NORMAL` a commit could be lost although its receipt was sent.
+/// Sets the pragmas of the owner's connection. With `synchronous = FULL` a commit survives a power failure. With
+/// `NORMAL` it could be lost after its receipt was sent.
 pub(crate) fn set_up(db: &mut Connection, log_bytes: u64) -> Result<(), rusqlite::Error> {
     db.pragma_update(None, "journal_mode", "WAL")?;
     db.pragma_update(None, "synchronous", "FULL")?;
@@ -44,7 +45,7 @@ pub(crate) fn set_up(db: &mut Connection, log_bytes: u64) -> Result<(), rusqlite
     db.pragma_update(None, "cache_size", -2048)?;
     // VACUUM rewrites little data here, and the directory for temporary files may be on any disk.
     db.pragma_update(None, "temp_store", "MEMORY")?;
-    // Without this setting SQLite plans most statements again for each value that is bound to them.
+    // Without this setting, SQLite replans most statements whenever a bound value changes.
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
     db.set_prepared_statement_cache_capacity(128);
     Ok(())
@@ -58,11 +59,11 @@ pub(crate) const INSERT_BODY: &str = "INSERT INTO body (id, bytes) VALUES (?1, ?
 pub(crate) const INSERT_DELIVERY: &str =
     "INSERT INTO delivery (link, state, batch, reason) VALUES (?1, ?2, ?3, ?4)";
 pub(crate) const DELETE_DELIVERY: &str = "DELETE FROM delivery WHERE link = ?1 AND state = ?2 AND batch = ?3";
-/// Reads the columns of a batch that the tallies, the list of losses and the records of numbers need.
+/// Reads the batch columns needed for the tallies, the loss list and the sequence number records.
 pub(crate) const READ_BATCH: &str =
     "SELECT identity, lines, stored_bytes, accepted_first_ms, accepted_last_ms, seq FROM batch WHERE id = ?1";
 
-/// Lists the deliveries of a link within a range of batches, for the tallies and the records of numbers.
+/// Lists a link's deliveries within a range of batches, for the tallies and the sequence number records.
 pub(crate) const LIST_DELIVERIES: &str = "
     SELECT batch.identity, batch.seq, batch.lines, batch.stored_bytes, batch.accepted_first_ms
     FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
@@ -70,7 +71,7 @@ pub(crate) const LIST_DELIVERIES: &str = "
     ORDER BY delivery.batch";
 pub(crate) const DELETE_DELIVERIES: &str =
     "DELETE FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4";
-/// Holds the batches that [`DELETE_DELIVERIES`] would delete. The link's last confirmation is theirs.
+/// Holds the batches that [`DELETE_DELIVERIES`] would delete, stamped with the link's last confirmation time.
 pub(crate) const HOLD_DELIVERIES: &str = "
     UPDATE delivery
     SET state = 2, reason = iif(state = 0, reason, NULL),
@@ -83,10 +84,12 @@ pub(crate) const FIND_SET_ASIDE: &str = "
     SELECT batch FROM delivery WHERE link = ?1 AND state = 1 AND (?2 IS NULL OR reason = ?2) AND batch > ?3
     ORDER BY batch LIMIT ?4";
 
-/// Notes that the next hop of a link has confirmed a batch. Each change costs a page, and only `hold` needs one every second.
+/// Updates a link's last confirmation time. Updates are throttled because each writes a page, and only `hold` needs
+/// one-second resolution.
 pub(crate) const NOTE_CONFIRMED: &str = "UPDATE link SET confirmed_ms = ?2 WHERE id = ?1 AND abs(?2 - coalesce(confirmed_ms, 0)) >= iif(hold_ms > 0, 1000, 3000)";
 
-/// The deliveries of a link within a range of batches, oldest first. The first columns are those of [`BodyReader::of_row`].
+/// Selects a link's deliveries within a range of batches, oldest first. The leading columns match
+/// [`BodyReader::of_row`].
 pub(crate) const LEASE: &str = "
     SELECT batch.id, batch.encoding, batch.checksum, batch.block, coalesce(body.bytes, batch.inline),
            batch.identity, batch.seq, batch.lines, batch.accepted_first_ms, batch.accepted_last_ms, batch.hops
@@ -95,7 +98,7 @@ pub(crate) const LEASE: &str = "
         AND coalesce(body.id, batch.block, batch.inline) IS NOT NULL
     ORDER BY delivery.batch";
 
-/// Reads a row of [`LEASE`]. Returns the id, and the batch unless its bytes are damaged.
+/// Reads a row of [`LEASE`]. Returns the id, and the batch unless its body is corrupt.
 pub(crate) fn read_batch(
     row: &Row<'_>,
     names: &mut Names,
@@ -112,8 +115,8 @@ pub(crate) fn read_batch(
     Ok((id, Some(Batch { label: Some(label), encoding, parts: vec![part], accepted_ms })))
 }
 
-/// Counts the lines in the bodies of `rows`, and corrects the column `lines`. No checksum covers it. Packed batches are left
-/// out, because a commit must not wait for their block.
+/// Recounts the lines in the bodies of `rows` and corrects the `lines` column, which no checksum covers. Skips
+/// compacted batches, because a commit must not wait for a block to be decoded.
 pub(crate) fn recount_lines(db: &Connection, rows: &RangeInclusive<i64>) -> Result<(), rusqlite::Error> {
     let sql =
         "SELECT id, encoding, checksum, block, coalesce(bytes, inline) FROM batch LEFT JOIN body USING (id)
@@ -141,7 +144,7 @@ pub(crate) fn decode(body: &[u8], encoding: Encoding) -> Option<Vec<u8>> {
     }
 }
 
-/// The lines of the decoded `content` of a batch; `None` if it is a damaged piece of a request.
+/// Converts a batch's decoded `content` to lines. `None` if it is a corrupt piece of a remote write request.
 pub(crate) fn lines(content: Vec<u8>) -> Option<Vec<u8>> {
     if is_request(&content) { to_lines(&content).ok().map(|(lines, _)| lines) } else { Some(content) }
 }
@@ -151,13 +154,13 @@ pub(crate) fn hops(column: Option<&str>) -> Vec<Arc<str>> {
     column.iter().flat_map(|hops| hops.split(',')).map(Arc::from).collect()
 }
 
-/// The last batch that waits for a link; 0 if none does.
+/// The last batch that is queued for a link, or 0.
 pub(crate) fn last_waiting(db: &Connection, link: i64) -> Result<i64, rusqlite::Error> {
     let sql = "SELECT max(batch) FROM delivery WHERE link = ?1 AND state = ?2";
     Ok(db.query_row(sql, params![link, WAITING], |row| row.get::<_, Option<i64>>(0))?.unwrap_or(0))
 }
 
-/// The last batch of all; 0 if there is none.
+/// The highest batch id, or 0.
 pub(crate) fn last_batch(db: &Connection) -> Result<i64, rusqlite::Error> {
     Ok(db.query_row("SELECT max(id) FROM batch", [], |row| row.get::<_, Option<i64>>(0))?.unwrap_or(0))
 }
@@ -168,19 +171,19 @@ pub(crate) fn next_batch(db: &Connection, after: i64) -> Result<Option<i64>, rus
     db.prepare_cached(sql)?.query_row([after], |row| row.get(0)).optional()
 }
 
-/// The first batch after `after` that waits for `link`.
+/// The first batch after `after` that is queued for `link`.
 pub(crate) fn next_waiting(db: &Connection, link: i64, after: i64) -> Result<Option<i64>, rusqlite::Error> {
     let sql =
         "SELECT batch FROM delivery WHERE link = ?1 AND state = 0 AND batch > ?2 ORDER BY batch LIMIT 1";
     db.prepare_cached(sql)?.query_row([link, after], |row| row.get(0)).optional()
 }
 
-/// Notes that the clock has jumped after batch `last`.
+/// Records that the clock jumped after batch `last`.
 pub(crate) fn note_clock_jump(db: &Connection, last: i64) -> Result<(), rusqlite::Error> {
     db.execute("UPDATE owner SET clock_jump = ?1", [last]).map(drop)
 }
 
-/// Limits that note to the batches that exist. Later ones get the same ids again if the spool was empty.
+/// Clamps the clock jump marker to the existing batches, because ids are reused after an empty spool is opened.
 pub(crate) fn bound_clock_jump(db: &Connection, last: i64) -> Result<(), rusqlite::Error> {
     db.execute("UPDATE owner SET clock_jump = min(clock_jump, ?1)", [last]).map(drop)
 }
@@ -207,20 +210,20 @@ pub(crate) fn set_aside_reasons(db: &Connection, link: i64) -> Result<Vec<String
     reasons.query_map([link], |row| row.get::<_, Option<String>>(0))?.filter_map(Result::transpose).collect()
 }
 
-/// Estimates how many bytes of the file these batches take. The error is up to a third, because the file has whole pages.
-/// The estimate for several batches is the sum of their own estimates. Otherwise a limit would drop too many.
+/// Estimates the file space that these batches use. Page granularity causes an error of up to a third. The estimate
+/// must be additive across batches, or a limit would drop too many.
 pub(crate) fn file_bytes_of(batches: u64, stored_bytes: u64) -> u64 {
     batches.saturating_mul(150).saturating_add(stored_bytes.saturating_mul(13) / 10)
 }
 
-/// Bytes that the batches of an account take in the file, such as those that are set aside.
+/// File space used by the batches in an account, such as the set-aside batches.
 pub(crate) fn file_bytes(db: &Connection, account: Account) -> Result<u64, rusqlite::Error> {
     let sql = "SELECT coalesce(sum(batches), 0), coalesce(sum(bytes), 0) FROM tally WHERE reason = ?1";
     db.prepare_cached(sql)?.query_row([account.as_str()], |row| Ok(file_bytes_of(row.get(0)?, row.get(1)?)))
 }
 
-/// Bytes that the backlog of a link takes in the file, according to the tallies. It is an error if the file cannot hold that
-/// much. Otherwise a damaged tally would make a limit drop healthy batches.
+/// File space used by a link's backlog, according to the tallies. Fails if the file is too small to contain that much,
+/// so that a corrupt tally cannot make a limit drop healthy batches.
 pub(crate) fn backlog_bytes(db: &Connection, link: i64) -> Result<i64, rusqlite::Error> {
     let backlog = tally::amount(db, link, Account::Backlog)?;
     let (pages, _) = page_counts(db)?;
@@ -233,7 +236,7 @@ pub(crate) fn backlog_bytes(db: &Connection, link: i64) -> Result<i64, rusqlite:
     }
 }
 
-/// The error for damage that SQLite has not noticed.
+/// The error for corruption that SQLite has not detected.
 pub(crate) fn corrupt(cause: &str) -> rusqlite::Error {
     rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), Some(cause.to_owned()))
 }
@@ -243,12 +246,12 @@ pub(crate) struct StoredLink {
     pub(crate) row: i64,
     pub(crate) name: String,
     pub(crate) queue: String,
-    /// Whether the topology has it.
+    /// Whether the link is in the topology.
     pub(crate) is_declared: bool,
     pub(crate) confirmed_at: Option<Wall>,
 }
 
-/// Every link that the file knows, in the order in which they were first declared.
+/// Every link in the file, in the order in which they were first declared.
 pub(crate) fn links(db: &Connection) -> Result<Vec<StoredLink>, rusqlite::Error> {
     let mut links =
         db.prepare_cached("SELECT id, name, queue, declared, confirmed_ms FROM link ORDER BY id")?;
@@ -264,7 +267,7 @@ pub(crate) fn links(db: &Connection) -> Result<Vec<StoredLink>, rusqlite::Error>
     links.query_map([], link)?.collect()
 }
 
-/// The row of the link with this name, if the file knows it.
+/// The row of the named link, if any.
 pub(crate) fn link_of_name(db: &Connection, name: &str) -> Result<Option<i64>, rusqlite::Error> {
     db.prepare_cached("SELECT id FROM link WHERE name = ?1")?.query_row([name], |row| row.get(0)).optional()
 }
@@ -275,7 +278,7 @@ pub(crate) fn page_counts(db: &Connection) -> Result<(u64, u64), rusqlite::Error
     Ok((count("PRAGMA page_count")?, count("PRAGMA freelist_count")?))
 }
 
-/// The rows of every link that the file knows, configured or not.
+/// The rows of all links in the file, configured or not.
 pub(crate) fn link_rows(db: &Connection) -> Result<Vec<i64>, rusqlite::Error> {
     db.prepare_cached("SELECT id FROM link ORDER BY id")?.query_map([], |row| row.get(0))?.collect()
 }
@@ -286,7 +289,7 @@ fn queue_row(db: &Connection, name: &str) -> Result<i64, rusqlite::Error> {
     db.query_row("SELECT id FROM queue WHERE name = ?1", [name], |row| row.get(0))
 }
 
-/// The origin and the epoch that a row of `identity` stands for.
+/// The origin and epoch in a row of `identity`.
 #[derive(Debug, Clone)]
 pub(crate) struct OriginEpoch {
     pub(crate) origin: Arc<str>,
@@ -298,16 +301,16 @@ pub(crate) struct OriginEpoch {
 pub(crate) struct Names {
     /// The rows of the queues, in the order of the configuration.
     pub(crate) queues: Vec<i64>,
-    /// The rows for this start of this node, one for each series. Never empty.
+    /// The rows for this node's current epochs, one per sequence. Never empty.
     pub(crate) own: Vec<i64>,
     known: HashMap<i64, OriginEpoch>,
     sweep: IdentitySweep,
 }
 
 impl Names {
-    /// Stores the `epochs` of this start of `node`. Because each start draws its own, no
-    /// number is used twice, even if a spool was restored from a copy or two hosts have the same name.
-    /// Deletes epochs that no batch refers to.
+    /// Stores the new `epochs` of `node`, and deletes epochs that no batch refers to. Every startup generates new
+    /// epochs, so no sequence number is reused, even if a spool is restored from a copy or two hosts have the same
+    /// name.
     pub(crate) fn start<'a>(
         db: &Connection,
         queues: impl Iterator<Item = &'a str>,
@@ -315,7 +318,7 @@ impl Names {
         epochs: impl Iterator<Item = Epoch>,
     ) -> Result<Self, rusqlite::Error> {
         let queues = queues.map(|queue| queue_row(db, queue)).collect::<Result<_, _>>()?;
-        // It is slow to find the epochs that a backlog refers to. With a backlog, `Self::sweep` deletes the others.
+        // Finding the epochs that a backlog refers to is slow, so `Self::sweep` handles that case later.
         db.execute(
             "DELETE FROM identity WHERE NOT EXISTS (SELECT 1 FROM batch) AND NOT EXISTS (SELECT 1 FROM salvage)",
             [],
@@ -326,17 +329,17 @@ impl Names {
         Ok(Self { queues, own, known: HashMap::new(), sweep: IdentitySweep::default() })
     }
 
-    /// Takes a step to delete the identities that no batch refers to.
+    /// Runs one step of deleting the identities that no batch refers to.
     pub(crate) fn sweep(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
         if self.sweep.step(db, self.own[0])? {
-            // New identities get the ids of the deleted ones.
+            // Clear the cache, because new identities reuse the deleted ids.
             self.known = HashMap::new();
         }
         Ok(())
     }
 
-    /// The row of `identity` for a start of a node. It is created if there is none. It is not cached, because
-    /// the transaction that creates it may fail.
+    /// Finds or creates the `identity` row for an origin and epoch. The result is not cached, because the transaction
+    /// that creates it may fail.
     pub(crate) fn row_of(db: &Connection, origin: &str, epoch: Epoch) -> Result<i64, rusqlite::Error> {
         let find = "SELECT id FROM identity WHERE origin = ?1 AND epoch = ?2";
         let found =
@@ -370,8 +373,8 @@ pub(crate) fn encoding_to_row(encoding: Encoding) -> i64 {
     }
 }
 
-/// The encoding of `body`; `None` if `column`, the value of `batch.encoding`, is not from this release. The body
-/// decides between the known ones, because the column has no checksum.
+/// The encoding of `body`, or `None` if this release does not support the `batch.encoding` value in `column`. The
+/// encoding is detected from the body, because the column has no checksum.
 pub(crate) fn encoding_of_row(column: i64, body: &[u8]) -> Option<Encoding> {
     matches!(column, 0..=2).then(|| Encoding::of(body))
 }

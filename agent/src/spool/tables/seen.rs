@@ -1,13 +1,14 @@
-//! Records of batch numbers: which batches this node took from others and which it numbered itself, and what became of
-//! them. So no batch is taken twice, and `packetboat audit` can name a batch that is gone.
+//! Sequence number records: which batches this node received or numbered itself, and the outcome of each. They are used
+//! for deduplication, and let `packetboat audit` identify a missing batch.
 //!
-//! Each node has a record of its own, so that no node can use up the numbers of others. A batch is a duplicate only if
-//! the spool knows both its number and its content (`contents`). So a new batch never counts as a duplicate.
+//! Each node has a separate record, so that no node can use up another node's sequence numbers. A batch is a duplicate
+//! only if both its number and its checksum (`contents`) are recorded, so a new batch is never mistaken for one.
 //!
-//! The [tickets](forwarder::wire::SendSeq) of messages at brokers are kept in the same way.
+//! The [send sequence numbers](forwarder::wire::SendSeq) of broker messages are stored in the same way.
 //!
-//! Each epoch belongs to a source: its origin, or `via NODE` if the topology does not place the origin behind the sender.
-//! The sources share a bounded room, and each forgets its oldest rows (`bounds`). A duplicate of those passes.
+//! Each epoch belongs to a source: its origin, or `via NODE` if the topology does not route that origin through the
+//! sender. The sources share a bounded space budget, and each evicts its oldest rows (`bounds`). Duplicates of evicted
+//! entries are not detected.
 
 mod bounds;
 mod chunks;
@@ -26,38 +27,38 @@ pub(crate) use contents::each_batch;
 pub(crate) use record::Record;
 use sources::Sources;
 
-/// Epochs of an origin in which missing batches are counted: the present one, and the one
-/// whose backlog came before it.
+/// Number of epochs per origin in which missing batches are counted: the current epoch, and the epoch whose backlog
+/// preceded it.
 const EPOCHS_MISSED: usize = 2;
 
-/// Stands for all origins in the table `forgotten`.
+/// The wildcard origin in the `forgotten` table.
 pub(crate) const ANY_ORIGIN: &str = "";
 
-/// The relation of a batch from another node to those that came before.
+/// The result of the duplicate check for a batch from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Arrival {
-    /// Its number is new.
+    /// Its sequence number is new.
     New,
-    /// Its number came before, with the same content.
+    /// Its sequence number was seen before, with the same content.
     Duplicate,
-    /// Its number came before, with another content or with one that is forgotten.
+    /// Its sequence number was seen before, but the checksum differs or was evicted.
     Reused,
 }
 
-/// Facts about the records that are kept in memory.
+/// In-memory metadata about the records.
 #[derive(Debug)]
 pub(crate) struct SeenBatches {
     sources: Sources,
-    /// The room of all records together.
+    /// The space budget for all records.
     room_bytes: u64,
-    /// `seen.grown` of the row that grew last.
+    /// `seen.grown` of the most recently updated row.
     last_growth: i64,
-    /// `content.grown` of the row that grew last.
+    /// `content.grown` of the most recently updated row.
     content_growth: u64,
 }
 
 impl SeenBatches {
-    /// Counts the rows in the file of a spool with this limit.
+    /// Loads the metadata from the file. `max_size_bytes` is the spool limit.
     pub(crate) fn count(db: &Connection, max_size_bytes: u64) -> Result<Self, rusqlite::Error> {
         Ok(Self {
             sources: Sources::read(db)?,
@@ -68,12 +69,12 @@ impl SeenBatches {
         })
     }
 
-    /// About the bytes of the file that the records take.
+    /// Approximate file space used by the records.
     pub(crate) fn file_bytes(&self) -> u64 {
         self.sources.all().map(|(_, source)| source.bytes).sum()
     }
 
-    /// Looks for a batch in both `records`, and adds it to the first unless it is a duplicate. `content` is the checksum
+    /// Looks up a batch in both `records`, and adds it to the first unless it is a duplicate. `content` is the checksum
     /// of its lines.
     pub(crate) fn enter(
         &mut self,
@@ -94,7 +95,7 @@ impl SeenBatches {
         Ok(if is_known && !is_same { Arrival::Reused } else { Arrival::New })
     }
 
-    /// Records the checksums of `batches`, whose numbers have been added.
+    /// Records the checksums of `batches`, whose sequence numbers must already have been added.
     pub(crate) fn add_checksums(
         &mut self,
         tx: &Connection,
@@ -108,8 +109,8 @@ impl SeenBatches {
         Ok(())
     }
 
-    /// Adds numbers of one epoch to `record`. It is fastest if they are in order. The spool does not record what became
-    /// of the batches of a forgotten epoch.
+    /// Adds sequence numbers of one epoch to `record`. Sorted input is fastest. Outcomes are not recorded for an
+    /// evicted epoch.
     pub(crate) fn add(
         &mut self,
         tx: &Connection,
@@ -135,7 +136,7 @@ impl SeenBatches {
         Ok(())
     }
 
-    /// Adds whole blocks of one epoch to `record`.
+    /// Adds whole chunks of one epoch to `record`.
     pub(crate) fn add_chunks(
         &mut self,
         tx: &Connection,
@@ -152,7 +153,7 @@ impl SeenBatches {
         self.add(tx, record, epoch, &seqs, Some(accepted_at))
     }
 
-    /// Writes a row in the place of rows with `replaced_bytes`, unless its epoch is forgotten.
+    /// Writes a row that replaces `replaced_bytes` of existing rows, unless its epoch was evicted.
     fn write(
         &mut self,
         tx: &Connection,
@@ -188,14 +189,14 @@ impl SeenBatches {
         Ok(())
     }
 
-    /// The runs in a `record` of tickets, the latest first.
+    /// The runs in a `record` of send sequence numbers, newest first. Each start of a link begins a new run.
     pub(crate) fn runs(&self, record: &str) -> Vec<Epoch> {
         self.sources.get(record).map(|source| self.sources.last_taken(source)).unwrap_or_default()
     }
 
-    /// Counts the missing batches of `origin`. A batch is missing if others with lower and with higher numbers
-    /// have come. Only the latest epochs count, because gaps in earlier ones stay for ever and are known by then.
-    /// Reads the file only if the records of the origin have changed.
+    /// Counts the missing batches of `origin`: the gaps between the sequence numbers that have arrived. Only the latest
+    /// epochs count, because gaps in earlier epochs are permanent and already known. The result is cached until the
+    /// origin's records change.
     pub(crate) fn missing(&self, db: &Connection, origin: &str) -> Result<i64, rusqlite::Error> {
         let Some(source) = self.sources.get(origin) else { return Ok(0) };
         if let Some(missing) = source.missing.get() {
@@ -210,18 +211,17 @@ impl SeenBatches {
     }
 }
 
-/// Estimates the bytes of the file that a row of `seen` takes. Its texts and bits have `length` bytes. A third of each page
-/// may be empty.
+/// Estimates the file space of a `seen` row with `length` bytes of text and bitmap. A third of each page may be empty.
 fn row_bytes(length: usize) -> u64 {
     (length as u64 + 64) * 3 / 2
 }
 
-/// Reads `first`, `last`, `bits` and `checksum` from the beginning of a row. Returns `None` if they are damaged.
+/// Reads the leading columns `first`, `last`, `bits` and `checksum`. Returns `None` if they are corrupt.
 pub(crate) fn read_chunks(row: &Row<'_>) -> Result<Option<Chunks>, rusqlite::Error> {
     Ok(Chunks::from_row(row.get(0)?, row.get(1)?, row.get_ref(2)?.as_blob()?, row.get(3)?))
 }
 
-/// The row that has `block` and its size, unless it is damaged.
+/// The row that contains `chunk`, and its size, unless the row is corrupt.
 fn find(
     db: &Connection,
     record: &str,
@@ -240,7 +240,8 @@ fn find(
     Ok(found.flatten().filter(|(chunks, _)| chunks.last >= chunk))
 }
 
-/// Joins a complete block with complete ones before and after it, and deletes their rows. Also returns the size of these.
+/// Coalesces a complete chunk with adjacent complete chunks and deletes their rows. Also returns the size of those
+/// rows.
 fn join(tx: &Connection, record: &str, epoch: Epoch, chunk: u64) -> Result<(Chunks, u64), rusqlite::Error> {
     let (mut first, mut last, mut bytes) = (chunk, chunk, 0);
     for next in [chunk.saturating_sub(1), chunk + 1] {
@@ -253,8 +254,8 @@ fn join(tx: &Connection, record: &str, epoch: Epoch, chunk: u64) -> Result<(Chun
     Ok((Chunks::complete(first, last), bytes))
 }
 
-/// The numbers of an epoch in `record`, in ascending order. It begins with the row that has `from`, and ends with the one that
-/// makes them `ranges_max` ranges.
+/// The sequence numbers of an epoch in `record`, as ascending ranges. Starts at the row that contains `from`, and stops
+/// after the row that brings the total to `ranges_max` ranges.
 pub(crate) fn ranges(
     db: &Connection,
     record: &str,
@@ -276,7 +277,7 @@ pub(crate) fn ranges(
     Ok(ranges)
 }
 
-/// Calls `show` with the record, the epoch and the blocks of each row with batch numbers that is not damaged.
+/// Calls `show` with the record, epoch and chunks of each intact row of batch sequence numbers.
 pub(crate) fn each_row(
     db: &Connection,
     mut show: impl FnMut(String, Epoch, Chunks),
@@ -298,19 +299,19 @@ fn is_in(db: &Connection, record: &str, number: &Number) -> Result<bool, rusqlit
     Ok(found.is_some_and(|(chunks, _)| chunks.contains(number.seq)))
 }
 
-/// Notes that a damaged file has lost a batch. The spool takes the batch if it comes again.
+/// Records that a batch was lost to corruption, so that the spool accepts it if it is resent.
 pub(crate) fn note_lost(db: &Connection, epoch: Epoch, seq: u64) -> Result<(), rusqlite::Error> {
     let sql = "INSERT OR IGNORE INTO lost (epoch, seq) VALUES (?1, ?2)";
     db.prepare_cached(sql)?.execute(params![epoch.0, seq]).map(drop)
 }
 
-/// Whether the batch was lost. The note of that is deleted, because the batch is here again.
+/// Whether the batch was recorded as lost. Deletes that entry, because the batch has arrived again.
 fn was_lost(tx: &Connection, number: &Number) -> Result<bool, rusqlite::Error> {
     let sql = "DELETE FROM lost WHERE epoch = ?1 AND seq = ?2";
     Ok(tx.prepare_cached(sql)?.execute(params![number.epoch.0, number.seq])? > 0)
 }
 
-/// Counts the numbers of an epoch that `record` lacks between its lowest and its highest.
+/// Counts the sequence numbers missing between the lowest and the highest of an epoch in `record`.
 fn gaps(db: &Connection, record: &str, epoch: Epoch) -> Result<u64, rusqlite::Error> {
     let sql = "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2 ORDER BY first";
     let mut rows = db.prepare_cached(sql)?;

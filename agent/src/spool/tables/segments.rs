@@ -1,4 +1,4 @@
-//! The rows of the table `segment`. Those of one block have successive ids.
+//! The `segment` table. The segments of a block have consecutive ids.
 
 use rusqlite::{Connection, OptionalExtension, params};
 
@@ -11,7 +11,7 @@ fn ids(block: i64) -> [i64; 2] {
     [first, first.saturating_add(SEGMENTS_MAX - 1)]
 }
 
-/// Adds the segment with this `number` to a block. The first one has the number 0.
+/// Adds segment `number` to a block. Segments are numbered from 0.
 pub(in crate::spool) fn insert(
     tx: &Connection,
     block: i64,
@@ -23,7 +23,7 @@ pub(in crate::spool) fn insert(
     tx.prepare_cached(sql)?.execute(params![ids(block)[0] + number, last, checksum, bytes]).map(drop)
 }
 
-/// The segment with this `number` of a block, if there is one.
+/// Reads segment `number` of a block, if it exists.
 pub(in crate::spool) fn read(
     db: &Connection,
     block: i64,
@@ -36,7 +36,7 @@ pub(in crate::spool) fn read(
     segment.optional()
 }
 
-/// The last batch that a block was given. `None` if there is no such block.
+/// The last batch added to a block. `None` if there is no such block.
 pub(crate) fn last_batch(db: &Connection, block: i64) -> Result<Option<i64>, rusqlite::Error> {
     let sql = "SELECT last FROM segment WHERE id BETWEEN ?1 AND ?2 ORDER BY id DESC LIMIT 1";
     db.prepare_cached(sql)?.query_row(ids(block), |row| row.get(0)).optional()
@@ -59,7 +59,7 @@ pub(crate) fn bytes(db: &Connection, block: i64) -> Result<i64, rusqlite::Error>
     db.prepare_cached(sql)?.query_row(ids(block), |row| row.get(0))
 }
 
-/// For the block at which each link has stopped, the bytes of its batches that have left.
+/// The block at the head of each link's backlog, with the bytes of its deleted batches.
 pub(crate) fn spent(db: &Connection) -> Result<Vec<(i64, u64)>, rusqlite::Error> {
     let next = "SELECT DISTINCT block FROM link CROSS JOIN batch WHERE block IS NOT NULL
                 AND batch.id = (SELECT min(batch) FROM delivery WHERE link = link.id AND state = 0)";
@@ -72,18 +72,18 @@ pub(crate) fn spent(db: &Connection) -> Result<Vec<(i64, u64)>, rusqlite::Error>
     all_rows(db, next, [])?.into_iter().map(spent).collect()
 }
 
-/// The block of each packed batch between two rows, and its share of the block's bytes.
+/// The block of each compacted batch in a row range, and the batch's share of the block's bytes.
 pub(crate) fn shares(db: &Connection, first: i64, last: i64) -> Result<Vec<(i64, i64)>, rusqlite::Error> {
     let sql = "SELECT block, stored_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block IS NOT NULL";
     all_rows(db, sql, [first, last])
 }
 
-/// Deletes a block if no batch names it. Returns whether it is gone.
+/// Deletes a block if no batch refers to it. Returns whether the block is gone.
 pub(crate) fn delete_if_empty(tx: &Connection, block: i64) -> Result<bool, rusqlite::Error> {
     let Some(last) = last_batch(tx, block)? else { return Ok(true) };
-    // The oldest batches leave first, so the search begins with the newest one.
+    // The oldest batches are deleted first, so search from the newest.
     let sql = "SELECT 1 FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id DESC";
-    // No checksum covers `last`.
+    // Also look past `last`, because no checksum covers it.
     let beyond =
         "SELECT 1 FROM (SELECT block FROM batch WHERE id > ?2 ORDER BY id LIMIT 1024) WHERE block = ?1";
     if tx.prepare_cached(sql)?.exists([block, last])? || tx.prepare_cached(beyond)?.exists([block, last])? {

@@ -1,5 +1,5 @@
-//! The tallies count metrics per link and origin: accepted, waiting, delivered, dropped, set aside and held. The
-//! transaction that changes rows also changes the tallies that count them.
+//! Tallies are counters per link and origin: accepted, queued, delivered, dropped, set aside and held. They are updated
+//! in the same transaction as the rows they count.
 
 use std::sync::Arc;
 
@@ -8,11 +8,11 @@ use rusqlite::{Connection, Row, params};
 
 use crate::spool::{Amount, DropReason};
 
-/// The link number in tallies that count for the node itself.
+/// The link id used for the node's own tallies.
 pub(crate) const NODE: i64 = 0;
 
 impl Amount {
-    /// Reads batches, lines and bytes from the column `first` on.
+    /// Reads batches, lines and bytes, starting at column `first`.
     pub(crate) fn read(row: &Row<'_>, first: usize) -> Result<Self, rusqlite::Error> {
         Ok(Self { batches: row.get(first)?, lines: row.get(first + 1)?, bytes: row.get(first + 2)? })
     }
@@ -39,19 +39,19 @@ impl Amount {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum Account {
-    /// Accepted, ever.
+    /// Total accepted.
     Accepted,
-    /// Committed and not confirmed, now.
+    /// Currently committed and not confirmed.
     Backlog,
-    /// Confirmed by the next hop, ever.
+    /// Total confirmed by the next hop.
     Delivered,
-    /// Set aside, now.
+    /// Currently set aside.
     Aside,
-    /// Confirmed and kept for a replay, now. It is part of what was delivered.
+    /// Currently held for replay. Also counted as delivered.
     Held,
-    /// Committed and not confirmed in a corrupt file, and not copied yet. It is part of the backlog.
+    /// Unconfirmed and not yet copied from a corrupt file. Reported as part of the backlog.
     Salvage,
-    /// Dropped, ever.
+    /// Total dropped.
     Dropped(DropReason),
 }
 

@@ -1,4 +1,4 @@
-//! Set-aside batches: the spool tries them again by itself, and they have space of their own.
+//! Set-aside batches: automatic retries and their space allowance.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::spool::tests::faults::noise;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Appends a batch and has the next hop refuse it for `reason`.
+/// Appends a batch and has the next hop reject it for `reason`.
 fn set_aside(spool: &mut Spool, lines: &str, reason: &str) {
     let sealed = CompressorPool::default().seal(raw(lines), 0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
@@ -46,7 +46,7 @@ async fn one_batch_of_each_reason_is_retried_and_the_others_follow_its_delivery(
     tried.sort_by_key(|leased| leased.first);
     assert_eq!((tried[0].first, tried[1].first), (1, 4));
     assert!(spool.lease(0, Lane::Backlog, 1 << 20).unwrap().is_empty(), "one batch of each reason");
-    assert_eq!(counters(&spool), (0, 4, 0), "set aside until the next hop has answered");
+    assert_eq!(counters(&spool), (0, 4, 0), "set aside until the next hop has responded");
 
     answer(&mut spool, &tried[0], &Verdict::Delivered);
     answer(&mut spool, &tried[1], &Verdict::SetAside("damaged".to_owned()));
@@ -112,7 +112,7 @@ async fn reloads_do_not_put_off_a_retry() {
     assert!(spool.can_lease(0, Lane::Backlog));
 }
 
-/// A move makes the link look for its batches again, up to the last one that it knows of.
+/// A move makes the link rescan its batches, up to its last committed row.
 #[test]
 fn retried_batches_are_found_after_a_move_of_older_ones() {
     let dir = tempfile::tempdir().unwrap();
@@ -133,10 +133,10 @@ fn retried_batches_are_found_after_a_move_of_older_ones() {
     assert_eq!(counters(&spool), (0, 0, 2));
 }
 
-/// Every set-aside batch gets its turn. Once one is delivered, the others are sent again. Batches that are
-/// refused again stay set aside.
+/// Every set-aside batch gets its turn. Once one is delivered, the others are resent. Batches that are rejected again
+/// stay set aside.
 #[tokio::test(start_paused = true)]
-async fn a_batch_refused_again_holds_up_no_other_and_is_not_retried_each_second() {
+async fn a_batch_rejected_again_holds_up_no_other_and_is_not_retried_each_second() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..4).for_each(|number| set_aside(&mut spool, &format!("m{number} 1 1\n"), "loop"));
@@ -175,7 +175,7 @@ fn a_full_spool_drops_waiting_batches_before_set_aside_ones() {
     assert_eq!(counters(&spool), (0, 0, 0), "set-aside batches are dropped last");
 }
 
-/// A small batch takes more space in the file than its own bytes.
+/// A small batch uses more file space than its body size.
 #[test]
 fn no_more_set_aside_batches_are_dropped_than_necessary() {
     let dir = tempfile::tempdir().unwrap();
@@ -185,11 +185,10 @@ fn no_more_set_aside_batches_are_dropped_than_necessary() {
     assert_eq!(counters(&spool), (0, 43, 0));
 }
 
-/// A next hop may refuse healthy batches by name, because of a mistake in its topology. That must not lose
-/// them.
+/// A next hop may reject healthy batches because of a mistake in its topology. They must not be lost.
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn a_spool_that_refuses_drops_no_set_aside_batches() {
+fn a_spool_that_rejects_drops_no_set_aside_batches() {
     let dir = tempfile::tempdir().unwrap();
     let config = SpoolConfig { max_size_bytes: Some(8 << 20), ..config(dir.path()) };
     let mut spool = Spool::open(config, Wall(0)).unwrap();
@@ -230,7 +229,7 @@ fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_few_batches_that_stay_refused_do_not_hold_up_the_others() {
+async fn a_few_batches_that_stay_rejected_do_not_hold_up_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..100).for_each(|number| set_aside(&mut spool, &format!("m{number} 1 1\n"), "loop"));
@@ -246,9 +245,9 @@ async fn a_few_batches_that_stay_refused_do_not_hold_up_the_others() {
     }
 }
 
-/// A database at its limit of series takes most lines of a batch. The others must not keep them in the spool.
+/// A database at its cardinality limit accepts most lines of a batch. Only the rejected lines may stay in the spool.
 #[tokio::test(start_paused = true)]
-async fn only_the_lines_that_the_next_hop_did_not_take_are_set_aside() {
+async fn only_the_lines_that_the_next_hop_did_not_accept_are_set_aside() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let sealed = CompressorPool::default().seal(raw("known 1 1\nnew 2 2\nknown 3 3\n"), 0);

@@ -24,7 +24,7 @@ pub(super) fn append_many(spool: &mut Spool, numbers: std::ops::Range<usize>, li
     }
 }
 
-/// A change of every batch that the spool keeps for a link.
+/// A change that selects all queued and set-aside batches of a link.
 pub(super) fn all_of(link: &str, action: ChangeAction) -> Change {
     let link = Some(link.to_owned());
     let selection = Selection { link, waiting: true, set_aside: true, accepted_before_ms: None };
@@ -58,8 +58,7 @@ pub(super) fn verify(dir: &Path) {
     assert_eq!(Inspection::open(dir).unwrap().verify().unwrap(), [""; 0]);
 }
 
-/// Ten of the moved batches went to `eu` before the move. It has delivered some of them and holds a lease on
-/// the others.
+/// Ten of the moved batches were already routed to `eu`, which has delivered some of them and leased the others.
 #[test]
 fn moved_batches_leave_once_over_the_other_link() {
     let dir = tempfile::tempdir().unwrap();
@@ -104,7 +103,7 @@ fn discarded_batches_count_as_dropped() {
     verify(dir.path());
 }
 
-/// If these batches shared a lease, the next refusal would hit all of them.
+/// If these batches shared a lease, the next rejection would affect all of them.
 #[test]
 fn batches_retried_by_a_command_are_sent_alone() {
     let dir = tempfile::tempdir().unwrap();
@@ -129,10 +128,10 @@ fn only_links_that_the_spool_knows_can_be_changed() {
     let mut error = |from: &str, to: &str| spool.begin_change(move_all(from, to)).unwrap_err().to_string();
     assert_eq!(error("ue", "eu"), "the spool has no link `ue`; its links are eu, archive");
     assert_eq!(error("eu", "ue"), "the spool has no link `ue`; its links are archive, eu");
-    assert_eq!(error("eu", "eu"), "`--from` and `--to` both name the link `eu`: name two different links");
+    assert_eq!(error("eu", "eu"), "`--from` and `--to` are both `eu`: specify two different links");
 }
 
-/// One batch is set aside, one rests, one waits.
+/// One batch is set aside, one is in retry backoff, and one is queued.
 #[test]
 fn batches_are_shown_by_their_state() {
     let dir = tempfile::tempdir().unwrap();
@@ -188,7 +187,7 @@ async fn a_large_change_runs_in_slices_between_appends() {
     .await;
 }
 
-/// A spool in which each link has `count` batches that cannot be joined, because the other link's lie between them.
+/// A spool with `count` batches per link, interleaved so that they cannot be joined.
 pub(super) fn interleaved(mut config: SpoolConfig, count: usize) -> Spool {
     config.link_sets[0].links = vec![0];
     let mut spool = Spool::open(config, Wall(0)).unwrap();
@@ -199,9 +198,9 @@ pub(super) fn interleaved(mut config: SpoolConfig, count: usize) -> Spool {
     spool
 }
 
-/// One batch has left, one rests, one was given back, and the others were read ahead.
+/// One batch is in flight, one is in retry backoff, one was released, and the others were read ahead.
 #[tokio::test]
-async fn a_command_reaches_every_batch_that_has_not_left() {
+async fn a_command_reaches_every_batch_that_is_not_in_flight() {
     for action in [ChangeAction::Discard, ChangeAction::MoveTo("archive".to_owned())] {
         let dir = tempfile::tempdir().unwrap();
         let spool = interleaved(two_links(dir.path()), 50);
@@ -236,7 +235,7 @@ pub(super) fn take_ready(spool: &Spool) -> Vec<u64> {
     std::iter::from_fn(|| spool.links[0].leases.take_ready(Lane::Backlog)).map(|(key, _)| key.0).collect()
 }
 
-/// A read has a limit although the batches are tiny. Batches that were given back are read together, too.
+/// A read is bounded even if the batches are tiny. Released batches are also read in bulk.
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn small_leases_are_read_ahead_by_the_thousand() {
@@ -278,7 +277,7 @@ fn append_to(spool: &mut Spool, name: &str, batch: RawBatch) {
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 }
 
-/// The lines that wait for a link, in their order.
+/// The lines queued for a link, in order.
 fn waiting(dir: &Path, link: &str) -> String {
     let (mut lines, filter) =
         (Vec::new(), BatchFilter { link: Some(link), waiting: true, ..BatchFilter::default() });
@@ -290,7 +289,7 @@ fn waiting(dir: &Path, link: &str) -> String {
     String::from_utf8(lines).unwrap()
 }
 
-/// Checks that the links of `queue` have exactly those of `lines` that they would get as new metrics.
+/// Checks that each link of `queue` has exactly the `lines` that would be routed to it as new metrics.
 fn check_places(spool: &Spool, queue: &str, lines: &str) {
     let links =
         spool.config.links.iter().enumerate().filter(|(link, _)| spool.config.queue_of(*link) == queue);
@@ -305,7 +304,7 @@ fn check_places(spool: &Spool, queue: &str, lines: &str) {
     verify(spool.dir());
 }
 
-/// The agent ends after the first slice, and the operator follows the advice again.
+/// The agent crashes after the first slice, and the operator runs the suggested command again.
 #[test]
 fn each_advised_move_works_and_survives_a_crash() {
     let (ring, two) = (&*format!("{{ {RING} }}"), "{ to: a, match: m*.** }, { to: b }");
@@ -341,7 +340,7 @@ fn each_advised_move_works_and_survives_a_crash() {
 }
 
 #[test]
-fn a_request_moves_into_a_ring_and_a_damaged_batch_is_a_loss() {
+fn a_request_moves_into_a_ring_and_a_corrupt_batch_is_a_loss() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_with(dir.path(), "{ to: a }");
     let (mut cutter, mut lines) = (Cutter::new(&remote_write::Sender::default()), "before 1 1\n".to_owned());
@@ -372,14 +371,14 @@ fn a_request_moves_into_a_ring_and_a_damaged_batch_is_a_loss() {
 fn a_shard_gets_no_copy_of_a_batch_that_it_has() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_with(dir.path(), "{ to: a }, { graphite: { ring: [x:1] } }");
-    // A released version lets a store share batches with other links.
+    // An earlier release lets a shard share batches with other links.
     spool.config.link_sets[0].links = vec![0, 1];
     append_many(&mut spool, 0..1, 0);
     change(&mut spool, move_all("a", "graphite"));
     assert_eq!([waiting(dir.path(), "a"), waiting(dir.path(), "graphite:x:1")], ["", "m0 1 1\n"]);
 }
 
-/// The replicas take more room than the batches that they replace.
+/// The replicas use more space than the batches that they replace.
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {

@@ -1,4 +1,4 @@
-//! Batches that have waited a while are packed into blocks.
+//! Compaction of queued batches into blocks.
 
 use std::fs;
 use std::ops::Range;
@@ -8,11 +8,11 @@ use super::faults::{noise, two_links};
 use super::hold::{deliver, holding};
 use super::*;
 
-/// The batches in which all series come once.
+/// Batches per reporting interval, in which every series appears once.
 const ROUND: usize = 40;
 const LINES: usize = 50;
 
-/// The report of one host, whose counters grow.
+/// One host's metrics for one interval, with increasing counters.
 fn batch(number: usize) -> String {
     let (host, round) = (number % ROUND, number / ROUND);
     let line = |series: usize| {
@@ -42,7 +42,7 @@ fn add(spool: &mut Spool, numbers: Range<usize>) {
     append_all(spool, numbers.map(|number| (raw(&batch(number)), number % sets)));
 }
 
-/// A spool whose blocks have a segment for each round.
+/// A spool whose blocks have one segment per reporting interval.
 pub(super) fn compacted(config: SpoolConfig, rounds: usize) -> Spool {
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     for round in 0..rounds {
@@ -52,7 +52,7 @@ pub(super) fn compacted(config: SpoolConfig, rounds: usize) -> Spool {
     spool
 }
 
-/// Does what the spool's thread does in so many seconds.
+/// Simulates the spool thread for this many seconds.
 fn pass(spool: &mut Spool, seconds: usize) {
     for _ in 0..seconds {
         spool.tick(at(0), || false).unwrap();
@@ -73,7 +73,7 @@ fn lines(amount: Amount) -> usize {
 }
 
 #[test]
-fn an_outage_of_ten_minutes_takes_few_bytes_a_metric() {
+fn an_outage_of_ten_minutes_takes_few_bytes_per_metric() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let file_bytes = |spool: &Spool| schema::page_counts(&spool.db).unwrap().0 * PAGE_BYTES;
@@ -171,7 +171,8 @@ fn a_compacted_batch_is_sent_as_before() {
     assert_eq!((lease(&mut spool), all(&spool)), before);
 }
 
-/// The first segments are taken away once they are read. `archive` is in both sets of links, so it reads two blocks in turn.
+/// The first segments are deleted once they are read. `archive` is in both link sets, so it alternates between two
+/// blocks.
 #[test]
 fn a_drain_decodes_each_block_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -188,7 +189,7 @@ fn a_drain_decodes_each_block_once() {
     assert_eq!(count(&spool, "segment"), 0);
 }
 
-/// The first segment is taken away once both readers have it. So no batch arrives if one of them begins anew.
+/// The first segment is deleted once both readers have decoded it, so the test fails if either starts over.
 #[test]
 fn a_batch_that_comes_back_again_and_again_is_decoded_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -253,7 +254,7 @@ fn drop_oldest_keeps_a_compacted_spool_full_and_within_its_limit() {
     check_drop_oldest("{ to: a }");
 }
 
-/// The blocks of all stores begin and end at the same times, so they are dropped together.
+/// The blocks of all shards start and end at the same times, so they are dropped together.
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn drop_oldest_keeps_the_spool_of_a_ring_full() {
@@ -285,9 +286,9 @@ fn check_drop_oldest(link: &str) {
     verify(dir.path());
 }
 
-/// A block may need many minutes on a slow link.
+/// A block may take many minutes to send over a slow link.
 #[test]
-fn a_full_spool_has_room_before_a_whole_block_has_left() {
+fn a_full_spool_has_space_before_a_whole_block_has_left() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 1);
     let Usage { pages_bytes, records_bytes, .. } = spool.disk.usage;
@@ -298,7 +299,7 @@ fn a_full_spool_has_room_before_a_whole_block_has_left() {
     assert_eq!((spool.is_full(), spool.disk.usage.pages_bytes), (false, pages_bytes));
     let spent_bytes = spool.disk.usage.spent_bytes;
     spool.reconfigure(config(dir.path()), &[]).unwrap();
-    assert_eq!(spool.usage().unwrap().spent_bytes, spent_bytes, "a reload or a start finds the room again");
+    assert_eq!(spool.usage().unwrap().spent_bytes, spent_bytes, "a reload or restart recomputes the space");
     deliver(&mut spool, 0, Lane::Backlog, 0);
     assert_eq!(spool.usage().unwrap().spent_bytes, 0);
 }
@@ -321,7 +322,7 @@ fn a_few_set_aside_batches_do_not_keep_their_block() {
 }
 
 #[test]
-fn a_few_unanswered_batches_do_not_keep_their_block() {
+fn a_few_unacknowledged_batches_do_not_keep_their_block() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 5);
     let last = i64::try_from(5 * ROUND).unwrap();
@@ -332,7 +333,7 @@ fn a_few_unanswered_batches_do_not_keep_their_block() {
 }
 
 #[test]
-fn damaged_columns_without_a_checksum_cost_nothing() {
+fn corrupt_columns_without_a_checksum_cost_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..2 * ROUND);
@@ -344,7 +345,7 @@ fn damaged_columns_without_a_checksum_cost_nothing() {
 }
 
 #[test]
-fn without_room_nothing_is_compacted() {
+fn without_space_nothing_is_compacted() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..ROUND);
@@ -392,7 +393,7 @@ fn compaction_survives_a_kill_after_any_page() {
 }
 
 #[test]
-fn a_damaged_segment_is_a_loss_of_the_rest_of_its_block() {
+fn a_corrupt_segment_is_a_loss_of_the_rest_of_its_block() {
     for damage in ["UPDATE segment SET bytes = x'00112233'", "DELETE FROM segment"] {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = compacted(config(dir.path()), 4);
@@ -406,7 +407,7 @@ fn a_damaged_segment_is_a_loss_of_the_rest_of_its_block() {
     }
 }
 
-/// A spool that has begun to salvage a copy of `file`, in which `page` is damaged.
+/// A spool that has started to salvage a copy of `file` in which `page` is corrupt.
 fn salvaging(file: &[u8], page: usize) -> (tempfile::TempDir, Spool) {
     let (dir, mut damaged) = (tempfile::tempdir().unwrap(), file.to_vec());
     damaged[(page - 1) * 4096..][..4096].fill(0xa5);
@@ -420,7 +421,7 @@ fn salvaging(file: &[u8], page: usize) -> (tempfile::TempDir, Spool) {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn a_damaged_page_costs_only_compacted_batches_that_need_it_and_each_loss_is_listed() {
+fn a_corrupt_page_costs_only_compacted_batches_that_need_it_and_each_loss_is_listed() {
     let base = tempfile::tempdir().unwrap();
     drop(compacted(config(base.path()), 4));
     let file = fs::read(base.path().join("spool.db")).unwrap();
@@ -431,7 +432,7 @@ fn a_damaged_page_costs_only_compacted_batches_that_need_it_and_each_loss_is_lis
         let (dir, mut spool) = salvaging(&file, page);
         finish_salvage(&mut spool);
         verify(dir.path());
-        assert_eq!(count(&spool, "body"), 0, "a salvage keeps batches packed");
+        assert_eq!(count(&spool, "body"), 0, "a salvage keeps batches compacted");
         let got = deliver(&mut spool, 0, Lane::Backlog, 0);
         assert!(got.lines().all(|line| all.contains(line)), "page {page}");
         let listed: i64 = spool.losses(Wall(0)).unwrap().iter().map(|loss| loss.lines).sum();
@@ -442,9 +443,9 @@ fn a_damaged_page_costs_only_compacted_batches_that_need_it_and_each_loss_is_lis
     }
 }
 
-/// In an outage the newest batches have bodies, and the older ones do not. New batches come during the salvage.
+/// During an outage, all but the newest batches are compacted. New batches arrive during the salvage.
 #[test]
-fn a_damaged_page_of_compacted_batches_hides_no_later_ones() {
+fn a_corrupt_page_of_compacted_batches_hides_no_later_ones() {
     const COMPACTED: usize = 8 * ROUND;
     for all in [COMPACTED, COMPACTED + 1] {
         let base = tempfile::tempdir().unwrap();
@@ -473,7 +474,7 @@ fn a_damaged_page_of_compacted_batches_hides_no_later_ones() {
 }
 
 #[test]
-fn an_export_goes_on_while_batches_are_compacted_and_delivered() {
+fn an_export_continues_while_batches_are_compacted_and_delivered() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 1);
     add(&mut spool, ROUND..3 * ROUND);

@@ -1,4 +1,4 @@
-//! Single damaged bits, most of which SQLite does not notice.
+//! Single-bit corruption, most of which SQLite does not detect.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,14 +11,14 @@ use super::*;
 
 const BATCHES: usize = 100;
 const LINES: usize = 10;
-/// A page has room for the bytes of fewer batches.
+/// An upper bound on the batch bodies per page.
 const BATCHES_OF_A_PAGE: usize = 40;
 
 fn batch(number: usize) -> String {
     (0..LINES).map(|line| format!("m{number}.{line} 1 1\n")).collect()
 }
 
-/// Drains the spool, and looks after it until nothing more comes. Returns the number of different lines.
+/// Drains the spool and runs maintenance until no more batches appear. Returns the number of distinct lines.
 async fn drained(spool: Spool) -> usize {
     let lease = |spool: &mut Spool| spool.lease(0, Lane::Backlog, usize::MAX);
     with_spool_thread(spool, async |handle| {
@@ -74,9 +74,9 @@ async fn a_flipped_bit_costs_no_more_than_its_page() {
     }
 }
 
-/// SQLite takes a damaged name for that of another column.
+/// SQLite treats a corrupt column name as a different column.
 #[tokio::test]
-async fn a_column_with_a_damaged_name_costs_nothing() {
+async fn a_column_with_a_corrupt_name_costs_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..BATCHES).for_each(|number| append_now(&mut spool, &batch(number)));
@@ -91,14 +91,14 @@ async fn a_column_with_a_damaged_name_costs_nothing() {
 }
 
 #[test]
-fn the_list_of_tables_fits_into_the_first_page() {
+fn the_schema_fits_into_the_first_page() {
     const LEAF: u8 = 13;
     let dir = tempfile::tempdir().unwrap();
     drop(Spool::open(config(dir.path()), Wall(0)).unwrap());
     assert_eq!(fs::read(dir.path().join("spool.db")).unwrap()[100], LEAF);
 }
 
-/// A cleaner of old files, or a restored copy, may do this.
+/// A cleanup job or a restore from backup may do this.
 #[test]
 fn a_deleted_file_is_written_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -150,7 +150,7 @@ fn damage_the_first(spool: &Spool) {
     spool.db.execute("UPDATE body SET bytes = x'00112233' WHERE id = 1", []).unwrap();
 }
 
-/// For each link, the lines that it has lost to damage, that wait, and that are set aside.
+/// Each link's lines that are lost to corruption, queued, and set aside.
 fn fates(spool: &Spool) -> Vec<[i64; 3]> {
     let fate =
         |link: &LinkReport| [link.dropped(DropReason::Corrupt), link.backlog, link.aside].map(|it| it.lines);
@@ -158,14 +158,14 @@ fn fates(spool: &Spool) -> Vec<[i64; 3]> {
 }
 
 #[test]
-fn a_damaged_batch_is_a_loss_of_each_link_that_needs_it() {
+fn a_corrupt_batch_is_a_loss_of_each_link_that_needs_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(two_links(dir.path()));
     damage_the_first(&spool);
     let faults = Inspection::open_own(dir.path()).unwrap().verify().unwrap();
-    assert_eq!(faults, ["batch 1: its bytes are missing or damaged"]);
+    assert_eq!(faults, ["batch 1: its data is missing or corrupt"]);
     let ((), log) = with_log(|| spool.read_ahead(0, Lane::Backlog, at(0)).unwrap());
-    assert!(log.contains("ERROR") && log.contains("damaged on disk"), "{log}");
+    assert!(log.contains("ERROR") && log.contains("corrupt on disk"), "{log}");
     assert_eq!((take_ready(&spool), fates(&spool)), (vec![2], vec![[1, 1, 0]; 2]));
     assert_eq!(spool.losses(Wall(0)).unwrap().iter().filter(|loss| loss.reason == "corrupt").count(), 2);
     drop(spool);
@@ -173,7 +173,7 @@ fn a_damaged_batch_is_a_loss_of_each_link_that_needs_it() {
 }
 
 #[test]
-fn a_link_that_has_read_a_batch_before_the_damage_delivers_it() {
+fn a_link_that_has_read_a_batch_before_the_corruption_delivers_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(two_links(dir.path()));
     spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
@@ -184,7 +184,7 @@ fn a_link_that_has_read_a_batch_before_the_damage_delivers_it() {
 
 /// The second batch has the same reason, and is intact.
 #[test]
-fn a_damaged_batch_that_a_released_version_has_set_aside_is_a_loss() {
+fn a_corrupt_batch_that_a_released_version_has_set_aside_is_a_loss() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(two_links(dir.path()));
     damage_the_first(&spool);
@@ -198,7 +198,7 @@ fn a_damaged_batch_that_a_released_version_has_set_aside_is_a_loss() {
 }
 
 #[test]
-fn a_replay_lists_a_damaged_batch_as_a_loss() {
+fn a_replay_lists_a_corrupt_batch_as_a_loss() {
     for pattern in [None, Some("*".to_owned())] {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = with_two_batches(holding(two_links(dir.path())));
@@ -217,9 +217,9 @@ fn a_replay_lists_a_damaged_batch_as_a_loss() {
     }
 }
 
-/// Otherwise the batch would fail to decode in the sink or at the next hop, and count as refused.
+/// Otherwise the batch would fail to decode in the sink or at the next hop, and count as rejected.
 #[test]
-fn a_damaged_size_costs_nothing() {
+fn a_corrupt_size_costs_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(config(dir.path()));
     spool.db.execute("UPDATE batch SET raw_bytes = 4 WHERE id = 1", []).unwrap();
@@ -229,7 +229,7 @@ fn a_damaged_size_costs_nothing() {
 }
 
 #[test]
-fn a_damaged_number_of_lines_is_corrected_once_the_next_hop_refuses_it() {
+fn a_corrupt_number_of_lines_is_corrected_once_the_next_hop_rejects_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(config(dir.path()));
     spool.db.execute("UPDATE batch SET lines = 65 WHERE id = 1", []).unwrap();
@@ -241,9 +241,9 @@ fn a_damaged_number_of_lines_is_corrected_once_the_next_hop_refuses_it() {
     verify(dir.path());
 }
 
-/// Graphite does not look at the number.
+/// Graphite does not check the line count.
 #[test]
-fn a_damaged_number_of_lines_leaves_no_backlog() {
+fn a_corrupt_number_of_lines_leaves_no_backlog() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(config(dir.path()));
     spool.db.execute("UPDATE batch SET lines = 65 WHERE id = 1", []).unwrap();

@@ -22,7 +22,7 @@ async fn batches_behind_many_leased_ones_expire() {
     assert_eq!(spool.report().unwrap().links[0].backlog.batches, 450);
 }
 
-/// The ids begin again once an empty spool is opened.
+/// Ids restart from 1 when an empty spool is opened.
 #[test]
 fn later_batches_expire_although_the_clock_jumped_before_them() {
     let dir = tempfile::tempdir().unwrap();
@@ -39,8 +39,8 @@ fn later_batches_expire_although_the_clock_jumped_before_them() {
     assert_eq!(spool.report().unwrap().links[0].backlog.batches, 0);
 }
 
-/// Fills a spool whose `max_age` is ten minutes. Each batch has the minute in which it was accepted, and that of its
-/// timestamp. Returns the batches that still wait after a restart in minute 100.
+/// Fills a spool whose `max_age` is ten minutes. Each batch is given as (acceptance time, timestamp) in minutes.
+/// Returns how many batches are still queued after a restart at minute 100.
 fn left_of(batches: &[(i64, i64)]) -> i64 {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
@@ -59,7 +59,7 @@ fn left_of(batches: &[(i64, i64)]) -> i64 {
 }
 
 #[test]
-fn young_metrics_stay_although_a_wrong_clock_accepted_them() {
+fn young_metrics_stay_although_a_skewed_clock_accepted_them() {
     assert_eq!(left_of(&[(5, 99)]), 1, "the clock was behind");
     assert_eq!(left_of(&[(99, 5)]), 1, "a producer sends old values");
     assert_eq!(left_of(&[(5, 5), (5, 9999)]), 0);
@@ -71,7 +71,7 @@ fn old_batches_expire_behind_younger_ones() {
     assert_eq!(left_of(&[young, old, young, old].concat()), 3000);
 }
 
-/// No sweep has run yet, as right after a start. The expired batches would share a lease with the young ones.
+/// No sweep has run yet, as right after startup. The expired batches would share a lease with the newer ones.
 #[tokio::test(start_paused = true)]
 async fn an_expired_batch_does_not_leave_before_the_sweep_finds_it() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! A spool with a wrong file, a second owner, a damaged file, or a cut log, and a spool at its limits.
+//! Failure cases: a foreign file, a second owner, a corrupt file, a truncated WAL, and a spool at its limits.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -45,7 +45,7 @@ fn a_second_owner_gets_an_error_that_names_the_first() {
     let dir = tempfile::tempdir().unwrap();
     let _first = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let error = open_error(dir.path());
-    assert!(error.contains(&format!("belongs to process {}", std::process::id())), "{error}");
+    assert!(error.contains(&format!("is in use by process {}", std::process::id())), "{error}");
     assert!(error.contains("spool.dir"), "{error}");
 }
 
@@ -73,7 +73,7 @@ fn a_file_with_a_newer_schema_is_left_unchanged() {
     fs::OpenOptions::new().write(true).open(&path).unwrap().write_all_at(&[0, 0, 0, 99], 60).unwrap();
     let before = fs::read(&path).unwrap();
     let error = open_error(dir.path());
-    assert!(error.contains("schema version 99") && error.contains("install the newer release"), "{error}");
+    assert!(error.contains("schema version 99") && error.contains("reinstall the newer release"), "{error}");
     assert_eq!(fs::read(&path).unwrap(), before);
 }
 
@@ -82,7 +82,7 @@ fn an_unwritable_directory_is_named_in_the_error() {
     // Nobody can create a directory in sysfs, not even root.
     let error = open_error(Path::new("/sys/packetboat"));
     assert!(error.contains("/sys/packetboat cannot be written"), "{error}");
-    assert!(error.contains("must belong to the user"), "{error}");
+    assert!(error.contains("must be owned by the user"), "{error}");
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn an_interrupted_creation_is_repeated() {
 /// can still read, and loses none that arrive afterwards.
 #[tokio::test]
 async fn a_corrupt_file_is_set_aside_and_salvaged() {
-    // The first pages hold the roots of the tables. Damage there may cost every batch.
+    // The first pages are the table roots. Corruption there may lose every batch.
     for (damaged_page, lost_batches_max) in [(1, 100), (7, 100), (40, 20), (90, 20), (200, 20)] {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
@@ -151,7 +151,7 @@ fn with_a_past(dir: &Path) {
     }
 }
 
-/// The tally must balance whichever page is damaged, even a page of the tally itself (invariant I3).
+/// The tallies must balance whichever page is corrupt, even a page of `tally` itself (I3).
 #[test]
 fn after_a_salvage_the_counters_balance() {
     let dir = tempfile::tempdir().unwrap();
@@ -176,7 +176,7 @@ fn after_a_salvage_the_counters_balance() {
         losses += usize::from(report.links.iter().any(|link| link.dropped(DropReason::Corrupt).lines > 0));
     }
     assert!(losses > 20, "most pages hold lines: {losses}");
-    assert!(forgotten <= 1, "only a damaged tally page loses counters: {forgotten}");
+    assert!(forgotten <= 1, "only a corrupt tally page loses counters: {forgotten}");
 }
 
 fn accepted_for(spool: &Spool, link: &str) -> i64 {
@@ -205,8 +205,7 @@ fn a_batch_lost_to_a_corrupt_file_counts_as_dropped() {
     assert_eq!(after.accepted, before.accepted);
 }
 
-/// Batch numbers can have huge gaps: an old batch that is set aside keeps its number, while most later ones
-/// are gone.
+/// Batch ids can have huge gaps: an old set-aside batch keeps its id while most later batches are deleted.
 #[test]
 fn a_salvage_skips_large_gaps_between_ids() {
     let dir = tempfile::tempdir().unwrap();
@@ -230,9 +229,8 @@ pub(super) fn damage_table(spool: &Spool, dir: &Path, table: &str) {
     file.write_all_at(&[0xa5; 4096], (root - 1) * 4096).unwrap();
 }
 
-/// One link has delivered a batch that another link still needs. If the salvage cannot tell which link has
-/// delivered it, the batch waits for both links again. The agent leases it again at once, not only after its
-/// next start. It does not lease a batch twice at the same time.
+/// One link has delivered a batch that another link still needs. If the salvage cannot determine which link delivered
+/// it, the batch is requeued for both. The agent leases it again without a restart, but never twice at the same time.
 #[test]
 fn after_a_salvage_batches_that_wait_again_are_leased_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -301,10 +299,9 @@ async fn drain(handle: &SpoolHandle) -> String {
     drained
 }
 
-/// After a power cut, the log may end at any byte. Every batch that was committed before that byte is there,
-/// in order.
+/// After a power failure, the WAL may end at any byte. Every batch committed before that byte survives, in order.
 #[test]
-fn the_log_may_be_cut_at_any_byte() {
+fn the_log_may_be_truncated_at_any_byte() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..10).for_each(|number| append_now(&mut spool, &format!("m{number} 1 1\n")));
@@ -331,7 +328,7 @@ fn the_log_may_be_cut_at_any_byte() {
 }
 
 #[test]
-fn wrong_counters_are_found() {
+fn incorrect_counters_are_found() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
@@ -340,13 +337,13 @@ fn wrong_counters_are_found() {
     spool.db.execute("UPDATE tally SET lines = 7 WHERE reason = 'backlog'", []).unwrap();
     let faults = verify();
     assert_eq!(faults.len(), 2);
-    assert_eq!(faults[1], "link eu: it accepted 1 lines, but 7 are delivered, dropped or still there");
+    assert_eq!(faults[1], "link eu: accepted 1 lines, but 7 are delivered, dropped or still in the spool");
     assert!(faults[0].starts_with("link eu, backlog: found 1 lines in 1 batches"), "{faults:?}");
-    assert!(faults[0].contains("but the counters say 7 lines"), "{faults:?}");
+    assert!(faults[0].contains("but the counters show 7 lines"), "{faults:?}");
 }
 
 #[test]
-fn a_spool_at_its_limit_refuses_until_it_is_drained() {
+fn a_spool_at_its_limit_rejects_until_it_is_drained() {
     let dir = tempfile::tempdir().unwrap();
     let mut small = config(dir.path());
     small.max_size_bytes = Some(4 << 20);

@@ -22,7 +22,7 @@ async fn try_append(handle: &SpoolHandle, lines: &str) -> Result<(), CommitError
 }
 
 #[tokio::test]
-async fn a_full_disk_refuses_new_batches_and_the_backlog_still_drains() {
+async fn a_full_disk_rejects_new_batches_and_the_backlog_still_drains() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "kept 1 1\n");
@@ -56,9 +56,9 @@ async fn a_full_disk_refuses_new_batches_and_the_backlog_still_drains() {
     .await;
 }
 
-/// A tick finds room again between two batches of one session.
+/// A tick finds free space again between two batches of one session.
 #[tokio::test]
-async fn after_a_failed_commit_the_spool_takes_no_later_batch_of_that_session() {
+async fn after_a_failed_commit_the_spool_accepts_no_later_batch_of_that_session() {
     let dir = tempfile::tempdir().unwrap();
     let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     fill_the_disk(&spool);
@@ -84,7 +84,7 @@ async fn after_a_failed_commit_the_spool_takes_no_later_batch_of_that_session() 
     .await;
 }
 
-/// Fills the list of losses, so that no further entry fits into it.
+/// Fills the loss list so that no further entry fits.
 fn fill_the_list(spool: &Spool) {
     let entry = "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
                  VALUES (1, hex(zeroblob(?1)), 0, 0, 0, 0, 0, 0)";
@@ -94,7 +94,7 @@ fn fill_the_list(spool: &Spool) {
 }
 
 #[tokio::test]
-async fn losses_over_udp_are_listed_once_a_full_disk_has_room() {
+async fn losses_over_udp_are_listed_once_a_full_disk_has_space() {
     let dir = tempfile::tempdir().unwrap();
     let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     fill_the_disk(&spool);
@@ -135,8 +135,8 @@ async fn a_spool_that_starts_full_reports_it_at_once() {
     assert!(handle.full().all());
 }
 
-/// While a reader has the file open, its log grows and counts as used space. No batch is left whose
-/// confirmation could shorten it.
+/// While a reader has the file open, the WAL grows and counts as used space. No batch is left whose confirmation could
+/// truncate it.
 #[test]
 fn a_spool_that_is_full_only_of_its_log_empties_the_log() {
     let dir = tempfile::tempdir().unwrap();
@@ -152,7 +152,7 @@ fn a_spool_that_is_full_only_of_its_log_empties_the_log() {
             break;
         }
     }
-    // The first call clears the mark that the spool was used. The second call finds it idle.
+    // The first tick clears the `was_used` flag. The second finds the spool idle.
     (0..2).for_each(|_| spool.tick(at(0), || false).unwrap());
     assert!(spool.is_full(), "the log stays while a reader needs it");
     drop(snapshot);
@@ -173,9 +173,9 @@ fn lines_that_are_yet_to_be_joined_drop_nothing_for_their_plain_size() {
     assert_eq!(spool.bytes_to_drop([&piece].into_iter()), spool.bytes_to_drop([].into_iter()));
 }
 
-/// The log grows while a reader has the file open. Dropping batches would not make it shorter.
+/// The WAL grows while a reader has the file open. Dropping batches would not shrink it.
 #[test]
-fn a_reader_of_the_file_causes_refusals_and_no_drops() {
+fn a_reader_of_the_file_causes_rejections_and_no_drops() {
     const BACKLOG: i64 = 20;
     let dir = tempfile::tempdir().unwrap();
     let config = SpoolConfig { when_full: WhenFull::DropOldest, ..small(dir.path()) };
@@ -219,7 +219,7 @@ fn a_stale_lock_file_is_overwritten_completely() {
     assert_eq!(owner, format!("{}\n", std::process::id()));
 }
 
-/// Confirmations also make the log grow, until a checkpoint copies it into the file.
+/// Confirmations also grow the WAL until the next checkpoint.
 #[tokio::test]
 async fn confirmations_cause_no_drops() {
     let dir = tempfile::tempdir().unwrap();
@@ -246,7 +246,7 @@ async fn confirmations_cause_no_drops() {
     .await;
 }
 
-/// A queue at its own limit refuses only the producers that send to it.
+/// A queue at its own limit rejects only the producers that send to it.
 #[tokio::test]
 async fn a_full_queue_stops_no_other_queue() {
     let dir = tempfile::tempdir().unwrap();
@@ -261,7 +261,7 @@ async fn a_full_queue_stops_no_other_queue() {
         append(&handle, "a 1 1\n").await;
         handle.inspect(|_| ()).await.unwrap();
         assert_eq!(*handle.full().among(&queues), [true, false]);
-        assert!(!handle.full().all(), "the spool still takes batches for the other queue");
+        assert!(!handle.full().all(), "the spool still accepts batches for the other queue");
         handle.room(&queues[1]).await;
 
         let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();

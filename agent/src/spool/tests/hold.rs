@@ -1,4 +1,4 @@
-//! Links that hold what the next hop has confirmed, and replays of it (I19).
+//! Holding confirmed batches and replaying them (I19).
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use crate::spool::leases::key_of;
 
 const HOUR_MS: i64 = 3600 * 1000;
 
-/// Lets the first link hold what was confirmed within the last hour.
+/// Makes the first link hold confirmed batches for one hour.
 pub(super) fn holding(config: SpoolConfig) -> SpoolConfig {
     let mut config = config;
     config.links[0].hold = Some(Hold { time: Duration::from_secs(3600), max_size_bytes: None });
     config
 }
 
-/// Leases everything that waits in a lane and returns its lines. The next hop confirms it at `at_ms`.
+/// Leases everything queued in a lane and returns its lines. The next hop confirms it at `at_ms`.
 pub(super) fn deliver(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64) -> String {
     let mut lines = Vec::new();
     while spool.links[link].leases.has_waiting(lane) {
@@ -51,7 +51,7 @@ fn replay(spool: &mut Spool, confirmed_ms: (i64, i64), pattern: Option<&str>) ->
     replayed
 }
 
-/// The lines of a link that are held, wait and were delivered.
+/// A link's held, queued and delivered line counts.
 fn counts(spool: &Spool, link: usize) -> [i64; 3] {
     let link = &spool.report().unwrap().links[link];
     [link.held.lines, link.backlog.lines, link.delivered.lines]
@@ -86,9 +86,9 @@ fn a_replay_sends_again_what_was_confirmed_in_that_time() {
     verify(dir.path());
 }
 
-/// A killed agent has leased some of them. Afterwards the same command finds the others only.
+/// The agent is killed partway through. Repeating the command selects only the remaining batches.
 #[test]
-fn an_interrupted_replay_goes_on_after_a_restart() {
+fn an_interrupted_replay_continues_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_many(&mut spool, 0..450, 0);
@@ -127,7 +127,7 @@ fn a_replay_with_a_pattern_copies_the_matching_lines() {
     verify(dir.path());
 }
 
-/// The other link may have the batch in flight under its old number.
+/// The other link may have the batch in flight under its old sequence number.
 #[test]
 fn a_batch_that_another_link_needs_keeps_its_number_there() {
     let dir = tempfile::tempdir().unwrap();
@@ -168,7 +168,7 @@ fn replayed_batches_do_not_expire() {
     assert_eq!(counts(&spool, 0), [0, 5, 5]);
 }
 
-/// Graphite has lost its disk, and the new one has another name.
+/// Graphite has lost its disk, and its replacement has a different name.
 #[test]
 fn a_renamed_link_still_holds_its_batches() {
     let dir = tempfile::tempdir().unwrap();
@@ -264,7 +264,7 @@ fn held_batches_are_deleted_by_age_and_by_size() {
     assert_eq!(schema::last_batch(&spool.db).unwrap(), 0);
 }
 
-/// Whatever `when_full` says, held batches make room before anything is refused or dropped.
+/// Regardless of `when_full`, held batches are evicted before anything is rejected or dropped.
 #[tokio::test]
 #[ignore = "slow; tests/run includes it"]
 async fn held_batches_never_fill_the_spool() {
@@ -322,7 +322,7 @@ fn a_backlog_displaces_held_batches() {
 }
 
 #[test]
-fn a_full_disk_gets_the_room_of_held_batches() {
+fn a_full_disk_gets_the_space_of_held_batches() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_many(&mut spool, 0..5, 0);
@@ -353,7 +353,7 @@ fn a_salvage_leaves_held_batches_behind() {
     verify(dir.path());
 }
 
-/// The target has confirmed some of the batches that it gets, and holds them.
+/// The target link has already confirmed some of the moved batches, and holds them.
 #[test]
 fn a_move_to_a_link_that_holds_the_batches_sends_them_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -369,9 +369,9 @@ fn a_move_to_a_link_that_holds_the_batches_sends_them_again() {
     verify(dir.path());
 }
 
-/// The copies would push out batches that still wait.
+/// The copies would displace queued batches.
 #[test]
-fn a_full_spool_refuses_a_replay() {
+fn a_full_spool_rejects_a_replay() {
     let dir = tempfile::tempdir().unwrap();
     let small = SpoolConfig { max_size_bytes: Some(4 << 20), ..config(dir.path()) };
     let mut spool = Spool::open(holding(small), Wall(0)).unwrap();
@@ -407,7 +407,7 @@ fn a_command_does_not_take_a_spool_for_full_that_outgrows_its_reserve() {
     assert!(Inspection::open(dir.path()).unwrap().config().unwrap().max_size_bytes > Some(1 << 20));
 }
 
-/// Replays what was confirmed from `from_ms` to the end of the first hour, which is now. Returns the lines that leave.
+/// Replays the batches confirmed from `from_ms` until now, the end of the first hour. Returns the lines sent.
 fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: bool) -> String {
     let pattern = Some(pattern.to_owned());
     let action = ChangeAction::Replay {
@@ -442,7 +442,7 @@ fn a_replay_finds_the_confirmations_of_a_clock_that_was_ahead() {
     assert_eq!(replay_until_now(&mut spool, 0, "a", true), "a 1 1\n");
 }
 
-/// A clock that tells `now_ms` after it has run for `passed_seconds`.
+/// A clock that reads `now_ms` after running for `passed_seconds`.
 fn stepped(passed_seconds: i64, now_ms: i64) -> Reading {
     Reading { wall: Wall(now_ms), stepped: Offset(now_ms - passed_seconds * 1000) }
 }

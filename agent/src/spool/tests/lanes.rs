@@ -70,7 +70,7 @@ async fn after_a_short_outage_only_the_last_seconds_are_fresh() {
     assert_eq!(lines(&mut spool, Lane::Backlog), (0..18).map(line).collect::<String>());
 }
 
-/// Subscribers ask for both lanes. If both had the same batches, some would go out twice, and not in order.
+/// Subscribers lease from both lanes. If both contained the same batches, some would be sent twice and out of order.
 #[test]
 fn in_strict_order_nothing_waits_in_the_fresh_lane() {
     let dir = tempfile::tempdir().unwrap();
@@ -80,7 +80,7 @@ fn in_strict_order_nothing_waits_in_the_fresh_lane() {
     assert!(spool.can_lease(0, Lane::Backlog));
 }
 
-/// Prometheus refuses metrics that come after later ones.
+/// Prometheus rejects out-of-order samples.
 #[tokio::test]
 async fn in_strict_order_a_batch_that_came_back_goes_first() {
     let dir = tempfile::tempdir().unwrap();
@@ -102,7 +102,7 @@ async fn in_strict_order_a_batch_that_came_back_goes_first() {
 }
 
 #[tokio::test]
-async fn a_link_that_is_resumed_sends_its_resting_batches_at_once() {
+async fn a_link_that_is_resumed_sends_its_batches_in_backoff_at_once() {
     let dir = tempfile::tempdir().unwrap();
     with_spool_thread(Spool::open(config(dir.path()), Wall(0)).unwrap(), async |handle| {
         handle.leases(0).set_backoff_policy(forwarder::BackoffPolicy::LINK);
@@ -186,9 +186,9 @@ async fn the_connection_for_fresh_batches_carries_a_backlog_that_has_none() {
     .await;
 }
 
-/// Batches that an operator moves to the link make both lanes look for batches again.
+/// Moving batches to the link makes both lanes rescan.
 #[test]
-fn a_late_batch_that_was_given_back_survives_a_move_of_others() {
+fn a_late_batch_that_was_released_survives_a_move_of_others() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = two_links(dir.path());
     config.links[0].fresh_first = true;
@@ -207,7 +207,7 @@ fn a_late_batch_that_was_given_back_survives_a_move_of_others() {
     assert_eq!(lines(&mut spool, Lane::Backlog), "a 1 1\n");
 }
 
-/// Otherwise the agent would look for them for ever.
+/// Otherwise the agent would search for them forever.
 #[test]
 fn a_link_does_not_wait_for_late_batches_of_another_link() {
     let dir = tempfile::tempdir().unwrap();
@@ -236,7 +236,7 @@ enum Operation {
     GiveBack(usize),
     BackOff(usize),
     SetAside(usize),
-    /// Everything that is set aside waits again.
+    /// All set-aside batches are requeued.
     Retry,
     /// A batch comes for another link.
     AppendElsewhere,
@@ -244,7 +244,7 @@ enum Operation {
     Move,
     /// Everything that was confirmed is sent again.
     Replay,
-    /// This part of the batches is no longer fresh.
+    /// This fraction of the batches is no longer fresh.
     GrowOld(f64),
     Reopen,
 }
@@ -374,7 +374,7 @@ proptest! {
     }
 }
 
-/// A link that keeps the order by site, and the batches of its sites as `site number`.
+/// A link with per-site ordering. Each batch is one line that starts with `site number`.
 struct BySite {
     spool: Spool,
     sent: [u64; 3],
@@ -500,7 +500,7 @@ async fn a_shard_gets_a_trickle_with_the_tick_and_awaited_lines_at_once() {
         for _ in 0..20 {
             trickle(&large).await;
         }
-        assert!(!leased().await[0].is_empty(), "so much is no trickle");
+        assert!(!leased().await[0].is_empty(), "this volume is not a trickle");
         handle.tick().await.unwrap();
         leased().await;
 

@@ -1,4 +1,4 @@
-//! Backlogs under a topology that changes between two starts.
+//! Backlogs when the topology changes across restarts.
 
 use topology::plan::{Effect, plan};
 use topology::{Mesh, Topology};
@@ -188,7 +188,7 @@ fn a_salvage_gives_each_shard_its_own_metrics() {
         faults::damage_table(&spool, dir.path(), "delivery");
         begin_to_replace(&mut spool);
         finish_salvage(&mut spool);
-        // A link beside the ring may also get the batches of the stores.
+        // A link outside the ring may also get the shards' batches.
         let exact = if more.is_empty() { ..3 } else { ..before.len() };
         assert_eq!(backlogs(&spool)[exact], before[exact]);
         assert_eq!(spool.losses(Wall(0)).unwrap().len(), 0);
@@ -237,7 +237,7 @@ fn a_backlog_with_a_link_cannot_move_to_another_queue() {
         let refused = Spool::open(config, Wall(0)).unwrap().begin_change(change::all_of(from, to.clone()));
         let refused = refused.unwrap_err().to_string();
         assert!(
-            refused.contains("has batches of /queue/billing, and `a` carries /queue/graphite"),
+            refused.contains("has batches for /queue/billing, but `a` carries /queue/graphite"),
             "{refused}"
         );
     }
@@ -251,7 +251,7 @@ fn an_existing_link_never_takes_over_a_backlog() {
     );
 }
 
-/// The backlog of the default queue has only the name of its link.
+/// The default queue's backlog is named after its link, without a queue suffix.
 #[test]
 fn a_backlog_keeps_its_queue_when_another_one_becomes_the_default() {
     let links = "forward: [{ to: a }, { to: b, name: rest }]";
@@ -289,7 +289,7 @@ proptest::proptest! {
     }
 }
 
-/// `packetboat topology plan` must name exactly the backlogs that the spool then leaves behind.
+/// `packetboat topology plan` must list exactly the backlogs that become orphaned.
 #[test]
 fn a_plan_names_the_backlogs_that_stay_behind() {
     let renamed = "queue: /queue/renamed";

@@ -1,4 +1,4 @@
-//! The list of losses.
+//! The loss list.
 
 use super::faults::{append_now, noise};
 use super::*;
@@ -84,7 +84,7 @@ fn a_loss_names_its_link() {
 
 /// Earlier losses stay in the list.
 #[test]
-fn losses_to_a_damaged_file_are_listed() {
+fn losses_to_a_corrupt_file_are_listed() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..5).for_each(|number| append_at(&mut spool, 1000 * number));

@@ -1,4 +1,4 @@
-//! The small batches of a ring's stores are joined when they are packed.
+//! A shard's small batches are merged during compaction.
 
 use proptest::prelude::*;
 use topology::Topology;
@@ -10,7 +10,7 @@ use super::*;
 use crate::spool::leases::key_of;
 use crate::spool::seal::COMPRESSORS;
 
-/// The links of [`two_links`], as the stores of a ring.
+/// The links of [`two_links`], as the shards of a ring.
 pub(super) fn ring(dir: &Path) -> SpoolConfig {
     let mesh =
         Topology::parse("mesh: m\nagents: { a: { forward: { graphite: { ring: [a, b] } } } }").unwrap();
@@ -24,7 +24,8 @@ pub(super) fn ring(dir: &Path) -> SpoolConfig {
     config
 }
 
-/// Appends so many `lines` for both link sets in each of the `rounds`, which last 250 ms. Returns the lines of one set.
+/// Appends this many `lines` to both link sets for each 250 ms flush interval in `rounds`. Returns the lines of one
+/// set.
 fn add(spool: &mut Spool, rounds: std::ops::Range<i64>, lines: usize) -> String {
     let text = |round| String::from_iter((0..lines).map(|line| format!("m{line} 1 {round}\n")));
     let append = |transaction: &mut SpoolTransaction<'_>| {
@@ -112,7 +113,7 @@ fn operation() -> impl Strategy<Value = Operation> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(32)))]
 
-    /// The first store works meanwhile. The second one is away.
+    /// The first shard keeps delivering while the second is down.
     #[test]
     fn each_shard_gets_each_line_once(operations in prop::collection::vec(operation(), 1..40)) {
         let dir = tempfile::tempdir().unwrap();
@@ -161,7 +162,7 @@ fn verdicts_of_one_transaction_delete_only_their_own_batches() {
     let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..6, 4);
     let (delivered, refused) = (Verdict::Delivered, Verdict::SetAside("no".to_owned()));
-    // The first store has the odd rows.
+    // The first shard has the odd rows.
     let verdicts = [1, 3, 5, 11, 2, 4, 8]
         .map(|row| (usize::from(row % 2 == 0), row..=row, if row == 4 { &refused } else { &delivered }));
     spool.transact(|transaction| transaction.settle_all(verdicts)).unwrap();
@@ -173,7 +174,7 @@ fn verdicts_of_one_transaction_delete_only_their_own_batches() {
 }
 
 #[test]
-fn neighbours_with_a_small_segment_share_a_transaction() {
+fn adjacent_groups_with_a_small_segment_share_a_transaction() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
     let sent = add(&mut spool, 0..240, 10);

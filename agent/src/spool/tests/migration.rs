@@ -1,4 +1,4 @@
-//! Files with the tables of earlier releases.
+//! Files with the schemas of earlier releases.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -14,7 +14,7 @@ const LATE: &str = include_str!("../tables/migration/e86179f.sql");
 const VERSION_2: &str = include_str!("../tables/migration/4ca7728.sql");
 const LINE: &[u8] = b"a 1 1\n";
 
-/// Makes an old file with so many batches, for each earlier list of tables.
+/// For each earlier schema, a function that creates a file with the given number of batches.
 const OLD_FILES: [fn(i64) -> TempDir; 4] = [
     |batches| old_file(EARLY, batches),
     |batches| old_file(LATE, batches),
@@ -22,7 +22,7 @@ const OLD_FILES: [fn(i64) -> TempDir; 4] = [
     |batches| uncompacted_file(3, batches),
 ];
 
-/// An old file with a backlog of `batches`, a set-aside batch and a dead letter. It has taken batch 1 of `web`.
+/// An old file with a backlog of `batches`, a set-aside batch and a dead letter. It has accepted batch 1 from `web`.
 fn old_file(form: &str, batches: i64) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let (id, checksum, epoch) = (schema::APPLICATION_ID, crc32c(LINE), Epoch([7; 16]));
@@ -60,7 +60,7 @@ fn old_file(form: &str, batches: i64) -> TempDir {
     dir
 }
 
-/// Adds the number 1 to a record of [`LATE`].
+/// Adds sequence number 1 to a record in the [`LATE`] schema.
 fn add_late_row(db: &Connection, record: &str, epoch: Epoch, grown: u32) {
     let bits = [&[1][..], &[0; 511]].concat();
     let checksum = crc32c(&[&1_u64.to_le_bytes()[..], &1_u64.to_le_bytes(), &bits].concat());
@@ -191,7 +191,7 @@ fn commands_read_an_old_file_and_leave_it_alone() {
 }
 
 #[test]
-fn a_migration_without_room_changes_nothing() {
+fn a_migration_without_space_changes_nothing() {
     for old in OLD_FILES {
         let dir = old(5);
         let before = fs::read(dir.path().join("spool.db")).unwrap();
@@ -204,7 +204,7 @@ fn a_migration_without_room_changes_nothing() {
     }
 }
 
-/// Migrates the file. Returns its write-ahead log, which a reader keeps from being copied into the database.
+/// Migrates the file and returns its WAL. An open reader prevents the checkpoint.
 fn log_of_migration(dir: &TempDir) -> Vec<u8> {
     let (reader, mut db) = (connect(dir), connect(dir));
     reader.execute_batch("BEGIN").unwrap();
@@ -254,7 +254,7 @@ fn a_migration_frees_a_file_that_is_full_of_records() {
 }
 
 #[test]
-fn a_damaged_old_file_is_salvaged() {
+fn a_corrupt_old_file_is_salvaged() {
     for old in OLD_FILES {
         for table in ["seen", "tally", "delivery", "reject", "link", "identity"] {
             let dir = old(20);
@@ -263,7 +263,7 @@ fn a_damaged_old_file_is_salvaged() {
             let version = stored_version(dir.path()).unwrap();
             damage(&dir, (page - 1) * 4096);
             let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-            // From version 2 on, a start does not read every table.
+            // From version 2 onward, startup does not read every table.
             if version > 1 && spool.records.salvages.is_empty() {
                 begin_to_replace(&mut spool);
             }
@@ -278,7 +278,7 @@ fn a_damaged_old_file_is_salvaged() {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn a_damaged_list_of_tables_loses_no_batch_before_or_after_the_migration() {
+fn a_corrupt_schema_loses_no_batch_before_or_after_the_migration() {
     for (old, is_migrated) in OLD_FILES.into_iter().flat_map(|old| [(old, false), (old, true)]) {
         for batches in [20_u16, 400] {
             let dir = old(batches.into());

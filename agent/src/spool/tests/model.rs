@@ -48,15 +48,15 @@ enum Operation {
     Retry {
         link: usize,
     },
-    /// Sends again what the first link holds, as a command does.
+    /// Replays the first link's held batches, as a command does.
     Replay,
-    /// Replaces the file, as after damage that hit no batch. Leases stay valid.
+    /// Replaces the file, as after corruption that affected no batch. Leases stay valid.
     Replace,
     /// Copies a few batches from a replaced file.
     Salvage,
-    /// Packs the batches that wait, also leased ones.
+    /// Compacts the queued batches, including leased ones.
     Compact,
-    /// Does the upkeep, which unpacks set-aside batches.
+    /// Runs maintenance, which expands compacted set-aside batches.
     Tick,
 }
 
@@ -123,7 +123,7 @@ struct Model {
     compressors: CompressorPool,
     /// The number of lines in each batch, by its number. A replay may add copies of batches.
     lines: Vec<i64>,
-    /// How many numbers the spool gave. A replay gives new ones.
+    /// How many sequence numbers the spool has assigned. A replay assigns new ones.
     numbered: usize,
     accepted_lines: i64,
     now_ms: i64,
@@ -197,7 +197,7 @@ impl Model {
         self.spool().forget_recent();
     }
 
-    /// Leases batches and checks that they are the oldest that wait, in order and without a gap.
+    /// Leases batches and checks that they are the oldest queued batches, in order and without gaps.
     fn lease(&mut self, link: usize) {
         finish_salvage(self.spool());
         for leased in self.spool().lease(link, Lane::Backlog, 4096).unwrap() {
@@ -246,7 +246,7 @@ impl Model {
         }
     }
 
-    /// Sends again what the first link holds. If the second link needs a batch too, the first one gets a copy.
+    /// Replays the first link's held batches. A batch that the second link also needs is copied.
     fn replay(&mut self) {
         finish_salvage(self.spool());
         let action = ChangeAction::Replay {
@@ -373,7 +373,7 @@ impl Model {
 }
 
 impl Model {
-    /// Checks that each batch that the spool has numbered is still there, or in a record that says what became of it.
+    /// Checks that every batch that the spool has numbered is still stored or has a recorded outcome.
     fn every_number_is_explained(&self) {
         let NumberAccount { kept, records, .. } =
             Inspection::open(self.dir.path()).unwrap().numbers().unwrap();
@@ -384,8 +384,8 @@ impl Model {
             } else {
                 &mut explained
             };
-            for (epoch, blocks) in epochs {
-                let seqs = blocks.iter().flat_map(Chunks::ranges).flat_map(|(first, last)| first..=last);
+            for (epoch, chunks) in epochs {
+                let seqs = chunks.iter().flat_map(Chunks::ranges).flat_map(|(first, last)| first..=last);
                 of_record.extend(seqs.map(|seq| (epoch.clone(), seq)));
             }
         }

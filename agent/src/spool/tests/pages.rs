@@ -1,4 +1,4 @@
-//! Whole pages of the file are damaged. A page costs only the lines that it holds, and each loss is listed.
+//! Whole-page corruption. Only the lines in that page are lost, and every loss is recorded.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,7 +6,7 @@ use std::fs;
 use super::faults::{append_now, damage_table, noise, two_links};
 use super::*;
 
-/// With so many batches, the tables `batch` and `body` have inner pages.
+/// Enough batches for the `batch` and `body` tables to have interior pages.
 const BATCHES: usize = 120;
 const NOW_MS: i64 = 1_700_000_000_000;
 
@@ -36,7 +36,7 @@ fn filled(dir: &Path) -> Spool {
     spool
 }
 
-/// The two links have changed places, and `eu` is called `europe`.
+/// The two links are swapped, and `eu` is renamed to `europe`.
 fn renamed(dir: &Path) -> SpoolConfig {
     let mut config = two_links(dir);
     config.links[0].name = "europe".to_owned();
@@ -44,7 +44,7 @@ fn renamed(dir: &Path) -> SpoolConfig {
     config
 }
 
-/// Delivers everything that waits for a link, and returns its lines. No number may come twice.
+/// Delivers everything queued for a link and returns its lines. Checks that no sequence number repeats.
 fn deliver(spool: &mut Spool, link: usize) -> BTreeSet<String> {
     let (mut lines, mut numbers) = (Vec::new(), BTreeSet::new());
     let leased = spool.lease(link, Lane::Backlog, usize::MAX).unwrap();
@@ -61,7 +61,7 @@ fn deliver(spool: &mut Spool, link: usize) -> BTreeSet<String> {
     String::from_utf8(lines).unwrap().lines().map(str::to_owned).collect()
 }
 
-/// The table of a page, and the number of bodies that lie in the page.
+/// The table that a page belongs to, and the number of bodies in the page.
 fn content(db: &Connection, page: usize) -> (String, i64) {
     let sql =
         "SELECT name, (name = 'body') * CASE pagetype WHEN 'leaf' THEN ncell ELSE pagetype = 'overflow' END
@@ -92,7 +92,7 @@ fn each_page_costs_only_the_lines_that_it_holds() {
             let (missing, strange) = (expected.difference(&got).count(), got.difference(&expected).count());
             let loss = spool.losses(Wall(0)).unwrap().into_iter().find(|loss| loss.link == name);
             let (batches, listed) = loss.map_or((0, 0), |loss| (loss.batches, loss.lines));
-            // Only the table `delivery` knows for which links a batch is.
+            // Only the `delivery` table records which links a batch is queued for.
             if batches > bodies
                 || usize::try_from(listed) != Ok(missing)
                 || strange > 0 && table != "delivery"
@@ -123,7 +123,7 @@ fn a_loss_that_nothing_counts_any_more_is_listed() {
 }
 
 #[test]
-fn a_damaged_list_of_losses_is_restored_from_the_counters() {
+fn a_corrupt_loss_list_is_restored_from_the_counters() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\nb 1 1\n");
@@ -134,9 +134,9 @@ fn a_damaged_list_of_losses_is_restored_from_the_counters() {
     assert_eq!((&*loss.link, &*loss.reason, loss.lines), ("eu", "spool_limit", 2));
 }
 
-/// The file returns to its last checkpoint, whose rows and counters agree.
+/// The file rolls back to its last checkpoint, where rows and counters are consistent.
 #[tokio::test]
-async fn commits_that_a_damaged_log_takes_along_are_listed() {
+async fn commits_that_a_corrupt_log_loses_are_listed() {
     let dir = tempfile::tempdir().unwrap();
     let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
@@ -155,7 +155,7 @@ async fn commits_that_a_damaged_log_takes_along_are_listed() {
     .await;
 }
 
-/// Copies the files of an open spool, as a kill leaves them. Damages the log at an offset.
+/// Copies the files of an open spool, as a kill would leave them. Optionally corrupts the WAL at an offset.
 fn killed(dir: &Path, damaged_at: Option<usize>) -> tempfile::TempDir {
     let copy = tempfile::tempdir().unwrap();
     fs::copy(dir.join("spool.db"), copy.path().join("spool.db")).unwrap();
@@ -168,7 +168,7 @@ fn killed(dir: &Path, damaged_at: Option<usize>) -> tempfile::TempDir {
 }
 
 #[test]
-fn a_log_that_is_damaged_after_a_kill_is_listed_once() {
+fn a_log_that_is_corrupt_after_a_kill_is_listed_once() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..20).for_each(|_| append_now(&mut spool, "a 1 1\n"));
@@ -185,14 +185,14 @@ fn a_log_that_is_damaged_after_a_kill_is_listed_once() {
     check(Some(0), 1);
     check(Some(last_commit / 2), 1);
     check(Some(last_commit), 0);
-    // The log begins again, in front of the old frames.
+    // The WAL starts over, leaving stale frames after the new ones.
     spool.db.pragma(None, "wal_checkpoint", "RESTART", |_| Ok(())).unwrap();
     append_now(&mut spool, "b 1 1\n");
     check(None, 0);
 }
 
 #[test]
-fn batches_with_damaged_deliveries_follow_match() {
+fn batches_with_corrupt_deliveries_follow_match() {
     for is_removed in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let mut both = two_links(dir.path());

@@ -40,7 +40,7 @@ fn a_duplicate_is_recognized_under_another_topology() {
 /// Storing the batch twice is harmless. If the first copy blocked the second, `hub` could use up the numbers
 /// of `web` before `other` delivers the real batches.
 #[test]
-fn a_batch_of_an_unknown_origin_is_taken_once_from_each_sender() {
+fn a_batch_of_an_unknown_origin_is_accepted_once_from_each_sender() {
     assert_eq!(taken(&[peer_batch("hub", false), peer_batch("other", false)]), 2);
     assert_eq!(taken(&[peer_batch("hub", false), peer_batch("other", true)]), 2);
 }

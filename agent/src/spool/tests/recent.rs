@@ -4,7 +4,7 @@ use super::faults::{append_now, noise, two_links};
 use super::*;
 use crate::spool::seal::CompressorPool;
 
-/// Damages every batch in the file, so that a lease finds only those in memory.
+/// Corrupts every batch in the file, so that a lease finds only cached batches.
 fn spoil(spool: &Spool) {
     spool.db.execute("UPDATE body SET bytes = x'00'", []).unwrap();
 }
@@ -14,7 +14,7 @@ fn append_for(spool: &mut Spool, link_set: usize, lines: &str) {
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 }
 
-/// Leases everything that waits for a link and returns its lines.
+/// Leases everything queued for a link and returns its lines.
 fn leased(spool: &mut Spool, link: usize) -> String {
     let mut lines = Vec::new();
     while spool.links[link].leases.has_waiting(Lane::Backlog) {

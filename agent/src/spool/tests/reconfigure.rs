@@ -1,4 +1,4 @@
-//! A spool gets other links while batches are leased.
+//! Reconfiguring a spool's links while batches are leased.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn with_links(dir: &Path, links: &[&str]) -> SpoolConfig {
     SpoolConfig { links: links.iter().map(link).collect(), link_sets, ..config(dir) }
 }
 
-/// The lines that wait for `link`, and those that it has delivered.
+/// The queued and delivered line counts of `link`.
 async fn counts(handle: &SpoolHandle, link: &str) -> (i64, i64) {
     let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
     let link = report.links.iter().find(|other| other.name == link).unwrap();
@@ -54,7 +54,7 @@ async fn a_running_link_finds_the_batches_after_a_reload_of_an_empty_spool() {
 }
 
 #[tokio::test]
-async fn a_late_answer_of_a_removed_link_confirms_nothing_for_its_successor() {
+async fn a_late_response_from_a_removed_link_confirms_nothing_for_its_successor() {
     let dir = tempfile::tempdir().unwrap();
     with_spool_thread(Spool::open(with_links(dir.path(), &["eu", "us"]), Wall(0)).unwrap(), async |old| {
         append(&old, "a 1 1\n").await;

@@ -1,14 +1,14 @@
-//! The rows that the starts of neighbours leave in the file.
+//! The rows that peer restarts leave in the file.
 
 use super::*;
 
-/// The first batch of one start of a neighbour.
+/// The first batch of one of a peer's epochs.
 fn first_batch(origin: &str, start: u32) -> PeerBatch {
     let number = Number { origin: origin.into(), epoch: Epoch(u128::from(start).to_le_bytes()), seq: 1 };
     PeerBatch { number, ..peer_batches::peer_batch(origin, true) }
 }
 
-/// Takes the batches. The next hop confirms them if they `leave`.
+/// Accepts the batches. If `leave` is true, the next hop confirms them.
 fn take(spool: &mut Spool, batches: impl IntoIterator<Item = PeerBatch>, leave: bool) {
     let first = spool.records.next_id;
     spool
@@ -26,7 +26,7 @@ fn rows(spool: &Spool, from: &str) -> u32 {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn records_take_no_room_from_metrics() {
+fn records_take_no_space_from_metrics() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool =
         Spool::open(SpoolConfig { max_size_bytes: Some(1 << 20), ..config(dir.path()) }, Wall(0)).unwrap();
@@ -48,7 +48,7 @@ fn only_the_identities_of_the_backlog_stay() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     take(&mut spool, (0..250).map(|start| first_batch("web", start)), false);
     take(&mut spool, (1000..1500).map(|start| first_batch("web", start)), true);
-    // These come during the sweep and after it.
+    // These batches arrive during and after the sweep.
     for start in 250..260 {
         spool.tick(at(0), || false).unwrap();
         take(&mut spool, [first_batch("web", start)], false);
@@ -62,7 +62,7 @@ fn only_the_identities_of_the_backlog_stay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_removed_neighbour_is_forgotten_and_the_counters_stay() {
+async fn a_removed_peer_is_forgotten_and_the_counters_stay() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = Some(vec!["us-east".to_owned(), "web".to_owned()]);
     let mut spool = Spool::open(SpoolConfig { nodes, ..config(dir.path()) }, Wall(0)).unwrap();

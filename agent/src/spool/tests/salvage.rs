@@ -13,14 +13,14 @@ fn line(number: usize) -> String {
     format!("m{number} 1 1\n")
 }
 
-/// A spool whose batches wait for two links, one line each.
+/// A spool with single-line batches queued for two links.
 fn filled(dir: &Path) -> Spool {
     let mut spool = Spool::open(two_links(dir), Wall(0)).unwrap();
     (0..BATCHES).for_each(|number| append_now(&mut spool, &line(number)));
     spool
 }
 
-/// Leases everything that waits for a link and returns its lines in order.
+/// Leases everything queued for a link and returns its lines in order.
 fn leased(spool: &mut Spool, link: usize) -> String {
     let mut lines = Vec::new();
     while spool.links[link].leases.has_waiting(Lane::Backlog) {
@@ -42,7 +42,7 @@ fn check_all_waits(spool: &mut Spool, numbers: impl Iterator<Item = usize>) {
     assert_eq!(Inspection::open(&spool.config.dir).unwrap().verify().unwrap(), [""; 0]);
 }
 
-/// Leases everything that waits for the first link, and confirms it.
+/// Leases and confirms everything queued for the first link.
 fn deliver(spool: &mut Spool) {
     for leased in spool.lease(0, Lane::Backlog, usize::MAX).unwrap() {
         let rows = spool.links[0].leases.end(leases::key_of(leased.first)).unwrap();
@@ -50,7 +50,7 @@ fn deliver(spool: &mut Spool) {
     }
 }
 
-/// The salvaged batches wait again, so the first link begins anew with them. The later batches are still in memory for the
+/// The salvaged batches are requeued, so the first link rewinds to them. The later batches are still cached for the
 /// other link.
 #[test]
 fn a_batch_that_was_delivered_during_a_salvage_is_not_leased_again() {
@@ -68,7 +68,7 @@ fn a_batch_that_was_delivered_during_a_salvage_is_not_leased_again() {
 }
 
 #[test]
-fn a_salvage_goes_on_after_a_crash_between_any_two_slices() {
+fn a_salvage_continues_after_a_crash_between_any_two_slices() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = filled(dir.path());
     begin_to_replace(&mut spool);
@@ -90,9 +90,9 @@ fn a_salvage_goes_on_after_a_crash_between_any_two_slices() {
     check_all_waits(&mut spool, 0..BATCHES + starts);
 }
 
-/// The spool first moves the corrupt file away, then its log. Then the new file takes its place.
+/// The spool renames the corrupt file, then its WAL, and then moves the new file into place.
 #[test]
-fn a_replacement_goes_on_after_a_crash_between_any_two_of_its_steps() {
+fn a_replacement_continues_after_a_crash_between_any_two_of_its_steps() {
     for steps in 0..=2 {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = filled(dir.path());
@@ -103,7 +103,7 @@ fn a_replacement_goes_on_after_a_crash_between_any_two_of_its_steps() {
         let path = |name: &str| dir.path().join(name);
         fs::rename(path("spool.db"), path("spool.db.replacement")).unwrap();
         if steps == 1 {
-            // An empty log holds nothing, but it must not stay beside the new file.
+            // Even an empty WAL must not be left next to the new file.
             fs::write(path("spool.db-wal"), "").unwrap();
         }
         if steps == 0 {
@@ -118,15 +118,14 @@ fn a_replacement_goes_on_after_a_crash_between_any_two_of_its_steps() {
 
 /// The first page lists the tables and identifies the file as a spool.
 #[test]
-fn a_damaged_first_page_loses_no_batches() {
+fn a_corrupt_first_page_loses_no_batches() {
     let dir = tempfile::tempdir().unwrap();
     let spool = filled(dir.path());
     let damage = |dir: &Path| {
         let file = fs::OpenOptions::new().write(true).open(dir.join("spool.db")).unwrap();
         file.write_all_at(&[0xa5; 4096], 0).unwrap();
     };
-    // This write changes the first page, so the log holds a copy of it. The copied files are in the state
-    // after a power cut.
+    // This write changes the first page, so the WAL contains a copy of it. The copied files simulate a power failure.
     spool.db.pragma_update(None, "user_version", schema::VERSION).unwrap();
     let copy = tempfile::tempdir().unwrap();
     for name in ["spool.db", "spool.db-wal"] {
@@ -170,7 +169,7 @@ fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
     assert_eq!((link.backlog.lines, link.delivered.lines, link.dropped_lines()), (0, 2000 * 200, 0));
 }
 
-/// The loss is listed even if the tally is damaged and no longer shows what was accepted.
+/// The loss is recorded even if the tallies are corrupt and no longer show what was accepted.
 #[test]
 fn a_loss_is_listed_even_if_the_counters_are_lost() {
     let dir = tempfile::tempdir().unwrap();
@@ -183,7 +182,7 @@ fn a_loss_is_listed_even_if_the_counters_are_lost() {
 
 /// If the receipt never reached the sender, it may still have the batch.
 #[test]
-fn a_batch_lost_here_is_taken_again() {
+fn a_batch_lost_here_is_accepted_again() {
     for peer_batch in [peer_batches::peer_batch("hub", true), peer_batches::peer_batch("new", false)] {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
@@ -199,7 +198,7 @@ fn a_batch_lost_here_is_taken_again() {
 /// When the spool opens a file with a backlog, nothing else reads the tally. So the spool must check the
 /// tally explicitly.
 #[test]
-fn damaged_counters_are_found_at_the_start() {
+fn corrupt_counters_are_found_at_the_start() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
@@ -215,7 +214,7 @@ fn damaged_counters_are_found_at_the_start() {
     assert_eq!(spool.report().unwrap().links[0].backlog.lines, 1);
 }
 
-/// The list of losses has it already, and nobody else will send it.
+/// The batch is already in the loss list, and no other node will send it.
 #[test]
 fn a_batch_lost_here_does_not_count_as_missing() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! A new spool that lies beside another spool of the same node.
+//! A new spool next to an existing spool of the same node.
 
 use super::faults::append_now;
 use super::*;

@@ -1,4 +1,4 @@
-//! Moves the content of batches into a block, and out of it. Their stored bytes change, and so do the tallies.
+//! Moves batch content into and out of blocks, and updates the stored sizes and the tallies.
 
 use forwarder::crc::crc32c;
 use rusqlite::params;
@@ -11,7 +11,7 @@ use crate::spool::tables::schema::{self, ASIDE, HELD, OriginEpoch, WAITING};
 use crate::spool::tables::segments;
 use crate::spool::tables::tally::Account;
 
-/// The states of the deliveries between two rows. Mostly there is only one, which saves lookups for each batch.
+/// Selects the delivery states that occur in a row range. Usually there is only one, which saves lookups per batch.
 const STATES: &str = "
     SELECT column1 FROM (VALUES (0), (1), (2)) WHERE EXISTS (
         SELECT 1 FROM link CROSS JOIN delivery WHERE link = link.id AND state = column1 AND batch BETWEEN ?1 AND ?2)";
@@ -21,8 +21,8 @@ const DELIVERIES: &str = "
     WHERE batch.id = ?1 AND delivery.link = link.id AND delivery.state = ?2 AND delivery.batch = ?1";
 
 impl SpoolTransaction<'_> {
-    /// Replaces the bodies of `contents` by `segment`, which `reader` has just read back. The batches share its bytes by the
-    /// length of their content.
+    /// Replaces the bodies of `contents` with `segment`, which `reader` has just verified. The segment's size is
+    /// divided among the batches in proportion to their content length.
     pub(in crate::spool) fn compact(
         &mut self,
         reader: &BlockReader,
@@ -36,27 +36,28 @@ impl SpoolTransaction<'_> {
         for (id, content) in contents.iter() {
             let share = bytes * content.len() as u64 / raw_bytes.max(1);
             (bytes, raw_bytes) = (bytes - share, raw_bytes - content.len() as u64);
-            // The block takes the room of the checksum. A row that grew would split its page.
-            self.shard((id, &states), share.max(1), 0, Some(reader.block))?;
+            // Zero the checksum to make space for the block id. A row that grew would split its page.
+            self.store((id, &states), share.max(1), 0, Some(reader.block))?;
             self.tx.prepare_cached("DELETE FROM body WHERE id = ?1")?.execute([id])?;
         }
-        // The segment comes last, so that it gets the pages of the bodies.
+        // Insert the segment last, so that it reuses the pages freed by the bodies.
         segments::insert(self.tx, reader.block, reader.segments - 1, segment)
     }
 
-    /// Gives bodies to the batches `ids` of `block`. Damaged ones stay as they are.
+    /// Restores separate bodies for the batches `ids` of `block`. Skips corrupt batches.
     pub(in crate::spool) fn expand(&mut self, block: i64, ids: &[i64]) -> Result<(), rusqlite::Error> {
         for &id in ids {
             let Some(body) = self.records.readers.other.of_batch(self.tx, id)? else { continue };
             self.tx.prepare_cached(schema::INSERT_BODY)?.execute(params![id, &body.bytes[..]])?;
-            self.shard((id, &[WAITING, ASIDE, HELD]), body.bytes.len() as u64, crc32c(&body.bytes), None)?;
+            self.store((id, &[WAITING, ASIDE, HELD]), body.bytes.len() as u64, crc32c(&body.bytes), None)?;
         }
         self.thinned.entry(block).or_default();
         Ok(())
     }
 
-    /// Notes how batch `id` is stored now. Its deliveries are in these `states`. A link that still needs it has accepted it with this size.
-    fn shard(
+    /// Records how batch `id` is now stored. `states` lists the states of its deliveries. For links that still need the
+    /// batch, the accepted bytes are also adjusted to the new size.
+    fn store(
         &mut self,
         (id, states): (i64, &[i64]),
         bytes: u64,

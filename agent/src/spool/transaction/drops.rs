@@ -1,4 +1,4 @@
-//! Drops batches for a limit or because they are damaged. Each drop enters the list of losses.
+//! Drops batches that exceed a limit or are corrupt. Every drop is recorded in the loss list.
 
 use forwarder::{Period, Wall};
 use rusqlite::{OptionalExtension, params};
@@ -11,8 +11,8 @@ use crate::spool::tables::tally::{Account, NODE};
 use crate::spool::{Amount, DropReason, InputLoss, SpoolLink};
 
 impl SpoolTransaction<'_> {
-    /// Drops the oldest batches of each link that exceeds its own limit. `incoming` has the bytes that come for each link now,
-    /// and a link drops twice as much at most. So it keeps the batches that an operator returns or moves to it.
+    /// Drops the oldest batches of each link that exceeds its own limit. A link drops at most twice its `incoming`
+    /// bytes, so that it keeps the batches that an operator retries or moves to it.
     pub fn drop_excess_of_links(&mut self, incoming: &[u64], now: Wall) -> Result<(), rusqlite::Error> {
         for (number, link) in self.config.links.iter().enumerate() {
             let Some(max) = link.max_size_bytes else { continue };
@@ -26,9 +26,9 @@ impl SpoolTransaction<'_> {
         Ok(())
     }
 
-    /// Drops the oldest batches of all links until `excess_bytes` stored bytes are free. Held batches go first, which is no
-    /// loss. Then go batches that wait, then leased ones. Batches that are only set aside go last, because they have room of
-    /// their own.
+    /// Drops the oldest batches across all links until `excess_bytes` stored bytes are freed. Held batches go first,
+    /// which is not a loss, then queued batches, then leased batches. Batches that are only set aside go last, because
+    /// they have their own allowance.
     pub fn drop_excess(&mut self, excess_bytes: u64, now: Wall) -> Result<(), rusqlite::Error> {
         let bytes @ 1.. = i64::try_from(excess_bytes).unwrap_or(i64::MAX) else { return Ok(()) };
         // Links that are no longer configured have backlogs, too.
@@ -57,7 +57,7 @@ impl SpoolTransaction<'_> {
         Ok(())
     }
 
-    /// The first batch after `after` that waits for one of `links`.
+    /// The first batch after `after` that is queued for one of `links`.
     fn next_waiting_of_any(&self, links: &[i64], after: i64) -> Result<Option<i64>, rusqlite::Error> {
         let mut next: Option<i64> = None;
         for &link in links {
@@ -66,8 +66,8 @@ impl SpoolTransaction<'_> {
         Ok(next)
     }
 
-    /// Drops the oldest batches of one link until its backlog takes `bytes` less in the file. Drops leased batches
-    /// only if nothing else is left. A batch stays in the file while another link needs it.
+    /// Drops a link's oldest batches until its backlog has shrunk by `bytes` of file space. Drops leased batches only
+    /// if nothing else is left. A batch stays in the file while another link needs it.
     fn drop_oldest_of(&mut self, link: usize, bytes: i64, now: Wall) -> Result<(), rusqlite::Error> {
         let SpoolLink { row, leases, .. } = &self.links[link];
         let mut freed = 0;
@@ -88,8 +88,8 @@ impl SpoolTransaction<'_> {
         Ok(())
     }
 
-    /// Drops batch `id`, whose bytes are damaged, for each link that needs it. A link that has its lines in memory
-    /// keeps it, because that link can still deliver them.
+    /// Drops the corrupt batch `id` for each link that needs it, except links that have its lines in memory and can
+    /// still deliver them.
     pub(in crate::spool) fn drop_damaged(&mut self, id: i64, now: Wall) -> Result<(), rusqlite::Error> {
         for link in schema::link_rows(self.tx)? {
             if !self.links.iter().any(|known| known.row == link && known.leases.has_lines_of(id)) {
@@ -99,9 +99,9 @@ impl SpoolTransaction<'_> {
         self.release(&[id])
     }
 
-    /// Drops batch `id` for the link in row `link`, whether it waits or is set aside. Every drop of accepted
-    /// metrics goes through here, so that the tallies and the list of losses are complete. The caller then
-    /// calls [`Self::release`].
+    /// Drops batch `id` for the link in row `link`, whether it is queued or set aside. Every drop of accepted metrics
+    /// goes through here, so that the tallies and the loss list are complete. The caller must then call
+    /// [`Self::release`].
     pub(super) fn drop_delivery(
         &mut self,
         link: i64,
@@ -138,12 +138,12 @@ impl SpoolTransaction<'_> {
         self.release(&[id])
     }
 
-    /// Records metrics that were not taken, in the node's own tallies and in the list of losses.
+    /// Records metrics that were never accepted in the node's tallies and the loss list.
     pub(in crate::spool) fn lose(&mut self, loss: &InputLoss) -> Result<(), rusqlite::Error> {
         self.lose_at(loss, loss.came_at.last)
     }
 
-    /// Does the same with a loss that is noticed only `at` a later time.
+    /// Like [`Self::lose`], for a loss that is detected later, at time `at`.
     pub(in crate::spool) fn lose_at(&mut self, loss: &InputLoss, at: Wall) -> Result<(), rusqlite::Error> {
         let &InputLoss { reason, lines, came_at } = loss;
         let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own[0])?;
@@ -171,8 +171,8 @@ impl SpoolTransaction<'_> {
         Ok(())
     }
 
-    /// Notes the answer of the next hop to a batch that may have been dropped while it was leased. If the next hop has the
-    /// batch, it is not lost.
+    /// Applies the next hop's response to a batch that may have been dropped while leased. If it was delivered, it no
+    /// longer counts as lost.
     pub(super) fn settle_dropped(
         &mut self,
         link: i64,

@@ -1,4 +1,4 @@
-//! Collects what became of batches in one transaction, so that each record of numbers is written once.
+//! Collects the batch outcomes of one transaction, so that each sequence number record is written once.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use rusqlite::Connection;
 
 use crate::spool::tables::seen::{Record, SeenBatches};
 
-/// The numbers that a transaction adds to the records of [`SeenBatches`], by record and epoch.
+/// The sequence numbers that a transaction adds to [`SeenBatches`], by record and epoch.
 #[derive(Debug, Default)]
 pub(super) struct BatchEnds {
     numbers: BTreeMap<(String, Epoch), Numbers>,
@@ -23,12 +23,12 @@ struct Numbers {
 }
 
 impl BatchEnds {
-    /// Adds numbers of one epoch to a record.
+    /// Adds sequence numbers of one epoch to a record.
     pub(super) fn add(&mut self, record: Record<'_>, epoch: Epoch, seqs: impl IntoIterator<Item = u64>) {
         self.numbers.entry((record.to_string(), epoch)).or_default().seqs.extend(seqs);
     }
 
-    /// Adds numbers of batches whose lines were accepted within `accepted_at`.
+    /// Adds the sequence numbers of batches that were accepted within `accepted_at`.
     pub(super) fn add_accepted(
         &mut self,
         record: Record<'_>,
@@ -44,7 +44,7 @@ impl BatchEnds {
     /// Writes the records within the transaction `tx`.
     pub(super) fn write(&mut self, tx: &Connection, seen: &mut SeenBatches) -> Result<(), rusqlite::Error> {
         let mut all: Vec<_> = self.numbers.iter_mut().collect();
-        // An epoch begins with the numbers that its source gave.
+        // Write the records that have a source first, because only they can create an epoch.
         all.sort_by_key(|((record, _), _)| Record::source_of(record).is_none());
         for ((record, epoch), Numbers { seqs, accepted_at }) in all {
             seqs.sort_unstable();

@@ -1,6 +1,6 @@
-//! Sends held batches again, or deletes them. The next hop has them, so deleting them is no loss.
+//! Replays or evicts held batches. The next hop already has them, so eviction is not a loss.
 //!
-//! A replay gives each batch a new number, because the next hop remembers the old one and would ignore it.
+//! A replay assigns each batch a new sequence number, because the next hop would discard the old one as a duplicate.
 
 use std::sync::Arc;
 
@@ -16,17 +16,16 @@ use crate::spool::tables::seen::Record;
 use crate::spool::tables::tally::Account;
 use crate::spool::{Amount, DropReason, RawBatch, Records};
 
-/// Held batches that one transaction deletes to make room.
+/// Maximum number of held batches evicted per transaction.
 pub(in crate::spool) const DELETED_AT_ONCE: i64 = 1000;
-/// Gives a batch a new number and a new time.
+/// Assigns a batch a new sequence number and acceptance time.
 const RENUMBER: &str = "
     UPDATE batch SET identity = ?2, seq = ?3, accepted_first_ms = ?4, accepted_last_ms = ?4,
         part_of = coalesce(part_of, (
             SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
     WHERE id = ?1";
 
-/// The numbers for one replay over one link. They have an epoch of their own, so that no other next hop misses
-/// them.
+/// The sequence numbers for one replay over one link. They use a separate epoch, so that other next hops see no gaps.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::spool) struct ReplayNumbers {
     pub(in crate::spool) epoch: Epoch,
@@ -35,9 +34,9 @@ pub(in crate::spool) struct ReplayNumbers {
 
 /// The result of replaying a held batch.
 pub(in crate::spool) struct Replayed {
-    /// Lines that are sent again.
+    /// Number of lines replayed.
     pub(in crate::spool) lines: u64,
-    /// Whether the held batch itself waits again. Otherwise its lines were copied.
+    /// Whether the held batch itself was requeued. Otherwise its lines were copied.
     pub(in crate::spool) is_in_place: bool,
 }
 
@@ -49,10 +48,10 @@ impl ReplayNumbers {
 }
 
 impl SpoolTransaction<'_> {
-    /// Adds the held batch `id` to the backlog of link number `link` again, under the next of `numbers`. The
-    /// batch counts as accepted at `now`, so that no later hop drops it at once. With a `pattern`, only the
-    /// matching lines are copied, and the link still holds the batch. If another link has the batch too, all
-    /// lines are copied. A damaged batch is lost as a whole.
+    /// Requeues the held batch `id` for link number `link`, with the next sequence number from `numbers`. Its
+    /// acceptance time becomes `now`, so that no later hop drops it immediately. With a `pattern`, only the matching
+    /// lines are copied and the original stays held. If another link shares the batch, all lines are copied. A corrupt
+    /// batch is lost as a whole.
     pub(in crate::spool) fn replay(
         &mut self,
         (link, id): (usize, i64),
@@ -61,7 +60,7 @@ impl SpoolTransaction<'_> {
         now: Wall,
     ) -> Result<Replayed, rusqlite::Error> {
         let row = self.links[link].row;
-        // The batches in memory have their old numbers.
+        // Clear the cache, which has the old sequence numbers.
         self.written.recent = None;
         if self.records.readers.other.of_batch(self.tx, id)?.is_none() {
             self.lose_held(row, id, now)?;
@@ -83,7 +82,7 @@ impl SpoolTransaction<'_> {
         Ok(Replayed { lines: amount.lines.unsigned_abs(), is_in_place: true })
     }
 
-    /// Lets the link in row `link` accept its damaged held batch `id` once more, and lose it.
+    /// Counts the corrupt held batch `id` as accepted again and then lost by the link in row `link`.
     fn lose_held(&mut self, link: i64, id: i64, now: Wall) -> Result<(), rusqlite::Error> {
         let Some(Counted { origin, amount, .. }) = self.end_hold(link, id)? else { return Ok(()) };
         self.add_to_backlog(link, id, &origin, amount, Some(REPLAYED))?;
@@ -91,8 +90,8 @@ impl SpoolTransaction<'_> {
         self.drop_damaged(id, now)
     }
 
-    /// Copies the lines of the held batch `id` that `pattern` matches into a new batch for link number `link`. Returns
-    /// their number.
+    /// Copies the lines of the held batch `id` that match `pattern` into a new batch for link number `link`. Returns
+    /// the line count.
     fn copy_lines(
         &mut self,
         (link, id): (usize, i64),
@@ -122,7 +121,8 @@ impl SpoolTransaction<'_> {
         Ok(sealed.lines.into())
     }
 
-    /// Takes the next of `numbers`. Returns it with its origin, which is this node, and the row of its identity.
+    /// Allocates the next sequence number from `numbers`. Returns the origin (this node), the identity row and the
+    /// number.
     pub(super) fn take_number(
         &mut self,
         numbers: &mut ReplayNumbers,
@@ -145,8 +145,8 @@ impl SpoolTransaction<'_> {
         Ok(())
     }
 
-    /// Deletes the oldest batches that `links` hold, as long as `is_wanted`. It gets what is deleted already, and
-    /// the next batch. Returns what was deleted.
+    /// Evicts the oldest batches that `links` hold while `is_wanted` returns true. The predicate receives the amount
+    /// evicted so far and the next batch. Returns the total evicted.
     pub(in crate::spool) fn drop_held(
         &mut self,
         links: &[i64],
@@ -163,8 +163,8 @@ impl SpoolTransaction<'_> {
         Ok(dropped)
     }
 
-    /// Ends the hold of the link in row `link` on batch `id`. Returns `None` if there is none. The caller then calls
-    /// [`Self::release`], or sends the batch again.
+    /// Removes the hold on batch `id` for the link in row `link`. Returns `None` if it is not held. The caller must
+    /// then call [`Self::release`] or requeue the batch.
     pub(super) fn end_hold(&mut self, link: i64, id: i64) -> Result<Option<Counted>, rusqlite::Error> {
         let held = self.list_deliveries(link, HELD, id, id)?.pop();
         if let Some(Counted { origin, amount, .. }) = &held {

@@ -1,7 +1,9 @@
-//! Joins the small batches of a ring's store while they are packed. Their rows would take as much room as their packed lines.
+//! Merges a shard's small batches during compaction. Otherwise their rows would use as much space as their compacted
+//! lines.
 //!
-//! A run of batches becomes its last one. So a reader that goes through the backlog in slices misses no line. Graphite knows
-//! no batch numbers, so no next hop misses the others. Only batches of the present epoch join, because an earlier topology may have sent the others to a node.
+//! Consecutive batches are merged into the last of them, so that a reader that scans the backlog in slices misses no
+//! line. Graphite does not use sequence numbers, so no next hop sees a gap. Only batches of the current epoch are
+//! merged, because an earlier topology may have sent older batches to a node.
 
 use std::ops::RangeInclusive;
 
@@ -18,11 +20,12 @@ use crate::spool::tables::seen::Record;
 use crate::spool::tables::tally::Account;
 use crate::spool::{Amount, Spool};
 
-/// `max_age` spares a batch by its latest timestamp, unless that lies in the future. One sender's wrong clock must not decide for a whole run.
+/// `max_age` keeps a batch whose latest timestamp is recent but not in the future. This limit stops one sender's clock
+/// skew from deciding that for a whole merge.
 const TIMESTAMPS_APART_SECONDS_MAX: u64 = 120;
 
-/// The batches that wait for a link between two rows. The last column tells whether one has no hops, no marks and no other link.
-/// Even a store may share batches, for example after a salvage.
+/// Selects a link's queued batches in a row range. The last column is true if the batch has no hops, no replay markers
+/// and no other link. Even a shard may share batches, for example after a salvage.
 const CANDIDATES: &str = "
     SELECT id, identity, lines, accepted_first_ms, accepted_last_ms, timestamp_min, timestamp_max,
         coalesce(hops, reason) IS NULL AND id NOT IN (
@@ -33,12 +36,12 @@ const GROW: &str = "
     UPDATE batch SET lines = ?2, raw_bytes = ?3, accepted_first_ms = ?4, accepted_last_ms = ?5, timestamp_min = ?6, timestamp_max = ?7
     WHERE id = ?1";
 
-/// Batches that follow each other in the backlog of a store.
+/// Consecutive batches in a shard's backlog.
 #[derive(Debug)]
 pub(in crate::spool) struct Merge {
-    /// The row of the store's link.
+    /// The row of the shard's link.
     link: i64,
-    /// Batches of other links lie between them.
+    /// The row range, which also contains batches of other links.
     pub(in crate::spool) rows: RangeInclusive<i64>,
     lines: i64,
     raw_bytes: usize,
@@ -47,7 +50,7 @@ pub(in crate::spool) struct Merge {
 }
 
 impl Merge {
-    /// This run and the `next` one, if they fit into one batch.
+    /// Combines this merge with `next`, if the result fits in one batch.
     fn and(&self, next: &Self) -> Option<Self> {
         let both = Self {
             link: self.link,
@@ -66,8 +69,8 @@ impl Merge {
 }
 
 impl Spool {
-    /// The runs of several batches among `contents`, which wait for the `links` in these rows. A batch that cannot join ends a
-    /// run, so the lines keep their order.
+    /// Finds the merges of two or more batches in `contents`, which are queued for the link rows in `links`. An
+    /// ineligible batch ends the current merge, which preserves the line order.
     pub(in crate::spool) fn find_merges(
         &self,
         links: &[i64],
@@ -109,7 +112,7 @@ impl Spool {
 }
 
 impl SpoolTransaction<'_> {
-    /// Makes one row of those of `run`. The same transaction must pack their joined content.
+    /// Collapses the rows of `merge` into one. The same transaction must compact their merged content.
     pub(in crate::spool) fn apply_merge(&mut self, merge: &Merge) -> Result<(), rusqlite::Error> {
         let Merge { link, lines, raw_bytes, accepted_at, timestamps: (earliest, latest), .. } = *merge;
         let (first, last) = (*merge.rows.start(), *merge.rows.end());

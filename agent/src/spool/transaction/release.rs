@@ -6,16 +6,17 @@ use super::SpoolTransaction;
 use crate::spool::sqlite::all_rows;
 use crate::spool::tables::segments;
 
-/// The batches between two rows that have a delivery. The query looks up each link and state by the primary key, so that
-/// `delivery` needs no second index. For `state IN (0, 1, 2)`, SQLite would build a temporary table.
+/// Selects the batches in a row range that have a delivery. It looks up each link and state by primary key, so that
+/// `delivery` needs no secondary index. For `state IN (0, 1, 2)`, SQLite would build a temporary table.
 const NEEDED: &str = "
     SELECT batch FROM (VALUES (0), (1), (2)) CROSS JOIN link CROSS JOIN delivery
     WHERE link = link.id AND state = column1 AND batch BETWEEN ?1 AND ?2";
 
 impl SpoolTransaction<'_> {
-    /// Deletes those of the batches `ids` that have no delivery. The ids ascend.
+    /// Deletes the batches in `ids` that have no delivery. `ids` must be in ascending order.
     pub(super) fn release(&mut self, ids: &[i64]) -> Result<(), rusqlite::Error> {
-        // The batches of other stores lie between those of one. Reading their deliveries costs less than a query for each batch.
+        // The batches of different shards are interleaved. Reading all their deliveries is cheaper than one query per
+        // batch.
         let apart_max = (self.links.len() as u64).max(1);
         for near in ids.chunk_by(|one, next| one.abs_diff(*next) <= apart_max) {
             let mut needed: Vec<(i64,)> = all_rows(self.tx, NEEDED, params![near.first(), near.last()])?;

@@ -1,6 +1,6 @@
-//! Makes batches for the stores of a ring out of other batches: those of a backlog that moves, and those of other nodes.
+//! Builds per-shard batches for a ring, from a moved backlog or from other nodes' batches.
 //!
-//! A store gets only a few lines of each batch. So the lines of successive ones are joined.
+//! A shard gets only a few lines from each batch, so the lines of consecutive batches are joined.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use crate::spool::seal::COMPRESSORS;
 use crate::spool::tables::seen::Record;
 use crate::spool::{DropReason, RawBatch, Sealed};
 
-/// `max_age` and `--older-than` look at the newest line of a batch. So lines join only others of about their age.
+/// Only lines of similar age are joined, because `max_age` and `--older-than` use a batch's newest line.
 pub(super) const AGES_APART_MAX: Duration = Duration::from_secs(10);
 
-/// The new batches of one store.
+/// The new batches of one shard.
 #[derive(Default)]
 struct Share(Vec<RawBatch>);
 
-/// The lines of other nodes that a transaction has taken and not appended yet. All came in one lane.
+/// Lines from other nodes that a transaction has accepted but not yet appended. They all arrived in the same lane.
 #[derive(Default)]
 pub(super) struct Joined {
     lane: Lane,
@@ -58,10 +58,10 @@ impl SpoolTransaction<'_> {
         Ok(())
     }
 
-    /// Takes `batches`, which are in `state`, from the link in row `from`. Their lines then wait for the links of a
-    /// ring, whose numbers are `stores`. A store gets no copy from a batch that it shares. A damaged batch is lost.
+    /// Removes `batches`, which are in `state`, from the link in row `from`, and queues their lines for the ring whose
+    /// link numbers are `shards`. A shard gets no copy of a batch that it already has. A corrupt batch is lost.
     ///
-    /// The new batches are numbered like those of a replay, so that no next hop of another link misses their numbers.
+    /// The new batches are numbered as in a replay, so that the next hops of other links see no gaps.
     pub(in crate::spool) fn move_into_ring(
         &mut self,
         (from, state): (i64, i64),
@@ -103,7 +103,7 @@ impl SpoolTransaction<'_> {
     }
 }
 
-/// Adds the `content` of a batch to the `shares` of the `wanted` stores. A piece of a request stays a piece.
+/// Distributes a batch's `content` to the `shares` of the `wanted` shards. Remote write content keeps its format.
 fn sort(content: &[u8], accepted_at: Period, (ring, wanted): (&Ring, Shards), shares: &mut [Share]) {
     let shards_of = |name: &[u8]| wanted & ring.shards_of(&exporter_label::for_graphite(name));
     if remote_write::is_request(content) {
@@ -121,7 +121,7 @@ fn sort(content: &[u8], accepted_at: Period, (ring, wanted): (&Ring, Shards), sh
 }
 
 impl Share {
-    /// Adds so many `lines` to the last batch, or to a new one. Returns that batch.
+    /// Appends `raw`, which contains this many `lines`, to the last batch or to a new one. Returns that batch.
     fn add(&mut self, raw: &[u8], lines: u32, accepted_at: Period, timestamps: (i64, i64)) -> &mut RawBatch {
         let length = |period: Period| period.last.since(period.first);
         let fits = |last: &mut RawBatch| {

@@ -1,4 +1,4 @@
-//! Converts the records of numbers of version 1. They may fill the file, so only the newest epochs are read.
+//! Converts version 1 sequence number records. They may fill the file, so only the newest epochs are read.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -10,22 +10,22 @@ use rusqlite::{Connection, params, params_from_iter};
 use super::Form;
 use crate::spool::tables::seen::{self, Chunks, Record, SeenBatches};
 
-/// The old records that have numbers of one epoch.
+/// The old records that contain sequence numbers of one epoch.
 #[derive(Default)]
 struct OldEpoch {
-    /// Higher if a batch of it came later.
+    /// Orders the epochs by the arrival of their latest batch.
     grown: i64,
     /// The records that name the source of the batches come first.
     records: Vec<Arc<str>>,
 }
 
-/// Returns a database in memory that has the records of `old` in the present form.
+/// Returns an in-memory database with the records of `old` in the current format.
 pub(super) fn convert(old: &Connection, form: Form) -> Result<Connection, rusqlite::Error> {
     let new = Connection::open_in_memory()?;
     new.execute_batch(&Form::Present.sql())?;
     let mut seen = SeenBatches::count(&new, u64::MAX)?;
     let epochs = epochs(old, form)?;
-    // Version 1 also forgets what it has forgotten. Its early form does not record what became of a batch.
+    // Version 1 also evicts its eviction markers, and its early variant does not record batch outcomes.
     let has_forgotten = epochs
         .values()
         .flat_map(|epoch| &epoch.records)
@@ -94,7 +94,7 @@ fn epochs(old: &Connection, form: Form) -> Result<HashMap<Epoch, OldEpoch>, rusq
     Ok(epochs)
 }
 
-/// The numbers that an old record has of one epoch, without damaged rows.
+/// The sequence numbers of one epoch in an old record, skipping corrupt rows.
 fn rows(old: &Connection, form: Form, record: &str, epoch: Epoch) -> Result<Vec<Chunks>, rusqlite::Error> {
     if form == Form::Early1 {
         let mut ranges = old.prepare_cached(

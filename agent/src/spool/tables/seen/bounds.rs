@@ -1,10 +1,11 @@
-//! Bounds all records together, and notes what they forget.
+//! Bounds the total size of the records, and tracks what was evicted.
 //!
-//! Each source has the same share of the room, so a busy neighbour never displaces a silent one. The newest contents of all
-//! sources have room on top of that, because a neighbour with a backlog has many batches in flight.
+//! Each source gets an equal share of the budget, so a busy peer never displaces a quiet one. The newest checksums of
+//! all sources get extra space, because a peer with a backlog has many batches in flight.
 //!
-//! All records forget an old epoch at once, so they never disagree about it. One time for each origin is all that remains:
-//! no forgotten batch was accepted later. That time travels with the batches, so `packetboat audit` compares no two clocks.
+//! An old epoch is evicted from all records together, so they never disagree about it. Only one timestamp per origin
+//! remains: the latest acceptance time of an evicted batch. That timestamp travels with the batches, so
+//! `packetboat audit` never compares different clocks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,35 +18,36 @@ use super::{ANY_ORIGIN, Chunks, Record, SeenBatches, find};
 
 const MIB: u64 = 1024 * 1024;
 const ROOM_BYTES_MAX: u64 = 64 * MIB;
-/// The room of the newest contents: about 250,000 batches. A lane has at most 51,200 in flight.
+/// Budget for the newest checksums: about 250,000 batches. A lane has at most 51,200 in flight.
 const RECENT_BYTES_MAX: u64 = 2 * MIB;
 const SHARE_BYTES_MIN: u64 = 8 * 1024;
-/// It takes some ms to trim a source of this size.
+/// Trimming a source of this size takes a few milliseconds.
 const SHARE_BYTES_MAX: u64 = 4 * MIB;
-/// The epochs of all sources together. `/numbers.json` lists each of them.
+/// Limit on epochs across all sources. `/numbers.json` lists each of them.
 const EPOCHS_IN_ALL: usize = 4096;
-/// The rows of `seen` of all sources together. Each has up to 1.4 kB in `/numbers.json`, and a command reads 64 MiB.
+/// Limit on `seen` rows across all sources. Each adds up to 1.4 kB to `/numbers.json`, of which a command reads at most
+/// 64 MiB.
 const ROWS_IN_ALL: usize = 32 * 1024;
-/// The latest epochs of a source may forget single rows. Earlier ones are forgotten whole.
+/// This many of a source's latest epochs are evicted row by row. Earlier epochs are evicted whole.
 const EPOCHS_LIVE: usize = 2;
 
-/// The room of the records in a spool with this limit.
+/// The space budget for the records in a spool with this limit.
 pub(super) fn room_bytes(max_size_bytes: u64) -> u64 {
     ROOM_BYTES_MAX.min(max_size_bytes / 8)
 }
 
-/// The epochs that each of this many sources keeps.
+/// Maximum number of epochs per source, given the number of sources.
 pub(crate) fn epochs_max(sources: usize) -> usize {
     (EPOCHS_IN_ALL / sources.max(1)).clamp(4, 256)
 }
 
-/// The bounds of one source.
+/// The limits of one source.
 #[derive(Debug, Clone, Copy)]
 struct Share {
     epochs: usize,
     rows: usize,
     bytes: u64,
-    /// Contents stay until the contents of all sources have grown by this much.
+    /// A checksum is kept until this many bytes of checksums have been added across all sources.
     recent_bytes: u64,
 }
 
@@ -53,7 +55,8 @@ impl SeenBatches {
     fn share(&self) -> Share {
         let (sources, recent_bytes) =
             (self.sources.all().len().max(1), RECENT_BYTES_MAX.min(self.room_bytes / 4));
-        // A source is trimmed some time after its contents have stopped being recent.
+        // Subtract the recent budget twice, because a source is trimmed only some time after its checksums stop being
+        // recent.
         let bytes = (self.room_bytes - 2 * recent_bytes) / sources as u64;
         Share {
             epochs: epochs_max(sources),
@@ -87,7 +90,7 @@ impl SeenBatches {
         });
         let due: Vec<_> = due.map(|(name, source)| (Arc::clone(name), source.epochs.clone())).collect();
         for (name, epochs) in due {
-            // The sizes are counted again.
+            // Reset the sizes. Trimming recounts them.
             epochs.iter().for_each(|epoch| self.sources.resize(*epoch, u64::MAX, 0));
             let epochs = self.trim_numbers(tx, &epochs, share)?;
             let numbers_bytes = self.sources.get(&name).map_or(0, |source| source.bytes);
@@ -97,7 +100,7 @@ impl SeenBatches {
         Ok(())
     }
 
-    /// Cuts the numbers of a source to half of its share. Returns the epochs that remain.
+    /// Trims a source's sequence numbers to half its share. Returns the remaining epochs.
     fn trim_numbers(
         &mut self,
         tx: &Connection,
@@ -118,7 +121,7 @@ impl SeenBatches {
                 kept.push(row.epoch);
             }
         }
-        // Several epochs go at once, so that not each start makes the spool read all rows.
+        // Evict several epochs at a time, so that not every new epoch causes a scan of all rows.
         kept.truncate(share.epochs - share.epochs / 8);
         let live = kept[..EPOCHS_LIVE.min(kept.len())].to_vec();
         kept.retain(|epoch| live.contains(epoch) || old.iter().all(|row| row.epoch != *epoch));
@@ -150,7 +153,7 @@ impl SeenBatches {
         Ok(())
     }
 
-    /// Deletes rows of `seen`, and notes for each record and epoch how far they reached.
+    /// Deletes rows of `seen`, and records the highest evicted chunk per record and epoch.
     fn forget_rows(&mut self, tx: &Connection, rows: &[&StoredRow]) -> Result<(), rusqlite::Error> {
         let mut reached: BTreeMap<(&str, Epoch), u64> = BTreeMap::new();
         for row in rows {
@@ -198,7 +201,7 @@ impl SeenBatches {
         self.sources.all().map(|(name, _)| name).filter(is_gone).cloned().collect()
     }
 
-    /// Forgets everything of a source, also its name.
+    /// Evicts all of a source's records, including its name.
     pub(crate) fn forget_source(&mut self, tx: &Connection, name: &str) -> Result<(), rusqlite::Error> {
         for epoch in self.sources.get(name).map(|source| source.epochs.clone()).unwrap_or_default() {
             self.forget_epoch(tx, epoch)?;
@@ -210,7 +213,8 @@ impl SeenBatches {
         Ok(())
     }
 
-    /// Notes that a damaged file has lost a part of the records. Then nothing can be proven about the numbers up to now.
+    /// Records that part of the records was lost to corruption, so nothing can be proven about the sequence numbers up
+    /// to now.
     pub(crate) fn forget_all(tx: &Connection) -> Result<(), rusqlite::Error> {
         tx.execute("DELETE FROM content WHERE epoch NOT IN (SELECT epoch FROM seen)", [])?;
         let mut seen = Self::count(tx, u64::MAX)?;
@@ -222,7 +226,7 @@ impl SeenBatches {
         note_forgotten(tx, ANY_ORIGIN, latest_possible(tx)?)
     }
 
-    /// Deletes the rows that a damaged file has given impossible values. Returns whether there were any.
+    /// Deletes rows with impossible values that were copied from a corrupt file. Returns whether there were any.
     pub(crate) fn delete_nonsense(tx: &Connection) -> Result<bool, rusqlite::Error> {
         tx.execute("DELETE FROM content WHERE min(chunk, grown) < 0", [])?;
         Ok(tx.execute("DELETE FROM seen WHERE min(first, last, checksum) < 0 OR length(epoch) <> 16", [])?
@@ -230,14 +234,15 @@ impl SeenBatches {
     }
 }
 
-/// Notes that the spool has forgotten batches of `source` that were accepted up to `until`.
+/// Records that entries were evicted for batches of `source` that were accepted up to `until`.
 pub(crate) fn note_forgotten(tx: &Connection, source: &str, until: Wall) -> Result<(), rusqlite::Error> {
     let origin = if Record::of(source).is_via() { ANY_ORIGIN } else { source };
     let sql = "INSERT INTO forgotten VALUES (?1, ?2) ON CONFLICT DO UPDATE SET until_ms = max(until_ms, ?2)";
     tx.prepare_cached(sql)?.execute(params![origin, until.0]).map(drop)
 }
 
-/// Stands for the unknown time of a batch that came up to now. The clock of its origin may be an hour ahead.
+/// An upper bound for the unknown acceptance time of a batch that has already arrived. Allows for an hour of clock skew
+/// at the origin.
 pub(crate) fn latest_possible(db: &Connection) -> Result<Wall, rusqlite::Error> {
     db.query_row("SELECT unixepoch('now', '+1 hour') * 1000", [], |row| row.get(0).map(Wall))
 }

@@ -1,44 +1,43 @@
-//! Sets of batch numbers in the form in which the table `seen` stores them. Pure.
+//! Sets of sequence numbers, as stored in the `seen` table. No I/O.
 
 use forwarder::crc::crc32c;
 use serde::{Deserialize, Serialize};
 
-/// Numbers in a block.
+/// Sequence numbers per chunk.
 const CHUNK: u64 = 4096;
 const WORDS: usize = 64;
 const BITS_BYTES: usize = WORDS * 8;
 
-/// Consecutive blocks of numbers. Either all their numbers are in the set, or there is one block with one bit for each
-/// number.
+/// Either a range of consecutive chunks whose numbers are all in the set, or a single chunk with a bitmap.
 ///
-/// Block 1 begins with the number 1, because a node begins to count there. Block 0 has only the number 0.
+/// Chunk 1 starts at number 1, where a node starts counting. Chunk 0 contains only the number 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunks {
-    /// The first block.
+    /// The first chunk.
     pub(crate) first: u64,
-    /// The last block.
+    /// The last chunk.
     pub(crate) last: u64,
-    /// The bits of the only block, or nothing if every number is in the set.
+    /// The bitmap of a single chunk. Empty if every number is in the set.
     bits: Vec<u64>,
 }
 
 impl Chunks {
-    /// The block to which a number belongs.
+    /// The chunk that a sequence number belongs to.
     pub(crate) fn of(seq: u64) -> u64 {
         seq.div_ceil(CHUNK)
     }
 
-    /// A block without any number.
+    /// An empty chunk.
     pub(crate) fn empty(chunk: u64) -> Self {
         Self { first: chunk, last: chunk, bits: vec![0; WORDS] }
     }
 
-    /// Blocks with all their numbers.
+    /// A range of chunks that contain all their numbers.
     pub(crate) fn complete(first: u64, last: u64) -> Self {
         Self { first, last, bits: Vec::new() }
     }
 
-    /// The blocks with the numbers of `ranges`, which are in ascending order.
+    /// Converts ascending `ranges` to chunks.
     pub(crate) fn of_ranges(ranges: &[(u64, u64)]) -> Vec<Self> {
         let mut all: Vec<Self> = Vec::new();
         for &(mut seq, last) in ranges {
@@ -59,7 +58,7 @@ impl Chunks {
         all
     }
 
-    /// Reads a row. Returns `None` if it is damaged.
+    /// Reads a row. Returns `None` if it is corrupt.
     pub(crate) fn from_row(first: u64, last: u64, bytes: &[u8], checksum: u32) -> Option<Self> {
         let bits = match bytes.len() {
             0 | BITS_BYTES => bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect(),
@@ -69,7 +68,7 @@ impl Chunks {
         (chunks.checksum(bytes) == checksum).then_some(chunks)
     }
 
-    /// The columns `bits` and `checksum` of its row. It has the edges of the ranges if they are shorter than the bits.
+    /// The `bits` and `checksum` columns. `bits` stores the range boundaries if they are shorter than the bitmap.
     pub(crate) fn to_row(&self) -> (Vec<u8>, u32) {
         let mut bytes: Vec<u8> = self.edges().take(BITS_BYTES / 2).flat_map(u16::to_le_bytes).collect();
         if matches!(bytes.len(), 0 | BITS_BYTES) {
@@ -79,7 +78,8 @@ impl Chunks {
         (bytes, checksum)
     }
 
-    /// The places of the bits that differ from the bit before. So a range begins at every other edge.
+    /// The positions where a bit differs from the previous bit. They alternate between the start and the end of a
+    /// range.
     fn edges(&self) -> impl Iterator<Item = u16> {
         let mut before = 0;
         self.bits.iter().take(WORDS).zip(0_u16..).flat_map(move |(&word, index)| {
@@ -96,18 +96,18 @@ impl Chunks {
         crc32c(&[&self.first.to_le_bytes()[..], &self.last.to_le_bytes(), bits].concat())
     }
 
-    /// Whether every number of the blocks is in the set.
+    /// Whether every number in the chunks is in the set.
     pub(crate) fn is_complete(&self) -> bool {
         self.bits.iter().all(|word| *word == u64::MAX)
     }
 
-    /// Whether the set has this number, which belongs to one of the blocks.
+    /// Whether the set contains `seq`, which must belong to one of the chunks.
     pub(crate) fn contains(&self, seq: u64) -> bool {
         let (word, bit) = place(seq);
         self.bits.get(word).is_none_or(|bits| bits & bit != 0)
     }
 
-    /// Adds a number that belongs to one of the blocks. Returns whether it is new.
+    /// Adds `seq`, which must belong to one of the chunks. Returns whether it is new.
     pub(crate) fn insert(&mut self, seq: u64) -> bool {
         let is_new = !self.contains(seq);
         let (word, bit) = place(seq);
@@ -141,7 +141,7 @@ fn bits_of_edges(bytes: &[u8]) -> Vec<u64> {
     (0..WORDS).map(next).collect()
 }
 
-/// The word and the bit of a number.
+/// The word index and bit mask of a sequence number.
 fn place(seq: u64) -> (usize, u64) {
     let place = seq.wrapping_sub(1) % CHUNK;
     (usize::try_from(place / 64).unwrap_or(0), 1 << (place % 64))
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_with_a_flipped_bit_is_damaged() {
+    fn a_row_with_a_flipped_bit_is_corrupt() {
         let (mut bits, checksum) = Chunks::empty(7).to_row();
         assert_eq!(Chunks::from_row(7, 8, &bits, checksum), None);
         bits[9] ^= 4;

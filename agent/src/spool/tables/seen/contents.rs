@@ -1,7 +1,7 @@
 //! The checksums of the batches that came from other nodes.
 //!
-//! A machine that returns to a snapshot with its memory gives the same numbers to other lines, and cannot know it. Its
-//! clock may return too. So only the content tells such a batch from a duplicate.
+//! A machine that is restored from a memory snapshot unknowingly reuses sequence numbers for different lines. Its clock
+//! may be rolled back too, so only the content distinguishes such a batch from a duplicate.
 
 use forwarder::Epoch;
 use forwarder::source::subscription::BatchId;
@@ -9,19 +9,19 @@ use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::spool::Number;
 
-/// Numbers that share a row.
+/// Sequence numbers per row.
 const CHUNK: u64 = 64;
-/// The lowest byte of a number, and its checksum.
+/// An entry is the lowest byte of the sequence number, followed by the checksum.
 const ENTRY_BYTES: usize = 5;
 /// A row keeps this many of its newest entries. A longer row would need a page of its own.
 const ENTRIES_MAX: usize = 192;
 
-/// Estimates the bytes of the file that a row with `length` bytes of entries takes.
+/// Estimates the file space of a row with `length` bytes of entries.
 pub(super) fn row_bytes(length: usize) -> u64 {
     if length == 0 { 0 } else { (length as u64 + 34) * 3 / 2 }
 }
 
-/// Whether a batch with this number and this checksum came before.
+/// Whether a batch with this sequence number and checksum was seen before.
 pub(super) fn has(db: &Connection, number: &Number, content: u32) -> Result<bool, rusqlite::Error> {
     Ok(read(db, number.epoch, number.seq)?.as_chunks().0.contains(&entry(number.seq, content)))
 }
@@ -53,7 +53,7 @@ pub(crate) fn each_batch(
     db: &Connection,
     mut show: impl FnMut(&str, &[BatchId]),
 ) -> Result<(), rusqlite::Error> {
-    // Only the records of origins have no space in their names.
+    // Origin records are the only records without a space in their name.
     let mut rows = db.prepare(
         "SELECT epoch, chunk, entries, (SELECT record FROM seen WHERE epoch = content.epoch AND record NOT LIKE '% %')
          FROM content ORDER BY grown",

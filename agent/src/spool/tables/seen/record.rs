@@ -1,39 +1,41 @@
-//! The kinds of records, and the names that the table `seen` and `/numbers.json` have for them. Pure.
+//! The kinds of records, and their names in the `seen` table and `/numbers.json`. No I/O.
 
 use std::fmt;
 
-/// A set of batch numbers. No node has a space in its name, so no two kinds share a name.
+/// A set of sequence numbers. Node names contain no spaces, so the names of different kinds never collide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Record<'a> {
-    /// The batches of this origin that were taken from other nodes.
+    /// Batches from this origin that were received from other nodes.
     Origin(&'a str),
-    /// The batches of unexpected origins that this node sent.
+    /// Batches with an unexpected origin that the named node sent.
     Via(&'a str),
-    /// The batches that came back to this node. They would otherwise be in the record of this name.
+    /// Batches that returned to this node, and would otherwise be in the named record.
     Again(&'a str),
-    /// The numbers that this node gave.
+    /// Sequence numbers that the named node assigned.
     Numbered(&'a str),
-    /// The batches that one of these nodes has confirmed. Commas join their names.
+    /// Batches that one of these comma-separated nodes confirmed.
     Confirmed(&'a str),
-    /// The numbers up to which the record of this name has forgotten some. The empty name stands for all records.
+    /// The range in which entries may have been evicted from the named record. The empty name means all records.
     Forgotten(&'a str),
-    /// The tickets that a broker has confirmed for this queue, which is the names of the brokers and the destination.
+    /// Send sequence numbers that a broker confirmed for this queue, identified by the broker names and the
+    /// destination.
     Issued(&'a str),
-    /// The tickets of this node whose messages are done here.
+    /// The named node's send sequence numbers whose messages have been processed here.
     Redeemed(&'a str),
     Dropped,
     /// The batches in the table `lost`.
     Lost,
-    /// The batches that went on under other numbers.
+    /// Batches that were forwarded under new sequence numbers.
     Renumbered,
-    /// The batches that a spool of version 1 took. Their content is unknown, so their number alone counts.
+    /// Batches that a version 1 spool accepted. They have no checksum, so they are deduplicated by sequence number
+    /// alone.
     Unchecked,
-    /// Another release has written a record of this name.
+    /// A record written by another release.
     Unknown(&'a str),
 }
 
 impl<'a> Record<'a> {
-    /// The record of this `name`.
+    /// Parses a record name.
     pub(crate) fn of(name: &'a str) -> Self {
         let Some(words) = name.split_once(' ') else { return Self::Origin(name) };
         let kind = match words {
@@ -53,8 +55,8 @@ impl<'a> Record<'a> {
         kind.unwrap_or(Self::Unknown(name))
     }
 
-    /// The name of the source of the batches in the record `name`: their origin, or `via NODE`. A record of tickets is its own source. `None` if the record does not
-    /// tell where batches came from.
+    /// The source of the batches in the record `name`: their origin, or `via NODE`. A record of send sequence numbers
+    /// is its own source. `None` if the record does not identify a source.
     pub(crate) fn source_of(name: &'a str) -> Option<&'a str> {
         let source =
             if let Self::Numbered(source) | Self::Again(source) = Self::of(name) { source } else { name };
@@ -62,12 +64,12 @@ impl<'a> Record<'a> {
         (matches!(record, Self::Origin(_) | Self::Via(_)) || record.has_send_seqs()).then_some(source)
     }
 
-    /// Whether its numbers are tickets, and its epochs are their runs.
+    /// Whether the record contains send sequence numbers, with their runs in place of epochs.
     pub(crate) fn has_send_seqs(self) -> bool {
         matches!(self, Self::Issued(_) | Self::Redeemed(_))
     }
 
-    /// Whether the topology does not place the origin of its batches behind their sender.
+    /// Whether its batches came from a sender that the topology does not route their origin through.
     pub(crate) fn is_via(self) -> bool {
         matches!(self, Self::Via(_))
     }

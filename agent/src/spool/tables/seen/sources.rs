@@ -1,7 +1,7 @@
-//! The sources and their epochs in memory, so that no commit and no report has to count rows.
+//! An in-memory index of the sources and their epochs, so that commits and reports do not have to count rows.
 //!
-//! Only the file decides whether a batch is a duplicate. After a failed transaction the sizes here may be wrong until the
-//! source is trimmed.
+//! Deduplication relies only on the file. After a failed transaction, the sizes here may be inaccurate until the source
+//! is trimmed.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -26,22 +26,22 @@ pub(super) struct Sources {
 pub(super) struct Source {
     pub(super) epochs: Vec<Epoch>,
     pub(super) bytes: u64,
-    /// Its bytes after it was trimmed last.
+    /// Its size after the last trim.
     pub(super) trimmed_bytes: u64,
-    /// The growth of all contents at that time.
+    /// The total bytes of checksums ever added, as of the last trim.
     pub(super) trimmed_at: u64,
-    /// Its missing batches, if they were counted since the last change.
+    /// The cached count of missing batches, cleared on every change.
     pub(super) missing: Cell<Option<i64>>,
 }
 
-/// The facts of an epoch. Each row of `seen` repeats them, so that a commit writes no page for them.
+/// An epoch's metadata. It is repeated in each `seen` row, so that a commit writes no extra page for it.
 #[derive(Debug)]
 pub(super) struct EpochFacts {
     pub(super) source: Arc<str>,
-    /// By the clock of the origin.
+    /// By the origin's clock.
     pub(super) accepted_at: Option<Period>,
     pub(super) forgotten_until: Option<Wall>,
-    /// `seen.grown` of the last batch that was taken from the source.
+    /// `seen.grown` of the last batch received from the source.
     pub(super) taken: i64,
     pub(super) bytes: u64,
 }
@@ -58,14 +58,14 @@ pub(super) struct StoredRow {
 }
 
 impl StoredRow {
-    /// The rows that `seen` has of these epochs, newest first.
+    /// The `seen` rows of these epochs, newest first.
     pub(super) fn numbers(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
         let sql = "SELECT record, first, last, grown, length(record) + length(bits) + length(source)
                    FROM seen WHERE epoch = ?1";
         Self::read(db, sql, epochs, row_bytes)
     }
 
-    /// The rows that `content` has of these epochs, newest first.
+    /// The `content` rows of these epochs, newest first.
     pub(super) fn contents(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
         let sql = "SELECT '', chunk, chunk, grown, length(entries) FROM content WHERE epoch = ?1";
         Self::read(db, sql, epochs, contents::row_bytes)
@@ -89,13 +89,13 @@ impl StoredRow {
         Ok(all)
     }
 
-    /// Whether the row tells up to which number a record has forgotten some. It stays as long as its epoch.
+    /// Whether the row is a record's eviction marker, which is kept as long as its epoch.
     pub(super) fn is_note(&self) -> bool {
         matches!(Record::of(&self.record), Record::Forgotten(_)) && self.first == 0
     }
 }
 
-/// The time up to which the spool may have forgotten batches of `source`.
+/// The time up to which entries for batches of `source` may have been evicted.
 pub(super) fn forgotten_until(db: &Connection, source: &str) -> Result<Option<Wall>, rusqlite::Error> {
     if Record::of(source).is_via() {
         return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| optional_time(row, 0));
@@ -114,7 +114,7 @@ impl Sources {
         Ok(sources)
     }
 
-    /// Reads the facts of an epoch, if the file has it.
+    /// Loads an epoch's metadata, if the epoch is in the file.
     fn read_epoch(&mut self, db: &Connection, epoch: Epoch) -> Result<(), rusqlite::Error> {
         let mut newest = db.prepare_cached(
             "SELECT source, first_ms, last_ms, forgotten_ms FROM seen WHERE epoch = ?1 ORDER BY grown DESC LIMIT 1",
@@ -134,7 +134,7 @@ impl Sources {
         Ok(())
     }
 
-    /// Notes batches of `epoch`. An unknown epoch begins only if the batches come from a `source`.
+    /// Updates the metadata for batches of `epoch`. An unknown epoch is created only if `source` is given.
     pub(super) fn meet(
         &mut self,
         db: &Connection,
@@ -143,7 +143,7 @@ impl Sources {
         accepted_at: Option<Period>,
     ) -> Result<(), rusqlite::Error> {
         if !self.epochs.contains_key(&epoch) {
-            // The transaction that forgot the epoch may have failed.
+            // The transaction that evicted the epoch may have failed.
             self.read_epoch(db, epoch)?;
         }
         match (self.epochs.get(&epoch), source) {
@@ -152,7 +152,7 @@ impl Sources {
                 let source = source.into();
                 self.insert(epoch, EpochFacts { source, accepted_at, forgotten_until, taken: 0, bytes: 0 });
             }
-            // The topology knows the origin by now.
+            // The topology now expects this origin.
             (Some(facts), Some(source))
                 if Record::of(&facts.source).is_via() && !Record::of(source).is_via() =>
             {
@@ -176,7 +176,7 @@ impl Sources {
         self.epochs.insert(epoch, facts);
     }
 
-    /// Removes an epoch. A source goes with its last epoch.
+    /// Removes an epoch, and its source if this was the source's last epoch.
     pub(super) fn remove(&mut self, epoch: Epoch) -> Option<EpochFacts> {
         let facts = self.epochs.remove(&epoch)?;
         let source = self.by_name.get_mut(&facts.source)?;
@@ -189,7 +189,7 @@ impl Sources {
         Some(facts)
     }
 
-    /// Notes that rows of an epoch with `new_bytes` replace rows with at most `old_bytes`.
+    /// Updates an epoch's size after `new_bytes` of rows replaced at most `old_bytes`.
     pub(super) fn resize(&mut self, epoch: Epoch, old_bytes: u64, new_bytes: u64) {
         let Some(facts) = self.epochs.get_mut(&epoch) else { return };
         let Some(source) = self.by_name.get_mut(&facts.source) else { return };
@@ -199,7 +199,7 @@ impl Sources {
         source.missing.set(None);
     }
 
-    /// Notes that a source was trimmed when the contents had grown to `at`.
+    /// Records that a source was trimmed when the checksum growth counter was `at`.
     pub(super) fn trimmed(&mut self, name: &str, at: u64) {
         if let Some(source) = self.by_name.get_mut(name) {
             (source.trimmed_bytes, source.trimmed_at) = (source.bytes, at);
@@ -218,7 +218,7 @@ impl Sources {
         self.by_name.iter()
     }
 
-    /// The epochs of a source. The epoch of its last batch is the first.
+    /// A source's epochs, most recently active first.
     pub(super) fn last_taken(&self, source: &Source) -> Vec<Epoch> {
         let mut epochs = source.epochs.clone();
         epochs.sort_by_cached_key(|epoch| Reverse(self.epochs.get(epoch).map(|facts| facts.taken)));

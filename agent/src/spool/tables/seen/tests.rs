@@ -37,7 +37,7 @@ impl Record {
         arrival
     }
 
-    /// Checks the pages that the records take against their room and against the estimate.
+    /// Checks the records' actual size against their budget and against the estimate.
     fn check_size(&self) {
         let sql = "SELECT sum(pgsize) FROM dbstat WHERE name IN ('seen', 'content')";
         let real: u64 = self.db.query_row(sql, [], |row| row.get(0)).unwrap();
@@ -104,13 +104,13 @@ fn gaps_in_the_last_two_epochs_count_as_missing() {
     come(3, &[105, 107], 12);
     come(3, &[106, 103], 10);
     come(4, &[1, 3], 4);
-    // A number that no origin reaches in order must not make the count fail.
+    // An implausibly high sequence number must not overflow the count.
     come(3, &[u64::try_from(i64::MAX).unwrap() - 1], i64::MAX - 105);
     come(4, &[u64::try_from(i64::MAX).unwrap() - 1], i64::MAX);
 }
 
-/// Behind a link with `match` there are gaps between the numbers. A backlog that comes late has lower numbers than the
-/// batches that were taken before it.
+/// A link with `match` leaves gaps in the sequence numbers. A late backlog has lower numbers than the batches that were
+/// accepted before it.
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn batches_that_arrive_late_are_remembered() {
@@ -126,7 +126,7 @@ fn batches_that_arrive_late_are_remembered() {
     assert!(record.rows("a") <= 15, "4096 numbers share a row");
 }
 
-/// Behind a link with `match`, no block is ever complete.
+/// Downstream of a link with `match`, no chunk is ever complete.
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_busy_source_is_bounded_and_displaces_no_other() {
@@ -145,7 +145,7 @@ fn a_busy_source_is_bounded_and_displaces_no_other() {
     assert_eq!(
         record.rows(&super::Record::Forgotten("a").to_string()),
         1,
-        "the record knows what it has forgotten"
+        "the record has an eviction marker"
     );
     assert_eq!(record.rows(&super::Record::Forgotten("b").to_string()), 0);
 }
@@ -205,7 +205,7 @@ proptest! {
 
 /// Otherwise one flipped bit would make thousands of new batches count as duplicates.
 #[test]
-fn a_damaged_row_does_not_count() {
+fn a_corrupt_row_does_not_count() {
     let mut record = Record::new();
     record.add(1..=5000);
     record.db.execute("UPDATE seen SET last = last | 16384", []).unwrap();
@@ -213,7 +213,7 @@ fn a_damaged_row_does_not_count() {
 }
 
 #[test]
-fn a_lost_batch_is_taken_again() {
+fn a_lost_batch_is_accepted_again() {
     let mut record = Record::new();
     assert!(record.enter("a", 1, 7));
     note_lost(&record.db, Epoch([1; 16]), 7).unwrap();

@@ -1,9 +1,10 @@
 # Prometheus rules for Packetboat. docs/runbook.md has a section for each alert.
 #
-# `last_over_time(x[5m])` bridges a failed scrape, so that it neither fires nor resolves an alert. Links,
-# neighbours and polls may leave the topology. Their series are bridged only while `up` is 0, so that their alerts end at once.
+# To set your own runbook and Grafana URLs, record `packetboat:runbook:info` and `packetboat:grafana:info` with a `url` label
+# in a separate rule file. docs/monitoring.md has an example.
 #
-# The links to Grafana begin with https://grafana.example.net: replace it by the address of yours.
+# `last_over_time(x[5m])` bridges a failed scrape, so that it neither fires nor resolves an alert. Links, peers and poll targets
+# can be removed from the topology. Their series are bridged only while `up` is 0, so that their alerts resolve immediately.
 groups:
   # For graphs over weeks, and for reports.
   - name: packetboat-records
@@ -15,14 +16,14 @@ groups:
 
   - name: packetboat-alerts
     rules:
-      # The alerts need these two records. The last line of an alert's `expr` takes the labels `mesh`, `node` and `region`
-      # from them. Its `topk` leaves one name if a node was renamed while Prometheus was stopped.
+      # The alerts join with these two series to get the labels `mesh`, `node` and `region`. The `topk` in each join picks
+      # one name if a node was renamed while Prometheus was stopped.
       #
-      # The name of each target, and when it was last known. The first of these counts:
-      #   1. the name that the node tells. Prometheus calls it `exported_node` if the target has a label `node`
-      #   2. the name that `packetboat topology targets` gave the target
-      #   3. the address of a node that is too old to tell its name
-      #   4. the last name of a node that does not answer, for as long as it is a target
+      # The node name of each target, and when it was last seen. The sources, in order of precedence:
+      #   1. the name that the node reports. Prometheus renames it to `exported_node` if the target has a `node` label
+      #   2. the name from `packetboat topology targets`
+      #   3. the address, for versions that do not report their name
+      #   4. the last known name of a node that is down, for as long as it remains a target
       - record: job_instance:packetboat_node:timestamp
         expr: >-
           max by (job, instance, mesh, node, region) (
@@ -37,7 +38,7 @@ groups:
       - record: job_instance:packetboat_node:info
         expr: group without () (topk by (job, instance) (1, job_instance:packetboat_node:timestamp))
 
-      # The topology of each node, also of those that only their next hop knows.
+      # The topology of each node, including nodes that are only known from health reports.
       - record: mesh_node_topology:packetboat_topology:info
         expr: >-
           group by (mesh, node, topology) (
@@ -49,8 +50,8 @@ groups:
       - record: job_instance:packetboat_clock:ahead_seconds
         expr: packetboat_clock_timestamp_seconds - timestamp(packetboat_clock_timestamp_seconds)
 
-      # Up to when a database has all metrics of an origin: the earliest time of all nodes that write them there. It is absent
-      # until each of these knows its time, and stands still while one does not answer.
+      # The watermark per origin and database: the minimum across all nodes that write there. It is absent until each of
+      # these nodes has a watermark, and keeps its last value while one of them is down.
       - record: mesh_origin_database:packetboat_complete_until:timestamp
         expr: >-
           (min by (mesh, origin, database) (packetboat_complete_until_timestamp_seconds) > 0)
@@ -72,11 +73,13 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: No metric reaches the database.
+          summary: No metrics are reaching the database.
           description: >-
-            Neither {{ $labels.node }} nor any other node writes to {{ $labels.database }}.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdatabaseunreached
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+            Neither {{ $labels.node }} nor any other node can write to {{ $labels.database }}.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdatabaseunreached
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
 
       # Metrics are lost, or will be soon.
       - alert: PacketboatLosesMetrics
@@ -85,12 +88,14 @@ groups:
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         labels: { severity: critical }
         annotations:
-          summary: Packetboat loses metrics.
+          summary: Packetboat is losing metrics.
           description: >-
             {{ $labels.node }} lost {{ $value | humanize }} metrics in 5 minutes. Reason: {{ $labels.reason }}.
             {{ with $labels.to }}Link: {{ . }}.{{ end }}
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatlosesmetrics
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=14&var-instance={{ $labels.instance }}
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatlosesmetrics
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=14&var-instance={{ $labels.instance }}
 
       - alert: PacketboatSpoolFullIn4Hours
         expr: >-
@@ -101,8 +106,10 @@ groups:
         annotations:
           summary: A spool is full, or will be within 4 hours.
           description: The spool of {{ $labels.node }} will be full in {{ $value | humanizeDuration }}.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatspoolfullin4hours
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatspoolfullin4hours
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
 
       - alert: PacketboatSpoolFullIn12Hours
         expr: >-
@@ -113,8 +120,10 @@ groups:
         annotations:
           summary: A spool will be full within 12 hours.
           description: The spool of {{ $labels.node }} will be full in {{ $value | humanizeDuration }}.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatspoolfullin12hours
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatspoolfullin12hours
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
 
       - alert: PacketboatDiskNearlyFull
         expr: >-
@@ -126,13 +135,15 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: The disk has less room than the spool may need.
+          summary: The disk has less free space than the spool may need.
           description: >-
-            The disk of {{ $labels.node }} has room for {{ $value | humanize1024 }}B more. The spool cannot grow to its limit.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdisknearlyfull
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
+            The spool disk on {{ $labels.node }} has {{ $value | humanize1024 }}B free, so the spool cannot grow to its limit.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdisknearlyfull
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
 
-      # Nodes that are gone.
+      # Unreachable nodes.
       - alert: PacketboatDown
         expr: >-
           (up == 0)
@@ -140,12 +151,14 @@ groups:
         for: 3m
         labels: { severity: critical }
         annotations:
-          summary: An agent or a consumer does not answer.
+          summary: An agent or consumer is not responding.
           description: >-
             Prometheus cannot reach {{ $labels.node }} at {{ $labels.instance }}.
-            If the process is gone, nobody takes its metrics.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdown
-          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1
+            If the process is down, it is not accepting metrics.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdown
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=1
 
       - alert: PacketboatAgentSilent
         expr: >-
@@ -160,12 +173,15 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: An agent has sent nothing to its next hop for minutes.
-          description: The agent {{ $labels.node }} last sent something {{ $value | humanizeDuration }} ago.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatagentsilent
-          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=3
+          summary: An agent has stopped sending to its next hop.
+          description: >-
+            Nothing has been received from agent {{ $labels.node }} for {{ $value | humanizeDuration }}.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatagentsilent
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=3
 
-      # An agent that Prometheus does not scrape tells its problems to its next hop.
+      # An agent that Prometheus does not scrape reports its problems to its next hop.
       - alert: PacketboatAgentTellsProblem
         expr: >-
           max by (mesh, node, severity, subject) (
@@ -178,11 +194,13 @@ groups:
         annotations:
           summary: An agent that cannot be scraped has a problem.
           description: >-
-            {{ $labels.node }} has a problem with its {{ $labels.subject }}. `packetboat status -t` has the details.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatagenttellsproblem
-          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=3
+            {{ $labels.node }} reports a problem with its {{ $labels.subject }}. Run `packetboat status -t` for details.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatagenttellsproblem
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=3
 
-      # Clocks. A node that Prometheus does not scrape is compared with its next hop, if the clock of that one is right.
+      # Clocks. A node that Prometheus does not scrape is compared with its next hop, if the next hop's clock is correct.
       - alert: PacketboatClockWrong
         expr: >-
           (abs(last_over_time(job_instance:packetboat_clock:ahead_seconds[5m])) > 30)
@@ -198,13 +216,15 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: The clock of a host is wrong, and so are the times of its metrics.
+          summary: A host has clock skew, which affects its metric timestamps.
           description: >-
-            The clock of {{ $labels.node }} differs from that of Prometheus by {{ $value | humanizeDuration }}.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatclockwrong
-          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1
+            The clock on {{ $labels.node }} differs from the Prometheus clock by {{ $value | humanizeDuration }}.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatclockwrong
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=1
 
-      # Metrics wait.
+      # Backlogs.
       - alert: PacketboatLinkDown
         expr: >-
           (
@@ -216,10 +236,13 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: A link is down, or its next hop refuses everything.
-          description: The link {{ $labels.to }} of {{ $labels.node }} does not work. Its metrics wait in the spool.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatlinkdown
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+          summary: A link is down, or its next hop is rejecting everything.
+          description: >-
+            Link {{ $labels.to }} on {{ $labels.node }} is not delivering. Its metrics are being buffered.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatlinkdown
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
 
       - alert: PacketboatLinkStalled
         expr: >-
@@ -228,12 +251,14 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: A next hop confirms nothing, or only a few batches on each connection.
+          summary: A next hop is connected but is not acknowledging metrics.
           description: >-
-            On the link {{ $labels.to }} of {{ $labels.node }}, a broker has a memory or disk alarm, an agent or Graphite hangs, or
-            the way swallows packets.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatlinkstalled
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+            Link {{ $labels.to }} on {{ $labels.node }} is stalled.
+            Likely causes are a broker resource alarm, a hung receiver, or dropped packets.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatlinkstalled
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
 
       - alert: PacketboatEndpointDown
         expr: >-
@@ -245,11 +270,14 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: One Graphite of a list is down.
+          summary: One of several Graphite servers is down.
           description: >-
-            {{ $labels.node }} cannot write to {{ $labels.address }}. The other Graphites of the link {{ $labels.to }} get its share.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatendpointdown
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+            {{ $labels.node }} cannot write to {{ $labels.address }}.
+            The other servers on link {{ $labels.to }} are receiving its share.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatendpointdown
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
 
       - alert: PacketboatPauseForgotten
         expr: >-
@@ -265,8 +293,10 @@ groups:
           description: >-
             {{ with $labels.to }}The link {{ . }} of {{ $labels.node }} is still paused.
             {{ else }}{{ $labels.node }} is still being drained.{{ end }}
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatpauseforgotten
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatpauseforgotten
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
 
       - alert: PacketboatNextHopSlow
         expr: >-
@@ -283,12 +313,14 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: A next hop is too slow for its metrics.
+          summary: A next hop cannot keep up with the ingest rate.
           description: >-
-            The link {{ $labels.to }} of {{ $labels.node }} works, but its next hop does not keep up.
+            Link {{ $labels.to }} on {{ $labels.node }} is up, but its next hop is too slow.
             The oldest metric has waited for {{ $value | humanizeDuration }}.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatnexthopslow
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=12&var-instance={{ $labels.instance }}
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatnexthopslow
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=12&var-instance={{ $labels.instance }}
 
       # Prometheus 3 stores the bucket 60 as 60.0.
       - alert: PacketboatArrivesLate
@@ -301,10 +333,13 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: Only old metrics arrive, so graphs lag behind.
-          description: Every batch on the link {{ $labels.to }} of {{ $labels.node }} is older than a minute.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatarriveslate
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=22&var-instance={{ $labels.instance }}
+          summary: All metrics are arriving late, so graphs are lagging.
+          description: >-
+            Every batch on link {{ $labels.to }} of {{ $labels.node }} is more than a minute old.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatarriveslate
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=22&var-instance={{ $labels.instance }}
 
       - alert: PacketboatOrphanedBacklog
         expr: >-
@@ -313,10 +348,13 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: Metrics wait for a link that the topology no longer has.
-          description: At {{ $labels.node }}, {{ $value | humanize }} metrics wait for {{ $labels.to }}, which is gone.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatorphanedbacklog
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=33&var-instance={{ $labels.instance }}
+          summary: A backlog belongs to a link that is no longer in the topology.
+          description: >-
+            {{ $labels.node }} has {{ $value | humanize }} metrics waiting for the removed link {{ $labels.to }}.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatorphanedbacklog
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=33&var-instance={{ $labels.instance }}
 
       - alert: PacketboatBatchesSetAside
         expr: >-
@@ -325,13 +363,16 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: A next hop refuses some batches.
-          description: The next hop {{ $labels.to }} of {{ $labels.node }} refused {{ $value | humanize }} metrics.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatbatchessetaside
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=33&var-instance={{ $labels.instance }}
+          summary: A next hop is rejecting some metrics.
+          description: >-
+            {{ $labels.node }} has set aside {{ $value | humanize }} metrics that were rejected on link {{ $labels.to }}.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatbatchessetaside
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=33&var-instance={{ $labels.instance }}
 
       # Producers.
-      # An input counts once metrics came in three different stretches of three minutes, so a test or two with `emit` do not.
+      # An input must have been active in three separate three-minute periods, so that a quick test with `emit` does not count.
       - alert: PacketboatInputSilent
         expr: >-
           (
@@ -344,9 +385,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Producers have stopped sending.
-          description: Nothing has come to {{ $labels.node }} over {{ $labels.input }} for 10 minutes.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatinputsilent
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+          description: >-
+            {{ $labels.node }} has received nothing on input {{ $labels.input }} for 10 minutes.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatinputsilent
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
 
       - alert: PacketboatProducerStopped
         expr: >-
@@ -358,11 +402,13 @@ groups:
         for: 6m
         labels: { severity: warning }
         annotations:
-          summary: A host that sent regularly has stopped.
+          summary: A producer has stopped sending.
           description: >-
             {{ $labels.client }} has sent nothing to {{ $labels.node }} for {{ $value | humanizeDuration }}.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatproducerstopped
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatproducerstopped
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
 
       - alert: PacketboatTimestampsOff
         expr: >-
@@ -371,11 +417,13 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: A producer gives its metrics wrong times.
+          summary: A producer is sending wrong timestamps.
           description: >-
             The timestamps of {{ $labels.client }} differ from the clock of {{ $labels.node }} by {{ $value | humanizeDuration }}.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboattimestampsoff
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboattimestampsoff
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
 
       - alert: PacketboatNewSeriesFlood
         expr: >-
@@ -383,12 +431,14 @@ groups:
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         labels: { severity: warning }
         annotations:
-          summary: A producer sends very many new names.
+          summary: A producer is causing a cardinality spike.
           description: >-
-            {{ $labels.client }} has sent {{ $value | humanize }} new series to {{ $labels.node }} in the last minutes.
+            {{ $labels.client }} has sent {{ $value | humanize }} new series to {{ $labels.node }} in the last few minutes.
             {{ with $labels.growing }}Most begin with {{ . }}{{ end }}
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatnewseriesflood
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatnewseriesflood
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
 
       - alert: PacketboatLinesRefused
         expr: >-
@@ -397,12 +447,14 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: A producer sends lines that are no metrics, or that the database cannot store.
+          summary: Metric lines are being rejected.
           description: >-
-            {{ $labels.node }} refused {{ $value | humanize }} lines in 5 minutes.
+            {{ $labels.node }} rejected {{ $value | humanize }} lines in 5 minutes.
             Input: {{ $labels.input }}. Reason: {{ $labels.reason }}.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatlinesrefused
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=31&var-instance={{ $labels.instance }}
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatlinesrefused
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=31&var-instance={{ $labels.instance }}
 
       - alert: PacketboatLoginsRefused
         expr: >-
@@ -414,10 +466,13 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: A client keeps trying a wrong login or passcode.
-          description: "{{ $labels.node }} refused {{ $value | humanize }} logins in 5 minutes."
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatloginsrefused
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=32&var-instance={{ $labels.instance }}
+          summary: A client is repeatedly failing to log in.
+          description: >-
+            {{ $labels.node }} rejected {{ $value | humanize }} logins in 5 minutes.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatloginsrefused
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=32&var-instance={{ $labels.instance }}
 
       - alert: PacketboatUserLockedOut
         expr: >-
@@ -426,11 +481,13 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: An agent cannot use the passcode_hash_file of a user.
+          summary: An agent cannot load a user's passcode_hash_file.
           description: >-
-            {{ $value }} users cannot log in at {{ $labels.node }}, whatever their passcode is.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatuserlockedout
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=32&var-instance={{ $labels.instance }}
+            {{ $value }} users cannot log in to {{ $labels.node }}, even with the correct passcode.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatuserlockedout
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=32&var-instance={{ $labels.instance }}
 
       - alert: PacketboatPollFails
         expr: >-
@@ -439,10 +496,13 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: A munin-node or an exporter does not tell its metrics.
-          description: "{{ $labels.node }} asks {{ $labels.target }} in vain."
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatpollfails
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=36&var-instance={{ $labels.instance }}
+          summary: A munin-node or exporter is not returning metrics.
+          description: >-
+            {{ $labels.node }} cannot poll {{ $labels.target }}.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatpollfails
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=36&var-instance={{ $labels.instance }}
 
       # Files.
       - alert: PacketboatCertificateExpires
@@ -454,8 +514,10 @@ groups:
         annotations:
           summary: A TLS certificate expires within two weeks.
           description: "{{ $labels.file }} of {{ $labels.node }} expires in {{ $value | humanizeDuration }}."
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatcertificateexpires
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatcertificateexpires
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
 
       - alert: PacketboatNextHopCertificateExpires
         expr: >-
@@ -464,11 +526,13 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: The TLS certificate of a next hop expires within two weeks.
+          summary: A next hop's TLS certificate expires within two weeks.
           description: >-
             The certificate that {{ $labels.address }} presents to {{ $labels.node }} expires in {{ $value | humanizeDuration }}.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatnexthopcertificateexpires
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatnexthopcertificateexpires
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
 
       - alert: PacketboatCertificateStale
         expr: >-
@@ -479,8 +543,10 @@ groups:
         annotations:
           summary: A new TLS certificate cannot be used.
           description: "{{ $labels.file }} of {{ $labels.node }} has changed, and the old certificate is still in use."
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatcertificatestale
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatcertificatestale
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
 
       - alert: PacketboatTopologyStale
         expr: >-
@@ -489,12 +555,16 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: A changed topology is not fully in use.
-          description: "{{ $labels.node }} still uses parts of the old topology. The new one has a fault, or needs a reload or a restart."
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboattopologystale
-          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=45&var-instance={{ $labels.instance }}
+          summary: A topology change has not been applied.
+          description: >-
+            {{ $labels.node }} is still using its old topology, in full or in part.
+            The new file is invalid, or needs a reload or restart.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboattopologystale
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=45&var-instance={{ $labels.instance }}
 
-      # The topology of more than half of the nodes is the usual one. Without one, the alert names all nodes.
+      # This fires for nodes that differ from the majority, or for all nodes if there is no majority.
       - alert: PacketboatTopologiesDiffer
         expr: >-
           mesh_node_topology:packetboat_topology:info
@@ -506,11 +576,13 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: Not all nodes of a mesh run the same topology.
+          summary: Nodes are running different topologies.
           description: >-
-            {{ $labels.node }} runs another topology than other nodes of its mesh.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboattopologiesdiffer
-          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1
+            {{ $labels.node }} is running a different topology from other nodes in its mesh.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboattopologiesdiffer
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=1
 
       # The sites whose watermark is not current. A node that is down keeps its last state for two minutes, so that a restart
       # resolves no alert. Nodes of 0.2.0 do not rate their watermarks, so the last part does that.
@@ -557,8 +629,10 @@ groups:
           summary: A site's watermark has stalled.
           description: >-
             The watermark of {{ $labels.node }} in {{ $labels.database }} has stopped advancing, so recent metrics may be missing.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdatalate
-          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=29
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdatalate
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
 
       - alert: PacketboatSiteBehind
         expr: >-
@@ -571,10 +645,12 @@ groups:
         annotations:
           summary: A site is catching up, or has no watermark.
           description: >-
-            {{ $labels.database }} may lack recent metrics of {{ $labels.node }}.
+            {{ $labels.database }} may be missing recent metrics from {{ $labels.node }}.
             {{ if lt $value 1e9 }}ETA: {{ $value | humanizeDuration }}.{{ else }}There is no ETA.{{ end }}
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatsitebehind
-          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=29
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatsitebehind
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
 
       - alert: PacketboatDataUnverified
         expr: >-
@@ -586,12 +662,14 @@ groups:
           summary: Metrics from a past time range may be missing.
           description: >-
             Some metrics from {{ $labels.node }} cannot be accounted for. Reason: {{ $labels.reason }}.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdataunverified
-          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=29
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdataunverified
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
 
-      # An example of an alert that waits for late data. It watches the targets of a distant Prometheus that has the external
-      # label `packetboat_origin` with the name of its agent. It compares their last answer with the complete time and not
-      # with the present, so a site that is cut off raises nothing here.
+      # An example of an alert that tolerates delayed data. It covers the targets of a site's Prometheus whose external label
+      # `packetboat_origin` is the name of its agent. It compares their last successful scrape with the watermark instead of
+      # the current time, so a link outage does not trigger it.
       - alert: PacketboatDistantTargetSilent
         expr: >-
           label_replace(min by (origin) (mesh_origin_database:packetboat_complete_until:timestamp), "node", "$1", "origin", "(.+)")
@@ -602,8 +680,10 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: A distant target does not answer, although the data of its site is complete.
+          summary: A scrape target at a remote site is down.
           description: >-
-            {{ $labels.node }} has got no answer of {{ $labels.instance }} for {{ $value | humanizeDuration }}.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdistanttargetsilent
-          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=29
+            {{ $labels.instance }} at site {{ $labels.node }} has not been scraped successfully for {{ $value | humanizeDuration }}.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdistanttargetsilent
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29

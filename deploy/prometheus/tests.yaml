@@ -439,10 +439,27 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, instance: "a:9613", mesh: acme, node: us-east }
             exp_annotations:
-              summary: An agent or a consumer does not answer.
-              description: Prometheus cannot reach us-east at a:9613. If the process is gone, nobody takes its metrics.
-              runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdown
+              summary: An agent or consumer is not responding.
+              description: Prometheus cannot reach us-east at a:9613. If the process is down, it is not accepting metrics.
+              runbook_url: file:///usr/share/doc/packetboat/docs/runbook.md#packetboatdown
               dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1
+
+  - name: a site sets its own runbook and Grafana URLs
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="a:9613", mesh="acme", packetboat_node="us-east"}', values: 0x5 }
+      - { series: 'packetboat:runbook:info{url="https://wiki.example.net/runbook"}', values: 1x5 }
+      - { series: 'packetboat:grafana:info{url="https://dashboards.example.net"}', values: 1x5 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: PacketboatDown
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: "a:9613", mesh: acme, node: us-east, packetboat_node: us-east }
+            exp_annotations:
+              summary: An agent or consumer is not responding.
+              description: Prometheus cannot reach us-east at a:9613. If the process is down, it is not accepting metrics.
+              runbook_url: https://wiki.example.net/runbook#packetboatdown
+              dashboard_url: https://dashboards.example.net/d/packetboat-mesh?viewPanel=1
 
   - name: a dead node keeps its name and its alert for more than a day
     interval: 1m

@@ -66,7 +66,6 @@ def configuration(version, platform, content):
         "title": "Packetboat",
         "description": "Store-and-forward agent for metrics",
         "version": version,
-        "source": "https://github.com/packetboat/packetboat",
         "licenses": "Apache-2.0",
     }
     return platform | {

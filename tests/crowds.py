@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures time and memory of an agent under crowds of producers and exporters, for `docs/limits.md`.
+"""Measures time and memory of an agent under crowds of producers and exporters, for `docs/benchmarks.md`.
 
     cargo build --release && tests/crowds.py target/release/packetboat
 

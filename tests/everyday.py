@@ -2,7 +2,7 @@
 """Measures what ordinary traffic costs, beside the current vmagent. `tests/bench everyday` builds and runs it.
 
 In each row, several relays get the same metrics at the same time, on loopback and with their default settings.
-`docs/sizing.md` explains the figures. It takes three times (SECONDS + 30) seconds, and up to a minute for the backlog.
+`docs/benchmarks.md` explains the figures. It takes three times (SECONDS + 30) seconds, and up to a minute for the backlog.
 PACKETBOAT_BINARY names the program, and TMPDIR selects the disk.
 """
 

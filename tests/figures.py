@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes the page of figures of `docs/sizing.md` as Markdown. `tests/bench page` measures and then runs it.
+"""Writes the page of figures of `docs/benchmarks.md` as Markdown. `tests/bench page` measures and then runs it.
 
     tests/figures.py EVERYDAY SPEED RIVALS
 
@@ -17,46 +17,43 @@ import tempfile
 import time
 from pathlib import Path
 
-OUTAGE_HOURS = [1, 8, 24, 72]
 # Traffic that costs much by its nature. It has a table of its own, and no marks.
 COSTLY = ["closing senders", "random floats"]
 # Metrics a second over the slow link if each batch is compressed by itself, as between older nodes.
 PLAIN_DRAIN = {"collectd": 10_400, "small senders": 8800, "node_exporter": 7400}
 # The groups of `tests/bench` that carry lines at full speed.
 SPEEDS = {
-    "plaintext in, link down": "plaintext in, link down",
-    "STOMP in, 500 lines a message": "STOMP in, 500 lines a message",
-    "STOMP in, 1 line a message": "STOMP in, 1 line a message",
-    "in to out": "live, in to out",
-    "a backlog to a stub of a broker": "drain to an answering stub",
-    "a backlog to an agent": "drain agent to agent, zstd",
-    "a backlog to RabbitMQ": "drain to rabbitmq",
+    "STOMP ingest, 500 lines per message": "STOMP in, 500 lines a message",
+    "STOMP ingest, 1 line per message": "STOMP in, 1 line a message",
+    "backlog to a broker stub": "drain to an answering stub",
+    "backlog to an agent": "drain agent to agent, zstd",
+    "backlog to RabbitMQ": "drain to rabbitmq",
     "from RabbitMQ through a consumer": "consumer of rabbitmq, 500 lines a message",
 }
 # Single figures of `tests/bench`, by group and unit.
 OTHERS = {
     "% of a core, idle": ("idle", "% of a core"),
     "MiB, idle": ("idle", "RSS MiB"),
-    "the same without the program's file": ("idle", "own MiB"),
+    "MiB, idle, excluding the executable": ("idle", "own MiB"),
     "MiB, draining 20 million metrics": ("with a backlog of 20 M lines", "peak RSS MiB, draining"),
-    "seconds from a start to the first of these": ("with a backlog of 20 M lines", "s from start to first line"),
-    "ms of latency with receipts at 10,000 a second, median": ("latency at 10,000 lines/s", "p50 ms"),
-    "the same, 99th percentile": ("latency at 10,000 lines/s", "p99 ms"),
-    "ms for fresh metrics beside a backlog, 99th percentile": ("10,000 fresh lines/s beside a backlog of 6 M", "p99 ms"),
+    "seconds from startup to first delivery, with that backlog": ("with a backlog of 20 M lines", "s from start to first line"),
+    "ms of latency with receipts at 10,000 per second, median": ("latency at 10,000 lines/s", "p50 ms"),
+    "ms of latency with receipts at 10,000 per second, 99th percentile": ("latency at 10,000 lines/s", "p99 ms"),
+    "ms of latency for fresh metrics during catch-up, 99th percentile": ("10,000 fresh lines/s beside a backlog of 6 M", "p99 ms"),
 }
 RIVALS = ["Packetboat, plaintext", "vmagent", "carbon-c-relay", "RabbitMQ, 500 lines a message"]
 # The figures of `tests/bench rivals`.
 COMPARED = {
-    "metrics a second, in to out": ("live", "lines/s"),
-    "CPU seconds for a million, in to out": ("live", "CPU s/M lines"),
-    "metrics a second in, link down": ("way out down", "lines/s"),
-    "CPU seconds for a million, link down": ("way out down", "CPU s/M lines"),
-    "metrics a second drained": ("drain", "lines/s"),
-    "CPU seconds for a million drained": ("drain", "CPU s/M lines"),
+    "metrics per second, end to end": ("live", "lines/s"),
+    "CPU seconds per million, end to end": ("live", "CPU s/M lines"),
+    "metrics ingested per second, link down": ("way out down", "lines/s"),
+    "CPU seconds per million, link down": ("way out down", "CPU s/M lines"),
+    "metrics per second, catch-up": ("drain", "lines/s"),
+    "CPU seconds per million, catch-up": ("drain", "CPU s/M lines"),
     "ms of latency, 99th percentile; only RabbitMQ is asked for receipts": ("latency", "p99 ms"),
-    "bytes on disk for a metric": ("way out down", "B/line on disk"),
+    "bytes on disk per metric": ("way out down", "B/line on disk"),
     "peak memory, MiB": ("memory", "peak RSS MiB"),
-    "seconds from a start to the first metric of a backlog": ("start with a backlog", "s to the first out"),
+    "seconds from startup to first delivery of a backlog": ("start with a backlog", "s to the first out"),
 }
 
 
@@ -129,59 +126,49 @@ class Row:
 
 
 def everyday(lines):
-    rows, name = Row.all(lines), "metrics a second"
+    rows, name = Row.all(lines), "workload, metrics per second"
     text = "Measured on {date} with {packetboat} and vmagent {vmagent}, on {cores} cores of {cpu} with {disk}.\n"
-    text = text.format(**lines[0]["machine"]) + f"Each row of ordinary traffic ran for {lines[0]['seconds']} s. "
-    text += "The figure of vmagent is in brackets, and × is the ratio to it.\n\n"
+    text = text.format(**lines[0]["machine"]) + f"Each typical workload ran for {lines[0]['seconds']} s. "
+    text += "The vmagent result is in parentheses, followed by the ratio of Packetboat to vmagent.\n\n"
     for it in rows:
         if (reached := it.ours["up"]["reached_rate"]) < 0.95 * it.rate:
             text += f"**The machine was too busy for {it.name}: the senders reached only {short(reached)} a second.**\n\n"
     text += table(
-        "Ordinary traffic: CPU and memory",
-        [name, "% of a core, link up", "% of a core, link down", "peak memory, MiB", "that of the next hop"],
+        "Typical traffic: CPU and memory",
+        [name, "% of a core, link up", "% of a core, link down", "peak memory, MiB", "next hop peak memory, MiB"],
         [
             [it.name, *(it.compared(link, "cpu") for link in ("up", "down")), *(it.pair(who, "memory") for who in ("both", "next hop"))]
             for it in rows
         ],
     )
     text += table(
-        "Ordinary traffic: bytes a metric",
-        [name, "on the link", "in the spool", "written to the disk, link up", "that in GB a day"],
+        "Typical traffic: bytes per metric",
+        [name, "on the link", "in the spool", "disk writes, link up", "GB written per day"],
         [
             [it.name, it.compared("up", "wire"), it.compared("down", "spool"), it.pair("up", "written"), it.gigabytes_a_day()]
             for it in rows
         ],
     )
     text += table(
-        "Costly traffic",
-        [name, "% of a core, link up", "bytes a metric on the link", "in the spool", "GB written a day"],
+        "Expensive traffic",
+        [name, "% of a core, link up", "bytes per metric on the link", "in the spool", "GB written per day"],
         [
             [it.name, it.compared("up", "cpu"), it.compared("up", "wire"), it.compared("down", "spool"), it.gigabytes_a_day()]
             for it in Row.all(lines, is_costly=True)
         ],
     )
-    text += table(
-        "Disk for an outage",
-        [name, "bytes a metric, at most", *(f"{hours} h" for hours in OUTAGE_HOURS)],
-        [outage(rate, rows) for rate in sorted({it.rate for it in rows})],
-    )
     full = [it for it in rows if "broker-plain" in it.ours]
     text += table(
-        "A backlog over 1 Mbit/s",
-        ["taken in at, a second", "metrics a second out"],
+        "Catch-up over 1 Mbit/s",
+        ["workload, metrics per second", "metrics delivered per second"],
         [[it.name, it.compared("down", "drain")] for it in full],
     )
     text += table(
-        "To a broker",
-        [name, "bytes a metric, `plain`", "`zstd` or `remote_write`"],
+        "Traffic to a broker",
+        [name, "bytes per metric, `plain`", "`zstd` or `remote_write`"],
         [[it.name, it.ours["broker-plain"]["wire"], it.ours["broker-packed"]["wire"]] for it in full],
     )
     return text + "".join(ring(it) for it in rows if "ring1-up" in it.ours)
-
-
-def outage(rate, rows):
-    most = max(it.ours["down"]["spool"] for it in rows if it.rate == rate)
-    return [f"{rate:,}", most, *(f"{math.ceil(most * rate * 3600 * hours / 2**30)} GiB" for hours in OUTAGE_HOURS)]
 
 
 def ring(row):
@@ -192,13 +179,13 @@ def ring(row):
 
     return table(
         "Rings and hubs",
-        [row.name, "% of a core, up", "down", "bytes a metric in the spool", "held", "written to the disk, up"],
+        [row.name, "% of a core, up", "down", "bytes per metric in the spool", "held", "bytes written per metric, link up"],
         [
             figures("one link", "graphite"),
-            figures("12 stores", "ring1"),
-            figures("12 stores, 2 replicas", "ring2"),
+            figures("12 shards", "ring1"),
+            figures("12 shards, 2 replicas", "ring2"),
             figures("a hub of 10 sites, one link", "hub-graphite"),
-            figures("a hub of 10 sites, 12 stores", "hub-ring1"),
+            figures("a hub of 10 sites, 12 shards", "hub-ring1"),
         ],
     )
 
@@ -214,7 +201,7 @@ def marks(lines):
             ("CPU, link down, × vmagent", it.ratio("down", "cpu"), 1.3, 0.8),
             ("bytes on the link, × vmagent", it.ratio("up", "wire"), 0.4, 0.25),
             ("bytes in the spool, × vmagent", it.ratio("down", "spool"), 0.4, 0.25),
-            ("bytes written for a metric", it.ours["up"]["written"], written, 115 if it.rate == 2000 else written),
+            ("bytes written per metric", it.ours["up"]["written"], written, 115 if it.rate == 2000 else written),
             ("MiB of memory, also at a hub or with a ring", max(relay["memory"] for relay in it.ours.values()), 64, 64),
         ]
         if drain := it.ours["down"].get("drain"):
@@ -223,7 +210,7 @@ def marks(lines):
             rows.append([figure, it.name, value, must, aim, "aim" if value <= aim else "must" if value <= must else "MISSED"])
     order = list(dict.fromkeys(row[0] for row in rows))
     rows.sort(key=lambda row: order.index(row[0]))
-    return table("Marks", ["figure", "metrics a second", "measured", "must", "aim", "met"], rows)
+    return table("Marks", ["figure", "metrics per second", "measured", "must", "aim", "met"], rows)
 
 
 def find(lines, group, unit, rival=None):
@@ -236,8 +223,8 @@ def full_speed(lines):
         cpu = find(lines, group, "CPU s/M lines") or find(lines, group, "CPU s/M lines, sender")
         return [name, rate.get("median"), rate.get("of_yardstick", {}).get("median"), cpu.get("median")]
 
-    head = ["generated lines", "metrics a second", "times the yardstick's", "CPU seconds for a million"]
-    text = table("Full speed", head, [speed(*it) for it in SPEEDS.items()])
+    head = ["generated lines", "metrics per second", "relative to the baseline", "CPU seconds per million"]
+    text = table("Throughput and latency", head, [speed(*it) for it in SPEEDS.items()])
     return text + table("", ["", "measured"], [[name, find(lines, *key).get("median")] for name, key in OTHERS.items()])
 
 
@@ -247,7 +234,7 @@ def rivals(lines):
         return f"{rival.split(',')[0]} {upstream_version(version)}".strip()
 
     rows = [[name, *(find(lines, *key, it).get("median") for it in RIVALS)] for name, key in COMPARED.items()]
-    return table("Beside other programs", ["full speed", *map(title, RIVALS)], rows)
+    return table("Comparison with other programs", ["maximum throughput", *map(title, RIVALS)], rows)
 
 
 def main():

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the way to a distant Prometheus, beside vmagent, for `docs/sizing.md`.
+"""Measures the way to a distant Prometheus, beside vmagent, for `docs/benchmarks.md`.
 
     sudo tests/programs testing && cargo build --release && tests/remote_write_speed.py 0 80 300
 

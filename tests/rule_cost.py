@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the CPU time that rules cost, for `docs/sizing.md`.
+"""Measures the CPU time that rules cost, for `docs/benchmarks.md`.
 
     cargo build --profile dist && tests/rule_cost.py target/dist/packetboat [OTHER_BINARY]
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures how time and memory grow with the mesh, for `docs/limits.md`.
+"""Measures how time and memory grow with the mesh, for `docs/benchmarks.md`.
 
     cargo build --release && tests/scale.py target/release/packetboat [--real AGENTS]
 

@@ -1,4 +1,4 @@
-"""Measures the input for OTLP beside that of vmagent, for `docs/sizing.md`.
+"""Measures the input for OTLP beside that of vmagent, for `docs/benchmarks.md`.
 
     target/python/bin/python tests/otlp/speed.py target/dist/packetboat
 

@@ -18,7 +18,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 /// # Panics
 /// If the page has no such recipe.
 pub fn recipe(heading: &str, agent: &MeshAgentFixture) -> String {
-    let (_, section) = PAGE.split_once(&format!("\n## {heading}\n")).expect("the page has this heading");
+    let (_, section) = PAGE.split_once(&format!("\n### {heading}\n")).expect("the page has this heading");
     let (_, file) = section.split_once("<<'EOF'\n").expect("the recipe writes a file");
     let (text, _) = file.split_once("EOF\n").expect("the file ends");
     let ports = [("2003", agent.graphite()), ("61613", agent.stomp())];

@@ -146,13 +146,13 @@ fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
         let section = sections.remove(section.unwrap_or_else(|| panic!("no section for {name}")));
         let commands = section.split("```").nth(1).map_or(0, |commands| commands.lines().count() - 1);
         assert_eq!(commands, 3, "the commands for {name}");
-        for part in ["**Meaning:** ", "**Danger:** ", "**It ends when** "] {
+        for part in ["**Meaning:** ", "**Impact:** ", "**Resolution:** "] {
             assert!(section.contains(part), "{name} lacks {part}");
         }
         let description = annotations["description"].as_str().unwrap();
         assert!(description.contains("$labels.node"), "{name} does not name its node");
         let [runbook, panel] = ["runbook_url", "dashboard_url"].map(|key| annotations[key].as_str().unwrap());
-        assert!(runbook.ends_with(&format!("/docs/runbook.md#{}", name.to_lowercase())), "{runbook}");
+        assert!(runbook.ends_with(&format!("/docs/runbook.md{{{{ end }}}}#{}", name.to_lowercase())), "{runbook}");
         let panel = panel.split('&').next().unwrap();
         assert!(panels.iter().any(|address| panel.ends_with(address)), "no panel {panel}");
     }

@@ -24,7 +24,7 @@ fn the_mesh_of_three_sites_works_as_the_page_says() {
         let (typed, answer) = question.split_once('\n').unwrap();
         assert_eq!(us.run(typed), answer);
     }
-    us.run(&script("3. Make the certificates"));
+    us.run(&script("3. Create the certificates"));
     let [_us, _dmz, eu_agent] = sites.each_ref().map(|site| {
         site.run(&script("4. Start the agents").replace("site=us", &format!("site={}", site.name)));
         site.start_agent()
@@ -58,7 +58,7 @@ fn the_mesh_of_three_sites_works_as_the_page_says() {
 /// Follows the page at an agent whose link is down. One line of the metric waits, and one was refused.
 fn look_for_a_missing_metric(site: &Site<'_>) {
     site.run("printf 'web.load 0.7\nweb.load high\n' >/dev/tcp/127.0.0.1/2113");
-    let page = Page::of_manual("missing-metric.md");
+    let page = Page::of_manual("troubleshooting.md").section("Find a missing metric");
     let steps = page.blocks();
     let answers = ["link eu", "web.load high", "arrives in Graphite", "web.load 0.7", "eu", ""];
     assert_eq!(steps.len(), answers.len());

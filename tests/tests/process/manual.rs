@@ -143,8 +143,7 @@ fn the_readme_lists_every_page() {
     let name = |page: Page| format!("docs/{}", page.path.file_name().unwrap().display());
     let missing: Vec<String> =
         Page::of_folder("docs").map(name).filter(|page| !listed.contains(page)).collect();
-    // This page only leads on, for the topologies that name it.
-    assert_eq!(missing, ["docs/switching.md"]);
+    assert_eq!(missing, [""; 0]);
 }
 
 /// One table tells which commit a release is. All other texts use the name of the release.
@@ -209,7 +208,7 @@ fn the_sum_of_the_limits_fits_into_the_unit() {
         include_str!("../../../docs/limits.md"),
         include_str!("../../../deploy/systemd/packetboat@.service"),
     );
-    let section = page.split("\n## ").find(|section| section.starts_with("The sum")).unwrap();
+    let section = page.split("\n## ").find(|section| section.starts_with("Worst-case memory")).unwrap();
     let mib = |row: &str| row.rsplit('|').nth(1)?.trim_matches([' ', '*']).parse::<u32>().ok();
     let mut parts: Vec<u32> = section.lines().filter_map(mib).collect();
     let all = parts.pop().unwrap();

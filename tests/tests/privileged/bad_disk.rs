@@ -1,4 +1,4 @@
-//! An agent that cannot write to its disk fails to start, and names the cause.
+//! An agent that cannot write to its disk fails to start and reports the cause.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ fn a_read_only_file_system_is_named_in_the_error() {
     let topology = fixture.topology(&format!("dir: {}, max_size: 16MiB", spool.display()));
     disk.make_read_only();
     assert_says(&refusal(&fixture, &topology, FAILED), &[&spool.display().to_string(), "cannot be written"]);
-    // The same with a spool that exists already.
+    // Repeat with an existing spool.
     disk.make_writable();
     assert!(fixture.agent(&topology).terminate(LIMIT).success());
     disk.make_read_only();
     let said = refusal(&fixture, &topology, FAILED);
     assert_says(&said, &[&spool.join("spool.lock").display().to_string(), "is read-only", "dmesg"]);
-    assert!(!said.contains("must belong to"), "{said}");
+    assert!(!said.contains("must be owned by"), "{said}");
 }
 
 #[test]

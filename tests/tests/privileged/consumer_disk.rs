@@ -6,8 +6,7 @@ use tests::drain::{LIMIT, Plan};
 use tests::points::Points;
 use tests::wait::{until, when};
 
-/// There are two rounds. The consumer first starts without a file for dead letters, and then with a file that
-/// holds some.
+/// The consumer starts twice: first without a dead-letter file, then with a non-empty one.
 #[test]
 fn on_a_full_disk_good_lines_are_delivered_and_bad_ones_wait_for_room() {
     let disk = Disk::of_mib(96);

@@ -24,8 +24,8 @@ fn topology(scratch: &Scratch, agent: &MeshAgentFixture, database: &Database) ->
     scratch.write("topology.yaml", &text)
 }
 
-/// Each database takes everything again once its disk has room, and has it after another start, too. Prometheus needs a
-/// start before that, because it deletes what it takes after a failed write.
+/// Each database receives every sample once its disk has free space, and retains them across a restart. Prometheus must
+/// be restarted first, because it would lose the samples that it accepts after a failed write.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn a_full_disk_of_a_database_loses_nothing() {
@@ -38,7 +38,7 @@ fn a_full_disk_of_a_database_loses_nothing() {
         let mut send_more = || {
             let time = begin + second;
             second += 1;
-            // So many series of a Prometheus make a log record that breaks off.
+            // With this many series, Prometheus writes a truncated WAL record.
             let names = (0..if is_prometheus { 2000 } else { 10 })
                 .map(|number| format!("of_second_{time}_and_number_{number}"));
             let names: Vec<String> = names.chain(["always".to_owned()]).collect();
@@ -60,7 +60,7 @@ fn a_full_disk_of_a_database_loses_nothing() {
         if is_prometheus {
             disk.fill();
         } else {
-            // VictoriaMetrics stops in time if it has room for the samples in its memory.
+            // VictoriaMetrics stops ingesting in time only if it has enough space to flush its in-memory samples.
             let filler = File::create(disk.path().join("filler")).unwrap();
             (&filler).write_all(&vec![0; usize::try_from(disk.free_bytes()).unwrap() - 8_000_000]).unwrap();
         }
@@ -85,7 +85,7 @@ fn a_full_disk_of_a_database_loses_nothing() {
     }
 }
 
-/// Carbon refuses some metrics, restarts, and has a full disk. No other metric is missing.
+/// Carbon rejects some metrics, restarts, and runs out of disk space. Only the rejected metrics are lost.
 #[test]
 fn carbon_keeps_metrics_through_bad_ones_a_restart_and_a_full_disk() {
     let disk = Disk::of_mib(64);
@@ -113,7 +113,7 @@ fn carbon_keeps_metrics_through_bad_ones_a_restart_and_a_full_disk() {
     edge.drained();
     all_written(&carbon, second);
 
-    // The files have their room already.
+    // The whisper files are already allocated.
     disk.fill();
     send(edge.graphite(), &lines(third));
     edge.drained();

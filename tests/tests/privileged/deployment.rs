@@ -1,4 +1,5 @@
-//! Builds the reference deployment by following its page, and shows what its operator sees.
+//! Builds the reference deployment by following `docs/reference-deployment.md`, and exposes its status, alerts and
+//! dashboard to the tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -98,7 +99,7 @@ impl<'a> Deployment<'a> {
         &self.sites[place(name)]
     }
 
-    /// Lets a node run another `binary` from its next start on.
+    /// Replaces a node's binary. The change takes effect at the next start.
     pub(crate) fn downgrade(&self, name: &str, binary: &Path) {
         self.on(name).run(&format!("mount --bind {} /var/lib/bin/packetboat", binary.display()));
     }
@@ -152,13 +153,13 @@ impl<'a> Deployment<'a> {
         String::from_utf8(output.unwrap().stdout).unwrap()
     }
 
-    /// The level of a node on the page `/mesh` of `consumer-1`.
+    /// The severity level of a node on the `/mesh` page of `consumer-1`.
     pub(crate) fn level_on_page(&self, name: &str) -> Value {
         let mesh = self.get("consumer-1", "9613/mesh.json", "");
         mesh["nodes"].as_array().unwrap().iter().find(|node| node["name"] == name).unwrap()["level"].clone()
     }
 
-    /// The alerts that fire, each as its name without `Packetboat`, and its node.
+    /// The firing alerts, each formatted as `NAME NODE` without the `Packetboat` prefix.
     pub(crate) fn alerts(&self) -> BTreeSet<String> {
         let name =
             |alert: &Value| ["alertname", "node"].map(|it| alert["metric"][it].as_str().unwrap()).join(" ");

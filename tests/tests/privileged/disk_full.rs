@@ -1,5 +1,5 @@
-//! Another process fills the disk. The agent refuses new metrics, delivers its backlog, and goes on by itself
-//! once there is room. No receipted metric is lost (I1, I16).
+//! Another process fills the disk. The agent rejects new metrics, delivers its backlog, and recovers automatically once
+//! space is freed. No acknowledged metric is lost (I1, I16).
 
 use std::collections::HashSet;
 use std::io::{self, Write as _};
@@ -29,7 +29,7 @@ const DISK_MIB: u64 = 96;
 const SPOOL: &str = "max_size: 64MiB";
 const RESERVE_BYTES: u64 = 16 << 20;
 const PRODUCERS_OF_A_KIND: usize = 3;
-const RELOADED: &str = "the topology is reloaded";
+const RELOADED: &str = "topology reloaded";
 const LINES_A_PART: usize = 20;
 
 #[test]
@@ -48,7 +48,7 @@ fn on_a_full_disk_an_agent_refuses_lines_drains_and_recovers() {
 
         let backlog = load.taken();
         fixture.sink.proxy().restore();
-        // The agent may take metrics again as it drains, so the backlog need not become empty.
+        // The agent may resume ingestion as it drains, so the backlog may never be empty.
         until(LIMIT, "the backlog", || when(fixture.sink.ledger().distinct() >= backlog, backlog));
         assert!(disk.free_bytes() < 2 * RESERVE_BYTES, "{} bytes are free", disk.free_bytes());
         assert!(agent.is_running());
@@ -59,16 +59,17 @@ fn on_a_full_disk_an_agent_refuses_lines_drains_and_recovers() {
         until(LIMIT, "more to be taken", || when(load.taken() > before + 500, load.taken()));
     });
     check(&fixture, &mut agent, &load);
-    assert!(agent.log().contains("has room again"), "the log reports the recovery");
+    assert!(agent.log().contains("has free space again"), "the log reports the recovery");
 }
 
-/// Such a sender never repeats a line. Those that the agent has read use the reserve, and the others wait in the socket.
+/// A sender without receipts never retries. Lines that the agent has already read are stored in the reserved space, and
+/// the rest wait in the socket buffer.
 #[test]
 fn a_sender_without_receipts_loses_nothing_to_a_full_disk() {
     check_sender_without_receipts(2);
 }
 
-/// A full batch is committed before the end of its round, as is one for which another sender waits.
+/// A batch is committed before the end of the flush interval if it is full or another sender is waiting for it.
 #[test]
 fn full_batches_of_such_a_sender_are_not_lost_either() {
     check_sender_without_receipts(140);
@@ -99,7 +100,7 @@ fn check_sender_without_receipts(lines_at_once: usize) {
     });
 }
 
-/// The other process takes the reserve too, and keeps the disk full. So even a confirm may find no room.
+/// The other process also consumes the reserve and keeps the disk full, so even confirming a batch can fail.
 #[test]
 fn an_agent_survives_a_disk_that_another_process_keeps_full() {
     let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-kept-full"));
@@ -131,15 +132,15 @@ fn an_agent_survives_a_disk_that_another_process_keeps_full() {
     check(&fixture, &mut agent, &load);
 }
 
-/// The agent copies a damaged file into a new one. A full disk has room for only a part of the copy. The next
-/// part waits until the link has drained the last one.
+/// Salvage copies a corrupt file into a new one. Only part of the copy fits on a full disk, so each part waits until
+/// the link has drained the previous one.
 #[test]
 fn an_agent_salvages_a_damaged_file_on_a_full_disk() {
     let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full-salvage"));
     let topology = fixture.topology(&spool_on(&disk));
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&topology);
-    // Three times the room that the reserve leaves for a copy.
+    // Three times the space that the reserve provides for the copy.
     let points = Points::bulky("salvage", 500, 30_000);
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
     assert!(agent.terminate(LIMIT).success());
@@ -160,8 +161,7 @@ fn an_agent_salvages_a_damaged_file_on_a_full_disk() {
     assert!(agent.terminate(LIMIT).success());
 }
 
-/// The orderly end has removed the write-ahead log, so the next start needs room for a new one. The reserve
-/// gives it.
+/// A clean shutdown removes the write-ahead log. The next start uses the reserve to create a new one.
 #[test]
 fn an_agent_starts_and_drains_on_a_full_disk() {
     let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full-start"));
@@ -230,7 +230,7 @@ fn delivers(fixture: &AgentFixture, agent: &Packetboat, points: &Points) {
     fixture.drained(agent);
 }
 
-/// Sends metrics until the agent finds its disk full. Then takes the room of the reserve, too.
+/// Sends metrics until the agent detects the full disk, then fills the space released from the reserve.
 fn fill_under(agent: &Packetboat, fixture: &AgentFixture, disk: &Disk) {
     let lines = Points::bulky("filling", 500, 200).lines(0..200);
     let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -241,7 +241,7 @@ fn fill_under(agent: &Packetboat, fixture: &AgentFixture, disk: &Disk) {
     });
 }
 
-/// Changes the link, so that the spool has to write. Then sends SIGHUP, and waits until the reload has ended or the log has
+/// Changes the link to force a spool write, sends SIGHUP, and waits until the reload completes or the log contains
 /// `other`.
 fn reload(agent: &mut Packetboat, fixture: &AgentFixture, other: Option<&str>) {
     let before = agent.log().matches(RELOADED).count();
@@ -283,11 +283,11 @@ fn an_agent_reloads_on_a_disk_that_another_process_keeps_full() {
     assert!(agent.terminate(LIMIT).success());
 }
 
-/// A reader keeps the log from starting over. So the spool can write nothing at all in the end, as on a file system that
-/// copies on write.
+/// A reader prevents the write-ahead log from being reset, so eventually every spool write fails, as it would on a
+/// copy-on-write file system.
 #[test]
 fn a_reload_that_cannot_write_waits_for_room() {
-    const WAITS: &str = "the reload waits for room";
+    const WAITS: &str = "the reload is waiting because the spool disk is full";
     let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-reload-waits"));
     let points = Points::bulky("waits", 500, 100);
     let mut agent = with_backlog(&fixture, &spool_on(&disk), &points);
@@ -304,7 +304,7 @@ fn a_reload_that_cannot_write_waits_for_room() {
     delivers(&fixture, &agent, &points);
 }
 
-/// The room is enough for one block in each page of SQLite's shared memory, but not for all of them.
+/// There is enough space for one block in each page of SQLite's shared memory, but not for all blocks.
 #[test]
 fn a_start_with_a_few_free_blocks_names_the_full_disk() {
     let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-few-blocks"));
@@ -343,7 +343,7 @@ fn an_agent_starts_and_works_without_a_free_inode() {
     delivers(&fixture, &agent, &more);
 }
 
-/// The whole reserve has 50 MiB, and this disk never has room for it.
+/// The full reserve is 50 MiB, which never fits on this disk.
 #[test]
 fn an_agent_takes_metrics_again_with_the_room_that_it_asks_for() {
     let (disk, fixture) = (Disk::of_mib(80), AgentFixture::new("disk-room"));
@@ -353,7 +353,7 @@ fn an_agent_takes_metrics_again_with_the_room_that_it_asks_for() {
     let status = agent.status();
     let mib = status["spool"]["disk_lacks_bytes"].as_u64().unwrap().div_ceil(1 << 20);
     assert!((1..=17).contains(&mib), "{mib} MiB");
-    assert!(status["problems"].to_string().contains(&format!("once {mib}.0 MiB more are free")), "{status}");
+    assert!(status["problems"].to_string().contains(&format!("free up {mib}.0 MiB to resume")), "{status}");
     disk.free(mib << 20);
     agent.ready();
     let more = Points::bulky("more", 500, 500);
@@ -370,7 +370,7 @@ fn an_agent_that_has_filled_its_disk_takes_metrics_again_as_it_drains() {
     let points = Points::bulky("own", 500, 40_000);
     let stopped = AtomicBool::new(false);
     let taken = std::thread::scope(|scope| {
-        // The agent refuses the last part, or lets it wait.
+        // The agent either rejects the last part or applies backpressure.
         let is_end = |&first: &usize| {
             stopped.load(Ordering::SeqCst)
                 || plaintext(fixture.graphite(), &points, first..first + 500).is_err()
@@ -416,14 +416,14 @@ fn commands_work_on_the_full_or_read_only_disk_of_a_stopped_agent() {
     };
     disk.make_read_only();
     assert_eq!(run(&["export"]).matches("stopped.").count(), 100);
-    assert!(run(&["discard", "--waiting", "--dry-run"]).contains("are discarded"), "a dry run only reads");
+    assert!(run(&["discard", "--waiting", "--dry-run"]).contains("to be discarded"), "a dry run only reads");
     disk.make_writable();
     disk.fill();
     assert_eq!(run(&["export"]).matches("stopped.").count(), 100);
     assert!(run(&["discard", "--waiting"]).contains("done: "));
 }
 
-/// A snapshot of a running agent has a log. A backup may lack the index of that log.
+/// A snapshot of a running agent includes a write-ahead log. A backup may lack the log's index.
 #[test]
 fn commands_read_every_kind_of_read_only_snapshot() {
     let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-snapshot"));
@@ -446,7 +446,7 @@ fn commands_read_every_kind_of_read_only_snapshot() {
         };
         assert_eq!(run(&["spool", "export"]).matches("snapshot.").count(), 100, "{dir:?}");
         assert!(run(&["spool", "status"]).contains(LINK));
-        assert!(run(&["spool", "verify"]).contains("no faults"));
+        assert!(run(&["spool", "verify"]).contains("no errors"));
         assert!(run(&["outages"]).contains("no metrics were lost"));
     }
 }
@@ -461,8 +461,9 @@ fn pushed_batches_keep_strict_order_although_single_commits_fail() {
     keeps_strict_order(&["forward: { to: b, fresh_first: false }"], &[], 1);
 }
 
-/// Agent `b` gets a backlog of agent `a`. Now and then one of its writes finds the disk full. Each fsync takes `sync_ms`.
-/// On a slow disk, later batches wait behind the commit that fails, and the spool looks for room before it reads them.
+/// Agent `b` receives the backlog of agent `a`, and some of its writes fail with `ENOSPC`. Each fsync takes `sync_ms`.
+/// On a slow disk, later batches queue behind the failing commit, and the spool checks for free space before reading
+/// them.
 fn keeps_strict_order(keys_of_a: &[&str], keys_of_b: &[&str], sync_ms: u32) {
     const FULL: &str = "inject=pwrite64:error=ENOSPC:when=200..1400+300";
     let slow = format!("inject=fdatasync:delay_enter={sync_ms}000");
@@ -512,8 +513,7 @@ fn check(fixture: &AgentFixture, agent: &mut Packetboat, load: &Load) {
     assert!(agent.terminate(LIMIT).success());
 }
 
-/// Producers that behave as in the field. They send one part after another, and repeat each part until it is
-/// confirmed.
+/// Realistic producers, which send parts sequentially and retry each part until it is confirmed.
 struct Load {
     points: Points,
     next: AtomicUsize,
@@ -575,8 +575,7 @@ impl Load {
     }
 }
 
-/// Sets the flag when it is dropped. So the threads that watch the flag end, whether the test passes or
-/// fails.
+/// Sets the flag on drop, so that the threads watching it exit whether the test passes or fails.
 struct StopAtEnd<'a>(&'a AtomicBool);
 
 impl Drop for StopAtEnd<'_> {

@@ -7,7 +7,7 @@ use tests::network::Network;
 use tests::packetboat::command;
 use tests::scratch::Scratch;
 
-/// A SYN that the firewall drops has no answer.
+/// A SYN dropped by the firewall gets no response.
 const DROPPED_AFTER: Duration = Duration::from_millis(500);
 
 #[test]
@@ -27,7 +27,7 @@ fn the_rules_for_nftables_allow_what_the_mesh_needs() {
     let output = command(&["topology", "flows", "--format", "nftables", "-t", file.to_str().unwrap()]);
     assert!(output.status.success(), "{output:?}");
     let rules = String::from_utf8(output.stdout).unwrap();
-    // Rules that are loaded twice must not count twice, or fail.
+    // Loading the rules must be idempotent.
     network.allow_flows(&rules);
     network.allow_flows(&rules);
     assert!(reaches(2003) && !reaches(2004), "{rules}");

@@ -1,4 +1,4 @@
-//! Follows the page "First steps".
+//! Follows the "Quick start" page, `docs/first-steps.md`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use tests::manual::{Page, commands, packetboat};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A user with the page "First steps", on a host of their own, so that the ports of the page are free.
+/// A user following the quick start on a dedicated host, where the documented ports are free.
 struct Tutorial {
     page: Page,
     scratch: Scratch,
 }
 
 impl Tutorial {
-    /// The words of the command that begins so, and what the page shows below it.
+    /// Finds the command that starts with `beginning`. Returns its words and its documented output.
     fn step(&self, beginning: &str) -> (Vec<String>, String) {
         let blocks = self.page.blocks();
         let prompt = format!("$ {beginning}");
@@ -35,11 +35,11 @@ impl Tutorial {
         step.unwrap_or_else(|| panic!("the page has no `{beginning}`"))
     }
 
-    /// Runs a command to its end. Returns what it prints, and what the page shows.
+    /// Runs a command to completion. Returns its actual output and its documented output.
     fn run(&self, beginning: &str) -> (String, String) {
         let (mut words, shown) = self.step(beginning);
         if words[1] == "emit" {
-            // On a busy machine, the 2 s of the default may pass.
+            // The default timeout of 2 s may be too short on a busy machine.
             words.push(format!("--timeout={}s", LIMIT.as_secs()));
         }
         let (succeeded, said) = packetboat(&words, self.scratch.path());
@@ -47,7 +47,7 @@ impl Tutorial {
         (said, shown)
     }
 
-    /// Starts a command in a terminal of its own, and waits until it has printed what the page shows.
+    /// Starts a command in its own terminal, and waits for the documented output.
     fn start(&self, beginning: &str, terminal: &str) -> Process {
         let (words, shown) = self.step(beginning);
         let mut command = Process::command(binary());
@@ -55,14 +55,14 @@ impl Tutorial {
         let process = Process::spawn(terminal, &mut command, &self.scratch.path().join(terminal));
         until(LIMIT, beginning, || {
             let log = process.log();
-            // The time of a log line is another one.
+            // Ignore the timestamps of log lines.
             let is_printed = |line: &str| log.contains(line.split_once("Z  ").map_or(line, |(_, line)| line));
             when(shown.lines().all(is_printed), log)
         });
         process
     }
 
-    /// Waits until the link has this many waiting metrics, and the status has the lines of the page.
+    /// Waits until the link has `count` queued metrics and the status contains the documented lines.
     fn waiting(&self, count: &str) {
         let lines = |text: &str| -> BTreeSet<String> {
             let firsts = text.lines().filter_map(|line| line.split_whitespace().next());
@@ -78,7 +78,7 @@ impl Tutorial {
         });
     }
 
-    /// Waits until the status has the problem and the state of the link that the page shows.
+    /// Waits until the status shows the documented problem and link state.
     fn sees_the_outage(&self) {
         let beginnings = |text: &str| -> Vec<String> {
             let lines =

@@ -1,6 +1,6 @@
-//! A mesh over three sites. The firewall between them allows only the declared connections: the US dials the
-//! EU, the EU dials the DMZ, and the DMZ dials nobody. If all packets between two sites vanish, the agent
-//! notices this and dials again, and nothing is lost.
+//! A mesh across three sites. The firewall allows only the declared connections: the US connects to the EU, the EU
+//! connects to the DMZ, and the DMZ has no outbound access. If all packets between two sites are dropped, the agent
+//! detects the outage and reconnects without losing metrics.
 //!
 //! The sites are network namespaces, so the test needs to be root.
 
@@ -21,21 +21,21 @@ use tests::sink::Sink;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(120);
-/// Three heart-beats of 10 s, and some time for a loaded machine.
+/// Three heartbeat intervals of 10 s, plus a margin for a busy machine.
 const NOTICE_LIMIT: Duration = Duration::from_secs(35);
-/// The link cannot notice sooner: it has agreed on heart-beats of 10 s, and one may be late.
+/// The link cannot detect an outage sooner: the heartbeat interval is 10 s, and one heartbeat may be late.
 const NOTICE_MIN: Duration = Duration::from_secs(10);
-/// The longest delay between two dials, and the longest dial.
+/// The maximum reconnect backoff plus the connect timeout.
 const RECONNECT_LIMIT: Duration = Duration::from_secs(60);
 const DIAL_LIMIT: Duration = Duration::from_secs(1);
 const STOMP: u16 = 61613;
 const GRAPHITE: u16 = 2003;
 const HTTP: u16 = 9613;
-/// Number of points that are sent at a time until packets vanish. It is small, so that some points are left
-/// however late that is.
+/// Number of points per send until the outage starts. It is small so that some points remain even if the outage starts
+/// late.
 const PART: usize = 20;
 
-/// The address at which producers reach the agent of their own host.
+/// The address at which producers reach their local agent.
 const PLAINTEXT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), GRAPHITE);
 
 struct Site {
@@ -43,12 +43,12 @@ struct Site {
     host: Host,
 }
 
-/// The three sites and their network. When this is dropped, the agents end before the network.
+/// The three sites and their network. On drop, the agents stop before the network is removed.
 struct Mesh {
     us: Site,
     dmz: Site,
     eu: Site,
-    /// The Graphite, which is in the EU.
+    /// The Graphite server in the EU.
     sink: Sink,
     network: Network,
     _scratch: Scratch,
@@ -104,8 +104,8 @@ impl Site {
     fn start(name: &str, host: Host, topology: &Path, scratch: &Scratch) -> Self {
         let http = (Ipv4Addr::LOCALHOST, HTTP).into();
         let mut agent = Packetboat::start(&["agent", name], topology, http, scratch, &host.wrapper());
-        // This thread starts the agent, because the process ends with the thread that started it. Only
-        // requests to the agent run on its host.
+        // Start the agent from this thread, because the process is killed when its parent thread exits. Only the
+        // requests to the agent run inside its namespace.
         host.inside(|| agent.ready());
         Self { agent, host }
     }
@@ -175,8 +175,8 @@ fn a_black_hole_on_the_way_to_a_collected_node_is_noticed_and_loses_nothing() {
     goes_through_a_black_hole(&mesh, &mesh.dmz, "subscribers:/queue/graphite", (&mesh.eu, "dmz"), &mesh.us);
 }
 
-/// All packets between `sender` and the EU vanish while `sender` drains `backlog`. `link` is the site that
-/// dials, and its name for the link. `neighbour` reaches the EU over another connection.
+/// Drops all packets between `sender` and the EU while `sender` is draining `backlog`. `link` is the connecting site
+/// and its name for the link. `neighbour` reaches the EU over another connection.
 fn goes_through_a_black_hole(
     mesh: &Mesh,
     sender: &Site,
@@ -193,7 +193,7 @@ fn goes_through_a_black_hole(
         let producer = scope.spawn(|| {
             sender.produces(&points, 0..half);
             let mut sent = half;
-            // Some points are sent after packets have begun to vanish, too.
+            // Also send some points after the outage has started.
             while sent < points.count() {
                 let is_last = is_hole.load(Ordering::SeqCst);
                 sender.produces(&points, sent..sent + PART);

@@ -1,4 +1,4 @@
-//! Each kind of link over networks as they are: nameservers fail, names move, paths are narrow or vanish.
+//! Tests each kind of link under network failures: DNS outages, address changes, low bandwidth and lost routes.
 //!
 //! The hosts are network namespaces, so the tests need to be root.
 
@@ -22,7 +22,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 const STOMP: u16 = 61613;
 const LINKS: [&str; 4] = ["half-close", "kernel", "write", "hub"];
 
-/// An edge, and a far host with a next hop of each kind. The test runs on the far host.
+/// An edge agent, and a remote host with one next hop of each kind. The test runs on the remote host.
 struct Sites<'a> {
     network: &'a Network,
     near: &'a Host,
@@ -53,7 +53,8 @@ impl Sites<'_> {
         [half_close, kernel, self.database.address().port(), STOMP]
     }
 
-    /// Starts the edge and the hub. The edge knows the far host as `host`. Each link takes the metrics that begin with its name.
+    /// Starts the edge and the hub. The edge addresses the remote host as `host`. Each link carries the metrics that
+    /// are prefixed with its name.
     fn start(&self, host: &str) -> (Packetboat, Packetboat) {
         let ([half_close, kernel, write, _], dir) = (self.ports(), self.scratch.path().display());
         let text = format!(
@@ -78,7 +79,7 @@ agents:
         let topology = self.scratch.write("topology.yaml", &text);
         let hub = Packetboat::agent("hub", &topology, local(9614), &self.scratch);
         let resolver = format!("nameserver 127.0.0.1\nnameserver {}\noptions timeout:6\n", self.far.ip());
-        // `ip netns exec` gives its program mounts of its own.
+        // `ip netns exec` runs the program in its own mount namespace.
         let mount = format!(
             "mount --bind {} /etc/resolv.conf && exec \"$@\"",
             self.scratch.write("resolv.conf", &resolver).display()
@@ -155,7 +156,7 @@ fn links_notice_that_their_path_has_vanished() {
     });
 }
 
-/// Each link needs longer for its metrics than its deadline for an answer is.
+/// On each link, the transfer takes longer than the response timeout.
 #[test]
 fn a_narrow_path_carries_each_line_once() {
     with_sites(|sites| {
@@ -177,7 +178,7 @@ fn a_narrow_path_carries_each_line_once() {
     });
 }
 
-/// In the full form, the agent that is collected from needs more than a minute for one write.
+/// In a full run, a single write by the source agent takes more than a minute.
 #[test]
 fn a_narrow_path_carries_collected_metrics_in_one_session() {
     with_sites(|Sites { network, near, far, scratch, .. }| {

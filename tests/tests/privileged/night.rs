@@ -1,5 +1,5 @@
-//! The situations for which operators are called at night. `packetboat status` has to name the cause and a remedy within
-//! two minutes, and the right alert has to begin. `cargo nextest run --no-capture` shows what it says.
+//! Typical on-call incidents. Within two minutes, `packetboat status` must report the cause and a remedy, and the
+//! matching alert must be pending or firing. Run `cargo nextest run --no-capture` to see the status output.
 
 #![expect(clippy::disallowed_methods, reason = "real programs run in real time")]
 #![expect(clippy::print_stdout, reason = "a person reads what the node says")]
@@ -48,7 +48,7 @@ struct Mesh {
     _disk: Disk,
 }
 
-// The places of the nodes in `Mesh::http`.
+// Indexes into `Mesh::http`.
 const EDGE: usize = 0;
 const DMZ: usize = 1;
 const HUB: usize = 2;
@@ -118,8 +118,8 @@ impl Mesh {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Waits until the status of `node` has a problem that contains `problem`, with this remedy, and until this alert of the
-    /// node is pending or fires. Sends some metrics meanwhile.
+    /// Keeps sending metrics until the status of `node` shows `problem` with `remedy`, and `alert` is pending or firing
+    /// for that node.
     fn tells(&self, situation: &str, node: usize, [problem, remedy, alert]: [&str; 3]) {
         let (began, points) = (Instant::now(), Points::new("night", 10, 100));
         let (expected, mut next_load) = ((alert.to_owned(), self.http[node].to_string()), began);
@@ -136,7 +136,7 @@ impl Mesh {
         println!("{situation}, after {:.0?}, {alert}:\n{said}\n", began.elapsed());
     }
 
-    /// The alerts that are pending or fire, each with its node.
+    /// The pending and firing alerts, each with its node.
     fn alerts(&self) -> Vec<(String, String)> {
         let rules = self.prometheus.rules();
         let alerts = rules.iter().filter_map(|rule| rule["alerts"].as_array()).flatten();
@@ -153,22 +153,23 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
     mesh.broker_line.leave();
     mesh.carbon.freeze();
     mesh.send(EDGE, &few);
-    mesh.tells("link cut", EDGE, ["link far: down", "Does the broker run on", "PacketboatLinkDown"]);
+    mesh.tells("link cut", EDGE, ["link far: down", "Is the broker running on", "PacketboatLinkDown"]);
     let mut garbage = TcpStream::connect(mesh.agents[EDGE].graphite()).unwrap();
     garbage.write_all(&b"no metric\n".repeat(100)).unwrap();
     mesh.tells(
         "producer of garbage",
         EDGE,
-        ["sends lines that are no metrics", "dead-letters", "PacketboatLinesRefused"],
+        ["sending invalid lines", "dead-letters", "PacketboatLinesRefused"],
     );
     mesh.tells("disk nearly full", DMZ, ["spool: the disk has only", "df -h", "PacketboatDiskNearlyFull"]);
-    mesh.tells("certificate", HUB, ["expires in", "put a new certificate", "PacketboatCertificateExpires"]);
-    mesh.tells("Graphite frozen", CONSUMER, ["confirms nothing", "carbon-cache", "PacketboatLinkStalled"]);
+    mesh.tells("certificate", HUB, ["expires in", "replace the certificate", "PacketboatCertificateExpires"]);
+    mesh.tells("Graphite frozen", CONSUMER, ["stalled for", "Carbon may be hung", "PacketboatLinkStalled"]);
     mesh.carbon.thaw();
 
     mesh.broker_line.restore();
     until(LIMIT, "the link", || when(mesh.edge.backlog("far") == 0, "still waits"));
-    // With the batches of the freeze, a slow Graphite would confirm nothing in time, and count as stalled.
+    // If the batches from the freeze were still in flight, a slow Graphite would confirm nothing in time and be
+    // reported as stalled.
     until(LIMIT, "the consumer to catch up", || {
         let link = mesh.consumer.status()["links"][0].clone();
         when(link["state"] == "up" && link["in_flight_batches"] == 0, link)
@@ -183,7 +184,7 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
         ["link dmz: down", "systemctl status packetboat@dmz", "PacketboatLinkDown"],
     );
     mesh.tells("Graphite slow", CONSUMER, ["slow: a batch has waited", "iostat", "PacketboatNextHopSlow"]);
-    mesh.tells("link black-holed", EDGE, ["link far: down", "no answer", "PacketboatLinkDown"]);
+    mesh.tells("link black-holed", EDGE, ["link far: down", "no response to CONNECT", "PacketboatLinkDown"]);
     mesh.carbon_line.throttle(u64::MAX);
 
     mesh.broker.control(&["set_vm_memory_high_watermark", "absolute", "1MB"]);
@@ -193,19 +194,19 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
     mesh.tells(
         "broker full",
         HUB,
-        ["link mq: confirms nothing", "rabbitmq-diagnostics alarms", "PacketboatLinkStalled"],
+        ["link mq: stalled for", "rabbitmq-diagnostics alarms", "PacketboatLinkStalled"],
     );
     mesh.tells(
         "broker full, after a new connection",
         HUB,
-        ["link mq: moves less than comes in", "memory or disk alarm", "PacketboatLinkStalled"],
+        ["link mq: stalled and falling behind", "memory or disk alarm", "PacketboatLinkStalled"],
     );
     mesh.tells("wrong passcode", EDGE, ["link far: down", "edge.passcode", "PacketboatLinkDown"]);
     mesh.broker.control(&["set_vm_memory_high_watermark", "0.4"]);
 
     mesh.send(EDGE, &Points::bulky("night", 500, 40_000));
     mesh.tells("limit dropping", EDGE, ["link far: lost", "max_size", "PacketboatLosesMetrics"]);
-    // With two new links it is not clear which of them has to take over the backlog.
+    // With two new links, neither takes over the backlog automatically.
     let renamed = "forward: [{ to: far, name: one }, { to: mq, name: two }]";
     let topology =
         mesh.topology.replace("forward: { to: far, max_size: 16MiB, when_full: drop_oldest }", renamed);
@@ -214,6 +215,6 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
     mesh.tells(
         "link renamed",
         EDGE,
-        ["the topology no longer has it", "spool move", "PacketboatOrphanedBacklog"],
+        ["the link is no longer in the topology", "spool move", "PacketboatOrphanedBacklog"],
     );
 }

@@ -1,9 +1,8 @@
-//! The Debian package, as an operator uses it. systemd checks its units. The agent's unit command runs as its
-//! user with the shipped topology until the agent is ready. Then the package is upgraded, and purged without
-//! a trace.
+//! Tests the life cycle of the Debian package: verify its units with systemd, run the agent as the unit's user with the
+//! shipped topology until it is ready, upgrade the package, and purge it completely.
 //!
-//! See `place` for where the package is installed. It contains the binary that was built beside this test, in
-//! any profile, because this test is about everything else in the package.
+//! See `place` for where the package is installed. It contains the binary built with this test, in any profile, because
+//! the test covers only the packaging.
 
 mod place;
 
@@ -62,7 +61,7 @@ fn judge(unit: &Path) -> Result<()> {
     output(&mut security).map(drop)
 }
 
-/// Checks the shipped topology as it is, and with all its examples in use.
+/// Validates the shipped topology, both unchanged and with all examples enabled.
 fn check_topology(place: &Place) -> Result<()> {
     let shipped = place.text(TOPOLOGY)?;
     let examples: String = shipped.lines().map(|line| uncommented(line) + "\n").collect();
@@ -81,7 +80,7 @@ fn check_topology(place: &Place) -> Result<()> {
     Ok(())
 }
 
-/// Removes the `#` from a line that is an example. No blank follows the `#` of an example.
+/// Uncomments an example line. In an example, the `#` is not followed by a space.
 fn uncommented(line: &str) -> String {
     let (indent, rest) = line.split_at(line.len() - line.trim_start().len());
     match rest.strip_prefix('#') {
@@ -90,8 +89,8 @@ fn uncommented(line: &str) -> String {
     }
 }
 
-/// Runs the unit's command as the unit's user, if systemd has not started it yet. Checks that the agent gets
-/// ready, that its link is down, and that it ends in order when it is told to.
+/// Runs the unit's command as the unit's user, unless systemd has already started it. Checks that the agent becomes
+/// ready, reports its link as down, and shuts down cleanly.
 async fn run_until_ready(place: &Place) -> Result<()> {
     let topology = place.text(TOPOLOGY)?;
     let line = topology.lines().find_map(|line| line.trim().strip_prefix("http: "));
@@ -100,7 +99,7 @@ async fn run_until_ready(place: &Place) -> Result<()> {
     let mut agent = if place.started_by_systemd() { None } else { Some(start(place)?) };
 
     let verdict = ready_and_down(http, agent.as_mut()).await;
-    // The agent must end in any case, because a user with a running process cannot be purged.
+    // Always stop the agent, because a user with a running process cannot be purged.
     let ended = match agent {
         Some(agent) => end(agent).await,
         None => Ok(()),
@@ -116,7 +115,7 @@ async fn ready_and_down(http: &str, agent: Option<&mut Child>) -> Result<()> {
     Ok(())
 }
 
-/// Checks that SIGTERM ends the agent in order.
+/// Checks that the agent shuts down cleanly on SIGTERM.
 async fn end(mut agent: Child) -> Result<()> {
     let pid = agent.id().context("the agent has ended")?;
     output(Command::new("sh").args(["-c", &format!("kill -TERM {pid}")]))?;
@@ -125,7 +124,7 @@ async fn end(mut agent: Child) -> Result<()> {
     Ok(())
 }
 
-/// Returns once `/readyz` says 200.
+/// Waits until `/readyz` returns 200.
 async fn ready(http: &str, mut agent: Option<&mut Child>) -> Result<()> {
     let mut ticks = interval(Duration::from_millis(50));
     while get(http, "/readyz").is_err() {
@@ -139,8 +138,8 @@ async fn ready(http: &str, mut agent: Option<&mut Child>) -> Result<()> {
     Ok(())
 }
 
-/// Starts the `ExecStart` of the agent's unit for `edge`. If the package is installed, the command runs as
-/// the unit's user, with the state directory that systemd would make.
+/// Starts the `ExecStart` of the agent's unit for `edge`. If the package is installed, the command runs as the unit's
+/// user, with the state directory that systemd would create.
 fn start(place: &Place) -> Result<Child> {
     let unit = place.text(UNITS[0])?;
     let setting = |key: &str| {
@@ -178,7 +177,7 @@ fn upgrade_keeps_the_topology(package: &Path, scratch: &Path) -> Result<()> {
 
     edit(Path::new(TOPOLOGY), |text| text + "# the operator's\n")?;
     let before = fs::read_to_string(TOPOLOGY)?;
-    // apt does the same if nobody answers its question: by default it keeps the file.
+    // This matches the default choice at apt's prompt, which keeps the file.
     output(Command::new("dpkg").args(["--force-confdef", "-i"]).arg(&newer))?;
     let version = output(Command::new("dpkg-query").args(["-W", "-f=${Version}", "packetboat"]))?;
     ensure!(version.starts_with("9+"), "the newer package is not installed, but {version}");
@@ -191,7 +190,7 @@ fn edit(file: &Path, change: impl FnOnce(String) -> String) -> Result<()> {
     Ok(fs::write(file, change(text))?)
 }
 
-/// The body of an answer with status 200.
+/// Returns the body of a 200 response.
 fn get(host: &str, path: &str) -> Result<String> {
     let call = ureq::get(format!("http://{host}{path}"));
     let limited = call.config().timeout_global(Some(Duration::from_secs(5))).build();

@@ -1,6 +1,6 @@
-//! The disk of an agent loses its power, or fails writes for a while. No receipted line is missing (I1, I17).
+//! An agent's disk loses power or temporarily fails writes. No acknowledged line is lost (I1, I17).
 //!
-//! The seed repeats the faults. The scheduler still decides which lines share a commit.
+//! The seed reproduces the injected faults, but the scheduler still decides which lines share a commit.
 
 #![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
 
@@ -30,9 +30,9 @@ const FILE_SYSTEMS: [FileSystem; 3] = [FileSystem::Ext4, FileSystem::Xfs, FileSy
 const FORGETS: [Forget; 3] = [Forget::None, Forget::Half, Forget::All];
 const ENDINGS: [Ending; 2] = [Ending::PowerCut, Ending::Unmount];
 const CUTS_OF_A_DISK: usize = 12;
-/// The write-ahead log of this spool has 2 MiB. All lines of a test fit into the spool.
+/// This spool has a 2 MiB write-ahead log, and is large enough for all lines of a test.
 const SPOOL: &str = "max_size: 32MiB";
-/// So many lines bring a checkpoint.
+/// Enough lines to trigger a checkpoint.
 const LINES_OF_A_LOG: usize = 3_000;
 
 #[test]
@@ -53,7 +53,7 @@ fn cut_under_load(site: &mut Site, round: usize, random: &mut Rng) {
     } else {
         site.next_hop.link.restore();
     }
-    // Some cuts meet the start, which creates the spool or recovers its log. The others meet the load.
+    // Some power cuts happen during startup, which creates the spool or recovers its log. The rest happen under load.
     let meets_start = round.is_multiple_of(5);
     if meets_start {
         site.disk.image.cut_power_after(random.u64(..20), forget, random.u64(..));
@@ -69,13 +69,14 @@ fn cut_under_load(site: &mut Site, round: usize, random: &mut Rng) {
     site.disk.mount_again();
 }
 
-/// Only packing writes to the disk while these rounds wait. The last cut meets the drain of the packed backlog.
+/// While each iteration waits for its power cut, only compaction writes to the disk. The last power cut happens while
+/// the compacted backlog is draining.
 #[test]
 fn no_receipted_line_is_missing_after_power_cuts_while_packing() {
     let mut random = seeded();
     for file_system in short_or_full(vec![random.choice(FILE_SYSTEMS).unwrap()], FILE_SYSTEMS.repeat(5)) {
         let mut site = Site::on(file_system);
-        // A block of this small spool must hold several rounds of the long names.
+        // Use few series, so that a block of this small spool holds several samples for each long name.
         site.points = Points::bulky("power", 100, site.points.count());
         site.next_hop.link.cut();
         for (round, forget) in FORGETS.into_iter().enumerate() {
@@ -101,7 +102,7 @@ fn no_receipted_line_is_missing_after_power_cuts_while_packing() {
     }
 }
 
-/// Linux marks the pages of a failed fsync as clean. So the next start reads a log that the disk does not have.
+/// Linux marks pages as clean after a failed fsync, so the next start reads log content that is not on disk.
 #[test]
 fn receipts_after_a_failed_write_to_the_log_are_true() {
     after_failed_writes(&ENDINGS, |site| {
@@ -119,8 +120,9 @@ fn receipts_after_a_failed_write_are_true_beside_a_reader() {
     });
 }
 
-/// A reader lets a checkpoint copy only a part of the log, without an fsync. The fsync of the next checkpoint fails for
-/// that part, and SQLite would not copy it again. The reader keeps SQLite's note of that part over the restart.
+/// With an active reader, a checkpoint copies only part of the log and skips the fsync. The next checkpoint's fsync
+/// fails for that part, and SQLite would not copy it again. The reader preserves SQLite's checkpoint position across
+/// the restart.
 #[test]
 fn receipts_after_a_failed_write_to_the_database_are_true() {
     after_failed_writes(short_or_full(&[Ending::Unmount], &ENDINGS), |site| {
@@ -130,7 +132,8 @@ fn receipts_after_a_failed_write_to_the_database_are_true() {
     });
 }
 
-/// An idle agent cuts its long log. After that has failed, it closes the file, where SQLite would delete the log.
+/// An idle agent truncates a long write-ahead log. If that fails, the agent closes the file, and SQLite would normally
+/// delete the log on close.
 #[test]
 fn a_failed_write_of_an_idle_agent_loses_nothing() {
     after_failed_writes(short_or_full(&[Ending::PowerCut], &ENDINGS), |site| {
@@ -141,16 +144,16 @@ fn a_failed_write_of_an_idle_agent_loses_nothing() {
     });
 }
 
-/// How the page cache gets lost.
+/// The event that discards the page cache.
 #[derive(Debug, Clone, Copy)]
 enum Ending {
     PowerCut,
-    /// The disk keeps every write that it has taken.
+    /// The disk keeps every write that it has accepted.
     Unmount,
 }
 
-/// Runs `fail` on each file system, which may leave a reader behind. Then the agent starts again, as under systemd, and
-/// takes more lines. At last the page cache gets lost.
+/// Runs `fail`, which may return an open reader, on each file system. Then restarts the agent as systemd would, sends
+/// more lines, and discards the page cache.
 fn after_failed_writes(endings: &[Ending], fail: impl Fn(&mut Site) -> Option<Connection>) {
     let mut random = seeded();
     for file_system in FILE_SYSTEMS.repeat(short_or_full(1, 10)) {
@@ -178,7 +181,7 @@ fn fail_the_log(site: &mut Site) {
     assert!(site.send(200));
     site.disk.image.fail(Failing::Batches, u64::MAX);
     send_until_the_agent_ends(site, agent);
-    // systemd starts the agent while the disk still fails.
+    // systemd restarts the agent while the disk is still failing.
     let mut agent = site.launch();
     until(LIMIT, "the end of the start", || {
         when(!agent.is_running() || agent.get("/readyz").is_ok(), "nothing")
@@ -205,7 +208,7 @@ fn send_until_the_agent_ends(site: &mut Site, mut agent: Packetboat) {
     }
 }
 
-/// The control: without it, a disk that forgets nothing would pass every test.
+/// A control test. Without it, a simulated disk that never loses data would pass every test.
 #[test]
 fn a_power_cut_loses_a_file_without_an_fsync() {
     for file_system in FILE_SYSTEMS {
@@ -242,7 +245,7 @@ fn a_power_cut_forgets_none_half_or_all_of_the_unflushed_blocks() {
     }
 }
 
-/// A second agent, on a sound disk. It confirms at once, so the power cuts also meet transactions that delete.
+/// A second agent on a healthy disk. It confirms immediately, so power cuts also interrupt delete transactions.
 struct NextHop {
     link: Proxy,
     agent: Packetboat,
@@ -253,14 +256,14 @@ impl NextHop {
     fn start() -> Self {
         let fixture = AgentFixture::new("power-cut-next-hop");
         let topology = fixture.topology(&format!("dir: {}, {SPOOL}", fixture.spool().display()));
-        // Under the same name, it would take each batch for a loop.
+        // With the same name as the sender, it would treat every batch as a routing loop.
         fs::write(&topology, fs::read_to_string(&topology).unwrap().replace("  edge:", "  next:")).unwrap();
         let agent = Packetboat::agent("next", &topology, fixture.http(), &fixture.scratch);
         Self { link: Proxy::before(fixture.stomp()), agent, fixture }
     }
 }
 
-/// The surroundings of an agent whose spool is on a faulty disk, and the lines that have a receipt.
+/// The environment of an agent whose spool is on a faulty disk. Tracks which lines were acknowledged.
 struct Site {
     disk: FaultyDisk,
     fixture: AgentFixture,
@@ -268,7 +271,7 @@ struct Site {
     points: Points,
     sent: usize,
     receipted: HashSet<usize>,
-    /// Whether receipts went on after a failed write. The check first shows what that has cost.
+    /// Whether the agent kept sending receipts after a failed write. `check` reports any resulting loss first.
     has_ignored_error: bool,
 }
 
@@ -336,7 +339,7 @@ impl Site {
         receipted == lines
     }
 
-    /// Drains the spool. Every receipted line must arrive, and the agent must have found no damage.
+    /// Drains the spool. Every acknowledged line must arrive, and the agent must have found no corruption.
     fn check(self) {
         self.next_hop.link.restore();
         let mut agent = self.start();
@@ -361,7 +364,7 @@ impl Site {
         assert!(agent.terminate(LIMIT).success());
         assert!(!agent.log().contains(".corrupt-"), "{}", agent.log());
         for (words, sound) in
-            [(&["spool", "verify"][..], "no faults"), (&["outages"], "no metrics were lost")]
+            [(&["spool", "verify"][..], "no errors"), (&["outages"], "no metrics were lost")]
         {
             let output = command(&[words, &["--dir", self.spool().to_str().unwrap()]].concat());
             assert!(String::from_utf8_lossy(&output.stdout).contains(sound), "{output:?}");

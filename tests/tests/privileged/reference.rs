@@ -14,7 +14,7 @@ use crate::deployment::{AGENTS, Deployment, NODES};
 use crate::site::LIMIT;
 
 const EU: &[&str] = &["mq", "consumer-1", "consumer-2", "graphite"];
-/// The alert with the longest `for` that a fault raises needs six minutes.
+/// The slowest of the expected alerts takes six minutes to fire.
 const NOTICED_WITHIN: Duration = Duration::from_secs(8 * 60);
 const LOOK_EVERY: Duration = Duration::from_secs(3);
 
@@ -24,7 +24,7 @@ enum Fault {
     Kill(&'static str),
 }
 
-/// Each fault with the words that the check must show, and the alert that must fire.
+/// Each fault, with the expected `status --check` text and the alert that must fire.
 const LINK_FAULTS: [(Fault, &str, &str); 6] = [
     (Fault::Cut("sa", EU), "site sa: stalled", "DataLate sa"),
     (Fault::Cut("us", &["mq"]), "us, link eu", "DataLate us"),
@@ -32,7 +32,7 @@ const LINK_FAULTS: [(Fault, &str, &str); 6] = [
     (Fault::Cut("consumer-2", &["mq"]), "consumer-2, link consumer-2", "LinkDown consumer-2"),
     // Prometheus runs on that host too.
     (Fault::Cut("consumer-2", &["graphite"]), "consumer-2, link consumer-2", "Down consumer-2"),
-    (Fault::Cut("consumer-2", &["consumer-1"]), "consumer-2 shares the broker's queue", "DataLate us"),
+    (Fault::Cut("consumer-2", &["consumer-1"]), "consumer consumer-2 cannot be queried", "DataLate us"),
 ];
 const PROCESS_FAULTS: [(Fault, &str, &str); 5] = [
     (Fault::Kill("consumer-2"), "consumer consumer-2 is dead", "Down consumer-2"),
@@ -64,7 +64,7 @@ fn becomes_healthy(deployment: &Deployment<'_>) {
     });
 }
 
-/// Causes each fault in turn, and prints what the operator sees and when. No metric may be lost.
+/// Injects each fault in turn, and prints a timeline of what the operator sees. No metric may be lost.
 fn rehearse(deployment: &mut Deployment<'_>, faults: &[(Fault, &str, &str)]) {
     for (number, &(fault, words, alert)) in faults.iter().enumerate() {
         becomes_healthy(deployment);
@@ -91,7 +91,7 @@ fn rehearse(deployment: &mut Deployment<'_>, faults: &[(Fault, &str, &str)]) {
             assert_eq!(deployment.level_on_page(site), "critical");
             assert!(deployment.check().contains("waiting=U"));
             assert_eq!(
-                ["Sites stalled", "Links down", "Waiting"].map(|it| deployment.panel(it)),
+                ["Sites stalled", "Links down", "Backlog"].map(|it| deployment.panel(it)),
                 [Some(1.0), None, None]
             );
         }
@@ -110,9 +110,9 @@ fn every_cut_link_shows_in_the_eu() {
     let mut deployment = Deployment::install(&scratch);
     NODES.into_iter().for_each(|node| deployment.start(node));
     becomes_healthy(&deployment);
-    deployment.on("consumer-1").shows(&deployment.script("5. Start the nodes", 1), "4 of 5 nodes answer");
+    deployment.on("consumer-1").shows(&deployment.script("5. Start the nodes", 1), "4 of 5 nodes responding");
     assert_eq!(["Sites stalled", "Links down"].map(|it| deployment.panel(it)), [Some(0.0); 2]);
-    assert!(deployment.panel("Waiting").is_some(), "the DMZ agent reports its backlog through the broker");
+    assert!(deployment.panel("Backlog").is_some(), "the DMZ agent reports its backlog through the broker");
     rehearse(&mut deployment, &LINK_FAULTS[..short_or_full(1, LINK_FAULTS.len())]);
 }
 

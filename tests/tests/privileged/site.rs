@@ -1,7 +1,7 @@
-//! A host on which the commands of the manual run word for word.
+//! A host that runs the manual's commands verbatim.
 //!
-//! Each site has its own network, `/etc` and `/var/lib`. Only `apt` and `systemctl` do nothing here: the test starts the programs
-//! itself, as their user.
+//! Each site has its own network, `/etc` and `/var/lib`. Only `apt` and `systemctl` are stubbed out: the test starts
+//! each program itself, as its service user.
 
 use std::process::Command;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tests::wait::{until, when};
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(180);
 
-/// The beginning of each script. All sites work in one folder, which stands for the copies of its files.
+/// The preamble of each script. All sites share one working directory, which replaces copying files between hosts.
 const SHELL: &str = r#"
     set -euo pipefail
     cd "$0"
@@ -24,7 +24,8 @@ const SHELL: &str = r#"
     systemctl() { :; }
     sudo() { setpriv --reuid "$2" --regid "$2" --clear-groups "${@:3}"; }
 "#;
-/// Does what the package does, in private mounts. The arguments are the site, the binary and the lines of `/etc/hosts`.
+/// Emulates the package installation in private mounts. The arguments are the site, the binary and the lines of
+/// `/etc/hosts`.
 const INSTALL: &str = r#"
     mkdir "$1" "$1/etc" "$1/lib" "$1/lib/bin"
     mount -t tmpfs tmpfs "$1/etc"
@@ -46,7 +47,7 @@ const INSTALL: &str = r#"
 
 pub(crate) struct Site<'a> {
     pub(crate) name: &'static str,
-    /// The process that keeps the mounts of the site.
+    /// The process that keeps the site's mount namespace alive.
     keeper: Process,
     scratch: &'a Scratch,
 }
@@ -112,7 +113,7 @@ impl<'a> Site<'a> {
         self.start_node("packetboat agent")
     }
 
-    /// Starts the node of this site with `command`, and waits until it answers.
+    /// Starts this site's node with `command`, and waits until it responds.
     pub(crate) fn start_node(&self, command: &str) -> Process {
         let node = self.start_as("packetboat", &format!("{command} {}", self.name));
         self.shows("packetboat status", "of mesh acme");
@@ -120,7 +121,7 @@ impl<'a> Site<'a> {
     }
 }
 
-/// Allows the connections in the table of the page, and no others.
+/// Allows only the connections listed in the section's table.
 pub(crate) fn open_the_firewalls(section: &Page, network: &Network, names: &[&str], hosts: &[Host]) {
     let host = |name| &hosts[names.iter().position(|known| *known == name).unwrap()];
     for row in section.text.lines().filter(|line| line.starts_with("| ")).skip(1) {

@@ -1,4 +1,5 @@
-//! The pages "A mesh of three sites" and "A metric is missing" work as they say.
+//! Follows "Deployment without a broker" (`docs/three-sites.md`) and "Find a missing metric"
+//! (`docs/troubleshooting.md`).
 
 use tests::manual::Page;
 use tests::network::Network;
@@ -33,11 +34,11 @@ fn the_mesh_of_three_sites_works_as_the_page_says() {
     let arrives =
         |metric: &str| until(LIMIT, metric, || when(graphite.log().contains(metric), graphite.log()));
 
-    us.shows(&script("5. Send a metric"), "accepts the login");
+    us.shows(&script("5. Send a metric"), "login succeeded");
     dmz.shows(&script("5. Send a metric").replace("site=us", "site=dmz"), "valid");
     arrives("us.load 0.5 ");
     arrives("dmz.load 0.5 ");
-    eu.shows(&script("6. Watch the mesh"), "3 of 3 nodes answer");
+    eu.shows(&script("6. Watch the mesh"), "3 of 3 nodes responding");
 
     eu.run(&script("7. Add the alerts"));
     let _prometheus = start_prometheus(eu, &page.block("yaml prometheus.yml"), "2s");
@@ -52,15 +53,16 @@ fn the_mesh_of_three_sites_works_as_the_page_says() {
     let _eu_agent = eu.start_agent();
     arrives("web.load 0.7 ");
     arrives("web.test 1 ");
-    eu.shows(&script("8. Rehearse an outage"), "Nothing is unexplained");
+    eu.shows(&script("8. Rehearse an outage"), "No unexplained batches");
 }
 
-/// Follows the page at an agent whose link is down. One line of the metric waits, and one was refused.
+/// Follows the troubleshooting steps on an agent whose link is down. One line of the metric is queued, and one was
+/// rejected.
 fn look_for_a_missing_metric(site: &Site<'_>) {
     site.run("printf 'web.load 0.7\nweb.load high\n' >/dev/tcp/127.0.0.1/2113");
     let page = Page::of_manual("troubleshooting.md").section("Find a missing metric");
     let steps = page.blocks();
-    let answers = ["link eu", "web.load high", "arrives in Graphite", "web.load 0.7", "eu", ""];
+    let answers = ["link eu", "web.load high", "reaches the database", "web.load 0.7", "eu", ""];
     assert_eq!(steps.len(), answers.len());
     for (step, answer) in steps.iter().zip(answers) {
         site.shows(&step.text.replace("edge", site.name), answer);

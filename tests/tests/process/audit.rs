@@ -1,5 +1,5 @@
-//! `packetboat audit` accounts for every batch of three agents while agents are killed, links are cut and metrics flow (I28).
-//! Then it names the batch that somebody has deleted from a spool.
+//! `packetboat audit` accounts for every batch of three agents under load, despite crashes and link outages (I28). It
+//! also identifies a batch that was deleted from a spool manually.
 
 #![expect(clippy::print_stdout, reason = "the failures of a run tell where to look")]
 
@@ -22,10 +22,10 @@ use tests::wait::{until, when};
 use tests::{seeded, short_or_full};
 
 const LIMIT: Duration = Duration::from_secs(120);
-/// Failures come within this many bytes on a link.
+/// Each failure is injected within this many bytes of link traffic.
 const MOMENT_BYTES_MAX: u64 = 5_000;
 
-/// `edge` sends to `hub`, and `core` collects from `hub` and writes into a Graphite.
+/// `edge` sends to `hub`. `core` collects from `hub` and writes to Graphite.
 struct Agents {
     /// `edge`, `hub` and `core`.
     agents: [Packetboat; 3],
@@ -44,7 +44,7 @@ impl Agents {
         let (scratch, sink) = (Scratch::new("audit"), Sink::alone());
         let [edge, hub, stomp, edge_http, hub_http, core_http] = std::array::from_fn(|_| Port::free());
         let links = [Proxy::before(stomp.address()), Proxy::before(stomp.address())];
-        // Each agent reaches `hub` at another address, so each has its own topology file.
+        // Each agent reaches `hub` at a different address, so each has its own topology file.
         let topology = |name: &str, stomp: String| {
             let dir = scratch.path().display();
             let text = format!(
@@ -79,7 +79,7 @@ impl Agents {
         Self { agents, links, inputs: [edge, hub], topology, scratch, _sink: sink, _ports: ports }
     }
 
-    /// Kills an agent or cuts a link after a random number of bytes, and mends it.
+    /// Kills an agent or cuts a link after a random number of bytes, then restores it.
     fn fail(agents: &mut [Packetboat; 3], links: &[Proxy; 2], random: &mut Rng) {
         let (link, direction) =
             (&links[random.usize(..2)], [Direction::Up, Direction::Down][random.usize(..2)]);
@@ -103,7 +103,7 @@ impl Agents {
         link.restore();
     }
 
-    /// Whether everything is explained, and what the command prints.
+    /// Returns whether the audit succeeded, and its output.
     fn audit(topology: &Path) -> (bool, String) {
         let audit = command(&["audit", "-t", topology.to_str().unwrap()]);
         let text = [audit.stdout, audit.stderr].map(|text| String::from_utf8(text).unwrap()).concat();
@@ -111,12 +111,12 @@ impl Agents {
     }
 }
 
-/// Sends points to both inputs until `stop`, whether or not they are taken.
+/// Sends points to both inputs until `stop` is set, whether or not they are accepted.
 fn flow(inputs: &[Port; 2], stop: &AtomicBool, round: &AtomicUsize) {
     while !stop.load(Ordering::SeqCst) {
         for input in inputs {
             let points = Points::new(&format!("flow.{}", round.fetch_add(1, Ordering::SeqCst)), 50, 50);
-            // The agent may be dead. Then it has promised nothing, and the next points wait until it is back.
+            // If the agent is down, it has not acknowledged these points. Wait for it to return before sending more.
             if plaintext(input.address(), &points, points.all()).is_err() {
                 let is_back = || stop.load(Ordering::SeqCst) || TcpStream::connect(input.address()).is_ok();
                 until(LIMIT, "a live agent", || when(is_back(), "it is dead"));
@@ -134,7 +134,7 @@ fn nothing_is_unexplained_until_a_batch_is_deleted_by_hand() {
     let Agents { agents, links, inputs, topology, .. } = &mut mesh;
     thread::scope(|scope| {
         scope.spawn(|| flow(inputs, &stop, &round));
-        // Stops the flow also if this thread panics.
+        // Stops the load even if this thread panics.
         let _stop = StopAtEnd(&stop);
         for _ in 0..short_or_full(10, 100) {
             Agents::fail(agents, links, &mut random);
@@ -143,7 +143,7 @@ fn nothing_is_unexplained_until_a_batch_is_deleted_by_hand() {
         }
     });
     let (is_explained, text) = Agents::audit(&mesh.topology);
-    assert!(is_explained && !text.contains("not provable any more"), "{text}");
+    assert!(is_explained && !text.contains("no longer provable"), "{text}");
     assert!(text.contains("\nhub -> core: "), "{text}");
 
     let (epoch, seq) = mesh.delete_a_waiting_batch();
@@ -162,7 +162,7 @@ impl Drop for StopAtEnd<'_> {
 }
 
 impl Agents {
-    /// Lets batches wait at `edge`, and deletes one of them while the agent is stopped. Returns its epoch and number.
+    /// Queues batches at `edge`, and deletes one while the agent is stopped. Returns its epoch and sequence number.
     fn delete_a_waiting_batch(&mut self) -> (String, u64) {
         self.links[0].cut();
         for round in 0..5 {
@@ -176,7 +176,7 @@ impl Agents {
         let last = export.lines().next_back().unwrap();
         let [_, epoch, seq] = *last.split(['\t', ':']).take(3).collect::<Vec<_>>() else { panic!("{last}") };
         let spool = Connection::open(dir.join("spool.db")).unwrap();
-        // A batch of a nearly empty spool has its body in its own row.
+        // A nearly empty spool stores the body inline in the batch row.
         let newest = "SELECT max(id), inline IS NULL AND block IS NULL FROM batch";
         let (id, has_body): (i64, bool) = spool.query_row(newest, [], |row| row.try_into()).unwrap();
         for sql in ["DELETE FROM delivery WHERE batch = ?1", "DELETE FROM batch WHERE id = ?1"] {

@@ -1,5 +1,5 @@
-//! Starts that must fail. The agent ends at once with the right exit status. One message says what is wrong,
-//! where, and how to fix it. The agent does not change the files that it finds (I8, I15, I18, I20).
+//! Startup failures. The agent exits immediately with the correct status and one message that gives the error, its
+//! location and the fix. Existing files are left unchanged (I8, I15, I18, I20).
 
 use std::fs;
 use std::net::TcpListener;
@@ -23,10 +23,10 @@ fn a_second_agent_on_a_spool_gets_an_error_that_names_the_first() {
     let (first, second) = (AgentFixture::new("first"), AgentFixture::new("second"));
     let mut owner = first.agent(&first.topology(&dir(&first.spool())));
     let said = refusal(&second, &second.topology(&dir(&first.spool())), FAILED);
-    assert_says(&said, &[&format!("belongs to process {}", owner.id()), "spool.dir"]);
+    assert_says(&said, &[&format!("is in use by process {}", owner.id()), "spool.dir"]);
     assert_eq!(owner.get("/readyz").unwrap().0, 200);
     assert!(owner.terminate(LIMIT).success());
-    // The lock ends with its owner.
+    // The lock is released when its owner exits.
     let mut agent = second.agent(&second.topology(&dir(&first.spool())));
     assert!(agent.terminate(LIMIT).success());
 }

@@ -1,4 +1,4 @@
-//! Commands that change the spool of an agent, whether the agent runs or not.
+//! Commands that modify the spool of a running or stopped agent.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,7 +28,7 @@ impl Fixture {
         Self { scratch: Scratch::new("control"), graphite: Port::free(), http: Port::free() }
     }
 
-    /// The spool directory. Its path is longer than the address of a Unix socket may be.
+    /// The spool directory. Its path exceeds the length limit of a Unix socket address.
     fn spool(&self) -> PathBuf {
         self.scratch.path().join("spool-".repeat(20))
     }
@@ -56,7 +56,7 @@ fn spool(dir: &Path, words: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// There are two new links, so the operator must say which one gets the backlog.
+/// There are two new links, so the operator must choose which one gets the backlog.
 #[test]
 fn an_orphaned_backlog_is_moved_by_the_command_that_the_status_names() {
     let (fixture, sink) = (Fixture::new(), Sink::alone());
@@ -71,12 +71,15 @@ fn an_orphaned_backlog_is_moved_by_the_command_that_the_status_names() {
     let orphaned = |agent: &Packetboat| agent.metrics().get("packetboat_orphaned_metrics{to=\"old\"}");
     assert_eq!(orphaned(&agent), Some(POINTS as f64));
     let remedy = agent.link_status("old")["remedy"].as_str().unwrap().replace("--to LINK", "--to new");
-    assert!(agent.log().contains("a backlog waits for a link that the topology no longer has"));
+    assert!(agent.log().contains("a backlog is orphaned because its link is no longer in the topology"));
     let remedy: Vec<&str> = remedy.split(' ').skip(1).collect();
 
     let dry_run = [&remedy[..], &["--dry-run"]].concat();
     let planned = String::from_utf8(command(&dry_run).stdout).unwrap();
-    assert!(planned.starts_with("20,000 metrics in ") && planned.ends_with(" go to link new\n"), "{planned}");
+    assert!(
+        planned.starts_with("20,000 metrics in ") && planned.ends_with(" to be moved to link new\n"),
+        "{planned}"
+    );
     assert_eq!(orphaned(&agent), Some(POINTS as f64));
 
     let done = String::from_utf8(command(&remedy).stdout).unwrap();
@@ -112,12 +115,12 @@ fn batches_are_discarded_whether_the_agent_runs_or_not() {
     assert!(agent.terminate(LIMIT).success());
 }
 
-/// The agent has read many batches ahead. Only the one that the subscriber has is out of reach.
+/// The agent has read many batches ahead. Only the batch already sent to the subscriber cannot be discarded.
 #[test]
 fn nothing_leaves_after_it_was_discarded() {
     let (mut edge, points) = (Edge::keeping(), Points::new("discarded", 100, POINTS));
     plaintext(edge.graphite(), &points, points.all()).unwrap();
-    // The backlog lane has all batches, so none changes its lane during the test.
+    // After a restart all batches are in the backlog lane, so none changes lanes during the test.
     edge.agent.kill();
     edge.agent.restart();
     edge.agent.ready();

@@ -1,4 +1,4 @@
-//! Links that take copies, and lists of Graphites with one backlog.
+//! Links with `copy: true`, and links that spread one backlog over several Graphite servers.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -27,7 +27,7 @@ fn send(agent: &OpenAgent, prefix: &str) -> Points {
     points
 }
 
-/// The same, and returns the lines that each of the `sinks` of the link `g` got.
+/// Like `send`, but returns the number of lines that each of the `sinks` of link `g` received.
 fn shares<const N: usize>(agent: &OpenAgent, sinks: &[Sink; N], prefix: &str) -> [usize; N] {
     let points = send(agent, prefix);
     until(LIMIT, "all lines", || {

@@ -1,5 +1,5 @@
-//! A spool file is damaged, under a running agent or before a start. The agent sets the file aside, goes on
-//! with what it can read, and says so (I5, I18, I29).
+//! A spool file is corrupted while the agent is running or stopped. The agent sets the file aside, salvages the
+//! readable batches, and reports the corruption (I5, I18, I29).
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 const PAGE_BYTES: u64 = 4096;
 /// More lines than SQLite keeps in memory.
 const LINES: usize = 15_000;
-/// Number of lines in a batch. Such a batch lies on a dozen pages in a row.
+/// Number of lines in a batch, which spans about a dozen consecutive pages.
 const LINES_OF_A_BATCH: usize = 70;
 
 #[test]
@@ -60,8 +60,7 @@ fn damage_under_a_running_agent_loses_only_the_damaged_batches() {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn damage_before_a_start_loses_only_the_damaged_batches() {
-    // The agent finds damage in the bodies while the link drains, and damage in the first pages when it opens
-    // the file.
+    // The agent detects corrupt bodies while the link drains, and corruption in the first pages when it opens the file.
     for (name, pages, lost_lines) in
         [("corrupt-bodies", 1000..1008, 1..=3 * LINES_OF_A_BATCH), ("corrupt-roots", 2..8, 0..=0)]
     {
@@ -85,7 +84,8 @@ fn damage_before_a_start_loses_only_the_damaged_batches() {
     }
 }
 
-/// SQLite finds no fault in the file. A released version has found the second batch damaged, and has set it aside.
+/// SQLite detects no error in the file. The second batch is set aside, as a released version would have left it after
+/// finding it corrupt.
 #[test]
 fn a_batch_with_damaged_bytes_is_a_loss_and_no_fault_of_the_next_hop() {
     let fixture = AgentFixture::new("corrupt-batch");
@@ -122,7 +122,7 @@ fn a_batch_with_damaged_bytes_is_a_loss_and_no_fault_of_the_next_hop() {
         until(LIMIT, name, || {
             let page =
                 String::from_utf8(command(&[name, "--url", &fixture.http().to_string()]).stdout).unwrap();
-            when(page.contains("spool file damaged") && !page.contains("set aside"), page)
+            when(page.contains("spool file corrupt") && !page.contains("set aside"), page)
         });
     }
     let run = |name| command(&[name, "-t", topology.to_str().unwrap()]);
@@ -132,7 +132,7 @@ fn a_batch_with_damaged_bytes_is_a_loss_and_no_fault_of_the_next_hop() {
     assert!(set_aside(&fixture).is_empty(), "the file stays in use");
 }
 
-/// Neither the counters nor the rows of the batches are left to tell what is gone.
+/// Both the counters and the batch rows are destroyed, so nothing records which batches were lost.
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn heavy_damage_under_a_running_agent_is_listed_as_a_loss() {
@@ -149,14 +149,14 @@ fn heavy_damage_under_a_running_agent_is_listed_as_a_loss() {
     let shown =
         |name| String::from_utf8(command(&[name, "--url", &fixture.http().to_string()]).stdout).unwrap();
     for page in ["outages", "status"].map(shown) {
-        assert!(page.contains("spool file damaged"), "{page}");
+        assert!(page.contains("spool file corrupt"), "{page}");
     }
     check_that_the_agent_recovered(&fixture, &mut agent);
     assert!(fixture.sink.ledger().distinct() > LINES / 4, "the batches behind the damage arrive");
 }
 
-/// The agent copies the file in slices, and notes after each one how far it has come. The test damages the
-/// first page, which names the tables and shows that the file is a spool.
+/// The agent copies the file in slices and records its progress after each one. The test corrupts the first page, which
+/// holds the schema and identifies the file as a spool.
 #[test]
 fn a_repeatedly_killed_salvage_loses_no_batches() {
     let fixture = AgentFixture::new("corrupt-killed");
@@ -186,8 +186,8 @@ fn a_repeatedly_killed_salvage_loses_no_batches() {
     check_that_the_agent_recovered(&fixture, &mut agent);
 }
 
-/// Checks that accepted = delivered + dropped + set aside, once drained (I3). A leased batch is in memory. If
-/// its pages are damaged then, it may count as dropped and arrive all the same.
+/// Checks that accepted = delivered + dropped + set aside after draining (I3). A leased batch is in memory, so if its
+/// pages are corrupted, it may count as dropped and still arrive.
 fn check_counters(agent: &Packetboat, missing: usize) {
     let (status, link) = (agent.status(), agent.link_status(LINK));
     let lines = |amount: &serde_json::Value| amount["lines"].as_u64().unwrap();
@@ -200,8 +200,8 @@ fn check_counters(agent: &Packetboat, missing: usize) {
 
 /// Spools `points` in small parts, and restarts the agent after each part.
 ///
-/// Compaction begins ten seconds after a start, and would move the batches away from the pages that a test damages. The last
-/// restart also empties the write-ahead log, which would otherwise have intact copies of these pages.
+/// Compaction begins ten seconds after startup, and would move the batches out of the pages that a test corrupts. The
+/// last restart also empties the write-ahead log, which would otherwise contain intact copies of these pages.
 fn fill_uncompacted(fixture: &AgentFixture, agent: &mut Packetboat, points: &Points) {
     const PART: usize = LINES / 10;
     for first in points.all().step_by(PART) {

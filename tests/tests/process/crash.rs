@@ -1,7 +1,7 @@
-//! The test kills an agent under load with `kill -9`, again and again. No receipted line is missing.
+//! Repeatedly kills an agent under load with `kill -9`. No acknowledged line is lost.
 //!
-//! The page cache survives a kill. So this test proves the order of steps within the process. The test
-//! `fsync` proves with strace that receipted lines are on disk, and `power_cut` takes the page cache away.
+//! The page cache survives a kill, so this test only verifies the order of steps within the process. The `fsync` test
+//! uses strace to verify that acknowledged lines are on disk, and `power_cut` discards the page cache.
 
 #![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
 
@@ -36,7 +36,7 @@ fn no_receipted_line_is_missing_after_kill_9() {
 
     let mut receipted = HashSet::new();
     for round in 0..rounds {
-        // In half of the rounds, the backlog grows when the kill comes. In the others, the link drains it.
+        // The backlog is growing at the time of the kill in half of the rounds, and draining in the rest.
         if round % 2 == 0 {
             sink.proxy().cut()
         } else {

@@ -1,4 +1,4 @@
-//! A crowd of clients takes neither the links nor the pages down.
+//! A flood of client connections does not disrupt the links or the HTTP endpoints.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -12,7 +12,7 @@ use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Starts an agent with these limits on open files.
+/// Starts an agent with these file descriptor limits.
 fn start(fixture: &AgentFixture, soft_and_hard: &str) -> Packetboat {
     let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
     let mut agent = fixture.start(&topology, &["prlimit", &format!("--nofile={soft_and_hard}")]);
@@ -33,7 +33,7 @@ fn silent_clients_leave_files_for_links_pages_and_producers() {
     let fixture = AgentFixture::new("crowd");
     fixture.sink.proxy().leave();
     let agent = start(&fixture, "1024:1024");
-    assert!(agent.log().contains("allows all inputs together fewer connections"), "{}", agent.log());
+    assert!(agent.log().contains("the file descriptor limit is too low for all inputs"), "{}", agent.log());
     let ports = [fixture.graphite(), fixture.stomp(), fixture.http()];
     let _crowd: Vec<_> =
         ports.iter().flat_map(|port| (0..1300).map(move |_| TcpStream::connect(port))).collect();

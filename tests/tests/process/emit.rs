@@ -1,5 +1,5 @@
-//! The producer `packetboat emit` with an agent. Every metric that it reports as taken arrives. If a metric
-//! is not taken, the command says so in one line.
+//! Tests `packetboat emit` against an agent. Every metric reported as accepted is delivered. If a metric is not
+//! accepted, the command prints a one-line error.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap().trim_end()
 }
 
-/// Checks that the agent took all metrics and that the command printed `printed`.
+/// Checks that the agent accepted all metrics and that the command printed `printed`.
 fn check_taken(output: &Output, printed: &str) {
     let found = (output.status.code(), text(&output.stdout), text(&output.stderr));
     assert_eq!(found, (Some(0), printed, ""));
@@ -57,13 +57,13 @@ fn emit_sends_lines_from_standard_input_and_reports_a_bad_one() {
     let lines = |name, text: &str| Stdio::from(File::open(edge.scratch().write(name, text)).unwrap());
 
     let good = emit(edge.stomp(), &["-"], lines("good", &points.lines(0..40_000)));
-    check_taken(&good, "taken 40000 of 40000");
+    check_taken(&good, "accepted 40000 of 40000");
     let rest = format!("{}no.value\n{}", points.lines(40_000..45_000), points.lines(45_000..50_000));
     let mixed = emit(edge.stomp(), &["-"], lines("mixed", &rest));
     assert_eq!(mixed.status.code(), Some(1));
-    let told = "packetboat: taken 10000 of 10001, refused 1 (fields 1), first \"no.value\"";
+    let told = "packetboat: accepted 10000 of 10001, rejected 1 (fields 1), first \"no.value\"";
     assert_eq!(text(&mixed.stderr), told);
-    check_taken(&emit(edge.stomp(), &["-"], Stdio::null()), "taken 0 of 0");
+    check_taken(&emit(edge.stomp(), &["-"], Stdio::null()), "accepted 0 of 0");
 
     let ledger = sink.ledger();
     until(LIMIT, "all lines", || when(ledger.distinct() == points.count(), ledger.distinct()));
@@ -87,7 +87,7 @@ fn emit_reports_a_refused_metric_in_one_line() {
     check(stomp, &["a load", "1"], 1, &["the name `", "a load`"]);
     check(stomp, &["load"], 2, &["a value is missing", "packetboat emit --help"]);
     let (at, other) = (stomp.to_string(), ["--destination", "/queue/other", "load", "1"]);
-    check(stomp, &other, 1, &[&at, "no destination", "/queue/other", "use /queue/graphite"]);
+    check(stomp, &other, 1, &[&at, "unknown destination", "/queue/other", "use /queue/graphite"]);
     let at = nobody.address().to_string();
     check(nobody.address(), &["load", "1"], 1, &[&at, "Connection refused", "--to HOST:PORT"]);
     edge.drained();

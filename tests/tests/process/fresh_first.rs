@@ -1,4 +1,4 @@
-//! After an outage, fresh metrics arrive while the backlog still drains.
+//! After an outage, fresh metrics arrive while the backlog is still draining.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn fresh_metrics_do_not_wait_for_the_backlog() {
     let points = Points::new("fresh", 100, BACKLOG + FRESH);
     plaintext(fixture.graphite(), &points, 0..BACKLOG).unwrap();
 
-    // Everything that waits at a start is backlog.
+    // Every batch that is queued at startup counts as backlog.
     assert!(agent.terminate(LIMIT).success());
     agent.restart();
     way.throttle(BYTES_PER_SECOND);

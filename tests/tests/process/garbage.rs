@@ -1,5 +1,5 @@
-//! Clients that send garbage, send nothing, or are too many. The agent goes on, serves the good clients, and
-//! does not fill its log (I4, I5).
+//! Invalid input, idle connections and connection floods. The agent keeps serving well-behaved clients and does not
+//! flood its log (I4, I5).
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
@@ -15,8 +15,7 @@ use tests::stomp::Stomp;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// Maximum length of the log. The agent sums up repeated complaints, so it needs only a few lines for each
-/// listener.
+/// Maximum length of the log. The agent aggregates repeated warnings, so it needs only a few lines per listener.
 const LOG_LINES_MAX: usize = 40;
 
 fn fixture(name: &str) -> (AgentFixture, std::path::PathBuf) {
@@ -54,7 +53,7 @@ fn random_bytes_on_every_port_do_not_disturb_an_agent() {
     let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     for seed in 0..500_u64 {
         let datagram = random_bytes(seed, (seed * 131 % 60_000) as usize);
-        // A datagram that the kernel rejects counts as lost on the way.
+        // A datagram that the kernel rejects counts as lost in transit.
         udp.send_to(&datagram, fixture.graphite()).ok();
     }
     serves(&fixture, &mut agent);
@@ -62,11 +61,11 @@ fn random_bytes_on_every_port_do_not_disturb_an_agent() {
     assert_log_is_short(&agent);
 }
 
-/// Sends `bytes` after `opening` over a new connection. The agent may end the connection or wait for more.
+/// Sends `bytes` after `opening` over a new connection. The agent may close the connection or wait for more.
 fn throw(port: SocketAddr, opening: &[u8], bytes: &[u8]) {
     let mut stream = TcpStream::connect(port).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    // The agent may end the connection at any point.
+    // The agent may close the connection at any point.
     let sent = stream.write_all(opening).and_then(|()| stream.write_all(bytes));
     if sent.and_then(|()| stream.shutdown(Shutdown::Write)).is_ok() {
         stream.read_to_end(&mut Vec::new()).ok();
@@ -98,7 +97,7 @@ fn silent_and_half_finished_connections_do_not_block_others() {
     assert!(agent.terminate(LIMIT).success());
 }
 
-/// An orchestrator would kill a healthy agent that does not answer its liveness probe.
+/// An orchestrator would kill a healthy agent that does not respond to its liveness probe.
 #[test]
 fn silent_connections_do_not_block_health_probes() {
     let mut limit = getrlimit(Resource::Nofile);
@@ -137,12 +136,13 @@ fn without_free_file_descriptors_an_agent_waits_and_recovers() {
     agent.ready();
     wait_until_the_crowd_is_gone(&fixture, &agent);
     serves(&fixture, &mut agent);
-    assert!(agent.log().contains("connections are accepted again"), "{}", agent.log());
+    assert!(agent.log().contains("accepting connections again"), "{}", agent.log());
     assert_log_is_short(&agent);
     assert!(agent.terminate(LIMIT).success());
 }
 
-/// Closed connections wait in the listen queue, too. A new one that gets its answer has stood behind all of them.
+/// Closed connections remain in the listen queue. Once a new connection gets a response, all earlier ones have been
+/// accepted.
 fn wait_until_the_crowd_is_gone(fixture: &AgentFixture, agent: &Packetboat) {
     drop(plaintext(fixture.graphite(), &Points::new("none", 1, 1), 0..0));
     drop(Stomp::connect(fixture.stomp(), &[]));
@@ -154,13 +154,13 @@ fn wait_until_the_crowd_is_gone(fixture: &AgentFixture, agent: &Packetboat) {
     });
 }
 
-/// The test needs a shortage of this length. It does not wait for an event.
+/// Sleeps, because the file descriptor shortage must last a fixed time and there is no event to wait for.
 fn shortage(length: Duration) {
     #[expect(clippy::disallowed_methods, reason = "descriptors are to be short for so long in real time")]
     std::thread::sleep(length);
 }
 
-/// Checks that good clients get their receipts, and that their metrics arrive.
+/// Checks that well-behaved clients get their receipts, and that their metrics arrive.
 fn serves(fixture: &AgentFixture, agent: &mut Packetboat) {
     let served = fixture.sink.ledger().lines();
     let points = Points::new(&format!("good.{served}"), 10, 100);

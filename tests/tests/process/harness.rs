@@ -1,4 +1,5 @@
-//! Tests of the harness: its sink, proxy, processes and ports. Each tool must detect the faults that it exists for.
+//! Tests of the harness itself: its sink, proxy, processes and ports. Each tool must detect the failures it is designed
+//! for.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};

@@ -1,5 +1,5 @@
-//! The memory that idle producers cost an agent: less than 100 MiB for 10,000, and less than 500 MiB over
-//! TLS. The pages of the program count as a fixed amount, because their number varies from run to run.
+//! Memory usage with 10,000 idle producers: less than 100 MiB, or less than 500 MiB with TLS. The executable's resident
+//! pages are counted as a fixed amount, because their number varies between runs.
 
 #![expect(clippy::print_stderr, reason = "what was measured is shown beside the result")]
 
@@ -22,15 +22,14 @@ mod testing;
 use testing::{Authority, Leaf};
 
 const PRODUCERS: usize = 10_000;
-/// A TLS session costs the test as much as the agent. So the test opens fewer sessions, and computes the cost
-/// of all.
+/// A TLS session costs the test as much as the agent, so the test opens fewer sessions and extrapolates.
 const TLS_PRODUCERS: usize = 2_000;
 const MIB: usize = 1024 * 1024;
-/// The resident pages of a debug build. A release has half as many.
+/// The resident pages of a debug build. A release build has half as many.
 const PROGRAM_BYTES: usize = 22 * MIB;
 /// Number of sessions that the test opens at the same time.
 const AT_A_TIME: usize = 50;
-/// Number of files that the test and the agent open besides sessions.
+/// Number of file descriptors that the test and the agent need in addition to sessions.
 const OTHER_FILES: u64 = 200;
 const LIMIT: Duration = Duration::from_secs(240);
 
@@ -50,7 +49,7 @@ async fn standing<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S) -> S {
 async fn dial(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(address).await.unwrap();
     stream.set_nodelay(true).unwrap();
-    // Otherwise a third of the loopback ports would be in TIME_WAIT for a minute, and other tests dial too.
+    // Otherwise a third of the loopback ports, which other tests need too, would be in TIME_WAIT for a minute.
     stream.set_zero_linger().unwrap();
     stream
 }
@@ -61,8 +60,8 @@ fn rss_bytes(process: u32) -> usize {
     PROGRAM_BYTES + line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
 }
 
-/// The number of sessions, at most `wanted`, that the limit on open files allows. Raises the soft limit
-/// first. An agent that starts later inherits it.
+/// Raises the soft file descriptor limit, and returns how many sessions it allows, up to `wanted`. Agents started later
+/// inherit the limit.
 fn room_for(wanted: usize) -> usize {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
@@ -88,7 +87,7 @@ async fn stand<S: AsyncRead + AsyncWrite + Unpin>(
     open: impl AsyncFn() -> S,
 ) {
     let begin = async || standing(open().await).await;
-    // The memory that only the first sessions cause belongs to the agent, not to a session.
+    // One-time allocations triggered by the first sessions do not count towards the per-session cost.
     let mut standing = join_all((0..AT_A_TIME).map(|_| begin())).await;
     let before = rss_bytes(agent.id());
     let more = async {

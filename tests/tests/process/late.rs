@@ -1,5 +1,5 @@
-//! The receiver takes thousands of late batches only once. Their link takes only the metrics of its `match`,
-//! so the receiver sees gaps between all batch numbers.
+//! The receiver deduplicates thousands of late batches. Their link carries only the metrics selected by its `match`, so
+//! the receiver sees a gap after every sequence number.
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use tests::wait::{until, when};
 const LIMIT: Duration = Duration::from_secs(120);
 /// Number of batches for each queue.
 const BATCHES: usize = 6_000;
-/// The link breaks after this many bytes of receipts, which is in the middle of them.
+/// The link breaks after this many bytes of receipts, partway through the transfer.
 const BROKEN_AFTER_BYTES: u64 = 60_000;
 
 struct Mesh {
@@ -56,7 +56,7 @@ agents:
         self.scratch.write(file, &text)
     }
 
-    /// Sends transactions. Each of them makes one batch for `queue`, and one for the link `rest`.
+    /// Sends transactions. Each creates one batch for `queue` and one for the link `rest`.
     fn fill(&self, queue: &str) {
         let mut session = Stomp::connect(self.ports[0].address(), &[]).unwrap();
         for number in 0..BATCHES {

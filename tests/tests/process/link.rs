@@ -1,5 +1,5 @@
-//! A link whose upstream hangs, refuses, closes or never confirms. The agent notices this, and dials again
-//! and again with growing delays. Nothing is lost, and nothing is set aside without need (I2, I7, I14).
+//! A link whose upstream hangs, rejects batches, disconnects or never confirms. The agent detects the failure and
+//! reconnects with exponential backoff. Nothing is lost or set aside unnecessarily (I2, I7, I14).
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -19,11 +19,10 @@ use tests::stomp::{Frame, Stomp};
 use tests::upstream::{Answer, Upstream};
 use tests::wait::{until, when};
 
-/// Longer than the longest delay between two dials, and than three heart-beats of 10 s.
+/// Longer than both the maximum reconnect backoff and three heartbeat intervals of 10 s.
 const LIMIT: Duration = Duration::from_secs(100);
 const LINK: &str = "eu";
-/// Maximum number of log lines about failures. The agent logs each kind of failure once, and sums up the rest
-/// once a minute.
+/// Maximum number of log lines about failures. The agent logs each kind of failure once, then a summary every minute.
 const FAILURES_SAID_MAX: usize = 4;
 
 /// An agent whose link leads to these addresses, in failover order.
@@ -87,7 +86,7 @@ fn a_stalled_link_is_dialled_again() {
     wait_for_lines(&upstream, 1_000);
     wait_for_drained(&agent);
 
-    // There is neither FIN nor RST. Only missing heart-beats show the failure.
+    // There is neither FIN nor RST. Only missing heartbeats reveal the failure.
     way.hold();
     plaintext(fixture.graphite(), &points, 1_000..2_000).unwrap();
     wait_for_link(&agent, "down", "");
@@ -99,7 +98,7 @@ fn a_stalled_link_is_dialled_again() {
     assert!(agent.terminate(LIMIT).success());
 }
 
-/// The upstream sends heart-beats, but no receipts. The deadline for a receipt is a minute.
+/// The upstream sends heartbeats but no receipts. The receipt timeout is one minute.
 #[test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
 fn a_session_without_receipts_is_closed_and_dialled_again() {
@@ -123,7 +122,7 @@ fn a_session_without_receipts_is_closed_and_dialled_again() {
     assert!(agent.terminate(LIMIT).success());
 }
 
-/// The broker then knows that the link ended in order, and logs no error.
+/// The broker then sees a clean disconnect and logs no error.
 #[test]
 fn a_stopping_link_sends_disconnect_after_its_last_receipt() {
     let heard = Arc::new(Mutex::new(Vec::new()));
@@ -170,7 +169,7 @@ fn is_poison(frame: &Frame) -> bool {
     frame.text().contains("poison")
 }
 
-/// The refused batch stays in the backlog, and is sent again later.
+/// The rejected batch stays in the backlog and is retried later.
 #[test]
 fn a_refused_batch_rests_and_the_others_are_delivered() {
     let fixture = AgentFixture::new("poison");
@@ -206,9 +205,8 @@ fn a_refused_batch_rests_and_the_others_are_delivered() {
     assert!(agent.terminate(LIMIT).success());
 }
 
-/// Each delay is a random time below a bound, and the bound doubles from half a second. If this many dials
-/// take less than a second, there is no delay at all. The chance that all delays were so short is 1 in
-/// 300,000.
+/// The backoff uses full jitter, with a bound that starts at half a second and doubles. If this many connection
+/// attempts take less than a second, there is no backoff. The chance of a false failure is 1 in 300,000.
 const DIALS: usize = 7;
 const TIME_OF_DIALS_MIN: Duration = Duration::from_secs(1);
 
@@ -271,8 +269,8 @@ fn an_upstream_that_always_closes_is_dialled_with_growing_delays() {
     });
 }
 
-/// Checks that all points have arrived. The upstream may have taken some of them before it closed the
-/// connection, so duplicates are allowed.
+/// Checks that all points have arrived. Duplicates are allowed, because the upstream may have accepted some points
+/// before it closed the connection.
 fn check_received(upstream: &Upstream, points: &Points) {
     let comparison = upstream.ledger().compare(points, points.all());
     assert_eq!((comparison.missing.len(), comparison.altered.len(), comparison.strangers), (0, 0, 0));
@@ -334,7 +332,8 @@ fn each_dial_tries_the_failover_list_in_order() {
     assert!(agent.terminate(LIMIT).success());
 }
 
-/// An agent that has each of `lines` as a batch for `upstream`, and after each a batch for a Graphite at `other`.
+/// Returns a killed agent whose spool holds one batch per line for `upstream`, interleaved with batches for a Graphite
+/// server at `other`.
 fn killed_with_backlog(upstream: &Upstream, other: &Port, lines: impl Iterator<Item = String>) -> Edge {
     let brokers = format!("  {LINK}: {{ urls: ['stomp://{}'], vhost: / }}\n", upstream.address());
     let forward = format!(
@@ -348,7 +347,7 @@ fn killed_with_backlog(upstream: &Upstream, other: &Port, lines: impl Iterator<I
     edge
 }
 
-/// A broker pays for each message, so a backlog of one-line messages would drain slowly.
+/// Brokers have a per-message overhead, so a backlog of one-line messages would drain slowly.
 #[test]
 fn small_batches_between_those_of_another_link_share_messages() {
     let (upstream, other) = (Upstream::new(|_| Answer::Close), Port::free());
@@ -369,7 +368,7 @@ fn small_batches_between_those_of_another_link_share_messages() {
     assert!(messages.load(Ordering::SeqCst) <= 10, "{messages:?} messages");
 }
 
-/// The good batches fail with the bad one while they share its message.
+/// Valid batches fail with the poison batch as long as they share its message.
 #[test]
 fn a_batch_that_a_broker_cannot_take_does_not_stop_those_that_shared_its_message() {
     let (upstream, other) = (Upstream::new(|_| Answer::Close), Port::free());

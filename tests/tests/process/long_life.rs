@@ -1,5 +1,5 @@
-//! A hub whose neighbours restart again and again, or return to a snapshot. One neighbour is an agent. The test plays the
-//! others on the wire, where a restart is a new epoch.
+//! A hub whose peers restart repeatedly or are restored from a snapshot. One peer is a real agent. The test simulates
+//! the others at the protocol level, where a restart is a new epoch.
 
 #![expect(clippy::print_stdout, reason = "times are printed and never asserted")]
 
@@ -20,10 +20,10 @@ use tests::wait::{until, when};
 use tokio::time::Instant;
 
 const LIMIT: Duration = Duration::from_secs(180);
-/// After this many starts of each neighbour, the hub has begun to forget.
+/// After this many starts of each peer, the hub has begun to evict old records.
 const FIRST_STARTS: usize = 8;
 
-/// `real` and the played neighbours send to `hub`, which sends to `core`, which writes into a Graphite.
+/// `real` and the simulated peers send to `hub`, which sends to `core`, which writes to Graphite.
 struct Mesh {
     real: Packetboat,
     hub: Packetboat,
@@ -35,7 +35,7 @@ struct Mesh {
     scratch: Scratch,
 }
 
-/// A neighbour that the test plays.
+/// A simulated peer.
 struct Played {
     name: String,
     session: Stomp,
@@ -79,7 +79,7 @@ impl Mesh {
         text += &small(fixtures[2].entry(&scratch, &[&to_sink]), "drop_oldest");
         let names = (0..played).map(|number| format!("edge-{number}"));
         for (name, port) in names.clone().zip(2000..) {
-            // Nobody opens or dials this port.
+            // Nothing listens on or connects to this port.
             text += &format!(
                 "  {name}: {{ listen: {{ graphite: \"127.0.0.1:{port}\" }}, forward: {{ to: hub }} }}\n"
             );
@@ -93,7 +93,7 @@ impl Mesh {
         Self { real, hub, core, played: names.map(connect).collect(), fixtures, topology, sink, scratch }
     }
 
-    /// Restarts each neighbour, and lets it send one point.
+    /// Restarts each peer and sends one point from it.
     fn restart_all(&mut self, points: &Points, start: usize) {
         let first = start * (self.played.len() + 1);
         for (played, point) in self.played.iter_mut().zip(first + 1..) {
@@ -125,7 +125,7 @@ impl Mesh {
         assert_eq!(self.core.status()["spool"]["accepted"]["lines"], points.count());
     }
 
-    /// Whether everything is explained, and what `packetboat audit` prints of the agents that run.
+    /// Returns whether `packetboat audit` succeeded, and its output for the real agents.
     fn audit(&self) -> (bool, String) {
         let audit = command(&["audit", "-t", self.topology.to_str().unwrap()]);
         let text = String::from_utf8(audit.stdout).unwrap();
@@ -133,7 +133,7 @@ impl Mesh {
         (audit.status.success(), lines.collect::<Vec<_>>().join("\n"))
     }
 
-    /// Checks `status` and `audit`, and prints the figures of the idle hub. Returns the bytes of its file.
+    /// Checks `status` and `audit`, and prints the idle hub's resource usage. Returns the size of its spool file.
     fn check_idle(&self, starts: usize) -> u64 {
         drained(&self.core, "sink");
         until(LIMIT, "an empty spool", || {
@@ -146,7 +146,10 @@ impl Mesh {
         let asked = Instant::now();
         let (is_explained, text) = self.audit();
         let audit_ms = asked.elapsed().as_millis();
-        assert!(is_explained && !text.contains("any more") && !text.contains("cannot be reached"), "{text}");
+        assert!(
+            is_explained && !text.contains("no longer provable") && !text.contains("cannot be reached"),
+            "{text}"
+        );
         let asked = Instant::now();
         let spool = &self.hub.status()["spool"];
         let (status_ms, used, file) =
@@ -158,7 +161,7 @@ impl Mesh {
         file.as_u64().unwrap()
     }
 
-    /// Measures the hub's share of one core.
+    /// Measures the hub's CPU usage as a percentage of one core.
     fn idle_percent(&self) -> f64 {
         let cpu_ns = || -> f64 {
             let threads = fs::read_dir(format!("/proc/{}/task", self.hub.id())).unwrap();
@@ -195,17 +198,17 @@ fn a_hub_with_600_neighbours_does_not_age_with_their_restarts() {
     let old_bytes = mesh.check_idle(starts);
     assert!(old_bytes < young_bytes + (1 << 20), "the file grew from {young_bytes} to {old_bytes} bytes");
 
-    // The hub has forgotten much, and `audit` still finds a real loss.
+    // The hub has evicted many records, but `audit` still finds a real loss.
     mesh.played.clear();
     mesh.copy_at_hub("spool.db", "backup");
     mesh.restart_real(&points, 0);
     mesh.copy_at_hub("backup", "spool.db");
     let (is_explained, text) = mesh.audit();
-    assert!(!is_explained && text.contains("older than the records there, 1 UNEXPLAINED"), "{text}");
+    assert!(!is_explained && text.contains("older than the receiver's records, 1 UNEXPLAINED"), "{text}");
 }
 
-/// The machine returns to its state after batch 3, with its clock. It sends these three again, and new lines under the
-/// numbers 4 to 20. Then the link is cut, and all come once more.
+/// The peer and its clock are rolled back to just after batch 3. It resends those three batches, then reuses sequence
+/// numbers 4 to 20 for new lines. After a link outage, it sends them all again.
 #[test]
 fn a_neighbour_that_returns_to_a_snapshot_loses_nothing() {
     let (mut mesh, accepted_ms) = (Mesh::start(1), now_seconds() * 1000);

@@ -1,7 +1,7 @@
-//! The manual is true: its topologies are valid, the program takes its commands, and its links lead somewhere.
+//! Checks the manual: its topologies are valid, its commands parse, and its links resolve.
 //!
-//! A fenced block `yaml` is a topology, or a part of one. If another word follows, such as `yaml prometheus.yml`, the
-//! block is a file of another program.
+//! A fenced `yaml` block is a topology or a topology fragment. If another word follows, as in `yaml prometheus.yml`,
+//! the block configures another program.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,10 +14,10 @@ use tests::scratch::Scratch;
 
 /// Programs that run another one as the user `packetboat`.
 const WRAPPERS: [&str; 3] = ["sudo", "runuser", "setpriv"];
-/// The keys at the top of a topology. A part of a topology with other keys belongs to an agent.
+/// The top-level topology keys. A fragment with only other keys belongs to an agent.
 const TOP: [&str; 6] = ["mesh:", "queue:", "queues:", "brokers:", "agents:", "consumers:"];
 
-/// Adds to a part of a topology what it lacks for a whole one.
+/// Expands a fragment into a complete topology.
 fn whole(part: &str) -> String {
     let has = |key: &str| part.lines().any(|line| line.starts_with(key));
     if has("mesh:") {
@@ -38,16 +38,16 @@ fn whole(part: &str) -> String {
     text + part
 }
 
-/// The words of a call of Packetboat. `None` if the command runs another program.
+/// Extracts the Packetboat command line. Returns `None` if the command runs another program.
 fn call(words: &[String]) -> Option<&[String]> {
     let at = words.iter().rposition(|word| word == "packetboat")?;
     let is_wrapped = WRAPPERS.contains(&words[0].as_str());
-    // An option behind the name belongs to the wrapper, whose user has this name.
+    // If an option follows, `packetboat` is the user name passed to the wrapper.
     let is_user = words.get(at + 1).is_none_or(|next| next.starts_with('-'));
     (at == 0 || is_wrapped && !is_user).then_some(&words[at..])
 }
 
-/// The commands of the blocks for a shell, without what they print.
+/// The commands in the page's shell blocks, without their output.
 fn scripts(page: &Page) -> Vec<String> {
     let script = |block: Block| match &*block.kind {
         "sh" => Some(block.text),
@@ -86,7 +86,7 @@ fn the_program_takes_every_command() {
     let mut count = 0;
     for page in Page::all() {
         let typed: Vec<_> = scripts(&page).iter().flat_map(|script| commands(script)).collect();
-        // Texts name a command without its arguments. Then `--help` stands for them.
+        // Prose mentions commands without their required arguments, so append `--help`.
         let help = |text: String| commands(&(text + " --help")).swap_remove(0);
         let named = page.inline().into_iter().filter(|text| text.starts_with("packetboat ")).map(help);
         for words in typed.into_iter().chain(named) {
@@ -101,7 +101,7 @@ fn the_program_takes_every_command() {
     assert!(count > 50, "only {count} commands were found");
 }
 
-/// The questions about a topology need no node, so they run as they are.
+/// Topology queries need no running node, so they run verbatim.
 #[test]
 fn questions_about_a_topology_have_the_answers_of_the_page() {
     let page = Page::of_manual("topology.md");
@@ -146,7 +146,7 @@ fn the_readme_lists_every_page() {
     assert_eq!(missing, [""; 0]);
 }
 
-/// One table tells which commit a release is. All other texts use the name of the release.
+/// One table maps releases to commits. All other text uses release names.
 #[test]
 fn only_the_table_of_versions_names_commits() {
     let table = Page::of_manual("formats.md").section("Versions").text;
@@ -164,7 +164,7 @@ fn only_the_table_of_versions_names_commits() {
     }
 }
 
-/// The package has the manual in the same tree as the repository.
+/// The package installs the manual with the same layout as the repository.
 #[test]
 fn the_package_has_every_page_that_a_text_names() {
     const INSTALLED: &str = "/usr/share/doc/packetboat/";
@@ -175,11 +175,11 @@ fn the_package_has_every_page_that_a_text_names() {
     let pages: BTreeSet<&str> = found.lines().filter_map(|path| path.strip_prefix(INSTALLED)).collect();
     let missing: Vec<&str> =
         pages.iter().copied().filter(|page| !Path::new(ROOT).join(page).exists()).collect();
-    // `cargo deb` makes this file of CHANGELOG.md.
+    // `cargo deb` generates this file from CHANGELOG.md.
     assert_eq!(missing, ["changelog.gz"]);
 }
 
-/// The reference has every key that the JSON Schema knows.
+/// The reference documents every key in the JSON Schema.
 #[test]
 fn every_key_of_a_topology_is_explained() {
     fn keys(schema: &Value, found: &mut BTreeSet<String>) {

@@ -1,5 +1,4 @@
-//! A consumer that drains an agent, separate queues, metrics that go in a circle, and a spool that is
-//! restored from a copy (I10, I25).
+//! Consuming from an agent, queue isolation, routing loops, and restoring a spool from a copy (I10, I25).
 
 use std::path::Path;
 use std::time::Duration;
@@ -60,8 +59,7 @@ fn a_consumer_drains_an_agent() {
     assert!(eu.terminate(LIMIT).success());
 }
 
-/// Each queue has its own backlog, subscribers and limit. A link takes only the metrics that its `match`
-/// allows.
+/// Each queue has its own backlog, subscribers and limit. A link carries only the metrics selected by its `match`.
 #[test]
 fn queues_are_separate() {
     let (scratch, sink) = (Scratch::new("queues"), Sink::alone());
@@ -106,8 +104,8 @@ fn queues_are_separate() {
     waits(&agent, "subscribers:/queue/graphite", 3);
 }
 
-/// An agent whose spool directory was restored from a copy starts a new epoch. The receiver recognizes the
-/// batches that it sends again, and does not take new batches for duplicates.
+/// An agent whose spool directory was restored from a copy starts a new epoch. The receiver deduplicates the resent
+/// batches, and does not mistake new batches for duplicates.
 #[test]
 fn an_agent_on_a_restored_copy_starts_a_new_epoch() {
     let (scratch, sink) = (Scratch::new("restored"), Sink::alone());
@@ -167,8 +165,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Two agents whose metrics go in a circle: `b` sends them back to `a`. The file of `b` gives `a` another
-/// name, so neither file shows the circle.
+/// A routing loop in which `b` sends metrics back to `a`. The topology of `b` uses a different name for `a`, so neither
+/// file shows the loop.
 struct LoopCase<'a> {
     name: &'a str,
     /// The settings of `a` in the file of `a`.

@@ -1,4 +1,4 @@
-//! An agent writes into a Mimir with default settings.
+//! An agent writes to Mimir with default settings.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -52,7 +52,7 @@ fn every_dotted_name_arrives() {
     assert_eq!(refused(&agent), 0.0);
 }
 
-/// The new series wait, and the others go on. All of them arrive once the limit is raised.
+/// New series wait while existing series are delivered. All series arrive once the limit is raised.
 #[test]
 fn a_limit_of_series_holds_up_only_new_series() {
     let (scratch, edge, mimir) = (Scratch::new("series"), MeshAgentFixture::new("edge"), Mimir::start(500));
@@ -80,7 +80,7 @@ fn a_limit_of_series_holds_up_only_new_series() {
     assert_eq!(refused(&agent), 0.0);
 }
 
-/// Mimir names only the limit of series, and says nothing about the late samples of the same request.
+/// Mimir reports only the series limit, and not the out-of-order samples in the same request.
 #[test]
 fn a_fault_that_the_answer_hides_does_not_count_as_delivered() {
     let (scratch, edge, mimir) = (Scratch::new("faults"), MeshAgentFixture::new("edge"), Mimir::start(100));

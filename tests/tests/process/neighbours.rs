@@ -1,4 +1,4 @@
-//! An agent knows the backlog of another one that it collects from, and both report themselves to Graphite.
+//! A collecting agent tracks its peer's backlog, and both agents send self-metrics to Graphite.
 
 use std::time::Duration;
 
@@ -11,16 +11,16 @@ use tests::scratch::Scratch;
 use tests::sink::Sink;
 use tests::wait::{until, when};
 
-/// An agent reports itself once a minute.
+/// An agent sends self-metrics once a minute.
 const LIMIT: Duration = Duration::from_secs(200);
 const BACKLOG: usize = 20_000;
 
-/// Everything that `agent` knows of its only neighbour.
+/// The status that `agent` reports for its only peer.
 fn neighbour(agent: &Packetboat) -> Value {
     agent.status()["neighbours"][0].clone()
 }
 
-/// Waits until `agent` knows that so much waits at its neighbour.
+/// Waits until the peer backlog reported by `agent` satisfies `is_expected`.
 fn knows(agent: &Packetboat, what: &str, is_expected: impl Fn(i64) -> bool) {
     until(LIMIT, what, || {
         let seen = neighbour(agent);
@@ -51,7 +51,7 @@ fn the_backlog_of_a_silent_host_is_known_where_its_metrics_are_collected() {
     for name in ["carbon.packetboat.dmz.accepted", "carbon.packetboat.eu.links.sink.delivered"] {
         until(LIMIT, name, || when(sink.ledger().has_metric(name), "nothing"));
     }
-    // Nothing but its reports tells that an idle neighbour has no backlog.
+    // Only the periodic reports of an idle peer show that its backlog is empty.
     knows(&collecting, "no backlog at the neighbour", |lines| lines == 0);
     assert_eq!(sink.ledger().compare(&points, points.all()).missing, [0; 0]);
 
@@ -62,8 +62,8 @@ fn the_backlog_of_a_silent_host_is_known_where_its_metrics_are_collected() {
     });
     let mesh = command(&["status", "-t", topology.to_str().unwrap()]);
     let mesh = String::from_utf8(mesh.stdout).unwrap();
-    assert!(mesh.contains("1 of 2 nodes answer"), "{mesh}");
-    assert!(mesh.contains("agent dmz is dead: it refuses the connection"), "{mesh}");
+    assert!(mesh.contains("1 of 2 nodes responding"), "{mesh}");
+    assert!(mesh.contains("agent dmz is dead: connection refused"), "{mesh}");
     let last_seen_ms = neighbour(&collecting)["last_seen_ms"].as_i64().unwrap();
     let gauge = collecting.metrics().get("packetboat_node_last_seen_timestamp_seconds{node=\"dmz\"}");
     assert_eq!(gauge.map(|seconds| (seconds * 1000.0).round()), Some(last_seen_ms as f64));

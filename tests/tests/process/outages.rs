@@ -1,4 +1,4 @@
-//! A node finds out by itself what is wrong, names a remedy, and remembers when a link was down.
+//! A node diagnoses its own problems, suggests remedies, and keeps a history of link outages.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -11,10 +11,10 @@ use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
 use tests::wait::until;
 
-/// Longer than a link takes to be stalled, and than the longest delay between two dials.
+/// Longer than both the stall detection time and the maximum reconnect backoff.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Waits until the agent has a problem whose subject and text begin like this.
+/// Waits for a problem whose subject and text start with these prefixes.
 fn problem(agent: &Packetboat, subject: &str, text: &str) -> Value {
     until(LIMIT, &format!("{subject}: {text}"), || {
         let status = agent.status();
@@ -26,7 +26,7 @@ fn problem(agent: &Packetboat, subject: &str, text: &str) -> Value {
     })
 }
 
-/// Waits until the latest outage has this state and time.
+/// Waits until the latest outage is in `state` and its timestamp field `has` is set.
 fn outage(agent: &Packetboat, state: &str, has: &str) -> Value {
     until(LIMIT, &format!("an outage, {state}, with {has}"), || {
         let latest = agent.status()["outages"][0].clone();
@@ -47,7 +47,7 @@ fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
 
     let subject = format!("link {LINK}");
     let down = problem(&agent, &subject, "down for ");
-    assert!(down["text"].as_str().unwrap().ends_with("; 900 metrics wait"), "{down}");
+    assert!(down["text"].as_str().unwrap().ends_with("; 900 metrics waiting"), "{down}");
     let remedy = down["remedy"].as_str().unwrap();
     assert!(remedy.contains("Connection refused") && remedy.contains("systemctl status"), "{down}");
     let began = outage(&agent, "down", "began_ms");
@@ -84,7 +84,7 @@ fn a_link_that_swallows_everything_is_named_with_a_remedy() {
     fixture.sink.proxy().hold();
     plaintext(fixture.graphite(), &points, 100..1000).unwrap();
 
-    let stalled = problem(&agent, &format!("link {LINK}"), "confirms nothing for ");
+    let stalled = problem(&agent, &format!("link {LINK}"), "stalled for ");
     assert!(stalled["remedy"].as_str().unwrap().contains("`nc -vz "), "{stalled}");
     outage(&agent, "stalled", "began_ms");
     fixture.sink.proxy().restore();
@@ -99,12 +99,12 @@ fn clients_that_send_garbage_are_named() {
     let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
     let mut agent = fixture.agent(&topology);
     TcpStream::connect(fixture.graphite()).unwrap().write_all(b"this is not a metric\n").unwrap();
-    let garbage = problem(&agent, "client 127.0.0.1", "sends lines that are no metrics: 1 refused");
+    let garbage = problem(&agent, "client 127.0.0.1", "sending invalid lines: 1 rejected");
     assert!(
         garbage["remedy"].as_str().unwrap().contains("packetboat spool dead-letters --dir "),
         "{garbage}"
     );
     TcpStream::connect(fixture.stomp()).unwrap().write_all(b"GET / HTTP/1.1\r\n\r\n\0").unwrap();
-    problem(&agent, "client 127.0.0.1", "cannot hold a session: 1 refused");
+    problem(&agent, "client 127.0.0.1", "sessions failing: 1 rejected");
     assert!(agent.terminate(LIMIT).success());
 }

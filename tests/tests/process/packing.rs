@@ -1,4 +1,4 @@
-//! A backlog that waits is packed, and arrives whole.
+//! A backlog is compacted during an outage, and is delivered intact.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn the_backlog_of_an_outage_shrinks_survives_a_kill_and_arrives_whole() {
     });
     let spool = |action| String::from_utf8(command(&["spool", action, "--dir", &dir]).stdout).unwrap();
     assert!(spool("export") == points.lines(points.all()));
-    assert!(spool("verify").contains("no faults"));
+    assert!(spool("verify").contains("no errors"));
 
     agent.kill();
     agent.restart();
@@ -41,5 +41,5 @@ fn the_backlog_of_an_outage_shrinks_survives_a_kill_and_arrives_whole() {
     assert_eq!((found.missing, found.altered, found.strangers), (Vec::new(), Vec::new(), 0));
     assert_eq!(agent.link_status(LINK)["delivered"]["lines"], 100_000);
     assert!(agent.terminate(LIMIT).success());
-    assert!(spool("verify").contains("no faults"));
+    assert!(spool("verify").contains("no errors"));
 }

@@ -1,4 +1,4 @@
-//! Input as people really send it arrives as they mean it, or they hear why not.
+//! Real-world input is either ingested as intended or rejected with an explanation.
 
 mod saved_files;
 mod wrong_port;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Sends `bytes` over TCP, and returns the answer. A client that waits for an answer does not half-close.
+/// Sends `bytes` over TCP and returns the response. A client that expects a response does not half-close.
 fn exchange(to: SocketAddr, bytes: &[u8], half_close: bool) -> String {
     let mut client = TcpStream::connect(to).unwrap();
     client.set_read_timeout(Some(LIMIT)).unwrap();
@@ -22,7 +22,7 @@ fn exchange(to: SocketAddr, bytes: &[u8], half_close: bool) -> String {
     answer
 }
 
-/// The answer to a POST with further `headers`.
+/// Sends a POST with additional `headers` and returns the response.
 fn post(to: SocketAddr, path: &str, headers: &str, body: &[u8]) -> String {
     let length = body.len();
     let head = format!(

@@ -1,4 +1,4 @@
-//! The questions of an operator: is this metric passing, who sends the new names, and what goes into a bug report?
+//! Diagnostics for operators: `tap`, cardinality tracking, `status --check` and support bundles.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -16,7 +16,7 @@ use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// An agent that writes to a Graphite.
+/// An agent that writes to Graphite.
 struct Site {
     agent: Packetboat,
     edge: MeshAgentFixture,
@@ -86,7 +86,7 @@ fn a_tap_that_hangs_holds_no_producer_back() {
     site.send((0..300_000).map(|number| format!("web{}.load", number % 100)));
     tap.signal(Signal::CONT);
     until(LIMIT, "a word about the skipped metrics", || {
-        when(tap.log().contains("too slow, and skips"), tap.log())
+        when(tap.log().contains("too slow: skipped"), tap.log())
     });
 }
 
@@ -96,12 +96,11 @@ fn a_flood_of_names_is_named_with_its_sender_and_its_prefix() {
     site.send((0..200).map(|number| format!("web{number}.load")));
     let (healthy, code) = site.status(&["--check"]);
     assert!(
-        healthy.starts_with("PACKETBOAT OK - agent edge: no problem | problems=0") && code == Some(0),
+        healthy.starts_with("PACKETBOAT OK - agent edge: no problems | problems=0") && code == Some(0),
         "{healthy}"
     );
     site.send((0..30_000).map(|user| format!("app.requests.user.{user}.count")));
-    let problem =
-        "client 127.0.0.1: has sent 30,200 new series in the last minutes, most under app.requests.user.";
+    let problem = "client 127.0.0.1: cardinality spike: 30,200 new series in the last few minutes, most under app.requests.user.";
     for (arguments, expected) in [(&[][..], 0), (&["--check"], 1)] {
         until(LIMIT, "the flood", || {
             let (page, code) = site.status(arguments);
@@ -133,7 +132,10 @@ fn a_limit_refuses_only_new_series_also_after_a_kill() {
     let dead_letters = command(&["spool", "dead-letters", "--dir", dir.to_str().unwrap()]).stdout;
     assert!(String::from_utf8(dead_letters).unwrap().contains("b.new 4711.25"));
     let (page, _) = site.status(&[]);
-    assert!(page.contains("is at its limit with 100 series") && !page.contains("no metrics"), "{page}");
+    assert!(
+        page.contains("cardinality limit reached at 100 series") && !page.contains("invalid lines"),
+        "{page}"
+    );
 }
 
 #[test]

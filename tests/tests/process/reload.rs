@@ -1,5 +1,4 @@
-//! A node gets a changed topology while it works. Its producers stay connected, and nothing is lost or comes
-//! twice (I21).
+//! A running node reloads its topology. Producers stay connected, and nothing is lost or duplicated (I21).
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -24,11 +23,11 @@ use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(120);
 /// The log line after a reload.
-const RELOADED: &str = "the topology is reloaded";
+const RELOADED: &str = "topology reloaded";
 /// More points than the producers can send.
 const POINTS_MAX: usize = 50_000_000;
 
-/// Sends SIGHUP, and waits until the log has one more line with `expected`.
+/// Sends SIGHUP, and waits for a new log line that contains `expected`.
 fn reload(node: &mut Packetboat, expected: &str) {
     let lines = |node: &Packetboat| node.log().lines().filter(|line| line.contains(expected)).count();
     let before = lines(node);
@@ -39,7 +38,7 @@ fn reload(node: &mut Packetboat, expected: &str) {
     });
 }
 
-/// The gauge changes after the log line of a reload.
+/// Polls the gauge, because it is updated after the reload is logged.
 fn wait_for_stale(node: &Packetboat, is_stale: bool) {
     until(LIMIT, &format!("stale to be {is_stale}"), || {
         let stale = node.metrics().get("packetboat_topology_stale").unwrap();
@@ -47,8 +46,8 @@ fn wait_for_stale(node: &Packetboat, is_stale: bool) {
     });
 }
 
-/// Producers send to `edge`, which forwards to `hub`, which forwards to a Graphite. Both agents reload again and
-/// again. A batch that `hub` took twice would arrive twice.
+/// Producers send to `edge`, which forwards to `hub`, which forwards to Graphite. Both agents reload repeatedly. A
+/// batch that `hub` accepted twice would arrive twice.
 #[test]
 fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
     let (reloads, producers, threads) = short_or_full((6, 200, 10), (50, 1000, 20));
@@ -109,8 +108,8 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
     }
 }
 
-/// `edge` forwards to `hub`, and `collector` collects from `edge`. Most reloads of `edge` change nothing. The others add,
-/// change or remove a link that stands before `hub` in the list.
+/// `edge` forwards to `hub`, and `collector` collects from `edge`. Most reloads of `edge` change nothing. The others
+/// add, change or remove a link that precedes `hub` in the list.
 #[test]
 fn a_reload_under_load_leaves_other_links_subscribers_and_counters_alone() {
     let [edge, hub, collector] = ["edge", "hub", "collector"].map(MeshAgentFixture::new);
@@ -190,7 +189,7 @@ fn a_reload_under_load_leaves_other_links_subscribers_and_counters_alone() {
     }
 }
 
-/// Sends `lines` over Graphite's plaintext, and waits for the receipt.
+/// Sends `lines` over the Graphite plaintext protocol, and waits for the receipt.
 fn plaintext_text(to: &MeshAgentFixture, lines: &str) {
     let mut stream = TcpStream::connect(to.graphite()).unwrap();
     stream.write_all(lines.as_bytes()).unwrap();
@@ -198,7 +197,7 @@ fn plaintext_text(to: &MeshAgentFixture, lines: &str) {
     assert_eq!(stream.read(&mut [0]).unwrap(), 0);
 }
 
-/// The agent reports itself once a minute. Its next hop takes that as a sign of life.
+/// The agent sends self-metrics once a minute. Its next hop treats them as a heartbeat.
 #[test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
 fn frequent_reloads_do_not_put_off_the_own_figures() {
@@ -222,8 +221,8 @@ fn frequent_reloads_do_not_put_off_the_own_figures() {
     });
 }
 
-/// Keeps `sessions` open, and sends one point after the other over each until `enough`. All of them have a receipt
-/// at the end.
+/// Opens `sessions` sessions and sends one point at a time over each until `enough` is set. Every point has been
+/// acknowledged on return.
 fn produce(
     to: &MeshAgentFixture,
     sessions: usize,
@@ -257,7 +256,7 @@ fn a_topology_that_cannot_be_used_is_refused_and_the_old_one_stays() {
     for (faulty, expected) in [
         (good.clone() + "colour: red\n", "colour"),
         (good.replace("  edge:", "  other:"), "no agent called `edge`"),
-        // Only the agent finds this fault, when it reads the file.
+        // This error is only detected when the agent reads the certificate file.
         (good.replace("    listen: {", missing), "/missing.pem"),
         (
             good.replace("name: sink", "name: sink, tls: { ca: /no-ca.pem }")
@@ -300,7 +299,7 @@ fn other_addresses_and_spool_directories_wait_for_a_restart() {
     assert!(fixture.scratch.path().join("other").exists());
 }
 
-/// The first reload waits for a receipt that does not come. Meanwhile come another reload and a stop.
+/// A second reload and a shutdown are requested while the first reload is waiting for a receipt that never arrives.
 #[test]
 fn an_agent_that_is_told_to_stop_during_a_reload_stops_without_losses() {
     let fixture = AgentFixture::new("reload-stop");

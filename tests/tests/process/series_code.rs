@@ -1,5 +1,5 @@
-//! Between Packetboat's own nodes, a metric takes a few bytes on the link. Every line still arrives as it was sent, and
-//! once.
+//! Dictionary and delta encoding reduces a metric to a few bytes between Packetboat nodes. Every line still arrives
+//! unchanged and exactly once.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -58,7 +58,7 @@ impl Pair {
         Self { edge, _hub: hub, link, way, direction, sent: String::new(), began, fixtures, scratch }
     }
 
-    /// Gives `edge` one report of each of so many `hosts`, and waits for the receipt.
+    /// Sends `edge` one report per host, and waits for the receipt.
     fn report(&mut self, hosts: usize, turn: usize) {
         let time = self.began + i64::try_from(turn).unwrap() * 10;
         let line = |number: usize| {
@@ -82,7 +82,8 @@ impl Pair {
         self.sent += &lines;
     }
 
-    /// The bytes in both directions for each metric, once the series are known. Each frame has one report.
+    /// Measures the bytes per metric in both directions once the series dictionary is populated. Each frame contains
+    /// one report.
     fn bytes_per_metric(&mut self, hosts: usize) -> f64 {
         let mut bytes_after = |turns: std::ops::Range<usize>| {
             for turn in turns {

@@ -1,6 +1,6 @@
-//! A spool at its own limit, while its link is down. With `refuse`, the agent holds the clients that can
-//! wait, and their metrics arrive in the end. It counts the metrics of clients that cannot wait. With
-//! `drop_oldest`, the agent serves everybody, and the counters balance (I3, I6).
+//! A spool reaches its size limit while its link is down. With `refuse`, clients that support backpressure are blocked
+//! and their metrics eventually arrive; metrics from other clients are counted as lost. With `drop_oldest`, no client
+//! is blocked, and the counters balance (I3, I6).
 
 use std::io::Read as _;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -18,7 +18,7 @@ use tests::stomp::Stomp;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// Every heart-beat comes within this time.
+/// The longest wait for a heartbeat.
 const A_WHILE: Duration = Duration::from_secs(30);
 const MAX_SIZE: &str = "16MiB";
 const MAX_SIZE_BYTES: u64 = 16 << 20;
@@ -45,8 +45,7 @@ fn a_full_spool_makes_tcp_clients_wait_and_counts_lost_datagrams() {
             when(status == 503, body)
         });
         assert!(agent.status()["spool"]["used_bytes"].as_u64().unwrap() <= MAX_SIZE_BYTES);
-        // The client wants heart-beats. It promises its own as well, but sends none while the agent does not
-        // read.
+        // The client negotiates heartbeats in both directions, but sends none while the agent is not reading.
         let mut session = Stomp::connect(fixture.stomp(), &[("heart-beat", "1000,1000")]).unwrap();
         holds_stomp(&mut session);
         counts_udp(&fixture, &agent);
@@ -65,12 +64,12 @@ fn a_full_spool_makes_tcp_clients_wait_and_counts_lost_datagrams() {
     check_counters(&agent);
     assert!(agent.terminate(LIMIT).success());
     let outages = output(&["outages", "--dir", &fixture.spool().display().to_string()]);
-    assert!(outages.contains("spool full, and the sender did not wait, as over UDP"), "{outages}");
-    assert!(agent.log().contains("spool full, and the sender did not wait, as over UDP"));
+    assert!(outages.contains("spool full and the sender did not wait, as with UDP"), "{outages}");
+    assert!(agent.log().contains("spool full and the sender did not wait, as with UDP"));
 }
 
-/// The agent does not read the SEND, but sends two heart-beats per second. The full form lasts longer than
-/// the client's own heart-beats may be missing.
+/// The agent does not read the SEND, but sends two heartbeats per second. A full run lasts longer than the timeout for
+/// the client's heartbeats.
 fn holds_stomp(session: &mut Stomp) {
     session
         .write("SEND", &[("destination", QUEUE), ("receipt", "held")], b"held.stomp 1 1700000000")
@@ -85,7 +84,7 @@ fn holds_stomp(session: &mut Stomp) {
     socket.set_read_timeout(Some(LIMIT)).unwrap();
 }
 
-/// Metrics over UDP cannot wait, so the agent counts them as lost.
+/// UDP has no backpressure, so the agent counts the metrics as lost.
 fn counts_udp(fixture: &AgentFixture, agent: &Packetboat) {
     let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     udp.send_to(b"lost.udp 1 1700000000\nlost.udp 2 1700000001\n", fixture.graphite()).unwrap();
@@ -101,8 +100,8 @@ fn counts_udp(fixture: &AgentFixture, agent: &Packetboat) {
 fn with_drop_oldest_all_producers_are_served_and_the_counters_balance() {
     let fixture = AgentFixture::new("drop-oldest");
     let topology = fixture.topology(&spool(&fixture, "drop_oldest"));
-    // The sink does not listen at all. If it only cut connections, the link would hold leases, and the spool
-    // does not drop leased batches for younger ones.
+    // The sink does not listen at all. If it only reset connections, the link would hold leases, and the spool does not
+    // drop leased batches to make space for newer ones.
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&topology);
     let points = Points::bulky("drop", 500, 3 * LINES_OF_A_FULL_SPOOL);
@@ -157,7 +156,7 @@ fn the_limit_that_status_names_for_a_dead_link_frees_the_healthy_one() {
         let producer = scope.spawn(|| plaintext(fixture.graphite(), &points, points.all()));
         until(LIMIT, "the remedy", || {
             let problems = agent.status()["problems"].to_string();
-            when(problems.contains("repair dead, or give that link `max_size: 16MiB` and reload"), problems)
+            when(problems.contains("fix dead, or give that link `max_size: 16MiB` and reload"), problems)
         });
         assert_eq!(agent.status()["losses"], serde_json::json!([]), "no default drops metrics");
         write("max_size: 16MiB");
@@ -182,11 +181,11 @@ fn grouped(lines: usize) -> String {
     format!("{},{:03}", lines / 1000, lines % 1000)
 }
 
-/// Checks that the status begins with the loss, so that nobody has to look for it.
+/// Checks that the loss is the first problem in the status, where it cannot be overlooked.
 fn check_that_the_loss_is_shown(fixture: &AgentFixture, agent: &Packetboat, dropped: usize) {
     let status = output(&["status", "--url", &fixture.http().to_string()]);
     let first = status.lines().find(|line| !line.is_empty() && !line.starts_with("agent edge")).unwrap();
-    let lost = format!("CRITICAL  link {LINK}: lost {} metrics of ", grouped(dropped));
+    let lost = format!("CRITICAL  link {LINK}: lost {} metrics from ", grouped(dropped));
     assert!(first.starts_with(&lost), "{status}");
     assert!(first.contains("(spool full, drop_oldest)"), "{status}");
     until(LIMIT, "a forecast that the spool is full", || {
@@ -210,7 +209,7 @@ fn a_reader_of_the_spool_file_causes_refusals_and_no_drops() {
         let producer = scope.spawn(|| plaintext(fixture.graphite(), &points, points.all()));
         until(LIMIT, "a log line about the reader", || {
             let log = agent.log();
-            when(log.contains("keeps its write-ahead log from shrinking") && log.contains("fuser"), log)
+            when(log.contains("the write-ahead log cannot shrink") && log.contains("fuser"), log)
         });
         assert_eq!(agent.get("/readyz").unwrap().0, 503);
         assert_eq!(check_counters(&agent), 0, "no lines are dropped");

@@ -19,7 +19,7 @@ use tests::wait::{until, when};
 const LIMIT: Duration = Duration::from_secs(60);
 const QUEUE: &str = "/queue/graphite";
 
-/// The agents `a` and `b`, and a Graphite.
+/// The agents `a` and `b`, and a Graphite server.
 struct Mesh {
     stations: [MeshAgentFixture; 2],
     post: Port,
@@ -29,7 +29,7 @@ struct Mesh {
 }
 
 impl Mesh {
-    /// `keys` has the further keys of each agent. `GRAPHITE` stands for the link to the sink.
+    /// `keys` contains additional settings for each agent. `GRAPHITE` is a placeholder for the link to the sink.
     fn new(keys: [&[&str]; 2]) -> Self {
         let (scratch, sink, post) = (Scratch::new("steering"), Sink::alone(), Port::free());
         let stations = ["a", "b"].map(MeshAgentFixture::new);
@@ -92,7 +92,10 @@ fn a_drain_refuses_new_metrics_and_ends_once_graphite_has_all_others() {
         until(LIMIT, "some receipts", || when(receipts.load(Ordering::Relaxed) > 20, "too few"));
         mesh.run("drain --timeout 0s").unwrap_err()
     });
-    assert!(said.contains("metrics are not sent yet, so the host must stay"), "{said}");
+    assert!(
+        said.contains("metrics left to send; the agent is still draining, so keep the host running"),
+        "{said}"
+    );
     let told = idle.read().unwrap();
     assert!(told.header("message").unwrap().contains("is being drained"), "{told:?}");
     check_refused(&mesh, &agent);
@@ -103,13 +106,13 @@ fn a_drain_refuses_new_metrics_and_ends_once_graphite_has_all_others() {
     check_refused(&mesh, &agent);
     mesh.sink.proxy().restore();
     let said = mesh.run("drain").unwrap();
-    assert!(said.ends_with("and the host of a may go\n"), "{said}");
+    assert!(said.ends_with("it is safe to shut down a\n"), "{said}");
     assert_eq!(mesh.missing(&points, receipts.into_inner()), 0);
 
     let successor = TcpListener::bind(mesh.stations[0].graphite()).unwrap();
-    assert!(mesh.run("drain --cancel").unwrap_err().contains("the drain goes on"));
+    assert!(mesh.run("drain --cancel").unwrap_err().contains("cannot cancel the drain"));
     drop(successor);
-    assert_eq!(mesh.run("drain --cancel").unwrap(), "agent a takes metrics again\n");
+    assert_eq!(mesh.run("drain --cancel").unwrap(), "agent a is accepting metrics again\n");
     plaintext(mesh.stations[0].graphite(), &points, 0..1).unwrap();
     Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap().send(QUEUE, b"a 1").unwrap();
 }
@@ -123,13 +126,13 @@ fn a_drained_agent_still_serves_its_collector() {
     let refusal = Stomp::connect(mesh.stations[0].stomp(), &[]).map(drop).unwrap_err();
     assert!(refusal.to_string().contains("is being drained"), "{refusal}");
     let b = mesh.start(1);
-    assert!(mesh.run("drain").unwrap_err().contains("add --node with one of a, b"));
+    assert!(mesh.run("drain").unwrap_err().contains("pass --node with one of a, b"));
     mesh.run("drain --node a").unwrap();
     drained(&b, "graphite");
     assert_eq!(mesh.missing(&points, points.count()), 0);
 }
 
-/// stomp.py does not connect again by itself.
+/// stomp.py does not reconnect automatically.
 #[test]
 fn a_subscriber_keeps_its_connection_and_ends_the_drain() {
     let mesh = Mesh::new([&["serve: true"], &[]]);
@@ -160,7 +163,7 @@ fn the_agent_before_a_drained_one_keeps_its_metrics_and_knows_why() {
 #[test]
 fn a_paused_link_keeps_its_metrics_until_it_is_resumed() {
     let mesh = Mesh::new([&["GRAPHITE"], &[]]);
-    assert!(mesh.run("pause graphite").unwrap_err().contains("runs on this host"));
+    assert!(mesh.run("pause graphite").unwrap_err().contains("is running on this host"));
     let (mut agent, points) = (mesh.start(0), Points::new("paused", 10, 1000));
     assert!(mesh.run("pause eu").unwrap_err().contains("has no link `eu`; it has graphite"));
     let mut producer = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();

@@ -1,8 +1,7 @@
-//! The rules of the STOMP specification (<https://stomp.github.io/stomp-specification-1.2.html>, and 1.1 and
-//! 1.0 where they differ). Each test checks one rule and names its section. It talks to a running agent over
-//! a raw socket.
+//! Conformance tests for the STOMP specification (<https://stomp.github.io/stomp-specification-1.2.html>, and 1.1 and
+//! 1.0 where they differ). Each test cites one rule and checks it against a running agent over a raw socket.
 //!
-//! Other rules have their tests beside the code, under `agent/src/stomp/`:
+//! The remaining rules are covered by unit tests under `agent/src/stomp/` and `forwarder/src/stomp/`:
 //!
 //! - STOMP Frames, Value Encoding, Repeated Header Entries, Size Limits: `decode/tests.rs`, `version.rs`,
 //!   `encode.rs`
@@ -13,8 +12,8 @@
 //! - Connection Lingering, ERROR: `server/tests/receipts.rs`
 //! - SUBSCRIBE ack Header, ACK at 1.1 and 1.0: `subscriptions/tests.rs`, `server/tests/subscribers.rs`
 //!
-//! The agent cannot keep one rule: a MESSAGE does not repeat the headers that an application gave to its
-//! SEND. An agent keeps lines, not messages, and one MESSAGE holds the lines of many SENDs.
+//! The agent deviates from one rule: a MESSAGE does not carry the user-defined headers of the SEND. An agent stores
+//! lines rather than messages, and one MESSAGE contains the lines of many SENDs.
 
 mod frames;
 mod sessions;
@@ -60,7 +59,7 @@ impl TestClient {
         frame
     }
 
-    /// Sends a frame without a body that asks for a receipt, and waits for the receipt.
+    /// Sends a frame with a receipt header and no body, and waits for the receipt.
     fn asks(&mut self, frame: &str) {
         self.say(format!("{frame}receipt:asked\n\n\0"));
         self.is_told("asked");
@@ -123,7 +122,7 @@ fn send(name: &str, more: &str) -> String {
     format!("SEND\ndestination:/queue/graphite\n{more}\n{}\0", line(name))
 }
 
-/// Sends one line. If no subscriber waits for it, the agent may join it with later lines into one MESSAGE.
+/// Sends one line. If no subscriber is waiting, the agent may merge it with later lines into one MESSAGE.
 fn append(edge: &Edge, name: &str) {
     let mut producer = TestClient::new(edge, "1.2");
     producer.say(send(name, "receipt:sent\n"));

@@ -1,5 +1,5 @@
-//! An agent is told to stop under load, is told twice, or is killed while it stops. Every metric that it has
-//! confirmed arrives, now or after the next start.
+//! An agent is stopped under load, signalled twice, or killed during shutdown. Every acknowledged metric is delivered,
+//! either immediately or after the next start.
 
 use std::collections::HashSet;
 use std::io::{Read as _, Write as _};
@@ -17,9 +17,9 @@ use tests::stomp::Stomp;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// Less than the 10 s for which a stop waits for batches in flight.
+/// Less than the 10 s that a shutdown waits for in-flight batches.
 const SOON: Duration = Duration::from_secs(9);
-/// More points than the agent can take before it ends. After the signal it still reads for half a second.
+/// More points than the agent can ingest before it exits. It keeps reading for half a second after the signal.
 const POINTS: usize = 400_000;
 
 fn topology(fixture: &AgentFixture) -> std::path::PathBuf {
@@ -65,7 +65,7 @@ fn send_until_refused(
     parts.take_while(|part| plaintext(fixture.graphite(), points, part.clone()).is_ok()).flatten().collect()
 }
 
-/// An agent must not end because the reader of its log is gone or the disk of its log is full.
+/// An agent must not exit because its log pipe is closed or its log disk is full.
 #[test]
 fn an_agent_runs_and_stops_normally_if_its_log_cannot_be_written() {
     let fixture = AgentFixture::new("unlogged");
@@ -85,7 +85,7 @@ fn an_agent_runs_and_stops_normally_if_its_log_cannot_be_written() {
     assert_eq!(agent.terminate(LIMIT).code(), Some(0));
 }
 
-/// The agent half-closes a connection to Graphite after 5 s, to get its receipt. A stop does this at once.
+/// The agent half-closes a Graphite connection after 5 s to get its receipt. On shutdown, it does so immediately.
 #[test]
 #[expect(clippy::disallowed_methods, reason = "how long a stop takes is real time")]
 fn a_stopping_agent_requests_its_receipts_at_once() {
@@ -93,7 +93,7 @@ fn a_stopping_agent_requests_its_receipts_at_once() {
     let mut agent = fixture.agent(&topology(&fixture));
     let points = Points::new("soon", 500, 3 * 5_000);
     let mut parts = points.all().step_by(5_000).map(|start| start..start + 5_000);
-    // A busy machine may be slow. An agent that waits for the 5 s is slow each time.
+    // One attempt may be slow on a busy machine, but an agent that waits the full 5 s is slow every time.
     let is_soon = parts.any(|part| {
         plaintext(fixture.graphite(), &points, part.clone()).unwrap();
         until(LIMIT, "every line in flight", || {
@@ -133,7 +133,7 @@ fn a_second_signal_ends_an_agent_at_once_without_losses() {
     let fixture = AgentFixture::new("stop-twice");
     let mut agent = fixture.agent(&topology(&fixture));
     let points = Points::new("twice", 500, 5_000);
-    // Lines are in flight and have no receipt. A normal stop would wait for it.
+    // Lines are in flight without a receipt. A graceful shutdown would wait for it.
     fixture.sink.proxy().hold_after(1_000);
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
     until(LIMIT, "lines in flight", || when(fixture.sink.proxy().is_held(), "not yet"));
@@ -141,7 +141,7 @@ fn a_second_signal_ends_an_agent_at_once_without_losses() {
     until(LIMIT, "the agent to be stopping", || when(agent.log().contains("stopping"), "it is not"));
     agent.signal(Signal::INT);
     assert_eq!(agent.wait(SOON).code(), Some(1));
-    assert!(agent.log().contains("stopped at once by a second signal"), "{}", agent.log());
+    assert!(agent.log().contains("received a second signal; stopped immediately"), "{}", agent.log());
 
     fixture.sink.proxy().restore();
     agent.restart();

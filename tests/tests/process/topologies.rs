@@ -1,5 +1,5 @@
-//! Nodes with topology files of different ages: one agent has a new name, and another agent is new. The
-//! backlog arrives once, although the link breaks on the way, and nothing is set aside.
+//! Nodes with different versions of the topology, after an agent is renamed or added. The backlog arrives exactly once
+//! despite a link outage, and nothing is set aside.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ impl AgentPorts {
     }
 }
 
-/// Agents in a chain. The last one is the hub, which forwards to a Graphite. The link to the hub breaks once.
+/// Agents in a chain. The last one is the hub, which forwards to Graphite. The link to the hub breaks once.
 struct AgentChain {
     ports: [AgentPorts; 3],
     link: Proxy,
@@ -78,8 +78,8 @@ impl AgentChain {
         Packetboat::agent(name, topology, self.ports[index].http.address(), &self.scratch)
     }
 
-    /// Checks that the whole backlog of `sender` reaches the sink once, although the link to the hub breaks
-    /// on the way.
+    /// Checks that the whole backlog of `sender` reaches the sink exactly once, although the link to the hub breaks
+    /// mid-transfer.
     fn arrives_once(&self, sender: &Packetboat, hub: &Packetboat, points: &Points) {
         until(LIMIT, "the cut", || when(self.link.is_cut(), self.link.bytes_up()));
         self.link.restore();

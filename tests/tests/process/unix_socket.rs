@@ -1,5 +1,4 @@
-//! Lines over a Unix socket, as scripts of the same host send them. The agent is killed, stopped and reloaded
-//! meanwhile.
+//! Local scripts send lines over a Unix socket while the agent is killed, stopped and reloaded.
 
 use std::collections::HashSet;
 use std::io::{self, Read as _, Write as _};
@@ -30,7 +29,7 @@ fn topology(fixture: &AgentFixture) -> (PathBuf, PathBuf) {
     (fixture.scratch.write("topology.yaml", &text), socket)
 }
 
-/// Sends `lines`, half-closes, and returns the answer. It is empty if the agent died.
+/// Sends `lines`, half-closes, and returns the response, which is empty if the agent died.
 fn answer(socket: &Path, lines: &str) -> io::Result<String> {
     let mut client = UnixStream::connect(socket)?;
     client.set_read_timeout(Some(LIMIT))?;
@@ -98,12 +97,12 @@ fn an_agent_that_stops_says_so_to_an_open_connection() {
     });
     assert_eq!(agent.metrics().get("packetboat_connections{input=\"unix\"}"), Some(1.0));
     agent.signal(Signal::HUP);
-    until(LIMIT, "a reload", || when(agent.log().contains("the topology is reloaded"), agent.log()));
+    until(LIMIT, "a reload", || when(agent.log().contains("topology reloaded"), agent.log()));
     client.write_all(b"b 1 1700000000\n").unwrap();
     assert!(agent.terminate(LIMIT).success());
     let mut said = String::new();
     client.read_to_string(&mut said).unwrap();
-    assert_eq!(said, "error: the agent stops\n");
+    assert_eq!(said, "error: the agent is shutting down\n");
 }
 
 #[test]
@@ -123,7 +122,7 @@ fn a_socket_in_use_is_left_alone() {
     let text = text.replace(&topology(&other).1.display().to_string(), &socket.display().to_string());
     let mut second: Packetboat = other.start(&other.scratch.write("topology.yaml", &text), &[]);
     assert!(!second.wait(LIMIT).success());
-    let taken = format!("another program listens on {}", socket.display());
+    let taken = format!("another process is listening on {}", socket.display());
     assert!(second.log().contains(&taken), "{}", second.log());
     assert_eq!(answer(&socket, "a 1 1700000000\n").unwrap(), "ok\n");
 }

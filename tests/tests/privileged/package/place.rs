@@ -1,8 +1,9 @@
 //! Builds the Debian package, and installs or unpacks it.
 //!
-//! The test installs the package into this system only as root, and only with `CI=true` or
-//! `PACKETBOAT_INSTALL=1`. The system must have no trace of Packetboat, because the test would purge it. Otherwise it unpacks the
-//! package into a temporary directory. It then runs no package scripts, and gives free ports to the shipped topology.
+//! The package is installed only if the test runs as root with `CI=true` or `PACKETBOAT_INSTALL=1`. The system must
+//! have no existing Packetboat installation, because the test would purge it. In all other cases the package is
+//! unpacked into a temporary directory, no maintainer scripts run, and the shipped topology is changed to use free
+//! ports.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,8 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use tempfile::TempDir;
 use tests::ports::Port;
 
-/// Packs the binary that was built beside this test. A new build would replace that binary while other tests
-/// run it.
+/// Packages the binary that was built with this test. Rebuilding would replace it while other tests are running it.
 pub(crate) fn build(into: &Path) -> Result<PathBuf> {
     let executable = std::env::current_exe()?;
     let profile = executable.ancestors().nth(2).context("the test is not in target/PROFILE/deps")?;
@@ -31,7 +31,7 @@ pub(crate) fn build(into: &Path) -> Result<PathBuf> {
     Ok(package)
 }
 
-/// The place where the package was put.
+/// The location of the package's files.
 pub(crate) enum Place {
     /// Installed into this system by dpkg.
     Installed(Installed),
@@ -99,8 +99,7 @@ fn relocate(root: &Path, ports: &[Port; 3]) -> Result<()> {
     Ok(fs::write(&topology, text)?)
 }
 
-/// The package in this system. It is purged when this is dropped, so that a failed test leaves nothing
-/// behind.
+/// The installed package. It is purged on drop, so that a failed test leaves nothing behind.
 pub(crate) struct Installed(());
 
 impl Installed {
@@ -131,7 +130,7 @@ impl Drop for Installed {
     }
 }
 
-/// Everything that shows that packetboat is or was in this system.
+/// Lists the files, accounts and dpkg entries of a current or previous installation.
 fn traces() -> Vec<String> {
     let paths = [
         "/usr/bin/packetboat",

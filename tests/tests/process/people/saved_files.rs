@@ -1,4 +1,4 @@
-//! One file of 20 metrics takes each way in, as different programs save it.
+//! Sends a file of 20 metrics to each input, in the formats that different programs save.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -15,7 +15,7 @@ use tests::wait::{until, when};
 
 use super::{LIMIT, exchange, post};
 
-/// A way to save the file, and the cause that a message must name if the metrics are refused.
+/// A file format, and the cause that the error must mention if the metrics are rejected.
 type Form = (&'static str, fn(&str) -> Vec<u8>, Option<&'static str>);
 
 const FORMS: [Form; 13] = [
@@ -31,7 +31,7 @@ const FORMS: [Form; 13] = [
         Some("UTF-16"),
     ),
     ("latin1", |file| file.chars().map(|char| u8::try_from(char).unwrap()).collect(), Some("not UTF-8")),
-    ("csv", |file| file.replace(' ', ",").into(), Some("by blanks")),
+    ("csv", |file| file.replace(' ', ",").into(), Some("with spaces")),
     ("comma", |file| file.replace(".5 ", ",5 ").into(), Some("decimal point")),
     (
         "quoted",
@@ -44,7 +44,7 @@ const FORMS: [Form; 13] = [
     ("pasted", |file| file.replace(' ', "\u{a0}").into(), Some("no-break space")),
 ];
 
-/// Sends each form through one way in. `send` returns what its sender is told.
+/// Sends each format to one input. `send` returns the response that the sender sees, if any.
 fn check(send: impl Fn(&OpenAgent, &[u8]) -> Option<String>) {
     for (form, save, cause) in FORMS {
         let agent = OpenAgent::start(Scratch::new("saved"), &[]);
@@ -113,7 +113,7 @@ fn by_emit_from_a_pipe() {
     });
 }
 
-/// The end of a file is no sign that its writer has died.
+/// The end of a regular file does not mean that its writer died mid-line.
 #[test]
 fn the_last_line_of_a_file_needs_no_line_end() {
     let agent = OpenAgent::start(Scratch::new("last-line"), &[]);
@@ -121,10 +121,10 @@ fn the_last_line_of_a_file_needs_no_line_end() {
     fs::write(&path, "a 1 1700000000\nb 2").unwrap();
     let mut emit = Command::new(binary());
     emit.args(["emit", "--to", &agent.ports.stomp().to_string(), "-"]).stdin(File::open(path).unwrap());
-    assert_eq!(text(&emit.output().unwrap().stdout), "taken 2 of 2\n");
+    assert_eq!(text(&emit.output().unwrap().stdout), "accepted 2 of 2\n");
 }
 
-/// `nc` and bash cut a long text into blocks, as `dd` does here.
+/// `nc` and bash split long input into blocks, as `dd` does here.
 #[test]
 fn a_text_in_blocks_over_udp_makes_no_wrong_metric() {
     let agent = OpenAgent::start(Scratch::new("bash"), &[]);
@@ -166,7 +166,7 @@ fn many_zstd_bodies_at_once_wait_a_moment() {
     });
 }
 
-/// An older agent has given a receipt for it, and takes this one for a broker.
+/// An older agent, which treats this agent as a broker, has already acknowledged the malformed line.
 #[test]
 fn the_slip_of_an_undeclared_node_goes_on() {
     let agent = OpenAgent::start(Scratch::new("undeclared"), &[]);

@@ -1,4 +1,4 @@
-//! Clients of other protocols at the port for Graphite lines.
+//! Clients that use another protocol on the Graphite plaintext port.
 
 use tests::open_agent::OpenAgent;
 use tests::packetboat::{emit_one, text};

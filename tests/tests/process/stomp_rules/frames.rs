@@ -1,4 +1,4 @@
-//! Rules for all frames, and heart-beats.
+//! Rules for all frames, and heartbeats.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
@@ -10,8 +10,7 @@ use tests::wait::{until, when};
 use super::{TestClient, VERSIONS, append, line, send};
 
 const BEATS: usize = 4;
-/// Enough for a busy machine. If the agent sent heart-beats at its own interval and not at the client's, they
-/// would take longer.
+/// Long enough for a busy machine, but too short if the agent used its own heartbeat interval instead of the client's.
 const BEATS_LIMIT: Duration = Duration::from_secs(15);
 
 /// STOMP 1.2, "Value Encoding": "C style string literal escapes are used to encode any CR, LF or colon"; a
@@ -61,7 +60,7 @@ fn a_body_with_its_length_may_hold_nul() {
     client.say(send("next", "receipt:2\n"));
     client.is_told("1");
     client.is_told("2");
-    // The line with the NUL is bad; the two others are kept.
+    // The line with the NUL is invalid; the other two are accepted.
     edge.subscribers_had(0, 2);
 }
 
@@ -104,7 +103,7 @@ fn heart_beats_come_as_often_as_agreed() {
         stream.write_all(connect.as_bytes()).unwrap();
         let mut connected = [0; 4096];
         let read = stream.read(&mut connected).unwrap();
-        // A first beat may have come with it.
+        // The first heartbeat may arrive in the same read.
         let frame = connected[..read].trim_ascii_end();
         assert!(frame.ends_with(b"\0"), "{:?}", String::from_utf8_lossy(frame));
         stream
@@ -136,7 +135,7 @@ fn a_refused_send_gets_an_error_and_ends_the_connection() {
         client.say(send("a", "receipt:before\n"));
         client.say("SEND\ndestination:/queue/other\nreceipt:bad\n\na 1 2\0");
         client.is_told("before");
-        assert_eq!(client.ends_with_error("no destination").header("receipt-id"), Some("bad"));
+        assert_eq!(client.ends_with_error("unknown destination").header("receipt-id"), Some("bad"));
     }
 }
 

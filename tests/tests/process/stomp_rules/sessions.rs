@@ -38,8 +38,7 @@ fn a_nack_in_a_transaction_waits_for_its_commit() {
     client.asks("BEGIN\ntransaction:t\n");
     client.asks(&format!("NACK\nid:{id}\ntransaction:t\n"));
     client.asks("ABORT\ntransaction:t\n");
-    // The aborted NACK had no effect. So the client can still refuse the message, and acknowledge it when it
-    // is redelivered.
+    // The aborted NACK had no effect, so the client can still reject the message and acknowledge its redelivery.
     client.asks("BEGIN\ntransaction:t\n");
     client.asks(&format!("NACK\nid:{id}\ntransaction:t\n"));
     client.asks("COMMIT\ntransaction:t\n");

@@ -11,9 +11,9 @@ use super::{TestClient, VERSIONS, append, line};
 fn an_invalid_subscription_gets_an_error_and_ends_the_connection() {
     let edge = Edge::keeping();
     for (headers, expected) in [
-        ("id:s\ndestination:/queue/other\n", "no destination"),
-        ("id:s\n", "without the header destination"),
-        ("destination:/queue/graphite\n", "without the header id"),
+        ("id:s\ndestination:/queue/other\n", "unknown destination"),
+        ("id:s\n", "is missing the destination header"),
+        ("destination:/queue/graphite\n", "is missing the id header"),
         ("id:s\ndestination:/topic/graphite\n", "is a topic"),
         ("id:s\ndestination:/queue/graphite\nack:perhaps\n", "\"perhaps\""),
         ("id:s\ndestination:/queue/graphite\nselector:a = 1\n", "selectors are not supported"),
@@ -131,10 +131,10 @@ fn unsubscribe_ends_one_subscription() {
 fn an_ack_names_a_message() {
     let edge = Edge::keeping();
     for (frame, expected) in [
-        ("ACK\n\n\0", "without the header id"),
-        ("ACK\nmessage-id:0-0\nsubscription:s\n\n\0", "without the header id"),
+        ("ACK\n\n\0", "is missing the id header"),
+        ("ACK\nmessage-id:0-0\nsubscription:s\n\n\0", "is missing the id header"),
         ("ACK\nid:7-7\n\n\0", "was not sent in this session"),
-        ("NACK\n\n\0", "without the header id"),
+        ("NACK\n\n\0", "is missing the id header"),
         ("NACK\nid:7-7\n\n\0", "was not sent in this session"),
     ] {
         let mut client = TestClient::subscribed(&edge, "1.2", "ack:client\n");
@@ -167,5 +167,5 @@ fn version_1_0_has_no_nack() {
     let mut client = TestClient::subscribed(&edge, "1.0", "ack:client\n");
     let id = client.gets("a");
     client.say(format!("NACK\nmessage-id:{id}\n\n\0"));
-    client.ends_with_error("STOMP 1.0 has no NACK");
+    client.ends_with_error("STOMP 1.0 does not support NACK");
 }

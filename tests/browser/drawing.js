@@ -52,7 +52,7 @@ async function checkMadeUpMeshes(page, mesh) {
     { ...us, name: "b", sends_to: ["c"], links: [link({ node: "c" })] },
     { ...us, name: "c", sends_to: ["b"], writes_to: [{ kind: "Graphite", name: "g:1, in a ring of 2" }], links: [store("g:2", down), store("g:1"), link({ node: "b" })] },
   ]);
-  assert.deepEqual(await hints(page, ".arrow.warning"), ["c to g:1, in a ring of 2: ▲ 1 of 2 down · 10/s · 1.2K wait"]);
+  assert.deepEqual(await hints(page, ".arrow.warning"), ["c to g:1, in a ring of 2: ▲ 1 of 2 down · 10/s · 1.2K waiting"]);
   assert.deepEqual(await hints(page, ".place.warning"), ["c · agent · link down"]);
   assert.equal((await hints(page, ".arrow")).filter((hint) => hint.endsWith("failover")).length, 2);
   assert.equal(await page.locator("#problems").innerText(), "c is connecting");

@@ -15,11 +15,11 @@ withPage(LIMIT, async (page, errors, asked) => {
 
   await page.goto(url);
   await page.locator(".senders", { hasText: /Unix socket[^]*ago[^]*POST[^]*ago/ }).waitFor();
-  await page.getByRole("link", { name: "the whole mesh" }).click();
-  await page.getByText("All is well").waitFor();
+  await page.getByRole("link", { name: "mesh overview" }).click();
+  await page.getByText("All nodes healthy").waitFor();
   assert.deepEqual((await page.locator(".place:not(.database) .name").allTextContents()).sort(), ["eu", "one", "two", "us"]);
   assert.match((await hints(page, ".database")).join(), /^[\d.]+:\d+ · Graphite$/, "both consumers share one database");
-  await page.locator(".arrow.ok", { hasText: /us to eu: up · [\d.]+\/s · \d+ wait/ }).waitFor({ state: "attached" });
+  await page.locator(".arrow.ok", { hasText: /us to eu: up · [\d.]+\/s · \d+ waiting/ }).waitFor({ state: "attached" });
   assert.equal(await page.locator(".arrow").count(), 5);
   assert.equal(await page.locator(".arrow.fetch").count(), 2);
   await checkNoOverlap(page);
@@ -33,11 +33,11 @@ withPage(LIMIT, async (page, errors, asked) => {
   await checkAccess(page, 390, "light");
   await page.keyboard.press("Escape");
   await checkMadeUpMeshes(page, await (await page.request.get(`${url}mesh.json`)).json());
-  await page.getByText("All is well").waitFor();
+  await page.getByText("All nodes healthy").waitFor();
 
   await page.route("**/mesh.json", (route) => route.abort());
-  await page.locator("#silence", { hasText: /eu does not answer since/ }).waitFor();
-  assert.ok(await page.getByText("All is well").isHidden(), "a page that is out of date claims that all is well");
+  await page.locator("#silence", { hasText: /eu has not responded since/ }).waitFor();
+  assert.ok(await page.getByText("All nodes healthy").isHidden(), "a page that is out of date claims that all is well");
   await page.unroute("**/mesh.json");
   errors.length = 0;
 
@@ -57,6 +57,6 @@ withPage(LIMIT, async (page, errors, asked) => {
 
   process.kill(agent, "SIGKILL");
   await page.locator("#silence", { hasText: "out of date" }).waitFor();
-  assert.match(await page.title(), /does not answer/);
+  assert.match(await page.title(), /has not responded/);
   await checkAccess(page, 1280, "dark");
 });

@@ -31,7 +31,7 @@ withPage(LIMIT, async (page, errors, asked) => {
   const strangers = asked.filter((it) => !it.startsWith(url) && !it.startsWith("data:"));
   assert.deepEqual(strangers, [], "the page needs nothing from outside");
 
-  const silence = page.locator("#silence", { hasText: /edge does not answer since \d\d:\d\d:\d\d UTC/ });
+  const silence = page.locator("#silence", { hasText: /edge has not responded since \d\d:\d\d:\d\d UTC/ });
   process.kill(pid, "SIGSTOP");
   asked.length = 0;
   await page.locator("#silence", { hasText: /for 1\ds/ }).waitFor();
@@ -41,6 +41,6 @@ withPage(LIMIT, async (page, errors, asked) => {
 
   process.kill(pid, "SIGKILL");
   await silence.waitFor();
-  assert.match(await page.title(), /does not answer/);
+  assert.match(await page.title(), /has not responded/);
   await checkAccess(page, 1280, "light");
 });

@@ -1,4 +1,4 @@
-//! The benchmark command measures every one of its figures, however little work it gets.
+//! Runs the benchmarks with a tiny workload, and checks that every result is reported.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-/// The folder of the scripts.
+/// The directory that contains the scripts.
 const TESTS: &str = env!("CARGO_MANIFEST_DIR");
 
 #[test]
@@ -23,8 +23,7 @@ fn the_benchmark_measures_every_figure() {
     assert!(machine["machine"]["cores"].as_u64().unwrap() > 0, "{machine}");
     for line in lines {
         let figure: Value = serde_json::from_str(line).unwrap();
-        // So little work may need less than one tick of CPU time. Then there is no cost, and no ratio of
-        // costs.
+        // Such a small workload may use less than one CPU tick. The cost is then zero, and cost ratios are undefined.
         assert!(
             figure["median"].as_f64().is_some_and(|median| median >= 0.0) || line.contains("times"),
             "{line}"
@@ -92,10 +91,10 @@ fn the_benchmark_measures_every_figure() {
     page.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
     let page = String::from_utf8(page.wait_with_output().unwrap().stdout).unwrap();
     let is_missing = |row: &str| row.split(" | ").nth(1).is_some_and(|figure| figure.starts_with('–'));
-    assert!(page.contains("Full speed") && !page.lines().any(is_missing), "{page}");
+    assert!(page.contains("Throughput and latency") && !page.lines().any(is_missing), "{page}");
 }
 
-/// It needs the current vmagent, as the tests of `remote_write` do.
+/// Requires the current vmagent, like the `remote_write` tests.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn ordinary_traffic_is_measured_beside_vmagent() {

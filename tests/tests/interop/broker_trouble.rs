@@ -1,6 +1,6 @@
-//! A full queue or a memory alarm on RabbitMQ stops a link. The link shows this, and nothing is lost. A
-//! collector may have taken messages that it could not acknowledge. The broker redelivers them, and the
-//! collector does not take them twice.
+//! A full queue or a memory alarm on RabbitMQ stops a link. The link state shows this, and nothing is lost. When a
+//! collector commits messages but cannot acknowledge them, the broker redelivers them and the collector deduplicates
+//! them.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use tests::short_or_full;
 use tests::sink::Sink;
 use tests::wait::{until, when};
 
-/// Several times the longest delay between two dials.
+/// Several times the maximum reconnect backoff.
 const LIMIT: Duration = Duration::from_secs(180);
 /// Maximum number of lines in flight: 4 MiB of bodies, with bulky lines of about 1 kB.
 const WINDOW_LINES_MAX: u64 = 4_500;
@@ -110,8 +110,8 @@ fn a_full_queue_on_rabbitmq_is_shown_as_refused_and_drains_once_there_is_room() 
     assert!(eu.terminate(LIMIT).success());
 }
 
-/// The full form goes on until the deadline for receipts has passed and the link has dialled again. RabbitMQ
-/// then accepts one batch per dial.
+/// The full form continues until the receipt timeout expires and the link reconnects. RabbitMQ then accepts one batch
+/// per connection.
 #[test]
 fn a_memory_alarm_on_rabbitmq_stops_receipts_and_nothing_is_lost() {
     let mut broker = Broker::start(Kind::RabbitMq);
@@ -131,7 +131,7 @@ fn a_memory_alarm_on_rabbitmq_stops_receipts_and_nothing_is_lost() {
         when(alarms > 0, alarms)
     });
     plaintext(mesh.us.graphite(), &points, half..points.count()).unwrap();
-    // Heart-beats go on, so the session stays open.
+    // Heartbeats continue, so the session stays open.
     wait_for_hub(&us, "stalled");
     if short_or_full(false, true) {
         until(LIMIT, "another session", || {
@@ -165,7 +165,7 @@ fn acknowledgements_are_cut(kind: Kind) {
     let way = Proxy::before(broker.address());
     let mut us = mesh.start_us(broker.address());
     let mut eu = mesh.start_eu(way.address());
-    // An ACK has about 30 bytes or more.
+    // An ACK is about 30 bytes or more.
     let cuts = [3, 40, 100, 333, 1_000];
     let points = Points::bulky("acks", 200, cuts.len() * 2_000 + 1);
     for (round, cut_after) in cuts.into_iter().enumerate() {

@@ -1,5 +1,5 @@
-//! The test stops or kills carbon under load. Every acknowledged line is in whisper, or was lost with the old
-//! process. The FIN of that process had confirmed that it had read the line (I13).
+//! Stops or kills carbon under load. Every acknowledged line is either in whisper or was lost with the old process,
+//! whose FIN had confirmed that it had read the line (I13).
 
 #![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
 
@@ -81,8 +81,8 @@ fn send_until(
     panic!("the load ended before carbon was back");
 }
 
-/// Waits until carbon has confirmed many lines and written some. Then carbon holds lines that may be lost,
-/// and lines that may not. A file that it had only begun to create would stay damaged, so all files must exist.
+/// Waits until carbon has confirmed many lines and written some, so that only part of them can be lost. All whisper
+/// files must exist by then, because a partially created file would stay corrupt.
 fn written(carbon: &Carbon, ledger: &Ledger, points: &Points) {
     let wanted = short_or_full(50_000, 300_000);
     until(LIMIT, "receipts from carbon", || {
@@ -95,7 +95,7 @@ fn written(carbon: &Carbon, ledger: &Ledger, points: &Points) {
     });
 }
 
-/// Waits until all connections of the dead carbon have ended, so that the ledger has its last receipts.
+/// Waits until all connections to the dead carbon have closed, so that the ledger contains its last receipts.
 fn wait_for_closed_connections(ways: &[Proxy]) {
     until(LIMIT, "the end of carbon's connections", || {
         let standing: usize = ways.iter().map(Proxy::standing).sum();

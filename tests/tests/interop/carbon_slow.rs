@@ -1,5 +1,5 @@
-//! A carbon that reads slowly, nothing for a while, or only pickles. The agent does not count a line as delivered before
-//! carbon has read it.
+//! Tests against a carbon that is slow, paused, or expecting pickles. The agent does not count a line as delivered
+//! until carbon has read it.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -16,15 +16,15 @@ use tests::wait::{until, when};
 /// Twice the time that the paused carbon needs.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// The cache of carbon is full, so it pauses its clients. Its idle timeout then closes connections with lines
-/// that it has not read. The FIN looks like a receipt.
+/// Carbon pauses its clients when its cache is full. Its idle timeout then closes connections with unread lines, and
+/// the FIN looks like a receipt.
 #[test]
 fn the_idle_timeout_of_a_paused_carbon_confirms_nothing() {
     const CACHE: usize = 1000;
     let carbon = Carbon::start_with_small_cache(CACHE, 20);
     let edge = Edge::before_graphite(carbon.address());
     let filler = Points::new("filler", CACHE + 1, CACHE + 1);
-    // Carbon goes on once it has written a twentieth of its cache, which takes 50 seconds.
+    // Carbon resumes once it has written a twentieth of its cache, which takes 50 seconds.
     let mut client = TcpStream::connect(carbon.address()).expect("carbon listens");
     client.write_all(filler.lines(filler.all()).as_bytes()).expect("carbon reads");
     until(LIMIT, "a full cache", || {
@@ -68,7 +68,7 @@ fn a_frozen_carbon_is_shown_as_stalled() {
         assert!(get("in_flight_batches") >= Some(1.0) && get("oldest_in_flight_seconds") > Some(0.0));
     };
     stalled(&edge);
-    let said = edge.agent.log().matches("takes batches and confirms none").count();
+    let said = edge.agent.log().matches("is not acknowledging batches").count();
     assert_eq!(said, 1, "{}", edge.agent.log());
     edge.agent.kill();
     edge.agent.restart();
@@ -97,7 +97,7 @@ fn a_carbon_with_a_full_cache_gets_each_line_about_once_and_is_shown_as_slow() {
     until(LIMIT, "a slow link with its rate", || {
         let status = edge.agent.status();
         let text = status["problems"][0]["text"].as_str().unwrap_or_default().to_owned();
-        when(text.starts_with("slow, ") && text.contains(" a second; "), status["problems"].clone())
+        when(text.starts_with("slow, ") && text.contains(" per second; "), status["problems"].clone())
     });
     until(LIMIT, "an empty backlog", || {
         when(edge.agent.backlog("graphite") == 0, edge.agent.backlog("graphite"))
@@ -106,7 +106,7 @@ fn a_carbon_with_a_full_cache_gets_each_line_about_once_and_is_shown_as_slow() {
     assert_eq!((comparison.missing.len(), comparison.duplicates), (0, 0), "{}", edge.agent.log());
 }
 
-/// It closes a connection as soon as it reads a line. After a half-close, that looks like a receipt.
+/// The pickle port closes a connection as soon as it reads a line. After a half-close, that looks like a receipt.
 #[test]
 fn the_port_for_pickles_confirms_nothing_and_is_named() {
     let carbon = Carbon::start();
@@ -119,12 +119,16 @@ fn the_port_for_pickles_confirms_nothing_and_is_named() {
     }
     until(LIMIT, "a problem that names the port", || {
         let problems = edge.agent.status()["problems"].to_string();
-        when(problems.contains(&format!("{port} closes the connection when it gets lines")), problems)
+        when(
+            problems.contains(&format!("{port} closes the connection when it receives plaintext lines")),
+            problems,
+        )
     });
     assert_eq!(edge.agent.metrics().sum("packetboat_backlog_metrics"), Some(6000.0));
 }
 
-/// Carbon reads its connections in turn. So the next one must get its lines only after carbon has read the last one.
+/// Carbon reads its connections round-robin, so the agent must not write to the next connection until carbon has read
+/// the previous one.
 #[test]
 fn in_strict_order_carbon_keeps_the_last_value_for_a_time() {
     let mut carbon = Carbon::start();

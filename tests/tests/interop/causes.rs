@@ -1,4 +1,5 @@
-//! Troubles that are easy to overlook, or to blame on the wrong party. The status and the log must name each with its remedy.
+//! Problems that are easy to overlook or to blame on the wrong component. The status and the log must report each
+//! problem with its remedy.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -22,7 +23,7 @@ fn status(http: SocketAddr) -> String {
     String::from_utf8(command(&["status", "--url", &http.to_string()]).stdout).unwrap()
 }
 
-/// Does `meanwhile` again and again, until the status and the log of `node` have all these texts.
+/// Calls `meanwhile` repeatedly until both the status and the log of `node` contain all `texts`.
 fn tells(node: &Packetboat, http: SocketAddr, texts: &[&str], mut meanwhile: impl FnMut()) {
     until(LIMIT, texts[0], || {
         meanwhile();
@@ -87,12 +88,12 @@ fn a_refused_reload_shows_until_the_file_is_mended() {
     tells(
         &agent,
         station.http(),
-        &["topology: the reload was refused", "nobody", "systemctl reload packetboat@a"],
+        &["topology: reload rejected", "nobody", "systemctl reload packetboat@a"],
         || {},
     );
     write(&[]);
     agent.signal(Signal::HUP);
-    until(LIMIT, "a clean status", || when(status(station.http()).contains("nothing is wrong"), "a problem"));
+    until(LIMIT, "a clean status", || when(status(station.http()).contains("no problems"), "a problem"));
 }
 
 #[test]
@@ -106,11 +107,11 @@ fn a_missing_hash_file_is_not_blamed_on_the_client() {
     let agent = Packetboat::agent("a", &scratch.write("topology.yaml", &text), http, &scratch);
     tells(&agent, http, &["user web: cannot log in", "web.hash cannot be read"], || {});
     assert!(Stomp::connect(stomp, &[("login", "web"), ("passcode", "right")]).is_err());
-    tells(&agent, http, &["it may be the user web"], || {});
-    assert!(!status(http).contains("give it the present passcode"));
+    tells(&agent, http, &["it may be logging in as web"], || {});
+    assert!(!status(http).contains("give the client the current passcode"));
 }
 
-/// The real carbon shows where the limits are.
+/// Checks the name length limits against a real carbon.
 #[test]
 fn names_that_carbon_cannot_store_are_named() {
     let (scratch, carbon, station) =

@@ -1,5 +1,5 @@
-//! Graphite clusters. An agent with a ring gives each name to the same stores as the real relays, and a store that was away gets
-//! all its metrics.
+//! Graphite clusters. An agent with a ring routes each name to the same shards as the real relays, and a shard receives
+//! all its metrics after an outage.
 
 #![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
 
@@ -18,16 +18,17 @@ use tests::short_or_full;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(120);
-/// Twelve stores have about ten points whose position is taken. Their hosts are not in order, as texts or as numbers.
+/// Twelve shards cause about ten position collisions on the ring. The hosts are unsorted, both lexically and
+/// numerically.
 const SHARED_HOSTS: &[u8] = &[9, 9, 9, 2, 2, 2, 11, 11, 11, 5, 5, 5];
 const OWN_HOSTS: &[u8] = &[9, 3, 12, 2, 7, 10, 11, 1, 8, 5, 6, 4];
-/// The instances of the stores, between commas.
+/// The comma-separated instance names of the shards.
 const PER_HOST: &str = "c,,a,a,b,c,b,a,,a,b,c";
 const UNIQUE: &str = "k,b,,cache-1,a,10.0.0.2:2003,m,e,f,g,h,i";
 const NUMBERS: &str = "10,9,2,1,11,0,3,12,4,20,5,6";
 const NONE: &str = ",,,,,,,,,,,";
 
-/// A ring, and the stores that it names.
+/// A ring and its shards.
 struct Cluster {
     shards: Shards,
     instances: &'static str,
@@ -40,7 +41,7 @@ impl Cluster {
         Self { shards: Shards::on(hosts), instances, hash, replicas }
     }
 
-    /// The stores, with `mark` before each instance and `between` between them.
+    /// Lists the shards, separated by `between`, with `mark` before each instance name.
     fn list(&self, mark: char, between: &str) -> String {
         let shard = |(address, instance): (&SocketAddr, &str)| match instance {
             "" => address.to_string(),
@@ -65,12 +66,12 @@ impl Cluster {
     fn is_like_carbon_c_relay(&self) {
         let (hash, replicas, list) = (self.hash, self.replicas, self.list('=', " "));
         let text = format!("cluster all {hash} replication {replicas} {list};\nmatch * send to all;\n");
-        // On other processors, the bytes of C have no sign.
+        // On other architectures, C's `char` is unsigned.
         let word = if cfg!(target_arch = "x86_64") { "größe.温度" } else { "size" };
         self.is_like(&Relay::c(&text, "öß温度"), "relay: carbon-c-relay", word);
     }
 
-    /// Sends the same names through the relay and through an agent. Some have tags, and some have this `word`.
+    /// Sends the same names through the relay and through an agent. Some names are tagged, and some contain `word`.
     fn is_like(&self, relay: &Relay, keys: &str, word: &str) {
         let names = short_or_full(5_000, 100_000);
         let now = now_seconds();
@@ -137,7 +138,7 @@ fn jump_fnv1a_ch_is_that_of_carbon_c_relay() {
 }
 
 const SERIES: usize = 60;
-/// The number of the cache that is away.
+/// The index of the cache that goes down.
 const AWAY: usize = 1;
 
 fn ring(caches: &[Carbon]) -> Vec<String> {
@@ -166,8 +167,8 @@ fn become_equal(model: &[Carbon], seconds: usize, clusters: &[[Carbon; 3]], cach
     }
 }
 
-/// The same metrics go into three clusters. carbon-relay fills the model, which has no outage. A link of an agent fills the second
-/// one, and a consumer behind a broker the third.
+/// Writes the same metrics to three clusters: through carbon-relay to the model, which has no outage, through an
+/// agent's link to the second cluster, and through a broker and a consumer to the third.
 #[test]
 fn a_cache_that_was_away_gets_the_files_of_a_cluster_without_the_outage() {
     let broker = Broker::shared(Kind::ActiveMq);
@@ -196,7 +197,7 @@ fn a_cache_that_was_away_gets_the_files_of_a_cluster_without_the_outage() {
     ];
     let links = clusters.each_ref().map(|caches| format!("graphite:{}", ring(caches)[AWAY]));
 
-    // Each series has one point a second, which is sent when its time has come.
+    // Each series has one point per second, sent in real time.
     let (start, mut sent) = (now_seconds(), 0);
     let mut send_for = |seconds: usize| {
         for (second, time) in (0_u32..).zip(start..).skip(sent).take(seconds) {

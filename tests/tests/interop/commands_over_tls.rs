@@ -1,4 +1,4 @@
-//! The commands `emit` and `status` with certificates from OpenSSL.
+//! Runs `emit` and `status` with certificates created by OpenSSL.
 
 use std::process::Output;
 
@@ -30,7 +30,7 @@ fn emit_and_status_work_over_tls() {
         assert_eq!((output.status.code(), &*text(&output.stdout)), (Some(1), ""), "{output:?}");
         assert!(text(&output.stderr).contains(expected), "{output:?}");
     };
-    // The system does not trust the CA, and the agent admits no client without a certificate.
+    // The system does not trust the CA, and the agent requires a client certificate.
     check_refused(status(&[]), "`ca`");
     check_refused(emit(&["--tls"]), "`ca`");
     check_refused(status(&files[..2]), "certificate");

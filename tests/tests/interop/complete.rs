@@ -1,4 +1,4 @@
-//! No metric is missing that is older than the complete time of its database (I30), whatever is cut or killed on the way.
+//! A database's watermark never passes an undelivered metric (I30), whichever link or node on the path fails.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -30,7 +30,7 @@ fn now_ms() -> i64 {
 struct Site<'a> {
     address: SocketAddr,
     topology: &'a Path,
-    /// The stores of the database.
+    /// The database's shards.
     sinks: &'a [Sink],
     points: Points,
     /// After each step, the time and the number of points.
@@ -54,7 +54,8 @@ impl<'a> Site<'a> {
         self.accepted.push((now_ms(), first + POINTS_A_STEP));
     }
 
-    /// The time of the site in `status -t`. Checks it, and the time that each consumer tells by itself.
+    /// Returns the site's watermark from `status -t`. Checks that neither it nor any consumer's own watermark has
+    /// passed an undelivered point.
     fn complete_until(&self) -> Option<i64> {
         let mesh = command(&["status", "-t", self.topology.to_str().unwrap(), "--json"]);
         let mesh: Value = serde_json::from_slice(&mesh.stdout).unwrap();
@@ -72,13 +73,13 @@ impl<'a> Site<'a> {
         until
     }
 
-    /// Waits until the time has passed the present.
+    /// Waits until the watermark passes the current time.
     fn catches_up(&self) {
         let now = now_ms();
         until(LIMIT, "a complete database", || when(self.complete_until() > Some(now), now_ms() - now));
     }
 
-    /// Sends and checks for so many seconds.
+    /// Keeps sending points and checking the watermark for `seconds`.
     fn runs_for(&mut self, seconds: i64) {
         let end = now_ms() + 1000 * seconds;
         until(LIMIT, "the end of the fault", || {
@@ -151,7 +152,7 @@ fn the_time_holds_through_rabbitmq_and_two_consumers() {
     until(LIMIT, "an audit that proves the way through the broker", || {
         let audit = String::from_utf8(command(&["audit", "-t", topology.to_str().unwrap()]).stdout).unwrap();
         let line = audit.lines().find_map(|line| line.strip_prefix("site -> eu: ")).unwrap_or_default();
-        let counts = line.strip_suffix(" taken").and_then(|line| line.split_once(" batches confirmed: "));
+        let counts = line.strip_suffix(" accepted").and_then(|line| line.split_once(" batches confirmed: "));
         when(counts.is_some_and(|(confirmed, taken)| confirmed == taken), audit.clone())
     });
 }
@@ -177,7 +178,7 @@ fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
     let mut site = Site::new(fixtures[0].graphite(), &topology, &sinks);
     site.catches_up();
 
-    // The first hub dies with a backlog for one store. The second one takes over, and has nothing old.
+    // The first hub dies with a backlog for one shard. The second hub takes over with no backlog.
     sinks[1].proxy().refuse();
     site.runs_for(2);
     let died = now_ms();
@@ -194,7 +195,7 @@ fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
     nodes[1].ready();
     site.catches_up();
 
-    // The site is cut off. Its time stands still, also over a restart of a hub, and that of `edge` goes on.
+    // The site goes down. Its watermark stops, even across a hub restart, while the watermark of `edge` advances.
     nodes[3].kill();
     let cut = now_ms();
     assert!(nodes[0].terminate(LIMIT).success());

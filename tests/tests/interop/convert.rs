@@ -1,4 +1,5 @@
-//! `packetboat topology convert`. An agent with the converted file gives each name to the same stores as the real relay.
+//! Tests `packetboat topology convert`. An agent with the converted file routes each name to the same shards as the
+//! real relay.
 
 mod aggregator;
 mod generated;
@@ -47,7 +48,8 @@ fn start(text: &str, http: &Port, scratch: &Scratch) -> Packetboat {
     Packetboat::agent("edge", &scratch.write("topology.yaml", &text), http.address(), scratch)
 }
 
-/// Sends the same names through `relay`, and through an agent with its converted `file`. The stores get `copies` lines for each round of [`NAMES`].
+/// Sends the same names through `relay`, and through an agent with its converted `file`. The shards receive `copies`
+/// lines per pass over [`NAMES`].
 fn agent_replaces(relay: &Relay, file: &str, shards: &Shards, copies: usize) {
     let (scratch, http, port, now) = (Scratch::new("convert"), Port::free(), Port::free(), now_seconds());
     let round =
@@ -134,10 +136,10 @@ fn the_file_is_written_although_a_part_has_no_translation() {
     let (file, topology) = (scratch.write("relay.conf", &text), scratch.write("topology.yaml", "mine"));
     let target = topology.to_str().unwrap();
 
-    assert!(report(&convert(&file, &["-o", target])).contains("exists, and stays as it is"));
+    assert!(report(&convert(&file, &["-o", target])).contains("already exists; overwrite it with --force"));
     let output = convert(&file, &["-o", target, "--force"]);
     assert_eq!(output.status.code(), Some(1));
-    let note = "relay.conf:2: not translated: `(a)\\1` is left out: backreferences are not supported";
+    let note = "relay.conf:2: not translated: `(a)\\1` is omitted: backreferences are not supported";
     assert!(report(&output).contains(note), "{}", report(&output));
     assert!(fs::read_to_string(&topology).unwrap().contains(note));
     assert_eq!(fs::read_to_string(format!("{target}.old")).unwrap(), "mine");

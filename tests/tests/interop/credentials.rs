@@ -1,4 +1,4 @@
-//! Two agents that authenticate with certificates or a passcode, and what happens with the wrong ones.
+//! Authentication between two agents, with valid and invalid certificates and passcodes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -41,8 +41,8 @@ impl Pair {
         self.ports[2].address()
     }
 
-    /// Starts both agents. `its` are further settings of `us`. `eu` has these `users`, and one listener of
-    /// the kind `listen`.
+    /// Starts both agents. `its` contains extra settings for `us`. `eu` has these `users`, and one listener of type
+    /// `listen`.
     fn start(&self, its: &str, listen: &str, users: &str) -> (Packetboat, Packetboat) {
         let over_tls = listen == "stomp+tls";
         let [graphite, us_http, stomp, eu_http] = self.ports.each_ref().map(Port::address);
@@ -108,8 +108,7 @@ fn certificates_identify_nodes_and_can_be_replaced_while_a_link_is_up() {
     let export = String::from_utf8(export.stdout).unwrap();
     assert!(export.lines().count() == 5_000 && export.lines().all(|line| line.starts_with("us:")));
 
-    // `eu` does not take a new certificate without its key. With the key it does, and the link stays up all
-    // the time.
+    // `eu` loads a new certificate only once the matching key is present. The link stays up throughout.
     let days = || {
         let metrics = eu.metrics();
         metrics.sum("packetboat_certificate_expiry_seconds").unwrap() / 86_400.0
@@ -185,7 +184,7 @@ fn a_wrong_passcode_is_reported_and_can_be_replaced_while_the_agent_runs() {
     });
     pair.arrives(&Points::new("doors.e", 10, 100));
 
-    // A wrong passcode is refused, and no secret is in a log or a status.
+    // An incorrect passcode is rejected, and no secret appears in a log or a status.
     let Err(refused) = Stomp::connect(pair.stomp(), &[("login", "us"), ("passcode", "battery staple")])
     else {
         panic!("a wrong passcode is accepted");

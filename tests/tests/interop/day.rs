@@ -1,4 +1,4 @@
-//! An ordinary day with routine work raises nothing, and loses nothing. The full form takes an hour.
+//! A normal day of routine maintenance raises no alerts and loses no metrics. The full form takes an hour.
 //!
 //! ```text
 //! 100 hosts --> edge ---------+
@@ -38,7 +38,7 @@ enum Work {
     Visit,
     Reload,
     Pause,
-    /// Of the node at this place in [`NODES`].
+    /// Restarts the node at this index in [`NODES`].
     Restart(usize),
 }
 
@@ -108,7 +108,7 @@ impl Mesh {
         self.sent.extend(names.into_iter().map(|name| (name, now)));
     }
 
-    /// Waits for the next second, and lets its hosts report.
+    /// Waits for the next second, and sends the metrics of the hosts that are due.
     fn pass_a_second(&mut self) {
         let before = now_seconds();
         until(LIMIT, "the next second", || when(now_seconds() > before, before));
@@ -148,7 +148,7 @@ impl Mesh {
         when(check.status.success(), String::from_utf8(check.stdout).unwrap())
     }
 
-    /// The earliest complete time of the agents, in seconds. `None` if one is unknown.
+    /// The earliest watermark of all agents, in seconds. `None` if any is unknown.
     fn complete_until(&self) -> Option<i64> {
         let mesh: Value =
             serde_json::from_slice(&command(&["status", "-t", &self.topology, "--json"]).stdout).unwrap();

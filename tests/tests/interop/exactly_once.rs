@@ -1,7 +1,7 @@
-//! Between agents, nothing is lost and nothing comes twice (I9, I10, I23). Each round kills the sender, the receiver or the
-//! link at a random moment, while the receiver's own upstream is cut. The test compares what the receiver
-//! then holds, by batch number and by line. Then it mends the upstream, and compares what arrives behind a
-//! broker and a consumer.
+//! Between agents, nothing is lost or duplicated (I9, I10, I23). Each round kills the sender, the receiver or the link
+//! at a random moment, while the receiver's own upstream is down. The test checks the receiver's spool by sequence
+//! number and by line. It then restores the upstream, and checks the metrics that arrive through a broker and a
+//! consumer.
 
 #![expect(clippy::print_stdout, reason = "the failures of a run tell where to look")]
 
@@ -27,15 +27,15 @@ const POINTS: usize = 100_000;
 /// The points go to the receiver, and all other metrics wait.
 const FORWARD: &str =
     "    forward: [{ to: receiver, match: once.** }, { name: rest, to: \"graphite://127.0.0.1:1\" }]\n";
-/// Other metrics come between so many parts of the points.
+/// The points are sent in this many parts, interleaved with other metrics.
 const PARTS: usize = 10;
 
 /// How batches cross the link between the agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Transfer {
-    /// The receiver dials and subscribes. A DMZ is drained from the inside like this.
+    /// The receiver connects and subscribes, as when a DMZ is drained from the inside.
     Collected,
-    /// The sender dials. Its link has a `match`, so the receiver sees gaps between the batch numbers.
+    /// The sender connects. Its link has a `match`, so the receiver sees gaps in the sequence numbers.
     Forwarded,
 }
 
@@ -104,7 +104,7 @@ impl TestMesh {
         let upstream = Proxy::before(broker.address());
         let [stomp, graphite, http, other_stomp, other_http, consumers_http] =
             std::array::from_fn(|_| Port::free());
-        // One agent dials the other through the proxy, so each needs its own topology file.
+        // One agent connects to the other through the proxy, so each needs its own topology file.
         let dialled = if transfer == Transfer::Collected { &stomp } else { &other_stomp };
         let link = Proxy::before(dialled.address());
         let passcode_file = passcode_file(&scratch);
@@ -174,8 +174,8 @@ impl TestMesh {
         std::array::from_fn(|which| (directions[which], after[which] - before[which]))
     }
 
-    /// Lets this part fail and come back while the points cross the link. Returns whether they were still
-    /// crossing. If not, the round has proved nothing.
+    /// Fails and restores `failing` while the points cross the link. Returns whether they were still in transit. If
+    /// not, the round proves nothing.
     fn round(&mut self, points: &Points, failing: FailingPart, direction: Direction, moment: u64) -> bool {
         self.fill(points);
         self.link.restore();
@@ -223,13 +223,13 @@ impl TestMesh {
         until(LIMIT, "all lines on the other side", || when(self.waiting() == 0, self.waiting()));
     }
 
-    /// Number of lines that still wait at the sender.
+    /// Number of lines still queued at the sender.
     fn waiting(&self) -> i64 {
         self.sender.backlog(&self.senders_link)
     }
 
-    /// Checks that all points are at the receiver. Then mends the receiver's upstream, and checks that all
-    /// points are at the sink. None may be there twice, and no point of an earlier round may come again.
+    /// Checks that all points are at the receiver. Then restores the receiver's upstream, and checks that all points
+    /// reach the sink, with no duplicates from this or an earlier round.
     fn arrives(&self, points: &Points) {
         self.check_the_receiver(points);
         self.upstream.restore();
@@ -244,7 +244,7 @@ impl TestMesh {
         self.sink.ledger().forget();
     }
 
-    /// Checks that the receiver has every batch number and every line once.
+    /// Checks that the receiver has every sequence number and every line exactly once.
     fn check_the_receiver(&self, points: &Points) {
         let dir = self.receivers_spool.to_str().unwrap();
         let export = command(&["spool", "export", "--numbers", "--dir", dir]);

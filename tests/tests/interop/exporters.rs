@@ -1,4 +1,4 @@
-//! A real node_exporter that asks for a login, and a real blackbox exporter.
+//! Scrapes a real node_exporter that requires a login, and a real blackbox exporter.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -48,7 +48,7 @@ fn an_exporter_may_ask_for_a_login() {
     });
 }
 
-/// The target accepts connections and never answers. The exporter learns when it has to give up.
+/// The target accepts connections but never responds. The agent passes its scrape timeout to the exporter.
 #[test]
 fn a_probe_of_a_dead_target_reports_the_target() {
     let (scratch, port, dead) =
@@ -75,7 +75,7 @@ fn a_probe_of_a_dead_target_reports_the_target() {
     );
 }
 
-/// A script on Windows serves this page, to those with its token.
+/// Simulates an endpoint that is served by a Windows script and requires a bearer token.
 #[test]
 fn a_page_with_a_mark_and_latin1_is_read_and_the_line_is_named() {
     let (scratch, listener) = (Scratch::new("page"), TcpListener::bind("127.0.0.1:0").unwrap());
@@ -96,6 +96,6 @@ fn a_page_with_a_mark_and_latin1_is_read_and_the_line_is_named() {
     stores(&agent, &format!("c;instance={at};user=domain\\anna 3 "));
     stores(&agent, &format!("up;instance={at} 1 "));
     until(LIMIT, "the line", || {
-        when(agent.problems().contains("line 2 of its answer is not UTF-8"), agent.problems())
+        when(agent.problems().contains("line 2 of the response is not UTF-8"), agent.problems())
     });
 }

@@ -24,7 +24,7 @@ const LINES_PER_BATCH_MAX: u64 = 68;
 /// Maximum number of bulky lines in a window. A window ends with the batch that crosses 4 MiB of bodies. A
 /// bulky line takes 700 bytes or more.
 const WINDOW_LINES_MAX: u64 = 4 * 1024 * 1024 / 700 + LINES_PER_BATCH_MAX;
-/// Maximum number of lines that a collector may have taken without an ACK: 128 messages.
+/// Maximum number of lines that a collector may have received without an ACK: 128 messages.
 const PREFETCH_LINES_MAX: u64 = 128 * LINES_PER_BATCH_MAX;
 
 fn accepted(agent: &Packetboat) -> f64 {
@@ -43,8 +43,8 @@ fn forward_to(sink: &Sink) -> String {
     format!("forward: {{ name: sink, to: \"graphite://{}\" }}", sink.address())
 }
 
-/// Two agents called `a` and `b` before one sink, which is away at first. The test must count only the
-/// duplicates of the failover. But a killed agent would also send again what Graphite has not confirmed.
+/// Agents `a` and `b` in front of one sink. The sink is down at first so that only the failover causes duplicates: a
+/// killed agent would also resend the lines that Graphite has not confirmed.
 struct Pair {
     a: Packetboat,
     b: Packetboat,
@@ -55,7 +55,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// `more` are further agents of the topology.
+    /// `more` contains additional agents for the topology.
     fn new(scratch: Scratch, more: &str) -> Self {
         let (sink, stations) = (Sink::alone(), ["a", "b"].map(MeshAgentFixture::new));
         sink.proxy().leave();
@@ -131,8 +131,8 @@ fn an_agent_returns_to_the_first_of_two_upstream_agents_where_that_is_preferred(
     }
 }
 
-/// The link of `us` leads to `a` and `b`. The test kills `a` while `us` sends, and restarts it once `b` has
-/// taken the rest.
+/// `us` has a failover link to `a` and `b`. The test kills `a` while `us` is sending, and restarts it once `b` has
+/// accepted the rest.
 fn one_of_two_upstreams_is_lost(prefer_first: bool) {
     const LATER: usize = 1_000;
     let (scratch, station) = (Scratch::new("upstreams"), MeshAgentFixture::new("us"));
@@ -152,7 +152,7 @@ fn one_of_two_upstreams_is_lost(prefer_first: bool) {
     restart(&mut pair.a);
     if prefer_first {
         until(LIMIT, "the return to the first", || {
-            when(us.log().contains("the first endpoint is back, so the link returns to it"), us.log())
+            when(us.log().contains("the first endpoint has recovered; failing back to it"), us.log())
         });
     }
     let later = Points::new("later", NAMES, LATER);
@@ -182,8 +182,8 @@ fn an_agent_survives_the_loss_of_one_of_two_activemq_brokers() {
     one_of_two_brokers_is_lost([Kind::ActiveMq, Kind::ActiveMq]);
 }
 
-/// `us` sends to both brokers over one failover list, and `eu` collects from each of them. The test kills the
-/// first broker under load, and restarts it once the other one has taken the rest.
+/// `us` sends to both brokers over one failover list, and `eu` collects from each of them. The test kills the first
+/// broker under load, and restarts it once the second has accepted the rest.
 fn one_of_two_brokers_is_lost(kinds: [Kind; 2]) {
     let mut brokers = kinds.map(Broker::launch);
     brokers.iter_mut().for_each(Broker::ready);
@@ -205,7 +205,7 @@ fn one_of_two_brokers_is_lost(kinds: [Kind; 2]) {
     );
     let topology = scratch.write("topology.yaml", &text);
     let mut eu = eu_station.start(&topology, &scratch);
-    // A RabbitMQ that has just started may answer nothing for some seconds. `us` would then begin with the second broker.
+    // RabbitMQ may be unresponsive for a few seconds after startup. `us` would then start with the second broker.
     until(LIMIT, "a subscription to the first broker", || {
         let status = eu.status();
         let mut links = status["links"].as_array().into_iter().flatten();

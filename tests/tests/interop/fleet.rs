@@ -1,4 +1,4 @@
-//! A central broker returns after an outage, and all agents of a mesh connect again at once.
+//! A central broker recovers from an outage, and all agents in the mesh reconnect at once.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(180);
 const FRESH: usize = 20;
-/// The consumer writes this many lines a second. So the backlog of an agent takes two seconds.
+/// The consumer's rate limit in lines per second. Draining one agent's backlog takes two seconds.
 const MAX_RATE: usize = 2_000;
 const BACKLOG: usize = 2 * MAX_RATE;
 /// The broker passes on fresh metrics first if its queue has priorities.
@@ -50,14 +50,14 @@ fn fresh_metrics_of_every_agent_pass_the_backlogs_of_all_others() {
         fleet.push(agent.start(&topology, &scratch));
         plaintext(agent.graphite(), &points, number * each..number * each + BACKLOG).unwrap();
     }
-    // Everything that waits at a start is backlog.
+    // All metrics that are queued at startup count as backlog.
     for agent in &mut fleet {
         assert!(agent.terminate(LIMIT).success());
         agent.restart();
     }
     fleet.iter_mut().for_each(Packetboat::ready);
     way.restore();
-    // An agent may wait longer for its next dial than the consumer needs for the backlogs of all others.
+    // An agent's reconnect backoff may last longer than the consumer needs to drain all other backlogs.
     for agent in &fleet {
         until(LIMIT, "a link that is up", || {
             let link = agent.status()["links"][0].clone();

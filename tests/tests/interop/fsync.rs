@@ -1,6 +1,6 @@
-//! A receipt means that the lines are on disk (I1). A kill would not prove this, because the page cache
-//! survives a kill but not a power cut. So strace watches the agent while it takes SENDs with receipts. Each
-//! RECEIPT must leave after a sync of the log that holds its lines.
+//! A receipt means that the lines are on disk (I1). Killing the agent would not prove this, because the page cache
+//! survives a kill but not a power cut. Instead, strace watches the agent while it accepts SENDs with receipts. Each
+//! RECEIPT must be sent after a sync of the write-ahead log that contains its lines.
 //!
 //! Two tests check the checker itself. A receiver with `synchronous=FULL` passes, and one with `NORMAL` does
 //! not.
@@ -95,8 +95,8 @@ fn faults_of_committer(synchronous: &str) -> Vec<Fault> {
     fsynced::faults(&strace::read(&trace, LIMIT), &sends(&points))
 }
 
-/// Sends one line per SEND, with several SENDs in flight. So several SENDs share a commit, and a receipt may
-/// be early or late.
+/// Sends one line per SEND, with several SENDs in flight, so that they share a commit and a receipt could be early or
+/// late.
 fn send_all(to: SocketAddr, points: &Points, numbers: Range<usize>) {
     let load = StompLoad { destination: QUEUE.to_owned(), lines_per_send: 1, window: 20 };
     let session = until(LIMIT, "a session", || Stomp::connect(to, &[]));

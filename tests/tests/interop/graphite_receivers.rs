@@ -1,4 +1,4 @@
-//! Real programs that take Graphite's lines, with the settings of their packages (I11).
+//! Tests against real receivers of Graphite plaintext, with their packaged default settings (I11).
 
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -76,8 +76,8 @@ fn carbon_keeps_a_backlog_of_new_metrics_with_the_settings_of_the_manual() {
     assert!(missing > 0, "the settings of the manual are no longer needed");
 }
 
-/// The port for Graphite's lines keeps what it has answered for, unless the disk is full. The manual recommends remote
-/// write, which also waits for a full disk.
+/// The Graphite port stores every line that it has acknowledged, unless the disk is full. The manual recommends remote
+/// write, which also handles a full disk.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn victoriametrics_keeps_lines_through_bad_ones_and_a_restart() {
@@ -103,7 +103,7 @@ fn victoriametrics_keeps_lines_through_bad_ones_and_a_restart() {
     }
 }
 
-/// Waits until carbon has written or dropped these points. It writes a value that comes later after them.
+/// Waits until carbon has written or dropped these points, by sending another value that it writes after them.
 fn written_after(carbon: &Carbon, edge: &Edge, points: &[(String, i64, f64)]) {
     let written = || points.iter().find(|(name, time, _)| carbon.whisper().value(name, *time).is_some());
     let (name, ..) = until(LIMIT, "a file", || written().ok_or("none"));
@@ -115,10 +115,10 @@ fn written_after(carbon: &Carbon, edge: &Edge, points: &[(String, i64, f64)]) {
     });
 }
 
-/// The page of an exporter. Graphite cannot keep the labels of this metric as they are.
+/// An exporter's response, with labels that Graphite cannot store unchanged.
 const PAGE: &str = "disk{name=\"my disk\",path=\"~a;b=\\\"c\\\"\\n%20|é\",empty=\"\"} 7\n";
 
-/// A database gets the labels that the exporter had, and Graphite's receivers get valid tags.
+/// A remote write database receives the original labels, and Graphite receivers get valid tags.
 #[test]
 fn the_labels_of_an_exporter_arrive() {
     let (scratch, agent) = (Scratch::new("labels"), MeshAgentFixture::new("edge"));
@@ -145,7 +145,7 @@ fn the_labels_of_an_exporter_arrive() {
     }
 }
 
-/// Starts an exporter, which answers each request with [`PAGE`].
+/// Starts an exporter that responds to each request with [`PAGE`].
 fn exporter() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

@@ -82,15 +82,15 @@ fn artemis_keeps_a_receipted_message_over_kill_and_stop() {
 fn keeps_a_receipted_message_over_kill_and_stop(kind: Kind) {
     let mut broker = Broker::start(kind);
     let queue = fresh_queue("instruments");
-    // Each end has a message of its own.
+    // Each kind of shutdown uses its own message.
     for (how, end) in [("kill -9", Broker::kill as fn(&mut Broker)), ("its stop", Broker::stop)] {
         broker.connect().send(&queue, how.as_bytes()).unwrap();
         broker.has_on_disk(&queue);
         end(&mut broker);
         assert!(TcpStream::connect(broker.address()).is_err(), "{kind} listens after {how}");
         broker.restart();
-        // RabbitMQ takes connections before it has recovered its queues. A subscription of that time gets nothing, and a stop
-        // may lose a message.
+        // RabbitMQ accepts connections before it has recovered its queues. During that time, a new subscription
+        // receives nothing, and a stop may lose a message.
         if matches!(kind, Kind::RabbitMq | Kind::RabbitMq4) {
             broker.control(&["await_startup"]);
         }

@@ -1,4 +1,4 @@
-//! The view of a whole mesh: `/mesh` in a real chromium, `/mesh.json` and `packetboat status -t`.
+//! The mesh overview: `/mesh` in a real Chromium, `/mesh.json` and `packetboat status -t`.
 
 use std::io::{Read as _, Write as _};
 use std::net::Shutdown;
@@ -35,7 +35,7 @@ fn node<'a>(mesh: &'a Value, name: &str) -> &'a Value {
     mesh["nodes"].as_array().unwrap().iter().find(|node| node["name"] == name).unwrap_or(&Value::Null)
 }
 
-/// Whether the worst problem has these words.
+/// Whether the worst problem contains `words`.
 fn worst_says(mesh: &Value, words: &str) -> bool {
     mesh["problems"][0].to_string().contains(words)
 }
@@ -44,7 +44,7 @@ fn status_of_all(topology: &Path) -> String {
     String::from_utf8(command(&["status", "-t", topology.to_str().unwrap()]).stdout).unwrap()
 }
 
-/// The section of both consumers in a topology.
+/// The topology section for both consumers.
 fn consumers(from: &str, sink: &Sink, ports: &[Port; 2]) -> String {
     let entry = |(name, port): (&&str, &Port)| {
         let (graphite, http) = (sink.address(), port.address());
@@ -111,7 +111,7 @@ fn rabbitmq_tells_its_queue_and_its_alarms(kind: Kind) {
     let topology = scratch.write("topology.yaml", &text);
     let agent = us.start(&topology, &scratch);
     let mut consumers = start_consumers(&topology, &ports, &scratch);
-    sees(&agent, "the wrong passcode", |mesh| worst_says(mesh, "refuses the login of `management`"));
+    sees(&agent, "the wrong passcode", |mesh| worst_says(mesh, "rejected the `management` login"));
     std::fs::copy(passcode_file(&scratch), watcher).unwrap();
     sees(&agent, "two consumers", |mesh| {
         node(mesh, "mq")["queues"][0]["consumers"] == 2 && mesh["problem_count"] == 0
@@ -120,14 +120,17 @@ fn rabbitmq_tells_its_queue_and_its_alarms(kind: Kind) {
     consumers.iter_mut().for_each(Packetboat::kill);
     let points = Points::new("managed", 1, 1);
     plaintext(us.graphite(), &points, points.all()).unwrap();
-    let (cause, effect) = ("both consumers of mq are dead", "nobody drains /queue/graphite");
+    let (cause, effect) = ("both consumers of mq are dead", "nothing is consuming /queue/graphite");
     sees(&agent, cause, |mesh| {
-        // A mark joins the metric every 10 s.
+        // The agent also adds a watermark message to the queue every 10 s.
         let waiting = node(mesh, "mq")["queues"][0]["messages"].as_u64().unwrap_or(0);
         waiting > 0 && worst_says(mesh, cause) && worst_says(mesh, &format!("{effect}; {waiting} message"))
     });
     let page = status_of_all(&topology);
-    assert!(page.lines().nth(2).unwrap().starts_with(&format!("CRITICAL  {cause}: nobody drains")), "{page}");
+    assert!(
+        page.lines().nth(2).unwrap().starts_with(&format!("CRITICAL  {cause}: nothing is consuming")),
+        "{page}"
+    );
 
     broker.control(&["eval", "rabbit_disk_monitor:set_disk_free_limit(1 bsl 60), vm_memory_monitor:set_vm_memory_high_watermark(0.00001)."]);
     sees(&agent, "both alarms", |mesh| {
@@ -175,7 +178,9 @@ fn a_node_asks_over_tls_and_follows_its_reloads() {
     let mesh = sees(&watching, "a node that hangs", |mesh| mesh["nodes"][0]["state"] == "hangs");
     us.kill();
     watching.signal(Signal::HUP);
-    until(LIMIT, "the second reload", || when(watching.log().matches("is reloaded").count() == 2, "not yet"));
+    until(LIMIT, "the second reload", || {
+        when(watching.log().matches("topology reloaded").count() == 2, "not yet")
+    });
     let later = sees(&watching, "a dead node", |mesh| mesh["nodes"][0]["state"] == "dead");
     assert_eq!(later["problems"][0]["since_ms"].as_i64().unwrap(), mesh["problems"][0]["since_ms"]);
 }

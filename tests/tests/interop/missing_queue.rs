@@ -1,5 +1,5 @@
-//! Some brokers confirm metrics for a queue that does not exist, and drop them. An agent makes the queue, or waits
-//! until somebody has made it.
+//! Some brokers confirm metrics for a queue that does not exist, and drop them. An agent creates the queue, or waits
+//! until someone else has created it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -26,7 +26,7 @@ fn topology(broker: &[SocketAddr], queue: &str, us: &MeshAgentFixture, scratch: 
     scratch.write("topology.yaml", &text)
 }
 
-/// Takes messages from `queue` until all points have come.
+/// Consumes messages from `queue` until all points have arrived.
 fn take_all(mut session: Stomp, queue: &str, points: &Points) {
     let ledger = Ledger::default();
     session.subscribe(queue, 100).unwrap();
@@ -85,7 +85,7 @@ fn metrics_wait_until_somebody_makes_a_queue_that_rabbitmq_never_makes() {
         });
         assert_eq!(agent.backlog("hub"), 1_000);
 
-        // A SUBSCRIBE to `/queue/` makes the queue.
+        // A SUBSCRIBE to `/queue/` creates the queue.
         broker.connect().subscribe(&queue, 1).unwrap();
         drained(&agent, "hub");
         take_all(broker.connect(), &ready_made, &points);
@@ -99,7 +99,7 @@ fn metrics_wait_while_the_node_of_a_classic_queue_is_down() {
     let [home, other] = cluster.addresses()[..] else { panic!("two nodes") };
     let connect = |address| Stomp::connect(address, &[("login", LOGIN), ("passcode", PASSCODE)]).unwrap();
     let (us, scratch, queue) = (MeshAgentFixture::new("us"), Scratch::new("classic"), fresh_queue("classic"));
-    // The queue is on the node that makes it.
+    // The queue lives on the node that creates it.
     connect(home).send(&queue, b"").unwrap();
     let agent = us.start(&topology(&[other, home], &queue, &us, &scratch), &scratch);
     let [before, after] = ["before", "after"].map(|name| Points::new(name, 100, 1_000));

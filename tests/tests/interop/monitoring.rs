@@ -1,5 +1,5 @@
-//! The files for Prometheus, Grafana and graphite-web in `deploy/`. Real programs use them to watch a real mesh in
-//! which one link is cut.
+//! Tests the Prometheus, Grafana and graphite-web files in `deploy/`. The real programs use them to monitor a mesh in
+//! which one link is down.
 
 mod dashboards;
 mod discovery;
@@ -17,7 +17,7 @@ use tests::wait::{until, when};
 use dashboards::Dashboard;
 use mesh::{CUT_LINK, MonitoredMesh};
 
-/// An agent sends its figures to Graphite once a minute.
+/// An agent sends its self-metrics to Graphite once a minute.
 const LIMIT: Duration = Duration::from_secs(240);
 
 /// The path of a file in `deploy/`.
@@ -55,7 +55,7 @@ fn every_query_finds_data_in_a_mesh_with_a_cut_link() {
     all.iter().for_each(|prometheus| every_query_finds_data(&mesh, prometheus));
     mesh.pages().iter().for_each(|page| promtool(&["check", "metrics"], page));
 
-    // A static list of addresses has no names, and a dead node cannot tell its own.
+    // A static target list contains no node names, and a dead node cannot report its name.
     for prometheus in &all {
         let name = "job_instance:packetboat_node:info{node='graphite'}";
         until(LIMIT, "the name of the consumer", || when(!prometheus.query(name).is_empty(), name));
@@ -84,7 +84,7 @@ fn every_query_finds_data(mesh: &MonitoredMesh, prometheus: &Prometheus) {
     let down = alert(prometheus, &[("to", CUT_LINK)]);
     assert_eq!(down["labels"]["alertname"], "PacketboatLinkDown");
     let description = down["annotations"]["description"].as_str().unwrap();
-    assert!(description.starts_with("The link archive of edge does not work."), "{description}");
+    assert!(description.starts_with("Link archive on edge is not delivering."), "{description}");
 
     for panel in boards.iter().flat_map(Dashboard::panels) {
         for target in panel.json["targets"].as_array().unwrap() {
@@ -114,7 +114,7 @@ fn alert(prometheus: &Prometheus, labels: &[(&str, &str)]) -> Value {
     })
 }
 
-/// The alerts of a rule that are pending or fire.
+/// The pending and firing alerts of a rule.
 fn alerts_of(rule: &Value) -> Vec<Value> {
     rule["alerts"].as_array().cloned().unwrap_or_default()
 }
@@ -125,7 +125,7 @@ fn filled_in(query: &str) -> String {
     query.replace("$job", ".+").replace("$instance", ".+")
 }
 
-/// Whether the query finds nothing as long as all is well.
+/// Whether the query returns nothing while the mesh is healthy.
 fn is_for_errors(query: &str) -> bool {
     let compares = ["> ", ">= ", "< ", "== 0", "== 1", "state=\"stalled\""]
         .iter()
@@ -152,7 +152,10 @@ fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
         let description = annotations["description"].as_str().unwrap();
         assert!(description.contains("$labels.node"), "{name} does not name its node");
         let [runbook, panel] = ["runbook_url", "dashboard_url"].map(|key| annotations[key].as_str().unwrap());
-        assert!(runbook.ends_with(&format!("/docs/runbook.md{{{{ end }}}}#{}", name.to_lowercase())), "{runbook}");
+        assert!(
+            runbook.ends_with(&format!("/docs/runbook.md{{{{ end }}}}#{}", name.to_lowercase())),
+            "{runbook}"
+        );
         let panel = panel.split('&').next().unwrap();
         assert!(panels.iter().any(|address| panel.ends_with(address)), "no panel {panel}");
     }

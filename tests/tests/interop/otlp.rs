@@ -1,4 +1,4 @@
-//! An agent takes OTLP from the real SDKs, and makes the same series of it as Prometheus 3.
+//! An agent ingests OTLP from the real SDKs, and translates it into the same series as Prometheus 3.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -21,7 +21,7 @@ use tests::{node_js, programs, short_or_full};
 const LIMIT: Duration = Duration::from_secs(240);
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/otlp");
 
-/// An agent with two ports for OTLP, and a hub that does not run yet.
+/// An agent with two OTLP ports, and a hub that is not running yet.
 struct Site {
     edge: Packetboat,
     ports: [Port; 2],
@@ -30,7 +30,7 @@ struct Site {
 }
 
 impl Site {
-    /// `edge` and `hub` hold further keys of the agents.
+    /// `edge` and `hub` contain extra topology keys for the agents.
     fn start(listener: &str, edge: &[&str], hub: &[&str]) -> Self {
         let (scratch, ports) = (Scratch::new("otlp"), [Port::free(), Port::free()]);
         let fixtures = ["edge", "hub"].map(MeshAgentFixture::new);
@@ -52,7 +52,7 @@ impl Site {
         self.fixtures[1].start(&self.scratch.path().join("topology.yaml"), &self.scratch)
     }
 
-    /// Starts a program with no settings but the address and its `name`. It ends after so many `seconds`.
+    /// Starts a program that is configured with only the endpoint and its `name`. It exits after `seconds`.
     fn run(&self, name: &str, program: &mut Command, scheme: &str, seconds: usize) -> Process {
         let port = self.ports[usize::from(name != "grpc")].number();
         program.current_dir(FOLDER).arg(seconds.to_string()).env("OTEL_SERVICE_NAME", name);
@@ -60,7 +60,7 @@ impl Site {
         Process::spawn(name, program, &self.scratch.path().join(format!("{name}.log")))
     }
 
-    /// The status, `Retry-After` and the body of the answer.
+    /// Returns the response's status, `Retry-After` header and body.
     fn post(&self, path: &str, headers: &[(&str, &str)], body: impl AsRef<[u8]>) -> (u16, String, Value) {
         let request = ureq::post(format!("http://{}{path}", self.ports[1].address()))
             .header("content-type", "application/json");
@@ -84,7 +84,7 @@ fn in_python() -> Command {
     program
 }
 
-/// Returns its output.
+/// Waits for the program to exit successfully, and returns its output.
 fn ends(mut program: Process) -> String {
     assert!(program.wait(LIMIT).success(), "{}", program.log());
     program.log()
@@ -94,7 +94,7 @@ fn link_to(database: &Database) -> String {
     format!("{{ name: db, to: 'prometheus+http://{}' }}", database.address())
 }
 
-/// Each series with its samples, and each with its exemplars.
+/// Returns the samples and the exemplars of every series.
 fn content(database: &Database) -> BTreeSet<String> {
     let ask = |(path, list): (&str, &str)| {
         let request = ureq::get(format!("http://{}/api/v1/{path}", database.address()));
@@ -152,7 +152,7 @@ fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
     let forward =
         format!("forward: [{}, {{ name: g, to: 'graphite://{}' }}]", link_to(&database), carbon.address());
     let mut site = Site::start("otlp", &[], &[&forward]);
-    // Each SDK exports once a minute, and at its end.
+    // Each SDK exports once a minute and at exit.
     let seconds = short_or_full(0, 130);
     let run = |name, program: &mut Command| site.run(name, program, "http", seconds);
     let programs = [
@@ -174,7 +174,7 @@ fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
     );
     let mut java = Process::command("java");
     java.arg(format!("-javaagent:{}", agent.display())).arg("-cp").arg(site.scratch.path()).arg("Program");
-    // It stops measuring the JVM before its last export.
+    // The Java agent stops measuring the JVM before its last export.
     java.envs(short_or_full(Some(("OTEL_METRIC_EXPORT_INTERVAL", "1000")), None));
     let java = site.run("java", &mut java, "http", 600);
     until(LIMIT, "the exports of Java", || {

@@ -1,4 +1,4 @@
-//! The page at `/` of a node, in a real chromium.
+//! Tests a node's web page at `/` in a real Chromium.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};

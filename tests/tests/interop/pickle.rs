@@ -1,4 +1,5 @@
-//! Carbon's pickles, from the real carbon-relay and from Python in each protocol. The values are read back from whisper.
+//! Ingests pickles from the real carbon-relay, and from Python in each pickle protocol version. The values are read
+//! back from whisper.
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
@@ -15,7 +16,7 @@ use tests::senders;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// Sends the messages that its second argument gives, ends the stream, and prints how the agent has answered.
+/// Sends the messages in its second argument, half-closes the stream, and prints how the agent responded.
 const SENDER: &str = "
 import decimal, pickle, socket, struct, sys
 def message(metrics, protocol=2):
@@ -108,7 +109,7 @@ fn each_protocol_of_python_is_read() {
         ("True", 1.0),
     ];
     let list = values.map(|(python, _)| python).join(", ");
-    // The first message has one object twice, the second one has lists and a time with a fraction.
+    // The first message contains the same object twice. The second contains lists and a fractional timestamp.
     let messages = format!(
         "[message(metrics, p) for p in range(6) for metrics in (\
          [(f'p{{p}}.v{{n}}', ({now}, value)) for n, value in enumerate([{list}])] * 2, [[f'p{{p}}.é€', [{now}.25, 1]]])]"
@@ -137,7 +138,7 @@ fn a_bad_metric_or_pickle_is_a_dead_letter_and_a_bad_stream_ends_the_connection(
     let spool = fixture.scratch.path().join("edge");
     let letters = command(&["spool", "dead-letters", "--dir", spool.to_str().unwrap()]);
     assert!(
-        String::from_utf8_lossy(&letters.stdout).contains("a pickle with the instruction 0x63"),
+        String::from_utf8_lossy(&letters.stdout).contains("unsupported pickle opcode 0x63"),
         "{letters:?}"
     );
 

@@ -1,4 +1,4 @@
-//! An agent asks real munin-nodes and a real node_exporter for their metrics, and the values are read back from whisper.
+//! An agent polls real munin-nodes and a real node_exporter, and the values are read back from whisper.
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener};
@@ -20,7 +20,8 @@ const NODES: usize = 5;
 const PLUGINS: usize = 20;
 const FIELDS: usize = 100;
 
-/// A plugin whose fields have the values `base`, `base + 1` and so on. It tells them with its settings, as many do.
+/// A plugin whose fields have the values `base`, `base + 1` and so on. Like many plugins, it prints the values along
+/// with its configuration.
 fn plugin(number: usize, base: usize) -> (String, String) {
     let script = format!(
         "echo graph_category load\nfor field in $(seq 0 {}); do echo \"f$field.label f\"; echo \"f$field.value $(({base} + field))\"; done",
@@ -29,7 +30,7 @@ fn plugin(number: usize, base: usize) -> (String, String) {
     (format!("plugin{number}"), script)
 }
 
-/// A port that accepts connections, says `greeting`, and nothing more.
+/// A port that accepts connections, sends `greeting`, and then stays silent.
 fn says_only(greeting: &'static [u8]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -40,7 +41,7 @@ fn says_only(greeting: &'static [u8]) -> SocketAddr {
     address
 }
 
-/// Ten thousand metrics take the whole way. One munin-node hangs and one speaks garbage. They delay no other.
+/// Delivers ten thousand metrics end to end. One munin-node hangs and one sends garbage, but neither delays the others.
 #[test]
 fn the_metrics_of_munin_nodes_arrive_in_whisper() {
     let node = |node: usize| {
@@ -88,13 +89,13 @@ fn the_metrics_of_munin_nodes_arrive_in_whisper() {
     assert!(nodes.iter().all(|node| up(node.address()) == Some(1.0)));
     until(LIMIT, "a problem for each bad node", || {
         let problems = edge.status()["problems"].to_string();
-        let are_there = problems.contains("says nothing") && problems.contains("it is no munin-node");
+        let are_there = problems.contains("no response within") && problems.contains("not a munin-node");
         when(are_there && [hung, garbage].iter().all(|bad| problems.contains(&bad.to_string())), problems)
     });
     assert_eq!([hung, garbage].map(up), [Some(0.0); 2]);
 }
 
-/// `munin-async` keeps the values while nobody asks. So neither a late start of the agent nor its restart leaves a gap.
+/// `munin-async` buffers values between polls, so neither a late start nor a restart of the agent leaves a gap.
 #[test]
 fn the_history_of_munin_async_leaves_no_gap() {
     let script = "[ \"$1\" = config ] && echo now.label now || echo now.value $(date +%s)";
@@ -130,7 +131,7 @@ fn the_history_of_munin_async_leaves_no_gap() {
     }
 }
 
-/// Graphite is away during two scrapes. Afterwards it has the values of both, each with its time.
+/// Graphite is down for two scrapes. Afterwards it has the values of both, with their original timestamps.
 #[test]
 fn the_metrics_of_an_exporter_wait_for_graphite() {
     let (scratch, carbon, agent) = (Scratch::new("exporter"), Carbon::start(), MeshAgentFixture::new("edge"));
@@ -168,7 +169,7 @@ fn the_metrics_of_an_exporter_wait_for_graphite() {
     });
     until(LIMIT, "the other metrics", || {
         let up = whisper.first("x.up.127_0_0_1").map(|(_, value)| value);
-        // Its other labels are further parts of the name.
+        // The remaining labels become additional name segments.
         let has_uname = whisper.file("x.node_uname_info.Linux").with_extension("").is_dir();
         when(up == Some(1.0) && has_uname, format!("up: {up:?}, uname: {has_uname}"))
     });

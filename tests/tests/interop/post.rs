@@ -1,4 +1,4 @@
-//! Metric lines by HTTP POST, as a script sends them with curl.
+//! Sends metric lines over HTTP POST with curl, as a script would.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -26,7 +26,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// `rest` holds further keys of the agent.
+    /// `rest` contains extra topology keys for the agent.
     fn start(rest: &[&str]) -> Self {
         let (scratch, sink, post) = (Scratch::new("post"), Sink::alone(), Port::free());
         let agent = MeshAgentFixture::new("edge");
@@ -38,7 +38,7 @@ impl Fixture {
         Self { edge, post, sink, _agent: agent, scratch }
     }
 
-    /// Runs curl with these arguments and `body` as its input. Returns the status and the answer.
+    /// Runs curl with these arguments and `body` as its input. Returns the response's status and body.
     fn curl(&self, path: &str, arguments: &[&str], body: &[u8]) -> (u16, String) {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--max-time", "60", "--data-binary", "@-", "--write-out", "%{http_code}"]);
@@ -62,7 +62,7 @@ fn compressed(program: &str, input: &[u8]) -> Vec<u8> {
     })
 }
 
-/// The answer is a receipt: the metrics are there after a `kill -9`.
+/// The response is a receipt: the metrics survive a `kill -9`.
 #[test]
 fn posted_lines_are_on_disk_once_they_are_answered() {
     let mut fixture = Fixture::start(&[]);
@@ -99,13 +99,16 @@ fn a_bad_request_gets_an_answer_that_helps() {
     let (status, text) = fixture.curl("/", &[], b"good 1 1700000000\nbad one two\n");
     assert_eq!(
         (status, &*text),
-        (200, "1 metrics accepted\n1 lines refused, such as:\nvalue: bad one two\n")
+        (200, "1 metrics accepted\n1 lines rejected, such as:\nvalue: bad one two\n")
     );
     assert_eq!(fixture.curl("/", &[], b"nonsense\n").0, 400);
     let (status, text) = fixture.curl("/queue/x", &[], b"a 1\n");
     assert_eq!(
         (status, &*text),
-        (404, "there is no queue /queue/x; the path is `/` or one of: /queue/graphite, /queue/billing\n")
+        (
+            404,
+            "there is no queue /queue/x; the path must be `/` or one of: /queue/graphite, /queue/billing\n"
+        )
     );
     assert_eq!(fixture.curl("/", &["-X", "GET"], b"").0, 405);
     assert_eq!(fixture.curl("/", &["-H", "Origin: http://evil.example"], b"a 1\n").0, 403);
@@ -120,7 +123,7 @@ fn a_bad_request_gets_an_answer_that_helps() {
     assert!(String::from_utf8_lossy(&dead.stdout).contains("bad one two"), "{dead:?}");
 }
 
-/// Each decoder of zstd takes 8 MiB, so a client must not start as many as it likes.
+/// Each zstd decoder uses 8 MiB, so the number of concurrent decoders is limited.
 #[test]
 fn only_a_few_requests_may_send_zstd_at_once() {
     let fixture = Fixture::start(&[]);
@@ -144,7 +147,7 @@ fn only_a_few_requests_may_send_zstd_at_once() {
     wait_for(200);
 }
 
-/// Python's http.client, for example, reads no answer before it has sent the whole body.
+/// Some clients, such as Python's http.client, read the response only after sending the whole body.
 #[test]
 fn a_client_with_a_large_body_learns_why_it_is_refused() {
     let fixture = Fixture::start(&[]);

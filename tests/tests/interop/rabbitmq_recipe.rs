@@ -1,4 +1,4 @@
-//! Sets up RabbitMQ with the commands of the manual.
+//! Sets up RabbitMQ with the commands in the manual.
 
 use std::time::Duration;
 

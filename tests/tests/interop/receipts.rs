@@ -1,4 +1,4 @@
-//! A metric with a receipt arrives, whatever happens to the broker and to the database behind it. Each broker goes
+//! An acknowledged metric is delivered despite failures of the broker and of the database behind it. Each broker goes
 //! through the same steps.
 
 use std::ops::Range;
@@ -18,7 +18,7 @@ use tests::short_or_full;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(180);
-/// The metrics of one step. They make many batches, so that both consumers get some.
+/// Metrics per step. They fill many batches, so that both consumers get some.
 const STEP: usize = 20_000;
 const NAMES: usize = 500;
 
@@ -86,8 +86,8 @@ fn the_queue_is_deleted_and_made_anew(chain: &mut Chain) {
     chain.all_arrived();
 }
 
-/// The queue is back at once, so RabbitMQ 3 may stop delivering to the consumers without telling them. The load itself
-/// does not count, because the deletion takes what is in the queue.
+/// The queue is recreated immediately, so RabbitMQ 3 may silently stop delivering to the consumers. The load itself is
+/// not checked, because deleting the queue discards its contents.
 fn the_queue_is_deleted_under_load(chain: &mut Chain) {
     let load = Points::new("load", 1, 1);
     std::thread::scope(|scope| {
@@ -100,7 +100,7 @@ fn the_queue_is_deleted_under_load(chain: &mut Chain) {
     chain.all_arrived();
 }
 
-/// The steps of the manual: first the agent asks for a queue of another type, so its metrics wait.
+/// Follows the manual: the agent first requests a different queue type, so its metrics wait in the spool.
 fn a_quorum_queue_replaces_the_classic_one(chain: &mut Chain) {
     chain.agent_wants_queue_with("x-queue-type: quorum");
     chain.send();
@@ -122,7 +122,7 @@ fn the_broker_restarts(chain: &mut Chain) {
     chain.all_arrived();
 }
 
-/// RabbitMQ 4 drops a message that came back 20 times, and Artemis one that came back 10 times.
+/// RabbitMQ 4 drops a message after it is requeued 20 times, and Artemis after 10 times.
 fn the_database_fails(chain: &mut Chain) {
     if chain.broker.kind() == Kind::RabbitMq4 {
         let returns = short_or_full(r#"{"delivery-limit":3}"#, r#"{"delivery-limit":20}"#);
@@ -154,7 +154,7 @@ struct Chain {
 }
 
 impl Chain {
-    /// The consumers do not run yet.
+    /// The consumers are not running yet.
     fn over(kind: Kind) -> Self {
         let scratch = Scratch::new(&format!("receipts-{kind}"));
         let (broker, database) = (Broker::start(kind), Database::start(remote_write::Kind::VictoriaMetrics));
@@ -208,7 +208,7 @@ impl Chain {
         self.sent = step.end;
     }
 
-    /// Waits until the broker has given its receipt for everything.
+    /// Waits until the broker has confirmed everything.
     fn handed_over(&self) {
         drained(&self.edge, "mq");
     }
@@ -220,7 +220,7 @@ impl Chain {
             format!("    headers: {{ send: {{ {arguments} }}, subscribe: {{ {arguments} }} }}\nagents:\n");
         std::fs::write(&self.topology, text.replacen("agents:\n", &setting, 1)).unwrap();
         self.edge.signal(Signal::HUP);
-        until(LIMIT, "a reload", || when(self.edge.log().contains("the topology is reloaded"), "not yet"));
+        until(LIMIT, "a reload", || when(self.edge.log().contains("topology reloaded"), "not yet"));
     }
 
     fn stop_consumers(&mut self) {

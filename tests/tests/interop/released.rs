@@ -1,5 +1,5 @@
-//! Everything that was released keeps working: its spools, its names, and its binaries beside today's.
-//! `tests/released/` has a folder for each released commit, and `commits.txt` there has their order.
+//! Backward compatibility: released spools and names keep working, and released binaries interoperate with the current
+//! one. `tests/released/` contains a directory per released commit, and its `commits.txt` lists them in order.
 
 mod chain;
 mod links;

@@ -1,4 +1,4 @@
-//! Agents and consumers write into real Prometheus and VictoriaMetrics servers, older and newer ones.
+//! Agents and consumers write to real Prometheus and VictoriaMetrics servers, in older and newer versions.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -27,7 +27,7 @@ fn links(databases: &[(Kind, SocketAddr)]) -> String {
     format!("forward: [{}]", databases.iter().map(link).collect::<Vec<_>>().join(", "))
 }
 
-/// One database of each kind, and a proxy before each.
+/// One database of each kind, each behind a proxy.
 fn all_databases() -> (Vec<Database>, Vec<Proxy>, String) {
     let databases: Vec<Database> = Kind::all().into_iter().map(Database::start).collect();
     let lines: Vec<Proxy> = databases.iter().map(|database| Proxy::before(database.address())).collect();
@@ -41,7 +41,7 @@ fn topology(scratch: &Scratch, agent: &MeshAgentFixture, rest: &[&str]) -> std::
     scratch.write("topology.yaml", &text)
 }
 
-/// The samples that a database refused for this reason.
+/// The number of samples that a database rejected for `reason`.
 fn refused(node: &Packetboat, reason: &str) -> f64 {
     let series = format!("packetboat_rejected_metrics_total{{input=\"link\",reason=\"{reason}\"}}");
     node.metrics().get(&series).unwrap_or(f64::NAN)
@@ -51,8 +51,7 @@ fn refused_once(node: &Packetboat, reason: &str) {
     until(LIMIT, reason, || when(refused(node, reason) == 1.0, refused(node, reason)));
 }
 
-/// The link breaks at random places, the agent is killed, and the database starts again. Each database has a backlog of
-/// its own.
+/// Links break at random offsets, the agent is killed, and the databases restart. Each database has its own backlog.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn every_sample_reaches_each_database_through_cuts_and_restarts() {
@@ -101,7 +100,7 @@ fn every_sample_reaches_each_database_through_cuts_and_restarts() {
     }
 }
 
-/// Prometheus refuses a whole request because of one sample.
+/// Prometheus rejects a whole request because of one sample.
 #[test]
 fn only_the_refused_samples_are_set_aside() {
     let (scratch, agent, database) =
@@ -125,12 +124,12 @@ fn only_the_refused_samples_are_set_aside() {
     }
     drained(&edge, "prometheus");
     assert_eq!(edge.status()["spool"]["links"][0]["aside"]["lines"], 4);
-    // A sample of the future would have made Prometheus refuse this one.
+    // Prometheus would reject this sample if it had received the one with a future timestamp.
     send(agent.graphite(), &format!("after 1 {time}\n"));
     arrived(&database, &[one("after", time)].into());
 }
 
-/// An agent in a DMZ scrapes an exporter while its way out is cut. The databases have every scrape afterwards.
+/// An agent in a DMZ scrapes an exporter while its links are down. The databases have every scrape afterwards.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn scrapes_during_an_outage_reach_the_databases() {
@@ -164,7 +163,7 @@ fn scrapes_during_an_outage_reach_the_databases() {
     }
 }
 
-/// The collector gets more batches at once than its spool commits together.
+/// The collector receives more batches at once than fit in one group commit.
 #[test]
 fn a_collected_backlog_keeps_its_order() {
     let (scratch, database) = (Scratch::new("collected"), Database::start(Kind::Prometheus));
@@ -184,7 +183,7 @@ fn a_collected_backlog_keeps_its_order() {
     assert_eq!(database.samples().values().map(BTreeMap::len).sum::<usize>(), 300 * 200);
 }
 
-/// A consumer takes metrics from a broker, and makes labels from their names.
+/// A consumer reads metrics from a broker, and extracts labels from their names.
 #[test]
 fn a_consumer_writes_into_prometheus() {
     let (scratch, agent, http) = (Scratch::new("consumer"), MeshAgentFixture::new("edge"), Port::free());
@@ -229,7 +228,7 @@ fn a_bad_sample_holds_up_no_other_in_any_database() {
     }
 }
 
-/// Rights and rules see the name before the first `;`.
+/// Permissions and rules apply to the name before the first `;`.
 #[test]
 fn no_tag_decides_the_name_of_a_series() {
     let (scratch, agent) = (Scratch::new("tags"), MeshAgentFixture::new("edge"));

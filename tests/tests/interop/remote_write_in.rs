@@ -1,4 +1,4 @@
-//! An agent takes remote write: from real senders, and in requests that the tests make themselves.
+//! An agent ingests remote write, both from real senders and from requests built by the tests.
 
 mod chain;
 mod message;

@@ -1,4 +1,4 @@
-//! A next hop loses what it had confirmed, and a replay brings it back (I10).
+//! A next hop loses metrics that it had confirmed, and a replay restores them (I10).
 
 use std::ops::Range;
 use std::path::Path;
@@ -32,7 +32,7 @@ fn deliver(edge: &Edge, carbon: &Carbon, points: &Points, numbers: Range<usize>,
     has(&edge.agent, "graphite", "held", held);
 }
 
-/// Waits until the agent counts this many lines in an account of a link.
+/// Waits until the link's `account` counter, such as `held`, equals `lines`.
 fn has(agent: &Packetboat, link: &str, account: &str, lines: i64) {
     until(LIMIT, &format!("{lines} lines in {account} of {link}"), || {
         let found = agent.link_status(link)[account]["lines"].as_i64().unwrap();
@@ -79,10 +79,10 @@ fn a_replay_fills_the_gap_after_graphite_was_restored_from_a_copy() {
 
     let replay = ["replay", "--from", &from, "--to", &to];
     let (_, planned) = spool(&edge.spool(), &[&replay[..], &["--dry-run"]].concat());
-    assert!(planned.starts_with("10,000 metrics in ") && planned.ends_with(" are sent again\n"), "{planned}");
+    assert!(planned.starts_with("10,000 metrics in ") && planned.ends_with(" to be replayed\n"), "{planned}");
     assert_eq!(edge.agent.link_status("graphite")["held"]["lines"], 20_000, "a dry run sends nothing");
     assert_eq!(spool(&edge.spool(), &replay), (true, format!("{planned}done: 10,000 metrics\n")));
-    // Metrics that are sent again are a backlog like any other, so it survives a crash.
+    // Replayed metrics are an ordinary backlog, so they survive a crash.
     edge.agent.kill();
     edge.agent.restart();
     edge.agent.ready();
@@ -90,7 +90,7 @@ fn a_replay_fills_the_gap_after_graphite_was_restored_from_a_copy() {
     edge.drained();
 
     let (is_done, error) = spool(&edge.spool(), &replay);
-    assert!(!is_done && error.contains("link graphite holds what was confirmed "), "{error}");
+    assert!(!is_done && error.contains("link graphite holds metrics confirmed "), "{error}");
     let (is_sound, faults) = spool(&edge.spool(), &["verify"]);
     assert!(is_sound, "{faults}");
 }
@@ -109,7 +109,7 @@ fn a_replay_that_ends_in_the_future_sends_nothing_twice() {
     assert!(replay().ends_with("done: 100 metrics\n"));
     has(&edge.agent, "graphite", "delivered", 200);
     let twice = replay();
-    assert!(twice.starts_with("100 metrics are left out"), "{twice}");
+    assert!(twice.starts_with("skipped 100 metrics"), "{twice}");
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn a_second_replay_tells_that_the_first_one_still_waits() {
     let replay = || spool(&edge.spool(), &["replay", "--from", "1h"]).1;
     assert!(replay().ends_with("done: 100 metrics\n"));
     let twice = replay();
-    assert!(twice.contains("100 metrics still wait"), "{twice}");
+    assert!(twice.contains("100 metrics are still queued"), "{twice}");
 }
 
 /// An agent whose link holds 100 metrics.
@@ -132,7 +132,7 @@ fn holding_100() -> (Edge, Sink) {
     (edge, sink)
 }
 
-/// The next agent remembers the numbers of the batches that it took.
+/// The next agent remembers the sequence numbers of the batches that it accepted.
 #[test]
 fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
     let scratch = Scratch::new("replay-mesh");
@@ -157,10 +157,7 @@ fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
     has(&hub, SUBSCRIBERS, "backlog", 10_000);
     has(&from, "hub", "held", 5_000);
     let (is_done, twice) = replay(&[]);
-    assert!(
-        is_done && twice.starts_with("5,000 metrics are left out") && twice.contains("--again"),
-        "{twice}"
-    );
+    assert!(is_done && twice.starts_with("skipped 5,000 metrics") && twice.contains("--again"), "{twice}");
     let (_, again) = replay(&["--again", "--dry-run"]);
     assert!(again.starts_with("5,000 metrics in "), "{again}");
     let some = ["--link", "hub", "--match", "again.host0007.*", "--again"];
@@ -169,7 +166,7 @@ fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
     has(&hub, SUBSCRIBERS, "backlog", 10_050);
     has(&from, "hub", "held", 5_050);
     let (_, twice) = replay(&some[..4]);
-    assert!(twice.starts_with("50 metrics are left out"), "{twice}");
+    assert!(twice.starts_with("skipped 50 metrics"), "{twice}");
     for (agent, accepted) in [(&hub, 10_050), (&archive, 5_000)] {
         assert_eq!(agent.metrics().get("packetboat_missing_batches{origin=\"us\"}"), Some(0.0));
         assert_eq!(agent.status()["spool"]["accepted"]["lines"], accepted);

@@ -1,4 +1,4 @@
-//! A hub with a ring joins the small batches of its sites. Each store still gets each of its metrics once.
+//! A hub with a ring merges the small batches from its sites. Each shard still receives each of its metrics once.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -40,7 +40,7 @@ fn batches_that_come_twice_reach_their_shards_once() {
 
     let mut rounds = 0;
     while at_hub.metrics().sum("packetboat_duplicate_batches_total").unwrap_or_default() == 0.0 {
-        // The hub takes a batch, but its receipt is lost. A backlog of small batches follows.
+        // The hub accepts a batch, but its receipt is lost. A backlog of small batches follows.
         proxy.cut_after_bytes(Direction::Down, 1);
         (0..ROUNDS).for_each(|_| round());
         rounds += ROUNDS;
@@ -53,7 +53,7 @@ fn batches_that_come_twice_reach_their_shards_once() {
     for places in wanted.values_mut() {
         *places = places.iter().flat_map(|&shard| vec![shard; rounds]).collect();
     }
-    assert!(shards.take(rounds * NAMES * REPLICAS) == wanted, "each store gets each of its metrics once");
+    assert!(shards.take(rounds * NAMES * REPLICAS) == wanted, "each shard gets each of its metrics once");
     assert_eq!(at_hub.status()["spool"]["accepted"]["lines"], (rounds + 1) * NAMES);
     let audit = command(&["audit", "-t", file.to_str().unwrap()]);
     assert!(audit.status.success(), "{audit:?}");

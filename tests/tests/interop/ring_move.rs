@@ -1,4 +1,4 @@
-//! A ring replaces a link that has a backlog. The command that the status advises gives each metric to its stores.
+//! A ring replaces a link that has a backlog. The command that the status suggests routes each metric to its shards.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -60,7 +60,7 @@ fn the_advised_command_moves_a_full_spool_into_a_ring() {
     });
     let said = run(&advice.split(' ').collect::<Vec<_>>());
     assert!(
-        said.contains("has little room, so the rest moves as the stores drain")
+        said.contains("is low on space; the rest will move as the shards drain")
             && said.ends_with("done: 400,000 metrics\n"),
         "{said}"
     );
@@ -71,7 +71,7 @@ fn the_advised_command_moves_a_full_spool_into_a_ring() {
     for places in wanted.values_mut() {
         *places = places.iter().flat_map(|&shard| [shard; ROUNDS]).collect();
     }
-    assert!(moved == wanted, "each store gets each of its metrics once");
+    assert!(moved == wanted, "each shard gets each of its metrics once");
     assert_eq!(
         agent.status()["spool"]["accepted"]["lines"],
         (ROUNDS + 1) * NAMES,

@@ -11,7 +11,7 @@ use tests::scratch::Scratch;
 fn a_blank_or_a_mark_around_a_passcode_does_no_harm() {
     let (scratch, saved) = (Scratch::new("passcode"), "\u{feff}correct horse \r\n");
     let hashed = piped(&["passcode"], saved.as_bytes());
-    assert!(text(&hashed.stderr).contains("not part of it"), "{hashed:?}");
+    assert!(text(&hashed.stderr).contains("ignoring whitespace or a byte-order mark"), "{hashed:?}");
     let hash = scratch.write("hash", &format!("\u{feff}{}", text(&hashed.stdout)));
     let users =
         format!("users: {{ web: {{ passcode_hash_file: {}, send: /queue/graphite }} }}", hash.display());

@@ -1,5 +1,5 @@
-//! Common programs send metrics to an agent, with the configuration of the page `docs/senders.md`. The values and
-//! times are read back from whisper.
+//! Common programs send metrics to an agent, configured as in `docs/senders.md`. The values and timestamps are read
+//! back from whisper.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, UdpSocket};
@@ -36,7 +36,7 @@ impl Fixture {
         Self { edge, agent, carbon, scratch, started: now_seconds() }
     }
 
-    /// Calls `send` until whisper has `value` under this name, with a time since the start of the test.
+    /// Calls `send` until whisper has `value` under this name, with a timestamp no earlier than the start of the test.
     fn arrives(&self, name: &str, value: f64, mut send: impl FnMut()) {
         until(LIMIT, name, || {
             send();
@@ -48,7 +48,7 @@ impl Fixture {
         });
     }
 
-    /// Checks that the agent has refused no line and has ended no session.
+    /// Checks that the agent has not rejected any line or closed any session.
     fn has_no_troubled_client(&self) {
         let problems = self.edge.status()["problems"].to_string();
         assert!(!problems.contains("client"), "{problems}");
@@ -78,7 +78,7 @@ fn senders_of_lines() {
     to_collectd.write_all(values.as_bytes()).unwrap();
     fixture.arrives("collectd.web1.shop.gauge-orders", 42.0, || {
         to_collectd.write_all(b"FLUSH\n").unwrap();
-        // Unread answers would block collectd.
+        // Unread responses would block collectd.
         assert_ne!(to_collectd.read(&mut [0; 1024]).unwrap(), 0);
     });
 

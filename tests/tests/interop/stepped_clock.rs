@@ -1,4 +1,4 @@
-//! A clock that was ahead and is corrected hides no fault. libfaketime sets the wall clock of the agent alone.
+//! Correcting a clock that was ahead does not hide any problem. libfaketime sets only the agent's wall clock.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const TIMES: [&str; 5] = [
     "/inputs/0/last_ms",
 ];
 
-/// Waits until the status has one outage, and each of these times is some seconds old.
+/// Waits until the status shows one outage, and each timestamp in `times` is at least `seconds_min` old.
 fn wait_for_ages(agent: &Packetboat, times: &[&str], seconds_min: i64) {
     until(LIMIT, &format!("the ages of {times:?}"), || {
         let status = agent.status();

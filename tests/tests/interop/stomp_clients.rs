@@ -1,5 +1,5 @@
-//! STOMP clients by other authors work unchanged. They send to an agent, and they read what it forwards to
-//! the brokers.
+//! Third-party STOMP clients work unchanged. They send metrics to an agent, and consume them from the brokers that it
+//! forwards to.
 
 mod client;
 mod session;
@@ -20,9 +20,9 @@ use client::Client;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const POINTS: usize = 200;
-/// Artemis is not among them. These clients subscribe without a type, and then it keeps nothing for them.
+/// Artemis is excluded: these clients subscribe without a subscription type, so it would queue nothing for them.
 const BROKERS: [Kind; 2] = [Kind::RabbitMq, Kind::ActiveMq];
-/// A tagged name with characters of several bytes.
+/// A tagged name with multi-byte characters.
 const TAGGED: &str = "interop.größe;ort=Köln";
 
 #[test]

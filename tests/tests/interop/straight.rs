@@ -1,5 +1,4 @@
-//! An agent without a broker. Its link leads straight into a real carbon, and the test reads every value back
-//! from whisper.
+//! An agent writes directly to a real carbon, without a broker, and every value is read back from whisper.
 
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
@@ -61,7 +60,7 @@ fn an_agent_writes_into_carbon_and_keeps_lines_while_carbon_is_down() {
     assert_eq!(metrics.sum("packetboat_dropped_metrics_total").unwrap_or(0.0), 0.0);
 }
 
-/// Lines that are in flight when carbon dies are sent again once it is back, however short its absence is.
+/// Lines that are in flight when carbon dies are resent once it is back, however short the outage.
 #[test]
 fn lines_in_flight_are_sent_again_after_a_short_outage() {
     let sink = Sink::alone();

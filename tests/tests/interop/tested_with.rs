@@ -1,4 +1,4 @@
-//! The tables "Tested with" of the manual name the programs that the tests run, in their versions.
+//! The manual's "Tested with" tables list the programs and versions that the tests run.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ fn the_manual_names_what_the_tests_run() {
     assert_eq!(table.keys().collect::<Vec<_>>(), found.keys().collect::<Vec<_>>());
     for (program, versions) in &found {
         let named = &table[program];
-        // Debian's testing goes on to later versions. The table may then name the one before.
+        // Debian testing moves to newer versions, so the table may list an older minor version.
         let is_right = |(named, found): (&Version, &Version)| named.0 == found.0 && named.1 <= found.1;
         assert!(
             named.len() == versions.len() && named.iter().zip(versions).all(is_right),

@@ -1,4 +1,5 @@
-//! Links go through the real tinyproxy, squid and dante, each with a login. Only the proxies know the name of the far host.
+//! Links connect through the real tinyproxy, squid and dante, each with a login. Only the proxies can resolve the
+//! remote host name.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -60,7 +61,8 @@ impl RealProxy {
         Self { kind, process: spawn(kind, &port, scratch.path()), port, passcode_file, scratch }
     }
 
-    /// Ends it in order, because only then does squid remove its shared memory. The children of dante hold its tunnels.
+    /// Stops the proxy gracefully, because only then does squid remove its shared memory. Signals the whole process
+    /// group, because dante's child processes hold its tunnels.
     fn stop(&mut self) {
         let group = Pid::from_raw(self.process.id().try_into().unwrap()).unwrap();
         kill_process_group(group, Signal::TERM).ok();
@@ -75,7 +77,7 @@ impl RealProxy {
         format!("{}://{}", if self.kind == Kind::Dante { "socks5" } else { "http" }, self.port.address())
     }
 
-    /// Its key in a topology.
+    /// The `proxy` key for a topology.
     fn key(&self) -> String {
         format!(
             "proxy: {{ url: '{}', login: me, passcode_file: {} }}",
@@ -221,17 +223,14 @@ fn a_link_with_tls_outlasts_a_wrong_passcode_and_a_restart_of_each_proxy() {
         proxy.scratch.write("proxy.passcode", "wrong-sesame\n");
         let (agent, points) = (edge.start(&file, &scratch), Points::new("through", 100, 20_000));
         plaintext(edge.graphite(), &points, 0..10_000).unwrap();
-        fails_with(
-            &agent,
-            &format!("write the passcode of me at the proxy into {}", proxy.passcode_file.display()),
-        );
+        fails_with(&agent, &format!("write the proxy passcode for me to {}", proxy.passcode_file.display()));
         proxy.scratch.write("proxy.passcode", PASSCODE);
         until(LIMIT, "the first half", || when(sink.ledger().distinct() == 10_000, sink.ledger().distinct()));
         let said = checked(&file);
         assert!(said.starts_with("ok") && said.contains(&format!(" through {} ", proxy.url())), "{said}");
 
         proxy.stop();
-        fails_with(&agent, &format!("the way to the proxy {} fails: cannot reach", proxy.url()));
+        fails_with(&agent, &format!("the connection to the proxy {} failed: cannot reach", proxy.url()));
         plaintext(edge.graphite(), &points, 10_000..20_000).unwrap();
         proxy.start_again();
         arrived(&sink, &points);
@@ -243,14 +242,14 @@ fn a_link_with_tls_outlasts_a_wrong_passcode_and_a_restart_of_each_proxy() {
 #[test]
 fn a_check_names_the_half_that_fails_and_the_answer_of_each_proxy() {
     for (kind, without_login, wrong_login, forbidden, away) in [
-        (Kind::Tinyproxy, "answers 407", "answers 401", "answers 403", "answers 500"),
-        (Kind::Squid, "answers 407", "answers 407", "answers 403", "answers 503"),
+        (Kind::Tinyproxy, "returned 407", "returned 401", "returned 403", "returned 500"),
+        (Kind::Squid, "returned 407", "returned 407", "returned 403", "returned 503"),
         (
             Kind::Dante,
-            "wants a login",
-            "refuses the login",
-            "answers with the SOCKS code 2",
-            "answers with the SOCKS code 5",
+            "requires a login",
+            "rejected the login",
+            "returned SOCKS code 2",
+            "returned SOCKS code 5",
         ),
     ] {
         let (scratch, edge, allowed, other) =
@@ -265,22 +264,28 @@ fn a_check_names_the_half_that_fails_and_the_answer_of_each_proxy() {
             let said = checked(&topology(&scratch, "edge.yaml", &nodes));
             let parts = [
                 "FAULT",
-                &format!("the way {half} the proxy {}", proxy.url()),
-                &format!("fails: the proxy {answer}"),
+                &format!("the connection {half} the proxy {}", proxy.url()),
+                &format!("failed: the proxy {answer}"),
                 remedy,
             ];
             assert!(parts.iter().all(|part| said.contains(part)) && !said.contains("sesame"), "{said}");
         };
-        check(&format!("proxy: '{}'", proxy.url()), &allowed, "to", without_login, "give the proxy a login");
-        let rule = if kind == Kind::Dante { "add a rule" } else { "squid allows only 443" };
+        check(
+            &format!("proxy: '{}'", proxy.url()),
+            &allowed,
+            "to",
+            without_login,
+            "set login and passcode_file for the proxy",
+        );
+        let rule = if kind == Kind::Dante { "add a proxy rule" } else { "squid allows only 443" };
         check(&proxy.key(), &other, "from", forbidden, rule);
-        check(&proxy.key(), &allowed, "from", away, "on the host of the proxy");
+        check(&proxy.key(), &allowed, "from", away, "on the proxy host");
         proxy.scratch.write("proxy.passcode", "wrong-sesame\n");
         check(&proxy.key(), &allowed, "to", wrong_login, "proxy.passcode; no restart is needed");
     }
 }
 
-/// The way is: dmz, collected by edge, to RabbitMQ, to a consumer, to Prometheus. Each of the four hops has a proxy.
+/// The path is: dmz, collected by edge, to RabbitMQ, to a consumer, to Prometheus. Each of the four hops has a proxy.
 #[test]
 fn collect_brokers_consumers_and_remote_write_go_through_proxies() {
     let (scratch, http) = (Scratch::new("kinds"), Port::free());
@@ -325,7 +330,7 @@ fn stored(database: &Database, series: usize) {
     });
 }
 
-/// The tunnel ends while the link is idle, so the link meets the refusal with a batch in its hands.
+/// The tunnel closes while the link is idle, so the link already holds a batch when the proxy rejects it.
 #[test]
 fn a_refusal_by_the_proxy_is_not_the_fault_of_a_batch() {
     let (scratch, edge) = (Scratch::new("refusal"), MeshAgentFixture::new("edge"));
@@ -343,7 +348,7 @@ fn a_refusal_by_the_proxy_is_not_the_fault_of_a_batch() {
     proxy.process.kill();
     proxy.start_again();
     send_samples(&edge, 10..20);
-    fails_with(&agent, "the proxy answers 401");
+    fails_with(&agent, "the proxy returned 401");
     let link = agent.link_status("db");
     assert_eq!(
         (link["aside"]["lines"].as_u64(), link["resting_batches"].as_u64()),
@@ -381,8 +386,8 @@ fn the_environment_names_no_proxy() {
     assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
 }
 
-/// This is why the topology allows no proxy in front of Graphite. The receiver reads nothing, and another connection to it
-/// stands all the time. Without a proxy, the sender would get no answer, or a reset.
+/// Shows why the topology does not allow a proxy in front of Graphite. The receiver reads nothing, and a second
+/// connection to it stays open throughout. Without a proxy, the sender would get either no response or a reset.
 #[test]
 fn each_proxy_answers_a_half_close_with_a_fin_over_unread_lines() {
     for kind in KINDS {

@@ -1,5 +1,4 @@
-//! The commands about a topology, against the real things: a host with its agents, and a JSON Schema
-//! validator.
+//! Tests the `topology` commands against a host with running agents, and against a real JSON Schema validator.
 
 use std::fs;
 use std::net::TcpListener;
@@ -58,11 +57,11 @@ agents:
     let (code, said) = check("hub");
     assert!(code == Some(0) && said.contains("is in use by this node, process "), "{said}");
     let (code, said) = check("edge");
-    assert!(code == Some(0) && said.contains("its certificate is right, and it accepts the login"), "{said}");
+    assert!(code == Some(0) && said.contains("certificate is valid, login succeeded"), "{said}");
 
     let taken = TcpListener::bind(graphite.address()).unwrap();
     let (code, said) = check("edge");
-    assert!(code == Some(1) && said.contains("another program has this port"), "{said}");
+    assert!(code == Some(1) && said.contains("another program is using this port"), "{said}");
     drop(taken);
 
     authority.sign("hub", &["DNS:elsewhere.test"], 30);
@@ -107,7 +106,7 @@ fn every_shipped_topology_fits_the_json_schema() {
     };
     let examples = fs::read_dir(root.join("topology/examples")).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<_> = examples.collect();
-    // A `#` without a blank begins an example.
+    // A `#` that is not followed by a space starts an example.
     let with_examples: String = shipped
         .lines()
         .map(|line| {
@@ -123,7 +122,7 @@ fn every_shipped_topology_fits_the_json_schema() {
     assert!(!is_valid && said.contains("forwrad"), "{said}");
 }
 
-/// The number behind `words` in the output of a plan.
+/// The number after `words` in the output of a plan.
 fn number_behind(words: &str, plan: &str) -> f64 {
     let word = plan.split_once(words).and_then(|(_, rest)| rest.split(' ').next());
     let number = word.and_then(|word| word.replace(',', "").parse().ok());
@@ -150,18 +149,20 @@ fn a_plan_tells_how_much_a_smaller_limit_drops() {
     };
     let (of_link, of_spool) =
         (text("", "max_size: 16MiB"), text("max_size: 16MiB, when_full: drop_oldest,", ""));
-    assert!(plan(&of_link).contains("for the numbers, run this on its host"));
+    assert!(plan(&of_link).contains("run this on the node's host to see metric counts"));
     let mut agent = edge.start(&file, &scratch);
     let points = Points::bulky("plan", 100, LINES);
     plaintext(edge.graphite(), &points, points.all()).unwrap();
 
     let said = plan(&text("", "max_age: 1h"));
-    assert!(said.contains("waited for 1h: now none of 40,000 waiting metrics"), "{said}");
+    assert!(said.contains("queued for more than 1h: currently none of 40,000 waiting metrics"), "{said}");
     let said = plan(&text("max_size: 16MiB,", ""));
-    assert!(said.contains("they wait at once, behind 40,000 waiting metrics"), "{said}");
-    let planned = [&of_link, &of_spool].map(|new| LINES as f64 - number_behind("now about ", &plan(new)));
+    assert!(said.contains("backpressure starts immediately, with 40,000 waiting metrics"), "{said}");
+    let planned =
+        [&of_link, &of_spool].map(|new| LINES as f64 - number_behind("currently about ", &plan(new)));
 
-    // Both limits act when more metrics come. These are of the same size, so as many stay as the plan has said.
+    // Both limits take effect when more metrics arrive. The new metrics are the same size as the old ones, so the
+    // remaining count matches the plan.
     for (new, link, planned) in [(&of_link, "b", planned[0]), (&of_spool, "a", planned[1])] {
         agent.terminate(LIMIT);
         agent = edge.start(&scratch.write("topology.yaml", new), &scratch);

@@ -1,5 +1,5 @@
-//! The view of a mesh shows the troubles that no single status has: those of a DMZ, a database without writers, and a
-//! topology that differs.
+//! The mesh overview shows problems that no single node's status contains: problems in a DMZ, a database without
+//! writers, and a topology mismatch.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ fn the_troubles_of_a_mesh_are_named_and_end_with_their_causes() {
     let (of_dmz, of_eu) = (scratch.write("dmz.yaml", &text), scratch.write("eu.yaml", &text));
     let (mut in_dmz, hub) = (dmz.start(&of_dmz, &scratch), eu.start(&of_eu, &scratch));
     scratch.write("dmz.yaml", &(text.clone() + "    limits: { connections: 99 }\n"));
-    // With this file, the command has no way to ask `dmz`.
+    // With this file, the command cannot query `dmz`.
     let outside = text.replace(&format!(", http: \"{}\"", dmz.http()), "");
     let outside = scratch.write("outside.yaml", &outside);
     let few = Points::new("few", 1, 1);
@@ -39,13 +39,13 @@ fn the_troubles_of_a_mesh_are_named_and_end_with_their_causes() {
             plaintext(dmz.graphite(), &few, few.all()).unwrap();
             let page =
                 String::from_utf8(command(&["status", "-t", outside.to_str().unwrap()]).stdout).unwrap();
-            assert!(page.contains("1 of 2 nodes answer"), "{page}");
+            assert!(page.contains("1 of 2 nodes responding"), "{page}");
             when(is_expected(&page), page)
         })
     };
 
     shows("the certificate", &|page| {
-        page.contains("CRITICAL  dmz, certificate") && page.contains("put a new certificate")
+        page.contains("CRITICAL  dmz, certificate") && page.contains("replace the certificate")
     });
     let gauges = hub.metrics();
     assert!(
@@ -56,9 +56,7 @@ fn the_troubles_of_a_mesh_are_named_and_end_with_their_causes() {
     assert_eq!(gauges.sum("packetboat_node_version_info"), Some(1.0));
     let first = format!("CRITICAL  no metric reaches Graphite {}: eu, link g: down", graphite.address());
     shows("the database", &|page| page.lines().nth(2).is_some_and(|line| line.starts_with(&first)));
-    shows("the changed file", &|page| {
-        page.contains("dmz.yaml has changed, and this node still runs the old one")
-    });
+    shows("the changed file", &|page| page.contains("dmz.yaml has changed but has not been reloaded"));
     assert_eq!(in_dmz.metrics().get("packetboat_topology_stale"), Some(1.0));
 
     in_dmz.signal(Signal::HUP);

@@ -1,6 +1,6 @@
-//! The whole path with real programs: 200,000 points go through an agent, a broker, two consumers and carbon.
-//! Meanwhile the test cuts the link in the middle of a frame, and kills the agent and a consumer. Every point
-//! arrives. The ledger before carbon identifies each point, and whisper returns each value.
+//! End-to-end test with real programs: 200,000 points pass through an agent, a broker, two consumers and carbon.
+//! Meanwhile the test cuts the link in the middle of a frame, and kills the agent and a consumer. Every point arrives.
+//! The ledger in front of carbon identifies each point, and whisper returns each value.
 
 #![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
 
@@ -54,9 +54,9 @@ fn every_point_arrives(kind: Kind) {
     });
 }
 
-/// Sends half of the points while the link breaks, and a quarter while it is down. The producers notice
-/// nothing. Returns the number of lines that had crossed the link without a receipt. The agent lives, so it
-/// has every receipt that got through.
+/// Sends half of the points while the link breaks, and a quarter while it is down. The producers are unaffected.
+/// Returns the number of lines that had crossed the link without a receipt. The agent keeps running, so it has every
+/// receipt that got through.
 fn cut_the_link_in_a_frame(mesh: &WholeMesh, points: &Points) -> u64 {
     let (first_half, third_quarter) = (0..POINTS / 2, POINTS / 2..POINTS / 4 * 3);
     mesh.link.cut_after(points.lines(0..POINTS / 8).len() as u64 + 7);
@@ -74,7 +74,7 @@ fn cut_the_link_in_a_frame(mesh: &WholeMesh, points: &Points) -> u64 {
     ended_sessions(mesh).iter().map(|session| session.open.lines).sum()
 }
 
-/// Waits for the end of every session over the link. The backlog has its own beside that of the fresh metrics.
+/// Waits until every session on the link has closed. The backlog and the fresh metrics use separate sessions.
 fn ended_sessions(mesh: &WholeMesh) -> Vec<EndedSession> {
     until(LIMIT, "the end of all sessions", || {
         let (ended, begun) = (mesh.flight.ended(), mesh.link.accepted());
@@ -151,7 +151,7 @@ fn check_the_window(mesh: &WholeMesh) {
     assert!(widest.bytes < (WINDOW_BYTES + BATCH_RAW_BYTES_MAX) as u64, "{widest:?}");
 }
 
-/// Checks the agent's own metrics.
+/// Checks the agent's self-metrics.
 fn check_counters(mesh: &WholeMesh) {
     let agent = mesh.agent.metrics();
     assert_eq!(agent.get("packetboat_link_up{to=\"eu\"}"), Some(1.0));

@@ -1,4 +1,4 @@
-//! The broker refuses the login, or dies.
+//! The broker rejects the login, or dies.
 
 use tests::broker::{Broker, Kind, PASSCODE};
 use tests::drain::{LIMIT, MORE_THAN_PREFETCHED, PREFETCHED_LINES_MAX, Plan};
@@ -17,8 +17,8 @@ fn a_wrong_passcode_for_activemq_is_reported() {
     a_wrong_passcode_is_reported(Kind::ActiveMq);
 }
 
-/// The log and the status say where and why the login failed, but not the passcode. Once the file has the
-/// right passcode, the consumer logs in without a restart.
+/// The log and the status report where and why the login failed, without revealing the passcode. Once the file contains
+/// the correct passcode, the consumer logs in without a restart.
 fn a_wrong_passcode_is_reported(kind: Kind) {
     let drain = Plan { passcode: WRONG, ..Plan::of(Broker::shared(kind), 1) }.start();
     let consumer = &drain.consumers[0];
@@ -28,7 +28,7 @@ fn a_wrong_passcode_is_reported(kind: Kind) {
     });
     assert_eq!(link["state"], "down", "{link}");
     let error = link["last_error"].as_str().unwrap();
-    let place = format!("{}: the login was refused: ", drain.broker.address());
+    let place = format!("{}: the login was rejected: ", drain.broker.address());
     assert!(error.contains(&place) && error.contains("passcode_file"), "{error}");
     let log = consumer.process.log();
     let told = log.lines().find(|line| line.contains(" WARN ") && line.contains(&place));

@@ -1,4 +1,4 @@
-//! Graphite is down, slow, or does not answer a half-close.
+//! Graphite is down, is slow, or does not respond to a half-close.
 
 use std::time::{Duration, Instant};
 
@@ -28,8 +28,8 @@ fn a_proxy_without_a_graphite_behind_it_counts_as_no_graphite() {
     without_graphite_messages_go_to_other_consumers(Kind::RabbitMq, Proxy::cut);
 }
 
-/// Some time after the last connection to Graphite, the consumer ends its session, and its messages return to the
-/// queue. It subscribes again once a Graphite is back and has taken a batch.
+/// Some time after losing its last Graphite connection, the consumer closes its session, so that its messages are
+/// requeued. It resubscribes once a Graphite is back and has accepted a batch.
 fn without_graphite_messages_go_to_other_consumers(kind: Kind, ends: fn(&Proxy)) {
     let drain = Plan::of(Broker::shared(kind), 2).subscribe();
     let points = Points::new(&format!("down.{kind}"), 100, 2 * POINTS);
@@ -60,8 +60,8 @@ fn without_graphite_messages_go_to_other_consumers(kind: Kind, ends: fn(&Proxy))
     drain.ends_empty();
 }
 
-/// The number of causes varies, because a reset may meet a dial, a read or a write.
-/// "connected to Graphite" has one more line from before `since`.
+/// The number of causes varies, because a reset may interrupt a connect, a read or a write. "connected to Graphite" is
+/// logged once more, before `since`.
 fn check_each_cause_is_logged_once_a_minute(log: &str, since: Instant) {
     let varies = |word: &&str| word.contains('=') && !word.starts_with("error=");
     let causes: Vec<Vec<&str>> =
@@ -82,7 +82,7 @@ fn a_slow_graphite_does_not_end_the_session_with_activemq() {
     a_slow_graphite_does_not_end_the_session(Kind::ActiveMq);
 }
 
-/// Graphite reads nothing for so long that its answer is late.
+/// Graphite stops reading for so long that its acknowledgement is overdue.
 fn a_slow_graphite_does_not_end_the_session(kind: Kind) {
     let drain = Plan::of(Broker::shared(kind), 1).subscribe();
     let points = Points::new(&format!("slow.{kind}"), 100, POINTS);

@@ -1,5 +1,4 @@
-//! Messages with one line or many, with bad lines among good ones, with nothing but garbage, or with the
-//! batches of an agent.
+//! Message formats: one line or many, a mix of valid and invalid lines, pure garbage, and an agent's batches.
 
 use forwarder::{Batch, Encoding, Epoch, Label, Part, wire};
 use tests::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
@@ -103,8 +102,8 @@ fn batches_of_another_mesh_are_delivered_and_those_of_a_later_version_stay() {
     consumer.all_confirmed(&points);
     assert_eq!(consumer.reconnects(), 0);
     let log = consumer.process.log();
-    assert!(log.contains("wire version `3` is unknown here: update this node"), "{log}");
-    assert!(log.contains("metrics of another mesh were taken") && log.contains("mesh=\"other\""), "{log}");
+    assert!(log.contains("wire version `3` is not supported: upgrade this node"), "{log}");
+    assert!(log.contains("accepted metrics from another mesh") && log.contains("mesh=\"other\""), "{log}");
     assert!(consumer.process.terminate(LIMIT).success());
     session.subscribe(&drain.queue, 1).unwrap();
     let message = session.message().unwrap();
@@ -113,8 +112,7 @@ fn batches_of_another_mesh_are_delivered_and_those_of_a_later_version_stay() {
     session.disconnect().unwrap();
 }
 
-/// A broker passes on all headers that a producer wrote. It would redeliver the message forever if the
-/// consumer refused it.
+/// A broker forwards all of a producer's headers. It would redeliver the message forever if the consumer rejected it.
 #[test]
 #[cfg_attr(any(without = "artemis", without = "debian13"), ignore)]
 fn a_message_with_very_large_headers_is_delivered() {

@@ -1,5 +1,5 @@
-//! Some brokers drop a message that came back too often. However long a database takes nothing, a message must not come
-//! back each time that the consumer tries again.
+//! Some brokers drop a message that is requeued too often. However long a database rejects writes, the consumer must
+//! not requeue a message on every retry.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -15,11 +15,11 @@ use tests::scratch::Scratch;
 use tests::stomp::Stomp;
 use tests::wait::{until, when};
 
-/// More attempts than messages may come back.
+/// More attempts than the queue's delivery limit allows.
 const REFUSALS: usize = 4;
 const MESSAGES: usize = 300;
 
-/// A database that takes remote write. Its disk is full at first: it answers so many writes with 500.
+/// A remote write database whose disk starts out full: it responds to the first [`REFUSALS`] writes with 500.
 struct FullDatabase {
     address: SocketAddr,
     refusals: Arc<AtomicUsize>,
@@ -40,7 +40,7 @@ impl FullDatabase {
     }
 }
 
-/// Answers one request. Returns `None` at the end of the connection.
+/// Responds to one request. Returns `None` when the connection closes.
 fn answer(mut stream: &TcpStream, refusals: &AtomicUsize) -> Option<()> {
     let (mut reader, mut length) = (BufReader::new(stream), 0);
     loop {
@@ -68,7 +68,7 @@ fn answer(mut stream: &TcpStream, refusals: &AtomicUsize) -> Option<()> {
     write!(stream, "HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n").ok()
 }
 
-/// The queue drops a message that came back twice.
+/// The queue drops a message that is requeued twice.
 #[test]
 fn while_a_database_refuses_everything_no_message_comes_back() {
     let (scratch, http, database) = (Scratch::new("returns"), Port::free(), FullDatabase::start());

@@ -1,4 +1,4 @@
-//! Consumers of one queue share its messages. If one of them dies, no message is lost.
+//! Competing consumers share the messages of a queue. If one consumer dies, no message is lost.
 
 use tests::broker::{Broker, Kind};
 use tests::drain::{LIMIT, MORE_THAN_PREFETCHED, PREFETCHED_LINES_MAX, Plan};

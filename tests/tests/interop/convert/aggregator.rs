@@ -1,4 +1,4 @@
-//! The recipe for a relay that aggregates, followed as the notes give it.
+//! Migrates an aggregating relay by following the instructions in the conversion notes.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ match ^web\. send to store stop;"
     assert_eq!(output.status.code(), Some(1));
     let on_free_port = |text: &str| text.replace("127.0.0.1:12003", &port.address().to_string());
     let notes = report(&output);
-    let advice = notes.split_once("old.conf:1: check: replace this statement by `").unwrap().1;
+    let advice = notes.split_once("old.conf:1: check: replace this statement with `").unwrap().1;
 
     sink.proxy().leave();
     let mut agent = start(&on_free_port(&String::from_utf8(output.stdout).unwrap()), &http, &scratch);

@@ -1,4 +1,4 @@
-//! Seeded configurations, verified against `carbon-c-relay -t` and the router of the installed carbon.
+//! Verifies seeded random configurations against `carbon-c-relay -t` and the installed carbon's router.
 
 use std::ops::RangeInclusive;
 use std::path::Path;

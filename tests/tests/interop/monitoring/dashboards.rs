@@ -1,4 +1,4 @@
-//! The dashboards of Grafana as files, and the rules that their panels follow.
+//! Parses the Grafana dashboard files and lints their panels.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use tests::python::python;
 use super::deploy;
 
 const KINDS: [&str; 4] = ["bargauge", "stat", "table", "timeseries"];
-/// Every series of a query is chosen by the variables of the dashboard.
+/// Every selector in a query must filter by the dashboard variables.
 const CHOSEN: &str = "{job=~\"$job\",instance=~\"$instance\"";
 
 /// A dashboard.
@@ -32,20 +32,20 @@ impl Dashboard {
         Self { json: serde_json::from_str(&text).unwrap(), file }
     }
 
-    /// All panels, also those in collapsed rows.
+    /// All panels, including those in collapsed rows.
     pub(crate) fn panels(&self) -> Vec<Panel<'_>> {
         let top = self.json["panels"].as_array().unwrap();
         let all = top.iter().flat_map(|panel| std::iter::once(panel).chain(inside(panel)));
         all.filter(|panel| panel["type"] != "row").map(|json| Panel { json }).collect()
     }
 
-    /// The query that fills the menu of nodes.
+    /// The query that populates the node drop-down.
     pub(crate) fn choice_of_nodes(&self) -> &str {
         let query = self.json["templating"]["list"][2]["query"]["query"].as_str().unwrap();
         query.strip_prefix("query_result").unwrap()
     }
 
-    /// The end of the address of a panel in Grafana, which alerts use.
+    /// The Grafana URL suffix of each panel, as used in alerts.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let uid = self.json["uid"].as_str().unwrap();
         self.panels().iter().map(|panel| format!("/d/{uid}?viewPanel={}", panel.json["id"])).collect()

@@ -1,4 +1,4 @@
-//! Prometheus finds the nodes in the file that `packetboat topology targets` writes.
+//! Prometheus discovers the nodes through the file that `packetboat topology targets` writes.
 
 use std::process::Command;
 
@@ -47,7 +47,7 @@ fn prometheus_follows_the_list_of_targets() {
     finds("packetboat_backlog_metrics{mesh='test', packetboat_node='edge', region='us'}");
     finds("packetboat_node_last_seen_timestamp_seconds{packetboat_node='eu', node='edge'}");
     finds("ALERTS{alertname='PacketboatLinkDown', mesh='test', node='edge', region='us'}");
-    // This node has never answered.
+    // The node that this adds has never responded.
     write_list(&[]);
     finds("ALERTS{alertname='PacketboatDown', mesh='test', node='graphite'}");
 }

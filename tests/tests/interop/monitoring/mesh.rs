@@ -1,4 +1,4 @@
-//! A mesh with every kind of node, in which one link is cut.
+//! A mesh with every kind of node, in which one link is down.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,10 +13,10 @@ use tests::ports::Port;
 use tests::proxy::Proxy;
 use tests::scratch::Scratch;
 
-/// The link of `edge` that is cut.
+/// The link of `edge` that is down.
 pub(crate) const CUT_LINK: &str = "archive";
 
-/// The agent `edge` sends to the agent `eu`, and over a link that is cut. A consumer drains `eu` into carbon. Fields are
+/// Agent `edge` sends to agent `eu`, and has a second link that is down. A consumer drains `eu` into carbon. Fields are
 /// dropped in order.
 pub(crate) struct MonitoredMesh {
     nodes: [Packetboat; 3],
@@ -71,7 +71,7 @@ impl MonitoredMesh {
         self.nodes[2].kill();
     }
 
-    /// The page `/metrics` of each node.
+    /// The `/metrics` response of each node.
     pub(crate) fn pages(&self) -> [String; 3] {
         self.nodes.each_ref().map(|node| node.get("/metrics").unwrap().1)
     }

@@ -39,7 +39,7 @@ fn a_chain_that_is_upgraded_in_any_order_delivers_every_metric_once() {
     }
 }
 
-/// The versions of the agents at the beginning. Only the full form mixes releases.
+/// The initial versions of the agents. Only the full form mixes releases.
 fn beginnings() -> Vec<[Version; 3]> {
     let released = Version::released();
     let count = released.len();
@@ -84,8 +84,8 @@ impl Chain {
         drained(&self.agents[1], SUBSCRIBERS);
     }
 
-    /// Kills an agent while both links hold back receipts, so that batches come again. Starts it again as `version`,
-    /// or else as it was.
+    /// Kills an agent while both links hold back receipts, so that batches are resent. Restarts it as `version`, or
+    /// else as the same version.
     fn kill_in_flight(&mut self, agent: usize, version: Option<&Version>) {
         self.cross();
         self.links.iter().for_each(|(link, receipts)| link.hold_after_bytes(*receipts, 1));

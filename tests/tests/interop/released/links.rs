@@ -1,4 +1,4 @@
-//! A released binary and today's work together over each kind of link, in both directions.
+//! A released binary and the current one interoperate over each kind of link, in both directions.
 
 use std::process::Command;
 

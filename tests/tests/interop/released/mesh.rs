@@ -1,4 +1,4 @@
-//! A mesh whose nodes may run different versions. Its topology has only keys that every release knows.
+//! A mesh whose nodes may run different versions. Its topology uses only keys that every release supports.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 /// The node with this name is a consumer. All others are agents.
 pub(crate) const CONSUMER: &str = "drain";
 
-/// The ports and folders of the nodes, and a Graphite.
+/// The ports and directories of the nodes, and a Graphite.
 pub(crate) struct Mesh {
     pub(crate) nodes: BTreeMap<&'static str, MeshAgentFixture>,
     pub(crate) sink: Sink,
@@ -45,7 +45,7 @@ impl Mesh {
         )
     }
 
-    /// The key of an agent that writes into the Graphite.
+    /// The `forward` key for an agent that writes to the Graphite.
     pub(crate) fn to_graphite(&self) -> String {
         format!("forward: {{ name: graphite, to: 'graphite://{}' }}", self.sink.address())
     }
@@ -55,7 +55,7 @@ impl Mesh {
         self.scratch.path().join(name).display().to_string()
     }
 
-    /// Starts a node, and waits until it works.
+    /// Starts a node, and waits until it is ready.
     pub(crate) fn start(&self, name: &str, version: &Version, topology: &str) -> Packetboat {
         let file = self.scratch.write(&format!("{name}.yaml"), topology);
         let dir = self.dir(name);
@@ -71,7 +71,7 @@ impl Mesh {
         node
     }
 
-    /// Gives new points to an agent, and waits for their receipt.
+    /// Sends new points to an agent, and waits for their receipt.
     pub(crate) fn send(&self, name: &str, prefix: &str, count: usize) -> Points {
         let points = Points::new(prefix, 100, count);
         plaintext(self.nodes[name].graphite(), &points, points.all()).unwrap();
@@ -83,11 +83,11 @@ impl Mesh {
         let dir = self.dir(name);
         let arguments: Vec<&str> =
             ["spool"].into_iter().chain(words.split(' ')).chain(["--dir", &dir]).collect();
-        // An agent takes metrics a moment before it takes commands.
+        // An agent accepts metrics slightly before it accepts commands.
         let output = until(LIMIT, "an agent that takes commands", || {
             let output = command(&arguments);
             let error = String::from_utf8_lossy(&output.stderr).into_owned();
-            when(!error.contains("does not answer yet"), error).map(|()| output)
+            when(!error.contains("is not responding yet"), error).map(|()| output)
         });
         assert!(output.status.success(), "spool {words} at {name}: {output:?}");
         String::from_utf8(output.stdout).unwrap()

@@ -1,5 +1,5 @@
-//! Commands, flags, topology keys, metrics, HTTP paths and JSON keys stay. `tests/released/names.txt` lists them.
-//! The script makes certificates with openssl.
+//! Released commands, flags, topology keys, metrics, HTTP paths and JSON keys are stable. `tests/released/names.txt`
+//! lists them. The script needs openssl to create certificates.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! A sender keeps the batch that its next hop refuses, whatever their versions are.
+//! A sender keeps a batch that its next hop rejects, in every combination of versions.
 
 use std::fs::File;
 use std::process::Command;
@@ -20,7 +20,7 @@ fn topology(mesh: &Mesh) -> String {
     mesh.topology(&[("edge", &[&forward]), ("hub", &[&users, &mesh.to_graphite()])])
 }
 
-/// The hub refuses 1000 metrics, and takes the next ones. The 1000 arrive once the hub allows them.
+/// The hub rejects 1000 metrics, and accepts the next ones. The rejected metrics arrive once the hub allows them.
 fn keeps_refused(sender: &Version, receiver: &Version, at_the_hub: impl Fn(&str) -> String) {
     let mesh = Mesh::new(&["edge", "hub"]);
     let topology = topology(&mesh);

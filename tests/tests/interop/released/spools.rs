@@ -1,4 +1,4 @@
-//! The spools that each released version wrote open whole. `tests/released/scene.py` tells what is in them.
+//! Spools written by each released version open without data loss. `tests/released/scene.py` defines their contents.
 
 use std::process::Command;
 
@@ -11,7 +11,7 @@ use tests::wait::{until, when};
 use super::mesh::{LIMIT, Mesh};
 use super::versions::{Version, at_once, commits, spools};
 
-/// The metrics of each prefix.
+/// Metrics per prefix.
 const LINES: usize = 100;
 const TIMESTAMP: i64 = 1_700_000_000;
 
@@ -24,7 +24,7 @@ fn a_released_spool_opens_whole_and_delivers_everything_once() {
         let hub = mesh.start("hub", &Version::today(), &topology);
         let edge = mesh.start("edge", &Version::today(), &topology);
         assert!(!edge.log().contains("corrupt"), "{}", edge.log());
-        // `far` sends its batch again. The records of `edge` have its number.
+        // `far` resends its batch, whose sequence number `edge` has already recorded.
         let far = mesh.start("far", &Version::today(), &topology);
         drained(&far, "edge");
         assert_eq!(far.link_status("edge")["delivered"]["lines"], LINES);
@@ -86,7 +86,7 @@ fn the_first_start_on_a_spool_of_version_1_warns_of_the_order_of_labels() {
     }
 }
 
-/// The sender returns to a copy of its spool, and packs the batches that the receiver has already (I23).
+/// The sender is restored from a copy of its spool, and compacts batches that the receiver already has (I23).
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn a_batch_that_was_packed_meanwhile_is_a_duplicate_for_each_version() {
@@ -129,7 +129,7 @@ fn unpack(commit: &str) -> Mesh {
     mesh
 }
 
-/// An output of the released version.
+/// Reads saved output of the released version.
 fn said(mesh: &Mesh, file: &str) -> String {
     std::fs::read_to_string(mesh.scratch.path().join(file)).unwrap()
 }
@@ -147,7 +147,7 @@ fn topology(mesh: &Mesh) -> String {
     ]) + "self_metrics: off\n"
 }
 
-/// Compares counters, losses and outages of two pages `/status.json`.
+/// Compares the counters, losses and outages in two `/status.json` responses.
 fn remembers(before: &Value, now: &Value) {
     contains(&now["spool"]["accepted"], &before["spool"]["accepted"]);
     assert_eq!(list(&now["losses"]).count(), list(&before["losses"]).count(), "{now}");

@@ -1,4 +1,4 @@
-//! The released versions, and today's.
+//! The released versions and the current one.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ impl Version {
     }
 }
 
-/// The folder `tests/released`.
+/// The `tests/released` directory.
 pub(crate) fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("released")
 }

@@ -1,4 +1,4 @@
-//! The whole road from a Prometheus to a central one, with a topology that says nothing about order.
+//! The full path from a site's Prometheus to a central one, with a topology that does not configure ordering.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -23,14 +23,14 @@ use super::{LIMIT, entry, query};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Middle {
     Hub,
-    /// RabbitMQ and a consumer. The links of the sites have these further keys.
+    /// RabbitMQ and a consumer. The string contains extra keys for the sites' links.
     Broker(&'static str),
 }
 
 struct Site {
     agent: Packetboat,
     port: Port,
-    /// Its way to the middle.
+    /// The site's path to the middle node.
     way: Proxy,
     _fixture: MeshAgentFixture,
 }
@@ -50,7 +50,8 @@ impl Chain {
         Self::of_versions([&packetboat::binary(); 2].map(|it| &**it), middle, database, "")
     }
 
-    /// The `binaries` are those of the sites and of the last node. `keys` are further ones for the links of the sites.
+    /// The sites run `binaries[0]`, and the last node runs `binaries[1]`. `keys` contains extra keys for the sites'
+    /// links.
     fn of_versions(binaries: [&Path; 2], middle: Middle, database: &str, keys: &str) -> Self {
         let (scratch, hub) = (Scratch::new("road"), MeshAgentFixture::new("hub"));
         let sites = ["east", "west"].map(|name| (name, MeshAgentFixture::new(name), Port::free()));
@@ -235,7 +236,7 @@ fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() 
         assert!(count(&central, "east") >= 5000, "the database takes about the last hour");
         let problems = status["problems"].to_string();
         assert!(
-            problems.contains("metrics of east for") && problems.contains("`out_of_order_time_window` of"),
+            problems.contains("metrics from east for") && problems.contains("`out_of_order_time_window` of"),
             "{problems}"
         );
         let (_, outages) = chain.command(&["outages"]);
@@ -246,7 +247,7 @@ fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() 
                 when(delivered == count(&central, "east") + 200, delivered)
             });
             let (is_drained, said) = chain.command(&["drain"]);
-            assert!(!is_drained && said.contains("the host must stay"), "{said}");
+            assert!(!is_drained && said.contains("keep the host running"), "{said}");
         }
 
         central.reload("storage: { tsdb: { out_of_order_time_window: 5h } }");
@@ -254,7 +255,7 @@ fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() 
         let check = ["topology", "check", "--node", if middle == Middle::Hub { "hub" } else { "db" }];
         let checked = command(&[&check[..], &[&chain.topology.display().to_string()]].concat());
         let said = String::from_utf8([checked.stdout, checked.stderr].concat()).unwrap();
-        assert!(said.contains("it takes the backlog of an outage of 5h"), "{said}");
+        assert!(said.contains("it can backfill an outage of 5h"), "{said}");
         assert_eq!(said.contains("`encoding: remote_write`"), middle != Middle::Hub, "{said}");
     }
 }
@@ -280,7 +281,7 @@ fn one_sample_beyond_the_window_holds_up_no_other() {
     });
 }
 
-/// Mimir judges a request by its first series, and answers 202 to the standby.
+/// Mimir classifies a request by its first series, and responds to the standby replica with 202.
 #[test]
 fn tenants_and_the_replicas_of_a_pair_stay_apart() {
     for middle in [Middle::Hub, Middle::Broker("")] {
@@ -312,7 +313,7 @@ fn tenants_and_the_replicas_of_a_pair_stay_apart() {
     }
 }
 
-/// That release knows only lines, and needs the key about order.
+/// That release supports only lines, and needs an explicit `fresh_first: false`.
 #[test]
 #[cfg_attr(any(without = "released", without = "testing"), ignore)]
 fn a_node_of_the_last_release_gets_and_gives_every_float() {
@@ -333,7 +334,7 @@ fn a_node_of_the_last_release_gets_and_gives_every_float() {
         if binaries[0] == today {
             until(LIMIT, "the status to name the histogram", || {
                 let problems = chain.sites[0].agent.status()["problems"].to_string();
-                when(problems.contains("has left out 1 native histograms"), problems)
+                when(problems.contains("skipped 1 native histograms"), problems)
             });
         }
         assert_eq!(chain.last.metrics().sum("packetboat_rejected_metrics_total"), Some(0.0));

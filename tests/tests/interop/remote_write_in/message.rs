@@ -1,4 +1,4 @@
-//! Makes requests of remote write, and posts them.
+//! Builds and posts remote write requests.
 
 use std::net::SocketAddr;
 
@@ -32,7 +32,7 @@ struct Exemplar {
     time_ms: i64,
 }
 
-/// All its values are in the bucket around zero.
+/// A native histogram whose observations are all in the zero bucket.
 #[derive(Message)]
 pub(crate) struct Histogram {
     #[prost(uint64, required, tag = "1")]
@@ -88,7 +88,7 @@ pub(crate) struct Series2 {
     pub(crate) exemplars: Vec<Vec<u8>>,
 }
 
-/// A series with one sample a millisecond.
+/// A series with one sample per millisecond.
 pub(crate) fn series(name: &str, labels: &[(&str, &str)], first_ms: i64, values: &[f64]) -> Series {
     let label = |(name, value): &(&str, &str)| Label { name: (*name).to_owned(), value: (*value).to_owned() };
     Series {
@@ -117,7 +117,7 @@ impl Answer {
         self.0.headers().get(name).map_or("", |value| value.to_str().unwrap())
     }
 
-    /// The samples, histograms and exemplars that the agent says to have written.
+    /// The numbers of samples, histograms and exemplars that the agent reports as written.
     pub(crate) fn written(&self) -> [&str; 3] {
         ["Samples", "Histograms", "Exemplars"]
             .map(|it| self.header(&format!("X-Prometheus-Remote-Write-{it}-Written")))

@@ -1,4 +1,4 @@
-//! Prometheus and vmagent scrape, and write through two agents and a cut into real databases.
+//! Prometheus and vmagent scrape exporters, and write to real databases through two agents and a link outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -26,7 +26,7 @@ fn series() -> usize {
     short_or_full(100, 1000)
 }
 
-/// A page for Prometheus. Its thread ends with the test.
+/// A scrape target. Its thread runs until the test exits.
 struct Exporter {
     port: Port,
     scrapes: Arc<AtomicUsize>,
@@ -74,7 +74,7 @@ struct Site {
 }
 
 impl Site {
-    /// The samples of this site until a time, by the labels of their series.
+    /// This site's samples up to `until_ms`, keyed by series labels.
     fn samples(
         &self,
         database: SocketAddr,
@@ -100,8 +100,8 @@ impl Site {
         query(database, &format!("flapping{{job=\"{}\"}}", self.job), time_ms).iter().map(labels).collect()
     }
 
-    /// Waits until `database` answers like the original for the scrapes at these `times`. Returns the numbers of samples
-    /// and of stale markers.
+    /// Waits until `database` returns the same results as the original for the scrapes at `times`. Returns the numbers
+    /// of samples and stale markers.
     fn compare(&self, database: &Database, times: &[i64]) -> (usize, usize) {
         let (last_ms, what) = (*times.last().unwrap(), format!("{} in {}", self.job, database.kind()));
         // VictoriaMetrics keeps about 12 digits.
@@ -140,7 +140,7 @@ fn labels(series: &serde_json::Value) -> String {
     format!("{:?}", series["metric"].as_object().unwrap().iter().collect::<BTreeMap<_, _>>())
 }
 
-/// Waits until each site has scraped so many more times.
+/// Waits until each site has completed `more` additional scrapes.
 fn scrape(sites: &[Site], more: usize) {
     let before: Vec<usize> = sites.iter().map(|site| site.exporter.scrapes()).collect();
     for done in 1..=more {
@@ -153,7 +153,7 @@ fn scrape(sites: &[Site], more: usize) {
 }
 
 /// Prometheus 2 and vmagent send version 1 of the protocol, and Prometheus 3 sends version 2. A current vmagent sends
-/// zstd. The cut lasts ten minutes in the full form.
+/// zstd. The outage lasts ten minutes in the full form.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
@@ -169,7 +169,7 @@ fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
         entry(&edge, &port, &scratch, &["forward: { to: hub }"]),
         hub.entry(&scratch, &[&links])
     );
-    // The edge finds the hub behind the proxy.
+    // The edge reaches the hub through the proxy.
     let way = Proxy::before(hub.stomp());
     let of_edge = text.replace(&hub.stomp().to_string(), &way.address().to_string());
     let _hub = hub.start(&scratch.write("hub.yaml", &text), &scratch);
@@ -211,7 +211,7 @@ fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
             println!("{} into {}: {samples} samples, {markers} stale markers", site.job, database.kind());
             // On a busy machine, a scrape may fail.
             assert!(samples >= times.len() * series() / 2);
-            // vmagent 1.79 makes only about half of the markers, also in the original.
+            // vmagent 1.79 emits only about half of the markers, even to the original.
             assert!(markers >= (times.len() - 1) * FLAPPING / 16);
         }
     }

@@ -1,4 +1,4 @@
-//! The answers to requests, and the samples that no scrape makes.
+//! Tests the responses to remote write requests, and samples that a scrape never produces.
 
 use std::ffi::OsStr;
 use std::io::Write as _;
@@ -32,7 +32,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// `rest` holds further keys of the agent.
+    /// `rest` contains extra topology keys for the agent.
     fn start(rest: &[&str]) -> Self {
         let (scratch, port, agent) =
             (Scratch::new("remote-write-in"), Port::free(), MeshAgentFixture::new("edge"));
@@ -51,7 +51,7 @@ impl Fixture {
         post(self.port.address(), path, headers, body)
     }
 
-    /// The reasons for which the status names a client.
+    /// The reasons for the client problems in the status.
     fn trouble(&self) -> String {
         let status = self.edge.status();
         status["troubled_clients"]
@@ -68,7 +68,7 @@ impl Fixture {
     }
 }
 
-/// The answer is a receipt: the samples are there after a `kill -9`.
+/// The response is a receipt: the samples survive a `kill -9`.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn names_values_and_times_arrive_as_they_were_sent() {
@@ -125,14 +125,14 @@ fn zstd_long_labels_and_extra_labels_arrive_and_a_repeated_request_arrives_once(
     until(LIMIT, "the status to name the setting for histograms", || {
         let problems = fixture.edge.status()["problems"].to_string();
         when(
-            problems.contains("refuses 1 metric of edge") && problems.contains("native-histograms"),
+            problems.contains("rejected 1 metric from edge") && problems.contains("native-histograms"),
             problems,
         )
     });
     assert_eq!(database.samples()[&format!("a;long={long};site=east")].len(), 2);
 }
 
-/// Prometheus keeps the good samples of such a request, and would refuse them the second time.
+/// Prometheus stores the valid samples of a partially rejected request, and would reject them on a retry.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn over_version_2_only_the_refused_samples_are_set_aside() {
@@ -196,7 +196,7 @@ fn graphite_gets_only_the_numbers() {
         });
     }
     drained(&fixture.edge, "g");
-    // The ledger knows only whole seconds.
+    // The ledger parses only whole-second timestamps.
     assert_eq!(sink.ledger().lines(), 1);
     assert_eq!(sink.ledger().bad(), ["a.b;c=d_e 7 1700000000.001"]);
 }
@@ -209,7 +209,7 @@ fn data_that_can_never_be_taken_get_4xx_and_are_counted() {
     let answer = fixture.write(PATH, &[], &body([series("long", &[("a", &long)], now_ms, &[1.0]), good()]));
     assert_eq!((answer.status(), answer.written()), (400, ["1", "0", "0"]));
     assert!(
-        answer.0.body().starts_with("1 lines refused, such as: too_long: long;a=xxx"),
+        answer.0.body().starts_with("1 lines rejected, such as: too_long: long;a=xxx"),
         "{}",
         answer.0.body()
     );
@@ -266,7 +266,7 @@ fn a_full_queue_and_a_drain_get_503() {
     let refusal = (0..1000).map(|_| write("/api/v1/write/queue/small")).find(|(status, _)| *status != 204);
     assert_eq!(refusal.as_ref(), Some(&later));
     assert_eq!(write(PATH).0, 204, "the other queue has room");
-    // The agent has no link, so the drain goes on.
+    // The agent has no link, so the drain never finishes.
     let drain = fixture.command(&["drain", "--timeout", "1ms"]);
     until(LIMIT, "a refusal", || when(write(PATH) == later, format!("{drain:?}")));
 }
@@ -307,7 +307,7 @@ fn users_and_their_prefixes_guard_the_listener() {
     // `web:correct horse`
     let login = [("Authorization", "Basic d2ViOmNvcnJlY3QgaG9yc2U=")];
     assert_eq!([status("web_a", &login), status("other", &login), status("web_a", &[])], [204, 400, 401]);
-    assert!(fixture.trouble().contains("give the sender `basic_auth`"), "{}", fixture.trouble());
+    assert!(fixture.trouble().contains("configure `basic_auth` on the sender"), "{}", fixture.trouble());
 }
 
 #[test]

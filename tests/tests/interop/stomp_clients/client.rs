@@ -1,5 +1,5 @@
-//! STOMP clients by other authors. Each one acts as a producer, as a consumer, and as a subscriber of an
-//! agent. Their scripts in `tests/interop` know nothing about Packetboat.
+//! Third-party STOMP clients. Each acts as a producer, a consumer, and a subscriber to an agent. Their scripts in
+//! `tests/interop` contain nothing specific to Packetboat.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use tests::scratch::Scratch;
 pub(crate) enum Client {
     /// ruby-stomp, the classic one: STOMP 1.0.
     Ruby,
-    /// stomp.py: STOMP 1.1 with heart-beats.
+    /// stomp.py: STOMP 1.1 with heartbeats.
     Python,
     /// Net::Stomp: STOMP 1.0, acknowledges.
     Perl,
@@ -27,20 +27,20 @@ pub(crate) enum Client {
     Php,
     /// The tokio-stomp crate: STOMP 1.2.
     Rust,
-    /// stompit for Node.js: STOMP 1.2 with heart-beats, acknowledges.
+    /// stompit for Node.js: STOMP 1.2 with heartbeats, acknowledges.
     Node,
 }
 
 /// How the client of [`Client::subscribe`] treats messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AckMode {
-    /// It acknowledges each message.
+    /// Acknowledges each message.
     Take,
-    /// It leaves without an acknowledgement.
+    /// Disconnects without acknowledging.
     Leave,
-    /// It refuses each new message, and acknowledges each redelivered one.
+    /// Rejects each new message, and acknowledges each redelivered one.
     Refuse,
-    /// It only exchanges heart-beats for this many seconds. Then it sends lines, and acknowledges them.
+    /// Exchanges only heartbeats for this many seconds, then sends lines and acknowledges them.
     Beats(u32),
 }
 
@@ -87,9 +87,9 @@ impl Client {
         Process::spawn(&format!("{} consumer on {name}", self.name()), &mut consumer, &log)
     }
 
-    /// Subscribes to the queue of `edge` with this STOMP version and `ack` mode, until `count` lines have
-    /// come. Returns each line in its order, with whether its message was redelivered. The client sends
-    /// `input` if `what` makes it send.
+    /// Subscribes to the queue of `edge` with this STOMP version and `ack` mode, until `count` lines have arrived.
+    /// Returns the lines in order, each with its message's redelivered flag. The client sends `input` only in
+    /// [`AckMode::Beats`].
     pub(crate) fn subscribe(
         self,
         edge: &Edge,

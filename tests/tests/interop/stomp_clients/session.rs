@@ -1,5 +1,4 @@
-//! Whole sessions of stomp.py with the agent, in each version of STOMP: receipts, transactions, heart-beats
-//! and errors.
+//! Complete stomp.py sessions with the agent, in each STOMP version: receipts, transactions, heartbeats and errors.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -90,7 +89,7 @@ fn a_transaction_is_taken_completely_or_not_at_all() {
     assert_eq!(accepted, Some(60.0));
 }
 
-/// The full form lasts longer than the 25 s that the agent waits for a heart-beat of the client.
+/// The full form outlasts the agent's 25 s timeout for client heartbeats.
 #[test]
 fn heart_beats_keep_an_idle_session_open() {
     let seconds = short_or_full("0", "40");
@@ -121,8 +120,13 @@ fn an_error_for_a_refused_frame_names_the_remedy() {
         }
     };
     let good = "load 1 1700000000";
-    check("subscribe", &[], "", &["/queue/graphite accepts no subscribers", "set `serve: true`"]);
-    check("send", &["/queue/grahpite"], good, &["no destination", "/queue/grahpite", "use /queue/graphite"]);
+    check("subscribe", &[], "", &["/queue/graphite does not accept subscribers", "set `serve: true`"]);
+    check(
+        "send",
+        &["/queue/grahpite"],
+        good,
+        &["unknown destination", "/queue/grahpite", "use /queue/graphite"],
+    );
     check("send", &["/topic/graphite"], good, &["/topic/graphite", "is a topic", "use /queue/graphite"]);
     edge.drained();
     assert_eq!(sink.ledger().lines(), 0);

@@ -1,5 +1,5 @@
-//! STOMP clients by other authors subscribe to an agent that keeps its metrics. They acknowledge messages,
-//! refuse them, or leave without an answer.
+//! Third-party STOMP clients subscribe to an agent that queues its metrics. They acknowledge messages, reject them, or
+//! disconnect without responding.
 
 use tests::edge::{Edge, QUEUE};
 use tests::points::Points;
@@ -139,7 +139,7 @@ pub(crate) fn acknowledges(edge: &Edge, client: Client, versions: &[&str]) {
     }
 }
 
-/// A message that the client refuses is redelivered, and marked as such.
+/// A message that the client rejects is redelivered, with the redelivered flag set.
 pub(crate) fn refuses(edge: &Edge, client: Client, versions: &[&str]) {
     for (turn, &version) in versions.iter().enumerate() {
         let points = Points::new(&format!("refused.{}.v{version}", client.name()), 10, LINES);
@@ -154,7 +154,7 @@ pub(crate) fn refuses(edge: &Edge, client: Client, versions: &[&str]) {
     }
 }
 
-/// The full form lasts longer than the 25 s that the agent waits for a heart-beat of the client.
+/// The full form outlasts the agent's 25 s timeout for client heartbeats.
 pub(crate) fn lives_by_its_heart_beats(edge: &Edge, client: Client, versions: &[&str]) {
     for (turn, &version) in versions.iter().enumerate() {
         let points = Points::new(&format!("beats.{}.v{version}", client.name()), 5, 10);

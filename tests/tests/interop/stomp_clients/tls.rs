@@ -1,5 +1,4 @@
-//! STOMP clients by other authors over TLS. Each one trusts our CA and no other, and does the same as in
-//! clear text.
+//! Third-party STOMP clients over TLS. Each trusts only our CA, and runs the same scenarios as without TLS.
 //!
 //! PECL stomp is missing, because Debian builds it without TLS: `php -i` says "SSL Support => disabled".
 
@@ -12,8 +11,7 @@ use super::LIMIT;
 use super::client::Client;
 use super::subscriber::{acknowledges, lives_by_its_heart_beats, refuses};
 
-/// ruby-stomp shows no certificate. As a client it reads only RSA keys, and it does so with a method that
-/// newer Rubies lack.
+/// ruby-stomp presents no client certificate. It reads only RSA keys, using a method that newer Ruby versions lack.
 #[test]
 fn ruby_stomp_works_over_tls() {
     works(Client::Ruby, false);
@@ -37,14 +35,14 @@ fn nodes_client_works_over_tls() {
     lives_by_its_heart_beats(&Edge::keeping_over_tls(true), Client::Node, &["1.2"]);
 }
 
-/// The `connect` of the crate knows only TCP, so the client uses its codec over a TLS stream.
+/// The crate's `connect` supports only plain TCP, so the client uses its codec over a TLS stream.
 #[test]
 fn the_tokio_stomp_client_works_over_tls() {
     works(Client::Rust, true);
 }
 
-/// The client sends, and acknowledges. Messages that it left or refused are redelivered to it. It trusts no
-/// other CA.
+/// Checks that the client can send and acknowledge, that unacknowledged and rejected messages are redelivered, and that
+/// it trusts no other CA.
 fn works(client: Client, mutual: bool) {
     acknowledges(&Edge::keeping_over_tls(mutual), client, &["1.2"]);
     refuses(&Edge::keeping_over_tls(mutual), client, &["1.2"]);
@@ -60,7 +58,10 @@ fn believes_no_other(client: Client, mutual: bool) {
     assert!(!output.status.success(), "{client:?}: {output:?}");
     until(LIMIT, "the agent to say why", || {
         let log = edge.agent.log();
-        when(log.contains("does not trust the CA") || log.contains("left during the TLS handshake"), log)
+        when(
+            log.contains("does not trust the CA") || log.contains("disconnected during the TLS handshake"),
+            log,
+        )
     });
     edge.subscribers_had(0, 0);
 }

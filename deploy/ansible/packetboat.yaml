@@ -1,10 +1,10 @@
 ---
-# Installs or upgrades Packetboat on the hosts of the group `packetboat`, and applies the topology.
-# docs/rollout.md tells how to use it.
+# Installs or upgrades Packetboat on the hosts in the `packetboat` group, and applies the topology.
+# See docs/rollout.md for usage.
 - name: Roll out Packetboat
   hosts: packetboat
   become: true
-  # One host goes first. If it fails, the others stay as they are.
+  # Update one canary host first. If it fails, the other hosts are left unchanged.
   serial: [1, 25%]
   max_fail_percentage: 0
   roles:

@@ -7,9 +7,9 @@ spec:
   # Each replica needs an agent in topology.yaml.
   replicas: 2
   serviceName: packetboat-pods
-  # A full agent is not ready. It must not keep the next one from starting.
+  # An agent with a full spool is not ready, and must not block the next pod from starting.
   podManagementPolicy: Parallel
-  # A volume may hold metrics, so it outlives its pod and this StatefulSet.
+  # A volume may contain undelivered metrics, so it outlives its pod and this StatefulSet.
   persistentVolumeClaimRetentionPolicy: { whenDeleted: Retain, whenScaled: Retain }
   selector:
     matchLabels: { app.kubernetes.io/name: packetboat }
@@ -46,12 +46,12 @@ spec:
             - { name: graphite, containerPort: 2003 }
             - { name: graphite-udp, containerPort: 2003, protocol: UDP }
             - { name: http, containerPort: 9613 }
-          # Only a fault makes a start slow, such as a very slow disk, and a restart would not mend it.
+          # Startup is slow only if there is a problem that a restart would not fix, such as a very slow disk.
           startupProbe:
             httpGet: { path: /healthz, port: http }
             periodSeconds: 2
             failureThreshold: 1800
-          # Not /readyz: a restart does not empty a full spool, and it would interrupt a drain.
+          # Do not use /readyz here: a restart does not empty a full spool, and it would interrupt a drain.
           livenessProbe:
             httpGet: { path: /healthz, port: http }
             timeoutSeconds: 5
@@ -61,11 +61,11 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2
-          # The Service needs a moment to stop sending new connections here.
+          # Give the Service time to stop routing new connections to this pod.
           lifecycle:
             preStop:
               sleep: { seconds: 5 }
-          # An agent needs about 20 MiB. All default limits together fit into 3 GiB, see docs/limits.md.
+          # An agent needs about 20 MiB. 3 GiB covers the worst case with default limits; see docs/limits.md.
           resources:
             requests: { cpu: 100m, memory: 128Mi }
             limits: { memory: 3Gi }
@@ -76,10 +76,10 @@ spec:
           volumeMounts:
             - { name: spool, mountPath: /var/lib/packetboat }
             - { name: configuration, mountPath: /etc/packetboat, readOnly: true }
-          # `kubectl describe` then shows the faults of a topology.
+          # Show topology errors in `kubectl describe`.
           terminationMessagePolicy: FallbackToLogsOnError
       volumes:
-        # Each key of the Secret is a file beside the topology, as on a host.
+        # Each key in the Secret becomes a file next to the topology, as in a package installation.
         - name: configuration
           projected:
             defaultMode: 288 # 0440
@@ -90,7 +90,7 @@ spec:
     - metadata:
         name: spool
       spec:
-        # A block device with a file system of its own. A spool does not work on NFS.
+        # Use block storage with a dedicated file system. The spool does not work on NFS.
         accessModes: [ReadWriteOnce]
         resources:
           requests: { storage: 16Gi }
@@ -101,7 +101,7 @@ metadata:
   name: packetboat
 spec:
   maxUnavailable: 1
-  # A full agent is not ready, maybe for days. It must not block the maintenance of its node.
+  # An agent with a full spool can be unready for days, and must not block Kubernetes node maintenance.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: { app.kubernetes.io/name: packetboat }

@@ -1,4 +1,4 @@
-# Two agents for the pods of one cluster. docs/rollout.md tells how to use them.
+# Runs two agents that accept metrics from the pods in a cluster. See docs/rollout.md for usage.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: packetboat
@@ -10,7 +10,7 @@ images:
   - name: localhost/packetboat
     newName: registry.example.net/packetboat # CHANGE THIS
     newTag: 0.2.0
-# The name of the ConfigMap ends in a hash of the file. So a changed topology restarts the pods, one after the other.
+# The ConfigMap name ends in a content hash, so a topology change triggers a rolling restart.
 configMapGenerator:
   - name: packetboat-topology
     files: [topology.yaml]

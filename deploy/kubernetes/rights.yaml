@@ -1,4 +1,4 @@
-# The namespace refuses pods that ask for any privilege.
+# The namespace enforces the `restricted` Pod Security Standard, which rejects pods that request privileges.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -7,14 +7,14 @@ metadata:
     pod-security.kubernetes.io/enforce: restricted
     pod-security.kubernetes.io/warn: restricted
 ---
-# An agent never calls the API of Kubernetes. So its account has no role, and its pod gets no token.
+# Agents never call the Kubernetes API, so the service account has no role and no token is mounted.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: packetboat
 automountServiceAccountToken: false
 ---
-# A label on a namespace lets its pods in. This needs a network plugin that enforces policies.
+# Allows ingress from labelled namespaces. Requires a network plugin that enforces network policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,4 +1,4 @@
-# For producers. It leads only to agents that take metrics: not to one whose spool is full, or that drains.
+# The Service for producers. It routes only to ready agents, and skips agents that are draining or have a full spool.
 apiVersion: v1
 kind: Service
 metadata:
@@ -11,8 +11,8 @@ spec:
     - { name: graphite, port: 2003, targetPort: graphite }
     - { name: graphite-udp, port: 2003, targetPort: graphite-udp, protocol: UDP }
 ---
-# For Prometheus, `packetboat status`, and nodes that collect. It gives each pod a name, also while the pod is not
-# ready. Otherwise nobody could watch a full agent, or empty it.
+# The headless Service for Prometheus, `packetboat status` and collecting nodes. Each pod keeps its DNS name while it is
+# not ready, so an agent with a full spool can still be monitored and collected from.
 apiVersion: v1
 kind: Service
 metadata:

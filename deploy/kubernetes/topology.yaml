@@ -1,14 +1,14 @@
-# Each pod runs the agent that has its name. To make these agents a part of a larger mesh, copy them into its
-# topology, and put that file here.
+# Each pod runs the agent with the same name as the pod. To add these agents to a larger mesh, copy them into that
+# mesh's topology, and use it in place of this file.
 mesh: example
 
 x-listen: &listen { stomp: 0.0.0.0:61613, graphite: 0.0.0.0:2003, http: 0.0.0.0:9613 }
-# The volume in agents.yaml has 16Gi.
+# The volume size in agents.yaml is 16Gi.
 x-spool: &spool { max_size: 12GiB }
-# CHANGE THIS. The name never resolves. So the link is down, and the agents keep all metrics.
+# CHANGE THIS. This name never resolves, so the link stays down and the agents keep all metrics in their spools.
 x-forward: &forward { name: graphite, to: "graphite://graphite.example.invalid:2003" }
 
-# The listeners are `open`. The NetworkPolicy in rights.yaml decides who reaches them.
+# The listeners require no authentication (`open`). The NetworkPolicy in rights.yaml restricts access to them.
 agents:
   packetboat-0:
     host: packetboat-0.packetboat-pods.packetboat.svc

@@ -1,27 +1,27 @@
 ---
 argument_specs:
   main:
-    short_description: Installs Packetboat, applies a topology, and runs the nodes of each host
+    short_description: Install Packetboat, apply a topology and run each host's nodes
     options:
       packetboat_package:
-        description: The Debian package, as a file on the machine that runs Ansible.
+        description: Path to the Debian package on the Ansible control machine.
         type: path
         required: true
       packetboat_topology:
-        description: The topology of the whole mesh, as a file on the machine that runs Ansible.
+        description: Path to the mesh's topology file on the Ansible control machine.
         type: path
         required: true
       packetboat_agents:
-        description: The agents that run on this host. The role stops all others, and keeps their spools.
+        description: The agents to run on this host. The role stops all other agents, but keeps their spools.
         type: list
         elements: str
       packetboat_consumers:
-        description: The consumers that run on this host. The role stops all others.
+        description: The consumers to run on this host. The role stops all other consumers.
         type: list
         elements: str
       packetboat_secrets:
-        description: Passcodes, keys and certificates. Each key is the name of a file in /etc/packetboat, and the value is its content.
+        description: Passcodes, keys and certificates, as a map from file names in /etc/packetboat to their content.
         type: dict
       packetboat_allow_loss:
-        description: Apply a change even if it may leave metrics behind, or drop them.
+        description: Apply a change even if it may orphan or drop metrics.
         type: bool

@@ -3,7 +3,7 @@ galaxy_info:
   role_name: packetboat
   namespace: packetboat
   author: Packetboat maintainers
-  description: Installs Packetboat, applies a topology, and runs the nodes of each host
+  description: Install Packetboat, apply a topology and run each host's nodes
   license: Apache-2.0
   min_ansible_version: "2.14"
   platforms:

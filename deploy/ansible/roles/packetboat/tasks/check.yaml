@@ -1,6 +1,6 @@
 ---
-# These tasks write only to the temporary folder, so they also run with --check.
-- name: Let the new version check the new topology
+# These tasks write only to the staging directory, so they also run with --check.
+- name: Validate the new topology with the new version
   check_mode: false
   diff: false
   block:
@@ -38,12 +38,12 @@
         chdir: "{{ packetboat_new.path }}"
       changed_when: false
 
-    - name: Look for the topology of this host
+    - name: Check for an installed topology
       ansible.builtin.stat:
         path: "{{ packetboat_file }}"
       register: packetboat_old
 
-    # With the status 78, the old topology has faults. The new one mends them.
+    # Exit code 78 means that the installed topology is invalid, which must not prevent replacing it.
     - name: Plan the change
       ansible.builtin.command:
         cmd: package/usr/bin/packetboat topology plan {{ packetboat_file }} topology.yaml
@@ -58,8 +58,8 @@
     var: packetboat_plan.stdout_lines
   when: packetboat_old.stat.exists
 
-# The plan writes such effects in capital letters.
-- name: Refuse a change that may lose metrics
+# The plan prints effects that may lose metrics in upper case, such as ORPHAN.
+- name: Reject a change that may lose metrics
   vars:
     packetboat_losses: "{{ packetboat_plan.stdout_lines | default([]) | select('match', '[A-Z]+ ') | list }}"
   ansible.builtin.assert:

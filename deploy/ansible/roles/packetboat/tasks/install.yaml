@@ -1,10 +1,10 @@
 ---
-- name: Look for a rollout that broke off
+- name: Check for an interrupted rollout
   ansible.builtin.stat:
     path: "{{ packetboat_unfinished }}"
   register: packetboat_broken_off
 
-- name: Note that a rollout has begun
+- name: Mark the rollout as in progress
   ansible.builtin.copy:
     content: ""
     dest: "{{ packetboat_unfinished }}"
@@ -12,7 +12,7 @@
   changed_when: false
   diff: false
 
-# This task reports the change, because the module for apt does not work with --check on a new host.
+# This task reports the change, because the apt module does not work with --check on a new host.
 - name: Compare the versions
   ansible.builtin.debug:
     msg: "installed: {{ packetboat_old_version.stdout or 'nothing' }}; new: {{ packetboat_new_version.stdout }}"
@@ -22,12 +22,12 @@
 - name: Install the new version
   when: packetboat_version is changed and not ansible_check_mode
   block:
-    - name: Install xz, with which Ansible reads a package
+    - name: Install xz, which Ansible needs to read the package
       ansible.builtin.apt:
         name: xz-utils
         update_cache: true
 
-    # The package starts and restarts nothing here. The nodes do that later, when they have their topology.
+    # Prevent the package from starting or restarting services. nodes.yaml does that once the topology is installed.
     - name: Install the package
       ansible.builtin.apt:
         deb: "{{ packetboat_new.path }}/packetboat.deb"

@@ -1,5 +1,5 @@
 ---
-- name: Check that the topology has the nodes of this host
+- name: Check that the topology defines this host's nodes
   vars:
     packetboat_mesh: "{{ lookup('ansible.builtin.file', packetboat_topology) | from_yaml }}"
     packetboat_unknown: >-
@@ -8,12 +8,12 @@
   ansible.builtin.assert:
     that: packetboat_unknown | length == 0
     fail_msg: >-
-      {{ packetboat_topology }} does not have {{ packetboat_unknown | join(', ') }};
-      add it there, or correct packetboat_agents and packetboat_consumers of this host
+      {{ packetboat_topology }} does not define {{ packetboat_unknown | join(', ') }};
+      add the missing nodes, or fix packetboat_agents and packetboat_consumers for this host
     quiet: true
 
-# Not in /tmp, where a hardened host runs no programs.
-- name: Make a folder for the new files
+# Avoid /tmp, which hardened hosts mount with noexec.
+- name: Create the staging directory
   ansible.builtin.tempfile:
     state: directory
     path: /var/cache
@@ -24,7 +24,7 @@
 
 - name: Roll out
   block:
-    - name: Check the change before anything changes
+    - name: Validate the change before applying it
       ansible.builtin.import_tasks: check.yaml
 
     - name: Install the files
@@ -33,7 +33,7 @@
     - name: Run the nodes
       ansible.builtin.import_tasks: nodes.yaml
   always:
-    - name: Remove the folder for the new files
+    - name: Remove the staging directory
       ansible.builtin.file:
         path: "{{ packetboat_new.path }}"
         state: absent

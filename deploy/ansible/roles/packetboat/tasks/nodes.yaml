@@ -6,17 +6,17 @@
     file_type: link
   register: packetboat_enabled
 
-# These go first, because they may have the ports of the others. The package enables `edge` by itself.
-- name: Stop the nodes that do not belong on this host
+# Stop unassigned nodes first, because they may hold ports that other nodes need. The package enables `edge` by default.
+- name: Stop the nodes that are not assigned to this host
   ansible.builtin.systemd:
     name: "{{ item }}"
     state: stopped
     enabled: false
   loop: "{{ packetboat_enabled.files | map(attribute='path') | map('basename') | difference(packetboat_units) }}"
 
-# A reload keeps the producers connected, so the role restarts a node only if it must. Both start a node that does not
-# run. systemd waits until a started node listens, so a node that cannot start fails this task.
-- name: Start, reload or restart the nodes of this host
+# A reload keeps producers connected, so the role restarts a node only when required. Either action starts a stopped
+# node. systemd waits until the node is listening, so a startup failure fails this task.
+- name: Start, reload or restart this host's nodes
   vars:
     packetboat_restart: >-
       {{ packetboat_version is changed
@@ -32,7 +32,7 @@
   # With --check, a new host has no units yet.
   when: packetboat_old.stat.exists or not ansible_check_mode
 
-- name: Note that the rollout has ended
+- name: Mark the rollout as complete
   ansible.builtin.file:
     path: "{{ packetboat_unfinished }}"
     state: absent

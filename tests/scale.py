@@ -138,7 +138,7 @@ def node_memory(binary, mesh, words):
         seconds, started = time.monotonic() - began, memory_mib(node, "RssAnon")
         for _ in range(3):
             node.send_signal(signal.SIGHUP)
-            wait_for(node, "the topology is reloaded")
+            wait_for(node, "topology reloaded")
         return f"{seconds:6.2f} s {started:4.1f}/{memory_mib(node, 'RssAnon'):4.1f}/{memory_mib(node, 'VmHWM'):3.0f} MiB"
 
 
@@ -212,7 +212,8 @@ def ask(binary, mesh, status, real=0, has_silent=False):
             be_silent(stack, mesh, number)
         stack.enter_context(Played(mesh, status).serving([*range(HUBS), *range(HUBS + real, answering)]))
         (page, of_status), (findings, of_audit) = run(binary, "status", "-t", file), run(binary, "audit", "-t", file)
-    are_right = [f"{answering} of {mesh.agents + 1} nodes answer" in page, findings.count(" taken in") == answering]
+    audited = findings.count(" batch accepted") + findings.count(" batches accepted")
+    are_right = [f"{answering} of {mesh.agents + 1} nodes responding" in page, audited == answering]
     return [cost + ("" if is_right else "  WRONG") for cost, is_right in zip([of_status, of_audit], are_right, strict=True)]
 
 

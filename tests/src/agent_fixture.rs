@@ -1,5 +1,5 @@
-//! The surroundings of one agent: its ports, its folder, and a counting Graphite at the end of its link. They
-//! outlive the process, so that a test can kill its agent and start it again.
+//! A single-agent fixture: ports, a directory, and a counting Graphite sink as the next hop. The fixture outlives the
+//! process, so a test can kill and restart the agent.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::scratch::Scratch;
 use crate::sink::Sink;
 use crate::wait::{until, when};
 
-/// The name of its only link, which leads to the sink.
+/// The name of the agent's only link, which forwards to the sink.
 pub const LINK: &str = "sink";
 
 const EXIT_LIMIT: Duration = Duration::from_secs(30);
@@ -21,9 +21,9 @@ const DRAIN_LIMIT: Duration = Duration::from_secs(120);
 /// Everything that an agent called `edge` needs, except its process.
 #[derive(Debug)]
 pub struct AgentFixture {
-    /// The counting Graphite. Its proxy is the link.
+    /// The counting Graphite sink. Use its proxy to inject link failures.
     pub sink: Sink,
-    /// The folder for the topology and the log. The spool is here too, unless the test chooses another place.
+    /// The directory for the topology, the log and, by default, the spool.
     pub scratch: Scratch,
     stomp: Port,
     graphite: Port,
@@ -31,7 +31,7 @@ pub struct AgentFixture {
 }
 
 impl AgentFixture {
-    /// Reserves the ports and starts the sink. `name` becomes part of the folder's name.
+    /// Reserves the ports and starts the sink. `name` becomes part of the directory name.
     pub fn new(name: &str) -> Self {
         let [stomp, graphite, http] = std::array::from_fn(|_| Port::free());
         Self { sink: Sink::alone(), scratch: Scratch::new(name), stomp, graphite, http }
@@ -52,7 +52,7 @@ impl AgentFixture {
         self.http.address()
     }
 
-    /// The folder for the spool, unless the test chooses another one.
+    /// The default spool directory.
     pub fn spool(&self) -> PathBuf {
         self.scratch.path().join("spool")
     }
@@ -94,7 +94,7 @@ impl AgentFixture {
     }
 }
 
-/// Starts the agent, which must end by itself with this status. Returns its log.
+/// Starts the agent, asserts that it exits with the `expected` code, and returns its log.
 #[track_caller]
 pub fn refusal(fixture: &AgentFixture, topology: &Path, expected: i32) -> String {
     let mut agent = fixture.start(topology, &[]);
@@ -103,7 +103,7 @@ pub fn refusal(fixture: &AgentFixture, topology: &Path, expected: i32) -> String
     agent.log()
 }
 
-/// Asserts that the output has all these parts.
+/// Asserts that the output contains all `parts`.
 #[track_caller]
 pub fn assert_says(said: &str, parts: &[&str]) {
     for part in parts {

@@ -1,8 +1,8 @@
-//! Real brokers: RabbitMQ with its STOMP plugin, ActiveMQ, and Artemis. Each instance has its own temporary
-//! folder and ports, and ignores the system's configuration.
+//! Runs real brokers: RabbitMQ with its STOMP plugin, ActiveMQ and Artemis. Each instance has its own temporary
+//! directory and ports, and ignores the system configuration.
 //!
-//! A start takes seconds, so tests that only use a broker share one of each kind ([`Broker::shared`]). A test
-//! that stops or kills a broker starts its own ([`Broker::start`]).
+//! Startup takes seconds, so most tests share one broker of each kind ([`Broker::shared`]). A test that stops or kills
+//! a broker starts its own ([`Broker::start`]).
 
 mod activemq;
 mod artemis;
@@ -27,11 +27,11 @@ use crate::wait::{until, when};
 
 pub use cluster::Cluster;
 
-/// A user that every broker here knows. A client without a login is `guest`.
+/// A user that exists on every test broker. Anonymous clients are logged in as `guest`.
 pub const LOGIN: &str = "packetboat";
 /// The passcode of [`LOGIN`]. CONNECT carries its colon unescaped.
 pub const PASSCODE: &str = "sea:mail";
-/// A user of RabbitMQ with the same passcode, who may only look at the management API.
+/// A RabbitMQ user with the same passcode, limited to read-only access to the management API.
 pub const WATCHER: &str = "watcher";
 
 /// Runs Erlang with one unbound scheduler and without busy waiting. Otherwise RabbitMQ needs minutes to start on a busy machine.
@@ -48,7 +48,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 pub enum Kind {
     /// RabbitMQ 3.10 with `rabbitmq_stomp`.
     RabbitMq,
-    /// RabbitMQ 4 with `rabbitmq_stomp`. Its queues are quorum queues, unless a client asks for others.
+    /// RabbitMQ 4 with `rabbitmq_stomp`, using quorum queues by default.
     RabbitMq4,
     /// ActiveMQ Classic 5.17 with KahaDB.
     ActiveMq,
@@ -94,7 +94,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A broker that answers STOMP.
+/// A STOMP broker.
 #[derive(Debug)]
 pub struct Broker {
     kind: Kind,
@@ -102,7 +102,7 @@ pub struct Broker {
     instance: Option<Instance>,
 }
 
-/// Fields are dropped in order: the processes end before their ports and folder are released.
+/// Fields are dropped in order, so the processes exit before their ports and directory are released.
 #[derive(Debug)]
 struct Instance {
     processes: Vec<Process>,
@@ -113,13 +113,13 @@ struct Instance {
 #[derive(Debug)]
 struct Ports {
     stomp: Port,
-    /// AMQP of RabbitMQ, OpenWire of ActiveMQ, Core of Artemis.
+    /// AMQP for RabbitMQ, OpenWire for ActiveMQ, Core for Artemis.
     native: Port,
     /// RabbitMQ only.
     distribution: Port,
     /// RabbitMQ only. The nodes of a cluster share one.
     epmd: Arc<Port>,
-    /// The management API of a RabbitMQ that has it.
+    /// The RabbitMQ management API, if enabled.
     management: Option<Port>,
 }
 
@@ -153,8 +153,8 @@ impl Broker {
         Self::launch_on(kind, Ports::free(Arc::new(Port::free())))
     }
 
-    /// Starts a RabbitMQ with its management API, and waits as [`Broker::start`] does. Returns the address of the API too.
-    /// Its figures follow within half a second.
+    /// Starts RabbitMQ with its management API, and waits like [`Broker::start`]. Also returns the API address. The
+    /// API's statistics lag by up to half a second.
     pub fn start_managed(kind: Kind) -> (Self, SocketAddr) {
         let port = Port::free();
         let api = port.address();
@@ -188,7 +188,7 @@ impl Broker {
         processes.map(Process::id).collect()
     }
 
-    /// The folder of a broker that this test has started.
+    /// The directory of a broker that this test has started.
     ///
     /// # Panics
     /// If the broker is shared.
@@ -201,7 +201,7 @@ impl Broker {
         login(self.address).expect("a running broker accepts its user")
     }
 
-    /// Stops it in an orderly way. Everything that it holds is on disk then.
+    /// Shuts the broker down gracefully, which flushes all messages to disk.
     pub fn stop(&mut self) {
         for process in &mut self.own().processes {
             process.terminate(STOP_LIMIT);
@@ -215,7 +215,7 @@ impl Broker {
         let folder = match self.kind {
             Kind::RabbitMq | Kind::RabbitMq4 => "mnesia",
             Kind::ActiveMq => "data",
-            // It records a queue before it takes a message.
+            // Artemis persists a queue before it accepts a message.
             Kind::Artemis => return,
         };
         let folder = self.own().scratch.path().join(folder);
@@ -223,7 +223,7 @@ impl Broker {
             when(says(&folder, name.as_bytes()).unwrap_or(false), "not yet")
         });
         if self.kind == Kind::RabbitMq4 {
-            // The log of a quorum queue has its name at once. The table of names is written up to 500 ms later.
+            // A quorum queue's log contains the name immediately, but the name table is written up to 500 ms later.
             self.control(&["eval", "[dets:sync(Table) || Table <- dets:all()], catch mnesia:sync_log()."]);
         }
     }
@@ -242,7 +242,7 @@ impl Broker {
         self.ready();
     }
 
-    /// Deletes a queue with its messages, as an operator does. Nobody may be subscribed to it.
+    /// Deletes a queue and its messages, as an operator would. The queue must have no subscribers.
     pub fn delete_queue(&mut self, queue: &str) {
         let name = queue.trim_start_matches("/queue/");
         let deleted = match self.kind {
@@ -256,7 +256,7 @@ impl Broker {
         deleted.unwrap_or_else(|error| panic!("{queue} cannot be deleted: {error}"));
     }
 
-    /// Whether the queue exists, or comes into being with the next message.
+    /// Whether the queue exists or will be created automatically by the next message.
     pub fn has_queue(&mut self, queue: &str) -> bool {
         match self.kind {
             Kind::RabbitMq | Kind::RabbitMq4 => {
@@ -315,7 +315,7 @@ impl Instance {
     }
 }
 
-/// Whether a file in `folder`, or below it, holds `text`.
+/// Whether any file under `folder` contains `text`.
 fn says(folder: &Path, text: &[u8]) -> io::Result<bool> {
     for entry in std::fs::read_dir(folder)? {
         let path = entry?.path();
@@ -335,7 +335,7 @@ fn login(address: SocketAddr) -> io::Result<Stomp> {
     Stomp::connect(address, &[("login", LOGIN), ("passcode", PASSCODE)])
 }
 
-/// The name of a queue that no other test uses, and no earlier run on the same broker.
+/// Returns a queue name that is unique across tests and earlier runs on the same broker.
 pub fn fresh_queue(theme: &str) -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);

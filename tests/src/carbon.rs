@@ -1,4 +1,4 @@
-//! A real Graphite: carbon-cache of Debian's `graphite-carbon`, with its own files and ports. [`relay`] has the relays in front of it.
+//! Runs carbon-cache from Debian's `graphite-carbon`, with its own files and ports. See [`relay`] for carbon relays.
 
 pub mod packaged;
 pub mod relay;
@@ -21,14 +21,14 @@ const STOP_LIMIT: Duration = Duration::from_secs(120);
 const PYTHON: &str = "/usr/bin/python3";
 const CARBON_CACHE: &str = "/usr/bin/carbon-cache";
 
-/// The settings of a cache without limits, which writes as fast as whisper can. It also writes its own figures.
+/// Settings for an unlimited cache that writes as fast as whisper allows, with self-metrics enabled.
 const UNLIMITED: &str = "MAX_CACHE_SIZE = inf\nMAX_UPDATES_PER_SECOND = inf\nCARBON_METRIC_INTERVAL = 10\n";
-/// The files of the package.
+/// The package's configuration directory.
 const PACKAGED: &str = "/etc/carbon";
 const MANUAL: &str = include_str!("../../docs/databases.md");
 
-/// A carbon-cache that accepts lines. It has no tags. Except for [`Carbon::start_packaged`], its retention is `1s:1d`,
-/// and it creates files without a limit.
+/// A running carbon-cache with tags disabled. Except with [`Carbon::start_packaged`], retention is `1s:1d` and file
+/// creation is not rate-limited.
 #[derive(Debug)]
 pub struct Carbon {
     process: Option<Process>,
@@ -45,12 +45,12 @@ impl Carbon {
         Path::new(CARBON_CACHE).exists()
     }
 
-    /// Starts one, and waits until it listens.
+    /// Starts carbon-cache and waits until it is listening.
     pub fn start() -> Self {
         Self::start_with(UNLIMITED)
     }
 
-    /// Starts several at once, for a cluster. Their retention is `1s:30m`, and they write no figures of their own.
+    /// Starts the instances of a cluster in parallel, with `1s:30m` retention and no self-metrics.
     pub fn start_cluster<const SIZE: usize>() -> [Self; SIZE] {
         let mut caches = std::array::from_fn(|_| Self::stopped());
         for cache in &mut caches {
@@ -61,8 +61,8 @@ impl Carbon {
         caches
     }
 
-    /// Starts one with a small cache. It pauses its clients while the cache holds `points` points, and writes
-    /// one name a second. It closes a client from which it has read nothing for `idle_seconds`.
+    /// Starts an instance that applies backpressure once its cache holds `points` points, and writes one series per
+    /// second. It disconnects a client after reading nothing from it for `idle_seconds`.
     pub fn start_with_small_cache(points: usize, idle_seconds: u32) -> Self {
         Self::start_with(&format!(
             "MAX_CACHE_SIZE = {points}\nMAX_UPDATES_PER_SECOND = 1\nCACHE_WRITE_STRATEGY = max\n\
@@ -70,8 +70,8 @@ impl Carbon {
         ))
     }
 
-    /// Starts one with the settings of Debian's package, except for its addresses and folders. `changed` has further
-    /// settings, such as those of [`settings_of_manual`]. The whisper files go into `folder`.
+    /// Starts an instance with Debian's default settings, except for addresses and directories. `changed` contains
+    /// overrides, such as [`settings_of_manual`]. Whisper files are stored in `folder`.
     pub fn start_packaged(folder: &Path, changed: &str) -> Self {
         let mut carbon = Self { whisper: folder.join("whisper"), ..Self::stopped() };
         let read =
@@ -90,7 +90,7 @@ impl Carbon {
         carbon
     }
 
-    /// Starts one with these settings of its cache.
+    /// Starts an instance with the given cache settings.
     pub fn start_with(cache: &str) -> Self {
         let mut carbon = Self::stopped();
         carbon.configure(cache, "1s:1d");
@@ -116,7 +116,7 @@ impl Carbon {
         self.lines.address()
     }
 
-    /// The address of its receiver for pickles.
+    /// The address of its pickle receiver.
     pub fn pickle_address(&self) -> SocketAddr {
         self.pickles.address()
     }
@@ -126,13 +126,13 @@ impl Carbon {
         Whisper::at(self.whisper.clone())
     }
 
-    /// The folder of all its files.
+    /// Its storage directory.
     pub fn storage(&self) -> &Path {
         self.scratch.path()
     }
 
-    /// Stops it in an orderly way (SIGTERM). Points that reached the cache in the last second may still be
-    /// lost, because the writer does not check the cache again when it wakes up.
+    /// Shuts it down gracefully (SIGTERM). Points cached in the last second may still be lost, because the writer does
+    /// not recheck the cache when it wakes up.
     pub fn stop(&mut self) {
         self.process().terminate(STOP_LIMIT);
     }
@@ -142,7 +142,7 @@ impl Carbon {
         self.process.as_ref().map(Process::log).unwrap_or_default()
     }
 
-    /// Pauses it with SIGSTOP. Its kernel still accepts lines, but nobody reads them.
+    /// Pauses it with SIGSTOP. The kernel still buffers incoming lines, but carbon does not read them.
     pub fn freeze(&mut self) {
         self.process().signal(Signal::STOP);
     }
@@ -197,7 +197,7 @@ impl Carbon {
             .write("storage-schemas.conf", &format!("[all]\npattern = .*\nretentions = {retention}\n"));
     }
 
-    /// The settings that keep its files and ports apart from others. With tags, it would call a graphite-web.
+    /// Settings that isolate this instance's files and ports. Tags are disabled because they require graphite-web.
     fn places(&self) -> String {
         format!(
             "STORAGE_DIR = {folder}\n\
@@ -233,7 +233,7 @@ fn listens(process: &mut Process, address: SocketAddr) {
     });
 }
 
-/// The settings that the operators' manual has for carbon-cache.
+/// The carbon-cache settings recommended in `docs/databases.md`.
 ///
 /// # Panics
 /// If it has none.

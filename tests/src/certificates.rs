@@ -1,9 +1,9 @@
-//! A certificate authority for a test, and the certificates that it signs. The `openssl` command makes them.
+//! Creates test CAs and certificates with the `openssl` command.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// A certificate authority. All its files are in one folder.
+/// A certificate authority that keeps all its files in one directory.
 #[derive(Debug)]
 pub struct Authority {
     dir: PathBuf,
@@ -41,13 +41,13 @@ impl Authority {
         authority
     }
 
-    /// The file of its own certificate, which its clients and servers trust.
+    /// The path of the CA certificate.
     pub fn pem(&self) -> PathBuf {
         self.dir.join(format!("{}.pem", self.name))
     }
 
-    /// Signs a certificate for these `names`, such as `DNS:us.test` and `IP:127.0.0.1`. Its files are called
-    /// `file`. It is valid for this many days.
+    /// Issues a certificate for `names`, such as `DNS:us.test` and `IP:127.0.0.1`, valid for `days` days. `file` is the
+    /// base name of the generated files.
     pub fn sign(&self, file: &str, names: &[&str], days: u32) -> Certificate {
         let (request, extensions) = (format!("{file}.csr"), format!("{file}.ext"));
         openssl(

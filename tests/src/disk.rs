@@ -1,5 +1,4 @@
-//! A small disk: an ext4 file system in a file, mounted through a loop device. A test can fill it and make it
-//! read-only.
+//! A small loop-mounted ext4 file system that a test can fill or remount read-only.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
@@ -21,7 +20,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Makes a disk of this size and mounts it.
+    /// Creates and mounts a disk of this size.
     ///
     /// # Panics
     /// If this machine does not permit it. The message lists the requirements.
@@ -47,8 +46,8 @@ impl Disk {
     pub fn fill(&self) {
         let filler = File::options().create(true).append(true).open(&self.filler);
         let mut filler = filler.expect("the filler can be opened");
-        // The pieces become smaller, down to one block. Syncing each of them would take minutes on a slow
-        // disk if an agent releases its reserve meanwhile.
+        // Write progressively smaller chunks, down to one block. Syncing every chunk would take minutes on a slow disk
+        // if an agent released its reserve in the meantime.
         for piece in [1024 * 1024, 64 * 1024, 4096, BLOCK].map(|bytes| vec![0; bytes]) {
             let full = loop {
                 match filler.write_all(&piece) {
@@ -88,8 +87,8 @@ impl Disk {
         disk.f_bavail * disk.f_frsize
     }
 
-    /// Makes it read-only. It stays mounted: the mount namespace of another test may have a copy of the mount, and then
-    /// the kernel refuses a new mount with another mode.
+    /// Remounts the disk read-only without unmounting it. Another test's mount namespace may hold a copy of the mount,
+    /// and the kernel would then reject a new mount with a different mode.
     pub fn make_read_only(&self) {
         run_to_end("mount", &["-o", "remount,ro", path(&self.mount)]);
     }
@@ -102,14 +101,14 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // `-l` unmounts lazily, because a process that is about to end may still use the disk. `tests/run`
-        // reports a disk that stays mounted.
+        // `-l` unmounts lazily, because an exiting process may still be using the disk. `tests/run` reports leftover
+        // mounts.
         Command::new("umount").args(["-l", path(&self.mount)]).status().ok();
     }
 }
 
-/// A folder for one mount. A killed test leaves its disk behind. `tests/run` finds the disk by the mark in this
-/// path, and unmounts it.
+/// Creates a directory for a mount. The path contains the test run ID, so `tests/run` can unmount disks left by killed
+/// tests.
 pub(crate) fn marked_scratch() -> Scratch {
     let run = std::env::var("PACKETBOAT_TEST_RUN").unwrap_or_default();
     Scratch::new(&format!("disk-{run}"))

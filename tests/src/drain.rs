@@ -1,4 +1,4 @@
-//! A queue of a broker and the consumers that drain it, each into its own Graphite.
+//! A fixture with a broker queue and competing consumers, each writing to its own Graphite sink.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ pub const LIMIT: Duration = Duration::from_secs(180);
 pub const LINES_A_MESSAGE: usize = 5;
 /// Maximum number of lines that a consumer may hold without an ACK: a full prefetch of small messages.
 pub const PREFETCHED_LINES_MAX: usize = 16_384 * LINES_A_MESSAGE;
-/// More lines than a full prefetch, so that the bound on duplicates is less than all lines.
+/// Exceeds a full prefetch, so that the bound on duplicates is lower than the total line count.
 pub const MORE_THAN_PREFETCHED: usize = 90_000;
 
 /// The settings of a [`Drain`].
@@ -37,13 +37,13 @@ pub struct Plan {
     pub sinks: Vec<Sink>,
     /// An extra setting for all consumers.
     pub setting: &'static str,
-    /// The folder that holds the dead letters of all consumers. `None`: the scratch folder.
+    /// The dead-letter directory for all consumers. Defaults to the scratch directory.
     pub dead_letters: Option<PathBuf>,
     /// The passcode that the consumers send.
     pub passcode: &'static str,
 }
 
-/// A queue and its consumers. When it is dropped, the consumers end first.
+/// A queue and its consumers. On drop, the consumers are stopped first.
 #[derive(Debug)]
 pub struct Drain {
     /// The running consumers.
@@ -128,8 +128,7 @@ impl Drain {
         assert!(taken.broken.is_none(), "{taken:?}");
     }
 
-    /// Stops the consumers, and checks that they have left nothing on the queue, neither a forgotten message
-    /// nor an unacknowledged one.
+    /// Stops the consumers, and asserts that the queue contains no undelivered or unacknowledged messages.
     pub fn ends_empty(mut self) {
         for consumer in &mut self.consumers {
             assert!(consumer.process.terminate(LIMIT).success());
@@ -164,8 +163,8 @@ impl Consumer {
         format!("{}", delivered.unwrap_or(0.0)).parse().unwrap()
     }
 
-    /// Waits until its Graphite has confirmed all of `points`. Checks that it has each of them once, and
-    /// nothing else.
+    /// Waits until Graphite has confirmed all `points`. Asserts that each arrived exactly once, and that nothing else
+    /// arrived.
     pub fn all_confirmed(&self, points: &Points) {
         until(LIMIT, "a receipt for every line", || {
             let delivered = self.delivered();
@@ -177,7 +176,7 @@ impl Consumer {
         assert_eq!(ledger.bad(), [""; 0]);
     }
 
-    /// Waits until its Graphite has all of `points`. Some may be there twice, but nothing else may be there.
+    /// Waits until Graphite has received all `points`. Duplicates are allowed, but unexpected points are not.
     pub fn all_arrived(&self, points: &Points) {
         let ledger = self.sink.ledger();
         until(LIMIT, "every line", || when(ledger.distinct() == points.count(), ledger.distinct()));

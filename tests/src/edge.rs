@@ -1,4 +1,4 @@
-//! One agent by itself. It has a listener for each protocol, and the links that a test wants, or none.
+//! A standalone agent with a listener for each protocol and optional links.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,16 +10,15 @@ use crate::ports::Port;
 use crate::scratch::Scratch;
 use crate::wait::{until, when};
 
-/// The queue for metrics over STOMP. It is the topology's default, which classic producers have built in.
+/// The default STOMP queue, which legacy producers hard-code.
 pub const QUEUE: &str = "/queue/graphite";
 
-/// The name under which `/status.json` shows the backlog of its subscribers, for an agent that keeps its
-/// metrics.
+/// The name of the subscriber backlog in `/status.json`, for an agent that keeps its metrics for subscribers.
 pub const SUBSCRIBERS: &str = "subscribers:/queue/graphite";
 
 const DRAIN_LIMIT: Duration = Duration::from_secs(60);
 
-/// An agent called `edge`. Fields are dropped in order: the process ends before its ports and folder are
+/// An agent named `edge`. Fields are dropped in order, so the process exits before its ports and directory are
 /// released.
 #[derive(Debug)]
 pub struct Edge {
@@ -38,7 +37,7 @@ pub struct Edge {
 pub struct Tls {
     /// The certificate of the authority that signed the agent's certificate.
     pub ca: PathBuf,
-    /// The certificate that clients have to show, if the agent asks for one.
+    /// The client certificate, if the agent requires mTLS.
     pub own: Option<Certificate>,
 }
 
@@ -54,7 +53,7 @@ impl Edge {
         Self::start(Scratch::new("edge"), "", "[]")
     }
 
-    /// As [`Edge::keeping`], but over TLS. With `mutual`, it accepts only clients that show a certificate.
+    /// Like [`Edge::keeping`], but over TLS. With `mutual`, the agent requires client certificates.
     pub fn keeping_over_tls(mutual: bool) -> Self {
         let scratch = Scratch::new("edge");
         let ca = Authority::new(scratch.path(), "ca");
@@ -124,17 +123,17 @@ impl Edge {
         self.graphite.address()
     }
 
-    /// The folder of its spool.
+    /// The spool directory.
     pub fn spool(&self) -> PathBuf {
         self.scratch.path().join("spool")
     }
 
-    /// A folder for the other files of the test.
+    /// A directory for other test files.
     pub fn scratch(&self) -> &Scratch {
         &self.scratch
     }
 
-    /// Waits until its subscribers have received `delivered` lines in all, and `backlog` lines wait for them.
+    /// Waits until subscribers have received `delivered` lines in total, and `backlog` lines are queued for them.
     pub fn subscribers_had(&self, delivered: i64, backlog: i64) {
         until(DRAIN_LIMIT, "the counters of the subscribers", || {
             let counters = self.agent.link_status(SUBSCRIBERS);

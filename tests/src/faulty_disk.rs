@@ -1,5 +1,5 @@
-//! A disk that loses its power or fails writes. A real file system runs on a loop device, and the helper `disk_image`
-//! serves the image of that device. So the kernel's own code decides what an fsync makes durable.
+//! Simulates power failures and write errors. A real file system runs on a loop device backed by the `disk_image`
+//! helper, so the kernel itself determines what an fsync makes durable.
 
 use std::io::{Read as _, Write as _};
 use std::net::Shutdown;
@@ -29,7 +29,7 @@ pub enum FileSystem {
     Btrfs,
 }
 
-/// The share of the unflushed blocks that a power cut loses, in percent.
+/// The percentage of unflushed blocks lost in a power failure.
 #[derive(Debug, Clone, Copy)]
 pub enum Forget {
     /// All blocks reach the disk.
@@ -40,12 +40,12 @@ pub enum Forget {
     All = 100,
 }
 
-/// The writes that fail. Those of the file system itself succeed, so it stays writable.
+/// Selects the writes to fail. File system metadata writes succeed, so the file system stays writable.
 #[derive(Debug, Clone, Copy)]
 pub enum Failing {
-    /// Writes that hold a batch, in whichever file.
+    /// Writes to any file that contain a batch.
     Batches,
-    /// Writes that hold a batch in a page of the database. Only a checkpoint makes them.
+    /// Writes of database pages that contain a batch, which happen only during a checkpoint.
     DatabasePages,
 }
 
@@ -59,7 +59,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// Starts to serve an image of zeros.
+    /// Starts serving a zero-filled image.
     ///
     /// # Panics
     /// If this machine does not permit it. The message lists the requirements.
@@ -81,7 +81,7 @@ impl Image {
         Self { file, socket, _server: server, _scratch: scratch }
     }
 
-    /// The file that shows the image.
+    /// The path of the image file.
     pub fn path(&self) -> &Path {
         &self.file
     }
@@ -101,7 +101,7 @@ impl Image {
         self.command("state").0
     }
 
-    /// Fails this many writes of a kind, and each repetition of the last one.
+    /// Fails the next `writes` matching writes, and every retry of the last one.
     pub fn fail(&self, failing: Failing, writes: u64) {
         let kind = match failing {
             Failing::Batches => "batches",
@@ -110,12 +110,12 @@ impl Image {
         self.command(&format!("fail {kind} {writes}"));
     }
 
-    /// The number of writes that the last [`Image::fail`] has hit.
+    /// The number of write failures injected since the last [`Image::fail`].
     pub fn failed_writes(&self) -> u64 {
         self.command("state").1
     }
 
-    /// Switches the power on, and ends every fault.
+    /// Restores the power and clears all injected faults.
     pub fn restore(&self) {
         self.command("mend");
     }
@@ -148,7 +148,7 @@ pub struct FaultyDisk {
 }
 
 impl FaultyDisk {
-    /// Makes the file system and mounts it.
+    /// Creates and mounts the file system.
     ///
     /// # Panics
     /// If this machine does not permit it. The message lists the requirements.
@@ -171,15 +171,15 @@ impl FaultyDisk {
         &self.mount
     }
 
-    /// Unmounts it, mends the disk, and mounts it again. So the page cache of this file system is gone, as after a boot.
-    /// No process may have a file open on it.
+    /// Unmounts the file system, clears the disk's faults, and mounts it again. This discards its page cache, like a
+    /// reboot. No process may have a file open on it.
     pub fn mount_again(&self) {
-        // A child that another thread starts holds the files of this process for a moment.
+        // A child forked by another thread briefly holds this process's file descriptors.
         until(LIMIT, "an unmounted disk", || {
             let output = Command::new("umount").arg(&self.mount).output().expect("umount is there");
             when(output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
         });
-        // Other tests make mount namespaces, which have copies of this mount. The copies go with the folder.
+        // Other tests' mount namespaces hold copies of this mount. Removing the directory detaches those copies.
         std::fs::remove_dir(&self.mount).expect("the folder is empty");
         until(LIMIT, "a free loop device", || when(!self.has_loop_device(), "the image is in use"));
         self.image.restore();

@@ -1,15 +1,14 @@
-//! Tracks the batches in flight on a STOMP link, as a proxy between its ends sees them. These are the SENDs
-//! that have gone up and whose RECEIPT has not come down. If the link breaks, the sender sends them again.
+//! Tracks in-flight batches on a STOMP link from a proxy. A batch is in flight from its SEND until its RECEIPT, and the
+//! sender resends it if the link fails.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// A sender acts on a receipt within this time. If it is killed earlier, it also sends the confirmed batches
-/// again.
+/// The maximum time a sender needs to process a receipt. If it is killed sooner, it may also resend confirmed batches.
 pub const WORD_LIMIT: Duration = Duration::from_secs(2);
 
-/// The totals of some batches.
+/// Totals for a set of batches.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Load {
     /// SENDs.
@@ -45,7 +44,7 @@ impl Flight {
         self.totals().ended.clone()
     }
 
-    /// The highest totals without a receipt at any time. Each field is its own maximum.
+    /// The peak unacknowledged totals. Each field's maximum is tracked independently.
     pub fn widest(&self) -> Load {
         self.totals().widest
     }
@@ -97,7 +96,7 @@ impl Session {
         }
     }
 
-    /// Records bytes that have gone down to the sender.
+    /// Records bytes forwarded to the sender.
     pub(crate) fn went_down(&mut self, bytes: &[u8]) {
         let now = Instant::now();
         for Frame { head, .. } in self.heard.take(bytes) {
@@ -162,7 +161,7 @@ impl Frames {
 
 /// The first frame, and where it ends.
 fn first(bytes: &[u8]) -> Option<(Frame, usize)> {
-    // Heart-beats may come before the frame.
+    // Heartbeats may precede the frame.
     let begin = bytes.iter().position(|byte| !b"\r\n".contains(byte))?;
     let head_end = begin + bytes[begin..].windows(2).position(|pair| pair == b"\n\n")? + 1;
     let head = String::from_utf8_lossy(&bytes[begin..head_end]).into_owned();

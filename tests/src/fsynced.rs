@@ -1,9 +1,9 @@
-//! Checks that every RECEIPT left only after its lines were on disk. It judges the system calls of a receiver
-//! that keeps zstd bodies in SQLite's write-ahead log. Pure.
+//! Verifies that every RECEIPT was sent only after its lines were durable. It analyses the system call trace of a
+//! receiver that stores zstd bodies in SQLite's write-ahead log (WAL), and does no I/O itself.
 //!
-//! The lines of a SEND are found in the log itself, because each page is decompressed as it is written. A
-//! transaction is complete with the next frame that is marked as a commit ("WAL File Format" of SQLite). A
-//! sync of the log must begin after that, and must end before the RECEIPT begins to leave.
+//! A SEND's lines are located by decompressing the bodies in each written WAL page. Their transaction completes at the
+//! next commit frame (see SQLite's "WAL File Format"). A WAL sync must start after that frame, and finish before the
+//! RECEIPT write starts.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::Read as _;
@@ -19,14 +19,14 @@ const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// A body is decompressed up to this size.
 const BODY_BYTES_MAX: u64 = 1024 * 1024;
 
-/// A fault of a RECEIPT, with its id.
+/// A violation, with the ID of the affected RECEIPT.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// It never left.
+    /// The receipt was never sent.
     NoReceipt(String),
-    /// It left before its lines were committed to the log.
+    /// The receipt was sent before its lines were committed to the WAL.
     NotWritten(String),
-    /// It left before the log was synced. The sync must begin after the commit of its lines.
+    /// The receipt was sent before the WAL was synced. Only a sync that starts after the commit counts.
     NotSynced(String),
 }
 
@@ -93,7 +93,7 @@ fn syncs(calls: &[Call]) -> Vec<(usize, usize)> {
     calls.iter().filter(of_log).filter_map(ended).collect()
 }
 
-/// When each RECEIPT began to leave.
+/// The trace position at which each RECEIPT write started.
 fn receipts(calls: &[Call]) -> HashMap<String, usize> {
     let mut receipts = HashMap::new();
     for call in calls.iter().filter(|call| call.target.starts_with("socket:")) {
@@ -113,7 +113,7 @@ mod tests {
 
     const LOG_PATH: &str = "/var/lib/spool.db-wal";
 
-    /// Calls one after the other, each ended before the next begins.
+    /// Builds a trace of sequential, non-overlapping calls.
     fn in_order(steps: &[(&str, &str, Vec<u8>)]) -> Vec<Call> {
         let call = |(line, (name, target, bytes)): (usize, &(&str, &str, Vec<u8>))| {
             let returned = if name.contains("sync") { 0 } else { bytes.len() as i64 };

@@ -1,4 +1,4 @@
-//! The record of a receiver: which points arrived, how often, and which of them it has confirmed.
+//! Records which points a receiver got, how often, and which of them it has confirmed.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -35,17 +35,17 @@ struct Entry {
 pub struct Comparison {
     /// Numbers of the points that did not arrive.
     pub missing: Vec<usize>,
-    /// Copies beyond the first, of all points together.
+    /// The total number of duplicate copies.
     pub duplicates: u64,
-    /// Numbers of the points that arrived with another value than was sent, or with several values.
+    /// Indexes of the points that arrived with an incorrect value or with conflicting values.
     pub altered: Vec<usize>,
-    /// How many identities arrived that are not in the set.
+    /// The number of distinct points that arrived but are not in the set.
     pub strangers: usize,
 }
 
 impl Ledger {
-    /// Records one line, without its LF. If it is not `name value timestamp`, it counts as bad, and the
-    /// result is `None`.
+    /// Records one line, without its LF. A line that is not `name value timestamp` is recorded as malformed, and
+    /// returns `None`.
     pub fn enter(&self, line: &[u8]) -> Option<Key> {
         let mut records = self.records();
         records.lines += 1;
@@ -79,30 +79,30 @@ impl Ledger {
         }
     }
 
-    /// Forgets which points arrived. If an old point arrives again, a comparison with newer points counts it
-    /// as a stranger.
+    /// Clears the recorded points. If an old point arrives again, a comparison with newer points counts it in
+    /// `strangers`.
     pub fn forget(&self) {
         let mut records = self.records();
         records.seen.clear();
         records.confirmed = 0;
     }
 
-    /// Lines that arrived, good or bad.
+    /// The number of lines received, including malformed lines.
     pub fn lines(&self) -> u64 {
         self.records().lines
     }
 
-    /// How many identities arrived.
+    /// The number of distinct points received.
     pub fn distinct(&self) -> usize {
         self.records().seen.len()
     }
 
-    /// How many identities are confirmed.
+    /// The number of distinct points confirmed.
     pub fn confirmed_count(&self) -> usize {
         self.records().confirmed
     }
 
-    /// Lines that are not points.
+    /// The malformed lines.
     pub fn bad(&self) -> Vec<String> {
         self.records().bad.clone()
     }
@@ -122,8 +122,8 @@ impl Ledger {
         self.records().seen.keys().any(|(seen, _)| seen == name)
     }
 
-    /// Compares the points that arrived with those that were sent, `numbers` of `points`. Locks the ledger
-    /// only for one point at a time. A longer lock would make the receiver too slow for its sender.
+    /// Compares the received points with the sent range `numbers` of `points`. Takes the lock per point, because
+    /// holding it longer would stall the receiver.
     pub fn compare(&self, points: &Points, numbers: Range<usize>) -> Comparison {
         let mut comparison = Comparison::default();
         let mut found = 0;
@@ -166,7 +166,7 @@ fn parse(line: &str) -> Option<(Key, &str)> {
     whole.then(|| ((name.to_owned(), timestamp), value))
 }
 
-/// Cuts the bytes of one connection into lines and records them in a ledger.
+/// Splits a connection's bytes into lines and records them in a ledger.
 #[derive(Debug, Default)]
 pub(crate) struct Reader {
     rest: Vec<u8>,

@@ -1,33 +1,28 @@
-//! The test harness: real brokers, a real Graphite, faults, load, and the shipped binary as processes.
+//! The test harness. It runs the shipped binary against real brokers and Graphite, generates load and injects faults.
 //!
-//! A test builds a mesh from these modules. They are listed in the order in which the data flow:
+//! Tests build a mesh from these modules, listed in data flow order:
 //!
-//! - [`points`]: the points that are sent, each with its own identity. [`load`]: the producers that send
-//!   them.
-//! - [`packetboat`]: the agents and consumers under test, as processes. [`edge`]: one agent by itself.
-//! - [`proxy`]: a connection between two nodes that a test can cut, hold and mend. [`flight`]: the batches in
-//!   flight on it.
+//! - [`points`]: uniquely identifiable test data. [`load`]: producers that send it.
+//! - [`packetboat`]: the agent and consumer processes under test. [`edge`]: a standalone agent.
+//! - [`proxy`]: a fault-injecting TCP proxy between two nodes. [`flight`]: the batches in flight through it.
 //! - [`network`]: hosts with a firewall between them. [`certificates`]: a certificate authority.
 //! - [`broker`]: RabbitMQ, ActiveMQ and Artemis. [`stomp`]: an independent client to inspect them.
-//! - [`upstream`]: the far end of a link, which follows a script. [`munin`]: munin-nodes that an agent asks.
+//! - [`upstream`]: a scripted next hop. [`munin`]: munin-nodes for an agent to poll.
 //! - [`carbon`] and [`whisper`]: Graphite, and the files that it writes.
 //! - [`senders`]: collectd, Icinga 2 and others that send metrics.
-//! - [`prometheus`]: a Prometheus that scrapes nodes. [`python`]: the Python that has packages for the tests.
-//! - [`remote_write`]: databases that take remote write. [`mimir`]: a stand-in for Mimir.
-//! - [`sink`]: a Graphite that counts lines, or a counter in front of a real one. [`ledger`]: the record of
-//!   these lines.
-//! - [`agent_fixture`]: the surroundings of one agent, for tests that kill and start it. [`mesh_agent_fixture`]:
-//!   the same for one of several agents. [`open_agent`]: one that keeps the metrics of every input. [`disk`]: a small
-//!   disk. [`faulty_disk`]: one that loses its power or fails writes.
-//! - [`strace`]: the system calls of a process. [`fsynced`]: a check that its receipts leave only after an
-//!   fsync.
+//! - [`prometheus`]: a Prometheus that scrapes nodes. [`python`]: the Python environment for tests.
+//! - [`remote_write`]: databases that accept remote write. [`mimir`]: a Mimir mock.
+//! - [`sink`]: a counting Graphite stub, or a counting proxy for a real Graphite. [`ledger`]: the lines it received.
+//! - [`agent_fixture`]: a fixture for tests that kill and restart an agent. [`mesh_agent_fixture`]: its multi-agent
+//!   equivalent. [`open_agent`]: an agent that stores metrics from every input. [`disk`]: a small disk.
+//!   [`faulty_disk`]: a disk with power failures and write errors.
+//! - [`strace`]: system call traces. [`fsynced`]: a check that receipts are sent only after an fsync.
 //! - [`node_js`]: scripts for Node.js, such as those that drive a browser.
-//! - [`whole_mesh`]: one whole mesh of all these parts. [`drain`]: a queue and its consumers.
+//! - [`whole_mesh`]: an end-to-end mesh. [`drain`]: a queue and its consumers.
 //! - [`manual`]: the pages of the manual, whose examples the tests run.
 //!
-//! The harness is independent of the product: it shares no code with the agent. It blocks while it waits, and
-//! panics with what it saw. It never sleeps for a fixed time to wait for something: [`wait::until`] polls
-//! with a limit.
+//! The harness is independent of the product: it shares no code with the agent. Waits block, and panic with the last
+//! observed state on timeout. Instead of fixed sleeps, the harness polls with [`wait::until`].
 
 #![expect(
     clippy::disallowed_methods,

@@ -1,4 +1,4 @@
-//! Producers that send points and know exactly which of them the receiver has confirmed.
+//! Producers that send points and track exactly which points the receiver has confirmed.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _, Write as _};
@@ -11,7 +11,7 @@ use crate::points::Points;
 use crate::stomp::{Stomp, TO_A_QUEUE};
 use crate::wait::{until, when};
 
-/// How long a producer waits for an answer of the receiver.
+/// How long a producer waits for a response.
 const ANSWER_LIMIT: Duration = Duration::from_secs(120);
 const LINES_PER_WRITE: usize = 500;
 /// How long a client with a failover list keeps trying.
@@ -36,8 +36,8 @@ pub fn plaintext(to: SocketAddr, points: &Points, numbers: Range<usize>) -> io::
     }
 }
 
-/// Sends all points as [`plaintext`] does, while `fault` runs. The last quarter waits until `fault` has returned, so some points
-/// come after it on a machine of any speed.
+/// Sends all points like [`plaintext`] while `fault` runs. The last quarter is held back until `fault` returns, so some
+/// points follow the fault regardless of machine speed.
 ///
 /// # Errors
 /// If a part has no receipt.
@@ -94,9 +94,8 @@ impl StompLoad {
         receipted
     }
 
-    /// Sends the points as a client with a failover list does. After each lost session it continues at the
-    /// next of `addresses`, until all points have a receipt. It sends points without a receipt again. Returns
-    /// how often it lost its agent.
+    /// Sends the points with client-side failover. After each failed session, it moves to the next of `addresses` and
+    /// resends unacknowledged points, until all are acknowledged. Returns the number of failovers.
     pub fn run_over(
         &self,
         addresses: &[SocketAddr],

@@ -37,7 +37,7 @@ impl Page {
         pages
     }
 
-    /// Reads all pages in a folder of the repository.
+    /// Reads all pages in a repository directory.
     pub fn of_folder(folder: &str) -> impl Iterator<Item = Self> {
         let paths = fs::read_dir(Path::new(ROOT).join(folder)).unwrap().map(|entry| entry.unwrap().path());
         paths.filter(|path| path.extension().is_some_and(|ending| ending == "md")).map(Self::read)
@@ -55,7 +55,7 @@ impl Page {
         block.unwrap_or_else(|| panic!("{} lacks a block `{kind}`", self.path.display())).text
     }
 
-    /// The part below a heading of the second level.
+    /// The section under a level-two heading.
     pub fn section(&self, heading: &str) -> Self {
         let text = self.text.split("\n## ").find(|section| section.lines().next() == Some(heading));
         let text = text.unwrap_or_else(|| panic!("{} lacks `{heading}`", self.path.display()));
@@ -67,12 +67,12 @@ impl Page {
         self.text.split("\n```").step_by(2).collect()
     }
 
-    /// The pieces of the prose between backticks.
+    /// The inline code spans.
     pub fn inline(&self) -> Vec<String> {
         self.prose().split('`').skip(1).step_by(2).map(str::to_owned).collect()
     }
 
-    /// The names of its headings and marks, as GitHub makes them.
+    /// The page's explicit anchors, and the heading anchors that GitHub generates.
     pub fn anchors(&self) -> BTreeSet<String> {
         let prose = self.prose();
         let headings = prose.lines().filter(|line| line.starts_with('#'));
@@ -90,7 +90,7 @@ impl Page {
 
 /// A fenced block.
 pub struct Block {
-    /// The words behind the opening fence.
+    /// The info string after the opening fence.
     pub kind: String,
     /// Its content.
     pub text: String,
@@ -102,7 +102,8 @@ fn anchor(heading: &str) -> String {
     kept.map(|char| if char == ' ' { '-' } else { char }).collect()
 }
 
-/// The simple commands of a script, as words. It knows quotes, comments, redirections and texts for standard input.
+/// Splits a shell script into simple commands and their words. Supports quotes, comments, redirections and
+/// here-documents.
 pub fn commands(script: &str) -> Vec<Vec<String>> {
     let script = script.replace("\\\n", " ");
     let mut commands = Vec::new();

@@ -1,5 +1,4 @@
-//! The surroundings of one of several agents: its ports, its spool, and its entry in the topology that all of
-//! them share.
+//! A fixture for one agent in a multi-agent mesh: its ports, its spool and its entry in the shared topology.
 
 use std::net::SocketAddr;
 use std::path::Path;

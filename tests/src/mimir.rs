@@ -1,8 +1,9 @@
-//! A stand-in for Mimir, which has no package and is slow to build. It follows the source of Mimir 3: `pkg/distributor/validate.go` for
-//! names and times, `pkg/distributor/errors.go` for limits, and `pkg/ingester/errors.go` for the order of samples. Like
-//! Mimir, it stores the samples without a fault and answers with the first error. It keeps tenants apart, and takes only the first
-//! replica of a pair that it sees. Its `Samples-Written` header counts the samples that it has received, also after an error
-//! (`pkg/distributor/push.go`). All other settings are Mimir's defaults.
+//! A mock of Mimir, which is not packaged and is slow to build. It follows the Mimir 3 source:
+//! `pkg/distributor/validate.go` for names and timestamps, `pkg/distributor/errors.go` for limits, and
+//! `pkg/ingester/errors.go` for sample order. Like Mimir, it stores the valid samples and responds with the first
+//! error. It isolates tenants, and accepts only the first replica that it sees from an HA pair. Its `Samples-Written`
+//! header counts received samples, even after an error (`pkg/distributor/push.go`). All other settings are Mimir's
+//! defaults.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -32,7 +33,7 @@ struct Sample {
     time_ms: i64,
 }
 
-/// A Mimir that takes remote write at `/api/v1/push`.
+/// A Mimir mock that accepts remote write at `/api/v1/push`.
 #[derive(Debug)]
 pub struct Mimir {
     port: Port,
@@ -48,11 +49,11 @@ struct Tenant {
     elected: BTreeMap<String, String>,
 }
 
-/// A status, and the text with the id of the error.
+/// An HTTP status and a message that contains the error ID.
 type Refusal = (u16, String);
 
 impl Mimir {
-    /// Starts one that takes so many series.
+    /// Starts a mock with a limit of `series_max` active series.
     pub fn start(series_max: usize) -> Self {
         let (port, stopped) = (Port::free(), Arc::<AtomicBool>::default());
         let tenant =
@@ -83,7 +84,7 @@ impl Mimir {
         locked(&self.tenant).samples.clone()
     }
 
-    /// Changes how many series it takes.
+    /// Changes the active series limit.
     pub fn set_series_max(&self, series_max: usize) {
         locked(&self.tenant).series_max = series_max;
     }
@@ -100,7 +101,7 @@ fn locked(tenant: &Mutex<Tenant>) -> MutexGuard<'_, Tenant> {
     tenant.lock()
 }
 
-/// Answers the requests of one connection. Ends with it.
+/// Serves requests until the connection closes.
 fn serve(mut connection: &TcpStream, tenant: &Mutex<Tenant>) -> Option<()> {
     let mut reader = BufReader::new(connection);
     loop {
@@ -162,7 +163,7 @@ fn decode(body: &[u8], version: Version) -> Result<Vec<Series>, Box<dyn std::err
 }
 
 impl Tenant {
-    /// `prefix` names the tenant, and stands before the names of its series.
+    /// `prefix` identifies the tenant, and is prepended to its series names.
     fn push(&mut self, prefix: &str, request: Vec<Series>) -> Result<(), Refusal> {
         let mut labels = request.iter().take(1).flat_map(|first| &first.labels);
         if let Some(Label { value, .. }) = labels.find(|label| label.name == "__replica__")
@@ -224,7 +225,7 @@ fn validate(labels: &[Label]) -> Result<(), String> {
     Ok(())
 }
 
-/// Without an out-of-order window, an ingester takes only samples after the last one of a series.
+/// Without an out-of-order window, an ingester accepts only samples newer than the latest sample in the series.
 fn store(stored: &mut BTreeMap<i64, f64>, sample: Sample, series: &str) -> Result<(), String> {
     let refuse = |text: &str| {
         Err(format!(

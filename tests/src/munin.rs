@@ -1,4 +1,4 @@
-//! Real munin-nodes of Debian, with plugins that a test writes.
+//! Runs Debian's munin-node with plugins supplied by the test.
 
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,13 +11,13 @@ use crate::scratch::Scratch;
 use crate::wait::until;
 
 const START_LIMIT: Duration = Duration::from_secs(60);
-/// Debian's munin-node always takes its plugins from `/etc/munin`. This lets it use the folder of a test.
+/// Overrides the hard-coded `/etc/munin`, so that munin-node loads plugins from the test directory.
 const NODE: &str =
     "$Munin::Common::Defaults::MUNIN_CONFDIR = shift; do '/usr/sbin/munin-node'; die $@ if $@; main()";
 const ASYNC: &str = "/usr/share/munin/munin-async";
 const ASYNCD: &str = "/usr/share/munin/munin-asyncd";
 
-/// A munin-node that admits clients of this host. Fields are dropped in order.
+/// A munin-node that accepts local clients. Fields are dropped in order.
 #[derive(Debug)]
 pub struct MuninNode {
     _process: Process,
@@ -25,7 +25,7 @@ pub struct MuninNode {
     scratch: Scratch,
 }
 
-/// `munin-asyncd`, which asks a munin-node every second and keeps the values, and `munin-async`, which tells them.
+/// `munin-asyncd`, which polls a munin-node every second and stores the values, and `munin-async`, which serves them.
 #[derive(Debug)]
 pub struct MuninHistory {
     _asker: Process,
@@ -35,12 +35,12 @@ pub struct MuninHistory {
 }
 
 impl MuninNode {
-    /// Starts one that calls itself `host`. A plugin is a name and the text of a shell script.
+    /// Starts a node with the host name `host`. Each plugin is a name and a shell script.
     pub fn start(host: &str, plugins: &[(String, String)]) -> Self {
         Self::start_with(host, plugins, "")
     }
 
-    /// Does the same, with further lines in its `munin-node.conf`.
+    /// Like [`MuninNode::start`], with extra `munin-node.conf` lines.
     pub fn start_with(host: &str, plugins: &[(String, String)], settings: &str) -> Self {
         let (scratch, port) = (Scratch::new("munin"), Port::free());
         let dir = scratch.path().display();
@@ -52,7 +52,7 @@ impl MuninNode {
             let permissions = std::fs::Permissions::from_mode(0o755);
             std::fs::set_permissions(path, permissions).expect("a plugin can be made executable");
         }
-        // Another user could not read the folder of the test.
+        // Run plugins as root, because other users cannot read the test directory.
         scratch.write("plugin-conf.d/all", "[*]\nuser root\ngroup root\n");
         let text = format!(
             "log_file {dir}/node.log\npid_file {dir}/node.pid\nbackground 0\nsetsid 0\nuser root\ngroup root\n\
@@ -96,7 +96,7 @@ impl MuninHistory {
         self.port.address()
     }
 
-    /// The times of all rounds so far, in seconds since the Unix epoch.
+    /// The Unix timestamps of all polls so far, in seconds.
     pub fn times(&self) -> Vec<i64> {
         times(&self.spool)
     }

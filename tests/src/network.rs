@@ -1,6 +1,5 @@
-//! Hosts with a firewall between them. Each host is a network namespace of the kernel, with its own virtual
-//! cable to a router. The router forwards only declared connections. It can also drop every packet between
-//! two hosts.
+//! Simulates hosts separated by a firewall. Each host is a network namespace, connected to a router by a veth pair. The
+//! router forwards only explicitly allowed connections, and can blackhole all traffic between two hosts.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,7 +14,7 @@ const NAMESPACES: &str = "/run/netns";
 #[derive(Debug)]
 pub struct Host {
     namespace: Namespace,
-    /// Its place in the network, from 1.
+    /// The host's one-based index in the network.
     number: u8,
 }
 
@@ -26,7 +25,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Makes hosts with these names. They cannot reach each other yet.
+    /// Creates hosts with these names. They cannot reach each other yet.
     ///
     /// # Panics
     /// If this machine does not permit it. The message lists the requirements.
@@ -51,7 +50,7 @@ impl Network {
         (Self { router }, hosts)
     }
 
-    /// Lets `from` connect to this port of `to`. Answers may pass too.
+    /// Allows connections from `from` to `port` on `to`, including return traffic.
     pub fn allow(&self, from: &Host, to: &Host, port: u16) {
         let (from, to) = (from.ip(), to.ip());
         self.router.nft(&format!(
@@ -61,12 +60,12 @@ impl Network {
 
     /// Allows the connections that `packetboat topology flows --format nftables` lists.
     pub fn allow_flows(&self, rules: &str) {
-        // A chain is found only by chains of its own table.
+        // A chain can only jump to chains in the same table.
         self.router.nft(&rules.replace("inet filter", "inet firewall"));
         self.router.nft("add rule inet firewall forward jump packetboat");
     }
 
-    /// Drops every packet between these two hosts without a notice, until [`Network::restore`].
+    /// Silently drops all packets between two hosts, until [`Network::restore`].
     pub fn blackhole(&self, one: &Host, other: &Host) {
         let (one, other) = (one.ip(), other.ip());
         self.router.nft(&format!(
@@ -80,7 +79,7 @@ impl Network {
         ));
     }
 
-    /// Lets all connections to `host` share so many bytes a second. Packets queue for up to a second.
+    /// Limits the total bandwidth to `host`. Packets queue for up to one second.
     pub fn narrow(&self, host: &Host, bytes_per_second: u32) {
         let rule = format!(
             "qdisc replace dev host{} root tbf rate {bytes_per_second}bps burst 3000 latency 1s",
@@ -118,8 +117,7 @@ impl Host {
         ["ip", "netns", "exec", &self.namespace.name]
     }
 
-    /// Runs `work` on this host. Everything that `work` dials, binds or starts is on this host too, including
-    /// its threads.
+    /// Runs `work` in this host's namespace, including any sockets, processes and threads that it creates.
     ///
     /// # Panics
     /// If `work` panics.
@@ -158,7 +156,7 @@ impl Host {
         address
     }
 
-    /// Replaces its address by another one. Its connections get no notice.
+    /// Changes the host's address without closing existing connections.
     pub fn renumber(&self) {
         self.namespace.run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/conf/eth0/promote_secondaries"]);
         self.add_address();
@@ -188,8 +186,7 @@ struct Namespace {
 
 impl Namespace {
     fn new(theme: &str) -> Self {
-        // A killed test leaves its namespaces behind. `tests/run` finds them by this mark in their name and
-        // deletes them.
+        // The name contains the test run ID, so `tests/run` can delete namespaces left by killed tests.
         let run = std::env::var("PACKETBOAT_TEST_RUN").unwrap_or_default();
         let name = format!("packetboat-{run}-{}-{theme}", std::process::id());
         run_to_end("ip", &["netns", "add", &name]);
@@ -207,7 +204,7 @@ impl Namespace {
 
 impl Drop for Namespace {
     fn drop(&mut self) {
-        // `tests/run` reports a namespace that stays.
+        // `tests/run` reports leftover namespaces.
         Command::new("ip").args(["netns", "delete", &self.name]).status().ok();
     }
 }

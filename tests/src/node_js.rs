@@ -1,11 +1,11 @@
-//! Scripts for Node.js, with the modules that `tests/run` installs.
+//! Runs Node.js scripts with the modules that `tests/run` installs.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::process::Process;
 
-/// The folder of the modules.
+/// The `node_modules` directory.
 ///
 /// # Panics
 /// If it is not there.
@@ -16,7 +16,7 @@ pub fn modules() -> PathBuf {
     modules
 }
 
-/// Runs a file of `tests/browser` to its end, which drives a real Chromium.
+/// Runs a script from `tests/browser`, which drives a real Chromium, and waits for it to exit.
 ///
 /// # Panics
 /// If it fails. The message contains its output.

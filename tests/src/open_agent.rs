@@ -16,7 +16,7 @@ pub struct OpenAgent {
     /// Its ports for STOMP, Graphite and HTTP.
     pub ports: MeshAgentFixture,
     post: Port,
-    /// Its folder.
+    /// Its temporary directory.
     pub scratch: Scratch,
 }
 

@@ -1,4 +1,4 @@
-//! The product under test: the `packetboat` binary as a process, seen from outside.
+//! Runs the `packetboat` binary as a process for black-box tests.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -31,12 +31,12 @@ fn built_beside_this_test() -> PathBuf {
     profile_folder().join("packetboat")
 }
 
-/// A helper of the tests, such as `committer`. Cargo builds these examples together with the tests.
+/// The path of a test helper, such as `committer`. Cargo builds the helpers as examples along with the tests.
 pub fn helper(name: &str) -> PathBuf {
     profile_folder().join("examples").join(name)
 }
 
-/// The folder of target/ that has the binaries of this profile. Tests and examples are in folders below it.
+/// The current profile's directory in `target/`. Tests and examples are in its subdirectories.
 fn profile_folder() -> PathBuf {
     let this = std::env::current_exe().expect("a process knows its executable");
     let is_profile =
@@ -44,7 +44,7 @@ fn profile_folder() -> PathBuf {
     this.ancestors().skip(1).find(is_profile).expect("a test is built into target/").to_owned()
 }
 
-/// Runs one command, such as `packetboat topology check FILE`, to its end.
+/// Runs a command, such as `packetboat topology check FILE`, to completion.
 pub fn command<S: AsRef<OsStr>>(arguments: &[S]) -> Output {
     Command::new(binary()).args(arguments).stdin(Stdio::null()).output().expect("the binary can be run")
 }
@@ -58,7 +58,7 @@ pub fn piped(arguments: &[&str], input: &[u8]) -> Output {
     child.wait_with_output().unwrap()
 }
 
-/// Sends one metric by `packetboat emit` with further `flags`.
+/// Sends one metric with `packetboat emit` and the extra `flags`.
 pub fn emit_one(to: &str, flags: &[&str]) -> Output {
     command(&[&["emit", "--to", to, "--timeout", "1m"], flags, &["a", "1"]].concat())
 }
@@ -87,14 +87,14 @@ impl Packetboat {
         agent
     }
 
-    /// Starts `packetboat consumer NAME -t TOPOLOGY`, as [`Packetboat::agent`] does. It does not wait for the
-    /// subscription, because the broker may be away.
+    /// Starts `packetboat consumer NAME -t TOPOLOGY`, like [`Packetboat::agent`]. Does not wait for the subscription,
+    /// because the broker may be down.
     pub fn consumer(name: &str, topology: &Path, http: SocketAddr, scratch: &Scratch) -> Self {
         let dead_letters = scratch.path().join(format!("dead-letters-{name}"));
         Self::consumer_with(name, &dead_letters, topology, http, scratch)
     }
 
-    /// As [`Packetboat::consumer`], with a folder for its dead letters.
+    /// Like [`Packetboat::consumer`], with an explicit dead-letter directory.
     pub fn consumer_with(
         name: &str,
         dead_letters: &Path,
@@ -108,8 +108,8 @@ impl Packetboat {
         consumer
     }
 
-    /// Starts `packetboat ARGUMENTS -t TOPOLOGY` without waiting. A `wrapper`, such as `["strace", "-f"]`,
-    /// runs the binary. Signals then go to the wrapper, and the binary is killed when the wrapper ends.
+    /// Starts `packetboat ARGUMENTS -t TOPOLOGY` without waiting. With a `wrapper`, such as `["strace", "-f"]`, signals
+    /// go to the wrapper, and the binary is killed when the wrapper exits.
     pub fn start(
         arguments: &[&str],
         topology: &Path,
@@ -137,17 +137,17 @@ impl Packetboat {
         Self { process, binary: binary.to_owned(), arguments, wrapper, http, log }
     }
 
-    /// Starts it again with the same arguments after it has ended. Does not wait.
+    /// Restarts an exited process with the same arguments, without waiting.
     pub fn restart(&mut self) {
         self.process = spawn(&self.binary, &self.wrapper, &self.arguments, &self.log);
     }
 
-    /// Waits until `/readyz` says that it accepts metrics.
+    /// Waits until `/readyz` reports that the node accepts metrics.
     pub fn ready(&mut self) {
         self.wait_for_ok("/readyz");
     }
 
-    /// Waits until `/healthz` says that it is running.
+    /// Waits until `/healthz` reports that the node is running.
     pub fn answers(&mut self) {
         self.wait_for_ok("/healthz");
     }
@@ -170,12 +170,12 @@ impl Packetboat {
         self.process.kill();
     }
 
-    /// Sends SIGTERM and waits up to `limit` for its end.
+    /// Sends SIGTERM and waits up to `limit` for the process to exit.
     pub fn terminate(&mut self, limit: Duration) -> ExitStatus {
         self.process.terminate(limit)
     }
 
-    /// Waits up to `limit` for its end.
+    /// Waits up to `limit` for the process to exit.
     pub fn wait(&mut self, limit: Duration) -> ExitStatus {
         self.process.wait(limit)
     }
@@ -190,7 +190,7 @@ impl Packetboat {
         self.process.id()
     }
 
-    /// Everything that it has logged, over all its starts.
+    /// The complete log, across restarts.
     pub fn log(&self) -> String {
         self.process.log()
     }
@@ -198,7 +198,7 @@ impl Packetboat {
     /// The status and the body of a GET.
     ///
     /// # Errors
-    /// If it does not answer.
+    /// If the node does not respond.
     pub fn get(&self, path: &str) -> Result<(u16, String), ureq::Error> {
         let agent = ureq::Agent::config_builder()
             .timeout_global(Some(HTTP_LIMIT))
@@ -216,7 +216,7 @@ impl Packetboat {
         serde_json::from_str(&body).expect("the status is JSON")
     }
 
-    /// The lines in the backlog of `link`, including those in flight, as `/status.json` says.
+    /// The backlog of `link` in lines, including lines in flight, from `/status.json`.
     pub fn backlog(&self, link: &str) -> i64 {
         self.link_status(link)["backlog"]["lines"].as_i64().expect("a backlog is a number")
     }
@@ -244,8 +244,7 @@ impl Packetboat {
 
 fn spawn(binary: &Path, wrapper: &[String], arguments: &[String], log: &Path) -> Process {
     let name = arguments[..2].join(" ");
-    // If the wrapper died, the binary would go on without it. So the kernel kills the binary too when its
-    // parent dies.
+    // Set a parent-death signal on the binary too, so that it cannot outlive the wrapper.
     let own = Process::command(binary);
     let mut command = match wrapper.split_first() {
         None => own,

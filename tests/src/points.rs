@@ -1,9 +1,9 @@
-//! The points that a test sends. Each has its own identity.
+//! Generates uniquely identifiable test points.
 
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The age of the newest point. No receiver takes it for a point in the future.
+/// The age of the newest point, so that no receiver sees a future timestamp.
 const NEWEST_AGE_SECONDS: i64 = 10;
 const BULKY_BYTES: usize = 950;
 
@@ -15,8 +15,7 @@ pub struct Points {
     names: usize,
     count: usize,
     first_timestamp: i64,
-    /// Random bytes at the end of each name. No compressor makes them smaller than three quarters of their
-    /// size.
+    /// A random suffix for each name, which cannot be compressed below 75% of its size.
     noise: Vec<String>,
 }
 
@@ -58,7 +57,7 @@ impl Points {
         0..self.count
     }
 
-    /// Point `number`. Neighbours have different names and usually the same timestamp.
+    /// Returns point `number`. Consecutive points have different names and usually the same timestamp.
     pub fn point(&self, number: usize) -> Point {
         let second = i64::try_from(number / self.names).expect("fewer points than that");
         let host = number % self.names;
@@ -84,7 +83,8 @@ impl Points {
     }
 }
 
-/// Random letters that depend only on `host`. Each byte is one of 64. Dots keep the parts short enough for whisper.
+/// Generates random text from a 64-character alphabet, seeded by `host`. Dots keep the path components short enough for
+/// whisper.
 fn noise(host: usize, bytes: usize) -> String {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let mut random = fastrand::Rng::with_seed(host as u64);

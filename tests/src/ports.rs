@@ -1,8 +1,8 @@
-//! Ports that stay free while their server is down.
+//! Reserves ports that stay available while their server is down.
 //!
-//! Once a port from `bind(0)` is closed, the kernel may give it to any outgoing connection. A client that
-//! dials it on loopback may even connect to itself. So servers that a test stops and starts use ports below
-//! the kernel's range. A lock on a file keeps a port from tests that run at the same time.
+//! Once a port from `bind(0)` is closed, the kernel may assign it to any outgoing connection, and a loopback client may
+//! even connect to itself. Servers that tests restart therefore use ports below the ephemeral range. A file lock
+//! protects each port from concurrent tests.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -17,7 +17,7 @@ const LOWEST: u16 = 10_000;
 const BIND_LIMIT: Duration = Duration::from_secs(5);
 const LOCKS: &str = "packetboat-ports";
 
-/// A port of 127.0.0.1 that no other test here gets while this value lives.
+/// A port on 127.0.0.1, reserved against other tests until it is dropped.
 #[derive(Debug)]
 pub struct Port {
     number: u16,
@@ -54,8 +54,8 @@ impl Port {
         self.number
     }
 
-    /// Listens on it, and tries for a while. Another thread may be starting a process right now. Until its
-    /// exec, that process holds a copy of the socket that checked whether the port is free.
+    /// Binds the port, with retries. A child forked by another thread may hold a copy of the probe socket until it
+    /// calls exec.
     pub fn listen(&self) -> TcpListener {
         until(BIND_LIMIT, "a free port", || TcpListener::bind(self.address()))
     }

@@ -12,8 +12,8 @@ use crate::wait::until;
 
 const LOG_LINES_SHOWN: usize = 60;
 
-/// A running child. It is killed when this value is dropped. The kernel also kills it when the thread that
-/// started it ends. So the thread of the test has to start it.
+/// A running child process, killed on drop. The kernel also kills it when the spawning thread exits, so it must be
+/// started from the test's own thread.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -22,8 +22,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// A command for [`Process::spawn`]. The kernel kills the program when its parent dies. `setpriv` asks
-    /// for this, because safe Rust code cannot ask between fork and exec.
+    /// Creates a command for [`Process::spawn`] that is killed when its parent dies. It uses `setpriv`, because safe
+    /// Rust cannot set the parent-death signal between fork and exec.
     pub fn command(program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "--"]).arg(program);
@@ -43,7 +43,7 @@ impl Process {
         Self { name: name.to_owned(), child, log: log.to_owned() }
     }
 
-    /// The name that [`Process::spawn`] got.
+    /// The name passed to [`Process::spawn`].
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -59,31 +59,31 @@ impl Process {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// Its exit status, if it has ended.
+    /// The exit status, if the process has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("a child can be waited for")
     }
 
-    /// Sends `signal`. Nothing happens if it has ended already.
+    /// Sends `signal`, unless the process has already exited.
     pub fn signal(&mut self, signal: Signal) {
         if self.ended().is_none() {
             kill_process(Pid::from_child(&self.child), signal).expect("a child can be signalled");
         }
     }
 
-    /// Kills it (kill -9) and waits for its end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.signal(Signal::KILL);
         self.child.wait().expect("a child can be waited for");
     }
 
-    /// Sends SIGTERM and waits up to `limit` for its end.
+    /// Sends SIGTERM and waits up to `limit` for the process to exit.
     pub fn terminate(&mut self, limit: Duration) -> ExitStatus {
         self.signal(Signal::TERM);
         self.wait(limit)
     }
 
-    /// Waits up to `limit` for its end.
+    /// Waits up to `limit` for the process to exit.
     pub fn wait(&mut self, limit: Duration) -> ExitStatus {
         let what = format!("the end of {}", self.name);
         until(limit, &what, || self.ended().ok_or("still running"))
@@ -94,7 +94,7 @@ impl Process {
         let lines: Vec<&str> = log.lines().collect();
         let tail = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
         let shown = format!("---- {} ({})\n{}\n", self.name, self.log.display(), tail.join("\n"));
-        // If stderr is gone, there is nobody left to tell.
+        // A failure to write to stderr cannot be reported.
         std::io::stderr().write_all(shown.as_bytes()).ok();
     }
 }

@@ -1,5 +1,5 @@
-//! The programs that `tests/programs` installs, because Debian 12 has older ones or none. Also the released
-//! versions of Packetboat, which `tests/run` builds.
+//! Locates programs that `tests/programs` installs because they are outdated or missing in Debian 12, and the
+//! Packetboat releases that `tests/run` builds.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,7 +8,7 @@ use crate::process::Process;
 
 const FOLDER: &str = "/var/cache/packetboat-tests";
 
-/// A folder of installed programs.
+/// A directory of installed programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
     Artemis,
@@ -31,7 +31,7 @@ impl Part {
         }
     }
 
-    /// A file or folder in it.
+    /// Resolves a path inside this part.
     ///
     /// # Panics
     /// If the part is missing or excluded.
@@ -68,12 +68,12 @@ pub fn java_agent() -> PathBuf {
     Part::JavaAgent.path("opentelemetry-javaagent.jar")
 }
 
-/// A file of the programs from Debian's testing, such as `usr/bin/vmagent`.
+/// The path of a file installed from Debian testing, such as `usr/bin/vmagent`.
 pub fn of_testing(inside: &str) -> PathBuf {
     Part::Testing.path(inside)
 }
 
-/// The version of a package of this machine.
+/// The version of an installed Debian package.
 ///
 /// # Panics
 /// If it is not installed.
@@ -84,8 +84,8 @@ pub fn package_version(package: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// A command for [`Process::spawn`] that runs a program of Debian 13. The program sees the `/usr` of Debian 13
-/// and otherwise the files of this machine. The mount is visible to this program only, and ends with it.
+/// Creates a command for [`Process::spawn`] that runs a Debian 13 program. Debian 13's `/usr` is bind-mounted over the
+/// host's in a private mount namespace, which disappears when the program exits.
 pub(crate) fn debian13_command(program: &str) -> Command {
     let mut command = Process::command("unshare");
     command.args(["--mount", "sh", "-c", "mount --bind \"$0\" /usr && exec \"$@\""]);

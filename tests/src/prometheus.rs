@@ -47,7 +47,7 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts one for the nodes at these HTTP addresses, and waits until it answers. `rules` is a file.
+    /// Starts a Prometheus that scrapes `nodes` and loads the `rules` file, and waits until it responds.
     pub fn start(version: Version, nodes: &[SocketAddr], rules: &Path) -> Self {
         let (scratch, port) = (Scratch::new("prometheus"), Port::free());
         let nodes: Vec<String> = nodes.iter().map(SocketAddr::to_string).collect();
@@ -69,13 +69,13 @@ impl Prometheus {
     /// The series that a query returns now.
     ///
     /// # Panics
-    /// If the query has a fault.
+    /// If the query fails.
     pub fn query(&self, query: &str) -> Vec<Value> {
         let data = self.get("query", &[("query", query)]).unwrap_or_else(|error| panic!("{query}: {error}"));
         data["result"].as_array().expect("a query returns a list").clone()
     }
 
-    /// The rules, with the alerts that are pending or fire.
+    /// The rules, with their pending and firing alerts.
     pub fn rules(&self) -> Vec<Value> {
         let data = self.get("rules", &[]).expect("Prometheus answers");
         let groups = data["groups"].as_array().expect("rules are in groups");

@@ -1,8 +1,8 @@
-//! A TCP proxy on loopback. It stands for the network between two nodes, which a test can cut, hold, slow and
-//! mend.
+//! A fault-injecting TCP proxy on loopback. It simulates the network between two nodes, which a test can disconnect,
+//! stall, throttle and restore.
 //!
-//! It forwards half-closes in both directions, and an RST as an RST. So the receipt of a Graphite looks the
-//! same through the proxy as without it.
+//! Half-closes and RSTs are forwarded in both directions, so Graphite acknowledgements behave the same as without the
+//! proxy.
 
 mod relay;
 
@@ -24,7 +24,7 @@ const DIAL_LIMIT: Duration = Duration::from_secs(5);
 const LISTEN_LIMIT: Duration = Duration::from_secs(10);
 const LEAVE_LIMIT: Duration = Duration::from_secs(10);
 
-/// A proxy in front of one address. It forwards everything at first, and ends when it is dropped.
+/// A proxy for one upstream address. It initially forwards all traffic, and stops on drop.
 #[derive(Debug)]
 pub struct Proxy {
     port: Arc<Port>,
@@ -36,7 +36,7 @@ pub struct Proxy {
 #[derive(Debug, Default)]
 struct Line {
     stopped: AtomicBool,
-    /// Whether the proxy should stop listening. `listens` tells whether it listens now.
+    /// Whether the proxy should stop listening. `listens` is the actual state.
     absent: AtomicBool,
     listens: AtomicBool,
     refuses: AtomicBool,
@@ -45,7 +45,7 @@ struct Line {
     delay: Mutex<Duration>,
     /// 0: no limit.
     bytes_per_second_max: AtomicU64,
-    /// With a rate limit, when all bytes that were read so far will have left, up and down.
+    /// With a rate limit, the time at which all bytes read so far will have been sent, per direction.
     free_at: Mutex<[Option<Instant>; 2]>,
     bytes_up: AtomicU64,
     bytes_down: AtomicU64,
@@ -53,7 +53,7 @@ struct Line {
     relays: Mutex<Vec<Weak<Relay>>>,
     ledger: Option<Arc<Ledger>>,
     flight: Option<Arc<Flight>>,
-    /// Lines of connections that ended without the receipt of a Graphite.
+    /// Lines on connections that closed without a Graphite acknowledgement.
     lost_lines: AtomicU64,
     /// Lines that a Graphite has confirmed, and when.
     confirmed: Mutex<Vec<(Instant, u64)>>,
@@ -68,7 +68,7 @@ pub enum Direction {
     Down,
 }
 
-/// An action that runs after some more bytes in one direction.
+/// An action that triggers after a given number of bytes in one direction.
 #[derive(Debug, Clone, Copy)]
 struct Fuse {
     direction: Direction,
@@ -82,8 +82,8 @@ impl Proxy {
         Self::start(upstream, Line::default())
     }
 
-    /// As [`Proxy::before`], and records the lines to the upstream in `ledger`. They are confirmed there when
-    /// the upstream answers the client's half-close with its own.
+    /// Like [`Proxy::before`], but records forwarded lines in `ledger`. They are marked as confirmed when the upstream
+    /// responds to the client's half-close with a FIN.
     pub fn counting(upstream: SocketAddr, ledger: Arc<Ledger>) -> Self {
         Self::start(upstream, Line { ledger: Some(ledger), ..Line::default() })
     }
@@ -155,8 +155,8 @@ impl Proxy {
         self.line.refuses.store(true, Ordering::SeqCst);
     }
 
-    /// Behaves like a server after kill -9, until [`Proxy::restore`]. When this returns, all connections have
-    /// been reset and nobody listens.
+    /// Simulates a killed server until [`Proxy::restore`]. On return, all connections have been reset and the listener
+    /// is closed.
     pub fn leave(&self) {
         self.line.absent.store(true, Ordering::SeqCst);
         self.wait_until_it_listens(false);
@@ -178,13 +178,13 @@ impl Proxy {
         self.line.end_all(Relay::reset);
     }
 
-    /// Closes the existing connections with a FIN to both sides, and accepts new ones as before. Bytes on
-    /// their way are lost.
+    /// Closes existing connections with a FIN to both sides, and keeps accepting new connections. Bytes in flight are
+    /// lost.
     pub fn close_all(&self) {
         self.line.end_all(Relay::close);
     }
 
-    /// Ends a [`Proxy::cut`], a [`Proxy::hold`], a [`Proxy::refuse`] and a [`Proxy::leave`].
+    /// Undoes [`Proxy::cut`], [`Proxy::hold`], [`Proxy::refuse`] and [`Proxy::leave`].
     pub fn restore(&self) {
         let mut fuse = self.line.fuse();
         *fuse = None;
@@ -227,8 +227,8 @@ impl Proxy {
         self.line.lost_lines.load(Ordering::SeqCst) + standing
     }
 
-    /// Lines that the upstream has confirmed within the last [`WORD_LIMIT`]. Their sender may not have passed
-    /// that on yet. Only a [`Proxy::counting`] counts them.
+    /// Lines confirmed by the upstream within the last [`WORD_LIMIT`], which the sender may not yet have acknowledged
+    /// to its own source. Requires [`Proxy::counting`].
     pub fn just_confirmed_lines(&self) -> u64 {
         let now = Instant::now();
         let is_new = |(at, _): &&(Instant, u64)| *at + WORD_LIMIT >= now;
@@ -289,7 +289,7 @@ impl Line {
         Some(self.bytes_per_second_max.load(Ordering::SeqCst)).filter(|&limit| limit > 0)
     }
 
-    /// When this many bytes will have left, if they are read now.
+    /// Reserves bandwidth for `bytes`, and returns when their transmission completes.
     fn leaves_at(&self, direction: Direction, bytes: usize) -> Instant {
         let now = Instant::now();
         let Some(limit) = self.bytes_per_second_max() else { return now };
@@ -318,8 +318,7 @@ impl Line {
         self.relays().drain(..).filter_map(|relay| relay.upgrade()).for_each(|relay| end(&relay));
     }
 
-    /// Returns how many of `wanted` bytes may pass before the fuse runs out, and subtracts them from the
-    /// fuse.
+    /// Returns how many of the `wanted` bytes may pass before the fuse triggers, and deducts them from its budget.
     fn allow(&self, direction: Direction, wanted: usize) -> usize {
         let mut fuse = self.fuse();
         let Some(fuse) = fuse.as_mut().filter(|fuse| fuse.direction == direction) else { return wanted };

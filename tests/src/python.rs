@@ -1,8 +1,8 @@
-//! The Python that has the packages of PyPI which the tests need.
+//! Locates the Python environment with the PyPI packages that the tests need.
 
 use std::path::{Path, PathBuf};
 
-/// `PACKETBOAT_PYTHON`, or the one in `target/`. `tests/run` makes both.
+/// Returns `PACKETBOAT_PYTHON`, or the interpreter in `target/`. `tests/run` sets up both.
 ///
 /// # Panics
 /// If there is none.

@@ -1,4 +1,4 @@
-//! Real databases that take Prometheus remote write, and real programs that send it.
+//! Runs real Prometheus remote write receivers and senders.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,10 +23,10 @@ const ARRIVAL_LIMIT: Duration = Duration::from_secs(180);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) const HTTP_LIMIT: Duration = Duration::from_secs(30);
 
-/// The samples of each series, by time in ms. A series is written like a tagged name of Graphite.
+/// The samples of each series, keyed by timestamp in milliseconds. Series names use Graphite's tag syntax.
 pub type Samples = BTreeMap<String, BTreeMap<i64, f64>>;
 
-/// The program of a database.
+/// The database product and version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Prometheus 2.42 of Debian 12.
@@ -45,7 +45,7 @@ impl Kind {
         vec![Self::Prometheus, Self::VictoriaMetrics, Self::Prometheus3, Self::NewVictoriaMetrics]
     }
 
-    /// The version of its package. VictoriaMetrics itself does not know its version in Debian.
+    /// The package version. Debian's VictoriaMetrics build does not report its own version.
     pub fn version(self) -> String {
         let of_testing = |package: &str| {
             std::fs::read_to_string(Part::Testing.path(package)).expect("tests/programs writes the version")
@@ -91,7 +91,7 @@ pub struct Database {
 }
 
 impl Database {
-    /// Starts one, and waits until it answers.
+    /// Starts a database and waits until it responds.
     pub fn start(kind: Kind) -> Self {
         Self::start_with(kind, "global: {}")
     }
@@ -112,7 +112,7 @@ impl Database {
         Self { kind, process, errors: None, port, lines, scratch }
     }
 
-    /// Gives a Prometheus another `config`, and waits until it has it.
+    /// Reloads Prometheus with a new `config`, and waits until it is applied.
     pub fn reload(&mut self, config: &str) {
         self.scratch.write("prometheus.yaml", config);
         ureq::post(format!("http://{}/-/reload", self.address())).send_empty().expect("the config is valid");
@@ -144,29 +144,29 @@ impl Database {
         self.port.address()
     }
 
-    /// Where VictoriaMetrics takes Graphite's lines.
+    /// The address of the VictoriaMetrics Graphite listener.
     pub fn graphite(&self) -> SocketAddr {
         self.lines.address()
     }
 
-    /// Stops it in order and starts it again.
+    /// Restarts the database gracefully.
     pub fn restart(&mut self) {
         self.stop();
         self.start_again();
     }
 
-    /// Stops it in order. Nobody listens until [`Database::start_again`].
+    /// Shuts the database down gracefully. The port stays closed until [`Database::start_again`].
     pub fn stop(&mut self) {
         self.process.terminate(STOP_LIMIT);
     }
 
-    /// Ends a [`Database::stop`] or a [`Database::fail`].
+    /// Starts the database after [`Database::stop`] or [`Database::fail`].
     pub fn start_again(&mut self) {
         self.errors = None;
         self.process = begin(self.kind, &self.port, &self.lines, &self.scratch);
     }
 
-    /// Stops it. Until [`Database::start_again`], its address answers each request by the status 500.
+    /// Replaces the database with a stub that returns HTTP 500, until [`Database::start_again`].
     pub fn fail(&mut self) {
         self.process.terminate(STOP_LIMIT);
         self.errors = Some(ServerError::on(self.port.listen()));
@@ -177,7 +177,7 @@ impl Database {
         self.errors.as_ref().map_or(0, ServerError::requests)
     }
 
-    /// All samples of the last day. Series of the database itself are left out.
+    /// All samples from the last day, excluding the database's self-metrics.
     pub fn samples(&self) -> Samples {
         let url = format!("http://{}/api/v1/query", self.address());
         let query = [("query", "{__name__!=\"\"}[1d]")];
@@ -226,7 +226,7 @@ impl Sender {
         Self { _process: process, port, _scratch: scratch }
     }
 
-    /// Starts the vmagent of the Debian that has this `version` of Prometheus.
+    /// Starts vmagent from the Debian release that ships this Prometheus `version`.
     pub fn vmagent(version: Version, job: Job<'_>, to: &[SocketAddr]) -> Self {
         let (scratch, port) = (Scratch::new("sender"), Port::free());
         let mut command = Process::command(version.program().with_file_name("vmagent"));
@@ -235,7 +235,7 @@ impl Sender {
             scratch.write("scrape.yaml", &scrape_config(job)).display()
         ));
         command.args(to.iter().map(|to| format!("-remoteWrite.url=http://{to}/api/v1/write")));
-        // Several queues overtake each other.
+        // Parallel queues would reorder samples.
         command.arg("-remoteWrite.queues=1");
         command.arg(format!("-remoteWrite.tmpDataPath={}", scratch.path().join("data").display()));
         command.arg(format!("-httpListenAddr={}", port.address()));
@@ -278,7 +278,7 @@ fn begin_with(mut command: Command, kind: Kind, port: &Port, lines: &Port, scrat
         }
     }
     let process = Process::spawn("database", &mut command, &scratch.path().join("database.log"));
-    // Prometheus listens before it has read its log.
+    // Prometheus starts listening before it has replayed its WAL.
     let query = format!("http://{address}/api/v1/query?query=1");
     until(START_LIMIT, "an answer of a database", || ureq::get(&query).call());
     process

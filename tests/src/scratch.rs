@@ -1,17 +1,16 @@
-//! A temporary folder for one test. It is kept if the test fails.
+//! A per-test temporary directory that is kept if the test fails.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-/// A temporary folder. It is deleted at the end of the test. If the test fails, the folder stays, and stderr
-/// shows its path.
+/// A temporary directory, deleted on drop. If the test fails, the directory is kept and its path is printed to stderr.
 #[derive(Debug)]
 pub struct Scratch(Option<TempDir>);
 
 impl Scratch {
-    /// Makes a new folder. `name` becomes part of its name.
+    /// Creates a directory whose name contains `name`.
     pub fn new(name: &str) -> Self {
         let folder = tempfile::Builder::new()
             .prefix(&format!("packetboat-{name}-"))
@@ -25,7 +24,7 @@ impl Scratch {
         self.0.as_ref().expect("taken in drop only").path()
     }
 
-    /// Writes `text` into the file `name` of this folder, and returns the path of the file.
+    /// Writes `text` to the file `name` in this directory, and returns the file's path.
     pub fn write(&self, name: &str, text: &str) -> PathBuf {
         let path = self.path().join(name);
         std::fs::write(&path, text).expect("a file can be written into the temporary folder");
@@ -38,7 +37,7 @@ impl Drop for Scratch {
         let Some(folder) = self.0.take() else { return };
         if std::thread::panicking() {
             let kept = folder.keep();
-            // If stderr is gone, there is nobody left to tell.
+            // A failure to write to stderr cannot be reported.
             writeln!(std::io::stderr(), "kept for a look: {}", kept.display()).ok();
         }
     }

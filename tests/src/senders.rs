@@ -1,5 +1,5 @@
-//! Real programs that send metrics. Each has the configuration from its recipe in `docs/senders.md`. The rest of its
-//! configuration keeps its files and ports apart from others.
+//! Runs real metric producers, configured with the examples in `docs/senders.md` plus settings that isolate their files
+//! and ports.
 
 use std::path::Path;
 use std::process::Command;
@@ -25,7 +25,7 @@ pub fn recipe(heading: &str, agent: &MeshAgentFixture) -> String {
     ports.iter().fold(text.to_owned(), |text, (port, own)| text.replace(port, &own.port().to_string()))
 }
 
-/// Starts collectd. It takes values from the socket `collectd.sock` in the folder.
+/// Starts collectd, which accepts values on `collectd.sock` in the scratch directory.
 pub fn collectd(recipe: &str, scratch: &Scratch) -> Process {
     let dir = scratch.path().display();
     let text = format!(
@@ -36,7 +36,7 @@ pub fn collectd(recipe: &str, scratch: &Scratch) -> Process {
     start("collectd", "/usr/sbin/collectd", &["-f", "-C", &config.display().to_string()], scratch)
 }
 
-/// Starts carbon-relay. It takes lines at `port`.
+/// Starts carbon-relay, which accepts lines on `port`.
 pub fn carbon_relay(recipe: &str, port: &Port, scratch: &Scratch) -> Process {
     let dir = scratch.path().display();
     let text = format!(
@@ -52,7 +52,7 @@ pub fn carbon_relay(recipe: &str, port: &Port, scratch: &Scratch) -> Process {
     start("carbon-relay", "/usr/bin/python3", &[&arguments[..], &["--nodaemon", "start"]].concat(), scratch)
 }
 
-/// Starts statsd. It takes metrics at the UDP port `port`, and sends every second.
+/// Starts statsd, which accepts metrics on UDP `port` and flushes every second.
 pub fn statsd(recipe: &str, port: &Port, management: &Port, scratch: &Scratch) -> Process {
     let own = format!("{{ port: {}, mgmt_port: {}, flushInterval: 1000,", port.number(), management.number());
     let config = scratch.write("statsd.js", &recipe.replacen('{', &own, 1)).display().to_string();
@@ -60,7 +60,7 @@ pub fn statsd(recipe: &str, port: &Port, management: &Port, scratch: &Scratch) -
     start("statsd", "/usr/bin/node", &[&program, &config], scratch)
 }
 
-/// Starts syslog-ng. It takes messages from the socket `log.sock` in the folder.
+/// Starts syslog-ng, which accepts messages on `log.sock` in the scratch directory.
 pub fn syslog_ng(recipe: &str, scratch: &Scratch) -> Process {
     let dir = scratch.path().display();
     let text = format!("@version: 3.38\nsource s_src {{ unix-dgram(\"{dir}/log.sock\"); }};\n{recipe}");
@@ -70,7 +70,8 @@ pub fn syslog_ng(recipe: &str, scratch: &Scratch) -> Process {
     start("syslog-ng", "/usr/sbin/syslog-ng", &arguments, scratch)
 }
 
-/// An Icinga 2 that checks the host `web1` every second. Its children end only if it ends them, so it must not be killed.
+/// An Icinga 2 instance that checks the host `web1` every second. It must be stopped gracefully, or its child processes
+/// keep running.
 #[derive(Debug)]
 pub struct Icinga(Process);
 
@@ -89,7 +90,7 @@ impl Icinga {
         let folders = ["DataDir", "LogDir", "CacheDir", "SpoolDir", "InitRunDir"];
         let mut own: Vec<String> =
             folders.iter().map(|folder| format!("-DConfiguration.{folder}={dir}")).collect();
-        // By default it becomes another user, who cannot read the folder of the test.
+        // By default, Icinga switches to a user that cannot read the test directory.
         own.extend([("User", "-un"), ("Group", "-gn")].map(|(kind, option)| {
             let id = Command::new("id").arg(option).output().expect("id can be run").stdout;
             format!("-DConfiguration.RunAs{kind}={}", String::from_utf8_lossy(&id).trim())

@@ -1,4 +1,4 @@
-//! An HTTP server that answers every request by the status 500, in place of a database.
+//! A database stub that responds to every request with HTTP 500.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 const ANSWER: &[u8] = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 
-/// It ends when it is dropped.
+/// The server, which stops on drop.
 #[derive(Debug)]
 pub(crate) struct ServerError {
     address: SocketAddr,
@@ -31,7 +31,7 @@ impl ServerError {
                 if shared.stopped.load(Ordering::SeqCst) {
                     return;
                 }
-                // A client that gives up is no request.
+                // Aborted requests are not counted.
                 if stream.is_ok_and(|stream| refuse(&stream).is_ok()) {
                     shared.requests.fetch_add(1, Ordering::SeqCst);
                 }
@@ -40,7 +40,7 @@ impl ServerError {
         Self { address, state, acceptor: Some(acceptor) }
     }
 
-    /// The number of answers.
+    /// The number of requests served.
     pub(crate) fn requests(&self) -> u64 {
         self.state.requests.load(Ordering::SeqCst)
     }

@@ -1,5 +1,5 @@
-//! A Graphite that counts lines. It works by itself, or in front of a real one, which then gives the
-//! receipts.
+//! A Graphite sink that counts lines. It runs standalone, or as a proxy for a real Graphite that provides the
+//! acknowledgements.
 
 use std::io::{self, Read as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -21,14 +21,13 @@ pub struct Sink {
 }
 
 impl Sink {
-    /// A Graphite that keeps nothing. It answers a half-close with a FIN once it has read every byte before
-    /// it.
+    /// Starts a standalone sink that only counts lines. It responds to a half-close with a FIN once it has read all
+    /// input.
     pub fn alone() -> Self {
         Self::with(Reader::start(read_all))
     }
 
-    /// As [`Sink::alone`], but it never answers a half-close, as some receivers do. It reads everything and
-    /// keeps the connection open.
+    /// Like [`Sink::alone`], but keeps the connection open after a half-close, as some real receivers do.
     pub fn silent() -> Self {
         Self::with(Reader::start(read_all_and_keep))
     }
@@ -38,8 +37,8 @@ impl Sink {
         Self { _reader: Some(reader), ..Self::before(address) }
     }
 
-    /// Counts the lines that go to the Graphite at `upstream`. A line is confirmed when that Graphite has
-    /// answered the half-close after it.
+    /// Counts the lines sent to the Graphite at `upstream`. A line is confirmed once Graphite has responded to the
+    /// following half-close.
     pub fn before(upstream: SocketAddr) -> Self {
         let ledger = Arc::new(Ledger::default());
         let proxy = Proxy::counting(upstream, Arc::clone(&ledger));
@@ -62,7 +61,7 @@ impl Sink {
     }
 }
 
-/// Reads connections to their end.
+/// Reads connections until EOF.
 #[derive(Debug)]
 struct Reader {
     address: SocketAddr,
@@ -89,22 +88,21 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::SeqCst);
-        // This wakes the accepting thread, which then ends. An error means that it has ended already.
+        // Wake the accept thread so that it exits. An error means that it has already exited.
         TcpStream::connect(self.address).ok();
     }
 }
 
-/// Reads a connection to its end. The FIN goes out when the connection is dropped, so after the last byte was
-/// read.
+/// Reads until EOF, then drops the connection, which sends the FIN.
 fn read_all(mut connection: TcpStream) -> io::Result<()> {
     let mut buffer = vec![0; READ_BYTES];
     while connection.read(&mut buffer)? > 0 {}
     Ok(())
 }
 
-/// Reads a connection to its end, but sends no FIN while the test runs.
+/// Reads until EOF, but sends no FIN while the test runs.
 fn read_all_and_keep(connection: TcpStream) -> io::Result<()> {
-    // The leaked copy keeps the connection open until the process ends.
+    // The leaked copy keeps the connection open until the process exits.
     std::mem::forget(connection.try_clone()?);
     read_all(connection)
 }

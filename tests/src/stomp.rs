@@ -1,5 +1,5 @@
-//! A small blocking STOMP 1.2 client to inspect brokers and agents, and the server side of a session. It
-//! shares no code with the product. So the same misreading of the specification cannot hide in both.
+//! A small blocking STOMP 1.2 client for inspecting brokers and agents, which can also act as a server. It shares no
+//! code with the product, so a misreading of the specification is not automatically repeated in the tests.
 
 use std::fmt::Write as _;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 const READ_LIMIT: Duration = Duration::from_secs(60);
 const CONNECT_LIMIT: Duration = Duration::from_secs(30);
-/// A header for SEND. Without it, Artemis copies a message to those who are subscribed, and keeps nothing.
+/// Without this SEND header, Artemis multicasts a message to current subscribers and does not store it.
 pub(crate) const TO_A_QUEUE: (&str, &str) = ("destination-type", "ANYCAST");
 
 /// One frame as it arrived. Header values stay escaped, as on the wire.
@@ -34,7 +34,7 @@ impl Frame {
     }
 }
 
-/// One session. It has no heart-beats, so it stays open by itself.
+/// A STOMP session. Heartbeats are disabled, so it stays open while idle.
 #[derive(Debug)]
 pub struct Stomp {
     stream: BufReader<TcpStream>,
@@ -60,12 +60,12 @@ impl Stomp {
         }
     }
 
-    /// The program at the far end and its version, as its CONNECTED says.
+    /// The `server` header from CONNECTED: the peer's product name and version.
     pub fn server(&self) -> &str {
         &self.server
     }
 
-    /// Takes the server side of a connection. Reads the CONNECT, which the caller has to answer.
+    /// Starts the server side of a session. Returns the CONNECT frame, to which the caller must respond.
     pub fn accept(stream: TcpStream) -> io::Result<(Self, Frame)> {
         stream.set_nodelay(true)?;
         let mut session = Self { stream: BufReader::new(stream), server: String::new() };
@@ -76,7 +76,7 @@ impl Stomp {
         }
     }
 
-    /// Sends the receipt for `frame`, if the frame asks for one.
+    /// Sends a receipt if `frame` requests one.
     pub fn confirm(&mut self, frame: &Frame) -> io::Result<()> {
         match frame.header("receipt") {
             Some(id) => self.write("RECEIPT", &[("receipt-id", id)], b""),
@@ -100,10 +100,10 @@ impl Stomp {
         self.stream.get_mut().write_all(&bytes)
     }
 
-    /// Reads the next frame and skips heart-beats.
+    /// Reads the next frame, skipping heartbeats.
     ///
     /// # Errors
-    /// `UnexpectedEof` at the end of the connection, `WouldBlock` when nothing came in a minute.
+    /// `UnexpectedEof` if the connection closes, or `WouldBlock` after a minute without data.
     pub fn read(&mut self) -> io::Result<Frame> {
         let command = loop {
             let line = self.read_line()?;
@@ -192,7 +192,7 @@ impl Stomp {
         }
     }
 
-    /// Acknowledges one message. After [`Stomp::disconnect`], the broker has certainly processed this.
+    /// Acknowledges one message. The ACK is guaranteed to be processed once [`Stomp::disconnect`] returns.
     pub fn ack(&mut self, message: &Frame) -> io::Result<()> {
         let id = message.header("ack").ok_or(io::ErrorKind::InvalidData)?;
         // The value is still escaped, so it must not be escaped again.

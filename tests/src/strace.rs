@@ -1,8 +1,7 @@
-//! Reads the output of `strace`: system calls, in the order in which they began and ended.
+//! Parses `strace` output into system calls, preserving the order of their entries and exits.
 //!
-//! The lines are in this order even across threads. strace stops a thread at the beginning and at the end of
-//! each call until it has written the line. So if a thread acts because a call of another thread has ended,
-//! its line comes after that end.
+//! This order holds across threads, because strace stops a thread at each entry and exit until it has written the line.
+//! If a thread reacts to the completion of another thread's call, its line therefore comes later in the trace.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -10,7 +9,7 @@ use std::time::Duration;
 
 use crate::wait::{until, when};
 
-/// strace cuts longer strings. A page of SQLite and the largest write of a session are shorter.
+/// strace truncates longer strings. SQLite pages and the largest session write both fit.
 const STRING_BYTES_MAX: &str = "70000";
 
 /// One call of the traced process.
@@ -28,8 +27,8 @@ pub struct Call {
     pub ended: Option<(usize, i64)>,
 }
 
-/// The start of a command line that runs a program under strace and traces its `calls` into `file`. The
-/// program keeps its process id, and strace ends with it.
+/// Returns a command prefix that traces a program's `calls` to `file`. The program keeps its process ID, and strace
+/// exits with it.
 pub fn wrapper(file: &Path, calls: &str) -> Vec<String> {
     let (calls, file) = (format!("trace={calls}"), file.display().to_string());
     // `-D` makes the tracer the child, `-y` shows the target of a descriptor, and `-xx` writes all strings in
@@ -87,8 +86,8 @@ pub fn parse(trace: &str) -> Vec<Call> {
     calls
 }
 
-/// Reads the end of a call, such as ` = 24`, ` = -1 ENOSPC (No space left on device)` or ` = ?`. No string in
-/// hex looks like it.
+/// Parses a call's result, such as ` = 24`, ` = -1 ENOSPC (No space left on device)` or ` = ?`. Hex-escaped strings
+/// cannot match this pattern.
 fn end(call: &mut Call, line: usize, text: &str) {
     let returned =
         text.rsplit_once(" = ").map(|(_, returned)| returned.split(' ').next().unwrap_or_default());

@@ -1,4 +1,4 @@
-//! The far end of a link, which follows a script: it confirms, refuses, closes, or says nothing.
+//! A scripted next hop that can acknowledge, reject or ignore each frame, or close the connection.
 
 use std::io::{self, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -10,16 +10,16 @@ use crate::ledger::Ledger;
 use crate::ports::Port;
 use crate::stomp::{Frame, Stomp};
 
-/// The interval between two heart-beats to a link.
+/// The heartbeat interval.
 const BEAT: Duration = Duration::from_secs(2);
 
-/// The answer to a frame.
+/// The response to a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// Answers CONNECT with CONNECTED, and any other frame with the receipt that it asks for. The lines of a
-    /// SEND enter the ledger only with this answer or the next one.
+    /// Responds to CONNECT with CONNECTED, and to other frames with the requested receipt. Only this variant and
+    /// `YesAndClose` record a SEND's lines in the ledger.
     Yes,
-    /// Answers as [`Answer::Yes`], then closes the connection.
+    /// Responds like [`Answer::Yes`], then closes the connection.
     YesAndClose,
     /// Sends an ERROR with this message, then closes the connection.
     Error(&'static str),
@@ -29,10 +29,10 @@ pub enum Answer {
     Silence,
 }
 
-/// Chooses the answer to a client's frame.
+/// Chooses the response to a client frame.
 type Script = Box<dyn Fn(&Frame) -> Answer + Send + Sync>;
 
-/// A STOMP upstream. It sends heart-beats whatever the script says.
+/// A STOMP upstream. It sends heartbeats regardless of the script.
 pub struct Upstream {
     port: Port,
     shared: Arc<Shared>,
@@ -46,7 +46,7 @@ struct Shared {
 }
 
 impl Upstream {
-    /// Starts one with this script.
+    /// Starts an upstream that follows `script`.
     pub fn new(script: impl Fn(&Frame) -> Answer + Send + Sync + 'static) -> Self {
         let port = Port::free();
         let listener = port.listen();
@@ -63,7 +63,7 @@ impl Upstream {
         Self { port, shared }
     }
 
-    /// Starts one that confirms everything.
+    /// Starts an upstream that confirms everything.
     pub fn willing() -> Self {
         Self::new(|_| Answer::Yes)
     }
@@ -83,12 +83,12 @@ impl Upstream {
         &self.shared.ledger
     }
 
-    /// How often it was dialled.
+    /// The number of connections accepted so far.
     pub fn dials(&self) -> usize {
         locked(&self.shared.dials).len()
     }
 
-    /// The time from the first dial to dial number `count`, counted from one; `None` if there were fewer.
+    /// The time from the first connection to connection number `count` (one-based), or `None` if there were fewer.
     pub fn time_of_dials(&self, count: usize) -> Option<Duration> {
         let dials = locked(&self.shared.dials);
         Some(*dials.get(count.checked_sub(1)?)? - *dials.first()?)
@@ -98,7 +98,7 @@ impl Upstream {
 impl Drop for Upstream {
     fn drop(&mut self) {
         self.shared.stopped.store(true, Ordering::SeqCst);
-        // This wakes the accepting thread, which then ends. An error means that it has ended already.
+        // Wake the accept thread so that it exits. An error means that it has already exited.
         TcpStream::connect(self.address()).ok();
     }
 }
@@ -112,7 +112,7 @@ impl Shared {
             let Ok(stream) = stream else { continue };
             locked(&self.dials).push(Instant::now());
             let shared = Arc::clone(self);
-            // An error ends only this session. The script also applies to the next one.
+            // An error closes only this session. The script also applies to later sessions.
             std::thread::spawn(move || shared.serve(stream));
         }
     }
@@ -127,7 +127,7 @@ impl Shared {
         session.socket().shutdown(std::net::Shutdown::Both)
     }
 
-    /// Answers a frame. Returns whether the session continues.
+    /// Responds to a frame. Returns whether the session continues.
     fn answer(&self, session: &mut Stomp, frame: &Frame) -> io::Result<bool> {
         let answer = (*locked(&self.script))(frame);
         match answer {
@@ -157,7 +157,7 @@ impl Shared {
     }
 }
 
-/// Sends heart-beats until the connection ends.
+/// Sends heartbeats until the connection closes.
 fn beat(mut stream: TcpStream) {
     while stream.write_all(b"\n").is_ok() {
         std::thread::sleep(BEAT);

@@ -1,13 +1,13 @@
-//! Waiting for a condition, with a limit.
+//! Polls for a condition, with a timeout.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 const BETWEEN_PROBES: Duration = Duration::from_millis(20);
-/// A long wait probes less often, so that an idle test leaves the CPU to the others.
+/// Polling backs off to this interval, so that a waiting test leaves the CPU to other tests.
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// Calls `probe` until it returns `Ok`, and returns the value. An `Err` tells what was seen instead.
+/// Calls `probe` until it returns `Ok`, and returns the value. An `Err` describes the observed state.
 ///
 /// # Panics
 /// After `limit`. The message contains `what` and the last `Err`.

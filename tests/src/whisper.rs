@@ -17,7 +17,7 @@ use crate::points::Points;
 const HEADER_BYTES: u64 = 16;
 const POINT_BYTES: u64 = 12;
 
-/// The folder of whisper files of one carbon.
+/// The whisper directory of one carbon instance.
 #[derive(Debug)]
 pub struct Whisper {
     folder: PathBuf,
@@ -34,14 +34,14 @@ impl Whisper {
         Archive::open(&self.file(name)).and_then(|archive| archive.value(timestamp)).ok().flatten()
     }
 
-    /// The time and the value that were written first. `None`: nothing was written (yet).
+    /// The first timestamp and value written, or `None` if nothing has been written yet.
     pub fn first(&self, name: &str) -> Option<(i64, f64)> {
         let archive = Archive::open(&self.file(name)).ok()?;
         let timestamp = i64::from(read_u32(&archive.file, archive.offset).ok()?);
         (timestamp > 0).then_some(timestamp).zip(archive.value(timestamp).ok().flatten())
     }
 
-    /// The numbers of the points that are missing, or that have another value than was sent.
+    /// The indexes of the points that are missing or have an incorrect value.
     pub fn missing(&self, points: &Points, numbers: Range<usize>) -> Vec<usize> {
         let is_missing = |number: &usize| {
             let point = points.point(*number);
@@ -51,8 +51,8 @@ impl Whisper {
         numbers.filter(is_missing).collect()
     }
 
-    /// The times and values in the finest archive of every file, by its path in the folder. It leaves out a file that carbon is
-    /// still creating.
+    /// The timestamps and values in each file's highest-resolution archive, keyed by relative path. Skips files that
+    /// carbon is still creating.
     pub fn all(&self) -> BTreeMap<PathBuf, BTreeMap<u32, f64>> {
         let (mut all, mut open) = (BTreeMap::new(), vec![PathBuf::new()]);
         while let Some(path) = open.pop() {
@@ -74,7 +74,7 @@ impl Whisper {
         copy(&self.folder, folder);
     }
 
-    /// Replaces all files by those that [`Whisper::copy_to`] has copied to `folder`. Carbon must not run.
+    /// Restores the backup that [`Whisper::copy_to`] wrote to `folder`. Carbon must be stopped.
     ///
     /// # Panics
     /// If they cannot be replaced.
@@ -133,7 +133,7 @@ impl Archive {
     }
 }
 
-/// Copies the content of a folder. Sparse files stay sparse.
+/// Copies a directory's contents, preserving sparse files.
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a folder can be made");
     let copied = Command::new("cp").args(["-a", "--sparse=always"]).arg(from.join(".")).arg(to).status();

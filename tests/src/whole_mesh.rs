@@ -1,4 +1,4 @@
-//! A whole mesh: one agent, a link, a broker, two consumers, and carbon. Every line to carbon is counted.
+//! An end-to-end mesh: an agent, a link, a broker, two consumers and carbon. Every line sent to carbon is counted.
 
 use std::sync::Arc;
 use std::time::Duration;

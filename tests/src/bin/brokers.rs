@@ -1,6 +1,6 @@
-//! Starts the brokers that all tests of one run share. nextest calls this program once, before the tests that
-//! need a broker (`.config/nextest.toml`). The program returns when the brokers are ready, and writes their
-//! addresses to the file that `NEXTEST_ENV` names. The brokers end with the test run.
+//! Starts the brokers shared by a test run. nextest runs this setup script once, before the tests that need a broker
+//! (`.config/nextest.toml`). It waits until the brokers are ready, and writes their addresses to the file named by
+//! `NEXTEST_ENV`. The brokers stop when the test run finishes.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -50,7 +50,7 @@ fn start_keeper() -> anyhow::Result<()> {
     bail!("the brokers did not start ({status}):\n{log}")
 }
 
-/// Runs the brokers until `process` ends.
+/// Runs the brokers until `process` exits.
 fn keep_for(process: i32) -> anyhow::Result<()> {
     let process = Pid::from_raw(process).context("0 is no process")?;
     let test_run = pidfd_open(process, PidfdFlags::empty())?;

@@ -1,5 +1,5 @@
-//! A receiver for one STOMP session. It commits each SEND to SQLite and then sends the receipt. With `FULL`,
-//! the SEND is on disk by then. With `NORMAL` it may not be, and the checker of receipts has to detect this.
+//! A single-session STOMP receiver that commits each SEND to SQLite before sending the receipt. With `FULL`, the data
+//! is durable by then. With `NORMAL` it may not be, which the fsync checker must detect.
 //!
 //!     committer PORT DIR FULL|NORMAL
 

@@ -4,8 +4,8 @@
 //!     tokio_stomp consumer HOST PORT QUEUE LOGIN PASSCODE GRAPHITE-HOST GRAPHITE-PORT
 //!     tokio_stomp subscriber HOST PORT 1.2 ACK WHAT COUNT
 //!
-//! Its `connect` knows only TCP, so a session over TLS uses nothing but its codec. `tests/interop/place.rb`
-//! explains the environment variables.
+//! Its `connect` supports only plain TCP, so TLS sessions use just its codec. `tests/interop/place.rb` documents the
+//! environment variables.
 
 #![expect(clippy::print_stdout, reason = "a subscriber prints what it gets")]
 
@@ -75,8 +75,7 @@ async fn connect_over_tls(place: &str, host: &str, ca: PathBuf) -> anyhow::Resul
     }
 }
 
-/// Sends each line of standard input to `/queue/graphite`. The client can ask for only one receipt, with its
-/// DISCONNECT.
+/// Sends each line of standard input to `/queue/graphite`. The client can request a receipt only for DISCONNECT.
 async fn produce<T: Io>(mut session: Session<T>) -> anyhow::Result<()> {
     for line in stdin().lines() {
         let body = Some(line?.into_bytes());
@@ -106,7 +105,7 @@ async fn consume<T: Io>(mut session: Session<T>, queue: &str, graphite: &str) ->
     Ok(())
 }
 
-/// Does the same as `tests/interop/subscriber.rb`, which explains the arguments. It has no heart-beats.
+/// Behaves like `tests/interop/subscriber.rb`, which documents the arguments, but without heartbeats.
 async fn take<T: Io>(mut session: Session<T>, ack: &str, what: &str, count: usize) -> anyhow::Result<()> {
     let mode = match ack {
         "auto" => AckMode::Auto,

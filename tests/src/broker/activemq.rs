@@ -1,4 +1,4 @@
-//! One ActiveMQ Classic, as Debian packages it, without its web console.
+//! Runs Debian's ActiveMQ Classic without its web console.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! One Artemis with the settings of `artemis create`, without its web console.
+//! Runs Artemis with the `artemis create` defaults, without its web console.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -10,7 +10,7 @@ use crate::stomp::Stomp;
 
 use super::{LOGIN, PASSCODE, Ports, START_LIMIT, fresh_queue};
 
-/// These replace the 2 GB that Artemis takes by default.
+/// Overrides the default 2 GB heap.
 const JAVA_ARGUMENTS: &str = "-Xms64m -Xmx512m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dlog4j2.disableJmx=true \
                               --add-opens java.base/jdk.internal.misc=ALL-UNNAMED";
 const DEFAULT_STOMP_PORT: &str = ":61613?";
@@ -39,9 +39,9 @@ fn create(folder: &Path, instance: &Path, ports: &Ports) {
         Process::spawn("artemis create", &mut command, &folder.join("create.log")).wait(START_LIMIT);
     assert!(created.success(), "artemis create: {created}");
     change(&instance.join("etc/broker.xml"), DEFAULT_STOMP_PORT, &format!(":{}?", ports.stomp.number()));
-    // By default, Artemis takes nothing if the disk of this machine is nearly full.
+    // By default, Artemis blocks producers when the disk is nearly full.
     change(&instance.join("etc/broker.xml"), "<max-disk-usage>90<", "<max-disk-usage>-1<");
-    // Without this, a client with a wrong passcode is a guest.
+    // Without this setting, a client with an invalid passcode is logged in as a guest.
     change(
         &instance.join("etc/login.config"),
         GUESTS,
@@ -55,11 +55,11 @@ fn change(file: &Path, from: &str, to: &str) {
     fs::write(file, text.replace(from, to)).expect("the broker's folder can be written");
 }
 
-/// Deletes a queue by a message to the broker's management.
+/// Deletes a queue by sending a management message.
 pub(super) fn delete_queue(mut session: Stomp, queue: &str) -> io::Result<()> {
     let answers = fresh_queue("answers");
     session.subscribe(&answers, 1)?;
-    // With a content-length, this would be a message of bytes. The management reads only text.
+    // Omit content-length, which would make this a bytes message. Management requests must be text messages.
     let request = format!(
         "SEND\ndestination:activemq.management\n_AMQ_ResourceName:broker\n_AMQ_OperationName:destroyQueue\n\
          reply-to:{answers}\n\n[\"{queue}\"]\0"

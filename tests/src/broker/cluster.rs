@@ -1,4 +1,4 @@
-//! A cluster of RabbitMQ on loopback. Each node has its own files and ports. All nodes share one epmd and one
+//! Runs a RabbitMQ cluster on loopback. Each node has its own files and ports, and all nodes share one epmd and Erlang
 //! cookie.
 
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ pub struct Cluster {
     scratch: Scratch,
 }
 
-/// Fields are dropped in order: the process ends before its ports are released.
+/// Fields are dropped in order, so the process exits before its ports are released.
 #[derive(Debug)]
 struct Node {
     process: Process,

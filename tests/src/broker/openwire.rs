@@ -1,5 +1,5 @@
-//! ActiveMQ deletes a queue only for clients of its own protocol, OpenWire. This speaks just enough of version 1.
-//! Its specification is <https://activemq.apache.org/openwire-version-2-specification>.
+//! A minimal OpenWire version 1 client, because ActiveMQ cannot delete queues over STOMP. See
+//! <https://activemq.apache.org/openwire-version-2-specification>.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -20,7 +20,7 @@ pub(super) fn delete_queue(broker: SocketAddr, name: &str) -> io::Result<()> {
     write(&mut stream, &[&[WIRE_FORMAT_INFO], b"ActiveMQ", &1_u32.to_be_bytes(), &[0]])?;
     let connection = [&[1, CONNECTION_ID][..], &text("delete")].concat();
     let [id, login, passcode] = ["delete", super::LOGIN, super::PASSCODE].map(text);
-    // There is no path through other brokers, and neither a master nor a client that can be managed.
+    // The three zeros mean: no broker path, not a master connector, not manageable.
     request(&mut stream, CONNECTION_INFO, &[&connection, &id, &passcode, &login, &[0, 0, 0]])?;
     let no_time_limit_and_no_path = [0; 9];
     let queue = [&[1, QUEUE][..], &text(name), &[REMOVE], &no_time_limit_and_no_path].concat();
@@ -57,7 +57,7 @@ fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     Ok(command)
 }
 
-/// A string that is not null.
+/// Encodes a non-null string.
 fn text(text: &str) -> Vec<u8> {
     let length = u16::try_from(text.len()).expect("a short text");
     [&[1][..], &length.to_be_bytes(), text.as_bytes()].concat()

@@ -1,4 +1,4 @@
-//! One node of RabbitMQ with its own epmd. The system's epmd would outlive the test.
+//! Runs a RabbitMQ node with a private epmd, because the system epmd would outlive the test.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -13,8 +13,7 @@ const CONTROL: &str = "/usr/lib/rabbitmq/bin/rabbitmqctl";
 pub(super) const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 const EPMD_LIMIT: std::time::Duration = std::time::Duration::from_secs(20);
 
-/// Starts epmd and the node with the files in `folder`. The node is first in the result, because it must end
-/// first.
+/// Starts epmd and the node with the files in `folder`. The node comes first in the result, because it must exit first.
 pub(super) fn launch(kind: Kind, folder: &Path, ports: &Ports) -> Vec<Process> {
     configure(kind, folder, ports, "");
     let epmd = launch_epmd(folder, ports);
@@ -34,7 +33,7 @@ pub(super) fn control(kind: Kind, folder: &Path, ports: &Ports, arguments: &[&st
     let mut command = command(kind, CONTROL);
     environment(&mut command, folder, ports);
     command.args(arguments).stdin(Stdio::null());
-    // A node takes logins before it takes commands.
+    // A starting node accepts logins before it accepts commands.
     let output = until(START_LIMIT, "the end of RabbitMQ's start", || {
         let output = command.output().expect("rabbitmqctl can be run");
         let said = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -1,14 +1,14 @@
-//! Points for a carbon with the settings of its package, which stores one value per minute.
+//! Test points for carbon with Debian's default settings, which store one value per minute.
 
 use std::fmt::Write as _;
 
 use crate::points::now_seconds;
 use crate::whisper::Whisper;
 
-/// Each whisper file of the package has a value for each minute.
+/// The default whisper resolution, in seconds.
 pub const MINUTE: i64 = 60;
 
-/// Lines of `metrics` new metrics, with a value for each of the last minutes.
+/// Generates points for `metrics` new series, one for each of the last three minutes.
 pub fn new_metrics(prefix: &str, metrics: usize) -> Vec<(String, i64, f64)> {
     let last = now_seconds() / MINUTE * MINUTE - MINUTE;
     let points = (0..3).flat_map(|minute| (0..metrics).map(move |metric| (minute, metric)));

@@ -1,4 +1,4 @@
-//! The real relays of Debian, carbon-relay and carbon-c-relay, and stores that record which names a relay gives them.
+//! Runs Debian's carbon-relay and carbon-c-relay, and stub shards that record which names are routed to them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -19,7 +19,7 @@ use crate::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// A relay that takes lines, writes lines, and has room for all of them.
+/// A plaintext relay whose queue is large enough for all test input.
 #[derive(Debug)]
 pub struct Relay {
     _process: Process,
@@ -47,7 +47,8 @@ impl Relay {
         Self::listening(process, lines, scratch)
     }
 
-    /// Starts carbon-c-relay with this configuration. It writes no figures of its own. It leaves the letters `also` in names.
+    /// Starts carbon-c-relay with this configuration and no self-metrics. `also` lists extra characters to allow in
+    /// names.
     pub fn c(configuration: &str, also: &str) -> Self {
         let (scratch, lines) = (Scratch::new("carbon-c-relay"), Port::free());
         let text = format!("listen type linemode {} proto tcp;\n{configuration}", lines.address());
@@ -83,7 +84,7 @@ pub fn send(to: SocketAddr, lines: &str) {
     stream.read_to_end(&mut Vec::new()).expect("the receiver closes the connection");
 }
 
-/// The numbers of the stores that got each name, sorted. A store that got it twice is there twice.
+/// Maps each name to the sorted indexes of the shards that received it, with one entry per copy.
 pub type Places = BTreeMap<String, Vec<usize>>;
 
 /// Line receivers that record the names.
@@ -96,7 +97,7 @@ pub struct Shards {
 }
 
 impl Shards {
-    /// Starts one store on 127.0.0.N for each N in `hosts`.
+    /// Starts one shard on 127.0.0.N for each N in `hosts`.
     pub fn on(hosts: &[u8]) -> Self {
         let ports: Vec<Port> = hosts.iter().map(|_| Port::free()).collect();
         let address = |(&host, port): (&u8, &Port)| (Ipv4Addr::new(127, 0, 0, host), port.number()).into();
@@ -126,7 +127,7 @@ impl Shards {
         &self.addresses
     }
 
-    /// Waits until at least this many `lines` have arrived. Returns their places, and forgets them.
+    /// Waits for at least `lines` lines, then returns their placement and clears the record.
     pub fn take(&self, lines: usize) -> Places {
         until(LIMIT, &format!("{lines} lines at the stores"), || {
             let count = self.arrived.lock().len();
@@ -142,7 +143,7 @@ impl Shards {
 }
 
 impl Drop for Shards {
-    /// This ends the threads that accept, and frees the ports.
+    /// Stops the accept threads and frees the ports.
     fn drop(&mut self) {
         for listener in &self.listeners {
             rustix::net::shutdown(listener, rustix::net::Shutdown::Both).ok();

@@ -1,4 +1,4 @@
-//! One connection of a proxy. It has two directions, each with its own thread.
+//! Relays one proxied connection, with one thread per direction.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -16,10 +16,10 @@ use crate::ledger::Reader;
 /// How long a thread may take to notice a change of its relay.
 const POLL: Duration = Duration::from_millis(5);
 const CHUNK_BYTES: usize = 16 * 1024;
-/// The maximum number of bytes that may be on their way in one direction.
+/// The maximum number of bytes in flight per direction.
 const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// A client and its upstream. Both sockets close when its two threads have ended.
+/// A client and its upstream. Both sockets close once both threads have exited.
 #[derive(Debug)]
 pub(super) struct Relay {
     client: TcpStream,
@@ -65,7 +65,7 @@ impl Relay {
         Ok(Arc::downgrade(&relay))
     }
 
-    /// Ends it with an RST to both sides.
+    /// Aborts the connection with an RST to both sides.
     pub(super) fn reset(&self) {
         for socket in [&self.client, &self.upstream] {
             // A socket that is gone needs no RST.
@@ -74,7 +74,7 @@ impl Relay {
         self.ended.store(true, Ordering::SeqCst);
     }
 
-    /// Ends it with a FIN to both sides.
+    /// Closes the connection with a FIN to both sides.
     pub(super) fn close(&self) {
         for socket in [&self.client, &self.upstream] {
             // A socket that is gone needs no FIN.
@@ -100,7 +100,7 @@ impl Relay {
         Some((self.session.lock().expect("no code panics while it reads"), flight))
     }
 
-    /// Lines that went up and were not confirmed.
+    /// The number of forwarded lines that are unconfirmed.
     pub(super) fn unconfirmed_lines(&self) -> u64 {
         self.reader().unconfirmed_lines()
     }
@@ -112,9 +112,9 @@ impl Relay {
     /// Handles the FIN of a Graphite. After the client's half-close, the FIN is the receipt for all lines. A
     /// FIN before that means that lines are lost.
     ///
-    /// Without a proxy, the Graphite's kernel would answer with an RST if bytes arrived after an early close.
-    /// Here an early FIN could overtake the client's last bytes and look like a receipt. So the client gets
-    /// an RST instead.
+    /// Without a proxy, Graphite's kernel would respond with an RST to bytes that arrive after an early close. Through
+    /// the proxy, an early FIN could race with the client's last bytes and look like a receipt, so the client gets an
+    /// RST instead.
     fn upstream_said_fin(&self) {
         let Some(ledger) = &self.line.ledger else { return };
         if self.half_closed_by_client.load(Ordering::SeqCst) {
@@ -211,8 +211,7 @@ impl<'a> Pump<'a> {
         Ok(())
     }
 
-    /// The maximum number of bytes in the queue. With a rate limit, these are the bytes on their way and a
-    /// buffer of 50 ms before them.
+    /// The queue capacity in bytes. With a rate limit, this is the bandwidth-delay product plus a 50 ms buffer.
     fn queue_bytes_max(&self) -> usize {
         let limited = self.relay.line.bytes_per_second_max().map(|limit| {
             let milliseconds = self.relay.line.delay().as_millis() + 50;
@@ -264,14 +263,14 @@ impl<'a> Pump<'a> {
     }
 }
 
-/// Returns how many bytes `to` has accepted. This is 0 if it accepts none for a moment.
+/// Returns how many bytes `to` has accepted, or 0 if the write timed out.
 fn write_as_far_as_possible(
     relay: &Relay,
     direction: Direction,
     mut to: &TcpStream,
     bytes: &[u8],
 ) -> io::Result<usize> {
-    // The lock is held during the write, so that no answer is recorded before the frame that it answers.
+    // Hold the lock during the write, so that a response is never recorded before its request.
     let mut watched = relay.watched();
     let written = match to.write(bytes) {
         Ok(written) => written,

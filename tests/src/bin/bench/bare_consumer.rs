@@ -1,5 +1,4 @@
-//! A bare STOMP client that consumes a queue and acknowledges the messages. It shows the highest rate that
-//! the broker can deliver.
+//! A minimal STOMP client that consumes and acknowledges messages, to measure the broker's maximum delivery rate.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr};
@@ -10,8 +9,7 @@ use memchr::{memchr, memchr_iter, memmem};
 
 use crate::producer::{Sent, connect, open_session};
 
-/// The maximum number of messages without an ACK. The client sends one cumulative ACK for each quarter of
-/// them.
+/// The maximum number of unacknowledged messages. The client sends a cumulative ACK after each quarter of this window.
 const PREFETCH: usize = 256;
 const READ_BYTES: usize = 1024 * 1024;
 

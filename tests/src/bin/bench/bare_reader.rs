@@ -1,5 +1,5 @@
-//! Measures how fast the same producer can send the same lines to a reader that only counts them. This is the
-//! upper limit of the machine and its loopback at this moment.
+//! Measures producer throughput to a reader that only counts lines. This is the machine's current upper bound over
+//! loopback.
 
 use std::io::Read as _;
 use std::net::{Ipv4Addr, TcpListener};

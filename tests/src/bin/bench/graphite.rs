@@ -1,4 +1,4 @@
-//! A stand-in for Graphite: it counts lines, and answers a half-close once it has read everything.
+//! A Graphite stub that counts lines. After a half-close, it reads the remaining input and closes the connection.
 
 use std::io::Read as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result};
 const READ_BYTES: usize = 256 * 1024;
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(300);
 
-/// A stand-in that listens until it is dropped.
+/// A stub that listens until it is dropped.
 pub(crate) struct Graphite {
     address: SocketAddr,
     counts: Arc<Mutex<Counts>>,
@@ -61,7 +61,7 @@ impl Graphite {
 impl Drop for Graphite {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::SeqCst);
-        // This wakes the accepting thread, which then ends. An error means that it has ended already.
+        // Wake the accept thread so that it exits. An error means that it has already exited.
         TcpStream::connect(self.address).ok();
     }
 }

@@ -1,5 +1,5 @@
-//! Generates the lines that the benchmark sends. They look like collectd's: 58 bytes each on average, from
-//! 500 hosts with 20 metrics each. They are generated beforehand, so that the producer only writes.
+//! Generates collectd-style benchmark input: 500 hosts with 20 metrics each, averaging 58 bytes per line. Lines are
+//! generated in advance, so the producer only has to write them.
 
 use std::io::Write as _;
 
@@ -135,7 +135,7 @@ impl Payload {
         })
     }
 
-    /// Repeats the lines of a plaintext payload without end.
+    /// Cycles through the lines of a plaintext payload indefinitely.
     pub(crate) fn lines(&self) -> impl Iterator<Item = &[u8]> {
         self.bytes.split_inclusive(|&byte| byte == b'\n').cycle()
     }
@@ -150,8 +150,7 @@ pub(crate) fn append_send_to(queue: &str, number: usize, body: &[u8], into: &mut
     into.push(0);
 }
 
-/// Appends a line of series `number % SERIES`. The timestamp grows by a second each time all series have had
-/// a line.
+/// Appends a line for series `number % SERIES`. The timestamp advances by one second after each pass over all series.
 pub(crate) fn append_line(number: usize, into: &mut Vec<u8>) {
     let (series, tick) = (number % SERIES, number / SERIES);
     let (name, kind) = METRICS[series % METRICS.len()];
@@ -198,7 +197,7 @@ fn append_tagged_line(number: usize, value: f64, into: &mut Vec<u8>) {
     .unwrap_or_else(|_| unreachable!());
 }
 
-/// The number from which [`append_line`] made this line.
+/// Recovers the number that was passed to [`append_line`] to generate this line.
 pub(crate) fn number_of(line: &[u8]) -> Option<usize> {
     let (name_end, timestamp_at) = (memchr::memchr(b' ', line)?, memchr::memrchr(b' ', line)? + 1);
     number_of_point(&line[..name_end], digits(&line[timestamp_at..])?)
@@ -215,7 +214,7 @@ fn digits(text: &[u8]) -> Option<usize> {
         .try_fold(0, |number, byte| byte.is_ascii_digit().then(|| number * 10 + usize::from(byte - b'0')))
 }
 
-/// Turns consecutive numbers into scattered ones, with the finalizer of splitmix64.
+/// Hashes a number with the splitmix64 finalizer.
 fn mixed(number: usize) -> usize {
     let mut bits = (number as u64).wrapping_add(0x9e37_79b9_7f4a_7c15);
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

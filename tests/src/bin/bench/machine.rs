@@ -1,4 +1,4 @@
-//! The machine and the software versions of a measurement.
+//! Records the hardware and software versions used for a benchmark run.
 
 use std::fs;
 use std::process::Command;
@@ -62,7 +62,7 @@ impl Machine {
     }
 }
 
-/// The text after `key` and a colon, from the first such line of a file.
+/// Returns the value of the first `key: value` line in a file.
 fn after(path: &str, key: &str) -> String {
     let text = fs::read_to_string(path).unwrap_or_default();
     let value = text.lines().find_map(|line| line.strip_prefix(key)?.trim_start().strip_prefix(':'));

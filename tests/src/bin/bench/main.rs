@@ -1,11 +1,11 @@
-//! Measures how much the agent accepts and forwards, and what that costs. `tests/bench` runs this program.
+//! Benchmarks the agent's throughput and resource usage. `tests/bench` runs this program.
 //!
-//! Data flows one way. A row of [`rows`] measures. A [`report::Report`] compares the figures of all runs with
-//! their marks, and writes them as a table or as JSON lines.
+//! Each scenario in [`rows`] adds its results to a [`report::Report`], which compares the results of all runs with
+//! their targets and prints a table or JSON lines.
 //!
-//! The yardstick is [`simplest_spool`], a separate process. It gets the same lines from the same producer
-//! just before the agent does. Ratios compare the two values of such a pair. CPU seconds are the user and
-//! system time that a process uses until it has no more work. Peak memory is its `VmHWM`.
+//! The baseline ("yardstick" in the output) is [`simplest_spool`], running as a separate process. It receives the same
+//! lines from the same producer just before the agent does, and ratios are computed per pair of runs. CPU seconds are
+//! user plus system time until the process is idle. Peak memory is `VmHWM`.
 
 #![expect(
     clippy::disallowed_methods,
@@ -55,7 +55,7 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     Rivals(rivals::Settings),
-    /// Runs the yardstick.
+    /// Runs the baseline spool.
     #[command(hide = true)]
     SimplestSpool(simplest_spool::Options),
 }

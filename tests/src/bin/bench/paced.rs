@@ -1,4 +1,4 @@
-//! A producer that sends at a fixed rate. It uses one connection, or many in turn, as a fleet of hosts does.
+//! A fixed-rate producer. It uses a single connection, or round-robins over many to simulate a fleet of hosts.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr};
@@ -13,8 +13,8 @@ use crate::producer::{Sent, connect};
 /// The interval at which the producer sends the lines that are due.
 const TICK: Duration = Duration::from_millis(1);
 
-/// Sends `rate` lines a second for `time` over `connections`. Then half-closes all of them and waits for
-/// every FIN. The elapsed time covers only the sending.
+/// Sends `rate` lines per second for `time` over `connections`, then half-closes each connection and waits for its FIN.
+/// The elapsed time covers only the sending.
 pub(crate) fn send(
     to: SocketAddr,
     payload: &Payload,
@@ -48,8 +48,8 @@ pub(crate) fn send(
     Ok(Sent { lines: sent as u64, elapsed, cpu_seconds: 0.0 })
 }
 
-/// The number of lines in one write. A single connection writes at each tick. Each of several connections
-/// writes at most ten times a second.
+/// The number of lines per write. A single connection writes on every tick. With several connections, each writes at
+/// most ten times per second.
 fn lines_of_a_write(rate: usize, connections: usize) -> usize {
     let writes_per_second = if connections == 1 { 1000 } else { 10 * connections };
     (rate / writes_per_second).max(1)

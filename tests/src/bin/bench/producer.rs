@@ -1,5 +1,4 @@
-//! Producers that send prepared lines at full speed. The measured time ends when the receiver has confirmed
-//! everything.
+//! Producers that send pregenerated lines at maximum rate. Timing stops when the receiver has acknowledged every line.
 
 use std::io::{self, Read, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -13,8 +12,7 @@ use crate::lines::Payload;
 
 /// How long a producer waits for the receiver.
 const ANSWER_LIMIT: Duration = Duration::from_secs(60);
-/// The maximum number of lines in flight without a receipt. They are enough for one commit to run while the
-/// next one gathers.
+/// The maximum number of unacknowledged lines, large enough to fill the next group commit while the current one runs.
 const WINDOW_LINES: usize = 200_000;
 const ELAPSED_MIN: Duration = Duration::from_millis(1);
 /// The maximum number of messages in flight without a receipt.
@@ -71,7 +69,7 @@ pub(crate) fn stomp(to: SocketAddr, payload: &Payload, lines: usize) -> Result<S
         threads.spawn(|| receipts.count_in(answers));
         let sent = send_within_window(&mut stream, payload, lines, &receipts);
         if sent.is_err() {
-            // This ends the thread that counts receipts.
+            // Stop the thread that counts receipts.
             stream.shutdown(Shutdown::Both)?;
         }
         let messages = sent?;
@@ -110,7 +108,7 @@ pub(crate) fn connect(to: SocketAddr) -> Result<TcpStream> {
     Ok(stream)
 }
 
-/// Sends CONNECT and waits for the answer.
+/// Sends CONNECT and waits for the response.
 pub(crate) fn open_session(stream: &mut TcpStream) -> Result<()> {
     stream.write_all(b"CONNECT\naccept-version:1.2\nhost:/\nheart-beat:0,0\n\n\0")?;
     let mut answer = Vec::new();
@@ -123,8 +121,8 @@ pub(crate) fn open_session(stream: &mut TcpStream) -> Result<()> {
     Ok(())
 }
 
-/// Counts the receipts of one session. Every frame of the answer ends in a NUL, and a frame that is not a
-/// receipt ends the session. So counting the NULs is enough.
+/// Counts a session's receipts by counting NUL bytes. This works because every frame ends in a NUL, and any frame other
+/// than a receipt closes the session.
 #[derive(Debug, Default)]
 struct Receipts {
     /// The number of receipts, and how the session ended.

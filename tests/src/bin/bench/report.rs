@@ -1,4 +1,4 @@
-//! Collects the figures of all runs. Writes them with their marks, as a table or as JSON lines.
+//! Collects the results of all runs and prints them with their targets, as a table or as JSON lines.
 
 use std::fmt::Write as _;
 
@@ -7,42 +7,42 @@ use serde_json::json;
 
 use crate::producer::Sent;
 
-/// From this share of the yardstick on, a figure counts as level with it, because the machines are noisy.
+/// A result that reaches this fraction of the baseline counts as a tie, to allow for measurement noise.
 const LEVEL: f64 = 0.9;
 
-/// The target of a figure.
+/// The target for a result.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Mark {
     AtLeast(f64),
     AtMost(f64),
-    /// The minimum ratio to the yardstick, as in [`Figure::ratios`].
+    /// The minimum ratio to the baseline, as defined by [`Figure::ratios`].
     OfYardstick(f64),
 }
 
-/// Whether a figure meets its mark.
+/// Whether a result meets its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Met,
-    /// Below the yardstick, but by no more than the machine itself varies.
+    /// Below the baseline, but within measurement noise.
     Level,
     Missed,
 }
 
-/// One figure of one group, over all runs.
+/// One measured quantity in a group, across all runs.
 #[derive(Debug, Serialize)]
 struct Figure {
     group: String,
     unit: String,
     values: Vec<f64>,
-    /// The value of the yardstick just before each of `values`.
+    /// The baseline value measured just before each of `values`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     yardstick: Vec<f64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     marks: Vec<Mark>,
 }
 
-/// All figures, in the order in which they were first added.
+/// All results, in insertion order.
 #[derive(Debug, Default)]
 pub(crate) struct Report(Vec<Figure>);
 
@@ -52,20 +52,19 @@ impl Report {
         self.figure(group, unit, &[]).values.push(value);
     }
 
-    /// Adds a value that has a mark.
+    /// Adds a value that has a target.
     pub(crate) fn add_marked(&mut self, group: &str, unit: &str, value: f64, mark: Mark) {
         self.figure(group, unit, &[mark]).values.push(value);
     }
 
-    /// Adds a value, and the value of the yardstick just before it.
+    /// Adds a value together with the baseline measured just before it.
     pub(crate) fn add_pair(&mut self, group: &str, unit: &str, value: f64, yardstick: f64, marks: &[Mark]) {
         let figure = self.figure(group, unit, marks);
         figure.values.push(value);
         figure.yardstick.push(yardstick);
     }
 
-    /// Adds the CPU time and the rate of a transfer, each with the yardstick's. The CPU time is the one that
-    /// decides.
+    /// Adds a transfer's CPU time and throughput, each with its baseline. CPU time is the primary criterion.
     pub(crate) fn add_carried(
         &mut self,
         group: &str,
@@ -88,7 +87,7 @@ impl Report {
         &mut self.0[place]
     }
 
-    /// A table with one line for each figure.
+    /// Formats a table with one row per result.
     pub(crate) fn table(&self) -> String {
         let mut text = String::new();
         line(&mut text, &row(&HEAD.map(str::to_owned)));
@@ -104,7 +103,7 @@ impl Report {
         text
     }
 
-    /// One JSON object for each figure, each on its own line.
+    /// Formats one JSON line per result.
     pub(crate) fn json_lines(&self) -> String {
         let mut text = String::new();
         self.0.iter().for_each(|figure| line(&mut text, &figure.json().to_string()));
@@ -112,12 +111,12 @@ impl Report {
     }
 }
 
-/// The titles of [`Figure::cells`].
+/// The column headings for [`Figure::cells`].
 const HEAD: [&str; 6] =
     ["what", "in", "median", "least .. most", "yardstick: median, ratio of the pairs", "mark"];
 
 impl Figure {
-    /// The cells of a figure's line in a table, in the order of [`HEAD`].
+    /// The cells of this result's table row, in the order of [`HEAD`].
     fn cells(&self) -> [String; 6] {
         let (median, least, most) = spread(&self.values);
         [
@@ -134,8 +133,7 @@ impl Figure {
         spread(&self.values).0
     }
 
-    /// The agent's value divided by the yardstick's, for each pair. For a cost it is the inverse, so that
-    /// more is always better.
+    /// The ratio of agent to baseline for each pair of runs. Cost ratios are inverted, so higher is always better.
     fn ratios(&self) -> Vec<f64> {
         let is_rate = self.unit.starts_with("lines/s");
         let pairs = self.values.iter().zip(&self.yardstick);
@@ -211,7 +209,7 @@ pub(crate) fn spread(values: &[f64]) -> (f64, f64, f64) {
     (median, least, most)
 }
 
-/// Formats a value with three digits, and with k or M.
+/// Formats a value with three significant digits and a k or M suffix.
 pub(crate) fn short(value: f64) -> String {
     let (scaled, suffix) = match value {
         1e6.. => (value / 1e6, " M"),

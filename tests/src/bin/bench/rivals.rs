@@ -1,23 +1,21 @@
-//! Measures other programs (the rivals) side by side with the agent. Each runs in the configurations that
-//! come closest to what the agent does. `tests/bench rivals` installs and measures them.
+//! Compares the agent with other programs (rivals), each configured to match the agent's behaviour as closely as
+//! possible. `tests/bench rivals` installs and benchmarks them.
 //!
-//! Each rival is measured in three phases. Every phase begins with an empty folder:
-//! - **live**: the output is up, and lines go in at full speed over one connection. The time runs from the
-//!   first write to the last line at the sink. Then comes the **latency** of a paced stream, from the write
-//!   of each line to its arrival. This stream goes in ten lines at a time, or in messages of a hundred lines
-//!   if the rival takes many lines in a message.
-//! - **way out down**: nobody listens at the far end of the output, or nobody consumes from it. The time of
-//!   the input runs until the rival has confirmed everything. Its protocol decides how: by the last receipt,
-//!   or by the FIN that answers a half-close. The FIN only means that everything was read. Then the output
-//!   comes up, and the backlog **drains**. This time runs from the first line at the sink to the last.
-//! - **start with a backlog**: lines go in while the output is down. Then the rival stops in an orderly way,
-//!   and its disk usage is measured. It starts again with the output up. The time runs from this start to the
-//!   first line at the sink.
+//! Each rival is measured in three phases, each starting with an empty data directory:
+//! - **live**: the output is up, and lines are sent at maximum rate over one connection. Timing runs from the first
+//!   write until the last line reaches the sink. A fixed-rate stream then measures per-line **latency** from write to
+//!   arrival. That stream sends ten lines per write, or 100 lines per message if the rival uses multi-line messages.
+//! - **way out down**: the output has no listener or consumer. Ingestion is timed until the rival has acknowledged
+//!   everything. Depending on the protocol, that is the last receipt or the FIN after a half-close; the FIN only proves
+//!   that all input was read. The output then comes up and the backlog **drains**, timed from the first line at the
+//!   sink to the last.
+//! - **start with a backlog**: lines are sent while the output is down. The rival is shut down gracefully, its disk
+//!   usage is measured, and it is restarted with the output up. Timing runs from the restart until the first line
+//!   reaches the sink.
 //!
-//! Every line has a number, so that **missing** lines and lines that came **twice** are seen. Rates at the
-//! sink count only lines that arrived. CPU seconds are the user and system time of all processes of the rival
-//! until they have no more work. Memory is the sum of the `VmHWM` of its processes, the largest of the three
-//! phases. Bytes on disk are the growth of its folder.
+//! Lines are numbered to detect losses (**missing**) and duplicates (**twice**). Rates at the sink count only lines
+//! that arrived. CPU seconds are the user plus system time of all the rival's processes until they are idle. Memory is
+//! the sum of their `VmHWM`, taking the maximum over the three phases. Disk usage is the growth of the data directory.
 
 mod arrivals;
 mod carbon_c_relay;
@@ -92,8 +90,7 @@ fn look_at(rival: &Rival, payloads: &mut Payloads, figures: &mut Figures) -> Res
     let version = rival.version();
     figures.introduce(rival, version.as_deref().unwrap_or("not installed").to_owned());
     version.context("it is skipped")?;
-    // The harness panics if it cannot start a rival. That ends the measurement of this rival, not of the
-    // others.
+    // The harness panics if a rival fails to start. Catch the panic so that the other rivals are still measured.
     catch_unwind(AssertUnwindSafe(|| measure::measure(rival, payloads, figures)))
         .unwrap_or_else(|_| Err(anyhow!("the harness gave up, see above")))
 }

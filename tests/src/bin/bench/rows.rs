@@ -1,4 +1,4 @@
-//! The rows of the benchmark. Each row measures one topic and adds its figures to the report.
+//! The benchmark scenarios, called rows. Each row adds its results to the report.
 
 mod agents;
 mod backlog;
@@ -25,12 +25,12 @@ use anyhow::Result;
 use crate::report::{Mark, Report};
 use crate::settings::Bench;
 
-/// The usual mark for peak memory, in MiB.
+/// The default target for peak memory, in MiB.
 const PEAK_RSS: Mark = Mark::AtMost(32.0);
-/// The limit for a single wait.
+/// The timeout for a single wait.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// One topic of the benchmark.
+/// A benchmark scenario.
 pub(crate) struct Row {
     pub(crate) name: &'static str,
     /// The maximum number of runs of this row. Rows that take long and vary little have fewer runs.

@@ -1,4 +1,4 @@
-//! The settings of the benchmark, and the lines that it sends.
+//! Benchmark options and input data.
 
 use std::num::NonZeroUsize;
 use std::sync::OnceLock;
@@ -9,11 +9,11 @@ use anyhow::{Result, ensure};
 use crate::lines::Payload;
 use crate::rows::Row;
 
-/// The benchmark sends these lines repeatedly. The lines of a batch are compressed by themselves, so the
-/// repetition does not help.
+/// The benchmark cycles through this many lines. Batches are compressed independently, so repetition does not improve
+/// the compression ratio.
 const DISTINCT_LINES: usize = 500_000;
 
-/// The options of the command line.
+/// Command-line options.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Settings {
     /// Number of runs; the table shows the median.
@@ -71,7 +71,7 @@ impl Bench {
         ((full as f64 * self.settings.scale) as usize).max(1)
     }
 
-    /// Fails if a backlog was drained while something was measured beside it. At a small scale that is no fault.
+    /// Fails if the backlog ran out during a measurement that depends on it. Scaled-down runs are exempt.
     pub(crate) fn lasted(&self, backlog: u64, drained: f64) -> Result<()> {
         ensure!(
             drained < backlog as f64 || self.settings.scale < 1.0,

@@ -1,10 +1,10 @@
-//! The yardstick of the benchmark, not a product: the simplest spool with the right durability. One thread
-//! for each connection reads plaintext over TCP and checks the lines. The lines go into SQLite as blobs of up
-//! to 1000 lines, with zstd level 1, WAL and `synchronous=FULL`. A commit takes as many blobs as have queued.
-//! They leave as STOMP SENDs with receipts, and the next commit deletes those that have their receipt.
+//! The benchmark baseline: the simplest spool with the same durability as the agent. It is not for production use. One
+//! thread per connection reads and validates plaintext over TCP. Lines are stored in SQLite as blobs of up to 1000
+//! lines, with zstd level 1, WAL and `synchronous=FULL`. Queued blobs are written by group commit and forwarded as
+//! STOMP SENDs with receipts. The next commit deletes the acknowledged blobs.
 //!
-//! It runs as its own process, so that its resource usage can be read like an agent's. It trusts its upstream
-//! and its disk, and ends at any fault.
+//! It runs as a separate process, so that its resource usage can be measured like an agent's. It trusts its upstream
+//! and its disk, and exits on any unexpected error.
 
 use std::collections::VecDeque;
 use std::io::{Read as _, Write as _};
@@ -26,7 +26,7 @@ const LINES_OF_A_BLOB: usize = 1000;
 const BLOB_BYTES: usize = 80 * 1024;
 const BLOBS_QUEUED: usize = 128;
 const BLOBS_OF_A_COMMIT: usize = 32;
-/// Blobs that are read and sent in one write. As many others may still wait for their receipt.
+/// Blobs read and sent per write. The same number of earlier blobs may still be unacknowledged.
 const BLOBS_OF_A_WRITE: usize = 16;
 const READ_BYTES: usize = 256 * 1024;
 const BLOB_RAW_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -52,7 +52,7 @@ struct Blob {
     lines: usize,
 }
 
-/// How far the blobs have come. All threads share this.
+/// Commit and delivery progress, shared by all threads.
 struct Progress {
     marks: Mutex<Marks>,
     changed: Condvar,
@@ -60,11 +60,11 @@ struct Progress {
 
 #[derive(Default)]
 struct Marks {
-    /// Blobs that wait for their commit.
+    /// Blobs waiting to be committed.
     queued: usize,
     /// The last row that is committed.
     committed: i64,
-    /// The last row that has its receipt.
+    /// The last acknowledged row.
     confirmed: i64,
 }
 
@@ -83,7 +83,7 @@ impl Progress {
     }
 }
 
-/// Runs until the process is ended.
+/// Runs until the process is killed.
 pub(crate) fn run(options: &Options) -> Result<()> {
     let database = open(&options.database)?;
     let last = "SELECT coalesce(max(id), 0) FROM blobs";
@@ -97,7 +97,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     thread::spawn(move || or_end(forward(upstream, &reader, progress)));
     for connection in TcpListener::bind(options.listen)?.incoming() {
         let (connection, blobs) = (connection?, blobs.clone());
-        // An error ends only this connection.
+        // An error closes only this connection.
         thread::spawn(move || take(connection, &blobs, progress));
     }
     Ok(())
@@ -223,7 +223,7 @@ fn shrink(database: &Connection) -> Result<bool> {
     Ok(more)
 }
 
-/// Forwards blobs without end. Connects again whenever a session breaks.
+/// Forwards blobs indefinitely, reconnecting whenever the session fails.
 fn forward(upstream: SocketAddr, database: &Connection, progress: &'static Progress) -> Result<()> {
     loop {
         if let Ok(connection) = TcpStream::connect(upstream) {
@@ -233,8 +233,7 @@ fn forward(upstream: SocketAddr, database: &Connection, progress: &'static Progr
     }
 }
 
-/// The rows of a session that have no receipt yet, in the order in which they were sent, and whether the
-/// session has broken.
+/// A session's unacknowledged rows in send order, and whether the session has failed.
 #[derive(Default)]
 struct Session {
     open: Mutex<(VecDeque<i64>, bool)>,
@@ -247,7 +246,7 @@ impl Session {
     }
 }
 
-/// Sends blobs until the session breaks. That is not an error; only faults of the database are.
+/// Sends blobs until the session fails. Only database failures are returned as errors.
 fn send(mut connection: TcpStream, database: &Connection, progress: &'static Progress) -> Result<()> {
     if crate::producer::open_session(&mut connection).is_err() {
         return Ok(());

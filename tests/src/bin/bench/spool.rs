@@ -1,4 +1,4 @@
-//! The two programs that the benchmark measures as a spool, the agent and the yardstick, as processes.
+//! A common interface to the two processes under test: the agent and the baseline.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub(crate) trait Spool {
     /// Its process id.
     fn process(&self) -> u32;
 
-    /// Runs `carry`, and adds the CPU time that the process uses until it has no more work.
+    /// Runs `carry`, and adds the CPU time that the process uses until it is idle.
     fn measured(&self, carry: impl FnOnce() -> Result<Sent>) -> Result<Sent> {
         let before = cpu_seconds(self.process())?;
         let carried = carry()?;
@@ -30,8 +30,8 @@ pub(crate) trait Spool {
     }
 }
 
-/// The simplest spool ([`crate::simplest_spool`]) in a temporary folder. Fields are dropped in order: the
-/// process ends before its port and folder are released.
+/// The baseline ([`crate::simplest_spool`]), running in a temporary directory. Fields are dropped in order, so the
+/// process exits before its port and directory are released.
 pub(crate) struct Yardstick {
     process: Process,
     listen: Port,
@@ -39,7 +39,7 @@ pub(crate) struct Yardstick {
 }
 
 impl Yardstick {
-    /// Starts one that forwards to `upstream`.
+    /// Starts a baseline process that forwards to `upstream`.
     pub(crate) fn start(upstream: SocketAddr) -> Result<Self> {
         let (scratch, listen) = (Scratch::new("yardstick"), Port::free());
         let mut command = Process::command(std::env::current_exe()?);

@@ -1,4 +1,4 @@
-//! The agent that the benchmark measures: a new process in a temporary folder.
+//! The agent under test, running as a new process in a temporary directory.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -28,12 +28,12 @@ const BLOCK_BYTES: u64 = 512;
 const EDGE: &str = "edge";
 const HUB: &str = "hub";
 
-/// One agent. Fields are dropped in order: the process ends before its ports and folder are released.
+/// A running agent. Fields are dropped in order, so the process exits before its ports and directory are released.
 pub(crate) struct Subject {
     agent: Packetboat,
     station: MeshAgentFixture,
     topology: PathBuf,
-    /// The folder of its spool.
+    /// The spool directory.
     folder: PathBuf,
     _scratch: Scratch,
 }
@@ -44,7 +44,7 @@ impl Subject {
         Self::before_broker(upstream, QUEUE)
     }
 
-    /// Starts an agent that only keeps metrics. Its producers need this login, and the passcode with this hash.
+    /// Starts an agent without links. Producers must authenticate as `login`, with the passcode that matches `hash`.
     pub(crate) fn with_a_user(login: &str, hash: &str) -> Self {
         let user = format!("users: {{ {login}: {{ passcode_hash: \"{hash}\", send: {QUEUE} }} }}");
         Self::start(EDGE, QUEUE, "", &[&user], "")
@@ -102,7 +102,7 @@ impl Subject {
         until(LINK_LIMIT, "the link", || when(self.metric("packetboat_link_up") == 1.0, "down"));
     }
 
-    /// Rows of the spool that wait for the link.
+    /// The number of spool rows queued for the link.
     pub(crate) fn backlog_rows(&self) -> f64 {
         self.metric("packetboat_backlog_batches")
     }
@@ -139,8 +139,8 @@ impl Subject {
         }
     }
 
-    /// Fills it with `lines` lines while its link is down, and restarts it. Everything that waits at a start is
-    /// backlog. Returns the number of lines.
+    /// Sends `lines` lines while the link is down, then restarts the agent so that none of them counts as fresh.
+    /// Returns the number of lines sent.
     pub(crate) fn fill(&mut self, payload: &Payload, lines: usize) -> Result<u64> {
         let sent = producer::plaintext(self.graphite(), payload, lines)?;
         self.stop()?;
@@ -155,7 +155,7 @@ impl Subject {
         fs::write(&self.topology, text).context("the topology cannot be written")
     }
 
-    /// Sends SIGTERM and waits for its end.
+    /// Sends SIGTERM and waits for the agent to exit.
     pub(crate) fn stop(&mut self) -> Result<()> {
         let status = self.agent.terminate(STOP_LIMIT);
         ensure!(status.success(), "the agent ended with {status}");

@@ -1,5 +1,5 @@
-//! Lines whose way is timed. One connection sends 10,000 of them a second, each within a tick of its due time. The
-//! value of a line is its number, so that the stub can identify it.
+//! Latency probes. One connection sends 10,000 lines per second, each within one tick of its scheduled time. A line's
+//! value is its index, which lets the stub identify it.
 
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
@@ -40,7 +40,7 @@ impl TimedLines {
         self.pace(|text| stream.write_all(text.as_bytes()))
     }
 
-    /// Does the same in SENDs that ask for a receipt.
+    /// Writes all lines in SENDs that request a receipt. Returns when each line was written.
     pub(crate) fn send_for_receipts(&self, to: SocketAddr) -> Result<Vec<Instant>> {
         let mut stream = connect(to)?;
         open_session(&mut stream)?;
@@ -85,7 +85,7 @@ impl TimedLines {
         self.lock().iter().flatten().count()
     }
 
-    /// Waits for all lines. Returns how long each one was on its way, the quickest first.
+    /// Waits for all lines, and returns their latencies in ascending order.
     pub(crate) fn delays(&self, departures: &[Instant]) -> Result<Vec<Duration>> {
         until(ARRIVAL_LIMIT, "the timed lines", || {
             let arrived = self.arrived_count();
@@ -104,7 +104,7 @@ impl TimedLines {
     }
 }
 
-/// The duration that `percent` of the sorted `delays` do not exceed, in ms.
+/// Returns a percentile of the sorted `delays`, in milliseconds.
 pub(crate) fn percentile_ms(delays: &[Duration], percent: usize) -> f64 {
     delays[(delays.len() - 1) * percent / 100].as_secs_f64() * 1e3
 }

@@ -1,5 +1,5 @@
-//! A stub of a STOMP upstream. It counts lines and answers each receipt at once, so that it does not limit
-//! the agent. It understands only the frames that an agent sends.
+//! A STOMP upstream stub that counts lines and sends receipts immediately, so that it is never the bottleneck. It
+//! supports only the frames that an agent sends.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -60,7 +60,7 @@ impl Upstream {
         Self::watched(port, |_| ())
     }
 
-    /// As [`Upstream::start`], and calls `watch` with the body of each SEND before its receipt leaves.
+    /// Like [`Upstream::start`], but calls `watch` with each SEND body before sending the receipt.
     pub(crate) fn watched(port: &Port, watch: impl Fn(&[u8]) + Send + Sync + 'static) -> Self {
         let watch: Arc<Watcher> = Arc::new(watch);
         let (listener, address) = (port.listen(), port.address());
@@ -97,12 +97,12 @@ impl Upstream {
 impl Drop for Upstream {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::SeqCst);
-        // This wakes the accepting thread, which then ends. An error means that it has ended already.
+        // Wake the accept thread so that it exits. An error means that it has already exited.
         TcpStream::connect(self.address).ok();
     }
 }
 
-/// Answers one session until it ends. The agent sees a fault of the stub as the end of the session.
+/// Serves one session until it closes. The agent sees an error in the stub as a disconnect.
 fn serve(mut connection: TcpStream, counts: &Mutex<Counts>, watch: &Watcher) -> Result<()> {
     connection.set_nodelay(true)?;
     let (mut buffer, mut filled, mut answers) = (vec![0; 4 * READ_BYTES], 0, Vec::new());

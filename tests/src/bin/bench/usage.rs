@@ -1,4 +1,4 @@
-//! Reads from Linux's `/proc` what a process or a thread has used.
+//! Reads process and thread resource usage from Linux's `/proc`.
 
 use std::fs;
 use std::thread;
@@ -14,7 +14,7 @@ const REST: Duration = Duration::from_millis(150);
 const REST_CPU_SECONDS: f64 = 0.011;
 const REST_LIMIT: Duration = Duration::from_secs(10);
 
-/// The user and system time of process `id`, including threads that have ended.
+/// The user and system time of process `id`, including threads that have exited.
 pub(crate) fn cpu_seconds(id: u32) -> Result<f64> {
     read_cpu_seconds(&format!("/proc/{id}/stat"))
 }
@@ -39,7 +39,7 @@ pub(crate) fn fine_cpu_seconds(id: u32) -> Result<f64> {
     let mut nanoseconds = 0.0;
     for task in fs::read_dir(&folder).context(folder)? {
         let path = task?.path().join("schedstat");
-        // A thread may end meanwhile.
+        // The thread may have exited since the directory was listed.
         let Ok(text) = fs::read_to_string(&path) else { continue };
         let first = text.split_whitespace().next().context("an empty schedstat")?;
         nanoseconds += first.parse::<f64>()?;
@@ -71,7 +71,7 @@ pub(crate) fn rss_mib(id: u32) -> Result<f64> {
     status_mib(id, "VmRSS:")
 }
 
-/// The part of it that is no page of the program's file.
+/// The anonymous resident memory of process `id`, which excludes the mapped executable.
 pub(crate) fn own_mib(id: u32) -> Result<f64> {
     status_mib(id, "RssAnon:")
 }

@@ -1,4 +1,4 @@
-//! The blocks of a disk, in memory. A write reaches the cache, and only a flush makes it durable.
+//! An in-memory block device with a write cache. Writes become durable only when flushed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,10 +9,10 @@ use rustix::io::Errno;
 const BLOCK_BYTES: usize = 4096;
 /// Each compressed batch begins with these bytes.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-/// The first byte of a page of SQLite that holds rows.
+/// The first byte of a SQLite table leaf page.
 const LEAF_PAGE: u8 = 0x0d;
 
-/// A disk. Blocks that nobody has written hold zeros.
+/// A disk. Unwritten blocks read as zeros.
 #[derive(Default)]
 pub(crate) struct Blocks {
     durable: BTreeMap<usize, Vec<u8>>,
@@ -23,9 +23,9 @@ pub(crate) struct Blocks {
     failed_writes: u64,
 }
 
-/// A power cut to come.
+/// A scheduled power failure.
 struct Cut {
-    /// So many flushes succeed before it.
+    /// The number of flushes that succeed before the power fails.
     flushes: u64,
     forgotten_percent: u8,
     seed: u64,
@@ -33,23 +33,23 @@ struct Cut {
 
 /// Writes that will fail.
 struct Failure {
-    /// Tells whether a block lets its write fail.
+    /// Returns whether a write that contains this block should fail.
     hits: fn(&[u8]) -> bool,
     writes: u64,
-    /// Writes at this offset fail again. The kernel splits a long write, and repeats it from the piece that has failed.
+    /// Writes at this offset keep failing, because the kernel splits a long write and retries from the failed part.
     last_offset: Option<usize>,
 }
 
 impl Blocks {
-    /// Follows a command. Returns `on` or `off`, and the number of writes that `fail` has hit.
+    /// Executes a command. Returns the power state (`on` or `off`) and the number of injected write failures.
     ///
     /// | command | effect |
     /// |---|---|
-    /// | `cut PERCENT SEED` | cuts the power now, and forgets this share of the cached blocks |
-    /// | `cut PERCENT SEED FLUSHES` | does so in place of the flush that follows `FLUSHES` more |
-    /// | `fail batches WRITES` | fails so many writes that hold a batch |
-    /// | `fail pages WRITES` | fails so many writes that hold a batch in a page of the database |
-    /// | `mend` | switches the power on, and ends every fault |
+    /// | `cut PERCENT SEED` | cuts the power now, losing this percentage of the cached blocks |
+    /// | `cut PERCENT SEED FLUSHES` | lets `FLUSHES` flushes succeed, and cuts the power during the next flush |
+    /// | `fail batches WRITES` | fails the next `WRITES` writes that contain a batch |
+    /// | `fail pages WRITES` | fails the next `WRITES` writes that contain a database page with a batch |
+    /// | `mend` | restores the power and clears all injected faults |
     /// | `state` | none |
     pub(crate) fn obey(&mut self, command: &str) -> anyhow::Result<String> {
         match command.split(' ').collect::<Vec<_>>()[..] {
@@ -90,7 +90,7 @@ impl Blocks {
         }
         for (number, part) in pieces(offset, data.len()) {
             let (piece, rest) = data.split_at(part.len());
-            // mkfs writes many zeros, and these need no memory.
+            // Skip unchanged data, so that the many zeros written by mkfs use no memory.
             if self.block(number)[part.clone()] != *piece {
                 let mut block = self.block(number).to_vec();
                 block[part].copy_from_slice(piece);
@@ -132,7 +132,7 @@ impl Blocks {
     }
 }
 
-/// The blocks that a range of bytes touches: the number of each, and the part of it.
+/// Splits a byte range into block numbers and the range within each block.
 fn pieces(offset: usize, bytes: usize) -> impl Iterator<Item = (usize, Range<usize>)> {
     let end = offset + bytes;
     (offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES)).map(move |number| {
@@ -145,7 +145,7 @@ fn has_batch(block: &[u8]) -> bool {
     memchr::memmem::find(block, &ZSTD_MAGIC).is_some()
 }
 
-/// A page of the database begins where a block begins. In the write-ahead log that is rare.
+/// Pages are block-aligned in the database file, but rarely in the write-ahead log.
 fn is_page_with_batch(block: &[u8]) -> bool {
     block.starts_with(&[LEAF_PAGE]) && has_batch(block)
 }

@@ -1,4 +1,4 @@
-//! The part of the FUSE protocol that a file system of one file needs. `linux/fuse.h` has the numbers and the layouts.
+//! The subset of the FUSE protocol needed for a single-file file system. See `linux/fuse.h` for opcodes and layouts.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -24,7 +24,7 @@ const WITHOUT_ANSWER: [u32; 3] = [2, 36, 42];
 /// The length of `fuse_in_header`, and also of `fuse_write_in`.
 const HEAD_BYTES: usize = 40;
 const WRITE_BYTES_MAX: u32 = 128 * 1024;
-/// Without this flag of OPEN, the page cache would remember blocks that the disk has forgotten.
+/// Without this OPEN flag, the page cache would retain blocks that the disk has lost.
 const DIRECT_IO: u32 = 1;
 const REGULAR_FILE: u32 = 0o100_600;
 
@@ -54,7 +54,7 @@ impl Mount {
         Ok(Self { kernel, bytes })
     }
 
-    /// Answers the kernel until the file is unmounted.
+    /// Serves kernel requests until the file is unmounted.
     pub(crate) fn serve(mut self, blocks: &Mutex<Blocks>) -> anyhow::Result<()> {
         let mut buffer = vec![0; 2 * WRITE_BYTES_MAX as usize];
         loop {
@@ -71,7 +71,7 @@ impl Mount {
                 Err(errno) => (-errno.raw_os_error(), Vec::new()),
             };
             let length = u32::try_from(16 + body.len())?;
-            // The kernel refuses an answer that nobody waits for any more.
+            // The kernel rejects responses to abandoned requests.
             drop(self.kernel.write(&[&length.to_ne_bytes()[..], &error.to_ne_bytes(), &id, &body].concat()));
         }
     }
@@ -103,7 +103,7 @@ impl Mount {
         [long, words(&[0, 0, 0, REGULAR_FILE, 1, 0, 0, 0, 0, 0])].concat()
     }
 
-    /// The offset and the length of a READ or a WRITE. It ends where the file ends.
+    /// The offset and length of a READ or WRITE, clamped to the end of the file.
     fn range(&self, body: &[u8]) -> Result<(usize, u32), Errno> {
         let offset = usize::try_from(u64::from_ne_bytes(field(body, 8))).map_err(|_| Errno::INVAL)?;
         let left = u32::try_from(self.bytes.saturating_sub(offset)).unwrap_or(u32::MAX);

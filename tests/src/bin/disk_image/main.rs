@@ -1,11 +1,12 @@
-//! Serves the image of a disk with a write cache, as a FUSE file system of one file. The disk can lose its power and
-//! fail writes. `tests::faulty_disk` starts this program.
+//! Serves a disk image with a write cache as a single-file FUSE file system, and simulates power failures and write
+//! errors. `tests::faulty_disk` starts this program.
 //!
 //!     disk_image FILE BYTES SOCKET
 //!
-//! Each connection to `SOCKET` brings one command, and gets the state of the disk. [`Blocks::obey`] lists the commands.
+//! Each connection to `SOCKET` sends one command and receives the disk state. [`Blocks::obey`] lists the commands.
 //!
-//! This is a process of its own, because a killed process cannot end while it waits for a file that it serves itself.
+//! The server is a separate process, because a killed process cannot exit while it is blocked on a file that it serves
+//! itself.
 
 mod blocks;
 mod fuse;
@@ -35,7 +36,7 @@ fn obey(commands: &UnixListener, blocks: &Mutex<Blocks>) -> anyhow::Result<()> {
         let mut command = String::new();
         connection.read_to_string(&mut command)?;
         let answer = blocks.lock().obey(&command).unwrap_or_else(|error| format!("{command}: {error}"));
-        // A client that only looks for the socket has gone by now.
+        // A client that was only probing the socket has already disconnected.
         drop(connection.write_all(answer.as_bytes()));
     }
 }

@@ -1,4 +1,4 @@
-//! The lines of the workloads. They are the same in every run.
+//! Generates deterministic input for the workloads.
 
 use std::io::Write as _;
 
@@ -38,8 +38,7 @@ pub(crate) fn usual(count: usize) -> Vec<u8> {
     lines
 }
 
-/// `count` lines in unusual forms. The agent rewrites nine of ten before it stores them, and refuses the
-/// tenth.
+/// Generates `count` lines in unusual formats. The agent normalizes nine out of ten, and rejects the tenth.
 pub(crate) fn odd(count: usize) -> Vec<u8> {
     let mut lines = Vec::new();
     for number in 0..count {

@@ -1,5 +1,5 @@
-//! Measures each processing step by itself, without sockets and other threads. `tests/instructions` runs this
-//! program. Each workload is written once and measured in two ways:
+//! Microbenchmarks for individual processing steps, without sockets or other threads. `tests/instructions` runs this
+//! program. Each workload is defined once and can be measured in two ways:
 //!
 //! ```text
 //! micro --bench [FILTER]   measures wall time with divan; `--help` shows its options
@@ -7,15 +7,15 @@
 //! micro once NAME          runs one of them once, for callgrind, which counts the instructions of `measured`
 //! ```
 //!
-//! Every run does the same work: the inputs are fixed, and there is one thread. Everything that is kept from
-//! batch to batch (compressors, prepared statements, free pages) has been used before.
+//! Runs are deterministic: single-threaded, with fixed inputs. State that is reused between batches (compressors,
+//! prepared statements, free pages) is warmed up first.
 //!
-//! - **check**: checks 1000 lines, either in the form in which they are stored or in other forms.
-//! - **rules**: applies 50 rules to 1000 checked lines, whose names have come before.
+//! - **check**: validates 1000 lines, in either canonical or unusual formats.
+//! - **rules**: applies 50 rules to 1000 validated lines with previously seen names.
 //! - **stomp-decode**: decodes frames. **stomp-session**: also interprets each SEND, checks its lines and
 //!   writes its RECEIPT. Both get 1000 lines, with 500 or 1 in a SEND.
-//! - **intake**: adds 900 checked lines of new series to an open batch. It does not become full, so none is sealed.
-//!   **intake-known**: adds 450 lines of series that have come before.
+//! - **intake**: adds 900 validated lines of new series to an open batch, which is too few to seal it.
+//!   **intake-known**: adds 450 lines of known series.
 //! - **seal**: seals a batch of 1000 lines.
 //! - **commit**, **lease**, **confirm**: commits 32 such batches in one transaction, leases them, or confirms
 //!   them in one transaction. There is no checkpoint in any of them. Wall time includes the fsync,

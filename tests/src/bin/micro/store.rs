@@ -1,4 +1,4 @@
-//! A spool that the benchmark uses directly, as the spool thread does, but on its own thread.
+//! Drives a spool directly from the benchmark thread, in place of the spool thread.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// An empty store that has already processed as many batches as the benchmark will send through it.
+    /// Creates an empty store, warmed up with as many batches as the benchmark will use.
     pub(crate) fn used() -> Self {
         let (handle, _kept) = handle();
         let sealed = (0..BATCHES).map(|_| handle.seal(batch(), 0)).collect();
@@ -59,7 +59,7 @@ impl Store {
         self.spool.forget_recent();
     }
 
-    /// Leases everything that waits.
+    /// Leases all queued batches.
     pub(crate) fn lease(&mut self) -> Vec<LeasedBatch> {
         let mut all = Vec::new();
         loop {

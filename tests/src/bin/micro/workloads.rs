@@ -1,4 +1,4 @@
-//! Every workload: its name, its lines, and how it is prepared.
+//! Defines each workload's name, line count and setup.
 
 use std::fmt;
 use std::hint::black_box;
@@ -82,7 +82,7 @@ fn checking(body: Vec<u8>) -> Work {
     })
 }
 
-/// 49 rules that change no name, and the `last` one.
+/// Applies 49 rules that match nothing, followed by the `last` rule.
 fn ruling(last: &str) -> Work {
     let idle: Vec<_> = (0..49).map(|number| format!("{{ drop: bench.*.debug{number}.** }}")).collect();
     let text = format!("mesh: m\nagents: {{ a: {{ rules: [{}, {last}] }} }}", idle.join(", "));
@@ -122,7 +122,7 @@ fn again(mut work: impl FnMut() -> usize + 'static) -> Work {
     Box::new(work)
 }
 
-/// Takes the lines of so many `series`, of which the first ones are `known`.
+/// Ingests one line for each of `series` series. The first `known` series have been seen before.
 fn intake(known: usize, series: usize) -> Work {
     let (spool, kept) = store::handle();
     let metrics = Arc::new(Metrics::new().expect("metrics"));
@@ -175,8 +175,7 @@ fn encoding(form: Encoding, commit: fn(&mut Store)) -> Work {
     let mut store = Store::used();
     commit(&mut store);
     let mut leased = store.lease();
-    // The epoch is random, and some digits take more instructions to write than others. So the benchmark sets
-    // a fixed one.
+    // Use a fixed epoch, because the instruction count for formatting a random epoch depends on its digits.
     let labels = leased.iter_mut().filter_map(|leased| leased.batch.label.as_mut());
     labels.for_each(|label| label.epoch = Epoch([0xab; 16]));
     again(move || {

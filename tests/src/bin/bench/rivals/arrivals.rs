@@ -1,5 +1,4 @@
-//! Records the lines that have come out of a rival. Every line has a number, so that missing lines and
-//! duplicates are seen.
+//! Records the lines that a rival delivers. Lines are numbered to detect losses and duplicates.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -17,7 +16,7 @@ pub(crate) struct Stamps {
 }
 
 impl Stamps {
-    /// For this many lines, none of which was sent yet.
+    /// Allocates timestamps for `lines` unsent lines.
     pub(crate) fn new(lines: usize) -> Self {
         let sent = std::iter::repeat_with(AtomicU64::default).take(lines).collect();
         Self { since: Instant::now(), sent }
@@ -48,7 +47,7 @@ pub(crate) struct Arrivals {
     seen: Vec<u64>,
     pub(crate) lines: usize,
     pub(crate) twice: usize,
-    /// Lines that nobody sent.
+    /// Lines that the benchmark did not send.
     pub(crate) foreign: usize,
     pub(crate) first: Option<Instant>,
     /// When the last new line arrived. Duplicates do not count.
@@ -111,7 +110,7 @@ impl Arrivals {
         self.on_the_way.extend(self.stamps.as_ref().and_then(|stamps| stamps.micros_since(number, now)));
     }
 
-    /// The delay that this share of the lines did not exceed. A `share` of 0.5 gives the median.
+    /// Returns a latency quantile. A `share` of 0.5 gives the median.
     pub(crate) fn quantile(&self, share: f64) -> Option<Duration> {
         let mut sorted = self.on_the_way.clone();
         sorted.sort_unstable();

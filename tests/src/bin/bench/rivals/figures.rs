@@ -1,4 +1,4 @@
-//! Collects the figures of all rivals in all runs. Shows them side by side, or as JSON lines.
+//! Collects the results of all rivals and runs, and prints them as comparison tables or JSON lines.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,7 @@ use serde_json::json;
 use super::rival::Rival;
 use crate::report::{short, spread};
 
-/// All figures and notes, in the order in which they were first added.
+/// All results and notes, in insertion order.
 #[derive(Default)]
 pub(crate) struct Figures {
     figures: Vec<Figure>,
@@ -21,12 +21,12 @@ struct Figure {
     values: Vec<f64>,
 }
 
-/// The facts that belong to the figures of one rival.
+/// Metadata printed with a rival's results.
 struct Note {
     rival: &'static str,
     version: String,
     durability: &'static str,
-    /// The reasons why the rival was not measured, or only in part.
+    /// Errors that prevented some or all measurements.
     faults: Vec<String>,
 }
 
@@ -39,7 +39,7 @@ impl Figures {
         }
     }
 
-    /// Records why a figure is missing. The same reason in several runs is recorded once.
+    /// Records why a result is missing. Reasons are deduplicated across runs.
     pub(crate) fn fault(&mut self, rival: &Rival, fault: String) {
         let note = self.notes.iter_mut().find(|note| note.rival == rival.name);
         if let Some(note) = note.filter(|note| !note.faults.contains(&fault)) {
@@ -92,7 +92,7 @@ impl Figures {
         line(text, "");
     }
 
-    /// One JSON object for each figure, and one for each reason why a figure is missing.
+    /// Formats one JSON line per result, and one per reason for a missing result.
     pub(crate) fn json_lines(&self) -> String {
         let mut text = String::new();
         for note in &self.notes {

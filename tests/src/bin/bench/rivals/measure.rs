@@ -1,5 +1,5 @@
-//! Measures a rival in three phases, each on an empty folder. First its output is up. Then the output is down
-//! and comes back. Last, the output is down until the rival has been stopped and is started again.
+//! Measures a rival in three phases, each with an empty data directory: live forwarding, an output outage with
+//! recovery, and a restart with a backlog.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -91,8 +91,7 @@ impl Measured<'_> {
         self.note_memory(server.as_ref())
     }
 
-    /// Sends lines while the output is down, and stops the rival in an orderly way. Then opens the output and
-    /// starts the rival again.
+    /// Sends lines while the output is down and shuts the rival down gracefully, then restarts it with the output up.
     fn restart(&mut self) -> Result<()> {
         let mut server = (self.rival.server)();
         server.start()?;
@@ -140,7 +139,7 @@ impl Measured<'_> {
         Ok(sink)
     }
 
-    /// Adds the figures of a transfer. Only lines that arrived count for the rate.
+    /// Adds the results of a transfer. The rate counts only lines that arrived.
     fn came_out(
         &mut self,
         group: &'static str,

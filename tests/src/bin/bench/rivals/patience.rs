@@ -1,5 +1,4 @@
-//! Waits for a rival, with a limit. A rival that exceeds it causes an error, not a panic, because the fault
-//! is not in the harness.
+//! Waits for a rival with a timeout. A timeout returns an error instead of panicking, because it is not a harness bug.
 
 use std::thread;
 use std::time::{Duration, Instant};

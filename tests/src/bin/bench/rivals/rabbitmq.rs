@@ -1,5 +1,5 @@
-//! RabbitMQ with its STOMP plugin, as Debian packages it. Its queue is lazy. Another queue would also hold
-//! the backlog in memory.
+//! Debian's RabbitMQ with the STOMP plugin. It uses a lazy queue, because a default queue would also keep the backlog
+//! in memory.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -39,7 +39,7 @@ pub(super) const RIVALS: [Rival; 2] = [
     },
 ];
 
-/// The broker, once it was started.
+/// The broker, or `None` before its first start.
 struct Node(Option<Broker>);
 
 impl Server for Node {

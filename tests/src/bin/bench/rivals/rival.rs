@@ -1,5 +1,4 @@
-//! The description of a rival: how lines go in and come out, how it starts, and how durable a confirmed line
-//! is.
+//! Describes a rival: its input and output protocols, how to start it, and its durability guarantee.
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -26,24 +25,24 @@ pub(crate) struct Rival {
     pub(crate) package: Option<&'static str>,
     /// The path of the program. If the file does not exist, the rival is skipped.
     pub(crate) program: fn() -> PathBuf,
-    /// The first sentence says how much a crash loses. The rest names the settings behind that.
+    /// States how much data a crash loses, followed by the settings responsible.
     pub(crate) durability: &'static str,
     pub(crate) way_in: WayIn,
     pub(crate) way_out: WayOut,
-    /// How many lines are sent at full speed. They take a few seconds.
+    /// The number of lines sent at maximum rate, chosen to take a few seconds.
     pub(crate) lines: usize,
-    /// The rate of the paced stream in lines a second, below the rival's maximum.
+    /// The rate of the latency test in lines per second, below the rival's maximum.
     pub(crate) paced_rate: usize,
-    /// Whether a backlog is lost when the process ends.
+    /// Whether the backlog is lost when the process exits.
     pub(crate) forgets: bool,
-    /// Makes a new server, which is not started yet.
+    /// Creates a server without starting it.
     pub(crate) server: fn() -> Box<dyn Server>,
 }
 
-/// How lines go in.
+/// The input protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum WayIn {
-    /// Graphite's plaintext. The answer to the half-close means that all lines were read.
+    /// Graphite plaintext. The FIN after a half-close means that all lines were read.
     Plaintext,
     /// SENDs with receipts.
     Stomp { lines_per_message: usize },
@@ -58,14 +57,14 @@ impl WayIn {
     }
 }
 
-/// How lines come out.
+/// The output protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WayOut {
     /// The rival connects to a Graphite.
     Plaintext,
     /// The rival connects to a receiver of Prometheus remote write.
     RemoteWrite,
-    /// The rival connects to a STOMP broker that answers receipts at once.
+    /// The rival connects to a STOMP broker that sends receipts immediately.
     StompUpstream,
     /// A STOMP consumer with this prefetch connects to the rival.
     StompConsumer { prefetch: usize },
@@ -83,23 +82,23 @@ impl WayOut {
     }
 }
 
-/// A rival with its own folder and ports. It ends when it is dropped.
+/// A rival instance with its own directory and ports. It is killed on drop.
 pub(crate) trait Server {
-    /// Starts it with the data that it has, and waits until it accepts connections.
+    /// Starts the server with its existing data, and waits until it accepts connections.
     fn start(&mut self) -> Result<()>;
-    /// Stops it in an orderly way.
+    /// Shuts the server down gracefully.
     fn stop(&mut self) -> Result<()>;
     /// The processes that were started. They may have children.
     fn process_ids(&self) -> Vec<u32>;
-    /// The folder of its files.
+    /// The data directory.
     fn folder(&self) -> &Path;
     /// The address to send lines to.
     fn way_in(&self) -> SocketAddr;
-    /// The address where a sink listens or, if it [dials](WayOut::dials), connects.
+    /// The address that the sink listens on, or connects to if [`WayOut::dials`] is true.
     fn way_out(&self) -> SocketAddr;
 }
 
-/// The folder and the ports of one program.
+/// A program's directory and ports.
 pub(crate) struct Place {
     pub(crate) input: Port,
     pub(crate) output: Port,
@@ -114,12 +113,12 @@ impl Place {
         Self { input, output, other, scratch: Scratch::new("rival") }
     }
 
-    /// The folder of its data. Logs and configuration are outside it.
+    /// The data directory, which excludes logs and configuration.
     pub(crate) fn data(&self) -> PathBuf {
         self.scratch.path().join("data")
     }
 
-    /// Writes a file outside the data folder.
+    /// Writes a file outside the data directory.
     pub(crate) fn write(&self, name: &str, text: &str) -> PathBuf {
         self.scratch.write(name, text)
     }
@@ -131,7 +130,7 @@ impl Place {
 
 /// A rival that consists of one process and connects to the sink.
 pub(crate) struct Program {
-    // Fields are dropped in order: the process ends before its ports and folder are released.
+    // Fields are dropped in order, so the process exits before its ports and directory are released.
     process: Option<Process>,
     name: &'static str,
     command: fn(&Place) -> Command,
@@ -189,7 +188,7 @@ fn last_lines(log: &str) -> String {
     lines[lines.len().saturating_sub(5)..].join(" | ")
 }
 
-/// The path of a program in one of the folders that Debian uses.
+/// Finds a program in Debian's binary directories.
 pub(crate) fn installed(name: &str) -> PathBuf {
     let folders = ["/usr/bin", "/usr/sbin", "/usr/lib/rabbitmq/bin"].map(Path::new);
     let paths = folders.map(|folder| folder.join(name));

@@ -18,8 +18,7 @@ const TICK: Duration = Duration::from_millis(1);
 /// The maximum number of lines in one message of a paced stream.
 const PACED_LINES_PER_MESSAGE: usize = 100;
 
-/// The lines that are sent at full speed, by their number and the lines in a message. They are generated before the
-/// measurement.
+/// Pregenerated payloads for the throughput tests, keyed by line count and input protocol.
 #[derive(Default)]
 pub(crate) struct Payloads(HashMap<(usize, WayIn), Payload>);
 
@@ -42,7 +41,7 @@ impl Payloads {
     }
 }
 
-/// Sends `lines` lines at the rival's paced rate, and records when each one leaves.
+/// Sends `lines` lines at the rival's `paced_rate`, and records each send time.
 pub(crate) fn send_paced(rival: &Rival, to: SocketAddr, lines: usize, sink: &Sink) -> Result<()> {
     let per_message = match rival.way_in {
         WayIn::Plaintext => (rival.paced_rate / 1000).max(1),
@@ -62,8 +61,8 @@ pub(crate) fn send_paced(rival: &Rival, to: SocketAddr, lines: usize, sink: &Sin
     }
 }
 
-/// Sends paced messages. They ask for receipts, so that the rival has as much work as at full speed. The
-/// receipts are ignored.
+/// Sends messages at a fixed rate. Receipts are requested but ignored, so that the rival does the same work per message
+/// as in the throughput test.
 fn send_paced_frames(mut stream: TcpStream, clock: &mut Clock<'_>) -> Result<()> {
     producer::open_session(&mut stream)?;
     let mut answers = stream.try_clone()?;
@@ -80,7 +79,7 @@ fn send_paced_frames(mut stream: TcpStream, clock: &mut Clock<'_>) -> Result<()>
             Ok(())
         };
         let sent = send();
-        // This ends the thread that reads the answers.
+        // Stop the thread that reads responses.
         stream.shutdown(Shutdown::Both).ok();
         sent
     })
@@ -97,7 +96,7 @@ struct Clock<'a> {
 }
 
 impl Clock<'_> {
-    /// Waits until the next message is due, records that its lines leave now, and returns their numbers.
+    /// Waits until the next message is due, records the send time of its lines, and returns their numbers.
     fn next(&mut self) -> Option<Range<usize>> {
         if self.sent >= self.lines {
             return None;

@@ -1,4 +1,4 @@
-//! The receiver of a rival's lines, for each protocol by which rivals send or offer them.
+//! Receives a rival's output over any of the supported push or pull protocols.
 
 mod plaintext;
 mod remote_write;
@@ -24,7 +24,7 @@ pub(crate) const FIRST_LIMIT: Duration = Duration::from_secs(40);
 /// A rival that has sent nothing for this long has no more lines.
 const SILENCE: Duration = Duration::from_secs(8);
 
-/// A receiver that is open until it is dropped. Then its connections end, and the rival's output is down.
+/// A receiver. Dropping it closes its connections, which takes the rival's output down.
 pub(crate) struct Sink {
     shared: Arc<Shared>,
     thread: Option<thread::JoinHandle<()>>,
@@ -40,8 +40,7 @@ struct Shared {
 }
 
 impl Sink {
-    /// Listens on `address`, or dials it until the rival answers. Expects the lines with the numbers below
-    /// `lines`.
+    /// Listens on `address`, or retries connecting to it until the rival responds. Expects line numbers below `lines`.
     pub(crate) fn open(way_out: WayOut, address: SocketAddr, lines: usize) -> Result<Self> {
         let shared = Arc::new(Shared::default());
         *shared.arrivals() = Arrivals::new(lines);
@@ -119,7 +118,7 @@ impl Sink {
             };
             Ok((arrivals.lines >= lines || silent).then_some(()))
         };
-        // `over` always becomes true at some time, so the wait needs no limit of its own.
+        // `over` always succeeds eventually, so no further timeout is needed.
         wait_for(Duration::MAX, "lines", over).ok();
     }
 }
@@ -136,7 +135,7 @@ impl Drop for Sink {
             TcpStream::connect(address).ok();
         }
         if let Some(thread) = self.thread.take() {
-            // Once the thread has ended, the listener is closed, or the consumer is gone.
+            // Joining guarantees that the listener or consumer connection is closed.
             thread.join().ok();
         }
     }
@@ -151,7 +150,7 @@ impl Shared {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a connection, so that it ends with the sink.
+    /// Registers a connection to be closed when the sink is dropped.
     fn keep(&self, connection: &TcpStream) -> Result<()> {
         connection.set_nodelay(true)?;
         self.connections().push(connection.try_clone()?);

@@ -1,4 +1,4 @@
-//! Measures the resources of a rival: those of all its processes and their descendants.
+//! Measures the resource usage of a rival's whole process tree.
 
 use std::fs;
 
@@ -17,7 +17,7 @@ pub(crate) fn peak_rss_mib(roots: &[u32]) -> Result<f64> {
 }
 
 fn sum(roots: &[u32], of_process: fn(u32) -> Result<f64>) -> Result<f64> {
-    // A descendant may have ended meanwhile. The roots may not, because only the benchmark ends them.
+    // Descendants may have exited, but the root processes must run until the benchmark stops them.
     let found: Vec<f64> = tree(roots).into_iter().filter_map(|id| of_process(id).ok()).collect();
     ensure!(found.len() >= roots.len(), "a rival has ended while it was measured");
     Ok(found.into_iter().sum())

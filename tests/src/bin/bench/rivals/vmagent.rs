@@ -1,4 +1,4 @@
-//! vmagent of VictoriaMetrics, from Debian's testing. `tests/programs testing` installs it.
+//! VictoriaMetrics vmagent from Debian testing, installed by `tests/programs testing`.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -33,7 +33,7 @@ fn command(place: &Place) -> Command {
         .arg(format!("-httpListenAddr={}", place.other.address()))
         .arg(format!("-remoteWrite.url=http://{}/api/v1/write", place.output.address()))
         .arg(format!("-remoteWrite.tmpDataPath={}", place.data().display()))
-        // The sink does not know the protocol of VictoriaMetrics.
+        // The sink does not support the VictoriaMetrics protocol.
         .arg("-remoteWrite.forcePromProto")
         .arg("-loggerLevel=ERROR");
     command

@@ -12,10 +12,11 @@ use crate::subject::Subject;
 use crate::usage::{cpu_seconds, cpu_seconds_at_rest, forget_peak_rss};
 
 const LINES: usize = 20_000_000;
-/// The receiver decodes and checks every line, and one task does that for a connection. So the rate is about that of one
-/// core at the receiver's 0.2 CPU seconds for a million lines.
+/// The receiver decodes and validates every line in one task per connection. Throughput is therefore limited to one
+/// core, at about 0.2 CPU seconds per million lines.
 const RATE: Mark = Mark::AtLeast(4.5e6);
-/// The sender keeps a table of series beside the batches that it reads ahead. 18 MiB are pages of the program's file.
+/// The sender holds a series dictionary in addition to its read-ahead batches. The mapped executable accounts for 18
+/// MiB.
 const SENDER_RSS: Mark = Mark::AtMost(36.0);
 const AGENTS: &str = "drain agent to agent, zstd";
 

@@ -1,5 +1,5 @@
-//! Measures how the cost changes with the size of the backlog. The start, the CPU time for a line, the drain
-//! rate and the memory should stay the same.
+//! Measures how cost scales with backlog size. Startup time, CPU time per line, drain rate and memory should stay
+//! constant.
 
 use std::time::Instant;
 
@@ -20,7 +20,7 @@ const MILLIONS: [usize; 3] = [1, 2, 20];
 const LARGE: [usize; 2] = [200, 500];
 /// The resolution of CPU time in the kernel, in seconds.
 const TICK: f64 = 0.01;
-/// A line of a larger backlog may cost as much as one of the previous backlog, plus the noise of the machine.
+/// The cost per line must not exceed the cost with the next smaller backlog, allowing for measurement noise.
 const AS_MUCH: Mark = Mark::AtMost(1.0 / 0.9);
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
@@ -54,7 +54,7 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// CPU seconds for a million lines, and lines a second.
+/// CPU seconds per million lines, and the drain rate in lines per second.
 #[derive(Clone, Copy)]
 struct Costs {
     filled: f64,

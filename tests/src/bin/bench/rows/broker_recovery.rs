@@ -1,8 +1,7 @@
-//! Measures how long fresh metrics take to a real carbon after the outage of a broker, while the backlog drains.
+//! Measures the latency of fresh metrics to a real carbon while the backlog drains after a broker outage.
 //!
-//! The way leads from an agent through a RabbitMQ queue and a consumer. A queue with priorities passes on fresh
-//! metrics first, and the consumer's `max_rate` protects carbon. Without priorities, the link's `max_rate` keeps
-//! the queue empty.
+//! Metrics flow from an agent through a RabbitMQ queue and a consumer. A priority queue delivers fresh metrics first,
+//! and the consumer's `max_rate` protects carbon. Without priorities, the link's `max_rate` keeps the queue empty.
 
 use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -82,7 +81,7 @@ fn pass(
     Ok(())
 }
 
-/// Listens for connections to `carbon` and notes the lines that arrive there. `passed` counts all of them.
+/// Starts a proxy in front of `carbon` that records arrival times. `passed` counts all forwarded lines.
 fn watch(carbon: SocketAddr, lines: &TimedLines, passed: &Arc<AtomicU64>) -> Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no port before carbon")?;
     let (address, lines, passed) = (listener.local_addr()?, lines.clone(), Arc::clone(passed));
@@ -96,7 +95,7 @@ fn watch(carbon: SocketAddr, lines: &TimedLines, passed: &Arc<AtomicU64>) -> Res
     Ok(address)
 }
 
-/// Copies lines until the half-close of the client, and its receipt, which is carbon's FIN.
+/// Forwards lines until the client half-closes, then waits for carbon's FIN, which serves as the receipt.
 fn relay(client: &TcpStream, carbon: SocketAddr, lines: &TimedLines, passed: &AtomicU64) -> io::Result<()> {
     let mut carbon = TcpStream::connect(carbon)?;
     let (mut from, mut to) = (BufReader::new(client), BufWriter::new(carbon.try_clone()?));

@@ -1,5 +1,5 @@
-//! Drains a backlog into a real RabbitMQ. The yardstick is a bare STOMP client that writes the same bodies, far
-//! ahead of its receipts. Afterwards the queue is emptied.
+//! Drains a backlog into a real RabbitMQ, then empties the queue. The baseline is a minimal STOMP client that pipelines
+//! the same message bodies with a large window.
 
 use ::tests::broker::{Broker, Kind, fresh_queue};
 use ::tests::ports::Port;
@@ -15,8 +15,7 @@ use crate::subject::Subject;
 use crate::usage::cpu_seconds_at_rest;
 
 const LINES: usize = 4_000_000;
-/// The number of lines in one SEND of a backlog. A batch is sealed at this size, and two such batches do not
-/// fit into one SEND.
+/// Lines per backlog SEND. Batches are sealed at this size, and two full batches do not fit into one SEND.
 const LINES_PER_MESSAGE: usize = 1000;
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
@@ -30,7 +29,8 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     let theirs = bare(&broker, lines)?;
     let (ours, cpu) = drain(&broker, bench, lines)?;
     let (ours_rate, theirs_rate) = (ours.per_second(), theirs.per_second());
-    // On two cores, the agent reads and decompresses in time that the broker would use. The yardstick has its bodies ready.
+    // On two cores, the agent's reads and decompression compete with the broker for CPU. The baseline's bodies are
+    // pregenerated.
     report.add_pair(GROUP, "lines/s", ours_rate, theirs_rate, &[Mark::OfYardstick(0.6)]);
     report.add(GROUP, "CPU s/M lines", cpu);
     Ok(())
@@ -44,8 +44,8 @@ fn bare(broker: &Broker, lines: usize) -> Result<Sent> {
     Ok(sent)
 }
 
-/// Fills a backlog while nobody listens at the far end of the link. Then leads the link to the broker and
-/// drains it. Also returns the CPU seconds for a million lines.
+/// Builds a backlog while the next hop is down, then points the link to the broker and drains it. Also returns CPU
+/// seconds per million lines.
 fn drain(broker: &Broker, bench: &Bench, lines: usize) -> Result<(Sent, f64)> {
     let (queue, way) = (fresh_queue("bench"), Port::free());
     let mut subject = Subject::before_broker(way.address(), &queue);

@@ -1,5 +1,5 @@
-//! Sends 100,000 lines a second over one connection, then over a thousand. While the link is up, the row
-//! measures CPU time and spool rows. While it is down, the row measures bytes on disk and spool rows.
+//! Sends 100,000 lines per second over one connection, then over 1,000. Measures CPU time and spool rows with the link
+//! up, and disk usage and spool rows with the link down.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// Returns the CPU seconds for a million lines.
+/// Returns CPU seconds per million lines.
 fn link_up(group: &str, connections: usize, bench: &Bench, report: &mut Report) -> Result<f64> {
     let upstream = Port::free();
     let stub = Upstream::start(&upstream);

@@ -1,5 +1,5 @@
-//! Drains a queue of a real RabbitMQ through a consumer into a Graphite that counts. The yardstick is a bare
-//! STOMP client that only receives and acknowledges the same messages.
+//! Drains a real RabbitMQ queue through a consumer into a Graphite stub. The baseline is a minimal STOMP client that
+//! only receives and acknowledges the same messages.
 
 use ::tests::broker::{Broker, Kind, fresh_queue};
 use ::tests::packetboat::Packetboat;
@@ -15,17 +15,18 @@ use crate::report::{Mark, Report};
 use crate::settings::Bench;
 use crate::usage::{cpu_seconds_at_rest, peak_rss_mib};
 
-/// The lines in messages of 500 lines.
+/// The total line count for the run with 500 lines per message.
 const LINES: usize = 4_000_000;
-/// The lines in messages of one line.
+/// The total line count for the run with one line per message.
 const SINGLE_LINES: usize = 100_000;
 const DISTINCT_LINES: usize = 200_000;
-/// A consumer holds at most 16 MiB, or 280,000 of these lines, until Graphite's FIN has stood for 250 ms. The yardstick waits for
-/// nothing.
+/// A consumer keeps at most 16 MiB (280,000 of these lines) in flight, and releases lines only 250 ms after Graphite's
+/// FIN. The baseline does not wait.
 const RATE: Mark = Mark::AtLeast(700_000.0);
-/// The mark of an agent, and these 16 MiB.
+/// The agent's memory target plus the 16 MiB in flight.
 const PEAK_RSS: Mark = Mark::AtMost(48.0);
-/// A consumer acknowledges each message by itself, and the yardstick 64 at once. The broker pays for each ACK.
+/// A consumer acknowledges messages individually, which is more work for the broker than the baseline's one ACK per 64
+/// messages.
 const RATE_OF_SINGLE_LINES: Mark = Mark::OfYardstick(0.4);
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {

@@ -1,5 +1,5 @@
-//! Measures how many bytes a line takes on disk. This is the size of the spool's database after an orderly
-//! stop, when the write-ahead log (WAL) is empty. The reserve beside it has a fixed size and does not count.
+//! Measures disk bytes per line from the size of the spool database after a graceful shutdown, when the write-ahead log
+//! (WAL) is empty. The fixed-size reserve file is excluded.
 
 use ::tests::ports::Port;
 use anyhow::Result;

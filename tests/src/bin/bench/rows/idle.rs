@@ -1,4 +1,4 @@
-//! Measures an agent that has no work while its link is up.
+//! Measures an idle agent whose link is up.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     let used = fine_cpu_seconds(process)? - before;
     let percent = 100.0 * used / start.elapsed().as_secs_f64();
     report.add_marked(IDLE, "% of a core", percent, Mark::AtMost(0.1));
-    // Most of this is the program's file. The kernel decides how much of it is mapped.
+    // Most of the RSS is the mapped executable, and the kernel decides how much of that is resident.
     report.add(IDLE, "RSS MiB", rss_mib(process)?);
     report.add_marked(IDLE, "own MiB", own_mib(process)?, Mark::AtMost(4.0));
     Ok(())

@@ -1,5 +1,5 @@
-//! Measures the time from the write of a line to its arrival at the stub. The agent is asked for receipts, because
-//! other lines wait for the end of their round. The yardstick commits all lines at once.
+//! Measures the latency from writing a line to its arrival at the stub. The producer requests receipts from the agent,
+//! because lines otherwise wait for the flush interval. The baseline always commits immediately.
 
 use std::time::{Duration, Instant};
 
@@ -37,10 +37,10 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
         || subject.linked(),
         |lines| lines.send_for_receipts(subject.stomp()),
     )?;
-    // The commits of a steady stream are 3 ms apart, and a timer is up to 1 ms late. The commit and the way out follow.
+    // Under steady load, commits are 3 ms apart and timers fire up to 1 ms late. Committing and forwarding add to that.
     report.add_pair(LATENCY, "p50 ms", ours.p50_ms, theirs.p50_ms, &[Mark::AtMost(5.0)]);
     report.add_pair(LATENCY, "p99 ms", ours.p99_ms, theirs.p99_ms, &[Mark::AtMost(10.0)]);
-    // A thousand wake-ups a second make this figure, and their cost depends on the machine.
+    // CPU use is dominated by 1,000 wake-ups per second, whose cost depends on the machine.
     let marks = [Mark::OfYardstick(1.0)];
     report.add_pair(LATENCY, "% of a core", ours.cpu_percent, theirs.cpu_percent, &marks);
     Ok(())

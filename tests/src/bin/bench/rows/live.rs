@@ -1,5 +1,5 @@
-//! Sends plaintext at full speed while the link is up to a stub that answers receipts. The time runs from the
-//! first SEND at the stub to the last.
+//! Sends plaintext at maximum rate while the link is up to a stub that sends receipts. Timing runs from the first SEND
+//! at the stub to the last.
 
 use ::tests::ports::Port;
 use anyhow::Result;

@@ -1,6 +1,6 @@
-//! Sends plaintext over one connection while the link is down. A line counts once it is on disk, which the
-//! agent confirms by its FIN after the half-close. Then a stub that answers receipts starts, and the backlog
-//! drains. This time runs from the first SEND at the stub to the last.
+//! Sends plaintext over one connection while the link is down. A line counts once it is on disk, which the agent
+//! signals with a FIN after the half-close. The backlog then drains to a stub that sends receipts, timed from the first
+//! SEND at the stub to the last.
 
 use ::tests::ports::Port;
 use anyhow::Result;

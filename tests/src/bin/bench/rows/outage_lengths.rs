@@ -1,6 +1,6 @@
-//! Measures how long fresh metrics take once a narrow link is connected again, after short and long outages.
+//! Measures the latency of fresh metrics when a low-bandwidth link reconnects after short and long outages.
 //!
-//! The agent keeps running. It gets a burst at the begin of the outage, and 10,000 lines a second all the time.
+//! The agent keeps running. It receives a burst at the start of the outage, and 10,000 lines per second throughout.
 
 use std::thread::{self, scope, sleep};
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use crate::upstream::Upstream;
 
 const OUTAGES_SECONDS: [u64; 4] = [5, 20, 80, 600];
 const BURST: usize = 1_000_000;
-/// During the outage, so many lines come in each [`STEP`].
+/// Lines sent per [`STEP`] during the outage.
 const LINES_OF_STEP: usize = 1000;
 const STEP: Duration = Duration::from_millis(100);
 /// How long fresh lines are timed.
@@ -89,7 +89,7 @@ fn to_broker(bench: &Bench, broker: &Broker, outage: Duration) -> Result<Figures
     time(&lines, &edge, &way, TO_BROKER)
 }
 
-/// Cuts the way for the time of `outage`. Returns once the agent uses it again.
+/// Takes the connection down for `outage`. Returns once the agent has reconnected.
 fn interrupt(bench: &Bench, edge: &Subject, way: &Proxy, outage: Duration) -> Result<()> {
     edge.linked();
     way.cut();

@@ -1,4 +1,4 @@
-//! Measures how long fresh metrics take after an outage, while the backlog drains over a slow link.
+//! Measures the latency of fresh metrics after an outage, while the backlog drains over a slow link.
 
 use std::thread::{scope, sleep};
 use std::time::Duration;
@@ -16,9 +16,9 @@ use crate::subject::Subject;
 use crate::timed_lines::{TimedLines, percentile_ms};
 use crate::upstream::Upstream;
 
-/// Ten minutes of 10,000 lines a second.
+/// Ten minutes at 10,000 lines per second.
 const BACKLOG: usize = 6_000_000;
-/// A link that carries about 20,000 lines a second, because a line takes about 3 bytes.
+/// Link bandwidth in bytes per second: about 20,000 lines per second at 3 bytes per line.
 const SLOW: u64 = 60_000;
 const TIME: Duration = Duration::from_secs(60);
 /// Ten times as fast as [`SLOW`].
@@ -28,7 +28,7 @@ const STEP: Duration = Duration::from_secs(10);
 /// Steps after the receiver is steady again.
 const STEADY_STEPS: u32 = 3;
 
-/// An agent with a backlog that begins to drain into a hub, and a stub behind that.
+/// An agent that drains its backlog into a hub, which forwards to a stub.
 struct Recovery {
     edge: Subject,
     hub: Subject,
@@ -101,7 +101,7 @@ pub(super) fn measure_slowdown(bench: &Bench, report: &mut Report) -> Result<()>
     until(LIMIT, "all lines", || when(recovery.hub.accepted() >= total, recovery.hub.accepted()));
     let delays = lines.delays(&departures)?;
     report.add_marked(GROUP, "longest ms", percentile_ms(&delays, 100), Mark::AtMost(5000.0));
-    // The hub's page may be older than the last lines that arrived.
+    // The hub's metrics may lag behind the latest arrivals.
     let rates: Vec<f64> = drained.windows(2).map(|pair| (pair[1] - pair[0]).max(0.0)).collect();
     let mean = rates.iter().sum::<f64>().max(1.0) / rates.len() as f64;
     let (least, most) =

@@ -1,5 +1,5 @@
-//! Sends STOMP over one session while the link is down. Each message asks for a receipt, and a window of
-//! messages is in flight. The yardstick gets plaintext.
+//! Sends pipelined STOMP messages over one session while the link is down. Each message requests a receipt. The
+//! baseline receives plaintext.
 
 use ::tests::ports::Port;
 use anyhow::Result;

@@ -1,4 +1,4 @@
-//! A Graphite that only counts lines.
+//! A Graphite stub that only counts lines.
 
 use std::io::Read as _;
 use std::net::TcpStream;

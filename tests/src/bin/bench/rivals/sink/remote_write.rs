@@ -1,5 +1,5 @@
-//! A receiver of Prometheus remote write: POSTs of snappy-compressed protobuf. It reads only the names and
-//! the timestamps. The decoder copies nothing. Otherwise it would be slower than the rival that it measures.
+//! A Prometheus remote write receiver (snappy-compressed protobuf over POST) that reads only names and timestamps.
+//! Decoding is zero-copy, so that the receiver is not the bottleneck.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

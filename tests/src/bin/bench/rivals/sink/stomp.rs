@@ -1,5 +1,5 @@
-//! The two STOMP receivers. One consumes from a broker. The other acts as the broker that an agent forwards
-//! to, and answers each receipt at once.
+//! Two STOMP receivers: a consumer that subscribes to a broker, and a broker stub that acknowledges an agent's frames
+//! immediately.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -73,7 +73,7 @@ fn header<'a>(head: &'a [u8], name: &str) -> Option<&'a str> {
     std::str::from_utf8(value).ok()
 }
 
-/// Acts as a broker: records the lines and answers the receipts.
+/// Acts as a broker: records lines and sends receipts.
 pub(super) fn serve(connection: TcpStream, shared: &Shared) -> Result<()> {
     let mut answering = connection.try_clone()?;
     let mut frames = Frames::of(connection);
@@ -98,7 +98,7 @@ pub(super) fn serve(connection: TcpStream, shared: &Shared) -> Result<()> {
     }
 }
 
-/// Consumes until the broker or the sink ends the session.
+/// Consumes until the broker or the sink closes the session.
 pub(super) fn consume(address: SocketAddr, prefetch: usize, shared: &Shared) -> Result<()> {
     let mut connection = TcpStream::connect(address)?;
     connection.set_nodelay(true)?;

@@ -132,7 +132,11 @@ fn page(arguments: &StatusArguments, screen: &Screen) -> Result<String, Failure>
     let url = arguments.only_url();
     match arguments.json {
         true => Ok(fetch(url, &arguments.tls, "status.json")?),
-        false => Ok(node_page(&status(url, &arguments.tls)?, screen)),
+        false => Ok(node_page(
+            &status(url, &arguments.tls)?,
+            screen,
+            screen.usable_rows().filter(|_| arguments.watch),
+        )),
     }
 }
 

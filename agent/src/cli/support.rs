@@ -52,7 +52,7 @@ pub(super) fn run(SupportArguments { output, topology, url, tls }: &SupportArgum
         Ok(serde_json::to_string_pretty(&json)?)
     });
     let status = json.as_ref().ok().and_then(|json| serde_json::from_str::<Status>(json).ok());
-    let page = status.as_ref().map(|status| node_page(status, &Screen::default()));
+    let page = status.as_ref().map(|status| node_page(status, &Screen::default(), None));
     let outages = status.map_or_else(History::of_stopped, |status| Ok(History::of(status)));
     let parts = [
         ("version", Ok(format!("packetboat {RELEASE} on {}, at {} UTC\n", system(), minute(now)))),

@@ -35,21 +35,20 @@ const ORIGINS_SHOWN: usize = 10;
 /// The column headings and rows of a table.
 type Table = (&'static [&'static str], Vec<Vec<Cell>>);
 
-/// Formats the full status of a node.
-pub(in crate::cli) fn node_page(status: &Status, screen: &Screen) -> String {
+/// Formats the full status of a node. The problems, links and spool come first, and are shortened to fit `rows_max`.
+pub(in crate::cli) fn node_page(status: &Status, screen: &Screen, rows_max: Option<usize>) -> String {
     let Status { kind, name, mesh, version, revision, now_ms: now, .. } = status;
     let revision = revision.as_ref().map(|revision| format!(" ({revision})")).unwrap_or_default();
     let title =
         format!("{kind} {name} of mesh {mesh}, packetboat {version}{revision}, at {} UTC", minute(*now));
-    let mut page = screen.title(&OneLine(title).to_string());
-    if status.problems.is_empty() {
-        page += &screen.paragraph((Tone::Good, "OK"), "no problems");
-    }
-    for problem in &status.problems {
-        page += &problem_paragraphs(problem, *now, screen);
-    }
-    page += &screen.separator();
-    page += &links(status, screen);
+    let title = screen.title(&OneLine(title).to_string());
+    let links = screen.separator() + &links(status, screen);
+    let facts = screen.separator() + &facts(status, screen);
+
+    let free = rows_max.unwrap_or(usize::MAX).saturating_sub(screen.height(&title) + screen.height(&facts));
+    let problems = problems(status, screen, free - screen.height(&links).min(free / 2));
+    let links = screen.clip(&links, free.saturating_sub(screen.height(&problems)));
+    let mut page = title + &problems + &links + &facts;
     for (head, rows) in
         [complete(status), neighbours(status), producers(status), series(status), rules(status)]
     {
@@ -58,22 +57,40 @@ pub(in crate::cli) fn node_page(status: &Status, screen: &Screen) -> String {
             page += &screen.table(head, &rows);
         }
     }
-    page += &screen.separator();
-    page + &facts(status, screen)
+    page
+}
+
+/// Formats the problems in at most `rows_max` rows. To make them fit, it omits remedies, least urgent first.
+fn problems(status: &Status, screen: &Screen, rows_max: usize) -> String {
+    if status.problems.is_empty() {
+        return screen.paragraph((Tone::Good, "OK"), "no problems");
+    }
+    let with_remedies = |count: usize| -> String {
+        let (detailed, brief) = status.problems.split_at(count);
+        let detailed = detailed.iter().map(|it| problem_paragraphs(it, status.now_ms, screen));
+        detailed.chain(brief.iter().map(|it| problem_summary(it, status.now_ms, screen))).collect()
+    };
+    let fitting =
+        (0..=status.problems.len()).rev().map(with_remedies).find(|it| screen.height(it) <= rows_max);
+    fitting.unwrap_or_else(|| screen.clip(&with_remedies(0), rows_max))
 }
 
 /// Formats a problem with its remedy below it.
 pub(in crate::cli) fn problem_paragraphs(problem: &Problem, now: Wall, screen: &Screen) -> String {
+    problem_summary(problem, now, screen)
+        + &screen.paragraph((Tone::Plain, ""), &OneLine(&problem.remedy).to_string())
+}
+
+fn problem_summary(problem: &Problem, now: Wall, screen: &Screen) -> String {
     let label = match problem.severity {
         Severity::Critical => (Tone::Bad, "CRITICAL"),
         Severity::Warning => (Tone::Doubtful, "WARNING"),
         Severity::Info => (Tone::Faint, "INFO"),
     };
     let since = problem.since_ms.map(|since| format!(" (since {})", range(since, since, &day(now))));
-    let Problem { subject, text, remedy, .. } = problem;
+    let Problem { subject, text, .. } = problem;
     let text = format!("{subject}: {text}{}", since.unwrap_or_default());
     screen.paragraph(label, &OneLine(text).to_string())
-        + &screen.paragraph((Tone::Plain, ""), &OneLine(remedy).to_string())
 }
 
 fn links(status: &Status, screen: &Screen) -> String {
@@ -358,7 +375,7 @@ mod tests {
             spool,
             ..status("agent")
         };
-        insta::assert_snapshot!(node_page(&status, &Screen::default()), @r"
+        insta::assert_snapshot!(node_page(&status, &Screen::default(), None), @r"
         agent us-east of mesh acme, packetboat 0.1.0, at 2026-12-17 07:02 UTC
 
         CRITICAL  link eu: down for 2h; 3,100,000 metrics wait (since 05:02)
@@ -369,16 +386,37 @@ mod tests {
         archive  up 2h            0                      0  9,000,000    12
         old      served           0                         9,000,000
 
+        spool     2.0 GiB of 4.0 GiB used, full in 5h; capacity is 13h at the last day's rate
+                  3 dead letters: `packetboat spool dead-letters --dir /spool`
+        inputs    stomp 1s ago
+
         SENDS HERE  LAST HEARD  WAITING
         dmz         5s ago            0
 
         SENDS MOST  INPUT  RATE/S  SHARE  SUCH AS
         10.0.0.7    stomp    1234    42%  web.load
-
-        spool     2.0 GiB of 4.0 GiB used, full in 5h; capacity is 13h at the last day's rate
-                  3 dead letters: `packetboat spool dead-letters --dir /spool`
-        inputs    stomp 1s ago
         ");
+    }
+
+    #[test]
+    fn problems_links_and_spool_stay_visible_on_a_small_terminal() {
+        let screen = Screen { size: Some((80, 24)), is_coloured: true };
+        let remedy = format!("run `packetboat spool retry --dir /{}`", "x".repeat(90));
+        let problem = Problem::new(Severity::Warning, "link eu".into(), "down for 2h".to_owned(), remedy);
+        for (problems, links, is_clipped) in
+            [(1, 1, false), (8, 4, false), (40, 1, true), (1, 64, true), (40, 64, true)]
+        {
+            let status = Status {
+                problems: vec![problem.clone(); problems],
+                links: (0..links).map(|_| link("eu", "down", None)).collect(),
+                ..status("agent")
+            };
+            let shown = screen.replace(&node_page(&status, &screen, screen.usable_rows()));
+            for part in ["down for 2h", "down 2h", "MiB used"] {
+                assert!(shown.contains(part), "{shown}");
+            }
+            assert_eq!(shown.contains("more lines"), is_clipped, "{shown}");
+        }
     }
 
     #[test]
@@ -390,7 +428,7 @@ mod tests {
             ..link("eu", "up", None)
         };
         let status = Status { links: vec![link], ..status("consumer") };
-        insta::assert_snapshot!(node_page(&status, &Screen::default()), @r"
+        insta::assert_snapshot!(node_page(&status, &Screen::default(), None), @r"
         consumer us-east of mesh acme, packetboat 0.1.0, at 2026-12-17 07:02 UTC
 
         OK        no problems

@@ -139,10 +139,42 @@ impl Screen {
         line
     }
 
+    /// The number of rows that can be written without scrolling, or `None` if the output is not a terminal.
+    pub(in crate::cli) fn usable_rows(&self) -> Option<usize> {
+        self.size.map(|(_, rows)| rows.saturating_sub(1))
+    }
+
+    /// The number of rows that `text` occupies, including lines that the terminal wraps.
+    pub(in crate::cli) fn height(&self, text: &str) -> usize {
+        let columns = self.size.map_or(usize::MAX, |(columns, _)| columns);
+        text.lines().map(|line| visible_width(line).div_ceil(columns).max(1)).sum()
+    }
+
+    /// Shortens `text` to `rows_max` rows, and says how many lines it has omitted.
+    pub(in crate::cli) fn clip(&self, text: &str, rows_max: usize) -> String {
+        if self.height(text) <= rows_max {
+            return text.to_owned();
+        }
+        let mut lines = self.first_lines(text, rows_max.saturating_sub(1));
+        let note = self.paint(Tone::Faint, &format!("... {} more lines", text.lines().count() - lines.len()));
+        lines.push(&note);
+        lines.join("\n") + "\n"
+    }
+
+    /// The leading lines of `text` that fit into `rows_max` rows.
+    fn first_lines<'t>(&self, text: &'t str, rows_max: usize) -> Vec<&'t str> {
+        let mut rows = 0;
+        let fits = |line: &&str| {
+            rows += self.height(line).max(1);
+            rows <= rows_max
+        };
+        text.lines().take_while(fits).collect()
+    }
+
     /// Returns output that redraws the terminal with as much of `page` as fits. Without a terminal, it appends `page`.
     pub(in crate::cli) fn replace(&self, page: &str) -> String {
-        let Some((_, rows)) = self.size else { return format!("{page}\n") };
-        let lines: Vec<&str> = page.lines().take(rows.saturating_sub(1)).collect();
+        let Some(rows) = self.usable_rows() else { return format!("{page}\n") };
+        let lines = self.first_lines(page, rows);
         // Erase each line before writing it. Erasing after a full-width line would delete its last character.
         format!("\x1b[H\x1b[K{}\n\x1b[J", lines.join("\n\x1b[K"))
     }
@@ -165,6 +197,12 @@ impl Cell {
     fn width(&self) -> usize {
         self.text.chars().count()
     }
+}
+
+/// The width of a line, not counting its colour codes.
+fn visible_width(line: &str) -> usize {
+    let codes = line.match_indices('\x1b').filter_map(|(start, _)| Some(line[start..].find('m')? + 1));
+    line.chars().count().saturating_sub(codes.sum())
 }
 
 fn cut(text: &str, room: usize) -> String {

@@ -134,6 +134,9 @@ impl Node {
         let has_accepted =
             spool.read(|spool| spool.report()).await?.is_ok_and(|report| report.accepted.lines > 0);
         intake.cardinality().load(&setup.spool.dir, has_accepted && setup.is_agent(), clock.read()).await;
+        if setup.expects_new_series {
+            intake.cardinality().start_learning(clock.read());
+        }
         let clients = Clients::new(setup.limits);
         let neighbours = Neighbours::none();
         let monitor = Monitor::new(

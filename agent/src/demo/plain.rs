@@ -135,6 +135,7 @@ async fn wait(controls: &mut Controls, done: impl Fn(&DemoSnapshot) -> bool) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::demo::poller;
 
     const RATE: u32 = 2000;
 
@@ -158,6 +159,18 @@ mod tests {
             assert!(told.contains(what), "no {what:?} in {told}");
         }
         assert_eq!(told.lines().last(), Some(verdict.to_string().as_str()));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_series_of_the_demo_are_not_a_cardinality_spike() {
+        let played = stage::run(RATE, async |controls| {
+            controls.seen.wait_for(|seen| seen.accepted > RATE.into()).await?;
+            let status = poller::status(controls.http).await?;
+            assert!(status.series.clients.iter().any(|client| client.series > 0));
+            assert!(status.series.clients.iter().all(|client| client.new_series == 0));
+            finish(controls, &mut Printer { out: &mut Vec::new(), started: Instant::now() }).await
+        });
+        played.await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread")]

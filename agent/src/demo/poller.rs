@@ -161,14 +161,17 @@ impl Poller {
     }
 }
 
-/// Queries `/status.json`, as a monitoring tool would. The node must have at most one outbound link.
+/// Summarizes the status of a node that has at most one outbound link.
 async fn poll_node(http: SocketAddr) -> Result<NodeSnapshot> {
+    Ok(status(http).await?.into())
+}
+
+/// Queries `/status.json`, as a monitoring tool would.
+pub(super) async fn status(http: SocketAddr) -> Result<Status> {
     let url = format!("http://{http}/status.json").parse()?;
     let page = http::get(&url, TIMEOUT, &TlsOnce::default()).await;
     let page = page.with_context(|| format!("no response from {http}"))?;
-    Ok(serde_json::from_str::<Status>(&page)
-        .with_context(|| format!("invalid response from {http}: {page}"))?
-        .into())
+    serde_json::from_str(&page).with_context(|| format!("invalid response from {http}: {page}"))
 }
 
 #[cfg(test)]

@@ -79,7 +79,8 @@ pub(crate) async fn run(
     Ok(DemoVerdict::of(&poller.accepted, &poller.arrived))
 }
 
-fn start(stage: &mut TaskGroup, name: &str, setup: Setup) {
+fn start(stage: &mut TaskGroup, name: &str, mut setup: Setup) {
+    setup.expects_new_series = true;
     stage.try_start(name, |stop| node::run(setup, Clock::system(), Reloads::never(), stop));
 }
 

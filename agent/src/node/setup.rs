@@ -46,6 +46,8 @@ pub(crate) struct Setup {
     pub(super) spool: SpoolConfig,
     pub(super) jobs: Vec<Job>,
     pub(crate) watermarks: Arc<Plan>,
+    /// Whether a burst of new series at startup is intended, as in the demo, and is not a cardinality spike.
+    pub(crate) expects_new_series: bool,
 }
 
 /// A long-running activity of a node, with all its settings. A reload leaves a job running if the new setup contains an
@@ -137,6 +139,7 @@ impl Setup {
             rules: agent.rules.clone(),
             otlp_names: agent.otlp_names.clone(),
             commit_interval: agent.spool.commit_interval,
+            expects_new_series: false,
             spool: backlogs.spool(&mesh, agent),
             jobs: jobs(&mesh, agent, &backlogs),
             watermarks: Arc::new(Plan {
@@ -175,6 +178,7 @@ impl Setup {
             router: Router::new(&[Vec::new()]),
             otlp_names: OtlpNames::default(),
             commit_interval: None,
+            expects_new_series: false,
             watermarks: Arc::new(plan_of_watermarks(&mesh, name, vec![consume::outlet(&consumer)])),
             spool: consume::spool(&consumer, dir),
             jobs: vec![Job::Consume(Consumer { host: None, ..consumer }), certificates],

@@ -31,14 +31,19 @@ impl CardinalityTracker {
         let known = read.await.ok().and_then(|_| KnownSeries::read(&bytes));
         if known.is_none() && has_accepted {
             tracing::info!(file = %dir.join(FILE).display(), "the known-series file is missing or corrupt; no series counts as new for 15 minutes");
+            self.start_learning(now);
         }
         {
             let mut state = self.0.lock();
-            state.learns_until = (known.is_none() && has_accepted).then(|| now.steady() + LEARNING);
             state.known = known.unwrap_or_default();
             state.period_began = now.steady();
         }
         self.tick(now);
+    }
+
+    /// Starts a period in which no series counts as new.
+    pub(crate) fn start_learning(&self, now: Reading) {
+        self.0.lock().learns_until = Some(now.steady() + LEARNING);
     }
 
     /// Saves changes periodically until `stop`, then one last time. Skips the periodic saves while the spool `is_full`,

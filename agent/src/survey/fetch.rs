@@ -220,7 +220,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_without_a_sign_of_life_is_given_up_early() {
-        assert_eq!(ask(async |_| ()).await, Err(format!("no answer within {}", Rounded(PATIENCE.silence))));
+        assert_eq!(ask(async |_| ()).await, Err(format!("no response within {}", Rounded(PATIENCE.silence))));
     }
 
     #[tokio::test(start_paused = true)]
@@ -237,7 +237,7 @@ mod tests {
         assert_eq!(slow(PATIENCE.work / 2).await.as_deref(), Ok("abc"));
         assert_eq!(
             slow(PATIENCE.work * 2).await,
-            Err(format!("no answer within {}", Rounded(PATIENCE.work)))
+            Err(format!("no response within {}", Rounded(PATIENCE.work)))
         );
     }
 
@@ -259,6 +259,6 @@ mod tests {
             })
         };
         assert_eq!(flowing(2_000_000).await.map(|page| page.len()), Ok(40_000_000));
-        assert_eq!(flowing(1).await, Err(format!("no answer within {}", Rounded(PATIENCE.work))));
+        assert_eq!(flowing(1).await, Err(format!("no response within {}", Rounded(PATIENCE.work))));
     }
 }

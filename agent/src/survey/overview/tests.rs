@@ -340,12 +340,11 @@ fn a_node_with_another_topology_is_named_after_the_rollout() {
 #[test]
 fn the_expired_certificate_of_a_hub_is_no_problem_of_its_senders() {
     let roster = roster();
-    let (mut seen, mut rejected) = (seen(&roster), problem("critical", "present", "link eu", 1));
-    rejected["remedy"] = "its certificate has expired".into();
+    let (mut seen, rejected) = (seen(&roster), problem("critical", "present", "link eu", 1));
     answers(
         &mut seen,
         "us",
-        json!({ "problems": [rejected], "links": [{ "name": "eu", "next_hops": [{ "name": "eu" }] }] }),
+        json!({ "problems": [rejected], "links": [{ "name": "eu", "state": "down", "next_hops": [{ "name": "eu" }] }] }),
     );
     let expired = problem("critical", "present", "certificate /c", 9);
     answers(
@@ -354,6 +353,25 @@ fn the_expired_certificate_of_a_hub_is_no_problem_of_its_senders() {
         json!({ "problems": [expired], "certificates": [{ "file": "/c", "expiry_seconds": -9, "is_stale": false }] }),
     );
     assert_eq!(judged(seen), ["eu, certificate /c: bad", "eu critical, us critical, mq unknown"]);
+}
+
+#[test]
+fn an_expired_client_certificate_explains_at_most_one_client_problem() {
+    let roster = roster();
+    let listed = |link_state: &str, clients: &[&str]| {
+        let mut seen = seen(&roster);
+        let sender = json!({
+            "certificates": [{ "file": "/c", "expiry_seconds": -9, "is_stale": false }],
+            "links": [{ "name": "eu", "state": link_state, "next_hops": [{ "kind": "agent", "name": "eu" }] }],
+        });
+        answers(&mut seen, "us", sender);
+        let problems = Vec::from_iter(clients.iter().map(|it| problem("warning", "present", it, 1)));
+        answers(&mut seen, "eu", json!({ "problems": problems }));
+        judged(seen).iter().filter(|it| it.starts_with("eu, client")).count()
+    };
+    assert_eq!(listed("down", &["client a"]), 0);
+    assert_eq!(listed("up", &["client a"]), 1);
+    assert_eq!(listed("down", &["client a", "client b"]), 2);
 }
 
 #[test]

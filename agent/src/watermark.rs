@@ -386,12 +386,12 @@ impl WatermarkTracker {
     }
 
     /// Completes an update: records the current origins, their progress, and any gaps that opened or were filled.
-    pub(crate) fn flush_group(&self, now: Wall) {
+    pub(crate) fn finish_update(&self, now: Wall) {
         let complete = self.shown(now);
         let State { plan, origins, planned_at, gaps, progress, .. } = &mut *self.0.lock();
         gaps.note(&complete, now);
 
-        progress.flush_group(complete.into_iter().map(|it| ((it.origin, it.database), it.until_ms)), now);
+        progress.finish_update(complete.into_iter().map(|it| ((it.origin, it.database), it.until_ms)), now);
         planned_at.retain(|site, _| plan.sites.contains(site));
         planned_at.extend(origins.iter().map(|origin| (origin.clone(), now)));
     }

@@ -131,7 +131,7 @@ impl WatermarkUpdater {
         }
         let now = self.clock.read();
         self.watermark_tracker.follow_clock(now);
-        self.watermark_tracker.flush_group(now.wall);
+        self.watermark_tracker.finish_update(now.wall);
     }
 
     /// Records overdue messages from `sender` as lost. Returns false if this must be retried.

@@ -151,7 +151,7 @@ impl Progress {
     }
 
     /// Completes an update. `sites` contains the current watermarks by origin and database.
-    pub(super) fn flush_group(
+    pub(super) fn finish_update(
         &mut self,
         sites: impl Iterator<Item = ((String, String), Option<Wall>)>,
         now: Wall,

@@ -71,7 +71,7 @@ impl Node {
         let mut times = watermark_tracker.arrived(&outlet.queue, now);
         watermark_tracker.hold_back(&mut times, unsent, now);
         watermark_tracker.pass(outlet, times, issued, now);
-        watermark_tracker.flush_group(now);
+        watermark_tracker.finish_update(now);
         watermark_tracker.watermarks_of(&outlet.backlog).next().now_or_never().unwrap()
     }
 

@@ -34,9 +34,10 @@ impl ProblemLog {
     }
 }
 
-/// The deduplication key of a problem: its subject, and its text up to the first digit.
+/// The deduplication key of a problem: its subject, and the first words of its text without any numbers.
 fn identity(problem: &Problem) -> String {
-    let words = problem.text.split(|char: char| char.is_ascii_digit()).next().unwrap_or_default();
+    let mut parts = problem.text.split(|char: char| char.is_ascii_digit());
+    let words = parts.find(|part| part.contains(' ')).unwrap_or(&problem.text);
     // The list of affected clients changes often.
     match &problem.subject {
         Subject::Client(_) => format!("client: {words}"),
@@ -63,5 +64,8 @@ mod tests {
         assert!(!is_due(Severity::Warning, "down for 10s", 9), "it comes back");
         assert!(is_due(Severity::Warning, "stalled for 30s", 9));
         assert!(is_due(Severity::Warning, "down for 10s", 19));
+        assert!(is_due(Severity::Warning, "1,200 metrics set aside", 19));
+        assert!(!is_due(Severity::Warning, "35 metrics set aside", 19));
+        assert!(is_due(Severity::Warning, "1,200 metrics orphaned", 19));
     }
 }

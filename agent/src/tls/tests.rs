@@ -141,7 +141,7 @@ async fn mutual_tls_admits_only_certificates_of_the_ca() {
         );
 
         let (heard, seen) = shake_hands(&rig, acceptor, Some(&strange)).await;
-        assert!(heard.unwrap_err().contains("it may have refused our client certificate"));
+        assert!(heard.unwrap_err().contains("it may have rejected our client certificate"));
         let ca = rig.file("ca.pem");
         let fix = format!("the client certificate is not signed by a CA in {}", ca.display());
         assert_eq!(seen, Err(fix));
@@ -154,7 +154,7 @@ async fn mutual_tls_admits_only_certificates_of_the_ca() {
     let (heard, seen) = shake_hands(&rig, &required, None).await;
     let heard = heard.unwrap_err();
     assert!(heard.contains("a client certificate is required"), "{heard}");
-    assert!(heard.contains("give it tls.cert and tls.key"), "{heard}");
+    assert!(heard.contains("set tls.cert and tls.key"), "{heard}");
     assert!(seen.unwrap_err().starts_with("the client sent no certificate, but this port requires one"));
 
     let (heard, seen) = shake_hands(&rig, &optional, None).await;
@@ -335,7 +335,7 @@ async fn a_key_of_another_certificate_keeps_an_agent_from_starting() {
     let opened = Certificates::open(&rig.server(), Clock::system()).await;
     let error = opened.unwrap_err().to_string();
     let (key, cert) = (rig.file("server.key"), rig.file("server.pem"));
-    let fix = "does not belong to the certificate in";
+    let fix = "does not match the certificate in";
     assert_eq!(error, format!("the key file {} {fix} {}: replace both", key.display(), cert.display()));
 }
 

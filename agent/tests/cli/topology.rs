@@ -29,7 +29,7 @@ fn a_route_has_one_line_for_each_hop() {
     check(
         &["route", "world.cpu", "--from", "ap-south", "-t", "world.yaml"],
         "",
-        "world.cpu arrives in Graphite
+        "world.cpu reaches the database
   ap-south       over link world to  eu
   eu             is drained by       graphite-eu-1 or graphite-eu-2
   graphite-eu-1  writes to           graphite.eu.example.net:2003
@@ -67,7 +67,7 @@ fn an_invalid_name_queue_or_agent_is_an_error_with_a_remedy() {
     assert_eq!(error(&["a b"]), (1, format!("packetboat: `a b` {rest}")));
     let unknown = "packetboat: unknown queue `/queue/x`; agents only accept metrics for /queue/graphite\n";
     assert_eq!(error(&["a", "--queue", "/queue/x"]), (1, unknown.to_owned()));
-    let unknown = "world.yaml: the topology has no agent called `eu`; it has `us-east-1`, `us-east-2`, `eu-central`, `ap-south`\n";
+    let unknown = "world.yaml: the topology has no agent called `eu`; it defines `us-east-1`, `us-east-2`, `eu-central`, `ap-south`\n";
     assert_eq!(error(&["a", "--from", "eu"]), (78, unknown.to_owned()));
 }
 
@@ -83,8 +83,8 @@ fn a_plan_lists_the_effects_of_a_change() {
     check(
         &["plan", &old, &new],
         "",
-        "reroute  edge  metrics: now to us, before to eu
-reroute  edge  the backlog of `eu` goes over to `us`
+        "reroute  edge  metrics: now to us, previously to eu
+reroute  edge  the backlog of `eu` moves to `us`
 reload   edge  systemctl reload packetboat@edge
 ",
     );
@@ -142,7 +142,7 @@ fn targets_reports_which_nodes_prometheus_cannot_reach() {
     for (arguments, code, error) in [
         (["--except", "ue"], 78, "`ue`"),
         (["--url", "c=eu:2"], 1, "`eu` and `c` have the same address, eu:2"),
-        (["--url", "c=c1:0"], 2, "`0` is not a port"),
+        (["--url", "c=c1:0"], 2, "`0` is not a valid port"),
         (["--except", "eu"], 1, "no node is reachable"),
     ] {
         let failed = targets(&arguments);

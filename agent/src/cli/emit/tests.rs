@@ -194,7 +194,7 @@ async fn emit_fails_without_a_receipt_in_time() {
 async fn the_text_of_an_error_frame_is_shown() {
     let (told, _) = Peer::new(Script::Error(0)).await.run(&["a", "1"], io::empty()).await;
     let error = told.unwrap_err().to_string();
-    assert!(error.contains("the upstream says: no more"), "{error}");
+    assert!(error.contains("the upstream reported: no more"), "{error}");
 }
 
 #[tokio::test]

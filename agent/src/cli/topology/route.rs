@@ -113,7 +113,7 @@ fn fields(name: &str, route: Option<&Route<'_>>) -> String {
 /// Writes one line for each hop, and one for each place where the metric is stuck.
 fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io::Result<()> {
     let outcome = match route.outcome() {
-        Outcome::Arrives => "arrives in Graphite",
+        Outcome::Arrives => "reaches the database",
         Outcome::Dropped => "does not reach every destination: a rule drops it",
         Outcome::Waits => "does not reach every destination: it stays in a queue",
         Outcome::Refused => "does not reach every destination: a node rejects it",

@@ -50,7 +50,7 @@ export function events({ outages, losses, now_ms }) {
   const outage = ({ link, state, began_ms, ended_ms, waited_lines }) => {
     const lasted = ended_ms == null ? `is ${state}` : `was ${state} for ${duration(ended_ms - began_ms)}`;
     const waited = waited_lines > 0 ? `; peak backlog ${count(waited_lines)} metrics` : "";
-    return { began_ms, text: `link ${link} ${lasted}${waited}` };
+    return { began_ms, text: `${link ? `link ${link}` : "the agent"} ${lasted}${waited}` };
   };
   const loss = ({ link, reason, began_ms, lines }) => {
     const loser = link ? `link ${link}` : "the node";

@@ -23,16 +23,16 @@ function draining({ draining_since_ms, now_ms }) {
   return draining_since_ms == null ? null : html("p", {}, html("b", {}, `draining since ${moment(draining_since_ms, now_ms)}`));
 }
 
-/** A consumer has one link, from the node that it consumes from to its Graphite. */
+/** A consumer has one link, from the node that it consumes from to its database. */
 function aroundConsumer({ links: [link], now_ms }) {
-  const [graphite, drained] = link.next_hops;
+  const [database, drained] = link.next_hops;
   const figures = { "in flight": `${count(link.in_flight_batches)} batches`, sent: rate(link.confirmed_per_second) };
   const known = condition(link, now_ms);
   // If the link is broken, its error names the end that cannot be reached.
   const isDrainedAtFault = drained.addresses.some((address) => known.error?.includes(address));
   return {
     senders: [neighbour({ name: drained.name, detail: place(drained), ...(isDrainedAtFault ? known : {}) })],
-    hops: [neighbour({ name: "Graphite", detail: place(graphite), figures, ...(isDrainedAtFault ? {} : known) })],
+    hops: [neighbour({ name: database.kind === "graphite" ? "Graphite" : "Database", detail: place(database), figures, ...(isDrainedAtFault ? {} : known) })],
   };
 }
 

@@ -606,6 +606,6 @@ async fn the_error_for_a_port_in_use_names_the_port() {
     let taken = std::net::UdpSocket::bind(OWN_LOOPBACK).unwrap();
     let address = taken.local_addr().unwrap();
     let error = bind(address).unwrap_err();
-    let text = format!("cannot listen on {address} for graphite over UDP: another program has this port");
+    let text = format!("cannot listen on {address} for graphite over UDP: the port is already in use");
     assert!(error.to_string().starts_with(&text), "{error}");
 }

@@ -122,7 +122,7 @@ impl FarEnd {
             ),
             NextHopKind::Graphite => format!(
                 "Carbon may be hung or its cache full (a restart would lose the cache): on {host}, check its log \
-                 for \"MetricCache is full\", its MAX_RECEIVER_CONNECTIONS, and `iostat -x 5`"
+                 for 'MetricCache is full', its MAX_RECEIVER_CONNECTIONS, and `iostat -x 5`"
             ),
             NextHopKind::Prometheus => format!("The database on {host} may be hung: check its log and disk"),
         };

@@ -133,7 +133,7 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
         plain.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
         let mut heard = String::new();
         plain.read_to_string(&mut heard).await.unwrap();
-        assert!(heard.starts_with("HTTP/1.1 400 ") && heard.contains("ask it by https://"), "{heard}");
+        assert!(heard.starts_with("HTTP/1.1 400 ") && heard.contains("use https://"), "{heard}");
         stop.cancel();
     };
     tokio::join!(run("us"), run("eu"), test);

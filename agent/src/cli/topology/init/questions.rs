@@ -112,7 +112,7 @@ mod tests {
         assert_eq!((&*first.mesh, &*first.agent, first.login.as_deref()), ("acme", "us-east", Some("me")));
         assert!(first.open && first.consumer.is_some());
         assert!(
-            screen.contains("`us east` is not a name") && !screen.contains("Name of the mesh"),
+            screen.contains("`us east` is not a valid name") && !screen.contains("Name of the mesh"),
             "{screen}"
         );
     }

@@ -98,7 +98,7 @@ async fn a_client_whose_lines_are_not_read_gets_an_error() {
     let path = with_socket(&mut agent, Limits { connections: 1, ..Limits::default() }).await;
     let mut first = sent(&path, b"a 1 1700000001\n").await;
     assert_nothing_is_heard(&mut first).await;
-    assert_eq!(heard(sent(&path, b"").await).await, "error: the limit of 1 connections is reached\n");
+    assert_eq!(heard(sent(&path, b"").await).await, "error: the connection limit of 1 has been reached\n");
     agent.stop.cancel();
     assert_eq!(heard(first).await, "error: the agent is shutting down\n");
     assert_eq!(agent.committed().await, "");

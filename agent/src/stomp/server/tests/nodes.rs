@@ -296,7 +296,7 @@ async fn a_corrupt_batch_is_rejected() {
     with_server(trusting(), async |rig: Rig| {
         let refused = [
             ("a 1 1700000001", "a 2 1700000001", "CRC32C"),
-            ("packetboat-count:1", "packetboat-count:2", "whole lines"),
+            ("packetboat-count:1", "packetboat-count:2", "complete lines"),
         ];
         for (from, to, says) in refused {
             let mut node = rig.node().await;
@@ -310,7 +310,7 @@ async fn a_corrupt_batch_is_rejected() {
         let later = sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1").replace("-wire:1", "-wire:3");
         node.say(&later).await;
         let heard = node.hears_the_end().await;
-        assert!(error_text(&heard).contains("wire version `3` is unknown here"), "{heard}");
+        assert!(error_text(&heard).contains("wire version `3` is not supported"), "{heard}");
         assert_eq!(rig.report().await.accepted.lines, 0);
         rig.stop();
     })

@@ -134,7 +134,7 @@ async fn a_client_on_the_wrong_port_gets_an_error() {
         );
 
         let error = tls.dial(rig.address, None).await.unwrap_err();
-        assert_eq!(error, "it does not speak TLS: name its port for TLS, or a scheme without TLS");
+        assert_eq!(error, "the peer does not speak TLS: use its TLS port, or a scheme without TLS");
         let mut hello =
             Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
         hello.say("\x16\x03\x01\x02").await;
@@ -203,7 +203,7 @@ async fn only_a_client_with_a_certificate_of_the_ca_gets_in() {
             Ok(()) => timeout(TIME_LIMIT, nobody.read(&mut [0; 1])).await.unwrap().unwrap_err(),
             Err(error) => error,
         };
-        assert!(error.to_string().contains("give it tls.cert and tls.key"), "{error}");
+        assert!(error.to_string().contains("set tls.cert and tls.key"), "{error}");
         rig.stop();
     })
     .await;

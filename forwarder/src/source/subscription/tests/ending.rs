@@ -175,7 +175,10 @@ async fn an_error_frame_closes_the_source_with_the_broker_message() {
     peer.say("ERROR\nmessage:not_found\n\nno queue\0").await;
     let (end, lease) = tokio::join!(driver.run(), subscription.lease());
     assert_eq!(end, DriverEnd::Stomp(crate::stomp::StompEnd::Error("not_found: no queue".into())));
-    assert_eq!(lease.unwrap_err().to_string(), "the source failed: the upstream says: not_found: no queue");
+    assert_eq!(
+        lease.unwrap_err().to_string(),
+        "the source failed: the upstream reported: not_found: no queue"
+    );
     assert_eq!(peer.frame().await.unwrap().command(), "SUBSCRIBE");
     assert!(peer.frame().await.is_none(), "the connection is closed");
 }

@@ -73,6 +73,7 @@ fn refused(links: Vec<LinkReport>) -> Vec<Refused> {
 #[serde(rename_all = "lowercase")]
 enum Entry<'a> {
     Outage(&'a OutageShown),
+    #[serde(rename = "hole")]
     Gap(&'a Gap),
     Loss(&'a Loss),
     Refused(&'a Refused),
@@ -291,6 +292,7 @@ mod tests {
         let (origin, database) = ("us".to_owned(), "graphite:2003".to_owned());
         let [first_ms, last_ms] = [outage.began_ms, outage.ended_ms.unwrap()].map(Wall);
         let gap = Gap { origin, database, first_ms, last_ms, filled_ms: outage.drained_ms.map(Wall) };
+        assert!(serde_json::json!(Entry::Gap(&gap))["hole"].is_object(), "the JSON key of 0.2.0");
         let outages = [(stalled, 0), (outage, 367_095)];
         let outages =
             outages.map(|(outage, lost_lines)| OutageShown { outage: outage.map(Wall), lost_lines });

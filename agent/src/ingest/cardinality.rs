@@ -62,6 +62,11 @@ pub(crate) struct CardinalityShown {
 }
 
 impl CardinalityTracker {
+    /// Whether there is a per-client series limit.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.0.lock().limit.is_some()
+    }
+
     /// Sets the per-client series limit.
     pub(crate) fn limit(&self, series: Option<u32>) {
         let mut state = self.0.lock();

@@ -94,6 +94,15 @@ pub(crate) struct Paused<'a> {
     _alone: RwLockWriteGuard<'a, ()>,
 }
 
+/// A producer's lines after rules, the cardinality limit and routing.
+struct Admitted<'a> {
+    pieces: Vec<Piece<'a>>,
+    /// The number of lines that a rule made invalid.
+    broken: u64,
+    /// The number of lines that the cardinality limit rejected.
+    over_limit: u64,
+}
+
 /// Deliveries that subscribers have acknowledged.
 pub type Acks = Vec<Delivery>;
 
@@ -203,7 +212,7 @@ impl Intake {
             }
         };
         let Routes { router, shared_batches, .. } = &*routing.routes;
-        let (pieces, broken) = self.admit(from, router, routing.queue, checked);
+        let Admitted { pieces, broken, over_limit } = self.admit(from, router, routing.queue, checked);
         let mut commits = Vec::with_capacity(pieces.len());
         for piece in pieces {
             let incoming = Incoming::new(&piece, from.input);
@@ -215,19 +224,18 @@ impl Intake {
             commits.push(shared_batches[0].refuse(dead_letters, Instant::now()));
         }
         checked.clear();
-        PendingCommit(commits)
+        PendingCommit { commits, over_limit }
     }
 
-    /// Counts a producer's lines, and applies the rules, the series limit and the routes. Also returns the number of
-    /// lines that a rule made invalid.
+    /// Counts a producer's lines, and applies the rules, the series limit and the routes.
     fn admit<'a>(
         &self,
         from: &Sender,
         router: &Router,
         queue: usize,
         checked: &'a mut Checked,
-    ) -> (Vec<Piece<'a>>, u64) {
-        let mut broken = 0;
+    ) -> Admitted<'a> {
+        let (mut broken, mut over_limit) = (0, 0);
         // Other inputs have users, and the rejected names were never checked against the user's `prefixes`.
         if matches!(from.input, Input::Graphite | Input::Udp | Input::Pickle) && !checked.refused.is_empty() {
             router.rules().clean_refused(checked, self.0.clock.now_seconds());
@@ -235,11 +243,13 @@ impl Intake {
         if from.input != Input::Own {
             self.0.producers.sent(from, checked.line_count(), &checked.lines, checked.timestamps);
             broken = router.rules().apply(checked);
+            let refused = checked.refused_count();
             self.0.cardinality.admit_lines(from, checked);
+            over_limit = checked.refused_count() - refused;
         }
         self.0.taps.copy(from, &checked.lines);
         let (pieces, broken_for_links) = router.sort(queue, checked);
-        (pieces, broken + broken_for_links)
+        Admitted { pieces, broken: broken + broken_for_links, over_limit }
     }
 
     /// Commits all lines of a transaction and the acknowledgements in `ends` atomically. Open batches for the same
@@ -254,13 +264,14 @@ impl Intake {
     ) -> PendingCommit {
         let _routing = self.0.routing.read().await;
         let Routes { router, shared_batches, .. } = &*self.routes();
-        let mut entry = Entry::default();
+        let (mut entry, mut all_over_limit) = (Entry::default(), 0);
         for (queue, checked) in queues.iter().zip(lines).filter(|(_, checked)| !checked.is_empty()) {
             let queue = match self.number(queue) {
                 Ok(queue) => queue,
                 Err(error) => return PendingCommit::failed(error),
             };
-            let (pieces, broken) = self.admit(from, router, queue, checked);
+            let Admitted { pieces, broken, over_limit } = self.admit(from, router, queue, checked);
+            all_over_limit += over_limit;
             for piece in pieces {
                 self.seal_waiting(&shared_batches[piece.link_set]).await;
                 let mut rest = Incoming::new(&piece, from.input);
@@ -273,7 +284,7 @@ impl Intake {
             entry.sealed.extend(self.seal_refused(from, broken, checked));
             checked.clear();
         }
-        self.append(entry, ends).await
+        PendingCommit { over_limit: all_over_limit, ..self.append(entry, ends).await }
     }
 
     /// Accepts a batch from `peer`, skipping duplicate parts. `lines` is the decoded content. The batch is committed
@@ -336,7 +347,7 @@ impl Intake {
         if may_wait {
             self.0.deferred.notify_one();
         }
-        PendingCommit(vec![commit])
+        PendingCommit::of(vec![commit])
     }
 
     /// Applies the rules to a `piece` of a request that goes to only one link.
@@ -414,7 +425,7 @@ impl Intake {
         let slot = self.0.spool.slot().await;
         entry.end(ends);
         self.0.spool.append(entry, Arc::clone(&commit), slot);
-        PendingCommit(vec![commit])
+        PendingCommit::of(vec![commit])
     }
 
     /// The clients with rejected lines. The listeners add clients whose sessions fail.

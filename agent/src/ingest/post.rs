@@ -384,7 +384,9 @@ impl PostRequest {
         self.room(FULL_MAX).await?;
         self.admission.permissions.refuse_names(checked, 0);
         self.posted.note(checked);
-        self.posted.pending.add(self.intake.take(&self.from, &self.queue, checked).await);
+        let pending = self.intake.take(&self.from, &self.queue, checked).await;
+        self.posted.over_limit += pending.over_limit;
+        self.posted.pending.add(pending);
         Ok(())
     }
 }
@@ -428,6 +430,8 @@ fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
 pub(super) struct Posted {
     accepted: u64,
     refused: u64,
+    /// The valid lines that the cardinality limit rejected afterwards.
+    over_limit: u64,
     /// The first rejected lines.
     quoted: Vec<Refused>,
     pending: PendingCommit,
@@ -458,11 +462,20 @@ impl Posted {
 
     /// Builds the response. It is a client error if every line was rejected.
     fn answer(&self) -> Response {
-        let text = format!("{} metrics accepted\n{}", self.accepted, self.refusals());
-        if self.refused == 0 {
+        let (accepted, refused) =
+            (self.accepted.saturating_sub(self.over_limit), self.refused + self.over_limit);
+        let mut text = format!("{accepted} metrics accepted\n{}", self.refusals());
+        if self.over_limit > 0 {
+            _ = writeln!(
+                text,
+                "{} lines rejected: new series over `limits.series_per_client`",
+                self.over_limit
+            );
+        }
+        if refused == 0 {
             return text.into_response();
         }
-        let status = if self.accepted == 0 { StatusCode::BAD_REQUEST } else { StatusCode::OK };
-        (status, [(REFUSED_LINES, self.refused.to_string())], text).into_response()
+        let status = if accepted == 0 { StatusCode::BAD_REQUEST } else { StatusCode::OK };
+        (status, [(REFUSED_LINES, refused.to_string())], text).into_response()
     }
 }

@@ -92,6 +92,8 @@ pub(super) struct Receipts {
     pub(super) frames: Vec<u8>,
     /// The `receipt` header of the first frame, for the ERROR that is sent if the commit fails.
     pub(super) first: Option<Vec<u8>>,
+    /// The number of rejected lines that the first frame reports.
+    pub(super) first_refused: u64,
 }
 
 /// The external state needed to process a frame.
@@ -578,6 +580,18 @@ impl Session {
 }
 
 impl Receipts {
+    /// Reports `more` rejected lines in the first RECEIPT.
+    pub(super) fn add_refused(&mut self, version: Version, more: u64) {
+        let Some(id) = self.first.as_ref().filter(|_| more > 0) else { return };
+        let [old, new] = [self.first_refused, self.first_refused + more].map(|refused| {
+            let mut frame = Vec::new();
+            encode::receipt(version, id, None, refused, &mut frame);
+            frame
+        });
+        self.frames.splice(..old.len(), new);
+        self.first_refused += more;
+    }
+
     /// Adds the RECEIPTs of later frames.
     pub(super) fn append(&mut self, later: Self) {
         if self.frames.is_empty() {
@@ -591,7 +605,7 @@ impl Receipts {
     fn add(&mut self, version: Version, frame: &Frame<'_>, refused: u64) {
         let Some(id) = frame.header("receipt") else { return };
         if self.frames.is_empty() {
-            self.first = Some(id.to_vec());
+            (self.first, self.first_refused) = (Some(id.to_vec()), refused);
         }
         encode::receipt(version, &id, None, refused, &mut self.frames);
     }

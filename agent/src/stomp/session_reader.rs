@@ -209,6 +209,7 @@ impl<R: Reader> SessionReader<R> {
     /// Processes the frames in the data that was read.
     async fn digest(&mut self, commands: &mpsc::Sender<Box<QueuedCommand>>) -> Result<(), ReaderEnd> {
         let now_seconds = self.common.clock.now_seconds();
+        let is_limited = self.backend.intake.cardinality().is_limited();
         let mut used = 0;
         loop {
             // Read the clock again, because the previous frame may have been throttled.
@@ -247,6 +248,10 @@ impl<R: Reader> SessionReader<R> {
                 }
             };
             self.carry_out(action, commands).await?;
+            // The intake applies the cardinality limit, and a RECEIPT must count only the lines of its own frame.
+            if is_limited {
+                self.flush(commands).await?;
+            }
         }
     }
 
@@ -477,9 +482,10 @@ impl<R: Reader> SessionReader<R> {
     async fn after_commit(
         &self,
         pending: PendingCommit,
-        receipts: Receipts,
+        mut receipts: Receipts,
         commands: &mpsc::Sender<Box<QueuedCommand>>,
     ) -> Result<(), ReaderEnd> {
+        receipts.add_refused(self.session.version(), pending.over_limit);
         let bytes = receipts.frames.len();
         self.enqueue(WriteCommand::AfterCommit(pending, receipts), bytes, commands).await
     }

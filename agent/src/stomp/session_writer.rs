@@ -160,7 +160,7 @@ impl<W: Writer> SessionWriter<W> {
             WriteCommand::AfterCommit(pending, receipts) => self.wait_for(pending, receipts, permit),
             WriteCommand::Last(frames) => {
                 self.close();
-                let receipts = Receipts { frames, first: None };
+                let receipts = Receipts { frames, first: None, first_refused: 0 };
                 self.waiting.push_back(WaitingFrames { pending: PendingCommit::default(), receipts, permit });
             }
         }

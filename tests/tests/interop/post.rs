@@ -94,6 +94,17 @@ fn posted_lines_are_on_disk_once_they_are_answered() {
 }
 
 #[test]
+fn the_response_reports_lines_over_the_cardinality_limit() {
+    let fixture = Fixture::start(&["limits: { series_per_client: 2 }"]);
+    let rejected = "2 lines rejected: new series over `limits.series_per_client`\n";
+    assert_eq!(
+        fixture.curl("/", &[], b"a 1\nb 1\nc 1\nd 1\n"),
+        (200, format!("2 metrics accepted\n{rejected}"))
+    );
+    assert_eq!(fixture.curl("/", &[], b"c 1\nd 1\n"), (400, format!("0 metrics accepted\n{rejected}")));
+}
+
+#[test]
 fn a_bad_request_gets_an_answer_that_helps() {
     let fixture = Fixture::start(&[]);
     let (status, text) = fixture.curl("/", &[], b"good 1 1700000000\nbad one two\n");

@@ -12,6 +12,7 @@ use tests::packetboat::{Packetboat, binary, command};
 use tests::process::Process;
 use tests::scratch::Scratch;
 use tests::sink::Sink;
+use tests::stomp::Stomp;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -136,6 +137,32 @@ fn a_limit_refuses_only_new_series_also_after_a_kill() {
         page.contains("cardinality limit reached at 100 series") && !page.contains("invalid lines"),
         "{page}"
     );
+}
+
+#[test]
+fn each_receipt_counts_its_own_lines_over_the_cardinality_limit() {
+    let site = Site::start("limits: { series_per_client: 2 }");
+    let mut session = Stomp::connect(site.edge.stomp(), &[]).unwrap();
+    let send = |header: &str, body: &str| format!("SEND\ndestination:/queue/graphite\n{header}\n\n{body}\0");
+    let frames = [
+        send("receipt:1", "a 1\nb 1"),
+        send("no:receipt", "c 1"),
+        send("receipt:2", "a 2"),
+        send("receipt:3", "d 1\nb 2\ninvalid\ne 1"),
+        "BEGIN\ntransaction:t\n\n\0".to_owned(),
+        send("transaction:t", "f 1\na 3"),
+        "COMMIT\ntransaction:t\nreceipt:4\n\n\0".to_owned(),
+    ];
+    session.socket().write_all(frames.concat().as_bytes()).unwrap();
+    for (id, refused) in [("1", None), ("2", None), ("3", Some("3")), ("4", Some("1"))] {
+        let receipt = session.read().unwrap();
+        assert_eq!(
+            (receipt.header("receipt-id"), receipt.header("packetboat-refused-lines")),
+            (Some(id), refused)
+        );
+    }
+    let emit = |name| command(&["emit", "--to", &site.edge.stomp().to_string(), "--no-host", name, "1"]);
+    assert_eq!(["a", "new"].map(|name| emit(name).status.code()), [Some(0), Some(1)]);
 }
 
 #[test]

@@ -286,6 +286,7 @@ impl<W: Wire> Session<W> {
             }
             let pending = self.shared.intake.take(&self.from, DEFAULT_QUEUE, checked).await;
             drop(guard);
+            self.refused += pending.over_limit;
             self.outstanding.add(pending)?;
             self.doze_after(read);
         }

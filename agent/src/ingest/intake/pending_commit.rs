@@ -6,9 +6,17 @@ use crate::spool::{Commit, CommitError};
 
 /// Completes when the lines of one [`super::Intake::accept`] call are on disk. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct PendingCommit(pub(super) Vec<Arc<Commit>>);
+pub struct PendingCommit {
+    pub(super) commits: Vec<Arc<Commit>>,
+    /// The number of valid lines that the cardinality limit rejected. The sender's receipt must count them.
+    pub(crate) over_limit: u64,
+}
 
 impl PendingCommit {
+    pub(super) fn of(commits: Vec<Arc<Commit>>) -> Self {
+        Self { commits, over_limit: 0 }
+    }
+
     /// Requests an early commit, and waits until every line is fsynced or a commit has failed. Cancel-safe.
     pub async fn committed(&self) -> Result<(), CommitError> {
         self.hurry();
@@ -17,12 +25,12 @@ impl PendingCommit {
 
     /// Requests an early commit, because a sender is waiting.
     pub fn hurry(&self) {
-        self.0.iter().for_each(|commit| commit.hurry());
+        self.commits.iter().for_each(|commit| commit.hurry());
     }
 
     /// Waits like [`Self::committed`], but does not request an early commit. Cancel-safe.
     pub async fn settled(&self) -> Result<(), CommitError> {
-        for commit in &self.0 {
+        for commit in &self.commits {
             commit.settled().await?;
         }
         Ok(())
@@ -30,27 +38,28 @@ impl PendingCommit {
 
     /// Returns the error of a failed commit, if any.
     pub fn failure(&self) -> Option<CommitError> {
-        self.0.iter().find_map(|commit| commit.result()?.clone().err())
+        self.commits.iter().find_map(|commit| commit.result()?.clone().err())
     }
 
     /// Merges `other` into this handle. Successful commits are removed, so the size is bounded by the number of commits
     /// in flight.
     pub fn add(&mut self, other: Self) {
-        self.0.retain(|commit| commit.result() != Some(&Ok(())));
-        self.0.extend(other.0);
-        self.0.sort_unstable_by_key(Arc::as_ptr);
-        self.0.dedup_by(|one, next| Arc::ptr_eq(one, next));
+        self.commits.retain(|commit| commit.result() != Some(&Ok(())));
+        self.commits.extend(other.commits);
+        self.over_limit += other.over_limit;
+        self.commits.sort_unstable_by_key(Arc::as_ptr);
+        self.commits.dedup_by(|one, next| Arc::ptr_eq(one, next));
     }
 
     /// Whether both wait for exactly the same commit, so that one wait serves both.
     pub fn shares_commit_with(&self, other: &Self) -> bool {
-        matches!((&self.0[..], &other.0[..]), ([one], [other]) if Arc::ptr_eq(one, other))
+        matches!((&self.commits[..], &other.commits[..]), ([one], [other]) if Arc::ptr_eq(one, other))
     }
 
     /// Returns a failed handle, for lines that were not accepted.
     pub(super) fn failed(error: CommitError) -> Self {
         let commit = Arc::<Commit>::default();
         commit.settle(Err(error));
-        Self(vec![commit])
+        Self::of(vec![commit])
     }
 }

@@ -45,7 +45,7 @@ impl Intake {
     pub async fn keep(&self, dead_letters: Vec<NewDeadLetter>) -> Result<(), CommitError> {
         loop {
             self.0.spool.any_room().await;
-            match PendingCommit(vec![self.refuse(dead_letters.clone())]).committed().await {
+            match PendingCommit::of(vec![self.refuse(dead_letters.clone())]).committed().await {
                 Err(CommitError::Full) => {}
                 settled => return settled,
             }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::reach::block_on;
 use crate::cli::spool::ask_agent;
-use crate::cli::status::node_page::problem_paragraphs;
+use crate::cli::status::problems::problem_paragraphs;
 use crate::cli::status::screen::Screen;
 use crate::cli::{Failure, TOPOLOGY, load};
 use crate::humanize::{ShellWord, grouped};

@@ -4,6 +4,7 @@
 pub(super) mod check;
 mod mesh_page;
 pub(super) mod node_page;
+pub(super) mod problems;
 pub(super) mod screen;
 
 use std::collections::BTreeMap;
@@ -122,21 +123,18 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<(), Failure> {
 }
 
 fn page(arguments: &StatusArguments, screen: &Screen) -> Result<String, Failure> {
+    let rows_max = screen.usable_rows().filter(|_| arguments.watch);
     if let Some(topology) = &arguments.topology {
         let mesh = mesh(topology, arguments)?;
         return Ok(match arguments.json {
             true => serde_json::to_string_pretty(&mesh)? + "\n",
-            false => mesh.page(screen),
+            false => mesh.page(screen, rows_max),
         });
     }
     let url = arguments.only_url();
     match arguments.json {
         true => Ok(fetch(url, &arguments.tls, "status.json")?),
-        false => Ok(node_page(
-            &status(url, &arguments.tls)?,
-            screen,
-            screen.usable_rows().filter(|_| arguments.watch),
-        )),
+        false => Ok(node_page(&status(url, &arguments.tls)?, screen, rows_max)),
     }
 }
 

@@ -11,7 +11,7 @@ use topology::model::{TlsClient, TlsIdentity};
 /// The trusted CAs and the client certificate.
 #[derive(Debug, Default, Args)]
 pub(super) struct TlsArguments {
-    /// The CA certificates to trust (PEM); defaults to the CAs from the topology or the system trust store
+    /// The CA certificates to trust (PEM); defaults to the system trust store, or to the topology's for `status -t` and `audit`
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// The client certificate for mTLS (PEM)

@@ -75,6 +75,7 @@ mod tests {
             since_ms: None,
             remedy: String::new(),
             tense: Tense::Present,
+            is_tls_failure: false,
         });
         assert_eq!(status_line(&status), "link eu: down for 2h; 3,100,000 metrics waiting");
     }

@@ -54,7 +54,7 @@ mod tests {
         let mut log = ProblemLog::default();
         let mut is_due = |severity, text: &str, minute: i64| {
             let (subject, text, remedy) = ("link eu".into(), text.to_owned(), String::new());
-            let problem = Problem { severity, subject, text, since_ms: None, remedy, tense: Tense::Present };
+            let problem = Problem::new(severity, subject, text, remedy);
             !log.due(&[problem], Steady(minute * 60_000)).is_empty()
         };
         assert!(is_due(Severity::Warning, "down for 10s", 0));

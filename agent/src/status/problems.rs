@@ -45,6 +45,9 @@ pub(crate) struct Problem {
     pub(crate) remedy: String,
     #[serde(default)]
     pub(crate) tense: Tense,
+    /// Whether another node's expired certificate could explain this problem. Releases before 0.3.0 do not report it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_tls_failure: bool,
 }
 
 /// The component that a problem affects. Variants carry the component's name.
@@ -130,7 +133,7 @@ pub(crate) enum Tense {
 impl Problem {
     /// Creates an ongoing problem with an unknown start time.
     pub(crate) fn new(severity: Severity, subject: Subject, text: String, remedy: String) -> Self {
-        Self { severity, subject, text, since_ms: None, remedy, tense: Tense::Present }
+        Self { severity, subject, text, since_ms: None, remedy, tense: Tense::Present, is_tls_failure: false }
     }
 
     /// Sets the start time.

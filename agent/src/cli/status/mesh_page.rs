@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use forwarder::Wall;
 use serde::Serialize;
 
-use super::node_page::{complete_until, problem_paragraphs, seconds_shown};
+use super::node_page::{complete_until, seconds_shown};
+use super::problems::problem_list;
 use super::screen::{Cell, Screen, Tone};
 use crate::humanize::grouped;
 use crate::status::losses::minute;
@@ -25,21 +26,20 @@ pub(super) struct MeshStatus {
 }
 
 impl MeshStatus {
-    pub(super) fn page(&self, screen: &Screen) -> String {
+    /// Formats the problems and nodes, shortened to fit `rows_max`.
+    pub(super) fn page(&self, screen: &Screen, rows_max: Option<usize>) -> String {
         let Overview { mesh, now_ms: now, problems, nodes, .. } = &self.overview;
         let all = nodes.iter().filter(|node| node.kind != NodeKind::Broker).count();
         let answered = all - self.unreachable.len();
         let title = format!("mesh {mesh}, at {} UTC: {answered} of {all} nodes responding", minute(*now));
-        let mut page = screen.title(&title);
-        for found in problems {
-            page += &problem_paragraphs(&found.problem, *now, screen);
-        }
-        if !problems.is_empty() {
-            page += &screen.separator();
-        }
+        let title = screen.title(&title);
+        let problems = Vec::from_iter(problems.iter().map(|found| &found.problem));
         let rows: Vec<_> = nodes.iter().map(|node| row(node, *now)).collect();
-        page + &screen
-            .table(&["NODE", "STATE", "COMPLETE UNTIL", "WAITING", "OLDEST", "FULL IN", "WHAT"], &rows)
+        let mut table = if problems.is_empty() { String::new() } else { screen.separator() };
+        table += &screen
+            .table(&["NODE", "STATE", "COMPLETE UNTIL", "WAITING", "OLDEST", "FULL IN", "WHAT"], &rows);
+        let free = rows_max.unwrap_or(usize::MAX).saturating_sub(screen.height(&title));
+        title + &screen.stack(|rows| problem_list(&problems, *now, screen, rows), &table, free)
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use forwarder::{LinkState, Rounded, Wall};
 
+use super::problems::problem_list;
 use super::screen::{Cell, Screen, Tone};
 use crate::cli::one_line::OneLine;
 use crate::clients::neighbours::NeighbourShown;
@@ -15,8 +16,7 @@ use crate::ingest::cardinality::TallyShown;
 use crate::ingest::rules::RULES_SHOWN;
 use crate::spool::LinkReport;
 use crate::status::inputs::InputShown;
-use crate::status::losses::{day, minute, range};
-use crate::status::problems::{Problem, Severity};
+use crate::status::losses::minute;
 use crate::status::{LinkShown, NodeKind, Status};
 use crate::watermark::{CompleteShown, LATE_AFTER};
 
@@ -42,13 +42,15 @@ pub(in crate::cli) fn node_page(status: &Status, screen: &Screen, rows_max: Opti
     let title =
         format!("{kind} {name} of mesh {mesh}, packetboat {version}{revision}, at {} UTC", minute(*now));
     let title = screen.title(&OneLine(title).to_string());
-    let links = screen.separator() + &links(status, screen);
-    let facts = screen.separator() + &facts(status, screen);
+    let links = screen.separator() + &links(status, screen, rows_max.is_some());
+    let spool = screen.separator() + &spool(status, screen);
 
-    let free = rows_max.unwrap_or(usize::MAX).saturating_sub(screen.height(&title) + screen.height(&facts));
-    let problems = problems(status, screen, free - screen.height(&links).min(free / 2));
-    let links = screen.clip(&links, free.saturating_sub(screen.height(&problems)));
-    let mut page = title + &problems + &links + &facts;
+    let free = rows_max.unwrap_or(usize::MAX).saturating_sub(screen.height(&title) + screen.height(&spool));
+    let summary = |rows| match status.problems.is_empty() {
+        true => screen.paragraph((Tone::Good, "OK"), "no problems"),
+        false => problem_list(&Vec::from_iter(&status.problems), *now, screen, rows),
+    };
+    let mut page = title + &screen.stack(summary, &links, free) + &spool + &ingest(status, screen);
     for (head, rows) in
         [complete(status), neighbours(status), producers(status), series(status), rules(status)]
     {
@@ -60,42 +62,11 @@ pub(in crate::cli) fn node_page(status: &Status, screen: &Screen, rows_max: Opti
     page
 }
 
-/// Formats the problems in at most `rows_max` rows. To make them fit, it omits remedies, least urgent first.
-fn problems(status: &Status, screen: &Screen, rows_max: usize) -> String {
-    if status.problems.is_empty() {
-        return screen.paragraph((Tone::Good, "OK"), "no problems");
-    }
-    let with_remedies = |count: usize| -> String {
-        let (detailed, brief) = status.problems.split_at(count);
-        let detailed = detailed.iter().map(|it| problem_paragraphs(it, status.now_ms, screen));
-        detailed.chain(brief.iter().map(|it| problem_summary(it, status.now_ms, screen))).collect()
-    };
-    let fitting =
-        (0..=status.problems.len()).rev().map(with_remedies).find(|it| screen.height(it) <= rows_max);
-    fitting.unwrap_or_else(|| screen.clip(&with_remedies(0), rows_max))
-}
-
-/// Formats a problem with its remedy below it.
-pub(in crate::cli) fn problem_paragraphs(problem: &Problem, now: Wall, screen: &Screen) -> String {
-    problem_summary(problem, now, screen)
-        + &screen.paragraph((Tone::Plain, ""), &OneLine(&problem.remedy).to_string())
-}
-
-fn problem_summary(problem: &Problem, now: Wall, screen: &Screen) -> String {
-    let label = match problem.severity {
-        Severity::Critical => (Tone::Bad, "CRITICAL"),
-        Severity::Warning => (Tone::Doubtful, "WARNING"),
-        Severity::Info => (Tone::Faint, "INFO"),
-    };
-    let since = problem.since_ms.map(|since| format!(" (since {})", range(since, since, &day(now))));
-    let Problem { subject, text, .. } = problem;
-    let text = format!("{subject}: {text}{}", since.unwrap_or_default());
-    screen.paragraph(label, &OneLine(text).to_string())
-}
-
-fn links(status: &Status, screen: &Screen) -> String {
+fn links(status: &Status, screen: &Screen, is_worst_first: bool) -> String {
     let report = |name: &str| status.spool.links.iter().find(|report| report.name == name);
-    let dialled = status.links.iter().map(|link| dialled_link(link, report(&link.name), status.now_ms));
+    let mut links = Vec::from_iter(&status.links);
+    links.sort_by_key(|link| is_worst_first && link.state == LinkState::Up);
+    let dialled = links.into_iter().map(|link| dialled_link(link, report(&link.name), status.now_ms));
     let is_dialled = |report: &LinkReport| status.links.iter().any(|link| link.name == report.name);
     let is_kept = |report: &&LinkReport| report.is_configured || report.orphaned_lines() > 0;
     let others = status.spool.links.iter().filter(|report| !is_dialled(report)).filter(is_kept);
@@ -236,8 +207,8 @@ fn rules(status: &Status) -> Table {
     (&["METRICS", "RULE"], rows)
 }
 
-/// The state of the spool and of the inputs.
-fn facts(status: &Status, screen: &Screen) -> String {
+/// The usage and forecast of the spool.
+fn spool(status: &Status, screen: &Screen) -> String {
     let Status { spool, forecast, .. } = status;
     let mut text = format!("{} of {} used", size(spool.used_bytes), size(spool.limit_bytes));
     // Writing to a String cannot fail.
@@ -249,7 +220,12 @@ fn facts(status: &Status, screen: &Screen) -> String {
         let holds = seconds_shown(seconds.min(HOLDS_SHOWN_MAX));
         _ = write!(text, "; capacity is {more}{holds} at the last day's rate");
     }
-    let mut page = screen.paragraph((Tone::Faint, "spool"), &text);
+    screen.paragraph((Tone::Faint, "spool"), &text)
+}
+
+/// The dead letters, and the activity of each input.
+fn ingest(status: &Status, screen: &Screen) -> String {
+    let (spool, mut page) = (&status.spool, String::new());
     if spool.rejects > 0 {
         let (letters, dir) = (grouped(count(spool.rejects)), ShellWord::path(&status.spool_dir));
         let letters = format!("{letters} dead letters: `packetboat spool dead-letters --dir {dir}`");
@@ -284,7 +260,7 @@ mod tests {
     use super::*;
     use crate::spool::{Amount, Report};
     use crate::status::ForecastShown;
-    use crate::status::problems::Tense;
+    use crate::status::problems::{Problem, Severity, Tense};
 
     const NOW_MS: i64 = 1_797_490_920_000;
     const HOUR_MS: i64 = 3_600_000;
@@ -337,6 +313,7 @@ mod tests {
             since_ms: Some(Wall(NOW_MS - 2 * HOUR_MS)),
             remedy: "try `nc -vz mq 61613`".to_owned(),
             tense: Tense::Present,
+            is_tls_failure: false,
         };
         let spool = Report {
             used_bytes: 2 << 30,
@@ -408,14 +385,16 @@ mod tests {
         {
             let status = Status {
                 problems: vec![problem.clone(); problems],
-                links: (0..links).map(|_| link("eu", "down", None)).collect(),
+                links: (1..=links)
+                    .map(|at| link("eu", if at == links { "down" } else { "up" }, None))
+                    .collect(),
                 ..status("agent")
             };
             let shown = screen.replace(&node_page(&status, &screen, screen.usable_rows()));
             for part in ["down for 2h", "down 2h", "MiB used"] {
                 assert!(shown.contains(part), "{shown}");
             }
-            assert_eq!(shown.contains("more lines"), is_clipped, "{shown}");
+            assert_eq!(shown.contains("... "), is_clipped, "{shown}");
         }
     }
 

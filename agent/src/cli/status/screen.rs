@@ -150,15 +150,31 @@ impl Screen {
         text.lines().map(|line| visible_width(line).div_ceil(columns).max(1)).sum()
     }
 
-    /// Shortens `text` to `rows_max` rows, and says how many lines it has omitted.
-    pub(in crate::cli) fn clip(&self, text: &str, rows_max: usize) -> String {
-        if self.height(text) <= rows_max {
-            return text.to_owned();
+    /// Puts a section above a `table`, within `rows_max` rows. `above` formats the section for a given height, which is
+    /// at least half of the rows. The table is truncated to the remaining rows.
+    pub(in crate::cli) fn stack(
+        &self,
+        above: impl FnOnce(usize) -> String,
+        table: &str,
+        rows_max: usize,
+    ) -> String {
+        let above = above(rows_max - self.height(table).min(rows_max / 2));
+        let free = rows_max.saturating_sub(self.height(&above));
+        if self.height(table) <= free {
+            return above + table;
         }
-        let mut lines = self.first_lines(text, rows_max.saturating_sub(1));
-        let note = self.paint(Tone::Faint, &format!("... {} more lines", text.lines().count() - lines.len()));
-        lines.push(&note);
-        lines.join("\n") + "\n"
+        // Keep the separator, the headings and the first row.
+        let lines = self.first_lines(table, free.saturating_sub(1).max(3));
+        above + &lines.join("\n") + "\n" + &self.omitted(table.lines().count() - lines.len())
+    }
+
+    /// Returns a line that counts the entries that did not fit, if there are any.
+    pub(in crate::cli) fn omitted(&self, count: usize) -> String {
+        if count == 0 {
+            String::new()
+        } else {
+            self.paint(Tone::Faint, &format!("... and {count} more")) + "\n"
+        }
     }
 
     /// The leading lines of `text` that fit into `rows_max` rows.

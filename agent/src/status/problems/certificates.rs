@@ -56,7 +56,7 @@ fn expiring(certificate: &CertificateShown, status: &Status) -> Option<Problem> 
     let tense = if certificate.has_expired() { Tense::Present } else { Tense::Future };
     let problem = |severity, text, remedy| {
         let subject = Subject::Other(format!("certificate {}", certificate.file));
-        Some(Problem { severity, subject, text, since_ms: None, remedy, tense })
+        Some(Problem { tense, ..Problem::new(severity, subject, text, remedy) })
     };
     if certificate.is_stale {
         let remedy = format!("run `journalctl -u {} -g certificate` to see the error", status.unit);

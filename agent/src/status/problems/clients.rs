@@ -63,7 +63,10 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
             Trouble::Lines | Trouble::Sessions => Subject::Client(named),
         };
         let began = clients.iter().map(|client| client.first_ms).min();
-        Problem::new(Severity::Warning, subject, text, remedy).since(began)
+        // Listeners record their errors only as text. This text is our own, so no other version depends on it.
+        let is_tls_failure =
+            trouble == Trouble::Sessions && reason.contains("certificate") && reason.contains("expired");
+        Problem { is_tls_failure, ..Problem::new(Severity::Warning, subject, text, remedy).since(began) }
     };
     faults.into_iter().map(problem).collect()
 }

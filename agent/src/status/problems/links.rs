@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forwarder::fault::LinkFault;
+use forwarder::fault::{FaultKind, LinkFault};
 use forwarder::{LinkState, Rounded};
 
 use super::far_end::FarEnd;
@@ -83,7 +83,8 @@ fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
     let severity = if is_critical { Severity::Critical } else { Severity::Warning };
     let subject = Subject::Link(link.name.clone());
     let text = text + &waits(status, link);
-    Some(Problem::new(severity, subject, text, remedy).since(link.since_ms))
+    let is_tls_failure = link.state == LinkState::Down && link.fault.kind == FaultKind::Credentials;
+    Some(Problem { is_tls_failure, ..Problem::new(severity, subject, text, remedy).since(link.since_ms) })
 }
 
 /// A suffix for a problem's text that gives the backlog of `link`.
@@ -202,6 +203,7 @@ fn fetched_slowly(status: &Status, report: &LinkReport) -> Option<Problem> {
         since_ms: Some(oldest),
         remedy: "run `packetboat status` on the collecting node, and check its `max_rate`".to_owned(),
         tense: Tense::Present,
+        is_tls_failure: false,
     })
 }
 
@@ -249,5 +251,6 @@ fn aside(status: &Status, report: &LinkReport) -> Option<Problem> {
             ShellWord::of(&report.name)
         ),
         tense: Tense::Present,
+        is_tls_failure: false,
     })
 }

@@ -48,6 +48,7 @@ pub(super) fn losses(status: &Status) -> Vec<Problem> {
             since_ms: Some(loss.began_ms),
             remedy,
             tense: if loss.ended_ms > now - LOSS_GOES_ON { Tense::Losing } else { Tense::Past },
+            is_tls_failure: false,
         }
     };
     let mut problems: Vec<Problem> = recent.iter().take(LOSSES_MAX).map(problem).collect();
@@ -59,6 +60,7 @@ pub(super) fn losses(status: &Status) -> Vec<Problem> {
             since_ms: recent.last().map(|loss| loss.began_ms),
             remedy: "`packetboat outages` lists every loss".to_owned(),
             tense: Tense::Past,
+            is_tls_failure: false,
         });
     }
     problems
@@ -74,6 +76,7 @@ pub(super) fn full(status: &Status) -> Vec<Problem> {
         since_ms: status.forecast.full_since_ms,
         remedy,
         tense: Tense::Losing,
+        is_tls_failure: false,
     };
     if !spool.is_full {
         let queue = |queue: &String| {
@@ -169,5 +172,6 @@ pub(super) fn filling(status: &Status) -> Option<Problem> {
         since_ms: None,
         remedy,
         tense: Tense::Future,
+        is_tls_failure: false,
     })
 }

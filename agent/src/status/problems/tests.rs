@@ -203,7 +203,7 @@ fn a_frozen_graphite_and_a_full_broker() {
         with_link("stalled", 5 * MINUTE_MS, "", graphite()),
         &["Critical link eu: stalled for 5m; 3,100,000 metrics waiting | carbon:2003 is not confirming the \
              metrics sent to it. Carbon may be hung or its cache full (a restart would lose the cache): on \
-             carbon, check its log for \"MetricCache is full\", its MAX_RECEIVER_CONNECTIONS, and `iostat -x 5`. \
+             carbon, check its log for 'MetricCache is full', its MAX_RECEIVER_CONNECTIONS, and `iostat -x 5`. \
              Otherwise, the network is dropping packets: try `nc -vz carbon 2003`"],
     );
     check(

@@ -7,7 +7,7 @@ use std::time::Duration;
 use forwarder::{LinkState, Wall};
 
 use crate::status::problems::{self, Problem, Severity, Subject, Tense};
-use crate::survey::digest::{Digest, LinkFigures};
+use crate::survey::digest::Digest;
 use crate::survey::fetch::Cause;
 use crate::survey::seen::{Seen, SeenNode};
 
@@ -56,18 +56,14 @@ impl<'s> Blame<'s> {
         own
     }
 
-    /// Whether another node's expired certificate explains this `problem` of the node `name`.
-    pub(super) fn is_caused_by_certificate(&self, name: &str, problem: &Problem, digest: &Digest) -> bool {
+    /// Whether another node's expired certificate causes `problem`.
+    pub(super) fn is_caused_by_certificate(&self, problem: &Problem, digest: &Digest) -> bool {
         match &problem.subject {
-            Subject::Link(link) if problem.tense == Tense::Present => down_links(digest)
-                .any(|it| it.name == *link && it.node.split(',').any(|node| self.expired.contains(node))),
-            // A node with an expired certificate causes one client problem here. If there are several, we cannot tell which.
-            Subject::Client(_) => {
-                let of_clients = digest.problems.iter().filter(|it| matches!(it.subject, Subject::Client(_)));
-                let expired =
-                    self.expired.iter().filter_map(|node| self.seen.nodes.get(node)?.answer.as_ref().ok());
-                of_clients.count() == 1 && expired.flat_map(down_links).any(|link| link.node == name)
+            Subject::Link(name) if problem.is_tls_failure => {
+                let links = digest.figures.links.iter().filter(|link| link.name == *name);
+                links.flat_map(|link| link.node.split(',')).any(|node| self.expired.contains(node))
             }
+            Subject::Client(_) => problem.is_tls_failure && !self.expired.is_empty(),
             Subject::Node(peer) => problem.severity == Severity::Critical && self.expired.contains(&**peer),
             _ => false,
         }
@@ -113,8 +109,4 @@ impl<'s> Blame<'s> {
             Some(SeenNode { answer: Ok(digest), .. }) => self.has_wrong_clock(digest),
         }
     }
-}
-
-fn down_links(digest: &Digest) -> impl Iterator<Item = &LinkFigures> {
-    digest.figures.links.iter().filter(|link| link.state == LinkState::Down && link.database_name.is_none())
 }

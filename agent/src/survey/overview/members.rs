@@ -58,8 +58,7 @@ fn answered(shown: &mut NodeShown, digest: &Digest, blame: &Blame<'_>) -> Vec<Me
         _ => {}
     }
     problems.retain(|it| {
-        !blame.is_caused_by_certificate(&it.nodes[0], &it.problem, digest)
-            && !blame.leads_to_dead(&it.problem, digest)
+        !blame.is_caused_by_certificate(&it.problem, digest) && !blame.leads_to_dead(&it.problem, digest)
     });
     problems
 }

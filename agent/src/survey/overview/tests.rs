@@ -340,7 +340,8 @@ fn a_node_with_another_topology_is_named_after_the_rollout() {
 #[test]
 fn the_expired_certificate_of_a_hub_is_no_problem_of_its_senders() {
     let roster = roster();
-    let (mut seen, rejected) = (seen(&roster), problem("critical", "present", "link eu", 1));
+    let (mut seen, mut rejected) = (seen(&roster), problem("critical", "present", "link eu", 1));
+    rejected["is_tls_failure"] = true.into();
     answers(
         &mut seen,
         "us",
@@ -356,22 +357,20 @@ fn the_expired_certificate_of_a_hub_is_no_problem_of_its_senders() {
 }
 
 #[test]
-fn an_expired_client_certificate_explains_at_most_one_client_problem() {
+fn an_expired_certificate_explains_only_tls_failures() {
     let roster = roster();
-    let listed = |link_state: &str, clients: &[&str]| {
-        let mut seen = seen(&roster);
-        let sender = json!({
-            "certificates": [{ "file": "/c", "expiry_seconds": -9, "is_stale": false }],
-            "links": [{ "name": "eu", "state": link_state, "next_hops": [{ "kind": "agent", "name": "eu" }] }],
-        });
-        answers(&mut seen, "us", sender);
-        let problems = Vec::from_iter(clients.iter().map(|it| problem("warning", "present", it, 1)));
-        answers(&mut seen, "eu", json!({ "problems": problems }));
-        judged(seen).iter().filter(|it| it.starts_with("eu, client")).count()
-    };
-    assert_eq!(listed("down", &["client a"]), 0);
-    assert_eq!(listed("up", &["client a"]), 1);
-    assert_eq!(listed("down", &["client a", "client b"]), 2);
+    for subject in ["link eu", "client a"] {
+        for is_tls_failure in [false, true] {
+            let (mut seen, mut found) = (seen(&roster), problem("warning", "present", subject, 1));
+            found["is_tls_failure"] = is_tls_failure.into();
+            let links =
+                json!([{ "name": "eu", "state": "down", "next_hops": [{ "kind": "agent", "name": "eu" }] }]);
+            answers(&mut seen, "us", json!({ "problems": [found], "links": links }));
+            let certificates = json!([{ "file": "/c", "expiry_seconds": -9, "is_stale": false }]);
+            answers(&mut seen, "eu", json!({ "certificates": certificates }));
+            assert_eq!(judged(seen).contains(&format!("us, {subject}: bad")), !is_tls_failure);
+        }
+    }
 }
 
 #[test]

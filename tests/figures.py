@@ -119,7 +119,7 @@ class Row:
         return f"{short(self.ours[relay][figure])} ({short(self.theirs[relay][figure])})"
 
     def compared(self, relay, figure):
-        return f"{self.pair(relay, figure)} × {self.ratio(relay, figure):.2f}"
+        return f"{self.pair(relay, figure).removesuffix(')')}; ratio {self.ratio(relay, figure):.2f})"
 
     def gigabytes_a_day(self):
         return self.ours["up"]["written"] * self.rate * 86_400 / 1e9

@@ -21,7 +21,7 @@
 //! - [`whole_mesh`]: an end-to-end mesh. [`drain`]: a queue and its consumers.
 //! - [`manual`]: the pages of the manual, whose examples the tests run.
 //!
-//! The harness is independent of the product: it shares no code with the agent. Waits block, and panic with the last
+//! Except for the Mimir stand-in, the harness shares no code with the product. Waits block, and panic with the last
 //! observed state on timeout. Instead of fixed sleeps, the harness polls with [`wait::until`].
 
 #![expect(

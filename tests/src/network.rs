@@ -79,10 +79,10 @@ impl Network {
         ));
     }
 
-    /// Limits the total bandwidth to `host`. Packets queue for up to one second.
+    /// Limits the total bandwidth to `host`. Packets queue instead of being dropped; see [`Host::limit_window`].
     pub fn narrow(&self, host: &Host, bytes_per_second: u32) {
         let rule = format!(
-            "qdisc replace dev host{} root tbf rate {bytes_per_second}bps burst 3000 latency 1s",
+            "qdisc replace dev host{} root tbf rate {bytes_per_second}bps burst 3000 limit 65536",
             host.number
         );
         self.router.run("tc", &rule.split(' ').collect::<Vec<_>>());
@@ -100,6 +100,13 @@ impl Network {
 }
 
 impl Host {
+    /// Limits the receive window of new connections to two small packets, which keeps a narrow path's queue short.
+    /// Otherwise one connection fills that queue, and starves the others until they rightly time out.
+    pub fn limit_window(&self) {
+        let route = format!("route change default via 10.77.{}.1 advmss 536 window 1100", self.number);
+        self.namespace.run("ip", &route.split(' ').collect::<Vec<_>>());
+    }
+
     /// Its address, as others reach it.
     pub fn ip(&self) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, self.number, 2)

@@ -160,6 +160,7 @@ fn links_notice_that_their_path_has_vanished() {
 #[test]
 fn a_narrow_path_carries_each_line_once() {
     with_sites(|sites| {
+        sites.far.limit_window();
         let (edge, _hub) = sites.start(&sites.far.ip().to_string());
         let loads =
             [("half-close", 3000, 56), ("half-close", 4000, 600), ("write", 2000, 200), ("hub", 600, 60)];
@@ -199,6 +200,7 @@ agents:
         let dmz = Packetboat::agent("dmz", &topology, local(9614), scratch);
         let points = Points::bulky("collected", 1000, short_or_full(5, 700));
         plaintext(local(2003), &points, points.all()).unwrap();
+        near.limit_window();
         network.narrow(near, 2000);
         let hub = Packetboat::start(&["agent", "hub"], &topology, local(9613), scratch, &near.wrapper());
         until(4 * LIMIT, "an empty backlog", || {

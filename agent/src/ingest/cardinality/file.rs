@@ -30,7 +30,7 @@ impl CardinalityTracker {
             async { File::open(dir.join(FILE)).await?.take(FILE_BYTES_MAX).read_to_end(&mut bytes).await };
         let known = read.await.ok().and_then(|_| KnownSeries::read(&bytes));
         if known.is_none() && has_accepted {
-            tracing::info!(file = %dir.join(FILE).display(), "the known-series file is missing or corrupt; no series counts as new for 15 minutes");
+            tracing::info!(file = %dir.join(FILE).display(), "the known-series file is missing or unreadable; no series counts as new for 15 minutes");
             self.start_learning(now);
         }
         {

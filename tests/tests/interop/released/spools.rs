@@ -94,14 +94,16 @@ fn a_batch_that_was_packed_meanwhile_is_a_duplicate_for_each_version() {
     let receivers = Version::released().into_iter().chain([Version::today()]);
     at_once(receivers.map(|version| (version.name.clone(), version)), |receiver| {
         let mesh = Mesh::new(&["edge", "hub"]);
-        let topology = mesh.topology(&[("edge", &["forward: { to: hub }"]), ("hub", &[&mesh.to_graphite()])])
-            + "self_metrics: off\n";
+        let nodes = mesh.topology(&[("edge", &["forward: { to: hub }"]), ("hub", &[&mesh.to_graphite()])]);
+        let topology = nodes.clone() + "self_metrics: off\n";
+        // The first release has no self-metrics, and rejects the key.
+        let hub_topology = if receiver.name == "079fea6" { &nodes } else { &topology };
         let (file, copy) = (mesh.dir("edge/spool.db"), mesh.dir("copy.db"));
         let mut edge = mesh.start("edge", &Version::today(), &topology);
         let points = mesh.send("edge", "twice", COUNT);
         assert!(edge.terminate(LIMIT).success());
         std::fs::copy(&file, &copy).unwrap();
-        let mut hub = mesh.start("hub", &receiver, &topology);
+        let mut hub = mesh.start("hub", &receiver, hub_topology);
         edge.restart();
         mesh.arrive(&[points]);
         assert!(edge.terminate(LIMIT).success() && hub.terminate(LIMIT).success());
@@ -115,7 +117,7 @@ fn a_batch_that_was_packed_meanwhile_is_a_duplicate_for_each_version() {
                 format!("{bytes:?}"),
             )
         });
-        let hub = mesh.start("hub", &receiver, &topology);
+        let hub = mesh.start("hub", &receiver, hub_topology);
         drained(&edge, "hub");
         assert_eq!(hub.status()["spool"]["accepted"]["lines"], COUNT);
     });

@@ -441,7 +441,10 @@ impl Spool {
             return Ok(());
         }
         let until = Instant::now() + if self.disk.is_full { DELETES_FOR_FULL_DISK } else { DELETES_FOR };
-        while Instant::now() < until && self.evict_held(self.held_excess_bytes())? {}
+        // The first deletion is exempt from the deadline, so that every tick makes progress on a busy machine.
+        let changes = self.db.total_changes();
+        let has_time = |spool: &Self| spool.db.total_changes() == changes || Instant::now() < until;
+        while has_time(self) && self.evict_held(self.held_excess_bytes())? {}
         for row in schema::link_rows(&self.db)? {
             let link = self.links.iter().position(|link| link.row == row);
             let bytes_max = link.and_then(|link| self.config.links[link].hold?.max_size_bytes);
@@ -454,7 +457,7 @@ impl Spool {
                 }
                 time => now.wall - time,
             };
-            while Instant::now() < until && self.drop_some_held(row, before, bytes_max, now.wall)? {}
+            while has_time(self) && self.drop_some_held(row, before, bytes_max, now.wall)? {}
         }
         Ok(())
     }

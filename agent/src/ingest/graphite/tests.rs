@@ -566,10 +566,14 @@ async fn unread_pickles_are_counted_when_a_full_agent_stops() {
     while clients.connections(Input::Pickle) == 0 {
         agent.spool.tick().await.unwrap();
     }
+    // Counting has a deadline, which must not depend on the speed of this machine.
+    tokio::time::pause();
     agent.stop.cancel();
+    let mut poll = tokio::time::interval(std::time::Duration::from_millis(1));
     while clients.connections(Input::Pickle) > 0 {
-        agent.spool.tick().await.unwrap();
+        poll.tick().await;
     }
+    tokio::time::resume();
     agent.spool.tick().await.unwrap();
     let losses = agent.spool.inspect(|spool| spool.losses(forwarder::Wall::MIN).unwrap()).await.unwrap();
     assert_eq!(losses.iter().map(|loss| loss.lines).sum::<i64>(), 400);

@@ -10,9 +10,10 @@ use crate::node;
 use crate::node::reload::Reloads;
 use crate::node::setup::Setup;
 
-/// A port that was free a moment ago.
-fn free_port() -> u16 {
-    std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
+/// Distinct ports that were free a moment ago.
+fn free_ports<const N: usize>() -> [u16; N] {
+    let listeners = [(); N].map(|()| std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
+    listeners.map(|listener| listener.local_addr().unwrap().port())
 }
 
 /// The ports of the two agents.
@@ -87,8 +88,8 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
     rig.ca.file(rig.dir.path(), "ca");
     // Links connect to a loopback node by IP address.
     rig.ca.issue(Leaf::named(&["localhost", "127.0.0.1"])).files(rig.dir.path(), "server");
-    let ports =
-        Ports { us_stomp: free_port(), us_https: free_port(), eu_stomp: free_port(), eu_https: free_port() };
+    let [us_stomp, us_https, eu_stomp, eu_https] = free_ports();
+    let ports = Ports { us_stomp, us_https, eu_stomp, eu_https };
     let mesh = Topology::parse(&topology(&rig, &ports)).unwrap();
     let stop = CancellationToken::new();
     let run = |name: &str| {

@@ -114,6 +114,7 @@ impl LinkLeases {
                 BackoffPolicy::IN_ORDER
             }),
             passing: Passing::default(),
+            retried: Default::default(),
         };
         table.stop_passing(1, last_committed);
         Self {
@@ -218,6 +219,7 @@ impl LinkLeases {
     /// moved. Returns false if the batch is already in flight.
     pub(super) fn recall(&self, id: i64) -> bool {
         let mut table = self.table.lock();
+        table.retried.remove(&id);
         let ready =
             table.ready_with(id).and_then(|(lane, first)| table.ready[lane as usize].remove_entry(&first));
         if let Some((first, ready)) = ready {
@@ -405,13 +407,21 @@ impl LinkLeases {
 
     /// Marks the set-aside `row` as leased again.
     pub(super) fn lease_again(&self, row: i64) {
-        self.table.lock().out.insert(row, LeasedRows { last: row, lane: Lane::Backlog });
+        let mut table = self.table.lock();
+        table.out.insert(row, LeasedRows { last: row, lane: Lane::Backlog });
+        table.retried.insert(row);
+    }
+
+    /// Whether a leased batch was set aside before.
+    pub(super) fn is_retry(&self, key: LeaseKey) -> bool {
+        self.table.lock().retried.contains(&row_of(key))
     }
 
     /// Requeues set-aside rows, to be leased one at a time. A row that is currently leased stays leased.
     pub(super) fn wait_again(&self, rows: &[i64]) {
         self.committed(rows.iter().copied().max().unwrap_or(0));
         let mut table = self.table.lock();
+        table.retried.extend(rows);
         for &row in rows {
             if !table.is_out(row) && table.ready_with(row).is_none() {
                 table.give_back(row, LeasedRows { last: row, lane: Lane::Backlog });
@@ -556,6 +566,7 @@ impl LinkLeases {
         table.resting.answered(key, Instant::now());
         let rows = table.out.remove(&first)?;
         table.ended.insert(first, rows);
+        table.retried.remove(&first);
         Some(first..=rows.last)
     }
 

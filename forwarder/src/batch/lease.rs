@@ -38,13 +38,15 @@ pub struct Lease {
     batch: Batch,
     /// The remote write data that was omitted because the next hop accepts only lines.
     pub(crate) left_out: LeftOut,
+    /// Whether the batch was set aside before, so that the next hop is likely to reject it again.
+    pub is_retry: bool,
     owner: Option<Arc<dyn LeaseOwner>>,
 }
 
 impl Lease {
     /// Leases `batch`. `owner` is notified if the lease is dropped.
     pub fn new(key: LeaseKey, batch: Batch, owner: Arc<dyn LeaseOwner>) -> Self {
-        Self { key, batch, left_out: LeftOut::default(), owner: Some(owner) }
+        Self { key, batch, left_out: LeftOut::default(), is_retry: false, owner: Some(owner) }
     }
 
     /// The leased batch.

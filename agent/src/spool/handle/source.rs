@@ -74,7 +74,9 @@ impl Source for SpoolSource {
             self.request()?;
             if let Some((key, batch)) = self.leases.take_ready(self.lane) {
                 let owner: Arc<dyn LeaseOwner> = self.leases.clone();
-                return Ok(Lease::new(key, batch, owner));
+                let mut lease = Lease::new(key, batch, owner);
+                lease.is_retry = self.leases.is_retry(key);
+                return Ok(lease);
             }
             self.receive().await;
         }

@@ -1,6 +1,6 @@
 //! Indexes the leases of one link by state and by row. The caller handles locking.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use forwarder::{Batch, Lane, RetryQueue};
 
@@ -42,6 +42,8 @@ pub(super) struct LeaseTable {
     /// Released leases that are in retry backoff.
     pub(super) resting: RetryQueue<LeasedRows>,
     pub(super) passing: Passing,
+    /// The rows that were set aside and are being sent again.
+    pub(super) retried: BTreeSet<i64>,
 }
 
 impl LeaseTable {

@@ -150,17 +150,8 @@ impl Client {
             by_series.entry(sample.series).or_default().push(sample);
         }
         let last = Vec::from_iter(by_series.values_mut().filter_map(Vec::pop));
-        let mut witnesses = Vec::new();
-        let mut batches = HashSet::new();
-        for (number, earlier) in by_series.values().filter(|earlier| !earlier.is_empty()).enumerate() {
-            let covered = batches.len();
-            batches.extend(earlier.iter().map(|it| it.batch));
-            if number < WITNESSES_MIN || batches.len() > covered {
-                // If the database did not store the request, it accepts the first sample, which is harmless.
-                witnesses.extend([earlier[0], earlier[earlier.len() - 1]]);
-            }
-        }
-        witnesses.dedup_by_key(|it| it.id);
+        let may_have_prefix = !self.memory.lock().resumed.contains(&self.sender.id);
+        let witnesses = witnesses(by_series.values(), may_have_prefix);
         // If no series has earlier samples, the database simply accepts the request again.
         if !(1..=WITNESS_REQUESTS_MAX).contains(&witnesses.len()) {
             return Ok(false);
@@ -318,4 +309,30 @@ impl Client {
         self.memory.lock().address = Some(path.address);
         Ok((connection, path))
     }
+}
+
+/// Chooses witnesses from the samples of each series, in the order in which to send them.
+///
+/// The database stores the first witness that it does not have, and would then reject the earlier samples of that series
+/// for ever. The oldest samples therefore go first. If the database `may_have_prefix`, that is, only the first batches
+/// of the request, the witnesses advance one batch at a time.
+fn witnesses<'a>(
+    series: impl Iterator<Item = &'a Vec<&'a Sample>>,
+    may_have_prefix: bool,
+) -> Vec<&'a Sample> {
+    let (mut oldest, mut steps, mut newest) = (Vec::new(), Vec::new(), Vec::new());
+    let mut batches = HashSet::new();
+    for samples in series.filter(|samples| !samples.is_empty()) {
+        let of_new_batches = Vec::from_iter(samples.iter().copied().filter(|it| batches.insert(it.batch)));
+        if oldest.len() < WITNESSES_MIN || !of_new_batches.is_empty() {
+            oldest.push(samples[0]);
+            newest.push(samples[samples.len() - 1]);
+        }
+        if may_have_prefix {
+            steps.extend(of_new_batches);
+        }
+    }
+    steps.sort_by_key(|it| it.order());
+    let mut chosen = HashSet::new();
+    oldest.into_iter().chain(steps).chain(newest).filter(|it| chosen.insert(it.id)).collect()
 }

@@ -47,6 +47,9 @@ pub(super) struct Known {
     gap: Duration,
     /// When the database last accepted samples, by tenant hash. `None` while it is rejecting the tenant.
     pub(super) tenants: HashMap<u64, Option<Instant>>,
+    /// The senders whose samples the database has accepted from this process. For any other sender, the database may
+    /// already have the first batches of a request from a process that was killed.
+    pub(super) resumed: HashSet<u64>,
     /// The sender and end time of the last unsuccessful search.
     pub(super) fruitless: Option<(u64, Instant)>,
     /// When each failing job first failed, keyed by its first batch.
@@ -128,9 +131,9 @@ impl Known {
         if self.tenants.len() + self.failing.len() + self.suspects.len() > ENTRIES_MAX {
             (self.tenants, self.failing, self.suspects) = Default::default();
         }
-        for fingerprints in [&mut self.taken, &mut self.counted] {
-            if fingerprints.len() > ENTRIES_MAX {
-                fingerprints.clear();
+        for hashes in [&mut self.taken, &mut self.counted, &mut self.resumed] {
+            if hashes.len() > ENTRIES_MAX {
+                hashes.clear();
             }
         }
     }

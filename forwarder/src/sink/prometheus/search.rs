@@ -76,6 +76,8 @@ pub(super) struct Search {
     /// The time of that error, or the start of the search. Only a later success proves that the database is working.
     in_doubt_since: Instant,
     cuts: Cuts,
+    /// The series that were found to be out of order since the last success.
+    unconfirmed_suspects: Vec<u64>,
 }
 
 impl Search {
@@ -89,6 +91,7 @@ impl Search {
             doubt: None,
             in_doubt_since: Instant::now(),
             cuts: Cuts::default(),
+            unconfirmed_suspects: Vec::new(),
         }
     }
 
@@ -186,8 +189,10 @@ impl Search {
     fn taken(&mut self, part: &[&Sample]) {
         self.mark(part, Fate::Taken);
         self.cuts.fruitless = 0;
+        self.unconfirmed_suspects.clear();
         let mut known = self.client.memory.lock();
         known.tenants.insert(self.client.tenant(), Some(Instant::now()));
+        known.resumed.insert(self.client.sender.id);
         for sample in part.iter().filter(|it| it.kind != Kind::Note) {
             known.suspects.remove(&sample.series);
         }
@@ -220,17 +225,24 @@ impl Search {
     /// Splits a part by series, or by sample if it contains only one series. Returns no pieces if the search gives up.
     fn halves<'a>(&mut self, part: Part<'a>, fault: SampleFault) -> Vec<Part<'a>> {
         let has_batches = part.iter().any(|it| it.batch != part[0].batch);
-        if fault == OutOfOrder && self.may_repeat && has_batches && !self.are_suspects(&part, fault) {
+        if fault == OutOfOrder && self.may_repeat && has_batches {
             // The database may already have the first batches. The later batches must not be rejected along with them.
             return cut(part, REPEAT_CUTS, |it| it.batch);
         }
         let is_one_series = part.iter().all(|it| it.series == part[0].series);
         if is_one_series {
             self.client.memory.lock().suspects.insert(part[0].series, fault);
+            self.unconfirmed_suspects.extend((fault == OutOfOrder).then_some(part[0].series));
         }
         let is_lasting = fault.is_of_series() || fault == Unknown;
         let max = if is_lasting { LASTING_CUTS_MAX } else { CUTS_MAX };
         let is_found = is_one_series && (is_lasting || part.len() == 1);
+        if self.cuts.fruitless >= max.fruitless && !is_one_series {
+            // Whole batches are out of order, as after a restart, so these series are no exception. Sending them
+            // separately would let the next crash leave half a batch in the database.
+            let suspects = &mut self.client.memory.lock().suspects;
+            self.unconfirmed_suspects.drain(..).for_each(|series| _ = suspects.remove(&series));
+        }
         if is_found || self.cuts.all >= max.all || self.cuts.fruitless >= max.fruitless {
             return Vec::new();
         }

@@ -29,6 +29,13 @@ pub(super) struct Load {
     follows: HashSet<u64>,
 }
 
+impl Load {
+    /// Retries never share a request with other batches, because Prometheus would reject those along with them.
+    fn may_share_request(&self, other: &Self) -> bool {
+        self.sender == other.sender && self.lease.is_retry == other.lease.is_retry
+    }
+}
+
 /// An entry of a load.
 #[derive(Debug, Clone)]
 pub(super) struct Sample {
@@ -146,7 +153,7 @@ impl Waiting {
         for load in std::mem::take(&mut self.loads) {
             let weight = load.lease.batch().weight();
             let fits =
-                job.first().is_none_or(|first| bytes + weight <= bytes_max && first.sender == load.sender);
+                job.first().is_none_or(|first| bytes + weight <= bytes_max && first.may_share_request(&load));
             if fits && load.follows.iter().all(|it| numbers.contains(it) || !self.open.contains(it)) {
                 numbers.insert(load.number);
                 bytes += weight;

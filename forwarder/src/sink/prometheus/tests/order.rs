@@ -165,6 +165,34 @@ async fn new_batches_are_not_rejected_with_duplicates() {
     assert_eq!(database.samples(), 40 * 50);
 }
 
+/// The agent is killed after the database has stored some batches. The next response may be lost as well.
+#[tokio::test]
+async fn no_sample_is_skipped_after_a_restart() {
+    for (series, stored, lost) in
+        [3, 50].into_iter().flat_map(|it| [(it, 17, 0), (it, 17, 1), (it, 2, 1), (it, 38, 1)])
+    {
+        let mut database = Database::new(Manner::Prometheus, 0).await;
+        let batches = Vec::from_iter((1..=40).map(|second| scrape(series, second)));
+        database.send(&batches[..stored]).await;
+        database.fixture.memory = LinkMemory::default();
+        let mut sink = database.fixture.open().await.unwrap();
+        database.loses_answer.store(lost, Ordering::Relaxed);
+        set_aside(&mut sink, &batches).await.unwrap();
+        assert_eq!(database.samples(), 40 * series, "{stored} batches stored, {lost} responses lost");
+    }
+}
+
+#[test]
+fn a_retry_shares_no_request_with_fresh_batches() {
+    let mut waiting = Waiting::default();
+    for (key, is_retry) in (0..).zip([true, true, false]) {
+        let mut lease = lease(key, &format!("m{key} 1 1\n"));
+        lease.is_retry = is_retry;
+        assert!(waiting.push(lease, &[], false).is_none());
+    }
+    assert_eq!([(); 2].map(|()| waiting.next_job(usize::MAX).len()), [2, 1]);
+}
+
 #[tokio::test]
 async fn every_sample_is_stored_or_set_aside() {
     for (seed, manner) in (0..12).zip([Manner::Prometheus, Manner::Mimir].into_iter().cycle()) {

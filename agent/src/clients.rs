@@ -25,13 +25,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use line::Input;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use topology::model;
 
 use crate::clients::files::InputFiles;
 use crate::clients::network::{Peer, with_a_share};
-use crate::line::Input;
 
 /// Burst allowance: an idle client accumulates up to this much unused rate.
 const SAVED: Duration = Duration::from_secs(1);

@@ -19,9 +19,10 @@ use tokio::sync::watch;
 
 pub(crate) use server::serve;
 
+use spool::ReadConsistency;
+
 use crate::http::shared_page::SharedPage;
 use crate::metrics::CONTENT_TYPE;
-use crate::spool::ReadConsistency;
 use crate::status::monitor::{Monitor, ShowError};
 use crate::survey::Surveyor;
 

@@ -13,16 +13,13 @@ pub mod clients;
 mod demo;
 mod fingerprint;
 mod http;
-mod humanize;
 pub mod ingest;
-pub mod line;
 mod links;
 pub mod metrics;
 mod node;
-mod number_set;
 #[cfg(test)]
 mod simulation;
-pub mod spool;
+mod state_file;
 mod status;
 pub mod stomp;
 mod survey;

@@ -12,14 +12,15 @@ use std::sync::Arc;
 
 use forwarder::LinkObserver;
 use forwarder::remote_write::LeftOut;
+use line::{Input, Reason};
 use parking_lot::Mutex;
 use prometheus::core::{Collector, GenericCounterVec, GenericGaugeVec};
 use prometheus::{Encoder, GaugeVec, Histogram, HistogramOpts, HistogramVec, Opts, TextEncoder};
 use serde::{Deserialize, Serialize};
+use spool::CommitObserver;
 
 use self::links::LinkMetrics;
 use self::usage::ProcessUsage;
-use crate::line::{Input, Reason};
 
 /// An error while creating or encoding metrics.
 pub use prometheus::Error as MetricsError;
@@ -169,13 +170,6 @@ impl Metrics {
         &self.registry
     }
 
-    /// Counts committed lines, by input.
-    pub fn accepted(&self, lines: &[u32; Input::ALL.len()]) {
-        for (input, &lines) in Input::ALL.iter().zip(lines).filter(|(_, lines)| **lines > 0) {
-            self.accepted.with_label_values(&[input.as_str()]).inc_by(lines.into());
-        }
-    }
-
     /// Records whether the last poll of `target` succeeded.
     pub(crate) fn polled(&self, target: &str, is_up: bool) {
         self.poll_up.with_label_values(&[target]).set(f64::from(is_up));
@@ -202,11 +196,6 @@ impl Metrics {
         Input::ALL.map(|input| self.accepted.with_label_values(&[input.as_str()]).get())
     }
 
-    /// Counts a duplicate batch of `origin`, which must be a node in the topology.
-    pub fn duplicate(&self, origin: &str) {
-        self.duplicates.with_label_values(&[origin]).inc();
-    }
-
     /// Counts `lines` from `input` that were rejected for `reason`.
     pub fn rejected(&self, input: Input, reason: Reason, lines: u64) {
         self.rejected.with_label_values(&[input.as_str(), reason.as_str()]).inc_by(lines);
@@ -220,11 +209,6 @@ impl Metrics {
             input.reasons().filter(|reason| *reason != Reason::Nan).map(of).sum::<u64>()
         };
         Input::ALL.into_iter().map(refused).sum()
-    }
-
-    /// Records that one spool transaction took `seconds`.
-    pub fn committed(&self, seconds: f64) {
-        self.commit_seconds.observe(seconds);
     }
 
     /// Returns an observer that counts what happens on the link `to`. Metrics count as delivered if `kind` is
@@ -277,5 +261,21 @@ impl Metrics {
         let mut text = Vec::new();
         TextEncoder::new().encode(&families, &mut text)?;
         Ok(text)
+    }
+}
+
+impl CommitObserver for Metrics {
+    fn committed(&self, seconds: f64) {
+        self.commit_seconds.observe(seconds);
+    }
+
+    fn accepted(&self, lines: &[u32; Input::ALL.len()]) {
+        for (input, &lines) in Input::ALL.iter().zip(lines).filter(|(_, lines)| **lines > 0) {
+            self.accepted.with_label_values(&[input.as_str()]).inc_by(lines.into());
+        }
+    }
+
+    fn duplicate(&self, origin: &str) {
+        self.duplicates.with_label_values(&[origin]).inc();
     }
 }

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use forwarder::{Clock, LogThrottle, Wall};
+use spool::{OpenError, Spool, SpoolClosed, SpoolHandle, has_database};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -44,7 +45,6 @@ use crate::ingest::intake::Intake;
 use crate::ingest::post;
 use crate::ingest::rules::Rules;
 use crate::metrics::Metrics;
-use crate::spool::{OpenError, Spool, SpoolClosed, SpoolHandle, has_database};
 use crate::status::monitor::{Monitor, Watched};
 use crate::stomp;
 use crate::survey::SurveyHistory;

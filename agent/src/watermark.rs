@@ -35,13 +35,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::wire::{SendSeq, WatermarkFeed, Watermarks};
-use forwarder::{Label, Period, Reading, Wall};
+use forwarder::{Label, Reading, Wall};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use spool::{NumberSet, Waiting};
 use tokio::sync::watch;
 use topology::model::{Feed, Member};
 
-use crate::number_set::NumberSet;
 use feed::FeedState;
 pub(crate) use feed::{Overdue, Proof};
 pub(crate) use gaps::Gap;
@@ -133,14 +133,6 @@ impl Saved {
             self.feeds.iter().flat_map(|(sender, all)| all.values().flat_map(|it| it.gaps.ranges(sender))),
         )
     }
-}
-
-/// The accept times of the batches still queued in a backlog.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Waiting {
-    pub(crate) by_site: HashMap<String, Period>,
-    /// Covers batches without a site: this node's own metrics, and ring batches, which may contain lines from any site.
-    pub(crate) of_any_site: Option<Period>,
 }
 
 /// A competing consumer that could not be queried.

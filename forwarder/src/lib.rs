@@ -14,6 +14,7 @@ mod duration;
 pub mod exporter_label;
 pub mod fault;
 pub mod http;
+pub mod humanize;
 pub mod log_throttle;
 mod pump;
 pub mod remote_write;

@@ -126,7 +126,7 @@ impl std::fmt::Debug for Here<'_> {
 }
 
 /// The header of a generated file.
-pub(crate) fn head(mesh: &str) -> String {
+pub fn head(mesh: &str) -> String {
     let mesh = scalar(mesh);
     format!(
         "# yaml-language-server: $schema=/usr/share/packetboat/topology.schema.json
@@ -255,7 +255,7 @@ impl Ports {
 }
 
 /// Formats a string as a YAML scalar, quoting it if necessary.
-pub(crate) fn scalar(text: &str) -> String {
+pub fn scalar(text: &str) -> String {
     let is_word = text.starts_with(|it: char| it.is_ascii_alphabetic() || it == '/')
         && text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./".contains(it))
         && !["true", "false", "null", "yes", "no", "on", "off"]

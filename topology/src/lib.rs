@@ -15,7 +15,7 @@
 //!   checks them again.
 //! - [`route`], [`plan`], [`flows`], [`targets`] and [`graph`] analyse a mesh: the route of a metric, the effects of a
 //!   change, the required network flows, the Prometheus scrape targets, and a diagram.
-//! - [`first`] generates a starter topology. [`convert`] generates one from a Graphite relay configuration.
+//! - [`first`] generates a starter topology. The `convert` crate generates one from a Graphite relay configuration.
 //! - [`text`] handles text encodings and invisible characters. The other crates also use it for their files and inputs.
 //!
 //! The crate is pure: it opens no sockets, does not use tokio, and reads no file but the topology. It does
@@ -59,7 +59,6 @@
 mod cases;
 mod check;
 mod competing;
-pub mod convert;
 mod fault;
 pub mod first;
 pub mod flows;
@@ -67,7 +66,7 @@ pub mod graph;
 mod groups;
 mod invisible;
 pub mod model;
-mod names;
+pub mod names;
 pub mod plan;
 pub mod redact;
 mod remote_write_paths;

@@ -38,7 +38,7 @@ pub(crate) fn closest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a s
 }
 
 /// Makes a string from the file safe for terminals and logs by escaping control characters and truncating it.
-pub(crate) fn plain(text: &str) -> String {
+pub fn plain(text: &str) -> String {
     let mut out = String::new();
     for (index, char) in text.chars().enumerate() {
         if index == QUOTED_CHARS_MAX {

@@ -8,14 +8,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use forwarder::humanize::grouped;
 use serde::Serialize;
+use spool::NumberSet;
 
 use crate::cli::one_line::OneLine;
 use crate::cli::reach::{self, Options, parse_timeout, parse_url};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, TOPOLOGY, load};
-use crate::humanize::grouped;
-use crate::number_set::NumberSet;
 use crate::status::losses::unverified_range;
 use crate::survey::fetch::Patience;
 use crate::watermark::Unverified;
@@ -56,6 +56,16 @@ struct Audit {
     unverified: Vec<Unverified>,
 }
 
+/// A node's response from `/numbers.json`.
+#[derive(serde::Deserialize)]
+struct Numbers {
+    #[serde(flatten)]
+    account: spool::NumberAccount,
+    /// The ranges for which senders no longer have records.
+    #[serde(default)]
+    unverified: Vec<Unverified>,
+}
+
 pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
     let mesh = load(&arguments.topology)?;
     for (name, _) in &arguments.url {
@@ -70,11 +80,12 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
     let (first, mut unreachable) = options.ask_all(&mesh, &nodes, "numbers.json")?;
     nodes.retain(|agent| first.contains_key(&agent.name));
     nodes.extend(consumers);
-    let (second, silent) = options.ask_all(&mesh, &nodes, "numbers.json")?;
+    let (second, silent) = options.ask_all::<Numbers>(&mesh, &nodes, "numbers.json")?;
     // An unreachable consumer is reported in the finding for the link that leads to it.
     unreachable.extend(silent.into_iter().filter(|(name, _)| first.contains_key(name)));
+    let unverified = Unverified::merged(second.values().flat_map(|it| it.unverified.clone()));
+    let second = second.into_iter().map(|(node, it)| (node, it.account)).collect();
     let comparison = Comparison::new(&mesh, &first, &second);
-    let unverified = Unverified::merged(second.values().flat_map(|account| account.unverified.clone()));
     let audit =
         Audit { findings: comparison.findings(), origins: origins(second.values()), unreachable, unverified };
     let mut out = io::BufWriter::new(io::stdout().lock());

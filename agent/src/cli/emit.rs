@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
 use forwarder::{Clock, Rounded};
+use line::{Checked, Reason};
 use rustix::fs::{FileType, fstat};
 use tokio::time::timeout;
 use topology::model::{Endpoint, StompUpstream};
@@ -24,8 +25,6 @@ use crate::cli::one_line::OneLine;
 use crate::cli::print_error;
 use crate::cli::reach::block_on;
 use crate::cli::tls::TlsArguments;
-use crate::line;
-use crate::line::{Checked, Reason};
 
 /// The default ports of STOMP and of STOMP over TLS.
 const STOMP_PORT: u16 = 61613;

@@ -53,12 +53,27 @@ fn parse_log_filter(asked: &str) -> Option<EnvFilter> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let is_level = |part: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(part));
     let is_known = asked.split(',').map(str::trim).all(|part| part.contains('=') || is_level(part));
-    is_known.then(|| EnvFilter::try_new(asked).ok()).flatten()
+    let of_spool = asked.split(',').filter_map(|part| for_spool_crate(part.trim()));
+    let directives = Vec::from_iter(of_spool.chain([asked.to_owned()])).join(",");
+    is_known.then(|| EnvFilter::try_new(directives).ok()).flatten()
+}
+
+/// Translates a directive for `agent` or `agent::spool`, which covered the spool up to version 0.2.0.
+fn for_spool_crate(directive: &str) -> Option<String> {
+    let whole_agent = || directive.strip_prefix("agent").filter(|rest| rest.starts_with('='));
+    directive.strip_prefix("agent::spool").or_else(whole_agent).map(|rest| format!("spool{rest}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn released_log_targets_still_cover_the_spool() {
+        let translated =
+            ["agent=warn", "agent::spool::file=debug", "agent::stomp=debug"].map(for_spool_crate);
+        assert_eq!(translated.map(Option::unwrap_or_default), ["spool=warn", "spool::file=debug", ""]);
+    }
 
     #[test]
     fn only_levels_and_directives_are_valid_log_filters() {

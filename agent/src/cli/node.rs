@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use forwarder::Clock;
+use spool::{stored_version, warn_of_siblings};
 use tokio::runtime::Builder;
 use topology::model::{Agent, LABELS, PollTarget};
 use topology::{Mesh, Topology};
@@ -12,7 +13,6 @@ use crate::cli::{Failure, TOPOLOGY, runtime_beside_a_spool, until_told_to_stop};
 use crate::node;
 use crate::node::reload::Reloads;
 use crate::node::setup::Setup;
-use crate::spool::{stored_version, warn_of_siblings};
 use crate::status::RELEASE;
 
 /// Selects a node in a topology.

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use clap::Args;
+use forwarder::humanize::grouped;
 use forwarder::{Clock, Rounded, Wall};
 use serde::Serialize;
+use spool::{Inspection, LinkReport, Loss, Refusal};
 
 use crate::cli::status::screen::{Cell, Screen, Tone};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, status};
-use crate::humanize::grouped;
-use crate::spool::{Inspection, LinkReport, Loss, Refusal};
 use crate::status::losses::{accepted, began, cause, count, day, minute, range, unverified_range};
 use crate::status::{OutageShown, Status};
 use crate::watermark::{self, Gap, Saved, Unverified};
@@ -266,9 +266,9 @@ fn loss_row(loss: &Loss) -> Vec<Cell> {
 #[cfg(test)]
 mod tests {
     use forwarder::Wall;
+    use spool::Outage;
 
     use super::*;
-    use crate::spool::Outage;
 
     #[test]
     fn outages_are_listed_with_what_waited_and_what_was_lost() {

@@ -15,9 +15,9 @@ use crate::cli::one_line::OneLine;
 use crate::cli::spool::change::{DiscardArguments, MoveArguments, RetryArguments};
 pub(super) use crate::cli::spool::change::{answer_of, ask_agent};
 use crate::cli::spool::replay::ReplayArguments;
-use crate::humanize::grouped;
 use crate::node::control::Request;
-use crate::spool::{BatchFilter, DeadLetter, Inspection, RestingBatch, StoredBatch};
+use forwarder::humanize::grouped;
+use spool::{BatchFilter, DeadLetter, Inspection, RestingBatch, StoredBatch};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SpoolCommand {

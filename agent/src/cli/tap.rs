@@ -5,6 +5,7 @@ use std::io::{self, BufRead, BufWriter, Read as _, Write};
 use anyhow::{Result, anyhow};
 use clap::Args;
 use forwarder::exporter_label::{for_graphite, sample::Shortest};
+use forwarder::humanize::grouped;
 use forwarder::remote_write::{Item, Message, Sender, Version, is_request};
 use topology::model::Pattern;
 
@@ -12,7 +13,6 @@ use crate::cli::Failure;
 use crate::cli::admin::AgentArguments;
 use crate::cli::one_line::OneLine;
 use crate::cli::spool::answer_of;
-use crate::humanize::grouped;
 use crate::ingest::taps::CopyHead;
 use crate::node::control::{self, Request};
 

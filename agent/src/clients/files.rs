@@ -2,10 +2,9 @@
 //! share the rest, so a flood of clients cannot prevent a link from connecting.
 
 use forwarder::sink::prometheus::CONNECTIONS_MAX;
+use line::{Input, Listener};
 use rustix::process::{Resource, getrlimit};
 use topology::model::{Agent, Database, Link, Upstream};
-
-use crate::line::{Input, Listener};
 
 /// Reserved for the spool, listeners, DNS lookups, certificates, and connections that are being rejected.
 const OWN: usize = 128;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::{Reading, Steady};
+use line::{Input, Sender};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::clients::habits::{Habits, OddProducer};
-use crate::line::{Input, Sender};
 
 const SHOWN_MAX: usize = 10;
 const ODD_SHOWN_MAX: usize = 100;

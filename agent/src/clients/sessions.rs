@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::sync::Weak;
 use std::time::Duration;
 
+use line::Input;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -14,7 +15,6 @@ use crate::clients::network::Peer;
 use crate::clients::session_errors::SessionErrors;
 use crate::clients::silent::SilentConnections;
 use crate::clients::{Clients, ConnectionPermit};
-use crate::line::Input;
 
 /// The result of a session. `Some` contains the client and the error to log.
 pub(crate) type Ended<P> = Option<(P, String)>;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::{Clock, Steady, Wall};
+use line::{Input, Refused, Sender};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::clients::network::Peer;
 use crate::clients::rhythm::{GAP_MAX, Rhythm};
-use crate::line::{self, Input, Refused, Sender};
 
 /// Maximum number of entries. The least recently updated entry is evicted first.
 const KNOWN_MAX: usize = 100;
@@ -153,8 +153,9 @@ mod tests {
     use std::net::IpAddr;
     use std::sync::atomic::{AtomicI64, Ordering};
 
+    use line::Reason;
+
     use super::*;
-    use crate::line::Reason;
 
     const KEPT_MS: i64 = GAP_MAX.as_secs().cast_signed() * 1000;
 

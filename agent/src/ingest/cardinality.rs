@@ -11,10 +11,10 @@ mod tally;
 use std::time::Duration;
 
 use forwarder::{Reading, Steady};
+use line::{Checked, Input, Reason, Revision, Sender};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use crate::line::{Checked, Input, Reason, Revision, Sender};
 use known::{Known, KnownSeries};
 use tally::Tallies;
 pub(crate) use tally::TallyShown;

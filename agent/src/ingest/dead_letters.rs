@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::line::Checked;
-use crate::line::{Input, Sender};
+use line::Checked;
+use line::{Input, Sender};
 
 /// The maximum number of dead letters per sender per second.
 pub(super) const SENDER_LINES_MAX: usize = 100;
@@ -55,8 +55,9 @@ impl DeadLetterLimit {
 
 #[cfg(test)]
 mod tests {
+    use line::check;
+
     use super::*;
-    use crate::line::check;
 
     fn sender(peer: &str) -> Sender {
         Sender { input: Input::Udp, peer: peer.into() }

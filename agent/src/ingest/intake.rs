@@ -20,7 +20,12 @@ use forwarder::crc::crc32c;
 use forwarder::remote_write::{self, MessageError};
 use forwarder::source::subscription::Numbers;
 use forwarder::{Batch, Clock, Period, Wall};
+use line::{Checked, Input, Sender};
 use parking_lot::Mutex;
+use spool::{
+    Commit, CommitChain, CommitError, Delivery, DropReason, Entry, FullQueues, Number, PeerBatch, RawBatch,
+    Sealed, SpoolHandle, StoredAs,
+};
 use tokio::sync::{Notify, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::Instant;
 
@@ -36,16 +41,11 @@ use crate::ingest::route::{Piece, Router};
 use crate::ingest::rules::Rules;
 use crate::ingest::taps::Taps;
 use crate::ingest::transit::{RefusedLines, Transit};
-use crate::line::{Checked, Input, Sender};
 use crate::metrics::Metrics;
-use crate::spool::{
-    Commit, CommitChain, CommitError, Delivery, DropReason, Entry, FullQueues, Number, PeerBatch, RawBatch,
-    Sealed, SpoolHandle, StoredAs,
-};
 use crate::users::{Permissions, TrustedPeer};
 
 pub use self::pending_commit::PendingCommit;
-pub use crate::spool::DEFAULT_QUEUE;
+pub use spool::DEFAULT_QUEUE;
 
 /// Passes checked lines on to the spool. Cheap to clone. Each node has one.
 #[derive(Clone)]

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use forwarder::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
 use forwarder::{Period, Wall};
+use line::Input;
+use spool::{Commit, NewDeadLetter, RawBatch};
 use tokio::time::Instant;
 
 use crate::ingest::route::Piece;
-use crate::line::Input;
-use crate::spool::{Commit, NewDeadLetter, RawBatch};
 
 /// Lines from all connections that will share one row and one commit.
 #[derive(Debug, Default)]

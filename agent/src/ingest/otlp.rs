@@ -26,6 +26,7 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::Response;
 use forwarder::remote_write::{Message, Sender, TARGET_INFO, Version};
+use line::Input;
 use tokio::io::AsyncBufRead;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -38,7 +39,6 @@ use super::remote_write::pipeline::{
     BODY_BYTES_MAX, Cutting, PipelineError, RequestPipeline, at_length, tenant,
 };
 use crate::clients::Clients;
-use crate::line::Input;
 
 /// How long a request waits for the rate limiter, memory or spool space. Also the retry delay given to the sender.
 const PATIENCE: Duration = Duration::from_secs(2);

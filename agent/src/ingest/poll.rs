@@ -13,17 +13,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
+use line::Checked;
+use line::Sender;
+use spool::CommitError;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::clients::budget::{Budget, Share};
 use crate::clients::troubled_clients::TroubledClients;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake, PendingCommit};
-use crate::line;
-use crate::line::Checked;
-use crate::line::Sender;
 use crate::metrics::Metrics;
-use crate::spool::CommitError;
 
 /// The size of the chunks passed to the intake.
 const PIECE_BYTES: usize = 64 * 1024;

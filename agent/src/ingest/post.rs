@@ -23,7 +23,11 @@ use base64::prelude::BASE64_STANDARD;
 use forwarder::Clock;
 use forwarder::stomp::DRAINED;
 use futures_util::TryStreamExt as _;
+use line::unfinished::Unfinished;
+use line::{Checked, Refused};
+use line::{Input, Sender};
 use percent_encoding::percent_decode_str;
+use spool::CommitError;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt as _, copy_buf, sink};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -36,11 +40,6 @@ use crate::clients::network::with_a_share;
 use crate::clients::turn::Turn;
 use crate::clients::{Clients, ConnectionPermit};
 use crate::ingest::intake::{Intake, PendingCommit};
-use crate::line;
-use crate::line::unfinished::Unfinished;
-use crate::line::{Checked, Refused};
-use crate::line::{Input, Sender};
-use crate::spool::CommitError;
 use crate::users::{Admission, Claim, Denied, Permissions, Users};
 
 /// The idle timeout while reading a body.

@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use forwarder::LogThrottle;
 use forwarder::sink::prometheus::{Refusals, SampleFault};
+use line::{Checked, Reason};
+use line::{Input, Sender};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::ingest::intake::Intake;
-use crate::line::{Checked, Reason};
-use crate::line::{Input, Sender};
 
 /// After this many overlong names, dead letters are sampled at an exponentially decreasing rate, so that they do not
 /// take spool space from the backlog.

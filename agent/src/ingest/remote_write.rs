@@ -14,6 +14,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use forwarder::remote_write::{Item, Message, Sender, Version};
+use line::Input;
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 
@@ -23,7 +24,6 @@ use super::intake::Routing;
 use super::post::{self, Backend, HttpClient, PostError, PostRequest};
 use crate::clients::Clients;
 use crate::clients::budget::Share;
-use crate::line::Input;
 
 /// The standard path, optionally followed by a queue name.
 const PATH: &str = "/api/v1/write";

@@ -11,11 +11,11 @@ use forwarder::exporter_label::sample::write_sample;
 use forwarder::remote_write::{
     Cutter, Item, Label, Message, MessageError, NAME, Piece, Point, Sender, Series, Version, labels_of,
 };
+use line::{Checked, REFUSED_KEPT_MAX, Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
 use topology::model::Ruling;
 
 use crate::ingest::cardinality::CardinalityTracker;
 use crate::ingest::route::Router;
-use crate::line::{self, Checked, REFUSED_KEPT_MAX, Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
 use crate::users::Permissions;
 
 /// The maximum total size of a series' labels.

@@ -11,10 +11,11 @@ use smallvec::{SmallVec, smallvec};
 use topology::model::Routes;
 pub use topology::model::{LinkFilter, QueueLink};
 
+use line::{Checked, fault_of_new_name};
+use spool::LinkSet;
+
 use crate::ingest::decisions::Decisions;
 use crate::ingest::rules::Rules;
-use crate::line::{Checked, fault_of_new_name};
-use crate::spool::LinkSet;
 
 /// Routes lines to link sets. The node's rules are applied first.
 #[derive(Debug, Clone)]
@@ -197,7 +198,7 @@ impl Router {
             return vec![Piece { link_set, lines: lines.to_vec().into(), copies: 0, timestamps: None }];
         }
         let mut checked = Checked::default();
-        crate::line::check_accepted(lines, 0, &mut checked);
+        line::check_accepted(lines, 0, &mut checked);
         let pieces = self.sort(queue, &mut checked).0.into_iter();
         pieces.map(|piece| Piece { lines: piece.lines.into_owned().into(), ..piece }).collect()
     }
@@ -302,7 +303,7 @@ mod tests {
         let router = Router::new(&[links.enumerate().map(|(link, it)| way(link, it.takes)).collect()]);
         for round in 1..3 {
             let mut checked = Checked::default();
-            crate::line::check_accepted(b"ab 1 1\na 2 1\nd 3 1\nc 4 1\n", 0, &mut checked);
+            line::check_accepted(b"ab 1 1\na 2 1\nd 3 1\nc 4 1\n", 0, &mut checked);
             let (pieces, broken) = router.sort(0, &mut checked);
             let pieces =
                 Vec::from_iter(pieces.iter().map(|it| (str::from_utf8(&it.lines).unwrap(), it.copies)));

@@ -4,12 +4,12 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use line::{Checked, Reason, Refused, Revision};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use topology::model::{Action, PatternList, Rule, Ruling, apply_rules};
 
 use crate::ingest::decisions::{Decisions, Found};
-use crate::line::{self, Checked, Reason, Refused, Revision};
 
 /// The maximum number of rules listed in the status. `/metrics` includes all rules.
 pub(crate) const RULES_SHOWN: usize = 10;
@@ -160,12 +160,12 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use line::{Reason, check};
     use proptest::prelude::*;
     use topology::Topology;
     use topology::model::try_rules;
 
     use super::*;
-    use crate::line::{Reason, check};
 
     fn rules(list: &str) -> Rules {
         Rules::new(

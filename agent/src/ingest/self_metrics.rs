@@ -9,18 +9,17 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::humanize::path_of;
 use forwarder::{Clock, Wall};
+use line::Checked;
+use line::{Input, Sender};
+use spool::Stamps;
+use spool::{LinkReport, Report, SpoolHandle};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::humanize::path_of;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
-use crate::line;
-use crate::line::Checked;
-use crate::line::{Input, Sender};
 use crate::metrics::Metrics;
-use crate::spool::stamps::Stamps;
-use crate::spool::{LinkReport, Report, SpoolHandle};
 use crate::users::own_metrics;
 use crate::watermark::WatermarkTracker;
 
@@ -154,10 +153,10 @@ fn figures(report: &Report, now: &Totals, sent: &Totals, at: Wall) -> Vec<(Strin
 #[cfg(test)]
 mod tests {
     use forwarder::Lane;
+    use spool::{Amount, DropReason, Spool, SpoolConfig};
 
     use super::*;
     use crate::ingest::route::Router;
-    use crate::spool::{Amount, DropReason, Spool, SpoolConfig};
 
     fn amount(lines: i64) -> Amount {
         Amount { lines, ..Amount::default() }
@@ -232,7 +231,7 @@ mod tests {
     #[tokio::test]
     async fn a_full_queue_gets_no_report() {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = SpoolConfig::for_test(dir.path());
+        let mut config = SpoolConfig::with_one_link(dir.path(), "us-east", "eu");
         config.queues[0].refuse_at_bytes = Some(1);
         let (clock, metrics) = (Clock::system(), Arc::new(Metrics::new().unwrap()));
         let spool = Spool::open(config, clock.now()).unwrap();

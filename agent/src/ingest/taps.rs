@@ -7,11 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use forwarder::batch::count_metrics;
+use line::Sender;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-
-use crate::line::Sender;
 
 /// The maximum number of concurrent taps.
 pub(crate) const TAPS_MAX: usize = 8;
@@ -107,8 +106,9 @@ impl CopyHead {
 
 #[cfg(test)]
 mod tests {
+    use line::Input;
+
     use super::*;
-    use crate::line::Input;
 
     fn web() -> Sender {
         Sender { input: Input::Graphite, peer: "web".into() }

@@ -8,16 +8,15 @@
 use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics};
 use forwarder::crc::crc32c;
 use forwarder::{Batch, Encoding, Label, LogThrottle, Part, Wall};
+use line::{Checked, Input, Reason, Refused, Sender};
 use memchr::memrchr;
 use parking_lot::Mutex;
+use spool::{Number, PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs};
 use tokio::time::Instant;
 
 use crate::ingest::requests::{RoutedPiece, Sorter};
 use crate::ingest::route::Router;
 use crate::ingest::taps::Taps;
-use crate::line;
-use crate::line::{Checked, Input, Reason, Refused, Sender};
-use crate::spool::{Number, PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs};
 use crate::users::TrustedPeer;
 
 /// The batch is in a routing loop.

@@ -11,6 +11,7 @@ use forwarder::sink::stomp::{LaneWindow, RECEIPT_DEADLINE, StompSink, StompSinkS
 use forwarder::wire::{NewsFeed, SendSequence, WatermarkFeed};
 use forwarder::{Blame, Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, keep_pumping};
 use futures_util::future::join_all;
+use spool::{SpoolHandle, SpoolSource};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, StompUpstream, Upstream};
@@ -19,7 +20,6 @@ use crate::ingest::intake::Intake;
 use crate::links::backlogs::queue_at_broker;
 use crate::links::failover::Failover;
 use crate::links::uplink::{BacklogNeeds, DatabaseConnector, SendJob, StompUplink, WhileNeeded};
-use crate::spool::{SpoolHandle, SpoolSource};
 
 /// The retry interval for sending watermarks to an agent in a failover list.
 const WATERMARKS_RETRY: Duration = Duration::from_secs(10);

@@ -1,13 +1,13 @@
 //! Derives the backlogs of an agent from the topology, without I/O. There is one backlog per link and queue, and one
 //! per queue for subscribers.
 
+use spool::{BacklogName, LinkConfig, QueueConfig, SpoolConfig};
 use topology::model::{
     Agent, Database, Encoding, Link, ListedDatabase, MeshView, Queue, WhenFull, backlog_name,
 };
 
 use crate::ingest::route::{LinkFilter, QueueLink, Router};
 use crate::links::sequences;
-use crate::spool::{BacklogName, LinkConfig, QueueConfig, SpoolConfig};
 use crate::watermark::{FarEnd, Outlet};
 
 /// One backlog. It has the same index in [`Backlogs::all`] and in the spool.
@@ -169,6 +169,9 @@ pub(super) fn queue_at_broker(link: &Link, destination: &str) -> String {
 fn least(one: Option<u64>, other: Option<u64>) -> Option<u64> {
     one.into_iter().chain(other).min()
 }
+
+#[cfg(test)]
+mod takeover_tests;
 
 #[cfg(test)]
 mod tests {

@@ -7,18 +7,17 @@ use forwarder::sink::store::{Durable, Store, StoreError, StoreSink};
 use forwarder::source::subscription::{SubscriptionSettings, UNACKED_MAX};
 use forwarder::{Batch, Clock, Connect, LinkWatch, Retry, keep_fetching};
 use futures_util::future::join_all;
+use line::Checked;
+use line::{Input, Sender};
+use spool::CommitChain;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Collect, Peer};
 
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_hops;
-use crate::line;
-use crate::line::Checked;
-use crate::line::{Input, Sender};
 use crate::links::inspector::Inspector;
 use crate::links::uplink::{PREFETCH, PREFETCH_MAX, Subscriber};
-use crate::spool::CommitChain;
 use crate::users::TrustedPeer;
 
 /// One node or broker to collect from.

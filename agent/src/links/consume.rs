@@ -14,19 +14,19 @@ use forwarder::source::subscription::{SubscriptionSettings, UNACKED_MAX};
 use forwarder::{Blame, Clock, Lane, LinkWatch, Retry, keep_pumping};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
+use line::Input;
+use spool::{LinkConfig, LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle, SpoolSource};
 use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, Database, ListedDatabase, WhenFull};
 
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
-use crate::line::Input;
 use crate::links::consumer_self_metrics;
 use crate::links::inspector::Inspector;
 use crate::links::uplink::{
     Consume, DatabaseConnector, PREFETCH, PREFETCH_MAX, PrometheusUplink, Subscriber,
 };
 use crate::links::written::WrittenBatches;
-use crate::spool::{LinkConfig, LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle, SpoolSource};
 use crate::watermark::{FarEnd, Outlet};
 
 /// The size limit of a spool that holds only dead letters. They may use half of it.

@@ -10,17 +10,17 @@ use forwarder::wire::News;
 use forwarder::{Batch, Clock, Label, remote_write};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use line::Checked;
+use line::{Input, Sender};
+use spool::CommitObserver as _;
+use spool::{DropReason, NewDeadLetter};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use topology::model::StompUpstream;
 
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
-use crate::line;
-use crate::line::Checked;
-use crate::line::{Input, Sender};
 use crate::links::written::WrittenBatches;
-use crate::spool::{DropReason, NewDeadLetter};
 use crate::watermark::WrittenMessage;
 
 /// The maximum number of messages with invalid lines that may wait for free disk space. The upstream limits

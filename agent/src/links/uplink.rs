@@ -14,6 +14,7 @@ use forwarder::stomp::{ConnectError, Connection, StompEnd};
 use forwarder::{Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, SinkEnd, keep_fetching, wire};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use spool::SpoolHandle;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -22,7 +23,6 @@ use topology::model::{Database, GraphiteUpstream, Pacing, PrometheusUpstream, St
 use crate::ingest::intake::Intake;
 use crate::ingest::refused_samples::{RefusedBefore, RefusedSamples};
 use crate::links::failover::Failover;
-use crate::spool::SpoolHandle;
 
 mod stomp;
 

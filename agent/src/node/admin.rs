@@ -11,9 +11,10 @@ use std::pin::pin;
 use forwarder::{LinkState, LinkWatch, Wall};
 use serde::{Deserialize, Serialize};
 use tokio::fs;
-use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use crate::state_file;
 
 const FILE: &str = "steering.json";
 
@@ -164,14 +165,9 @@ impl Orders {
                 _ => {}
             }
         } else {
-            let new = self.file.with_extension("new");
-            let mut file = fs::File::create(&new).await?;
-            file.write_all(&serde_json::to_vec(admin)?).await?;
-            file.flush().await?;
-            file.sync_all().await?;
-            fs::rename(&new, &self.file).await?;
+            state_file::replace(&self.file, serde_json::to_vec(admin)?).await?;
         }
-        fs::File::open(self.file.with_file_name(".")).await?.sync_all().await
+        state_file::sync_directory_of(&self.file).await
     }
 }
 

@@ -19,6 +19,7 @@ use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use spool::{CONTROL_SOCKET, Change, ReadConsistency, SpoolHandle, Touched};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
@@ -29,7 +30,6 @@ use crate::ingest::intake::Intake;
 use crate::ingest::taps::{TAPS_MAX, Tap};
 use crate::node::admin::{AdminCommand, Orders, covers};
 use crate::node::listeners::Sockets;
-use crate::spool::{CONTROL_SOCKET, Change, ReadConsistency, SpoolHandle, Touched};
 use crate::status::monitor::Monitor;
 
 /// The limit on the size of a request. Real requests are far shorter.
@@ -47,9 +47,9 @@ const RETRY: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
-    /// Modify the spool contents. The response is a list of [`crate::spool::Touched`].
+    /// Modify the spool contents. The response is a list of [`spool::Touched`].
     Change(Change),
-    /// List the batches in retry backoff. The response is a list of [`crate::spool::RestingBatch`].
+    /// List the batches in retry backoff. The response is a list of [`spool::RestingBatch`].
     Resting,
     /// Drain the agent or pause a link. The response is `None`, or the error that prevented saving the command across
     /// restarts. The status shows when the command has taken effect.

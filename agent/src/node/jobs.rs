@@ -8,6 +8,8 @@ use forwarder::sink::graphite::Tcp;
 use forwarder::{Clock, LinkWatch, Pace};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
+use line::{Input, Sender};
+use spool::{Report, SUBSCRIBER_BACKOFF, SpoolHandle, Subscribers};
 use topology::model::{Link, Poll, PollTarget};
 
 use crate::clients::budget::Budget;
@@ -17,7 +19,6 @@ use crate::ingest::poll::munin::{ClaimedNames, MuninNode, MuninSettings, Positio
 use crate::ingest::poll::prometheus::Scraper;
 use crate::ingest::poll::{self, Ask, Feed, Poller};
 use crate::ingest::self_metrics::{SelfMetrics, Totals};
-use crate::line::{Input, Sender};
 use crate::links::backlog_sender::BacklogSender;
 use crate::links::collect::Collector;
 use crate::links::consume::Consuming;
@@ -27,7 +28,6 @@ use crate::node::admin::{Orders, unless_paused};
 use crate::node::listeners::Guards;
 use crate::node::setup::{Job, Setup};
 use crate::node::task_group::TaskGroup;
-use crate::spool::{Report, SUBSCRIBER_BACKOFF, SpoolHandle, Subscribers};
 use crate::status::monitor::WatchedLink;
 use crate::status::next_hop::NextHop;
 use crate::tls;

@@ -13,13 +13,13 @@ use anyhow::{Context, Result};
 use forwarder::Clock;
 use forwarder::tls::TlsFiles;
 use futures_util::future::try_join_all;
+use line::Input;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use topology::model::{Listen, ListenKey, PROTOCOLS, Protocol};
 
 use crate::clients::{Clients, bind, files};
 use crate::ingest::{graphite, otlp, post, remote_write};
-use crate::line::Input;
 use crate::node::setup::Setup;
 use crate::node::task_group::TaskGroup;
 use crate::status::monitor::Monitor;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use forwarder::Clock;
+use spool::{ReadConsistency, SpoolError, SpoolHandle};
 use tokio::fs;
 use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -12,7 +13,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fingerprint::FileFingerprint;
 use crate::node::systemd;
-use crate::spool::{ReadConsistency, SpoolError, SpoolHandle};
 use crate::status::monitor::Monitor;
 
 /// The interval for spool maintenance and forecast updates.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use spool::SpoolConfig;
 use topology::model::{
     Agent, Collect, Consumer, Limits, Link, Listen, Member, MeshView, OtlpNames, Poll, Rule, TlsClient,
     TlsIdentity, TlsServer, User, WhenFull,
@@ -17,7 +18,6 @@ use crate::ingest::route::Router;
 use crate::links::backlogs::{Backlogs, DrainedBy};
 use crate::links::consume;
 use crate::node::watermark_updater::Asking;
-use crate::spool::SpoolConfig;
 use crate::status::{NodeKind, monitor};
 use crate::stomp;
 use crate::users::Peers;

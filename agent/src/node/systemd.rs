@@ -2,9 +2,9 @@
 //!
 //! There is no watchdog, because a slow disk would cause a restart loop.
 
+use forwarder::humanize::grouped;
 use sd_notify::NotifyState;
 
-use crate::humanize::grouped;
 use crate::status::Status;
 
 /// Reports that the node is ready, after startup or a reload.
@@ -58,8 +58,9 @@ fn tell(state: &[NotifyState<'_>]) {
 
 #[cfg(test)]
 mod tests {
+    use spool::{Amount, LinkReport, Report};
+
     use super::*;
-    use crate::spool::{Amount, LinkReport, Report};
     use crate::status::problems::{Problem, Severity, Tense};
 
     #[test]

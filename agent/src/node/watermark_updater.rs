@@ -10,14 +10,15 @@ use std::time::Duration;
 
 use forwarder::tls::TlsOnce;
 use forwarder::{Clock, Wall};
+use spool::NumberSet;
+use spool::{ReadConsistency, Spool, SpoolError, SpoolHandle, Unsent};
 use tokio::fs;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use topology::model::TlsClient;
 
-use crate::number_set::NumberSet;
-use crate::spool::{ReadConsistency, Spool, SpoolError, SpoolHandle, Unsent};
+use crate::state_file;
 use crate::survey::asker::{Asker, Place};
 use crate::survey::fetch::{Cause, Fetcher, NoAnswer};
 use crate::survey::{PAGE_BYTES_MAX, PATIENCE};
@@ -229,17 +230,12 @@ async fn save(dir: &Path, state: Saved, saved: &mut Saved) {
     {
         return;
     }
-    let (file, new) = (dir.join(FILE), dir.join(FILE).with_extension("new"));
-    let written = async {
-        fs::write(&new, serde_json::to_vec(&state)?).await?;
-        fs::File::open(&new).await?.sync_data().await?;
-        fs::rename(&new, &file).await
-    };
+    let file = dir.join(FILE);
+    let written = async { state_file::replace(&file, serde_json::to_vec(&state)?).await };
     match written.await {
         Ok(()) => *saved = state,
         Err(error) => {
             tracing::debug!(file = %file.display(), %error, "cannot save the watermarks");
-            drop(fs::remove_file(&new).await);
         }
     }
 }

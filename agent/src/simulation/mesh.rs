@@ -11,6 +11,7 @@ use forwarder::stomp::{Connection, HandshakeError, Login, Spelling, StompSetting
 use forwarder::wire::NewsFeed;
 use forwarder::{Clock, Connect, LinkWatch, Pace, Paced, Retry, Wall, keep_fetching};
 use futures_util::future::BoxFuture;
+use spool::{Commit, LinkReport, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle, Subscribers};
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
@@ -34,7 +35,6 @@ use crate::links::uplink::{GraphiteUplink, Subscriber};
 use crate::metrics::Metrics;
 use crate::node::setup::Setup;
 use crate::node::watermark_updater::{ROUND, WatermarkUpdater};
-use crate::spool::{Commit, LinkReport, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle, Subscribers};
 use crate::stomp::{self, Backend};
 use crate::users::{Peers, Users};
 use crate::watermark::WatermarkTracker;
@@ -292,7 +292,9 @@ impl Agent {
     fn start(mesh: &model::Mesh, agent: &model::Agent, world: &World, clock: &Clock) -> Self {
         let (view, metrics) = (mesh.view(&agent.name), Arc::new(Metrics::new().unwrap()));
         let backlogs = Backlogs::of(&view, agent);
-        let spool = Spool::open(backlogs.spool(&view, agent), clock.now()).unwrap();
+        // The length of an encoded frame depends on the epoch, so it comes from the seed.
+        let epoch = forwarder::Epoch(std::array::from_fn(|_| fastrand::u8(..)));
+        let spool = Spool::open_with_epoch(backlogs.spool(&view, agent), clock.now(), epoch).unwrap();
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
         spawn_local(async { thread.run_here().await.unwrap() });
         let router = backlogs.router.clone();

@@ -4,10 +4,10 @@
 //! import.
 
 use forwarder::Wall;
+use spool::Report;
 
 use super::health::Health;
 use super::{ForecastShown, LinkShown};
-use crate::spool::Report;
 use crate::watermark::{CompleteShown, LATE_AFTER, SiteState};
 
 /// A backlog that takes longer to drain does not count as catching up.

@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::{Reading, Steady};
+use spool::{DropReason, Report, close_at_bytes, file_bytes_of};
 
-use crate::spool::{DropReason, Report, close_at_bytes, file_bytes_of};
 use growth::{Growth, Size};
 
 /// Decay per minute of the exponential moving average of link rates. They follow a change within about a minute.
@@ -191,8 +191,9 @@ impl DayAverage {
 
 #[cfg(test)]
 mod tests {
+    use spool::{Amount, LinkReport};
+
     use super::*;
-    use crate::spool::{Amount, LinkReport};
 
     /// The spool is full at 1,000,000 bytes of pages.
     const LIMIT_BYTES: u64 = 1_292_653;

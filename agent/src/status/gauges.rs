@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use forwarder::{LinkState, LinkStatus, Wall};
+use line::Input;
+use spool::{LinkReport, Report};
 
 use crate::clients::Clients;
 use crate::clients::clocks::ClockShown;
@@ -11,9 +13,7 @@ use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::{NeighbourShown, SILENT_AFTER};
 use crate::ingest::cardinality::CardinalityShown;
 use crate::ingest::rules::RuleShown;
-use crate::line::Input;
 use crate::metrics::{Gauge, IntCounter, IntCounterVec, MetricsError, Registry};
-use crate::spool::{LinkReport, Report};
 use crate::status::forecast::Forecast;
 use crate::status::health::{Health, ToldProblem};
 use crate::status::next_hop::NextHopCertificate;

@@ -8,7 +8,7 @@ use forwarder::wire::HEALTH_BYTES_MAX;
 use forwarder::{Steady, Wall};
 use serde::{Deserialize, Serialize};
 
-use crate::status::problems::{Problem, Severity, Subject, Tense};
+use crate::status::problem::{Problem, Severity, Subject, Tense};
 use crate::status::topology_file::TopologyShown;
 use crate::status::{Status, cut};
 
@@ -153,7 +153,6 @@ impl HealthTeller {
 #[cfg(test)]
 mod tests {
     use super::*;
-
     use crate::status::LinkShown;
     use crate::status::next_hop::NextHop;
 

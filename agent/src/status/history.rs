@@ -5,8 +5,7 @@ use std::collections::VecDeque;
 
 use forwarder::{Reading, Steady};
 use serde_json::{Value, json};
-
-use crate::spool::Report;
+use spool::Report;
 
 /// One point per minute.
 const POINTS_MAX: usize = 12 * 60;
@@ -66,9 +65,9 @@ impl History {
 #[cfg(test)]
 mod tests {
     use forwarder::{Offset, Wall};
+    use spool::{Amount, LinkReport};
 
     use super::*;
-    use crate::spool::{Amount, LinkReport};
 
     const MINUTE_MS: i64 = 60_000;
 

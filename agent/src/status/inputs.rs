@@ -4,9 +4,8 @@
 use std::time::Duration;
 
 use forwarder::{Reading, Steady, Wall};
+use line::Input;
 use serde::{Deserialize, Serialize};
-
-use crate::line::Input;
 
 /// An input without metrics for this long is quiet.
 const QUIET_AFTER: Duration = Duration::from_secs(10 * 60);

@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use forwarder::humanize::{ShellWord, grouped};
 use forwarder::{Steady, Wall};
+use spool::{DropReason, Loss};
 
-use crate::humanize::{ShellWord, grouped};
-use crate::spool::{DropReason, Loss};
 use crate::watermark::Unverified;
 
 /// The minimum interval between warnings about the same loss.

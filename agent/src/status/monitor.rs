@@ -9,20 +9,20 @@ use bytes::Bytes;
 use forwarder::dial::TlsEndpoint;
 use forwarder::stomp::DRAINED;
 use forwarder::{Clock, LinkState, LinkWatch, Reading, Steady, Wall};
+use line::Input;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
+use spool::Stamps;
+use spool::{
+    Inspection, NumberAccount, OpenError, ReadConsistency, Report, Spool, SpoolClosed, SpoolError,
+    SpoolHandle,
+};
 
 use crate::clients::Clients;
 use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
-use crate::line::Input;
 use crate::metrics::MetricsError;
-use crate::spool::stamps::Stamps;
-use crate::spool::{
-    Inspection, NumberAccount, OpenError, ReadConsistency, Report, Spool, SpoolClosed, SpoolError,
-    SpoolHandle,
-};
 use crate::status::forecast::Forecast;
 use crate::status::gauges::{Lasting, Moment};
 use crate::status::health::{Health, HealthTeller};
@@ -38,6 +38,7 @@ use crate::status::{
 };
 use crate::users::Users;
 use crate::watermark::CompleteShown;
+use crate::watermark::Unverified;
 
 /// Limits for the recent dead letters on the web page.
 const DEAD_LETTERS_SHOWN: usize = 20;
@@ -133,6 +134,7 @@ struct Numbers {
     node: Node,
     #[serde(flatten)]
     account: NumberAccount,
+    unverified: Vec<Unverified>,
 }
 
 /// An error while generating a response.
@@ -469,8 +471,8 @@ impl Monitor {
         )]
         let page = tokio::task::spawn_blocking(move || {
             let _turn = turn;
-            let account = NumberAccount { unverified, ..Inspection::open_own(&dir)?.numbers()? };
-            Ok::<_, ShowError>(serde_json::to_vec(&Numbers { node, account })?)
+            let account = Inspection::open_own(&dir)?.numbers()?;
+            Ok::<_, ShowError>(serde_json::to_vec(&Numbers { node, account, unverified })?)
         });
         Ok(page.await??.into())
     }

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::{LinkState, Reading, Steady, Wall};
+use spool::{Loss, OUTAGES_MAX, Outage, Report};
 
-use crate::spool::{Loss, OUTAGES_MAX, Outage, Report};
 use crate::status::LinkShown;
 
 /// A shorter failure may be a simple reconnect, and does not count as an outage.
@@ -225,9 +225,9 @@ pub(crate) fn drain_seconds(link: &str, lines: i64, max_rate: Option<u32>, outag
 #[cfg(test)]
 mod tests {
     use forwarder::Offset;
+    use spool::{Amount, LinkReport};
 
     use super::*;
-    use crate::spool::{Amount, LinkReport};
 
     const SECOND_MS: i64 = 1000;
 

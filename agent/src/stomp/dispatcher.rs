@@ -13,10 +13,9 @@ use forwarder::Batch;
 use forwarder::wire::{WatermarkFeed, Watermarks};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
+use spool::{Delivery, Prefetch, PrefetchWindow, SubscriberGuard, Subscribers};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
-
-use crate::spool::{Delivery, Prefetch, PrefetchWindow, SubscriberGuard, Subscribers};
 
 use super::subscriptions::Subscription;
 
@@ -173,13 +172,11 @@ mod tests {
     use std::time::Duration;
 
     use forwarder::Clock;
+    use spool::{Commit, LinkConfig, LinkSet, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle};
     use tokio::time::timeout;
 
     use super::*;
     use crate::metrics::Metrics;
-    use crate::spool::{
-        Commit, LinkConfig, LinkSet, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle,
-    };
 
     const TIME_LIMIT: Duration = Duration::from_secs(60);
 
@@ -193,7 +190,7 @@ mod tests {
     impl Rig {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let mut config = SpoolConfig::for_test(dir.path());
+            let mut config = SpoolConfig::with_one_link(dir.path(), "us-east", "eu");
             config.links.push(LinkConfig { name: "busy".to_owned(), ..LinkConfig::default() });
             config.link_sets.push(LinkSet { queue: 0, links: vec![1] });
             let metrics = Arc::new(Metrics::new().unwrap());

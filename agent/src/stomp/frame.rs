@@ -82,6 +82,6 @@ impl<'a> Frame<'a> {
 pub(super) fn quoted(bytes: &[u8]) -> String {
     const QUOTED_BYTES_MAX: usize = 60;
     let mut quoted = bytes[..bytes.len().min(QUOTED_BYTES_MAX)].to_vec();
-    crate::line::hide_secret(&mut quoted);
+    line::hide_secret(&mut quoted);
     String::from_utf8_lossy(&quoted).into_owned()
 }

@@ -10,22 +10,15 @@ use std::time::Duration;
 
 use forwarder::Clock;
 use forwarder::stomp::Version;
+use line::Input;
 use socket2::{SockRef, TcpKeepalive};
+use spool::Subscribers;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-
-use crate::clients::session_errors::SessionErrors;
-use crate::clients::sessions::{Ended, Limit, Sessions};
-use crate::clients::{Clients, ConnectionPermit};
-use crate::ingest::intake::Intake;
-use crate::line::Input;
-use crate::spool::Subscribers;
-use crate::tls::{Acceptor, HandshakeError, ListenerKind, Listeners, client_names};
-use crate::users::Users;
 
 use super::Settings;
 use super::dispatcher::DispatcherTask;
@@ -36,6 +29,12 @@ use super::session_reader::{ClientIdentity, Common, ReaderEnd, SessionReader};
 use super::session_writer::{SessionWriter, WriterEnd};
 use super::writer::Writer;
 use crate::clients::budget::Budget;
+use crate::clients::session_errors::SessionErrors;
+use crate::clients::sessions::{Ended, Limit, Sessions};
+use crate::clients::{Clients, ConnectionPermit};
+use crate::ingest::intake::Intake;
+use crate::tls::{Acceptor, HandshakeError, ListenerKind, Listeners, client_names};
+use crate::users::Users;
 
 /// Capacity of the command channel from the reader to the writer.
 const COMMANDS_MAX: usize = 32;

@@ -14,12 +14,9 @@ use bytes::Bytes;
 use forwarder::remote_write::{LeftOut, is_request, to_lines};
 use forwarder::stomp::Version;
 use forwarder::wire::{self, Decoded, Knows, NewsFeed};
+use line::Checked;
+use spool::Delivery;
 use tokio::time::Instant;
-
-use crate::line;
-use crate::line::Checked;
-use crate::spool::Delivery;
-use crate::users::{Credentials, OtherNode, Peers, Permissions, TrustedPeer};
 
 use super::frame::{Command, Frame, quoted};
 use super::negotiate::{self, Beats};
@@ -28,6 +25,7 @@ use super::subscriptions::{Subscription, Subscriptions};
 use super::transaction::{BufferedAck, Transactions};
 use super::{Settings, encode, node_batch};
 use crate::clients::budget::Share;
+use crate::users::{Credentials, OtherNode, Peers, Permissions, TrustedPeer};
 
 /// One session, from CONNECT to its last frame.
 #[derive(Debug)]

@@ -11,19 +11,12 @@ use std::sync::Arc;
 
 use forwarder::Clock;
 use futures_util::FutureExt as _;
+use line::{Checked, Input, Sender};
+use spool::{CommitChain, Delivery};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
-
-use crate::clients::budget::Budget;
-use crate::clients::network::with_a_share;
-use crate::clients::turn::Turn;
-use crate::clients::{Clients, ConnectionPermit};
-use crate::ingest::intake::PendingCommit;
-use crate::line::{Checked, Input, Sender};
-use crate::spool::{CommitChain, Delivery};
-use crate::users::{Admission, Credentials};
 
 use self::waiting::{Event, Unread};
 use super::decode::{Decoded, Decoder, SharedCode};
@@ -36,6 +29,12 @@ use super::refusal::Refusal;
 use super::session::{Action, CommittedTransaction, FrameContext, Gathered, Outgoing, Receipts, Session};
 use super::session_writer::{QueuedCommand, WriteCommand};
 use super::{Backend, SessionLimits};
+use crate::clients::budget::Budget;
+use crate::clients::network::with_a_share;
+use crate::clients::turn::Turn;
+use crate::clients::{Clients, ConnectionPermit};
+use crate::ingest::intake::PendingCommit;
+use crate::users::{Admission, Credentials};
 
 /// Buffered lines are flushed to the intake at this size, even if more frames are ready.
 const GATHERED_BYTES: usize = 64 * 1024;

@@ -8,18 +8,17 @@ use std::time::Duration;
 
 use forwarder::stomp::Version;
 use futures_util::FutureExt;
+use spool::{CommitError, Delivery};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
-
-use crate::ingest::intake::PendingCommit;
-use crate::spool::{CommitError, Delivery};
 
 use super::decode::SharedCode;
 use super::encode;
 use super::refusal::Refusal;
 use super::session::Receipts;
 use super::writer::{Writer, write_all};
+use crate::ingest::intake::PendingCommit;
 
 /// A command from the reading side.
 #[derive(Debug)]

@@ -9,10 +9,10 @@ use std::ops::RangeBounds;
 
 use forwarder::stomp::Version;
 use forwarder::{Lane, wire};
+use spool::Prefetch;
 
 use super::frame::{Command, Frame, quoted};
 use super::refusal::{Refusal, required};
-use crate::spool::Prefetch;
 
 /// Maximum number of open subscriptions per session.
 const OPEN_MAX: usize = 64;

@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
+use line::Checked;
 use tokio::time::Instant;
-
-use crate::line::Checked;
 
 use super::SessionLimits;
 use super::frame::quoted;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forwarder::{LinkState, Wall};
+use line::Input;
 use serde::Serialize;
 
-use crate::line::Input;
 use crate::metrics::CertificateShown;
 use crate::status::next_hop::NextHopKind;
 use crate::status::problems::{self, Problem, Subject};

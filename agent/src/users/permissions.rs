@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
+use line::{Checked, Reason, Revision};
 use topology::model::User;
-
-use crate::line::{Checked, Reason, Revision};
 
 /// A session's permissions, from CONNECT until it closes. Cheap to clone, and contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]

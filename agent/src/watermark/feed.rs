@@ -11,16 +11,16 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
+use forwarder::humanize::grouped;
 use forwarder::source::subscription::UNACKED_MAX;
 use forwarder::{Period, Reading, Rounded, Steady, Wall};
 use serde::{Deserialize, Serialize};
+use spool::NumberSet;
 use topology::model::Feed;
 
 use super::message::{Claim, Times, Watermark, advance};
 use super::unverified::Gaps;
 use super::{LATE_AFTER, Unasked};
-use crate::humanize::grouped;
-use crate::number_set::NumberSet;
 
 /// Maximum number of pending watermarks.
 const WAITING_MAX: usize = 16;

@@ -7,8 +7,7 @@ use bytes::Bytes;
 use forwarder::Wall;
 use forwarder::wire::Watermarks;
 use serde::{Deserialize, Serialize};
-
-use crate::number_set::NumberSet;
+use spool::NumberSet;
 
 /// Approximate size limit for the timestamps in one message. Names and send sequence numbers fit in the rest of the
 /// header.

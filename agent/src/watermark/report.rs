@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, HashMap};
 
 use forwarder::Wall;
+use forwarder::humanize::path_of;
 use serde::{Deserialize, Serialize};
 
 use super::feed::FeedState;
 use super::{FarEnd, LATE_AFTER, Outlet, SiteState, State, Times, WatermarkTracker};
-use crate::humanize::path_of;
 
 /// The watermark of one origin in one database, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

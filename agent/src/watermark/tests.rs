@@ -2,6 +2,7 @@
 
 mod sites;
 
+use forwarder::Period;
 use forwarder::{Epoch, Offset};
 use futures_util::FutureExt as _;
 use topology::Topology;

@@ -59,9 +59,10 @@ fn every_receipt_of_an_agent_leaves_after_its_lines_were_synced() {
     let calls = strace::read(&trace, LIMIT);
     assert_eq!(fsynced::faults(&calls, &sends(&points)), []);
     let syncs_parent =
-        |call: &strace::Call| call.name == "fdatasync" && scratch.path().to_str() == Some(&call.target);
+        |call: &strace::Call| call.name == "fsync" && scratch.path().to_str() == Some(&call.target);
     assert!(calls.iter().any(syncs_parent), "the new directory of the spool survives a power cut");
-    assert!(calls.iter().all(|call| call.name != "fsync"), "fdatasync is faster");
+    let mut of_wal = calls.iter().filter(|call| call.target.ends_with("-wal"));
+    assert!(of_wal.all(|call| call.name != "fsync"), "SQLite uses the faster fdatasync");
 }
 
 #[test]

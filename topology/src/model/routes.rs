@@ -51,7 +51,7 @@ struct Branch {
 pub type StoredName = fn(&[u8]) -> Cow<'_, [u8]>;
 
 /// The [`StoredName`] of a metric without tags.
-pub(crate) fn untagged(name: &[u8]) -> Cow<'_, [u8]> {
+pub fn untagged(name: &[u8]) -> Cow<'_, [u8]> {
     name.into()
 }
 

@@ -6,12 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use forwarder::Wall;
+use forwarder::humanize::grouped;
 use serde::Serialize;
+use spool::NumberSet;
+use spool::{Chunks, EpochNumbers, NumberAccount, Record};
 use topology::model::{Agent, Mesh, Paths};
-
-use crate::humanize::grouped;
-use crate::number_set::NumberSet;
-use crate::spool::{Chunks, EpochNumbers, NumberAccount, Record};
 
 /// The records of each reachable agent, by name.
 pub(super) type Accounts = BTreeMap<String, NumberAccount>;

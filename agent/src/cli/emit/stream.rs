@@ -6,13 +6,12 @@ use std::io::{self, Read};
 
 use anyhow::{Result, anyhow, ensure};
 use forwarder::Clock;
+use line::unfinished::Unfinished;
+use line::{Checked, Reason, Refused};
 use tokio::sync::mpsc;
 use topology::text::Visible;
 
 use crate::cli::emit::producer::Producer;
-use crate::line;
-use crate::line::unfinished::Unfinished;
-use crate::line::{Checked, Reason, Refused};
 
 /// Read buffer size.
 const READ_BYTES: usize = 64 * 1024;

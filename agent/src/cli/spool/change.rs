@@ -11,19 +11,19 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use forwarder::Clock;
+use forwarder::humanize::grouped;
 use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
+use spool::{Change, ChangeAction, Inspection, OpenError, Selection, Spool, SpoolHandle, Touched};
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
 use crate::cli::Failure;
 use crate::cli::reach::block_on;
 use crate::cli::spool::SpoolArguments;
-use crate::humanize::grouped;
 use crate::metrics::Metrics;
 use crate::node::control;
 use crate::node::control::Request;
-use crate::spool::{Change, ChangeAction, Inspection, OpenError, Selection, Spool, SpoolHandle, Touched};
 use crate::status::losses::range;
 
 /// Retry interval for a move that is waiting for free space.

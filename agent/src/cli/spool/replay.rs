@@ -5,14 +5,14 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Result, bail};
 use clap::Args;
+use forwarder::humanize::grouped;
 use forwarder::{Clock, Wall};
+use spool::{Change, ChangeAction, Inspection, Selection};
 use topology::model::Pattern;
 
 use crate::cli::Failure;
 use crate::cli::spool::SpoolArguments;
 use crate::cli::spool::change::{ask, change_any};
-use crate::humanize::grouped;
-use crate::spool::{Change, ChangeAction, Inspection, Selection};
 use crate::status::losses::{day, range};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);

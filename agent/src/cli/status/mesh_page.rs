@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use forwarder::Wall;
+use forwarder::humanize::grouped;
 use serde::Serialize;
 
 use super::node_page::{complete_until, seconds_shown};
 use super::problems::problem_list;
 use super::screen::{Cell, Screen, Tone};
-use crate::humanize::grouped;
 use crate::status::losses::minute;
 use crate::status::{NodeKind, Status};
 use crate::survey::overview::{Level, NodeShown, Overview};

@@ -4,17 +4,17 @@ use std::cmp::Reverse;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use forwarder::humanize::{ShellWord, grouped, size};
 use forwarder::{LinkState, Rounded, Wall};
+use spool::LinkReport;
 
 use super::problems::problem_list;
 use super::screen::{Cell, Screen, Tone};
 use crate::cli::one_line::OneLine;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
-use crate::humanize::{ShellWord, grouped, size};
 use crate::ingest::cardinality::TallyShown;
 use crate::ingest::rules::RULES_SHOWN;
-use crate::spool::LinkReport;
 use crate::status::inputs::InputShown;
 use crate::status::losses::minute;
 use crate::status::{LinkShown, NodeKind, Status};
@@ -257,8 +257,9 @@ pub(super) fn seconds_shown(seconds: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use spool::{Amount, Report};
+
     use super::*;
-    use crate::spool::{Amount, Report};
     use crate::status::ForecastShown;
     use crate::status::problems::{Problem, Severity, Tense};
 

@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{self, Path, PathBuf};
 
-use ::topology::convert::{Choices, Converted, Host, convert};
+use ::convert::{Choices, Converted, Host, convert};
 use ::topology::first::parse_name;
 use ::topology::{FILE_SIZE_BYTES_MAX, Mesh, Topology};
 use anyhow::{Context, Error, Result, ensure};

@@ -36,5 +36,5 @@ fn fill(mut draft: File, text: &str, old: Option<&Metadata>) -> io::Result<()> {
     }
     draft.set_permissions(fs::Permissions::from_mode(old.map_or(MODE, Metadata::mode)))?;
     draft.write_all(text.as_bytes())?;
-    draft.sync_all()
+    spool::fsync(&draft)
 }

@@ -22,6 +22,7 @@ use forwarder::tls::{Authorities, Identity};
 use futures_util::future::{LocalBoxFuture, join_all};
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
+use spool::disk_free_bytes;
 use tokio::sync::Semaphore;
 
 use crate::cli::Failure;
@@ -32,7 +33,6 @@ use crate::ingest::graphite::{UnixSocketError, is_left_over};
 use crate::ingest::poll::munin::Conversation;
 use crate::ingest::poll::prometheus as exporters;
 use crate::links::consume::DEAD_LETTERS_BYTES_MAX;
-use crate::spool::disk_free_bytes;
 use crate::users::check_hash_file;
 
 /// systemd creates the state directories under this path.

@@ -9,12 +9,11 @@ use anyhow::{Context, anyhow};
 use clap::Args;
 use forwarder::Clock;
 use forwarder::exporter_label::for_graphite;
+use line::Checked;
 
 use crate::cli::one_line::OneLine;
 use crate::cli::topology::TopologyFile;
 use crate::cli::{Failure, load};
-use crate::line;
-use crate::line::Checked;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RouteArguments {

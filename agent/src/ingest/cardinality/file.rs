@@ -5,13 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use forwarder::Reading;
-use tokio::fs::{self, File};
+use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::known::{FILE_BYTES_MAX, KnownSeries, Unsaved};
 use super::{CardinalityTracker, LEARNING};
+use crate::state_file;
 
 const FILE: &str = "series.bin";
 /// How often new series are saved. A crash loses the series added since the last save.
@@ -75,24 +76,19 @@ impl CardinalityTracker {
             // Do not save while learning: after a restart, the partial set would look complete.
             if state.learns_until.is_some() { None } else { state.known.take_unsaved() }
         };
-        let (path, new) = (dir.join(FILE), dir.join(FILE).with_extension("new"));
+        let path = dir.join(FILE);
         let saved = async {
             match unsaved {
                 None => Ok(()),
                 Some(Unsaved::End(bytes)) => {
                     write(File::options().append(true).open(&path).await?, &bytes).await
                 }
-                Some(Unsaved::Whole(bytes)) => {
-                    write(File::create(&new).await?, &bytes).await?;
-                    fs::rename(&new, &path).await
-                }
+                Some(Unsaved::Whole(bytes)) => state_file::replace(&path, bytes).await,
             }
         };
         let saved = saved.await;
         if saved.is_err() {
             self.0.lock().known.lose_file();
-            // The temporary file may not exist.
-            drop(fs::remove_file(&new).await);
         }
         saved
     }

@@ -1,9 +1,9 @@
 use std::ops::Range;
 
 use forwarder::{Offset, Wall};
+use line::check;
 
 use super::*;
-use crate::line::check;
 
 fn at(seconds: i64) -> Reading {
     Reading { wall: Wall(seconds * 1000), stepped: Offset(0) }

@@ -1,9 +1,9 @@
 //! Tracks the pending commits for the lines that a connection has sent.
 
+use spool::CommitError;
 use tokio::sync::watch;
 
 use crate::ingest::intake::PendingCommit;
-use crate::spool::CommitError;
 
 /// The commits of one connection.
 pub(super) struct Outstanding {

@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use line::Input;
 use socket2::SockRef;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
@@ -21,9 +22,7 @@ use crate::ingest::graphite::server::{Arrival, serve};
 use crate::ingest::graphite::session::{self, SharedState, set_up};
 use crate::ingest::graphite::wire::Wire;
 use crate::ingest::intake::Intake;
-use crate::line::Input;
 use crate::tls::Listeners;
-
 use decode::Refusal;
 
 /// The maximum message size, the same as carbon's `PICKLE_RECEIVER_MAX_LENGTH`.

@@ -1,10 +1,9 @@
 //! A buffer pool for reading and validating lines. A connection holds a buffer only while it has data to read, so ten
 //! thousand idle connections cost almost nothing, and memory stays bounded with a thousand busy connections.
 
+use line::Checked;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
-
-use crate::line::Checked;
 
 /// The pool size. More buffers would only contend for the same cores and disk.
 const SCRATCHES: usize = 16;

@@ -3,6 +3,8 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use line::Input;
+
 use crate::clients::accept_loop::Accept;
 use crate::clients::network::Peer;
 use crate::clients::session_errors::SessionErrors;
@@ -10,7 +12,6 @@ use crate::clients::sessions::Sessions;
 use crate::clients::{Clients, ConnectionPermit};
 use crate::ingest::graphite::session::SharedState;
 use crate::ingest::intake::DEFAULT_QUEUE;
-use crate::line::Input;
 
 /// A connection that was just accepted.
 pub(super) trait Arrival: Sized {

@@ -9,7 +9,10 @@ use std::time::Duration;
 
 use forwarder::Clock;
 use futures_util::future::OptionFuture;
+use line::unfinished::Unfinished;
+use line::{Checked, Sender};
 use socket2::{SockRef, TcpKeepalive};
+use spool::{CommitError, DropReason};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use topology::model::Listen;
@@ -26,9 +29,6 @@ use crate::ingest::graphite::wire::Wire;
 use crate::ingest::graphite::wrong_port::Protocol;
 use crate::ingest::graphite::{STOP_QUIET, STOP_READING, grace_is_over};
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
-use crate::line::unfinished::Unfinished;
-use crate::line::{self, Checked, Sender};
-use crate::spool::{CommitError, DropReason};
 
 /// The idle time before TCP keepalive probes start, so that half-open connections are eventually closed.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);

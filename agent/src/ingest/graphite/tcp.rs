@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Weak;
 use std::time::Duration;
 
+use line::Input;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
@@ -13,7 +14,6 @@ use crate::clients::{Clients, ConnectionPermit};
 use crate::ingest::graphite::server::{Arrival, serve};
 use crate::ingest::graphite::session::{self, SharedState, set_up};
 use crate::ingest::graphite::wire::TlsWire;
-use crate::line::Input;
 use crate::tls::{Acceptor, HandshakeError, ListenerKind, Listeners};
 
 /// Ingests metrics from the plaintext connections on `listeners` until shutdown. Returns once every session has closed.

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use forwarder::Clock;
 use futures_util::FutureExt;
+use line::Input;
+use spool::{Loss, Spool, SpoolConfig, SpoolHandle};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -17,9 +19,7 @@ use super::*;
 use crate::clients::Clients;
 use crate::ingest::intake::Intake;
 use crate::ingest::route::Router;
-use crate::line::Input;
 use crate::metrics::Metrics;
-use crate::spool::{Loss, Spool, SpoolConfig, SpoolHandle};
 
 mod tls;
 mod unix;
@@ -58,7 +58,8 @@ impl Agent {
 
     fn with(limits: Limits, max_size_bytes: Option<u64>) -> Self {
         let dir = TempDir::new().unwrap();
-        let config = SpoolConfig { max_size_bytes, ..SpoolConfig::for_test(dir.path()) };
+        let config =
+            SpoolConfig { max_size_bytes, ..SpoolConfig::with_one_link(dir.path(), "us-east", "eu") };
         let (clock, metrics, stop) =
             (Clock::system(), Arc::new(Metrics::new().unwrap()), CancellationToken::new());
         let spool = Spool::open(config, clock.now()).unwrap();

@@ -5,6 +5,10 @@ use std::time::Duration;
 
 use forwarder::Clock;
 use futures_util::future::OptionFuture;
+use line::Checked;
+use line::datagrams::Datagrams;
+use line::{Input, Sender};
+use spool::DropReason;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -12,10 +16,6 @@ use tokio_util::sync::CancellationToken;
 use crate::ingest::graphite::udp_drops::SocketDrops;
 use crate::ingest::graphite::{STOP_QUIET, STOP_READING, grace_is_over};
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
-use crate::line::Checked;
-use crate::line::datagrams::Datagrams;
-use crate::line::{Input, Sender};
-use crate::spool::DropReason;
 
 /// The maximum size of a UDP datagram.
 const DATAGRAM_BYTES_MAX: usize = 65_535;

@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use line::Input;
 use socket2::SockRef;
 use tokio::net::{UnixListener, UnixStream};
 
@@ -17,7 +18,6 @@ use crate::ingest::graphite::scratch::READ_BYTES;
 use crate::ingest::graphite::server::{Arrival, serve};
 use crate::ingest::graphite::session::{self, SharedState};
 use crate::ingest::graphite::wire::{Wire, answer, read_some};
-use crate::line::Input;
 
 /// Every local user may connect, as to a port on loopback.
 const MODE: u32 = 0o666;

@@ -4,10 +4,9 @@
 use std::net::SocketAddr;
 
 use forwarder::stomp::GRAPHITE_PORT;
+use line::LINE_BYTES_MAX;
 use memchr::memchr;
 use topology::model::{self, Listen};
-
-use crate::line::LINE_BYTES_MAX;
 
 const HTTP_METHODS: [&str; 8] = ["GET", "POST", "PUT", "HEAD", "OPTIONS", "PATCH", "DELETE", "TRACE"];
 

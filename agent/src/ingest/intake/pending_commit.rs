@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::spool::{Commit, CommitError};
+use spool::{Commit, CommitError};
 
 /// Completes when the lines of one [`super::Intake::accept`] call are on disk. Cheap to clone.
 #[derive(Debug, Clone, Default)]

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use line::{Checked, Reason, Refused, Sender};
+use spool::{Commit, CommitError, DropReason, NewDeadLetter, RawBatch, Sealed};
 use tokio::time::Instant;
 
 use super::{Intake, PendingCommit};
-use crate::line::{Checked, Reason, Refused, Sender};
-use crate::spool::{Commit, CommitError, DropReason, NewDeadLetter, RawBatch, Sealed};
 
 impl Intake {
     /// Counts the rejected lines, and returns the dead letters to store.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use forwarder::Wall;
 use parking_lot::Mutex;
+use spool::{Commit, CommitChain, CommitTrigger, Entry, NewDeadLetter, RawBatch};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -13,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 use super::{Intake, Routes};
 use crate::ingest::group_commit::{CommitPace, FlushDelay};
 use crate::ingest::open_batch::{Incoming, OpenBatch};
-use crate::spool::{Commit, CommitChain, CommitTrigger, Entry, NewDeadLetter, RawBatch};
 
 /// How often to recheck whether a link set still has queued batches.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);

@@ -2,6 +2,11 @@
 
 use forwarder::{Encoding, Epoch, Label, Part, Source as _};
 use futures_util::FutureExt;
+use line::Input;
+use spool::{
+    LinkConfig, NewDeadLetter, QueueConfig, ReadConsistency, SUBSCRIBER_BACKOFF, Spool, SpoolConfig,
+    SpoolSource, SpoolThread, Subscribers,
+};
 use tempfile::TempDir;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -9,12 +14,6 @@ use topology::model::{Pattern, Peer};
 
 use super::*;
 use crate::ingest::route::{LinkFilter, QueueLink};
-use crate::line;
-use crate::line::Input;
-use crate::spool::{
-    LinkConfig, NewDeadLetter, QueueConfig, ReadConsistency, SUBSCRIBER_BACKOFF, Spool, SpoolConfig,
-    SpoolSource, SpoolThread, Subscribers,
-};
 
 const LIMIT: Duration = Duration::from_secs(20);
 /// The commit interval during a backlog. It is longer than any test waits.
@@ -40,7 +39,7 @@ impl Agent {
 
     fn with(set: impl FnOnce(&mut SpoolConfig)) -> Self {
         let dir = TempDir::new().unwrap();
-        let mut config = SpoolConfig::for_test(dir.path());
+        let mut config = SpoolConfig::with_one_link(dir.path(), "us-east", "eu");
         set(&mut config);
         let (clock, metrics) = (Clock::system(), Arc::new(Metrics::new().unwrap()));
         let spool = Spool::open(config, clock.now()).unwrap();
@@ -174,7 +173,7 @@ async fn commits_of(
     let config = SpoolConfig {
         links: links.chars().map(|name| LinkConfig { name: name.into(), ..LinkConfig::default() }).collect(),
         link_sets: router.link_sets().to_vec(),
-        ..SpoolConfig::for_test(dir.path())
+        ..SpoolConfig::with_one_link(dir.path(), "us-east", "eu")
     };
     let (clock, metrics) = (Clock::system(), Arc::new(Metrics::new().unwrap()));
     let spool = Spool::open(config, clock.now()).unwrap();

@@ -9,6 +9,7 @@ use std::ops::Range;
 use forwarder::Wall;
 use forwarder::remote_write::TARGET_INFO;
 use forwarder::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_number};
+use line::{Reason, TIMESTAMP_MIN};
 use prost::Message;
 use topology::model::OtlpNames;
 
@@ -16,7 +17,6 @@ use super::attributes::{AttributeReader, Attributes, put_joined};
 use super::messages::{Exemplar, ExponentialPoint, HistogramPoint, NumberPoint, Quantile, SummaryPoint};
 use super::names::{self, Resource};
 use super::values::{NS_PER_MS, STALE, native, put_label};
-use crate::line::{Reason, TIMESTAMP_MIN};
 
 /// The attributes that become `job` and `instance`.
 const IDENTITY: [&str; 3] = ["service.namespace", "service.name", "service.instance.id"];

@@ -2,13 +2,13 @@
 //! I/O and keeps no state between requests.
 
 use forwarder::remote_write::protobuf::{Fields, Malformed, Value};
+use line::Reason;
 use prost::Message as _;
 
 use super::messages::KeyValue;
 use super::names::Resource;
 use super::series::{Kind, SeriesWriter};
 use super::values::text;
-use crate::line::Reason;
 
 /// The interval between `target_info` samples from the first to the last point, for at most a day. It is half the query
 /// lookback window.

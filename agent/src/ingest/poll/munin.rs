@@ -23,7 +23,7 @@ pub(crate) use self::positions::Positions;
 use self::rates::{RateReader, UpdateRates};
 use crate::ingest::intake::DEFAULT_QUEUE;
 use crate::ingest::poll::{Answer, Ask, Feed, PIECE_BYTES};
-use crate::spool::CommitError;
+use spool::CommitError;
 
 /// How much history is fetched on first contact.
 const FIRST_HISTORY_SECONDS: i64 = 24 * 3600;

@@ -16,6 +16,7 @@ use axum::http::uri::InvalidUri;
 use forwarder::dial::passcode::{self, PasscodeError};
 use forwarder::http::{GetError, Page};
 use forwarder::tls::TlsOnce;
+use spool::CommitError;
 use tokio::time::Instant;
 use topology::model::Exporter;
 
@@ -25,7 +26,6 @@ use crate::clients::budget::Budget;
 use crate::clients::turn::Turn;
 use crate::ingest::intake::PendingCommit;
 use crate::ingest::poll::{Answer, Ask, Feed, MEMORY_BYTES, PIECE_BYTES};
-use crate::spool::CommitError;
 
 /// Scrapes one exporter.
 pub(crate) struct Scraper {

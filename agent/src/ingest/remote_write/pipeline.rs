@@ -12,7 +12,9 @@ use std::time::Duration;
 use axum::http::{HeaderMap, StatusCode};
 use foldhash::quality::RandomState;
 use forwarder::remote_write::{Item, Message, MessageError, Sender, TENANT_BYTES_MAX, TENANT_HEADERS};
+use line::{Checked, Input};
 use parking_lot::Mutex;
+use spool::Sealed;
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -24,8 +26,6 @@ use crate::clients::network::with_a_share;
 use crate::ingest::intake::{Intake, Routing};
 use crate::ingest::post::{self, Backend, HttpClient, PostError, PostRequest, Posted, READ_BYTES};
 use crate::ingest::requests::{Sorter, Taken};
-use crate::line::{Checked, Input};
-use crate::spool::Sealed;
 
 /// The maximum body size, both before and after decompression. vmagent sends up to 8 MiB.
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use forwarder::humanize::ShellWord;
 use forwarder::{LinkState, Wall};
 
 use super::{Problem, Severity, Subject, age, links, metrics};
-use crate::humanize::ShellWord;
 use crate::status::{LinkShown, Status};
 
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(4 * 3600);

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use forwarder::humanize::{ShellWord, grouped};
+use line::{Input, Reason};
+
 use super::{Problem, Severity, Subject, age, foreign, some_of};
 use crate::clients::troubled_clients::{Trouble, TroubledClient};
-use crate::humanize::{ShellWord, grouped};
-use crate::line::{Input, Reason};
 use crate::status::Status;
 use crate::status::inputs::InputShown;
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use forwarder::humanize::{ShellWord, grouped};
 use forwarder::sink::prometheus::SampleFault;
+use spool::{LinkReport, Refusal};
 
 use super::{Problem, Severity, Subject, metrics, some_of};
-use crate::humanize::{ShellWord, grouped};
-use crate::spool::{LinkReport, Refusal};
 use crate::status::losses::{day, range};
 use crate::status::next_hop::NextHopKind;
 use crate::status::{LinkShown, Status};

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use forwarder::fault::{FaultKind, LinkFault};
+use forwarder::humanize::ShellWord;
 use forwarder::{LinkState, Rounded};
+use spool::{BacklogName, LinkReport};
 
 use super::far_end::FarEnd;
 use super::{Problem, Severity, Subject, Tense, age, foreign, metrics};
-use crate::humanize::ShellWord;
-use crate::spool::{BacklogName, LinkReport};
 use crate::status::{LinkShown, NodeKind, Status};
 
 /// A shorter failure may be a simple reconnect, and needs no action yet.

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use forwarder::Offset;
+use forwarder::humanize::{ShellWord, grouped};
 
 use super::node::ahead;
 use super::{Problem, Severity, Subject, age, foreign, metrics, some_of};
 use crate::clients::habits::OddProducer;
-use crate::humanize::{ShellWord, grouped};
 use crate::ingest::cardinality::TallyShown;
 use crate::status::Status;
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use forwarder::humanize::{ShellWord, size};
 use forwarder::{LinkState, Rounded};
+use spool::{DropReason, Loss};
 
 use super::{Problem, Severity, Subject, Tense};
-use crate::humanize::{ShellWord, size};
-use crate::spool::{DropReason, Loss};
 use crate::status::Status;
 use crate::status::losses::{accepted, cause, count, day, reason, remedy};
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ::spool::{Amount, LinkReport, Loss, Report};
 use forwarder::fault::{Fault, FaultKind};
 use forwarder::sink::store::StoreError;
 use forwarder::source::subscription::DriverEnd;
@@ -15,7 +16,6 @@ use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::troubled_clients::{Trouble, TroubledClient};
 use crate::metrics::CertificateShown;
-use crate::spool::{Amount, LinkReport, Loss, Report};
 use crate::status::inputs::InputShown;
 use crate::status::next_hop::{NextHop, NextHopKind};
 use crate::status::{ForecastShown, LinkShown};

@@ -1,7 +1,8 @@
 //! Topology drift: the running topology differs from the file on disk, or from the peers' topologies.
 
+use forwarder::humanize::ShellWord;
+
 use super::{Problem, Severity, Subject, foreign, some_of};
-use crate::humanize::ShellWord;
 use crate::status::Status;
 use crate::status::health::Health;
 use crate::status::topology_file::ROLLOUT;

@@ -3,15 +3,15 @@
 use std::sync::mpsc::sync_channel;
 
 use forwarder::BackoffPolicy;
+use line::{Input, Sender};
+use spool::{Report, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle, Verdict};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
 use super::*;
 use crate::ingest::intake::DEFAULT_QUEUE;
 use crate::ingest::route::Router;
-use crate::line::{Input, Sender};
 use crate::metrics::Metrics;
-use crate::spool::{Report, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle, Verdict};
 use crate::stomp::SessionLimits;
 
 mod limits;
@@ -111,7 +111,10 @@ async fn with_server_that<F: Future<Output = ()>>(
     test: impl FnOnce(Rig) -> F,
 ) {
     let dir = Arc::new(tempfile::tempdir().unwrap());
-    let config = SpoolConfig { max_size_bytes: Some(4 << 20), ..SpoolConfig::for_test(dir.path()) };
+    let config = SpoolConfig {
+        max_size_bytes: Some(4 << 20),
+        ..SpoolConfig::with_one_link(dir.path(), "us-east", "eu")
+    };
     let spool = Spool::open(config, forwarder::Wall(0)).unwrap();
     let metrics = Arc::new(Metrics::new().unwrap());
     let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), Clock::system());
@@ -186,8 +189,8 @@ impl Rig {
                 random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 lines += &format!("noise.m{random:x} {random} 1600000000\n");
             }
-            let mut checked = crate::line::Checked::default();
-            crate::line::check(lines.as_bytes(), 0, &mut checked);
+            let mut checked = line::Checked::default();
+            line::check(lines.as_bytes(), 0, &mut checked);
             self.intake
                 .accept_whole(&from, &settings().destinations, &mut [checked], Vec::new())
                 .await

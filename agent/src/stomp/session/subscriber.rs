@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use forwarder::wire::{self, Encoded, WatermarkFeed};
 use forwarder::{Batch, Lane};
+use spool::{BacklogName, Delivery};
 
 use super::{Action, BUFFERED, Outgoing, Session};
-use crate::spool::{BacklogName, Delivery};
 use crate::stomp::frame::{Command, Frame};
 use crate::stomp::message;
 use crate::stomp::refusal::{Refusal, reason};

@@ -5,12 +5,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use spool::DropReason;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{ReaderEnd, SessionReader};
-use crate::spool::DropReason;
 use crate::stomp::decode::Decoded;
 use crate::stomp::dispatcher::Dispatched;
 use crate::stomp::frame::Command;

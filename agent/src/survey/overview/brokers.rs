@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forwarder::LinkState;
+use forwarder::humanize::grouped;
 use topology::model::{ListedBroker, Member};
 
 use super::members::{host, unit};
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, NodeState, Reach, named};
-use crate::humanize::grouped;
 use crate::status::problems::{Severity, foreign};
 use crate::status::{NodeKind, cut};
 use crate::survey::digest::LinkFigures;

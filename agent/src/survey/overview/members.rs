@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use forwarder::humanize::grouped;
 use forwarder::{LinkState, Wall};
 use topology::model::Member;
 
 use super::blame::Blame;
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, NodeState, Reach, named, rounded};
 use crate::clients::neighbours::SILENT_AFTER;
-use crate::humanize::grouped;
 use crate::status::NodeKind;
 use crate::status::problems::{Problem, Severity, Subject, foreign};
 use crate::survey::digest::Digest;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use agent::metrics::Metrics;
-use agent::spool::{
+use forwarder::Clock;
+use spool::{
     LeasedBatch, LinkConfig, LinkSet, QueueConfig, RawBatch, Sealed, Spool, SpoolConfig, SpoolHandle,
     SpoolThread, Verdict,
 };
-use forwarder::Clock;
 use tempfile::TempDir;
 use topology::model::WhenFull;
 

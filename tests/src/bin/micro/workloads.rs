@@ -7,13 +7,13 @@ use std::sync::Arc;
 use agent::ingest::intake::{DEFAULT_QUEUE, Intake};
 use agent::ingest::route::Router;
 use agent::ingest::rules::Rules;
-use agent::line::{Checked, check};
-use agent::line::{Input, Sender};
 use agent::metrics::Metrics;
 use agent::stomp::Settings;
 use agent::stomp::probe::Probe;
 use forwarder::{Clock, Epoch, wire};
 use futures_util::FutureExt as _;
+use line::{Checked, check};
+use line::{Input, Sender};
 use topology::Topology;
 use topology::model::Encoding;
 

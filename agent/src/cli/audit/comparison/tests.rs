@@ -1,8 +1,9 @@
 use topology::Topology;
 
+use spool::{Chunks, EpochTimes};
+
 use super::*;
 use crate::links::backlogs::Backlogs;
-use crate::spool::{Chunks, EpochTimes};
 
 /// `us` forwards to `eu`, which forwards to `hub` and to a broker.
 const MESH: &str = "mesh: m

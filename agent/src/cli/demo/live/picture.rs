@@ -1,11 +1,12 @@
 //! Draws the mesh: its links, a table of its nodes, the backlog of us-east, and the log.
 
+use forwarder::humanize::grouped;
+
 use super::view::View;
 use crate::cli::status::screen::{Cell, Screen, Tone};
 use crate::demo::link::ONE_WAY;
 use crate::demo::poller::{DemoSnapshot, NodeSnapshot};
 use crate::demo::size::size;
-use crate::humanize::grouped;
 
 /// Height of the backlog graph, in rows.
 const GRAPH_ROWS: usize = 3;

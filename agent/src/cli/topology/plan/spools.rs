@@ -9,9 +9,8 @@ use ::topology::model::{Agent, Mesh};
 use ::topology::plan::{Bound, Effect, Limit};
 use anyhow::Result;
 use forwarder::Wall;
-
-use crate::humanize::{grouped, size};
-use crate::spool::{
+use forwarder::humanize::{grouped, size};
+use spool::{
     Amount, Change, ChangeAction, Inspection, LinkReport, OpenError, Selection, close_at_bytes, file_bytes_of,
 };
 
@@ -144,10 +143,10 @@ mod tests {
 
     use ::topology::Topology;
     use forwarder::Clock;
+    use spool::{RawBatch, Spool, SpoolConfig, SpoolHandle};
 
     use super::*;
     use crate::metrics::Metrics;
-    use crate::spool::{RawBatch, Spool, SpoolConfig, SpoolHandle};
 
     #[test]
     fn the_backlog_of_a_removed_link_is_counted_separately() {
@@ -168,8 +167,9 @@ mod tests {
     #[test]
     fn only_the_old_metrics_of_the_right_agent_are_counted() {
         let [dir, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let [mut spool, other] =
-            [&dir, &other].map(|dir| Spool::open(SpoolConfig::for_test(dir.path()), Wall(0)).unwrap());
+        let [mut spool, other] = [&dir, &other].map(|dir| {
+            Spool::open(SpoolConfig::with_one_link(dir.path(), "us-east", "eu"), Wall(0)).unwrap()
+        });
         // Only a handle seals batches.
         let (sealer, _thread) = SpoolHandle::new(other, Arc::new(Metrics::new().unwrap()), Clock::system());
         for (lines, at_ms) in [(3, 1000), (2, 100_000)] {

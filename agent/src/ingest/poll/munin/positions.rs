@@ -10,6 +10,8 @@ use std::sync::Arc;
 use tokio::fs;
 use tokio::sync::Mutex;
 
+use crate::state_file;
+
 const FILE: &str = "munin.json";
 
 /// The positions by node, in seconds since the Unix epoch. Cheap to clone.
@@ -56,9 +58,7 @@ impl Positions {
 
 /// Replaces the file atomically.
 async fn write(path: &Path, known: &BTreeMap<String, i64>) -> io::Result<()> {
-    let new = path.with_extension("new");
-    fs::write(&new, serde_json::to_vec(known)?).await?;
-    fs::rename(new, path).await
+    state_file::replace(path, serde_json::to_vec(known)?).await
 }
 
 #[cfg(test)]

@@ -2,10 +2,10 @@
 //! Graphite cannot represent a label exactly, the original is carried next to its tag; see [`exporter_label`].
 
 use forwarder::exporter_label::{self, write_tag};
+use line::LINE_BYTES_MAX;
 use topology::model::{Exporter, LABELS, LABELS_AS_WRITTEN, NameTemplate, write_path, write_word};
 
 use super::text::Labels;
-use crate::line::LINE_BYTES_MAX;
 
 /// The placeholder for the metric name.
 const METRIC: &str = "metric";

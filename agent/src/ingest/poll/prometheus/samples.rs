@@ -8,6 +8,7 @@ use std::fmt::Write as _;
 use std::hash::{BuildHasher, RandomState};
 
 use forwarder::exporter_label::sample::write_sample;
+use line::hide_secret;
 use topology::model::Exporter;
 use topology::text::{SAVE_AS_UTF8, Visible, is_utf16, without_mark};
 
@@ -15,7 +16,6 @@ use super::names;
 use super::text::{self, Sample};
 use crate::clients::budget::{Budget, Share};
 use crate::ingest::poll::Greedy;
-use crate::line::hide_secret;
 
 /// A longer line could not become a metric.
 const LINE_BYTES_MAX: usize = 32 * 1024;
@@ -224,13 +224,13 @@ fn shown(line: &[u8]) -> String {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use line::{Checked, Reason, check};
     use proptest::collection::vec;
     use proptest::prelude::*;
     use topology::Topology;
     use topology::model::PollTarget;
 
     use super::*;
-    use crate::line::{Checked, Reason, check};
 
     const NOW: i64 = 1_700_000_000;
 

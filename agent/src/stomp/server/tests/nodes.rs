@@ -59,7 +59,7 @@ impl Rig {
     async fn waiting(&self) -> Vec<(String, String)> {
         let leased =
             self.spool.inspect(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
-        let origin_and_lines = |leased: &crate::spool::LeasedBatch| {
+        let origin_and_lines = |leased: &spool::LeasedBatch| {
             let mut lines = Vec::new();
             leased.batch.append_lines(&mut lines).unwrap();
             let origin = leased.batch.label.as_ref().unwrap().origin.to_string();

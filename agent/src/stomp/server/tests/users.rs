@@ -1,9 +1,9 @@
 //! Authentication and user permissions over STOMP.
 
+use spool::DropReason;
 use topology::model::{PasscodeHash, User};
 
 use super::*;
-use crate::spool::DropReason;
 use crate::users::quick_hash;
 
 const AS_DMZ: &str = "packetboat-wire:1\npacketboat-node:dmz\npacketboat-knows:refused-receipt\n";

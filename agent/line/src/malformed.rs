@@ -1,0 +1,172 @@
+//! Detects common producer mistakes: malformed lines that carbon would parse and store as an unintended metric.
+
+use topology::text::{has_stray_invisible, without_mark};
+
+use super::{LineFields, Reason, TIMESTAMP_MIN, is_finite_decimal, whole_seconds};
+
+const DAY_SECONDS: u64 = 24 * 3600;
+/// A byte-order mark that was read as Latin-1, and written as UTF-8.
+pub(super) const MARK_IN_LATIN1: &str = "ï»¿";
+
+/// Removes the byte-order marks in front of the name.
+pub(super) fn without_marks(line: &[u8]) -> &[u8] {
+    let blanks = line.iter().take_while(|byte| matches!(byte, b' ' | b'\t')).count();
+    let rest = without_mark(&line[blanks..]);
+    if blanks + rest.len() < line.len() { rest } else { line }
+}
+
+/// Returns why a `line` with these `fields` is malformed, if it is. Two-field lines are checked more strictly, because
+/// a lot of other text consists of a word and a number.
+pub(super) fn find(
+    fields: &LineFields<'_>,
+    has_two_fields: bool,
+    line: &[u8],
+    now_seconds: i64,
+) -> Option<Reason> {
+    let LineFields { name, value, seconds, .. } = *fields;
+    if is_comment_or_quote(name) || has_invisible(name) || (has_two_fields && is_key_or_item(name)) {
+        Some(Reason::Name)
+    } else if has_two_fields && lacks_value(line, value, now_seconds) {
+        Some(Reason::Value)
+    } else {
+        (seconds < TIMESTAMP_MIN).then_some(Reason::Timestamp)
+    }
+}
+
+pub(super) fn has_invisible(text: &[u8]) -> bool {
+    !text.is_ascii() && text.utf8_chunks().any(|chunk| has_stray_invisible(chunk.valid()))
+}
+
+/// Whether the name begins a comment or a quoted string, as in `#web.load 1 1797524628`, `; 5` or `"users": 3`.
+fn is_comment_or_quote(name: &[u8]) -> bool {
+    let starts = ["#", ";", "//", "/*", "\"", "'", "“", "„", "‘", MARK_IN_LATIN1];
+    !name[0].is_ascii_alphanumeric() && starts.iter().any(|start| name.starts_with(start.as_bytes()))
+}
+
+/// Whether the first field is a key, an item or a number, as in `users: 3`, `{"users": 3`, `- 3` or `42 1797524628`.
+fn is_key_or_item(name: &[u8]) -> bool {
+    match name {
+        // Windows names a drive like this: `disk.free.C:`.
+        [.., b'.' | b'_' | b'=', drive, b':'] if drive.is_ascii_uppercase() => false,
+        b"password" | b"passwd" | b"passcode" => true,
+        [b'{' | b'[' | b'<', ..] | [.., b':' | b'=' | b','] => true,
+        _ => name.iter().all(u8::is_ascii_punctuation) || is_finite_decimal(name),
+    }
+}
+
+/// Whether the `last` of two fields is a timestamp whose value is missing. With an empty value, `"$name $value $time"`
+/// expands to two consecutive spaces. More spaces usually align columns, so they count only if the number is close to
+/// the current time. After a single space, a timestamp is an ordinary value: `backup.finished 1797524628`.
+fn lacks_value(line: &[u8], last: &[u8], now_seconds: i64) -> bool {
+    let in_ms = || {
+        last.get(..last.len().checked_sub(3)?)
+            .and_then(whole_seconds)
+            .filter(|it| it.abs_diff(now_seconds) < DAY_SECONDS)
+    };
+    let Some(time) = whole_seconds(last).or_else(in_ms) else { return false };
+    let is_now = time.abs_diff(now_seconds) < DAY_SECONDS;
+    let line = line.trim_ascii();
+    match line[..line.len() - last.len()].iter().rev().take_while(|byte| byte.is_ascii_whitespace()).count() {
+        1 => false,
+        2 => is_now || (TIMESTAMP_MIN..now_seconds).contains(&time),
+        _ => is_now,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Checked, Reason, check, check_accepted};
+
+    const NOW: i64 = 1_700_000_000;
+
+    fn verdict(line: &str) -> Result<String, Reason> {
+        let mut checked = Checked::default();
+        check(format!("{line}\n").as_bytes(), NOW, &mut checked);
+        checked.refused.pop().map_or(Ok(String::from_utf8(checked.lines).unwrap()), |it| Err(it.reason))
+    }
+
+    const MALFORMED: [(Reason, &[&str]); 3] = [
+        (
+            Reason::Value,
+            &[
+                "web.cpu  1700000000",
+                "web.cpu  1700000000123",
+                "web.cpu\t\t1500000000.5 ",
+                "web.cpu        1699999999",
+            ],
+        ),
+        (
+            Reason::Timestamp,
+            &["web.net 1234 5678", "web.free 1 234", "a 1 0", "a 1 20231114", "a 1 946684799"],
+        ),
+        (
+            Reason::Name,
+            &[
+                "\u{200b}a 1 1700000000",
+                "a\u{ad}b 1",
+                "web.\u{feff}a 1",
+                "a\u{202e} 1",
+                "\"users\": 3",
+                "{\"users\": 3",
+                "  users: 3",
+                "users= 3",
+                "- 3",
+                "[1, 2",
+                "# 3",
+                "#a 1 1700000000",
+                ";a 1 1700000000",
+                "// 3",
+                "“a” 1 1700000000",
+                "ï»¿a 1 1700000000",
+                "\"a\"\t1\t1700000000",
+                " 42 1700000000",
+            ],
+        ),
+    ];
+
+    #[test]
+    fn malformed_lines_are_rejected() {
+        for (reason, lines) in MALFORMED {
+            lines.iter().for_each(|line| assert_eq!(verdict(line), Err(reason), "{line:?}"));
+        }
+    }
+
+    /// An older node has already acknowledged these lines.
+    #[test]
+    fn malformed_lines_from_another_node_are_accepted() {
+        let lines = "web.net 1234 5678\n\"users\": 3 1700000000\n\u{feff}a 1 1700000000\n";
+        let mut checked = Checked::default();
+        check_accepted(lines.as_bytes(), NOW, &mut checked);
+        assert_eq!(checked.lines, lines.as_bytes());
+    }
+
+    #[test]
+    fn similar_metrics_pass() {
+        for (line, stored) in [
+            ("backup.finished 1700000000", "backup.finished 1700000000 1700000000"),
+            ("mem.free       1234567890", "mem.free 1234567890 1700000000"),
+            ("mem.free  3000000000", "mem.free 3000000000 1700000000"),
+            ("a  1700000000  -1", "a 1700000000 1700000000"),
+            ("a 1 946684800", "a 1 946684800"),
+            ("disk.free.C: 3", "disk.free.C: 3 1700000000"),
+            ("disk;volume=D: 3", "disk;volume=D: 3 1700000000"),
+            ("job:up:sum 3", "job:up:sum 3 1700000000"),
+            ("404 3 1700000000", "404 3 1700000000"),
+            ("10.0.0.1 3", "10.0.0.1 3 1700000000"),
+            ("_a 3 1700000000", "_a 3 1700000000"),
+            ("температура 3", "температура 3 1700000000"),
+            ("likes.❤\u{fe0f} 3", "likes.❤\u{fe0f} 3 1700000000"),
+            ("درخواست\u{200c}ها 3", "درخواست\u{200c}ها 3 1700000000"),
+        ] {
+            assert_eq!(verdict(line), Ok(format!("{stored}\n")));
+        }
+    }
+
+    #[test]
+    fn a_byte_order_mark_is_dropped() {
+        for line in ["\u{feff}a 1", "\u{feff}\u{feff}a 1 1700000000\r", "\u{feff} a 1", " \u{feff}a 1"] {
+            assert_eq!(verdict(line).as_deref(), Ok("a 1 1700000000\n"), "{line:?}");
+        }
+        assert_eq!(verdict("\u{feff}\r").as_deref(), Ok(""));
+    }
+}

@@ -1,0 +1,85 @@
+//! Protects the selection of a replay from eviction and expiry.
+//!
+//! A replay may fill the spool beyond the limit for held batches. If it is then interrupted, maintenance would evict
+//! exactly the batches that it has not sent yet. The pin therefore survives a failed replay and a restart, which gives
+//! the operator time to run the replay again.
+
+use std::fs;
+use std::ops::Range;
+use std::path::Path;
+use std::time::Duration;
+
+use forwarder::{Steady, Wall};
+
+use crate::tables::held;
+use crate::{Spool, SpoolError};
+
+/// The file in the spool directory that stores the pinned ids.
+const FILE: &str = "replay.json";
+/// How long the pin of an interrupted replay lasts.
+const IDLE_MAX: Duration = Duration::from_secs(3600);
+
+/// The pin of a replay that has not finished.
+#[derive(Debug)]
+pub(crate) struct Pin {
+    /// The ids from the first selected batch to the newest batch when the replay started.
+    ids: Range<i64>,
+    /// Time of the first maintenance tick after the replay's last slice.
+    idle_since: Option<Steady>,
+}
+
+impl Pin {
+    /// Loads the pin that an earlier process left in `dir`.
+    pub(crate) fn load(dir: &Path) -> Option<Self> {
+        let ids = serde_json::from_slice(&fs::read(dir.join(FILE)).ok()?).ok()?;
+        Some(Self { ids, idle_since: None })
+    }
+}
+
+impl Spool {
+    /// Pins the held batches that were confirmed at `from` or later.
+    pub(super) fn pin(&mut self, from: Wall) -> Result<(), SpoolError> {
+        let ids = held::first_confirmed_from(&self.db, from)?.unwrap_or(i64::MAX)..self.records.next_id;
+        let file = self.config.dir.join(FILE);
+        // Only the running agent exceeds the limit for held batches.
+        if !self.config.is_from_file
+            && let Err(error) = fs::write(&file, serde_json::json!(ids).to_string())
+        {
+            tracing::warn!(file = %file.display(), %error, "cannot protect the replay's selection across a restart");
+        }
+        self.in_memory.pin = Some(Pin { ids, idle_since: None });
+        Ok(())
+    }
+
+    /// Records that the replay is still running.
+    pub(super) fn renew_pin(&mut self) {
+        if let Some(pin) = &mut self.in_memory.pin {
+            pin.idle_since = None;
+        }
+    }
+
+    /// Removes the pin of a replay that was interrupted long ago.
+    pub(crate) fn expire_pin(&mut self, now: Steady) {
+        if self
+            .in_memory
+            .pin
+            .as_mut()
+            .is_some_and(|pin| now.since(*pin.idle_since.get_or_insert(now)) >= IDLE_MAX)
+        {
+            self.unpin();
+        }
+    }
+
+    pub(super) fn unpin(&mut self) {
+        self.in_memory.pin = None;
+        // A leftover file only delays evictions after the next restart.
+        _ = fs::remove_file(self.config.dir.join(FILE));
+    }
+
+    /// The ids of the pinned batches. Undelivered metrics take precedence, so nothing is pinned while the disk or the
+    /// spool is full (I19).
+    pub(crate) fn pinned(&self) -> Range<i64> {
+        let has_space = !self.disk.is_full && self.disk.limits.fits_with_held(self.disk.usage);
+        self.in_memory.pin.as_ref().filter(|_| has_space).map(|pin| pin.ids.clone()).unwrap_or_default()
+    }
+}

@@ -1,0 +1,153 @@
+//! The spool configuration: directory, names and limits.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use forwarder::humanize::ShellWord;
+use topology::model::{Hold, LinkFilter, RingPlace, ShardLink, WhenFull};
+
+/// The spool configuration. Its names come from a validated topology.
+#[derive(Debug, Clone, PartialEq)]
+pub struct SpoolConfig {
+    /// The directory that holds the spool.
+    pub dir: PathBuf,
+    /// The node that owns the spool. It is the origin of the lines that it ingests.
+    pub node: String,
+    /// The queues that metrics are sent to.
+    pub queues: Vec<QueueConfig>,
+    /// The links, with their own limits.
+    pub links: Vec<LinkConfig>,
+    /// Every set of links that a batch can be routed to.
+    pub link_sets: Vec<LinkSet>,
+    /// The origins that route all their batches to this node. Only for these origins does a gap in the sequence numbers
+    /// mean that a batch is missing.
+    pub gathered: Vec<String>,
+    /// The agents and brokers in the topology, if known. The spool deletes the records of all other nodes.
+    pub nodes: Option<Vec<String>>,
+    /// Limit on pages in use plus write-ahead log. `None` means 4 GiB, but at most
+    /// half of the free disk space.
+    pub max_size_bytes: Option<u64>,
+    /// Whether a full spool rejects new metrics or drops the oldest ones.
+    pub when_full: WhenFull,
+    /// Whether the links were read from the spool file instead of a topology.
+    pub is_from_file: bool,
+}
+
+impl SpoolConfig {
+    /// A spool of 64 MiB in `dir`, with one queue and one link.
+    pub fn with_one_link(dir: &Path, node: &str, link: &str) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            node: node.to_owned(),
+            queues: vec![QueueConfig { name: "/queue/graphite".to_owned(), refuse_at_bytes: None }],
+            links: vec![LinkConfig { name: link.to_owned(), ..LinkConfig::default() }],
+            link_sets: vec![LinkSet { queue: 0, links: vec![0] }],
+            gathered: Vec::new(),
+            nodes: None,
+            max_size_bytes: Some(64 << 20),
+            when_full: WhenFull::Refuse,
+            is_from_file: false,
+        }
+    }
+
+    /// The index of a link set that contains `link`. Every link is in at least one set, and all its sets carry the same
+    /// queue.
+    pub(super) fn set_of(&self, link: usize) -> usize {
+        self.link_sets.iter().position(|set| set.links.contains(&link)).unwrap_or(0)
+    }
+
+    /// The name of the queue that link number `link` carries.
+    pub(super) fn queue_of(&self, link: usize) -> &str {
+        &self.queues[self.link_sets.get(self.set_of(link)).map_or(0, |set| set.queue)].name
+    }
+
+    /// The command that moves the orphaned backlog of `from`. Its target is the placeholder `LINK` unless `queue` has
+    /// exactly one link or ring. Also returns the valid values for `LINK`.
+    pub(super) fn move_command(&self, from: &str, queue: &str) -> (String, Vec<String>) {
+        let links = self.links.iter().enumerate().filter(|(link, _)| self.queue_of(*link) == queue);
+        let of_queue = ShardLink::targets(links.map(|(_, it)| &*it.name));
+        let (to, choices) = match &*of_queue {
+            [only] => (&**only, Vec::new()),
+            [] => ("LINK", ShardLink::targets(self.links.iter().map(|it| &*it.name))),
+            several => ("LINK", several.to_vec()),
+        };
+        let dir = ShellWord::path(&self.dir);
+        let [from, to] = [from, to].map(ShellWord::of);
+        (format!("packetboat spool move --dir {dir} --from {from} --to {to}"), choices)
+    }
+}
+
+/// The spool's settings for a queue.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct QueueConfig {
+    /// Its name.
+    pub name: String,
+    /// The spool stops accepting metrics for the queue once one of its links has a backlog of this many stored bytes.
+    pub refuse_at_bytes: Option<u64>,
+}
+
+/// The links that a batch is routed to. They all carry the same queue.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LinkSet {
+    /// Index into [`SpoolConfig::queues`].
+    pub queue: usize,
+    /// Indices into [`SpoolConfig::links`].
+    pub links: Vec<usize>,
+}
+
+/// A backlog name, as stored in the spool and shown by the HTTP endpoints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BacklogName<'a> {
+    /// The backlog of an outbound link. The name ends with `:QUEUE`, except for the default queue.
+    Link(&'a str),
+    /// The backlog for the subscribers of this queue. No link may be called `subscribers`.
+    Subscribers(&'a str),
+}
+
+impl<'a> BacklogName<'a> {
+    /// Parses a stored name.
+    pub fn of(name: &'a str) -> Self {
+        name.strip_prefix("subscribers:").map_or(Self::Link(name), Self::Subscribers)
+    }
+}
+
+impl fmt::Display for BacklogName<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Link(name) => f.write_str(name),
+            Self::Subscribers(queue) => write!(f, "subscribers:{queue}"),
+        }
+    }
+}
+
+/// The spool's settings for a link.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LinkConfig {
+    /// Its name. It identifies the backlog.
+    pub name: String,
+    /// The comma-separated nodes that may receive its batches. Empty for a database.
+    pub leads_to: String,
+    /// The sequence that numbers its batches. All links in a set use the same sequence.
+    pub sequence: u8,
+    /// Selects the metrics that it carries. Subscribers use the default.
+    pub takes: LinkFilter,
+    /// Its shard, if it belongs to a ring.
+    pub ring: Option<RingPlace>,
+    /// Once the backlog exceeds this many stored bytes, the link drops its own oldest batches.
+    pub max_size_bytes: Option<u64>,
+    /// Whether fresh batches are sent ahead of the backlog. Otherwise all batches are sent in strict order.
+    pub fresh_first: bool,
+    /// Whether strict order applies only within each site.
+    pub is_by_site: bool,
+    /// Whether the next hop rejects duplicates. If so, its receipts are committed immediately, so that few batches are
+    /// resent after a crash.
+    pub refuses_repeats: bool,
+    /// Whether it sends uncompressed bodies over STOMP. The next hop may read them faster than one core can decode
+    /// them.
+    pub is_plain: bool,
+    /// Batches that were accepted longer ago than this are dropped.
+    pub max_age: Option<Duration>,
+    /// How long to keep confirmed batches. With `None` they are deleted immediately.
+    pub hold: Option<Hold>,
+}

@@ -1,0 +1,115 @@
+//! Preserves the durability guarantee of receipts after a disk write error (I17).
+//!
+//! Linux marks the pages of a failed fsync as clean. They stay readable in the page cache, and the next fsync succeeds
+//! without writing them. The spool therefore never retries a failed fsync. The process exits and leaves the WAL in
+//! place, and the next startup rewrites it.
+
+use std::fs::{self, File};
+use std::io;
+use std::num::NonZeroU64;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+use rusqlite::hooks::Wal;
+use rusqlite::{Connection, ffi};
+use rustix::fs::{Advice, fadvise};
+
+use super::lacks_room;
+use crate::OpenError;
+use crate::sqlite::with_suffix;
+
+/// The WAL is rewritten in pieces of this size. Linux evicts only whole folios, which are up to 2 MiB.
+const PIECE_BYTES: u64 = 2 * 1024 * 1024;
+/// The WAL index starts with two copies of its 48-byte header.
+const INDEX_HEAD_BYTES: usize = 96;
+
+/// Flushes the content and the metadata of a file or directory to disk.
+///
+/// Use this instead of [`File::sync_all`]. The `packetboat` binary redirects the C library's `fsync` to `fdatasync` for
+/// SQLite, and this function makes the system call directly.
+pub fn fsync(file: &File) -> io::Result<()> {
+    Ok(rustix::io::retry_on_intr(|| rustix::fs::fsync(file))?)
+}
+
+/// Rewrites the WAL of `database` to disk, if there is one. The next checkpoint then copies all of it. Call this before
+/// SQLite opens the file.
+///
+/// A checkpoint is no substitute: a reader can block it, it needs free space, and it hides WAL corruption.
+pub(super) fn rewrite_log(database: &Path) -> Result<(), OpenError> {
+    let open = |suffix| File::options().read(true).write(true).open(with_suffix(database, suffix));
+    // If a file exists but cannot be opened, SQLite reports the error.
+    let (Ok(file), Ok(log)) = (open(""), open("-wal")) else { return Ok(()) };
+    let rewritten = match rewrite(&log) {
+        // A copy-on-write file system needs free space for the rewrite. If there is none, make SQLite read the WAL from
+        // disk instead of the page cache.
+        Err(error) if lacks_room(&error) => log.sync_data().and_then(|()| forget(&log, 0, None)),
+        rewritten => rewritten,
+    };
+    // The WAL contains every page of a failed checkpoint, so the database does not need to be rewritten.
+    let done = rewritten.and_then(|()| forget(&file, 0, None));
+    done.and_then(|()| open("-shm").map_or(Ok(()), |index| reset(&index)))
+        .map_err(|cause| OpenError::io(database, cause))
+}
+
+/// Zeroes the WAL index header, which makes SQLite rebuild the index. The index records checkpoint progress even before
+/// the fsync, and an open reader would preserve that state across a restart.
+fn reset(index: &File) -> io::Result<()> {
+    if index.metadata()?.len() == 0 { Ok(()) } else { index.write_all_at(&[0; INDEX_HEAD_BYTES], 0) }
+}
+
+fn rewrite(file: &File) -> io::Result<()> {
+    let length = file.metadata()?.len();
+    let mut piece = Vec::new();
+    for at in (0..length.div_ceil(PIECE_BYTES)).map(|number| number * PIECE_BYTES) {
+        piece.resize(usize::try_from(PIECE_BYTES.min(length - at)).unwrap_or(0), 0);
+        file.read_exact_at(&mut piece, at)?;
+        forget(file, at, NonZeroU64::new(PIECE_BYTES))?;
+        file.write_all_at(&piece, at)?;
+    }
+    file.sync_data()
+}
+
+/// Evicts the clean pages in a range from the page cache, so that the next write cannot rely on state left by a failed
+/// write. Without `bytes`, the range extends to the end of the file.
+fn forget(file: &File, from: u64, bytes: Option<NonZeroU64>) -> io::Result<()> {
+    Ok(fadvise(file, from, bytes, Advice::DontNeed)?)
+}
+
+/// Runs a checkpoint after each commit that leaves at least `log_pages` in the WAL. SQLite's automatic checkpoint would
+/// ignore a failed fsync.
+pub(crate) fn checkpoint_at(db: &mut Connection, log_pages: u64) -> Result<(), rusqlite::Error> {
+    db.wal_hook(Some(move |log: &mut Wal, pages| {
+        if u64::try_from(pages).is_ok_and(|pages| pages >= log_pages) {
+            drop(log.checkpoint().inspect_err(end_if_fsync_failed));
+        }
+        Ok(())
+    }))
+}
+
+/// Runs a checkpoint in the given SQLite `mode`. If a reader or a full disk prevents it, the WAL is left unchanged.
+pub(crate) fn checkpoint(db: &Connection, mode: &str) -> Result<(), rusqlite::Error> {
+    db.pragma(None, "wal_checkpoint", mode, |_| Ok(())).inspect_err(end_if_fsync_failed)
+}
+
+/// Exits immediately after a failed fsync, as if killed. Another commit, or closing the database, could retry the
+/// checkpoint and overwrite the WAL.
+fn end_if_fsync_failed(error: &rusqlite::Error) {
+    if error.sqlite_error().is_some_and(|error| error.extended_code == ffi::SQLITE_IOERR_FSYNC) {
+        tracing::error!(%error, "the spool failed during a checkpoint: check its disk and the kernel log");
+        std::process::exit(1);
+    }
+}
+
+/// Syncs the ancestors of `dir` on the same file system. Any of them may be new, and losing one in a power failure
+/// would lose the spool.
+pub(super) fn sync_parents(dir: &Path) -> io::Result<()> {
+    let dir = dir.canonicalize()?;
+    let device = fs::metadata(&dir)?.dev();
+    // Skip unreadable directories, which this user did not create.
+    for parent in dir.ancestors().skip(1).flat_map(File::open) {
+        if parent.metadata()?.dev() == device {
+            fsync(&parent)?;
+        }
+    }
+    Ok(())
+}

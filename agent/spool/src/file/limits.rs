@@ -1,0 +1,210 @@
+//! Computes when a spool is full, and how much disk space it reserves. Pure: the caller passes the sizes.
+
+use topology::model::{SPOOL_BYTES_DEFAULT, WhenFull};
+
+const MIB: u64 = 1024 * 1024;
+pub(crate) const PAGE_BYTES: u64 = 4096;
+/// Disk space in reserve, so that confirm, delete and checkpoint succeed on a full disk.
+const RESERVE_BYTES: u64 = 64 * MIB;
+/// Headroom for batches that are still in flight when the spool stops accepting metrics.
+const MARGIN_BYTES: u64 = 8 * MIB;
+
+/// The limits of one spool, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SpoolLimits {
+    /// Limit on pages in use plus write-ahead log.
+    pub(crate) max_size_bytes: u64,
+    /// When the pages in use exceed this, the spool stops accepting metrics or drops the oldest batches.
+    pub(crate) close_at_bytes: u64,
+    /// The size of the reserve file.
+    pub(crate) reserve_bytes: u64,
+    pub(crate) when_full: WhenFull,
+}
+
+/// The disk usage of a spool, in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Usage {
+    /// Pages in use.
+    pub(crate) pages_bytes: u64,
+    /// The write-ahead log.
+    pub(crate) wal_bytes: u64,
+    /// The part of `pages_bytes` used by set-aside batches. They have an allowance on top of the limit.
+    pub(crate) set_aside_bytes: u64,
+    /// The part of `pages_bytes` used by held batches. They are evicted on demand, so they never count against the
+    /// limit.
+    pub(crate) held_bytes: u64,
+    /// The part of `pages_bytes` used by sequence number records, which have a separate budget.
+    pub(crate) records_bytes: u64,
+    /// The part of `pages_bytes` that blocks still use for deleted batches. It counts as available for new batches.
+    /// Otherwise a full spool would accept nothing until a whole block had been sent over a slow link.
+    pub(crate) spent_bytes: u64,
+}
+
+impl SpoolLimits {
+    /// Computes the limits. The default is 4 GiB or half the free disk space, whichever is smaller. It is never below
+    /// the `taken_bytes` that the spool already uses, so a restart drops nothing if other programs have filled the
+    /// disk.
+    pub(crate) fn new(
+        max_size_bytes: Option<u64>,
+        when_full: WhenFull,
+        disk_free_bytes: u64,
+        taken_bytes: u64,
+    ) -> Self {
+        let max_size_bytes = max_size_bytes.unwrap_or_else(|| {
+            let usual = SPOOL_BYTES_DEFAULT.min(disk_free_bytes / 2);
+            usual.max(taken_bytes + MARGIN_BYTES.min(taken_bytes / 6) + 2 * log_bytes(taken_bytes))
+        });
+        Self {
+            max_size_bytes,
+            close_at_bytes: close_at_bytes(max_size_bytes),
+            reserve_bytes: RESERVE_BYTES.min(max_size_bytes / 4),
+            when_full,
+        }
+    }
+
+    /// The headroom between `close_at_bytes` and the limit, for the WAL and in-flight batches.
+    pub(crate) fn margin_bytes(&self) -> u64 {
+        self.max_size_bytes - self.close_at_bytes
+    }
+
+    /// The normal WAL size. Reaching it triggers a checkpoint.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        log_bytes(self.max_size_bytes)
+    }
+
+    /// Maximum combined size of the growing blocks of all links.
+    pub(crate) fn blocks_bytes(&self) -> u64 {
+        self.max_size_bytes / 128
+    }
+
+    /// Bytes by which the pages in use exceed `close_at_bytes`, or 0. The WAL does not count, because dropping batches
+    /// makes it grow.
+    pub(crate) fn excess_bytes(&self, usage: Usage) -> u64 {
+        self.counted_bytes(usage).saturating_sub(self.close_at_bytes)
+    }
+
+    /// Bytes of set-aside batches to drop. They may use their allowance plus any space that the backlog leaves free.
+    /// Always 0 with `when_full: refuse`.
+    pub(crate) fn set_aside_excess_bytes(&self, usage: Usage) -> u64 {
+        let left_bytes = self.close_at_bytes.saturating_sub(self.counted_bytes(usage));
+        match self.when_full {
+            WhenFull::Refuse => 0,
+            WhenFull::DropOldest => {
+                usage.set_aside_bytes.saturating_sub(self.set_aside_room_bytes() + left_bytes)
+            }
+        }
+    }
+
+    /// Bytes of pages that count against the limit.
+    fn counted_bytes(&self, usage: Usage) -> u64 {
+        let own_room = match self.when_full {
+            WhenFull::Refuse => usage.set_aside_bytes.min(self.set_aside_room_bytes()),
+            // The next tick drops the set-aside batches that do not fit.
+            WhenFull::DropOldest => usage.set_aside_bytes,
+        };
+        // The margin of a large spool cannot cover all blocks, so its file may exceed the limit by their size.
+        let lent = usage.spent_bytes.min(self.blocks_bytes().max(self.margin_bytes() / 3));
+        usage.pages_bytes.saturating_sub(own_room + usage.held_bytes + usage.records_bytes + lent)
+    }
+
+    /// Bytes of held batches to evict. They leave an eighth of the limit free, so that they are gone before the spool
+    /// needs their space.
+    pub(crate) fn held_excess_bytes(&self, usage: Usage) -> u64 {
+        let hold_up_to_bytes = self.close_at_bytes - self.max_size_bytes / 8;
+        usage.pages_bytes.saturating_sub(hold_up_to_bytes + usage.records_bytes).min(usage.held_bytes)
+    }
+
+    /// Whether the pages in use are within the limit even if the held batches count.
+    pub(crate) fn fits_with_held(&self, usage: Usage) -> bool {
+        self.excess_bytes(Usage { held_bytes: 0, ..usage }) == 0
+    }
+
+    /// The allowance for set-aside batches on top of the limit.
+    fn set_aside_room_bytes(&self) -> u64 {
+        self.max_size_bytes / 8
+    }
+
+    /// Whether an oversized WAL fills the remaining space. This happens only while another process is reading the file.
+    pub(crate) fn is_full_of_log(&self, usage: Usage) -> bool {
+        usage.wal_bytes > self.log_bytes()
+            && self.counted_bytes(usage) + usage.wal_bytes >= self.max_size_bytes
+    }
+
+    /// Whether the spool has stopped accepting metrics.
+    pub(crate) fn is_full(&self, usage: Usage) -> bool {
+        let is_over = self.when_full == WhenFull::Refuse && self.excess_bytes(usage) > 0;
+        is_over || self.is_full_of_log(usage)
+    }
+}
+
+/// The part of `max_size_bytes` that remains after the WAL and the headroom for in-flight batches.
+pub fn close_at_bytes(max_size_bytes: u64) -> u64 {
+    max_size_bytes.saturating_sub(MARGIN_BYTES.min(max_size_bytes / 8) + log_bytes(max_size_bytes))
+}
+
+/// The normal WAL size: 4 MiB, or less for a small spool.
+fn log_bytes(max_size_bytes: u64) -> u64 {
+    (max_size_bytes / 16).clamp(32 * PAGE_BYTES, 1000 * PAGE_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_limit_is_4_gib_or_half_of_the_free_space() {
+        let roomy = SpoolLimits::new(None, WhenFull::Refuse, 100 * 1024 * MIB, 0);
+        assert_eq!(roomy.max_size_bytes, 4 * 1024 * MIB);
+        let tight = SpoolLimits::new(None, WhenFull::Refuse, 1024 * MIB, 0);
+        assert_eq!(tight.max_size_bytes, 512 * MIB);
+        let declared = SpoolLimits::new(Some(900 * MIB), WhenFull::Refuse, 1024 * MIB, 0);
+        assert_eq!(declared.max_size_bytes, 900 * MIB);
+    }
+
+    #[test]
+    fn a_limit_that_follows_the_disk_has_space_for_the_existing_backlog() {
+        for held_bytes in [MIB, 100 * MIB, 3000 * MIB] {
+            let limits = SpoolLimits::new(None, WhenFull::DropOldest, held_bytes, held_bytes);
+            let usage = Usage { pages_bytes: held_bytes, ..Usage::default() };
+            assert_eq!(limits.excess_bytes(usage), 0, "{held_bytes} bytes");
+        }
+    }
+
+    #[test]
+    fn the_spool_rejects_early_enough_for_in_flight_batches() {
+        for size_mib in [16, 64, 1024, 20 * 1024] {
+            let limits = SpoolLimits::new(Some(size_mib * MIB), WhenFull::Refuse, 0, 0);
+            assert!(limits.close_at_bytes + limits.log_bytes() < limits.max_size_bytes);
+            assert!(limits.close_at_bytes >= limits.max_size_bytes / 16 * 13);
+        }
+    }
+
+    #[test]
+    fn metrics_that_have_left_the_blocks_of_all_links_free_space() {
+        for size_mib in [16, 512, 4096, 100 * 1024] {
+            let limits = SpoolLimits::new(Some(size_mib * MIB), WhenFull::Refuse, 0, 0);
+            let spent_bytes = limits.blocks_bytes();
+            let usage =
+                Usage { pages_bytes: limits.close_at_bytes + spent_bytes, spent_bytes, ..Usage::default() };
+            assert!(!limits.is_full(usage), "{size_mib} MiB");
+        }
+    }
+
+    #[test]
+    fn a_long_log_makes_a_spool_reject_and_never_drop() {
+        for when_full in [WhenFull::Refuse, WhenFull::DropOldest] {
+            let limits = SpoolLimits::new(Some(64 * MIB), when_full, 0, 0);
+            let usage = |pages_bytes, wal_bytes| Usage { pages_bytes, wal_bytes, ..Usage::default() };
+            let pages_bytes = limits.close_at_bytes;
+            let usual = usage(pages_bytes, limits.log_bytes());
+            assert_eq!((limits.excess_bytes(usual), limits.is_full(usual)), (0, false));
+            let long = usage(pages_bytes, limits.max_size_bytes - pages_bytes);
+            assert_eq!((limits.excess_bytes(long), limits.is_full(long)), (0, true));
+            let over = usage(pages_bytes + 10, 0);
+            assert_eq!(
+                (limits.excess_bytes(over), limits.is_full(over)),
+                (10, when_full == WhenFull::Refuse)
+            );
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Preallocates disk space for SQLite's write-ahead log (WAL) and its index, the `-shm` file.
+//!
+//! SQLite memory-maps the index and allocates only one file system block per 4 KiB. If the block size is smaller,
+//! writing to the mapping on a full disk kills the process with SIGBUS. The spool therefore allocates the space before
+//! SQLite needs it.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+
+use super::limits::PAGE_BYTES;
+use super::{claim, lacks_room};
+use crate::sqlite::{self, with_suffix};
+
+/// The index grows in steps of this size.
+const INDEX_STEP_BYTES: u64 = 32 * 1024;
+/// The WAL length that one step can index.
+const LOG_BYTES_OF_A_STEP: u64 = 4062 * PAGE_BYTES;
+
+/// The WAL and its index. Do not drop this while SQLite has the files open, because closing them releases its locks.
+#[derive(Debug)]
+pub(crate) struct LogFiles {
+    log: File,
+    index: File,
+}
+
+impl LogFiles {
+    /// Creates the files before SQLite opens `database`. Fails if the disk is out of space or inodes. Returns `None` on
+    /// any other error, which SQLite will report.
+    pub(crate) fn prepare(database: &Path) -> Result<Option<Self>, rusqlite::Error> {
+        match Self::open(database) {
+            Err(error) if lacks_room(&error) => Err(sqlite::disk_full()),
+            opened => Ok(opened.ok()),
+        }
+    }
+
+    fn open(database: &Path) -> io::Result<Self> {
+        let mut options = File::options();
+        options.write(true).create(true).truncate(false).mode(0o644);
+        let open = |suffix| options.open(with_suffix(database, suffix));
+        let files = Self { log: open("-wal")?, index: open("-shm")? };
+        files.claim_index(0)?;
+        Ok(files)
+    }
+
+    /// Preallocates enough of the index for the WAL to grow by `more_bytes`.
+    pub(crate) fn claim_index(&self, more_bytes: u64) -> io::Result<()> {
+        let steps = (self.log.metadata()?.len() + more_bytes) / LOG_BYTES_OF_A_STEP + 1;
+        claim_whole(&self.index, steps * INDEX_STEP_BYTES)
+    }
+
+    /// Preallocates `bytes` for the WAL, regardless of its current length.
+    pub(crate) fn claim_log(&self, bytes: u64) -> io::Result<()> {
+        claim_whole(&self.log, bytes)
+    }
+}
+
+/// Preallocates only if necessary. On a full disk, `fallocate` may fail even for space that is already allocated.
+fn claim_whole(file: &File, bytes: u64) -> io::Result<()> {
+    if file.metadata()?.blocks() * 512 >= bytes { Ok(()) } else { claim(file, 0, bytes) }
+}

@@ -1,0 +1,174 @@
+//! A preallocated ballast file that the spool deletes when the disk is full. Even DELETE and checkpoints need free
+//! space, so without it the spool could never delete the batches that it has sent.
+//!
+//! Before the spool accepts metrics again, it reclaims whatever part of the reserve other programs have not used. New
+//! metrics therefore never consume the reserve, and do not have to wait until all of it is restored. The reserve grows
+//! back to full size once twice that much space is available.
+
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::io::Errno;
+
+use super::lacks_inodes;
+use crate::file::durable::fsync;
+
+/// The minimum reserve, which is enough to start the agent.
+const LEAST_BYTES: u64 = 2 * 1024 * 1024;
+/// Space left free for file system metadata when the reserve is reclaimed.
+const SPARE_BYTES: u64 = 512 * 1024;
+
+/// The reserve of one spool.
+#[derive(Debug, Clone)]
+pub(crate) struct Reserve {
+    path: PathBuf,
+    /// Its full size.
+    bytes: u64,
+    /// The part of the released reserve that has stayed free.
+    left_bytes: u64,
+    /// The size that this process allocated. ZFS reports allocations only after a delay.
+    given_bytes: u64,
+    /// Whether the disk still had free space when the reserve was released. If so, a quota was exceeded, and the only
+    /// way to find the remaining quota is to try allocating.
+    is_quota: bool,
+}
+
+impl Reserve {
+    /// Allocates `bytes`, unless the file already has that size. A full disk is not an error: [`Self::grow`] retries
+    /// later.
+    pub(crate) fn take(path: PathBuf, bytes: u64) -> Self {
+        let mut reserve = Self { path, bytes, left_bytes: 0, given_bytes: 0, is_quota: false };
+        reserve.grow();
+        reserve
+    }
+
+    /// Sets the target size for [`Self::grow`].
+    pub(crate) fn resize(&mut self, bytes: u64) {
+        self.bytes = bytes;
+    }
+
+    /// Grows the file to its full size, or failing that to the minimum size, if twice as much space is available.
+    pub(crate) fn grow(&mut self) {
+        let present = self.allocated_bytes();
+        let room = present + disk_free_bytes(&self.path).unwrap_or(0);
+        let least = present.max(LEAST_BYTES.min(self.bytes));
+        let Some(bytes) = [self.bytes, least].into_iter().find(|bytes| room >= 2 * bytes) else { return };
+        if bytes != present {
+            drop(self.allocate(bytes, if self.is_quota { 2 * bytes } else { bytes }));
+        }
+    }
+
+    /// Deletes the file so that the spool can use its space on a full disk.
+    pub(crate) fn release(&mut self) -> io::Result<()> {
+        self.left_bytes = self.allocated_bytes().min(self.bytes.saturating_sub(2 * SPARE_BYTES));
+        self.is_quota = disk_free_bytes(&self.path).is_ok_and(|free| free >= self.bytes * 2);
+        self.delete()
+    }
+
+    /// Deletes the file, if there is one.
+    pub(crate) fn delete(&self) -> io::Result<()> {
+        // Truncating and syncing frees the space immediately. After a plain delete it may take seconds.
+        drop(File::options().write(true).truncate(true).open(&self.path).and_then(|file| fsync(&file)));
+        match fs::remove_file(&self.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Records the free disk space while the reserve is released.
+    pub(crate) fn note_free(&mut self, free_bytes: u64) {
+        self.left_bytes = self.left_bytes.min(free_bytes);
+    }
+
+    /// The free space that [`Self::retake`] needs.
+    pub(crate) fn needed_bytes(&self) -> u64 {
+        self.left_bytes.max(LEAST_BYTES) + SPARE_BYTES
+    }
+
+    /// Reclaims what is left of the released reserve. If no inode is free, the spool continues without a reserve.
+    pub(crate) fn retake(&mut self) -> io::Result<()> {
+        let bytes = self.left_bytes.max(LEAST_BYTES);
+        if lacks_inodes(&self.path) { Ok(()) } else { self.allocate(bytes, bytes) }
+    }
+
+    fn allocated_bytes(&self) -> u64 {
+        fs::metadata(&self.path)
+            .ok()
+            .filter(|file| is_allocated(file) || file.len() == self.given_bytes)
+            .map_or(0, |file| file.len())
+    }
+
+    /// Resizes the file to `bytes` if `attempted` bytes can be allocated. On error, the file keeps its old size.
+    fn allocate(&mut self, bytes: u64, attempted: u64) -> io::Result<()> {
+        let present = self.allocated_bytes();
+        let file = File::options().write(true).create(true).truncate(false).open(&self.path)?;
+        let allocated = match fallocate(&file, FallocateFlags::empty(), 0, attempted) {
+            Ok(()) | Err(Errno::OPNOTSUPP) => file.set_len(bytes).and_then(|()| occupy(&file)),
+            Err(errno) => Err(errno.into()),
+        };
+        allocated.and_then(|()| fsync(&file)).inspect_err(|_| drop(file.set_len(present)))?;
+        self.given_bytes = bytes;
+        Ok(())
+    }
+}
+
+/// Whether disk space is allocated for the file's whole length. On ZFS, `fallocate` succeeds but allocates nothing.
+fn is_allocated(file: &Metadata) -> bool {
+    file.blocks() * 512 >= file.len()
+}
+
+/// Fills a sparse file with random bytes, which the file system cannot compress.
+fn occupy(file: &File) -> io::Result<()> {
+    let found = file.metadata()?;
+    if is_allocated(&found) {
+        return Ok(());
+    }
+    let mut noise = vec![0; 1024 * 1024];
+    for at in (0..found.len()).step_by(noise.len()) {
+        getrandom::fill(&mut noise)?;
+        let rest = usize::try_from(found.len() - at).unwrap_or(usize::MAX).min(noise.len());
+        file.write_all_at(&noise[..rest], at)?;
+    }
+    Ok(())
+}
+
+/// Free bytes that this user can allocate on the disk that holds `path` or its directory.
+pub fn disk_free_bytes(path: &Path) -> io::Result<u64> {
+    let dir = if path.is_dir() { path } else { path.parent().unwrap_or(path) };
+    let disk = statvfs(dir)?;
+    Ok(disk.f_bavail * disk.f_frsize)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Creates a sparse file, as `fallocate` does on ZFS.
+    fn empty_promise(path: &Path, bytes: u64) -> File {
+        let file = File::create(path).unwrap();
+        file.set_len(bytes).unwrap();
+        assert!(!is_allocated(&file.metadata().unwrap()));
+        file
+    }
+
+    #[test]
+    fn a_reserve_allocates_the_space_of_a_sparse_file() {
+        const BYTES: u64 = 3 * 1024 * 1024 + 5;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("reserve");
+        let file = empty_promise(&path, BYTES);
+        occupy(&file).unwrap();
+        let found = file.metadata().unwrap();
+        assert!(found.len() == BYTES && is_allocated(&found));
+
+        empty_promise(&path, BYTES);
+        assert_eq!(Reserve::take(path.clone(), BYTES).allocated_bytes(), BYTES);
+        assert!(
+            is_allocated(&fs::metadata(&path).unwrap()),
+            "an existing file without allocated space is not enough"
+        );
+    }
+}

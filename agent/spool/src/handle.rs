@@ -1,0 +1,506 @@
+//! The interface between the spool thread and all other tasks. A [`SpoolHandle`] sends commands to the thread. Acks and
+//! lease requests are queued in separate lists that the thread reads.
+
+mod change;
+pub(super) mod commit;
+pub(super) mod full_queues;
+mod pending;
+pub(super) mod prefetch;
+pub(super) mod source;
+pub(super) mod subscribers;
+mod thread;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::batch::BATCH_RAW_BYTES_MAX;
+use forwarder::source::subscription::Numbers;
+use forwarder::{Clock, Lane, LeaseKey, Period, Wall};
+use line::Input;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep};
+
+use crate::handle::full_queues::FullQueues;
+pub(super) use crate::handle::pending::InputLoss;
+use crate::handle::pending::{ACKS_ALONE_MAX, LeaseRequest, Pending};
+pub use crate::handle::thread::SpoolThread;
+use crate::leases::LinkLeases;
+use crate::{
+    Commit, CommitError, Delivery, DropReason, LinkSet, Outage, PeerBatch, RawBatch, Sealed, Spool,
+    SpoolConfig, SpoolError, Verdict,
+};
+
+/// Maximum number of full batches that are sealed but not yet committed. This bounds the memory between ingest and
+/// disk.
+const SLOTS: usize = 64;
+/// Number of small batches that can share one slot.
+const SHARES_OF_A_SLOT: usize = 16;
+/// A link that leases nothing for this long is probably down.
+const FLUSH_WAIT_MAX: Duration = Duration::from_millis(200);
+
+/// Sends work to the spool thread. Cheap to clone. The thread exits when all clones are dropped, or after
+/// [`SpoolHandle::close`].
+///
+/// A handle uses the link numbers from when it was created. It stays valid for all links that a reload leaves running.
+#[derive(Clone)]
+pub struct SpoolHandle {
+    commands: mpsc::Sender<Command>,
+    slots: Arc<Semaphore>,
+    full: watch::Receiver<FullQueues>,
+    failures: watch::Receiver<()>,
+    pending: Arc<Pending>,
+    links: Arc<Links>,
+}
+
+/// Counts what the spool thread commits. It must not block. `()` counts nothing.
+pub trait CommitObserver: Send + Sync + 'static {
+    /// A commit took this long.
+    fn committed(&self, _seconds: f64) {}
+    /// A batch with this many lines per [`Input`] is now durable.
+    fn accepted(&self, _lines: &[u32; Input::ALL.len()]) {}
+    /// A batch from this node was a duplicate.
+    fn duplicate(&self, _origin: &str) {}
+}
+
+impl CommitObserver for () {}
+
+/// The links of one configuration.
+struct Links {
+    /// Indexed by link.
+    leases: Vec<Arc<LinkLeases>>,
+    /// Whether each link's acks are committed immediately.
+    urgent_acks: Vec<bool>,
+    sets: Vec<LinkSet>,
+}
+
+impl Links {
+    fn of(spool: &Spool) -> Arc<Self> {
+        Arc::new(Self {
+            leases: spool.links.iter().map(|link| Arc::clone(&link.leases)).collect(),
+            urgent_acks: spool.config.links.iter().map(|link| link.refuses_repeats).collect(),
+            sets: spool.config.link_sets.clone(),
+        })
+    }
+}
+
+/// Batches and acknowledgements that are committed atomically.
+#[derive(Debug, Default)]
+pub struct Entry {
+    /// Lines that this node ingested.
+    pub sealed: Vec<Sealed>,
+    /// Batches from other nodes.
+    pub peer_batches: Vec<PeerBatch>,
+    /// Deliveries that subscribers have acknowledged.
+    pub(super) ends: Vec<Delivery>,
+    /// The sequence numbers of a message, which must be recorded before its ACK is sent.
+    pub(super) done: Option<Box<Numbers>>,
+    /// Why the entry is submitted now.
+    pub trigger: CommitTrigger,
+}
+
+impl From<Numbers> for Entry {
+    fn from(done: Numbers) -> Self {
+        Self { done: Some(Box::new(done)), ..Self::default() }
+    }
+}
+
+/// Why an [`Entry`] is handed to the spool now.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum CommitTrigger {
+    /// A single sender is waiting for the result, and resends if the entry is rejected.
+    #[default]
+    Request,
+    /// A batch shared by all senders is full, or one of its senders is waiting.
+    Urgent,
+    /// The flush interval has elapsed. The batches of other links and the pending acks share the commit.
+    FlushInterval,
+}
+
+impl From<Vec<Sealed>> for Entry {
+    fn from(sealed: Vec<Sealed>) -> Self {
+        Self { sealed, ..Self::default() }
+    }
+}
+
+impl From<Vec<PeerBatch>> for Entry {
+    fn from(peer_batches: Vec<PeerBatch>) -> Self {
+        Self { peer_batches, ..Self::default() }
+    }
+}
+
+impl Entry {
+    /// Adds deliveries that subscribers have acknowledged. Do not await between this call and [`SpoolHandle::append`]:
+    /// from here on, only a successful commit ends their leases, and only a failed commit releases the batches.
+    pub fn end(&mut self, deliveries: Vec<Delivery>) {
+        self.ends.extend(deliveries.into_iter().filter_map(Delivery::acknowledge));
+    }
+
+    /// Every batch that the entry appends if none is a duplicate.
+    fn all_sealed(&self) -> impl Iterator<Item = &Sealed> {
+        self.sealed.iter().chain(self.peer_batches.iter().flat_map(PeerBatch::sealed))
+    }
+
+    /// Whether the entry contains another node's batches or sequence numbers and may be deferred until
+    /// [`SpoolHandle::flush_group`].
+    pub fn may_wait(&self) -> bool {
+        self.done.as_ref().is_some_and(|done| done.label.is_unawaited)
+            || self.sealed.is_empty() && self.appends() && self.all_sealed().all(|sealed| sealed.is_unawaited)
+    }
+
+    fn appends(&self) -> bool {
+        self.all_sealed().next().is_some()
+    }
+
+    fn end_leases(self, committed: bool) {
+        self.ends.into_iter().for_each(|end| end.settle(committed));
+    }
+}
+
+/// A permit to append one batch without waiting. A sealed batch contains lines from many senders, so it must not be
+/// lost when one task is cancelled.
+#[derive(Debug)]
+pub struct Slot {
+    uncommitted: Uncommitted,
+    /// `None` if the spool thread has exited.
+    place: Option<mpsc::OwnedPermit<Command>>,
+}
+
+/// Counts one batch that is not committed yet.
+#[derive(Debug)]
+struct Uncommitted(#[expect(dead_code, reason = "kept until the batch is committed")] OwnedSemaphorePermit);
+
+/// Guarantees that the senders of a commit get a result. If it is dropped without one, it reports that the spool is
+/// closed, so that no sender waits forever.
+#[derive(Debug)]
+struct CommitGuard(Arc<Commit>);
+
+impl Drop for CommitGuard {
+    fn drop(&mut self) {
+        // This does nothing if there is a result already.
+        self.0.settle(Err(CommitError::Failed(SpoolClosed.to_string())));
+    }
+}
+
+/// The spool thread has exited, and the process is shutting down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the spool is closed")]
+pub struct SpoolClosed;
+
+/// Work to run on the spool between transactions. Its errors are handled like transaction errors.
+type Work = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
+
+/// Which next-hop confirmations a read must see.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadConsistency {
+    /// All confirmations. This may cost a commit.
+    Exact,
+    /// The latest confirmations may be missing. Intended for the node's own periodic reads.
+    Recent,
+}
+
+enum Command {
+    Append {
+        entry: Entry,
+        owed: CommitGuard,
+        uncommitted: Uncommitted,
+    },
+    /// Wakes the thread to write acks or serve a lease request.
+    Nudge,
+    /// Commits the deferred entries.
+    Flush,
+    Work(Work, ReadConsistency),
+    /// Runs periodic maintenance.
+    Tick,
+    /// Stops accepting commands.
+    Close,
+}
+
+impl SpoolHandle {
+    /// Returns a handle for `spool`, and the worker to run on a dedicated thread.
+    pub fn new(spool: Spool, metrics: Arc<impl CommitObserver>, clock: Clock) -> (Self, SpoolThread) {
+        let (commands, inbox) = mpsc::channel(SLOTS * SHARES_OF_A_SLOT);
+        let (tell_full, full) = watch::channel(FullQueues::of(&spool));
+        let (tell_failure, failures) = watch::channel(());
+        let handle = Self {
+            commands,
+            slots: Arc::new(Semaphore::new(SLOTS * SHARES_OF_A_SLOT)),
+            full,
+            failures,
+            pending: Arc::default(),
+            links: Links::of(&spool),
+        };
+        let worker = SpoolThread {
+            spool,
+            inbox,
+            pending: Arc::clone(&handle.pending),
+            left_over: Vec::new(),
+            deferred: Vec::new(),
+            has_slices: true,
+            trickle_bytes: 0,
+            committed_at: None,
+            acked_at: None,
+            full: tell_full,
+            failures: tell_failure,
+            metrics,
+            clock,
+        };
+        (handle, worker)
+    }
+
+    /// Applies `config` and returns a handle with the new link numbers. The links named in `running` keep their leases.
+    /// Callers must not append during the call, or append a previously sealed batch after it. Returns `None` and
+    /// changes nothing if the disk is full or the file was corrupt.
+    pub async fn reconfigure(
+        &self,
+        config: SpoolConfig,
+        running: Vec<String>,
+    ) -> Result<Option<Self>, SpoolClosed> {
+        let links = self.attempt(move |spool| spool.reconfigure(config, &running).map(|()| Links::of(spool)));
+        let Some(links) = links.await? else { return Ok(None) };
+        // The thread publishes the new queues before it responds to the next command.
+        self.inspect(|_| ()).await?;
+        Ok(Some(Self { links, ..self.clone() }))
+    }
+
+    /// Waits until the spool accepts metrics for `queue`. Cancel-safe.
+    pub async fn room(&self, queue: &str) {
+        self.wait_until(|full| !full.has(queue)).await;
+    }
+
+    /// Waits until the spool accepts metrics for at least one queue. Cancel-safe.
+    pub async fn any_room(&self) {
+        self.wait_until(|full| !full.all()).await;
+    }
+
+    async fn wait_until(&self, has_room: impl Fn(&FullQueues) -> bool) {
+        // Fast path: listeners call this on every read, and there is nearly always space.
+        if has_room(&self.full.borrow()) {
+            return;
+        }
+        // Once the thread has exited, the spool accepts nothing more. Wait for the process to exit.
+        if self.full.clone().wait_for(has_room).await.is_err() {
+            std::future::pending().await
+        }
+    }
+
+    /// The queues of the spool, and which of them are full now.
+    pub fn full(&self) -> FullQueues {
+        self.full.borrow().clone()
+    }
+
+    /// Signals each failure to commit lines, and closes when the spool thread exits. A task that waits for a [`Commit`]
+    /// gets the failure from there and does not need this channel.
+    pub fn failures(&self) -> watch::Receiver<()> {
+        self.failures.clone()
+    }
+
+    /// Whether a link in set `link_set` is behind: new batches are waiting, and the link has not requested them.
+    pub fn is_behind(&self, link_set: usize) -> bool {
+        let mut leases = self.links.sets[link_set].links.iter().map(|&link| &self.links.leases[link]);
+        leases.any(|it| it.has_waiting(it.newest_lane()) && !self.pending.has_asked(it, it.newest_lane()))
+    }
+
+    /// Waits for a permit to append one batch. Cancel-safe.
+    pub async fn slot(&self) -> Slot {
+        self.slot_for(BATCH_RAW_BYTES_MAX).await
+    }
+
+    /// Waits for a permit to append one batch of weight `bytes`. Cancel-safe.
+    pub async fn slot_for(&self, bytes: usize) -> Slot {
+        let shares = bytes.div_ceil(BATCH_RAW_BYTES_MAX / SHARES_OF_A_SLOT).clamp(1, SHARES_OF_A_SLOT);
+        let shares = u32::try_from(shares).unwrap_or(u32::MAX);
+        let Ok(uncommitted) = Arc::clone(&self.slots).acquire_many_owned(shares).await else {
+            // The semaphore is never closed.
+            return std::future::pending().await;
+        };
+        let place = self.commands.clone().reserve_owned().await.ok();
+        Slot { uncommitted: Uncommitted(uncommitted), place }
+    }
+
+    /// Compresses a batch for a set of links.
+    pub fn seal(&self, batch: RawBatch, link_set: usize) -> Sealed {
+        batch.seal(link_set)
+    }
+
+    /// Appends `entry` in one transaction. `commit` is settled once the transaction is durable or has failed.
+    pub fn append(&self, entry: impl Into<Entry>, commit: Arc<Commit>, slot: Slot) {
+        let Slot { uncommitted, place } = slot;
+        let entry = entry.into();
+        match place {
+            Some(place) => {
+                drop(place.send(Command::Append { entry, owed: CommitGuard(commit), uncommitted }))
+            }
+            None => drop(CommitGuard(commit)),
+        }
+    }
+
+    /// Triggers the group commit of the deferred entries.
+    pub async fn flush_group(&self) {
+        // If the thread has exited, their senders have already been notified.
+        self.send(Command::Flush).await.ok();
+    }
+
+    /// Commits all entries, then waits briefly for links without a backlog to lease their fresh batches.
+    pub async fn flush(&self) -> Result<(), SpoolClosed> {
+        self.inspect(|_| ()).await?;
+        let end = Instant::now() + FLUSH_WAIT_MAX;
+        let is_taking = |link: &Arc<LinkLeases>| link.has_more(Lane::Fresh) && !link.has_backlog();
+        while self.links.leases.iter().any(is_taking) && Instant::now() < end {
+            sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
+    }
+
+    /// Counts `lines` that arrived at `now` and were lost without their sender knowing. The next tick adds them to the
+    /// loss list.
+    pub fn lose(&self, reason: DropReason, lines: u32, now: Wall) {
+        self.pending.add_loss(InputLoss { reason, lines: u64::from(lines), came_at: Period::at(now) });
+    }
+
+    /// Records that a broker lost this many `messages`. Returns false if the caller must retry.
+    pub async fn lose_at_broker(
+        &self,
+        messages: u64,
+        accepted_at: Period,
+        now: Wall,
+    ) -> Result<bool, SpoolClosed> {
+        let loss = InputLoss { reason: DropReason::AtBroker, lines: messages, came_at: accepted_at };
+        let list = move |spool: &mut Spool| match spool.is_disk_full() {
+            true => Ok(false),
+            false => spool.transact(|transaction| transaction.lose_at(&loss, now)).map(|()| true),
+        };
+        Ok(self.attempt(list).await?.unwrap_or(false))
+    }
+
+    /// Runs `work` on the spool between two transactions.
+    pub async fn inspect<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Spool) -> T + Send + 'static,
+    ) -> Result<T, SpoolClosed> {
+        self.attempt(|spool| Ok(work(spool))).await?.ok_or(SpoolClosed)
+    }
+
+    /// Reads from the spool between two transactions. If the file turns out to be corrupt, the spool thread
+    /// replaces it, and the new file is read.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
+    ) -> Result<Result<T, SpoolError>, SpoolClosed> {
+        self.read_at(ReadConsistency::Exact, read).await
+    }
+
+    /// Like [`Self::read`], with the given `consistency`.
+    pub async fn read_at<T: Send + 'static>(
+        &self,
+        consistency: ReadConsistency,
+        read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
+    ) -> Result<Result<T, SpoolError>, SpoolClosed> {
+        loop {
+            let read = read.clone();
+            let read = self.attempt_at(consistency, move |spool| match read(spool) {
+                Err(corrupt @ SpoolError::Corrupt(_)) => Err(corrupt),
+                read => Ok(read),
+            });
+            // This loop terminates because the thread exits if the next file is also corrupt.
+            if let Some(read) = read.await? {
+                return Ok(read);
+            }
+        }
+    }
+
+    /// Runs `work` between transactions. Returns `None` if it failed and the thread recovered, by freeing space on a
+    /// full disk or replacing a corrupt file.
+    async fn attempt<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Spool) -> Result<T, SpoolError> + Send + 'static,
+    ) -> Result<Option<T>, SpoolClosed> {
+        self.attempt_at(ReadConsistency::Exact, work).await
+    }
+
+    async fn attempt_at<T: Send + 'static>(
+        &self,
+        consistency: ReadConsistency,
+        work: impl FnOnce(&mut Spool) -> Result<T, SpoolError> + Send + 'static,
+    ) -> Result<Option<T>, SpoolClosed> {
+        let (reply, answer) = oneshot::channel();
+        let work = Box::new(move |spool: &mut Spool| work(spool).map(|done| drop(reply.send(done))));
+        self.send(Command::Work(work, consistency)).await?;
+        Ok(answer.await.ok())
+    }
+
+    /// Writes to the outage list. Returns false if the caller must retry.
+    pub async fn write_outages(&self, outages: Vec<Outage>) -> Result<bool, SpoolClosed> {
+        Ok(self.attempt(move |spool| spool.write_outages(&outages)).await?.unwrap_or(false))
+    }
+
+    /// Runs spool maintenance. Call this about once per second.
+    pub async fn tick(&self) -> Result<(), SpoolClosed> {
+        self.send(Command::Tick).await
+    }
+
+    /// Stops the thread after it has finished the work that was already sent.
+    pub async fn close(&self) {
+        // If this fails, the thread has already exited.
+        self.send(Command::Close).await.ok();
+    }
+
+    /// Ends a lease of link number `link`. The spool thread writes the verdict together with the next lines.
+    pub(super) fn end_lease(&self, link: usize, key: LeaseKey, verdict: Verdict) -> Result<(), SpoolClosed> {
+        if self.commands.is_closed() {
+            return Err(SpoolClosed);
+        }
+        // If the lease has ended already, there is nothing to write.
+        let Some(rows) = self.links.leases[link].end(key) else { return Ok(()) };
+        let waiting = self.pending.add_ack((self.leases(link), rows, verdict));
+        if waiting >= ACKS_ALONE_MAX || self.links.urgent_acks[link] || self.full.borrow().any() {
+            self.nudge();
+        }
+        Ok(())
+    }
+
+    /// Wakes the spool thread, so that it reads the pending acks and the lease requests.
+    pub(super) fn nudge(&self) {
+        // If the inbox is full, the thread reads them anyway.
+        drop(self.commands.try_send(Command::Nudge));
+    }
+
+    /// Whether link number `link` has a backlog besides its fresh batches.
+    pub fn has_backlog(&self, link: usize) -> bool {
+        self.links.leases[link].has_backlog()
+    }
+
+    /// Waits until link number `link` may have a backlog. Each tick wakes the links that have one. Only the link's
+    /// backlog lane task may call this.
+    pub async fn backlog_noticed(&self, link: usize) {
+        self.links.leases[link].given_back(Lane::Backlog).await;
+    }
+
+    /// Records whether the next hop of link number `link` refuses the backlog connection. If so, the fresh connection
+    /// also carries the backlog.
+    pub fn strand_backlog(&self, link: usize, is_stranded: bool) {
+        self.links.leases[link].strand_backlog(is_stranded);
+    }
+
+    /// Requests read-ahead in a lane of link number `link`. The receiver completes once a batch has become available in
+    /// that lane, although a limit may have dropped the batch since.
+    pub(super) fn read_ahead(&self, link: usize, lane: Lane) -> Result<oneshot::Receiver<()>, SpoolClosed> {
+        let (reply, answer) = oneshot::channel();
+        self.pending.requests.lock().push(LeaseRequest { link: self.leases(link), lane, reply });
+        if self.commands.is_closed() {
+            return Err(SpoolClosed);
+        }
+        // Otherwise the next commit serves the request.
+        if self.links.leases[link].has_waiting(lane) {
+            self.nudge();
+        }
+        Ok(answer)
+    }
+
+    pub(super) fn leases(&self, link: usize) -> Arc<LinkLeases> {
+        Arc::clone(&self.links.leases[link])
+    }
+
+    async fn send(&self, command: Command) -> Result<(), SpoolClosed> {
+        self.commands.send(command).await.map_err(|_| SpoolClosed)
+    }
+}

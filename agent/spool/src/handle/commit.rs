@@ -1,0 +1,92 @@
+//! Reports to senders whether the spool has committed their lines.
+
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use tokio::sync::SetOnce;
+
+/// The result of a commit. It is settled once the lines are fsynced, or once it is certain
+/// that they never will be.
+#[derive(Debug, Default)]
+pub struct Commit {
+    result: SetOnce<Result<(), CommitError>>,
+    /// Set once a sender is waiting for the result. Until then the lines wait for a group commit.
+    awaited: SetOnce<()>,
+    /// The chains of the sessions that have lines in this commit.
+    chains: Mutex<Vec<CommitChain>>,
+}
+
+/// Keeps the batches of one session in order: once one of its commits fails, all later ones fail too. Otherwise, if
+/// disk space were freed in between, later batches would overtake the batch that the sender has to resend.
+#[derive(Debug, Clone, Default)]
+pub struct CommitChain(Arc<OnceLock<CommitError>>);
+
+impl CommitChain {
+    /// The first error in the chain, if any.
+    pub fn failure(&self) -> Option<&CommitError> {
+        self.0.get()
+    }
+}
+
+/// Why lines did not become durable. Their sender must keep them.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CommitError {
+    /// The disk is full. The sender may try again later.
+    #[error("the spool's disk is full; send it again later")]
+    Full,
+    /// A reload removed the queue while the lines were in flight.
+    #[error("the agent no longer has the queue {0}")]
+    NoQueue(String),
+    /// The spool failed.
+    #[error("the spool failed: {0}")]
+    Failed(String),
+}
+
+impl Commit {
+    /// Waits for the result without requesting an early commit. Cancel-safe.
+    pub async fn settled(&self) -> Result<(), CommitError> {
+        self.result.wait().await.clone()
+    }
+
+    /// The result, if it is known.
+    pub fn result(&self) -> Option<&Result<(), CommitError>> {
+        self.result.get()
+    }
+
+    /// Signals that a sender is waiting for the result.
+    pub fn hurry(&self) {
+        self.awaited.set(()).ok();
+    }
+
+    /// Whether a sender is or will be waiting for the result. A session with a chain confirms all its lines.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.awaited.initialized() || !self.chains.lock().is_empty()
+    }
+
+    /// Waits for [`Self::hurry`]. Cancel-safe.
+    pub async fn hurried(&self) {
+        self.awaited.wait().await;
+    }
+
+    /// Adds the commit to `chain`. Call this before submitting the lines to the spool.
+    pub fn join(&self, chain: &CommitChain) {
+        let mut chains = self.chains.lock();
+        if !chains.iter().any(|known| Arc::ptr_eq(&known.0, &chain.0)) {
+            chains.push(chain.clone());
+        }
+    }
+
+    /// The error of an earlier commit in one of its chains, if any.
+    pub(super) fn earlier_failure(&self) -> Option<CommitError> {
+        self.chains.lock().iter().find_map(|chain| chain.failure().cloned())
+    }
+
+    /// Sets the result and wakes the senders.
+    pub fn settle(&self, word: Result<(), CommitError>) {
+        // Only the first result counts.
+        if let (Err(error), None) = (&word, self.result()) {
+            self.chains.lock().iter().for_each(|chain| drop(chain.0.set(error.clone())));
+        }
+        drop(self.result.set(word));
+    }
+}

@@ -1,0 +1,61 @@
+//! Reports to senders which queues are full. Senders identify a queue by name, because a reload may change its number.
+
+use std::sync::Arc;
+
+use crate::Spool;
+
+/// An alias for the topology's first queue, which receives metrics that do not specify a queue.
+pub const DEFAULT_QUEUE: &str = "";
+
+/// A spool's queues, and whether each is full. A queue is full if it or the spool is at its limit, or if the disk is
+/// full. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct FullQueues {
+    names: Arc<[String]>,
+    is_full: Arc<[bool]>,
+}
+
+impl FullQueues {
+    pub(super) fn of(spool: &Spool) -> Self {
+        let names = spool.config.queues.iter().map(|queue| queue.name.clone()).collect();
+        Self { names, is_full: spool.full_queues() }
+    }
+
+    /// Updates the state from `spool`. Returns whether it changed.
+    pub(super) fn update(&mut self, spool: &Spool) -> bool {
+        let names = spool.config.queues.iter().map(|queue| &queue.name);
+        let differs = self.is_full != spool.full_queues() || !self.names.iter().eq(names);
+        if differs {
+            *self = Self::of(spool);
+        }
+        differs
+    }
+
+    /// The current number of a queue. `None` if the spool has no such queue.
+    pub fn number(&self, queue: &str) -> Option<usize> {
+        if queue == DEFAULT_QUEUE { Some(0) } else { self.names.iter().position(|name| name == queue) }
+    }
+
+    /// Whether `queue` is full.
+    pub fn has(&self, queue: &str) -> bool {
+        self.number(queue).is_some_and(|number| self.is_full[number])
+    }
+
+    /// Whether each of `queues` is full.
+    pub fn among(self, queues: &[String]) -> Arc<[bool]> {
+        if *self.names == *queues {
+            self.is_full
+        } else {
+            queues.iter().map(|queue| self.has(queue)).collect()
+        }
+    }
+
+    /// Whether every queue is full.
+    pub fn all(&self) -> bool {
+        !self.is_full.contains(&false)
+    }
+
+    pub(super) fn any(&self) -> bool {
+        self.is_full.contains(&true)
+    }
+}

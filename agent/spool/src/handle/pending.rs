@@ -1,0 +1,140 @@
+//! Work that is queued outside the spool thread's inbox, so that it does not wake the thread each time.
+//!
+//! - An ack is the next hop's verdict on a lease. There are never more acks than leases.
+//! - A send sequence number is queued before its ack, so no transaction deletes a batch without recording that number.
+//! - A lease request wakes the thread only if a batch is already waiting. Otherwise the next commit serves it. Each
+//!   source has at most one request.
+//! - Senders without backpressure, such as UDP, lose metrics while the spool is full. These losses are collected here
+//!   because they have no transaction of their own, and a full disk may have no space for one.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use forwarder::wire::SendSeq;
+use forwarder::{Lane, Period};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::leases::LinkLeases;
+use crate::{DropReason, Verdict};
+
+/// With this many acks pending, the spool thread writes them with the next lines. Nothing waits for an ack, and writing
+/// this many costs little more than writing one.
+pub(super) const ACKS_WITH_LINES: usize = 16;
+/// With this many acks pending, the spool thread writes them even if no lines arrive.
+pub(super) const ACKS_ALONE_MAX: usize = 128;
+
+/// An ack: the link, the leased rows and the verdict. The link is resolved to its number only inside a transaction,
+/// because a reload changes link numbers.
+pub(super) type Ack<Link = Arc<LinkLeases>> = (Link, RangeInclusive<i64>, Verdict);
+
+/// A request to read batches ahead in one lane of a link. The reply signals completion.
+#[derive(Debug)]
+pub(super) struct LeaseRequest {
+    pub(super) link: Arc<LinkLeases>,
+    pub(super) lane: Lane,
+    pub(super) reply: oneshot::Sender<()>,
+}
+
+/// Metrics that the spool did not accept and that will not be resent, summed for one reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct InputLoss {
+    pub(crate) reason: DropReason,
+    pub(crate) lines: u64,
+    /// When the first and the last of them arrived.
+    pub(crate) came_at: Period,
+}
+
+/// Work that the spool thread has not picked up yet.
+#[derive(Debug, Default)]
+pub(super) struct Pending {
+    acks: Mutex<Vec<Ack>>,
+    /// Send sequence numbers that a broker has confirmed, each with its queue.
+    pub(super) send_seqs: Mutex<Vec<(Arc<str>, SendSeq)>>,
+    pub(super) requests: Mutex<Vec<LeaseRequest>>,
+    losses: Mutex<BTreeMap<DropReason, InputLoss>>,
+}
+
+impl Pending {
+    /// Adds an ack. Returns how many there are.
+    pub(super) fn add_ack(&self, ack: Ack) -> usize {
+        let mut acks = self.acks.lock();
+        acks.push(ack);
+        acks.len()
+    }
+
+    pub(super) fn take_acks(&self) -> Vec<Ack> {
+        std::mem::take(&mut *self.acks.lock())
+    }
+
+    /// Whether a source is waiting for batches in `lane` of `link`.
+    pub(super) fn has_asked(&self, link: &Arc<LinkLeases>, lane: Lane) -> bool {
+        self.requests
+            .lock()
+            .iter()
+            .any(|it| Arc::ptr_eq(&it.link, link) && it.lane == lane && !it.reply.is_closed())
+    }
+
+    /// Removes and returns the requests that `is_due` selects. Discards cancelled requests.
+    pub(super) fn take_requests(&self, is_due: impl Fn(&LeaseRequest) -> bool) -> Vec<LeaseRequest> {
+        let mut requests = self.requests.lock();
+        requests.retain(|request| !request.reply.is_closed());
+        requests.extract_if(.., |request| is_due(request)).collect()
+    }
+
+    pub(super) fn add_loss(&self, loss: InputLoss) {
+        if loss.lines == 0 {
+            return;
+        }
+        let mut losses = self.losses.lock();
+        let all = losses.entry(loss.reason).or_insert(InputLoss { lines: 0, ..loss });
+        all.lines += loss.lines;
+        all.came_at = all.came_at.join(loss.came_at);
+    }
+
+    pub(super) fn take_losses(&self) -> Vec<InputLoss> {
+        std::mem::take(&mut *self.losses.lock()).into_values().collect()
+    }
+}
+
+/// Coalesces acks that have the same verdict and adjacent rows.
+pub(super) fn joined(mut acks: Vec<Ack<usize>>) -> Vec<Ack<usize>> {
+    acks.sort_unstable_by_key(|(link, rows, _)| (*link, *rows.start()));
+    acks.dedup_by(|(link, rows, verdict), (last_link, last_rows, last_verdict)| {
+        let follows = link == last_link && *rows.start() == last_rows.end() + 1 && verdict == last_verdict;
+        if follows {
+            *last_rows = *last_rows.start()..=*rows.end();
+        }
+        follows
+    });
+    acks
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_verdicts_on_consecutive_leases_are_joined() {
+        let delivered = |link, rows| (link, rows, Verdict::Delivered);
+        let aside = |rows| (0, rows, Verdict::SetAside("bad".to_owned()));
+        let acks = vec![
+            delivered(0, 4..=4),
+            delivered(1, 1..=1),
+            delivered(0, 1..=3),
+            delivered(1, 3..=3),
+            aside(5..=5),
+            delivered(0, 6..=6),
+            delivered(0, 7..=8),
+        ];
+        let expected = [
+            delivered(0, 1..=4),
+            aside(5..=5),
+            delivered(0, 6..=8),
+            delivered(1, 1..=1),
+            delivered(1, 3..=3),
+        ];
+        assert_eq!(joined(acks), expected);
+    }
+}

@@ -1,0 +1,112 @@
+//! Leases batches from the spool for the pump of one link.
+
+use std::sync::Arc;
+
+use forwarder::{Lane, Lease, LeaseOwner, Receipt, Source, SourceEnd};
+use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::time::{Instant, sleep_until};
+
+use crate::leases::LinkLeases;
+use crate::{SpoolHandle, Verdict};
+
+/// Leases the batches that are queued in one lane of a link. Each lane has its own source.
+pub struct SpoolSource {
+    handle: SpoolHandle,
+    link: usize,
+    lane: Lane,
+    leases: Arc<LinkLeases>,
+    /// The outstanding lease request and its lane. Storing it here makes waiting cancel-safe.
+    asked: Option<(Lane, oneshot::Receiver<()>)>,
+    /// The broker queue that the send sequence numbers in receipts belong to.
+    queue_at_broker: Arc<str>,
+}
+
+impl SpoolSource {
+    /// Creates a source for a lane of link number `link`. A link in strict order has only the backlog lane. Cancels all
+    /// retry backoffs, because an operator who resumes a link has usually fixed something.
+    pub fn new(handle: SpoolHandle, link: usize, lane: Lane) -> Self {
+        let leases = handle.leases(link);
+        leases.end_backoffs();
+        Self { handle, link, lane, leases, asked: None, queue_at_broker: Arc::default() }
+    }
+
+    /// Makes the source record the send sequence numbers of its receipts under this queue.
+    pub fn with_send_seqs_for(self, queue_at_broker: Arc<str>) -> Self {
+        Self { queue_at_broker, ..self }
+    }
+
+    /// Requests more batches if few are ready and no request is outstanding.
+    fn request(&mut self) -> Result<(), SourceEnd> {
+        let lane = self.leases.lane_to_lease(self.lane);
+        self.asked.take_if(|(asked, answer)| *asked != lane || answer.try_recv() != Err(TryRecvError::Empty));
+        if self.asked.is_none() && self.leases.needs_more(lane) {
+            self.leases.wake_rested();
+            let answer = self.handle.read_ahead(self.link, lane);
+            self.asked = Some((lane, answer.map_err(|_| SourceEnd::Closed)?));
+        }
+        Ok(())
+    }
+
+    /// Waits for the outstanding request. Returns early if a lease is released or a backoff expires. Cancel-safe.
+    async fn receive(&mut self) {
+        let Some((_, asked)) = &mut self.asked else { return };
+        let next_rested = self.leases.wake_rested();
+        self.leases.wake_blameless();
+        tokio::select! {
+            biased;
+            _ = asked => self.asked = None,
+            () = self.leases.given_back(self.lane) => self.handle.nudge(),
+            () = sleep_until(next_rested.unwrap_or_else(Instant::now)), if next_rested.is_some() => {}
+        }
+    }
+
+    fn end(&self, lease: Lease, verdict: Verdict) -> Result<(), SourceEnd> {
+        self.handle.end_lease(self.link, lease.key(), verdict).map_err(|_| SourceEnd::Closed)?;
+        lease.end();
+        Ok(())
+    }
+}
+
+impl Source for SpoolSource {
+    async fn lease(&mut self) -> Result<Lease, SourceEnd> {
+        loop {
+            // A request made before the next commit gets its batches without a disk read.
+            self.request()?;
+            if let Some((key, batch)) = self.leases.take_ready(self.lane) {
+                let owner: Arc<dyn LeaseOwner> = self.leases.clone();
+                let mut lease = Lease::new(key, batch, owner);
+                lease.is_retry = self.leases.is_retry(key);
+                return Ok(lease);
+            }
+            self.receive().await;
+        }
+    }
+
+    async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceEnd> {
+        debug_assert_eq!(lease.key(), receipt.key());
+        if let Some(send_seq) = receipt.send_seq {
+            self.handle.pending.send_seqs.lock().push((Arc::clone(&self.queue_at_broker), send_seq));
+        }
+        self.end(lease, Verdict::Delivered)
+    }
+
+    /// The tail of a backlog needs its receipt immediately. A low-volume stream waits for more lines to share a
+    /// receipt.
+    fn needs_receipts(&self) -> bool {
+        self.lane != self.leases.newest_lane() && !self.leases.has_more(self.lane)
+    }
+
+    fn back_off(&mut self, lease: Lease) {
+        self.leases.back_off(lease.end());
+    }
+
+    async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
+        self.end(lease, Verdict::SetAside(reason.to_owned()))
+    }
+
+    async fn put_off(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
+        let mut left = Vec::new();
+        lease.batch().append_content(&mut left).map_err(|error| SourceEnd::Lost(error.to_string()))?;
+        self.end(lease, Verdict::TakenInPart { left: left.into(), reason: reason.to_owned() })
+    }
+}

@@ -1,0 +1,343 @@
+//! Leases the batches of one queue to any number of competing subscribers. They take turns, so that they share the
+//! queue fairly. A released batch is leased again.
+//!
+//! A batch that is repeatedly delivered but not acknowledged goes into retry backoff. This avoids a busy loop without
+//! losing batches when a subscriber crashes. This module is protocol-independent.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use forwarder::log_throttle::Summary;
+use forwarder::{
+    BackoffPolicy, Batch, Clock, Lane, Lease, LeaseKey, LeaseOwner as _, LinkObserver, LogThrottle, Source,
+    SourceEnd, Wall,
+};
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, OwnedMutexGuard};
+use tokio::time::Instant;
+
+use crate::handle::SpoolClosed;
+use crate::leases::LinkLeases;
+use crate::{Prefetched, SpoolHandle, SpoolSource, Verdict};
+
+/// The retry backoff for batches that subscribers do not acknowledge.
+pub const SUBSCRIBER_BACKOFF: BackoffPolicy = BackoffPolicy {
+    first: Duration::from_millis(100),
+    longest: Duration::from_secs(30),
+    always: true,
+    ..BackoffPolicy::IN_ORDER
+};
+
+/// The subscribers of one queue. Clones share their state.
+#[derive(Clone)]
+pub struct Subscribers {
+    shared: Arc<Shared>,
+    /// The lane to lease from. `None` means both lanes, in order.
+    lane: Option<Lane>,
+    seat: Option<Arc<Seat>>,
+}
+
+/// Subscribers are equal if they consume the same backlog.
+impl PartialEq for Subscribers {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.shared, &other.shared)
+    }
+}
+
+/// Lets only one session per node lease at a time. The seat is freed when that session and all its deliveries are
+/// dropped.
+struct Seat {
+    of_node: Arc<tokio::sync::Mutex<()>>,
+    taken: OnceCell<OwnedMutexGuard<()>>,
+}
+
+struct Shared {
+    handle: SpoolHandle,
+    /// The number of the link that represents the subscribers.
+    link: usize,
+    leases: Arc<LinkLeases>,
+    /// Indexed by lane. Subscribers queue on these locks while they wait for a batch.
+    sources: [tokio::sync::Mutex<SpoolSource>; Lane::ALL.len()],
+    /// Keyed by node name.
+    seats: Mutex<HashMap<Vec<u8>, Arc<tokio::sync::Mutex<()>>>>,
+    set_asides: Mutex<LogThrottle>,
+    count: AtomicUsize,
+    observer: Arc<dyn LinkObserver>,
+    clock: Clock,
+}
+
+/// A batch that is leased to a subscriber. Dropping it releases the lease.
+pub struct Delivery {
+    key: LeaseKey,
+    lines: u64,
+    accepted_at: Wall,
+    of: Subscribers,
+    leased_at: Instant,
+    /// Whether the batch was delivered before and not acknowledged.
+    is_redelivered: bool,
+    /// Whether the subscriber received the batch. If so, it goes into retry backoff when released.
+    is_delivered: bool,
+    has_ended: bool,
+    /// Its share of the subscription's prefetch limit.
+    prefetched: Option<Prefetched>,
+    /// The rows that it covers, set while its acknowledgement is part of a transaction. The batch stays
+    /// leased until the transaction is committed.
+    acknowledged: Option<RangeInclusive<i64>>,
+}
+
+/// Counts one subscriber until it is dropped.
+pub struct SubscriberGuard(Subscribers);
+
+impl Subscribers {
+    /// The subscribers of link number `link`.
+    pub fn new(
+        handle: SpoolHandle,
+        link: usize,
+        rests: BackoffPolicy,
+        observer: Arc<dyn LinkObserver>,
+        clock: Clock,
+    ) -> Self {
+        let leases = handle.leases(link);
+        leases.set_backoff_policy(rests);
+        let shared = Arc::new(Shared {
+            leases,
+            sources: Lane::ALL.map(|lane| SpoolSource::new(handle.clone(), link, lane).into()),
+            handle,
+            link,
+            seats: Mutex::default(),
+            set_asides: Mutex::default(),
+            count: AtomicUsize::new(0),
+            observer,
+            clock,
+        });
+        Self { shared, lane: None, seat: None }
+    }
+
+    /// Restricts the subscribers to one lane.
+    pub fn in_lane(self, lane: Option<Lane>) -> Self {
+        Self { lane, ..self }
+    }
+
+    /// Returns a view for one session of `node`, which needs the batches in order. It leases nothing until the node's
+    /// earlier sessions have released their batches, because the node may reconnect before this agent notices the
+    /// outage.
+    pub fn in_order_for(self, node: &[u8]) -> Self {
+        let mut seats = self.shared.seats.lock();
+        seats.retain(|_, seat| Arc::strong_count(seat) > 1);
+        let of_node = Arc::clone(seats.entry(node.to_vec()).or_default());
+        drop(seats);
+        Self { seat: Some(Arc::new(Seat { of_node, taken: OnceCell::new() })), ..self }
+    }
+
+    /// Counts one more subscriber until the guard is dropped. The link is up while there is any subscriber.
+    pub fn join(&self) -> SubscriberGuard {
+        if self.shared.count.fetch_add(1, Ordering::AcqRel) == 0 {
+            self.shared.observer.link_up(true);
+        }
+        SubscriberGuard(self.clone())
+    }
+
+    /// Waits in turn for the next batch. When leasing from both lanes, the backlog goes first to keep the batches in
+    /// order. Cancel-safe.
+    pub async fn lease(&self) -> Result<(Delivery, Batch), SourceEnd> {
+        if let Some(seat) = &self.seat {
+            seat.taken.get_or_init(|| Arc::clone(&seat.of_node).lock_owned()).await;
+        }
+        let next = async |lane| self.shared.sources[lane as usize].lock().await.lease().await;
+        let lease = match self.lane {
+            Some(lane) => next(lane).await?,
+            None => tokio::select! {
+                biased;
+                lease = next(Lane::Backlog) => lease?,
+                lease = next(Lane::Fresh) => lease?,
+            },
+        };
+        Ok(self.delivery(lease))
+    }
+
+    fn delivery(&self, lease: Lease) -> (Delivery, Batch) {
+        let batch = lease.batch().clone();
+        let key = lease.end();
+        let is_redelivered = self.shared.leases.has_come_back(key);
+        let delivery = Delivery {
+            key,
+            lines: batch.lines(),
+            accepted_at: batch.accepted().first,
+            of: self.clone(),
+            leased_at: Instant::now(),
+            is_redelivered,
+            is_delivered: false,
+            has_ended: false,
+            prefetched: None,
+            acknowledged: None,
+        };
+        (delivery, batch)
+    }
+}
+
+impl Shared {
+    fn confirmed(&self, delivery: &Delivery) {
+        let age = self.clock.now().since(delivery.accepted_at);
+        self.observer.confirmed(delivery.lines, delivery.leased_at.elapsed(), age);
+    }
+}
+
+impl Delivery {
+    /// Whether it was delivered before.
+    pub fn is_redelivered(&self) -> bool {
+        self.is_redelivered
+    }
+
+    /// Marks the batch as sent to the subscriber. From now on it may go into retry backoff when released.
+    pub fn delivered(&mut self) {
+        self.is_delivered = true;
+    }
+
+    /// Holds a share of the subscription's prefetch limit until the subscriber responds.
+    pub fn prefetched(mut self, place: Prefetched) -> Self {
+        self.prefetched = Some(place);
+        self
+    }
+
+    /// Frees the prefetch share after the subscriber has responded, so that it can get the next batch.
+    pub fn answered(mut self) -> Self {
+        self.prefetched = None;
+        self
+    }
+
+    /// Puts the batch into retry backoff, because the subscriber rejected it without a reason.
+    pub fn refused(mut self) {
+        self.is_delivered = true;
+    }
+
+    /// Makes the subscriber's acknowledgement part of a transaction. Call [`Delivery::settle`] after the
+    /// transaction. Returns `None` if the batch is no longer leased.
+    pub(crate) fn acknowledge(mut self) -> Option<Self> {
+        self.acknowledged = self.of.shared.leases.rows(self.key);
+        if self.acknowledged.is_none() {
+            self.has_ended = true;
+            self.of.shared.confirmed(&self);
+            return None;
+        }
+        Some(self)
+    }
+
+    /// The number of the link and the rows that the transaction deletes.
+    pub(crate) fn acknowledged(&self) -> Option<(usize, RangeInclusive<i64>)> {
+        Some((self.of.shared.leases.number()?, self.acknowledged.clone()?))
+    }
+
+    /// Ends the delivery after its transaction. `committed` is true if the commit succeeded.
+    pub(crate) fn settle(mut self, committed: bool) {
+        // A failed commit is not the subscriber's fault.
+        self.is_delivered = false;
+        if committed && let Some(rows) = &self.acknowledged {
+            let shared = &self.of.shared;
+            shared.leases.end(self.key);
+            shared.leases.settled(rows);
+            shared.confirmed(&self);
+            self.has_ended = true;
+        }
+    }
+
+    /// Confirms the batch, because the subscriber has it. The next commit deletes it.
+    pub fn confirm(self) -> Result<(), SpoolClosed> {
+        self.end(Verdict::Delivered)
+    }
+
+    /// Sets the batch aside, because the subscriber rejected it for this reason.
+    pub fn set_aside(self, reason: &str) -> Result<(), SpoolClosed> {
+        let of = self.of.clone();
+        self.end(Verdict::SetAside(reason.to_owned()))?;
+        let mut set_asides = of.shared.set_asides.lock();
+        if let Some(Summary { attempts, .. }) = set_asides.failed(Instant::now(), reason) {
+            tracing::warn!(batches = attempts, reason, "batches were set aside");
+        }
+        Ok(())
+    }
+
+    fn end(mut self, verdict: Verdict) -> Result<(), SpoolClosed> {
+        let shared = &self.of.shared;
+        let is_confirmed = verdict == Verdict::Delivered;
+        shared.handle.end_lease(shared.link, self.key, verdict)?;
+        if is_confirmed {
+            shared.confirmed(&self);
+        }
+        self.has_ended = true;
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Delivery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Delivery").field("key", &self.key).field("lines", &self.lines).finish_non_exhaustive()
+    }
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        let leases = &self.of.shared.leases;
+        match (self.has_ended, self.is_delivered) {
+            (true, _) => {}
+            (false, true) => leases.back_off(self.key),
+            (false, false) => leases.release(self.key),
+        }
+    }
+}
+
+impl Drop for SubscriberGuard {
+    fn drop(&mut self) {
+        // After a reload, a new `Subscribers` may be reporting the link state.
+        if self.0.shared.count.fetch_sub(1, Ordering::AcqRel) == 1 && self.0.shared.leases.number().is_some()
+        {
+            self.0.shared.observer.link_up(false);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Commit, RawBatch, Spool, SpoolConfig};
+
+    #[derive(Default)]
+    struct Confirmed(AtomicUsize);
+
+    impl LinkObserver for Confirmed {
+        fn link_up(&self, _up: bool) {}
+        fn reconnected(&self) {}
+        fn confirmed(&self, _lines: u64, _since_sent: Duration, _age: Duration) {
+            self.0.fetch_add(1, Ordering::AcqRel);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_ack_confirms_a_batch_once_it_is_committed() {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool::open(SpoolConfig::with_one_link(dir.path(), "us-east", "eu"), Wall(0)).unwrap();
+        let (handle, worker) = SpoolHandle::new(spool, Arc::new(()), Clock::system());
+        let mut tasks = tokio::task::JoinSet::new();
+        tasks.spawn(worker.run_here());
+        let lines = RawBatch { raw: b"a 1 1\n".to_vec(), lines: 1, ..RawBatch::default() };
+        let commit = Arc::<Commit>::default();
+        handle.append(vec![handle.seal(lines, 0)], Arc::clone(&commit), handle.slot().await);
+        commit.settled().await.unwrap();
+
+        let confirmed = Arc::<Confirmed>::default();
+        let observer = Arc::clone(&confirmed) as Arc<dyn LinkObserver>;
+        let subscribers = Subscribers::new(handle, 0, SUBSCRIBER_BACKOFF, observer, Clock::system());
+        for committed in [false, true] {
+            let (mut delivery, _) = subscribers.lease().await.unwrap();
+            assert!(!delivery.is_redelivered(), "an acknowledged batch is not redelivered");
+            delivery.delivered();
+            let end = delivery.acknowledge().unwrap();
+            assert_eq!(confirmed.0.load(Ordering::Acquire), 0, "nothing is committed yet");
+            end.settle(committed);
+            assert_eq!(confirmed.0.load(Ordering::Acquire), usize::from(committed));
+        }
+    }
+}

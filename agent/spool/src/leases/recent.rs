@@ -1,0 +1,107 @@
+//! Caches the most recent batches in memory for links that keep up. Reading them back from the file, verifying and
+//! decoding them would cost a fifth of a live stream's CPU time.
+
+use std::collections::VecDeque;
+
+use forwarder::{Batch, Lane};
+
+use crate::leases::Span;
+use crate::tables::leased_batch::LeaseReply;
+use crate::{LinkSet, SpoolLink};
+
+/// Maximum cache size, as the total [`Batch::weight`].
+const BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// A batch that was appended.
+pub(crate) struct RecentBatch {
+    pub(crate) id: i64,
+    /// The number of its link set in the configuration.
+    pub(crate) link_set: usize,
+    pub(crate) batch: Batch,
+}
+
+impl RecentBatch {
+    fn bytes(&self) -> usize {
+        self.batch.weight()
+    }
+}
+
+/// All batches committed since a given row.
+pub(crate) struct RecentBatches {
+    /// In row order.
+    batches: VecDeque<RecentBatch>,
+    bytes: usize,
+    /// Every batch from this row onward is cached.
+    first: i64,
+}
+
+impl Default for RecentBatches {
+    fn default() -> Self {
+        Self { batches: VecDeque::new(), bytes: 0, first: i64::MAX }
+    }
+}
+
+impl RecentBatches {
+    /// Prepares for a transaction that appends starting at row `next`. Returns whether any of `links` is keeping up and
+    /// can use the cache for the new batches.
+    pub(crate) fn prepare(&mut self, links: &[SpoolLink], next: i64) -> bool {
+        if self.batches.is_empty() {
+            self.first = next;
+        }
+        links.iter().for_each(|link| link.leases.skip_to(next));
+        links.iter().any(|link| link.leases.cursor() + 1 >= self.first)
+    }
+
+    /// Adds the batches that the transaction appended. `None` clears the cache: either no link needs it, or some
+    /// batches may have been removed from the file.
+    pub(crate) fn committed(&mut self, recent: Option<Vec<RecentBatch>>) {
+        let Some(recent) = recent else {
+            *self = Self::default();
+            return;
+        };
+        self.bytes += recent.iter().map(RecentBatch::bytes).sum::<usize>();
+        self.batches.extend(recent);
+        while self.bytes > BYTES_MAX {
+            self.forget_oldest();
+        }
+    }
+
+    /// Adds the batches in `span` that are queued for link number `link` to `reply`. Returns false if some of them may
+    /// no longer be cached.
+    pub(crate) fn lease(
+        &self,
+        link: usize,
+        link_sets: &[LinkSet],
+        span: &Span,
+        reply: &mut LeaseReply,
+    ) -> bool {
+        let from = *span.rows.start();
+        if !span.is_open_ended() || from < self.first {
+            return false;
+        }
+        let is_waiting = |recent: &&RecentBatch| {
+            let links = &link_sets[recent.link_set].links;
+            let lane = recent.batch.label.as_ref().map_or(Lane::Fresh, |label| label.lane);
+            links.contains(&link) && span.takes(lane) && span.is_free(recent.id)
+        };
+        let skipped = self.batches.partition_point(|recent| recent.id < from);
+        let mut waiting = self.batches.range(skipped..).filter(is_waiting);
+        while waiting.next().is_some_and(|recent| reply.add(recent.id, recent.batch.clone())) {}
+        true
+    }
+
+    /// Evicts the batches that the cursors of all `links` have passed.
+    pub(crate) fn forget_leased(&mut self, links: &[SpoolLink]) {
+        let leased = links.iter().map(|link| link.leases.cursor()).min().unwrap_or(0);
+        while self.batches.front().is_some_and(|oldest| oldest.id <= leased) {
+            self.forget_oldest();
+        }
+    }
+
+    fn forget_oldest(&mut self) {
+        if let Some(oldest) = self.batches.pop_front() {
+            self.bytes -= oldest.bytes();
+            self.first = oldest.id + 1;
+        }
+    }
+}

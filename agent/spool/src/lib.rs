@@ -1,0 +1,532 @@
+//! The durable queue of one agent: one directory, one SQLite file, one owner, one writer.
+//!
+//! **Format.** `tables/schema.sql` defines the tables. A batch is a narrow row in `batch` plus its compressed lines in
+//! `body`. `delivery` records the batch's state per link: waiting, set aside or held. The spool deletes a batch once no
+//! link needs it. `tally` keeps running counters, so that no gauge has to scan the backlog; they are updated in the
+//! same transaction as the rows they count. `seen` records the sequence numbers of batches that came from other nodes
+//! or have left the spool.
+//!
+//! **Writing.** [`Spool`] is synchronous and gets `now` from its caller. `handle` runs it on a dedicated thread and
+//! combines the batches of many senders into one [`SpoolTransaction`] (group commit). A sender gets its receipt only
+//! after SQLite has fsynced the transaction to the write-ahead log (WAL). Leases exist only in memory (`leases`), so
+//! after a crash every unconfirmed batch is queued again. `maintenance` runs once per second to return free pages to
+//! the file system and retry set-aside batches.
+//!
+//! **Compaction.** The bodies of batches that have been queued for a while move into blocks, which use dictionary and
+//! delta encoding (`block`, `maintenance/compaction.rs`). A compacted batch keeps its other rows, except that a shard's
+//! small batches are merged (`transaction/merges.rs`). `tables/bodies.rs` reads a body in either form.
+//!
+//! **Disk space.** The spool preallocates space for confirmations before it appends a batch, and keeps a reserve file
+//! for file systems that cannot preallocate (`file/reserve.rs`). This lets the backlog drain while the disk is full.
+//!
+//! **Recovery.** A corrupt file is renamed, and the spool continues in a new file. `salvage` copies the readable
+//! batches in slices while the agent keeps running. If the file is deleted, the agent recreates it. Any WAL found at
+//! startup is rewritten to disk, because an earlier fsync may have failed (`file/durable.rs`).
+//!
+//! Only this module and its children import rusqlite. They contain no socket or protocol code.
+
+mod block;
+#[cfg(test)]
+#[path = "../../../tests/cases.rs"]
+mod cases;
+mod change;
+mod config;
+mod file;
+mod handle;
+mod inspect;
+mod leases;
+mod maintenance;
+mod number_set;
+mod peer_batch;
+mod report;
+mod salvage;
+mod seal;
+mod sqlite;
+mod stamps;
+mod tables;
+mod transaction;
+mod unsent;
+
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashMap};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use forwarder::batch::count_metrics;
+use forwarder::remote_write::Piece;
+use forwarder::source::subscription::BatchId;
+use forwarder::{Epoch, LogThrottle, Period, Wall};
+use line::Checked;
+use line::{Input, Sender};
+use rusqlite::{Connection, TransactionBehavior};
+
+use change::pin::Pin;
+pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, Touched};
+pub use config::BacklogName;
+pub use config::{LinkConfig, LinkSet, QueueConfig, SpoolConfig};
+pub use file::OpenError;
+use file::SpoolFile;
+pub use file::durable::fsync;
+pub use file::header::stored_version;
+pub use file::limits::close_at_bytes;
+use file::limits::{PAGE_BYTES, SpoolLimits, Usage};
+use file::opened::{OpenedSpool, draw_epoch};
+use file::reserve::Reserve;
+pub use file::reserve::disk_free_bytes;
+use file::room::log_full_disk;
+pub use file::siblings::warn_of_siblings;
+pub use file::{CONTROL_SOCKET, has_database, is_owned};
+use handle::InputLoss;
+pub use handle::commit::{Commit, CommitChain, CommitError};
+pub use handle::full_queues::{DEFAULT_QUEUE, FullQueues};
+pub use handle::prefetch::{Prefetch, PrefetchWindow, Prefetched};
+pub use handle::source::SpoolSource;
+pub use handle::subscribers::{Delivery, SUBSCRIBER_BACKOFF, SubscriberGuard, Subscribers};
+pub use handle::{
+    CommitObserver, CommitTrigger, Entry, ReadConsistency, Slot, SpoolClosed, SpoolHandle, SpoolThread,
+};
+pub use inspect::{
+    BatchFilter, DeadLetter, EpochNumbers, EpochTimes, HeldTime, Inspection, NumberAccount, RestingBatch,
+    StoredBatch,
+};
+use leases::LinkLeases;
+use leases::recent::RecentBatches;
+use maintenance::Maintenance;
+use maintenance::aside::AsideRetries;
+use maintenance::compaction::Compactor;
+pub use number_set::NumberSet;
+pub use peer_batch::{Number, PeerBatch, StoredAs};
+pub use report::{Amount, LinkReport, Report};
+use salvage::Salvage;
+pub use seal::Sealed;
+pub use stamps::Stamps;
+use tables::bodies::BodyReaders;
+use tables::dead_letters::DeadLetters;
+pub use tables::leased_batch::LeasedBatch;
+pub use tables::losses::{DropReason, Loss};
+pub use tables::outages::KEPT_MAX as OUTAGES_MAX;
+pub use tables::outages::Outage;
+pub use tables::refusals::Refusal;
+use tables::schema::Names;
+pub use tables::schema::file_bytes_of;
+pub use tables::seen::Chunks;
+pub use tables::seen::Record;
+use tables::seen::SeenBatches;
+use tables::{losses, outages};
+use transaction::{DroppedWhileLeased, Postponed};
+pub use transaction::{InsertOutcome, SpoolTransaction};
+pub use unsent::{Unsent, Waiting};
+
+/// Approximate bytes written per transaction, excluding batch bodies: four pages in the WAL and the same pages in the
+/// database.
+const TRANSACTION_BYTES: u64 = 2 * 4 * PAGE_BYTES;
+/// A batch whose lines are not compressed yet.
+#[derive(Debug, Default)]
+pub struct RawBatch {
+    /// LF-terminated lines, or a piece of a remote write request.
+    pub raw: Vec<u8>,
+    /// Number of lines.
+    pub lines: u32,
+    /// When the first and the last line were accepted.
+    pub accepted_at: Period,
+    /// Bounds of the lines' timestamps, in seconds since the Unix epoch.
+    pub timestamps: (i64, i64),
+    /// Number of lines that are counted as accepted in another batch, such as ring replicas.
+    pub copies: u32,
+    /// Number of remaining lines per [`Input`], for the counters.
+    pub inputs: [u32; Input::ALL.len()],
+    /// Rejected lines that arrived with the batch.
+    pub dead_letters: Vec<NewDeadLetter>,
+}
+
+/// A rejected line or message body that is about to be stored as a dead letter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewDeadLetter {
+    /// When it was rejected.
+    pub at: Wall,
+    /// The sender.
+    pub from: Sender,
+    /// The reason.
+    pub reason: Cow<'static, str>,
+    /// The line, or the whole body.
+    pub line: Vec<u8>,
+}
+
+/// An error from an open spool. The variant determines how the owner recovers.
+#[derive(Debug, thiserror::Error)]
+pub enum SpoolError {
+    /// The disk is full. The owner rejects new batches and keeps sending.
+    #[error("the disk is full")]
+    Full(#[source] rusqlite::Error),
+    /// The file is corrupt. The owner sets it aside, salvages it and continues.
+    #[error("the spool file is corrupt")]
+    Corrupt(#[source] rusqlite::Error),
+    /// Any other error. The owner exits the process without sending another receipt.
+    #[error("the spool failed: check its disk and the kernel log")]
+    Fatal(#[source] rusqlite::Error),
+    /// A new file could not be opened, either to replace a corrupt file or after space was freed on a full disk. The
+    /// owner exits the process.
+    #[error("the spool could not be reopened")]
+    Open(#[from] OpenError),
+}
+
+impl From<rusqlite::Error> for SpoolError {
+    fn from(error: rusqlite::Error) -> Self {
+        if sqlite::is_disk_full(&error) {
+            Self::Full(error)
+        } else if sqlite::is_corrupt(&error) {
+            Self::Corrupt(error)
+        } else {
+            Self::Fatal(error)
+        }
+    }
+}
+
+/// The open spool. Dropping it releases the directory.
+pub struct Spool {
+    config: SpoolConfig,
+    db: Connection,
+    disk: Disk,
+    /// In configuration order.
+    links: Vec<SpoolLink>,
+    records: Records,
+    in_memory: InMemory,
+    maintenance: Maintenance,
+}
+
+/// The spool file and its disk space.
+struct Disk {
+    file: SpoolFile,
+    reserve: Reserve,
+    limits: SpoolLimits,
+    is_full: bool,
+    /// The disk usage, as last measured.
+    usage: Usage,
+    /// Bytes by which the usage may have grown since that measurement.
+    unmeasured_bytes: u64,
+    /// When a corrupt file was last replaced.
+    replaced_at: Option<Wall>,
+    /// Throttles warnings about another process reading the file.
+    reader_warnings: LogThrottle,
+    /// Throttles errors about a deleted file that cannot be recreated.
+    copy_warnings: LogThrottle,
+}
+
+/// Cached sequence numbers, names and blocks from the file. They are reloaded when the file is replaced or the topology
+/// changes.
+struct Records {
+    /// The current epoch of sequence 0.
+    epoch: Epoch,
+    next_id: i64,
+    /// The next number in each sequence.
+    next_seqs: Vec<u64>,
+    names: Names,
+    seen: SeenBatches,
+    dead_letters: DeadLetters,
+    /// Corrupt files that are not fully copied yet.
+    salvages: Vec<Salvage>,
+    compactor: Compactor,
+    readers: BodyReaders,
+}
+
+/// State that is not stored in the database.
+#[derive(Default)]
+struct InMemory {
+    recent: RecentBatches,
+    postponed: Vec<Postponed>,
+    dropped_while_leased: DroppedWhileLeased,
+    /// Rows with a corrupt body that have not been dropped yet.
+    damaged: BTreeSet<i64>,
+    pin: Option<Pin>,
+}
+
+/// A configured link: its row, its leases, and the retries of its set-aside batches.
+struct SpoolLink {
+    row: i64,
+    leases: Arc<LinkLeases>,
+    retries: AsideRetries,
+}
+
+impl Disk {
+    fn new(file: SpoolFile, reserve: Reserve, limits: SpoolLimits, is_full: bool) -> Self {
+        Self {
+            file,
+            reserve,
+            limits,
+            is_full,
+            usage: Usage::default(),
+            unmeasured_bytes: 0,
+            replaced_at: None,
+            reader_warnings: LogThrottle::default(),
+            copy_warnings: LogThrottle::default(),
+        }
+    }
+}
+
+/// The next hop's response to a leased batch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    /// The next hop accepted the batch.
+    Delivered,
+    /// The next hop rejected the batch. The spool keeps it with this reason.
+    SetAside(String),
+    /// The next hop accepted the batch except for the lines in `left`, which the spool keeps with the reason.
+    TakenInPart {
+        /// Complete LF-terminated lines, or a piece of a remote write request.
+        left: Bytes,
+        /// Why the next hop rejected them.
+        reason: String,
+    },
+}
+
+impl RawBatch {
+    /// Attributes `lines` of the batch to `input`. Up to `copies` of them count as copies instead, and are subtracted
+    /// from `copies`.
+    pub fn count(&mut self, lines: u32, input: Input, copies: &mut u32) {
+        let copied = lines.min(*copies);
+        *copies -= copied;
+        self.copies += copied;
+        self.inputs[input as usize] += lines - copied;
+    }
+
+    /// Creates a batch from a piece of a remote write request. A piece without samples uses its acceptance time as its
+    /// timestamp.
+    pub fn of_piece(piece: Piece, accepted_at: Period) -> Self {
+        let timestamps =
+            piece.timestamps().unwrap_or((accepted_at.first.seconds(), accepted_at.last.seconds()));
+        Self { lines: piece.metrics(), raw: piece.content, accepted_at, timestamps, ..Self::default() }
+    }
+
+    /// Creates a batch from stored content: lines, or a piece of a remote write request.
+    pub fn of_content(content: Vec<u8>, accepted_at: Period) -> Self {
+        if let Ok(mut piece) = Piece::read(&content) {
+            piece.content = content;
+            return Self::of_piece(piece, accepted_at);
+        }
+        let mut checked = Checked::default();
+        line::check_accepted(&content, 0, &mut checked);
+        let (lines, timestamps) = (count_metrics(&content), checked.timestamps.unwrap_or_default());
+        Self { raw: content, lines, accepted_at, timestamps, ..Self::default() }
+    }
+}
+
+impl Spool {
+    /// Opens or creates the spool. The caller must have validated the whole topology.
+    pub fn open(config: SpoolConfig, now: Wall) -> Result<Self, OpenError> {
+        let epoch = draw_epoch().map_err(|cause| OpenError::io(&config.dir, cause))?;
+        Self::open_with_epoch(config, now, epoch)
+    }
+
+    /// Like [`Self::open`], for simulations that must be reproducible. The `epoch` must never have been used before.
+    pub fn open_with_epoch(config: SpoolConfig, now: Wall, epoch: Epoch) -> Result<Self, OpenError> {
+        let mut file = SpoolFile::lock(&config.dir)?;
+        let disk_free = disk_free_bytes(&config.dir)
+            .map_err(|cause| OpenError::Io { path: config.dir.clone(), cause })?;
+        // Space that the spool already uses counts as free. Otherwise every restart would compute a lower limit.
+        let free_to_us = disk_free + file.disk_bytes();
+        let limits =
+            SpoolLimits::new(config.max_size_bytes, config.when_full, free_to_us, file.database_bytes());
+        let mut reserve = Reserve::take(file.reserve(), limits.reserve_bytes);
+        let was_log_damaged = salvage::damaged_log::hides_commits(&file.database());
+        let mut begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now);
+        let is_disk_full = begun.as_ref().is_err_and(OpenError::is_disk_full);
+        if is_disk_full {
+            file.free_an_inode();
+            let released = reserve.release();
+            begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now);
+            if begun.is_ok() {
+                log_full_disk(released, &config);
+            }
+        }
+        let mut spool = Self::new(config, Disk::new(file, reserve, limits, is_disk_full), begun?);
+        if was_log_damaged {
+            spool.note_damaged_log(now);
+        }
+        spool.measure();
+        spool.claim_log();
+        Ok(spool)
+    }
+
+    fn new(config: SpoolConfig, disk: Disk, opened: OpenedSpool) -> Self {
+        let OpenedSpool { db, links, records } = opened;
+        let in_memory = InMemory { pin: Pin::load(&config.dir), ..InMemory::default() };
+        Self { config, db, disk, links, records, in_memory, maintenance: Maintenance::default() }
+    }
+
+    /// Runs `work` in one transaction and fsyncs it. On error, nothing changes.
+    pub fn transact<T>(
+        &mut self,
+        work: impl FnOnce(&mut SpoolTransaction<'_>) -> Result<T, rusqlite::Error>,
+    ) -> Result<T, SpoolError> {
+        let pinned = self.pinned();
+        let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let recent = self.in_memory.recent.prepare(&self.links, self.records.next_id).then(Vec::new);
+        let dropped = &self.in_memory.dropped_while_leased;
+        let mut transaction =
+            SpoolTransaction::new(&tx, &self.config, &self.links, &mut self.records, dropped, pinned, recent);
+        let done = work(&mut transaction)?;
+        let mut written = transaction.finish()?;
+        tx.commit()?;
+        self.maintenance.was_used = true;
+        self.records.next_id = written.next_id;
+        self.records.next_seqs.clone_from(&written.next_seqs);
+        self.in_memory.recent.committed(written.recent.take());
+        self.records.dead_letters.committed(written.dead_letters, &self.config.dir);
+        written.remember_dropped(&mut self.in_memory.dropped_while_leased);
+        for (link, row, site) in written.by_site {
+            if self.links[link].leases.came_from(row, &site) {
+                // This row overtakes the backlog, so the cache would still contain it after it has been sent.
+                self.forget_recent();
+            }
+        }
+        for (link, last) in self.links.iter().zip(written.last_appended) {
+            let late = written.late.iter().filter(|rows| *rows.start() <= last);
+            late.for_each(|rows| link.leases.came_late(rows));
+            link.leases.committed(last);
+        }
+        self.in_memory.postponed.extend(written.postponed);
+        for (link, rows) in written.settled {
+            self.links[link].leases.settled(&rows);
+        }
+        let any_set_aside = !written.asides.is_empty();
+        self.note_asides(written.asides);
+        self.disk.unmeasured_bytes += TRANSACTION_BYTES + 2 * written.appended_bytes;
+        if any_set_aside
+            || self.excess_bytes() > 0
+            || self.held_excess_bytes() > 0
+            || self.disk.limits.is_full_of_log(self.disk.usage)
+            || self.disk.unmeasured_bytes > self.disk.limits.margin_bytes() / 4
+        {
+            self.measure();
+        }
+        Ok(done)
+    }
+
+    /// Switches to a new file. [`Spool::salvage`] then copies the readable batches from the corrupt file. Leases stay
+    /// valid.
+    fn replace_corrupt(&mut self, now: Wall, cause: rusqlite::Error) -> Result<(), SpoolError> {
+        // A disk that corrupts each new file within a minute would fill up with corrupt files.
+        if self.disk.replaced_at.is_some_and(|last| now < last + Duration::from_secs(60)) {
+            return Err(SpoolError::Fatal(cause));
+        }
+        self.disk.replaced_at = Some(now);
+        // SQLite must not have the file open while it is moved.
+        self.db = Connection::open_in_memory()?;
+        let last = self.records.next_id - 1;
+        let db = match self.disk.file.replace_corrupt(now, last) {
+            Err(error) if error.is_disk_full() => {
+                self.give_up_reserve();
+                self.disk.file.replace_corrupt(now, last)?
+            }
+            replaced => replaced?,
+        };
+        self.switch_to(db)
+    }
+
+    /// Switches to the file that `db` has opened.
+    fn switch_to(&mut self, db: Connection) -> Result<(), SpoolError> {
+        let begun = OpenedSpool::enter(db, &self.config, &self.disk.limits, self.records.epoch)?;
+        self.forget_recent();
+        let (next_id, next_seqs) = (self.records.next_id, self.records.next_seqs.clone());
+        (self.db, self.records) = (begun.db, Records { next_id, next_seqs, ..begun.records });
+        for (link, anew) in self.links.iter_mut().zip(begun.links) {
+            (link.row, link.retries) = (anew.row, anew.retries);
+        }
+        self.measure();
+        Ok(())
+    }
+
+    /// Calls `show` with the recorded batches from other nodes and their origin, oldest first.
+    pub fn each_recorded_batch(&self, show: impl FnMut(&str, &[BatchId])) -> Result<(), SpoolError> {
+        Ok(tables::seen::each_batch(&self.db, show)?)
+    }
+
+    /// The directory of the spool.
+    pub fn dir(&self) -> &Path {
+        &self.config.dir
+    }
+
+    /// The losses that ended at `since` or later, newest first.
+    pub fn losses(&self, since: Wall) -> Result<Vec<Loss>, SpoolError> {
+        Ok(losses::since(&self.db, since)?)
+    }
+
+    /// Inserts or updates entries in the outage list. Returns false if the disk is full.
+    pub fn write_outages(&mut self, outages: &[Outage]) -> Result<bool, SpoolError> {
+        if self.disk.is_full {
+            return Ok(false);
+        }
+        let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        outages::write(&tx, outages)?;
+        tx.commit()?;
+        Ok(true)
+    }
+
+    /// All stored outages, newest first.
+    pub fn outages(&self) -> Result<Vec<Outage>, SpoolError> {
+        Ok(outages::all(&self.db)?)
+    }
+
+    /// Applies `config`, which must have the same directory, and starts a new epoch. The links named in `running` keep
+    /// their leases. The batches of all other links are queued again, as after a restart. On error, nothing changes.
+    ///
+    /// The file stays open, so it keeps its space on a full disk, and a deleted file keeps its backlog. Link numbers
+    /// change, but an existing [`SpoolHandle`] stays valid: it refers to a link through its leases, which track the
+    /// current number.
+    fn reconfigure(&mut self, config: SpoolConfig, running: &[String]) -> Result<(), SpoolError> {
+        let epoch = draw_epoch().map_err(|cause| OpenError::io(&config.dir, cause))?;
+        let limits = self.limits_for(&config);
+        let (mut links, mut records) = OpenedSpool::record(&mut self.db, &config, &limits, epoch)?;
+        let earlier = self.replace_links(&mut links, &config, running);
+        self.in_memory.postponed.retain_mut(|(link, ..)| {
+            let number = links.iter().position(|new| new.row == earlier[*link]);
+            number.inspect(|number| *link = *number).is_some()
+        });
+        records.dead_letters.trimmed += self.records.dead_letters.trimmed;
+        // Never reuse an id: the cursors of the running links are past all earlier rows, including deleted ones.
+        self.records = Records { next_id: records.next_id.max(self.records.next_id), ..records };
+        self.config = config;
+        self.links = links;
+        self.disk.limits = limits;
+        self.disk.reserve.resize(limits.reserve_bytes);
+        self.maintenance.forget_links();
+        self.forget_recent();
+        self.measure();
+        Ok(())
+    }
+
+    fn limits_for(&self, config: &SpoolConfig) -> SpoolLimits {
+        // A temporarily full disk must not lower the default limit, or `drop_oldest` would drop metrics to meet it.
+        let default = self.config.max_size_bytes.is_none().then_some(self.disk.limits.max_size_bytes);
+        let max_size_bytes = config.max_size_bytes.or(default);
+        let free_to_us = disk_free_bytes(&config.dir).unwrap_or(0) + self.disk.file.disk_bytes();
+        SpoolLimits::new(max_size_bytes, config.when_full, free_to_us, self.disk.file.database_bytes())
+    }
+
+    /// Moves retries and leases from the current links to the new `links`. Returns the rows of the replaced links.
+    fn replace_links(
+        &mut self,
+        links: &mut [SpoolLink],
+        config: &SpoolConfig,
+        running: &[String],
+    ) -> Vec<i64> {
+        let rows = self.links.iter().map(|link| link.row).collect();
+        let mut earlier: HashMap<i64, SpoolLink> =
+            std::mem::take(&mut self.links).into_iter().map(|link| (link.row, link)).collect();
+        for (number, link) in links.iter_mut().enumerate() {
+            let Some(before) = earlier.get_mut(&link.row) else { continue };
+            link.retries.keep_earlier(&before.retries);
+            if running.contains(&config.links[number].name) {
+                std::mem::swap(&mut link.leases, &mut before.leases);
+                link.leases.renumber(number);
+            }
+        }
+        earlier.values().for_each(|link| link.leases.retire());
+        rows
+    }
+}
+
+#[cfg(test)]
+mod tests;

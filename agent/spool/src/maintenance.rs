@@ -1,0 +1,498 @@
+//! Periodic maintenance of the spool file. It measures disk usage and returns unused space to the file system.
+//!
+//! Held batches are stored within the spool limit. They are evicted first when space is needed, so they never make the
+//! spool full. Evicting them does not count as a loss.
+
+pub(super) mod aside;
+pub(super) mod compaction;
+pub(super) mod expiry;
+pub(super) mod records;
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::time::Duration;
+
+use forwarder::{Offset, Reading, Steady, Wall};
+use rusqlite::{Connection, TransactionBehavior, params};
+use tokio::time::Instant;
+
+use crate::file::durable::checkpoint;
+use crate::file::limits::{PAGE_BYTES, Usage};
+use crate::file::reserve::disk_free_bytes;
+use crate::leases::freshness::Freshness;
+use crate::maintenance::aside::ReturningBatches;
+use crate::maintenance::expiry::young_timestamps;
+use crate::salvage::{SLICE_BYTES, Salvaged};
+use crate::sqlite::BUSY_TIMEOUT;
+use crate::tables::held::{self, HeldBatch};
+use crate::tables::refusals::KnownRefusals;
+use crate::tables::{schema, tally, tally::Account};
+use crate::transaction::DELETED_AT_ONCE;
+use crate::{Amount, Spool, SpoolError, SpoolTransaction};
+
+/// Free pages that a file keeps for new batches.
+pub(crate) const FREE_PAGES_KEPT: u64 = 2048;
+/// VACUUM runs only if at most this many pages are in use, so that it takes milliseconds.
+const REWRITE_PAGES_MAX: u64 = 512;
+/// VACUUM does not run on a file with more pages than this. Truncating a file in one step takes a quarter of a second
+/// per GiB.
+pub(crate) const REWRITE_FILE_PAGES_MAX: u64 = 64 * 1024 * 1024 / PAGE_BYTES;
+/// SQLite keeps one pointer map page for this many other pages.
+const PAGES_OF_A_MAP: u64 = PAGE_BYTES / 5;
+/// Approximate maximum time that commands wait for an incremental vacuum.
+const SHRINK_SLICE: Duration = Duration::from_millis(5);
+/// Time budget for shrinking the file per idle second.
+const SHRINK_IN_A_SECOND: Duration = Duration::from_millis(100);
+/// In a full spool, a link over its own limit drops batches as if it received this many bytes per second.
+const ROOM_IN_A_SECOND_BYTES: u64 = 4 * 1024 * 1024;
+/// The reason under which earlier releases set a corrupt batch aside.
+const RELEASED_REASON: &str = "checksum";
+/// Time budget per second for evicting held batches.
+const DELETES_FOR: Duration = Duration::from_millis(20);
+/// The budget on a full disk, where producers are waiting for the space anyway.
+const DELETES_FOR_FULL_DISK: Duration = Duration::from_millis(200);
+
+/// Retention of a removed link's held batches, if its `hold` is not stored in the file.
+const UNKNOWN_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// State carried over to the next [`Spool::tick`].
+#[derive(Default)]
+pub(super) struct Maintenance {
+    pub(super) freshness: Freshness,
+    /// The sum of the clock steps seen so far. `jumped_at` is the time of the last step that counted as a jump.
+    stepped: Offset,
+    jumped_at: Option<Steady>,
+    /// The row after which each link's expiry sweep resumes.
+    pub(super) swept_for_expired: HashMap<usize, i64>,
+    pub(super) returning: Vec<ReturningBatches>,
+    pub(super) refusals: RefCell<KnownRefusals>,
+    removed_nodes: records::RemovedNodes,
+    /// Whether the set-aside batches have been checked for corruption since startup.
+    has_checked_set_aside: bool,
+    /// Bytes by which a move into a ring may exceed the limit. They cause no drops, because the shards will drain them.
+    pub(super) lent_bytes: u64,
+    /// Whether a transaction was committed since the last tick.
+    pub(super) was_used: bool,
+    /// A lower bound on the file's count of accepted lines.
+    pub(super) accepted_lines: i64,
+    /// Whether the WAL was corrupt at startup and this is not in the loss list yet.
+    pub(super) was_log_damaged: bool,
+}
+
+impl Maintenance {
+    /// Resets the state that depends on the topology.
+    pub(super) fn forget_links(&mut self) {
+        self.swept_for_expired.clear();
+        self.returning.clear();
+        self.removed_nodes = records::RemovedNodes::default();
+    }
+}
+
+impl Spool {
+    /// Measures disk usage. This costs a tenth of a small commit, so the spool measures only when it needs the result.
+    pub(crate) fn measure(&mut self) {
+        // If the usage cannot be read, the next transaction reports the error.
+        if let Ok(usage) = self.usage() {
+            (self.disk.usage, self.disk.unmeasured_bytes) = (usage, 0);
+        }
+        self.disk.file.claim_log_index();
+    }
+
+    pub(crate) fn usage(&self) -> Result<Usage, rusqlite::Error> {
+        let (pages, free) = schema::page_counts(&self.db)?;
+        Ok(Usage {
+            pages_bytes: pages.saturating_sub(free) * PAGE_BYTES,
+            wal_bytes: self.disk.file.wal_bytes(),
+            set_aside_bytes: schema::file_bytes(&self.db, Account::Aside)?,
+            held_bytes: schema::file_bytes(&self.db, Account::Held)?,
+            records_bytes: self.records.seen.file_bytes(),
+            spent_bytes: self.records.compactor.spent_bytes(),
+        })
+    }
+
+    /// Runs one slice of background work between commands: salvage if there is any, otherwise compaction. Returns
+    /// whether more work is ready.
+    pub(crate) fn work_a_slice(&mut self, now: Wall) -> Result<bool, SpoolError> {
+        if self.records.salvages.is_empty() { self.compact() } else { self.salvage(now) }
+    }
+
+    /// Copies the next slice of a corrupt file. Returns whether more can be copied immediately. If space is short, the
+    /// next slice waits until the links have drained the copied batches.
+    pub(crate) fn salvage(&mut self, now: Wall) -> Result<bool, SpoolError> {
+        let Some(salvage) = self.records.salvages.first_mut() else { return Ok(false) };
+        if salvage.open_file().is_err() || self.excess_bytes() > 0 {
+            return Ok(false);
+        }
+        let copied = match self.has_room_to_salvage() {
+            Ok(true) => self.copy_slice(now).map(|()| true),
+            waits => waits,
+        };
+        if let Err(SpoolError::Full(_)) = copied {
+            self.give_up_reserve();
+            return Ok(false);
+        }
+        copied
+    }
+
+    /// Whether there is space to copy a slice. Drained batches leave free pages in the file. The file may also grow
+    /// while the disk has twice the reserve free for incoming batches. On a fuller disk, it may grow to a quarter of
+    /// the reserve size.
+    fn has_room_to_salvage(&self) -> Result<bool, SpoolError> {
+        let (pages, free) = schema::page_counts(&self.db)?;
+        if free * PAGE_BYTES >= 2 * SLICE_BYTES {
+            return Ok(true);
+        }
+        let reserve_bytes = self.disk.limits.reserve_bytes;
+        let may_grow = pages * PAGE_BYTES <= reserve_bytes / 4
+            || disk_free_bytes(&self.config.dir).is_ok_and(|bytes| bytes >= 2 * reserve_bytes);
+        if may_grow {
+            self.claim_growth()?;
+        }
+        Ok(may_grow)
+    }
+
+    fn copy_slice(&mut self, now: Wall) -> Result<(), SpoolError> {
+        let Some(salvage) = self.records.salvages.first_mut() else { return Ok(()) };
+        let links: Vec<_> = self.links.iter().map(|link| link.row).zip(&self.config.links).collect();
+        let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let slice = salvage.copy_slice(&tx, &links, now)?;
+        tx.commit()?;
+        salvage.committed(&slice);
+        if !slice.waiting.is_empty() {
+            // The links rewind to the salvaged rows, and some of the later cached rows are already delivered.
+            self.forget_recent();
+        }
+        for (row, batches) in &slice.waiting {
+            let waits = self.links.iter().filter(|link| link.row == *row);
+            waits.for_each(|link| link.leases.added(*batches.start(), *batches.end()));
+        }
+        for (row, reason) in &slice.set_aside {
+            let of_link = self.links.iter_mut().filter(|link| link.row == *row);
+            of_link.for_each(|link| link.retries.set_aside(reason, Instant::now()));
+        }
+        if let Some(salvaged) = slice.end {
+            self.end_salvage(salvaged);
+        }
+        self.measure();
+        // Apply the verdicts that arrived while their batches were still in the corrupt file.
+        let postponed = std::mem::take(&mut self.in_memory.postponed);
+        let settle = |transaction: &mut SpoolTransaction<'_>| {
+            postponed
+                .iter()
+                .try_for_each(|(link, rows, verdict)| transaction.settle(*link, rows.clone(), verdict))
+        };
+        if !postponed.is_empty()
+            && let Err(error) = self.transact(settle)
+        {
+            self.in_memory.postponed = postponed;
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    fn end_salvage(&mut self, salvaged: Salvaged) {
+        let salvage = self.records.salvages.remove(0);
+        let is_counted =
+            self.losses(Wall::EPOCH).is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
+        let is_whole = is_counted && salvaged.unreadable_batches == 0 && salvaged.lost_lines == 0;
+        let advice = match (self.disk.is_full, is_whole) {
+            (true, _) => "the disk is full, so the old file is deleted",
+            (false, true) => "delete the old file",
+            (false, false) => "keep the old file if you want to recover the rest",
+        };
+        tracing::error!(
+            aside = %salvage.path().display(),
+            batches = salvaged.batches, lines = salvaged.lines, unreadable = salvaged.unreadable_batches,
+            lost_lines = salvaged.lost_lines,
+            "the spool file was corrupt: every readable batch was copied; {advice}"
+        );
+        if self.disk.is_full {
+            salvage.delete_file();
+        }
+    }
+
+    /// Recreates the file if it was deleted or replaced while the agent is running. Until then the spool keeps using
+    /// the unlinked file, which exists as long as it is open.
+    pub(super) fn put_back_if_gone(&mut self, now: Wall) -> Result<(), SpoolError> {
+        let locked = self.disk.file.keep_lock();
+        if !self.disk.file.is_gone() {
+            return Ok(());
+        }
+        let path = self.disk.file.database();
+        // A copy that does not fit would take a long time and then fail.
+        let is_room = disk_free_bytes(&self.config.dir).is_ok_and(|free| free > self.disk.usage.pages_bytes);
+        let copied = locked.and_then(|()| is_room.then(|| self.disk.file.copy(&self.db)).transpose());
+        let new = match copied {
+            Ok(Some(new)) => new,
+            failed => {
+                let error = failed.err().map_or("the disk is full".to_owned(), |error| error.to_string());
+                if self.disk.copy_warnings.failed(Instant::now(), &error).is_some() {
+                    tracing::error!(
+                        file = %path.display(),
+                        error,
+                        needed_bytes = self.disk.usage.pages_bytes,
+                        "the spool file was deleted or replaced and cannot be recreated; the agent still has \
+                         all metrics but will lose them if it stops: free some disk space and keep the agent running"
+                    );
+                }
+                return Ok(());
+            }
+        };
+        // SQLite must not have the old file open any more.
+        self.db = Connection::open_in_memory()?;
+        let db = self.disk.file.put_back(&new, now)?;
+        self.switch_to(db)?;
+        tracing::error!(
+            file = %path.display(),
+            "the spool file was deleted or replaced while the agent was running; it has been recreated, and nothing is lost"
+        );
+        Ok(())
+    }
+
+    /// Runs periodic maintenance. Call this about once per second. It restores the reserve once there is space,
+    /// truncates a WAL that fills the spool, and returns free pages to the file system. Most pages are returned after
+    /// an idle second, when an oversized WAL is also truncated. `is_wanted` returns true if other work is waiting.
+    pub(crate) fn tick(&mut self, reading: Reading, is_wanted: impl Fn() -> bool) -> Result<(), SpoolError> {
+        let now = reading.wall;
+        if self.is_without_file() {
+            return self.make_file(now);
+        }
+        self.regain_room()?;
+        self.move_borders();
+        self.put_back_if_gone(now)?;
+        self.find_damaged_set_aside()?;
+        self.drop_damaged(now)?;
+        self.find_hidden_batches()?;
+        self.detect_setback(now)?;
+        self.tick_set_aside(now)?;
+        self.drop_expired(reading)?;
+        self.trim_held(reading)?;
+        self.trim_records()?;
+        self.make_room_for_idle_links(now)?;
+        self.tick_compaction()?;
+        let is_idle = !std::mem::take(&mut self.maintenance.was_used);
+        if is_idle {
+            self.forget_recent();
+            self.shrink(is_wanted)?;
+        } else {
+            // A spool with a live stream is never idle, so shrink a large file by a few pages every second.
+            self.shrink_large()?;
+        }
+        self.measure();
+        if self.excess_bytes() == 0 && !self.links.iter().any(|link| link.leases.has_backlog()) {
+            self.maintenance.lent_bytes = 0;
+        }
+        let is_long = self.disk.usage.wal_bytes > 2 * self.disk.limits.log_bytes();
+        if is_idle && is_long || self.disk.limits.is_full_of_log(self.disk.usage) {
+            self.cut_log()?;
+        }
+        Ok(())
+    }
+
+    /// Enforces per-link limits while the spool is rejecting metrics that another link could send. Normally only
+    /// incoming batches trigger these limits, so setting a limit on a dead link would never free a full spool.
+    fn make_room_for_idle_links(&mut self, now: Wall) -> Result<(), SpoolError> {
+        let has_limits = self.config.links.iter().any(|link| link.max_size_bytes.is_some());
+        if has_limits && self.full_queues().contains(&true) && !self.report()?.behind_and_idle().1.is_empty()
+        {
+            let incoming = vec![ROOM_IN_A_SECOND_BYTES; self.links.len()];
+            let was_used = self.maintenance.was_used;
+            self.transact(|transaction| transaction.drop_excess_of_links(&incoming, now))?;
+            // Do not count this as activity, so that the spool still returns free pages to a full disk.
+            self.maintenance.was_used = was_used;
+        }
+        Ok(())
+    }
+
+    /// Detects corruption that SQLite misses. A corrupt `delivery` row can hide the rows after it. The link has then
+    /// sent everything that it can find, but the counters still show a backlog.
+    fn find_hidden_batches(&self) -> Result<(), SpoolError> {
+        if !self.records.salvages.is_empty() {
+            return Ok(());
+        }
+        for link in &self.links {
+            let Some(known) = link.leases.known_rows() else { continue };
+            if tally::amount(&self.db, link.row, Account::Backlog)?.batches > known.cast_signed() {
+                return Err(schema::corrupt("some batches in the backlog cannot be found").into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Truncates a WAL that grew beyond its normal size while another process was reading the file. The WAL counts as
+    /// used space. Usually the next commit truncates it, but there is no next commit if the WAL fills the spool and
+    /// there is nothing to confirm.
+    fn cut_log(&mut self) -> Result<(), SpoolError> {
+        // Do not wait for a reader. The next tick retries.
+        self.db.busy_timeout(Duration::ZERO)?;
+        let cut = checkpoint(&self.db, "TRUNCATE");
+        self.db.busy_timeout(BUSY_TIMEOUT)?;
+        self.claim_log();
+        cut?;
+        self.measure();
+        if self.disk.limits.is_full_of_log(self.disk.usage) {
+            self.warn_of_reader();
+        }
+        Ok(())
+    }
+
+    fn warn_of_reader(&mut self) {
+        if self.disk.reader_warnings.failed(Instant::now(), "another process reads the file").is_none() {
+            return;
+        }
+        let path = self.disk.file.database();
+        tracing::warn!(
+            log_bytes = self.disk.usage.wal_bytes,
+            "the spool is rejecting metrics: another process is reading {0}, so the write-ahead log cannot shrink; \
+             find the process with `fuser -v {0}` and stop it",
+            path.display()
+        );
+    }
+
+    /// Returns free pages to the file system until other work is waiting.
+    fn shrink(&self, is_wanted: impl Fn() -> bool) -> Result<(), SpoolError> {
+        let until = Instant::now() + SHRINK_IN_A_SECOND;
+        while self.shrink_a_little()? && !is_wanted() && Instant::now() < until {}
+        Ok(())
+    }
+
+    /// Shrinks a large file a little. A small file would only grow again.
+    fn shrink_large(&self) -> Result<(), SpoolError> {
+        if schema::page_counts(&self.db)?.0 > REWRITE_FILE_PAGES_MAX {
+            self.shrink_a_little()?;
+        }
+        Ok(())
+    }
+
+    /// Shrinks the file a little if more than a quarter of it is free. Returns whether it may shrink further.
+    fn shrink_a_little(&self) -> Result<bool, SpoolError> {
+        let (pages, free) = schema::page_counts(&self.db)?;
+        if free <= FREE_PAGES_KEPT || free * 4 <= pages {
+            return Ok(false);
+        }
+        if pages <= REWRITE_FILE_PAGES_MAX && pages - free <= REWRITE_PAGES_MAX + pages / PAGES_OF_A_MAP {
+            self.db.execute_batch("VACUUM")?;
+            // The checkpoint truncates the file.
+            checkpoint(&self.db, "PASSIVE")?;
+            return Ok(false);
+        }
+        let until = Instant::now() + SHRINK_SLICE;
+        let tx = self.db.unchecked_transaction()?;
+        let mut vacuum = tx.prepare_cached("PRAGMA incremental_vacuum")?;
+        let mut returned = vacuum.query([])?;
+        // Each result row is one vacuumed page.
+        while returned.next()?.is_some() && Instant::now() < until {}
+        drop(returned);
+        drop(vacuum);
+        tx.commit()?;
+        Ok(true)
+    }
+
+    /// Finds corrupt batches that an earlier release set aside. Runs once after startup.
+    fn find_damaged_set_aside(&mut self) -> Result<(), SpoolError> {
+        if self.maintenance.has_checked_set_aside {
+            return Ok(());
+        }
+        // Links that are no longer configured may have some, too.
+        for link in schema::link_rows(&self.db)? {
+            let mut find = self.db.prepare_cached(schema::FIND_SET_ASIDE)?;
+            for id in find.query_map(params![link, RELEASED_REASON, 0, i64::MAX], |row| row.get(0))? {
+                let id = id?;
+                let is_damaged = self.records.readers.other.of_batch(&self.db, id)?.is_none();
+                self.in_memory.damaged.extend(is_damaged.then_some(id));
+            }
+        }
+        self.maintenance.has_checked_set_aside = true;
+        Ok(())
+    }
+
+    /// Drops the corrupt batches that reads have found. No retry can send them, so they count as a loss. On error they
+    /// are kept for the next call.
+    pub(super) fn drop_damaged(&mut self, now: Wall) -> Result<(), SpoolError> {
+        if self.in_memory.damaged.is_empty() {
+            return Ok(());
+        }
+        let damaged = self.in_memory.damaged.clone();
+        self.transact(|transaction| damaged.iter().try_for_each(|&id| transaction.drop_damaged(id, now)))?;
+        self.in_memory.damaged.clear();
+        tracing::error!(
+            dir = %self.config.dir.display(),
+            batches = damaged.len(),
+            "batches are corrupt on disk, and their metrics are lost; check the disk"
+        );
+        Ok(())
+    }
+
+    /// Bytes of held batches to evict to free space for other batches.
+    pub(crate) fn held_excess_bytes(&self) -> u64 {
+        match self.config.is_from_file {
+            // Only the agent knows the limit.
+            true => 0,
+            false if self.disk.is_full => self.disk.usage.held_bytes,
+            false => self.disk.limits.held_excess_bytes(self.disk.usage),
+        }
+    }
+
+    /// Evicts held batches that exceed their link's retention time or size, or whose space is needed. Call this about
+    /// once per second.
+    pub(crate) fn trim_held(&mut self, now: Reading) -> Result<(), SpoolError> {
+        self.expire_pin(now.steady());
+        if self.disk.usage.held_bytes == 0 {
+            return Ok(());
+        }
+        let until = Instant::now() + if self.disk.is_full { DELETES_FOR_FULL_DISK } else { DELETES_FOR };
+        // The first deletion is exempt from the deadline, so that every tick makes progress on a busy machine.
+        let changes = self.db.total_changes();
+        let has_time = |spool: &Self| spool.db.total_changes() == changes || Instant::now() < until;
+        while has_time(self) && self.evict_held(self.held_excess_bytes())? {}
+        for row in schema::link_rows(&self.db)? {
+            let link = self.links.iter().position(|link| link.row == row);
+            let bytes_max = link.and_then(|link| self.config.links[link].hold?.max_size_bytes);
+            let bytes_max = bytes_max.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(i64::MAX);
+            let before = match held::time(&self.db, row)?.unwrap_or(UNKNOWN_HOLD) {
+                Duration::ZERO => Wall::MAX,
+                // Batches from before a clock jump may be newer than they appear.
+                time if self.maintenance.jumped_at.is_some_and(|at| now.steady().since(at) < time) => {
+                    Wall::MIN
+                }
+                time => now.wall - time,
+            };
+            while has_time(self) && self.drop_some_held(row, before, bytes_max, now.wall)? {}
+        }
+        Ok(())
+    }
+
+    /// Evicts about `bytes` of the oldest held batches in one transaction. Returns whether it evicted any.
+    pub(crate) fn evict_held(&mut self, bytes: u64) -> Result<bool, SpoolError> {
+        if bytes == 0 || held::oldest(&self.db, &schema::link_rows(&self.db)?, &self.pinned())?.is_none() {
+            return Ok(false);
+        }
+        self.transact(|transaction| transaction.drop_held_excess(bytes))?;
+        Ok(true)
+    }
+
+    /// Deletes the oldest batches that the link in row `link` holds, if they were confirmed before `before` or
+    /// exceed `bytes_max`. Returns whether there may be more.
+    fn drop_some_held(
+        &mut self,
+        link: i64,
+        before: Wall,
+        bytes_max: i64,
+        now: Wall,
+    ) -> Result<bool, SpoolError> {
+        let excess = tally::amount(&self.db, link, Account::Held)?.bytes.saturating_sub(bytes_max);
+        // The clock may have been corrected while the agent was stopped.
+        let young = young_timestamps(before, now);
+        let is_wanted = |dropped: &Amount, held: HeldBatch| {
+            let is_old = held.confirmed_at < before && !young.contains(&held.timestamp_max);
+            dropped.batches < DELETED_AT_ONCE && (is_old || dropped.bytes < excess)
+        };
+        // Check before starting a transaction, so that an idle spool stays idle.
+        match held::oldest(&self.db, &[link], &self.pinned())? {
+            Some(oldest) if is_wanted(&Amount::default(), oldest) => {}
+            _ => return Ok(false),
+        }
+        let dropped = self.transact(|transaction| transaction.drop_held(&[link], is_wanted))?;
+        Ok(dropped.batches == DELETED_AT_ONCE)
+    }
+}

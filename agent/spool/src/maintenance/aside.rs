@@ -1,0 +1,250 @@
+//! Retry schedule and space limit for set-aside batches.
+//!
+//! The next hop explicitly rejected each of these batches with a reason. The rejection may have been a mistake, or the
+//! cause may have been fixed since, so the spool periodically resends one batch per reason as a probe. Once the next
+//! hop accepts it, the other batches with that reason return to the backlog.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use forwarder::sink::prometheus::SampleFault;
+use forwarder::{BackoffPolicy, Lane, Wall};
+use rusqlite::{OptionalExtension, params};
+use tokio::time::Instant;
+
+use crate::transaction::AsideChange;
+use crate::{LeasedBatch, Spool, SpoolError, SpoolLink, tables::schema};
+
+/// The exponential backoff between retries of set-aside batches.
+const WAITS: BackoffPolicy = BackoffPolicy {
+    first: Duration::from_secs(10 * 60),
+    longest: Duration::from_secs(24 * 3600),
+    ..BackoffPolicy::LINK
+};
+
+/// The backoff for batches that a database rejected. It is short because an operator who changes a database setting
+/// expects the samples to arrive soon.
+const DATABASE_WAITS: BackoffPolicy =
+    BackoffPolicy { first: Duration::from_secs(5), longest: Duration::from_secs(30), ..BackoffPolicy::LINK };
+/// Set-aside batches returned to the backlog per transaction.
+const RETRIED_AT_ONCE: usize = 1000;
+
+/// Selects the set-aside batch with the earliest sample, for one link and reason.
+const EARLIEST: &str = "
+    SELECT id FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
+    WHERE link = ?1 AND state = 1 AND reason = ?2 ORDER BY timestamp_min, id LIMIT 1";
+
+/// The retry schedule of one link's set-aside batches, per reason. Pure: the caller passes the time.
+#[derive(Debug, Default)]
+pub(crate) struct AsideRetries(HashMap<String, ReasonRetry>);
+
+#[derive(Debug)]
+struct ReasonRetry {
+    /// Number of retries that the next hop rejected.
+    refusals: u32,
+    due: Instant,
+    /// Whether a retry is waiting for the next hop's response.
+    is_tried: bool,
+    /// Number of retries.
+    tries: u32,
+}
+
+fn waits(reason: &str) -> BackoffPolicy {
+    if SampleFault::of_reason(reason).is_some() { DATABASE_WAITS } else { WAITS }
+}
+
+impl AsideRetries {
+    /// Records that the next hop rejected a batch for this reason, on the first attempt or on a retry.
+    pub(crate) fn set_aside(&mut self, reason: &str, now: Instant) {
+        let first = ReasonRetry { refusals: 0, due: now + waits(reason).first, is_tried: false, tries: 0 };
+        let retry = self.0.entry(reason.to_owned()).or_insert(first);
+        if std::mem::take(&mut retry.is_tried) {
+            retry.refusals += 1;
+            retry.due = now + waits(reason).length(retry.refusals);
+        }
+    }
+
+    /// Keeps the due times from before a reload if they are earlier. Otherwise frequent reloads would prevent every
+    /// retry.
+    pub(crate) fn keep_earlier(&mut self, before: &Self) {
+        for (reason, retry) in &mut self.0 {
+            if let Some(before) = before.0.get(reason) {
+                retry.due = retry.due.min(before.due);
+                retry.tries = before.tries;
+            }
+        }
+    }
+
+    /// A reason whose next retry is due.
+    pub(crate) fn due(&self, now: Instant) -> Option<&str> {
+        self.0.iter().find(|(_, retry)| retry.due <= now).map(|(reason, _)| reason.as_str())
+    }
+
+    /// Records a retry. If the session is lost before the next hop responds, another batch is sent after the same
+    /// delay.
+    pub(crate) fn tried(&mut self, reason: &str, now: Instant) {
+        if let Some(retry) = self.0.get_mut(reason) {
+            retry.due = now + waits(reason).length(retry.refusals);
+            (retry.is_tried, retry.tries) = (true, retry.tries.saturating_add(1));
+        }
+    }
+
+    /// The relative position of the next batch to retry, from 0 (oldest) to 1 (newest). A golden-ratio sequence spreads
+    /// the positions, so that a few permanently rejected batches do not block the healthy ones.
+    fn next_place(&self, reason: &str) -> f64 {
+        const GOLDEN_RATIO: f64 = 0.618_033_988_75;
+        self.0.get(reason).map_or(0.0, |retry| (f64::from(retry.tries) * GOLDEN_RATIO).fract())
+    }
+
+    /// Removes this reason, because its batches are gone or are returning to the backlog.
+    pub(crate) fn forget(&mut self, reason: &str) {
+        self.0.remove(reason);
+    }
+}
+
+/// Set-aside batches that are returning to the backlog, because the next hop accepted one with the same reason.
+#[derive(Debug)]
+pub(crate) struct ReturningBatches {
+    link: usize,
+    reason: String,
+    /// Batches up to this row have returned already.
+    after: i64,
+}
+
+impl Spool {
+    /// Whether a lane of link number `link` has a queued batch, or a set-aside batch that is due for a retry.
+    pub(crate) fn can_lease(&self, link: usize, lane: Lane) -> bool {
+        let SpoolLink { leases, retries, .. } = &self.links[link];
+        leases.has_waiting(lane) || lane == leases.newest_lane() && retries.due(Instant::now()).is_some()
+    }
+
+    /// Leases a set-aside batch that is due. It counts as set aside until the next hop responds.
+    pub(crate) fn lease_set_aside(&mut self, link: usize) -> Result<Option<LeasedBatch>, SpoolError> {
+        let (now, SpoolLink { row, leases, retries }) = (Instant::now(), &mut self.links[link]);
+        let Some(reason) = retries.due(now).map(str::to_owned) else { return Ok(None) };
+        let mut find = self.db.prepare_cached(schema::FIND_SET_ASIDE)?;
+        let mut next_after =
+            |after| find.query_row(params![*row, reason, after, 1], |found| found.get(0)).optional();
+        let (first, last) = schema::set_aside_bounds(&self.db, *row, &reason)?;
+        #[expect(clippy::cast_possible_truncation, reason = "the position is between two row ids")]
+        let place = first + (retries.next_place(&reason) * (last - first + 1) as f64) as i64;
+        let next: Option<i64> = match next_after(place - 1)? {
+            // Future samples become valid in timestamp order, and sending a later one first would put the rest out of
+            // order.
+            _ if SampleFault::of_reason(&reason) == Some(SampleFault::InFuture) => self
+                .db
+                .prepare_cached(EARLIEST)?
+                .query_row(params![*row, reason], |found| found.get(0))
+                .optional()?,
+            Some(next) => Some(next),
+            None => next_after(0)?,
+        };
+        let Some(id) = next else {
+            retries.forget(&reason);
+            return Ok(None);
+        };
+        retries.tried(&reason, now);
+        if !leases.recall(id) {
+            return Ok(None);
+        }
+        let mut read = self.db.prepare_cached(schema::LEASE)?;
+        let read = read.query_row(params![*row, schema::ASIDE, id, id], |found| {
+            schema::read_batch(found, &mut self.records.names, &mut self.records.readers.other, &self.db)
+        });
+        let Some(batch) = read?.1 else {
+            self.in_memory.damaged.insert(id);
+            return Ok(None);
+        };
+        leases.lease_again(id);
+        Ok(Some(LeasedBatch { first: id, last: id, batch }))
+    }
+
+    pub(crate) fn note_asides(&mut self, changes: Vec<(usize, AsideChange)>) {
+        for (link, change) in changes {
+            let retries = &mut self.links[link].retries;
+            match change {
+                AsideChange::SetAside(reason) => retries.set_aside(&reason, Instant::now()),
+                AsideChange::Delivered(reason) => {
+                    retries.forget(&reason);
+                    self.maintenance.returning.push(ReturningBatches { link, reason, after: 0 });
+                }
+            }
+        }
+    }
+
+    /// Returns set-aside batches of the link in row `link` to its backlog. Each is leased separately, so that another
+    /// rejection affects only that batch.
+    pub(crate) fn wait_again(&mut self, link: i64, ids: &[i64]) -> Result<(), SpoolError> {
+        self.transact(|transaction| {
+            ids.iter().try_for_each(|&id| transaction.move_delivery(link, link, schema::ASIDE, id))
+        })?;
+        if let Some(link) = self.links.iter().find(|known| known.row == link) {
+            link.leases.wait_again(ids);
+        }
+        Ok(())
+    }
+
+    /// Moves the next batches of `returning` to the backlog. Returns the last id, or `None` if none were left.
+    fn return_to_backlog(&mut self, returning: &ReturningBatches) -> Result<Option<i64>, SpoolError> {
+        let row = self.links[returning.link].row;
+        let mut find = self.db.prepare_cached(schema::FIND_SET_ASIDE)?;
+        let ids = find
+            .query_map(params![row, returning.reason, returning.after, RETRIED_AT_ONCE], |found| {
+                found.get(0)
+            })?;
+        let ids: Vec<i64> = ids.collect::<Result<_, _>>()?;
+        drop(find);
+        self.wait_again(row, &ids)?;
+        Ok(ids.last().copied())
+    }
+
+    /// Returns set-aside batches to the backlog if the next hop accepted one with the same reason. Then drops the
+    /// oldest set-aside batches if they exceed their space limit.
+    pub(crate) fn tick_set_aside(&mut self, now: Wall) -> Result<(), SpoolError> {
+        // Each batch is requeued once. If it is rejected again, it stays set aside.
+        if let Some(returning) = self.maintenance.returning.pop()
+            && let Some(after) = self.return_to_backlog(&returning)?
+        {
+            self.maintenance.returning.push(ReturningBatches { after, ..returning });
+        }
+        let excess = self.disk.limits.set_aside_excess_bytes(self.disk.usage);
+        if excess > 0 {
+            self.transact(|transaction| transaction.drop_set_aside(excess, now))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn the_wait_before_a_retry_doubles_from_ten_minutes_to_a_day() {
+        let (mut retries, mut now) = (AsideRetries::default(), Instant::now());
+        retries.set_aside("loop", now);
+        for minutes in [10, 20, 40, 80, 160, 320, 640, 1280, 1440, 1440] {
+            // More batches with the same reason change nothing.
+            retries.set_aside("loop", now + MINUTE);
+            let due = now + MINUTE * minutes;
+            assert_eq!(retries.due(due - MINUTE), None);
+            assert_eq!(retries.due(due), Some("loop"));
+            retries.tried("loop", due);
+            assert_eq!(retries.due(due), None, "only one batch is sent at first");
+            retries.set_aside("loop", due);
+            now = due;
+        }
+        retries.forget("loop");
+        assert_eq!(retries.due(now + MINUTE * 10_000), None);
+    }
+
+    #[test]
+    fn without_a_response_the_backoff_does_not_grow() {
+        let (mut retries, now) = (AsideRetries::default(), Instant::now());
+        retries.set_aside("loop", now);
+        retries.tried("loop", now + MINUTE * 10);
+        assert_eq!(retries.due(now + MINUTE * 20), Some("loop"));
+    }
+}

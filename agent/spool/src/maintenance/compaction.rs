@@ -1,0 +1,445 @@
+//! Compacts batches that have been queued for a while into [blocks](crate::block).
+//!
+//! All batches in a block are queued for the same links, so they drain together and a link never decodes another link's
+//! batches. Each transaction replaces some batch bodies with segments. It takes a few milliseconds and alternates with
+//! commands. Compaction is best effort, because it only saves space: after a restart, a reload or an error, some
+//! batches stay uncompacted and new blocks are started.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use forwarder::Wall;
+use rusqlite::{Connection, OptionalExtension, params};
+
+use crate::block::{BlockWriter, Contents, SEGMENTS_MAX, Segment};
+use crate::sqlite::all_rows;
+use crate::tables::bodies::BodyReaders;
+use crate::tables::segments;
+use crate::transaction::Merge;
+use crate::{Spool, SpoolError};
+
+const MIB: u64 = 1024 * 1024;
+/// A batch is compacted after it has been queued for this many ticks.
+const WAITS_TICKS: usize = 10;
+/// Fixed overhead per batch, in bytes. The cost of compacting a batch is its content length plus this overhead.
+const BATCH_COST: u64 = 1024;
+/// A group is due at this cost. A segment below half this cost would leave much of its page empty.
+const SEGMENT_COST_MIN: u64 = MIB / 4;
+/// A segment is closed at this cost, so that it delays commits by only a few milliseconds.
+const SEGMENT_COST_MAX: u64 = MIB / 4 * 3;
+/// Maximum number of groups with small segments per transaction. Such a transaction takes up to three times as long as
+/// a full segment.
+const NEIGHBOURS: usize = 6;
+/// Compaction budget per tick: about 200,000 metrics.
+const TICK_COST_MAX: u64 = 16 * MIB;
+/// Compaction pauses after a tick in which more metrics than this were accepted or delivered, to leave the spool thread
+/// free for that traffic.
+const BUSY_LINES: i64 = 500_000;
+/// A block is closed at this cost, which equals eight scrapes of 200,000 remote write series.
+const BLOCK_COST_MAX: u64 = 192 * MIB;
+/// A block is closed at this size, or when the blocks of all groups reach their share of `max_size`. Its pages are
+/// freed only when its last batch is deleted.
+const BLOCK_BYTES_MAX: u64 = 8 * MIB;
+/// Maximum span of acceptance times from a block's first segment to its last, because corruption may destroy a whole
+/// block.
+const BLOCK_TIME_MAX: Duration = Duration::from_secs(600);
+/// Memory budget for the series dictionaries of all open blocks. Compaction gets whatever the readers are not using.
+const TABLES_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+/// Selects the next batches in a row range, with their content length and whether they are uncompacted.
+const SCAN: &str =
+    "SELECT id, raw_bytes, block IS NULL FROM batch WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT 256";
+/// Selects the queued batches in a row range, each with its link's row.
+const WAITING: &str = "
+    SELECT batch, link.id FROM link CROSS JOIN delivery
+    WHERE delivery.link = link.id AND state = 0 AND batch > ?1 AND batch <= ?2 ORDER BY link.id";
+/// Selects a batch if it is still queued for a link. The leading columns match `BodyReader::of_row`.
+const STILL_WAITING: &str = "
+    SELECT id, encoding, checksum, block, bytes, accepted_last_ms FROM delivery CROSS JOIN batch CROSS JOIN body USING (id)
+    WHERE link = ?1 AND state = 0 AND delivery.batch = ?2 AND id = ?2";
+/// Selects a block's batches, with their content length.
+const OF_BLOCK: &str =
+    "SELECT id, raw_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id";
+
+/// Link row ids in ascending order.
+type Links = Vec<i64>;
+
+/// Tracks compaction progress.
+#[derive(Default)]
+pub(crate) struct Compactor {
+    /// The newest batch at each recent tick, oldest tick first.
+    ticks: VecDeque<i64>,
+    /// Batches up to this one have waited long enough.
+    until: i64,
+    /// Batches up to this one are compacted, assigned to a group, or skipped.
+    scanned: i64,
+    /// The remaining compaction budget for this tick.
+    allowance: u64,
+    segment_cost_min: u64,
+    /// Total lines accepted or delivered as of the last tick.
+    moved_lines: i64,
+    groups: BTreeMap<Links, Group>,
+    /// The block that was last checked for set-aside batches.
+    swept: i64,
+    /// Blocks from which batches were recently deleted, with the number of ticks since then.
+    thinned: BTreeMap<i64, usize>,
+    /// Bytes of deleted batches, per block.
+    spent: BTreeMap<i64, u64>,
+}
+
+/// Batches that are queued for the same links.
+#[derive(Default)]
+struct Group {
+    /// The id and cost of each batch for the next segments. `cost` is their sum.
+    next: VecDeque<(i64, u64)>,
+    cost: u64,
+    block: Option<GrowingBlock>,
+}
+
+/// A block that is open for more segments.
+struct GrowingBlock {
+    writer: BlockWriter,
+    /// When the last batch of its first segment was accepted.
+    began: Wall,
+    cost: u64,
+    bytes: u64,
+    idle_ticks: u64,
+}
+
+/// The batches for one segment.
+#[derive(Default)]
+struct Taken {
+    contents: Contents,
+    /// The id and cost of each batch. `cost` is their sum.
+    batches: Vec<(i64, u64)>,
+    cost: u64,
+    /// When the last of them was accepted.
+    accepted: Wall,
+}
+
+/// A segment that is ready to replace the bodies of its batches.
+struct Swap {
+    merges: Vec<Merge>,
+    contents: Contents,
+    segment: Segment,
+    /// The group gets this block back only after the commit.
+    block: GrowingBlock,
+}
+
+impl Compactor {
+    /// Resumes after the newest block in `db`.
+    pub(crate) fn new(db: &Connection) -> Result<Self, rusqlite::Error> {
+        // A corrupt page must not fail startup here. The link detects it later.
+        let spent = segments::spent(db).unwrap_or_default().into_iter().collect();
+        Ok(Self {
+            scanned: segments::last_block(db)?,
+            segment_cost_min: SEGMENT_COST_MIN,
+            spent,
+            ..Self::default()
+        })
+    }
+
+    /// Records that `bytes` of batches were deleted from `block`. `None` means that the block itself was deleted.
+    pub(crate) fn note_thinned(&mut self, block: i64, bytes: Option<u64>) {
+        self.thinned.remove(&block);
+        let before = self.spent.remove(&block).unwrap_or(0);
+        if let Some(bytes) = bytes {
+            self.thinned.insert(block, 0);
+            self.spent.insert(block, before.saturating_add(bytes).min(BLOCK_BYTES_MAX));
+        } else {
+            for group in self.groups.values_mut() {
+                group.block.take_if(|growing| growing.writer.reader.block == block);
+            }
+        }
+    }
+
+    /// Bytes that blocks still use for deleted batches.
+    pub(crate) fn spent_bytes(&self) -> u64 {
+        self.spent.values().sum()
+    }
+
+    /// Records a tick. `last` is the newest batch, and `moved_lines` is the running total of accepted and delivered
+    /// lines.
+    fn tick(&mut self, last: i64, moved_lines: i64) {
+        self.ticks.push_back(last);
+        if self.ticks.len() > WAITS_TICKS {
+            self.until = self.ticks.pop_front().unwrap_or(0);
+        }
+        let moved = moved_lines.saturating_sub(std::mem::replace(&mut self.moved_lines, moved_lines));
+        self.allowance = if moved > BUSY_LINES { 0 } else { TICK_COST_MAX };
+        self.groups.retain(|_, group| {
+            group.block.iter_mut().for_each(|block| block.idle_ticks += 1);
+            group.block.take_if(|block| block.idle_ticks >= BLOCK_TIME_MAX.as_secs());
+            group.block.is_some() || !group.next.is_empty()
+        });
+    }
+
+    /// Memory still available for series dictionaries. Closes all growing blocks if `readers` need their memory.
+    fn spare_table_bytes(&mut self, readers: &BodyReaders) -> usize {
+        let left = TABLES_BYTES_MAX.saturating_sub(readers.table_bytes());
+        let blocks = self.groups.values().flat_map(|group| &group.block);
+        left.checked_sub(blocks.map(|block| block.writer.table_bytes()).sum()).unwrap_or_else(|| {
+            self.groups.values_mut().for_each(|group| group.block = None);
+            left
+        })
+    }
+
+    /// Assigns the next batches to their groups.
+    fn scan(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
+        let batches: Vec<(i64, i64, bool)> = all_rows(db, SCAN, [self.scanned, self.until])?;
+        let last = batches.last().map_or(self.until, |&(id, ..)| id);
+        let mut waiting = BTreeMap::<i64, Links>::new();
+        for (id, link) in all_rows(db, WAITING, [self.scanned, last])? {
+            waiting.entry(id).or_default().push(link);
+        }
+        for (id, raw_bytes, is_uncompacted) in batches {
+            if let Some(links) = waiting.remove(&id).filter(|_| is_uncompacted) {
+                self.groups.entry(links).or_default().push(id, BATCH_COST + estimate(raw_bytes));
+            }
+            self.allowance = self.allowance.saturating_sub(BATCH_COST / 8);
+        }
+        self.scanned = last;
+        Ok(())
+    }
+
+    /// Removes and returns a group that has enough batches for a segment. Segments are as large as the queued batches
+    /// allow.
+    ///
+    /// If the group is small, adjacent small groups are included. The rows of a ring's shards share pages, and a single
+    /// transaction writes each page only once.
+    fn take_due(&mut self) -> Vec<(Links, Group)> {
+        let least = if self.scanned < self.until { SEGMENT_COST_MAX } else { self.segment_cost_min };
+        let due = self.groups.iter().enumerate().find(|(_, (_, group))| group.cost >= least);
+        let Some((place, (links, group))) = due else { return Vec::new() };
+        let small = self.segment_cost_min.div_ceil(2)..SEGMENT_COST_MAX / 2;
+        let neighbours = self.groups.iter().skip(place - place % NEIGHBOURS).take(NEIGHBOURS);
+        let taken =
+            neighbours.filter(|(_, group)| small.contains(&group.cost)).map(|(links, _)| links.clone());
+        let taken = if small.contains(&group.cost) { taken.collect() } else { vec![links.clone()] };
+        taken.iter().filter_map(|links| self.groups.remove_entry(links)).collect()
+    }
+}
+
+/// Estimates a batch's content length from its `raw_bytes` column, which no checksum covers.
+fn estimate(raw_bytes: i64) -> u64 {
+    raw_bytes.unsigned_abs().min(SEGMENT_COST_MAX)
+}
+
+impl Group {
+    fn push(&mut self, id: i64, cost: u64) {
+        self.next.push_back((id, cost));
+        self.cost += cost;
+    }
+
+    /// Reads the batches for a segment. Skips batches that are corrupt or no longer queued for any of the `links`.
+    fn take(
+        &mut self,
+        db: &Connection,
+        links: &[i64],
+        readers: &mut BodyReaders,
+    ) -> Result<Taken, rusqlite::Error> {
+        // Otherwise each query locks and unlocks the file.
+        let _read = db.unchecked_transaction()?;
+        let (mut waiting, mut taken) = (db.prepare_cached(STILL_WAITING)?, Taken::default());
+        while taken.cost < SEGMENT_COST_MAX
+            && let Some((id, cost)) = self.next.pop_front()
+        {
+            self.cost -= cost;
+            let read = links.iter().find_map(|&link| {
+                let read =
+                    waiting.query_row([link, id], |row| Ok((readers.other.of_row(db, row)?, row.get(5)?)));
+                read.optional().transpose()
+            });
+            let Some((Some(body), accepted_ms)) = read.transpose()? else { continue };
+            let Some(bytes) = taken.contents.push(id, |content| body.append_content(content)) else {
+                continue;
+            };
+            let cost = BATCH_COST + bytes as u64;
+            taken.batches.push((id, cost));
+            (taken.cost, taken.accepted) = (taken.cost + cost, taken.accepted.max(Wall(accepted_ms)));
+        }
+        Ok(taken)
+    }
+}
+
+impl GrowingBlock {
+    /// Whether the block can be extended with a segment whose batches were accepted at `accepted`.
+    fn takes(&self, db: &Connection, accepted: Wall, bytes_max: u64) -> Result<bool, rusqlite::Error> {
+        let reader = &self.writer.reader;
+        Ok(self.cost < BLOCK_COST_MAX
+            && self.bytes < bytes_max
+            && reader.segments < SEGMENTS_MAX
+            && (self.began - BLOCK_TIME_MAX..self.began + BLOCK_TIME_MAX).contains(&accepted)
+            // The block may have been deleted with its last batch.
+            && segments::last_batch(db, reader.block)? == Some(reader.last))
+    }
+}
+
+impl Spool {
+    /// Refills the compaction budget, and frees the memory and disk space of old blocks. Call this about once per
+    /// second.
+    pub(crate) fn tick_compaction(&mut self) -> Result<(), SpoolError> {
+        let sql = "SELECT CAST(total(lines) AS INTEGER) FROM tally WHERE reason = iif(link = 0, 'accepted', 'delivered')";
+        let moved_lines = self.db.prepare_cached(sql)?.query_row([], |row| row.get(0))?;
+        self.records.compactor.tick(self.records.next_id - 1, moved_lines);
+        self.records.readers.tick();
+        if let Some(block) = self.next_to_inspect()? {
+            self.expand_if_thin(block)?;
+        }
+        Ok(())
+    }
+
+    /// Compacts the groups that are due, or scans for more batches. Returns whether more work is ready.
+    pub(super) fn compact(&mut self) -> Result<bool, SpoolError> {
+        let compactor = &mut self.records.compactor;
+        let spare_bytes = compactor.spare_table_bytes(&self.records.readers);
+        if compactor.allowance == 0 {
+            return Ok(false);
+        }
+        // A limit drops the blocks of all groups together.
+        let bytes_max =
+            BLOCK_BYTES_MAX.min(self.disk.limits.blocks_bytes() / compactor.groups.len().max(1) as u64);
+        let mut due = compactor.take_due();
+        if !due.is_empty() {
+            let compacted = self.compact_groups(&mut due, bytes_max, spare_bytes);
+            self.records.compactor.groups.extend(due);
+            compacted?;
+        } else if compactor.scanned < compactor.until {
+            compactor.scan(&self.db)?;
+        } else {
+            compactor.allowance = 0;
+        }
+        Ok(self.records.compactor.allowance > 0)
+    }
+
+    /// Compacts the next batches of `groups` in one transaction. A block is closed at `bytes_max`. The series
+    /// dictionaries grow by at most `spare_bytes`.
+    fn compact_groups(
+        &mut self,
+        groups: &mut [(Links, Group)],
+        bytes_max: u64,
+        mut spare_bytes: usize,
+    ) -> Result<(), SpoolError> {
+        if !self.has_room_to_swap() {
+            self.records.compactor.allowance = 0;
+            return Ok(());
+        }
+        let mut swaps = Vec::new();
+        for (links, group) in groups {
+            swaps.extend(
+                self.prepare_swap(links, group, bytes_max, &mut spare_bytes)?.map(|swap| (group, swap)),
+            );
+        }
+        if swaps.is_empty() {
+            return Ok(());
+        }
+        self.transact(|transaction| {
+            swaps
+                .iter()
+                .flat_map(|(_, swap)| &swap.merges)
+                .try_for_each(|merge| transaction.apply_merge(merge))?;
+            swaps.iter().try_for_each(|(_, it)| {
+                transaction.compact(&it.block.writer.reader, &it.segment, &it.contents)
+            })
+        })?;
+        swaps.into_iter().for_each(|(group, swap)| group.block = Some(swap.block));
+        self.measure();
+        Ok(())
+    }
+
+    /// Encodes a segment from the next batches in `group`, if there are enough. Subtracts the dictionary growth from
+    /// `spare_bytes`.
+    fn prepare_swap(
+        &mut self,
+        links: &[i64],
+        group: &mut Group,
+        bytes_max: u64,
+        spare_bytes: &mut usize,
+    ) -> Result<Option<Swap>, SpoolError> {
+        let Taken { mut contents, batches, cost, accepted } =
+            group.take(&self.db, links, &mut self.records.readers)?;
+        let compactor = &mut self.records.compactor;
+        compactor.allowance = compactor.allowance.saturating_sub(cost);
+        if cost < compactor.segment_cost_min.div_ceil(2) {
+            batches.into_iter().for_each(|(id, cost)| group.push(id, cost));
+            return Ok(None);
+        }
+        let merges = self.find_merges(links, &contents)?;
+        merges.iter().for_each(|merge| contents.join(&merge.rows));
+        let table_bytes_max =
+            *spare_bytes + group.block.as_ref().map_or(0, |block| block.writer.table_bytes());
+        let mut block = match group.block.take() {
+            Some(block) if block.takes(&self.db, accepted, bytes_max)? => block,
+            _ => {
+                let writer = BlockWriter::new(contents.first());
+                GrowingBlock { writer, began: accepted, cost: 0, bytes: 0, idle_ticks: 0 }
+            }
+        };
+        let Some(segment) = block.writer.write(&contents, table_bytes_max - block.writer.table_bytes())
+        else {
+            tracing::warn!(
+                batches = batches.len(),
+                "compacted batches failed verification, so they stay uncompacted; please report this"
+            );
+            return Ok(None);
+        };
+        *spare_bytes = table_bytes_max.saturating_sub(block.writer.table_bytes());
+        let (cost, bytes) = (block.cost + cost, block.bytes + segment.bytes.len() as u64);
+        Ok(Some(Swap {
+            merges,
+            contents,
+            segment,
+            block: GrowingBlock { cost, bytes, idle_ticks: 0, ..block },
+        }))
+    }
+
+    /// Whether the disk has space for an optional transaction. A reader may be preventing the WAL from shrinking.
+    fn has_room_to_swap(&self) -> bool {
+        let is_log_long = self.disk.usage.wal_bytes > 2 * self.disk.limits.log_bytes();
+        !self.disk.is_full && !is_log_long && self.claim_growth().is_ok()
+    }
+
+    /// The next block that a few batches may be keeping alive: either it has stopped draining, or the spool has
+    /// set-aside batches.
+    fn next_to_inspect(&mut self) -> Result<Option<i64>, SpoolError> {
+        let Compactor { thinned, swept, .. } = &mut self.records.compactor;
+        if !self.records.salvages.is_empty() {
+            return Ok(None);
+        }
+        thinned.values_mut().for_each(|ticks| *ticks += 1);
+        if let Some((&block, _)) = thinned.iter().find(|(_, ticks)| **ticks > WAITS_TICKS) {
+            thinned.remove(&block);
+            return Ok(Some(block));
+        }
+        if self.disk.usage.set_aside_bytes == 0 {
+            return Ok(None);
+        }
+        let next = segments::next_block(&self.db, *swept)?;
+        *swept = next.unwrap_or(0);
+        Ok(next)
+    }
+
+    /// Expands the remaining batches of `block` into separate bodies, if that saves space.
+    fn expand_if_thin(&mut self, block: i64) -> Result<(), SpoolError> {
+        let bounds = params![block, segments::last_batch(&self.db, block)?];
+        let left: Vec<(i64, i64)> = all_rows(&self.db, OF_BLOCK, bounds)?;
+        // A body compresses to less than a quarter of its content size.
+        let bodies_bytes: u64 = left.iter().map(|&(_, raw_bytes)| estimate(raw_bytes) / 4).sum();
+        if bodies_bytes < segments::bytes(&self.db, block)?.unsigned_abs() && self.has_room_to_swap() {
+            let ids: Vec<i64> = left.iter().map(|&(id, ..)| id).collect();
+            self.transact(|transaction| transaction.expand(block, &ids))?;
+            // A later block may get the same id.
+            self.records.readers = BodyReaders::default();
+        }
+        Ok(())
+    }
+
+    /// Compacts all queued batches, regardless of their number and age.
+    #[cfg(test)]
+    pub(crate) fn compact_all(&mut self) {
+        let compactor = &mut self.records.compactor;
+        (compactor.until, compactor.allowance, compactor.segment_cost_min) =
+            (self.records.next_id - 1, u64::MAX, 1);
+        while self.work_a_slice(Wall(0)).unwrap() {}
+    }
+}

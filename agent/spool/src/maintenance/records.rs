@@ -1,0 +1,73 @@
+//! Deletes the rows left behind by old epochs and removed nodes.
+
+use std::time::Duration;
+
+use rusqlite::Connection;
+use tokio::time::Instant;
+
+use crate::{Spool, SpoolError};
+
+/// How long after startup a removed node's records are kept. Its last batches may be resent through other agents, and
+/// the removal may be a mistake.
+pub(crate) const REMOVED_GRACE: Duration = Duration::from_secs(10 * 60);
+/// Removed nodes purged per second.
+const REMOVED_AT_ONCE: usize = 16;
+
+/// When the spool will purge removed nodes, or `None` once it has done so.
+pub(super) struct RemovedNodes(Option<Instant>);
+
+impl Default for RemovedNodes {
+    fn default() -> Self {
+        Self(Some(Instant::now() + REMOVED_GRACE))
+    }
+}
+
+impl Spool {
+    /// Trims the records and deletes unused identities. Skipped on a full disk, which has space only for confirmations.
+    pub(super) fn trim_records(&mut self) -> Result<(), SpoolError> {
+        if self.disk.is_full || !self.records.salvages.is_empty() {
+            return Ok(());
+        }
+        if self.records.seen.is_trim_due() {
+            let tx = self.db.transaction()?;
+            self.records.seen.trim(&tx)?;
+            tx.commit()?;
+        }
+        if self.maintenance.removed_nodes.0.is_some_and(|due| due <= Instant::now()) {
+            self.forget_removed_nodes()?;
+        }
+        Ok(self.records.names.sweep(&self.db)?)
+    }
+
+    fn forget_removed_nodes(&mut self) -> Result<(), rusqlite::Error> {
+        let Some(nodes) = &self.config.nodes else { return Ok(()) };
+        let removed = self.records.seen.sources_besides(nodes);
+        let tx = self.db.transaction()?;
+        for name in removed.iter().take(REMOVED_AT_ONCE) {
+            self.records.seen.forget_source(&tx, name)?;
+            fold_tallies(&tx, name, &self.config.node)?;
+        }
+        tx.commit()?;
+        if removed.len() <= REMOVED_AT_ONCE {
+            self.maintenance.removed_nodes.0 = None;
+        }
+        Ok(())
+    }
+}
+
+/// Folds the tallies of `origin` into the tallies of `node`, unless the spool still has batches from `origin`. The
+/// totals do not change.
+fn fold_tallies(tx: &Connection, origin: &str, node: &str) -> Result<(), rusqlite::Error> {
+    let kept =
+        "SELECT 1 FROM tally WHERE origin = ?1 AND reason IN ('backlog', 'aside', 'held') AND batches <> 0";
+    if origin == node || tx.prepare(kept)?.exists([origin])? {
+        return Ok(());
+    }
+    tx.execute(
+        "INSERT INTO tally SELECT link, ?2, reason, batches, lines, bytes FROM tally WHERE origin = ?1
+         ON CONFLICT DO UPDATE SET
+             batches = batches + excluded.batches, lines = lines + excluded.lines, bytes = bytes + excluded.bytes",
+        [origin, node],
+    )?;
+    tx.execute("DELETE FROM tally WHERE origin = ?1", [origin]).map(drop)
+}

@@ -1,0 +1,90 @@
+//! A batch from another node that is about to be stored in the spool.
+
+use std::fmt;
+use std::sync::Arc;
+
+use forwarder::{Epoch, Lane, Period, Wall};
+
+use crate::Sealed;
+use crate::tables::seen::Record;
+
+/// The unique number that the origin assigned to a batch. A number is reused only if a machine is restored from a
+/// memory snapshot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Number {
+    /// The node that ingested the lines.
+    pub origin: Arc<str>,
+    /// Identifies one run of that node.
+    pub epoch: Epoch,
+    /// The sequence number. There are no gaps within an epoch.
+    pub seq: u64,
+}
+
+impl fmt::Display for Number {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}:{}", self.origin, self.epoch, self.seq)
+    }
+}
+
+/// A batch from another node. Its sequence number is recorded in the transaction that stores it, so that resends are
+/// deduplicated.
+#[derive(Debug)]
+pub struct PeerBatch {
+    /// Its origin, epoch and sequence number.
+    pub number: Number,
+    /// The CRC32C of its uncompressed lines, as received.
+    pub content: u32,
+    /// When its first and its last line were accepted.
+    pub accepted_at: Period,
+    /// The node that sent it.
+    pub sent_by: Arc<str>,
+    /// Whether the topology routes its origin's batches through that node.
+    pub is_expected: bool,
+    /// The lane in which it arrived.
+    pub lane: Lane,
+    /// The comma-separated nodes that it passed through.
+    pub hops: String,
+    /// The form in which the spool stores it.
+    pub kept: StoredAs,
+    /// Number of rejected lines that did not fit into the dead letters.
+    pub lost_lines: u64,
+    /// When it arrived.
+    pub came_at: Wall,
+}
+
+/// How the spool stores a batch from another node.
+#[derive(Debug)]
+pub enum StoredAs {
+    /// Unchanged, with its original sequence number.
+    Whole(Sealed),
+    /// As batches of this node with new sequence numbers. Each stores the original number in `part_of`.
+    Renumbered(Vec<Sealed>),
+}
+
+impl PeerBatch {
+    /// The batches that the spool appends.
+    pub(super) fn sealed(&self) -> &[Sealed] {
+        match &self.kept {
+            StoredAs::Whole(sealed) => std::slice::from_ref(sealed),
+            StoredAs::Renumbered(sealed) => sealed,
+        }
+    }
+
+    /// The node name to use in self-metrics. It is always a node in the topology, whatever origin the batch claims.
+    pub(super) fn known_as(&self) -> &str {
+        if self.is_expected { &self.number.origin } else { &self.sent_by }
+    }
+
+    /// The names of two records in the `seen` table. The batch's sequence number is added to the first. The second
+    /// already contains it if the batch arrived earlier under a different topology. A batch that returns to `node` on a
+    /// new route is not a duplicate, so it uses separate records.
+    pub(super) fn records(&self, node: &str) -> (String, String) {
+        let comes_back = self.hops.split(',').any(|hop| hop == node);
+        let [of_origin, of_bringer] =
+            [Record::Origin(&self.number.origin), Record::Via(&self.sent_by)].map(|record| {
+                let name = record.to_string();
+                if comes_back { Record::Again(&name).to_string() } else { name }
+            });
+        if self.is_expected { (of_origin, of_bringer) } else { (of_bringer, of_origin) }
+    }
+}

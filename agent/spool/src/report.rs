@@ -1,0 +1,324 @@
+//! Summarizes a spool for gauges, `/status.json` and the command line. It reads the tallies, so the cost does
+//! not depend on the size of the backlog.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use forwarder::Wall;
+use forwarder::wire::Waiting;
+use rusqlite::{Connection, OptionalExtension};
+use serde::{Deserialize, Serialize, Serializer};
+
+use crate::file::limits::Usage;
+use crate::file::reserve::disk_free_bytes;
+use crate::leases::LinkLeases;
+use crate::tables::refusals::{self, Refusal};
+use crate::tables::schema::{self, StoredLink};
+use crate::tables::tally::{Account, Accounts, NODE};
+use crate::{DropReason, Spool, SpoolConfig, SpoolError, SpoolLink};
+
+/// A backlog is reported downstream only once it is this old. Newer lines are usually in flight, and a quiet link would
+/// take a minute to correct the value.
+const UNDER_WAY: Duration = Duration::from_secs(1);
+
+/// A summary of a spool.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// Everything that the node has accepted.
+    pub accepted: Amount,
+    /// Metrics that were lost before the node accepted them, by reason. In JSON as in [`LinkReport`].
+    #[serde(flatten, serialize_with = "serialize_dropped", skip_deserializing)]
+    pub dropped: BTreeMap<DropReason, Amount>,
+    /// Every link in the file, in the order in which they were first declared.
+    pub links: Vec<LinkReport>,
+    /// Number of stored dead letters.
+    pub rejects: i64,
+    /// Dead letters evicted since startup.
+    pub rejects_trimmed: u64,
+    /// Missing batches per origin. Covers only origins that route all their batches to this node.
+    pub missing: BTreeMap<String, i64>,
+    /// The database file, in bytes.
+    pub file_bytes: u64,
+    /// Pages in use, in bytes, excluding the sequence number records.
+    pub used_bytes: u64,
+    /// The write-ahead log, in bytes.
+    pub wal_bytes: u64,
+    /// The limit on pages in use plus write-ahead log, in bytes.
+    pub limit_bytes: u64,
+    /// How far the spool can grow before its disk is full, in bytes. `None` if the system does not report it.
+    pub disk_room_bytes: Option<u64>,
+    /// Bytes that must be freed before the spool accepts metrics again. 0 if a quota is the cause, and `None` if the
+    /// disk is not full.
+    pub disk_lacks_bytes: Option<u64>,
+    /// Whether the spool has stopped accepting metrics, because of its limit or a full disk.
+    pub is_full: bool,
+    /// The queues for which the spool has stopped accepting metrics.
+    pub full_queues: Vec<String>,
+}
+
+/// A number of batches, with their lines and stored bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Amount {
+    /// Batches.
+    pub batches: i64,
+    /// Lines.
+    pub lines: i64,
+    /// Stored bytes.
+    pub bytes: i64,
+}
+
+impl fmt::Display for Amount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} lines in {} batches of {} bytes", self.lines, self.batches, self.bytes)
+    }
+}
+
+/// The tallies of one link.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkReport {
+    /// Its name.
+    pub name: String,
+    /// Whether the link is still in the topology.
+    pub is_configured: bool,
+    /// The command that moves its backlog to another link, if the backlog is orphaned.
+    pub remedy: Option<String>,
+    /// The links and rings that may replace `LINK` in that command.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub move_targets: Vec<String>,
+    /// Whether fresh metrics wait behind its backlog.
+    pub keeps_order: bool,
+    /// Batches that are committed and not confirmed.
+    pub backlog: Amount,
+    /// When the oldest line of the backlog was accepted.
+    pub oldest_ms: Option<Wall>,
+    /// Like `oldest_ms`, for the fresh lane only; see `leases/freshness.rs`.
+    pub fresh_oldest_ms: Option<Wall>,
+    /// Everything that the next hop has confirmed.
+    pub delivered: Amount,
+    /// When the next hop last confirmed a batch, accurate to three seconds.
+    pub confirmed_ms: Option<Wall>,
+    /// Batches that are set aside.
+    pub aside: Amount,
+    /// The set-aside metrics that a database rejected.
+    pub refused: Vec<Refusal>,
+    /// Batches that the next hop has confirmed and that are kept for a replay. They are part of `delivered`.
+    pub held: Amount,
+    /// Backlog batches in retry backoff, because the running agent suspects that the next hop rejects them.
+    pub resting_batches: usize,
+    /// Everything that was dropped, by reason. In JSON each reason is a key of its own, such as
+    /// `dropped_spool_limit`.
+    #[serde(flatten, serialize_with = "serialize_dropped", skip_deserializing)]
+    pub dropped: BTreeMap<DropReason, Amount>,
+}
+
+impl Report {
+    /// Queued lines, summed over all links.
+    pub fn waiting_lines(&self) -> i64 {
+        self.links.iter().map(|link| link.backlog.lines).sum()
+    }
+
+    /// Queued and set-aside lines, summed over all links.
+    pub fn unsent_lines(&self) -> i64 {
+        self.links.iter().map(|link| link.backlog.lines + link.aside.lines).sum()
+    }
+
+    /// When the oldest waiting line was accepted.
+    pub fn oldest(&self) -> Option<Wall> {
+        self.links.iter().filter_map(|link| link.oldest_ms).min()
+    }
+
+    /// Splits the configured links into those whose backlogs are using the space and those with almost nothing to send.
+    pub fn behind_and_idle(&self) -> (Vec<&LinkReport>, Vec<&LinkReport>) {
+        let links = self.links.iter().filter(|link| link.is_configured);
+        let most = self.links.iter().map(|link| link.backlog.bytes).max().unwrap_or(0);
+        links.partition(|link| link.backlog.bytes > most / 10)
+    }
+
+    /// The number and age of the queued lines, as reported downstream at `now`.
+    pub fn waiting(&self, now: Wall) -> Waiting {
+        match self.oldest().unwrap_or_default() {
+            oldest if (now - UNDER_WAY..=now).contains(&oldest) => Waiting::default(),
+            oldest => Waiting { lines: self.waiting_lines(), oldest },
+        }
+    }
+}
+
+impl LinkReport {
+    /// Metrics still stored for this link although it is no longer in the topology.
+    pub fn orphaned_lines(&self) -> i64 {
+        if self.is_configured { 0 } else { self.backlog.lines + self.aside.lines }
+    }
+
+    /// Everything that was dropped for `reason`.
+    pub fn dropped(&self, reason: DropReason) -> Amount {
+        self.dropped.get(&reason).copied().unwrap_or_default()
+    }
+
+    /// All lines that were dropped, for any reason.
+    pub fn dropped_lines(&self) -> i64 {
+        self.dropped.values().map(|amount| amount.lines).sum()
+    }
+}
+
+fn serialize_dropped<S: Serializer>(
+    dropped: &BTreeMap<DropReason, Amount>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(dropped.iter().map(|(reason, amount)| (format!("dropped_{reason}"), amount)))
+}
+
+impl Spool {
+    /// A summary of the spool's contents.
+    pub fn report(&self) -> Result<Report, SpoolError> {
+        let Self { db, config, disk, records, .. } = self;
+        // Otherwise each query locks and unlocks the file.
+        let _read = db.unchecked_transaction()?;
+        let usage = self.usage()?;
+        let own = Accounts::read(db, NODE)?;
+        let file_bytes = disk.file.database_bytes();
+        let mut links = links(db, Some(config))?;
+        for (link, open) in config.links.iter().zip(&self.links) {
+            for report in links.iter_mut().filter(|report| report.name == link.name) {
+                report.keeps_order = !link.fresh_first;
+                self.add_running(report, open)?;
+            }
+        }
+        let missing = |origin: &String| Ok((origin.clone(), records.seen.missing(db, origin)?));
+        let full = self.full_queues();
+        let full = config.queues.iter().zip(&*full).filter(|(_, is_full)| **is_full);
+        let free_bytes = disk_free_bytes(&config.dir).ok();
+        Ok(Report {
+            accepted: own.get(Account::Accepted),
+            dropped: dropped(&own, &DropReason::OF_NODE),
+            rejects: rejects(db)?,
+            rejects_trimmed: records.dead_letters.trimmed,
+            missing: config.gathered.iter().map(missing).collect::<Result<_, rusqlite::Error>>()?,
+            file_bytes,
+            used_bytes: used_bytes(usage, &links),
+            wal_bytes: usage.wal_bytes,
+            limit_bytes: disk.limits.max_size_bytes,
+            disk_room_bytes: free_bytes.map(|free| free + file_bytes.saturating_sub(usage.pages_bytes)),
+            disk_lacks_bytes: self.disk_lacks_bytes(),
+            is_full: self.is_full(),
+            full_queues: full.map(|(queue, _)| queue.name.clone()).collect(),
+            links,
+        })
+    }
+
+    /// Adds the link state that exists only in the running agent.
+    fn add_running(&self, report: &mut LinkReport, link: &SpoolLink) -> Result<(), rusqlite::Error> {
+        report.resting_batches = link.leases.resting().len();
+        if report.aside.batches > 0 {
+            report.refused = self.maintenance.refusals.borrow_mut().read(&self.db, link.row, report.aside)?;
+        }
+        // Fresh batches soon become backlog, but still count as delayed while the next hop confirms nothing.
+        let stuck = report.oldest_ms.max(report.confirmed_ms).unwrap_or(Wall::MAX);
+        let fresh = fresh_oldest(&self.db, link.row, &link.leases)?;
+        report.fresh_oldest_ms = fresh.map(|fresh| stuck.clamp(fresh - Duration::from_secs(60), fresh));
+        Ok(())
+    }
+}
+
+/// Bytes in use, excluding the records. The records' size may be overestimated, so a lower bound keeps it from hiding
+/// batches.
+fn used_bytes(usage: Usage, links: &[LinkReport]) -> u64 {
+    const EMPTY_TABLES_BYTES: u64 = 80 * 1024;
+    let kept = links.iter().map(|link| link.backlog.plus(link.aside).plus(link.held).bytes).max();
+    let least = EMPTY_TABLES_BYTES + kept.unwrap_or(0).unsigned_abs();
+    usage.pages_bytes.saturating_sub(usage.records_bytes).max(least).min(usage.pages_bytes)
+}
+
+/// The number of dead letters. The oldest are deleted first, so their number follows from the
+/// highest and the lowest id.
+fn rejects(db: &Connection) -> Result<i64, rusqlite::Error> {
+    let sql = "SELECT (SELECT max(id) FROM reject) - (SELECT min(id) FROM reject) + 1";
+    Ok(db.prepare_cached(sql)?.query_row([], |row| row.get::<_, Option<i64>>(0))?.unwrap_or(0))
+}
+
+/// The tallies of every link in the file. Without a `config`, no link counts as configured.
+pub(super) fn links(
+    db: &Connection,
+    config: Option<&SpoolConfig>,
+) -> Result<Vec<LinkReport>, rusqlite::Error> {
+    let mut links = Vec::new();
+    for StoredLink { row, name, queue, confirmed_at, .. } in schema::links(db)? {
+        let accounts = Accounts::read(db, row)?;
+        let mut report = LinkReport {
+            name,
+            backlog: backlog(&accounts),
+            oldest_ms: accepted_at(db, schema::next_waiting(db, row, 0)?)?,
+            delivered: accounts.get(Account::Delivered),
+            confirmed_ms: confirmed_at,
+            aside: accounts.get(Account::Aside),
+            held: accounts.get(Account::Held),
+            dropped: dropped(&accounts, &DropReason::OF_LINKS),
+            ..LinkReport::default()
+        };
+        if let Some(config) = config {
+            report.is_configured = config.links.iter().any(|link| link.name == report.name);
+            if report.orphaned_lines() > 0 {
+                let (command, targets) = config.move_command(&report.name, &queue);
+                (report.remedy, report.move_targets) = (Some(command), targets);
+            }
+        } else {
+            report.refused = refusals::read(db, row)?;
+        }
+        links.push(report);
+    }
+    Ok(links)
+}
+
+/// The acceptance time of the oldest line in the fresh lane of link `row`.
+fn fresh_oldest(db: &Connection, row: i64, leases: &LinkLeases) -> Result<Option<Wall>, rusqlite::Error> {
+    let (border, late) = leases.border();
+    let mut oldest = schema::next_waiting(db, row, border)?;
+    for (first, last) in late {
+        if oldest.is_some_and(|id| (first..=last).contains(&id)) {
+            oldest = schema::next_waiting(db, row, last)?;
+        }
+    }
+    accepted_at(db, oldest)
+}
+
+/// When the first line of a batch was accepted.
+fn accepted_at(db: &Connection, batch: Option<i64>) -> Result<Option<Wall>, rusqlite::Error> {
+    let Some(id) = batch else { return Ok(None) };
+    let mut read = db.prepare_cached("SELECT accepted_first_ms FROM batch WHERE id = ?1")?;
+    read.query_row([id], |row| row.get(0).map(Wall)).optional()
+}
+
+fn dropped(accounts: &Accounts, reasons: &[DropReason]) -> BTreeMap<DropReason, Amount> {
+    reasons.iter().map(|&reason| (reason, accounts.get(Account::Dropped(reason)))).collect()
+}
+
+/// The backlog of a link. It includes batches that are still in a corrupt file.
+fn backlog(accounts: &Accounts) -> Amount {
+    let copied = accounts.get(Account::Backlog);
+    let left = accounts.get(Account::Salvage);
+    // If a batch had a corrupt line count, the tallies still show lines after it is deleted.
+    let copied_lines = if copied.batches == 0 { 0 } else { copied.lines };
+    // Corrupt tallies may undercount, which makes the `salvage` account negative.
+    Amount {
+        batches: copied.batches + left.batches.max(0),
+        lines: copied_lines + left.lines.max(0),
+        bytes: copied.bytes + left.bytes.max(0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_that_are_in_flight_are_no_backlog_for_the_next_nodes() {
+        let backlog = Amount { lines: 30, ..Amount::default() };
+        let link = LinkReport { backlog, oldest_ms: Some(Wall(5000)), ..LinkReport::default() };
+        let report = Report { links: vec![link], ..Report::default() };
+        // In the first case, the lines came from a node whose clock is ahead.
+        assert_eq!([0, 5000, 5300, 6001].map(|now| report.waiting(Wall(now)).lines), [30, 0, 0, 30]);
+    }
+}

@@ -1,0 +1,175 @@
+//! Starts a salvage by copying the small tables of the corrupt file into its replacement.
+
+use std::path::Path;
+
+use forwarder::Wall;
+use rusqlite::types::Value;
+use rusqlite::{Connection, params};
+
+use super::ids::Ids;
+use super::{UNKNOWN_ORIGIN, inner_pages, open};
+use crate::sqlite::{self, is_nonsense};
+use crate::tables::seen::SeenBatches;
+use crate::tables::tally::NODE;
+use crate::tables::{losses, migration, schema};
+
+/// Limit on the dead letters to copy, newest first, so that they do not delay the metrics.
+const REJECTS_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// Reads the queues from their name index.
+const QUEUES_OF_INDEX: &str = "SELECT id, name FROM queue INDEXED BY sqlite_autoindex_queue_1 ORDER BY name";
+/// Reads the links from their name index, and infers each link's queue from its batches.
+const LINKS_OF_INDEX: &str = "
+    SELECT id, name, 1 AS declared, coalesce((
+        SELECT queue.name FROM delivery CROSS JOIN batch ON batch.id = delivery.batch CROSS JOIN queue ON queue.id = batch.queue
+        WHERE delivery.link = link.id), '') AS queue
+    FROM main.link INDEXED BY sqlite_autoindex_link_1 ORDER BY name";
+
+/// Whether the schema on the first page of the file `corrupt` is intact.
+pub(crate) fn has_tables(corrupt: &Path) -> Result<bool, rusqlite::Error> {
+    match migration::check_tables(&open(corrupt)?) {
+        Err(error) if sqlite::is_disk_full(&error) => Err(error),
+        checked => Ok(checked.is_ok()),
+    }
+}
+
+/// Copies the readable rows of the small tables from `corrupt` into the empty database `into`, and records that the
+/// batches are to be copied from `name`, the future name of `corrupt`. `last` is an upper bound on the batch ids. Fails
+/// only on errors from `into` or on a full disk.
+pub(crate) fn begin(
+    corrupt: &Path,
+    into: &mut Connection,
+    name: &str,
+    last: i64,
+    now: Wall,
+) -> Result<(), rusqlite::Error> {
+    // Check this first, because a rebuilt table no longer shows that rows are missing.
+    let has_all_rows = open(corrupt)?.query_row("SELECT total(lines) FROM batch", [], |_| Ok(())).is_ok();
+    if let Err(error) = inner_pages::rebuild(corrupt) {
+        tracing::warn!(%error, "the corrupt file cannot be repaired, so fewer batches may be recovered");
+    }
+    let from = open(corrupt)?;
+    let tx = into.transaction()?;
+    for (table, of_index) in [("queue", QUEUES_OF_INDEX), ("link", LINKS_OF_INDEX)] {
+        if !copy_table(&from, &tx, &format!("SELECT * FROM {table} ORDER BY id"), table, usize::MAX)? {
+            copy_table(&from, &tx, of_index, table, usize::MAX)?;
+        }
+    }
+    for table in ["identity", "lost", "outage", "salvage"] {
+        copy_table(&from, &tx, &format!("SELECT * FROM {table}"), table, usize::MAX)?;
+    }
+    if !copy_records(&from, &tx)? {
+        SeenBatches::forget_all(&tx)?;
+    }
+    let has_all_tallies = copy_tallies(&from, &tx)?;
+    if !copy_table(&from, &tx, "SELECT * FROM loss", "loss", usize::MAX)? {
+        losses::restore(&tx)?;
+    }
+    // Either the batch rows or the tallies are enough to count the lost lines.
+    if !has_all_rows && !has_all_tallies {
+        losses::add_uncounted(&tx, now)?;
+    }
+    copy_table(&from, &tx, "SELECT * FROM reject ORDER BY id DESC", "reject", REJECTS_BYTES_MAX)?;
+    // The salvage recounts the backlog and the set-aside batches as it copies them.
+    tx.execute_batch(
+        "INSERT OR REPLACE INTO tally
+             SELECT link, origin, 'salvage', sum(batches), sum(lines), sum(bytes) FROM tally
+             WHERE reason IN ('backlog', 'aside', 'salvage') GROUP BY link, origin;
+         DELETE FROM tally WHERE reason IN ('backlog', 'aside', 'held');",
+    )?;
+    let last = Ids::last_of(&from).unwrap_or(last);
+    tx.execute(
+        "INSERT INTO salvage (file, last, epoch) VALUES (?1, ?2, randomblob(16))",
+        params![name, last],
+    )?;
+    tx.commit()
+}
+
+/// Copies the sequence number records. Returns false if some are lost. Lost checksums are ignored, because they only
+/// let duplicates through.
+fn copy_records(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Error> {
+    if let Some(is_whole) = migration::copy_old_records(from, tx)? {
+        return Ok(is_whole);
+    }
+    let copy = |table| copy_table(from, tx, &format!("SELECT * FROM {table}"), table, usize::MAX);
+    copy("content")?;
+    Ok(copy("seen")? & copy("forgotten")? & !SeenBatches::delete_nonsense(tx)?)
+}
+
+/// Copies the tallies. Returns whether all of them could be read.
+fn copy_tallies(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Error> {
+    if copy_table(from, tx, "SELECT * FROM tally", "tally", usize::MAX)? {
+        return Ok(true);
+    }
+    // The counters of the last link and origin are incomplete. Without `delivered`, everything that was ever accepted
+    // would count as lost.
+    tx.execute(
+        "DELETE FROM tally WHERE (link, origin) =
+             (SELECT link, origin FROM tally ORDER BY link DESC, origin DESC LIMIT 1)",
+        [],
+    )?;
+    // This empty node account flags the tallies as corrupt until the salvage finishes.
+    tx.execute(
+        "INSERT OR REPLACE INTO tally VALUES (?1, ?2, 'salvage', 0, 0, 0)",
+        params![NODE, UNKNOWN_ORIGIN],
+    )?;
+    // A renamed link takes over a backlog before it is copied, so the tallies must show that there is one.
+    for link in schema::link_rows(tx)? {
+        let sql = "SELECT 1 FROM delivery WHERE link = ?1 AND state IN (0, 1)";
+        if from.prepare_cached(sql).and_then(|mut waiting| waiting.exists([link])).unwrap_or(true) {
+            tx.execute(
+                "INSERT OR REPLACE INTO tally VALUES (?1, ?2, 'salvage', 1, 0, 0)",
+                params![link, UNKNOWN_ORIGIN],
+            )?;
+        }
+    }
+    Ok(false)
+}
+
+/// The name under which the corrupt file is set aside, as recorded in its `replacement`.
+pub(crate) fn replaced_by(replacement: &Connection) -> Result<String, rusqlite::Error> {
+    replacement.query_row("SELECT file FROM salvage ORDER BY rowid DESC LIMIT 1", [], |row| row.get(0))
+}
+
+/// Copies the rows of a table up to the first one that cannot be read. Stops after about `bytes_max` bytes of
+/// blobs. Returns false if a row could not be read.
+fn copy_table(
+    from: &Connection,
+    tx: &Connection,
+    select: &str,
+    table: &str,
+    bytes_max: usize,
+) -> Result<bool, rusqlite::Error> {
+    let Ok(mut rows) = from.prepare(select) else {
+        return Ok(false);
+    };
+    let columns = rows.column_count();
+    let places = vec!["?"; columns].join(", ");
+    let names = rows.column_names().collect::<Vec<_>>().join(", ");
+    let mut insert = tx.prepare(&format!("INSERT OR IGNORE INTO {table} ({names}) VALUES ({places})"))?;
+    let Ok(mut rows) = rows.query([]) else {
+        return Ok(false);
+    };
+    let mut bytes = 0;
+    loop {
+        let row = match rows.next() {
+            Ok(Some(row)) => row,
+            Ok(None) => return Ok(true),
+            Err(_) => return Ok(false),
+        };
+        let Ok(values) = (0..columns).map(|column| row.get(column)).collect::<Result<Vec<Value>, _>>() else {
+            continue;
+        };
+        bytes += values
+            .iter()
+            .map(|value| if let Value::Blob(blob) = value { blob.len() } else { 0 })
+            .sum::<usize>();
+        if bytes > bytes_max {
+            return Ok(true);
+        }
+        match insert.execute(rusqlite::params_from_iter(values)) {
+            Err(error) if !is_nonsense(&error) => return Err(error),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! Detects that the file has lost its latest commits. SQLite ignores the WAL from its first corrupt page onward, which
+//! rolls the file back to an older but consistent state. Only the running agent's counters or the rest of the WAL
+//! reveal the rollback.
+
+use forwarder::Wall;
+
+use crate::file::durable::checkpoint;
+use crate::tables::losses;
+use crate::tables::tally::NODE;
+use crate::{Spool, SpoolError};
+
+impl Spool {
+    /// Records a loss because the WAL was corrupt at startup.
+    pub(crate) fn note_damaged_log(&mut self, now: Wall) {
+        self.maintenance.was_log_damaged = true;
+        // On error, the next tick retries.
+        if self.detect_setback(now).is_ok() {
+            // Truncate the WAL, so that the next startup does not report the same corruption.
+            drop(checkpoint(&self.db, "TRUNCATE"));
+        }
+    }
+
+    /// Records a loss if the file counts fewer accepted lines than this process has seen. The size of the loss is
+    /// unknown, because the links may have delivered those lines.
+    pub(crate) fn detect_setback(&mut self, now: Wall) -> Result<(), SpoolError> {
+        let sql = "SELECT coalesce(sum(lines), 0), coalesce(max(reason = 'salvage'), 0) FROM tally
+                   WHERE link = ?1 AND reason IN ('accepted', 'salvage')";
+        let (lines, are_tallies_damaged): (i64, bool) =
+            self.db.prepare_cached(sql)?.query_row([NODE], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        if self.maintenance.was_log_damaged || lines < self.maintenance.accepted_lines && !are_tallies_damaged
+        {
+            losses::add_uncounted(&self.db, now)?;
+        }
+        self.maintenance.accepted_lines = lines;
+        self.maintenance.was_log_damaged = false;
+        Ok(())
+    }
+}

@@ -1,0 +1,183 @@
+//! Compresses each batch. All later hops store and send it in this form, unless they compact it.
+
+use std::io;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use forwarder::crc::crc32c;
+use forwarder::{Encoding, Part, Period};
+use line::Input;
+use parking_lot::Mutex;
+use zstd::bulk::Compressor;
+use zstd::zstd_safe::{CParameter, compress_bound};
+
+use crate::{Amount, NewDeadLetter, RawBatch};
+
+/// Level 1: higher ones cost more and gain nothing on metric lines.
+const ZSTD_LEVEL: i32 = 1;
+/// The size of the match table, a quarter of this level's default. Metric lines repeat text from a few lines earlier. A
+/// smaller table favours those nearby matches, which saves 3% of the bytes. It also fits in the L1 cache.
+const ZSTD_HASH_LOG: u32 = 11;
+
+/// The compressors of the process.
+pub(super) static COMPRESSORS: LazyLock<CompressorPool> = LazyLock::new(CompressorPool::default);
+
+/// A batch in the form in which it is stored and sent.
+#[derive(Debug)]
+pub struct Sealed {
+    pub(super) link_set: usize,
+    pub(super) lines: u32,
+    /// Number of lines that are not copies.
+    pub(super) originals: u32,
+    pub(super) raw_bytes: u32,
+    pub(super) encoding: Encoding,
+    pub(super) body: Bytes,
+    /// The uncompressed lines, if still in memory. They save decompression when a link sends the batch immediately.
+    pub(super) plain: Option<Bytes>,
+    pub(super) checksum: u32,
+    pub(super) accepted_at: Period,
+    pub(super) timestamps: (i64, i64),
+    pub(super) inputs: [u32; Input::ALL.len()],
+    pub(super) dead_letters: Vec<NewDeadLetter>,
+    /// See [`forwarder::Label::is_unawaited`].
+    pub is_unawaited: bool,
+    pub(super) is_to_be_joined: bool,
+}
+
+impl Sealed {
+    /// Wraps a batch that another node sealed, without recompressing it. The tuple contains its acceptance period and
+    /// timestamp bounds, as in [`RawBatch`].
+    pub fn passed(
+        part: &Part,
+        encoding: Encoding,
+        link_set: usize,
+        (accepted_at, timestamps): (Period, (i64, i64)),
+        inputs: [u32; Input::ALL.len()],
+    ) -> Self {
+        // Copy the bytes. A slice would keep the whole read buffer in memory.
+        let body = Bytes::copy_from_slice(&part.body);
+        let plain = part.plain.clone();
+        let (lines, raw_bytes) = (part.lines, part.raw_bytes);
+        let checksum = crc32c(&body);
+        let dead_letters = Vec::new();
+        Self {
+            link_set,
+            lines,
+            originals: lines,
+            raw_bytes,
+            encoding,
+            body,
+            plain,
+            checksum,
+            accepted_at,
+            timestamps,
+            inputs,
+            dead_letters,
+            is_unawaited: false,
+            is_to_be_joined: false,
+        }
+    }
+
+    /// Wraps another node's lines for a shard. They stay uncompressed, because the commit joins them with other lines.
+    pub fn to_be_joined(mut batch: RawBatch, link_set: usize) -> Self {
+        let raw = Bytes::from(std::mem::take(&mut batch.raw));
+        Self { is_to_be_joined: true, ..Self::new(batch, link_set, raw.clone(), (Encoding::Plain, raw)) }
+    }
+
+    fn new(batch: RawBatch, link_set: usize, raw: Bytes, (encoding, body): (Encoding, Bytes)) -> Self {
+        Self {
+            link_set,
+            lines: batch.lines,
+            originals: batch.lines - batch.copies,
+            raw_bytes: u32::try_from(raw.len()).unwrap_or(u32::MAX),
+            encoding,
+            checksum: crc32c(&body),
+            body,
+            plain: Some(raw),
+            accepted_at: batch.accepted_at,
+            timestamps: batch.timestamps,
+            inputs: batch.inputs,
+            dead_letters: batch.dead_letters,
+            is_unawaited: false,
+            is_to_be_joined: false,
+        }
+    }
+
+    /// The batch as the tallies count it.
+    pub(super) fn amount(&self) -> Amount {
+        let bytes = i64::try_from(self.body.len()).unwrap_or(i64::MAX);
+        Amount { batches: 1, lines: i64::from(self.lines), bytes }
+    }
+
+    /// The minimum and maximum timestamp, unless the batch contains only metadata.
+    pub fn timestamps(&self) -> Option<(i64, i64)> {
+        Some(self.timestamps).filter(|&(earliest, latest)| (1..=latest).contains(&earliest))
+    }
+
+    /// Memory used by the body.
+    pub fn body_bytes(&self) -> usize {
+        self.body.len()
+    }
+
+    /// Keeps the uncompressed content only if it fits in `room_bytes`, and subtracts its size from that budget.
+    pub fn keep_plain_within(&mut self, room_bytes: &mut usize) {
+        self.plain.take_if(|plain| plain.len() > *room_bytes);
+        *room_bytes -= self.plain.as_ref().map_or(0, Bytes::len);
+    }
+
+    /// Approximate disk space used by the batch.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        self.body.len() as u64
+    }
+}
+
+impl RawBatch {
+    /// Compresses the batch for the links in [`crate::SpoolConfig::link_sets`] at index `link_set`.
+    pub fn seal(self, link_set: usize) -> Sealed {
+        COMPRESSORS.seal(self, link_set)
+    }
+}
+
+/// Seals batches. It reuses its compressors and their buffers.
+#[derive(Default)]
+pub(super) struct CompressorPool(Mutex<Vec<BatchCompressor>>);
+
+/// A compressor and its output buffer. It compresses one batch at a time.
+struct BatchCompressor {
+    compressor: Compressor<'static>,
+    compressed: Vec<u8>,
+}
+
+impl CompressorPool {
+    /// Compresses `batch` for `link_set`.
+    pub(super) fn seal(&self, mut batch: RawBatch, link_set: usize) -> Sealed {
+        let raw = Bytes::from(std::mem::take(&mut batch.raw));
+        // Here zstd fails only if memory runs out. Then the lines are stored uncompressed.
+        let body = self.compress(&raw).unwrap_or_else(|_| (Encoding::Plain, raw.clone()));
+        Sealed::new(batch, link_set, raw, body)
+    }
+
+    /// Compresses `raw`. The result has no spare capacity, because it may stay in memory until its commit.
+    pub(super) fn compress(&self, raw: &[u8]) -> io::Result<(Encoding, Bytes)> {
+        let kept = self.0.lock().pop();
+        let mut compressor = match kept {
+            Some(compressor) => compressor,
+            None => BatchCompressor::new()?,
+        };
+        compressor.compressed.clear();
+        compressor.compressed.reserve(compress_bound(raw.len()));
+        compressor.compressor.compress_to_buffer(raw, &mut compressor.compressed)?;
+        let body = Encoding::pack(raw, &compressor.compressed);
+        self.0.lock().push(compressor);
+        Ok(body)
+    }
+}
+
+impl BatchCompressor {
+    fn new() -> io::Result<Self> {
+        let mut compressor = Compressor::new(ZSTD_LEVEL)?;
+        compressor.include_checksum(true)?;
+        compressor.set_parameter(CParameter::HashLog(ZSTD_HASH_LOG))?;
+        Ok(Self { compressor, compressed: Vec::new() })
+    }
+}

@@ -1,0 +1,154 @@
+//! Finds and reads held batches, and records their replay history as space-separated markers in `delivery.reason`.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use forwarder::batch::count_metrics;
+use forwarder::{Wall, remote_write};
+use rusqlite::{Connection, OptionalExtension, Row, params};
+use topology::model::Pattern;
+
+use crate::tables::bodies::BodyReader;
+use crate::tables::schema::{self, HELD, Names};
+use crate::{Number, RawBatch};
+
+/// Marks a delivery that a replay added. The marker stays while the link holds the batch.
+pub(crate) const REPLAYED: &str = "replayed";
+/// Followed by a pattern: a replay has copied the lines that match it.
+pub(crate) const MATCHED: &str = "match:";
+/// Followed by the id of a held batch: this batch is a copy of some of its lines.
+pub(crate) const COPY_OF: &str = "copy:";
+
+/// Adds markers to a queued or held delivery.
+pub(crate) fn mark(tx: &Connection, link: i64, batch: i64, marks: &str) -> Result<(), rusqlite::Error> {
+    let sql = "UPDATE delivery SET reason = concat_ws(' ', reason, ?3)
+               WHERE link = ?1 AND state IN (0, 2) AND batch = ?2";
+    tx.prepare_cached(sql)?.execute((link, batch, marks)).map(drop)
+}
+
+/// When the next hop confirmed a batch, if the link holds it.
+pub(crate) fn confirmed_at(db: &Connection, link: i64, batch: i64) -> Result<Option<Wall>, rusqlite::Error> {
+    let sql = "SELECT confirmed_ms FROM delivery WHERE link = ?1 AND state = 2 AND batch = ?2";
+    db.prepare_cached(sql)?.query_row([link, batch], |row| row.get(0).map(Wall)).optional()
+}
+
+/// The retention time of a link's held batches, if stored. It still applies after the link is removed.
+pub(crate) fn time(db: &Connection, link: i64) -> Result<Option<Duration>, rusqlite::Error> {
+    let mut read = db.prepare_cached("SELECT hold_ms FROM link WHERE id = ?1")?;
+    let ms: Option<i64> = read.query_row([link], |row| row.get(0))?;
+    Ok(ms.map(|ms| Duration::from_millis(ms.unsigned_abs())))
+}
+
+/// A held batch.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HeldBatch {
+    pub(crate) batch: i64,
+    pub(crate) link: i64,
+    /// When the next hop confirmed it.
+    pub(crate) confirmed_at: Wall,
+    /// The latest timestamp of its lines, in seconds since the Unix epoch.
+    pub(crate) timestamp_max: i64,
+}
+
+/// Whether a link other than the one in row `link` needs or holds `batch`.
+pub(crate) fn is_shared(db: &Connection, link: i64, batch: i64) -> Result<bool, rusqlite::Error> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM link CROSS JOIN delivery
+               WHERE link.id <> ?1 AND delivery.link = link.id AND delivery.state IN (0, 1, 2)
+                   AND delivery.batch = ?2)";
+    db.prepare_cached(sql)?.query_row([link, batch], |row| row.get(0))
+}
+
+/// The first held batch of any link that was confirmed at `from` or later.
+pub(crate) fn first_confirmed_from(db: &Connection, from: Wall) -> Result<Option<i64>, rusqlite::Error> {
+    let sql =
+        "SELECT min((SELECT batch FROM delivery WHERE link = link.id AND state = 2 AND confirmed_ms >= ?1
+                           ORDER BY batch LIMIT 1)) FROM link";
+    db.query_row(sql, [from.0], |row| row.get(0))
+}
+
+/// The oldest batch that one of `links` holds, and that is not `pinned` by a replay.
+pub(crate) fn oldest(
+    db: &Connection,
+    links: &[i64],
+    pinned: &Range<i64>,
+) -> Result<Option<HeldBatch>, rusqlite::Error> {
+    let mut first = db.prepare_cached(
+        "SELECT batch, confirmed_ms, coalesce((SELECT timestamp_max FROM batch WHERE id = delivery.batch), 0)
+         FROM delivery WHERE link = ?1 AND state = 2 AND batch >= ?2 ORDER BY batch LIMIT 1",
+    )?;
+    let mut oldest: Option<HeldBatch> = None;
+    for &link in links {
+        let held = |row: &Row<'_>| {
+            Ok(HeldBatch {
+                batch: row.get(0)?,
+                link,
+                confirmed_at: Wall(row.get(1)?),
+                timestamp_max: row.get(2)?,
+            })
+        };
+        let first = match first.query_row([link, i64::MIN], held).optional()? {
+            Some(found) if pinned.contains(&found.batch) => {
+                first.query_row([link, pinned.end], held).optional()?
+            }
+            found => found,
+        };
+        oldest = oldest.into_iter().chain(first).min_by_key(|held| held.batch);
+    }
+    Ok(oldest)
+}
+
+/// Lines of a held batch.
+pub(crate) struct HeldLines {
+    /// The batch's origin, epoch and sequence number.
+    pub(crate) number: Number,
+    /// The comma-separated nodes that it passed through.
+    pub(crate) hops: Option<String>,
+    pub(crate) batch: RawBatch,
+}
+
+impl HeldLines {
+    /// Reads the lines that match `pattern` from batch `id`, held by the link in row `link`. Returns `None` if there
+    /// are none or the body is corrupt.
+    pub(crate) fn read(
+        db: &Connection,
+        names: &mut Names,
+        bodies: &mut BodyReader,
+        (link, id): (i64, i64),
+        pattern: Option<&Pattern>,
+    ) -> Result<Option<Self>, rusqlite::Error> {
+        let mut held = db.prepare_cached(schema::LEASE)?;
+        let held =
+            held.query_row(params![link, HELD, id, id], |row| schema::read_batch(row, names, bodies, db));
+        let Some(batch) = held.optional()?.and_then(|(_, batch)| batch) else { return Ok(None) };
+        let mut raw = Vec::new();
+        let (Ok(()), Some(label), [part]) = (batch.append_content(&mut raw), &batch.label, &batch.parts[..])
+        else {
+            return Ok(None);
+        };
+        if let Some(pattern) = pattern {
+            raw = matching(&raw, pattern);
+        }
+        let lines = count_metrics(&raw);
+        if lines == 0 {
+            return Ok(None);
+        }
+        let timestamps = "SELECT timestamp_min, timestamp_max FROM batch WHERE id = ?1";
+        let timestamps =
+            db.prepare_cached(timestamps)?.query_row([id], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        Ok(Some(Self {
+            number: Number { origin: label.origin.clone(), epoch: label.epoch, seq: part.seq },
+            hops: (!label.hops.is_empty()).then(|| label.hops.join(",")),
+            batch: RawBatch { raw, lines, accepted_at: batch.accepted(), timestamps, ..RawBatch::default() },
+        }))
+    }
+}
+
+/// The lines whose metric name matches.
+fn matching(lines: &[u8], pattern: &Pattern) -> Vec<u8> {
+    if remote_write::is_request(lines) {
+        return remote_write::select_by_name(lines, |name| pattern.matches(name)).unwrap_or_default();
+    }
+    let name = |line: &[u8]| line.iter().position(|&byte| byte == b' ').unwrap_or(line.len());
+    let lines = lines.split_inclusive(|&byte| byte == b'\n');
+    lines.filter(|line| pattern.matches(&line[..name(line)])).flatten().copied().collect()
+}

@@ -1,0 +1,296 @@
+//! Maps each link in the topology to a row in the `link` table. A backlog belongs to a row, so a renamed link keeps its
+//! backlog if its row gets the new name.
+//!
+//! A link that is removed from the topology may leave an orphaned backlog. A new link on the same queue takes it over
+//! if there is exactly one such link and one such backlog, and if its `match` covers those metrics. Backlogs orphaned
+//! at an earlier startup are considered only if there is no newer one. If there is no orphaned backlog, the same rule
+//! applies to a removed link's held batches.
+//!
+//! Ring shards have [their own rules](heirs_of_shards).
+//!
+//! A link that existed at the previous startup never takes over a backlog. Otherwise removing an archive link would
+//! send days of metrics twice.
+
+use rusqlite::{Connection, params};
+use topology::model::{LinkFilter, ShardLink, heirs_of_shards, takes_metrics_of};
+
+use crate::{LinkConfig, SpoolConfig};
+
+/// The rows of the table `link`, each with the link of the topology that it belongs to.
+#[derive(Debug)]
+pub(crate) struct LinkRows(Vec<LinkRow>);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct LinkRow {
+    id: i64,
+    name: String,
+    queue: String,
+    confirmed_ms: Option<i64>,
+    /// The link's space-separated `match` patterns. If they are unknown, the link may have carried any metric.
+    patterns: Option<String>,
+    /// Retention of its held batches in milliseconds, if known.
+    hold_ms: Option<i64>,
+    /// Whether the retention was inherited from a link that this link replaced.
+    is_hold_inherited: bool,
+    /// Whether it has a backlog or set-aside batches.
+    has_backlog: bool,
+    /// Whether it holds batches that the next hop has confirmed.
+    holds_confirmed: bool,
+    /// Whether its link is in the topology. During assignment, this still refers to the previous startup.
+    is_declared: bool,
+    /// Its link's number in the topology, or `None` if the link was removed.
+    link: Option<usize>,
+    /// Its old name, if a new link took over its backlog.
+    adopted_from: Option<String>,
+}
+
+/// A link of the topology, with the queue that it carries.
+struct Declared<'a> {
+    name: &'a str,
+    queue: &'a str,
+    takes: &'a LinkFilter,
+}
+
+impl LinkRows {
+    /// Brings the table up to date with the links of `config`.
+    pub(crate) fn declare(tx: &Connection, config: &SpoolConfig) -> Result<Self, rusqlite::Error> {
+        let mut rows = Self::read(tx)?;
+        rows.assign(config);
+        if !config.is_from_file {
+            rows.0.iter_mut().for_each(|row| row.declare(row.link.map(|link| &config.links[link])));
+        }
+        rows.write(tx)?;
+        Ok(rows)
+    }
+
+    /// The row of each link, in the order of the topology.
+    pub(crate) fn ids(&self) -> Vec<i64> {
+        let mut owned: Vec<_> = self.0.iter().filter_map(|row| Some((row.link?, row.id))).collect();
+        owned.sort_unstable();
+        owned.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Logs each backlog that a new link took over, and each orphaned backlog.
+    pub(crate) fn log(&self, config: &SpoolConfig) {
+        for row in &self.0 {
+            if let Some(from) = &row.adopted_from {
+                tracing::info!(
+                    from,
+                    to = row.name,
+                    queue = row.queue,
+                    "a new link replaces an old one in the topology and takes over its metrics"
+                );
+            } else if row.is_orphaned() {
+                tracing::warn!(
+                    link = row.name,
+                    queue = row.queue,
+                    "a backlog is orphaned because its link is no longer in the topology; to send it over another link, run: {}",
+                    config.move_command(&row.name, &row.queue).0
+                );
+            }
+        }
+    }
+
+    fn read(tx: &Connection) -> Result<Self, rusqlite::Error> {
+        let sql = "SELECT id, name, queue, confirmed_ms, declared,
+                          EXISTS (SELECT 1 FROM delivery WHERE delivery.link = link.id AND delivery.state IN (0, 1))
+                       OR EXISTS (SELECT 1 FROM tally WHERE link = link.id AND reason = 'salvage' AND batches > 0),
+                          EXISTS (SELECT 1 FROM delivery WHERE delivery.link = link.id AND delivery.state = 2),
+                          patterns, hold_ms, inherited IS 1
+                   FROM link ORDER BY id";
+        let mut rows = tx.prepare(sql)?;
+        let rows = rows.query_map([], |row| {
+            Ok(LinkRow {
+                id: row.get(0)?,
+                name: row.get(1)?,
+                queue: row.get(2)?,
+                confirmed_ms: row.get(3)?,
+                is_declared: row.get(4)?,
+                has_backlog: row.get(5)?,
+                holds_confirmed: row.get(6)?,
+                patterns: row.get(7)?,
+                hold_ms: row.get(8)?,
+                is_hold_inherited: row.get(9)?,
+                link: None,
+                adopted_from: None,
+            })
+        })?;
+        rows.collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Deletes all rows and inserts them again, because two links may swap their names.
+    fn write(&self, tx: &Connection) -> Result<(), rusqlite::Error> {
+        tx.execute("DELETE FROM link", [])?;
+        let mut insert = tx.prepare(
+            "INSERT INTO link (id, name, queue, confirmed_ms, declared, patterns, hold_ms, inherited)
+             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
+        )?;
+        self.0.iter().try_for_each(|row| {
+            let LinkRow { id, name, queue, confirmed_ms, is_declared, patterns, hold_ms, .. } = row;
+            let values =
+                params![id, name, queue, confirmed_ms, is_declared, patterns, hold_ms, row.is_hold_inherited];
+            insert.execute(values).map(drop)
+        })
+    }
+
+    fn assign(&mut self, config: &SpoolConfig) {
+        let declared: Vec<Declared<'_>> = (0..config.links.len())
+            .map(|link| Declared {
+                name: &config.links[link].name,
+                queue: config.queue_of(link),
+                takes: &config.links[link].takes,
+            })
+            .collect();
+        let is_same = |row: &LinkRow, link: &Declared<'_>| row.queue == link.queue && row.name == link.name;
+        // A re-added link counts as new if its old row is empty, so that reverting a rename moves the backlog back.
+        self.claim(&declared, |row, link| is_same(row, link) && (row.is_declared || row.has_batches()));
+        // A link name includes its queue, except for the default queue, which may have changed.
+        self.claim(&declared, |row, link| {
+            row.queue == link.queue
+                && (row.name == with_queue(link.name, link.queue)
+                    || link.name == with_queue(&row.name, &row.queue))
+        });
+        // The topology no longer has the row's queue, so the queue was renamed.
+        let is_declared = |queue: &str| config.queues.iter().any(|declared| declared.name == queue);
+        self.claim(&declared, |row, link| row.name == link.name && !is_declared(&row.queue));
+        for queue in &config.queues {
+            self.pair_shards(&declared, &queue.name);
+            self.adopt(&declared, &queue.name, |row| row.has_backlog);
+            self.adopt(&declared, &queue.name, |row| row.holds_confirmed && !row.has_backlog);
+        }
+        self.claim(&declared, is_same);
+        self.rename(&declared);
+    }
+
+    /// Gives each link without a row the first free row that `fits`.
+    fn claim(&mut self, declared: &[Declared<'_>], fits: impl Fn(&LinkRow, &Declared<'_>) -> bool) {
+        for (number, link) in declared.iter().enumerate() {
+            if self.has_row(number) {
+                continue;
+            }
+            if let Some(row) = self.0.iter_mut().find(|row| row.link.is_none() && fits(row, link)) {
+                row.link = Some(number);
+            }
+        }
+    }
+
+    /// Assigns a removed link's row to a new link on the same queue, if there is exactly one new link and one row that
+    /// `has_batches`.
+    fn adopt(&mut self, declared: &[Declared<'_>], queue: &str, has_batches: impl Fn(&LinkRow) -> bool) {
+        let new: Vec<usize> = self.new_links(declared, queue).collect();
+        // If links were removed since the previous startup, the new link replaces one of them, never an older link.
+        let is_replaced = self.gone_rows(queue).any(|(_, row)| row.is_declared);
+        let is_orphan = |(_, row): &(usize, &LinkRow)| has_batches(row) && (row.is_declared || !is_replaced);
+        let orphans: Vec<_> = self.gone_rows(queue).filter(is_orphan).collect();
+        if let (&[link], &[(place, orphan)]) = (&*new, &*orphans)
+            && orphan.fits(declared, link)
+        {
+            self.hand_over(place, declared, link);
+        }
+    }
+
+    /// Assigns each new shard on a queue the row of the shard that it replaces.
+    fn pair_shards(&mut self, declared: &[Declared<'_>], queue: &str) {
+        let gone =
+            self.gone_rows(queue).filter(|(_, row)| row.is_declared).map(|(place, row)| (place, &*row.name));
+        let new = self.new_links(declared, queue).map(|link| (link, declared[link].name));
+        for (place, link) in heirs_of_shards(gone, new) {
+            self.hand_over(place, declared, link);
+        }
+    }
+
+    /// Assigns the row at index `place` to a new link.
+    fn hand_over(&mut self, place: usize, declared: &[Declared<'_>], link: usize) {
+        let row = &mut self.0[place];
+        let from = row.name.clone();
+        row.adopted_from = row.has_batches().then(|| from.clone());
+        row.link = Some(link);
+        // If an empty row already has the link's name, the two rows swap names.
+        let Declared { name, queue, .. } = declared[link];
+        let former = |row: &&mut LinkRow| row.link.is_none() && row.queue == queue && row.name == name;
+        if let Some(former) = self.0.iter_mut().find(former) {
+            former.name = from;
+        }
+    }
+
+    /// The numbers of the links of a queue that have no row yet.
+    fn new_links(&self, declared: &[Declared<'_>], queue: &str) -> impl Iterator<Item = usize> {
+        (0..declared.len()).filter(move |&link| declared[link].queue == queue && !self.has_row(link))
+    }
+
+    /// The unassigned rows of a queue, with their indices.
+    fn gone_rows(&self, queue: &str) -> impl Iterator<Item = (usize, &LinkRow)> {
+        self.0.iter().enumerate().filter(move |(_, row)| row.link.is_none() && row.queue == queue)
+    }
+
+    /// Updates each row with its link's current name and queue. Adds a row for each link that has none.
+    fn rename(&mut self, declared: &[Declared<'_>]) {
+        for row in &mut self.0 {
+            match row.link {
+                Some(link) => {
+                    row.name = declared[link].name.to_owned();
+                    row.queue = declared[link].queue.to_owned();
+                }
+                None if declared.iter().any(|link| link.name == row.name) => {
+                    row.name = with_queue(&row.name, &row.queue);
+                }
+                None => {}
+            }
+        }
+        for (number, link) in declared.iter().enumerate() {
+            if !self.has_row(number) {
+                let id = self.0.iter().map(|row| row.id).max().unwrap_or(0) + 1;
+                self.0.push(LinkRow {
+                    id,
+                    name: link.name.to_owned(),
+                    queue: link.queue.to_owned(),
+                    link: Some(number),
+                    ..LinkRow::default()
+                });
+            }
+        }
+    }
+
+    fn has_row(&self, link: usize) -> bool {
+        self.0.iter().any(|row| row.link == Some(link))
+    }
+}
+
+impl LinkRow {
+    /// Stores the link's settings, which still apply after the link is removed.
+    fn declare(&mut self, link: Option<&LinkConfig>) {
+        self.is_declared = link.is_some();
+        let Some(link) = link else { return };
+        self.patterns = Some(link.takes.stored());
+        self.is_hold_inherited =
+            link.hold.is_none() && (self.is_hold_inherited || self.adopted_from.is_some());
+        if !self.is_hold_inherited {
+            let time_ms = link.hold.map_or(0, |hold| hold.time.as_millis());
+            self.hold_ms = Some(i64::try_from(time_ms).unwrap_or(i64::MAX));
+        }
+    }
+
+    /// Whether link number `heir` would get the metrics of this row's link.
+    fn fits(&self, declared: &[Declared<'_>], heir: usize) -> bool {
+        if [&self.name, declared[heir].name].into_iter().any(|name| ShardLink::parse(name).is_some()) {
+            return false;
+        }
+        let links = declared
+            .iter()
+            .map(|link| if link.queue == self.queue { link.takes.clone() } else { LinkFilter::default() });
+        takes_metrics_of(&links.collect::<Vec<_>>(), heir, self.patterns.as_deref().unwrap_or_default())
+    }
+
+    fn has_batches(&self) -> bool {
+        self.has_backlog || self.holds_confirmed
+    }
+
+    fn is_orphaned(&self) -> bool {
+        self.link.is_none() && self.has_backlog
+    }
+}
+
+/// The name of `link` for its backlog of `queue`, if that is not the default queue.
+fn with_queue(link: &str, queue: &str) -> String {
+    format!("{link}:{queue}")
+}

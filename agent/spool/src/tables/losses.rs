@@ -1,0 +1,194 @@
+//! The loss list: when metrics were dropped, how many, on which link, and why. It is stored in the spool file and
+//! bounded in length.
+//!
+//! Consecutive drops with the same link and reason are combined, so that a long outage is one entry. An entry's time
+//! range is when the lost metrics were accepted, not their own timestamps. For live metrics both match the gap in the
+//! graphs, but a single sender with an unset clock would stretch the timestamp range back to 1970.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::{Period, Wall};
+use rusqlite::{Connection, params};
+use serde::{Deserialize, Serialize};
+
+use crate::Amount;
+use crate::tables::tally::NODE;
+
+/// Maximum number of entries. Beyond that the oldest are deleted.
+const KEPT_MAX: i64 = 1000;
+/// A drop within this time of the last one belongs to the same loss.
+const GAP: Duration = Duration::from_secs(10 * 60);
+
+/// Why metrics were dropped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", prefix = "dropped:")]
+pub enum DropReason {
+    /// The spool reached its limit and dropped its oldest batches.
+    SpoolLimit,
+    /// The link's backlog reached the link's own limit, and the link dropped its oldest batches.
+    LinkLimit,
+    /// The set-aside batches reached their limit.
+    SetAsideLimit,
+    /// They waited longer than the `max_age` of their link.
+    Expired,
+    /// An operator discarded them.
+    Discarded,
+    /// Their data is corrupt, or they were in an unreadable part of the file.
+    Corrupt,
+    /// They arrived while the spool was full, over an input without backpressure such as UDP. They were never accepted.
+    SpoolFull,
+    /// They arrived over UDP faster than the agent could read them, and the kernel dropped them. Each datagram counts
+    /// as one.
+    UdpBuffer,
+    /// This node rejected them although their sender has a receipt, and they did not fit into the dead letters.
+    Refused,
+    /// They arrived while the agent was draining, and their sender did not request a receipt.
+    Drained,
+    /// A broker confirmed them, but no node that consumes the queue has a record of them. Each message counts as one.
+    AtBroker,
+}
+
+impl DropReason {
+    /// Every reason for which a link loses metrics.
+    pub const OF_LINKS: [Self; 6] = [
+        Self::SpoolLimit,
+        Self::LinkLimit,
+        Self::SetAsideLimit,
+        Self::Expired,
+        Self::Discarded,
+        Self::Corrupt,
+    ];
+
+    /// Every reason for which a node loses metrics before it accepts them.
+    pub const OF_NODE: [Self; 5] =
+        [Self::SpoolFull, Self::UdpBuffer, Self::Refused, Self::Drained, Self::AtBroker];
+
+    /// Its name in metrics, in JSON and in the list.
+    pub fn as_str(self) -> &'static str {
+        self.account().trim_start_matches("dropped:")
+    }
+
+    /// Its name in the tallies.
+    pub(crate) fn account(self) -> &'static str {
+        self.into()
+    }
+}
+
+impl fmt::Display for DropReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// An entry in the loss list. Its timestamps are [`Wall::EPOCH`] if they were lost to corruption.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loss {
+    /// The link that lost them; empty if they were never accepted, or if it is unknown.
+    pub link: String,
+    /// A [`DropReason`].
+    pub reason: String,
+    /// When the first of them were dropped.
+    pub began_ms: Wall,
+    /// When the last of them were dropped.
+    pub ended_ms: Wall,
+    /// Batches.
+    pub batches: i64,
+    /// Number of metrics, or 0 if the count was lost to corruption.
+    pub lines: i64,
+    /// When the first lost metric was accepted.
+    pub accepted_first_ms: Wall,
+    /// When the last lost metric was accepted.
+    pub accepted_last_ms: Wall,
+}
+
+/// Metrics of one origin that are dropped together.
+#[derive(Debug, Clone)]
+pub(crate) struct Dropped {
+    pub(crate) origin: Arc<str>,
+    pub(crate) reason: DropReason,
+    pub(crate) amount: Amount,
+    /// When the first and the last of them were accepted.
+    pub(crate) accepted_at: Period,
+    /// When they are dropped.
+    pub(crate) at: Wall,
+}
+
+/// Adds a drop of the link in row `link` to the latest loss, or begins a new loss.
+pub(crate) fn add(tx: &Connection, link: i64, dropped: &Dropped) -> Result<(), rusqlite::Error> {
+    let Dropped { reason, amount, accepted_at, at, .. } = dropped;
+    let reason = reason.as_str();
+    let Amount { batches, lines, .. } = amount;
+    let Period { first, last } = accepted_at;
+    let goes_on = tx
+        .prepare_cached(
+            "UPDATE loss SET began_ms = min(began_ms, ?3), ended_ms = max(ended_ms, ?3),
+                 batches = batches + ?4, lines = lines + ?5,
+                 accepted_first_ms = min(accepted_first_ms, ?6), accepted_last_ms = max(accepted_last_ms, ?7)
+             WHERE id = (SELECT id FROM loss WHERE link = ?1 AND reason = ?2 ORDER BY id DESC LIMIT 1)
+               AND ended_ms >= ?8",
+        )?
+        .execute(params![link, reason, at.0, batches, lines, first.0, last.0, (*at - GAP).0])?;
+    if goes_on == 0 {
+        tx.prepare_cached(
+            "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
+             VALUES (?1, ?2, ?3, ?3, ?4, ?5, ?6, ?7)",
+        )?
+        .execute(params![link, reason, at.0, batches, lines, first.0, last.0])?;
+        tx.execute("DELETE FROM loss WHERE id <= ?1", [tx.last_insert_rowid() - KEPT_MAX])?;
+    }
+    Ok(())
+}
+
+/// Records that corruption may have lost an unknown number of metrics.
+pub(crate) fn add_uncounted(tx: &Connection, at: Wall) -> Result<(), rusqlite::Error> {
+    let (reason, amount) = (DropReason::Corrupt, Amount::default());
+    add(tx, NODE, &Dropped { origin: Arc::default(), reason, amount, accepted_at: Period::default(), at })
+}
+
+/// Restores the entries missing from a corrupt loss list, using the drop counts in the tallies.
+pub(crate) fn restore(tx: &Connection) -> Result<(), rusqlite::Error> {
+    tx.execute_batch(
+        "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
+         SELECT link, reason, 0, 0, CAST(total(batches) AS INTEGER), CAST(total(lines) AS INTEGER), 0, 0 FROM (
+             SELECT link, replace(reason, 'dropped:', '') AS reason, batches, lines FROM tally
+             WHERE tally.reason LIKE 'dropped:%'
+             UNION ALL SELECT link, reason, -batches, -lines FROM loss)
+         GROUP BY link, reason HAVING total(lines) > 0",
+    )
+}
+
+/// Removes a drop from the list, because the metrics turned out to be delivered.
+pub(crate) fn take_back(tx: &Connection, link: i64, dropped: &Dropped) -> Result<(), rusqlite::Error> {
+    let Dropped { reason, amount, at, .. } = dropped;
+    tx.prepare_cached(
+        "UPDATE loss SET batches = batches - ?4, lines = lines - ?5
+         WHERE id = (SELECT id FROM loss WHERE link = ?1 AND reason = ?2 AND ?3 BETWEEN began_ms AND ended_ms
+                     ORDER BY id DESC LIMIT 1)",
+    )?
+    .execute(params![link, reason.as_str(), at.0, amount.batches, amount.lines])?;
+    tx.prepare_cached("DELETE FROM loss WHERE lines <= 0 AND link = ?1")?.execute([link])?;
+    Ok(())
+}
+
+/// The losses that ended at `since` or later, newest first.
+pub(crate) fn since(db: &Connection, since: Wall) -> Result<Vec<Loss>, rusqlite::Error> {
+    let mut statement = db.prepare_cached(
+        "SELECT coalesce(name, ''), reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms
+         FROM loss LEFT JOIN link ON link.id = loss.link WHERE ended_ms >= ?1 ORDER BY loss.id DESC",
+    )?;
+    let losses = statement.query_map([since.0], |row| {
+        Ok(Loss {
+            link: row.get(0)?,
+            reason: row.get(1)?,
+            began_ms: Wall(row.get(2)?),
+            ended_ms: Wall(row.get(3)?),
+            batches: row.get(4)?,
+            lines: row.get(5)?,
+            accepted_first_ms: Wall(row.get(6)?),
+            accepted_last_ms: Wall(row.get(7)?),
+        })
+    })?;
+    losses.collect()
+}

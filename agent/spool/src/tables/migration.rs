@@ -1,0 +1,222 @@
+//! Opens the files of earlier releases. The owner migrates a file, and readers see it through views.
+//!
+//! A migration is one transaction, so a crash or a full disk leaves the old file intact. It does not read or write
+//! batches, so its duration and disk usage are independent of the backlog size. A migrated file has the same schema and
+//! root pages as a new file, which `file::header` relies on.
+
+mod records;
+
+use rusqlite::{Connection, TransactionBehavior, ffi};
+
+use crate::file::durable::checkpoint;
+use crate::tables::schema::{APPLICATION_ID, MAGIC, VERSION, corrupt};
+
+/// A released schema. Version 1 has two variants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Form {
+    /// Version 1 as written by release 079fea6.
+    Early1,
+    /// Version 1 as written by release e86179f.
+    Late1,
+    /// Versions 2 and 3. Version 3 has the same tables and one more kind of batch.
+    Unpacked,
+    /// [`VERSION`].
+    Present,
+}
+
+/// The links of [`Form::Early1`]. The name of a link ends with its queue, unless that is the default queue.
+const EARLY_LINKS: &str = "
+    WITH named AS (SELECT link.id, link.name, queue.name AS queue FROM main.link, main.queue
+                   WHERE substr(link.name, -length(queue.name) - 1) = ':' || queue.name)
+    INSERT INTO temp.link (id, name, declared, queue)
+    SELECT id, name, 1, coalesce(
+        (SELECT queue FROM named WHERE named.id = link.id),
+        (SELECT name FROM main.queue
+         ORDER BY name IN (SELECT queue FROM named WHERE named.name NOT LIKE 'subscribers:%'), id DESC), '')
+    FROM main.link";
+/// Corrects each link's queue from its newest batch, because the default queue may have changed.
+const EARLY_QUEUES: &str = "
+    UPDATE temp.link SET queue = coalesce((
+        SELECT queue.name FROM main.batch JOIN main.queue ON queue.id = batch.queue WHERE batch.id = (
+            SELECT batch FROM main.delivery WHERE delivery.link = link.id ORDER BY state DESC, batch DESC)), queue)";
+/// The owner of a [`Form::Early1`] file is the last origin with no batches received from other nodes.
+const EARLY_OWNER: &str = "
+    UPDATE temp.owner SET node = coalesce((
+        SELECT origin FROM main.identity WHERE origin NOT IN (
+            SELECT origin FROM main.identity WHERE id IN (SELECT identity FROM main.seen)) ORDER BY id DESC), '')";
+const EARLY_DELIVERIES: &str =
+    "CREATE TEMP VIEW delivery AS SELECT *, NULL AS confirmed_ms FROM main.delivery";
+/// The batches of all earlier forms.
+const UNPACKED_BATCHES: &str = "
+    CREATE TEMP VIEW batch AS
+        SELECT id, queue, identity, seq, lines, raw_bytes, stored_bytes, encoding, checksum, accepted_first_ms,
+               accepted_last_ms, timestamp_min, timestamp_max, hops, part_of, NULL AS block, NULL AS inline FROM main.batch";
+
+impl Form {
+    /// Identifies the schema of `db`. An unknown schema means corruption: SQLite does not notice a corrupted column
+    /// name.
+    fn of(db: &Connection) -> Result<Self, rusqlite::Error> {
+        let mut found = db.prepare("SELECT sql FROM main.sqlite_schema WHERE sql IS NOT NULL")?;
+        let found = found.query_map([], |row| Ok(without_comments(row.get_ref(0)?.as_str()?)))?;
+        let found: Vec<String> = found.collect::<Result<_, _>>()?;
+        let fits = |form: &Self| form.tables().iter().all(|(_, sql)| found.contains(sql));
+        let form = [Self::Present, Self::Unpacked, Self::Late1, Self::Early1].into_iter().find(fits);
+        form.ok_or_else(|| corrupt("the schema is corrupt"))
+    }
+
+    fn sql(self) -> String {
+        without_comments(match self {
+            Self::Early1 => include_str!("migration/079fea6.sql"),
+            Self::Late1 => include_str!("migration/e86179f.sql"),
+            Self::Unpacked => include_str!("migration/4ca7728.sql"),
+            Self::Present => include_str!("schema.sql"),
+        })
+    }
+
+    /// The name and the statement of each table.
+    fn tables(self) -> Vec<(String, String)> {
+        let table = |sql: &str| {
+            let name = sql.strip_prefix("CREATE TABLE ")?.split(' ').next()?;
+            Some((name.to_owned(), sql.to_owned()))
+        };
+        self.sql().split(';').map(str::trim).filter_map(table).collect()
+    }
+}
+
+/// SQLite stores each statement as it was written. Without comments and indentation, the whole schema fits into the
+/// first page of the file, which can be restored (see `file::header`).
+fn without_comments(sql: &str) -> String {
+    let lines = sql.lines().map(|line| line.split("--").next().unwrap_or_default());
+    lines.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ")
+}
+
+/// Checks that `db` has the tables of this release or of an earlier one.
+pub(crate) fn check_tables(db: &Connection) -> Result<(), rusqlite::Error> {
+    Form::of(db).map(drop)
+}
+
+/// Brings a new or an old file to [`VERSION`].
+pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
+    let version: i32 = db.pragma_query_value(None, "user_version", |row| row.get(0))?;
+    if version > VERSION {
+        // `file::header` does not see a version that is only in the write-ahead log.
+        let text = format!("the file has schema version {version}; reinstall the newer release");
+        return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_ERROR), Some(text)));
+    }
+    if version == 0 {
+        // This must be set before the first table is created.
+        db.pragma_update(None, "auto_vacuum", "INCREMENTAL")?;
+    }
+    db.pragma_update(None, "temp_store", "MEMORY")?;
+    let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    if version == 0 {
+        tx.execute_batch(&Form::Present.sql())?;
+    }
+    let form = Form::of(&tx)?;
+    match form {
+        Form::Early1 | Form::Late1 => upgrade_version_1(&tx, form)?,
+        Form::Unpacked => define_tables(&tx)?,
+        Form::Present => {}
+    }
+    tx.pragma_update(None, "application_id", APPLICATION_ID)?;
+    tx.pragma_update(None, "user_version", VERSION)?;
+    tx.commit()?;
+    if form != Form::Present {
+        // An earlier release leaves the file alone only once the version is in the main database file. If the disk is
+        // too full now, the next checkpoint writes it.
+        drop(checkpoint(db, "TRUNCATE"));
+        tracing::info!(
+            from = version,
+            to = VERSION,
+            "the spool was migrated to a new schema version; earlier releases cannot open it"
+        );
+    }
+    Ok(())
+}
+
+fn upgrade_version_1(tx: &Connection, form: Form) -> Result<(), rusqlite::Error> {
+    let records = records::convert(tx, form)?;
+    if form == Form::Early1 {
+        make_early_tables(tx, &["link", "owner"])?;
+        fill_early_tables(tx)?;
+        // In a new file, the root pages of these two tables belong to other tables.
+        tx.execute_batch(
+            "CREATE TEMP TABLE reject AS SELECT * FROM main.reject;
+             DROP TABLE main.reject; DROP TABLE main.seen; DELETE FROM main.link",
+        )?;
+    } else {
+        tx.execute("DELETE FROM seen", [])?;
+    }
+    define_tables(tx)?;
+    if form == Form::Early1 {
+        for table in ["link", "owner", "reject"] {
+            tx.execute_batch(&format!(
+                "INSERT INTO main.{table} SELECT * FROM temp.{table}; DROP TABLE temp.{table}"
+            ))?;
+        }
+    }
+    records::copy(&records, tx)
+}
+
+/// Updates each table definition and creates the missing tables. A non-empty table only gains or loses trailing NULL
+/// columns, so no row changes. See "Making Other Kinds Of Table Schema Changes" in SQLite's manual.
+fn define_tables(tx: &Connection) -> Result<(), rusqlite::Error> {
+    let cookie: i32 = tx.pragma_query_value(None, "schema_version", |row| row.get(0))?;
+    tx.pragma_update(None, "writable_schema", "ON")?;
+    let mut missing = Vec::new();
+    for (name, sql) in Form::Present.tables() {
+        if tx.execute("UPDATE main.sqlite_schema SET sql = ?2 WHERE name = ?1", [&name, &sql])? == 0 {
+            missing.push(sql);
+        }
+    }
+    tx.pragma_update(None, "schema_version", cookie.wrapping_add(1))?;
+    tx.pragma_update(None, "writable_schema", "RESET")?;
+    missing.iter().try_for_each(|sql| tx.execute_batch(sql))
+}
+
+/// Lets `db` read an old file with the current schema, except for its sequence number records. Temporary tables and
+/// views shadow the stored tables, so the file does not change.
+pub(crate) fn read_as_present(db: &Connection) -> Result<(), rusqlite::Error> {
+    db.pragma_update(None, "temp_store", "MEMORY")?;
+    let form = Form::of(db)?;
+    if form != Form::Present {
+        db.execute_batch(UNPACKED_BATCHES)?;
+    }
+    match form {
+        Form::Present | Form::Unpacked => Ok(()),
+        Form::Late1 => db.execute_batch(
+            "CREATE TEMP VIEW link AS
+             SELECT id, name, queue, confirmed_ms, declared, NULL AS patterns, NULL AS hold_ms, NULL AS inherited
+             FROM main.link",
+        ),
+        Form::Early1 => {
+            db.execute_batch(EARLY_DELIVERIES)?;
+            make_early_tables(db, &["link", "owner", "loss", "outage", "lost", "salvage"])?;
+            fill_early_tables(db)
+        }
+    }
+}
+
+/// Creates temporary versions of the named tables with the current schema.
+fn make_early_tables(db: &Connection, names: &[&str]) -> Result<(), rusqlite::Error> {
+    let mut tables = Form::Present.tables().into_iter().filter(|(name, _)| names.contains(&name.as_str()));
+    tables.try_for_each(|(_, sql)| db.execute_batch(&sql.replacen("TABLE", "TEMP TABLE", 1)))
+}
+
+/// Fills the temporary `link` and `owner` tables. The first steps matter most to a salvage, so they read the fewest
+/// pages.
+fn fill_early_tables(db: &Connection) -> Result<(), rusqlite::Error> {
+    db.execute("INSERT INTO temp.owner VALUES (?1, '', 0)", [MAGIC])?;
+    [EARLY_LINKS, EARLY_QUEUES, EARLY_OWNER].into_iter().try_for_each(|sql| db.execute_batch(sql))
+}
+
+/// Copies the sequence number records from the corrupt version 1 file `from`. Returns whether they were readable, or
+/// `None` for any other version.
+pub(crate) fn copy_old_records(
+    from: &Connection,
+    into: &Connection,
+) -> Result<Option<bool>, rusqlite::Error> {
+    let Ok(form @ (Form::Early1 | Form::Late1)) = Form::of(from) else { return Ok(None) };
+    let Ok(records) = records::convert(from, form) else { return Ok(Some(false)) };
+    records::copy(&records, into).map(|()| Some(true))
+}

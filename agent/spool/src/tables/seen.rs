@@ -1,0 +1,329 @@
+//! Sequence number records: which batches this node received or numbered itself, and the outcome of each. They are used
+//! for deduplication, and let `packetboat audit` identify a missing batch.
+//!
+//! Each node has a separate record, so that no node can use up another node's sequence numbers. A batch is a duplicate
+//! only if both its number and its checksum (`contents`) are recorded, so a new batch is never mistaken for one.
+//!
+//! The [send sequence numbers](forwarder::wire::SendSeq) of broker messages are stored in the same way.
+//!
+//! Each epoch belongs to a source: its origin, or `via NODE` if the topology does not route that origin through the
+//! sender. The sources share a bounded space budget, and each evicts its oldest rows (`bounds`). Duplicates of evicted
+//! entries are not detected.
+
+mod bounds;
+mod chunks;
+mod contents;
+mod record;
+mod sources;
+
+use forwarder::source::subscription::BatchId;
+use forwarder::{Epoch, Period};
+use rusqlite::{Connection, OptionalExtension, Row, params};
+
+use crate::Number;
+pub(crate) use bounds::{epochs_max, latest_possible, note_forgotten};
+pub use chunks::Chunks;
+pub(crate) use contents::each_batch;
+pub use record::Record;
+use sources::Sources;
+
+/// Number of epochs per origin in which missing batches are counted: the current epoch, and the epoch whose backlog
+/// preceded it.
+const EPOCHS_MISSED: usize = 2;
+
+/// The wildcard origin in the `forgotten` table.
+pub(crate) const ANY_ORIGIN: &str = "";
+
+/// The result of the duplicate check for a batch from another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Arrival {
+    /// Its sequence number is new.
+    New,
+    /// Its sequence number was seen before, with the same content.
+    Duplicate,
+    /// Its sequence number was seen before, but the checksum differs or was evicted.
+    Reused,
+}
+
+/// In-memory metadata about the records.
+#[derive(Debug)]
+pub(crate) struct SeenBatches {
+    sources: Sources,
+    /// The space budget for all records.
+    room_bytes: u64,
+    /// `seen.grown` of the most recently updated row.
+    last_growth: i64,
+    /// `content.grown` of the most recently updated row.
+    content_growth: u64,
+}
+
+impl SeenBatches {
+    /// Loads the metadata from the file. `max_size_bytes` is the spool limit.
+    pub(crate) fn count(db: &Connection, max_size_bytes: u64) -> Result<Self, rusqlite::Error> {
+        Ok(Self {
+            sources: Sources::read(db)?,
+            room_bytes: bounds::room_bytes(max_size_bytes),
+            last_growth: db.query_row("SELECT coalesce(max(grown), 0) FROM seen", [], |row| row.get(0))?,
+            content_growth: db
+                .query_row("SELECT coalesce(max(grown), 0) FROM content", [], |row| row.get(0))?,
+        })
+    }
+
+    /// Approximate file space used by the records.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.sources.all().map(|(_, source)| source.bytes).sum()
+    }
+
+    /// Looks up a batch in both `records`, and adds it to the first unless it is a duplicate. `content` is the checksum
+    /// of its lines.
+    pub(crate) fn enter(
+        &mut self,
+        tx: &Connection,
+        records: [&str; 2],
+        number: &Number,
+        content: u32,
+        accepted_at: Period,
+    ) -> Result<Arrival, rusqlite::Error> {
+        let is_known = is_in(tx, records[0], number)? || is_in(tx, records[1], number)?;
+        let is_same = is_known
+            && (contents::has(tx, number, content)? || is_in(tx, &Record::Unchecked.to_string(), number)?);
+        if is_same && !was_lost(tx, number)? {
+            return Ok(Arrival::Duplicate);
+        }
+        self.add(tx, records[0], number.epoch, &[number.seq], Some(accepted_at))?;
+        self.add_checksums(tx, &[BatchId { epoch: number.epoch, seq: number.seq, checksum: content }])?;
+        Ok(if is_known && !is_same { Arrival::Reused } else { Arrival::New })
+    }
+
+    /// Records the checksums of `batches`, whose sequence numbers must already have been added.
+    pub(crate) fn add_checksums(
+        &mut self,
+        tx: &Connection,
+        batches: &[BatchId],
+    ) -> Result<(), rusqlite::Error> {
+        for row in batches.chunk_by(contents::share_a_row) {
+            let bytes = contents::add(tx, row, self.content_growth)?;
+            self.content_growth += bytes;
+            self.sources.resize(row[0].epoch, 0, bytes);
+        }
+        Ok(())
+    }
+
+    /// Adds sequence numbers of one epoch to `record`. Sorted input is fastest. Outcomes are not recorded for an
+    /// evicted epoch.
+    pub(crate) fn add(
+        &mut self,
+        tx: &Connection,
+        record: &str,
+        epoch: Epoch,
+        seqs: &[u64],
+        accepted_at: Option<Period>,
+    ) -> Result<(), rusqlite::Error> {
+        self.sources.meet(tx, epoch, Record::source_of(record), accepted_at)?;
+        for seqs in seqs.chunk_by(|one, next| Chunks::of(*one) == Chunks::of(*next)) {
+            let chunk = Chunks::of(seqs[0]);
+            let (mut chunks, mut replaced_bytes) =
+                find(tx, record, epoch, chunk)?.unwrap_or_else(|| (Chunks::empty(chunk), 0));
+            if seqs.iter().filter(|seq| chunks.insert(**seq)).count() == 0 {
+                continue;
+            }
+            if chunks.is_complete() {
+                let (joined, bytes) = join(tx, record, epoch, chunk)?;
+                (chunks, replaced_bytes) = (joined, replaced_bytes + bytes);
+            }
+            self.write(tx, record, epoch, &chunks, replaced_bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Adds whole chunks of one epoch to `record`.
+    pub(crate) fn add_chunks(
+        &mut self,
+        tx: &Connection,
+        record: &str,
+        epoch: Epoch,
+        chunks: &Chunks,
+        accepted_at: Period,
+    ) -> Result<(), rusqlite::Error> {
+        if chunks.is_complete() {
+            self.sources.meet(tx, epoch, Record::source_of(record), Some(accepted_at))?;
+            return self.write(tx, record, epoch, chunks, 0);
+        }
+        let seqs: Vec<u64> = chunks.ranges().into_iter().flat_map(|(first, last)| first..=last).collect();
+        self.add(tx, record, epoch, &seqs, Some(accepted_at))
+    }
+
+    /// Writes a row that replaces `replaced_bytes` of existing rows, unless its epoch was evicted.
+    fn write(
+        &mut self,
+        tx: &Connection,
+        record: &str,
+        epoch: Epoch,
+        chunks: &Chunks,
+        replaced_bytes: u64,
+    ) -> Result<(), rusqlite::Error> {
+        let Some(facts) = self.sources.facts_mut(epoch) else { return Ok(()) };
+        self.last_growth += 1;
+        if record == &*facts.source {
+            facts.taken = self.last_growth;
+        }
+        let (bits, checksum) = chunks.to_row();
+        tx.prepare_cached(
+            "INSERT OR REPLACE INTO seen VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)",
+        )?
+        .execute(params![
+            epoch.0,
+            record,
+            chunks.first,
+            chunks.last,
+            bits,
+            checksum,
+            self.last_growth,
+            facts.source,
+            facts.accepted_at.map(|at| at.first.0),
+            facts.accepted_at.map(|at| at.last.0),
+            facts.forgotten_until.map(|until| until.0)
+        ])?;
+        let bytes = row_bytes(record.len() + bits.len() + facts.source.len());
+        self.sources.resize(epoch, replaced_bytes, bytes);
+        Ok(())
+    }
+
+    /// The runs in a `record` of send sequence numbers, newest first. Each start of a link begins a new run.
+    pub(crate) fn runs(&self, record: &str) -> Vec<Epoch> {
+        self.sources.get(record).map(|source| self.sources.last_taken(source)).unwrap_or_default()
+    }
+
+    /// Counts the missing batches of `origin`: the gaps between the sequence numbers that have arrived. Only the latest
+    /// epochs count, because gaps in earlier epochs are permanent and already known. The result is cached until the
+    /// origin's records change.
+    pub(crate) fn missing(&self, db: &Connection, origin: &str) -> Result<i64, rusqlite::Error> {
+        let Some(source) = self.sources.get(origin) else { return Ok(0) };
+        if let Some(missing) = source.missing.get() {
+            return Ok(missing);
+        }
+        let mut missing = 0_i64;
+        for epoch in self.sources.last_taken(source).into_iter().take(EPOCHS_MISSED) {
+            missing = missing.saturating_add_unsigned(gaps(db, origin, epoch)?);
+        }
+        source.missing.set(Some(missing));
+        Ok(missing)
+    }
+}
+
+/// Estimates the file space of a `seen` row with `length` bytes of text and bitmap. A third of each page may be empty.
+fn row_bytes(length: usize) -> u64 {
+    (length as u64 + 64) * 3 / 2
+}
+
+/// Reads the leading columns `first`, `last`, `bits` and `checksum`. Returns `None` if they are corrupt.
+pub(crate) fn read_chunks(row: &Row<'_>) -> Result<Option<Chunks>, rusqlite::Error> {
+    Ok(Chunks::from_row(row.get(0)?, row.get(1)?, row.get_ref(2)?.as_blob()?, row.get(3)?))
+}
+
+/// The row that contains `chunk`, and its size, unless the row is corrupt.
+fn find(
+    db: &Connection,
+    record: &str,
+    epoch: Epoch,
+    chunk: u64,
+) -> Result<Option<(Chunks, u64)>, rusqlite::Error> {
+    let found = db
+        .prepare_cached(
+            "SELECT first, last, bits, checksum, length(record) + length(bits) + length(source) FROM seen
+             WHERE record = ?1 AND epoch = ?2 AND first <= ?3 ORDER BY first DESC LIMIT 1",
+        )?
+        .query_row(params![record, epoch.0, chunk], |row| {
+            Ok(read_chunks(row)?.zip(Some(row_bytes(row.get(4)?))))
+        })
+        .optional()?;
+    Ok(found.flatten().filter(|(chunks, _)| chunks.last >= chunk))
+}
+
+/// Coalesces a complete chunk with adjacent complete chunks and deletes their rows. Also returns the size of those
+/// rows.
+fn join(tx: &Connection, record: &str, epoch: Epoch, chunk: u64) -> Result<(Chunks, u64), rusqlite::Error> {
+    let (mut first, mut last, mut bytes) = (chunk, chunk, 0);
+    for next in [chunk.saturating_sub(1), chunk + 1] {
+        if let Some((next, size)) = find(tx, record, epoch, next)?.filter(|(next, _)| next.is_complete()) {
+            (first, last, bytes) = (first.min(next.first), last.max(next.last), bytes + size);
+        }
+    }
+    tx.prepare_cached("DELETE FROM seen WHERE record = ?1 AND epoch = ?2 AND first > ?3 AND first <= ?4")?
+        .execute(params![record, epoch.0, first, last])?;
+    Ok((Chunks::complete(first, last), bytes))
+}
+
+/// The sequence numbers of an epoch in `record`, as ascending ranges. Starts at the row that contains `from`, and stops
+/// after the row that brings the total to `ranges_max` ranges.
+pub(crate) fn ranges(
+    db: &Connection,
+    record: &str,
+    epoch: Epoch,
+    from: u64,
+    ranges_max: usize,
+) -> Result<Vec<(u64, u64)>, rusqlite::Error> {
+    let first =
+        find(db, record, epoch, Chunks::of(from))?.map_or(Chunks::of(from), |(chunks, _)| chunks.first);
+    let mut rows = db.prepare_cached(
+        "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2 AND first >= ?3 ORDER BY first",
+    )?;
+    let (mut rows, mut ranges) = (rows.query(params![record, epoch.0, first])?, Vec::new());
+    while ranges.len() < ranges_max
+        && let Some(row) = rows.next()?
+    {
+        ranges.extend(read_chunks(row)?.iter().flat_map(Chunks::ranges).filter(|(_, last)| *last >= from));
+    }
+    Ok(ranges)
+}
+
+/// Calls `show` with the record, epoch and chunks of each intact row of batch sequence numbers.
+pub(crate) fn each_row(
+    db: &Connection,
+    mut show: impl FnMut(String, Epoch, Chunks),
+) -> Result<(), rusqlite::Error> {
+    let mut rows =
+        db.prepare("SELECT first, last, bits, checksum, record, epoch, source FROM seen WHERE record <> ?1")?;
+    let mut rows = rows.query([Record::Unchecked.to_string()])?;
+    while let Some(row) = rows.next()? {
+        let has_send_seqs = Record::of(row.get_ref(6)?.as_str()?).has_send_seqs();
+        if let Some(chunks) = read_chunks(row)?.filter(|_| !has_send_seqs) {
+            show(row.get(4)?, Epoch(row.get(5)?), chunks);
+        }
+    }
+    Ok(())
+}
+
+fn is_in(db: &Connection, record: &str, number: &Number) -> Result<bool, rusqlite::Error> {
+    let found = find(db, record, number.epoch, Chunks::of(number.seq))?;
+    Ok(found.is_some_and(|(chunks, _)| chunks.contains(number.seq)))
+}
+
+/// Records that a batch was lost to corruption, so that the spool accepts it if it is resent.
+pub(crate) fn note_lost(db: &Connection, epoch: Epoch, seq: u64) -> Result<(), rusqlite::Error> {
+    let sql = "INSERT OR IGNORE INTO lost (epoch, seq) VALUES (?1, ?2)";
+    db.prepare_cached(sql)?.execute(params![epoch.0, seq]).map(drop)
+}
+
+/// Whether the batch was recorded as lost. Deletes that entry, because the batch has arrived again.
+fn was_lost(tx: &Connection, number: &Number) -> Result<bool, rusqlite::Error> {
+    let sql = "DELETE FROM lost WHERE epoch = ?1 AND seq = ?2";
+    Ok(tx.prepare_cached(sql)?.execute(params![number.epoch.0, number.seq])? > 0)
+}
+
+/// Counts the sequence numbers missing between the lowest and the highest of an epoch in `record`.
+fn gaps(db: &Connection, record: &str, epoch: Epoch) -> Result<u64, rusqlite::Error> {
+    let sql = "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2 ORDER BY first";
+    let mut rows = db.prepare_cached(sql)?;
+    let (mut gaps, mut end) = (0_u64, None);
+    for chunks in rows.query_map(params![record, epoch.0], read_chunks)? {
+        for (first, last) in chunks?.iter().flat_map(Chunks::ranges) {
+            gaps = gaps.saturating_add(end.map_or(0, |end: u64| first.saturating_sub(end + 1)));
+            end = Some(last);
+        }
+    }
+    Ok(gaps)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,203 @@
+//! Sets of sequence numbers, as stored in the `seen` table. No I/O.
+
+use forwarder::crc::crc32c;
+use serde::{Deserialize, Serialize};
+
+/// Sequence numbers per chunk.
+const CHUNK: u64 = 4096;
+const WORDS: usize = 64;
+const BITS_BYTES: usize = WORDS * 8;
+
+/// Either a range of consecutive chunks whose numbers are all in the set, or a single chunk with a bitmap.
+///
+/// Chunk 1 starts at number 1, where a node starts counting. Chunk 0 contains only the number 0.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Chunks {
+    /// The first chunk.
+    pub(crate) first: u64,
+    /// The last chunk.
+    pub(crate) last: u64,
+    /// The bitmap of a single chunk. Empty if every number is in the set.
+    bits: Vec<u64>,
+}
+
+impl Chunks {
+    /// The chunk that a sequence number belongs to.
+    pub(crate) fn of(seq: u64) -> u64 {
+        seq.div_ceil(CHUNK)
+    }
+
+    /// An empty chunk.
+    pub fn empty(chunk: u64) -> Self {
+        Self { first: chunk, last: chunk, bits: vec![0; WORDS] }
+    }
+
+    /// A range of chunks that contain all their numbers.
+    pub(crate) fn complete(first: u64, last: u64) -> Self {
+        Self { first, last, bits: Vec::new() }
+    }
+
+    /// Converts ascending `ranges` to chunks.
+    pub(crate) fn of_ranges(ranges: &[(u64, u64)]) -> Vec<Self> {
+        let mut all: Vec<Self> = Vec::new();
+        for &(mut seq, last) in ranges {
+            while seq <= last {
+                let chunk = Self::of(seq);
+                if seq % CHUNK == 1 && chunk <= last / CHUNK {
+                    all.push(Self::complete(chunk, last / CHUNK));
+                    seq = last / CHUNK * CHUNK + 1;
+                    continue;
+                }
+                let mut chunks =
+                    all.pop_if(|known| known.last == chunk).unwrap_or_else(|| Self::empty(chunk));
+                chunks.insert(seq);
+                all.push(chunks);
+                seq += 1;
+            }
+        }
+        all
+    }
+
+    /// Reads a row. Returns `None` if it is corrupt.
+    pub(crate) fn from_row(first: u64, last: u64, bytes: &[u8], checksum: u32) -> Option<Self> {
+        let bits = match bytes.len() {
+            0 | BITS_BYTES => bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect(),
+            _ => bits_of_edges(bytes),
+        };
+        let chunks = Self { first, last, bits };
+        (chunks.checksum(bytes) == checksum).then_some(chunks)
+    }
+
+    /// The `bits` and `checksum` columns. `bits` stores the range boundaries if they are shorter than the bitmap.
+    pub(crate) fn to_row(&self) -> (Vec<u8>, u32) {
+        let mut bytes: Vec<u8> = self.edges().take(BITS_BYTES / 2).flat_map(u16::to_le_bytes).collect();
+        if matches!(bytes.len(), 0 | BITS_BYTES) {
+            bytes = self.bits.iter().flat_map(|word| word.to_le_bytes()).collect();
+        }
+        let checksum = self.checksum(&bytes);
+        (bytes, checksum)
+    }
+
+    /// The positions where a bit differs from the previous bit. They alternate between the start and the end of a
+    /// range.
+    fn edges(&self) -> impl Iterator<Item = u16> {
+        let mut before = 0;
+        self.bits.iter().take(WORDS).zip(0_u16..).flat_map(move |(&word, index)| {
+            let mut edges = word ^ ((word << 1) | std::mem::replace(&mut before, word >> 63));
+            std::iter::from_fn(move || {
+                let bit = u16::try_from(edges.trailing_zeros()).ok()?;
+                edges &= edges.checked_sub(1)?;
+                Some(index * 64 + bit)
+            })
+        })
+    }
+
+    fn checksum(&self, bits: &[u8]) -> u32 {
+        crc32c(&[&self.first.to_le_bytes()[..], &self.last.to_le_bytes(), bits].concat())
+    }
+
+    /// Whether every number in the chunks is in the set.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.bits.iter().all(|word| *word == u64::MAX)
+    }
+
+    /// Whether the set contains `seq`, which must belong to one of the chunks.
+    pub(crate) fn contains(&self, seq: u64) -> bool {
+        let (word, bit) = place(seq);
+        self.bits.get(word).is_none_or(|bits| bits & bit != 0)
+    }
+
+    /// Adds `seq`, which must belong to one of the chunks. Returns whether it is new.
+    pub fn insert(&mut self, seq: u64) -> bool {
+        let is_new = !self.contains(seq);
+        let (word, bit) = place(seq);
+        self.bits.get_mut(word).into_iter().for_each(|bits| *bits |= bit);
+        is_new
+    }
+
+    /// The numbers of the set, as ranges in ascending order.
+    pub fn ranges(&self) -> Vec<(u64, u64)> {
+        let start = |chunk: u64| (chunk * CHUNK + 1).saturating_sub(CHUNK);
+        if self.bits.is_empty() {
+            return vec![(start(self.first), self.last * CHUNK)];
+        }
+        let number = |place: u64| (self.first * CHUNK + place + 1).saturating_sub(CHUNK);
+        let edges: Vec<u64> = self.edges().map(u64::from).chain([CHUNK]).collect();
+        edges.as_chunks().0.iter().map(|&[begin, end]| (number(begin), number(end - 1))).collect()
+    }
+}
+
+/// The inverse of [`Chunks::edges`].
+fn bits_of_edges(bytes: &[u8]) -> Vec<u64> {
+    let mut edges = bytes.as_chunks().0.iter().map(|edge| usize::from(u16::from_le_bytes(*edge))).peekable();
+    let mut word = 0_u64;
+    let next = |index| {
+        word = if word >> 63 == 0 { 0 } else { u64::MAX };
+        while let Some(edge) = edges.next_if(|edge| edge / 64 == index) {
+            word ^= u64::MAX << (edge % 64);
+        }
+        word
+    };
+    (0..WORDS).map(next).collect()
+}
+
+/// The word index and bit mask of a sequence number.
+fn place(seq: u64) -> (usize, u64) {
+    let place = seq.wrapping_sub(1) % CHUNK;
+    (usize::try_from(place / 64).unwrap_or(0), 1 << (place % 64))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(seqs: &[u64], expected: &[(u64, u64)]) {
+        let mut chunks = Chunks::empty(Chunks::of(seqs[0]));
+        for &seq in seqs {
+            assert_eq!(Chunks::of(seq), chunks.first, "{seq}");
+            assert!(!chunks.contains(seq) && chunks.insert(seq) && !chunks.insert(seq), "{seq}");
+        }
+        assert_eq!(chunks.ranges(), expected);
+        let (bits, checksum) = chunks.to_row();
+        assert_eq!(Chunks::from_row(chunks.first, chunks.last, &bits, checksum), Some(chunks));
+    }
+
+    #[test]
+    fn a_chunk_knows_its_numbers() {
+        check(&[0], &[(0, 0)]);
+        check(&[1, 2, 4096, 64, 65], &[(1, 2), (64, 65), (4096, 4096)]);
+        check(&[4097, 8192], &[(4097, 4097), (8192, 8192)]);
+        check(&[i64::MAX.unsigned_abs() - 1], &[(i64::MAX.unsigned_abs() - 1, i64::MAX.unsigned_abs() - 1)]);
+        assert_eq!(Chunks::complete(1, 3).ranges(), [(1, 3 * 4096)]);
+        assert_eq!(Chunks::complete(0, 1).ranges(), [(0, 4096)]);
+    }
+
+    #[test]
+    fn a_row_has_the_shorter_of_two_forms() {
+        for (count, bytes) in [(1, 4), (127, 508), (128, 512), (1000, 512)] {
+            let ranges: Vec<_> = (1..=count).map(|range| (3 * range, 3 * range + 1)).collect();
+            check(&ranges.iter().flat_map(|&(first, last)| first..=last).collect::<Vec<_>>(), &ranges);
+            assert_eq!(Chunks::of_ranges(&ranges)[0].to_row().0.len(), bytes);
+        }
+    }
+
+    #[test]
+    fn a_long_range_has_three_rows() {
+        let rows = Chunks::of_ranges(&[(2, 2), (7, (1 << 40) + 5)]);
+        let rows: Vec<_> = rows.iter().map(Chunks::ranges).collect();
+        assert_eq!(
+            rows,
+            [vec![(2, 2), (7, 4096)], vec![(4097, 1 << 40)], vec![((1 << 40) + 1, (1 << 40) + 5)]]
+        );
+    }
+
+    #[test]
+    fn a_row_with_a_flipped_bit_is_corrupt() {
+        let (mut bits, checksum) = Chunks::empty(7).to_row();
+        assert_eq!(Chunks::from_row(7, 8, &bits, checksum), None);
+        bits[9] ^= 4;
+        assert_eq!(Chunks::from_row(7, 7, &bits, checksum), None);
+        let (bits, checksum) = Chunks::complete(1, 7).to_row();
+        assert_eq!(Chunks::from_row(1, 7 + 128, &bits, checksum), None);
+    }
+}

@@ -1,0 +1,356 @@
+//! The spool and its handle, on a real file.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use forwarder::{Clock, Lane, LeaseOwner, Offset, Reading, Source};
+use futures_util::FutureExt;
+use rusqlite::{ffi, params};
+use tokio::task::unconstrained;
+use topology::model::WhenFull;
+
+use super::*;
+use crate::tables::schema;
+
+mod aside;
+mod change;
+mod compaction;
+mod damage;
+mod dead_letters;
+mod expiry;
+mod faults;
+mod full;
+mod hold;
+mod lanes;
+mod links;
+mod losses;
+mod merges;
+mod migration;
+mod model;
+mod pages;
+mod peer_batches;
+mod recent;
+mod reconfigure;
+mod records;
+mod replay_space;
+mod salvage;
+mod siblings;
+
+/// The result of `work`, and the lines that it logs.
+fn with_log<T>(work: impl FnOnce() -> T) -> (T, String) {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let logging = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false);
+    let result = tracing::subscriber::with_default(logging.finish(), work);
+    (result, std::fs::read_to_string(log.path()).unwrap())
+}
+
+#[derive(Default)]
+struct CommitCount(AtomicUsize);
+
+impl CommitObserver for CommitCount {
+    fn committed(&self, _seconds: f64) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+fn config(dir: &Path) -> SpoolConfig {
+    SpoolConfig { gathered: vec!["web".to_owned()], ..SpoolConfig::with_one_link(dir, "us-east", "eu") }
+}
+
+/// A clock that was never stepped.
+fn at(ms: i64) -> Reading {
+    Reading { wall: Wall(ms), stepped: Offset(0) }
+}
+
+fn raw(lines: &str) -> RawBatch {
+    RawBatch {
+        raw: lines.as_bytes().to_vec(),
+        lines: u32::try_from(lines.lines().count()).unwrap(),
+        ..RawBatch::default()
+    }
+}
+
+/// Replaces the file of an open spool as if it were corrupt, and runs the salvage to completion.
+fn replace(spool: &mut Spool) {
+    begin_to_replace(spool);
+    finish_salvage(spool);
+}
+
+fn finish_salvage(spool: &mut Spool) {
+    while spool.salvage(Wall(0)).unwrap() {}
+    assert!(spool.records.salvages.is_empty());
+}
+
+fn begin_to_replace(spool: &mut Spool) {
+    let now_ms = spool.disk.replaced_at.map_or(0, |last| last.0 + 60_000);
+    let corrupt = rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), None);
+    spool.replace_corrupt(Wall(now_ms), corrupt).unwrap();
+}
+
+/// SQLite's locks keep other programs from removing the WAL. A process that closes a file loses all its locks on it.
+#[test]
+fn reading_the_own_spool_keeps_the_locks_of_its_writer() {
+    let dir = tempfile::tempdir().unwrap();
+    let _spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let inode = std::fs::metadata(dir.path().join("spool.db")).unwrap().ino();
+    let locks = || {
+        // `/proc/locks` repeats or omits entries while other locks change.
+        let files = std::fs::read_dir("/proc/self/fdinfo").unwrap().flatten();
+        let all: String = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
+        all.lines().filter(|lock| lock.contains(&format!(":{inode} "))).count()
+    };
+    let before = locks();
+    assert!(before > 0);
+    Inspection::open_own(dir.path()).unwrap().numbers().unwrap();
+    assert_eq!(locks(), before);
+}
+
+/// Runs the spool thread concurrently with `test`.
+async fn with_spool_thread<F: Future>(spool: Spool, test: impl FnOnce(SpoolHandle) -> F) -> F::Output {
+    let (handle, worker) = SpoolHandle::new(spool, Arc::new(()), Clock::system());
+    let thread =
+        std::thread::spawn(|| worker.run().inspect_err(|error| eprintln!("the handle ended: {error:?}")));
+    let output = test(handle).await;
+    thread.join().unwrap().unwrap();
+    output
+}
+
+async fn append(handle: &SpoolHandle, lines: &str) {
+    let commit = Arc::<Commit>::default();
+    let sealed = handle.seal(raw(lines), 0);
+    handle.append(vec![sealed], Arc::clone(&commit), handle.slot().await);
+    commit.settled().await.unwrap();
+}
+
+fn lines_of(lease: &forwarder::Lease) -> String {
+    let mut lines = Vec::new();
+    lease.batch().append_lines(&mut lines).unwrap();
+    String::from_utf8(lines).unwrap()
+}
+
+#[tokio::test]
+async fn appended_batches_are_leased_and_survive_a_reopen() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    with_spool_thread(spool, async |handle| {
+        append(&handle, "a 1 1\n").await;
+        append(&handle, "b 2 2\n").await;
+        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let lease = source.lease().await.unwrap();
+        assert_eq!(lines_of(&lease), "a 1 1\nb 2 2\n", "adjacent batches share a lease");
+    })
+    .await;
+
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    assert_eq!(spool.report().unwrap().links[0].backlog.lines, 2);
+    with_spool_thread(spool, async |handle| {
+        append(&handle, "c 3 3\n").await;
+        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let first = source.lease().await.unwrap();
+        let second = source.lease().await.unwrap();
+        assert_eq!(lines_of(&first), "a 1 1\nb 2 2\n");
+        assert_eq!(lines_of(&second), "c 3 3\n", "batches of different epochs do not share a lease");
+        assert_ne!(first.batch().label, second.batch().label);
+        drop(first);
+        assert_eq!(
+            lines_of(&source.lease().await.unwrap()),
+            "a 1 1\nb 2 2\n",
+            "a released batch is leased first"
+        );
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_time_of_the_last_confirmation_survives_a_reopen() {
+    let dir = tempfile::tempdir().unwrap();
+    let confirmed_ms = |spool: &Spool| spool.report().unwrap().links[0].confirmed_ms;
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    assert_eq!(confirmed_ms(&spool), None);
+    let before_ms = Clock::system().now();
+    with_spool_thread(spool, async |handle| {
+        append(&handle, "a 1 1\n").await;
+        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let lease = source.lease().await.unwrap();
+        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        handle.tick().await.unwrap();
+    })
+    .await;
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    assert!(confirmed_ms(&spool) >= Some(before_ms), "{:?}", confirmed_ms(&spool));
+}
+
+/// A verdict must not wait for space in the spool thread's inbox, because a stopping pump has only its grace period.
+#[tokio::test]
+async fn a_verdict_does_not_wait_for_space_in_the_queue() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    with_spool_thread(spool, async |handle| {
+        append(&handle, "a 1 1\n").await;
+        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let lease = source.lease().await.unwrap();
+        let (open, gate) = std::sync::mpsc::sync_channel::<()>(1);
+        let mut inspecting = Box::pin(handle.inspect(move |_| gate.recv().unwrap()));
+        assert!((&mut inspecting).now_or_never().is_none());
+        while unconstrained(handle.tick()).now_or_never().is_some() {}
+        source.set_aside(lease, "cut off").now_or_never().unwrap().unwrap();
+        open.send(()).unwrap();
+        inspecting.await.unwrap();
+        let aside = handle.inspect(|spool| spool.report().unwrap().links[0].aside.lines).await.unwrap();
+        assert_eq!(aside, 1);
+    })
+    .await;
+}
+
+/// The batches that remain in an almost empty file keep their order and sequence numbers.
+#[test]
+fn a_drained_file_shrinks() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let compressors = seal::CompressorPool::default();
+    let sealed: Vec<Sealed> =
+        (0..4000).map(|number| compressors.seal(raw(&faults::noise(number)), 0)).collect();
+    spool.transact(|transaction| sealed.iter().try_for_each(|sealed| transaction.append(sealed))).unwrap();
+    let before = schema::page_counts(&spool.db).unwrap().0;
+    assert!(before > maintenance::FREE_PAGES_KEPT);
+    let first = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    let rest = first.last + 1..=4000;
+    spool.transact(|transaction| transaction.settle(0, rest, &Verdict::Delivered)).unwrap();
+    for _ in 0..2 {
+        spool.tick(at(0), || false).unwrap();
+    }
+    let (pages, free) = schema::page_counts(&spool.db).unwrap();
+    assert!(
+        pages - free < 100 && pages < before / 10,
+        "{free} of {pages} pages are free, of {before} before"
+    );
+    assert!(spool.disk.file.database_bytes() < before * PAGE_BYTES / 10);
+    drop(spool);
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let again = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    assert_eq!((again.first, again.batch), (first.first, first.batch));
+}
+
+/// Truncating a file of many GiB in one step would take seconds, and nothing could be committed meanwhile.
+#[test]
+fn a_large_file_shrinks_in_slices_between_other_work() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    spool.db.execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", []).unwrap();
+    spool.db.execute("DELETE FROM body", []).unwrap();
+    let pages = |spool: &Spool| schema::page_counts(&spool.db).unwrap().0;
+    let before = pages(&spool);
+    spool.tick(at(0), || true).unwrap();
+    assert!((before / 2..before).contains(&pages(&spool)), "{} of {before}", pages(&spool));
+    while pages(&spool) > maintenance::FREE_PAGES_KEPT {
+        let before = pages(&spool);
+        spool.tick(at(0), || false).unwrap();
+        assert!(pages(&spool) < before);
+    }
+}
+
+#[test]
+fn the_file_of_a_busy_spool_shrinks_too() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    spool.db.execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", []).unwrap();
+    spool.db.execute("DELETE FROM body", []).unwrap();
+    let compressors = seal::CompressorPool::default();
+    let mut pages = schema::page_counts(&spool.db).unwrap().0;
+    while pages > maintenance::REWRITE_FILE_PAGES_MAX {
+        let sealed = compressors.seal(raw(&faults::noise(1)), 0);
+        spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+        spool.tick(at(0), || true).unwrap();
+        let left = schema::page_counts(&spool.db).unwrap().0;
+        assert!(left < pages, "{left} of {pages}");
+        pages = left;
+    }
+}
+
+#[tokio::test]
+async fn verdicts_share_a_commit_and_are_written_before_any_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let count = Arc::<CommitCount>::default();
+    let (handle, worker) = SpoolHandle::new(spool, Arc::clone(&count), Clock::system());
+    let thread = std::thread::spawn(|| worker.run());
+    let commits = || count.0.load(Ordering::Relaxed);
+    let delivered =
+        async || handle.inspect(|spool| spool.report().unwrap().links[0].delivered.lines).await.unwrap();
+
+    let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+    let mut leases = Vec::new();
+    for _ in 0..4 {
+        append(&handle, "a 1 1\n").await;
+        leases.push(source.lease().await.unwrap());
+    }
+    assert_eq!(commits(), 4);
+    let end = |lease: forwarder::Lease| {
+        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+    };
+    end(leases.remove(0));
+    end(leases.remove(0));
+    assert_eq!(delivered().await, 2);
+    assert_eq!(commits(), 5, "one commit for both verdicts");
+
+    end(leases.remove(0));
+    append(&handle, "b 2 2\n").await;
+    assert_eq!(commits(), 6, "one commit for the verdict and the next lines");
+
+    end(leases.remove(0));
+    drop((source, handle));
+    thread.join().unwrap().unwrap();
+    assert_eq!(commits(), 7, "the last verdict is written at the end");
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let link = &spool.report().unwrap().links[0];
+    assert_eq!((link.delivered.lines, link.backlog.lines), (4, 1));
+}
+
+/// The delivered lines according to the stored tally. Reads the file directly, because a read through the handle would
+/// write the pending acks first.
+fn delivered_in(dir: &Path) -> i64 {
+    let file = Connection::open(dir.join("spool.db")).unwrap();
+    let delivered = "SELECT coalesce(sum(lines), 0) FROM tally WHERE link > 0 AND reason = 'delivered'";
+    file.query_row(delivered, [], |row| row.get(0)).unwrap()
+}
+
+/// Appends, leases and confirms a line, `count` times. Then appends and leases one more line.
+async fn deliver(handle: &SpoolHandle, source: &mut SpoolSource, count: usize) {
+    for _ in 0..count {
+        append(handle, "a 1 1\n").await;
+        let lease = source.lease().await.unwrap();
+        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+    }
+    append(handle, "last 1 1\n").await;
+    source.lease().await.unwrap();
+}
+
+#[tokio::test]
+async fn few_verdicts_wait_for_more() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    with_spool_thread(spool, async |handle| {
+        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        deliver(&handle, &mut source, 15).await;
+        assert_eq!(delivered_in(dir.path()), 0);
+        deliver(&handle, &mut source, 1).await;
+        assert_eq!(delivered_in(dir.path()), 16);
+    })
+    .await;
+}
+
+/// Otherwise batches that the next hop already has would count against the limit, and other batches would be
+/// dropped for them.
+#[tokio::test]
+async fn with_drop_oldest_verdicts_are_written_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = SpoolConfig { when_full: WhenFull::DropOldest, ..config(dir.path()) };
+    with_spool_thread(Spool::open(spool, Wall(0)).unwrap(), async |handle| {
+        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        deliver(&handle, &mut source, 1).await;
+        assert_eq!(delivered_in(dir.path()), 1);
+    })
+    .await;
+}

@@ -1,0 +1,273 @@
+//! Set-aside batches: automatic retries and their space allowance.
+
+use std::time::Duration;
+
+use tokio::time::advance;
+
+use super::*;
+use crate::leases::key_of;
+use crate::seal::CompressorPool;
+use crate::tests::faults::noise;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Appends a batch and has the next hop reject it for `reason`.
+fn set_aside(spool: &mut Spool, lines: &str, reason: &str) {
+    let sealed = CompressorPool::default().seal(raw(lines), 0);
+    spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+    let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    answer(spool, &leased, &Verdict::SetAside(reason.to_owned()));
+}
+
+fn answer(spool: &mut Spool, leased: &LeasedBatch, verdict: &Verdict) {
+    let rows = spool.links[0].leases.end(key_of(leased.first)).unwrap();
+    spool.transact(|transaction| transaction.settle(0, rows, verdict)).unwrap();
+}
+
+/// The numbers of batches in the backlog, set aside, and delivered.
+fn counters(spool: &Spool) -> (i64, i64, i64) {
+    let link = &spool.report().unwrap().links[0];
+    (link.backlog.batches, link.aside.batches, link.delivered.batches)
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_batch_of_each_reason_is_retried_and_the_others_follow_its_delivery() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    (0..3).for_each(|number| set_aside(&mut spool, &format!("looped.{number} 1 1\n"), "loop"));
+    set_aside(&mut spool, "damaged 1 1\n", "damaged");
+    assert_eq!(counters(&spool), (0, 4, 0));
+    advance(MINUTE * 9).await;
+    assert!(!spool.can_lease(0, Lane::Backlog) && spool.lease(0, Lane::Backlog, 1 << 20).unwrap().is_empty());
+
+    advance(MINUTE).await;
+    let mut tried: Vec<_> =
+        (0..2).map(|_| spool.lease(0, Lane::Backlog, 1 << 20).unwrap().remove(0)).collect();
+    tried.sort_by_key(|leased| leased.first);
+    assert_eq!((tried[0].first, tried[1].first), (1, 4));
+    assert!(spool.lease(0, Lane::Backlog, 1 << 20).unwrap().is_empty(), "one batch of each reason");
+    assert_eq!(counters(&spool), (0, 4, 0), "set aside until the next hop has responded");
+
+    answer(&mut spool, &tried[0], &Verdict::Delivered);
+    answer(&mut spool, &tried[1], &Verdict::SetAside("damaged".to_owned()));
+    assert_eq!(counters(&spool), (0, 3, 1));
+    spool.tick(at(0), || false).unwrap();
+    assert_eq!(counters(&spool), (2, 1, 1));
+    let followers = spool
+        .lease(0, Lane::Backlog, 1 << 20)
+        .unwrap()
+        .into_iter()
+        .chain(spool.lease(0, Lane::Backlog, 1 << 20).unwrap());
+    assert_eq!(followers.map(|leased| leased.first).collect::<Vec<_>>(), [2, 3]);
+    advance(MINUTE * 19).await;
+    assert!(!spool.can_lease(0, Lane::Backlog), "the next wait is twice as long");
+    advance(MINUTE).await;
+    assert_eq!(spool.lease(0, Lane::Backlog, 1 << 20).unwrap()[0].first, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn set_aside_batches_are_retried_after_a_restart_and_after_a_lost_session() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    set_aside(&mut spool, "a 1 1\n", "loop");
+    drop(spool);
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    for _ in 0..2 {
+        advance(MINUTE * 10).await;
+        let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+        spool.links[0].leases.release(key_of(leased.first));
+        assert!(spool.lease(0, Lane::Backlog, 1).unwrap().is_empty(), "the batch is still set aside");
+        assert_eq!(counters(&spool), (0, 1, 0));
+    }
+}
+
+/// The batch is old by then, but only the connection for fresh batches is open.
+#[tokio::test]
+async fn a_link_with_two_lanes_retries_set_aside_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    set_aside(&mut Spool::open(config(dir.path()), Wall(0)).unwrap(), "a 1 1\n", "loop");
+    let mut spool = Spool::open(lanes::with_lanes(dir.path()), Wall(0)).unwrap();
+    spool.links[0].retries.tried("loop", tokio::time::Instant::now() - MINUTE * 10);
+    with_spool_thread(spool, async |handle| {
+        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Fresh);
+        // The next tick serves a request for which only a set-aside batch is due.
+        let (lease, ticked) =
+            tokio::join!(biased; tokio::time::timeout(MINUTE, source.lease()), handle.tick());
+        ticked.unwrap();
+        assert_eq!(lines_of(&lease.expect("no batch is retried").unwrap()), "a 1 1\n");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn reloads_do_not_put_off_a_retry() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    set_aside(&mut spool, "a 1 1\n", "loop");
+    for _ in 0..2 {
+        assert!(!spool.can_lease(0, Lane::Backlog));
+        tokio::time::advance(MINUTE * 5).await;
+        spool.reconfigure(config(dir.path()), &[]).unwrap();
+    }
+    assert!(spool.can_lease(0, Lane::Backlog));
+}
+
+/// A move makes the link rescan its batches, up to its last committed row.
+#[test]
+fn retried_batches_are_found_after_a_move_of_older_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = faults::two_links(dir.path());
+    config.link_sets[0].links = vec![0];
+    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
+    change::append_many(&mut spool, 0..1, 1);
+    set_aside(&mut spool, "a 1 1\n", "loop");
+    drop(spool);
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    change::change(&mut spool, change::all_of("eu", ChangeAction::Retry));
+    change::change(&mut spool, change::all_of("archive", ChangeAction::MoveTo("eu".to_owned())));
+    while spool.can_lease(0, Lane::Backlog) {
+        let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+        answer(&mut spool, &leased, &Verdict::Delivered);
+    }
+    spool.tick(at(0), || false).expect("the file is healthy");
+    assert_eq!(counters(&spool), (0, 0, 2));
+}
+
+/// Every set-aside batch gets its turn. Once one is delivered, the others are resent. Batches that are rejected again
+/// stay set aside.
+#[tokio::test(start_paused = true)]
+async fn a_batch_rejected_again_holds_up_no_other_and_is_not_retried_each_second() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    (0..4).for_each(|number| set_aside(&mut spool, &format!("m{number} 1 1\n"), "loop"));
+    let refused = Verdict::SetAside("loop".to_owned());
+    advance(MINUTE * 10).await;
+    let oldest = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    answer(&mut spool, &oldest, &refused);
+    advance(MINUTE * 20).await;
+    let next = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    assert_eq!((oldest.first, next.first), (1, 3));
+    answer(&mut spool, &next, &Verdict::Delivered);
+
+    let mut sent_again = 0;
+    for _ in 0..10 {
+        spool.tick(at(0), || false).unwrap();
+        while let Some(leased) = spool.lease(0, Lane::Backlog, 1).unwrap().into_iter().next() {
+            answer(&mut spool, &leased, &refused);
+            sent_again += 1;
+        }
+    }
+    assert_eq!((sent_again, counters(&spool)), (3, (0, 3, 1)));
+}
+
+#[test]
+fn a_full_spool_drops_waiting_batches_before_set_aside_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    set_aside(&mut spool, "a 1 1\n", "loop");
+    for number in 0..3 {
+        let sealed = CompressorPool::default().seal(raw(&noise(number)), 0);
+        spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+    }
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    assert_eq!(counters(&spool), (2, 1, 0));
+    spool.transact(|transaction| transaction.drop_excess(1 << 30, Wall(0))).unwrap();
+    assert_eq!(counters(&spool), (0, 0, 0), "set-aside batches are dropped last");
+}
+
+/// A small batch uses more file space than its body size.
+#[test]
+fn no_more_set_aside_batches_are_dropped_than_necessary() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    (0..100).for_each(|number| set_aside(&mut spool, &format!("m{number} 1 1\n"), "loop"));
+    spool.transact(|transaction| transaction.drop_set_aside(10_000, Wall(0))).unwrap();
+    assert_eq!(counters(&spool), (0, 43, 0));
+}
+
+/// A next hop may reject healthy batches because of a mistake in its topology. They must not be lost.
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn a_spool_that_rejects_drops_no_set_aside_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = SpoolConfig { max_size_bytes: Some(8 << 20), ..config(dir.path()) };
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    let mut batches = 0;
+    while !spool.is_full() {
+        set_aside(&mut spool, &noise(batches), "loop");
+        spool.tick(at(0), || false).unwrap();
+        batches += 1;
+    }
+    let link = &spool.report().unwrap().links[0];
+    assert_eq!(usize::try_from(link.aside.batches).unwrap(), batches);
+    assert!(link.aside.bytes > 6 << 20, "{}", link.aside.bytes);
+}
+
+/// Set-aside batches may use an eighth of the limit in addition to the limit itself.
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
+    let dir = tempfile::tempdir().unwrap();
+    let limit = 8 << 20;
+    let when_full = WhenFull::DropOldest;
+    let config = SpoolConfig { max_size_bytes: Some(limit), when_full, ..config(dir.path()) };
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    for number in 0..2400 {
+        set_aside(&mut spool, &noise(number), "loop");
+        assert!(!spool.is_full());
+        if number % 50 == 0 {
+            spool.tick(at(0), || false).unwrap();
+        }
+    }
+    spool.tick(at(0), || false).unwrap();
+    let link = &spool.report().unwrap().links[0];
+    let kept = u64::try_from(link.aside.bytes).unwrap();
+    assert!((limit / 2..=limit + limit / 8).contains(&kept), "{kept}");
+    assert_eq!(link.aside.batches + link.dropped(DropReason::SetAsideLimit).batches, 2400);
+    let oldest: i64 = spool.db.query_row("SELECT min(id) FROM batch", [], |row| row.get(0)).unwrap();
+    assert_eq!(oldest, 1 + link.dropped(DropReason::SetAsideLimit).batches);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_few_batches_that_stay_rejected_do_not_hold_up_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    (0..100).for_each(|number| set_aside(&mut spool, &format!("m{number} 1 1\n"), "loop"));
+    let is_healthy = |leased: &LeasedBatch| leased.first > 4;
+    for retries in 1.. {
+        assert!(retries <= 2, "the first healthy batch must go soon");
+        advance(MINUTE * 10 * retries).await;
+        let tried = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+        if is_healthy(&tried) {
+            break;
+        }
+        answer(&mut spool, &tried, &Verdict::SetAside("loop".to_owned()));
+    }
+}
+
+/// A database at its cardinality limit accepts most lines of a batch. Only the rejected lines may stay in the spool.
+#[tokio::test(start_paused = true)]
+async fn only_the_lines_that_the_next_hop_did_not_accept_are_set_aside() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let sealed = CompressorPool::default().seal(raw("known 1 1\nnew 2 2\nknown 3 3\n"), 0);
+    spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+    let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    let rest = Verdict::TakenInPart { left: "new 2 2\n".into(), reason: "limit".to_owned() };
+    answer(&mut spool, &leased, &rest);
+    let link = &spool.report().unwrap().links[0];
+    assert_eq!((link.delivered.lines, link.aside.lines, link.backlog.lines), (2, 1, 0));
+    assert!(spool.lease(0, Lane::Backlog, 1).unwrap().is_empty(), "it does not wait");
+
+    drop(spool);
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    for answered in [&rest, &Verdict::Delivered] {
+        advance(MINUTE * 20).await;
+        let tried = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+        let mut lines = Vec::new();
+        tried.batch.append_lines(&mut lines).unwrap();
+        assert_eq!(String::from_utf8(lines).unwrap(), "new 2 2\n");
+        answer(&mut spool, &tried, answered);
+    }
+    assert_eq!(counters(&spool), (0, 0, 2));
+}

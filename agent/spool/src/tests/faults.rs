@@ -1,0 +1,518 @@
+//! Failure cases: a foreign file, a second owner, a corrupt file, a truncated WAL, and a spool at its limits.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+
+use super::*;
+use crate::seal::CompressorPool;
+
+fn open_error(dir: &Path) -> String {
+    match Spool::open(config(dir), Wall(0)) {
+        Ok(_) => panic!("the spool opened without an error"),
+        Err(error) => error.to_string(),
+    }
+}
+
+/// Lines that do not compress well, so that they fill pages.
+pub(super) fn noise(number: usize) -> String {
+    (0..200)
+        .map(|line| {
+            let value = (number as u64 * 1000 + line).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            format!("noise.m{value:x} {value} {line}\n")
+        })
+        .collect()
+}
+
+pub(super) fn append_now(spool: &mut Spool, lines: &str) {
+    let sealed = CompressorPool::default().seal(raw(lines), 0);
+    spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+}
+
+#[test]
+fn every_commit_is_fsynced() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let pragma = |name| {
+        spool.db.pragma_query_value(None, name, |row| row.get::<_, rusqlite::types::Value>(0)).unwrap()
+    };
+    assert_eq!(pragma("journal_mode"), rusqlite::types::Value::Text("wal".to_owned()));
+    assert_eq!(pragma("synchronous"), rusqlite::types::Value::Integer(2), "FULL");
+    assert_eq!(pragma("auto_vacuum"), rusqlite::types::Value::Integer(2), "INCREMENTAL");
+}
+
+#[test]
+fn a_second_owner_gets_an_error_that_names_the_first() {
+    let dir = tempfile::tempdir().unwrap();
+    let _first = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let error = open_error(dir.path());
+    assert!(error.contains(&format!("is in use by process {}", std::process::id())), "{error}");
+    assert!(error.contains("spool.dir"), "{error}");
+}
+
+#[test]
+fn a_file_of_another_program_is_left_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("spool.db");
+    let other = Connection::open(&path).unwrap();
+    other.execute_batch("CREATE TABLE photos (id INTEGER)").unwrap();
+    drop(other);
+    let before = fs::read(&path).unwrap();
+    let error = open_error(dir.path());
+    assert!(error.contains("is not a packetboat spool"), "{error}");
+    assert_eq!(fs::read(&path).unwrap(), before);
+
+    fs::write(&path, "a letter to my aunt").unwrap();
+    assert!(open_error(dir.path()).contains("is not a packetboat spool"));
+}
+
+#[test]
+fn a_file_with_a_newer_schema_is_left_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(Spool::open(config(dir.path()), Wall(0)).unwrap());
+    let path = dir.path().join("spool.db");
+    fs::OpenOptions::new().write(true).open(&path).unwrap().write_all_at(&[0, 0, 0, 99], 60).unwrap();
+    let before = fs::read(&path).unwrap();
+    let error = open_error(dir.path());
+    assert!(error.contains("schema version 99") && error.contains("reinstall the newer release"), "{error}");
+    assert_eq!(fs::read(&path).unwrap(), before);
+}
+
+#[test]
+fn an_unwritable_directory_is_named_in_the_error() {
+    // Nobody can create a directory in sysfs, not even root.
+    let error = open_error(Path::new("/sys/packetboat"));
+    assert!(error.contains("/sys/packetboat cannot be written"), "{error}");
+    assert!(error.contains("must be owned by the user"), "{error}");
+}
+
+#[test]
+fn a_file_in_place_of_the_directory_is_named_in_the_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("spool");
+    fs::write(&path, "").unwrap();
+    for path in [path.clone(), path.join("below")] {
+        let error = open_error(&path);
+        assert!(error.contains(&format!("{} is not a directory", path.display())), "{error}");
+    }
+}
+
+#[test]
+fn an_interrupted_creation_is_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("spool.db.new"), "half a file").unwrap();
+    fs::write(dir.path().join("spool.db"), "").unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+}
+
+/// The test overwrites pages in different places of the file. The spool continues with the batches that it
+/// can still read, and loses none that arrive afterwards.
+#[tokio::test]
+async fn a_corrupt_file_is_set_aside_and_salvaged() {
+    // The first pages are the table roots. Corruption there may lose every batch.
+    for (damaged_page, lost_batches_max) in [(1, 100), (7, 100), (40, 20), (90, 20), (200, 20)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+        (0..100).for_each(|number| append_now(&mut spool, &noise(number)));
+        drop(spool);
+        let file = fs::OpenOptions::new().write(true).open(dir.path().join("spool.db")).unwrap();
+        file.write_all_at(&[0xa5; 3 * 4096], damaged_page * 4096).unwrap();
+
+        let spool = Spool::open(config(dir.path()), Wall(1_700_000_000_000)).unwrap();
+        let drained = with_spool_thread(spool, async |handle| {
+            append(&handle, "after.the.damage 1 1\n").await;
+            drain(&handle).await
+        })
+        .await;
+        assert!(drained.contains("after.the.damage 1 1\n"), "page {damaged_page}");
+        let lost = 100 * 200 + 1 - drained.lines().count();
+        assert!(lost <= lost_batches_max * 200, "page {damaged_page}: {lost} lines are lost");
+    }
+}
+
+pub(super) fn two_links(dir: &Path) -> SpoolConfig {
+    let mut two = config(dir);
+    two.links.push(LinkConfig { name: "archive".to_owned(), ..LinkConfig::default() });
+    two.link_sets = vec![LinkSet { queue: 0, links: vec![0, 1] }, LinkSet { queue: 0, links: vec![1] }];
+    two
+}
+
+/// Writes a spool of twenty batches. One of them was dropped at a limit, for both links. The first link has
+/// delivered five of the others and set two aside. The second link still needs all nineteen.
+fn with_a_past(dir: &Path) {
+    let mut spool = Spool::open(two_links(dir), Wall(0)).unwrap();
+    (0..20).for_each(|number| append_now(&mut spool, &noise(number)));
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    for number in 0..7 {
+        let leased = spool.lease(0, Lane::Backlog, 1).unwrap();
+        let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
+        let verdict = if number < 5 { Verdict::Delivered } else { Verdict::SetAside("disliked".to_owned()) };
+        spool.transact(|transaction| transaction.settle(0, rows, &verdict)).unwrap();
+    }
+}
+
+/// The tallies must balance whichever page is corrupt, even a page of `tally` itself (I3).
+#[test]
+fn after_a_salvage_the_counters_balance() {
+    let dir = tempfile::tempdir().unwrap();
+    with_a_past(dir.path());
+    let file = fs::read(dir.path().join("spool.db")).unwrap();
+    let (mut losses, mut forgotten) = (0, 0);
+    for page in 1..file.len() / 4096 {
+        let dir = tempfile::tempdir().unwrap();
+        let mut damaged = file.clone();
+        damaged[page * 4096..][..4096].fill(0xa5);
+        fs::write(dir.path().join("spool.db"), damaged).unwrap();
+        let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+        replace(&mut spool);
+        let report = spool.report().unwrap();
+        for link in &report.links {
+            let dropped: i64 = link.dropped_lines();
+            let known = link.delivered.lines + link.backlog.lines + link.aside.lines + dropped;
+            assert_eq!(accepted_for(&spool, &link.name), known, "page {page}, link {}: {link:?}", link.name);
+            forgotten += usize::from(report.accepted.lines != known);
+        }
+        assert_eq!(Inspection::open(dir.path()).unwrap().verify().unwrap(), [""; 0], "page {page}");
+        losses += usize::from(report.links.iter().any(|link| link.dropped(DropReason::Corrupt).lines > 0));
+    }
+    assert!(losses > 20, "most pages hold lines: {losses}");
+    assert!(forgotten <= 1, "only a corrupt tally page loses counters: {forgotten}");
+}
+
+fn accepted_for(spool: &Spool, link: &str) -> i64 {
+    let sql =
+        "SELECT sum(lines) FROM tally JOIN link ON link.id = link WHERE name = ?1 AND reason = 'accepted'";
+    spool.db.query_row(sql, [link], |row| row.get::<_, Option<i64>>(0)).unwrap().unwrap_or(0)
+}
+
+/// The bytes of the batch are gone, but the rest of the file still shows how many lines it had.
+#[test]
+fn a_batch_lost_to_a_corrupt_file_counts_as_dropped() {
+    let dir = tempfile::tempdir().unwrap();
+    with_a_past(dir.path());
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+    spool.db.execute("DELETE FROM body WHERE id = 10", []).unwrap();
+    let before = spool.report().unwrap();
+    replace(&mut spool);
+    let after = spool.report().unwrap();
+    for (before, after) in before.links.iter().zip(&after.links) {
+        let lost = after.dropped(DropReason::Corrupt);
+        assert_eq!((lost.batches, lost.lines), (1, 200), "{}", after.name);
+        assert_eq!(after.backlog.lines, before.backlog.lines - 200);
+        assert_eq!(after.backlog.bytes, before.backlog.bytes - lost.bytes);
+        assert_eq!((after.delivered, after.aside), (before.delivered, before.aside));
+    }
+    assert_eq!(after.accepted, before.accepted);
+}
+
+/// Batch ids can have huge gaps: an old set-aside batch keeps its id while most later batches are deleted.
+#[test]
+fn a_salvage_skips_large_gaps_between_ids() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    (1..=2).for_each(|number| append_now(&mut spool, &format!("m{number} 1 1\n")));
+    spool.db.pragma_update(None, "foreign_keys", false).unwrap();
+    for (table, column) in [("body", "id"), ("batch", "id"), ("delivery", "batch")] {
+        let far = format!("UPDATE {table} SET {column} = 1 << 60 WHERE {column} = 2");
+        assert_eq!(spool.db.execute(&far, []).unwrap(), 1);
+    }
+    replace(&mut spool);
+    assert_eq!(spool.report().unwrap().links[0].backlog.lines, 2);
+}
+
+/// Overwrites the root page of a table while the spool stays open.
+pub(super) fn damage_table(spool: &Spool, dir: &Path, table: &str) {
+    spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
+    let root = "SELECT rootpage FROM sqlite_schema WHERE name = ?1";
+    let root: u64 = spool.db.query_row(root, [table], |row| row.get(0)).unwrap();
+    let file = fs::OpenOptions::new().write(true).open(dir.join("spool.db")).unwrap();
+    file.write_all_at(&[0xa5; 4096], (root - 1) * 4096).unwrap();
+}
+
+/// One link has delivered a batch that another link still needs. If the salvage cannot determine which link delivered
+/// it, the batch is requeued for both. The agent leases it again without a restart, but never twice at the same time.
+#[test]
+fn after_a_salvage_batches_that_wait_again_are_leased_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+    (1..=3).for_each(|number| append_now(&mut spool, &format!("m{number} 1 1\n")));
+    let leased = spool.lease(0, Lane::Backlog, 1).unwrap();
+    let had = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
+    spool.transact(|transaction| transaction.settle(0, had, &Verdict::Delivered)).unwrap();
+    let out = spool.lease(0, Lane::Backlog, 1).unwrap();
+    assert_eq!((out[0].first, out[0].last), (2, 2));
+    let only_for_the_other = CompressorPool::default().seal(raw("m4 1 1\n"), 1);
+    spool.transact(|transaction| transaction.append(&only_for_the_other)).unwrap();
+
+    damage_table(&spool, dir.path(), "delivery");
+    replace(&mut spool);
+    let mut lease = |link: usize| {
+        let mut rows = Vec::new();
+        while spool.links[link].leases.has_waiting(Lane::Backlog) {
+            rows.extend(
+                spool
+                    .lease(link, Lane::Backlog, usize::MAX)
+                    .unwrap()
+                    .iter()
+                    .flat_map(|leased| leased.first..=leased.last),
+            );
+        }
+        rows
+    };
+    assert_eq!(lease(0), [1, 3, 4]);
+    assert_eq!(lease(1), [1, 2, 3, 4]);
+    spool.take_back(0, &out);
+    let again = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
+    assert_eq!((again.len(), again[0].first, again[0].last), (1, 2, 2));
+    assert!(!spool.links[0].leases.has_waiting(Lane::Backlog));
+}
+
+/// A verdict may still be on its way to the spool thread while the file is replaced, or while a limit drops
+/// batches.
+#[test]
+fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_verdict_is_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
+    let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
+    replace(&mut spool);
+    assert_eq!(spool.lease(0, Lane::Backlog, usize::MAX).unwrap().len(), 0);
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+    let link = &spool.report().unwrap().links[0];
+    assert_eq!((link.delivered.lines, link.dropped(DropReason::SpoolLimit).lines), (1, 0));
+    append_now(&mut spool, "b 1 1\n");
+    assert_eq!(spool.lease(0, Lane::Backlog, usize::MAX).unwrap().len(), 1);
+}
+
+/// Drains the first link to the end and returns the lines that it got.
+async fn drain(handle: &SpoolHandle) -> String {
+    while handle.inspect(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
+    let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+    let mut drained = String::new();
+    while handle.leases(0).has_waiting(Lane::Backlog) || !drained.contains("after.the.damage") {
+        let lease = source.lease().await.unwrap();
+        drained.push_str(&lines_of(&lease));
+        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+    }
+    drained
+}
+
+/// After a power failure, the WAL may end at any byte. Every batch committed before that byte survives, in order.
+#[test]
+fn the_log_may_be_truncated_at_any_byte() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    (0..10).for_each(|number| append_now(&mut spool, &format!("m{number} 1 1\n")));
+    let database = fs::read(dir.path().join("spool.db")).unwrap();
+    let log = fs::read(dir.path().join("spool.db-wal")).unwrap();
+
+    let mut kept_before = 0;
+    for cut in (0..=log.len()).step_by(997).chain([log.len()]) {
+        let copy = tempfile::tempdir().unwrap();
+        fs::write(copy.path().join("spool.db"), &database).unwrap();
+        fs::write(copy.path().join("spool.db-wal"), &log[..cut]).unwrap();
+        let mut spool = Spool::open(config(copy.path()), Wall(0)).unwrap();
+        let kept = usize::try_from(spool.report().unwrap().accepted.batches).unwrap();
+        assert!(kept >= kept_before, "cut at {cut}");
+        kept_before = kept;
+        let mut lines = Vec::new();
+        for leased in spool.lease(0, Lane::Backlog, usize::MAX).unwrap() {
+            leased.batch.append_lines(&mut lines).unwrap();
+        }
+        let expected: String = (0..kept).map(|number| format!("m{number} 1 1\n")).collect();
+        assert_eq!(String::from_utf8(lines).unwrap(), expected, "cut at {cut}");
+    }
+    assert_eq!(kept_before, 10);
+}
+
+#[test]
+fn incorrect_counters_are_found() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    let verify = || Inspection::open(dir.path()).unwrap().verify().unwrap();
+    assert_eq!(verify(), [""; 0]);
+    spool.db.execute("UPDATE tally SET lines = 7 WHERE reason = 'backlog'", []).unwrap();
+    let faults = verify();
+    assert_eq!(faults.len(), 2);
+    assert_eq!(faults[1], "link eu: accepted 1 lines, but 7 are delivered, dropped or still in the spool");
+    assert!(faults[0].starts_with("link eu, backlog: found 1 lines in 1 batches"), "{faults:?}");
+    assert!(faults[0].contains("but the counters show 7 lines"), "{faults:?}");
+}
+
+#[test]
+fn a_spool_at_its_limit_rejects_until_it_is_drained() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut small = config(dir.path());
+    small.max_size_bytes = Some(4 << 20);
+    let mut spool = Spool::open(small, Wall(0)).unwrap();
+    let mut number = 0;
+    while !spool.is_full() {
+        append_now(&mut spool, &noise(number));
+        number += 1;
+        assert!(number < 10_000, "the spool never fills up");
+    }
+    loop {
+        let leased = spool.lease(0, Lane::Backlog, 1 << 20).unwrap();
+        if leased.is_empty() {
+            break;
+        }
+        for leased in leased {
+            let rows = spool.links[0].leases.end(leases::key_of(leased.first)).unwrap();
+            spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+        }
+    }
+    assert!(!spool.is_full());
+    assert_eq!(spool.report().unwrap().links[0].backlog, Default::default());
+}
+
+#[test]
+fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut small = config(dir.path());
+    small.max_size_bytes = Some(4 << 20);
+    small.when_full = WhenFull::DropOldest;
+    let mut spool = Spool::open(small, Wall(0)).unwrap();
+    append_now(&mut spool, "leased.first 1 1\n");
+    let leased = spool.lease(0, Lane::Backlog, 1).unwrap();
+    let compressors = CompressorPool::default();
+    for number in 0..1000 {
+        let sealed = compressors.seal(raw(&noise(number)), 0);
+        let excess = spool.bytes_to_drop([&sealed].into_iter());
+        spool
+            .transact(|transaction| {
+                transaction.drop_excess(excess, Wall(0))?;
+                transaction.append(&sealed)
+            })
+            .unwrap();
+        assert!(spool.usage().unwrap().pages_bytes < 4 << 20);
+    }
+    let report = spool.report().unwrap();
+    let link = &report.links[0];
+    assert!(link.dropped(DropReason::SpoolLimit).lines > 0);
+    assert_eq!(
+        report.accepted.lines,
+        link.backlog.lines + link.dropped(DropReason::SpoolLimit).lines,
+        "the counters balance"
+    );
+    assert!(!spool.is_full());
+
+    // The leased batch is still there, and its receipt counts.
+    let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
+    spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+    assert_eq!(spool.report().unwrap().links[0].delivered.lines, 1);
+}
+
+#[test]
+fn a_late_receipt_for_a_dropped_batch_counts_it_as_delivered() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    append_now(&mut spool, "b 2 2\n");
+    let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    assert_eq!(
+        spool.report().unwrap().links[0].dropped(DropReason::SpoolLimit).lines,
+        1,
+        "the limit drops leased batches only if no others are left"
+    );
+    let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
+    spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+    let report = spool.report().unwrap();
+    assert_eq!(report.links[0].dropped(DropReason::SpoolLimit).lines, 0);
+    assert_eq!(report.links[0].delivered.lines, 2);
+}
+
+/// A failed transaction must leave nothing behind in memory either.
+#[test]
+fn a_failed_transaction_changes_nothing_in_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
+    let fail = || Err::<(), _>(rusqlite::Error::QueryReturnedNoRows);
+    let failed = spool.transact(|transaction| transaction.drop_excess(1, Wall(0)).and_then(|()| fail()));
+    assert!(failed.is_err());
+    assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
+    let delivered = Verdict::Delivered;
+    let failed =
+        spool.transact(|transaction| transaction.settle(0, rows.clone(), &delivered).and_then(|()| fail()));
+    assert!(failed.is_err());
+    spool.transact(|transaction| transaction.settle(0, rows, &delivered)).unwrap();
+    assert_eq!(spool.report().unwrap().links[0].delivered.lines, 1);
+    assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
+}
+
+#[test]
+fn a_batch_dropped_while_leased_is_forgotten_on_release() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    append_now(&mut spool, "b 2 2\n");
+    let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    assert_eq!(
+        spool.in_memory.dropped_while_leased.len(),
+        1,
+        "a receipt for the dropped batch may still come"
+    );
+    spool.take_back(0, &leased);
+    assert_eq!(spool.lease(0, Lane::Backlog, usize::MAX).unwrap().len(), 1, "only the other batch is leased");
+    assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
+    let report = spool.report().unwrap();
+    assert_eq!(
+        (report.links[0].dropped(DropReason::SpoolLimit).lines, report.links[0].backlog.lines),
+        (1, 1)
+    );
+}
+
+#[test]
+fn a_link_at_its_own_limit_drops_only_its_own_oldest_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut two = config(dir.path());
+    two.links.push(LinkConfig {
+        name: "archive".to_owned(),
+        max_size_bytes: Some(20_000),
+        ..LinkConfig::default()
+    });
+    two.link_sets = vec![LinkSet { queue: 0, links: vec![0, 1] }];
+    let mut spool = Spool::open(two, Wall(0)).unwrap();
+    let compressors = CompressorPool::default();
+    let append = |spool: &mut Spool, number| {
+        let sealed = compressors.seal(raw(&noise(number)), 0);
+        let incoming = spool.incoming_bytes([&sealed].into_iter());
+        spool
+            .transact(|transaction| {
+                transaction.drop_excess_of_links(&incoming, Wall(0))?;
+                transaction.append(&sealed)
+            })
+            .unwrap();
+    };
+    (0..50).for_each(|number| append(&mut spool, number));
+    let report = spool.report().unwrap();
+    assert_eq!(report.links[0].backlog.batches, 50);
+    let archive = &report.links[1];
+    assert!(archive.dropped(DropReason::LinkLimit).batches > 0);
+    assert_eq!(archive.backlog.batches + archive.dropped(DropReason::LinkLimit).batches, 50);
+
+    // An operator moves the other backlog here, and the next append must not drop it.
+    drop(spool);
+    let mut only = config(dir.path());
+    only.links = vec![LinkConfig {
+        name: "archive".to_owned(),
+        max_size_bytes: Some(20_000),
+        ..LinkConfig::default()
+    }];
+    let mut spool = Spool::open(only, Wall(0)).unwrap();
+    super::change::change(
+        &mut spool,
+        super::change::all_of("eu", ChangeAction::MoveTo("archive".to_owned())),
+    );
+    append(&mut spool, 50);
+    let archive = &spool.report().unwrap().links[1];
+    assert!(archive.backlog.batches > 45, "{archive:?}");
+}

@@ -1,0 +1,286 @@
+//! A spool without space: on a full disk, or at its own limit.
+
+use super::*;
+use crate::seal::CompressorPool;
+use crate::tests::faults::noise;
+
+fn append_now(spool: &mut Spool, lines: &str) {
+    let sealed = CompressorPool::default().seal(raw(lines), 0);
+    spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+}
+
+/// Stops the file from growing, as a full disk does.
+fn fill_the_disk(spool: &Spool) {
+    let pages: i64 = spool.db.pragma_query_value(None, "page_count", |row| row.get(0)).unwrap();
+    spool.db.pragma_update(None, "max_page_count", pages).unwrap();
+}
+
+async fn try_append(handle: &SpoolHandle, lines: &str) -> Result<(), CommitError> {
+    let commit = Arc::<Commit>::default();
+    handle.append(vec![handle.seal(raw(lines), 0)], Arc::clone(&commit), handle.slot().await);
+    commit.settled().await
+}
+
+#[tokio::test]
+async fn a_full_disk_rejects_new_batches_and_the_backlog_still_drains() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    append_now(&mut spool, "kept 1 1\n");
+    fill_the_disk(&spool);
+    with_spool_thread(spool, async |handle| {
+        assert!(!handle.full().all());
+        assert_eq!(try_append(&handle, &noise(1)).await, Err(CommitError::Full));
+        assert!(!dir.path().join("spool.reserve").exists(), "the reserve is released");
+        // This line would fit into an existing page. But that space is kept for the writes that confirm
+        // deliveries.
+        assert_eq!(try_append(&handle, "a 1 1\n").await, Err(CommitError::Full));
+        assert!(handle.full().all());
+
+        let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
+        assert_eq!(lines_of(&lease), "kept 1 1\n");
+        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
+        assert_eq!((report.links[0].backlog.lines, report.links[0].delivered.lines), (0, 1));
+
+        // Lets the file grow again. The disk itself was never full here.
+        handle
+            .inspect(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20))
+            .await
+            .unwrap()
+            .unwrap();
+        handle.tick().await.unwrap();
+        handle.room(DEFAULT_QUEUE).await;
+        assert_eq!(try_append(&handle, &noise(2)).await, Ok(()));
+        assert!(dir.path().join("spool.reserve").exists());
+    })
+    .await;
+}
+
+/// A tick finds free space again between two batches of one session.
+#[tokio::test]
+async fn after_a_failed_commit_the_spool_accepts_no_later_batch_of_that_session() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    fill_the_disk(&spool);
+    with_spool_thread(spool, async |handle| {
+        let chain = CommitChain::default();
+        let append_in_chain = async |lines: String| {
+            let commit = Arc::<Commit>::default();
+            commit.join(&chain);
+            handle.append(vec![handle.seal(raw(&lines), 0)], Arc::clone(&commit), handle.slot().await);
+            commit.settled().await
+        };
+        assert_eq!(append_in_chain(noise(1)).await, Err(CommitError::Full));
+        handle
+            .inspect(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20))
+            .await
+            .unwrap()
+            .unwrap();
+        handle.tick().await.unwrap();
+        handle.room(DEFAULT_QUEUE).await;
+        assert_eq!(append_in_chain(noise(2)).await, Err(CommitError::Full));
+        assert_eq!(try_append(&handle, &noise(1)).await, Ok(()));
+    })
+    .await;
+}
+
+/// Fills the loss list so that no further entry fits.
+fn fill_the_list(spool: &Spool) {
+    let entry = "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
+                 VALUES (1, hex(zeroblob(?1)), 0, 0, 0, 0, 0, 0)";
+    for bytes in [500, 50, 1] {
+        while spool.db.execute(entry, [bytes]).is_ok() {}
+    }
+}
+
+#[tokio::test]
+async fn losses_over_udp_are_listed_once_a_full_disk_has_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    fill_the_disk(&spool);
+    fill_the_list(&spool);
+    with_spool_thread(spool, async |handle| {
+        let lost = async || {
+            let losses = handle.inspect(|spool| spool.losses(Wall(0)).unwrap()).await.unwrap();
+            losses.into_iter().filter(|loss| loss.reason == "spool_full").collect::<Vec<_>>()
+        };
+        handle.lose(DropReason::SpoolFull, 2, Wall(1000));
+        assert_eq!(lost().await, []);
+        handle.lose(DropReason::SpoolFull, 3, Wall(3000));
+        handle
+            .inspect(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20))
+            .await
+            .unwrap()
+            .unwrap();
+        let [loss] = &lost().await[..] else { panic!("one loss") };
+        assert_eq!((loss.lines, loss.accepted_first_ms, loss.accepted_last_ms), (5, Wall(1000), Wall(3000)));
+        let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
+        assert_eq!(report.dropped[&DropReason::SpoolFull].lines, 5);
+    })
+    .await;
+}
+
+fn small(dir: &Path) -> SpoolConfig {
+    SpoolConfig { max_size_bytes: Some(4 << 20), ..config(dir) }
+}
+
+#[tokio::test]
+async fn a_spool_that_starts_full_reports_it_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    (0..1000).for_each(|number| append_now(&mut spool, &noise(number)));
+    drop(spool);
+    let spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
+    let (handle, _worker) = SpoolHandle::new(spool, Arc::new(()), Clock::system());
+    assert!(handle.full().all());
+}
+
+/// While a reader has the file open, the WAL grows and counts as used space. No batch is left whose confirmation could
+/// truncate it.
+#[test]
+fn a_spool_that_is_full_only_of_its_log_empties_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
+    let mut reader = Connection::open(dir.path().join("spool.db")).unwrap();
+    let snapshot = reader.transaction().unwrap();
+    snapshot.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
+    for number in 0.. {
+        append_now(&mut spool, &noise(number));
+        let id = spool.records.next_id - 1;
+        spool.transact(|transaction| transaction.settle(0, id..=id, &Verdict::Delivered)).unwrap();
+        if spool.is_full() {
+            break;
+        }
+    }
+    // The first tick clears the `was_used` flag. The second finds the spool idle.
+    (0..2).for_each(|_| spool.tick(at(0), || false).unwrap());
+    assert!(spool.is_full(), "the log stays while a reader needs it");
+    drop(snapshot);
+    spool.tick(at(0), || false).unwrap();
+    assert!(!spool.is_full());
+}
+
+#[test]
+fn lines_that_are_yet_to_be_joined_drop_nothing_for_their_plain_size() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = SpoolConfig { when_full: WhenFull::DropOldest, ..small(dir.path()) };
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    let mut numbers = 0..;
+    while spool.bytes_to_drop([].into_iter()) == 0 {
+        append_now(&mut spool, &noise(numbers.next().unwrap()));
+    }
+    let piece = Sealed::to_be_joined(raw(&"a 1 1\n".repeat(1000)), 0);
+    assert_eq!(spool.bytes_to_drop([&piece].into_iter()), spool.bytes_to_drop([].into_iter()));
+}
+
+/// The WAL grows while a reader has the file open. Dropping batches would not shrink it.
+#[test]
+fn a_reader_of_the_file_causes_rejections_and_no_drops() {
+    const BACKLOG: i64 = 20;
+    let dir = tempfile::tempdir().unwrap();
+    let config = SpoolConfig { when_full: WhenFull::DropOldest, ..small(dir.path()) };
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    let mut reader = Connection::open(dir.path().join("spool.db")).unwrap();
+    let snapshot = reader.transaction().unwrap();
+    snapshot.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
+    let compressors = CompressorPool::default();
+    for number in 0..2000 {
+        let sealed = compressors.seal(raw(&noise(number)), 0);
+        let excess = spool.bytes_to_drop([&sealed].into_iter());
+        let id = spool.records.next_id;
+        spool
+            .transact(|transaction| {
+                transaction.drop_excess(excess, Wall(0))?;
+                transaction.append(&sealed)?;
+                if id > BACKLOG { transaction.settle(0, id..=id, &Verdict::Delivered) } else { Ok(()) }
+            })
+            .unwrap();
+        if spool.is_full() {
+            break;
+        }
+    }
+    assert!(spool.is_full());
+    let link = &spool.report().unwrap().links[0];
+    assert_eq!((link.backlog.batches, link.dropped_lines()), (BACKLOG, 0));
+
+    spool.tick(at(0), || false).unwrap();
+    assert!(spool.is_full() && spool.disk.reader_warnings.recovered(tokio::time::Instant::now()).is_some());
+    drop(snapshot);
+    spool.tick(at(0), || false).unwrap();
+    assert!(!spool.is_full());
+}
+
+#[test]
+fn a_stale_lock_file_is_overwritten_completely() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("spool.lock"), "12345678901234567890\n").unwrap();
+    let _spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let owner = std::fs::read_to_string(dir.path().join("spool.lock")).unwrap();
+    assert_eq!(owner, format!("{}\n", std::process::id()));
+}
+
+/// Confirmations also grow the WAL until the next checkpoint.
+#[tokio::test]
+async fn confirmations_cause_no_drops() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool =
+        Spool::open(SpoolConfig { when_full: WhenFull::DropOldest, ..small(dir.path()) }, Wall(0)).unwrap();
+    for seed in 0..1000 {
+        append_now(&mut spool, &noise(seed));
+    }
+    assert!(spool.excess_bytes() > 0, "the appends exceeded the limit");
+    with_spool_thread(spool, async |handle| {
+        let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
+        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
+        let link = &report.links[0];
+        assert!(link.delivered.batches > 0);
+        assert_eq!(link.dropped(DropReason::SpoolLimit).batches, 0);
+        assert_eq!(try_append(&handle, &noise(1001)).await, Ok(()));
+        let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
+        assert!(
+            report.links[0].dropped(DropReason::SpoolLimit).batches > 0,
+            "the incoming batch causes drops"
+        );
+    })
+    .await;
+}
+
+/// A queue at its own limit rejects only the producers that send to it.
+#[tokio::test]
+async fn a_full_queue_stops_no_other_queue() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path());
+    config.queues[0].refuse_at_bytes = Some(1);
+    config.queues.push(QueueConfig { name: "/queue/billing".to_owned(), refuse_at_bytes: None });
+    config.links.push(LinkConfig { name: "eu:/queue/billing".to_owned(), ..LinkConfig::default() });
+    config.link_sets.push(LinkSet { queue: 1, links: vec![1] });
+    let queues = Vec::from_iter(config.queues.iter().map(|queue| queue.name.clone()));
+    with_spool_thread(Spool::open(config, Wall(0)).unwrap(), async |handle| {
+        assert_eq!(*handle.full().among(&queues), [false, false]);
+        append(&handle, "a 1 1\n").await;
+        handle.inspect(|_| ()).await.unwrap();
+        assert_eq!(*handle.full().among(&queues), [true, false]);
+        assert!(!handle.full().all(), "the spool still accepts batches for the other queue");
+        handle.room(&queues[1]).await;
+
+        let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
+        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        handle.inspect(|_| ()).await.unwrap();
+        handle.room(DEFAULT_QUEUE).await;
+    })
+    .await;
+}
+
+#[test]
+fn a_full_disk_gets_the_pages_that_the_file_has_returned() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(faults::two_links(dir.path()), Wall(0)).unwrap();
+    spool.db.execute_batch("CREATE TABLE drained AS SELECT zeroblob(1000000)").unwrap();
+    spool.give_up_reserve();
+    assert!(spool.disk.file.database_bytes() > 1_000_000);
+    spool.db.execute_batch("DROP TABLE drained").unwrap();
+    spool.db.pragma_query(None, "incremental_vacuum", |_| Ok(())).unwrap();
+    spool.regain_room().unwrap();
+    assert!(spool.disk.file.database_bytes() < 500_000);
+}

@@ -1,0 +1,510 @@
+//! Holding confirmed batches and replaying them (I19).
+
+use std::time::Duration;
+
+use topology::model::Hold;
+
+use super::change::{append_many, change, verify};
+use super::faults::{append_now, noise, two_links};
+use super::*;
+use crate::leases::key_of;
+
+const HOUR_MS: i64 = 3600 * 1000;
+
+/// Makes the first link hold confirmed batches for one hour.
+pub(super) fn holding(config: SpoolConfig) -> SpoolConfig {
+    let mut config = config;
+    config.links[0].hold = Some(Hold { time: Duration::from_secs(3600), max_size_bytes: None });
+    config
+}
+
+/// Leases everything queued in a lane and returns its lines. The next hop confirms it at `at_ms`.
+pub(super) fn deliver(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64) -> String {
+    let mut lines = Vec::new();
+    while spool.links[link].leases.has_waiting(lane) {
+        for leased in spool.lease(link, lane, usize::MAX).unwrap() {
+            leased.batch.append_lines(&mut lines).unwrap();
+            let rows = spool.links[link].leases.end(key_of(leased.first)).unwrap();
+            let confirmed = spool.transact(|transaction| {
+                transaction.note_confirmed(link, Wall(at_ms))?;
+                transaction.settle(link, rows, &Verdict::Delivered)
+            });
+            confirmed.unwrap();
+        }
+    }
+    String::from_utf8(lines).unwrap()
+}
+
+fn replay(spool: &mut Spool, confirmed_ms: (i64, i64), pattern: Option<&str>) -> Vec<Touched> {
+    let (from_ms, to_ms) = confirmed_ms;
+    let action = ChangeAction::Replay {
+        confirmed_ms: Wall(from_ms)..=Wall(to_ms),
+        pattern: pattern.map(str::to_owned),
+        only_once: false,
+        until_now: false,
+    };
+    let selection = Selection::default();
+    let planned =
+        change(spool, Change { selection: selection.clone(), action: action.clone(), is_dry_run: true });
+    let replayed = change(spool, Change { selection, action, is_dry_run: false });
+    assert_eq!(replayed, planned, "the dry run announces what is done");
+    replayed
+}
+
+/// A link's held, queued and delivered line counts.
+fn counts(spool: &Spool, link: usize) -> [i64; 3] {
+    let link = &spool.report().unwrap().links[link];
+    [link.held.lines, link.backlog.lines, link.delivered.lines]
+}
+
+#[test]
+fn a_replay_sends_again_what_was_confirmed_in_that_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    for minute in 0..3 {
+        append_many(&mut spool, minute * 10..minute * 10 + 10, 0);
+        deliver(&mut spool, 0, Lane::Backlog, i64::try_from(minute).unwrap() * 60_000);
+    }
+    assert_eq!(counts(&spool, 0), [30, 0, 30]);
+
+    assert_eq!(replay(&mut spool, (60_000, 119_000), None)[0].lines, 10);
+    assert_eq!(counts(&spool, 0), [20, 10, 30]);
+    let first = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    let label = first.batch.label.clone().unwrap();
+    assert!(
+        label.epoch != spool.records.epoch && first.batch.parts[0].seq == 1,
+        "the next hop must not know the number"
+    );
+    spool.take_back(0, &[first]);
+    let lines = deliver(&mut spool, 0, Lane::Backlog, HOUR_MS);
+    assert_eq!(lines, (10..20).map(|number| format!("m{number} 1 1\n")).collect::<String>());
+    assert_eq!(counts(&spool, 0), [30, 0, 40]);
+
+    assert_eq!(replay(&mut spool, (60_000, 119_000), None), [], "they were confirmed later now");
+    assert_eq!(replay(&mut spool, (HOUR_MS, HOUR_MS), None)[0].lines, 10);
+    drop(spool);
+    verify(dir.path());
+}
+
+/// The agent is killed partway through. Repeating the command selects only the remaining batches.
+#[test]
+fn an_interrupted_replay_continues_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    append_many(&mut spool, 0..450, 0);
+    deliver(&mut spool, 0, Lane::Backlog, 1000);
+    let action = ChangeAction::Replay {
+        confirmed_ms: Wall(0)..=Wall(1000),
+        pattern: None,
+        only_once: false,
+        until_now: false,
+    };
+    let all = Change { selection: Selection::default(), action, is_dry_run: false };
+    let mut progress = spool.begin_change(all).unwrap();
+    assert!(spool.change_slice(&mut progress, Wall(0)).unwrap());
+    drop(spool);
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    assert_eq!(counts(&spool, 0), [430, 20, 450]);
+    assert_eq!(replay(&mut spool, (0, 1000), None)[0].lines, 430);
+    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 5000).lines().count(), 450);
+    drop(spool);
+    verify(dir.path());
+}
+
+#[test]
+fn a_replay_with_a_pattern_copies_the_matching_lines() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    append_now(&mut spool, "web.a 1 1\ndb.a 1 1\nweb.b;dc=eu 1 1\n");
+    append_now(&mut spool, "db.b 1 1\n");
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    let replayed = replay(&mut spool, (0, 0), Some("web.**"));
+    assert_eq!((replayed[0].batches, replayed[0].lines), (1, 2));
+    assert_eq!(counts(&spool, 0), [4, 2, 4]);
+    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), "web.a 1 1\nweb.b;dc=eu 1 1\n");
+    assert_eq!(replay(&mut spool, (0, 0), Some("mail.**")), []);
+    drop(spool);
+    verify(dir.path());
+}
+
+/// The other link may have the batch in flight under its old sequence number.
+#[test]
+fn a_batch_that_another_link_needs_keeps_its_number_there() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap();
+    append_many(&mut spool, 0..3, 0);
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    assert_eq!(replay(&mut spool, (0, 0), None)[0].lines, 3);
+    assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 3, 3], [0, 3, 0]));
+    let other = spool.lease(1, Lane::Backlog, usize::MAX).unwrap().remove(0);
+    assert_eq!(other.batch.label.unwrap().epoch, spool.records.epoch);
+    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), "m0 1 1\nm1 1 1\nm2 1 1\n");
+    assert_eq!(spool.report().unwrap().accepted.lines, 3, "a replay brings nothing new into the node");
+    drop(spool);
+    verify(dir.path());
+}
+
+/// They were accepted long ago, but the operator wants them now.
+#[test]
+fn replayed_batches_do_not_expire() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = holding(two_links(dir.path()));
+    config.links[0].max_age = Some(Duration::from_secs(60));
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    append_many(&mut spool, 0..3, 0);
+    deliver(&mut spool, 1, Lane::Backlog, 0);
+    append_many(&mut spool, 3..5, 0);
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    let action = ChangeAction::Replay {
+        confirmed_ms: Wall(0)..=Wall(0),
+        pattern: None,
+        only_once: false,
+        until_now: false,
+    };
+    let all = Change { selection: Selection::default(), action, is_dry_run: false };
+    let mut progress = spool.begin_change(all).unwrap();
+    while spool.change_slice(&mut progress, Wall(HOUR_MS)).unwrap() {}
+    spool.drop_expired(at(2 * HOUR_MS)).unwrap();
+    assert_eq!(counts(&spool, 0), [0, 5, 5]);
+}
+
+/// Graphite has lost its disk, and its replacement has a different name.
+#[test]
+fn a_renamed_link_still_holds_its_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = holding(config(dir.path()));
+    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
+    append_many(&mut spool, 0..3, 0);
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    drop(spool);
+    config.links[0].name = "graphite-2".to_owned();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    spool.tick(at(1000), || false).unwrap();
+    assert_eq!(replay(&mut spool, (0, 0), None)[0].lines, 3);
+    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0).lines().count(), 3);
+}
+
+#[test]
+fn a_new_link_without_hold_keeps_what_it_takes_over_for_the_old_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    append_many(&mut spool, 0..3, 0);
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    drop(spool);
+    let mut config = config(dir.path());
+    config.links[0].name = "graphite-2".to_owned();
+    for (now_ms, held) in [(1000, 3), (HOUR_MS, 3), (HOUR_MS + 1, 0)] {
+        let mut spool = Spool::open(config.clone(), Wall(now_ms)).unwrap();
+        spool.tick(at(now_ms), || false).unwrap();
+        assert_eq!(counts(&spool, 0), [held, 0, 3], "at {now_ms} ms");
+    }
+}
+
+#[test]
+fn a_link_that_the_topology_gets_back_still_holds_its_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    let with_both = holding(two_links(dir.path()));
+    let mut spool = Spool::open(with_both.clone(), Wall(0)).unwrap();
+    append_many(&mut spool, 0..3, 0);
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    drop(spool);
+    let mut with_one = with_both.clone();
+    with_one.links.remove(0);
+    with_one.link_sets = vec![LinkSet { queue: 0, links: vec![0] }];
+    let mut spool = Spool::open(with_one, Wall(0)).unwrap();
+    spool.tick(at(1000), || false).unwrap();
+    drop(spool);
+    assert!(!Inspection::open(dir.path()).unwrap().held().unwrap()[0].is_declared);
+    assert_eq!(counts(&Spool::open(with_both, Wall(0)).unwrap(), 0), [3, 0, 3]);
+}
+
+#[test]
+fn replayed_batches_go_in_the_backlog_lane() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = holding(config(dir.path()));
+    config.links[0].fresh_first = true;
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    append_many(&mut spool, 0..6, 0);
+    deliver(&mut spool, 0, Lane::Fresh, 0);
+    spool.links[0].leases.grow_old(3);
+    replay(&mut spool, (0, 0), None);
+    append_many(&mut spool, 6..7, 0);
+    assert_eq!(deliver(&mut spool, 0, Lane::Fresh, 0), "m6 1 1\n");
+    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0).lines().count(), 6);
+}
+
+#[test]
+fn held_batches_are_deleted_by_age_and_by_size() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = holding(config(dir.path()));
+    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
+    for at_ms in [0, 1000, 2000] {
+        append_now(&mut spool, &noise(1));
+        deliver(&mut spool, 0, Lane::Backlog, at_ms);
+    }
+    let held = |spool: &mut Spool, now_ms| {
+        spool.tick(at(now_ms), || false).unwrap();
+        spool.report().unwrap().links[0].held
+    };
+    spool.measure();
+    assert_eq!(held(&mut spool, HOUR_MS).batches, 3);
+    let two = held(&mut spool, HOUR_MS + 1);
+    assert_eq!(two.batches, 2);
+    drop(spool);
+
+    let one = u64::try_from(two.bytes / 2).unwrap();
+    config.links[0].hold = Some(Hold { time: Duration::from_secs(3600), max_size_bytes: Some(one) });
+    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
+    assert_eq!(held(&mut spool, HOUR_MS).batches, 1);
+    drop(spool);
+
+    config.links[0].hold = None;
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    assert_eq!(held(&mut spool, HOUR_MS).batches, 0, "without `hold`, all go");
+    assert_eq!(schema::last_batch(&spool.db).unwrap(), 0);
+}
+
+/// Regardless of `when_full`, held batches are evicted before anything is rejected or dropped.
+#[tokio::test]
+#[ignore = "slow; tests/run includes it"]
+async fn held_batches_never_fill_the_spool() {
+    for when_full in [WhenFull::Refuse, WhenFull::DropOldest] {
+        let dir = tempfile::tempdir().unwrap();
+        let small = SpoolConfig { max_size_bytes: Some(4 << 20), when_full, ..config(dir.path()) };
+        with_spool_thread(Spool::open(holding(small), Wall(0)).unwrap(), async |handle| {
+            let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+            for number in 0..1500 {
+                append(&handle, &noise(number)).await;
+                let lease = source.lease().await.unwrap();
+                handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+                assert!(!handle.full().all(), "after {number} batches");
+            }
+            let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
+            assert!(report.links[0].held.batches > 100, "{:?}", report.links[0].held);
+            assert!(report.used_bytes < 4 << 20, "{} bytes", report.used_bytes);
+            assert_eq!(report.links[0].dropped_lines(), 0);
+        })
+        .await;
+        verify(dir.path());
+    }
+}
+
+#[test]
+fn a_backlog_displaces_held_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    let small = SpoolConfig {
+        max_size_bytes: Some(4 << 20),
+        when_full: WhenFull::DropOldest,
+        ..two_links(dir.path())
+    };
+    let mut spool = Spool::open(holding(small), Wall(0)).unwrap();
+    // The second link is down, so it needs every batch that the first one holds.
+    let compressors = seal::CompressorPool::default();
+    for number in 0.. {
+        let sealed = compressors.seal(raw(&noise(number)), 0);
+        let (held, excess) = (spool.held_excess_bytes(), spool.bytes_to_drop([&sealed].into_iter()));
+        let written = spool.transact(|transaction| {
+            transaction.drop_held_excess(held)?;
+            transaction.drop_excess(excess, Wall(0))?;
+            transaction.append(&sealed)
+        });
+        written.unwrap();
+        deliver(&mut spool, 0, Lane::Backlog, 0);
+        let report = spool.report().unwrap();
+        assert!(report.used_bytes < 4 << 20, "{} bytes", report.used_bytes);
+        if report.links[1].dropped_lines() > 0 {
+            assert!(report.links[0].held.batches < 20, "{:?}", report.links[0].held);
+            break;
+        }
+    }
+    drop(spool);
+    verify(dir.path());
+}
+
+#[test]
+fn a_full_disk_gets_the_space_of_held_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    append_many(&mut spool, 0..5, 0);
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    append_many(&mut spool, 5..7, 0);
+    spool.measure();
+    spool.trim_held(at(0)).unwrap();
+    assert_eq!(counts(&spool, 0), [5, 2, 5]);
+    spool.disk.is_full = true;
+    spool.trim_held(at(0)).unwrap();
+    assert_eq!(counts(&spool, 0), [0, 2, 5]);
+}
+
+/// The next hop has them, and the backlog must not wait for them.
+#[test]
+fn a_salvage_leaves_held_batches_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap();
+    append_many(&mut spool, 0..10, 0);
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    deliver(&mut spool, 1, Lane::Backlog, 0);
+    append_many(&mut spool, 10..15, 0);
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    replace(&mut spool);
+    assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 0, 15], [0, 5, 10]));
+    assert_eq!(spool.losses(Wall(0)).unwrap(), []);
+    drop(spool);
+    verify(dir.path());
+}
+
+/// The target link has already confirmed some of the moved batches, and holds them.
+#[test]
+fn a_move_to_a_link_that_holds_the_batches_sends_them_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap();
+    append_many(&mut spool, 0..3, 0);
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    let action = ChangeAction::MoveTo("eu".to_owned());
+    change(&mut spool, super::change::all_of("archive", action));
+    assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 3, 3], [0, 0, 0]));
+    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0).lines().count(), 3);
+    assert_eq!(counts(&spool, 0), [3, 0, 6]);
+    drop(spool);
+    verify(dir.path());
+}
+
+/// The copies would displace queued batches.
+#[test]
+fn a_full_spool_rejects_a_replay() {
+    let dir = tempfile::tempdir().unwrap();
+    let small = SpoolConfig { max_size_bytes: Some(4 << 20), ..config(dir.path()) };
+    let mut spool = Spool::open(holding(small), Wall(0)).unwrap();
+    append_many(&mut spool, 0..3, 0);
+    deliver(&mut spool, 0, Lane::Backlog, 1000);
+    let action = ChangeAction::Replay {
+        confirmed_ms: Wall(0)..=Wall(1000),
+        pattern: None,
+        only_once: false,
+        until_now: false,
+    };
+    let all = Change { selection: Selection::default(), action, is_dry_run: false };
+    let mut progress = spool.begin_change(all).unwrap();
+    for number in 0.. {
+        append_now(&mut spool, &noise(number));
+        spool.measure();
+        if spool.excess_bytes() > 0 {
+            break;
+        }
+    }
+    while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
+    assert!(matches!(progress.into_touched(), Err(ChangeError::NoRoom { lines: 0 })));
+    assert_eq!(counts(&spool, 0)[0], 3, "they are still held");
+}
+
+#[test]
+fn a_command_does_not_take_a_spool_for_full_that_outgrows_its_reserve() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    spool.db.execute("INSERT INTO body VALUES (1, zeroblob(1024 * 1024))", []).unwrap();
+    drop(spool);
+    std::fs::write(dir.path().join("spool.reserve"), "small").unwrap();
+    assert!(Inspection::open(dir.path()).unwrap().config().unwrap().max_size_bytes > Some(1 << 20));
+}
+
+/// Replays the batches confirmed from `from_ms` until now, the end of the first hour. Returns the lines sent.
+fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: bool) -> String {
+    let pattern = Some(pattern.to_owned());
+    let action = ChangeAction::Replay {
+        confirmed_ms: Wall(from_ms)..=Wall(HOUR_MS),
+        pattern,
+        only_once,
+        until_now: true,
+    };
+    change(spool, Change { selection: Selection::default(), action, is_dry_run: false });
+    deliver(spool, 0, Lane::Backlog, HOUR_MS)
+}
+
+#[test]
+fn a_replay_with_a_pattern_sends_each_line_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    append_now(&mut spool, "web.a 1 1\ndb.a 1 1\n");
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    assert_eq!(replay_until_now(&mut spool, 0, "web.*", true), "web.a 1 1\n");
+    assert_eq!(replay_until_now(&mut spool, 0, "db.*", true), "db.a 1 1\n");
+    assert_eq!(replay_until_now(&mut spool, 0, "web.*", true), "");
+    assert_eq!(replay_until_now(&mut spool, 0, "web.*", false), "web.a 1 1\n");
+    assert_eq!(replay_until_now(&mut spool, HOUR_MS, "db.*", false), "db.a 1 1\n", "only the copy was lost");
+}
+
+#[test]
+fn a_replay_finds_the_confirmations_of_a_clock_that_was_ahead() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    deliver(&mut spool, 0, Lane::Backlog, 3 * HOUR_MS);
+    assert_eq!(replay_until_now(&mut spool, 0, "a", true), "a 1 1\n");
+}
+
+/// A clock that reads `now_ms` after running for `passed_seconds`.
+fn stepped(passed_seconds: i64, now_ms: i64) -> Reading {
+    Reading { wall: Wall(now_ms), stepped: Offset(now_ms - passed_seconds * 1000) }
+}
+
+#[test]
+fn a_jump_of_the_clock_does_not_shorten_a_hold() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    for (passed_seconds, now_ms, held) in [(0, 0, 1), (1, 5 * HOUR_MS, 1), (3601, 6 * HOUR_MS, 0)] {
+        spool.tick(stepped(passed_seconds, now_ms), || false).unwrap();
+        assert_eq!(counts(&spool, 0)[0], held, "at {now_ms} ms");
+    }
+}
+
+/// The clock jumps before the first reload, or during it.
+#[test]
+fn a_reload_does_not_forget_a_jump_of_the_clock() {
+    for before_ms in [5 * HOUR_MS, 0] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+        append_now(&mut spool, "a 1 1\n");
+        deliver(&mut spool, 0, Lane::Backlog, 0);
+        [0, before_ms].into_iter().for_each(|now_ms| spool.tick(stepped(0, now_ms), || false).unwrap());
+        for (passed_seconds, now_ms, held) in [(0, 5 * HOUR_MS, 1), (3600, 6 * HOUR_MS, 0)] {
+            spool.reconfigure(holding(config(dir.path())), &[]).unwrap();
+            spool.tick(stepped(passed_seconds, now_ms), || false).unwrap();
+            assert_eq!(counts(&spool, 0)[0], held, "at {now_ms} ms");
+        }
+    }
+}
+
+/// The clock was five hours behind at the confirmation.
+#[test]
+fn young_metrics_stay_held_when_the_clock_is_corrected_between_two_starts() {
+    for (timestamp_hours, now_hours, held) in [(5, 5, 1), (5, 6, 0), (9999, 5, 0)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+        let batch = RawBatch { timestamps: (0, timestamp_hours * 3600), ..raw("a 1 1\n") };
+        let sealed = seal::CompressorPool::default().seal(batch, 0);
+        spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+        deliver(&mut spool, 0, Lane::Backlog, 0);
+        drop(spool);
+        let mut spool = Spool::open(holding(config(dir.path())), Wall(now_hours * HOUR_MS)).unwrap();
+        spool.tick(at(now_hours * HOUR_MS), || false).unwrap();
+        assert_eq!(counts(&spool, 0)[0], held, "timestamp in hour {timestamp_hours}, now {now_hours}");
+    }
+}
+
+/// No link would send them.
+#[test]
+fn a_replay_in_a_stopped_spool_leaves_a_removed_link_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut both = holding(two_links(dir.path()));
+    both.links[1].hold = both.links[0].hold;
+    let mut spool = Spool::open(both, Wall(0)).unwrap();
+    append_many(&mut spool, 0..3, 0);
+    (0..2).for_each(|link| drop(deliver(&mut spool, link, Lane::Backlog, 0)));
+    drop(spool);
+    drop(Spool::open(holding(config(dir.path())), Wall(0)).unwrap());
+    let mut spool = Spool::open(Inspection::open(dir.path()).unwrap().config().unwrap(), Wall(0)).unwrap();
+    assert_eq!(replay(&mut spool, (0, 0), None).len(), 1);
+    assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 3, 3], [3, 0, 3]));
+}

@@ -1,0 +1,73 @@
+//! Spools whose links come from a topology.
+
+use topology::Topology;
+use topology::model::{QueueLink, Routes, backlog_name};
+
+use super::*;
+
+/// A spool of 16 MiB with one link per queue and entry of `forward`. Links may lead to the agents `a` and `b`.
+pub(super) fn spool_of(dir: &Path, queues: &str, forward: &str) -> SpoolConfig {
+    let text = format!(
+        "mesh: m
+{queues}
+agents:
+  edge: {{ {forward}, host: edge.example.net }}
+  a: {{ host: a.example.net, open: true, listen: {{ stomp: 0.0.0.0:61613 }} }}
+  b: {{ host: b.example.net, open: true, listen: {{ stomp: 0.0.0.0:61613 }} }}"
+    );
+    let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{text}\n{faults}"));
+    let (mut queues, mut links, mut link_sets) = (Vec::new(), Vec::new(), Vec::new());
+    for (queue, declared) in mesh.view("edge").queues.iter().enumerate() {
+        let first = links.len();
+        links.extend(mesh.agent("edge").unwrap().forward.iter().map(|link| LinkConfig {
+            name: backlog_name(&link.name, &declared.name, &mesh.queue),
+            takes: link.takes.clone(),
+            ring: link.ring.clone(),
+            fresh_first: link.pacing.fresh_first,
+            ..LinkConfig::default()
+        }));
+        link_sets.extend(
+            routes(&links, first).link_sets().iter().map(|set| LinkSet { queue, links: set.clone() }),
+        );
+        queues.push(QueueConfig { name: declared.name.clone(), refuse_at_bytes: None });
+    }
+    SpoolConfig { queues, links, link_sets, max_size_bytes: Some(16 << 20), ..config(dir) }
+}
+
+/// The routes to the links from index `first` onward.
+fn routes(links: &[LinkConfig], first: usize) -> Routes {
+    let route =
+        |(link, it): (usize, &LinkConfig)| QueueLink { link, takes: it.takes.clone(), ring: it.ring.clone() };
+    Routes::new(&Vec::from_iter(links.iter().enumerate().skip(first).map(route)))
+}
+
+/// The name and line count of each backlog that is not empty.
+fn backlogs(spool: &Spool) -> Vec<(String, i64)> {
+    let links = spool.report().unwrap().links.into_iter();
+    links.map(|link| (link.name, link.backlog.lines)).filter(|(_, lines)| *lines > 0).collect()
+}
+
+#[test]
+fn a_salvage_gives_each_shard_its_own_metrics() {
+    for more in ["", "match: web.**"] {
+        let dir = tempfile::tempdir().unwrap();
+        let edge =
+            format!("forward: [{{ graphite: {{ ring: [x, y, z], replicas: 2 }}, {more} }}, {{ to: a }}]");
+        let mut spool = Spool::open(spool_of(dir.path(), "", &edge), Wall(0)).unwrap();
+        let routes = routes(&spool.config.links, 0);
+        for name in (0..100).map(|number| format!("web.m{number}")) {
+            for (link_set, _) in routes.sets_for(name.as_bytes(), |name| name.into()) {
+                let sealed = raw(&format!("{name} 1 1\n")).seal(link_set);
+                spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+            }
+        }
+        let before = backlogs(&spool);
+        faults::damage_table(&spool, dir.path(), "delivery");
+        begin_to_replace(&mut spool);
+        finish_salvage(&mut spool);
+        // A link outside the ring may also get the shards' batches.
+        let exact = if more.is_empty() { ..3 } else { ..before.len() };
+        assert_eq!(backlogs(&spool)[exact], before[exact]);
+        assert_eq!(spool.losses(Wall(0)).unwrap().len(), 0);
+    }
+}

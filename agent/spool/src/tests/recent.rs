@@ -1,0 +1,112 @@
+//! Leases recent batches from memory and older ones from the file.
+
+use super::faults::{append_now, noise, two_links};
+use super::*;
+use crate::seal::CompressorPool;
+
+/// Corrupts every batch in the file, so that a lease finds only cached batches.
+fn spoil(spool: &Spool) {
+    spool.db.execute("UPDATE body SET bytes = x'00'", []).unwrap();
+}
+
+fn append_for(spool: &mut Spool, link_set: usize, lines: &str) {
+    let sealed = CompressorPool::default().seal(raw(lines), link_set);
+    spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+}
+
+/// Leases everything queued for a link and returns its lines.
+fn leased(spool: &mut Spool, link: usize) -> String {
+    let mut lines = Vec::new();
+    while spool.links[link].leases.has_waiting(Lane::Backlog) {
+        let leased = spool.lease(link, Lane::Backlog, 64 * 1024).unwrap();
+        leased.iter().for_each(|leased| leased.batch.append_content(&mut lines).unwrap());
+    }
+    String::from_utf8(lines).unwrap()
+}
+
+#[test]
+fn a_link_that_keeps_up_leases_batches_from_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    for round in 0..3 {
+        append_now(&mut spool, &format!("a 1 {round}\n"));
+        append_now(&mut spool, &format!("b 2 {round}\n"));
+        spoil(&spool);
+        assert_eq!(leased(&mut spool, 0), format!("a 1 {round}\nb 2 {round}\n"));
+    }
+}
+
+#[test]
+fn each_link_leases_its_own_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+    append_for(&mut spool, 1, "archive 1 1\n");
+    append_for(&mut spool, 0, "both 1 1\n");
+    append_for(&mut spool, 1, "archive 2 2\n");
+    append_for(&mut spool, 0, "both 2 2\n");
+    spoil(&spool);
+    assert_eq!(leased(&mut spool, 0), "both 1 1\nboth 2 2\n");
+    assert_eq!(leased(&mut spool, 1), "archive 1 1\nboth 1 1\narchive 2 2\nboth 2 2\n");
+}
+
+#[test]
+fn a_link_that_fell_behind_reads_the_file_until_it_has_caught_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let batch = |number| noise(number).repeat(6);
+    // More than the spool keeps in memory.
+    let count = 4 * 1024 * 1024 / batch(0).len() * 2;
+    (0..count).for_each(|number| append_now(&mut spool, &batch(number)));
+    assert_eq!(leased(&mut spool, 0), (0..count).map(batch).collect::<String>());
+    append_now(&mut spool, "a 1 1\n");
+    spoil(&spool);
+    assert_eq!(leased(&mut spool, 0), "a 1 1\n");
+}
+
+#[test]
+fn dropped_batches_are_not_leased() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    append_now(&mut spool, "b 2 2\n");
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    assert_eq!(leased(&mut spool, 0), "b 2 2\n");
+}
+
+#[test]
+fn an_idle_spool_keeps_no_batches_in_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    spool.tick(at(0), || false).unwrap();
+    spool.tick(at(0), || false).unwrap();
+    spoil(&spool);
+    assert_eq!(leased(&mut spool, 0), "");
+    assert_eq!(spool.in_memory.damaged.len(), 1);
+}
+
+#[test]
+fn a_few_batches_of_a_plain_drain_are_decoded_ahead() {
+    let batch = |number| format!("m{number:02} 1 1\n").repeat(5000);
+    for (is_plain, is_compacted, expected) in
+        [(true, false, 12..24), (false, false, 0..0), (true, true, 0..0)]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(dir.path());
+        config.links[0].is_plain = is_plain;
+        let mut spool = Spool::open(config, Wall(0)).unwrap();
+        (0..30).for_each(|number| append_now(&mut spool, &batch(number)));
+        spool.forget_recent();
+        if is_compacted {
+            spool.compact_all();
+        }
+        spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
+        for number in 0..30 {
+            let (_, ready) = spool.links[0].leases.take_ready(Lane::Backlog).unwrap();
+            assert_eq!(ready.parts[0].plain.is_some(), expected.contains(&number), "{number}");
+            let mut lines = Vec::new();
+            ready.append_content(&mut lines).unwrap();
+            assert_eq!(lines, batch(number).as_bytes());
+        }
+    }
+}

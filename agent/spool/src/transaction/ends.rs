@@ -1,0 +1,55 @@
+//! Collects the batch outcomes of one transaction, so that each sequence number record is written once.
+
+use std::collections::BTreeMap;
+
+use forwarder::source::subscription::BatchId;
+use forwarder::{Epoch, Period};
+use rusqlite::Connection;
+
+use crate::tables::seen::{Record, SeenBatches};
+
+/// The sequence numbers that a transaction adds to [`SeenBatches`], by record and epoch.
+#[derive(Debug, Default)]
+pub(super) struct BatchEnds {
+    numbers: BTreeMap<(String, Epoch), Numbers>,
+    /// The batches that a consumer has written. Their checksums are recorded too.
+    pub(super) written: Vec<BatchId>,
+}
+
+#[derive(Debug, Default)]
+struct Numbers {
+    seqs: Vec<u64>,
+    accepted_at: Option<Period>,
+}
+
+impl BatchEnds {
+    /// Adds sequence numbers of one epoch to a record.
+    pub(super) fn add(&mut self, record: Record<'_>, epoch: Epoch, seqs: impl IntoIterator<Item = u64>) {
+        self.numbers.entry((record.to_string(), epoch)).or_default().seqs.extend(seqs);
+    }
+
+    /// Adds the sequence numbers of batches that were accepted within `accepted_at`.
+    pub(super) fn add_accepted(
+        &mut self,
+        record: Record<'_>,
+        epoch: Epoch,
+        seqs: impl IntoIterator<Item = u64>,
+        accepted_at: Period,
+    ) {
+        let numbers = self.numbers.entry((record.to_string(), epoch)).or_default();
+        numbers.seqs.extend(seqs);
+        numbers.accepted_at = numbers.accepted_at.into_iter().chain([accepted_at]).reduce(Period::join);
+    }
+
+    /// Writes the records within the transaction `tx`.
+    pub(super) fn write(&mut self, tx: &Connection, seen: &mut SeenBatches) -> Result<(), rusqlite::Error> {
+        let mut all: Vec<_> = self.numbers.iter_mut().collect();
+        // Write the records that have a source first, because only they can create an epoch.
+        all.sort_by_key(|((record, _), _)| Record::source_of(record).is_none());
+        for ((record, epoch), Numbers { seqs, accepted_at }) in all {
+            seqs.sort_unstable();
+            seen.add(tx, record, *epoch, seqs, *accepted_at)?;
+        }
+        seen.add_checksums(tx, &self.written)
+    }
+}

@@ -1,0 +1,176 @@
+//! Replays or evicts held batches. The next hop already has them, so eviction is not a loss.
+//!
+//! A replay assigns each batch a new sequence number, because the next hop would discard the old one as a duplicate.
+
+use std::sync::Arc;
+
+use forwarder::{Epoch, Lane, Period, Wall};
+use rusqlite::{Connection, params};
+use topology::model::Pattern;
+
+use super::{Counted, RowLabel, SpoolTransaction};
+use crate::seal::CompressorPool;
+use crate::tables::held::{self, COPY_OF, HeldBatch, HeldLines, MATCHED, REPLAYED};
+use crate::tables::schema::{self, HELD, Names, OriginEpoch};
+use crate::tables::seen::Record;
+use crate::tables::tally::Account;
+use crate::{Amount, DropReason, RawBatch, Records};
+
+/// Maximum number of held batches evicted per transaction.
+pub(crate) const DELETED_AT_ONCE: i64 = 1000;
+/// Assigns a batch a new sequence number and acceptance time.
+const RENUMBER: &str = "
+    UPDATE batch SET identity = ?2, seq = ?3, accepted_first_ms = ?4, accepted_last_ms = ?4,
+        part_of = coalesce(part_of, (
+            SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
+    WHERE id = ?1";
+
+/// The sequence numbers for one replay over one link. They use a separate epoch, so that other next hops see no gaps.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReplayNumbers {
+    pub(crate) epoch: Epoch,
+    pub(crate) next_seq: u64,
+}
+
+/// The result of replaying a held batch.
+pub(crate) struct Replayed {
+    /// Number of lines replayed.
+    pub(crate) lines: u64,
+    /// Whether the held batch itself was requeued. Otherwise its lines were copied.
+    pub(crate) is_in_place: bool,
+}
+
+impl ReplayNumbers {
+    pub(crate) fn draw(db: &Connection) -> Result<Self, rusqlite::Error> {
+        let epoch = db.query_row("SELECT randomblob(16)", [], |row| row.get(0))?;
+        Ok(Self { epoch: Epoch(epoch), next_seq: 1 })
+    }
+}
+
+impl SpoolTransaction<'_> {
+    /// Requeues the held batch `id` for link number `link`, with the next sequence number from `numbers`. Its
+    /// acceptance time becomes `now`, so that no later hop drops it immediately. With a `pattern`, only the matching
+    /// lines are copied and the original stays held. If another link shares the batch, all lines are copied. A corrupt
+    /// batch is lost as a whole.
+    pub(crate) fn replay(
+        &mut self,
+        (link, id): (usize, i64),
+        pattern: Option<&Pattern>,
+        numbers: &mut ReplayNumbers,
+        now: Wall,
+    ) -> Result<Replayed, rusqlite::Error> {
+        let row = self.links[link].row;
+        // Clear the cache, which has the old sequence numbers.
+        self.written.recent = None;
+        if self.records.readers.other.of_batch(self.tx, id)?.is_none() {
+            self.lose_held(row, id, now)?;
+            return Ok(Replayed { lines: 0, is_in_place: false });
+        }
+        if pattern.is_some() || held::is_shared(self.tx, row, id)? {
+            let lines = self.copy_lines((link, id), pattern, numbers, now)?;
+            if pattern.is_none() {
+                self.end_hold(row, id)?;
+            }
+            return Ok(Replayed { lines, is_in_place: false });
+        }
+        let Some(Counted { amount, .. }) = self.end_hold(row, id)? else {
+            return Ok(Replayed { lines: 0, is_in_place: false });
+        };
+        let (origin, identity, seq) = self.take_number(numbers)?;
+        self.tx.prepare_cached(RENUMBER)?.execute(params![id, identity, seq, now.0])?;
+        self.add_to_backlog(row, id, &origin, amount, Some(REPLAYED))?;
+        Ok(Replayed { lines: amount.lines.unsigned_abs(), is_in_place: true })
+    }
+
+    /// Counts the corrupt held batch `id` as accepted again and then lost by the link in row `link`.
+    fn lose_held(&mut self, link: i64, id: i64, now: Wall) -> Result<(), rusqlite::Error> {
+        let Some(Counted { origin, amount, .. }) = self.end_hold(link, id)? else { return Ok(()) };
+        self.add_to_backlog(link, id, &origin, amount, Some(REPLAYED))?;
+        self.drop_delivery(link, id, DropReason::Corrupt, now)?;
+        self.drop_damaged(id, now)
+    }
+
+    /// Copies the lines of the held batch `id` that match `pattern` into a new batch for link number `link`. Returns
+    /// the line count.
+    fn copy_lines(
+        &mut self,
+        (link, id): (usize, i64),
+        pattern: Option<&Pattern>,
+        numbers: &mut ReplayNumbers,
+        now: Wall,
+    ) -> Result<u64, rusqlite::Error> {
+        let Records { names, readers, .. } = &mut *self.records;
+        let held = HeldLines::read(self.tx, names, &mut readers.other, (self.links[link].row, id), pattern)?;
+        let Some(HeldLines { number, hops, batch }) = held else { return Ok(0) };
+        let batch = RawBatch { accepted_at: Period::at(now), ..batch };
+        let sealed = CompressorPool::default().seal(batch, self.config.set_of(link));
+        let (origin, identity, seq) = self.take_number(numbers)?;
+        let (epoch, part_of) = (numbers.epoch, number.to_string());
+        let (hops, part_of, lane) = (hops.as_deref(), Some(&*part_of), Lane::Backlog);
+        let copy = self.written.next_id;
+        self.written.late.push(copy..=copy);
+        self.append_for(&[link], &sealed, RowLabel { identity, origin, epoch, seq, hops, part_of, lane })?;
+        let row = self.links[link].row;
+        match pattern {
+            Some(pattern) => {
+                held::mark(self.tx, row, copy, &format!("{COPY_OF}{id} {REPLAYED}"))?;
+                held::mark(self.tx, row, id, &format!("{MATCHED}{}", pattern.as_str()))?;
+            }
+            None => held::mark(self.tx, row, copy, REPLAYED)?,
+        }
+        Ok(sealed.lines.into())
+    }
+
+    /// Allocates the next sequence number from `numbers`. Returns the origin (this node), the identity row and the
+    /// number.
+    pub(super) fn take_number(
+        &mut self,
+        numbers: &mut ReplayNumbers,
+    ) -> Result<(Arc<str>, i64, u64), rusqlite::Error> {
+        let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own[0])?;
+        let identity = Names::row_of(self.tx, &origin, numbers.epoch)?;
+        let seq = numbers.next_seq;
+        numbers.next_seq += 1;
+        self.ends.add(Record::Numbered(&origin), numbers.epoch, [seq]);
+        Ok((origin, identity, seq))
+    }
+
+    /// Deletes the oldest held batches until `bytes` are free, but no more than 1000 of them.
+    pub fn drop_held_excess(&mut self, bytes: u64) -> Result<(), rusqlite::Error> {
+        if bytes > 0 {
+            let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+            let links = schema::link_rows(self.tx)?;
+            self.drop_held(&links, |dropped, _| dropped.bytes < bytes && dropped.batches < DELETED_AT_ONCE)?;
+        }
+        Ok(())
+    }
+
+    /// Evicts the oldest batches that `links` hold while `is_wanted` returns true. The predicate receives the amount
+    /// evicted so far and the next batch. Returns the total evicted.
+    pub(crate) fn drop_held(
+        &mut self,
+        links: &[i64],
+        is_wanted: impl Fn(&Amount, HeldBatch) -> bool,
+    ) -> Result<Amount, rusqlite::Error> {
+        let mut dropped = Amount::default();
+        while let Some(oldest) = held::oldest(self.tx, links, &self.pinned)?
+            && is_wanted(&dropped, oldest)
+        {
+            let held = self.end_hold(oldest.link, oldest.batch)?;
+            dropped = dropped.plus(held.map(|held| held.amount).unwrap_or_default());
+            self.release(&[oldest.batch])?;
+        }
+        Ok(dropped)
+    }
+
+    /// Removes the hold on batch `id` for the link in row `link`. Returns `None` if it is not held. The caller must
+    /// then call [`Self::release`] or requeue the batch.
+    pub(super) fn end_hold(&mut self, link: i64, id: i64) -> Result<Option<Counted>, rusqlite::Error> {
+        let held = self.list_deliveries(link, HELD, id, id)?.pop();
+        if let Some(Counted { origin, amount, .. }) = &held {
+            self.tallies.add(link, origin, Account::Held, Amount::default().minus(*amount));
+        }
+        self.tx.prepare_cached(schema::DELETE_DELIVERY)?.execute(params![link, HELD, id])?;
+        Ok(held)
+    }
+}

@@ -1,0 +1,159 @@
+//! Builds per-shard batches for a ring, from a moved backlog or from other nodes' batches.
+//!
+//! A shard gets only a few lines from each batch, so the lines of consecutive batches are joined.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use forwarder::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
+use forwarder::{Lane, Period, Wall, exporter_label, remote_write};
+use topology::model::{Ring, RingPlace, Shards};
+
+use super::{Counted, ReplayNumbers, RowLabel, SpoolTransaction};
+use crate::seal::COMPRESSORS;
+use crate::tables::seen::Record;
+use crate::{DropReason, RawBatch, Sealed};
+
+/// Only lines of similar age are joined, because `max_age` and `--older-than` use a batch's newest line.
+pub(super) const AGES_APART_MAX: Duration = Duration::from_secs(10);
+
+/// The new batches of one shard.
+#[derive(Default)]
+struct Share(Vec<RawBatch>);
+
+/// Lines from other nodes that a transaction has accepted but not yet appended. They all arrived in the same lane.
+#[derive(Default)]
+pub(super) struct Joined {
+    lane: Lane,
+    /// By link set.
+    shares: BTreeMap<usize, Share>,
+}
+
+impl Joined {
+    pub(super) fn add(&mut self, sealed: &Sealed) {
+        let share = self.shares.entry(sealed.link_set).or_default();
+        let batch = share.add(&sealed.body, sealed.lines, sealed.accepted_at, sealed.timestamps);
+        batch.copies += sealed.lines - sealed.originals;
+    }
+}
+
+impl SpoolTransaction<'_> {
+    /// Prepares to join lines that came in `lane`.
+    pub(super) fn join_in(&mut self, lane: Lane) -> Result<(), rusqlite::Error> {
+        if self.joined.lane != lane {
+            self.append_joined()?;
+            self.joined.lane = lane;
+        }
+        Ok(())
+    }
+
+    pub(super) fn append_joined(&mut self) -> Result<(), rusqlite::Error> {
+        let (first, lane) = (self.written.next_id, self.joined.lane);
+        for (link_set, Share(batches)) in std::mem::take(&mut self.joined.shares) {
+            for batch in batches {
+                self.append_own(&COMPRESSORS.seal(batch, link_set), None, None, lane)?;
+            }
+        }
+        self.note_lane(first, lane);
+        Ok(())
+    }
+
+    /// Removes `batches`, which are in `state`, from the link in row `from`, and queues their lines for the ring whose
+    /// link numbers are `shards`. A shard gets no copy of a batch that it already has. A corrupt batch is lost.
+    ///
+    /// The new batches are numbered as in a replay, so that the next hops of other links see no gaps.
+    pub(crate) fn move_into_ring(
+        &mut self,
+        (from, state): (i64, i64),
+        batches: &[(i64, Period)],
+        shards: &[usize],
+        numbers: &mut ReplayNumbers,
+        now: Wall,
+    ) -> Result<(), rusqlite::Error> {
+        let config = self.config;
+        let Some(RingPlace { ring, .. }) = &config.links[shards[0]].ring else { return Ok(()) };
+        let mut shares: Vec<Share> = shards.iter().map(|_| Share::default()).collect();
+        for &(id, accepted_at) in batches {
+            let body = self.records.readers.other.of_batch(self.tx, id)?;
+            let Some(content) = body.and_then(|body| body.content()) else {
+                self.drop_batch(from, id, DropReason::Corrupt, now)?;
+                continue;
+            };
+            if let Some(Counted { epoch, seqs, .. }) = self.withdraw(from, state, id)? {
+                self.ends.add(Record::Renumbered, epoch, seqs);
+            }
+            let mut wanted: Shards = 0;
+            for (shard, &link) in shards.iter().enumerate() {
+                wanted |= Shards::from(!self.is_needed_by(self.links[link].row, id)?) << shard;
+            }
+            sort(&content, accepted_at, (ring, wanted), &mut shares);
+            self.release(&[id])?;
+        }
+        for (&link, Share(batches)) in shards.iter().zip(shares) {
+            for RawBatch { raw, accepted_at, .. } in batches {
+                let sealed = COMPRESSORS.seal(RawBatch::of_content(raw, accepted_at), config.set_of(link));
+                let (origin, identity, seq) = self.take_number(numbers)?;
+                let (epoch, lane, id) = (numbers.epoch, Lane::Backlog, self.written.next_id);
+                let label = RowLabel { identity, origin, epoch, seq, hops: None, part_of: None, lane };
+                self.written.late.push(id..=id);
+                self.append_for(&[link], &sealed, label)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Distributes a batch's `content` to the `shares` of the `wanted` shards. Remote write content keeps its format.
+fn sort(content: &[u8], accepted_at: Period, (ring, wanted): (&Ring, Shards), shares: &mut [Share]) {
+    let shards_of = |name: &[u8]| wanted & ring.shards_of(&exporter_label::for_graphite(name));
+    if remote_write::is_request(content) {
+        for (shard, Share(batches)) in shares.iter_mut().enumerate() {
+            let piece = remote_write::select_by_name(content, |name| shards_of(name) & (1 << shard) != 0);
+            batches.extend(piece.map(|raw| RawBatch { raw, accepted_at, ..RawBatch::default() }));
+        }
+        return;
+    }
+    for line in content.split_inclusive(|&byte| byte == b'\n') {
+        let shards = shards_of(&line[..memchr::memchr(b' ', line).unwrap_or(line.len())]);
+        let shares = shares.iter_mut().enumerate().filter(|(shard, _)| shards & (1 << shard) != 0);
+        shares.for_each(|(_, share)| _ = share.add(line, 1, accepted_at, (0, 0)));
+    }
+}
+
+impl Share {
+    /// Appends `raw`, which contains this many `lines`, to the last batch or to a new one. Returns that batch.
+    fn add(&mut self, raw: &[u8], lines: u32, accepted_at: Period, timestamps: (i64, i64)) -> &mut RawBatch {
+        let length = |period: Period| period.last.since(period.first);
+        let fits = |last: &mut RawBatch| {
+            length(last.accepted_at.join(accepted_at)) <= length(accepted_at) + AGES_APART_MAX
+                && last.lines + lines <= BATCH_LINES_MAX
+                && last.raw.len() + raw.len() <= BATCH_RAW_BYTES_MAX
+                && !remote_write::is_request(&last.raw)
+        };
+        let mut batch =
+            self.0.pop_if(fits).unwrap_or(RawBatch { accepted_at, timestamps, ..RawBatch::default() });
+        batch.raw.extend_from_slice(raw);
+        batch.lines += lines;
+        batch.accepted_at = batch.accepted_at.join(accepted_at);
+        batch.timestamps = (batch.timestamps.0.min(timestamps.0), batch.timestamps.1.max(timestamps.1));
+        self.0.push(batch);
+        let last = self.0.len() - 1;
+        &mut self.0[last]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lines_of_about_the_same_age_share_a_batch() {
+        let mut share = Share::default();
+        for (first, last) in
+            [(0, 250), (100, 9000), (60_000, 60_000), (0, 0), (70_000, 130_000), (70_000, 130_000)]
+        {
+            share.add(b"a 1 1\n", 1, Period::from_ms(first, last), (1, 1));
+        }
+        assert_eq!(Vec::from_iter(share.0.iter().map(|batch| batch.lines)), [2, 1, 1, 2]);
+    }
+}

@@ -1,0 +1,138 @@
+//! Reads the inputs for a backlog's watermark: each site's oldest unsent metrics, and the send sequence numbers of the
+//! sent metrics.
+
+use std::collections::HashMap;
+
+use forwarder::{Epoch, Period};
+use rusqlite::Connection;
+
+use crate::number_set::NumberSet;
+use crate::tables::schema::{self, StoredLink};
+use crate::tables::seen::{self, Record};
+use crate::tables::tally::{Account, Accounts};
+use crate::{Spool, SpoolError};
+
+/// Maximum batches read per slice, which takes a few milliseconds.
+const SLICE_BATCHES: i64 = 8192;
+/// A watermark lists the send sequence numbers of this many runs (link starts). Earlier watermarks covered the older
+/// runs.
+const RUNS_MAX: usize = 8;
+/// Maximum number of ranges in a watermark. Each link outage starts a new range.
+const RANGES_MAX: usize = 48;
+
+const NEXT_UNSENT: &str = "
+    SELECT min(first) FROM (
+        SELECT min(batch) AS first FROM delivery WHERE link = ?1 AND state = 0 AND batch > ?2
+        UNION ALL SELECT min(batch) FROM delivery WHERE link = ?1 AND state = 1 AND batch > ?2)";
+const OLDEST_BY_HOPS: &str = "
+    SELECT hops, min(accepted_first_ms), max(accepted_first_ms) FROM delivery JOIN batch ON batch.id = delivery.batch
+    WHERE link = ?1 AND state IN (0, 1) AND delivery.batch BETWEEN ?2 AND ?3 GROUP BY hops";
+
+/// The accept times of the batches still queued in a backlog.
+#[derive(Debug, Clone, Default)]
+pub struct Waiting {
+    /// Keyed by the first node that a batch passed.
+    pub by_site: HashMap<String, Period>,
+    /// Covers batches without a site: this node's own metrics, and ring batches, which may contain lines from any site.
+    pub of_any_site: Option<Period>,
+}
+
+/// An incremental scan of a backlog's queued and set-aside batches. Batches may be added or removed between slices, but
+/// every batch that exists for the whole scan is counted.
+#[derive(Debug, Clone, Default)]
+pub struct Unsent {
+    /// The acceptance times found so far.
+    pub waiting: Waiting,
+    /// The remaining links, each with the last batch read. The last entry is read next.
+    to_read: Vec<(i64, i64)>,
+    /// Lines accepted before the first slice. This counts lines because merging changes the batch count.
+    pub accepted: i64,
+    /// How many of those lines were no longer queued or set aside.
+    pub ended: i64,
+}
+
+impl Unsent {
+    /// Whether the scan is complete.
+    pub fn is_read(&self) -> bool {
+        self.to_read.is_empty()
+    }
+
+    fn read_slice(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
+        let next = |link: i64, after: i64| {
+            db.prepare_cached(NEXT_UNSENT)?.query_row([link, after], |row| row.get::<_, Option<i64>>(0))
+        };
+        while let Some((link, after)) = self.to_read.pop() {
+            let Some(first) = next(link, after)? else { continue };
+            let last = first.saturating_add(SLICE_BATCHES - 1);
+            let mut oldest = db.prepare_cached(OLDEST_BY_HOPS)?;
+            let mut rows = oldest.query([link, first, last])?;
+            while let Some(row) = rows.next()? {
+                let time = Period::from_ms(row.get(1)?, row.get(2)?);
+                let period = match row.get_ref(0)?.as_str_or_null()?.and_then(|hops| hops.split(',').next()) {
+                    None | Some("") => self.waiting.of_any_site.get_or_insert(time),
+                    Some(site) => self.waiting.by_site.entry(site.to_owned()).or_insert(time),
+                };
+                *period = time.join(*period);
+            }
+            self.to_read.extend(next(link, last)?.map(|_| (link, last)));
+            break;
+        }
+        Ok(())
+    }
+}
+
+impl Spool {
+    /// Starts scanning the unsent batches of `backlog`. Orphaned batches are included, because a command may move them
+    /// into it. `None` if there is no such backlog or a salvage is in progress.
+    pub fn unsent(&self, backlog: &str) -> Result<Option<Unsent>, SpoolError> {
+        let links = schema::links(&self.db)?;
+        let own = links.iter().find(|link| link.name == backlog).filter(|_| self.records.salvages.is_empty());
+        let Some(own) = own else { return Ok(None) };
+        let is_gone = |link: &&StoredLink| !link.is_declared && link.queue == own.queue;
+        let mut unsent = Unsent::default();
+        for link in [own].into_iter().chain(links.iter().filter(is_gone)) {
+            let accounts = Accounts::read(&self.db, link.row)?;
+            let [accepted, waiting, aside] =
+                [Account::Accepted, Account::Backlog, Account::Aside].map(|it| accounts.get(it));
+            unsent.to_read.push((link.row, 0));
+            unsent.accepted = unsent.accepted.saturating_add(accepted.lines);
+            unsent.ended = unsent.ended.saturating_add(accepted.minus(waiting).minus(aside).lines);
+        }
+        Ok(Some(unsent))
+    }
+
+    /// Reads the next slice. `None` if the file turns out to be corrupt.
+    pub fn read_unsent(&self, mut unsent: Unsent) -> Result<Option<Unsent>, SpoolError> {
+        unsent.read_slice(&self.db)?;
+        Ok(self.records.salvages.is_empty().then_some(unsent))
+    }
+
+    /// The latest send sequence numbers that a broker has confirmed for `queue`.
+    pub fn issued(&self, queue: &str) -> Result<NumberSet, SpoolError> {
+        let (record, mut room) = (Record::Issued(queue).to_string(), RANGES_MAX);
+        let mut issued = NumberSet::default();
+        for run in self.records.seen.runs(&record).into_iter().take(RUNS_MAX) {
+            let send_seqs =
+                NumberSet::of_epoch(run, seen::ranges(&self.db, &record, run, 0, usize::MAX)?).last(room);
+            room -= send_seqs.range_count();
+            issued = issued.union(&send_seqs);
+        }
+        Ok(issued)
+    }
+
+    /// Looks up which of the `wanted` send sequence numbers of `sender` have been processed here. Reads about
+    /// `ranges_max` ranges per run.
+    pub fn redeemed(
+        &self,
+        sender: &str,
+        wanted: &NumberSet,
+        ranges_max: usize,
+    ) -> Result<NumberSet, SpoolError> {
+        let (record, mut redeemed) = (Record::Redeemed(sender).to_string(), NumberSet::default());
+        for (run, from) in wanted.firsts().filter_map(|(run, from)| Some((Epoch::parse(run)?, from))) {
+            redeemed = redeemed
+                .union(&NumberSet::of_epoch(run, seen::ranges(&self.db, &record, run, from, ranges_max)?));
+        }
+        Ok(redeemed)
+    }
+}

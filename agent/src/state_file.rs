@@ -1,0 +1,33 @@
+//! Atomically replaces the small state files that a node keeps beside its spool.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use spool::fsync;
+
+/// Replaces the content of `path`. After a power failure, the file has either the old or the new content.
+pub(crate) async fn replace(path: &Path, content: Vec<u8>) -> io::Result<()> {
+    on_blocking_thread(path, move |path| {
+        let new = path.with_extension("new");
+        let mut file = File::create(&new)?;
+        let replaced =
+            file.write_all(&content).and_then(|()| fsync(&file)).and_then(|()| fs::rename(&new, path));
+        replaced.inspect_err(|_| drop(fs::remove_file(&new)))
+    })
+    .await
+}
+
+/// Makes the latest replacement or removal of `path` survive a power failure.
+pub(crate) async fn sync_directory_of(path: &Path) -> io::Result<()> {
+    on_blocking_thread(path, |path| fsync(&File::open(path.with_file_name("."))?)).await
+}
+
+#[expect(clippy::disallowed_methods, reason = "commits on the spool thread must not wait for these files")]
+async fn on_blocking_thread(
+    path: &Path,
+    work: impl FnOnce(PathBuf) -> io::Result<()> + Send + 'static,
+) -> io::Result<()> {
+    let path = path.to_owned();
+    tokio::task::spawn_blocking(|| work(path)).await?
+}

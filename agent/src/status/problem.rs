@@ -1,0 +1,108 @@
+//! A diagnosed problem, as shown in the status and sent to other nodes.
+
+use std::fmt;
+
+use forwarder::Wall;
+use serde::{Deserialize, Serialize};
+
+use crate::status::as_word;
+
+/// A condition that an operator should know about.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Problem {
+    pub(crate) severity: Severity,
+    /// The affected component, such as `link eu`.
+    #[serde(with = "as_word")]
+    pub(crate) subject: Subject,
+    /// A short summary, such as `down for 2h; 3,100,000 metrics waiting`.
+    pub(crate) text: String,
+    /// When the problem began, if known.
+    pub(crate) since_ms: Option<Wall>,
+    /// The cause, and the suggested action or command.
+    pub(crate) remedy: String,
+    #[serde(default)]
+    pub(crate) tense: Tense,
+    /// Whether another node's expired certificate could explain this problem. Releases before 0.3.0 do not report it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_tls_failure: bool,
+}
+
+/// The component that a problem affects. Variants carry the component's name.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Subject {
+    Link(String),
+    Queue(String),
+    /// Another node.
+    Node(String),
+    /// The watermarks of one or more sites.
+    Site(String),
+    Client(String),
+    /// The clock of this host.
+    Clock,
+    /// The topology file of this node.
+    Topology,
+    /// The topologies of this node's peers.
+    Mesh,
+    /// The display text of any component that no logic depends on.
+    Other(String),
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Link(name) => write!(f, "link {name}"),
+            Self::Queue(name) => write!(f, "queue {name}"),
+            Self::Node(name) => write!(f, "node {name}"),
+            Self::Site(names) => write!(f, "site {names}"),
+            Self::Client(name) => write!(f, "client {name}"),
+            Self::Clock => f.write_str("clock"),
+            Self::Topology => f.write_str("topology"),
+            Self::Mesh => f.write_str("mesh"),
+            Self::Other(text) => f.write_str(text),
+        }
+    }
+}
+
+impl From<&str> for Subject {
+    fn from(text: &str) -> Self {
+        match text.split_once(' ') {
+            Some(("link", name)) => Self::Link(name.to_owned()),
+            Some(("queue", name)) => Self::Queue(name.to_owned()),
+            Some(("node", name)) => Self::Node(name.to_owned()),
+            Some(("site", names)) => Self::Site(names.to_owned()),
+            Some(("client", name)) => Self::Client(name.to_owned()),
+            None if text == "clock" => Self::Clock,
+            None if text == "topology" => Self::Topology,
+            None if text == "mesh" => Self::Mesh,
+            _ => Self::Other(text.to_owned()),
+        }
+    }
+}
+
+/// The severity of a problem, worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum Severity {
+    /// Metrics are being lost or are not arriving.
+    Critical,
+    /// Metrics may soon be lost or late.
+    Warning,
+    /// No action is needed.
+    Info,
+}
+
+/// The timing of a problem's impact, most urgent first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Tense {
+    /// Metrics are being lost or rejected.
+    Losing,
+    /// Something is failing now.
+    #[default]
+    Present,
+    /// Something will fail unless somebody acts.
+    Future,
+    /// The impact is in the past.
+    Past,
+}

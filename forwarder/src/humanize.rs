@@ -1,0 +1,78 @@
+//! Human-readable formatting of numbers, sizes and shell commands.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::path::Path;
+
+/// Formats a number with thousands separators.
+pub fn grouped(number: u64) -> String {
+    let digits = number.to_string();
+    let mut grouped = String::new();
+    for (place, digit) in digits.chars().enumerate() {
+        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+            grouped.push(',');
+        }
+        grouped.push(digit);
+    }
+    grouped
+}
+
+/// Formats a number of bytes.
+pub fn size(bytes: u64) -> String {
+    let mib = bytes as f64 / f64::from(1 << 20);
+    if mib >= 1024.0 { format!("{:.1} GiB", mib / 1024.0) } else { format!("{mib:.1} MiB") }
+}
+
+/// An argument in a command meant for copy and paste. It is quoted if a shell would expand or split it.
+#[derive(Debug, Clone)]
+pub struct ShellWord<'a>(Cow<'a, str>);
+
+impl<'a> ShellWord<'a> {
+    /// Wraps any text.
+    pub fn of(word: &'a str) -> Self {
+        Self(word.into())
+    }
+
+    /// Wraps a path.
+    pub fn path(path: &'a Path) -> Self {
+        Self(path.to_string_lossy())
+    }
+}
+
+impl fmt::Display for ShellWord<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_plain = |char: char| char.is_alphanumeric() || "/._-+:,@=%".contains(char);
+        if !self.0.is_empty() && self.0.chars().all(is_plain) {
+            return f.write_str(&self.0);
+        }
+        write!(f, "'{}'", self.0.replace('\'', r"'\''"))
+    }
+}
+
+/// Converts a name to one metric path segment: `subscribers:/queue/graphite` becomes `subscribers_queue_graphite`.
+pub fn path_of(name: &str) -> String {
+    let is_plain = |char: char| char.is_ascii_alphanumeric() || matches!(char, '-' | '_');
+    let words = name.split(|char| !is_plain(char)).filter(|word| !word.is_empty());
+    words.collect::<Vec<_>>().join("_")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thousands_are_separated_by_commas() {
+        let shown = [0, 12, 999, 1000, 12_345, 999_999, 1_000_000].map(grouped);
+        assert_eq!(shown, ["0", "12", "999", "1,000", "12,345", "999,999", "1,000,000"]);
+    }
+
+    #[test]
+    fn a_shell_reads_each_word_as_it_is() {
+        assert_eq!(ShellWord::of("/var/lib/us-east_1").to_string(), "/var/lib/us-east_1");
+        for word in ["/srv/my spool", "it's", "$HOME;*", "~", "a\\b\"", ""] {
+            let script = format!("set -- {}; printf '%s:%s' $# \"$1\"", ShellWord::of(word));
+            let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
+            assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("1:{word}"));
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Converts a Graphite relay configuration to a topology.
+//!
+//! One parser per relay (`c_relay`, `carbon`, `ng`) builds the intermediate model in `relay`: the listeners, and the
+//! steps applied to each metric. A step has a `condition`, translated by `expression`, and sends to a `target`.
+//! `routing` turns the steps into rules and links, and `agents` generates the file. Each stage adds a [`Note`] wherever
+//! the topology behaves differently from the relay. `verify` compares the two on a list of metric names.
+
+mod agents;
+mod c_relay;
+mod carbon;
+mod condition;
+mod expression;
+mod ng;
+mod relay;
+mod routing;
+mod target;
+mod verify;
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::{fmt, io};
+
+use topology::Topology;
+use topology::model::Agent;
+use topology::text::{BYTE_ORDER_MARK, is_invisible};
+
+use relay::Relay;
+use target::Target;
+pub use verify::Verified;
+
+/// File system and DNS access on the relay's host.
+pub trait Host {
+    /// Reads a text file.
+    fn read(&self, file: &Path) -> io::Result<String>;
+    /// Lists the entries of a directory. Returns an empty list if it cannot be read.
+    fn list(&self, folder: &Path) -> Vec<String>;
+    /// Resolves a host name. Returns an empty list if it is unknown.
+    fn addresses(&self, name: &str) -> Vec<IpAddr>;
+}
+
+/// Settings that a topology requires but a relay configuration does not provide.
+#[derive(Debug, Clone, Copy)]
+pub struct Choices<'a> {
+    /// The name of the mesh.
+    pub mesh: &'a str,
+    /// The name of the agent.
+    pub agent: &'a str,
+    /// The agent's spool directory.
+    pub spool_dir: &'a Path,
+}
+
+/// A translated configuration.
+#[derive(Debug)]
+pub struct Converted {
+    /// The detected relay implementation.
+    pub relay: &'static str,
+    /// The topology, which is valid. `None` if no destination could be translated.
+    pub text: Option<String>,
+    /// All differences, sorted by file and line.
+    pub notes: Vec<Note>,
+    /// The names of the agents, each with the relay that it replaces.
+    agents: Vec<(String, Relay)>,
+    line_ports: HashMap<String, String>,
+}
+
+/// A difference between the relay and the topology.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Note {
+    at: Place,
+    /// Whether part of the configuration was not translated. If false, it was translated but needs review.
+    pub is_missing: bool,
+    text: String,
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = if self.is_missing { "not translated" } else { "check" };
+        write!(f, "{}: {kind}: {}", self.at, self.text.replace(is_invisible, " "))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    file: PathBuf,
+    line: usize,
+}
+
+impl Place {
+    fn new(file: &Path, line: usize) -> Self {
+        Self { file: file.to_owned(), line }
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.file.to_string_lossy().replace(is_invisible, " "), self.line)
+    }
+}
+
+/// The state of a conversion in progress.
+#[derive(Debug, Default)]
+struct Draft {
+    notes: Vec<Note>,
+    /// Targets keyed by their YAML entries, so that identical destinations share one target.
+    targets: HashMap<String, Rc<Target>>,
+    /// Maps each pickle `HOST:PORT` to the plaintext address that replaces it.
+    line_ports: HashMap<String, String>,
+    /// Ports already in use on the host.
+    taken_ports: Vec<u16>,
+}
+
+/// Converts `file`, detecting which relay it configures.
+///
+/// # Errors
+///
+/// Fails with the location of invalid relay configuration, or the name of a file that cannot be read.
+pub fn convert(file: &Path, host: &dyn Host, choices: Choices<'_>) -> Result<Converted, String> {
+    let text = host.read(file).map_err(|cause| format!("cannot read {}: {cause}", file.display()))?;
+    let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text);
+    let lines =
+        || text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
+    let has = |starts: &[&str]| {
+        lines().any(|line| starts.iter().any(|start| line.to_lowercase().starts_with(start)))
+    };
+    let first_word = lines().next().and_then(|line| line.split([' ', '\t', ';', '"', '#']).next());
+    let mut draft = Draft::default();
+    let (relay, relays) = if first_word.is_some_and(|word| c_relay::STATEMENTS.contains(&word)) {
+        ("carbon-c-relay", c_relay::read(&mut draft, file, text, host)?)
+    } else if has(&["[[route]]", "[init]", "listen_addr", "pickle_addr"]) {
+        ("carbon-relay-ng", vec![ng::read(&mut draft, file, text, host)?])
+    } else if has(&["[relay]", "[relay:", "destinations"]) {
+        ("carbon-relay", carbon::read(&mut draft, file, text, host)?)
+    } else {
+        let fix = "pass a carbon.conf with [relay], a relay-rules.conf, or a carbon-c-relay or carbon-relay-ng configuration";
+        return Err(format!("{} is not a relay configuration; {fix}", file.display()));
+    };
+    let agents = agents::for_relays(&mut draft, relays, choices.agent);
+    if agents.is_empty() && draft.notes.iter().all(|note| !note.is_missing) {
+        draft.check(
+            &Place::new(file, 1),
+            "this relay does not route metrics to any destination; pass its main configuration file",
+        );
+    }
+    draft.notes.sort();
+    draft.notes.dedup();
+    let text = (!agents.is_empty()).then(|| agents::text(&agents, relay, &draft.notes, choices));
+    if let Some(Err(faults)) = text.as_deref().map(Topology::parse) {
+        let reasons = faults.faults().iter().map(|it| format!("\n  {}: {}; {}", it.path, it.message, it.fix));
+        return Err(format!(
+            "cannot convert {} to a valid topology:{}",
+            file.display(),
+            String::from_iter(reasons)
+        ));
+    }
+    Ok(Converted { relay, text, notes: draft.notes, agents, line_ports: draft.line_ports })
+}
+
+impl Draft {
+    fn missing(&mut self, at: &Place, text: impl Into<String>) {
+        self.notes.push(Note { at: at.clone(), is_missing: true, text: text.into() });
+    }
+
+    fn check(&mut self, at: &Place, text: impl Into<String>) {
+        self.notes.push(Note { at: at.clone(), is_missing: false, text: text.into() });
+    }
+
+    /// Parses a trial agent with these `keys`. If it is invalid, adds a note per error and returns `None`.
+    fn trial(&mut self, at: &Place, what: &str, keys: &str) -> Option<Agent> {
+        let text = format!("mesh: m\nagents:\n  a: {{ listen: {{ unix: /a }}, {keys} }}");
+        let mesh = Topology::parse(&text).map_err(|faults| {
+            for fault in faults.faults() {
+                let key = fault.path.rsplit('.').next().unwrap_or_default();
+                self.missing(at, format!("{what}: {key} {}; {}", fault.message, fault.fix));
+            }
+        });
+        mesh.ok()?.agents.pop()
+    }
+
+    /// Reserves the first free port from `first`, in steps of 10.
+    fn free_port(&mut self, first: u16) -> u16 {
+        let port = (first..=u16::MAX).step_by(10).find(|port| !self.taken_ports.contains(port));
+        self.taken_ports.extend(port);
+        port.unwrap_or(first)
+    }
+}
+
+/// Quotes `text` as needed for every YAML parser to read it as this string.
+fn quoted(text: &str) -> String {
+    let is_flag = ["y", "n", "yes", "no", "on", "off"].iter().any(|word| word.eq_ignore_ascii_case(text));
+    if is_flag || (text.contains('\\') && !text.contains(is_invisible)) {
+        return format!("'{}'", text.replace('\'', "''"));
+    }
+    let visible = |char: char| match is_invisible(char) {
+        true => format!("\\U{:08x}", u32::from(char)),
+        false => char.to_string(),
+    };
+    topology::first::scalar(text).chars().map(visible).collect()
+}
+
+fn list(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    format!("[{}]", Vec::from_iter(texts.into_iter().map(|text| quoted(text.as_ref()))).join(", "))
+}
+
+#[cfg(test)]
+mod tests;

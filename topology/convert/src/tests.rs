@@ -1,0 +1,367 @@
+use proptest::prelude::*;
+use proptest::sample::select;
+
+use super::expression::Dialect::{Go, Posix, Python, PythonAnyCase};
+use super::*;
+
+impl Host for &[(&str, &str)] {
+    fn read(&self, file: &Path) -> io::Result<String> {
+        Ok(self.iter().find(|(name, _)| Path::new(name) == file).ok_or(io::ErrorKind::NotFound)?.1.to_owned())
+    }
+
+    fn list(&self, folder: &Path) -> Vec<String> {
+        let inside = self.iter().filter_map(|(name, _)| Path::new(name).strip_prefix(folder).ok());
+        inside.map(|name| name.display().to_string()).collect()
+    }
+
+    fn addresses(&self, name: &str) -> Vec<IpAddr> {
+        if name == "pool" { vec![[127, 0, 0, 2].into(), [127, 0, 0, 3].into()] } else { Vec::new() }
+    }
+}
+
+/// Converts the first of these files. They exist only in memory, so an installed relay cannot be queried about them.
+fn converted(files: &[(&str, &str)]) -> Result<Converted, String> {
+    let choices = Choices { mesh: "m", agent: "a", spool_dir: Path::new("/s/a") };
+    let mut converted = convert(Path::new(files[0].0), &files, choices)?;
+    converted.agents.iter_mut().for_each(|(_, relay)| relay.program = None);
+    Ok(converted)
+}
+
+fn mesh(text: &str) -> topology::Mesh {
+    Topology::parse(&converted(&[("f", text)]).unwrap().text.unwrap()).unwrap()
+}
+
+/// Checks that the topology contains `parts`, ignoring whitespace and quotes, and that exactly the `missing` lines are
+/// not translated.
+fn check(files: &[(&str, &str)], parts: &[&str], missing: &[usize]) {
+    let Converted { text, notes, .. } = converted(files).unwrap();
+    let text = text.unwrap();
+    let short = text.replace(['"', '\''], "").split_whitespace().collect::<Vec<_>>().join(" ");
+    parts.iter().for_each(|part| assert!(short.contains(part), "`{part}` is not in\n{text}"));
+    let lines: Vec<usize> = notes.iter().filter(|note| note.is_missing).map(|note| note.at.line).collect();
+    assert_eq!(lines, missing, "{text}");
+}
+
+#[test]
+fn each_dialect_keeps_its_meaning() {
+    for (source, dialect, wanted) in [
+        (r"^web\..*$", Posix, "web.**"),
+        (r".*\.count$", Posix, "**.count"),
+        (r"^(.+)$", PythonAnyCase, "**"),
+        (r"^a.b\d{,2}", Posix, "regex ^a.bd{0,2}"),
+        (r"(?:a)\d", Posix, "regex (?:a)[0-9]"),
+        (r"[^\.][][:digit:]&a-c-]", Posix, r"regex [^\\.][\][:digit:]\&a-c\-]"),
+        (r"^web\.", Go, "web.**"),
+        (r"[\d-.]{x}\Q+\E\<", Go, r"regex+tags [[0-9]\-.]\{x}\+<"),
+        (r"count\Z", Python, "regex+tags count$"),
+        (r"^web\.", PythonAnyCase, r"regex (?i)^web\."),
+        (r"^a\.(?!b\.).*", Python, r#"a.**, unless: ["a.b.**"]"#),
+        (r"^((?!b).)*$", Python, r#"**, unless: ["regex+tags b"]"#),
+        (r"^(?!b)a|c", Python, ""),
+        (r"(a)\1", Posix, ""),
+    ] {
+        let found = Draft::default().condition(&Place::new(Path::new("f"), 1), source, dialect);
+        assert_eq!(String::from_iter(found.map(|it| format!("{}{}", it.pattern(), it.unless()))), wanted);
+    }
+}
+
+#[test]
+fn a_rewrite_replaces_the_longest_match_or_has_a_note() {
+    for (rewrite, wanted) in [
+        (r"^(cpu|cpus) into \^1", "regex ^(cpus|cpu), to: ${1:upper}"),
+        (
+            r"^(a|ab)(.*) into \_.1\2-\g{2}0\7$",
+            "regex ^(a|ab)(.*), to: ${1:lower:nodots}${2:lower:nodots}-${2}0$$",
+        ),
+        ("^(a)?(ab)? into x", "a shorter one in names such as `ab`"),
+    ] {
+        check(
+            &[("f", &format!("cluster c forward g; rewrite {rewrite}; match * send to c;"))],
+            &[wanted],
+            &[],
+        );
+    }
+}
+
+/// A condition of carbon-relay-ng, as its key and its value.
+fn conditions() -> impl Strategy<Value = std::collections::BTreeMap<&'static str, String>> {
+    prop::collection::btree_map(select(vec!["prefix", "notPrefix", "sub", "notSub"]), "[ab]{1,2}", 0..3)
+}
+
+proptest! {
+    #[test]
+    fn links_do_what_the_steps_do(
+        statements in prop::collection::vec(
+            r"(match (\^?[ab]{1,2}\$?|\^[ab]{2}|\^[ab][ab]|\*) send to ([xyz] stop|[xyz] stop|[xyz]|x y( stop)?|blackhole);){1,3}(rewrite \^?[ab] into [ab]{1,2};)?",
+            1..4,
+        ),
+        names in "([ab]{1,4}\n){40}",
+    ) {
+        let text = format!("cluster x forward x; cluster y forward y; cluster z forward z;{}", statements.concat());
+        let converted = converted(&[("f", &text)]).unwrap();
+        if let Some(text) = &converted.text {
+            let differences = converted.verify(&Topology::parse(text).unwrap(), &names).unwrap().differences;
+            prop_assert!(differences.is_empty(), "{differences:?}\n{text}");
+        }
+    }
+
+    #[test]
+#[ignore = "slow; tests/run includes it"]
+    fn the_conditions_of_carbon_relay_ng_combine(
+        common in conditions(),
+        own in prop::collection::vec((1..4, conditions()), 1..5),
+        (kind, most) in select(vec![("sendFirstMatch", 1), ("sendAllMatch", 9)]),
+        names in prop::collection::vec("[ab]{1,5}", 30),
+    ) {
+        let all = Vec::from_iter([(0, common)].into_iter().chain(own));
+        let options = |number: usize| all[number].1.iter().flat_map(|(key, value)| [" ", key, "=", value]).collect::<String>();
+        let destinations = String::from_iter((1..all.len()).map(|it| format!("  h:{}{}", all[it].0, options(it))));
+        let text = format!("listen_addr = ':9'\ninit = ['addRoute sendAllMatch all  h:8', 'addRoute {kind} r{}{destinations}']", options(0));
+        let converted = converted(&[("f", &text)]).unwrap();
+        prop_assert!(converted.verify(&mesh(&text), &names.join("\n")).unwrap().differences.is_empty());
+        let elsewhere = mesh("cluster c forward elsewhere; match * send to c;");
+        for (name, line) in names.iter().zip(converted.verify(&elsewhere, &names.join("\n")).unwrap().differences) {
+            let fits = |number: usize| all[number].1.iter().all(|(key, value)| {
+                key.starts_with("not") != if key.ends_with("fix") { name.starts_with(value) } else { name.contains(value) }
+            });
+            let ports = Vec::from_iter((1..all.len()).filter(|&it| fits(0) && fits(it)).take(most).map(|it| all[it].0));
+            let agrees = (1..4).all(|port| line.contains(&format!("h:{port}")) == ports.contains(&port));
+            prop_assert!(agrees, "{line}\n{text}");
+        }
+    }
+
+    #[test]
+    fn no_text_makes_it_panic(rest in r"[ -~ä\n]{0,30}|[-\]\[\\(){}^$|?!*+.:,aQg1ä]{1,8}") {
+        for frame in [
+            "cluster c forward @; match * send to c;",
+            "cluster c forward g; match @ send to c;",
+            "cluster c forward g; rewrite @ into x; rewrite (a) into @; match * send to c;",
+            "listen @; include @;",
+            "listen_addr = '@'\ninit = ['addRewriter /@/ @ -1', 'addRoute sendAllMatch r regex=@  @']",
+            "[a]\npattern = @\ndestinations = @\n[b]\ndefault = true\ndestinations = h:2",
+        ] {
+            drop(converted(&[("f", &frame.replace('@', &rest))]));
+        }
+    }
+}
+
+#[test]
+fn clusters_become_links() {
+    let text = r"include d/[a-c]?.*; match ^copy\. send to one; match * send to ring; rewrite ^a into b; match * send to two;";
+    let ring = r#"cluster ring fnv1a_ch replication 2 c:1=01 d:1 = "02" e:1=1;"#;
+    check(
+        &[
+            ("etc/f", text),
+            ("etc/d/a1.conf", "cluster one failover a b; cluster two any_of useall pool:7;"),
+            ("etc/d/b1.conf", ring),
+            ("etc/d/x1.conf", "?"),
+        ],
+        &[
+            "rules: - { clean: ** } forward:",
+            "to: [graphite://a:2003, graphite://b:2003] spread: failover match: copy.** copy: true",
+            "ring: [c:1:1, d:1:02], hash: fnv1a_ch, replicas: 2, relay: carbon-c-relay } - name: two",
+            "[graphite://127.0.0.2:7, graphite://127.0.0.3:7] spread: by_name rules: - { rename: regex ^a, to: b }",
+        ],
+        &[],
+    );
+}
+
+#[test]
+fn only_parts_that_get_metrics_can_fail() {
+    let text = r"cluster log file /log;
+cluster far forward f transport gzip; cluster c forward g;
+match * validate ^[0-9.e+-]+\ [0-9]+$ else drop;
+match * send to c stop;
+match * validate ^[0-9]+\ 1 else drop send to log far;
+match (a)\1 send to c;";
+    check(&[("f", &format!("{text} aggregate a every 1 seconds;"))], &[], &[]);
+    check(&[("f", &text.replace(" stop", ""))], &[], &[1, 2, 5, 6]);
+}
+
+#[test]
+fn equal_destinations_share_a_link() {
+    for (shards, expression) in
+        [(1, r"^app@\."), (30, r"^app@\."), (30, r"\.app@$"), (3, r"\.app@\."), (100, "app@")]
+    {
+        let route = |number: usize| {
+            let expression = expression.replace('@', &number.to_string());
+            format!(
+                "cluster c{number} forward h{}; match {expression} send to c{number} stop;\n",
+                number % shards
+            )
+        };
+        let links = mesh(&String::from_iter((0..600).map(route))).agents.remove(0).forward;
+        let patterns: usize = links.iter().map(|it| it.takes.patterns.len() + it.takes.rules.len()).sum();
+        // The last would need 55,000 patterns on 100 links.
+        assert_eq!(links.len(), if shards == 100 { 600 } else { shards });
+        assert!(patterns < 2000, "{expression}: {patterns}");
+    }
+}
+
+#[test]
+fn self_metrics_have_a_route() {
+    let text = r"cluster c forward g; cluster s forward s; match ^web\. send to c;";
+    check(&[("f", text)], &["- { keep: [carbon.packetboat.**, web.**] } - { drop: ** }"], &[]);
+    check(
+        &[("f", &format!("{text} send statistics to s;"))],
+        &["graphite://s:2003 match: carbon.packetboat.**"],
+        &[],
+    );
+}
+
+#[test]
+fn each_listener_gets_an_agent_that_can_start() {
+    let route = "cluster near forward 127.0.0.2 localhost:2013; match * send to near;";
+    check(&[("f", route)], &["graphite: 0.0.0.0:2023 http"], &[]);
+    check(
+        &[("f", &format!("{route}\nlisten type linemode 2003 proto tcp;"))],
+        &["0.0.0.0:2023 udp: false"],
+        &[2],
+    );
+    let listen = "listen type linemode 1 proto tcp [::]:1 proto tcp 1 proto udp 2 proto tcp /run/r proto unix; listen type linemode transport plain ssl /c.pem 3 proto tcp;";
+    check(
+        &[("f", &format!("{route} {listen}"))],
+        &[
+            "tls: { cert: /c.pem, key: /c.pem } listen: graphite: [::]:1 graphite+tls: 0.0.0.0:3 unix: /run/r",
+            "graphite: 0.0.0.0:2 udp: false http: 127.0.0.1:9614",
+            "dir: /s/a-2",
+        ],
+        &[],
+    );
+}
+
+#[test]
+fn no_name_changes_the_form_of_the_file() {
+    let text = "cluster no forward a; cluster \"x\u{2028}self_metrics: off\u{2028}#\" forward b; aggregate a send to no \"x\u{2028}self_metrics: off\u{2028}#\";";
+    let written = converted(&[("f", text)]).unwrap().text.unwrap();
+    assert!(written.contains("name: 'no'") && !written.contains('\u{2028}'), "{written}");
+    assert!(mesh(text).self_metrics);
+}
+
+#[test]
+fn carbon_gets_the_line_ports_of_its_caches() {
+    let settings = "[cache:b]\nLINE_RECEIVER_PORT = 2500\nPICKLE_RECEIVER_PORT = 2104\n[relay]\nLINE_RECEIVER_PORT = 2013\n\
+        PICKLE_RECEIVER_PORT = 2014\nRELAY_METHOD = consistent-hashing\nREPLICATION_FACTOR = 2\nDESTINATIONS = h:2004:a,\n  h:2104:b\n\
+        TAG_RELAY_NORMALIZED = True\nUSE_WHITELIST = True";
+    check(
+        &[("carbon.conf", settings), ("blacklist.conf", "# no\n^a\\.b"), ("whitelist.conf", "^a\\.")],
+        &[
+            "graphite: 0.0.0.0:2013 udp: false pickle: 0.0.0.0:2014",
+            "- { drop: a.b** } - { drop: **, unless: [a.**] } - { sort_tags: ** }",
+            "ring: [h:2003:a, h:2500:b], hash: carbon_ch, replicas: 1, diverse_replicas: true",
+            "`relay: carbon-relay-0.9`, and set `diverse_replicas: false` and `replicas: 2`",
+        ],
+        &[],
+    );
+}
+
+#[test]
+fn carbon_reads_its_default_instance_and_its_own_rules_file() {
+    let rules = |host| format!("[default]\ndefault = true\ndestinations = {host}:2004");
+    for settings in [
+        "[relay]\nRELAY_RULES = own.conf\nLINE_RECEIVER_PORT = 2013",
+        "[relay]\nRELAY_RULES = own.conf\nLINE_RECEIVER_PORT = 1\n[relay:a]\nLINE_RECEIVER_PORT = 2013",
+        "[relay:b]\nRELAY_RULES = own.conf\nLINE_RECEIVER_PORT = 2013",
+    ] {
+        check(
+            &[("carbon.conf", settings), ("relay-rules.conf", &rules("old")), ("own.conf", &rules("own"))],
+            &["graphite: 0.0.0.0:2013", "graphite://own:2003"],
+            &[],
+        );
+    }
+}
+
+#[test]
+fn each_instance_of_carbon_gets_an_agent() {
+    let caches = Vec::from_iter((0..48).map(|number| format!("h{}:2{}04:{number}", number / 8, number % 8)))
+        .join(", ");
+    let text = format!(
+        "[relay]\nPICKLE_RECEIVER_PORT = 0\n[relay:front]\nRELAY_METHOD = constant\nDESTINATIONS = 127.0.0.1:2414\n[relay:fan]\n\
+         LINE_RECEIVER_PORT = 2400\nPICKLE_RECEIVER_PORT = 2414\nRELAY_METHOD = consistent-hashing\nREPLICATION_FACTOR = 2\nDESTINATIONS = {caches}"
+    );
+    check(
+        &[("f", &text)],
+        &["to: graphite://127.0.0.1:2400 a-fan:", "h5:2703:47], hash: carbon_ch, replicas: 2"],
+        &[],
+    );
+}
+
+#[test]
+fn ports_that_cannot_work_are_not_translated() {
+    let relay = "[relay]\nRELAY_METHOD = consistent-hashing\nDESTINATIONS = h:2104:a";
+    check(&[("f", &format!("{relay}, h:2105:b"))], &[], &[3]);
+    check(
+        &[("f", &format!("{relay}\n[cache]\nLINE_RECEIVER_PORT = 0\nPICKLE_RECEIVER_PORT = 2104"))],
+        &["`LINE_RECEIVER_PORT = 12104`", "[h:12104:a]"],
+        &[5],
+    );
+}
+
+#[test]
+fn an_aggregator_stays_in_front() {
+    let carbon = |relay, aggregator| {
+        format!(
+            "[relay]\nRELAY_METHOD = constant\nDESTINATIONS = {relay}\n[aggregator]\nPICKLE_RECEIVER_PORT = 2024\nDESTINATIONS = {aggregator}"
+        )
+    };
+    let rules = ("aggregation-rules.conf", "all (60) = sum a.*");
+    check(&[("f", &carbon("h:2104", "localhost:2004")), rules], &["to: graphite://h:2103"], &[]);
+    check(
+        &[("f", &carbon("localhost:2024", "h:2104")), rules],
+        &["`DESTINATIONS = 127.0.0.1:12003`", "pickle: 127.0.0.1:12003", "[h:2103]"],
+        &[4],
+    );
+    let ng = "[init]\ncmds = ['addBlock sub x', 'addAgg sum a b 1 2', 'addRoute sendAllMatch r  h:1']";
+    check(&[("f", ng)], &["remove the routes `r`", "graphite: 127.0.0.1:12003", "dir: /s/a forward:"], &[2]);
+}
+
+#[test]
+fn carbon_relay_ng_drops_then_renames_then_routes() {
+    let text = r#"listen_addr = "127.0.0.1:2003"
+blocklist = ['notPrefix a', 'regex ^ab?']
+[init]
+cmds = ['addRewriter . _ 2', 'addRoute consistentHashing-v2 ring  a:2003:x  b:2004 pickle=true', 'modRoute ring prefix=web.']
+[[route]]
+Type = 'sendFirstMatch'
+destinations = ['p:2003 prefix=prod.', 's:2003 spool=true']
+[[route]]
+type = 'grafanaNet'
+[[rewriter]]
+old = '/^s\.(?P<host>[^.]+)/'
+new = '${HOST}.${1}.${{host}}_a.${1}_b'
+not = 'keep'
+max = -1"#;
+    check(
+        &[("f", text), ("/proc/sys/kernel/hostname", "here.example\n")],
+        &[
+            "- { drop: **, unless: [a**] } - { drop: regex+tags ^ab?, unless: [regex+tags ^([^a]|$)|^a([^b]|$)] }",
+            r"- { rename: regex+tags \., to: _, times: 2 }",
+            "to: here.${1}.${host}_a., times: all, unless: regex+tags keep",
+            "ring: [a:2003:x, b:2003], relay: carbon-relay-ng-v2 }",
+            "to: graphite://p:2003 match: prod.** copy: true",
+        ],
+        &[8, 10],
+    );
+}
+
+#[test]
+fn errors_include_their_location() {
+    for (text, fault) in [
+        ("mesh: m", "f is not a relay configuration"),
+        ("cluster a forward b;\nmatch * send to a", "f:2: missing `;` at the end of the statement"),
+        ("match * send to a;", "f:1: cluster `a` is not defined before this statement"),
+        ("include f;", "f:1: includes are circular, or too deep or numerous"),
+        ("listen_addr = ':1'\nx = [", "f:2: invalid TOML"),
+        ("[relay]\n", "f:1: the relay routes by rules"),
+        ("[a]\npattern = a\ndestinations = b:1", "f:1: no rule has `default = true`"),
+    ] {
+        let found = converted(&[("f", text)]).unwrap_err();
+        assert!(found.starts_with(fault), "{found}");
+    }
+}
+
+#[test]
+fn an_early_blacklist_of_ng_is_a_table() {
+    let text = "listen_addr = ':2003'\n[[blacklist]]\npatt = 'junk'\n[[route]]\ntype = 'sendAllMatch'\ndestinations = ['p:2003']";
+    check(&[("f", text)], &["junk"], &[]);
+}

@@ -4,7 +4,6 @@ pub(crate) mod cardinality;
 mod dead_letters;
 mod decisions;
 pub mod graphite;
-mod group_commit;
 pub mod intake;
 mod name_list;
 mod open_batch;

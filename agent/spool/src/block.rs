@@ -7,8 +7,6 @@
 //! A segment starts with its batch count. Each batch then has two fields: its id minus the block id, and its content
 //! length. All of these are 4-byte little-endian integers. The encoder's output follows.
 
-use std::ops::RangeInclusive;
-
 use forwarder::crc::crc32c;
 use forwarder::series_code::{Decoder, Encoder};
 
@@ -46,17 +44,6 @@ impl Contents {
         }
         self.batches.push((id, self.bytes.len() - start));
         Some(self.bytes.len() - start)
-    }
-
-    /// Merges the batches in `rows` into the last of them.
-    pub(super) fn join(&mut self, rows: &RangeInclusive<i64>) {
-        self.batches.dedup_by(|(id, bytes), before| {
-            let joins = rows.contains(&before.0) && rows.contains(id);
-            if joins {
-                *before = (*id, before.1 + *bytes);
-            }
-            joins
-        });
     }
 
     /// The id of the first batch.

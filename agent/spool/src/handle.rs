@@ -4,6 +4,8 @@
 mod change;
 pub(super) mod commit;
 pub(super) mod full_queues;
+mod group;
+mod inbox;
 mod pending;
 pub(super) mod prefetch;
 pub(super) mod source;
@@ -13,16 +15,18 @@ mod thread;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::batch::BATCH_RAW_BYTES_MAX;
+use forwarder::batch::{BATCH_OVERHEAD_BYTES, BATCH_RAW_BYTES_MAX};
 use forwarder::source::subscription::Numbers;
 use forwarder::{Clock, Lane, LeaseKey, Period, Wall};
 use line::Input;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
+use crate::commit_policy::{GROUP_ACKS_MAX, OpenLines, Write};
 use crate::handle::full_queues::FullQueues;
+use crate::handle::group::Group;
 pub(super) use crate::handle::pending::InputLoss;
-use crate::handle::pending::{ACKS_ALONE_MAX, LeaseRequest, Pending};
+use crate::handle::pending::{LeaseRequest, Pending};
 pub use crate::handle::thread::SpoolThread;
 use crate::leases::LinkLeases;
 use crate::{
@@ -140,11 +144,24 @@ impl Entry {
         self.sealed.iter().chain(self.peer_batches.iter().flat_map(PeerBatch::sealed))
     }
 
-    /// Whether the entry contains another node's batches or sequence numbers and may be deferred until
-    /// [`SpoolHandle::flush_group`].
-    pub fn may_wait(&self) -> bool {
-        self.done.as_ref().is_some_and(|done| done.label.is_unawaited)
-            || self.sealed.is_empty() && self.appends() && self.all_sealed().all(|sealed| sealed.is_unawaited)
+    /// Classifies the entry for the commit policy.
+    fn as_write(&self) -> Write {
+        let is_relayed = self.done.as_ref().is_some_and(|done| done.label.is_unawaited)
+            || self.sealed.is_empty()
+                && self.appends()
+                && self.all_sealed().all(|sealed| sealed.is_unawaited);
+        if is_relayed {
+            Write::Relayed { weight: self.weight() }
+        } else if self.trigger == CommitTrigger::FlushInterval {
+            Write::Flushed
+        } else {
+            Write::Awaited { stored_bytes: self.all_sealed().map(Sealed::stored_bytes).sum() }
+        }
+    }
+
+    /// The length of the content, plus a fixed overhead.
+    fn weight(&self) -> usize {
+        BATCH_OVERHEAD_BYTES + self.all_sealed().map(|sealed| sealed.raw_bytes as usize).sum::<usize>()
     }
 
     fn appends(&self) -> bool {
@@ -206,8 +223,6 @@ enum Command {
     },
     /// Wakes the thread to write acks or serve a lease request.
     Nudge,
-    /// Commits the deferred entries.
-    Flush,
     Work(Work, ReadConsistency),
     /// Runs periodic maintenance.
     Tick,
@@ -233,11 +248,8 @@ impl SpoolHandle {
             spool,
             inbox,
             pending: Arc::clone(&handle.pending),
-            left_over: Vec::new(),
-            deferred: Vec::new(),
+            group: Group::default(),
             has_slices: true,
-            trickle_bytes: 0,
-            committed_at: None,
             acked_at: None,
             full: tell_full,
             failures: tell_failure,
@@ -300,6 +312,17 @@ impl SpoolHandle {
         leases.any(|it| it.has_waiting(it.newest_lane()) && !self.pending.has_asked(it, it.newest_lane()))
     }
 
+    /// Waits until [`Self::is_behind`] is false. Cancel-safe.
+    pub async fn caught_up(&self, link_set: usize) {
+        loop {
+            let leased = self.pending.leasing.notified();
+            if !self.is_behind(link_set) {
+                return;
+            }
+            leased.await;
+        }
+    }
+
     /// Waits for a permit to append one batch. Cancel-safe.
     pub async fn slot(&self) -> Slot {
         self.slot_for(BATCH_RAW_BYTES_MAX).await
@@ -334,10 +357,14 @@ impl SpoolHandle {
         }
     }
 
-    /// Triggers the group commit of the deferred entries.
-    pub async fn flush_group(&self) {
-        // If the thread has exited, their senders have already been notified.
-        self.send(Command::Flush).await.ok();
+    /// Applies the `commit_interval` setting.
+    pub fn set_commit_interval(&self, commit_interval: Option<Duration>) {
+        self.pending.policy.lock().commit_interval = commit_interval;
+    }
+
+    /// When the commit policy wants an open batch to be sealed and appended.
+    pub fn seal_at(&self, lines: OpenLines) -> Instant {
+        self.pending.policy.lock().seal_at(lines, Instant::now())
     }
 
     /// Commits all entries, then waits briefly for links without a backlog to lease their fresh batches.
@@ -452,7 +479,7 @@ impl SpoolHandle {
         // If the lease has ended already, there is nothing to write.
         let Some(rows) = self.links.leases[link].end(key) else { return Ok(()) };
         let waiting = self.pending.add_ack((self.leases(link), rows, verdict));
-        if waiting >= ACKS_ALONE_MAX || self.links.urgent_acks[link] || self.full.borrow().any() {
+        if waiting >= GROUP_ACKS_MAX || self.links.urgent_acks[link] || self.full.borrow().any() {
             self.nudge();
         }
         Ok(())
@@ -489,6 +516,7 @@ impl SpoolHandle {
         if self.commands.is_closed() {
             return Err(SpoolClosed);
         }
+        self.pending.leasing.notify_waiters();
         // Otherwise the next commit serves the request.
         if self.links.leases[link].has_waiting(lane) {
             self.nudge();

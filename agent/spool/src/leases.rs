@@ -210,11 +210,6 @@ impl LinkLeases {
         self.table.lock().first_given_back(lane).is_some_and(|(first, _)| first < row)
     }
 
-    /// Whether row `id` is not part of any lease, including leases that are read ahead, released or in backoff.
-    pub(super) fn is_free(&self, id: i64) -> bool {
-        self.table.lock().leases(id, id).next().is_none()
-    }
-
     /// Releases the lease on row `id` if it is read ahead or in backoff, because the row is about to be dropped or
     /// moved. Returns false if the batch is already in flight.
     pub(super) fn recall(&self, id: i64) -> bool {

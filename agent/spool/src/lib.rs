@@ -30,6 +30,7 @@ mod block;
 #[path = "../../../tests/cases.rs"]
 mod cases;
 mod change;
+mod commit_policy;
 mod config;
 mod file;
 mod handle;
@@ -64,6 +65,7 @@ use rusqlite::{Connection, TransactionBehavior};
 
 use change::pin::Pin;
 pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, Touched};
+pub use commit_policy::OpenLines;
 pub use config::BacklogName;
 pub use config::{LinkConfig, LinkSet, QueueConfig, SpoolConfig};
 pub use file::OpenError;

@@ -26,7 +26,6 @@ mod hold;
 mod lanes;
 mod links;
 mod losses;
-mod merges;
 mod migration;
 mod model;
 mod pages;
@@ -36,6 +35,7 @@ mod reconfigure;
 mod records;
 mod replay_space;
 mod salvage;
+mod shards;
 mod siblings;
 
 /// The result of `work`, and the lines that it logs.
@@ -325,20 +325,6 @@ async fn deliver(handle: &SpoolHandle, source: &mut SpoolSource, count: usize) {
     }
     append(handle, "last 1 1\n").await;
     source.lease().await.unwrap();
-}
-
-#[tokio::test]
-async fn few_verdicts_wait_for_more() {
-    let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    with_spool_thread(spool, async |handle| {
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
-        deliver(&handle, &mut source, 15).await;
-        assert_eq!(delivered_in(dir.path()), 0);
-        deliver(&handle, &mut source, 1).await;
-        assert_eq!(delivered_in(dir.path()), 16);
-    })
-    .await;
 }
 
 /// Otherwise batches that the next hop already has would count against the limit, and other batches would be

@@ -4,7 +4,6 @@ mod compacted;
 mod drops;
 mod ends;
 mod held;
-mod merges;
 mod release;
 mod ring;
 
@@ -34,7 +33,6 @@ use ends::BatchEnds;
 use ring::Joined;
 
 pub(super) use held::{DELETED_AT_ONCE, ReplayNumbers};
-pub(super) use merges::Merge;
 
 /// This many batches, counted from the oldest, may store their body inline if it is at most half a page. The oldest
 /// batch's body may be twice as large.

@@ -45,7 +45,7 @@ pub struct Unsent {
     pub waiting: Waiting,
     /// The remaining links, each with the last batch read. The last entry is read next.
     to_read: Vec<(i64, i64)>,
-    /// Lines accepted before the first slice. This counts lines because merging changes the batch count.
+    /// Lines accepted before the first slice.
     pub accepted: i64,
     /// How many of those lines were no longer queued or set aside.
     pub ended: i64,

@@ -18,9 +18,9 @@
 //!
 //! This module depends on line validation and the intake, and does not access the spool directly.
 
-mod doze;
 mod outstanding;
 mod pickle;
+mod read_delay;
 mod scratch;
 mod server;
 mod session;

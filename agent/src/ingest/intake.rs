@@ -26,7 +26,7 @@ use spool::{
     Commit, CommitChain, CommitError, Delivery, DropReason, Entry, FullQueues, Number, PeerBatch, RawBatch,
     Sealed, SpoolHandle, StoredAs,
 };
-use tokio::sync::{Notify, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
+use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::Instant;
 
 use self::sealing::SharedBatch;
@@ -34,7 +34,6 @@ use crate::clients::producers::Producers;
 use crate::clients::troubled_clients::TroubledClients;
 use crate::ingest::cardinality::CardinalityTracker;
 use crate::ingest::dead_letters::DeadLetterLimit;
-use crate::ingest::group_commit::{FlushDelay, GroupCommit};
 use crate::ingest::open_batch::{Incoming, OpenBatch};
 use crate::ingest::requests::{RoutedPiece, Sorter, Taken};
 use crate::ingest::route::{Piece, Router};
@@ -57,8 +56,6 @@ struct Shared {
     routing: RwLock<()>,
     dead_letter_limit: Mutex<DeadLetterLimit>,
     refused_of_nodes: RefusedLines,
-    /// Notified when a peer batch is deferred until the next group commit.
-    deferred: Notify,
     troubled_clients: Arc<TroubledClients>,
     producers: Arc<Producers>,
     cardinality: CardinalityTracker,
@@ -75,9 +72,6 @@ struct Routes {
     shared_batches: Vec<SharedBatch>,
     /// Uses the same link indexes as the router.
     spool: SpoolHandle,
-    patience: FlushDelay,
-    /// Survives a reload, because dozing sessions rely on the current flush deadline.
-    group_commit: Arc<Mutex<GroupCommit>>,
 }
 
 /// A lock guard for routing lines into one queue. Blocks reloads until it is dropped.
@@ -120,11 +114,10 @@ impl Intake {
             input.reasons().for_each(|reason| metrics.rejected(input, reason, 0));
         }
         Self(Arc::new(Shared {
-            routes: watch::Sender::new(Routes::new(router, spool.clone(), commit_interval, Arc::default())),
+            routes: watch::Sender::new(Routes::new(router, spool.clone(), commit_interval)),
             routing: RwLock::default(),
             dead_letter_limit: Mutex::default(),
             refused_of_nodes: RefusedLines::default(),
-            deferred: Notify::new(),
             troubled_clients: TroubledClients::new(clock.clone()),
             producers: Arc::new(Producers::new(clock.read())),
             cardinality: CardinalityTracker::default(),
@@ -342,11 +335,7 @@ impl Intake {
     /// commit.
     async fn append_of_node(&self, entry: Entry, bytes: usize, commit: Arc<Commit>) -> PendingCommit {
         let slot = self.0.spool.slot_for(bytes).await;
-        let may_wait = entry.may_wait();
         self.0.spool.append(entry, Arc::clone(&commit), slot);
-        if may_wait {
-            self.0.deferred.notify_one();
-        }
         PendingCommit::of(vec![commit])
     }
 
@@ -459,15 +448,10 @@ impl Intake {
 }
 
 impl Routes {
-    fn new(
-        router: Router,
-        spool: SpoolHandle,
-        commit_interval: Option<Duration>,
-        group_commit: Arc<Mutex<GroupCommit>>,
-    ) -> Arc<Self> {
+    fn new(router: Router, spool: SpoolHandle, commit_interval: Option<Duration>) -> Arc<Self> {
         let shared_batches = (0..router.link_sets().len()).map(SharedBatch::new).collect();
-        let patience = FlushDelay::new(commit_interval);
-        Arc::new(Self { router, shared_batches, spool, patience, group_commit })
+        spool.set_commit_interval(commit_interval);
+        Arc::new(Self { router, shared_batches, spool })
     }
 }
 
@@ -485,8 +469,7 @@ impl Routing<'_> {
 impl Paused<'_> {
     /// Resumes the intake with the routes of a new topology. `spool` must already use that topology's links.
     pub(crate) fn resume(self, router: Router, spool: SpoolHandle, commit_interval: Option<Duration>) {
-        let group_commit = Arc::clone(&self.intake.routes().group_commit);
-        self.intake.0.routes.send_replace(Routes::new(router, spool, commit_interval, group_commit));
+        self.intake.0.routes.send_replace(Routes::new(router, spool, commit_interval));
     }
 }
 

@@ -126,12 +126,6 @@ impl Spool {
         self.disk.is_full || self.disk.limits.is_full(self.disk.usage)
     }
 
-    /// Whether a limit may drop the oldest batches before something is appended.
-    pub(crate) fn drops_oldest(&self) -> bool {
-        self.disk.limits.when_full == WhenFull::DropOldest
-            || self.config.links.iter().any(|link| link.max_size_bytes.is_some())
-    }
-
     /// Whether each queue is full, indexed by queue number. A queue is full if it is at its own limit or if
     /// [`Self::is_full`] is true.
     pub(crate) fn full_queues(&self) -> Arc<[bool]> {

@@ -14,16 +14,12 @@ use std::sync::Arc;
 use forwarder::wire::SendSeq;
 use forwarder::{Lane, Period};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
+use crate::commit_policy::CommitPolicy;
 use crate::leases::LinkLeases;
 use crate::{DropReason, Verdict};
-
-/// With this many acks pending, the spool thread writes them with the next lines. Nothing waits for an ack, and writing
-/// this many costs little more than writing one.
-pub(super) const ACKS_WITH_LINES: usize = 16;
-/// With this many acks pending, the spool thread writes them even if no lines arrive.
-pub(super) const ACKS_ALONE_MAX: usize = 128;
 
 /// An ack: the link, the leased rows and the verdict. The link is resolved to its number only inside a transaction,
 /// because a reload changes link numbers.
@@ -49,7 +45,12 @@ pub(crate) struct InputLoss {
 /// Work that the spool thread has not picked up yet.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
-    acks: Mutex<Vec<Ack>>,
+    /// Decides when the pending work is committed.
+    pub(super) policy: Mutex<CommitPolicy>,
+    /// The acks, and when the first of them arrived.
+    acks: Mutex<Option<(Vec<Ack>, Instant)>>,
+    /// Notified when a lease request is made or served.
+    pub(super) leasing: Notify,
     /// Send sequence numbers that a broker has confirmed, each with its queue.
     pub(super) send_seqs: Mutex<Vec<(Arc<str>, SendSeq)>>,
     pub(super) requests: Mutex<Vec<LeaseRequest>>,
@@ -60,12 +61,13 @@ impl Pending {
     /// Adds an ack. Returns how many there are.
     pub(super) fn add_ack(&self, ack: Ack) -> usize {
         let mut acks = self.acks.lock();
+        let (acks, _) = acks.get_or_insert_with(|| (Vec::new(), Instant::now()));
         acks.push(ack);
         acks.len()
     }
 
-    pub(super) fn take_acks(&self) -> Vec<Ack> {
-        std::mem::take(&mut *self.acks.lock())
+    pub(super) fn take_acks(&self) -> Option<(Vec<Ack>, Instant)> {
+        self.acks.lock().take()
     }
 
     /// Whether a source is waiting for batches in `lane` of `link`.

@@ -1,6 +1,6 @@
-//! The spool thread, which has exclusive access to the spool. It implements group commit: it receives a command,
-//! collects the other queued commands, runs one transaction and responds to them all, so that many small senders share
-//! one fsync. Batches from other nodes are deferred to the next commit if no producer was waiting for them.
+//! The spool thread, which has exclusive access to the spool. It collects writes until the commit policy says that they
+//! are due, and commits them in one transaction, so that many small senders share one fsync. Between commits it serves
+//! leases and runs slices of background work.
 //!
 //! The thread also handles errors:
 //!
@@ -12,62 +12,36 @@
 
 use std::io;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
-use forwarder::batch::{BATCH_OVERHEAD_BYTES, BATCH_RAW_BYTES_MAX};
-use forwarder::{Clock, Lane};
+use forwarder::Clock;
 use line::Input;
-use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
-use super::CommitObserver;
-use super::pending::{ACKS_ALONE_MAX, ACKS_WITH_LINES, Ack, InputLoss, LeaseRequest, Pending, joined};
-use super::{Command, CommitGuard, CommitTrigger, Entry, FullQueues, ReadConsistency, Uncommitted};
-use crate::{
-    CommitError, Delivery, DropReason, InsertOutcome, Sealed, Spool, SpoolError, SpoolTransaction, Verdict,
-};
+use super::group::{Append, Group};
+use super::inbox::receive_until;
+use super::pending::{Ack, InputLoss, LeaseRequest, Pending, joined};
+use super::{Command, CommitObserver, CommitTrigger, Entry, FullQueues, ReadConsistency};
+use crate::commit_policy::Write;
+use crate::{CommitError, Delivery, DropReason, InsertOutcome, Spool, SpoolError, SpoolTransaction, Verdict};
 
-/// Commands that arrive within this time after a commit count as a steady stream. It is also the polling interval for
-/// gathering more commands.
-const STREAM_QUIET: Duration = Duration::from_millis(1);
-/// In a steady stream, the thread gathers batches until this long after the last commit.
-const STREAM_APART: Duration = Duration::from_millis(5);
-/// The thread stops gathering once it has this many bytes to commit. A commit costs about as much for one full batch as
-/// for ten, but in-flight batches must fit into the headroom below the spool limit, which caps this value.
-const ENOUGH_BYTES: u64 = 128 * 1024;
-/// Periodic work writes the pending acks if none were written for this long. Until then they wait to share a commit
-/// with new lines.
-const ACKS_ALONE_AFTER: Duration = Duration::from_millis(600);
+/// A next hop counts as confirming for this long after its acks were written.
+const CONFIRMING_FOR: Duration = Duration::from_secs(1);
 /// Maximum number of commands that run after one transaction. Appends are limited by the slots instead.
 const AFTER_MAX: usize = 64;
-/// Entries are deferred to the end of the flush interval only while their count and weight are below these limits, so
-/// that they never fill a sender's window or a broker's prefetch.
-const DEFERRED_MAX: usize = 32;
-const DEFERRED_WEIGHT_MAX: usize = BATCH_RAW_BYTES_MAX;
-/// Traffic counts as a trickle while less than this much content arrives between two ticks.
-const TRICKLE_BYTES_MAX: usize = 1024 * 1024;
 /// The inputs whose senders usually never resend a line.
 const MOSTLY_UNAWAITED: [Input; 3] = [Input::Udp, Input::Graphite, Input::Pickle];
-
-type Append = (Entry, CommitGuard, Uncommitted);
 
 /// Owns the spool. Call [`SpoolThread::run`] on a dedicated thread.
 pub struct SpoolThread {
     pub(super) spool: Spool,
     pub(super) inbox: mpsc::Receiver<Command>,
     pub(super) pending: Arc<Pending>,
-    /// Acks that were taken out of [`Pending`] and are not written yet.
-    pub(super) left_over: Vec<Ack>,
-    /// Entries that are deferred to the next commit.
-    pub(super) deferred: Vec<Append>,
-    /// Whether salvage or compaction has more work ready.
+    pub(super) group: Group,
+    /// Whether more background work is ready.
     pub(super) has_slices: bool,
-    /// Content bytes received since the last tick or exact read. A commit before the end of the flush interval sets
-    /// this to the maximum, because it means that a producer is waiting or a batch is full.
-    pub(super) trickle_bytes: usize,
-    /// When the last commit ended.
-    pub(super) committed_at: Option<Instant>,
     /// When acks were last written.
     pub(super) acked_at: Option<Instant>,
     pub(super) full: watch::Sender<FullQueues>,
@@ -80,12 +54,14 @@ impl SpoolThread {
     /// Runs until every [`super::SpoolHandle`] is dropped or one is closed. After an error the spool is unusable, and
     /// the caller must exit the process.
     pub fn run(mut self) -> Result<(), SpoolError> {
-        while let Some(first) = self.next_command() {
-            let mut group = self.begin_group(first);
-            self.gather(&mut group);
-            self.step(group)?;
+        loop {
+            let deadline = if self.has_slices { Some(Instant::now()) } else { self.commit_deadline() };
+            match receive_until(&mut self.inbox, deadline) {
+                Poll::Ready(Some(command)) => self.step(command)?,
+                Poll::Ready(None) => return self.finish(),
+                Poll::Pending => self.step(Command::Nudge)?,
+            }
         }
-        self.finish()
     }
 
     /// Runs the spool on a dedicated thread. The receiver gets the result of [`Self::run`].
@@ -95,177 +71,130 @@ impl SpoolThread {
         Ok(result)
     }
 
-    /// Like [`Self::run`], but as a task, for tests on a paused clock. A commit takes no time there, and the task does
-    /// not wait to gather a steady stream.
+    /// Like [`Self::run`], but as a task, for simulations on a paused clock. It blocks its runtime during each commit.
     pub async fn run_here(mut self) -> Result<(), SpoolError> {
         loop {
-            // A salvage never awaits, so yield to the other tasks.
+            // Background work never awaits, so yield to the other tasks.
             tokio::task::yield_now().await;
-            let next = if self.has_slices { self.next_command() } else { self.inbox.recv().await };
-            let Some(first) = next else { return self.finish() };
-            let group = self.begin_group(first);
-            self.step(group)?;
+            let next = match self.commit_deadline() {
+                _ if self.has_slices => Some(Command::Nudge),
+                Some(deadline) => {
+                    timeout_at(deadline, self.inbox.recv()).await.unwrap_or(Some(Command::Nudge))
+                }
+                None => self.inbox.recv().await,
+            };
+            let Some(command) = next else { return self.finish() };
+            self.step(command)?;
         }
     }
 
-    /// Starts a group with `first` and the commands queued behind it.
-    fn begin_group(&mut self, first: Command) -> Group {
-        let mut group = self.carried_over();
-        group.take(first);
-        self.take_waiting(&mut group);
-        if group.may_wait() {
-            self.deferred = std::mem::take(&mut group.appends);
+    fn commit_deadline(&self) -> Option<Instant> {
+        self.pending.policy.lock().deadline()
+    }
+
+    /// Serves `first` and the commands queued behind it, then runs one slice of background work.
+    fn step(&mut self, first: Command) -> Result<(), SpoolError> {
+        let after_commit = self.collect(first);
+        self.collect_acks();
+        if self.commit_deadline().is_some_and(|deadline| deadline <= Instant::now()) {
+            self.commit_group()?;
         }
-        group
-    }
-
-    /// The entries and acks left over from earlier groups.
-    fn carried_over(&mut self) -> Group {
-        let (appends, acks) = (std::mem::take(&mut self.deferred), std::mem::take(&mut self.left_over));
-        Group { appends, acks, ..Group::default() }
-    }
-
-    /// Serves one group, then runs one slice of salvage or compaction.
-    fn step(&mut self, group: Group) -> Result<(), SpoolError> {
-        self.work(group)?;
-        self.work_a_slice()
-    }
-
-    /// Writes the losses, entries and acks that are still in memory.
-    fn finish(mut self) -> Result<(), SpoolError> {
-        self.write_pending_losses()?;
-        let mut group = self.carried_over();
-        group.acks.extend(self.pending.take_acks());
-        self.refuse_overtaking(&mut group);
-        if !group.appends.is_empty() || !group.acks.is_empty() {
-            self.commit(&mut group)?;
+        if !after_commit.is_empty() {
+            self.write_pending_losses()?;
         }
-        // If there is no space to recreate the file, this logs an error.
-        self.spool.put_back_if_gone(self.clock.now())
-    }
-
-    /// Waits for a command. Does not wait while there are slices to work on.
-    fn next_command(&mut self) -> Option<Command> {
-        if !self.has_slices {
-            return self.inbox.blocking_recv();
-        }
-        match self.inbox.try_recv() {
-            Err(TryRecvError::Empty) => Some(Command::Nudge),
-            received => received.ok(),
-        }
-    }
-
-    /// Salvages the next slice of a corrupt file, or compacts a slice of the backlog. Commands and slices alternate.
-    fn work_a_slice(&mut self) -> Result<(), SpoolError> {
-        self.has_slices = match self.spool.work_a_slice(self.clock.now()) {
-            Ok(goes_on) => goes_on,
-            Err(error) => self.recover(error).map(|()| true)?,
-        };
+        after_commit.into_iter().try_for_each(|command| self.execute(command))?;
+        self.lease()?;
+        let worked = self.spool.work_a_slice(self.clock.now());
+        self.has_slices = worked.or_else(|error| self.recover(error).map(|()| true))?;
         Ok(())
     }
 
-    fn take_waiting(&mut self, group: &mut Group) {
-        while group.has_room() {
-            let Ok(next) = self.inbox.try_recv() else { break };
-            group.take(next);
+    /// Adds the appends among the queued commands to the group. Returns the commands that run after its commit.
+    fn collect(&mut self, first: Command) -> Vec<Command> {
+        let (mut next, mut after_commit) = (Some(first), Vec::new());
+        while let Some(command) = next {
+            match command {
+                Command::Append { entry, owed, uncommitted } => {
+                    self.schedule(entry.as_write());
+                    self.group.appends.push((entry, owed, uncommitted));
+                }
+                // A nudge carries no data. Every step reads the pending acks and lease requests.
+                Command::Nudge => {}
+                Command::Work(_, ReadConsistency::Exact) | Command::Close => {
+                    self.schedule(Write::Blocking);
+                    after_commit.push(command);
+                }
+                Command::Work(_, ReadConsistency::Recent) | Command::Tick => after_commit.push(command),
+            }
+            next = if after_commit.len() < AFTER_MAX { self.inbox.try_recv().ok() } else { None };
+        }
+        after_commit
+    }
+
+    /// Adds the pending acks to the group.
+    fn collect_acks(&mut self) {
+        let is_urgent = |(link, ..): &Ack| {
+            link.number().is_some_and(|link| self.spool.config.links[link].refuses_repeats)
+        };
+        if let Some((acks, since)) = self.pending.take_acks() {
+            let count = self.group.acks.len() + acks.len();
+            self.schedule(if acks.iter().any(is_urgent) {
+                Write::Blocking
+            } else {
+                Write::Acks { count, since }
+            });
+            self.group.acks.extend(acks);
+        }
+        // Acks free space. This also retries the acks that a full disk has rejected.
+        if !self.group.acks.is_empty() && self.full.borrow().any() {
+            self.schedule(Write::Blocking);
         }
     }
 
-    /// Waits for more batches to commit, in a steady stream or at the end of a flush interval. Stops when no more
-    /// arrive or other work is waiting.
-    fn gather(&mut self, group: &mut Group) {
-        let in_stream = self.committed_at.filter(|last| last.elapsed() < STREAM_QUIET);
-        let others_follow = group.is_flush() && self.spool.config.link_sets.len() > 1;
-        let Some(since) = in_stream.or(others_follow.then(Instant::now)) else { return };
-        let mut before = 0;
-        while group.appends.len() > before
-            && group.stored_bytes() < ENOUGH_BYTES
-            && group.after.is_empty()
-            && !self.pending.requests.lock().iter().any(|request| self.can_lease(request))
-            && since.elapsed() < STREAM_APART
-        {
-            before = group.appends.len();
-            #[expect(
-                clippy::disallowed_methods,
-                reason = "the spool has a dedicated thread, and this delay has no condition to wait for"
-            )]
-            std::thread::sleep(STREAM_QUIET);
-            self.take_waiting(group);
-        }
+    fn schedule(&self, write: Write) {
+        self.pending.policy.lock().add(write, Instant::now());
     }
 
-    fn work(&mut self, mut group: Group) -> Result<(), SpoolError> {
-        group.acks.extend(self.pending.take_acks());
-        if self.spool.is_disk_full() {
-            self.refuse_requests(&mut group, &CommitError::Full);
-        }
-        self.refuse_overtaking(&mut group);
-        if !self.are_acks_due(&group) {
-            self.left_over = std::mem::take(&mut group.acks);
-        }
-        if !group.appends.is_empty() {
-            let bytes = if group.is_flush() { group.raw_bytes() } else { usize::MAX };
-            self.trickle_bytes = self.trickle_bytes.saturating_add(bytes);
-        }
-        if !group.appends.is_empty() || !group.acks.is_empty() {
-            self.commit(&mut group)?;
-            self.tell_full();
-        }
-        if !group.after.is_empty() {
-            self.write_pending_losses()?;
-        }
-        for command in group.after {
-            if matches!(command, Command::Tick | Command::Work(_, ReadConsistency::Exact)) {
-                self.trickle_bytes = 0;
+    fn execute(&mut self, command: Command) -> Result<(), SpoolError> {
+        let done = match command {
+            Command::Work(work, _) => work(&mut self.spool),
+            Command::Tick => self.spool.tick(self.clock.read(), || !self.inbox.is_empty()),
+            Command::Close => {
+                self.inbox.close();
+                Ok(())
             }
-            let done = match command {
-                Command::Work(work, _) => {
-                    let done = work(&mut self.spool);
-                    self.tell_full();
-                    done
-                }
-                Command::Tick => {
-                    let done = self.spool.tick(self.clock.read(), || !self.inbox.is_empty());
-                    self.tell_full();
-                    done
-                }
-                Command::Close => {
-                    self.inbox.close();
-                    Ok(())
-                }
-                Command::Append { .. } | Command::Nudge | Command::Flush => Ok(()),
-            };
-            if let Err(error) = done {
-                self.recover(error)?;
-            }
-        }
-        self.lease()
+            Command::Append { .. } | Command::Nudge => Ok(()),
+        };
+        self.tell_full();
+        done.or_else(|error| self.recover(error))
+    }
+
+    /// Writes the entries, acks and losses that are still in memory.
+    fn finish(mut self) -> Result<(), SpoolError> {
+        self.collect_acks();
+        self.commit_group()?;
+        self.write_pending_losses()?;
+        // If there is no space to recreate the file, this logs an error.
+        self.spool.put_back_if_gone(self.clock.now())
     }
 
     fn tell_full(&self) {
         self.full.send_if_modified(|full| full.update(&self.spool));
     }
 
-    /// Whether the acks of `group` must be written now.
-    fn are_acks_due(&self, group: &Group) -> bool {
-        let is_read = group.after.iter().any(|command| match command {
-            Command::Work(_, ReadConsistency::Exact) => true,
-            Command::Tick | Command::Work(_, ReadConsistency::Recent) => {
-                self.acked_at.is_none_or(|last| last.elapsed() >= ACKS_ALONE_AFTER)
-            }
-            Command::Append { .. } | Command::Nudge | Command::Flush | Command::Close => false,
-        });
-        let enough = if group.appends.is_empty() { ACKS_ALONE_MAX } else { ACKS_WITH_LINES };
-        // When space is low, delete delivered batches first.
-        let wants_room = self.spool.drops_oldest() || self.full.borrow().any();
-        let is_urgent = |(link, ..): &Ack| {
-            link.number().is_some_and(|link| self.spool.config.links[link].refuses_repeats)
-        };
-        is_read
-            || group.is_flush()
-            || wants_room
-            || group.acks.len() >= enough
-            || group.acks.iter().any(is_urgent)
+    /// Commits or rejects everything in the group.
+    fn commit_group(&mut self) -> Result<(), SpoolError> {
+        let mut group = std::mem::take(&mut self.group);
+        if self.spool.is_disk_full() {
+            self.refuse_requests(&mut group, &CommitError::Full);
+        }
+        self.refuse_overtaking(&mut group);
+        self.pending.policy.lock().start_group();
+        if !group.is_empty() {
+            self.commit(&mut group)?;
+            self.tell_full();
+        }
+        Ok(())
     }
 
     /// Commits a group and responds to its callers. On a recoverable error, rejects the new batches and writes the rest
@@ -290,7 +219,7 @@ impl SpoolThread {
             Err(SpoolError::Full(_)) => {
                 self.refuse(group, &CommitError::Full);
                 group.answer(&Err(CommitError::Full));
-                self.left_over.append(&mut group.acks);
+                self.group.acks.append(&mut group.acks);
                 Ok(())
             }
             Err(error) => Err(error),
@@ -379,7 +308,7 @@ impl SpoolThread {
             self.spool.claim_growth()?;
         }
         let (now, held_excess) = (self.clock.now(), self.spool.held_excess_bytes());
-        let has_lately_acked = self.acked_at.is_some_and(|last| last.elapsed() < ACKS_ALONE_AFTER);
+        let has_lately_acked = self.acked_at.is_some_and(|last| last.elapsed() < CONFIRMING_FOR);
         let send_seqs = if acks.is_empty() { Vec::new() } else { self.pending.send_seqs.lock().clone() };
         let (new, duplicates) = self.spool.transact(|transaction| {
             send_seqs.iter().for_each(|(queue, send_seq)| transaction.record_issued(queue, *send_seq));
@@ -422,7 +351,9 @@ impl SpoolThread {
         })?;
         self.pending.send_seqs.lock().drain(..send_seqs.len());
         let end = Instant::now();
-        self.committed_at = Some(end);
+        if appends_any {
+            self.pending.policy.lock().committed_lines(end);
+        }
         if !acks.is_empty() {
             self.acked_at = Some(end);
         }
@@ -442,23 +373,16 @@ impl SpoolThread {
             read.or_else(|error| self.recover(error))?;
             // If the request was cancelled, the batches stay ready for the next source.
             request.reply.send(()).ok();
+            self.pending.leasing.notify_waiters();
         }
         Ok(())
     }
 
     /// Whether a request can be served now. Nothing is leased while the disk is too full to write acks, which bounds
     /// their number.
-    ///
-    /// A trickle for a shard without a backlog is delayed until the next tick, because a socket write costs about as
-    /// much for a few lines as for hundreds.
-    fn can_lease(&self, &LeaseRequest { ref link, lane, .. }: &LeaseRequest) -> bool {
-        let Some(number) = link.number() else { return false };
-        let acks_wait = self.spool.is_disk_full() && !self.left_over.is_empty();
-        let trickle_waits = (1..TRICKLE_BYTES_MAX).contains(&self.trickle_bytes)
-            && lane == Lane::Fresh
-            && self.spool.config.links[number].ring.is_some()
-            && !link.has_backlog();
-        !acks_wait && !trickle_waits && self.spool.can_lease(number, lane)
+    fn can_lease(&self, LeaseRequest { link, lane, .. }: &LeaseRequest) -> bool {
+        let acks_wait = self.spool.is_disk_full() && !self.group.acks.is_empty();
+        !acks_wait && link.number().is_some_and(|link| self.spool.can_lease(link, *lane))
     }
 
     /// Recovers from an error if that is possible.
@@ -483,84 +407,5 @@ impl Drop for SpoolThread {
     fn drop(&mut self) {
         self.inbox.close();
         drop(self.pending.take_requests(|_| true));
-    }
-}
-
-/// The commands of one group commit that have not received a response yet.
-#[derive(Default)]
-struct Group {
-    appends: Vec<Append>,
-    /// Whether the group has received [`Command::Flush`].
-    is_flush_due: bool,
-    acks: Vec<Ack>,
-    /// Commands that run after the commit, so that they see its result.
-    after: Vec<Command>,
-}
-
-impl Group {
-    /// Whether the group can accept another command.
-    fn has_room(&self) -> bool {
-        self.after.len() < AFTER_MAX
-    }
-
-    fn is_flush(&self) -> bool {
-        !self.appends.is_empty()
-            && self
-                .appends
-                .iter()
-                .all(|(entry, ..)| entry.trigger == CommitTrigger::FlushInterval || entry.may_wait())
-    }
-
-    /// Whether the entries may be deferred to a later commit. A command that must see them prevents this.
-    fn may_wait(&self) -> bool {
-        let is_routine =
-            |command: &Command| matches!(command, Command::Tick | Command::Work(_, ReadConsistency::Recent));
-        !self.is_flush_due
-            && self.appends.iter().all(|(entry, ..)| entry.may_wait())
-            && self.appends.len() < DEFERRED_MAX
-            && self.raw_bytes() + self.appends.len() * BATCH_OVERHEAD_BYTES < DEFERRED_WEIGHT_MAX
-            && self.after.iter().all(is_routine)
-    }
-
-    /// The batches that the entries append.
-    fn sealed(&self) -> impl Iterator<Item = &Sealed> {
-        self.appends.iter().flat_map(|(entry, ..)| entry.all_sealed())
-    }
-
-    fn stored_bytes(&self) -> u64 {
-        self.sealed().map(Sealed::stored_bytes).sum()
-    }
-
-    fn raw_bytes(&self) -> usize {
-        self.sealed().map(|sealed| sealed.raw_bytes as usize).sum()
-    }
-
-    fn take(&mut self, command: Command) {
-        match command {
-            Command::Append { entry, owed, uncommitted } => self.appends.push((entry, owed, uncommitted)),
-            // A nudge carries no data. Pending acks and lease requests are read once the group is complete.
-            Command::Nudge => {}
-            Command::Flush => self.is_flush_due = true,
-            later => self.after.push(later),
-        }
-    }
-
-    /// Reports the failed commit to the senders of new batches, and returns whether there were any. Delete-only entries
-    /// stay in the group.
-    fn answer_appending(&mut self, error: &CommitError) -> bool {
-        let (appending, rest): (Vec<_>, _) =
-            std::mem::take(&mut self.appends).into_iter().partition(|(entry, ..)| entry.appends());
-        let any = !appending.is_empty();
-        self.appends = appending;
-        self.answer(&Err(error.clone()));
-        self.appends = rest;
-        any
-    }
-
-    fn answer(&mut self, word: &Result<(), CommitError>) {
-        for (entry, owed, _uncommitted) in self.appends.drain(..) {
-            entry.end_leases(word.is_ok());
-            owed.0.settle(word.clone());
-        }
     }
 }

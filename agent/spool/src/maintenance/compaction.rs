@@ -11,11 +11,10 @@ use std::time::Duration;
 use forwarder::Wall;
 use rusqlite::{Connection, OptionalExtension, params};
 
-use crate::block::{BlockWriter, Contents, SEGMENTS_MAX, Segment};
+use crate::block::{BlockWriter, Contents, SEGMENTS_MAX};
 use crate::sqlite::all_rows;
 use crate::tables::bodies::BodyReaders;
 use crate::tables::segments;
-use crate::transaction::Merge;
 use crate::{Spool, SpoolError};
 
 const MIB: u64 = 1024 * 1024;
@@ -27,9 +26,6 @@ const BATCH_COST: u64 = 1024;
 const SEGMENT_COST_MIN: u64 = MIB / 4;
 /// A segment is closed at this cost, so that it delays commits by only a few milliseconds.
 const SEGMENT_COST_MAX: u64 = MIB / 4 * 3;
-/// Maximum number of groups with small segments per transaction. Such a transaction takes up to three times as long as
-/// a full segment.
-const NEIGHBOURS: usize = 6;
 /// Compaction budget per tick: about 200,000 metrics.
 const TICK_COST_MAX: u64 = 16 * MIB;
 /// Compaction pauses after a tick in which more metrics than this were accepted or delivered, to leave the spool thread
@@ -117,15 +113,6 @@ struct Taken {
     accepted: Wall,
 }
 
-/// A segment that is ready to replace the bodies of its batches.
-struct Swap {
-    merges: Vec<Merge>,
-    contents: Contents,
-    segment: Segment,
-    /// The group gets this block back only after the commit.
-    block: GrowingBlock,
-}
-
 impl Compactor {
     /// Resumes after the newest block in `db`.
     pub(crate) fn new(db: &Connection) -> Result<Self, rusqlite::Error> {
@@ -202,21 +189,10 @@ impl Compactor {
         Ok(())
     }
 
-    /// Removes and returns a group that has enough batches for a segment. Segments are as large as the queued batches
-    /// allow.
-    ///
-    /// If the group is small, adjacent small groups are included. The rows of a ring's shards share pages, and a single
-    /// transaction writes each page only once.
-    fn take_due(&mut self) -> Vec<(Links, Group)> {
+    /// A group that has enough batches for a segment. Segments are as large as the queued batches allow.
+    fn due(&self) -> Option<&Links> {
         let least = if self.scanned < self.until { SEGMENT_COST_MAX } else { self.segment_cost_min };
-        let due = self.groups.iter().enumerate().find(|(_, (_, group))| group.cost >= least);
-        let Some((place, (links, group))) = due else { return Vec::new() };
-        let small = self.segment_cost_min.div_ceil(2)..SEGMENT_COST_MAX / 2;
-        let neighbours = self.groups.iter().skip(place - place % NEIGHBOURS).take(NEIGHBOURS);
-        let taken =
-            neighbours.filter(|(_, group)| small.contains(&group.cost)).map(|(links, _)| links.clone());
-        let taken = if small.contains(&group.cost) { taken.collect() } else { vec![links.clone()] };
-        taken.iter().filter_map(|links| self.groups.remove_entry(links)).collect()
+        self.groups.iter().find(|(_, group)| group.cost >= least).map(|(links, _)| links)
     }
 }
 
@@ -299,10 +275,11 @@ impl Spool {
         // A limit drops the blocks of all groups together.
         let bytes_max =
             BLOCK_BYTES_MAX.min(self.disk.limits.blocks_bytes() / compactor.groups.len().max(1) as u64);
-        let mut due = compactor.take_due();
-        if !due.is_empty() {
-            let compacted = self.compact_groups(&mut due, bytes_max, spare_bytes);
-            self.records.compactor.groups.extend(due);
+        if let Some((links, mut group)) =
+            compactor.due().cloned().and_then(|it| compactor.groups.remove_entry(&it))
+        {
+            let compacted = self.compact_group(&links, &mut group, bytes_max, spare_bytes);
+            self.records.compactor.groups.insert(links, group);
             compacted?;
         } else if compactor.scanned < compactor.until {
             compactor.scan(&self.db)?;
@@ -312,62 +289,29 @@ impl Spool {
         Ok(self.records.compactor.allowance > 0)
     }
 
-    /// Compacts the next batches of `groups` in one transaction. A block is closed at `bytes_max`. The series
-    /// dictionaries grow by at most `spare_bytes`.
-    fn compact_groups(
+    /// Replaces the bodies of the next batches in `group` with a segment, if there are enough. A block is closed at
+    /// `bytes_max`. Its series dictionary grows by at most `spare_bytes`.
+    fn compact_group(
         &mut self,
-        groups: &mut [(Links, Group)],
+        links: &[i64],
+        group: &mut Group,
         bytes_max: u64,
-        mut spare_bytes: usize,
+        spare_bytes: usize,
     ) -> Result<(), SpoolError> {
         if !self.has_room_to_swap() {
             self.records.compactor.allowance = 0;
             return Ok(());
         }
-        let mut swaps = Vec::new();
-        for (links, group) in groups {
-            swaps.extend(
-                self.prepare_swap(links, group, bytes_max, &mut spare_bytes)?.map(|swap| (group, swap)),
-            );
-        }
-        if swaps.is_empty() {
-            return Ok(());
-        }
-        self.transact(|transaction| {
-            swaps
-                .iter()
-                .flat_map(|(_, swap)| &swap.merges)
-                .try_for_each(|merge| transaction.apply_merge(merge))?;
-            swaps.iter().try_for_each(|(_, it)| {
-                transaction.compact(&it.block.writer.reader, &it.segment, &it.contents)
-            })
-        })?;
-        swaps.into_iter().for_each(|(group, swap)| group.block = Some(swap.block));
-        self.measure();
-        Ok(())
-    }
-
-    /// Encodes a segment from the next batches in `group`, if there are enough. Subtracts the dictionary growth from
-    /// `spare_bytes`.
-    fn prepare_swap(
-        &mut self,
-        links: &[i64],
-        group: &mut Group,
-        bytes_max: u64,
-        spare_bytes: &mut usize,
-    ) -> Result<Option<Swap>, SpoolError> {
-        let Taken { mut contents, batches, cost, accepted } =
+        let Taken { contents, batches, cost, accepted } =
             group.take(&self.db, links, &mut self.records.readers)?;
         let compactor = &mut self.records.compactor;
         compactor.allowance = compactor.allowance.saturating_sub(cost);
         if cost < compactor.segment_cost_min.div_ceil(2) {
             batches.into_iter().for_each(|(id, cost)| group.push(id, cost));
-            return Ok(None);
+            return Ok(());
         }
-        let merges = self.find_merges(links, &contents)?;
-        merges.iter().for_each(|merge| contents.join(&merge.rows));
         let table_bytes_max =
-            *spare_bytes + group.block.as_ref().map_or(0, |block| block.writer.table_bytes());
+            spare_bytes + group.block.as_ref().map_or(0, |block| block.writer.table_bytes());
         let mut block = match group.block.take() {
             Some(block) if block.takes(&self.db, accepted, bytes_max)? => block,
             _ => {
@@ -381,16 +325,14 @@ impl Spool {
                 batches = batches.len(),
                 "compacted batches failed verification, so they stay uncompacted; please report this"
             );
-            return Ok(None);
+            return Ok(());
         };
-        *spare_bytes = table_bytes_max.saturating_sub(block.writer.table_bytes());
+        self.transact(|transaction| transaction.compact(&block.writer.reader, &segment, &contents))?;
+        // After a failed commit the block stays closed, because its dictionary is ahead of the file.
         let (cost, bytes) = (block.cost + cost, block.bytes + segment.bytes.len() as u64);
-        Ok(Some(Swap {
-            merges,
-            contents,
-            segment,
-            block: GrowingBlock { cost, bytes, idle_ticks: 0, ..block },
-        }))
+        group.block = Some(GrowingBlock { cost, bytes, idle_ticks: 0, ..block });
+        self.measure();
+        Ok(())
     }
 
     /// Whether the disk has space for an optional transaction. A reader may be preventing the WAL from shrinking.

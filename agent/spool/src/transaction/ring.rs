@@ -15,7 +15,7 @@ use crate::tables::seen::Record;
 use crate::{DropReason, RawBatch, Sealed};
 
 /// Only lines of similar age are joined, because `max_age` and `--older-than` use a batch's newest line.
-pub(super) const AGES_APART_MAX: Duration = Duration::from_secs(10);
+const AGES_APART_MAX: Duration = Duration::from_secs(10);
 
 /// The new batches of one shard.
 #[derive(Default)]

@@ -21,9 +21,9 @@ use crate::clients::ConnectionPermit;
 use crate::clients::network::Peer;
 use crate::clients::sessions::Ended;
 use crate::clients::turn::Turn;
-use crate::ingest::graphite::doze::{Doze, WAKING_BYTES};
 use crate::ingest::graphite::outstanding::Outstanding;
 use crate::ingest::graphite::pickle::decode::Refusal;
+use crate::ingest::graphite::read_delay::{ReadDelay, WAKING_BYTES};
 use crate::ingest::graphite::scratch::{READ_BYTES, Scratch, Scratches};
 use crate::ingest::graphite::wire::Wire;
 use crate::ingest::graphite::wrong_port::Protocol;
@@ -61,8 +61,8 @@ pub(super) struct Session<W> {
     fresh: bool,
     /// The client exceeded its rate limit, and is not read until this time.
     slowed_until: Option<Instant>,
-    doze: Doze,
-    /// Ends the doze. Boxed, because few sessions are dozing at any time.
+    read_delay: ReadDelay,
+    /// Ends the read delay. Boxed, because few sessions delay their reads at any time.
     alarm: Option<Pin<Box<Sleep>>>,
     from: Sender,
     /// The number of rejected lines.
@@ -131,7 +131,7 @@ impl<W: Wire> Session<W> {
             wire,
             fresh: true,
             slowed_until: permit.sent(0, Instant::now()),
-            doze: Doze::default(),
+            read_delay: ReadDelay::default(),
             alarm: None,
             from: Sender { input: permit.input(), peer: peer.to_string().into() },
             refused: 0,
@@ -191,12 +191,13 @@ impl<W: Wire> Session<W> {
         self.carry_what_arrived().await
     }
 
-    /// Starts a doze after a read of `bytes` bytes, if that saves wake-ups. Never dozes during shutdown, which would
+    /// Starts a read delay after a read of `bytes` bytes, if that saves wake-ups. Never delays reads during shutdown, which would
     /// lose the last lines.
-    fn doze_after(&mut self, bytes: usize) {
+    fn delay_next_read(&mut self, bytes: usize) {
         if self.alarm.is_none()
             && !self.shared.stop.is_cancelled()
-            && let Some(until) = self.doze.after(bytes, Instant::now(), self.shared.intake.flush_deadline())
+            && let Some(until) =
+                self.read_delay.after(bytes, Instant::now(), self.shared.intake.flush_deadline())
             && self.wire.wake_at(WAKING_BYTES)
         {
             self.alarm = Some(Box::pin(sleep_until(until)));
@@ -276,7 +277,7 @@ impl<W: Wire> Session<W> {
         }
         if !checked.is_empty() {
             self.refused += checked.refused_count();
-            self.doze.has_timeless |= checked.has_timeless;
+            self.read_delay.has_timeless |= checked.has_timeless;
             self.slowed_until = self.permit.sent(checked.line_count(), Instant::now());
             // Report a failed commit immediately. A later reset would discard everything sent during the wait.
             tokio::select! {
@@ -288,7 +289,7 @@ impl<W: Wire> Session<W> {
             drop(guard);
             self.refused += pending.over_limit;
             self.outstanding.add(pending)?;
-            self.doze_after(read);
+            self.delay_next_read(read);
         }
         self.turn.processed(read).await;
         Ok(end)

@@ -325,9 +325,9 @@ async fn when_the_agent_stops_only_half_closed_connections_get_a_receipt() {
     );
 }
 
-/// The first write starts a doze, so the kernel does not wake the session for the second write.
+/// The first write starts a read delay, so the kernel does not wake the session for the second write.
 #[tokio::test]
-async fn the_last_write_of_a_report_is_ingested_however_the_doze_ends() {
+async fn the_last_write_of_a_report_is_ingested_however_the_read_delay_ends() {
     for end in ["the flush deadline", "a half-close", "a stop"] {
         let mut agent = Agent::new().await;
         let mut client = agent.connect().await;
@@ -366,7 +366,7 @@ async fn lines_without_a_timestamp_are_read_immediately() {
 }
 
 #[tokio::test]
-async fn a_stopping_agent_does_not_doze() {
+async fn a_stopping_agent_does_not_delay_reads() {
     let mut agent = Agent::new().await;
     let mut client = agent.connect().await;
     client.set_nodelay(true).unwrap();

@@ -1,22 +1,17 @@
 //! Fills the open batches that all connections share, and seals each batch when it is full or due for a flush.
 
-use std::future::pending;
+use std::future::{pending, ready};
 use std::sync::Arc;
-use std::time::Duration;
 
 use forwarder::Wall;
 use parking_lot::Mutex;
-use spool::{Commit, CommitChain, CommitTrigger, Entry, NewDeadLetter, RawBatch};
+use spool::{Commit, CommitChain, CommitTrigger, Entry, NewDeadLetter, OpenLines, RawBatch};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{Intake, Routes};
-use crate::ingest::group_commit::{CommitPace, FlushDelay};
 use crate::ingest::open_batch::{Incoming, OpenBatch};
-
-/// How often to recheck whether a link set still has queued batches.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The open batch for one link set, shared by all connections.
 pub(super) struct SharedBatch {
@@ -63,7 +58,7 @@ impl Intake {
         }
     }
 
-    /// Seals open batches as they become due until `stop`, then seals the rest. See `group_commit` for the timing.
+    /// Seals open batches when the spool's commit policy says so, until `stop`, then seals the rest.
     pub async fn keep_sealing(&self, stop: CancellationToken) {
         let mut changes = self.0.routes.subscribe();
         while !stop.is_cancelled() {
@@ -75,26 +70,19 @@ impl Intake {
                 stop.run_until_cancelled(changes.changed()).await;
                 end.cancel();
             };
-            let group_commit = end.run_until_cancelled(self.flush_periodically());
-            tokio::join!(futures_util::future::join_all(sealers), group_commit, replaced);
-            self.0.spool.flush_group().await;
+            tokio::join!(futures_util::future::join_all(sealers), replaced);
         }
         self.pause().await;
     }
 
-    /// Commits deferred peer batches at the flush deadline.
-    async fn flush_periodically(&self) {
-        loop {
-            self.0.deferred.notified().await;
-            sleep_until(self.flush_deadline()).await;
-            self.0.spool.flush_group().await;
-        }
-    }
-
-    /// Returns when lines that arrive now will be committed, unless a sender is waiting for them.
+    /// Returns when lines that arrive now will be sealed, unless a sender is waiting for them.
     pub(crate) fn flush_deadline(&self) -> Instant {
-        let routes = self.0.routes.borrow();
-        routes.group_commit.lock().join(Instant::now(), routes.patience.unawaited)
+        self.0.spool.seal_at(OpenLines {
+            since: Instant::now(),
+            previous: None,
+            is_awaited: false,
+            is_behind_backlog: false,
+        })
     }
 
     async fn keep_sealing_batch(
@@ -103,17 +91,20 @@ impl Intake {
         shared_batch: &SharedBatch,
         stop: &CancellationToken,
     ) {
-        let mut pace = CommitPace::new(Instant::now());
+        let mut previous = None;
         loop {
             let due = async {
                 let Some((since, commit)) = shared_batch.waiting() else { return pending().await };
-                (routes.due(shared_batch, since, &commit, &mut pace).await, commit)
+                (routes.due(shared_batch, since, previous, &commit).await, commit)
             };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 () = shared_batch.started.notified() => {}
-                (trigger, commit) = due => self.seal_if_open(shared_batch, &commit, trigger).await,
+                (trigger, commit) = due => {
+                    previous = Some(Instant::now());
+                    self.seal_if_open(shared_batch, &commit, trigger).await;
+                }
             }
         }
         self.seal_waiting(shared_batch).await;
@@ -170,36 +161,29 @@ impl Intake {
 }
 
 impl Routes {
-    /// Waits until it is time to seal the open batch of `shared_batch`, which got its first line at `since`.
+    /// Waits until it is time to seal the open batch of `shared_batch`, which got its first line at `since`. Its
+    /// predecessor was sealed at `previous`.
     async fn due(
         &self,
         shared_batch: &SharedBatch,
         since: Instant,
+        previous: Option<Instant>,
         commit: &Commit,
-        pace: &mut CommitPace,
     ) -> CommitTrigger {
-        let FlushDelay { unawaited, in_a_backlog } = self.patience;
-        let flush_deadline = self.group_commit.lock().join(since, unawaited);
-        let trigger = tokio::select! {
-            biased;
-            () = commit.hurried() => CommitTrigger::Urgent,
-            () = sleep_until(flush_deadline) => CommitTrigger::FlushInterval,
-        };
-        match trigger {
-            CommitTrigger::Request | CommitTrigger::Urgent => {
-                sleep_until(pace.next_commit(Instant::now())).await
+        let mut is_awaited = false;
+        loop {
+            let is_behind_backlog = self.spool.is_behind(shared_batch.link_set);
+            let seal_at = self.spool.seal_at(OpenLines { since, previous, is_awaited, is_behind_backlog });
+            tokio::select! {
+                biased;
+                () = commit.hurried(), if !is_awaited => is_awaited = true,
+                // A timer would round up to the next millisecond.
+                () = ready(()), if seal_at <= Instant::now() => break,
+                () = sleep_until(seal_at) => break,
+                () = self.spool.caught_up(shared_batch.link_set), if is_behind_backlog => {}
             }
-            // A batch that was opened late in the flush interval must not miss the group commit.
-            CommitTrigger::FlushInterval if in_a_backlog <= unawaited => return trigger,
-            CommitTrigger::FlushInterval => {}
         }
-        // Queued batches may have just been committed and be about to be sent, so keep polling instead of assuming a
-        // backlog.
-        let latest = since + in_a_backlog;
-        while self.spool.is_behind(shared_batch.link_set) && Instant::now() < latest {
-            sleep_until(latest.min(Instant::now() + POLL_INTERVAL)).await;
-        }
-        trigger
+        if is_awaited { CommitTrigger::Urgent } else { CommitTrigger::FlushInterval }
     }
 }
 

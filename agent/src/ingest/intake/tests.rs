@@ -231,7 +231,7 @@ async fn a_trickle_has_four_commits_per_second_with_any_number_of_links() {
     }
 }
 
-/// A dozing session delivers lines that have been waiting since the start of the flush interval.
+/// A delayed session delivers lines that have been waiting since the start of the flush interval.
 #[tokio::test(start_paused = true)]
 async fn a_reload_keeps_the_flush_deadline() {
     commits_of("a", None, async |intake, spool| {

@@ -1,4 +1,4 @@
-//! A shard's small batches are merged during compaction.
+//! The interleaved backlogs of the shards of a ring.
 
 use proptest::prelude::*;
 use topology::Topology;
@@ -48,24 +48,6 @@ fn is_empty(spool: &Spool) -> bool {
 }
 
 #[test]
-fn a_shard_keeps_one_batch_for_ten_seconds() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
-    let sent = add(&mut spool, 0..100, 4);
-    spool.compact_all();
-    let sql = "SELECT lines, accepted_first_ms, accepted_last_ms, timestamp_min, timestamp_max FROM batch WHERE id % 2 = 1";
-    let rows: Vec<(i64, i64, i64, i64, i64)> = sqlite::all_rows(&spool.db, sql, []).unwrap();
-    assert_eq!(rows, [(164, 0, 10_000, 0, 40), (164, 10_250, 20_250, 41, 81), (72, 20_500, 24_750, 82, 99)]);
-    assert_eq!(spool.unsent("eu").unwrap().map(|unsent| (unsent.accepted, unsent.ended)), Some((400, 0)));
-    let records = Inspection::open(dir.path()).unwrap().numbers().unwrap().records;
-    let renumbered = records[&Record::Renumbered.to_string()].values().flatten().flat_map(Chunks::ranges);
-    assert_eq!(renumbered.flat_map(|(first, last)| first..=last).count(), 200 - 6);
-    verify(dir.path());
-    (0..2).for_each(|shard| assert_eq!(deliver(&mut spool, shard, Lane::Backlog, 0), sent));
-    assert!(is_empty(&spool));
-}
-
-#[test]
 fn a_batch_that_two_shards_share_stays_for_both() {
     let dir = tempfile::tempdir().unwrap();
     let shared = SpoolConfig { link_sets: two_links(dir.path()).link_sets, ..ring(dir.path()) };
@@ -76,17 +58,6 @@ fn a_batch_that_two_shards_share_stays_for_both() {
     assert_eq!(deliver(&mut spool, 1, Lane::Backlog, 0).len(), 2 * sent.len());
     assert_eq!(spool.db.query_row("SELECT count(*) FROM batch", [], |row| row.get(0)), Ok(20));
     verify(dir.path());
-}
-
-#[test]
-fn a_batch_with_a_timestamp_in_the_future_stays_alone() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
-    add(&mut spool, 0..9, 1);
-    spool.db.execute("UPDATE batch SET timestamp_max = 9999 WHERE id = 9", []).unwrap();
-    spool.compact_all();
-    let rows = sqlite::all_rows(&spool.db, "SELECT lines, timestamp_max FROM batch WHERE id % 2 = 1", []);
-    assert_eq!(rows, Ok(vec![(4, 3), (1, 9999), (4, 8)]));
 }
 
 #[derive(Debug, Clone)]
@@ -171,21 +142,4 @@ fn verdicts_of_one_transaction_delete_only_their_own_batches() {
         assert_eq!(left, [4, 6, 7, 9, 10, 12].map(|id| (id,)), "{table}");
     }
     verify(dir.path());
-}
-
-#[test]
-fn adjacent_groups_with_a_small_segment_share_a_transaction() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
-    let sent = add(&mut spool, 0..240, 10);
-    for _ in 0..11 {
-        spool.tick(at(0), || false).unwrap();
-    }
-    let segments =
-        |spool: &Spool| sqlite::all_rows::<(i64,)>(&spool.db, "SELECT id FROM segment", []).unwrap().len();
-    while segments(&spool) == 0 {
-        assert!(spool.work_a_slice(Wall(0)).unwrap());
-    }
-    assert_eq!(segments(&spool), 2);
-    assert_eq!(deliver(&mut spool, 1, Lane::Backlog, 0), sent);
 }

@@ -14,6 +14,7 @@ use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
 use topology::model::{PatternError, ShardLink};
 
+use crate::space::Grant;
 use crate::tables::bodies::BodyReader;
 use crate::tables::schema::{self, ASIDE, HELD, Names, StoredLink, WAITING};
 use crate::{DropReason, LinkConfig, Spool, SpoolClosed, SpoolError, sqlite};
@@ -24,10 +25,8 @@ use ring::RingMove;
 const CHANGED_AT_ONCE: usize = 200;
 /// Batches scanned per slice in a dry run.
 const SCANNED_AT_ONCE: usize = 2000;
-/// Batches per slice when their lines must be read.
-const READ_AT_ONCE: usize = 50;
-/// Batches copied per slice. The spool may exceed its limit by this much.
-const COPIED_AT_ONCE: usize = 20;
+/// Maximum content length per slice when the lines must be read.
+const READ_BYTES_MAX: u64 = 1024 * 1024;
 
 /// A change requested by an operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -208,6 +207,8 @@ struct FoundDelivery {
     batch: i64,
     lines: u64,
     accepted_at: Period,
+    raw_bytes: u64,
+    block: Option<i64>,
     /// When the next hop confirmed it, if the link holds it.
     confirmed_at: Option<Wall>,
     /// The markers left by earlier replays, if the link holds it.
@@ -226,8 +227,15 @@ struct Slice {
 pub(super) fn dry_run(db: &Connection, change: Change) -> Result<Vec<Touched>, ChangeError> {
     let mut progress = ChangeProgress::begin(db, &[], Change { is_dry_run: true, ..change }, i64::MAX)?;
     let (mut names, mut bodies) = (Names::default(), BodyReader::default());
-    while progress.pass(&progress.select(db, &mut names, &mut bodies)?) {}
-    progress.into_touched()
+    loop {
+        let mut slice = progress.select(db, u64::MAX)?;
+        if let Some(replay) = &progress.replay {
+            replay.count_lines(db, &mut names, &mut bodies, &mut slice.selected).map_err(SpoolError::from)?;
+        }
+        if !progress.pass(&slice) {
+            return progress.into_touched();
+        }
+    }
 }
 
 /// Checks that the link or ring `to`, which carries the queue `other`, can send the batches of `from`.
@@ -300,33 +308,36 @@ impl ChangeProgress {
         })
     }
 
-    /// Reads the next slice.
-    fn select(
-        &self,
-        db: &Connection,
-        names: &mut Names,
-        bodies: &mut BodyReader,
-    ) -> Result<Slice, SpoolError> {
+    /// Selects the next slice. If its lines will be read, their copies need at most `bytes_max`.
+    fn select(&self, db: &Connection, bytes_max: u64) -> Result<Slice, SpoolError> {
         let Some((link, state)) = self.lists.last() else { return Ok(Slice::default()) };
         // The link is looked up by name each time, because the file may have been replaced since the last slice.
         let Some(row) = schema::link_of_name(db, link)? else { return Ok(Slice::default()) };
-        let at_once = match self.is_dry_run {
-            true if self.replay.as_ref().is_some_and(Replay::reads_lines) => READ_AT_ONCE,
-            true => SCANNED_AT_ONCE,
-            false if self.replay.is_some() => COPIED_AT_ONCE,
-            false if self.ring.is_some() => READ_AT_ONCE,
-            false => CHANGED_AT_ONCE,
-        };
+        let at_once = if self.is_dry_run && !self.reads_lines() { SCANNED_AT_ONCE } else { CHANGED_AT_ONCE };
         let mut selected = self.find(db, (row, *state), at_once)?;
-        let next = selected.get(at_once - 1).map(|last| last.batch);
+        let mut next = selected.get(at_once - 1).map(|last| last.batch);
         selected.retain(|found| found.accepted_at.last < self.accepted_before);
         if let Some(replay) = &self.replay {
             selected = replay.select(db, selected)?;
-            if self.is_dry_run {
-                replay.count_lines(db, names, bodies, &mut selected)?;
-            }
+        }
+        let mut bytes_left =
+            READ_BYTES_MAX.min(bytes_max / self.ring.as_ref().map_or(1, |ring| ring.replicas));
+        let is_last = |found: &FoundDelivery| {
+            bytes_left = bytes_left.saturating_sub(found.raw_bytes);
+            bytes_left == 0
+        };
+        if let Some(last) = selected.iter().position(is_last).filter(|_| self.reads_lines()) {
+            next = Some(selected[last].batch);
+            selected.truncate(last + 1);
         }
         Ok(Slice { selected, next })
+    }
+
+    fn reads_lines(&self) -> bool {
+        match self.is_dry_run {
+            true => self.replay.as_ref().is_some_and(Replay::reads_lines),
+            false => self.replay.is_some() || self.ring.is_some(),
+        }
     }
 
     fn find(
@@ -337,7 +348,7 @@ impl ChangeProgress {
     ) -> Result<Vec<FoundDelivery>, SpoolError> {
         let (link, state) = list;
         let mut found = db.prepare_cached(
-            "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, confirmed_ms, coalesce(reason, '')
+            "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, confirmed_ms, coalesce(reason, ''), abs(raw_bytes), block
              FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
              WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch > ?3 AND delivery.batch <= ?4
              ORDER BY delivery.batch LIMIT ?5",
@@ -351,6 +362,8 @@ impl ChangeProgress {
                 accepted_at: Period::from_ms(row.get(2)?, row.get(3)?),
                 confirmed_at: sqlite::optional_time(row, 4)?,
                 marks: row.get(5)?,
+                raw_bytes: row.get(6)?,
+                block: row.get(7)?,
             })
         })?;
         Ok(found.collect::<Result<_, _>>()?)
@@ -422,25 +435,22 @@ impl Spool {
 
     /// Applies the next slice of a change. Returns false if the change is done or has run out of space.
     pub fn change_slice(&mut self, progress: &mut ChangeProgress, now: Wall) -> Result<bool, SpoolError> {
-        if let Some(ring) = &progress.ring
-            && !progress.is_dry_run
-            && ring.lacks_room(self)?
+        let mut slice = progress.select(&self.db, self.budget.limits.slice_bytes())?;
+        // The slice may start deep inside a block, and commits must not wait while all of that is decoded.
+        if let Some(&FoundDelivery { batch, block: Some(block), .. }) = slice.selected.first()
+            && progress.reads_lines()
+            && !self.records.readers.other.approach(&self.db, block, batch)?
         {
-            return Ok(false);
+            return Ok(true);
         }
-        let mut slice =
-            progress.select(&self.db, &mut self.records.names, &mut self.records.readers.other)?;
-        if let Some(replay) = &mut progress.replay {
-            self.renew_pin();
-            self.replay(replay, &mut slice.selected, progress.is_dry_run, now)?;
-            if replay.blocked_at_delivered.is_some() {
-                return Ok(false);
-            }
-        } else if !progress.is_dry_run {
-            match &mut progress.ring {
-                Some(ring) => self.move_into_ring(ring, &slice.selected, now)?,
-                None => self.change(&progress.action, &slice.selected, now)?,
-            }
+        let grant = match (&mut progress.replay, &mut progress.ring) {
+            (Some(replay), _) => self.replay(replay, &mut slice.selected, progress.is_dry_run, now)?,
+            _ if progress.is_dry_run => Grant::Now,
+            (_, Some(ring)) => self.move_into_ring(ring, &slice.selected, now)?,
+            _ => self.change(&progress.action, &slice.selected, now).map(|()| Grant::Now)?,
+        };
+        if grant != Grant::Now {
+            return Ok(grant == Grant::Soon);
         }
         let has_more = progress.pass(&slice);
         if !has_more && progress.replay.is_some() && !progress.is_dry_run {
@@ -485,6 +495,7 @@ impl Spool {
             found
                 .try_for_each(|found| transaction.move_delivery(found.link, target, found.state, found.batch))
         })?;
+        self.note_requeued(Some(first.batch).filter(|_| first.state == ASIDE));
         if let Some(link) = self.links.iter().find(|link| link.row == target) {
             link.leases.added(first.batch, last.batch);
         }

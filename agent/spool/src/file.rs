@@ -2,12 +2,12 @@
 
 pub(super) mod durable;
 pub(super) mod header;
-pub(super) mod limits;
 pub(super) mod log;
 pub(super) mod opened;
 pub(super) mod reserve;
-pub(super) mod room;
 pub(super) mod siblings;
+#[cfg(test)]
+pub(super) mod small_disk;
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -271,6 +271,8 @@ impl SpoolFile {
         if room_bytes(&now) >= bytes {
             return Ok(());
         }
+        #[cfg(test)]
+        small_disk::allocate(&self.dir, bytes - room_bytes(&now))?;
         claim(database, now.len(), bytes - now.len())
     }
 
@@ -451,7 +453,7 @@ pub(super) fn lacks_room(error: &io::Error) -> bool {
 }
 
 /// Whether the file system of `path` is out of inodes. Some file systems have no fixed number of inodes.
-fn lacks_inodes(path: &Path) -> bool {
+pub(super) fn lacks_inodes(path: &Path) -> bool {
     let disk = path.ancestors().find_map(|path| statvfs(path).ok());
     disk.is_some_and(|disk| disk.f_files > 0 && disk.f_favail == 0)
 }

@@ -29,6 +29,7 @@ pub(super) use crate::handle::pending::InputLoss;
 use crate::handle::pending::{LeaseRequest, Pending};
 pub use crate::handle::thread::SpoolThread;
 use crate::leases::LinkLeases;
+use crate::space::budget::Purpose;
 use crate::{
     Commit, CommitError, Delivery, DropReason, LinkSet, Outage, PeerBatch, RawBatch, Sealed, Spool,
     SpoolConfig, SpoolError, Verdict,
@@ -392,9 +393,9 @@ impl SpoolHandle {
         now: Wall,
     ) -> Result<bool, SpoolClosed> {
         let loss = InputLoss { reason: DropReason::AtBroker, lines: messages, came_at: accepted_at };
-        let list = move |spool: &mut Spool| match spool.is_disk_full() {
-            true => Ok(false),
-            false => spool.transact(|transaction| transaction.lose_at(&loss, now)).map(|()| true),
+        let list = move |spool: &mut Spool| match spool.may_write(Purpose::Bookkeeping) {
+            false => Ok(false),
+            true => spool.transact(|transaction| transaction.lose_at(&loss, now)).map(|()| true),
         };
         Ok(self.attempt(list).await?.unwrap_or(false))
     }

@@ -15,8 +15,12 @@ use topology::model::WhenFull;
 use crate::change::{self, Change, ChangeError, Touched};
 use crate::file::{self, OpenError};
 use crate::report::{self, Amount, LinkReport};
+use crate::space::limits::Usage;
+use crate::space::usage_of;
 use crate::tables::bodies::BodyReader;
 use crate::tables::schema::StoredLink;
+use crate::tables::seen::SeenBatches;
+use crate::tables::segments;
 use crate::{
     LinkConfig, LinkSet, Loss, Number, Outage, QueueConfig, Spool, SpoolConfig, SpoolError, SpoolLink,
     sqlite, tables::losses, tables::migration, tables::outages, tables::schema,
@@ -180,6 +184,14 @@ impl Inspection {
         report::links(&self.db, None).map_err(|cause| self.failed(cause))
     }
 
+    /// Measures the file as the running spool does, for comparison with [`crate::SpoolLimits`].
+    pub fn usage(&self) -> Result<Usage, OpenError> {
+        let spent = segments::spent(&self.db).unwrap_or_default().into_iter().map(|(_, bytes)| bytes);
+        // The records and blocks of an older format cannot be read, so they count as backlog.
+        let records_bytes = SeenBatches::count(&self.db, 0).map_or(0, |seen| seen.file_bytes());
+        usage_of(&self.db, records_bytes, spent).map_err(|cause| self.failed(cause))
+    }
+
     /// When the next hops confirmed the held batches, for each link that holds any.
     pub fn held(&self) -> Result<Vec<HeldTime>, OpenError> {
         let sql = "SELECT name, min(delivery.confirmed_ms), max(delivery.confirmed_ms), declared
@@ -230,7 +242,7 @@ impl Inspection {
         // batches leave an eighth of the limit free.
         let reserve = fs::metadata(dir.join(file::RESERVE));
         let (pages, free) = schema::page_counts(&self.db)?;
-        let least_bytes = pages.saturating_sub(free) * file::limits::PAGE_BYTES / 7 * 8;
+        let least_bytes = pages.saturating_sub(free) * crate::sqlite::PAGE_BYTES / 7 * 8;
         Ok(SpoolConfig {
             dir,
             node: self.db.query_row("SELECT node FROM owner", [], |row| row.get(0))?,

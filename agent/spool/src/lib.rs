@@ -1,4 +1,22 @@
-//! The durable queue of one agent: one directory, one SQLite file, one owner, one writer.
+//! The durable queue of one node: one directory, one SQLite file, one owner, one writer.
+//!
+//! # Usage
+//!
+//! | to | use |
+//! |---|---|
+//! | open a spool and run it | [`SpoolConfig`], [`Spool::open`], [`SpoolHandle::new`] |
+//! | write | [`RawBatch::seal`], [`SpoolHandle::append`], [`Commit`] |
+//! | deliver | [`SpoolSource`] for an outbound link, [`Subscribers`] for competing readers |
+//! | operate | [`Spool::report`], [`SpoolHandle::change`] |
+//! | read the spool of another process | [`Inspection`] |
+//!
+//! This is `examples/outage.rs`:
+//!
+//! ```
+#![doc = include_str!("../examples/outage.rs")]
+//! ```
+//!
+//! # Design
 //!
 //! **Format.** `tables/schema.sql` defines the tables. A batch is a narrow row in `batch` plus its compressed lines in
 //! `body`. `delivery` records the batch's state per link: waiting, set aside or held. The spool deletes a batch once no
@@ -7,23 +25,24 @@
 //! or have left the spool.
 //!
 //! **Writing.** [`Spool`] is synchronous and gets `now` from its caller. `handle` runs it on a dedicated thread and
-//! combines the batches of many senders into one [`SpoolTransaction`] (group commit). A sender gets its receipt only
-//! after SQLite has fsynced the transaction to the write-ahead log (WAL). Leases exist only in memory (`leases`), so
-//! after a crash every unconfirmed batch is queued again. `maintenance` runs once per second to return free pages to
-//! the file system and retry set-aside batches.
+//! combines the batches of many senders into one [`SpoolTransaction`] when `commit_policy` says so. A sender gets its
+//! receipt only after SQLite has fsynced the transaction to the write-ahead log (WAL). Leases exist only in memory
+//! (`leases`), so after a crash every unconfirmed batch is queued again. `maintenance` runs once per second to return
+//! free pages to the file system and retry set-aside batches.
 //!
-//! **Compaction.** The bodies of batches that have been queued for a while move into blocks, which use dictionary and
-//! delta encoding (`block`, `maintenance/compaction.rs`). A compacted batch keeps its other rows, except that a shard's
-//! small batches are merged (`transaction/merges.rs`). `tables/bodies.rs` reads a body in either form.
+//! **Compaction.** The bodies of batches that have been queued or held for a while move into blocks, which use dictionary
+//! and delta encoding (`block`, `maintenance/compaction.rs`). A compacted batch keeps its other rows.
+//! `tables/bodies.rs` reads a body in either form.
 //!
-//! **Disk space.** The spool preallocates space for confirmations before it appends a batch, and keeps a reserve file
-//! for file systems that cannot preallocate (`file/reserve.rs`). This lets the backlog drain while the disk is full.
+//! **Space.** One budget decides what may be written and what is reclaimed (`space`). The spool preallocates space for
+//! confirmations before it appends a batch, and keeps a reserve file for file systems that cannot preallocate
+//! (`file/reserve.rs`). This lets the backlog drain while the disk is full.
 //!
 //! **Recovery.** A corrupt file is renamed, and the spool continues in a new file. `salvage` copies the readable
 //! batches in slices while the agent keeps running. If the file is deleted, the agent recreates it. Any WAL found at
 //! startup is rewritten to disk, because an earlier fsync may have failed (`file/durable.rs`).
 //!
-//! Only this module and its children import rusqlite. They contain no socket or protocol code.
+//! Only this crate uses rusqlite. It contains no socket or protocol code.
 
 mod block;
 #[cfg(test)]
@@ -42,6 +61,7 @@ mod peer_batch;
 mod report;
 mod salvage;
 mod seal;
+mod space;
 mod sqlite;
 mod stamps;
 mod tables;
@@ -72,12 +92,9 @@ pub use file::OpenError;
 use file::SpoolFile;
 pub use file::durable::fsync;
 pub use file::header::stored_version;
-pub use file::limits::close_at_bytes;
-use file::limits::{PAGE_BYTES, SpoolLimits, Usage};
 use file::opened::{OpenedSpool, draw_epoch};
 use file::reserve::Reserve;
 pub use file::reserve::disk_free_bytes;
-use file::room::log_full_disk;
 pub use file::siblings::warn_of_siblings;
 pub use file::{CONTROL_SOCKET, has_database, is_owned};
 use handle::InputLoss;
@@ -103,6 +120,10 @@ pub use peer_batch::{Number, PeerBatch, StoredAs};
 pub use report::{Amount, LinkReport, Report};
 use salvage::Salvage;
 pub use seal::Sealed;
+use space::budget::{Purpose, SpaceBudget};
+use space::disk::log_full_disk;
+pub use space::limits::{SpoolLimits, Usage};
+use sqlite::PAGE_BYTES;
 pub use stamps::Stamps;
 use tables::bodies::BodyReaders;
 use tables::dead_letters::DeadLetters;
@@ -112,7 +133,6 @@ pub use tables::outages::KEPT_MAX as OUTAGES_MAX;
 pub use tables::outages::Outage;
 pub use tables::refusals::Refusal;
 use tables::schema::Names;
-pub use tables::schema::file_bytes_of;
 pub use tables::seen::Chunks;
 pub use tables::seen::Record;
 use tables::seen::SeenBatches;
@@ -191,6 +211,7 @@ pub struct Spool {
     config: SpoolConfig,
     db: Connection,
     disk: Disk,
+    budget: SpaceBudget,
     /// In configuration order.
     links: Vec<SpoolLink>,
     records: Records,
@@ -198,16 +219,10 @@ pub struct Spool {
     maintenance: Maintenance,
 }
 
-/// The spool file and its disk space.
+/// The files of the spool.
 struct Disk {
     file: SpoolFile,
     reserve: Reserve,
-    limits: SpoolLimits,
-    is_full: bool,
-    /// The disk usage, as last measured.
-    usage: Usage,
-    /// Bytes by which the usage may have grown since that measurement.
-    unmeasured_bytes: u64,
     /// When a corrupt file was last replaced.
     replaced_at: Option<Wall>,
     /// Throttles warnings about another process reading the file.
@@ -252,14 +267,10 @@ struct SpoolLink {
 }
 
 impl Disk {
-    fn new(file: SpoolFile, reserve: Reserve, limits: SpoolLimits, is_full: bool) -> Self {
+    fn new(file: SpoolFile, reserve: Reserve) -> Self {
         Self {
             file,
             reserve,
-            limits,
-            is_full,
-            usage: Usage::default(),
-            unmeasured_bytes: 0,
             replaced_at: None,
             reader_warnings: LogThrottle::default(),
             copy_warnings: LogThrottle::default(),
@@ -342,7 +353,8 @@ impl Spool {
                 log_full_disk(released, &config);
             }
         }
-        let mut spool = Self::new(config, Disk::new(file, reserve, limits, is_disk_full), begun?);
+        let mut spool =
+            Self::new(config, Disk::new(file, reserve), SpaceBudget::new(limits, is_disk_full), begun?);
         if was_log_damaged {
             spool.note_damaged_log(now);
         }
@@ -351,10 +363,10 @@ impl Spool {
         Ok(spool)
     }
 
-    fn new(config: SpoolConfig, disk: Disk, opened: OpenedSpool) -> Self {
+    fn new(config: SpoolConfig, disk: Disk, budget: SpaceBudget, opened: OpenedSpool) -> Self {
         let OpenedSpool { db, links, records } = opened;
         let in_memory = InMemory { pin: Pin::load(&config.dir), ..InMemory::default() };
-        Self { config, db, disk, links, records, in_memory, maintenance: Maintenance::default() }
+        Self { config, db, disk, budget, links, records, in_memory, maintenance: Maintenance::default() }
     }
 
     /// Runs `work` in one transaction and fsyncs it. On error, nothing changes.
@@ -368,6 +380,7 @@ impl Spool {
         let dropped = &self.in_memory.dropped_while_leased;
         let mut transaction =
             SpoolTransaction::new(&tx, &self.config, &self.links, &mut self.records, dropped, pinned, recent);
+        transaction.is_space_low = self.budget.is_low(0);
         let done = work(&mut transaction)?;
         let mut written = transaction.finish()?;
         tx.commit()?;
@@ -394,13 +407,9 @@ impl Spool {
         }
         let any_set_aside = !written.asides.is_empty();
         self.note_asides(written.asides);
-        self.disk.unmeasured_bytes += TRANSACTION_BYTES + 2 * written.appended_bytes;
-        if any_set_aside
-            || self.excess_bytes() > 0
-            || self.held_excess_bytes() > 0
-            || self.disk.limits.is_full_of_log(self.disk.usage)
-            || self.disk.unmeasured_bytes > self.disk.limits.margin_bytes() / 4
-        {
+        self.budget.unmeasured_bytes += TRANSACTION_BYTES + 2 * written.appended_bytes;
+        written.ingested.into_iter().for_each(|(link, bytes)| self.budget.ingested(link, bytes));
+        if any_set_aside || self.budget.needs_measurement() {
             self.measure();
         }
         Ok(done)
@@ -429,7 +438,7 @@ impl Spool {
 
     /// Switches to the file that `db` has opened.
     fn switch_to(&mut self, db: Connection) -> Result<(), SpoolError> {
-        let begun = OpenedSpool::enter(db, &self.config, &self.disk.limits, self.records.epoch)?;
+        let begun = OpenedSpool::enter(db, &self.config, &self.budget.limits, self.records.epoch)?;
         self.forget_recent();
         let (next_id, next_seqs) = (self.records.next_id, self.records.next_seqs.clone());
         (self.db, self.records) = (begun.db, Records { next_id, next_seqs, ..begun.records });
@@ -457,7 +466,7 @@ impl Spool {
 
     /// Inserts or updates entries in the outage list. Returns false if the disk is full.
     pub fn write_outages(&mut self, outages: &[Outage]) -> Result<bool, SpoolError> {
-        if self.disk.is_full {
+        if !self.may_write(Purpose::Bookkeeping) {
             return Ok(false);
         }
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
@@ -491,9 +500,10 @@ impl Spool {
         self.records = Records { next_id: records.next_id.max(self.records.next_id), ..records };
         self.config = config;
         self.links = links;
-        self.disk.limits = limits;
+        self.budget.limits = limits;
         self.disk.reserve.resize(limits.reserve_bytes);
         self.maintenance.forget_links();
+        self.budget.forget_links();
         self.forget_recent();
         self.measure();
         Ok(())
@@ -501,7 +511,7 @@ impl Spool {
 
     fn limits_for(&self, config: &SpoolConfig) -> SpoolLimits {
         // A temporarily full disk must not lower the default limit, or `drop_oldest` would drop metrics to meet it.
-        let default = self.config.max_size_bytes.is_none().then_some(self.disk.limits.max_size_bytes);
+        let default = self.config.max_size_bytes.is_none().then_some(self.budget.limits.max_size_bytes);
         let max_size_bytes = config.max_size_bytes.or(default);
         let free_to_us = disk_free_bytes(&config.dir).unwrap_or(0) + self.disk.file.disk_bytes();
         SpoolLimits::new(max_size_bytes, config.when_full, free_to_us, self.disk.file.database_bytes())

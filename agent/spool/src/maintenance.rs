@@ -1,7 +1,4 @@
-//! Periodic maintenance of the spool file. It measures disk usage and returns unused space to the file system.
-//!
-//! Held batches are stored within the spool limit. They are evicted first when space is needed, so they never make the
-//! spool full. Evicting them does not count as a loss.
+//! Background work between commits, and the maintenance that runs once per second.
 
 pub(super) mod aside;
 pub(super) mod compaction;
@@ -17,18 +14,18 @@ use rusqlite::{Connection, TransactionBehavior, params};
 use tokio::time::Instant;
 
 use crate::file::durable::checkpoint;
-use crate::file::limits::{PAGE_BYTES, Usage};
 use crate::file::reserve::disk_free_bytes;
 use crate::leases::freshness::Freshness;
 use crate::maintenance::aside::ReturningBatches;
 use crate::maintenance::expiry::young_timestamps;
 use crate::salvage::{SLICE_BYTES, Salvaged};
-use crate::sqlite::BUSY_TIMEOUT;
+use crate::space::Grant;
+use crate::space::budget::Purpose;
+use crate::sqlite::{BUSY_TIMEOUT, PAGE_BYTES};
 use crate::tables::held::{self, HeldBatch};
 use crate::tables::refusals::KnownRefusals;
 use crate::tables::{schema, tally, tally::Account};
-use crate::transaction::DELETED_AT_ONCE;
-use crate::{Amount, Spool, SpoolError, SpoolTransaction};
+use crate::{Spool, SpoolError, SpoolTransaction};
 
 /// Free pages that a file keeps for new batches.
 pub(crate) const FREE_PAGES_KEPT: u64 = 2048;
@@ -43,14 +40,10 @@ const PAGES_OF_A_MAP: u64 = PAGE_BYTES / 5;
 const SHRINK_SLICE: Duration = Duration::from_millis(5);
 /// Time budget for shrinking the file per idle second.
 const SHRINK_IN_A_SECOND: Duration = Duration::from_millis(100);
-/// In a full spool, a link over its own limit drops batches as if it received this many bytes per second.
-const ROOM_IN_A_SECOND_BYTES: u64 = 4 * 1024 * 1024;
 /// The reason under which earlier releases set a corrupt batch aside.
 const RELEASED_REASON: &str = "checksum";
 /// Time budget per second for evicting held batches.
 const DELETES_FOR: Duration = Duration::from_millis(20);
-/// The budget on a full disk, where producers are waiting for the space anyway.
-const DELETES_FOR_FULL_DISK: Duration = Duration::from_millis(200);
 
 /// Retention of a removed link's held batches, if its `hold` is not stored in the file.
 const UNKNOWN_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -69,8 +62,6 @@ pub(super) struct Maintenance {
     removed_nodes: records::RemovedNodes,
     /// Whether the set-aside batches have been checked for corruption since startup.
     has_checked_set_aside: bool,
-    /// Bytes by which a move into a ring may exceed the limit. They cause no drops, because the shards will drain them.
-    pub(super) lent_bytes: u64,
     /// Whether a transaction was committed since the last tick.
     pub(super) was_used: bool,
     /// A lower bound on the file's count of accepted lines.
@@ -89,30 +80,12 @@ impl Maintenance {
 }
 
 impl Spool {
-    /// Measures disk usage. This costs a tenth of a small commit, so the spool measures only when it needs the result.
-    pub(crate) fn measure(&mut self) {
-        // If the usage cannot be read, the next transaction reports the error.
-        if let Ok(usage) = self.usage() {
-            (self.disk.usage, self.disk.unmeasured_bytes) = (usage, 0);
-        }
-        self.disk.file.claim_log_index();
-    }
-
-    pub(crate) fn usage(&self) -> Result<Usage, rusqlite::Error> {
-        let (pages, free) = schema::page_counts(&self.db)?;
-        Ok(Usage {
-            pages_bytes: pages.saturating_sub(free) * PAGE_BYTES,
-            wal_bytes: self.disk.file.wal_bytes(),
-            set_aside_bytes: schema::file_bytes(&self.db, Account::Aside)?,
-            held_bytes: schema::file_bytes(&self.db, Account::Held)?,
-            records_bytes: self.records.seen.file_bytes(),
-            spent_bytes: self.records.compactor.spent_bytes(),
-        })
-    }
-
-    /// Runs one slice of background work between commands: salvage if there is any, otherwise compaction. Returns
-    /// whether more work is ready.
+    /// Runs one slice of background work between commands: reclaiming space, salvage, or compaction. Returns whether
+    /// more work is ready.
     pub(crate) fn work_a_slice(&mut self, now: Wall) -> Result<bool, SpoolError> {
+        if self.reclaim(0, now)? {
+            return Ok(true);
+        }
         if self.records.salvages.is_empty() { self.compact() } else { self.salvage(now) }
     }
 
@@ -120,35 +93,23 @@ impl Spool {
     /// next slice waits until the links have drained the copied batches.
     pub(crate) fn salvage(&mut self, now: Wall) -> Result<bool, SpoolError> {
         let Some(salvage) = self.records.salvages.first_mut() else { return Ok(false) };
-        if salvage.open_file().is_err() || self.excess_bytes() > 0 {
+        if salvage.open_file().is_err() {
             return Ok(false);
         }
-        let copied = match self.has_room_to_salvage() {
-            Ok(true) => self.copy_slice(now).map(|()| true),
-            waits => waits,
+        // Drained batches leave free pages. A small file may also grow, so that the copying gets started.
+        let (pages, free) = schema::page_counts(&self.db)?;
+        let is_small = pages * PAGE_BYTES <= self.budget.limits.reserve_bytes / 4;
+        let is_drained =
+            self.budget.excess_bytes() == 0 && (is_small || free * PAGE_BYTES >= 2 * SLICE_BYTES);
+        let copied = match self.make_space(Purpose::Transfer { is_drained }, now)? {
+            Grant::Now => self.copy_slice(now).map(|()| true),
+            grant => Ok(grant == Grant::Soon),
         };
         if let Err(SpoolError::Full(_)) = copied {
             self.give_up_reserve();
             return Ok(false);
         }
         copied
-    }
-
-    /// Whether there is space to copy a slice. Drained batches leave free pages in the file. The file may also grow
-    /// while the disk has twice the reserve free for incoming batches. On a fuller disk, it may grow to a quarter of
-    /// the reserve size.
-    fn has_room_to_salvage(&self) -> Result<bool, SpoolError> {
-        let (pages, free) = schema::page_counts(&self.db)?;
-        if free * PAGE_BYTES >= 2 * SLICE_BYTES {
-            return Ok(true);
-        }
-        let reserve_bytes = self.disk.limits.reserve_bytes;
-        let may_grow = pages * PAGE_BYTES <= reserve_bytes / 4
-            || disk_free_bytes(&self.config.dir).is_ok_and(|bytes| bytes >= 2 * reserve_bytes);
-        if may_grow {
-            self.claim_growth()?;
-        }
-        Ok(may_grow)
     }
 
     fn copy_slice(&mut self, now: Wall) -> Result<(), SpoolError> {
@@ -192,10 +153,11 @@ impl Spool {
 
     fn end_salvage(&mut self, salvaged: Salvaged) {
         let salvage = self.records.salvages.remove(0);
+        self.records.compactor.rescan_from(1);
         let is_counted =
             self.losses(Wall::EPOCH).is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
         let is_whole = is_counted && salvaged.unreadable_batches == 0 && salvaged.lost_lines == 0;
-        let advice = match (self.disk.is_full, is_whole) {
+        let advice = match (self.budget.is_disk_full, is_whole) {
             (true, _) => "the disk is full, so the old file is deleted",
             (false, true) => "delete the old file",
             (false, false) => "keep the old file if you want to recover the rest",
@@ -206,7 +168,7 @@ impl Spool {
             lost_lines = salvaged.lost_lines,
             "the spool file was corrupt: every readable batch was copied; {advice}"
         );
-        if self.disk.is_full {
+        if self.budget.is_disk_full {
             salvage.delete_file();
         }
     }
@@ -220,7 +182,8 @@ impl Spool {
         }
         let path = self.disk.file.database();
         // A copy that does not fit would take a long time and then fail.
-        let is_room = disk_free_bytes(&self.config.dir).is_ok_and(|free| free > self.disk.usage.pages_bytes);
+        let is_room =
+            disk_free_bytes(&self.config.dir).is_ok_and(|free| free > self.budget.usage.pages_bytes);
         let copied = locked.and_then(|()| is_room.then(|| self.disk.file.copy(&self.db)).transpose());
         let new = match copied {
             Ok(Some(new)) => new,
@@ -230,7 +193,7 @@ impl Spool {
                     tracing::error!(
                         file = %path.display(),
                         error,
-                        needed_bytes = self.disk.usage.pages_bytes,
+                        needed_bytes = self.budget.usage.pages_bytes,
                         "the spool file was deleted or replaced and cannot be recreated; the agent still has \
                          all metrics but will lose them if it stops: free some disk space and keep the agent running"
                     );
@@ -257,18 +220,17 @@ impl Spool {
         if self.is_without_file() {
             return self.make_file(now);
         }
-        self.regain_room()?;
+        self.regain_disk_space()?;
         self.move_borders();
         self.put_back_if_gone(now)?;
         self.find_damaged_set_aside()?;
         self.drop_damaged(now)?;
         self.find_hidden_batches()?;
         self.detect_setback(now)?;
-        self.tick_set_aside(now)?;
+        self.tick_set_aside()?;
         self.drop_expired(reading)?;
-        self.trim_held(reading)?;
+        self.expire_held(reading)?;
         self.trim_records()?;
-        self.make_room_for_idle_links(now)?;
         self.tick_compaction()?;
         let is_idle = !std::mem::take(&mut self.maintenance.was_used);
         if is_idle {
@@ -279,27 +241,9 @@ impl Spool {
             self.shrink_large()?;
         }
         self.measure();
-        if self.excess_bytes() == 0 && !self.links.iter().any(|link| link.leases.has_backlog()) {
-            self.maintenance.lent_bytes = 0;
-        }
-        let is_long = self.disk.usage.wal_bytes > 2 * self.disk.limits.log_bytes();
-        if is_idle && is_long || self.disk.limits.is_full_of_log(self.disk.usage) {
+        self.tick_limits()?;
+        if is_idle && self.budget.is_log_long() || self.budget.limits.is_full_of_log(self.budget.usage) {
             self.cut_log()?;
-        }
-        Ok(())
-    }
-
-    /// Enforces per-link limits while the spool is rejecting metrics that another link could send. Normally only
-    /// incoming batches trigger these limits, so setting a limit on a dead link would never free a full spool.
-    fn make_room_for_idle_links(&mut self, now: Wall) -> Result<(), SpoolError> {
-        let has_limits = self.config.links.iter().any(|link| link.max_size_bytes.is_some());
-        if has_limits && self.full_queues().contains(&true) && !self.report()?.behind_and_idle().1.is_empty()
-        {
-            let incoming = vec![ROOM_IN_A_SECOND_BYTES; self.links.len()];
-            let was_used = self.maintenance.was_used;
-            self.transact(|transaction| transaction.drop_excess_of_links(&incoming, now))?;
-            // Do not count this as activity, so that the spool still returns free pages to a full disk.
-            self.maintenance.was_used = was_used;
         }
         Ok(())
     }
@@ -330,7 +274,7 @@ impl Spool {
         self.claim_log();
         cut?;
         self.measure();
-        if self.disk.limits.is_full_of_log(self.disk.usage) {
+        if self.budget.limits.is_full_of_log(self.budget.usage) {
             self.warn_of_reader();
         }
         Ok(())
@@ -342,7 +286,7 @@ impl Spool {
         }
         let path = self.disk.file.database();
         tracing::warn!(
-            log_bytes = self.disk.usage.wal_bytes,
+            log_bytes = self.budget.usage.wal_bytes,
             "the spool is rejecting metrics: another process is reading {0}, so the write-ahead log cannot shrink; \
              find the process with `fuser -v {0}` and stop it",
             path.display()
@@ -423,32 +367,17 @@ impl Spool {
         Ok(())
     }
 
-    /// Bytes of held batches to evict to free space for other batches.
-    pub(crate) fn held_excess_bytes(&self) -> u64 {
-        match self.config.is_from_file {
-            // Only the agent knows the limit.
-            true => 0,
-            false if self.disk.is_full => self.disk.usage.held_bytes,
-            false => self.disk.limits.held_excess_bytes(self.disk.usage),
-        }
-    }
-
-    /// Evicts held batches that exceed their link's retention time or size, or whose space is needed. Call this about
-    /// once per second.
-    pub(crate) fn trim_held(&mut self, now: Reading) -> Result<(), SpoolError> {
+    /// Evicts held batches that exceed their link's retention time. Call this about once per second.
+    pub(crate) fn expire_held(&mut self, now: Reading) -> Result<(), SpoolError> {
         self.expire_pin(now.steady());
-        if self.disk.usage.held_bytes == 0 {
+        if self.budget.usage.held_bytes == 0 {
             return Ok(());
         }
-        let until = Instant::now() + if self.disk.is_full { DELETES_FOR_FULL_DISK } else { DELETES_FOR };
+        let until = Instant::now() + DELETES_FOR;
         // The first deletion is exempt from the deadline, so that every tick makes progress on a busy machine.
         let changes = self.db.total_changes();
         let has_time = |spool: &Self| spool.db.total_changes() == changes || Instant::now() < until;
-        while has_time(self) && self.evict_held(self.held_excess_bytes())? {}
         for row in schema::link_rows(&self.db)? {
-            let link = self.links.iter().position(|link| link.row == row);
-            let bytes_max = link.and_then(|link| self.config.links[link].hold?.max_size_bytes);
-            let bytes_max = bytes_max.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(i64::MAX);
             let before = match held::time(&self.db, row)?.unwrap_or(UNKNOWN_HOLD) {
                 Duration::ZERO => Wall::MAX,
                 // Batches from before a clock jump may be newer than they appear.
@@ -457,42 +386,21 @@ impl Spool {
                 }
                 time => now.wall - time,
             };
-            while has_time(self) && self.drop_some_held(row, before, bytes_max, now.wall)? {}
+            while has_time(self) && self.expire_some_held(row, before, now.wall)? {}
         }
         Ok(())
     }
 
-    /// Evicts about `bytes` of the oldest held batches in one transaction. Returns whether it evicted any.
-    pub(crate) fn evict_held(&mut self, bytes: u64) -> Result<bool, SpoolError> {
-        if bytes == 0 || held::oldest(&self.db, &schema::link_rows(&self.db)?, &self.pinned())?.is_none() {
-            return Ok(false);
-        }
-        self.transact(|transaction| transaction.drop_held_excess(bytes))?;
-        Ok(true)
-    }
-
-    /// Deletes the oldest batches that the link in row `link` holds, if they were confirmed before `before` or
-    /// exceed `bytes_max`. Returns whether there may be more.
-    fn drop_some_held(
-        &mut self,
-        link: i64,
-        before: Wall,
-        bytes_max: i64,
-        now: Wall,
-    ) -> Result<bool, SpoolError> {
-        let excess = tally::amount(&self.db, link, Account::Held)?.bytes.saturating_sub(bytes_max);
+    /// Evicts the oldest batches that the link in row `link` holds, if they were confirmed before `before`. Returns
+    /// whether there were any.
+    fn expire_some_held(&mut self, link: i64, before: Wall, now: Wall) -> Result<bool, SpoolError> {
         // The clock may have been corrected while the agent was stopped.
         let young = young_timestamps(before, now);
-        let is_wanted = |dropped: &Amount, held: HeldBatch| {
-            let is_old = held.confirmed_at < before && !young.contains(&held.timestamp_max);
-            dropped.batches < DELETED_AT_ONCE && (is_old || dropped.bytes < excess)
-        };
+        let is_old = |held: HeldBatch| held.confirmed_at < before && !young.contains(&held.timestamp_max);
         // Check before starting a transaction, so that an idle spool stays idle.
-        match held::oldest(&self.db, &[link], &self.pinned())? {
-            Some(oldest) if is_wanted(&Amount::default(), oldest) => {}
-            _ => return Ok(false),
+        if !held::oldest(&self.db, &[link], &self.pinned())?.is_some_and(is_old) {
+            return Ok(false);
         }
-        let dropped = self.transact(|transaction| transaction.drop_held(&[link], is_wanted))?;
-        Ok(dropped.batches == DELETED_AT_ONCE)
+        self.transact(|transaction| transaction.evict_while(&[link], |_, held| is_old(held))).map(|_| true)
     }
 }

@@ -9,10 +9,11 @@ use forwarder::Wall;
 use forwarder::wire::Waiting;
 use rusqlite::{Connection, OptionalExtension};
 use serde::{Deserialize, Serialize, Serializer};
+use topology::model::WhenFull;
 
-use crate::file::limits::Usage;
 use crate::file::reserve::disk_free_bytes;
 use crate::leases::LinkLeases;
+use crate::space::limits::{SpoolLimits, Usage};
 use crate::tables::refusals::{self, Refusal};
 use crate::tables::schema::{self, StoredLink};
 use crate::tables::tally::{Account, Accounts, NODE};
@@ -116,6 +117,35 @@ pub struct LinkReport {
 }
 
 impl Report {
+    /// Bytes that count against the limit and cannot be freed without losing metrics.
+    pub fn needed_bytes(&self) -> u64 {
+        self.limits().needed_bytes(self.usage())
+    }
+
+    /// Bytes by which the backlog can grow before the spool or its disk is full.
+    pub fn free_bytes(&self) -> u64 {
+        self.limits().free_bytes(self.usage()).min(self.disk_room_bytes.unwrap_or(u64::MAX))
+    }
+
+    /// `drop_oldest` starts to drop at the size at which `refuse` starts to block.
+    fn limits(&self) -> SpoolLimits {
+        SpoolLimits::of_size(self.limit_bytes, WhenFull::Refuse)
+    }
+
+    /// The usage, from fields that every release reports.
+    fn usage(&self) -> Usage {
+        let sum = |of: fn(&LinkReport) -> Amount| {
+            self.links.iter().map(|it| of(it).file_bytes()).fold(0, u64::saturating_add)
+        };
+        Usage {
+            pages_bytes: self.used_bytes,
+            set_aside_bytes: sum(|link| link.aside),
+            held_bytes: sum(|link| link.held),
+            backlog_bytes: sum(|link| link.backlog),
+            ..Usage::default()
+        }
+    }
+
     /// Queued lines, summed over all links.
     pub fn waiting_lines(&self) -> i64 {
         self.links.iter().map(|link| link.backlog.lines).sum()
@@ -200,7 +230,7 @@ impl Spool {
             file_bytes,
             used_bytes: used_bytes(usage, &links),
             wal_bytes: usage.wal_bytes,
-            limit_bytes: disk.limits.max_size_bytes,
+            limit_bytes: self.budget.limits.max_size_bytes,
             disk_room_bytes: free_bytes.map(|free| free + file_bytes.saturating_sub(usage.pages_bytes)),
             disk_lacks_bytes: self.disk_lacks_bytes(),
             is_full: self.is_full(),

@@ -7,6 +7,7 @@ use forwarder::{Period, Wall};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, Params, Row, ffi};
 
+pub(crate) const PAGE_BYTES: u64 = 4096;
 /// SQLite waits this long for another writer. Then the error is fatal.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum size of a WAL index. A running agent always has one.

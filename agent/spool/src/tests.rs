@@ -37,6 +37,7 @@ mod replay_space;
 mod salvage;
 mod shards;
 mod siblings;
+mod space_model;
 
 /// The result of `work`, and the lines that it logs.
 fn with_log<T>(work: impl FnOnce() -> T) -> (T, String) {
@@ -70,6 +71,23 @@ fn raw(lines: &str) -> RawBatch {
         lines: u32::try_from(lines.lines().count()).unwrap(),
         ..RawBatch::default()
     }
+}
+
+/// Runs the background work that is ready, as the spool thread does after a commit.
+fn work(spool: &mut Spool) {
+    while spool.work_a_slice(Wall(0)).unwrap() {}
+}
+
+/// Runs one second's maintenance and the work that follows from it.
+fn maintain(spool: &mut Spool, now: Reading) {
+    spool.tick(now, || false).unwrap();
+    work(spool);
+}
+
+/// Appends a batch and enforces the limits.
+fn ingest(spool: &mut Spool, sealed: &Sealed) {
+    spool.transact(|transaction| transaction.append(sealed)).unwrap();
+    work(spool);
 }
 
 /// Replaces the file of an open spool as if it were corrupt, and runs the salvage to completion.

@@ -16,9 +16,8 @@ use forwarder::wire::SendSeq;
 use forwarder::{Batch, Epoch, Label, Lane, Part, Period, Wall};
 use rusqlite::{Connection, params};
 
-use crate::file::limits::PAGE_BYTES;
 use crate::leases::recent::RecentBatch;
-use crate::seal::COMPRESSORS;
+use crate::sqlite::PAGE_BYTES;
 use crate::tables::dead_letters::DeadLetters;
 use crate::tables::losses::Dropped;
 use crate::tables::schema::{ASIDE, Names, OriginEpoch, WAITING};
@@ -32,12 +31,15 @@ use crate::{
 use ends::BatchEnds;
 use ring::Joined;
 
-pub(super) use held::{DELETED_AT_ONCE, ReplayNumbers};
+pub(super) use held::ReplayNumbers;
 
 /// This many batches, counted from the oldest, may store their body inline if it is at most half a page. The oldest
 /// batch's body may be twice as large.
 const INLINE_BATCHES: i64 = 8;
 const INLINE_BYTES_MAX: usize = 1800;
+
+/// Maximum number of batches that one transaction evicts or drops for a limit.
+const DELETED_AT_ONCE: i64 = 256;
 
 /// Selects the hops and the original sequence number of the first batch in a row range.
 const READ_FIRST: &str = "
@@ -54,6 +56,8 @@ pub struct SpoolTransaction<'a> {
     dropped_while_leased: &'a DroppedWhileLeased,
     /// The held batches that must not be evicted. See [`super::Spool::pinned`].
     pinned: Range<i64>,
+    /// Whether a verdict must not make the file grow.
+    pub(super) is_space_low: bool,
     tallies: Tallies,
     ends: BatchEnds,
     joined: Joined,
@@ -90,6 +94,8 @@ pub(super) struct Written {
     pub(super) recent: Option<Vec<RecentBatch>>,
     /// The appended bytes, in whole pages.
     pub(super) appended_bytes: u64,
+    /// The file bytes of new metrics, per link.
+    pub(super) ingested: BTreeMap<usize, u64>,
     /// Link and rows of the leases whose verdict is written.
     pub(super) settled: Vec<(usize, RangeInclusive<i64>)>,
     pub(super) postponed: Vec<Postponed>,
@@ -176,6 +182,7 @@ impl<'a> SpoolTransaction<'a> {
             records,
             dropped_while_leased,
             pinned,
+            is_space_low: false,
             tallies: Tallies::default(),
             ends: BatchEnds::default(),
             joined: Joined::default(),
@@ -321,7 +328,11 @@ impl<'a> SpoolTransaction<'a> {
     fn append_batch(&mut self, sealed: &Sealed, label: RowLabel<'_>) -> Result<(), rusqlite::Error> {
         let accepted = Amount { lines: sealed.originals.into(), ..sealed.amount() };
         self.tallies.add(NODE, &label.origin, Account::Accepted, accepted);
-        self.append_for(&self.config.link_sets[sealed.link_set].links, sealed, label)
+        let links = &self.config.link_sets[sealed.link_set].links;
+        links
+            .iter()
+            .for_each(|&link| *self.written.ingested.entry(link).or_default() += accepted.file_bytes());
+        self.append_for(links, sealed, label)
     }
 
     /// Appends a batch and queues it for `links`.
@@ -547,7 +558,8 @@ impl<'a> SpoolTransaction<'a> {
     /// the next hop accepted nothing and the rows themselves are set aside.
     ///
     /// Otherwise `left` becomes a new set-aside batch, so that delivered metrics do not fill the spool and only the
-    /// missing ones are resent.
+    /// missing ones are resent. That batch is not compacted, so if space is low and it would be larger than the rows that
+    /// it frees, the rows are set aside instead.
     fn settle_in_part(
         &mut self,
         link: usize,
@@ -560,8 +572,10 @@ impl<'a> SpoolTransaction<'a> {
                    FROM batch WHERE id BETWEEN ?1 AND ?2";
         let read = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, Period::from_ms(row.get(1)?, row.get(2)?)));
         let (lines, accepted_at): (u32, _) = self.tx.prepare_cached(sql)?.query_row([first, last], read)?;
-        let batch = RawBatch::of_content(left.to_vec(), accepted_at);
-        if lines <= batch.lines {
+        let sealed = RawBatch::of_content(left.to_vec(), accepted_at).seal(self.config.set_of(link));
+        if lines <= sealed.lines
+            || self.is_space_low && sealed.amount().file_bytes() > self.freed_by_delivery(link, &rows)?
+        {
             return self.end_deliveries(link, rows, &Verdict::SetAside(reason.to_owned()));
         }
         let counted = self.list_deliveries(self.links[link].row, WAITING, first, last)?;
@@ -575,13 +589,12 @@ impl<'a> SpoolTransaction<'a> {
 
         if let Some(Counted { origin, .. }) = counted {
             // Subtract the remainder, because the link counts it as accepted again in the new batch.
-            let rest = Amount { lines: -i64::from(batch.lines), ..Amount::default() };
+            let rest = Amount { lines: -i64::from(sealed.lines), ..Amount::default() };
             self.tallies.add(self.links[link].row, &origin, Account::Accepted, rest);
             self.tallies.add(self.links[link].row, &origin, Account::Delivered, rest);
         }
         // Clear the cache, which would otherwise serve the new batch although it is set aside.
         self.written.recent = None;
-        let sealed = COMPRESSORS.seal(batch, self.config.set_of(link));
         let id = self.written.next_id;
         let label = self.next_label(sealed.link_set)?;
         let (hops, part_of, lane) = (first_of.0.as_deref(), Some(&*first_of.1), Lane::Backlog);
@@ -589,6 +602,16 @@ impl<'a> SpoolTransaction<'a> {
         self.written.by_site.retain(|&(_, row, _)| row != id);
         self.settle_state(link, WAITING, &(id..=id), Some(reason))?;
         Ok(())
+    }
+
+    /// The file bytes of the `rows` that link number `link` has not delivered yet.
+    fn freed_by_delivery(&mut self, link: usize, rows: &RangeInclusive<i64>) -> Result<u64, rusqlite::Error> {
+        let mut bytes = 0;
+        for state in [WAITING, ASIDE] {
+            let counted = self.list_deliveries(self.links[link].row, state, *rows.start(), *rows.end())?;
+            bytes += counted.iter().map(|it| it.amount.file_bytes()).sum::<u64>();
+        }
+        Ok(bytes)
     }
 
     /// Moves batch `id`, which is in `state`, from the link in row `from` to the backlog of the link in row `to`. The

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::{Reading, Steady};
-use spool::{DropReason, Report, close_at_bytes, file_bytes_of};
+use spool::{DropReason, Report};
 
 use growth::{Growth, Size};
 
@@ -18,8 +18,6 @@ const KEPT_AFTER_A_DAY: f64 = 0.37;
 
 /// How long a spool counts as full after its limit has dropped metrics.
 const DROPPING: Duration = Duration::from_secs(60);
-/// Approximate storage overhead per batch.
-const BATCH_BYTES: f64 = 150.0;
 
 /// Smoothed rates of one spool.
 #[derive(Debug, Clone, Default)]
@@ -77,14 +75,12 @@ impl Forecast {
         }
         let is_full = report.is_full || self.is_dropping(report, now);
         self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
-        let used_bytes = needed_bytes(report);
+        let used_bytes = report.needed_bytes();
         self.used_bytes = used_bytes as f64;
         self.growth
             .record(Size { at: now, bytes: used_bytes, unsent_lines: report.unsent_lines() }, backlog_age);
-        let room_bytes = close_at_bytes(report.limit_bytes).saturating_sub(used_bytes);
-        self.room_bytes = report.disk_room_bytes.map_or(room_bytes, |disk| disk.min(room_bytes)) as f64;
-        let accepted = report.accepted;
-        self.accepted_bytes.take(accepted.bytes as f64 + accepted.batches as f64 * BATCH_BYTES, seconds);
+        self.room_bytes = report.free_bytes() as f64;
+        self.accepted_bytes.take(report.accepted.file_bytes() as f64, seconds);
         for link in &report.links {
             // A renamed link starts with a backlog.
             let amount = link.backlog.lines as f64;
@@ -148,17 +144,6 @@ impl Forecast {
     pub(crate) fn confirmed_per_second(&self, link: &str) -> f64 {
         self.confirmed.get(link).map_or(0.0, |rate| rate.per_second)
     }
-}
-
-/// The bytes that the spool cannot free without losing metrics. Held batches can be freed unless another link still
-/// needs them, so if any exist, this sums the backlogs instead. The sum overestimates if links share batches.
-pub(super) fn needed_bytes(report: &Report) -> u64 {
-    if report.links.iter().all(|link| link.held.batches == 0) {
-        return report.used_bytes;
-    }
-    let unsent = report.links.iter().map(|link| link.backlog.plus(link.aside));
-    let bytes = unsent.map(|it| file_bytes_of(it.batches.unsigned_abs(), it.bytes.unsigned_abs()));
-    bytes.fold(0, u64::saturating_add).min(report.used_bytes)
 }
 
 impl Rate {

@@ -79,7 +79,7 @@ impl Spool {
     /// The ids of the pinned batches. Undelivered metrics take precedence, so nothing is pinned while the disk or the
     /// spool is full (I19).
     pub(crate) fn pinned(&self) -> Range<i64> {
-        let has_space = !self.disk.is_full && self.disk.limits.fits_with_held(self.disk.usage);
+        let has_space = !self.budget.is_disk_full && self.budget.limits.fits_with_held(self.budget.usage);
         self.in_memory.pin.as_ref().filter(|_| has_space).map(|pin| pin.ids.clone()).unwrap_or_default()
     }
 }

@@ -12,10 +12,11 @@ use rusqlite::Connection;
 use topology::model::{Pattern, PatternError};
 
 use super::{ChangeAction, FoundDelivery};
-use crate::file::limits::Usage;
+use crate::space::Grant;
+use crate::space::budget::Purpose;
 use crate::tables::bodies::BodyReader;
 use crate::tables::held::{self, COPY_OF, HeldLines, MATCHED, REPLAYED};
-use crate::tables::schema::{self, Names};
+use crate::tables::schema::Names;
 use crate::tables::tally::{self, Account};
 use crate::transaction::ReplayNumbers;
 use crate::{Spool, SpoolError};
@@ -24,9 +25,6 @@ use crate::{Spool, SpoolError};
 const CONFIRMED_LATER: Duration = Duration::from_secs(1);
 /// A timestamp this far in the future was written by a clock that was ahead.
 const AHEAD: Duration = Duration::from_secs(60);
-/// Space that a replay keeps free for its next copies (less in a small spool). If the pinned batches do not leave this
-/// much, the replay borrows it from the headroom for new metrics.
-const WINDOW_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
 /// The progress of a replay.
 #[derive(Debug, Clone)]
@@ -123,37 +121,25 @@ impl Replay {
 }
 
 impl Spool {
-    /// Evicts unpinned held batches to make space for replaying `found` over link number `link`. Returns false if the
-    /// link has to deliver some of its backlog first.
+    /// Asks the budget for space to replay `found` over link number `link`.
     fn make_space_for(
         &mut self,
         replay: &Replay,
         link: usize,
         found: &[FoundDelivery],
-    ) -> Result<bool, SpoolError> {
-        let backlog_bytes = schema::backlog_bytes(&self.db, self.links[link].row)?.unsigned_abs();
-        // The other half of the link's own limit stays free for fresh metrics.
-        let fills_link = self.config.links[link].max_size_bytes.is_some_and(|max| backlog_bytes > max / 2);
-        if fills_link || self.excess_bytes() > 0 {
-            return Ok(false);
+        now: Wall,
+    ) -> Result<Grant, SpoolError> {
+        if self.is_full() || !self.link_has_space(link)? {
+            return Ok(Grant::AfterDelivery);
         }
         let mut copies = replay.reads_lines();
         for found in found {
             copies = copies || held::is_shared(&self.db, found.link, found.batch)?;
         }
-        if !copies {
-            return Ok(true);
-        }
-        let (limits, is_running) = (self.disk.limits, !self.config.is_from_file);
-        let window_bytes = WINDOW_BYTES_MAX.min(limits.max_size_bytes / 32);
-        let with_window = |usage: Usage| Usage { pages_bytes: usage.pages_bytes + window_bytes, ..usage };
-        // Only the running agent knows the real limit, and only its links drain.
-        while is_running && self.evict_held(limits.held_excess_bytes(with_window(self.disk.usage)))? {
-            self.measure();
-        }
-        let usage = with_window(self.disk.usage);
-        let may_borrow = is_running && backlog_bytes < window_bytes && limits.fits_with_held(usage);
-        Ok(limits.held_excess_bytes(usage) == 0 || may_borrow)
+        // Only the links of a running agent drain.
+        let is_drained =
+            !self.config.is_from_file && self.backlog_bytes(link)? < self.budget.limits.slice_bytes();
+        self.make_space(if copies { Purpose::Replay { is_drained } } else { Purpose::Requeue }, now)
     }
 
     /// Resends the held batches in `found` and sets their line counts, unless this is a dry run. If there is no space,
@@ -164,21 +150,24 @@ impl Spool {
         found: &mut Vec<FoundDelivery>,
         is_dry_run: bool,
         now: Wall,
-    ) -> Result<(), SpoolError> {
+    ) -> Result<Grant, SpoolError> {
+        self.renew_pin();
         replay.blocked_at_delivered = None;
         let row = found.first().map(|first| first.link);
         let Some(link) = self.links.iter().position(|link| Some(link.row) == row) else {
             // The slice is empty, or the link is no longer in the topology.
             found.clear();
-            return Ok(());
+            return Ok(Grant::Now);
         };
         if is_dry_run {
-            return Ok(());
+            replay.count_lines(&self.db, &mut self.records.names, &mut self.records.readers.other, found)?;
+            return Ok(Grant::Now);
         }
-        if !self.make_space_for(replay, link, found)? {
+        let grant = self.make_space_for(replay, link, found, now)?;
+        if grant != Grant::Now {
             let delivered = tally::amount(&self.db, self.links[link].row, Account::Delivered)?;
-            replay.blocked_at_delivered = Some(delivered.lines);
-            return Ok(());
+            replay.blocked_at_delivered = (grant == Grant::AfterDelivery).then_some(delivered.lines);
+            return Ok(grant);
         }
         let mut numbers = match replay.numbers {
             Some(numbers) => numbers,
@@ -196,8 +185,6 @@ impl Spool {
         })?;
         replay.numbers = Some(numbers);
         self.links[link].leases.replayed(&waiting);
-        // The next slice needs to know how much space is left after these copies.
-        self.measure();
-        Ok(())
+        Ok(Grant::Now)
     }
 }

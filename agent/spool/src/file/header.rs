@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use crate::file::DATABASE;
-use crate::file::limits::PAGE_BYTES;
+use crate::sqlite::PAGE_BYTES;
 use crate::{OpenError, tables::schema};
 
 /// The magic number in the `owner` table is within this many bytes of the start of the file.

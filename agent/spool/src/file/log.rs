@@ -9,8 +9,8 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-use super::limits::PAGE_BYTES;
 use super::{claim, lacks_room};
+use crate::sqlite::PAGE_BYTES;
 use crate::sqlite::{self, with_suffix};
 
 /// The index grows in steps of this size.

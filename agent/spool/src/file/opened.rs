@@ -6,12 +6,12 @@ use forwarder::{Epoch, Wall};
 use rusqlite::{Connection, TransactionBehavior};
 use tokio::time::Instant;
 
-use crate::file::limits::SpoolLimits;
 use crate::file::{SpoolFile, last_id};
 use crate::leases::LinkLeases;
 use crate::maintenance::aside::AsideRetries;
 use crate::maintenance::compaction::Compactor;
 use crate::salvage::Salvage;
+use crate::space::limits::SpoolLimits;
 use crate::sqlite;
 use crate::tables::bodies::BodyReaders;
 use crate::tables::dead_letters::DeadLetters;

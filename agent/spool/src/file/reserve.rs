@@ -138,6 +138,10 @@ fn occupy(file: &File) -> io::Result<()> {
 /// Free bytes that this user can allocate on the disk that holds `path` or its directory.
 pub fn disk_free_bytes(path: &Path) -> io::Result<u64> {
     let dir = if path.is_dir() { path } else { path.parent().unwrap_or(path) };
+    #[cfg(test)]
+    if let Some(free) = super::small_disk::free_bytes(dir) {
+        return Ok(free);
+    }
     let disk = statvfs(dir)?;
     Ok(disk.f_bavail * disk.f_frsize)
 }

@@ -25,6 +25,7 @@ use super::inbox::receive_until;
 use super::pending::{Ack, InputLoss, LeaseRequest, Pending, joined};
 use super::{Command, CommitObserver, CommitTrigger, Entry, FullQueues, ReadConsistency};
 use crate::commit_policy::Write;
+use crate::space::reclaim::steps_after_commit;
 use crate::{CommitError, Delivery, DropReason, InsertOutcome, Spool, SpoolError, SpoolTransaction, Verdict};
 
 /// A next hop counts as confirming for this long after its acks were written.
@@ -105,7 +106,12 @@ impl SpoolThread {
         after_commit.into_iter().try_for_each(|command| self.execute(command))?;
         self.lease()?;
         let worked = self.spool.work_a_slice(self.clock.now());
-        self.has_slices = worked.or_else(|error| self.recover(error).map(|()| true))?;
+        // A replaced file must be salvaged at once, but a full disk would only fail again.
+        let has_slices = matches!(worked, Ok(true) | Err(SpoolError::Corrupt(_)));
+        worked.map(drop).or_else(|error| self.recover(error))?;
+        if std::mem::replace(&mut self.has_slices, has_slices) || has_slices {
+            self.tell_full();
+        }
         Ok(())
     }
 
@@ -146,7 +152,7 @@ impl SpoolThread {
             self.group.acks.extend(acks);
         }
         // Acks free space. This also retries the acks that a full disk has rejected.
-        if !self.group.acks.is_empty() && self.full.borrow().any() {
+        if !self.group.acks.is_empty() && (self.full.borrow().any() || self.spool.budget.is_shrinking()) {
             self.schedule(Write::Blocking);
         }
     }
@@ -191,8 +197,25 @@ impl SpoolThread {
         self.refuse_overtaking(&mut group);
         self.pending.policy.lock().start_group();
         if !group.is_empty() {
+            let weight = group.appends.iter().map(|(entry, ..)| entry.weight()).sum();
             self.commit(&mut group)?;
+            self.reclaim(steps_after_commit(weight))?;
             self.tell_full();
+        }
+        Ok(())
+    }
+
+    /// Frees space before the next commit, in at most this many `steps`. The links are served in between.
+    fn reclaim(&mut self, steps: usize) -> Result<(), SpoolError> {
+        for _ in 0..steps {
+            self.lease()?;
+            if !self
+                .spool
+                .reclaim(0, self.clock.now())
+                .or_else(|error| self.recover(error).map(|()| false))?
+            {
+                break;
+            }
         }
         Ok(())
     }
@@ -298,16 +321,12 @@ impl SpoolThread {
     fn write(&mut self, appends: &[Append], acks: &[Ack]) -> Result<(), SpoolError> {
         let start = Instant::now();
         let entries = || appends.iter().map(|(entry, ..)| entry);
-        // Drop nothing for a delete-only group. It frees space, even though the WAL grows briefly.
         let appends_any = entries().any(Entry::appends);
-        let sealed = || entries().flat_map(Entry::all_sealed);
-        let excess =
-            appends_any.then(|| (self.spool.bytes_to_drop(sealed()), self.spool.incoming_bytes(sealed())));
         // The few batches that are accepted on a full disk fit into the last preallocation.
         if appends_any && !self.spool.is_disk_full() {
             self.spool.claim_growth()?;
         }
-        let (now, held_excess) = (self.clock.now(), self.spool.held_excess_bytes());
+        let now = self.clock.now();
         let has_lately_acked = self.acked_at.is_some_and(|last| last.elapsed() < CONFIRMING_FOR);
         let send_seqs = if acks.is_empty() { Vec::new() } else { self.pending.send_seqs.lock().clone() };
         let (new, duplicates) = self.spool.transact(|transaction| {
@@ -330,11 +349,6 @@ impl SpoolThread {
             // While a next hop is confirming batches, the new batches will also be deleted soon.
             if appends_any && (confirmed.is_some() || has_lately_acked) {
                 transaction.spare_pages()?;
-            }
-            if let Some((excess, incoming)) = &excess {
-                transaction.drop_held_excess(held_excess)?;
-                transaction.drop_excess(*excess, now)?;
-                transaction.drop_excess_of_links(incoming, now)?;
             }
             let (mut new, mut duplicates) = (Vec::new(), Vec::new());
             for entry in entries() {

@@ -57,12 +57,13 @@ impl Spool {
     /// yet, for example after a restart. The source then repeats its request, so that commits never wait for a whole
     /// block.
     fn approach(&mut self, link: usize, lane: Lane) -> Result<bool, SpoolError> {
-        if lane == Lane::Fresh {
-            return Ok(true);
-        }
         let SpoolLink { row, leases, .. } = &self.links[link];
         let span = leases.next_span(lane);
         let rows = &span.rows;
+        let is_cached = self.in_memory.recent.covers(&span);
+        if is_cached || lane == Lane::Fresh && !self.records.compactor.has_reached(*rows.start()) {
+            return Ok(true);
+        }
         let mut next = self.db.prepare_cached(NEXT_BLOCK)?;
         let next = next.query_row([row, rows.start(), rows.end()], |row| row.try_into()).optional()?;
         let Some((id, Some(block))) = next else { return Ok(true) };

@@ -66,6 +66,11 @@ impl RecentBatches {
         }
     }
 
+    /// Whether all batches in `span` are cached.
+    pub(crate) fn covers(&self, span: &Span) -> bool {
+        span.is_open_ended() && *span.rows.start() >= self.first
+    }
+
     /// Adds the batches in `span` that are queued for link number `link` to `reply`. Returns false if some of them may
     /// no longer be cached.
     pub(crate) fn lease(
@@ -76,7 +81,7 @@ impl RecentBatches {
         reply: &mut LeaseReply,
     ) -> bool {
         let from = *span.rows.start();
-        if !span.is_open_ended() || from < self.first {
+        if !self.covers(span) {
             return false;
         }
         let is_waiting = |recent: &&RecentBatch| {

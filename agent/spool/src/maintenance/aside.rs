@@ -1,4 +1,4 @@
-//! Retry schedule and space limit for set-aside batches.
+//! Retry schedule for set-aside batches.
 //!
 //! The next hop explicitly rejected each of these batches with a reason. The rejection may have been a mistake, or the
 //! cause may have been fixed since, so the spool periodically resends one batch per reason as a probe. Once the next
@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::sink::prometheus::SampleFault;
-use forwarder::{BackoffPolicy, Lane, Wall};
+use forwarder::{BackoffPolicy, Lane};
 use rusqlite::{OptionalExtension, params};
 use tokio::time::Instant;
 
@@ -178,10 +178,19 @@ impl Spool {
         self.transact(|transaction| {
             ids.iter().try_for_each(|&id| transaction.move_delivery(link, link, schema::ASIDE, id))
         })?;
+        self.note_requeued(ids.first().copied());
         if let Some(link) = self.links.iter().find(|known| known.row == link) {
             link.leases.wait_again(ids);
         }
         Ok(())
+    }
+
+    /// Records that old batches from `first` onward have joined a backlog. If they were set aside, they are not compacted
+    /// yet.
+    pub(crate) fn note_requeued(&mut self, first: Option<i64>) {
+        first.into_iter().for_each(|first| self.records.compactor.rescan_from(first));
+        self.budget.forget_links();
+        self.measure();
     }
 
     /// Moves the next batches of `returning` to the backlog. Returns the last id, or `None` if none were left.
@@ -198,18 +207,13 @@ impl Spool {
         Ok(ids.last().copied())
     }
 
-    /// Returns set-aside batches to the backlog if the next hop accepted one with the same reason. Then drops the
-    /// oldest set-aside batches if they exceed their space limit.
-    pub(crate) fn tick_set_aside(&mut self, now: Wall) -> Result<(), SpoolError> {
+    /// Returns set-aside batches to the backlog if the next hop accepted one with the same reason.
+    pub(crate) fn tick_set_aside(&mut self) -> Result<(), SpoolError> {
         // Each batch is requeued once. If it is rejected again, it stays set aside.
         if let Some(returning) = self.maintenance.returning.pop()
             && let Some(after) = self.return_to_backlog(&returning)?
         {
             self.maintenance.returning.push(ReturningBatches { after, ..returning });
-        }
-        let excess = self.disk.limits.set_aside_excess_bytes(self.disk.usage);
-        if excess > 0 {
-            self.transact(|transaction| transaction.drop_set_aside(excess, now))?;
         }
         Ok(())
     }

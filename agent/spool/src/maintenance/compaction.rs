@@ -1,9 +1,9 @@
-//! Compacts batches that have been queued for a while into [blocks](crate::block).
+//! Compacts queued and held batches into [blocks](crate::block).
 //!
-//! All batches in a block are queued for the same links, so they drain together and a link never decodes another link's
-//! batches. Each transaction replaces some batch bodies with segments. It takes a few milliseconds and alternates with
-//! commands. Compaction is best effort, because it only saves space: after a restart, a reload or an error, some
-//! batches stay uncompacted and new blocks are started.
+//! All batches in a block belong to the same links, so they leave together and a link never decodes another link's
+//! batches. Each transaction replaces some batch bodies with a segment. It takes a few milliseconds and alternates with
+//! commands. Normally compaction is rate-limited and skips recent batches. When space is low, the budget lifts both
+//! restrictions. After a restart, a reload or an error, new blocks are started.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use forwarder::Wall;
 use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::block::{BlockWriter, Contents, SEGMENTS_MAX};
+use crate::space::budget::Purpose;
 use crate::sqlite::all_rows;
 use crate::tables::bodies::BodyReaders;
 use crate::tables::segments;
@@ -45,14 +46,14 @@ const TABLES_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Selects the next batches in a row range, with their content length and whether they are uncompacted.
 const SCAN: &str =
     "SELECT id, raw_bytes, block IS NULL FROM batch WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT 256";
-/// Selects the queued batches in a row range, each with its link's row.
+/// Selects the queued and held batches in a row range, each with its link's row.
 const WAITING: &str = "
-    SELECT batch, link.id FROM link CROSS JOIN delivery
-    WHERE delivery.link = link.id AND state = 0 AND batch > ?1 AND batch <= ?2 ORDER BY link.id";
-/// Selects a batch if it is still queued for a link. The leading columns match `BodyReader::of_row`.
+    SELECT batch, link.id FROM link CROSS JOIN (VALUES (0), (2)) CROSS JOIN delivery
+    WHERE delivery.link = link.id AND state = column1 AND batch > ?1 AND batch <= ?2 ORDER BY link.id";
+/// Selects a batch if it is still queued or held for a link. The leading columns match `BodyReader::of_row`.
 const STILL_WAITING: &str = "
     SELECT id, encoding, checksum, block, bytes, accepted_last_ms FROM delivery CROSS JOIN batch CROSS JOIN body USING (id)
-    WHERE link = ?1 AND state = 0 AND delivery.batch = ?2 AND id = ?2";
+    WHERE link = ?1 AND (state = 0 OR state = 2) AND delivery.batch = ?2 AND id = ?2";
 /// Selects a block's batches, with their content length.
 const OF_BLOCK: &str =
     "SELECT id, raw_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id";
@@ -79,11 +80,15 @@ pub(crate) struct Compactor {
     swept: i64,
     /// Blocks from which batches were recently deleted, with the number of ticks since then.
     thinned: BTreeMap<i64, usize>,
+    /// A nearly empty block whose batches are getting separate bodies again, and the batches that remain.
+    expanding: Option<(i64, VecDeque<i64>)>,
+    /// The first batch that may have been skipped, because it was set aside or an earlier process did not finish.
+    skipped_from: Option<i64>,
     /// Bytes of deleted batches, per block.
     spent: BTreeMap<i64, u64>,
 }
 
-/// Batches that are queued for the same links.
+/// Batches that are queued or held for the same links.
 #[derive(Default)]
 struct Group {
     /// The id and cost of each batch for the next segments. `cost` is their sum.
@@ -122,6 +127,7 @@ impl Compactor {
             scanned: segments::last_block(db)?,
             segment_cost_min: SEGMENT_COST_MIN,
             spent,
+            skipped_from: Some(1),
             ..Self::default()
         })
     }
@@ -134,15 +140,47 @@ impl Compactor {
             self.thinned.insert(block, 0);
             self.spent.insert(block, before.saturating_add(bytes).min(BLOCK_BYTES_MAX));
         } else {
-            for group in self.groups.values_mut() {
-                group.block.take_if(|growing| growing.writer.reader.block == block);
-            }
+            self.expanding.take_if(|(expanding, _)| *expanding == block);
+            self.close(block);
         }
     }
 
-    /// Bytes that blocks still use for deleted batches.
-    pub(crate) fn spent_bytes(&self) -> u64 {
-        self.spent.values().sum()
+    /// Stops adding segments to `block`.
+    fn close(&mut self, block: i64) {
+        for group in self.groups.values_mut() {
+            group.block.take_if(|growing| growing.writer.reader.block == block);
+        }
+    }
+
+    /// Bytes that each block still uses for deleted batches.
+    pub(crate) fn spent(&self) -> impl Iterator<Item = u64> + Clone {
+        self.spent.values().copied()
+    }
+
+    /// Records that batches from `first` onward may have been skipped. They are scanned again once space is low.
+    pub(crate) fn rescan_from(&mut self, first: i64) {
+        self.skipped_from = Some(self.skipped_from.map_or(first, |earlier| earlier.min(first)));
+    }
+
+    /// Whether batch `id` is old enough to have been compacted by this process.
+    pub(crate) fn has_reached(&self, id: i64) -> bool {
+        id <= self.until
+    }
+
+    /// Makes all batches up to `last` eligible, and lifts the rate limit until the next tick.
+    fn hurry(&mut self, last: i64) {
+        (self.until, self.allowance) = (last, u64::MAX);
+        if let Some(first) = self.skipped_from.take().filter(|&first| first <= self.scanned) {
+            // The batches of a block must be in id order, so the groups start over.
+            let unfinished = std::mem::take(&mut self.groups)
+                .into_values()
+                .filter_map(|group| Some(group.next.front()?.0));
+            self.scanned = unfinished.fold(first, i64::min) - 1;
+        }
+    }
+
+    fn has_work(&self) -> bool {
+        self.expanding.is_some() || self.scanned < self.until || self.due().is_some()
     }
 
     /// Records a tick. `last` is the newest batch, and `moved_lines` is the running total of accepted and delivered
@@ -150,7 +188,7 @@ impl Compactor {
     fn tick(&mut self, last: i64, moved_lines: i64) {
         self.ticks.push_back(last);
         if self.ticks.len() > WAITS_TICKS {
-            self.until = self.ticks.pop_front().unwrap_or(0);
+            self.until = self.until.max(self.ticks.pop_front().unwrap_or(0));
         }
         let moved = moved_lines.saturating_sub(std::mem::replace(&mut self.moved_lines, moved_lines));
         self.allowance = if moved > BUSY_LINES { 0 } else { TICK_COST_MAX };
@@ -173,6 +211,10 @@ impl Compactor {
 
     /// Assigns the next batches to their groups.
     fn scan(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
+        let next_body: Option<i64> = db
+            .prepare_cached("SELECT min(id) FROM body WHERE id > ?1")?
+            .query_row([self.scanned], |row| row.get(0))?;
+        self.scanned = next_body.map_or(self.until, |id| self.until.min(id - 1));
         let batches: Vec<(i64, i64, bool)> = all_rows(db, SCAN, [self.scanned, self.until])?;
         let last = batches.last().map_or(self.until, |&(id, ..)| id);
         let mut waiting = BTreeMap::<i64, Links>::new();
@@ -207,7 +249,7 @@ impl Group {
         self.cost += cost;
     }
 
-    /// Reads the batches for a segment. Skips batches that are corrupt or no longer queued for any of the `links`.
+    /// Reads the batches for a segment. Skips batches that are corrupt or no longer queued or held for any of the `links`.
     fn take(
         &mut self,
         db: &Connection,
@@ -265,28 +307,48 @@ impl Spool {
         Ok(())
     }
 
-    /// Compacts the groups that are due, or scans for more batches. Returns whether more work is ready.
+    /// Compacts a slice within the rate limit. Returns whether more work may be ready.
     pub(super) fn compact(&mut self) -> Result<bool, SpoolError> {
         let compactor = &mut self.records.compactor;
-        let spare_bytes = compactor.spare_table_bytes(&self.records.readers);
-        if compactor.allowance == 0 {
+        compactor.spare_table_bytes(&self.records.readers);
+        if compactor.allowance == 0 || !compactor.has_work() {
             return Ok(false);
         }
+        let only_reads = compactor.expanding.is_none() && compactor.due().is_none();
+        if !only_reads && !self.may_write(Purpose::Rewrite) {
+            self.records.compactor.allowance = 0;
+            return Ok(false);
+        }
+        self.compact_a_slice().map(|()| true)
+    }
+
+    /// Lets compaction include the newest batches, because space is low. Returns whether it has work to do.
+    pub(crate) fn hurry_compaction(&mut self) -> bool {
+        // A salvage adds batches behind the compactor.
+        self.records.salvages.is_empty() && {
+            self.records.compactor.hurry(self.records.next_id - 1);
+            self.records.compactor.has_work()
+        }
+    }
+
+    /// Continues an expansion, compacts a group that is due, or scans for more batches.
+    pub(crate) fn compact_a_slice(&mut self) -> Result<(), SpoolError> {
+        let compactor = &mut self.records.compactor;
+        if let Some((block, batches)) = compactor.expanding.take() {
+            return self.expand_a_slice(block, batches);
+        }
+        let spare_bytes = compactor.spare_table_bytes(&self.records.readers);
         // A limit drops the blocks of all groups together.
         let bytes_max =
-            BLOCK_BYTES_MAX.min(self.disk.limits.blocks_bytes() / compactor.groups.len().max(1) as u64);
-        if let Some((links, mut group)) =
+            BLOCK_BYTES_MAX.min(self.budget.limits.blocks_bytes() / compactor.groups.len().max(1) as u64);
+        let Some((links, mut group)) =
             compactor.due().cloned().and_then(|it| compactor.groups.remove_entry(&it))
-        {
-            let compacted = self.compact_group(&links, &mut group, bytes_max, spare_bytes);
-            self.records.compactor.groups.insert(links, group);
-            compacted?;
-        } else if compactor.scanned < compactor.until {
-            compactor.scan(&self.db)?;
-        } else {
-            compactor.allowance = 0;
-        }
-        Ok(self.records.compactor.allowance > 0)
+        else {
+            return Ok(compactor.scan(&self.db)?);
+        };
+        let compacted = self.compact_group(&links, &mut group, bytes_max, spare_bytes);
+        self.records.compactor.groups.insert(links, group);
+        compacted
     }
 
     /// Replaces the bodies of the next batches in `group` with a segment, if there are enough. A block is closed at
@@ -298,10 +360,6 @@ impl Spool {
         bytes_max: u64,
         spare_bytes: usize,
     ) -> Result<(), SpoolError> {
-        if !self.has_room_to_swap() {
-            self.records.compactor.allowance = 0;
-            return Ok(());
-        }
         let Taken { contents, batches, cost, accepted } =
             group.take(&self.db, links, &mut self.records.readers)?;
         let compactor = &mut self.records.compactor;
@@ -314,7 +372,11 @@ impl Spool {
             spare_bytes + group.block.as_ref().map_or(0, |block| block.writer.table_bytes());
         let mut block = match group.block.take() {
             Some(block) if block.takes(&self.db, accepted, bytes_max)? => block,
+            // An interrupted expansion has left a block with this id.
+            _ if segments::last_batch(&self.db, contents.first())?.is_some() => return Ok(()),
             _ => {
+                // An expanded block may have had the same id.
+                self.records.readers.forget(contents.first());
                 let writer = BlockWriter::new(contents.first());
                 GrowingBlock { writer, began: accepted, cost: 0, bytes: 0, idle_ticks: 0 }
             }
@@ -335,17 +397,11 @@ impl Spool {
         Ok(())
     }
 
-    /// Whether the disk has space for an optional transaction. A reader may be preventing the WAL from shrinking.
-    fn has_room_to_swap(&self) -> bool {
-        let is_log_long = self.disk.usage.wal_bytes > 2 * self.disk.limits.log_bytes();
-        !self.disk.is_full && !is_log_long && self.claim_growth().is_ok()
-    }
-
     /// The next block that a few batches may be keeping alive: either it has stopped draining, or the spool has
     /// set-aside batches.
     fn next_to_inspect(&mut self) -> Result<Option<i64>, SpoolError> {
-        let Compactor { thinned, swept, .. } = &mut self.records.compactor;
-        if !self.records.salvages.is_empty() {
+        let Compactor { thinned, swept, expanding, .. } = &mut self.records.compactor;
+        if expanding.is_some() || !self.records.salvages.is_empty() {
             return Ok(None);
         }
         thinned.values_mut().for_each(|ticks| *ticks += 1);
@@ -353,7 +409,7 @@ impl Spool {
             thinned.remove(&block);
             return Ok(Some(block));
         }
-        if self.disk.usage.set_aside_bytes == 0 {
+        if self.budget.usage.set_aside_bytes == 0 {
             return Ok(None);
         }
         let next = segments::next_block(&self.db, *swept)?;
@@ -361,18 +417,29 @@ impl Spool {
         Ok(next)
     }
 
-    /// Expands the remaining batches of `block` into separate bodies, if that saves space.
+    /// Starts to expand the remaining batches of `block` into separate bodies, if that saves space.
     fn expand_if_thin(&mut self, block: i64) -> Result<(), SpoolError> {
         let bounds = params![block, segments::last_batch(&self.db, block)?];
         let left: Vec<(i64, i64)> = all_rows(&self.db, OF_BLOCK, bounds)?;
         // A body compresses to less than a quarter of its content size.
         let bodies_bytes: u64 = left.iter().map(|&(_, raw_bytes)| estimate(raw_bytes) / 4).sum();
-        if bodies_bytes < segments::bytes(&self.db, block)?.unsigned_abs() && self.has_room_to_swap() {
-            let ids: Vec<i64> = left.iter().map(|&(id, ..)| id).collect();
-            self.transact(|transaction| transaction.expand(block, &ids))?;
-            // A later block may get the same id.
-            self.records.readers = BodyReaders::default();
+        if bodies_bytes < segments::bytes(&self.db, block)?.unsigned_abs() {
+            self.records.compactor.close(block);
+            self.records.compactor.expanding = Some((block, left.into_iter().map(|(id, _)| id).collect()));
         }
+        Ok(())
+    }
+
+    /// Expands the first of `batches`, as far as one segment of `block` contains them.
+    fn expand_a_slice(&mut self, block: i64, mut batches: VecDeque<i64>) -> Result<(), SpoolError> {
+        let reader = &mut self.records.readers.other;
+        if batches.front().map_or(Ok(true), |&first| reader.approach(&self.db, block, first))? {
+            let count = batches.iter().skip(1).take_while(|&&id| reader.has_decoded(id)).count() + 1;
+            let ids = Vec::from_iter(batches.drain(..count.min(batches.len())));
+            self.transact(|transaction| transaction.expand(block, &ids))?;
+            self.measure();
+        }
+        self.records.compactor.expanding = (!batches.is_empty()).then_some((block, batches));
         Ok(())
     }
 

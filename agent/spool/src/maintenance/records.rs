@@ -5,6 +5,7 @@ use std::time::Duration;
 use rusqlite::Connection;
 use tokio::time::Instant;
 
+use crate::space::budget::Purpose;
 use crate::{Spool, SpoolError};
 
 /// How long after startup a removed node's records are kept. Its last batches may be resent through other agents, and
@@ -25,7 +26,7 @@ impl Default for RemovedNodes {
 impl Spool {
     /// Trims the records and deletes unused identities. Skipped on a full disk, which has space only for confirmations.
     pub(super) fn trim_records(&mut self) -> Result<(), SpoolError> {
-        if self.disk.is_full || !self.records.salvages.is_empty() {
+        if !self.may_write(Purpose::Bookkeeping) || !self.records.salvages.is_empty() {
             return Ok(());
         }
         if self.records.seen.is_trim_due() {

@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use crate::file::durable::fsync;
-use crate::file::limits::PAGE_BYTES;
+use crate::sqlite::PAGE_BYTES;
 
 #[expect(clippy::cast_possible_truncation, reason = "a page has 4 KiB")]
 const PAGE_LEN: usize = PAGE_BYTES as usize;

@@ -89,6 +89,13 @@ impl BodyReaders {
         open.map(|open| open.reader.table_bytes()).sum()
     }
 
+    /// Closes `block` in all readers.
+    pub(crate) fn forget(&mut self, block: i64) {
+        for reader in self.lanes.values_mut().chain([&mut self.other]) {
+            reader.open.retain(|open| open.reader.block != block);
+        }
+    }
+
     /// Closes idle blocks. Call this about once per second.
     pub(crate) fn tick(&mut self) {
         for reader in self.lanes.values_mut().chain([&mut self.other]) {
@@ -166,7 +173,7 @@ impl BodyReader {
         Ok(body)
     }
 
-    fn has_decoded(&self, id: i64) -> bool {
+    pub(crate) fn has_decoded(&self, id: i64) -> bool {
         self.open.iter().any(|open| open.body(id).is_some())
     }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rusqlite::{Connection, params};
 
-use crate::file::limits::SpoolLimits;
+use crate::space::limits::SpoolLimits;
 use crate::{NewDeadLetter, SpoolConfig};
 
 /// Maximum number of dead letters.

@@ -10,12 +10,12 @@ use forwarder::{Batch, Encoding, Epoch, Label, Part, Wall};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension, Row, ffi, params};
 
+use crate::Amount;
 use crate::file::durable;
-use crate::file::limits::PAGE_BYTES;
+use crate::sqlite::PAGE_BYTES;
 use crate::sqlite::optional_time;
 use crate::tables::bodies::{Body, BodyReader};
 use crate::tables::identities::IdentitySweep;
-use crate::tables::tally::{self, Account};
 
 /// `application_id` of a spool: "PKTB".
 pub(crate) const APPLICATION_ID: i32 = 0x504b_5442;
@@ -188,9 +188,10 @@ pub(crate) fn bound_clock_jump(db: &Connection, last: i64) -> Result<(), rusqlit
     db.execute("UPDATE owner SET clock_jump = min(clock_jump, ?1)", [last]).map(drop)
 }
 
-/// The size of a batch in stored bytes.
-pub(crate) fn stored_bytes(db: &Connection, batch: i64) -> Result<i64, rusqlite::Error> {
-    db.prepare_cached("SELECT stored_bytes FROM batch WHERE id = ?1")?.query_row([batch], |row| row.get(0))
+/// The size of a batch.
+pub(crate) fn amount_of(db: &Connection, batch: i64) -> Result<Amount, rusqlite::Error> {
+    db.prepare_cached("SELECT 1, lines, stored_bytes FROM batch WHERE id = ?1")?
+        .query_row([batch], |row| Amount::read(row, 0))
 }
 
 /// The first and the last batch of a link that are set aside for a reason; 0 if there is none.
@@ -208,32 +209,6 @@ pub(crate) fn set_aside_bounds(
 pub(crate) fn set_aside_reasons(db: &Connection, link: i64) -> Result<Vec<String>, rusqlite::Error> {
     let mut reasons = db.prepare("SELECT DISTINCT reason FROM delivery WHERE link = ?1 AND state = 1")?;
     reasons.query_map([link], |row| row.get::<_, Option<String>>(0))?.filter_map(Result::transpose).collect()
-}
-
-/// Estimates the file space that these batches use. Page granularity causes an error of up to a third. The estimate
-/// must be additive across batches, or a limit would drop too many.
-pub fn file_bytes_of(batches: u64, stored_bytes: u64) -> u64 {
-    batches.saturating_mul(150).saturating_add(stored_bytes.saturating_mul(13) / 10)
-}
-
-/// File space used by the batches in an account, such as the set-aside batches.
-pub(crate) fn file_bytes(db: &Connection, account: Account) -> Result<u64, rusqlite::Error> {
-    let sql = "SELECT coalesce(sum(batches), 0), coalesce(sum(bytes), 0) FROM tally WHERE reason = ?1";
-    db.prepare_cached(sql)?.query_row([account.as_str()], |row| Ok(file_bytes_of(row.get(0)?, row.get(1)?)))
-}
-
-/// File space used by a link's backlog, according to the tallies. Fails if the file is too small to contain that much,
-/// so that a corrupt tally cannot make a limit drop healthy batches.
-pub(crate) fn backlog_bytes(db: &Connection, link: i64) -> Result<i64, rusqlite::Error> {
-    let backlog = tally::amount(db, link, Account::Backlog)?;
-    let (pages, _) = page_counts(db)?;
-    if let (Ok(batches), Ok(bytes)) = (u64::try_from(backlog.batches), u64::try_from(backlog.bytes))
-        && bytes <= pages * PAGE_BYTES
-    {
-        Ok(file_bytes_of(batches, bytes).cast_signed())
-    } else {
-        Err(corrupt("the counters show a larger backlog than the file can hold"))
-    }
 }
 
 /// The error for corruption that SQLite has not detected.
@@ -377,25 +352,4 @@ pub(crate) fn encoding_to_row(encoding: Encoding) -> i64 {
 /// encoding is detected from the body, because the column has no checksum.
 pub(crate) fn encoding_of_row(column: i64, body: &[u8]) -> Option<Encoding> {
     matches!(column, 0..=2).then(|| Encoding::of(body))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_size_of_a_batch_in_the_file_is_roughly_known() {
-        const ROWS: u64 = 500;
-        for bytes in [90, 700, 1300, 2100, 4050, 4100, 6000, 20_000] {
-            let db = Connection::open_in_memory().unwrap();
-            db.execute("CREATE TABLE body (id INTEGER PRIMARY KEY, bytes BLOB NOT NULL)", []).unwrap();
-            for _ in 0..ROWS {
-                db.execute("INSERT INTO body (bytes) VALUES (zeroblob(?1))", [bytes]).unwrap();
-            }
-            // The rows of a batch in the other tables have about 120 bytes.
-            let real = page_counts(&db).unwrap().0 * PAGE_BYTES + 120 * ROWS;
-            let ratio = file_bytes_of(ROWS, ROWS * bytes) as f64 / real as f64;
-            assert!((0.65..1.5).contains(&ratio), "{bytes} bytes: {ratio}");
-        }
-    }
 }

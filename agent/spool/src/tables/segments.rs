@@ -55,10 +55,10 @@ pub(crate) fn bytes(db: &Connection, block: i64) -> Result<i64, rusqlite::Error>
     db.prepare_cached(sql)?.query_row(ids(block), |row| row.get(0))
 }
 
-/// The block at the head of each link's backlog, with the bytes of its deleted batches.
+/// The block at the head of each link's backlog and held batches, with the bytes of its deleted batches.
 pub(crate) fn spent(db: &Connection) -> Result<Vec<(i64, u64)>, rusqlite::Error> {
-    let next = "SELECT DISTINCT block FROM link CROSS JOIN batch WHERE block IS NOT NULL
-                AND batch.id = (SELECT min(batch) FROM delivery WHERE link = link.id AND state = 0)";
+    let next = "SELECT DISTINCT block FROM link CROSS JOIN (VALUES (0), (2)) CROSS JOIN batch WHERE block IS NOT NULL
+                AND batch.id = (SELECT min(batch) FROM delivery WHERE link = link.id AND state = column1)";
     let left =
         "SELECT CAST(total(stored_bytes) AS INTEGER) FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1";
     let spent = |(block,): (i64,)| {

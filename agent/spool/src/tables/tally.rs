@@ -72,6 +72,12 @@ pub(crate) fn amount(db: &Connection, link: i64, account: Account) -> Result<Amo
     db.prepare_cached(sql)?.query_row(params![link, account.as_str()], |row| Amount::read(row, 0))
 }
 
+/// An account, summed over all links and origins.
+pub(crate) fn total(db: &Connection, account: Account) -> Result<Amount, rusqlite::Error> {
+    let sql = "SELECT coalesce(sum(batches), 0), coalesce(sum(lines), 0), coalesce(sum(bytes), 0) FROM tally WHERE reason = ?1";
+    db.prepare_cached(sql)?.query_row([account.as_str()], |row| Amount::read(row, 0))
+}
+
 /// All accounts of a link, summed over all origins. One query reads them.
 pub(crate) struct Accounts(Vec<(String, Amount)>);
 

@@ -6,14 +6,13 @@ use tokio::time::advance;
 
 use super::*;
 use crate::leases::key_of;
-use crate::seal::CompressorPool;
 use crate::tests::faults::noise;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Appends a batch and has the next hop reject it for `reason`.
 fn set_aside(spool: &mut Spool, lines: &str, reason: &str) {
-    let sealed = CompressorPool::default().seal(raw(lines), 0);
+    let sealed = raw(lines).seal(0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
     let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
     answer(spool, &leased, &Verdict::SetAside(reason.to_owned()));
@@ -166,12 +165,12 @@ fn a_full_spool_drops_waiting_batches_before_set_aside_ones() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     set_aside(&mut spool, "a 1 1\n", "loop");
     for number in 0..3 {
-        let sealed = CompressorPool::default().seal(raw(&noise(number)), 0);
+        let sealed = raw(&noise(number)).seal(0);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
     }
-    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     assert_eq!(counters(&spool), (2, 1, 0));
-    spool.transact(|transaction| transaction.drop_excess(1 << 30, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1 << 30, Wall(0))).unwrap();
     assert_eq!(counters(&spool), (0, 0, 0), "set-aside batches are dropped last");
 }
 
@@ -216,10 +215,10 @@ fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
         set_aside(&mut spool, &noise(number), "loop");
         assert!(!spool.is_full());
         if number % 50 == 0 {
-            spool.tick(at(0), || false).unwrap();
+            maintain(&mut spool, at(0));
         }
     }
-    spool.tick(at(0), || false).unwrap();
+    maintain(&mut spool, at(0));
     let link = &spool.report().unwrap().links[0];
     let kept = u64::try_from(link.aside.bytes).unwrap();
     assert!((limit / 2..=limit + limit / 8).contains(&kept), "{kept}");
@@ -250,7 +249,7 @@ async fn a_few_batches_that_stay_rejected_do_not_hold_up_the_others() {
 async fn only_the_lines_that_the_next_hop_did_not_accept_are_set_aside() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    let sealed = CompressorPool::default().seal(raw("known 1 1\nnew 2 2\nknown 3 3\n"), 0);
+    let sealed = raw("known 1 1\nnew 2 2\nknown 3 3\n").seal(0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
     let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
     let rest = Verdict::TakenInPart { left: "new 2 2\n".into(), reason: "limit".to_owned() };

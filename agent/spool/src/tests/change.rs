@@ -225,7 +225,7 @@ fn a_limit_drops_the_oldest_batch_although_it_was_read_ahead() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = interleaved(two_links(dir.path()), 50);
     spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
-    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
     assert_eq!(take_ready(&spool), (3..100).step_by(2).collect::<Vec<_>>());
 }
@@ -273,7 +273,7 @@ fn open_with(dir: &Path, links: &str) -> Spool {
 fn append_to(spool: &mut Spool, name: &str, batch: RawBatch) {
     let link = spool.config.links.iter().position(|link| link.name == name).unwrap();
     let set = spool.config.link_sets.iter().position(|set| set.links == [link]).unwrap();
-    let sealed = CompressorPool::default().seal(batch, set);
+    let sealed = batch.seal(set);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 }
 
@@ -385,20 +385,22 @@ fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_with(dir.path(), "{ to: a }");
     let mut batches = (0..).map(super::faults::noise);
-    while spool.disk.usage.pages_bytes + 100_000 < spool.disk.limits.close_at_bytes {
+    while spool.budget.usage.pages_bytes + 100_000 < spool.budget.limits.close_at_bytes {
         append_to(&mut spool, "a", raw(&batches.by_ref().take(4).collect::<String>()));
         spool.measure();
+        work(&mut spool);
     }
     drop(spool);
     let mut spool = open_with(dir.path(), &format!("{{ {RING} }}"));
-    spool.disk.limits.when_full = WhenFull::DropOldest;
+    spool.budget.limits.when_full = WhenFull::DropOldest;
     let mut progress = spool.begin_change(move_all("a", "graphite")).unwrap();
-    spool.change_slice(&mut progress, Wall(0)).unwrap();
-    let fresh = CompressorPool::default().seal(raw("a 1 1\n"), 0);
-    append_many(&mut spool, 0..500, 0);
+    while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
+    let fresh = raw("a 1 1\n").seal(0);
+    append_many(&mut spool, 0..2000, 0);
     spool.tick(at(0), || false).unwrap();
-    assert!(spool.excess_bytes() > 0);
-    assert_eq!(spool.bytes_to_drop([&fresh].into_iter()), 0);
+    assert!(spool.budget.excess_bytes() > 0);
+    ingest(&mut spool, &fresh);
+    assert!(spool.report().unwrap().links.iter().all(|link| link.dropped_lines() == 0));
 }
 
 #[test]
@@ -408,7 +410,7 @@ fn a_move_into_a_ring_waits_before_a_shard_reaches_its_own_limit() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_with(dir.path(), "{ to: a }");
     let mut batches = (0..).map(super::faults::noise);
-    while spool.disk.usage.pages_bytes < 2 * LIMIT_BYTES {
+    while spool.budget.usage.pages_bytes < 2 * LIMIT_BYTES {
         append_to(&mut spool, "a", raw(&batches.by_ref().take(4).collect::<String>()));
         spool.measure();
     }
@@ -417,8 +419,7 @@ fn a_move_into_a_ring_waits_before_a_shard_reaches_its_own_limit() {
     spool.config.links.iter_mut().for_each(|shard| shard.max_size_bytes = Some(LIMIT_BYTES));
     let mut progress = spool.begin_change(move_all("a", "graphite")).unwrap();
     while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
-    let incoming = vec![1000; spool.links.len()];
-    spool.transact(|transaction| transaction.drop_excess_of_links(&incoming, Wall(0))).unwrap();
+    (0..spool.config.link_sets.len()).for_each(|set| ingest(&mut spool, &raw("a 1 1\n").seal(set)));
     assert!(spool.report().unwrap().links.iter().all(|link| link.dropped_lines() == 0));
     let touched = progress.into_touched().unwrap();
     assert!(touched[0].is_unfinished && touched[0].lines > 0);

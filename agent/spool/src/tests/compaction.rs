@@ -101,7 +101,7 @@ fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
     let large = format!("{} 1 1\n", String::from_iter((0..4000).map(|_| random.alphanumeric())));
     for (id, number) in (0..).zip(0..20) {
         let lines = if number % 2 == 0 { &large } else { &batch(number) };
-        let sealed = seal::CompressorPool::default().seal(raw(lines), 0);
+        let sealed = raw(lines).seal(0);
         let commit = |transaction: &mut SpoolTransaction<'_>| {
             transaction.settle(0, id..=id, &Verdict::Delivered)?;
             transaction.spare_pages()?;
@@ -117,18 +117,19 @@ fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
 }
 
 #[test]
-fn young_few_and_delivered_batches_keep_their_bodies() {
+fn young_and_few_batches_keep_their_bodies() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..200);
     pass(&mut spool, 10);
+    assert_eq!(count(&spool, "body"), 200);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     add(&mut spool, 200..220);
     pass(&mut spool, 100);
-    assert_eq!(count(&spool, "body"), 220);
+    assert_eq!(count(&spool, "body"), 20);
     add(&mut spool, 220..300);
     pass(&mut spool, 11);
-    assert_eq!(count(&spool, "body"), 200);
+    assert_eq!(count(&spool, "body"), 0);
 }
 
 #[test]
@@ -274,10 +275,9 @@ fn check_drop_oldest(link: &str) {
     let compressors = seal::CompressorPool::default();
     for number in 0..1000 * sets {
         let sealed = compressors.seal(raw(&noise(number)), number % sets);
-        let excess = spool.bytes_to_drop([&sealed].into_iter());
-        spool.transact(|it| it.drop_excess(excess, Wall(0)).and_then(|()| it.append(&sealed))).unwrap();
+        ingest(&mut spool, &sealed);
         pass(&mut spool, 1);
-        let (used, limits) = (spool.usage().unwrap().pages_bytes, spool.disk.limits);
+        let (used, limits) = (spool.usage().unwrap().pages_bytes, spool.budget.limits);
         assert!(used + limits.log_bytes() < limits.max_size_bytes, "{used}");
         let has_dropped = spool.report().unwrap().links[0].dropped_lines() > 0;
         assert!(!has_dropped || used > limits.close_at_bytes / 10 * 8, "{used}");
@@ -291,13 +291,13 @@ fn check_drop_oldest(link: &str) {
 fn a_full_spool_has_space_before_a_whole_block_has_left() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 1);
-    let Usage { pages_bytes, records_bytes, .. } = spool.disk.usage;
-    spool.disk.limits.close_at_bytes = pages_bytes - records_bytes - 1000;
-    spool.disk.limits.max_size_bytes = 7 * pages_bytes;
+    let Usage { pages_bytes, records_bytes, .. } = spool.budget.usage;
+    spool.budget.limits.close_at_bytes = pages_bytes - records_bytes - 1000;
+    spool.budget.limits.max_size_bytes = 7 * pages_bytes;
     assert!(spool.is_full());
     spool.transact(|transaction| transaction.settle(0, 1..=20, &Verdict::Delivered)).unwrap();
-    assert_eq!((spool.is_full(), spool.disk.usage.pages_bytes), (false, pages_bytes));
-    let spent_bytes = spool.disk.usage.spent_bytes;
+    assert_eq!((spool.is_full(), spool.budget.usage.pages_bytes), (false, pages_bytes));
+    let spent_bytes = spool.budget.usage.spent_bytes;
     spool.reconfigure(config(dir.path()), &[]).unwrap();
     assert_eq!(spool.usage().unwrap().spent_bytes, spent_bytes, "a reload or restart recomputes the space");
     deliver(&mut spool, 0, Lane::Backlog, 0);
@@ -350,8 +350,10 @@ fn without_space_nothing_is_compacted() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..ROUND);
     spool.give_up_reserve();
+    file::small_disk::SIZE.set(Some(0));
     spool.compact_all();
     assert_eq!(blocks(&spool), 0);
+    file::small_disk::SIZE.set(None);
     pass(&mut spool, 1);
     assert_eq!(blocks(&spool), 1);
 }

@@ -13,7 +13,7 @@ fn dead_letter(from: &str, bytes: usize) -> NewDeadLetter {
 }
 
 fn refuse(spool: &mut Spool, dead_letters: Vec<NewDeadLetter>) {
-    let sealed = CompressorPool::default().seal(RawBatch { dead_letters, ..RawBatch::default() }, 0);
+    let sealed = RawBatch { dead_letters, ..RawBatch::default() }.seal(0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 }
 

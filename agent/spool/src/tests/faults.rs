@@ -24,7 +24,7 @@ pub(super) fn noise(number: usize) -> String {
 }
 
 pub(super) fn append_now(spool: &mut Spool, lines: &str) {
-    let sealed = CompressorPool::default().seal(raw(lines), 0);
+    let sealed = raw(lines).seal(0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 }
 
@@ -142,7 +142,7 @@ pub(super) fn two_links(dir: &Path) -> SpoolConfig {
 fn with_a_past(dir: &Path) {
     let mut spool = Spool::open(two_links(dir), Wall(0)).unwrap();
     (0..20).for_each(|number| append_now(&mut spool, &noise(number)));
-    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     for number in 0..7 {
         let leased = spool.lease(0, Lane::Backlog, 1).unwrap();
         let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
@@ -241,7 +241,7 @@ fn after_a_salvage_batches_that_wait_again_are_leased_again() {
     spool.transact(|transaction| transaction.settle(0, had, &Verdict::Delivered)).unwrap();
     let out = spool.lease(0, Lane::Backlog, 1).unwrap();
     assert_eq!((out[0].first, out[0].last), (2, 2));
-    let only_for_the_other = CompressorPool::default().seal(raw("m4 1 1\n"), 1);
+    let only_for_the_other = raw("m4 1 1\n").seal(1);
     spool.transact(|transaction| transaction.append(&only_for_the_other)).unwrap();
 
     damage_table(&spool, dir.path(), "delivery");
@@ -278,7 +278,7 @@ fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_verdict_is_written
     let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
     replace(&mut spool);
     assert_eq!(spool.lease(0, Lane::Backlog, usize::MAX).unwrap().len(), 0);
-    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.delivered.lines, link.dropped(DropReason::SpoolLimit).lines), (1, 0));
@@ -380,13 +380,7 @@ fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
     let compressors = CompressorPool::default();
     for number in 0..1000 {
         let sealed = compressors.seal(raw(&noise(number)), 0);
-        let excess = spool.bytes_to_drop([&sealed].into_iter());
-        spool
-            .transact(|transaction| {
-                transaction.drop_excess(excess, Wall(0))?;
-                transaction.append(&sealed)
-            })
-            .unwrap();
+        ingest(&mut spool, &sealed);
         assert!(spool.usage().unwrap().pages_bytes < 4 << 20);
     }
     let report = spool.report().unwrap();
@@ -412,7 +406,7 @@ fn a_late_receipt_for_a_dropped_batch_counts_it_as_delivered() {
     append_now(&mut spool, "a 1 1\n");
     append_now(&mut spool, "b 2 2\n");
     let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
-    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     assert_eq!(
         spool.report().unwrap().links[0].dropped(DropReason::SpoolLimit).lines,
         1,
@@ -433,10 +427,10 @@ fn a_failed_transaction_changes_nothing_in_memory() {
     append_now(&mut spool, "a 1 1\n");
     let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
     let fail = || Err::<(), _>(rusqlite::Error::QueryReturnedNoRows);
-    let failed = spool.transact(|transaction| transaction.drop_excess(1, Wall(0)).and_then(|()| fail()));
+    let failed = spool.transact(|transaction| transaction.drop_oldest(1, Wall(0)).and_then(|_| fail()));
     assert!(failed.is_err());
     assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
-    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
     let delivered = Verdict::Delivered;
     let failed =
@@ -454,7 +448,7 @@ fn a_batch_dropped_while_leased_is_forgotten_on_release() {
     append_now(&mut spool, "a 1 1\n");
     append_now(&mut spool, "b 2 2\n");
     let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
-    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     assert_eq!(
         spool.in_memory.dropped_while_leased.len(),
         1,
@@ -484,13 +478,7 @@ fn a_link_at_its_own_limit_drops_only_its_own_oldest_batches() {
     let compressors = CompressorPool::default();
     let append = |spool: &mut Spool, number| {
         let sealed = compressors.seal(raw(&noise(number)), 0);
-        let incoming = spool.incoming_bytes([&sealed].into_iter());
-        spool
-            .transact(|transaction| {
-                transaction.drop_excess_of_links(&incoming, Wall(0))?;
-                transaction.append(&sealed)
-            })
-            .unwrap();
+        ingest(spool, &sealed);
     };
     (0..50).for_each(|number| append(&mut spool, number));
     let report = spool.report().unwrap();

@@ -5,7 +5,7 @@ use crate::seal::CompressorPool;
 use crate::tests::faults::noise;
 
 fn append_now(spool: &mut Spool, lines: &str) {
-    let sealed = CompressorPool::default().seal(raw(lines), 0);
+    let sealed = raw(lines).seal(0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 }
 
@@ -160,19 +160,6 @@ fn a_spool_that_is_full_only_of_its_log_empties_the_log() {
     assert!(!spool.is_full());
 }
 
-#[test]
-fn lines_that_are_yet_to_be_joined_drop_nothing_for_their_plain_size() {
-    let dir = tempfile::tempdir().unwrap();
-    let config = SpoolConfig { when_full: WhenFull::DropOldest, ..small(dir.path()) };
-    let mut spool = Spool::open(config, Wall(0)).unwrap();
-    let mut numbers = 0..;
-    while spool.bytes_to_drop([].into_iter()) == 0 {
-        append_now(&mut spool, &noise(numbers.next().unwrap()));
-    }
-    let piece = Sealed::to_be_joined(raw(&"a 1 1\n".repeat(1000)), 0);
-    assert_eq!(spool.bytes_to_drop([&piece].into_iter()), spool.bytes_to_drop([].into_iter()));
-}
-
 /// The WAL grows while a reader has the file open. Dropping batches would not shrink it.
 #[test]
 fn a_reader_of_the_file_causes_rejections_and_no_drops() {
@@ -186,15 +173,14 @@ fn a_reader_of_the_file_causes_rejections_and_no_drops() {
     let compressors = CompressorPool::default();
     for number in 0..2000 {
         let sealed = compressors.seal(raw(&noise(number)), 0);
-        let excess = spool.bytes_to_drop([&sealed].into_iter());
         let id = spool.records.next_id;
         spool
             .transact(|transaction| {
-                transaction.drop_excess(excess, Wall(0))?;
                 transaction.append(&sealed)?;
                 if id > BACKLOG { transaction.settle(0, id..=id, &Verdict::Delivered) } else { Ok(()) }
             })
             .unwrap();
+        work(&mut spool);
         if spool.is_full() {
             break;
         }
@@ -228,7 +214,10 @@ async fn confirmations_cause_no_drops() {
     for seed in 0..1000 {
         append_now(&mut spool, &noise(seed));
     }
-    assert!(spool.excess_bytes() > 0, "the appends exceeded the limit");
+    let config = spool.config.clone();
+    drop(spool);
+    let spool = Spool::open(config, Wall(0)).unwrap();
+    assert!(spool.budget.excess_bytes() > 0, "the appends exceeded the limit");
     with_spool_thread(spool, async |handle| {
         let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
         handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
@@ -237,6 +226,7 @@ async fn confirmations_cause_no_drops() {
         assert!(link.delivered.batches > 0);
         assert_eq!(link.dropped(DropReason::SpoolLimit).batches, 0);
         assert_eq!(try_append(&handle, &noise(1001)).await, Ok(()));
+        handle.inspect(work).await.unwrap();
         let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
         assert!(
             report.links[0].dropped(DropReason::SpoolLimit).batches > 0,
@@ -281,6 +271,6 @@ fn a_full_disk_gets_the_pages_that_the_file_has_returned() {
     assert!(spool.disk.file.database_bytes() > 1_000_000);
     spool.db.execute_batch("DROP TABLE drained").unwrap();
     spool.db.pragma_query(None, "incremental_vacuum", |_| Ok(())).unwrap();
-    spool.regain_room().unwrap();
+    spool.regain_disk_space().unwrap();
     assert!(spool.disk.file.database_bytes() < 500_000);
 }

@@ -104,8 +104,8 @@ fn an_interrupted_replay_continues_after_a_restart() {
     assert!(spool.change_slice(&mut progress, Wall(0)).unwrap());
     drop(spool);
     let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
-    assert_eq!(counts(&spool, 0), [430, 20, 450]);
-    assert_eq!(replay(&mut spool, (0, 1000), None)[0].lines, 430);
+    assert_eq!(counts(&spool, 0), [250, 200, 450]);
+    assert_eq!(replay(&mut spool, (0, 1000), None)[0].lines, 250);
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 5000).lines().count(), 450);
     drop(spool);
     verify(dir.path());
@@ -243,7 +243,7 @@ fn held_batches_are_deleted_by_age_and_by_size() {
         deliver(&mut spool, 0, Lane::Backlog, at_ms);
     }
     let held = |spool: &mut Spool, now_ms| {
-        spool.tick(at(now_ms), || false).unwrap();
+        maintain(spool, at(now_ms));
         spool.report().unwrap().links[0].held
     };
     spool.measure();
@@ -302,13 +302,7 @@ fn a_backlog_displaces_held_batches() {
     let compressors = seal::CompressorPool::default();
     for number in 0.. {
         let sealed = compressors.seal(raw(&noise(number)), 0);
-        let (held, excess) = (spool.held_excess_bytes(), spool.bytes_to_drop([&sealed].into_iter()));
-        let written = spool.transact(|transaction| {
-            transaction.drop_held_excess(held)?;
-            transaction.drop_excess(excess, Wall(0))?;
-            transaction.append(&sealed)
-        });
-        written.unwrap();
+        ingest(&mut spool, &sealed);
         deliver(&mut spool, 0, Lane::Backlog, 0);
         let report = spool.report().unwrap();
         assert!(report.used_bytes < 4 << 20, "{} bytes", report.used_bytes);
@@ -329,10 +323,10 @@ fn a_full_disk_gets_the_space_of_held_batches() {
     deliver(&mut spool, 0, Lane::Backlog, 0);
     append_many(&mut spool, 5..7, 0);
     spool.measure();
-    spool.trim_held(at(0)).unwrap();
+    maintain(&mut spool, at(0));
     assert_eq!(counts(&spool, 0), [5, 2, 5]);
-    spool.disk.is_full = true;
-    spool.trim_held(at(0)).unwrap();
+    spool.budget.is_disk_full = true;
+    work(&mut spool);
     assert_eq!(counts(&spool, 0), [0, 2, 5]);
 }
 
@@ -388,7 +382,7 @@ fn a_full_spool_rejects_a_replay() {
     for number in 0.. {
         append_now(&mut spool, &noise(number));
         spool.measure();
-        if spool.excess_bytes() > 0 {
+        if spool.budget.excess_bytes() > 0 {
             break;
         }
     }
@@ -483,7 +477,7 @@ fn young_metrics_stay_held_when_the_clock_is_corrected_between_two_starts() {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
         let batch = RawBatch { timestamps: (0, timestamp_hours * 3600), ..raw("a 1 1\n") };
-        let sealed = seal::CompressorPool::default().seal(batch, 0);
+        let sealed = batch.seal(0);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         deliver(&mut spool, 0, Lane::Backlog, 0);
         drop(spool);

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forwarder::Lease;
-use futures_util::FutureExt as _;
 use proptest::prelude::*;
 use tokio::time::timeout;
 
@@ -200,7 +199,7 @@ fn a_late_batch_that_was_released_survives_a_move_of_others() {
     spool.links[0].leases.release(key_of(leased.0.first));
     append_now(&mut spool, &line(1));
     assert_eq!(lines(&mut spool, Lane::Fresh), line(1));
-    let sealed = seal::CompressorPool::default().seal(raw(&line(2)), 1);
+    let sealed = raw(&line(2)).seal(1);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
     change(&mut spool, all_of("archive", ChangeAction::MoveTo("eu".to_owned())));
     assert_eq!(lines(&mut spool, Lane::Fresh), line(2));
@@ -220,7 +219,7 @@ fn a_link_does_not_wait_for_late_batches_of_another_link() {
     assert!(!spool.links[1].leases.has_waiting(Lane::Backlog));
     let mut later = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
     later.number.seq += 1;
-    let sealed = seal::CompressorPool::default().seal(raw(&line(1)), 1);
+    let sealed = raw(&line(1)).seal(1);
     spool.transact(|transaction| transaction.take(&later).and_then(|_| transaction.append(&sealed))).unwrap();
     assert!(spool.lease(1, Lane::Backlog, usize::MAX).unwrap().is_empty());
     assert!(!spool.links[1].leases.has_waiting(Lane::Backlog));
@@ -289,7 +288,7 @@ proptest! {
                     next += 1;
                 }
                 Operation::Late => {
-                    let sealed = seal::CompressorPool::default().seal(raw(&line(next)), 0);
+                    let sealed = raw(&line(next)).seal(0);
                     let mut late = peer_batch("web", true);
                     late.number.seq = next as u64 + 1;
                     let late = PeerBatch { lane: Lane::Backlog, kept: StoredAs::Whole(sealed), ..late };
@@ -391,7 +390,7 @@ impl BySite {
 
     fn append(&mut self, site: usize) {
         self.sent[site] += 1;
-        let sealed = seal::CompressorPool::default().seal(raw(&format!("{site} {} 1\n", self.sent[site])), 0);
+        let sealed = raw(&format!("{site} {} 1\n", self.sent[site])).seal(0);
         let number =
             Number { origin: "web".into(), epoch: Epoch([7; 16]), seq: 2 * self.sent.iter().sum::<u64>() };
         let batch = PeerBatch {

@@ -55,12 +55,16 @@ fn a_salvage_gives_each_shard_its_own_metrics() {
             format!("forward: [{{ graphite: {{ ring: [x, y, z], replicas: 2 }}, {more} }}, {{ to: a }}]");
         let mut spool = Spool::open(spool_of(dir.path(), "", &edge), Wall(0)).unwrap();
         let routes = routes(&spool.config.links, 0);
+        let mut batches = vec![String::new(); spool.config.link_sets.len()];
         for name in (0..100).map(|number| format!("web.m{number}")) {
             for (link_set, _) in routes.sets_for(name.as_bytes(), |name| name.into()) {
-                let sealed = raw(&format!("{name} 1 1\n")).seal(link_set);
-                spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+                batches[link_set] += &format!("{name} 1 1\n");
             }
         }
+        batches
+            .iter()
+            .enumerate()
+            .for_each(|(link_set, lines)| ingest(&mut spool, &raw(lines).seal(link_set)));
         let before = backlogs(&spool);
         faults::damage_table(&spool, dir.path(), "delivery");
         begin_to_replace(&mut spool);

@@ -10,13 +10,13 @@ const MINUTE_MS: i64 = 60_000;
 fn append_at(spool: &mut Spool, accepted_ms: i64) {
     let raw =
         RawBatch { accepted_at: Period::from_ms(accepted_ms, accepted_ms + 500), ..raw("a 1 1\nb 2 2\n") };
-    let sealed = seal::CompressorPool::default().seal(raw, 0);
+    let sealed = raw.seal(0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 }
 
 /// Drops the oldest batch.
 fn drop_one(spool: &mut Spool, now_ms: i64) {
-    spool.transact(|transaction| transaction.drop_excess(1, Wall(now_ms))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, Wall(now_ms))).unwrap();
 }
 
 #[test]

@@ -284,14 +284,16 @@ impl Model {
             let is_aside = |link: &ModelLink| !link.needs(number) || link.aside.contains_key(&number);
             (self.links.iter().all(is_aside), self.links.iter().any(|link| link.is_leased(number)), number)
         });
-        if self.links[0].held.pop_first().is_none()
-            && let Some(number) = oldest
-        {
+        if self.links[0].held.pop_first().is_some() {
+            self.spool().transact(|transaction| transaction.evict_held(1)).unwrap();
+            return;
+        }
+        if let Some(number) = oldest {
             let lines = self.lines[number];
             self.links.iter_mut().for_each(|link| link.drop_batch(number, lines));
         }
         let now_ms = self.now_ms;
-        self.spool().transact(|transaction| transaction.drop_excess(1, Wall(now_ms))).unwrap();
+        self.spool().transact(|transaction| transaction.drop_oldest(1, Wall(now_ms))).unwrap();
     }
 
     fn release(&mut self, link: usize, nth: usize) {

@@ -127,7 +127,7 @@ fn a_corrupt_loss_list_is_restored_from_the_counters() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\nb 1 1\n");
-    spool.transact(|transaction| transaction.drop_excess(1, Wall(NOW_MS))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, Wall(NOW_MS))).unwrap();
     damage_table(&spool, dir.path(), "loss");
     replace(&mut spool);
     let [loss] = &spool.losses(Wall(0)).unwrap()[..] else { panic!("no loss is listed") };
@@ -200,7 +200,7 @@ fn batches_with_corrupt_deliveries_follow_match() {
         both.link_sets[0].links = vec![0];
         let mut spool = Spool::open(both.clone(), Wall(0)).unwrap();
         append_now(&mut spool, "web.a 1 1\n");
-        let sealed = seal::CompressorPool::default().seal(raw("m1 1 1\nm2 1 1\n"), 1);
+        let sealed = raw("m1 1 1\nm2 1 1\n").seal(1);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         drop(spool);
         let mut spool = Spool::open(if is_removed { config(dir.path()) } else { both }, Wall(0)).unwrap();
@@ -209,5 +209,21 @@ fn batches_with_corrupt_deliveries_follow_match() {
         let links = spool.report().unwrap().links;
         assert_eq!([links[0].backlog.lines, links[1].backlog.lines], [1, 2]);
         assert_eq!(spool.losses(Wall(0)).unwrap(), []);
+    }
+}
+
+#[test]
+fn the_size_of_a_batch_in_the_file_is_roughly_known() {
+    const ROWS: i64 = 500;
+    for bytes in [90, 700, 1300, 2100, 4050, 4100, 6000, 20_000] {
+        let db = Connection::open_in_memory().unwrap();
+        db.execute("CREATE TABLE body (id INTEGER PRIMARY KEY, bytes BLOB NOT NULL)", []).unwrap();
+        for _ in 0..ROWS {
+            db.execute("INSERT INTO body (bytes) VALUES (zeroblob(?1))", [bytes]).unwrap();
+        }
+        // The rows of a batch in the other tables have about 120 bytes.
+        let real = schema::page_counts(&db).unwrap().0 * PAGE_BYTES + 120 * ROWS.unsigned_abs();
+        let ratio = Amount { batches: ROWS, lines: 0, bytes: ROWS * bytes }.file_bytes() as f64 / real as f64;
+        assert!((0.65..1.5).contains(&ratio), "{bytes} bytes: {ratio}");
     }
 }

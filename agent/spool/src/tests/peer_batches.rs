@@ -4,7 +4,7 @@ use super::*;
 
 pub(super) fn peer_batch(sent_by: &str, is_expected: bool) -> PeerBatch {
     let number = Number { origin: "web".into(), epoch: Epoch([7; 16]), seq: 1 };
-    let sealed = seal::CompressorPool::default().seal(raw("a 1 1\n"), 0);
+    let sealed = raw("a 1 1\n").seal(0);
     let kept = if is_expected { StoredAs::Whole(sealed) } else { StoredAs::Renumbered(vec![sealed]) };
     PeerBatch {
         number,

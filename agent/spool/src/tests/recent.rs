@@ -2,7 +2,6 @@
 
 use super::faults::{append_now, noise, two_links};
 use super::*;
-use crate::seal::CompressorPool;
 
 /// Corrupts every batch in the file, so that a lease finds only cached batches.
 fn spoil(spool: &Spool) {
@@ -10,7 +9,7 @@ fn spoil(spool: &Spool) {
 }
 
 fn append_for(spool: &mut Spool, link_set: usize, lines: &str) {
-    let sealed = CompressorPool::default().seal(raw(lines), link_set);
+    let sealed = raw(lines).seal(link_set);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 }
 
@@ -69,7 +68,7 @@ fn dropped_batches_are_not_leased() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     append_now(&mut spool, "b 2 2\n");
-    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     assert_eq!(leased(&mut spool, 0), "b 2 2\n");
 }
 

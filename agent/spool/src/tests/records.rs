@@ -33,13 +33,13 @@ fn records_take_no_space_from_metrics() {
     for start in 0..30 {
         take(&mut spool, (0..300).map(|edge| first_batch(&format!("edge-{edge}"), start * 300 + edge)), true);
         spool.tick(at(0), || false).unwrap();
-        assert!(!spool.is_full(), "{:?}", spool.disk.usage);
+        assert!(!spool.is_full(), "{:?}", spool.budget.usage);
     }
-    assert!(spool.disk.usage.pages_bytes > spool.disk.limits.close_at_bytes, "{:?}", spool.disk.usage);
+    assert!(spool.budget.usage.pages_bytes > spool.budget.limits.close_at_bytes, "{:?}", spool.budget.usage);
     faults::append_now(&mut spool, &faults::noise(1));
     let report = spool.report().unwrap();
     let backlog = report.links[0].backlog.bytes.unsigned_abs();
-    assert!((backlog..256 * 1024).contains(&report.used_bytes), "{:?}", spool.disk.usage);
+    assert!((backlog..256 * 1024).contains(&report.used_bytes), "{:?}", spool.budget.usage);
 }
 
 #[test]

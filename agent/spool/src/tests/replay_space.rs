@@ -18,7 +18,7 @@ fn held_by_two_links(dir: &Path, adjust: fn(&mut LinkConfig)) -> (Spool, usize) 
     (spool, lines)
 }
 
-fn replay_all(pattern: Option<&str>) -> Change {
+pub(super) fn replay_all(pattern: Option<&str>) -> Change {
     let (confirmed_ms, pattern) = (Wall(0)..=Wall(0), pattern.map(str::to_owned));
     let action = ChangeAction::Replay { confirmed_ms, pattern, only_once: true, until_now: false };
     Change { selection: Selection::default(), action, is_dry_run: false }
@@ -39,8 +39,8 @@ fn no_limit_evicts_the_selection_of_a_replay() {
         let (mut sent, mut rounds) = ([0; 2], 0);
         while rounds == 0 || progress.blocked_at_delivered().is_some() {
             while spool.change_slice(&mut progress, Wall(0)).unwrap() {
-                spool.trim_held(at(60_000)).unwrap();
-                assert!(spool.disk.limits.fits_with_held(spool.disk.usage));
+                maintain(&mut spool, at(60_000));
+                assert!(spool.budget.limits.fits_with_held(spool.budget.usage));
             }
             for (link, sent) in sent.iter_mut().enumerate() {
                 *sent += deliver(&mut spool, link, Lane::Backlog, 5000).lines().count();
@@ -65,7 +65,7 @@ fn a_replay_that_gives_up_leaves_the_rest_held() {
     let mut progress = spool.begin_change(replay_all(None)).unwrap();
     while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
     assert!(matches!(progress.into_touched(), Err(ChangeError::NoRoom { lines: 1.. })));
-    spool.trim_held(at(0)).unwrap();
+    maintain(&mut spool, at(0));
     for link in spool.report().unwrap().links {
         assert_eq!(link.held.lines + link.backlog.lines, i64::try_from(lines).unwrap());
     }
@@ -81,7 +81,7 @@ fn the_selection_of_an_interrupted_replay_stays_for_an_hour_after_a_restart() {
     drop(spool);
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     let is_whole = [0, 3_599_000, 3_600_000].map(|ms| {
-        spool.trim_held(at(ms)).unwrap();
+        maintain(&mut spool, at(ms));
         spool.report().unwrap().links.iter().all(|link| link.held.lines == held)
     });
     assert_eq!(is_whole, [true, true, false]);
@@ -96,7 +96,7 @@ fn new_metrics_take_precedence_over_a_pinned_selection() {
     for number in 0..170 {
         append_now(&mut spool, &noise(number));
         spool.measure();
-        spool.trim_held(at(0)).unwrap();
+        maintain(&mut spool, at(0));
     }
     let report = spool.report().unwrap();
     assert!(report.used_bytes < report.limit_bytes, "{report:?}");

@@ -3,7 +3,7 @@
 use forwarder::{Period, Wall};
 use rusqlite::{OptionalExtension, params};
 
-use super::SpoolTransaction;
+use super::{DELETED_AT_ONCE, SpoolTransaction};
 use crate::tables::losses::{self, Dropped};
 use crate::tables::schema::{self, ASIDE, OriginEpoch, WAITING};
 use crate::tables::seen::Record;
@@ -11,32 +11,15 @@ use crate::tables::tally::{Account, NODE};
 use crate::{Amount, DropReason, InputLoss, SpoolLink};
 
 impl SpoolTransaction<'_> {
-    /// Drops the oldest batches of each link that exceeds its own limit. A link drops at most twice its `incoming`
-    /// bytes, so that it keeps the batches that an operator retries or moves to it.
-    pub fn drop_excess_of_links(&mut self, incoming: &[u64], now: Wall) -> Result<(), rusqlite::Error> {
-        for (number, link) in self.config.links.iter().enumerate() {
-            let Some(max) = link.max_size_bytes else { continue };
-            let backlog = schema::backlog_bytes(self.tx, self.links[number].row)?;
-            let excess = backlog.saturating_sub(i64::try_from(max).unwrap_or(i64::MAX));
-            let excess = excess.min(2 * incoming[number].cast_signed());
-            if excess > 0 {
-                self.drop_oldest_of(number, excess, now)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Drops the oldest batches across all links until `excess_bytes` stored bytes are freed. Held batches go first,
-    /// which is not a loss, then queued batches, then leased batches. Batches that are only set aside go last, because
-    /// they have their own allowance.
-    pub fn drop_excess(&mut self, excess_bytes: u64, now: Wall) -> Result<(), rusqlite::Error> {
-        let bytes @ 1.. = i64::try_from(excess_bytes).unwrap_or(i64::MAX) else { return Ok(()) };
+    /// Drops the oldest batches across all links, up to about `bytes` of file space. Queued batches go first, then leased
+    /// batches. Batches that are only set aside go last, because they have their own allowance.
+    pub(crate) fn drop_oldest(&mut self, bytes: u64, now: Wall) -> Result<Amount, rusqlite::Error> {
         // Links that are no longer configured have backlogs, too.
         let links = schema::link_rows(self.tx)?;
-        let mut freed = self.drop_held(&links, |dropped, _| dropped.bytes < bytes)?.bytes;
+        let mut freed = Amount::default();
         for (leased_too, aside_too) in [(false, false), (true, false), (true, true)] {
             let mut after = 0;
-            while freed < bytes {
+            while needs_more(freed, bytes) {
                 let next = if aside_too {
                     schema::next_batch(self.tx, after)?
                 } else {
@@ -49,12 +32,12 @@ impl SpoolTransaction<'_> {
                     for &link in &links {
                         self.drop_delivery(link, id, DropReason::SpoolLimit, now)?;
                     }
-                    freed += schema::stored_bytes(self.tx, id)?;
+                    freed = freed.plus(schema::amount_of(self.tx, id)?);
                     self.release(&[id])?;
                 }
             }
         }
-        Ok(())
+        Ok(freed)
     }
 
     /// The first batch after `after` that is queued for one of `links`.
@@ -66,26 +49,30 @@ impl SpoolTransaction<'_> {
         Ok(next)
     }
 
-    /// Drops a link's oldest batches until its backlog has shrunk by `bytes` of file space. Drops leased batches only
+    /// Drops a link's oldest batches, up to about `bytes` of file space. Drops leased batches only
     /// if nothing else is left. A batch stays in the file while another link needs it.
-    fn drop_oldest_of(&mut self, link: usize, bytes: i64, now: Wall) -> Result<(), rusqlite::Error> {
+    pub(crate) fn drop_oldest_of(
+        &mut self,
+        link: usize,
+        bytes: u64,
+        now: Wall,
+    ) -> Result<Amount, rusqlite::Error> {
         let SpoolLink { row, leases, .. } = &self.links[link];
-        let mut freed = 0;
+        let mut freed = Amount::default();
         for leased_too in [false, true] {
             let mut after = 0;
-            while freed < bytes {
+            while needs_more(freed, bytes) {
                 let Some(id) = schema::next_waiting(self.tx, *row, after)? else {
                     break;
                 };
                 after = id;
                 if leased_too || !leases.is_out(id) {
-                    freed += schema::file_bytes_of(1, schema::stored_bytes(self.tx, id)?.unsigned_abs())
-                        .cast_signed();
+                    freed = freed.plus(schema::amount_of(self.tx, id)?);
                     self.drop_batch(*row, id, DropReason::LinkLimit, now)?;
                 }
             }
         }
-        Ok(())
+        Ok(freed)
     }
 
     /// Drops the corrupt batch `id` for each link that needs it, except links that have its lines in memory and can
@@ -152,11 +139,11 @@ impl SpoolTransaction<'_> {
         losses::add(self.tx, NODE, &Dropped { origin, reason, amount, accepted_at: came_at, at })
     }
 
-    /// Drops the oldest set-aside batches until `bytes` are free, counted as in `schema::file_bytes`.
-    pub fn drop_set_aside(&mut self, bytes: u64, now: Wall) -> Result<(), rusqlite::Error> {
+    /// Drops the oldest set-aside batches, up to about `bytes` of file space.
+    pub(crate) fn drop_set_aside(&mut self, bytes: u64, now: Wall) -> Result<Amount, rusqlite::Error> {
         let links = schema::link_rows(self.tx)?;
-        let mut freed = 0;
-        while freed < bytes {
+        let mut freed = Amount::default();
+        while needs_more(freed, bytes) {
             let mut oldest = None;
             for &link in &links {
                 let mut first = self.tx.prepare_cached(schema::FIND_SET_ASIDE)?;
@@ -165,10 +152,10 @@ impl SpoolTransaction<'_> {
                 oldest = oldest.into_iter().chain(first.map(|id: i64| (id, link))).min();
             }
             let Some((id, link)) = oldest else { break };
-            freed += schema::file_bytes_of(1, schema::stored_bytes(self.tx, id)?.unsigned_abs());
+            freed = freed.plus(schema::amount_of(self.tx, id)?);
             self.drop_batch(link, id, DropReason::SetAsideLimit, now)?;
         }
-        Ok(())
+        Ok(freed)
     }
 
     /// Applies the next hop's response to a batch that may have been dropped while leased. If it was delivered, it no
@@ -200,4 +187,9 @@ impl SpoolTransaction<'_> {
         self.ends.add(Record::Dropped, epoch, [seq]);
         Ok(Dropped { origin, reason, amount, accepted_at, at })
     }
+}
+
+/// Whether a transaction that should free `bytes` of file space drops another batch.
+fn needs_more(freed: Amount, bytes: u64) -> bool {
+    freed.file_bytes() < bytes && freed.batches < DELETED_AT_ONCE
 }

@@ -8,16 +8,13 @@ use forwarder::{Epoch, Lane, Period, Wall};
 use rusqlite::{Connection, params};
 use topology::model::Pattern;
 
-use super::{Counted, RowLabel, SpoolTransaction};
-use crate::seal::CompressorPool;
+use super::{Counted, DELETED_AT_ONCE, RowLabel, SpoolTransaction};
 use crate::tables::held::{self, COPY_OF, HeldBatch, HeldLines, MATCHED, REPLAYED};
 use crate::tables::schema::{self, HELD, Names, OriginEpoch};
 use crate::tables::seen::Record;
 use crate::tables::tally::Account;
 use crate::{Amount, DropReason, RawBatch, Records};
 
-/// Maximum number of held batches evicted per transaction.
-pub(crate) const DELETED_AT_ONCE: i64 = 1000;
 /// Assigns a batch a new sequence number and acceptance time.
 const RENUMBER: &str = "
     UPDATE batch SET identity = ?2, seq = ?3, accepted_first_ms = ?4, accepted_last_ms = ?4,
@@ -103,7 +100,7 @@ impl SpoolTransaction<'_> {
         let held = HeldLines::read(self.tx, names, &mut readers.other, (self.links[link].row, id), pattern)?;
         let Some(HeldLines { number, hops, batch }) = held else { return Ok(0) };
         let batch = RawBatch { accepted_at: Period::at(now), ..batch };
-        let sealed = CompressorPool::default().seal(batch, self.config.set_of(link));
+        let sealed = batch.seal(self.config.set_of(link));
         let (origin, identity, seq) = self.take_number(numbers)?;
         let (epoch, part_of) = (numbers.epoch, number.to_string());
         let (hops, part_of, lane) = (hops.as_deref(), Some(&*part_of), Lane::Backlog);
@@ -135,32 +132,33 @@ impl SpoolTransaction<'_> {
         Ok((origin, identity, seq))
     }
 
-    /// Deletes the oldest held batches until `bytes` are free, but no more than 1000 of them.
-    pub fn drop_held_excess(&mut self, bytes: u64) -> Result<(), rusqlite::Error> {
-        if bytes > 0 {
-            let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-            let links = schema::link_rows(self.tx)?;
-            self.drop_held(&links, |dropped, _| dropped.bytes < bytes && dropped.batches < DELETED_AT_ONCE)?;
-        }
-        Ok(())
+    /// Evicts the oldest held batches of all links, up to about `bytes` of file space.
+    pub(crate) fn evict_held(&mut self, bytes: u64) -> Result<Amount, rusqlite::Error> {
+        self.evict_while(&schema::link_rows(self.tx)?, |evicted, _| evicted.file_bytes() < bytes)
+    }
+
+    /// Evicts the oldest held batches of link number `link`, up to about this many stored `bytes`.
+    pub(crate) fn evict_held_of(&mut self, link: usize, bytes: u64) -> Result<Amount, rusqlite::Error> {
+        self.evict_while(&[self.links[link].row], |evicted, _| evicted.bytes.unsigned_abs() < bytes)
     }
 
     /// Evicts the oldest batches that `links` hold while `is_wanted` returns true. The predicate receives the amount
     /// evicted so far and the next batch. Returns the total evicted.
-    pub(crate) fn drop_held(
+    pub(crate) fn evict_while(
         &mut self,
         links: &[i64],
         is_wanted: impl Fn(&Amount, HeldBatch) -> bool,
     ) -> Result<Amount, rusqlite::Error> {
-        let mut dropped = Amount::default();
+        let mut evicted = Amount::default();
         while let Some(oldest) = held::oldest(self.tx, links, &self.pinned)?
-            && is_wanted(&dropped, oldest)
+            && evicted.batches < DELETED_AT_ONCE
+            && is_wanted(&evicted, oldest)
         {
             let held = self.end_hold(oldest.link, oldest.batch)?;
-            dropped = dropped.plus(held.map(|held| held.amount).unwrap_or_default());
+            evicted = evicted.plus(held.map(|held| held.amount).unwrap_or_default());
             self.release(&[oldest.batch])?;
         }
-        Ok(dropped)
+        Ok(evicted)
     }
 
     /// Removes the hold on batch `id` for the link in row `link`. Returns `None` if it is not held. The caller must

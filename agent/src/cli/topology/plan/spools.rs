@@ -1,18 +1,14 @@
 //! Counts the metrics in local spools that exceed a new limit. Opens the spools read-only.
 
 use std::collections::HashMap;
-use std::io;
-use std::path::Path;
 use std::time::Duration;
 
-use ::topology::model::{Agent, Mesh};
+use ::topology::model::{Agent, Mesh, WhenFull};
 use ::topology::plan::{Bound, Effect, Limit};
 use anyhow::Result;
 use forwarder::Wall;
 use forwarder::humanize::{grouped, size};
-use spool::{
-    Amount, Change, ChangeAction, Inspection, LinkReport, OpenError, Selection, close_at_bytes, file_bytes_of,
-};
+use spool::{Amount, Change, ChangeAction, Inspection, LinkReport, OpenError, Selection, SpoolLimits};
 
 /// Describes the effect of `limit` on the current contents of its spool. Returns `None` if the spool is not local.
 pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> Result<Option<String>> {
@@ -38,15 +34,17 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
         let touched = spool.dry_run(Change { selection, action, is_dry_run: true });
         touched.map(|touched| touched.iter().map(|it| it.lines).sum())
     };
+    let when_full = if effect == Effect::Refuse { WhenFull::Refuse } else { WhenFull::DropOldest };
+    let (usage, limits) = (spool.usage()?, |bytes| SpoolLimits::of_size(bytes, when_full));
     let before = |time: Duration| Wall(now_ms) - time;
     Ok(Some(match limit.bound {
         Bound::Size(bytes) => {
-            let (room, taken) = match limit.backlog {
-                Some(_) => (bytes, on_disk(waiting)),
-                None => (close_at_bytes(bytes), in_pages(waiting, &agent.spool.dir)?),
+            let (excess, taken) = match limit.backlog {
+                Some(_) => (waiting.file_bytes().saturating_sub(bytes), waiting.file_bytes()),
+                None => (limits(bytes).excess_bytes(usage), limits(bytes).needed_bytes(usage)),
             };
             let state = format!("waiting metrics ({})", size(taken));
-            match beyond(waiting, taken, room) {
+            match beyond(waiting, excess, taken) {
                 0 => told("", 0, waiting, &state),
                 _ if effect == Effect::Refuse => {
                     format!("backpressure starts immediately, with {} {state}", lines(waiting))
@@ -68,11 +66,13 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
         }
         // Held metrics can use only the space left by the backlog.
         Bound::HeldSize(bytes) if limit.backlog.is_none() => {
-            let room = close_at_bytes(bytes).saturating_sub(on_disk(waiting));
-            told("about ", beyond(held, in_pages(held, &agent.spool.dir)?, room), held, "held metrics")
+            let (excess, taken) =
+                (limits(bytes).soft_excess_bytes(usage), limits(bytes).evictable_bytes(usage));
+            told("about ", beyond(held, excess, taken.max(1)), held, "held metrics")
         }
         Bound::HeldSize(bytes) => {
-            told("about ", beyond(held, held.bytes.unsigned_abs(), bytes), held, "held metrics")
+            let taken = held.bytes.unsigned_abs();
+            told("about ", beyond(held, taken.saturating_sub(bytes), taken), held, "held metrics")
         }
     }))
 }
@@ -89,22 +89,10 @@ fn told(accuracy: &str, beyond: u64, all: Amount, what: &str) -> String {
     }
 }
 
-/// Estimates how many lines of `amount` do not fit in `room` bytes, given that all of them use `taken` bytes.
-fn beyond(amount: Amount, taken: u64, room: u64) -> u64 {
-    let share = u128::from(amount.lines.unsigned_abs()) * u128::from(taken.saturating_sub(room));
+/// Estimates how many lines of `amount` are in the `excess` of the `taken` bytes.
+fn beyond(amount: Amount, excess: u64, taken: u64) -> u64 {
+    let share = u128::from(amount.lines.unsigned_abs()) * u128::from(excess.min(taken));
     u64::try_from(share / u128::from(taken.max(1))).unwrap_or(u64::MAX)
-}
-
-/// Returns the on-disk size that these batches count towards a backlog limit.
-fn on_disk(amount: Amount) -> u64 {
-    file_bytes_of(amount.batches.unsigned_abs(), amount.bytes.unsigned_abs())
-}
-
-/// Estimates the size of the pages in use, which the spool limit applies to. The file size is a good estimate unless
-/// the file contains many free pages or held batches.
-fn in_pages(waiting: Amount, dir: &Path) -> io::Result<u64> {
-    let file_bytes = dir.join("spool.db").metadata()?.len();
-    Ok(file_bytes.clamp(waiting.bytes.unsigned_abs(), on_disk(waiting)))
 }
 
 /// Totals the queued or held metrics of a spool, as selected by `of`, counting shared batches once. Links without

@@ -1,20 +1,19 @@
-//! Disk space management: preallocation before writes, detecting a full spool or queue, handling a full disk, and
-//! resuming once space is free.
+//! The disk under the spool: preallocation before writes, handling a full disk, and resuming once space is free.
 
 use std::io;
 use std::sync::Arc;
 
 use forwarder::Wall;
 use rusqlite::Connection;
-use topology::model::WhenFull;
 
 use crate::file::durable::checkpoint;
-use crate::file::limits::SpoolLimits;
 use crate::file::opened::{OpenedSpool, draw_epoch};
 use crate::file::reserve::{Reserve, disk_free_bytes};
 use crate::file::{SpoolFile, lacks_inodes, lacks_room};
+use crate::space::budget::{DiskSpace, SpaceBudget};
+use crate::space::limits::SpoolLimits;
 use crate::tables::{migration, schema};
-use crate::{Disk, OpenError, QueueConfig, Sealed, Spool, SpoolConfig, SpoolError, sqlite};
+use crate::{Disk, OpenError, Spool, SpoolConfig, SpoolError, sqlite};
 
 /// Space preallocated for the WAL at startup. It is enough for the confirmations of one group commit.
 const LOG_CLAIMED_BYTES: u64 = 1024 * 1024;
@@ -23,27 +22,51 @@ const GROWTH_CLAIMED_BYTES: u64 = 8 * 1024 * 1024;
 /// Free space for new batches that a full disk must regain, so that the next batch does not fill it again.
 const NEW_BATCHES_BYTES: u64 = 2 * 1024 * 1024;
 
-impl Disk {
-    /// The database length to preallocate before appending batches. Free pages count as available space.
+impl Spool {
+    /// The file length that the pages in use need. Free pages count as available space.
+    fn occupied_bytes(&self) -> u64 {
+        (self.budget.usage.pages_bytes + self.budget.unmeasured_bytes).min(self.disk.file.database_bytes())
+    }
+
+    /// The database length to preallocate before appending batches.
     fn claimed_bytes(&self) -> u64 {
-        let used_bytes = (self.usage.pages_bytes + self.unmeasured_bytes).min(self.file.database_bytes());
-        used_bytes + GROWTH_CLAIMED_BYTES.min(self.limits.reserve_bytes)
+        self.occupied_bytes() + GROWTH_CLAIMED_BYTES.min(self.budget.limits.reserve_bytes)
     }
 
     /// Preallocates everything that the spool needs to accept metrics again. Under a quota, trying is the only way to
     /// find out whether there is enough space.
     fn claim_all(&mut self) -> io::Result<()> {
-        self.reserve.retake()?;
-        self.file.claim_log(self.limits.log_bytes())?;
-        self.file.claim_database(self.claimed_bytes() + NEW_BATCHES_BYTES)
+        self.disk.reserve.retake()?;
+        self.disk.file.claim_log(self.budget.limits.log_bytes())?;
+        self.disk.file.claim_database(self.claimed_bytes() + NEW_BATCHES_BYTES)
     }
-}
 
-impl Spool {
+    /// Preallocates space for one slice of a large operation. On a full disk, the slice may borrow from the released
+    /// reserve as long as a whole WAL still fits.
+    pub(super) fn claim_slice(&mut self) -> DiskSpace {
+        if !self.budget.is_disk_full && self.claim_growth().is_err() {
+            self.give_up_reserve();
+        }
+        let SpaceBudget { limits, usage, is_disk_full, .. } = self.budget;
+        let (file, free) = (&self.disk.file, disk_free_bytes(&self.config.dir).unwrap_or(u64::MAX));
+        if !is_disk_full {
+            let free_pages = file.database_bytes().saturating_sub(usage.pages_bytes);
+            return if free.saturating_add(free_pages) >= 2 * limits.reserve_bytes {
+                DiskSpace::Ample
+            } else {
+                DiskSpace::Low
+            };
+        }
+        let length = usage.pages_bytes + 2 * limits.slice_bytes();
+        let claim = || file.claim_log(limits.log_bytes()).and_then(|()| file.claim_database(length));
+        let fits = free >= file.unclaimed_bytes(length, limits.log_bytes()) && claim().is_ok();
+        if fits { DiskSpace::Low } else { DiskSpace::Exhausted }
+    }
+
     /// Releases the reserve on a full disk, so that confirmations, deletes and checkpoints succeed. The spool accepts
-    /// nothing more until [`Spool::regain_room`] finds free space.
+    /// nothing more until [`Spool::regain_disk_space`] finds free space.
     pub(crate) fn give_up_reserve(&mut self) {
-        if !std::mem::replace(&mut self.disk.is_full, true) {
+        if !std::mem::replace(&mut self.budget.is_disk_full, true) {
             log_full_disk(self.disk.reserve.release(), &self.config);
         }
         // Another process may use up the freed space immediately. A checkpoint lets the WAL start over in the space
@@ -60,7 +83,7 @@ impl Spool {
     /// Preallocates the space that the database needs for the next checkpoint, or returns [`SpoolError::Full`]. Nothing
     /// may be appended without that space, because the WAL could never be emptied again.
     pub(crate) fn claim_growth(&self) -> Result<(), SpoolError> {
-        match self.disk.file.claim_database(self.disk.claimed_bytes()) {
+        match self.disk.file.claim_database(self.claimed_bytes()) {
             Err(error) if lacks_room(&error) => Err(SpoolError::Full(sqlite::disk_full())),
             // SQLite reports any other error when it writes.
             _ => Ok(()),
@@ -70,9 +93,10 @@ impl Spool {
     /// Bytes that must be freed before the spool accepts metrics again. `None` if the disk is not full.
     pub(crate) fn disk_lacks_bytes(&self) -> Option<u64> {
         let disk = &self.disk;
-        disk.is_full.then(|| {
-            let unclaimed =
-                disk.file.unclaimed_bytes(disk.claimed_bytes() + NEW_BATCHES_BYTES, disk.limits.log_bytes());
+        self.budget.is_disk_full.then(|| {
+            let unclaimed = disk
+                .file
+                .unclaimed_bytes(self.claimed_bytes() + NEW_BATCHES_BYTES, self.budget.limits.log_bytes());
             let free = disk_free_bytes(&self.config.dir).unwrap_or(u64::MAX);
             (disk.reserve.needed_bytes() + unclaimed).saturating_sub(free)
         })
@@ -80,22 +104,22 @@ impl Spool {
 
     /// Uses newly freed disk space: first to accept metrics again, then to restore the full reserve and raise the
     /// default limit.
-    pub(crate) fn regain_room(&mut self) -> Result<(), SpoolError> {
-        if self.disk.is_full {
+    pub(crate) fn regain_disk_space(&mut self) -> Result<(), SpoolError> {
+        if self.budget.is_disk_full {
             // Only a checkpoint truncates vacuumed pages from the file, and without new batches no commit triggers one.
             drop(checkpoint(&self.db, "PASSIVE"));
         }
         let Ok(free) = disk_free_bytes(&self.config.dir) else { return Ok(()) };
-        if self.disk.is_full {
+        if self.budget.is_disk_full {
             self.disk.reserve.note_free(free);
             if self.disk_lacks_bytes() != Some(0) {
                 return Ok(());
             }
-            if self.disk.claim_all().is_err_and(|error| lacks_room(&error)) {
+            if self.claim_all().is_err_and(|error| lacks_room(&error)) {
                 drop(self.disk.reserve.delete());
                 return Ok(());
             }
-            self.disk.is_full = false;
+            self.budget.is_disk_full = false;
             self.log_room();
         }
         self.raise_default_limit(free)?;
@@ -109,9 +133,11 @@ impl Spool {
         let limits =
             SpoolLimits::new(config.max_size_bytes, config.when_full, free + disk.file.disk_bytes(), 0);
         // Ignore small changes to keep the limit gauge stable.
-        if limits.max_size_bytes.saturating_sub(disk.limits.max_size_bytes) > disk.limits.max_size_bytes / 4 {
+        if limits.max_size_bytes.saturating_sub(self.budget.limits.max_size_bytes)
+            > self.budget.limits.max_size_bytes / 4
+        {
             schema::set_up(&mut self.db, limits.log_bytes())?;
-            disk.limits = limits;
+            self.budget.limits = limits;
             disk.reserve.resize(limits.reserve_bytes);
         }
         Ok(())
@@ -121,60 +147,9 @@ impl Spool {
         tracing::info!(dir = %self.config.dir.display(), "the spool's disk has free space again");
     }
 
-    /// Whether the spool has stopped accepting metrics, because of its limit or a full disk.
-    pub fn is_full(&self) -> bool {
-        self.disk.is_full || self.disk.limits.is_full(self.disk.usage)
-    }
-
-    /// Whether each queue is full, indexed by queue number. A queue is full if it is at its own limit or if
-    /// [`Self::is_full`] is true.
-    pub(crate) fn full_queues(&self) -> Arc<[bool]> {
-        let is_full = self.is_full();
-        let queues = self.config.queues.iter().enumerate();
-        queues.map(|(number, queue)| is_full || self.is_at_limit(number, queue)).collect()
-    }
-
-    fn is_at_limit(&self, number: usize, queue: &QueueConfig) -> bool {
-        let Some(limit) = queue.refuse_at_bytes else { return false };
-        let sets = self.config.link_sets.iter().filter(|set| set.queue == number);
-        let waits = |link: &usize| {
-            // If the tallies cannot be read, the next transaction reports the error.
-            let bytes = schema::backlog_bytes(&self.db, self.links[*link].row).unwrap_or(0);
-            u64::try_from(bytes).unwrap_or(0) >= limit
-        };
-        sets.flat_map(|set| &set.links).any(waits)
-    }
-
     /// Whether the disk is full, in which case the spool accepts nothing regardless of its limit.
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.disk.is_full
-    }
-
-    /// Bytes of the oldest batches to drop before `sealed` is appended. Lines that are still to be joined have no
-    /// stored size yet, so they count toward the excess of the next commit.
-    pub(crate) fn bytes_to_drop<'a>(&self, sealed: impl Iterator<Item = &'a Sealed>) -> u64 {
-        if self.disk.limits.when_full == WhenFull::Refuse {
-            return 0;
-        }
-        match self.excess_bytes().saturating_sub(self.maintenance.lent_bytes) {
-            0 => 0,
-            excess => excess + sealed.filter(|it| !it.is_to_be_joined).map(Sealed::stored_bytes).sum::<u64>(),
-        }
-    }
-
-    /// Bytes that `sealed` will use in the file, per link.
-    pub(crate) fn incoming_bytes<'a>(&self, sealed: impl Iterator<Item = &'a Sealed>) -> Vec<u64> {
-        let mut incoming = vec![0; self.links.len()];
-        for sealed in sealed {
-            let bytes = schema::file_bytes_of(1, sealed.stored_bytes());
-            self.config.link_sets[sealed.link_set].links.iter().for_each(|&link| incoming[link] += bytes);
-        }
-        incoming
-    }
-
-    /// Bytes by which the pages in use exceed the limit.
-    pub(crate) fn excess_bytes(&self) -> u64 {
-        self.disk.limits.excess_bytes(self.disk.usage)
+        self.budget.is_disk_full
     }
 
     /// Like [`Spool::open`], but tolerates a full disk: the spool then has no file and accepts nothing until there is
@@ -202,7 +177,7 @@ impl Spool {
             OpenedSpool::enter(db, &config, &limits, epoch)
         });
         let begun = begun.map_err(|cause| OpenError::sqlite(&file.database(), cause))?;
-        Ok(Self::new(config, Disk::new(file, reserve, limits, true), begun))
+        Ok(Self::new(config, Disk::new(file, reserve), SpaceBudget::new(limits, true), begun))
     }
 
     /// Whether the file has not been created yet. Anything written in this state is discarded when it is created.

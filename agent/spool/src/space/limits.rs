@@ -1,9 +1,11 @@
-//! Computes when a spool is full, and how much disk space it reserves. Pure: the caller passes the sizes.
+//! The thresholds that follow from `max_size`, and how a usage compares with them. Pure: the caller passes the sizes.
 
 use topology::model::{SPOOL_BYTES_DEFAULT, WhenFull};
 
+use crate::Amount;
+use crate::sqlite::PAGE_BYTES;
+
 const MIB: u64 = 1024 * 1024;
-pub(crate) const PAGE_BYTES: u64 = 4096;
 /// Disk space in reserve, so that confirm, delete and checkpoint succeed on a full disk.
 const RESERVE_BYTES: u64 = 64 * MIB;
 /// Headroom for batches that are still in flight when the spool stops accepting metrics.
@@ -11,7 +13,7 @@ const MARGIN_BYTES: u64 = 8 * MIB;
 
 /// The limits of one spool, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SpoolLimits {
+pub struct SpoolLimits {
     /// Limit on pages in use plus write-ahead log.
     pub(crate) max_size_bytes: u64,
     /// When the pages in use exceed this, the spool stops accepting metrics or drops the oldest batches.
@@ -23,21 +25,33 @@ pub(crate) struct SpoolLimits {
 
 /// The disk usage of a spool, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Usage {
+pub struct Usage {
     /// Pages in use.
     pub(crate) pages_bytes: u64,
     /// The write-ahead log.
     pub(crate) wal_bytes: u64,
     /// The part of `pages_bytes` used by set-aside batches. They have an allowance on top of the limit.
     pub(crate) set_aside_bytes: u64,
-    /// The part of `pages_bytes` used by held batches. They are evicted on demand, so they never count against the
-    /// limit.
+    /// The part of `pages_bytes` used by held batches, which are evicted when their space is needed.
     pub(crate) held_bytes: u64,
+    /// The sum of all backlogs. A batch counts once per link.
+    pub(crate) backlog_bytes: u64,
     /// The part of `pages_bytes` used by sequence number records, which have a separate budget.
     pub(crate) records_bytes: u64,
     /// The part of `pages_bytes` that blocks still use for deleted batches. It counts as available for new batches.
     /// Otherwise a full spool would accept nothing until a whole block had been sent over a slow link.
     pub(crate) spent_bytes: u64,
+    /// The largest share of `spent_bytes` in one block.
+    pub(crate) spent_in_one_block: u64,
+}
+
+impl Amount {
+    /// Estimates the file space of these batches, including their rows, with an error of up to a third. SQLite counts
+    /// pages only for the whole file, so this estimate attributes them to links and delivery states.
+    pub fn file_bytes(self) -> u64 {
+        let [batches, bytes] = [self.batches, self.bytes].map(|it| u64::try_from(it).unwrap_or(0));
+        batches.saturating_mul(150).saturating_add(bytes.saturating_mul(13) / 10)
+    }
 }
 
 impl SpoolLimits {
@@ -62,6 +76,11 @@ impl SpoolLimits {
         }
     }
 
+    /// The limits for a configured `max_size`.
+    pub fn of_size(max_size_bytes: u64, when_full: WhenFull) -> Self {
+        Self::new(Some(max_size_bytes), when_full, 0, 0)
+    }
+
     /// The headroom between `close_at_bytes` and the limit, for the WAL and in-flight batches.
     pub(crate) fn margin_bytes(&self) -> u64 {
         self.max_size_bytes - self.close_at_bytes
@@ -77,46 +96,73 @@ impl SpoolLimits {
         self.max_size_bytes / 128
     }
 
-    /// Bytes by which the pages in use exceed `close_at_bytes`, or 0. The WAL does not count, because dropping batches
-    /// makes it grow.
-    pub(crate) fn excess_bytes(&self, usage: Usage) -> u64 {
-        self.counted_bytes(usage).saturating_sub(self.close_at_bytes)
+    /// The most that one slice of a large operation may add to the file.
+    pub(crate) fn slice_bytes(&self) -> u64 {
+        (self.max_size_bytes / 32).min(2 * MIB)
+    }
+
+    /// Bytes that count against the limit and cannot be freed without losing metrics. The WAL does not count, because
+    /// dropping batches makes it grow.
+    pub fn needed_bytes(&self, usage: Usage) -> u64 {
+        let counted = self.counted_bytes(usage);
+        // Evicting a held batch frees nothing if another link still needs it, so sum up what would remain.
+        let unsent =
+            usage.backlog_bytes.saturating_add(usage.set_aside_bytes - self.exempt_set_aside_bytes(usage));
+        if usage.held_bytes == 0 { counted } else { counted.min(unsent) }
+    }
+
+    /// Bytes by which the backlog can grow before the spool blocks or drops.
+    pub fn free_bytes(&self, usage: Usage) -> u64 {
+        self.close_at_bytes.saturating_sub(self.needed_bytes(usage))
+    }
+
+    /// The part of [`Self::needed_bytes`] that does not fit.
+    pub fn excess_bytes(&self, usage: Usage) -> u64 {
+        self.needed_bytes(usage).saturating_sub(self.close_at_bytes)
     }
 
     /// Bytes of set-aside batches to drop. They may use their allowance plus any space that the backlog leaves free.
     /// Always 0 with `when_full: refuse`.
     pub(crate) fn set_aside_excess_bytes(&self, usage: Usage) -> u64 {
-        let left_bytes = self.close_at_bytes.saturating_sub(self.counted_bytes(usage));
-        match self.when_full {
-            WhenFull::Refuse => 0,
-            WhenFull::DropOldest => {
-                usage.set_aside_bytes.saturating_sub(self.set_aside_room_bytes() + left_bytes)
-            }
-        }
+        self.exempt_set_aside_bytes(usage)
+            .saturating_sub(self.set_aside_room_bytes() + self.free_bytes(usage))
     }
 
-    /// Bytes of pages that count against the limit.
-    fn counted_bytes(&self, usage: Usage) -> u64 {
-        let own_room = match self.when_full {
-            WhenFull::Refuse => usage.set_aside_bytes.min(self.set_aside_room_bytes()),
-            // The next tick drops the set-aside batches that do not fit.
-            WhenFull::DropOldest => usage.set_aside_bytes,
-        };
-        // The margin of a large spool cannot cover all blocks, so its file may exceed the limit by their size.
-        let lent = usage.spent_bytes.min(self.blocks_bytes().max(self.margin_bytes() / 3));
-        usage.pages_bytes.saturating_sub(own_room + usage.held_bytes + usage.records_bytes + lent)
+    /// Bytes above the soft limit, where the spool starts to compact everything and to evict held batches. It is an
+    /// eighth of `max_size` below `close_at_bytes`, so that the space is free before new metrics need it.
+    pub fn soft_excess_bytes(&self, usage: Usage) -> u64 {
+        self.live_bytes(usage).saturating_sub(self.close_at_bytes.saturating_sub(self.max_size_bytes / 8))
     }
 
-    /// Bytes of held batches to evict. They leave an eighth of the limit free, so that they are gone before the spool
-    /// needs their space.
-    pub(crate) fn held_excess_bytes(&self, usage: Usage) -> u64 {
-        let hold_up_to_bytes = self.close_at_bytes - self.max_size_bytes / 8;
-        usage.pages_bytes.saturating_sub(hold_up_to_bytes + usage.records_bytes).min(usage.held_bytes)
+    /// Bytes that evicting all held batches would free.
+    pub fn evictable_bytes(&self, usage: Usage) -> u64 {
+        self.counted_bytes(usage) - self.needed_bytes(usage)
     }
 
     /// Whether the pages in use are within the limit even if the held batches count.
     pub(crate) fn fits_with_held(&self, usage: Usage) -> bool {
-        self.excess_bytes(Usage { held_bytes: 0, ..usage }) == 0
+        self.counted_bytes(usage) <= self.close_at_bytes
+    }
+
+    /// Bytes of pages that count against the limit, including held batches.
+    fn counted_bytes(&self, usage: Usage) -> u64 {
+        self.live_bytes(usage).saturating_sub(self.exempt_set_aside_bytes(usage))
+    }
+
+    /// Bytes of pages without the records and the deleted parts of blocks.
+    fn live_bytes(&self, usage: Usage) -> u64 {
+        // A block that was written under a higher limit may be larger than all blocks together are now.
+        let spent_max = self.blocks_bytes().max(self.margin_bytes() / 3).max(usage.spent_in_one_block);
+        usage.pages_bytes.saturating_sub(usage.records_bytes + usage.spent_bytes.min(spent_max))
+    }
+
+    /// Bytes of set-aside batches that do not displace the backlog.
+    fn exempt_set_aside_bytes(&self, usage: Usage) -> u64 {
+        match self.when_full {
+            WhenFull::Refuse => usage.set_aside_bytes.min(self.set_aside_room_bytes()),
+            // Those that do not fit are dropped.
+            WhenFull::DropOldest => usage.set_aside_bytes,
+        }
     }
 
     /// The allowance for set-aside batches on top of the limit.
@@ -127,7 +173,7 @@ impl SpoolLimits {
     /// Whether an oversized WAL fills the remaining space. This happens only while another process is reading the file.
     pub(crate) fn is_full_of_log(&self, usage: Usage) -> bool {
         usage.wal_bytes > self.log_bytes()
-            && self.counted_bytes(usage) + usage.wal_bytes >= self.max_size_bytes
+            && self.needed_bytes(usage) + usage.wal_bytes >= self.max_size_bytes
     }
 
     /// Whether the spool has stopped accepting metrics.
@@ -138,7 +184,7 @@ impl SpoolLimits {
 }
 
 /// The part of `max_size_bytes` that remains after the WAL and the headroom for in-flight batches.
-pub fn close_at_bytes(max_size_bytes: u64) -> u64 {
+fn close_at_bytes(max_size_bytes: u64) -> u64 {
     max_size_bytes.saturating_sub(MARGIN_BYTES.min(max_size_bytes / 8) + log_bytes(max_size_bytes))
 }
 

@@ -1,0 +1,47 @@
+//! Stores a metric while its link is down, and delivers it after a restart.
+
+use std::error::Error;
+use std::path::Path;
+use std::sync::Arc;
+
+use forwarder::{Clock, Lane, Period, Receipt, Source as _};
+use spool::{Commit, RawBatch, Spool, SpoolConfig, SpoolHandle, SpoolSource};
+
+type Outcome = Result<(), Box<dyn Error>>;
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    with_spool(dir.path(), accept).await?;
+    with_spool(dir.path(), deliver).await
+}
+
+/// Opens the spool, runs `work`, and closes the spool again.
+async fn with_spool(dir: &Path, work: impl AsyncFnOnce(SpoolHandle) -> Outcome) -> Outcome {
+    let spool = Spool::open(SpoolConfig::with_one_link(dir, "us-east", "eu"), Clock::system().now())?;
+    let (handle, thread) = SpoolHandle::new(spool, Arc::new(()), Clock::system());
+    let stopped = thread.spawn()?;
+    // A long-running owner also calls `SpoolHandle::tick` once per second.
+    work(handle).await?;
+    Ok(stopped.await??)
+}
+
+async fn accept(spool: SpoolHandle) -> Outcome {
+    let batch =
+        RawBatch::of_content(b"web.load 0.5 1700000000\n".to_vec(), Period::at(Clock::system().now()));
+    let commit = Arc::<Commit>::default();
+    spool.append(vec![batch.seal(0)], Arc::clone(&commit), spool.slot().await);
+    // Once this returns, the metric survives a power failure.
+    Ok(commit.settled().await?)
+}
+
+async fn deliver(spool: SpoolHandle) -> Outcome {
+    let mut source = SpoolSource::new(spool.clone(), 0, Lane::Backlog);
+    let lease = source.lease().await?;
+    assert_eq!(lease.batch().lines(), 1);
+    // A sink issues the receipt once the next hop has the batch. Dropping the lease would requeue it.
+    let receipt = Receipt::of(&lease);
+    source.confirm(lease, receipt).await?;
+    assert_eq!(spool.read(|spool| spool.report()).await??.waiting_lines(), 0);
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! The space budget. It compares the pages that SQLite really uses with the limit and the disk (`limits`), and every
+//! writer asks it before the file grows (`budget`):
+//!
+//! | writer | asks |
+//! |---|---|
+//! | new metrics and dead letters | [`Spool::full_queues`] before they are read, [`Spool::claim_growth`] before the commit |
+//! | replay, move into a ring, salvage | [`Spool::make_space`] before each slice |
+//! | compaction, outage list, record trimming | [`Spool::may_write`] |
+//! | the rejected rest of a batch | [`budget::SpaceBudget::is_low`] |
+//! | verdicts, drops and the loss list, retry, move to a link | nothing: they drain the spool, and the reserve is for them |
+//!
+//! Space is always reclaimed in the same order (`reclaim`): compact, evict held batches, then block or drop as
+//! configured. `disk` handles a full disk.
+
+pub(crate) mod budget;
+pub(crate) mod disk;
+pub(crate) mod limits;
+pub(crate) mod reclaim;
+
+use std::sync::Arc;
+
+use forwarder::Wall;
+use rusqlite::Connection;
+
+use self::budget::{DiskSpace, Purpose};
+use self::limits::Usage;
+use crate::sqlite::PAGE_BYTES;
+use crate::tables::schema;
+use crate::tables::tally::{self, Account};
+use crate::{QueueConfig, Spool, SpoolError};
+
+/// The response to a request for space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Grant {
+    Now,
+    /// Space is still being reclaimed. Ask again after serving other work.
+    Soon,
+    /// The links have to deliver some of their backlog first.
+    AfterDelivery,
+}
+
+/// Measures the file, without its WAL. `spent` has the bytes of deleted batches per block.
+pub(crate) fn usage_of(
+    db: &Connection,
+    records_bytes: u64,
+    spent: impl Iterator<Item = u64> + Clone,
+) -> Result<Usage, rusqlite::Error> {
+    let (pages, free) = schema::page_counts(db)?;
+    Ok(Usage {
+        pages_bytes: pages.saturating_sub(free) * PAGE_BYTES,
+        wal_bytes: 0,
+        set_aside_bytes: tally::total(db, Account::Aside)?.file_bytes(),
+        held_bytes: tally::total(db, Account::Held)?.file_bytes(),
+        backlog_bytes: tally::total(db, Account::Backlog)?.file_bytes(),
+        records_bytes,
+        spent_bytes: spent.clone().sum(),
+        spent_in_one_block: spent.max().unwrap_or(0),
+    })
+}
+
+impl Spool {
+    /// Measures disk usage. This costs a tenth of a small commit, so the spool measures only when it needs the result.
+    pub(crate) fn measure(&mut self) {
+        // If the usage cannot be read, the next transaction reports the error.
+        if let Ok(usage) = self.usage() {
+            (self.budget.usage, self.budget.unmeasured_bytes) = (usage, 0);
+        }
+        self.disk.file.claim_log_index();
+    }
+
+    pub(crate) fn usage(&self) -> Result<Usage, rusqlite::Error> {
+        let usage = usage_of(&self.db, self.records.seen.file_bytes(), self.records.compactor.spent())?;
+        Ok(Usage { wal_bytes: self.disk.file.wal_bytes(), ..usage })
+    }
+
+    /// Whether one slice may be written for `purpose`. If so, its disk space is preallocated.
+    pub(crate) fn may_write(&mut self, purpose: Purpose) -> bool {
+        let disk = if purpose == Purpose::Bookkeeping { DiskSpace::Low } else { self.claim_slice() };
+        self.budget.grants(purpose, disk)
+    }
+
+    /// Like [`Self::may_write`], but first compacts and evicts to make space for the slice.
+    pub(crate) fn make_space(&mut self, purpose: Purpose, now: Wall) -> Result<Grant, SpoolError> {
+        self.measure();
+        let changes = self.db.total_changes();
+        for _ in 0..reclaim::steps_after_commit(0) {
+            if !self.reclaim(self.budget.limits.slice_bytes(), now)? {
+                return Ok(match self.may_write(purpose) {
+                    // The steps may have deleted batches that the caller has selected.
+                    true if self.db.total_changes() != changes => Grant::Soon,
+                    true => Grant::Now,
+                    false => Grant::AfterDelivery,
+                });
+            }
+        }
+        Ok(Grant::Soon)
+    }
+
+    /// Whether a command may add to the backlog of link number `link`. Half of the link's own limit stays free for
+    /// fresh metrics.
+    pub(crate) fn link_has_space(&self, link: usize) -> Result<bool, rusqlite::Error> {
+        let Some(max) = self.config.links[link].max_size_bytes else { return Ok(true) };
+        Ok(self.backlog_bytes(link)? <= max / 2)
+    }
+
+    /// File space used by the backlog of link number `link`. Fails if the file is too small to contain that much, so
+    /// that a corrupt tally cannot make a limit drop healthy batches.
+    pub(crate) fn backlog_bytes(&self, link: usize) -> Result<u64, rusqlite::Error> {
+        let backlog = tally::amount(&self.db, self.links[link].row, Account::Backlog)?;
+        let (pages, _) = schema::page_counts(&self.db)?;
+        if backlog.batches >= 0 && u64::try_from(backlog.bytes).is_ok_and(|bytes| bytes <= pages * PAGE_BYTES)
+        {
+            Ok(backlog.file_bytes())
+        } else {
+            Err(schema::corrupt("the counters show a larger backlog than the file can hold"))
+        }
+    }
+
+    /// Whether the spool has stopped accepting metrics, because of its limit or a full disk.
+    pub fn is_full(&self) -> bool {
+        self.budget.is_full()
+    }
+
+    /// Whether each queue is full, indexed by queue number. A queue is full if it is at its own limit or if
+    /// [`Self::is_full`] is true.
+    pub(crate) fn full_queues(&self) -> Arc<[bool]> {
+        let is_full = self.is_full();
+        let queues = self.config.queues.iter().enumerate();
+        queues.map(|(number, queue)| is_full || self.is_at_limit(number, queue)).collect()
+    }
+
+    fn is_at_limit(&self, number: usize, queue: &QueueConfig) -> bool {
+        let Some(limit) = queue.refuse_at_bytes else { return false };
+        let sets = self.config.link_sets.iter().filter(|set| set.queue == number);
+        // If the tallies cannot be read, the next transaction reports the error.
+        sets.flat_map(|set| &set.links)
+            .any(|&link| self.backlog_bytes(link).is_ok_and(|bytes| bytes >= limit))
+    }
+}

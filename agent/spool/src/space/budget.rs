@@ -1,0 +1,197 @@
+//! Decides what may be written and what must be reclaimed. Pure: the caller passes in the measurements.
+
+use std::collections::BTreeMap;
+
+use topology::model::WhenFull;
+
+use super::limits::{SpoolLimits, Usage};
+
+/// The space budget of one spool.
+#[derive(Debug)]
+pub(crate) struct SpaceBudget {
+    pub(crate) limits: SpoolLimits,
+    /// The usage, as last measured.
+    pub(crate) usage: Usage,
+    /// Bytes by which the usage may have grown since that measurement.
+    pub(crate) unmeasured_bytes: u64,
+    /// Whether the disk is full, so that the reserve is released.
+    pub(crate) is_disk_full: bool,
+    /// Whether new metrics have arrived since the spool was last within its limit. Only they justify drops.
+    pub(super) may_drop: bool,
+    /// Whether a move into a ring may use the headroom above the limit. That causes no drops, because the shards will
+    /// drain it.
+    pub(crate) is_headroom_lent: bool,
+    /// New file bytes per link that have not been checked against the link's own limit yet.
+    pub(super) incoming: BTreeMap<usize, u64>,
+    /// The size to which a link's held batches or backlog must shrink.
+    pub(super) link_targets: BTreeMap<LinkLimit, u64>,
+}
+
+/// A limit of one link, in the order in which they are enforced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum LinkLimit {
+    Held(usize),
+    Backlog(usize),
+}
+
+/// Why a background task or a command wants to write one slice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Records that can be written later.
+    Bookkeeping,
+    /// Compaction, which writes a new form of some batches before it frees the old one.
+    Rewrite,
+    /// A replay that requeues held batches without copying them.
+    Requeue,
+    /// A replay that copies held batches. `is_drained` is true if the earlier copies have been delivered.
+    Replay { is_drained: bool },
+    /// A move into a ring, or a salvage. Its source may be what fills the spool or the disk, so it can always proceed
+    /// at the pace of delivery.
+    Transfer { is_drained: bool },
+}
+
+/// How much space the disk has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DiskSpace {
+    Ample,
+    /// There is space for one slice.
+    Low,
+    /// The rest is needed to confirm deliveries.
+    Exhausted,
+}
+
+/// Whether compaction can free space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Compaction {
+    Ready,
+    /// It has to wait for a process that is reading the file.
+    Blocked,
+    Exhausted,
+}
+
+/// One slice of work that frees space. Sizes are in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reclaim {
+    Compact,
+    EvictHeld(u64),
+    ShrinkLink(LinkLimit, u64),
+    DropSetAside(u64),
+    DropOldest(u64),
+}
+
+impl SpaceBudget {
+    pub(crate) fn new(limits: SpoolLimits, is_disk_full: bool) -> Self {
+        Self {
+            limits,
+            usage: Usage::default(),
+            unmeasured_bytes: 0,
+            is_disk_full,
+            may_drop: false,
+            is_headroom_lent: false,
+            incoming: BTreeMap::new(),
+            link_targets: BTreeMap::new(),
+        }
+    }
+
+    /// Whether the spool has stopped accepting metrics.
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_disk_full || self.limits.is_full(self.usage)
+    }
+
+    pub(crate) fn excess_bytes(&self) -> u64 {
+        self.limits.excess_bytes(self.usage)
+    }
+
+    /// Whether the disk is full, or `wanted_bytes` more would exceed the soft limit.
+    pub(crate) fn is_low(&self, wanted_bytes: u64) -> bool {
+        self.is_disk_full || self.limits.soft_excess_bytes(self.usage_with(wanted_bytes)) > 0
+    }
+
+    /// Whether the next steps may drop batches.
+    pub(crate) fn is_shrinking(&self) -> bool {
+        self.may_drop && (self.excess_bytes() > 0 || !self.link_targets.is_empty())
+    }
+
+    /// Whether a reader is preventing the WAL from being reused.
+    pub(crate) fn is_log_long(&self) -> bool {
+        self.usage.wal_bytes > 2 * self.limits.log_bytes()
+    }
+
+    /// Whether a decision could depend on a new measurement.
+    pub(crate) fn needs_measurement(&self) -> bool {
+        self.is_low(self.unmeasured_bytes)
+            || self.is_full()
+            || self.unmeasured_bytes > self.limits.margin_bytes() / 4
+    }
+
+    /// Records that new metrics added `bytes` to the backlog of link number `link`.
+    pub(crate) fn ingested(&mut self, link: usize, bytes: u64) {
+        self.may_drop = true;
+        *self.incoming.entry(link).or_default() += bytes;
+    }
+
+    /// Applies the limit `max` of a link whose `backlog` has just grown by `incoming` bytes. The link drops at most
+    /// twice that much, so that it keeps the batches that an operator retries or moves to it.
+    pub(super) fn limit_backlog(&mut self, link: usize, max: u64, backlog: u64, incoming: u64) {
+        let target = self.link_targets.entry(LinkLimit::Backlog(link)).or_insert(backlog);
+        *target = backlog.saturating_sub(2 * incoming).min(*target).max(max);
+    }
+
+    /// Forgets the state of the links, because they were renumbered or an operator has added to their backlogs.
+    pub(crate) fn forget_links(&mut self) {
+        (self.incoming, self.link_targets) = Default::default();
+    }
+
+    /// Whether one slice may be written for `purpose`.
+    pub(super) fn grants(&self, purpose: Purpose, disk: DiskSpace) -> bool {
+        let slice_bytes = self.limits.slice_bytes();
+        let (fits, is_ample) =
+            (self.limits.fits_with_held(self.usage_with(slice_bytes)), disk == DiskSpace::Ample);
+        let can_write = disk != DiskSpace::Exhausted && !self.limits.is_full_of_log(self.usage);
+        match purpose {
+            Purpose::Bookkeeping => !self.is_disk_full,
+            Purpose::Rewrite => can_write && !self.is_log_long(),
+            Purpose::Requeue => can_write && self.limits.fits_with_held(self.usage),
+            Purpose::Replay { is_drained } => {
+                can_write && fits && (is_drained || is_ample && !self.is_low(slice_bytes))
+            }
+            Purpose::Transfer { is_drained } => can_write && (is_drained || is_ample && fits),
+        }
+    }
+
+    /// The next step when space is low or a link is over its limit: compact, evict held batches, then drop.
+    pub(super) fn next_step(
+        &self,
+        wanted_bytes: u64,
+        compaction: Compaction,
+        can_evict: bool,
+        link_excess: Option<(LinkLimit, u64)>,
+    ) -> Option<Reclaim> {
+        let Self { limits, usage, .. } = *self;
+        // Free a little more than necessary, so that not every commit is followed by another one.
+        let slice = |bytes: u64| (bytes + limits.slice_bytes() / 32).min(limits.slice_bytes());
+        let lent_bytes = if self.is_headroom_lent { limits.margin_bytes() } else { 0 };
+        let excess = self.excess_bytes().saturating_sub(lent_bytes);
+        let set_aside_excess = limits.set_aside_excess_bytes(usage);
+        if compaction == Compaction::Ready {
+            Some(Reclaim::Compact)
+        } else if can_evict && self.is_disk_full {
+            Some(Reclaim::EvictHeld(limits.slice_bytes()))
+        } else if can_evict && self.is_low(wanted_bytes) {
+            Some(Reclaim::EvictHeld(slice(limits.soft_excess_bytes(self.usage_with(wanted_bytes)))))
+        } else if compaction == Compaction::Blocked {
+            None
+        } else if let Some((limit, bytes)) = link_excess {
+            Some(Reclaim::ShrinkLink(limit, bytes.min(limits.slice_bytes())))
+        } else if set_aside_excess > 0 {
+            Some(Reclaim::DropSetAside(slice(set_aside_excess)))
+        } else {
+            (limits.when_full == WhenFull::DropOldest && self.may_drop && excess > 0)
+                .then(|| Reclaim::DropOldest(slice(excess)))
+        }
+    }
+
+    fn usage_with(&self, more_bytes: u64) -> Usage {
+        Usage { pages_bytes: self.usage.pages_bytes + more_bytes, ..self.usage }
+    }
+}

@@ -1,0 +1,124 @@
+//! Carries out the steps with which the budget frees space. Each step is one short transaction, followed by a
+//! measurement.
+
+use forwarder::Wall;
+
+use super::budget::{Compaction, LinkLimit, Purpose, Reclaim};
+use crate::tables::tally::{self, Account};
+use crate::tables::{held, schema};
+use crate::{Spool, SpoolError};
+
+/// Each commit is followed by up to this many steps, plus one per [`WEIGHT_PER_STEP`] of its batches.
+const STEPS_PER_COMMIT: usize = 4;
+/// A step compacts twelve times this much. The whole spool is therefore compacted before new metrics have filled the
+/// space above the soft limit.
+const WEIGHT_PER_STEP: usize = 64 * 1024;
+/// In a full spool, a link over its own limit drops batches as if it received this many bytes per second.
+const IDLE_INCOMING_BYTES: u64 = 4 * 1024 * 1024;
+
+/// How many steps may run before the next commit, after a commit of this batch `weight`. The delay applies backpressure
+/// to senders that are faster than compaction.
+pub(crate) fn steps_after_commit(weight: usize) -> usize {
+    STEPS_PER_COMMIT + weight / WEIGHT_PER_STEP
+}
+
+impl Spool {
+    /// Takes one step toward meeting all limits with `wanted_bytes` to spare. Returns false if there is nothing to do.
+    pub(crate) fn reclaim(&mut self, wanted_bytes: u64, now: Wall) -> Result<bool, SpoolError> {
+        let Some(step) = self.next_step(wanted_bytes)? else {
+            self.budget.may_drop = false;
+            return Ok(false);
+        };
+        tracing::debug!(?step, usage = ?self.budget.usage, "reclaiming space");
+        let freed = match step {
+            Reclaim::Compact => return self.compact_a_slice().map(|()| true),
+            Reclaim::EvictHeld(bytes) => self.transact(|it| it.evict_held(bytes))?,
+            Reclaim::ShrinkLink(LinkLimit::Held(link), bytes) => {
+                self.transact(|it| it.evict_held_of(link, bytes))?
+            }
+            Reclaim::ShrinkLink(LinkLimit::Backlog(link), bytes) => {
+                self.transact(|it| it.drop_oldest_of(link, bytes, now))?
+            }
+            Reclaim::DropSetAside(bytes) => self.transact(|it| it.drop_set_aside(bytes, now))?,
+            Reclaim::DropOldest(bytes) => self.transact(|it| it.drop_oldest(bytes, now))?,
+        };
+        self.measure();
+        // A replay may have pinned the batches, or the tallies may be corrupt.
+        match step {
+            _ if freed.batches > 0 => {}
+            Reclaim::ShrinkLink(limit, _) => _ = self.budget.link_targets.remove(&limit),
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn next_step(&mut self, wanted_bytes: u64) -> Result<Option<Reclaim>, SpoolError> {
+        let link_excess = self.link_excess()?;
+        // Only the running agent knows the limits.
+        if self.config.is_from_file || link_excess.is_none() && !self.budget.is_low(wanted_bytes) {
+            return Ok(None);
+        }
+        let compaction = if !self.hurry_compaction() {
+            Compaction::Exhausted
+        } else if self.may_write(Purpose::Rewrite) {
+            Compaction::Ready
+        } else if self.budget.is_disk_full {
+            Compaction::Exhausted
+        } else {
+            Compaction::Blocked
+        };
+        let can_evict = self.budget.usage.held_bytes > 0
+            && held::oldest(&self.db, &schema::link_rows(&self.db)?, &self.pinned())?.is_some();
+        Ok(self.budget.next_step(wanted_bytes, compaction, can_evict, link_excess))
+    }
+
+    /// The first link limit that is exceeded, and by how many bytes.
+    fn link_excess(&mut self) -> Result<Option<(LinkLimit, u64)>, SpoolError> {
+        while let Some((link, incoming)) = self.budget.incoming.pop_first() {
+            if let Some(max) = self.config.links[link].max_size_bytes {
+                // The link has not had a chance to send the new batches, so they do not count yet.
+                self.budget.limit_backlog(
+                    link,
+                    max.saturating_add(incoming),
+                    self.backlog_bytes(link)?,
+                    incoming,
+                );
+            }
+        }
+        while let Some((&limit, &target)) = self.budget.link_targets.first_key_value() {
+            let bytes = match limit {
+                LinkLimit::Held(link) => {
+                    tally::amount(&self.db, self.links[link].row, Account::Held)?.bytes.unsigned_abs()
+                }
+                LinkLimit::Backlog(link) => self.backlog_bytes(link)?,
+            };
+            if bytes > target {
+                return Ok(Some((limit, bytes - target)));
+            }
+            self.budget.link_targets.pop_first();
+        }
+        Ok(None)
+    }
+
+    /// Checks the limits that no commit checks. Call this about once per second.
+    pub(crate) fn tick_limits(&mut self) -> Result<(), SpoolError> {
+        let is_blocking = self.full_queues().contains(&true);
+        if is_blocking {
+            self.hurry_compaction();
+        }
+        // Nothing arrives at a full spool, so a limit on a dead link would never free it for the healthy links.
+        let starves_a_link = is_blocking && !self.report()?.behind_and_idle().1.is_empty();
+        for (link, config) in self.config.links.iter().enumerate() {
+            if let Some(max) = config.hold.and_then(|hold| hold.max_size_bytes) {
+                self.budget.link_targets.insert(LinkLimit::Held(link), max);
+            }
+            if let Some(max) = config.max_size_bytes.filter(|_| starves_a_link) {
+                self.budget.limit_backlog(link, max, self.backlog_bytes(link)?, IDLE_INCOMING_BYTES);
+            }
+        }
+        if self.budget.excess_bytes() == 0 && !self.links.iter().any(|link| link.leases.has_backlog()) {
+            self.budget.is_headroom_lent = false;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,309 @@
+//! Runs random operations on a nearly full spool and disk, and checks the promises of the space budget after each step.
+
+use std::fmt::Write as _;
+
+use fastrand::Rng;
+use tempfile::TempDir;
+
+use super::change::{all_of, verify};
+use super::hold::holding;
+use super::*;
+use crate::file::small_disk;
+use crate::leases::key_of;
+
+const KIB: u64 = 1024;
+const MAX_SIZE: u64 = 2048 * KIB;
+const SERIES: usize = 200;
+/// Lines per batch: tiny, typical and full.
+const BATCH_LINES: [usize; 3] = [10, 150, 1000];
+/// New metrics go to `a`, and in some spools to `b` as well. The two shards of the ring get only what is moved to them.
+const LINKS: &str = "forward: [{ to: a }, { to: b }, { graphite: { ring: [x:1, y:1], replicas: 2 } }]";
+/// The content that may stay uncompacted: less than one segment for each of the five possible sets of links.
+const UNCOMPACTED_MAX: u64 = 5 * 256 * KIB;
+
+#[derive(Debug, Clone, Copy)]
+enum Response {
+    Accept,
+    Reject,
+    AcceptOneLine,
+}
+
+struct Model {
+    spool: Option<Spool>,
+    dir: TempDir,
+    random: Rng,
+    lines: usize,
+    /// The lowest usage since the limit was lowered, as long as that is above the limit.
+    inherited_bytes: u64,
+}
+
+impl Model {
+    fn new(seed: u64, adjust: impl FnOnce(SpoolConfig) -> SpoolConfig) -> Self {
+        small_disk::SIZE.set(None);
+        let dir = tempfile::tempdir().unwrap();
+        let mut config =
+            SpoolConfig { max_size_bytes: Some(MAX_SIZE), ..links::spool_of(dir.path(), "", LINKS) };
+        config.links.iter_mut().for_each(|link| link.fresh_first = false);
+        config.link_sets = Vec::from_iter((0..4).map(|link| LinkSet { queue: 0, links: vec![link] }));
+        let spool = Spool::open(adjust(config), Wall(0)).unwrap();
+        Self { spool: Some(spool), dir, random: Rng::with_seed(seed), lines: 0, inherited_bytes: 0 }
+    }
+
+    fn spool(&mut self) -> &mut Spool {
+        self.spool.as_mut().unwrap()
+    }
+
+    fn count(&mut self, sql: &str) -> u64 {
+        self.spool().db.query_row(sql, [], |row| row.get(0)).unwrap()
+    }
+
+    /// The pages in use, read independently of the budget.
+    fn used_bytes(&mut self) -> u64 {
+        self.count(
+            "SELECT (page_count - freelist_count) * 4096 FROM pragma_page_count, pragma_freelist_count",
+        )
+    }
+
+    fn lines_in(&mut self, of: impl Fn(&LinkReport) -> Amount) -> i64 {
+        self.spool().report().unwrap().links.iter().map(|link| of(link).lines).sum()
+    }
+
+    /// Lines that the spool limit and the link limits have dropped.
+    fn dropped(&mut self) -> [i64; 2] {
+        [DropReason::SpoolLimit, DropReason::LinkLimit]
+            .map(|reason| self.lines_in(|link| link.dropped(reason)))
+    }
+
+    /// Runs `operation` and the background work that follows, and checks the invariants.
+    fn step<T>(&mut self, operation: impl FnOnce(&mut Spool) -> T) -> T {
+        let before = self.dropped();
+        let result = operation(self.spool());
+        work(self.spool());
+        let (dropped, used, limits) = (self.dropped(), self.used_bytes(), self.spool().budget.limits);
+        if dropped != before && !self.spool().is_disk_full() {
+            let sql = "SELECT coalesce(sum(raw_bytes), 0) FROM batch WHERE block IS NULL
+                       AND id IN (SELECT batch FROM delivery WHERE state <> 1)";
+            assert!(self.count(sql) < UNCOMPACTED_MAX, "compaction could have made space");
+        }
+        if dropped[0] > before[0] {
+            assert_eq!(limits.when_full, WhenFull::DropOldest);
+            assert_eq!(self.lines_in(|link| link.held), 0, "eviction could have made space");
+            assert!(used + 96 * KIB > limits.close_at_bytes, "too much was dropped: {used} bytes remain");
+        }
+        if dropped[1] > before[1] {
+            let left = self.spool().backlog_bytes(1).unwrap();
+            assert!(
+                Some(left + 32 * KIB) > self.spool().config.links[1].max_size_bytes,
+                "{left} bytes remain"
+            );
+        }
+        self.inherited_bytes = self.inherited_bytes.min(used + limits.margin_bytes());
+        let bound = self.inherited_bytes.max(limits.max_size_bytes) + limits.max_size_bytes / 8;
+        assert!(used <= bound, "{used} bytes in use: {:?}", self.spool().budget);
+        let reserve = std::fs::metadata(self.dir.path().join("spool.reserve")).map_or(0, |file| file.len());
+        let on_disk = small_disk::used_bytes(self.dir.path()) - reserve;
+        assert!(small_disk::SIZE.get().is_none_or(|size| on_disk <= size), "the reserve is used up");
+        result
+    }
+
+    /// A batch of counters that are reported every ten seconds.
+    fn batch(&mut self, lines: usize) -> Sealed {
+        let mut text = String::new();
+        for line in self.lines..self.lines + lines {
+            let (series, round) = (line % SERIES, line / SERIES);
+            let value = series * 7_777_777_777_777 + round * 100_000_000 + self.random.usize(..100_000_000);
+            writeln!(
+                text,
+                "web{}.if{}.octets {value} {}",
+                series / 9,
+                series % 9,
+                1_700_000_000 + 10 * round
+            )
+            .unwrap();
+        }
+        self.lines += lines;
+        raw(&text).seal(0)
+    }
+
+    /// Commits 3,000 lines as the spool thread would. Returns false if the spool applies backpressure.
+    fn ingest(&mut self, batch_lines: usize) -> bool {
+        if !self.spool().is_full() && self.spool().claim_growth().is_err() {
+            self.step(Spool::give_up_reserve);
+        }
+        if self.spool().is_full() {
+            return false;
+        }
+        let group = Vec::from_iter((0..3000 / batch_lines).map(|_| self.batch(batch_lines)));
+        self.step(|spool| {
+            spool.transact(|it| group.iter().try_for_each(|sealed| it.append(sealed))).unwrap()
+        });
+        true
+    }
+
+    /// Ingests until the spool blocks or drops.
+    fn fill(&mut self, batch_lines: usize) {
+        let [before, _] = self.dropped();
+        while self.ingest(batch_lines) && self.dropped()[0] == before {}
+    }
+
+    /// Sends some of the backlog of `link`. Returns false if it has none.
+    fn deliver(&mut self, link: usize, response: Response) -> bool {
+        self.step(|spool| {
+            let has_backlog = spool.links[link].leases.has_waiting(Lane::Backlog);
+            for leased in spool.lease(link, Lane::Backlog, 512 * 1024).unwrap() {
+                let (mut lines, reason) = (Vec::new(), "no".to_owned());
+                leased.batch.append_lines(&mut lines).unwrap();
+                let left = lines.split_off(memchr::memchr(b'\n', &lines).unwrap() + 1).into();
+                let verdict = match response {
+                    Response::Accept => Verdict::Delivered,
+                    Response::Reject => Verdict::SetAside(reason),
+                    Response::AcceptOneLine => Verdict::TakenInPart { left, reason },
+                };
+                let rows = spool.links[link].leases.end(key_of(leased.first)).unwrap();
+                spool.transact(|it| it.settle(link, rows, &verdict)).unwrap();
+            }
+            has_backlog
+        })
+    }
+
+    /// Runs a command until it is done or has to wait. Returns whether it is done.
+    fn command(&mut self, change: Change) -> bool {
+        let mut progress = self.spool().begin_change(change).unwrap();
+        while self.step(|spool| spool.change_slice(&mut progress, Wall(0)).unwrap()) {}
+        progress.into_touched().is_ok_and(|touched| touched.iter().all(|it| !it.is_unfinished))
+    }
+
+    fn move_to(&mut self, target: &str) -> bool {
+        self.command(all_of("a", ChangeAction::MoveTo(target.to_owned())))
+    }
+
+    fn reload(&mut self, max_size_bytes: u64) {
+        self.inherited_bytes = self.used_bytes() + self.spool().budget.limits.margin_bytes();
+        let config = SpoolConfig { max_size_bytes: Some(max_size_bytes), ..self.spool().config.clone() };
+        self.step(|spool| spool.reconfigure(config, &[]).unwrap());
+    }
+
+    /// Another program takes all but `free_bytes` of the disk.
+    fn fill_disk(&mut self, free_bytes: u64) {
+        small_disk::SIZE
+            .set(small_disk::SIZE.get().or(Some(small_disk::used_bytes(self.dir.path()) + free_bytes)));
+    }
+
+    fn tick(&mut self, seconds: usize) {
+        (0..seconds).for_each(|_| self.step(|spool| spool.tick(at(0), || false).unwrap()));
+    }
+
+    fn random_operation(&mut self) {
+        let mut random = self.random.fork();
+        let (batch_lines, times) = (random.choice(BATCH_LINES).unwrap(), random.usize(1..20));
+        let mut deliver = |link, response| (0..times).for_each(|_| _ = self.deliver(link, response));
+        match random.u8(..20) {
+            0..3 => deliver(0, Response::Accept),
+            3..5 => deliver(random.usize(1..4), Response::Accept),
+            5 => deliver(0, Response::Reject),
+            6 => deliver(0, Response::AcceptOneLine),
+            7..9 => (0..times).for_each(|_| _ = self.ingest(batch_lines)),
+            9 => self.fill(batch_lines),
+            10 => self.tick(times),
+            11 => _ = self.command(replay_space::replay_all(random.bool().then_some("web1*.**"))),
+            12 => _ = self.move_to("graphite"),
+            13 => _ = self.move_to("b"),
+            14 => _ = self.command(all_of("a", ChangeAction::Retry)),
+            15 => _ = self.command(all_of("b", ChangeAction::Discard)),
+            16 => self.reload(random.u64(MAX_SIZE / 4 * 3..=MAX_SIZE)),
+            17 => self.fill_disk(random.u64(..256 * KIB)),
+            18 => {
+                small_disk::SIZE.set(None);
+                self.tick(1);
+            }
+            _ => {
+                let config = self.spool.take().unwrap().config.clone();
+                self.spool = Some(Spool::open(config, Wall(0)).unwrap());
+            }
+        }
+    }
+
+    /// Drains `a` through the ring, which needs the most space, and all other links directly.
+    fn drain(mut self) {
+        loop {
+            let is_moved = self.move_to("graphite");
+            if (1..4).filter(|&link| self.deliver(link, Response::Accept)).count() == 0 {
+                assert!(is_moved, "the move is stuck: {:?}", self.spool().budget);
+                break;
+            }
+        }
+        assert_eq!(self.lines_in(|link| link.backlog.plus(link.aside)), 0);
+        verify(self.dir.path());
+    }
+}
+
+fn dropping(config: SpoolConfig) -> SpoolConfig {
+    SpoolConfig { when_full: WhenFull::DropOldest, ..config }
+}
+
+/// The low bits of the seed select the configuration.
+fn run(seed: u64) {
+    println!("seed {seed}");
+    let mut model = Model::new(seed, |mut config| {
+        config.link_sets[0].links.extend((seed & 4 != 0).then_some(1));
+        config.links[1].max_size_bytes = (seed & 8 != 0).then_some(MAX_SIZE / 2);
+        let config = if seed & 1 == 0 { dropping(config) } else { config };
+        if seed & 2 == 0 { holding(config) } else { config }
+    });
+    let batch_lines = model.random.choice(BATCH_LINES).unwrap();
+    model.fill(batch_lines);
+    (0..25).for_each(|_| model.random_operation());
+    model.drain();
+}
+
+#[test]
+fn random_operations_keep_the_budget() {
+    match std::env::var("PACKETBOAT_SEED") {
+        Ok(seed) => run(seed.parse().unwrap()),
+        Err(_) => (0..crate::cases::scaled(16).into()).for_each(run),
+    }
+}
+
+#[test]
+fn a_lower_limit_drops_about_what_an_inspection_predicts() {
+    let mut model = Model::new(0, |config| SpoolConfig { max_size_bytes: Some(1 << 32), ..dropping(config) });
+    while model.used_bytes() < MAX_SIZE / 8 * 5 {
+        model.ingest(10);
+        model.spool().compact_all();
+    }
+    let (usage, limits) = (
+        Inspection::open_own(model.dir.path()).unwrap().usage().unwrap(),
+        SpoolLimits::of_size(MAX_SIZE / 2, WhenFull::DropOldest),
+    );
+    let predicted = model.lines as u64 * limits.excess_bytes(usage) / limits.needed_bytes(usage);
+    model.reload(MAX_SIZE / 2);
+    let fresh = model.batch(1);
+    model.step(|spool| ingest(spool, &fresh));
+    let dropped = model.dropped()[0].unsigned_abs();
+    assert!(dropped.abs_diff(predicted) < predicted / 5, "{dropped} dropped, {predicted} predicted");
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn a_move_into_a_ring_drains_a_full_disk_without_using_up_the_reserve() {
+    let mut model = Model::new(0, |config| SpoolConfig { max_size_bytes: Some(4 * MAX_SIZE), ..config });
+    (0..60).for_each(|_| _ = model.ingest(1000));
+    model.tick(12);
+    model.fill_disk(0);
+    assert!(!model.move_to("graphite"), "the move waits for the shards");
+    model.drain();
+}
+
+#[test]
+fn held_batches_are_compacted_like_a_backlog() {
+    let [backlog, held] = [false, true].map(|is_delivered| {
+        let mut model = Model::new(0, holding);
+        for _ in 0..6 {
+            model.ingest(1000);
+            while is_delivered && model.deliver(0, Response::Accept) {}
+        }
+        model.tick(12);
+        model.count("SELECT count(*) FROM batch WHERE block IS NOT NULL")
+    });
+    assert_eq!([backlog, held], [18; 2]);
+}

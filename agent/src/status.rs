@@ -290,7 +290,7 @@ impl ForecastShown {
     pub(crate) fn of(forecast: &Forecast, spool: &Report, now: Reading) -> Self {
         // The rates are too volatile for a forecast when a spool has only just started to fill.
         let has_backlog = spool.oldest().is_some_and(|oldest| now.wall.since(oldest) >= FILLS_AFTER);
-        let is_filling = has_backlog || forecast::needed_bytes(spool) >= spool.limit_bytes / 10;
+        let is_filling = has_backlog || spool.needed_bytes() >= spool.limit_bytes / 10;
         let drain = |name: &str| Some((name.to_owned(), whole(forecast.drain_seconds(name))?));
         let links =
             spool.links.iter().filter(|it| it.oldest_ms.is_none_or(|at| now.wall.since(at) >= DRAINS_AFTER));

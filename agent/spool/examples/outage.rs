@@ -3,9 +3,10 @@
 use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use forwarder::{Clock, Lane, Period, Receipt, Source as _};
-use spool::{Commit, RawBatch, Spool, SpoolConfig, SpoolHandle, SpoolSource};
+use forwarder::{Clock, LinkObserver, Period};
+use spool::{Commit, LinkIndex, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle, Subscribers};
 
 type Outcome = Result<(), Box<dyn Error>>;
 
@@ -36,12 +37,26 @@ async fn accept(spool: SpoolHandle) -> Outcome {
 }
 
 async fn deliver(spool: SpoolHandle) -> Outcome {
-    let mut source = SpoolSource::new(spool.clone(), 0, Lane::Backlog);
-    let lease = source.lease().await?;
-    assert_eq!(lease.batch().lines(), 1);
-    // A sink issues the receipt once the next hop has the batch. Dropping the lease would requeue it.
-    let receipt = Receipt::of(&lease);
-    source.confirm(lease, receipt).await?;
+    let subscribers = Subscribers::new(
+        spool.clone(),
+        LinkIndex::FIRST,
+        SUBSCRIBER_BACKOFF,
+        Arc::new(NoMetrics),
+        Clock::system(),
+    );
+    let (delivery, batch) = subscribers.lease().await?;
+    assert_eq!(batch.lines(), 1);
+    // Confirm once the next hop has the batch. Dropping the delivery would requeue it.
+    delivery.confirm()?;
     assert_eq!(spool.read(|spool| spool.report()).await??.waiting_lines(), 0);
     Ok(())
+}
+
+/// Ignores the link events that an agent exports as self-metrics.
+struct NoMetrics;
+
+impl LinkObserver for NoMetrics {
+    fn link_up(&self, _up: bool) {}
+    fn reconnected(&self) {}
+    fn confirmed(&self, _lines: u64, _since_sent: Duration, _age: Duration) {}
 }

@@ -10,6 +10,8 @@
 use forwarder::crc::crc32c;
 use forwarder::series_code::{Decoder, Encoder};
 
+use crate::ids::BatchId;
+
 /// Format limit on the number of segments per block.
 pub(super) const SEGMENTS_MAX: i64 = 1024;
 /// Format limit on the size of a block's series dictionary.
@@ -21,7 +23,7 @@ const CONTENT_BYTES_MAX: usize = 4 * 1024 * 1024;
 #[derive(Debug)]
 pub(super) struct Segment {
     /// Its last batch.
-    pub(super) last: i64,
+    pub(super) last: BatchId,
     pub(super) checksum: u32,
     pub(super) bytes: Vec<u8>,
 }
@@ -30,13 +32,17 @@ pub(super) struct Segment {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Contents {
     /// The id and content length of each batch.
-    batches: Vec<(i64, usize)>,
+    batches: Vec<(BatchId, usize)>,
     bytes: Vec<u8>,
 }
 
 impl Contents {
     /// Adds a batch whose content `append` writes. Returns the content length, or `None` if `append` fails.
-    pub(super) fn push(&mut self, id: i64, append: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> Option<usize> {
+    pub(super) fn push(
+        &mut self,
+        id: BatchId,
+        append: impl FnOnce(&mut Vec<u8>) -> Option<()>,
+    ) -> Option<usize> {
         let start = self.bytes.len();
         if append(&mut self.bytes).is_none() {
             self.bytes.truncate(start);
@@ -47,12 +53,12 @@ impl Contents {
     }
 
     /// The id of the first batch.
-    pub(super) fn first(&self) -> i64 {
-        self.batches.first().map_or(0, |&(id, _)| id)
+    pub(super) fn first(&self) -> BatchId {
+        self.batches.first().map_or(BatchId::NONE, |&(id, _)| id)
     }
 
     /// The id and the content of each batch.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (i64, &[u8])> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (BatchId, &[u8])> {
         let mut rest = &self.bytes[..];
         self.batches.iter().map_while(move |&(id, bytes)| Some((id, rest.split_off(..bytes)?)))
     }
@@ -61,20 +67,20 @@ impl Contents {
 /// Reads the segments of one block in order.
 #[derive(Debug)]
 pub(super) struct BlockReader {
-    pub(super) block: i64,
+    pub(super) block: BatchId,
     /// Number of segments read so far.
     pub(super) segments: i64,
     /// The last batch read so far. `checksum` covers the same segments.
-    pub(super) last: i64,
+    pub(super) last: BatchId,
     checksum: u32,
     decoder: Decoder,
 }
 
 impl BlockReader {
-    pub(super) fn new(block: i64) -> Self {
+    pub(super) fn new(block: BatchId) -> Self {
         let mut decoder = Decoder::default();
         decoder.grant(TABLE_BYTES_MAX);
-        Self { block, segments: 0, last: 0, checksum: crc32c(&block.to_le_bytes()), decoder }
+        Self { block, segments: 0, last: BatchId::NONE, checksum: crc32c(&block.0.to_le_bytes()), decoder }
     }
 
     pub(super) fn table_bytes(&self) -> usize {
@@ -124,7 +130,7 @@ pub(super) struct BlockWriter {
 
 impl BlockWriter {
     /// `block` is the id of the first batch.
-    pub(super) fn new(block: i64) -> Self {
+    pub(super) fn new(block: BatchId) -> Self {
         Self { encoder: Encoder::default(), ungranted: TABLE_BYTES_MAX, reader: BlockReader::new(block) }
     }
 
@@ -164,26 +170,26 @@ mod tests {
 
     fn contents(id: i64, lines: &str) -> Contents {
         let mut contents = Contents::default();
-        contents.push(id, |content| content.write_all(lines.as_bytes()).ok());
+        contents.push(BatchId(id), |content| content.write_all(lines.as_bytes()).ok());
         contents
     }
 
     /// Its values are deltas against the missing segment.
     #[test]
     fn a_segment_is_not_read_without_an_earlier_one() {
-        let mut writer = BlockWriter::new(7);
+        let mut writer = BlockWriter::new(BatchId(7));
         let [first, _, third] = [(7, "a 1 1\n"), (8, "a 5 2\n"), (9, "a 6 3\n")]
             .map(|(id, lines)| writer.write(&contents(id, lines), 1000).unwrap());
-        let mut reader = BlockReader::new(7);
+        let mut reader = BlockReader::new(BatchId(7));
         assert_eq!(reader.read(&first), Some(contents(7, "a 1 1\n")));
         assert_eq!(reader.read(&third), None);
-        assert_eq!(BlockReader::new(6).read(&first), None);
+        assert_eq!(BlockReader::new(BatchId(6)).read(&first), None);
     }
 
     #[test]
     fn the_dictionary_stays_within_its_memory() {
         let lines: String = (0..1000).map(|host| format!("host{host}.load 1 1\n")).collect();
-        let mut writer = BlockWriter::new(1);
+        let mut writer = BlockWriter::new(BatchId(1));
         writer.write(&contents(1, &lines), 10_000).unwrap();
         writer.write(&contents(2, &lines), 0).unwrap();
         assert!((9000..=10_000).contains(&writer.table_bytes()));

@@ -8,16 +8,20 @@ mod ring;
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use forwarder::Wall;
 use forwarder::humanize::grouped;
-use forwarder::{Period, Wall};
-use rusqlite::{Connection, params};
+use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use topology::model::{PatternError, ShardLink};
 
+use crate::ids::DeliveryState::{self, Aside, Held, Waiting};
+use crate::ids::{BatchId, LinkId};
 use crate::space::Grant;
 use crate::tables::bodies::BodyReader;
-use crate::tables::schema::{self, ASIDE, HELD, Names, StoredLink, WAITING};
-use crate::{DropReason, LinkConfig, Spool, SpoolClosed, SpoolError, sqlite};
+use crate::tables::deliveries::{self, FoundDelivery};
+use crate::tables::links::{self, StoredLink};
+use crate::tables::names::Names;
+use crate::{DropReason, LinkConfig, Spool, SpoolClosed, SpoolError};
 use replay::Replay;
 use ring::RingMove;
 
@@ -115,11 +119,11 @@ pub struct ChangeProgress {
     is_dry_run: bool,
     accepted_before: Wall,
     /// The remaining delivery lists, each as a link name and a delivery state. The last entry is processed next.
-    lists: Vec<(String, i64)>,
+    lists: Vec<(String, DeliveryState)>,
     /// The last batch processed in the current list.
-    after: i64,
+    after: BatchId,
     /// The newest batch when the change started. Later batches are not affected.
-    last: i64,
+    last: BatchId,
     touched: Vec<Touched>,
 }
 
@@ -200,32 +204,17 @@ pub enum ChangeError {
     Closed(#[from] SpoolClosed),
 }
 
-/// A delivery that a slice examines.
-struct FoundDelivery {
-    link: i64,
-    state: i64,
-    batch: i64,
-    lines: u64,
-    accepted_at: Period,
-    raw_bytes: u64,
-    block: Option<i64>,
-    /// When the next hop confirmed it, if the link holds it.
-    confirmed_at: Option<Wall>,
-    /// The markers left by earlier replays, if the link holds it.
-    marks: String,
-}
-
 /// The deliveries that one step of a change affects.
 #[derive(Default)]
 struct Slice {
     selected: Vec<FoundDelivery>,
     /// The batch after which the next slice starts, or `None` at the end of the list.
-    next: Option<i64>,
+    next: Option<BatchId>,
 }
 
 /// Reports which batches `change` would affect, without writing to the file.
 pub(super) fn dry_run(db: &Connection, change: Change) -> Result<Vec<Touched>, ChangeError> {
-    let mut progress = ChangeProgress::begin(db, &[], Change { is_dry_run: true, ..change }, i64::MAX)?;
+    let mut progress = ChangeProgress::begin(db, &[], Change { is_dry_run: true, ..change }, BatchId::MAX)?;
     let (mut names, mut bodies) = (Names::default(), BodyReader::default());
     loop {
         let mut slice = progress.select(db, u64::MAX)?;
@@ -253,9 +242,14 @@ fn check_move(from: &StoredLink, to: &str, other: &str) -> Result<(), ChangeErro
 }
 
 impl ChangeProgress {
-    fn begin(db: &Connection, links: &[LinkConfig], change: Change, last: i64) -> Result<Self, ChangeError> {
+    fn begin(
+        db: &Connection,
+        links: &[LinkConfig],
+        change: Change,
+        last: BatchId,
+    ) -> Result<Self, ChangeError> {
         let Change { selection, action, is_dry_run } = change;
-        let known = schema::links(db).map_err(SpoolError::from)?;
+        let known = links::all(db).map_err(SpoolError::from)?;
         let find = |name: &String, offered| {
             known
                 .iter()
@@ -288,9 +282,9 @@ impl ChangeProgress {
             only.map_or(Ok(()), |from| check_move(from, target, &to.queue))?;
         }
         let replay = Replay::of(&action)?;
-        let states = [(selection.set_aside, ASIDE), (selection.waiting, WAITING), (replay.is_some(), HELD)];
+        let states = [(selection.set_aside, Aside), (selection.waiting, Waiting), (replay.is_some(), Held)];
         let states = states.into_iter().filter(|(is_selected, _)| *is_selected);
-        let links = known.iter().rev().filter(|link| only.is_none_or(|only| only.row == link.row));
+        let links = known.iter().rev().filter(|link| only.is_none_or(|only| only.id == link.id));
         // A replay skips links that are not in the topology, because their batches would never be sent.
         let links = links.filter(|link| link.is_declared || replay.is_none());
         let lists =
@@ -302,7 +296,7 @@ impl ChangeProgress {
             is_dry_run,
             accepted_before: selection.accepted_before_ms.unwrap_or(Wall::MAX),
             lists,
-            after: 0,
+            after: BatchId::NONE,
             last,
             touched: Vec::new(),
         })
@@ -312,9 +306,9 @@ impl ChangeProgress {
     fn select(&self, db: &Connection, bytes_max: u64) -> Result<Slice, SpoolError> {
         let Some((link, state)) = self.lists.last() else { return Ok(Slice::default()) };
         // The link is looked up by name each time, because the file may have been replaced since the last slice.
-        let Some(row) = schema::link_of_name(db, link)? else { return Ok(Slice::default()) };
+        let Some(link) = links::id_of(db, link)? else { return Ok(Slice::default()) };
         let at_once = if self.is_dry_run && !self.reads_lines() { SCANNED_AT_ONCE } else { CHANGED_AT_ONCE };
-        let mut selected = self.find(db, (row, *state), at_once)?;
+        let mut selected = deliveries::find(db, link, *state, self.after, self.last, at_once)?;
         let mut next = selected.get(at_once - 1).map(|last| last.batch);
         selected.retain(|found| found.accepted_at.last < self.accepted_before);
         if let Some(replay) = &self.replay {
@@ -340,40 +334,11 @@ impl ChangeProgress {
         }
     }
 
-    fn find(
-        &self,
-        db: &Connection,
-        list: (i64, i64),
-        at_once: usize,
-    ) -> Result<Vec<FoundDelivery>, SpoolError> {
-        let (link, state) = list;
-        let mut found = db.prepare_cached(
-            "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, confirmed_ms, coalesce(reason, ''), abs(raw_bytes), block
-             FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
-             WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch > ?3 AND delivery.batch <= ?4
-             ORDER BY delivery.batch LIMIT ?5",
-        )?;
-        let found = found.query_map(params![link, state, self.after, self.last, at_once], |row| {
-            Ok(FoundDelivery {
-                link,
-                state,
-                batch: row.get(0)?,
-                lines: row.get(1)?,
-                accepted_at: Period::from_ms(row.get(2)?, row.get(3)?),
-                confirmed_at: sqlite::optional_time(row, 4)?,
-                marks: row.get(5)?,
-                raw_bytes: row.get(6)?,
-                block: row.get(7)?,
-            })
-        })?;
-        Ok(found.collect::<Result<_, _>>()?)
-    }
-
     /// Advances past `slice`. Returns whether there is more to do.
     fn pass(&mut self, slice: &Slice) -> bool {
         let Some((link, _)) = self.lists.last().cloned() else { return false };
         slice.selected.iter().filter(|found| found.lines > 0).for_each(|found| self.touch(&link, found));
-        self.after = slice.next.unwrap_or(0);
+        self.after = slice.next.unwrap_or(BatchId::NONE);
         if slice.next.is_none() {
             self.lists.pop();
             self.replay.iter_mut().for_each(Replay::begin_list);
@@ -426,7 +391,8 @@ impl ChangeProgress {
 impl Spool {
     /// Prepares a change. [`Self::change_slice`] then applies it slice by slice.
     pub fn begin_change(&mut self, change: Change) -> Result<ChangeProgress, ChangeError> {
-        let progress = ChangeProgress::begin(&self.db, &self.config.links, change, self.records.next_id - 1)?;
+        let progress =
+            ChangeProgress::begin(&self.db, &self.config.links, change, self.records.next_id.previous())?;
         if let Some(replay) = progress.replay.as_ref().filter(|_| !progress.is_dry_run) {
             self.pin(*replay.confirmed.start())?;
         }
@@ -474,11 +440,14 @@ impl Spool {
             ChangeAction::Retry => {
                 // Batches that are not set aside are already queued.
                 let set_aside: Vec<&FoundDelivery> =
-                    found.iter().filter(|found| found.state == ASIDE).collect();
+                    found.iter().filter(|found| found.state == Aside).collect();
                 let Some(first) = set_aside.first() else { return Ok(()) };
-                self.wait_again(first.link, &set_aside.iter().map(|found| found.batch).collect::<Vec<i64>>())
+                self.wait_again(
+                    first.link,
+                    &set_aside.iter().map(|found| found.batch).collect::<Vec<BatchId>>(),
+                )
             }
-            ChangeAction::MoveTo(target) => match schema::link_of_name(&self.db, target)? {
+            ChangeAction::MoveTo(target) => match links::id_of(&self.db, target)? {
                 Some(target) => self.move_to(target, found),
                 None => Ok(()),
             },
@@ -487,16 +456,16 @@ impl Spool {
         }
     }
 
-    /// Moves batches to the backlog of the link in row `target`.
-    fn move_to(&mut self, target: i64, found: &[FoundDelivery]) -> Result<(), SpoolError> {
+    /// Moves batches to the backlog of `target`.
+    fn move_to(&mut self, target: LinkId, found: &[FoundDelivery]) -> Result<(), SpoolError> {
         let (Some(first), Some(last)) = (found.first(), found.last()) else { return Ok(()) };
         self.transact(|transaction| {
             let mut found = found.iter();
             found
                 .try_for_each(|found| transaction.move_delivery(found.link, target, found.state, found.batch))
         })?;
-        self.note_requeued(Some(first.batch).filter(|_| first.state == ASIDE));
-        if let Some(link) = self.links.iter().find(|link| link.row == target) {
+        self.note_requeued(Some(first.batch).filter(|_| first.state == Aside));
+        if let Some(link) = self.links.iter().find(|link| link.id == target) {
             link.leases.added(first.batch, last.batch);
         }
         Ok(())

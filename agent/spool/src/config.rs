@@ -7,6 +7,8 @@ use std::time::Duration;
 use forwarder::humanize::ShellWord;
 use topology::model::{Hold, LinkFilter, RingPlace, ShardLink, WhenFull};
 
+use crate::ids::LinkIndex;
+
 /// The spool configuration. Its names come from a validated topology.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SpoolConfig {
@@ -42,7 +44,7 @@ impl SpoolConfig {
             node: node.to_owned(),
             queues: vec![QueueConfig { name: "/queue/graphite".to_owned(), refuse_at_bytes: None }],
             links: vec![LinkConfig { name: link.to_owned(), ..LinkConfig::default() }],
-            link_sets: vec![LinkSet { queue: 0, links: vec![0] }],
+            link_sets: vec![LinkSet { queue: 0, links: vec![LinkIndex::FIRST] }],
             gathered: Vec::new(),
             nodes: None,
             max_size_bytes: Some(64 << 20),
@@ -53,19 +55,19 @@ impl SpoolConfig {
 
     /// The index of a link set that contains `link`. Every link is in at least one set, and all its sets carry the same
     /// queue.
-    pub(super) fn set_of(&self, link: usize) -> usize {
+    pub(super) fn set_of(&self, link: LinkIndex) -> usize {
         self.link_sets.iter().position(|set| set.links.contains(&link)).unwrap_or(0)
     }
 
-    /// The name of the queue that link number `link` carries.
-    pub(super) fn queue_of(&self, link: usize) -> &str {
+    /// The name of the queue that `link` carries.
+    pub(super) fn queue_of(&self, link: LinkIndex) -> &str {
         &self.queues[self.link_sets.get(self.set_of(link)).map_or(0, |set| set.queue)].name
     }
 
     /// The command that moves the orphaned backlog of `from`. Its target is the placeholder `LINK` unless `queue` has
     /// exactly one link or ring. Also returns the valid values for `LINK`.
     pub(super) fn move_command(&self, from: &str, queue: &str) -> (String, Vec<String>) {
-        let links = self.links.iter().enumerate().filter(|(link, _)| self.queue_of(*link) == queue);
+        let links = LinkIndex::enumerate(&self.links).filter(|(link, _)| self.queue_of(*link) == queue);
         let of_queue = ShardLink::targets(links.map(|(_, it)| &*it.name));
         let (to, choices) = match &*of_queue {
             [only] => (&**only, Vec::new()),
@@ -92,8 +94,8 @@ pub struct QueueConfig {
 pub struct LinkSet {
     /// Index into [`SpoolConfig::queues`].
     pub queue: usize,
-    /// Indices into [`SpoolConfig::links`].
-    pub links: Vec<usize>,
+    /// The links.
+    pub links: Vec<LinkIndex>,
 }
 
 /// A backlog name, as stored in the spool and shown by the HTTP endpoints.

@@ -1,11 +1,11 @@
 //! The spool directory. This module locks it for a single owner, opens the database, and replaces a corrupt database.
 
+pub(super) mod corrupt;
 pub(super) mod durable;
 pub(super) mod header;
+mod inner_pages;
 pub(super) mod log;
-pub(super) mod opened;
 pub(super) mod reserve;
-pub(super) mod siblings;
 #[cfg(test)]
 pub(super) mod small_disk;
 
@@ -22,8 +22,10 @@ use rustix::io::Errno;
 use crate::file::durable::fsync;
 use crate::file::header::Header;
 use crate::file::log::LogFiles;
+use crate::ids::BatchId;
 use crate::sqlite::{self, BUSY_TIMEOUT, is_disk_full, with_suffix};
-use crate::{salvage, tables::migration, tables::schema};
+use crate::tables::salvage::progress;
+use crate::tables::{migration, schema};
 
 const DATABASE: &str = "spool.db";
 const LOCK: &str = "spool.lock";
@@ -293,8 +295,8 @@ impl SpoolFile {
     pub(super) fn copy(&self, db: &Connection) -> Result<PathBuf, OpenError> {
         let new = self.dir.join(format!("{DATABASE}.new"));
         drop(fs::remove_file(&new));
-        let copied = db.execute("VACUUM INTO ?1", [new.to_string_lossy()]);
-        let copied = copied.map_err(|cause| OpenError::sqlite(&new, cause)).and_then(|_| {
+        let copied = sqlite::vacuum_into(db, &new);
+        let copied = copied.map_err(|cause| OpenError::sqlite(&new, cause)).and_then(|()| {
             File::open(&new).and_then(|file| fsync(&file)).map_err(|cause| OpenError::io(&new, cause))
         });
         if copied.is_err() {
@@ -349,18 +351,18 @@ impl SpoolFile {
     /// Renames the corrupt database to a timestamped name and opens a new database in its place. The new database
     /// records what to copy from the old one (see `salvage`). `last` is an upper bound on the batch ids. After a crash
     /// at any point, either the corrupt file is still in place or the next startup installs the replacement.
-    pub(super) fn replace_corrupt(&mut self, now: Wall, last: i64) -> Result<Connection, OpenError> {
+    pub(super) fn replace_corrupt(&mut self, now: Wall, last: BatchId) -> Result<Connection, OpenError> {
         let path = self.database();
         // SQLite has closed the database. The WAL's disk space is freed only when its last descriptor is closed.
         self.log = None;
         let mut names = (now.0..).map(|ms| format!("{DATABASE}.corrupt-{ms}"));
         let aside = names.find(|name| !self.dir.join(name).exists()).unwrap_or_default();
         let new = self.create()?;
-        if !salvage::has_tables(&path).map_err(|cause| OpenError::sqlite(&path, cause))? {
+        if !corrupt::has_tables(&path).map_err(|cause| OpenError::sqlite(&path, cause))? {
             header::restore(&path, &new).map_err(|cause| OpenError::io(&path, cause))?;
         }
-        let begun =
-            Connection::open(&new).and_then(|mut db| salvage::begin(&path, &mut db, &aside, last, now));
+        let begun = Connection::open(&new)
+            .and_then(|mut db| corrupt::begin_salvage(&path, &mut db, &aside, last, now));
         begun.map_err(|cause| OpenError::sqlite(&new, cause))?;
         let replacement = self.dir.join(REPLACEMENT);
         self.rename(&new, &replacement)?;
@@ -375,7 +377,7 @@ impl SpoolFile {
     /// Renames the corrupt database and its WAL, if they still exist, and moves `replacement` into place.
     fn put_in_place(&self, replacement: &Path) -> Result<(), OpenError> {
         let path = self.database();
-        let name = Connection::open(replacement).and_then(|db| salvage::replaced_by(&db));
+        let name = Connection::open(replacement).and_then(|db| progress::replaced_by(&db));
         let aside = self.dir.join(name.map_err(|cause| OpenError::sqlite(replacement, cause))?);
         for suffix in ["", "-wal"] {
             let (from, to) = (with_suffix(&path, suffix), with_suffix(&aside, suffix));
@@ -428,8 +430,8 @@ impl SpoolFile {
 
 /// An upper bound for the ids of batches at `now`, for a file whose ids cannot be read. Each batch takes
 /// more than a microsecond to commit, so there are fewer batches than microseconds since the Unix epoch.
-pub(super) fn last_id(now: Wall) -> i64 {
-    (now.0 << 20).max(1 << 40)
+pub(super) fn last_id(now: Wall) -> BatchId {
+    BatchId((now.0 << 20).max(1 << 40))
 }
 
 /// The path of the database in `dir`.

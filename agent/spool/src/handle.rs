@@ -25,15 +25,17 @@ use tokio::time::{Instant, sleep};
 use crate::commit_policy::{GROUP_ACKS_MAX, OpenLines, Write};
 use crate::handle::full_queues::FullQueues;
 use crate::handle::group::Group;
-pub(super) use crate::handle::pending::InputLoss;
 use crate::handle::pending::{LeaseRequest, Pending};
-pub use crate::handle::thread::SpoolThread;
+use crate::ids::LinkIndex;
 use crate::leases::LinkLeases;
 use crate::space::budget::Purpose;
+use crate::tables::losses::InputLoss;
 use crate::{
-    Commit, CommitError, Delivery, DropReason, LinkSet, Outage, PeerBatch, RawBatch, Sealed, Spool,
+    Commit, CommitError, Delivery, DropReason, LinkSet, Outage, PeerBatch, Sealed, Spool, SpoolClosed,
     SpoolConfig, SpoolError, Verdict,
 };
+
+pub use crate::handle::thread::SpoolThread;
 
 /// Maximum number of full batches that are sealed but not yet committed. This bounds the memory between ingest and
 /// disk.
@@ -46,7 +48,7 @@ const FLUSH_WAIT_MAX: Duration = Duration::from_millis(200);
 /// Sends work to the spool thread. Cheap to clone. The thread exits when all clones are dropped, or after
 /// [`SpoolHandle::close`].
 ///
-/// A handle uses the link numbers from when it was created. It stays valid for all links that a reload leaves running.
+/// A handle uses the link indices from when it was created. It stays valid for all links that a reload leaves running.
 #[derive(Clone)]
 pub struct SpoolHandle {
     commands: mpsc::Sender<Command>,
@@ -199,11 +201,6 @@ impl Drop for CommitGuard {
     }
 }
 
-/// The spool thread has exited, and the process is shutting down.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the spool is closed")]
-pub struct SpoolClosed;
-
 /// Work to run on the spool between transactions. Its errors are handled like transaction errors.
 type Work = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
 
@@ -260,7 +257,7 @@ impl SpoolHandle {
         (handle, worker)
     }
 
-    /// Applies `config` and returns a handle with the new link numbers. The links named in `running` keep their leases.
+    /// Applies `config` and returns a handle with the new link indices. The links named in `running` keep their leases.
     /// Callers must not append during the call, or append a previously sealed batch after it. Returns `None` and
     /// changes nothing if the disk is full or the file was corrupt.
     pub async fn reconfigure(
@@ -339,11 +336,6 @@ impl SpoolHandle {
         };
         let place = self.commands.clone().reserve_owned().await.ok();
         Slot { uncommitted: Uncommitted(uncommitted), place }
-    }
-
-    /// Compresses a batch for a set of links.
-    pub fn seal(&self, batch: RawBatch, link_set: usize) -> Sealed {
-        batch.seal(link_set)
     }
 
     /// Appends `entry` in one transaction. `commit` is settled once the transaction is durable or has failed.
@@ -472,8 +464,13 @@ impl SpoolHandle {
         self.send(Command::Close).await.ok();
     }
 
-    /// Ends a lease of link number `link`. The spool thread writes the verdict together with the next lines.
-    pub(super) fn end_lease(&self, link: usize, key: LeaseKey, verdict: Verdict) -> Result<(), SpoolClosed> {
+    /// Ends a lease of `link`. The spool thread writes the verdict together with the next lines.
+    pub(super) fn end_lease(
+        &self,
+        link: LinkIndex,
+        key: LeaseKey,
+        verdict: Verdict,
+    ) -> Result<(), SpoolClosed> {
         if self.commands.is_closed() {
             return Err(SpoolClosed);
         }
@@ -492,26 +489,30 @@ impl SpoolHandle {
         drop(self.commands.try_send(Command::Nudge));
     }
 
-    /// Whether link number `link` has a backlog besides its fresh batches.
-    pub fn has_backlog(&self, link: usize) -> bool {
+    /// Whether `link` has a backlog besides its fresh batches.
+    pub fn has_backlog(&self, link: LinkIndex) -> bool {
         self.links.leases[link].has_backlog()
     }
 
-    /// Waits until link number `link` may have a backlog. Each tick wakes the links that have one. Only the link's
-    /// backlog lane task may call this.
-    pub async fn backlog_noticed(&self, link: usize) {
+    /// Waits until `link` may have a backlog. Each tick wakes the links that have one. Only the link's backlog lane
+    /// task may call this.
+    pub async fn backlog_noticed(&self, link: LinkIndex) {
         self.links.leases[link].given_back(Lane::Backlog).await;
     }
 
-    /// Records whether the next hop of link number `link` refuses the backlog connection. If so, the fresh connection
-    /// also carries the backlog.
-    pub fn strand_backlog(&self, link: usize, is_stranded: bool) {
+    /// Records whether the next hop of `link` refuses the backlog connection. If so, the fresh connection also carries
+    /// the backlog.
+    pub fn strand_backlog(&self, link: LinkIndex, is_stranded: bool) {
         self.links.leases[link].strand_backlog(is_stranded);
     }
 
-    /// Requests read-ahead in a lane of link number `link`. The receiver completes once a batch has become available in
-    /// that lane, although a limit may have dropped the batch since.
-    pub(super) fn read_ahead(&self, link: usize, lane: Lane) -> Result<oneshot::Receiver<()>, SpoolClosed> {
+    /// Requests read-ahead in a lane of `link`. The receiver completes once a batch has become available in that lane,
+    /// although a limit may have dropped the batch since.
+    pub(super) fn read_ahead(
+        &self,
+        link: LinkIndex,
+        lane: Lane,
+    ) -> Result<oneshot::Receiver<()>, SpoolClosed> {
         let (reply, answer) = oneshot::channel();
         self.pending.requests.lock().push(LeaseRequest { link: self.leases(link), lane, reply });
         if self.commands.is_closed() {
@@ -525,7 +526,7 @@ impl SpoolHandle {
         Ok(answer)
     }
 
-    pub(super) fn leases(&self, link: usize) -> Arc<LinkLeases> {
+    pub(super) fn leases(&self, link: LinkIndex) -> Arc<LinkLeases> {
         Arc::clone(&self.links.leases[link])
     }
 

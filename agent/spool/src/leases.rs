@@ -12,6 +12,7 @@ pub(super) mod freshness;
 mod leasing;
 mod passing;
 pub(super) mod recent;
+mod span;
 mod table;
 
 use std::collections::BTreeMap;
@@ -24,8 +25,12 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::passing::Passing;
-use self::table::{LeaseTable, LeasedRows, ReadyBatch};
+use self::span::{Span, SpanKind};
+use self::table::{LeaseTable, LeasedRows, ReadyBatch, row_of};
 use crate::LeasedBatch;
+use crate::ids::{BatchId, LinkIndex};
+
+pub(super) use self::table::key_of;
 
 /// A source requests more batches when fewer than this are ready. At full speed they last 10 to 20 ms, during which the
 /// spool thread writes and fsyncs the confirmations.
@@ -33,15 +38,15 @@ const READY_MIN: usize = 96;
 /// After a read, the spool thread decodes the 13th to 24th ready batch while the link's task handles the first twelve.
 /// A read returns about 36 full batches, so this balances the work between the two threads.
 const DECODED_AHEAD: Range<usize> = 12..24;
-/// The link number used for leases that no longer belong to a link.
-const RETIRED: usize = usize::MAX;
+/// The link index used for leases that no longer belong to a link.
+const RETIRED: LinkIndex = LinkIndex(usize::MAX);
 
 /// The leases of one link. A lease is identified by its first row, so a batch keeps its key when it is released and
 /// leased again.
 #[derive(Debug)]
 pub(super) struct LinkLeases {
-    /// The link's number in the current configuration, or [`RETIRED`]. Set by the spool thread.
-    number: AtomicUsize,
+    /// The link's index in the current configuration, or [`RETIRED`]. Set by the spool thread.
+    index: AtomicUsize,
     /// The lane for newly committed batches.
     newest_lane: Lane,
     table: Mutex<LeaseTable>,
@@ -53,56 +58,13 @@ pub(super) struct LinkLeases {
     given_back: [Notify; Lane::ALL.len()],
 }
 
-/// The rows to lease from next.
-#[derive(Debug)]
-pub(super) struct Span {
-    pub(super) rows: RangeInclusive<i64>,
-    pub(super) lane: Lane,
-    kind: SpanKind,
-    /// Sorted inclusive ranges of rows that cannot be leased now.
-    taken: Vec<(i64, i64)>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SpanKind {
-    /// The rows follow the cursor of the lane.
-    Next,
-    /// The rows are one released lease.
-    GivenBack,
-    /// The rows arrived recently, but an earlier node sent them in the backlog lane.
-    Late,
-}
-
-impl Span {
-    /// Whether the span has no last row.
-    pub(super) fn is_open_ended(&self) -> bool {
-        self.kind == SpanKind::Next && *self.rows.end() == i64::MAX
-    }
-
-    /// Whether the rows are one released lease.
-    pub(super) fn is_given_back(&self) -> bool {
-        self.kind == SpanKind::GivenBack
-    }
-
-    /// Whether a batch that recently arrived in `lane` may belong to the span.
-    pub(super) fn takes(&self, lane: Lane) -> bool {
-        self.lane == Lane::Backlog || lane == Lane::Fresh
-    }
-
-    /// Whether row `id` of the span may be leased.
-    pub(super) fn is_free(&self, id: i64) -> bool {
-        let next = self.taken.partition_point(|&(_, last)| last < id);
-        self.taken.get(next).is_none_or(|&(first, _)| id < first)
-    }
-}
-
 impl LinkLeases {
     /// Creates the leases for a link with batches queued up to row `last_committed`. Rows after `border` are fresh.
     /// Without a border, the link keeps strict order.
-    pub(super) fn new(last_committed: i64, border: Option<i64>) -> Self {
+    pub(super) fn new(last_committed: BatchId, border: Option<BatchId>) -> Self {
         let mut table = LeaseTable {
-            border: border.unwrap_or(i64::MAX),
-            cursors: [border.unwrap_or(0), 0],
+            border: border.unwrap_or(BatchId::MAX),
+            cursors: [border.unwrap_or(BatchId::NONE), BatchId::NONE],
             late: BTreeMap::new(),
             ready: Default::default(),
             out: BTreeMap::new(),
@@ -116,30 +78,30 @@ impl LinkLeases {
             passing: Passing::default(),
             retried: Default::default(),
         };
-        table.stop_passing(1, last_committed);
+        table.stop_passing(BatchId::FIRST, last_committed);
         Self {
-            number: AtomicUsize::new(0),
+            index: AtomicUsize::new(0),
             newest_lane: if border.is_some() { Lane::Fresh } else { Lane::Backlog },
             table: Mutex::new(table),
-            last_committed: AtomicI64::new(last_committed),
+            last_committed: AtomicI64::new(last_committed.0),
             is_backlog_stranded: AtomicBool::new(false),
             given_back: Default::default(),
         }
     }
 
-    /// The current link number. `None` after [`Self::retire`].
-    pub(super) fn number(&self) -> Option<usize> {
-        Some(self.number.load(Ordering::Acquire)).filter(|&number| number != RETIRED)
+    /// The current link index. `None` after [`Self::retire`].
+    pub(super) fn index(&self) -> Option<LinkIndex> {
+        Some(LinkIndex(self.index.load(Ordering::Acquire))).filter(|&index| index != RETIRED)
     }
 
-    pub(super) fn renumber(&self, number: usize) {
-        self.number.store(number, Ordering::Release);
+    pub(super) fn set_index(&self, index: LinkIndex) {
+        self.index.store(index.0, Ordering::Release);
     }
 
     /// Ends all leases, because a reload removed the link or replaced its leases. Later responses are ignored.
     pub(super) fn retire(&self) {
-        self.renumber(RETIRED);
-        *self.table.lock() = Self::new(0, None).table.into_inner();
+        self.set_index(RETIRED);
+        *self.table.lock() = Self::new(BatchId::NONE, None).table.into_inner();
     }
 
     /// The lane for newly committed batches.
@@ -200,19 +162,19 @@ impl LinkLeases {
 
     /// The exclusive upper bound of the rows that `lane` needs: unbounded if few batches are ready, otherwise the first
     /// ready row.
-    pub(super) fn needed_before(&self, lane: Lane) -> i64 {
+    pub(super) fn needed_before(&self, lane: Lane) -> BatchId {
         let ready = &self.table.lock().ready[lane as usize];
-        ready.keys().next().copied().filter(|_| ready.len() >= READY_MIN).unwrap_or(i64::MAX)
+        ready.keys().next().copied().filter(|_| ready.len() >= READY_MIN).unwrap_or(BatchId::MAX)
     }
 
     /// Whether `lane` has a released lease that starts before `row`.
-    pub(super) fn has_given_back_before(&self, lane: Lane, row: i64) -> bool {
+    pub(super) fn has_given_back_before(&self, lane: Lane, row: BatchId) -> bool {
         self.table.lock().first_given_back(lane).is_some_and(|(first, _)| first < row)
     }
 
     /// Releases the lease on row `id` if it is read ahead or in backoff, because the row is about to be dropped or
     /// moved. Returns false if the batch is already in flight.
-    pub(super) fn recall(&self, id: i64) -> bool {
+    pub(super) fn recall(&self, id: BatchId) -> bool {
         let mut table = self.table.lock();
         table.retried.remove(&id);
         let ready =
@@ -239,7 +201,7 @@ impl LinkLeases {
     }
 
     /// The last row of the backlog, and the sorted ranges of later rows that also belong to the backlog.
-    pub(super) fn border(&self) -> (i64, Vec<(i64, i64)>) {
+    pub(super) fn border(&self) -> (BatchId, Vec<(BatchId, BatchId)>) {
         let table = self.table.lock();
         let ready = table.ready.iter().flatten().map(|(first, ready)| (first, &ready.rows));
         let leased =
@@ -254,7 +216,7 @@ impl LinkLeases {
 
     /// Advances the border, because batches up to `row` are no longer fresh. Any that are still queued move to the
     /// backlog lane.
-    pub(super) fn grow_old(&self, row: i64) {
+    pub(super) fn grow_old(&self, row: BatchId) {
         let last_committed = self.last_committed();
         let mut table = self.table.lock();
         if row <= table.border {
@@ -263,38 +225,38 @@ impl LinkLeases {
         let [fresh, backlog] = table.cursors;
         // If the backlog is drained, its cursor skips the rows that the fresh lane has leased.
         if backlog >= table.end_of(Lane::Backlog, last_committed) {
-            let first_late = table.late.first_key_value().map_or(i64::MAX, |(&first, _)| first);
-            table.cursors[Lane::Backlog as usize] = backlog.max(row.min(fresh).min(first_late - 1));
+            let first_late = table.late.first_key_value().map_or(BatchId::MAX, |(&first, _)| first);
+            table.cursors[Lane::Backlog as usize] = backlog.max(row.min(fresh).min(first_late.previous()));
         }
         table.cursors[Lane::Fresh as usize] = fresh.max(row);
         table.border = row;
         // Late rows up to the new border are now reachable from the backlog cursor.
-        let mut later = table.late.split_off(&(row + 1));
+        let mut later = table.late.split_off(&row.next());
         let straddling = table.late.last_key_value().map(|(_, &last)| last).filter(|&last| last > row);
-        later.extend(straddling.map(|last| (row + 1, last)));
+        later.extend(straddling.map(|last| (row.next(), last)));
         table.late = later;
         table.recall(Lane::Fresh, |first, ready| first <= row && ready.rows.lane == Lane::Fresh);
         let [fresh, backlog] = &mut table.given_back;
-        let still_fresh = fresh.split_off(&(row + 1));
+        let still_fresh = fresh.split_off(&row.next());
         backlog.extend(std::mem::replace(fresh, still_fresh));
     }
 
     /// Assigns the newly committed `rows` to the backlog lane, in which they arrived. Call this before
     /// [`LinkLeases::committed`].
-    pub(super) fn came_late(&self, rows: &RangeInclusive<i64>) {
+    pub(super) fn came_late(&self, rows: &RangeInclusive<BatchId>) {
         let mut table = self.table.lock();
         if *rows.start() <= table.border {
             return;
         }
         match table.late.last_entry() {
-            Some(mut last) if *last.get() + 1 == *rows.start() => *last.get_mut() = *rows.end(),
+            Some(mut last) if last.get().next() == *rows.start() => *last.get_mut() = *rows.end(),
             _ => drop(table.late.insert(*rows.start(), *rows.end())),
         }
     }
 
     /// Registers the newly committed `row` of `site` on a link with per-site ordering. Returns whether it overtakes the
     /// queued rows. Call this before [`LinkLeases::committed`].
-    pub(super) fn came_from(&self, row: i64, site: &str) -> bool {
+    pub(super) fn came_from(&self, row: BatchId, site: &str) -> bool {
         let others_wait = self.has_more(Lane::Backlog);
         let mut table = self.table.lock();
         let passes = table.passing.passes(row, site, others_wait, Instant::now());
@@ -354,7 +316,8 @@ impl LinkLeases {
     fn end_backoff(&self, table: &mut LeaseTable, key: LeaseKey, rows: LeasedRows) {
         let first = row_of(key);
         if table.resting.is_of_link() {
-            (first..=rows.last).for_each(|row| table.give_back(row, LeasedRows { last: row, ..rows }));
+            BatchId::each(&(first..=rows.last))
+                .for_each(|row| table.give_back(row, LeasedRows { last: row, ..rows }));
         } else {
             table.give_back(first, rows);
         }
@@ -396,12 +359,12 @@ impl LinkLeases {
     }
 
     /// The rows of each batch in backoff.
-    pub(super) fn resting(&self) -> Vec<RangeInclusive<i64>> {
+    pub(super) fn resting(&self) -> Vec<RangeInclusive<BatchId>> {
         self.table.lock().resting.iter().map(|(key, rows)| row_of(key)..=rows.last).collect()
     }
 
     /// Marks the set-aside `row` as leased again.
-    pub(super) fn lease_again(&self, row: i64) {
+    pub(super) fn lease_again(&self, row: BatchId) {
         let mut table = self.table.lock();
         table.out.insert(row, LeasedRows { last: row, lane: Lane::Backlog });
         table.retried.insert(row);
@@ -413,8 +376,8 @@ impl LinkLeases {
     }
 
     /// Requeues set-aside rows, to be leased one at a time. A row that is currently leased stays leased.
-    pub(super) fn wait_again(&self, rows: &[i64]) {
-        self.committed(rows.iter().copied().max().unwrap_or(0));
+    pub(super) fn wait_again(&self, rows: &[BatchId]) {
+        self.committed(rows.iter().copied().max().unwrap_or(BatchId::NONE));
         let mut table = self.table.lock();
         table.retried.extend(rows);
         for &row in rows {
@@ -426,8 +389,8 @@ impl LinkLeases {
     }
 
     /// Records that rows up to `last` are committed.
-    pub(super) fn committed(&self, last: i64) {
-        self.last_committed.fetch_max(last, Ordering::AcqRel);
+    pub(super) fn committed(&self, last: BatchId) {
+        self.last_committed.fetch_max(last.0, Ordering::AcqRel);
     }
 
     /// Whether a batch of `lane` can be leased now.
@@ -451,26 +414,26 @@ impl LinkLeases {
 
     /// If nothing new is queued, advances the cursor so that the next lease starts at `next`, the first uncommitted
     /// row.
-    pub(super) fn skip_to(&self, next: i64) {
+    pub(super) fn skip_to(&self, next: BatchId) {
         let mut table = self.table.lock();
         let cursor = table.cursor(self.newest_lane);
         if self.last_committed() <= cursor {
-            table.cursors[self.newest_lane as usize] = cursor.max(next - 1);
+            table.cursors[self.newest_lane as usize] = cursor.max(next.previous());
         }
     }
 
     /// Every new row up to this one has been leased or was never queued for this link.
-    pub(super) fn cursor(&self) -> i64 {
+    pub(super) fn cursor(&self) -> BatchId {
         self.table.lock().cursor(self.newest_lane)
     }
 
     /// Records that some rows between `first` and `last` are now queued, although later rows may already have been
     /// leased. Existing leases are kept.
-    pub(super) fn added(&self, first: i64, last: i64) {
+    pub(super) fn added(&self, first: BatchId, last: BatchId) {
         let mut table = self.table.lock();
         table.stop_passing(first, last.max(self.last_committed()));
         let [fresh, backlog] = table.cursors;
-        table.cursors = [fresh.min(table.border.max(first - 1)), backlog.min(first - 1)];
+        table.cursors = [fresh.min(table.border.max(first.previous())), backlog.min(first.previous())];
         // Remove the released leases that start after the cursors, which will find their rows again in order. Keep
         // backlog leases that extend past the border, because the backlog cursor stops there.
         let (border, [fresh, backlog]) = (table.border, table.cursors);
@@ -482,14 +445,14 @@ impl LinkLeases {
     }
 
     /// Requeues the previously confirmed `rows`, in order and in the backlog lane.
-    pub(super) fn replayed(&self, rows: &[i64]) {
+    pub(super) fn replayed(&self, rows: &[BatchId]) {
         let border = self.table.lock().border;
         let (old, recent) = rows.split_at(rows.partition_point(|&row| row <= border));
         recent.iter().for_each(|&row| self.came_late(&(row..=row)));
         if let (Some(&first), Some(&last)) = (old.first(), old.last()) {
             self.added(first, last);
         }
-        self.committed(rows.last().copied().unwrap_or(0));
+        self.committed(rows.last().copied().unwrap_or(BatchId::NONE));
     }
 
     /// The number of rows that are read ahead, leased, released or in backoff. `None` if other rows are also queued.
@@ -497,7 +460,9 @@ impl LinkLeases {
         let table = self.table.lock();
         let is_through = |lane| table.cursor(lane) >= table.end_of(lane, self.last_committed());
         let are_through = table.late.is_empty() && is_through(Lane::Backlog) && is_through(self.newest_lane);
-        are_through.then(|| table.leases(0, i64::MAX).map(|(first, last)| first.abs_diff(last) + 1).sum())
+        are_through.then(|| {
+            table.leases(BatchId::NONE, BatchId::MAX).map(|(first, last)| first.abs_diff(last) + 1).sum()
+        })
     }
 
     /// Waits until a lease is released or goes into backoff. Cancel-safe. Only one task per lane may wait.
@@ -506,14 +471,14 @@ impl LinkLeases {
     }
 
     /// The last row that may be queued.
-    pub(super) fn last_committed(&self) -> i64 {
-        self.last_committed.load(Ordering::Acquire)
+    pub(super) fn last_committed(&self) -> BatchId {
+        BatchId(self.last_committed.load(Ordering::Acquire))
     }
 
     /// The rows that `lane` leases from next: the oldest released lease, or else rows that were never leased.
     pub(super) fn next_span(&self, lane: Lane) -> Span {
         let table = self.table.lock();
-        let next = table.cursor(lane) + 1;
+        let next = table.cursor(lane).next();
         let is_through = next > table.end_of(lane, self.last_committed());
         let given_back = table.first_given_back(lane);
         if let Some((first, last)) = given_back.filter(|(first, _)| is_through || *first <= next) {
@@ -523,8 +488,8 @@ impl LinkLeases {
         if let Some((&first, &last)) = late {
             return Span { rows: first..=last, lane, kind: SpanKind::Late, taken: Vec::new() };
         }
-        let border = if lane == Lane::Backlog { table.border } else { i64::MAX };
-        let end = given_back.map_or(border, |(first, _)| border.min(first - 1));
+        let border = if lane == Lane::Backlog { table.border } else { BatchId::MAX };
+        let end = given_back.map_or(border, |(first, _)| border.min(first.previous()));
         Span { rows: next..=end, lane, kind: SpanKind::Next, taken: table.taken(lane, next, end) }
     }
 
@@ -548,14 +513,14 @@ impl LinkLeases {
                 table.late.remove(span.rows.start());
                 // If no row was found, the rows have been dropped, or were for other links.
                 if let Some(last) = last.filter(|last| *last < span_end) {
-                    table.late.insert(last + 1, span_end);
+                    table.late.insert(last.next(), span_end);
                 }
             }
         }
     }
 
     /// Ends a lease because the next hop has responded. Returns its rows.
-    pub(super) fn end(&self, key: LeaseKey) -> Option<RangeInclusive<i64>> {
+    pub(super) fn end(&self, key: LeaseKey) -> Option<RangeInclusive<BatchId>> {
         let first = row_of(key);
         let mut table = self.table.lock();
         table.resting.answered(key, Instant::now());
@@ -566,7 +531,7 @@ impl LinkLeases {
     }
 
     /// Records that the verdicts for the leases on `rows` are committed.
-    pub(super) fn settled(&self, rows: &RangeInclusive<i64>) {
+    pub(super) fn settled(&self, rows: &RangeInclusive<BatchId>) {
         let ended = &mut self.table.lock().ended;
         while let Some((&first, _)) = ended.range(rows.clone()).next() {
             ended.remove(&first);
@@ -574,18 +539,18 @@ impl LinkLeases {
     }
 
     /// The rows of a lease that has not ended.
-    pub(super) fn rows(&self, key: LeaseKey) -> Option<RangeInclusive<i64>> {
+    pub(super) fn rows(&self, key: LeaseKey) -> Option<RangeInclusive<BatchId>> {
         let first = row_of(key);
         self.table.lock().out.get(&first).map(|rows| first..=rows.last)
     }
 
     /// Whether row `id` is in flight: it is leased, or its verdict is not committed yet.
-    pub(super) fn is_out(&self, id: i64) -> bool {
+    pub(super) fn is_out(&self, id: BatchId) -> bool {
         self.table.lock().is_out(id)
     }
 
     /// Whether the link has the lines of row `id` in memory, because they are read ahead or in flight.
-    pub(super) fn has_lines_of(&self, id: i64) -> bool {
+    pub(super) fn has_lines_of(&self, id: BatchId) -> bool {
         let table = self.table.lock();
         table.is_out(id) || table.ready_with(id).is_some()
     }
@@ -603,51 +568,5 @@ impl LeaseOwner for LinkLeases {
     }
 }
 
-/// The key of the lease that begins with row `first`.
-pub(super) fn key_of(first: i64) -> LeaseKey {
-    LeaseKey(first.unsigned_abs())
-}
-
-fn row_of(key: LeaseKey) -> i64 {
-    // All keys come from `key_of`, and row ids are positive.
-    i64::try_from(key.0).unwrap_or(i64::MAX)
-}
-
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use tokio::time::advance;
-
-    use super::*;
-
-    /// One batch in the lease may be causing the failure. It must not keep the others in backoff forever.
-    #[tokio::test(start_paused = true)]
-    async fn batches_that_backed_off_together_are_retried_separately() {
-        let leases = LinkLeases::new(3, None);
-        leases.set_backoff_policy(BackoffPolicy::LINK);
-        leases.table.lock().out.insert(1, LeasedRows { last: 3, lane: Lane::Backlog });
-        leases.table.lock().cursors = [0, 3];
-        leases.back_off(key_of(1));
-        assert!(!leases.has_waiting(Lane::Backlog));
-        advance(Duration::from_secs(60)).await;
-        leases.wake_rested();
-        for row in 1..=3 {
-            let span = leases.next_span(Lane::Backlog);
-            assert_eq!(span.rows, row..=row);
-            leases.table.lock().given_back[Lane::Backlog as usize].remove(&row);
-        }
-    }
-
-    /// The fresh lane releases the batches that have aged, which may be 100,000 single-line batches.
-    #[test]
-    fn a_span_leaves_out_the_leases_behind_it() {
-        let leases = LinkLeases::new(1000, Some(1000));
-        let alone = |row| LeasedRows { last: row, lane: Lane::Fresh };
-        (4..=1000).for_each(|row| leases.table.lock().give_back(row, alone(row)));
-        leases.table.lock().out.insert(2, alone(2));
-        let span = leases.next_span(Lane::Backlog);
-        assert_eq!((span.rows, span.taken), (1..=3, vec![(2, 2)]));
-        assert!(!leases.has_waiting(Lane::Fresh));
-    }
-}
+mod tests;

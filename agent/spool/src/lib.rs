@@ -42,8 +42,9 @@
 //! batches in slices while the agent keeps running. If the file is deleted, the agent recreates it. Any WAL found at
 //! startup is rewritten to disk, because an earlier fsync may have failed (`file/durable.rs`).
 //!
-//! Only this crate uses rusqlite. It contains no socket or protocol code.
+//! Only this crate uses rusqlite, and its SQL is in `tables` and `sqlite`. It contains no socket or protocol code.
 
+mod amount;
 mod block;
 #[cfg(test)]
 #[path = "../../../tests/cases.rs"]
@@ -53,10 +54,13 @@ mod commit_policy;
 mod config;
 mod file;
 mod handle;
+mod ids;
 mod inspect;
 mod leases;
 mod maintenance;
+mod number;
 mod number_set;
+mod opened;
 mod peer_batch;
 mod report;
 mod salvage;
@@ -77,12 +81,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use forwarder::batch::count_metrics;
 use forwarder::remote_write::Piece;
-use forwarder::source::subscription::BatchId;
+use forwarder::source::subscription;
 use forwarder::{Epoch, LogThrottle, Period, Wall};
 use line::Checked;
 use line::{Input, Sender};
 use rusqlite::{Connection, TransactionBehavior};
 
+pub use amount::Amount;
 use change::pin::Pin;
 pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, Touched};
 pub use commit_policy::OpenLines;
@@ -92,32 +97,29 @@ pub use file::OpenError;
 use file::SpoolFile;
 pub use file::durable::fsync;
 pub use file::header::stored_version;
-use file::opened::{OpenedSpool, draw_epoch};
 use file::reserve::Reserve;
 pub use file::reserve::disk_free_bytes;
-pub use file::siblings::warn_of_siblings;
 pub use file::{CONTROL_SOCKET, has_database, is_owned};
-use handle::InputLoss;
 pub use handle::commit::{Commit, CommitChain, CommitError};
 pub use handle::full_queues::{DEFAULT_QUEUE, FullQueues};
 pub use handle::prefetch::{Prefetch, PrefetchWindow, Prefetched};
 pub use handle::source::SpoolSource;
 pub use handle::subscribers::{Delivery, SUBSCRIBER_BACKOFF, SubscriberGuard, Subscribers};
-pub use handle::{
-    CommitObserver, CommitTrigger, Entry, ReadConsistency, Slot, SpoolClosed, SpoolHandle, SpoolThread,
-};
-pub use inspect::{
-    BatchFilter, DeadLetter, EpochNumbers, EpochTimes, HeldTime, Inspection, NumberAccount, RestingBatch,
-    StoredBatch,
-};
+pub use handle::{CommitObserver, CommitTrigger, Entry, ReadConsistency, Slot, SpoolHandle, SpoolThread};
+use ids::LinkId;
+pub use ids::{BatchId, LinkIndex};
+pub use inspect::siblings::warn_of_siblings;
+pub use inspect::{BatchFilter, Inspection, RestingBatch};
 use leases::LinkLeases;
 use leases::recent::RecentBatches;
 use maintenance::Maintenance;
 use maintenance::aside::AsideRetries;
 use maintenance::compaction::Compactor;
+pub use number::Number;
 pub use number_set::NumberSet;
-pub use peer_batch::{Number, PeerBatch, StoredAs};
-pub use report::{Amount, LinkReport, Report};
+use opened::{OpenedSpool, draw_epoch};
+pub use peer_batch::{PeerBatch, StoredAs};
+pub use report::{LinkReport, Report};
 use salvage::Salvage;
 pub use seal::Sealed;
 use space::budget::{Purpose, SpaceBudget};
@@ -126,13 +128,17 @@ pub use space::limits::{SpoolLimits, Usage};
 use sqlite::PAGE_BYTES;
 pub use stamps::Stamps;
 use tables::bodies::BodyReaders;
+pub use tables::dead_letters::DeadLetter;
 use tables::dead_letters::DeadLetters;
+pub use tables::held::HeldTime;
+pub use tables::inspection::StoredBatch;
 pub use tables::leased_batch::LeasedBatch;
 pub use tables::losses::{DropReason, Loss};
+use tables::names::Names;
+pub use tables::numbers::{EpochNumbers, EpochTimes, NumberAccount};
 pub use tables::outages::KEPT_MAX as OUTAGES_MAX;
 pub use tables::outages::Outage;
 pub use tables::refusals::Refusal;
-use tables::schema::Names;
 pub use tables::seen::Chunks;
 pub use tables::seen::Record;
 use tables::seen::SeenBatches;
@@ -206,6 +212,11 @@ impl From<rusqlite::Error> for SpoolError {
     }
 }
 
+/// The spool thread has exited, and the process is shutting down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the spool is closed")]
+pub struct SpoolClosed;
+
 /// The open spool. Dropping it releases the directory.
 pub struct Spool {
     config: SpoolConfig,
@@ -236,7 +247,7 @@ struct Disk {
 struct Records {
     /// The current epoch of sequence 0.
     epoch: Epoch,
-    next_id: i64,
+    next_id: BatchId,
     /// The next number in each sequence.
     next_seqs: Vec<u64>,
     names: Names,
@@ -255,15 +266,22 @@ struct InMemory {
     postponed: Vec<Postponed>,
     dropped_while_leased: DroppedWhileLeased,
     /// Rows with a corrupt body that have not been dropped yet.
-    damaged: BTreeSet<i64>,
+    damaged: BTreeSet<BatchId>,
     pin: Option<Pin>,
 }
 
-/// A configured link: its row, its leases, and the retries of its set-aside batches.
+/// A configured link: its id, its leases, and the retries of its set-aside batches.
 struct SpoolLink {
-    row: i64,
+    id: LinkId,
     leases: Arc<LinkLeases>,
     retries: AsideRetries,
+}
+
+impl SpoolLink {
+    /// The position of link `id` in `links`. `None` if the link is not configured.
+    fn index_of(links: &[Self], id: LinkId) -> Option<LinkIndex> {
+        links.iter().position(|link| link.id == id).map(LinkIndex)
+    }
 }
 
 impl Disk {
@@ -425,7 +443,7 @@ impl Spool {
         self.disk.replaced_at = Some(now);
         // SQLite must not have the file open while it is moved.
         self.db = Connection::open_in_memory()?;
-        let last = self.records.next_id - 1;
+        let last = self.records.next_id.previous();
         let db = match self.disk.file.replace_corrupt(now, last) {
             Err(error) if error.is_disk_full() => {
                 self.give_up_reserve();
@@ -443,14 +461,17 @@ impl Spool {
         let (next_id, next_seqs) = (self.records.next_id, self.records.next_seqs.clone());
         (self.db, self.records) = (begun.db, Records { next_id, next_seqs, ..begun.records });
         for (link, anew) in self.links.iter_mut().zip(begun.links) {
-            (link.row, link.retries) = (anew.row, anew.retries);
+            (link.id, link.retries) = (anew.id, anew.retries);
         }
         self.measure();
         Ok(())
     }
 
     /// Calls `show` with the recorded batches from other nodes and their origin, oldest first.
-    pub fn each_recorded_batch(&self, show: impl FnMut(&str, &[BatchId])) -> Result<(), SpoolError> {
+    pub fn each_recorded_batch(
+        &self,
+        show: impl FnMut(&str, &[subscription::BatchId]),
+    ) -> Result<(), SpoolError> {
         Ok(tables::seen::each_batch(&self.db, show)?)
     }
 
@@ -483,17 +504,16 @@ impl Spool {
     /// Applies `config`, which must have the same directory, and starts a new epoch. The links named in `running` keep
     /// their leases. The batches of all other links are queued again, as after a restart. On error, nothing changes.
     ///
-    /// The file stays open, so it keeps its space on a full disk, and a deleted file keeps its backlog. Link numbers
+    /// The file stays open, so it keeps its space on a full disk, and a deleted file keeps its backlog. Link indices
     /// change, but an existing [`SpoolHandle`] stays valid: it refers to a link through its leases, which track the
-    /// current number.
+    /// current index.
     fn reconfigure(&mut self, config: SpoolConfig, running: &[String]) -> Result<(), SpoolError> {
         let epoch = draw_epoch().map_err(|cause| OpenError::io(&config.dir, cause))?;
         let limits = self.limits_for(&config);
         let (mut links, mut records) = OpenedSpool::record(&mut self.db, &config, &limits, epoch)?;
         let earlier = self.replace_links(&mut links, &config, running);
         self.in_memory.postponed.retain_mut(|(link, ..)| {
-            let number = links.iter().position(|new| new.row == earlier[*link]);
-            number.inspect(|number| *link = *number).is_some()
+            SpoolLink::index_of(&links, earlier[*link]).inspect(|index| *link = *index).is_some()
         });
         records.dead_letters.trimmed += self.records.dead_letters.trimmed;
         // Never reuse an id: the cursors of the running links are past all earlier rows, including deleted ones.
@@ -517,26 +537,26 @@ impl Spool {
         SpoolLimits::new(max_size_bytes, config.when_full, free_to_us, self.disk.file.database_bytes())
     }
 
-    /// Moves retries and leases from the current links to the new `links`. Returns the rows of the replaced links.
+    /// Moves retries and leases from the current links to the new `links`. Returns the ids of the replaced links.
     fn replace_links(
         &mut self,
         links: &mut [SpoolLink],
         config: &SpoolConfig,
         running: &[String],
-    ) -> Vec<i64> {
-        let rows = self.links.iter().map(|link| link.row).collect();
-        let mut earlier: HashMap<i64, SpoolLink> =
-            std::mem::take(&mut self.links).into_iter().map(|link| (link.row, link)).collect();
-        for (number, link) in links.iter_mut().enumerate() {
-            let Some(before) = earlier.get_mut(&link.row) else { continue };
+    ) -> Vec<LinkId> {
+        let ids = self.links.iter().map(|link| link.id).collect();
+        let mut earlier: HashMap<LinkId, SpoolLink> =
+            std::mem::take(&mut self.links).into_iter().map(|link| (link.id, link)).collect();
+        for (index, link) in LinkIndex::enumerate(links) {
+            let Some(before) = earlier.get_mut(&link.id) else { continue };
             link.retries.keep_earlier(&before.retries);
-            if running.contains(&config.links[number].name) {
+            if running.contains(&config.links[index].name) {
                 std::mem::swap(&mut link.leases, &mut before.leases);
-                link.leases.renumber(number);
+                link.leases.set_index(index);
             }
         }
         earlier.values().for_each(|link| link.leases.retire());
-        rows
+        ids
     }
 }
 

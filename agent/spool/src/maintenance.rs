@@ -10,21 +10,23 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::{Offset, Reading, Steady, Wall};
-use rusqlite::{Connection, TransactionBehavior, params};
+use rusqlite::{Connection, TransactionBehavior};
 use tokio::time::Instant;
 
-use crate::file::durable::checkpoint;
 use crate::file::reserve::disk_free_bytes;
+use crate::ids::{BatchId, LinkId, LinkIndex};
 use crate::leases::freshness::Freshness;
 use crate::maintenance::aside::ReturningBatches;
 use crate::maintenance::expiry::young_timestamps;
-use crate::salvage::{SLICE_BYTES, Salvaged};
+use crate::salvage::SLICE_BYTES;
 use crate::space::Grant;
 use crate::space::budget::Purpose;
-use crate::sqlite::{BUSY_TIMEOUT, PAGE_BYTES};
+use crate::sqlite::{self, BUSY_TIMEOUT, PAGE_BYTES, checkpoint};
 use crate::tables::held::{self, HeldBatch};
 use crate::tables::refusals::KnownRefusals;
-use crate::tables::{schema, tally, tally::Account};
+use crate::tables::salvage::progress::Salvaged;
+use crate::tables::tally::{self, Account};
+use crate::tables::{links, set_aside};
 use crate::{Spool, SpoolError, SpoolTransaction};
 
 /// Free pages that a file keeps for new batches.
@@ -56,7 +58,7 @@ pub(super) struct Maintenance {
     stepped: Offset,
     jumped_at: Option<Steady>,
     /// The row after which each link's expiry sweep resumes.
-    pub(super) swept_for_expired: HashMap<usize, i64>,
+    pub(super) swept_for_expired: HashMap<LinkIndex, BatchId>,
     pub(super) returning: Vec<ReturningBatches>,
     pub(super) refusals: RefCell<KnownRefusals>,
     removed_nodes: records::RemovedNodes,
@@ -97,7 +99,7 @@ impl Spool {
             return Ok(false);
         }
         // Drained batches leave free pages. A small file may also grow, so that the copying gets started.
-        let (pages, free) = schema::page_counts(&self.db)?;
+        let (pages, free) = sqlite::page_counts(&self.db)?;
         let is_small = pages * PAGE_BYTES <= self.budget.limits.reserve_bytes / 4;
         let is_drained =
             self.budget.excess_bytes() == 0 && (is_small || free * PAGE_BYTES >= 2 * SLICE_BYTES);
@@ -114,7 +116,7 @@ impl Spool {
 
     fn copy_slice(&mut self, now: Wall) -> Result<(), SpoolError> {
         let Some(salvage) = self.records.salvages.first_mut() else { return Ok(()) };
-        let links: Vec<_> = self.links.iter().map(|link| link.row).zip(&self.config.links).collect();
+        let links: Vec<_> = self.links.iter().map(|link| link.id).zip(&self.config.links).collect();
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let slice = salvage.copy_slice(&tx, &links, now)?;
         tx.commit()?;
@@ -123,12 +125,12 @@ impl Spool {
             // The links rewind to the salvaged rows, and some of the later cached rows are already delivered.
             self.forget_recent();
         }
-        for (row, batches) in &slice.waiting {
-            let waits = self.links.iter().filter(|link| link.row == *row);
+        for (link_id, batches) in &slice.waiting {
+            let waits = self.links.iter().filter(|link| link.id == *link_id);
             waits.for_each(|link| link.leases.added(*batches.start(), *batches.end()));
         }
-        for (row, reason) in &slice.set_aside {
-            let of_link = self.links.iter_mut().filter(|link| link.row == *row);
+        for (link_id, reason) in &slice.set_aside {
+            let of_link = self.links.iter_mut().filter(|link| link.id == *link_id);
             of_link.for_each(|link| link.retries.set_aside(reason, Instant::now()));
         }
         if let Some(salvaged) = slice.end {
@@ -153,7 +155,7 @@ impl Spool {
 
     fn end_salvage(&mut self, salvaged: Salvaged) {
         let salvage = self.records.salvages.remove(0);
-        self.records.compactor.rescan_from(1);
+        self.records.compactor.rescan_from(BatchId::FIRST);
         let is_counted =
             self.losses(Wall::EPOCH).is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
         let is_whole = is_counted && salvaged.unreadable_batches == 0 && salvaged.lost_lines == 0;
@@ -256,8 +258,8 @@ impl Spool {
         }
         for link in &self.links {
             let Some(known) = link.leases.known_rows() else { continue };
-            if tally::amount(&self.db, link.row, Account::Backlog)?.batches > known.cast_signed() {
-                return Err(schema::corrupt("some batches in the backlog cannot be found").into());
+            if tally::amount(&self.db, link.id, Account::Backlog)?.batches > known.cast_signed() {
+                return Err(sqlite::corrupt("some batches in the backlog cannot be found").into());
             }
         }
         Ok(())
@@ -302,7 +304,7 @@ impl Spool {
 
     /// Shrinks a large file a little. A small file would only grow again.
     fn shrink_large(&self) -> Result<(), SpoolError> {
-        if schema::page_counts(&self.db)?.0 > REWRITE_FILE_PAGES_MAX {
+        if sqlite::page_counts(&self.db)?.0 > REWRITE_FILE_PAGES_MAX {
             self.shrink_a_little()?;
         }
         Ok(())
@@ -310,25 +312,18 @@ impl Spool {
 
     /// Shrinks the file a little if more than a quarter of it is free. Returns whether it may shrink further.
     fn shrink_a_little(&self) -> Result<bool, SpoolError> {
-        let (pages, free) = schema::page_counts(&self.db)?;
+        let (pages, free) = sqlite::page_counts(&self.db)?;
         if free <= FREE_PAGES_KEPT || free * 4 <= pages {
             return Ok(false);
         }
         if pages <= REWRITE_FILE_PAGES_MAX && pages - free <= REWRITE_PAGES_MAX + pages / PAGES_OF_A_MAP {
-            self.db.execute_batch("VACUUM")?;
+            sqlite::vacuum(&self.db)?;
             // The checkpoint truncates the file.
             checkpoint(&self.db, "PASSIVE")?;
             return Ok(false);
         }
         let until = Instant::now() + SHRINK_SLICE;
-        let tx = self.db.unchecked_transaction()?;
-        let mut vacuum = tx.prepare_cached("PRAGMA incremental_vacuum")?;
-        let mut returned = vacuum.query([])?;
-        // Each result row is one vacuumed page.
-        while returned.next()?.is_some() && Instant::now() < until {}
-        drop(returned);
-        drop(vacuum);
-        tx.commit()?;
+        sqlite::vacuum_incrementally(&self.db, until)?;
         Ok(true)
     }
 
@@ -338,10 +333,8 @@ impl Spool {
             return Ok(());
         }
         // Links that are no longer configured may have some, too.
-        for link in schema::link_rows(&self.db)? {
-            let mut find = self.db.prepare_cached(schema::FIND_SET_ASIDE)?;
-            for id in find.query_map(params![link, RELEASED_REASON, 0, i64::MAX], |row| row.get(0))? {
-                let id = id?;
+        for link in links::ids(&self.db)? {
+            for id in set_aside::find(&self.db, link, Some(RELEASED_REASON), BatchId::NONE, i64::MAX)? {
                 let is_damaged = self.records.readers.other.of_batch(&self.db, id)?.is_none();
                 self.in_memory.damaged.extend(is_damaged.then_some(id));
             }
@@ -377,8 +370,8 @@ impl Spool {
         // The first deletion is exempt from the deadline, so that every tick makes progress on a busy machine.
         let changes = self.db.total_changes();
         let has_time = |spool: &Self| spool.db.total_changes() == changes || Instant::now() < until;
-        for row in schema::link_rows(&self.db)? {
-            let before = match held::time(&self.db, row)?.unwrap_or(UNKNOWN_HOLD) {
+        for link in links::ids(&self.db)? {
+            let before = match held::time(&self.db, link)?.unwrap_or(UNKNOWN_HOLD) {
                 Duration::ZERO => Wall::MAX,
                 // Batches from before a clock jump may be newer than they appear.
                 time if self.maintenance.jumped_at.is_some_and(|at| now.steady().since(at) < time) => {
@@ -386,14 +379,14 @@ impl Spool {
                 }
                 time => now.wall - time,
             };
-            while has_time(self) && self.expire_some_held(row, before, now.wall)? {}
+            while has_time(self) && self.expire_some_held(link, before, now.wall)? {}
         }
         Ok(())
     }
 
-    /// Evicts the oldest batches that the link in row `link` holds, if they were confirmed before `before`. Returns
-    /// whether there were any.
-    fn expire_some_held(&mut self, link: i64, before: Wall, now: Wall) -> Result<bool, SpoolError> {
+    /// Evicts the oldest batches that `link` holds, if they were confirmed before `before`. Returns whether there were
+    /// any.
+    fn expire_some_held(&mut self, link: LinkId, before: Wall, now: Wall) -> Result<bool, SpoolError> {
         // The clock may have been corrected while the agent was stopped.
         let young = young_timestamps(before, now);
         let is_old = |held: HeldBatch| held.confirmed_at < before && !young.contains(&held.timestamp_max);

@@ -1,30 +1,11 @@
 //! A batch from another node that is about to be stored in the spool.
 
-use std::fmt;
 use std::sync::Arc;
 
-use forwarder::{Epoch, Lane, Period, Wall};
+use forwarder::{Lane, Period, Wall};
 
-use crate::Sealed;
 use crate::tables::seen::Record;
-
-/// The unique number that the origin assigned to a batch. A number is reused only if a machine is restored from a
-/// memory snapshot.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Number {
-    /// The node that ingested the lines.
-    pub origin: Arc<str>,
-    /// Identifies one run of that node.
-    pub epoch: Epoch,
-    /// The sequence number. There are no gaps within an epoch.
-    pub seq: u64,
-}
-
-impl fmt::Display for Number {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}", self.origin, self.epoch, self.seq)
-    }
-}
+use crate::{Number, Sealed};
 
 /// A batch from another node. Its sequence number is recorded in the transaction that stores it, so that resends are
 /// deduplicated.

@@ -2,22 +2,23 @@
 //! not depend on the size of the backlog.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::time::Duration;
 
 use forwarder::Wall;
 use forwarder::wire::Waiting;
-use rusqlite::{Connection, OptionalExtension};
+use rusqlite::Connection;
 use serde::{Deserialize, Serialize, Serializer};
 use topology::model::WhenFull;
 
 use crate::file::reserve::disk_free_bytes;
+use crate::ids::{BatchId, LinkId};
 use crate::leases::LinkLeases;
 use crate::space::limits::{SpoolLimits, Usage};
+use crate::tables::links::{self, StoredLink};
 use crate::tables::refusals::{self, Refusal};
-use crate::tables::schema::{self, StoredLink};
-use crate::tables::tally::{Account, Accounts, NODE};
-use crate::{DropReason, Spool, SpoolConfig, SpoolError, SpoolLink};
+use crate::tables::tally::{Account, Accounts};
+use crate::tables::{batches, dead_letters, deliveries};
+use crate::{Amount, DropReason, Spool, SpoolConfig, SpoolError, SpoolLink};
 
 /// A backlog is reported downstream only once it is this old. Newer lines are usually in flight, and a quiet link would
 /// take a minute to correct the value.
@@ -57,24 +58,6 @@ pub struct Report {
     pub is_full: bool,
     /// The queues for which the spool has stopped accepting metrics.
     pub full_queues: Vec<String>,
-}
-
-/// A number of batches, with their lines and stored bytes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Amount {
-    /// Batches.
-    pub batches: i64,
-    /// Lines.
-    pub lines: i64,
-    /// Stored bytes.
-    pub bytes: i64,
-}
-
-impl fmt::Display for Amount {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} lines in {} batches of {} bytes", self.lines, self.batches, self.bytes)
-    }
 }
 
 /// The tallies of one link.
@@ -208,7 +191,7 @@ impl Spool {
         // Otherwise each query locks and unlocks the file.
         let _read = db.unchecked_transaction()?;
         let usage = self.usage()?;
-        let own = Accounts::read(db, NODE)?;
+        let own = Accounts::read(db, LinkId::NODE)?;
         let file_bytes = disk.file.database_bytes();
         let mut links = links(db, Some(config))?;
         for (link, open) in config.links.iter().zip(&self.links) {
@@ -224,7 +207,7 @@ impl Spool {
         Ok(Report {
             accepted: own.get(Account::Accepted),
             dropped: dropped(&own, &DropReason::OF_NODE),
-            rejects: rejects(db)?,
+            rejects: dead_letters::stored(db)?,
             rejects_trimmed: records.dead_letters.trimmed,
             missing: config.gathered.iter().map(missing).collect::<Result<_, rusqlite::Error>>()?,
             file_bytes,
@@ -243,11 +226,11 @@ impl Spool {
     fn add_running(&self, report: &mut LinkReport, link: &SpoolLink) -> Result<(), rusqlite::Error> {
         report.resting_batches = link.leases.resting().len();
         if report.aside.batches > 0 {
-            report.refused = self.maintenance.refusals.borrow_mut().read(&self.db, link.row, report.aside)?;
+            report.refused = self.maintenance.refusals.borrow_mut().read(&self.db, link.id, report.aside)?;
         }
         // Fresh batches soon become backlog, but still count as delayed while the next hop confirms nothing.
         let stuck = report.oldest_ms.max(report.confirmed_ms).unwrap_or(Wall::MAX);
-        let fresh = fresh_oldest(&self.db, link.row, &link.leases)?;
+        let fresh = fresh_oldest(&self.db, link.id, &link.leases)?;
         report.fresh_oldest_ms = fresh.map(|fresh| stuck.clamp(fresh - Duration::from_secs(60), fresh));
         Ok(())
     }
@@ -262,25 +245,18 @@ fn used_bytes(usage: Usage, links: &[LinkReport]) -> u64 {
     usage.pages_bytes.saturating_sub(usage.records_bytes).max(least).min(usage.pages_bytes)
 }
 
-/// The number of dead letters. The oldest are deleted first, so their number follows from the
-/// highest and the lowest id.
-fn rejects(db: &Connection) -> Result<i64, rusqlite::Error> {
-    let sql = "SELECT (SELECT max(id) FROM reject) - (SELECT min(id) FROM reject) + 1";
-    Ok(db.prepare_cached(sql)?.query_row([], |row| row.get::<_, Option<i64>>(0))?.unwrap_or(0))
-}
-
 /// The tallies of every link in the file. Without a `config`, no link counts as configured.
 pub(super) fn links(
     db: &Connection,
     config: Option<&SpoolConfig>,
 ) -> Result<Vec<LinkReport>, rusqlite::Error> {
     let mut links = Vec::new();
-    for StoredLink { row, name, queue, confirmed_at, .. } in schema::links(db)? {
-        let accounts = Accounts::read(db, row)?;
+    for StoredLink { id: link, name, queue, confirmed_at, .. } in links::all(db)? {
+        let accounts = Accounts::read(db, link)?;
         let mut report = LinkReport {
             name,
             backlog: backlog(&accounts),
-            oldest_ms: accepted_at(db, schema::next_waiting(db, row, 0)?)?,
+            oldest_ms: batches::accepted_at(db, deliveries::next_waiting(db, link, BatchId::NONE)?)?,
             delivered: accounts.get(Account::Delivered),
             confirmed_ms: confirmed_at,
             aside: accounts.get(Account::Aside),
@@ -295,30 +271,23 @@ pub(super) fn links(
                 (report.remedy, report.move_targets) = (Some(command), targets);
             }
         } else {
-            report.refused = refusals::read(db, row)?;
+            report.refused = refusals::read(db, link)?;
         }
         links.push(report);
     }
     Ok(links)
 }
 
-/// The acceptance time of the oldest line in the fresh lane of link `row`.
-fn fresh_oldest(db: &Connection, row: i64, leases: &LinkLeases) -> Result<Option<Wall>, rusqlite::Error> {
+/// The acceptance time of the oldest line in the fresh lane of `link`.
+fn fresh_oldest(db: &Connection, link: LinkId, leases: &LinkLeases) -> Result<Option<Wall>, rusqlite::Error> {
     let (border, late) = leases.border();
-    let mut oldest = schema::next_waiting(db, row, border)?;
+    let mut oldest = deliveries::next_waiting(db, link, border)?;
     for (first, last) in late {
         if oldest.is_some_and(|id| (first..=last).contains(&id)) {
-            oldest = schema::next_waiting(db, row, last)?;
+            oldest = deliveries::next_waiting(db, link, last)?;
         }
     }
-    accepted_at(db, oldest)
-}
-
-/// When the first line of a batch was accepted.
-fn accepted_at(db: &Connection, batch: Option<i64>) -> Result<Option<Wall>, rusqlite::Error> {
-    let Some(id) = batch else { return Ok(None) };
-    let mut read = db.prepare_cached("SELECT accepted_first_ms FROM batch WHERE id = ?1")?;
-    read.query_row([id], |row| row.get(0).map(Wall)).optional()
+    batches::accepted_at(db, oldest)
 }
 
 fn dropped(accounts: &Accounts, reasons: &[DropReason]) -> BTreeMap<DropReason, Amount> {

@@ -133,12 +133,15 @@ impl Sealed {
 
 impl RawBatch {
     /// Compresses the batch for the links in [`crate::SpoolConfig::link_sets`] at index `link_set`.
-    pub fn seal(self, link_set: usize) -> Sealed {
-        COMPRESSORS.seal(self, link_set)
+    pub fn seal(mut self, link_set: usize) -> Sealed {
+        let raw = Bytes::from(std::mem::take(&mut self.raw));
+        // Here zstd fails only if memory runs out. Then the lines are stored uncompressed.
+        let body = COMPRESSORS.compress(&raw).unwrap_or_else(|_| (Encoding::Plain, raw.clone()));
+        Sealed::new(self, link_set, raw, body)
     }
 }
 
-/// Seals batches. It reuses its compressors and their buffers.
+/// Compresses batches. It reuses its compressors and their buffers.
 #[derive(Default)]
 pub(super) struct CompressorPool(Mutex<Vec<BatchCompressor>>);
 
@@ -149,14 +152,6 @@ struct BatchCompressor {
 }
 
 impl CompressorPool {
-    /// Compresses `batch` for `link_set`.
-    pub(super) fn seal(&self, mut batch: RawBatch, link_set: usize) -> Sealed {
-        let raw = Bytes::from(std::mem::take(&mut batch.raw));
-        // Here zstd fails only if memory runs out. Then the lines are stored uncompressed.
-        let body = self.compress(&raw).unwrap_or_else(|_| (Encoding::Plain, raw.clone()));
-        Sealed::new(batch, link_set, raw, body)
-    }
-
     /// Compresses `raw`. The result has no spare capacity, because it may stay in memory until its commit.
     pub(super) fn compress(&self, raw: &[u8]) -> io::Result<(Encoding, Bytes)> {
         let kept = self.0.lock().pop();

@@ -24,8 +24,8 @@ use rusqlite::Connection;
 
 use self::budget::{DiskSpace, Purpose};
 use self::limits::Usage;
-use crate::sqlite::PAGE_BYTES;
-use crate::tables::schema;
+use crate::ids::LinkIndex;
+use crate::sqlite::{self, PAGE_BYTES};
 use crate::tables::tally::{self, Account};
 use crate::{QueueConfig, Spool, SpoolError};
 
@@ -45,7 +45,7 @@ pub(crate) fn usage_of(
     records_bytes: u64,
     spent: impl Iterator<Item = u64> + Clone,
 ) -> Result<Usage, rusqlite::Error> {
-    let (pages, free) = schema::page_counts(db)?;
+    let (pages, free) = sqlite::page_counts(db)?;
     Ok(Usage {
         pages_bytes: pages.saturating_sub(free) * PAGE_BYTES,
         wal_bytes: 0,
@@ -96,23 +96,22 @@ impl Spool {
         Ok(Grant::Soon)
     }
 
-    /// Whether a command may add to the backlog of link number `link`. Half of the link's own limit stays free for
-    /// fresh metrics.
-    pub(crate) fn link_has_space(&self, link: usize) -> Result<bool, rusqlite::Error> {
+    /// Whether a command may add to the backlog of `link`. Half of the link's own limit stays free for fresh metrics.
+    pub(crate) fn link_has_space(&self, link: LinkIndex) -> Result<bool, rusqlite::Error> {
         let Some(max) = self.config.links[link].max_size_bytes else { return Ok(true) };
         Ok(self.backlog_bytes(link)? <= max / 2)
     }
 
-    /// File space used by the backlog of link number `link`. Fails if the file is too small to contain that much, so
-    /// that a corrupt tally cannot make a limit drop healthy batches.
-    pub(crate) fn backlog_bytes(&self, link: usize) -> Result<u64, rusqlite::Error> {
-        let backlog = tally::amount(&self.db, self.links[link].row, Account::Backlog)?;
-        let (pages, _) = schema::page_counts(&self.db)?;
+    /// File space used by the backlog of `link`. Fails if the file is too small to contain that much, so that a corrupt
+    /// tally cannot make a limit drop healthy batches.
+    pub(crate) fn backlog_bytes(&self, link: LinkIndex) -> Result<u64, rusqlite::Error> {
+        let backlog = tally::amount(&self.db, self.links[link].id, Account::Backlog)?;
+        let (pages, _) = sqlite::page_counts(&self.db)?;
         if backlog.batches >= 0 && u64::try_from(backlog.bytes).is_ok_and(|bytes| bytes <= pages * PAGE_BYTES)
         {
             Ok(backlog.file_bytes())
         } else {
-            Err(schema::corrupt("the counters show a larger backlog than the file can hold"))
+            Err(sqlite::corrupt("the counters show a larger backlog than the file can hold"))
         }
     }
 

@@ -1,11 +1,13 @@
-//! SQLite helpers: error classification, read-only connections, reading rows and timestamps, and sidecar file names.
+//! SQLite itself, independent of the tables: error classification, connections, pragmas, checkpoints and vacuum.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forwarder::{Period, Wall};
 use rusqlite::config::DbConfig;
+use rusqlite::hooks::Wal;
 use rusqlite::{Connection, ErrorCode, OpenFlags, Params, Row, ffi};
+use tokio::time::Instant;
 
 pub(crate) const PAGE_BYTES: u64 = 4096;
 /// SQLite waits this long for another writer. Then the error is fatal.
@@ -105,4 +107,78 @@ pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     name.into()
+}
+
+/// Sets the pragmas of the owner's connection. With `synchronous = FULL` a commit survives a power failure. With
+/// `NORMAL` it could be lost after its receipt was sent.
+pub(crate) fn set_up(db: &mut Connection, log_bytes: u64) -> Result<(), rusqlite::Error> {
+    db.pragma_update(None, "journal_mode", "WAL")?;
+    db.pragma_update(None, "synchronous", "FULL")?;
+    checkpoint_at(db, log_bytes / PAGE_BYTES)?;
+    db.pragma_update(None, "journal_size_limit", log_bytes)?;
+    db.pragma_update(None, "cache_size", -2048)?;
+    // VACUUM rewrites little data here, and the directory for temporary files may be on any disk.
+    db.pragma_update(None, "temp_store", "MEMORY")?;
+    // Without this setting, SQLite replans most statements whenever a bound value changes.
+    db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
+    db.set_prepared_statement_cache_capacity(128);
+    Ok(())
+}
+
+/// The number of pages in the file, and how many of them are free.
+pub(crate) fn page_counts(db: &Connection) -> Result<(u64, u64), rusqlite::Error> {
+    let count = |pragma| db.prepare_cached(pragma)?.query_row([], |row| row.get(0));
+    Ok((count("PRAGMA page_count")?, count("PRAGMA freelist_count")?))
+}
+
+/// The error for corruption that SQLite has not detected.
+pub(crate) fn corrupt(cause: &str) -> rusqlite::Error {
+    rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), Some(cause.to_owned()))
+}
+
+/// Runs a checkpoint after each commit that leaves at least `log_pages` in the WAL. SQLite's automatic checkpoint would
+/// ignore a failed fsync.
+fn checkpoint_at(db: &mut Connection, log_pages: u64) -> Result<(), rusqlite::Error> {
+    db.wal_hook(Some(move |log: &mut Wal, pages| {
+        if u64::try_from(pages).is_ok_and(|pages| pages >= log_pages) {
+            drop(log.checkpoint().inspect_err(end_if_fsync_failed));
+        }
+        Ok(())
+    }))
+}
+
+/// Runs a checkpoint in the given SQLite `mode`. If a reader or a full disk prevents it, the WAL is left unchanged.
+pub(crate) fn checkpoint(db: &Connection, mode: &str) -> Result<(), rusqlite::Error> {
+    db.pragma(None, "wal_checkpoint", mode, |_| Ok(())).inspect_err(end_if_fsync_failed)
+}
+
+/// Exits immediately after a failed fsync, as if killed. Another commit, or closing the database, could retry the
+/// checkpoint and overwrite the WAL.
+fn end_if_fsync_failed(error: &rusqlite::Error) {
+    if error.sqlite_error().is_some_and(|error| error.extended_code == ffi::SQLITE_IOERR_FSYNC) {
+        tracing::error!(%error, "the spool failed during a checkpoint: check its disk and the kernel log");
+        std::process::exit(1);
+    }
+}
+
+/// Rewrites the file without its free pages.
+pub(crate) fn vacuum(db: &Connection) -> Result<(), rusqlite::Error> {
+    db.execute_batch("VACUUM")
+}
+
+/// Copies the content of `db` to a new file at `path`.
+pub(crate) fn vacuum_into(db: &Connection, path: &Path) -> Result<(), rusqlite::Error> {
+    db.execute("VACUUM INTO ?1", [path.to_string_lossy()]).map(drop)
+}
+
+/// Removes free pages from the file, until none are left or the time is up.
+pub(crate) fn vacuum_incrementally(db: &Connection, until: Instant) -> Result<(), rusqlite::Error> {
+    let tx = db.unchecked_transaction()?;
+    let mut vacuum = tx.prepare_cached("PRAGMA incremental_vacuum")?;
+    let mut returned = vacuum.query([])?;
+    // Each result row is one vacuumed page.
+    while returned.next()?.is_some() && Instant::now() < until {}
+    drop(returned);
+    drop(vacuum);
+    tx.commit()
 }

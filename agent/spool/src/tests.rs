@@ -1,5 +1,6 @@
 //! The spool and its handle, on a real file.
 
+use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -38,6 +39,13 @@ mod salvage;
 mod shards;
 mod siblings;
 mod space_model;
+
+/// The first link, and the only one in most tests.
+const LINK: LinkIndex = LinkIndex::FIRST;
+
+pub(crate) fn ids(rows: RangeInclusive<i64>) -> RangeInclusive<BatchId> {
+    BatchId(*rows.start())..=BatchId(*rows.end())
+}
 
 /// The result of `work`, and the lines that it logs.
 fn with_log<T>(work: impl FnOnce() -> T) -> (T, String) {
@@ -137,7 +145,7 @@ async fn with_spool_thread<F: Future>(spool: Spool, test: impl FnOnce(SpoolHandl
 
 async fn append(handle: &SpoolHandle, lines: &str) {
     let commit = Arc::<Commit>::default();
-    let sealed = handle.seal(raw(lines), 0);
+    let sealed = raw(lines).seal(0);
     handle.append(vec![sealed], Arc::clone(&commit), handle.slot().await);
     commit.settled().await.unwrap();
 }
@@ -155,7 +163,7 @@ async fn appended_batches_are_leased_and_survive_a_reopen() {
     with_spool_thread(spool, async |handle| {
         append(&handle, "a 1 1\n").await;
         append(&handle, "b 2 2\n").await;
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let lease = source.lease().await.unwrap();
         assert_eq!(lines_of(&lease), "a 1 1\nb 2 2\n", "adjacent batches share a lease");
     })
@@ -165,7 +173,7 @@ async fn appended_batches_are_leased_and_survive_a_reopen() {
     assert_eq!(spool.report().unwrap().links[0].backlog.lines, 2);
     with_spool_thread(spool, async |handle| {
         append(&handle, "c 3 3\n").await;
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let first = source.lease().await.unwrap();
         let second = source.lease().await.unwrap();
         assert_eq!(lines_of(&first), "a 1 1\nb 2 2\n");
@@ -190,9 +198,9 @@ async fn the_time_of_the_last_confirmation_survives_a_reopen() {
     let before_ms = Clock::system().now();
     with_spool_thread(spool, async |handle| {
         append(&handle, "a 1 1\n").await;
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let lease = source.lease().await.unwrap();
-        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
         handle.tick().await.unwrap();
     })
     .await;
@@ -207,7 +215,7 @@ async fn a_verdict_does_not_wait_for_space_in_the_queue() {
     let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     with_spool_thread(spool, async |handle| {
         append(&handle, "a 1 1\n").await;
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let lease = source.lease().await.unwrap();
         let (open, gate) = std::sync::mpsc::sync_channel::<()>(1);
         let mut inspecting = Box::pin(handle.inspect(move |_| gate.recv().unwrap()));
@@ -227,19 +235,17 @@ async fn a_verdict_does_not_wait_for_space_in_the_queue() {
 fn a_drained_file_shrinks() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    let compressors = seal::CompressorPool::default();
-    let sealed: Vec<Sealed> =
-        (0..4000).map(|number| compressors.seal(raw(&faults::noise(number)), 0)).collect();
+    let sealed: Vec<Sealed> = (0..4000).map(|number| raw(&faults::noise(number)).seal(0)).collect();
     spool.transact(|transaction| sealed.iter().try_for_each(|sealed| transaction.append(sealed))).unwrap();
-    let before = schema::page_counts(&spool.db).unwrap().0;
+    let before = sqlite::page_counts(&spool.db).unwrap().0;
     assert!(before > maintenance::FREE_PAGES_KEPT);
-    let first = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
-    let rest = first.last + 1..=4000;
-    spool.transact(|transaction| transaction.settle(0, rest, &Verdict::Delivered)).unwrap();
+    let first = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
+    let rest = first.last.next()..=BatchId(4000);
+    spool.transact(|transaction| transaction.settle(LINK, rest, &Verdict::Delivered)).unwrap();
     for _ in 0..2 {
         spool.tick(at(0), || false).unwrap();
     }
-    let (pages, free) = schema::page_counts(&spool.db).unwrap();
+    let (pages, free) = sqlite::page_counts(&spool.db).unwrap();
     assert!(
         pages - free < 100 && pages < before / 10,
         "{free} of {pages} pages are free, of {before} before"
@@ -247,7 +253,7 @@ fn a_drained_file_shrinks() {
     assert!(spool.disk.file.database_bytes() < before * PAGE_BYTES / 10);
     drop(spool);
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    let again = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    let again = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     assert_eq!((again.first, again.batch), (first.first, first.batch));
 }
 
@@ -258,7 +264,7 @@ fn a_large_file_shrinks_in_slices_between_other_work() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     spool.db.execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", []).unwrap();
     spool.db.execute("DELETE FROM body", []).unwrap();
-    let pages = |spool: &Spool| schema::page_counts(&spool.db).unwrap().0;
+    let pages = |spool: &Spool| sqlite::page_counts(&spool.db).unwrap().0;
     let before = pages(&spool);
     spool.tick(at(0), || true).unwrap();
     assert!((before / 2..before).contains(&pages(&spool)), "{} of {before}", pages(&spool));
@@ -275,13 +281,12 @@ fn the_file_of_a_busy_spool_shrinks_too() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     spool.db.execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", []).unwrap();
     spool.db.execute("DELETE FROM body", []).unwrap();
-    let compressors = seal::CompressorPool::default();
-    let mut pages = schema::page_counts(&spool.db).unwrap().0;
+    let mut pages = sqlite::page_counts(&spool.db).unwrap().0;
     while pages > maintenance::REWRITE_FILE_PAGES_MAX {
-        let sealed = compressors.seal(raw(&faults::noise(1)), 0);
+        let sealed = raw(&faults::noise(1)).seal(0);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         spool.tick(at(0), || true).unwrap();
-        let left = schema::page_counts(&spool.db).unwrap().0;
+        let left = sqlite::page_counts(&spool.db).unwrap().0;
         assert!(left < pages, "{left} of {pages}");
         pages = left;
     }
@@ -298,7 +303,7 @@ async fn verdicts_share_a_commit_and_are_written_before_any_read() {
     let delivered =
         async || handle.inspect(|spool| spool.report().unwrap().links[0].delivered.lines).await.unwrap();
 
-    let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+    let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
     let mut leases = Vec::new();
     for _ in 0..4 {
         append(&handle, "a 1 1\n").await;
@@ -306,7 +311,7 @@ async fn verdicts_share_a_commit_and_are_written_before_any_read() {
     }
     assert_eq!(commits(), 4);
     let end = |lease: forwarder::Lease| {
-        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
     };
     end(leases.remove(0));
     end(leases.remove(0));
@@ -339,7 +344,7 @@ async fn deliver(handle: &SpoolHandle, source: &mut SpoolSource, count: usize) {
     for _ in 0..count {
         append(handle, "a 1 1\n").await;
         let lease = source.lease().await.unwrap();
-        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
     }
     append(handle, "last 1 1\n").await;
     source.lease().await.unwrap();
@@ -352,7 +357,7 @@ async fn with_drop_oldest_verdicts_are_written_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let spool = SpoolConfig { when_full: WhenFull::DropOldest, ..config(dir.path()) };
     with_spool_thread(Spool::open(spool, Wall(0)).unwrap(), async |handle| {
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         deliver(&handle, &mut source, 1).await;
         assert_eq!(delivered_in(dir.path()), 1);
     })

@@ -6,6 +6,7 @@ mod ends;
 mod held;
 mod release;
 mod ring;
+mod verdicts;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::{Range, RangeInclusive};
@@ -14,20 +15,21 @@ use std::sync::Arc;
 use forwarder::source::subscription::Numbers;
 use forwarder::wire::SendSeq;
 use forwarder::{Batch, Epoch, Label, Lane, Part, Period, Wall};
-use rusqlite::{Connection, params};
+use rusqlite::Connection;
 
+use crate::ids::DeliveryState::{self, Waiting};
+use crate::ids::{BatchId, LinkId, LinkIndex};
 use crate::leases::recent::RecentBatch;
 use crate::sqlite::PAGE_BYTES;
+use crate::tables::batches::{self, RowLabel};
 use crate::tables::dead_letters::DeadLetters;
-use crate::tables::losses::Dropped;
-use crate::tables::schema::{ASIDE, Names, OriginEpoch, WAITING};
+use crate::tables::deliveries::{self, ListedDelivery};
+use crate::tables::losses::{Dropped, InputLoss};
+use crate::tables::names::{Names, OriginEpoch};
 use crate::tables::seen::{Arrival, Record};
 use crate::tables::segments;
-use crate::tables::tally::{Account, NODE, Tallies};
-use crate::{
-    Amount, DropReason, InputLoss, PeerBatch, RawBatch, Records, Sealed, SpoolConfig, SpoolLink, StoredAs,
-    Verdict, tables::schema,
-};
+use crate::tables::tally::{Account, Tallies};
+use crate::{Amount, DropReason, PeerBatch, Records, Sealed, SpoolConfig, SpoolLink, StoredAs, Verdict};
 use ends::BatchEnds;
 use ring::Joined;
 
@@ -41,12 +43,6 @@ const INLINE_BYTES_MAX: usize = 1800;
 /// Maximum number of batches that one transaction evicts or drops for a limit.
 const DELETED_AT_ONCE: i64 = 256;
 
-/// Selects the hops and the original sequence number of the first batch in a row range.
-const READ_FIRST: &str = "
-    SELECT hops, coalesce(part_of, (
-        SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
-    FROM batch WHERE id BETWEEN ?1 AND ?2 ORDER BY id LIMIT 1";
-
 /// One transaction. Everything done through it is committed atomically.
 pub struct SpoolTransaction<'a> {
     tx: &'a Connection,
@@ -55,18 +51,18 @@ pub struct SpoolTransaction<'a> {
     records: &'a mut Records,
     dropped_while_leased: &'a DroppedWhileLeased,
     /// The held batches that must not be evicted. See [`super::Spool::pinned`].
-    pinned: Range<i64>,
+    pinned: Range<BatchId>,
     /// Whether a verdict must not make the file grow.
     pub(super) is_space_low: bool,
     tallies: Tallies,
     ends: BatchEnds,
     joined: Joined,
     /// Batches that a link has just delivered. Other links may still need them.
-    delivered: Vec<i64>,
+    delivered: Vec<BatchId>,
     /// Blocks that may now be empty, with the bytes of the batches deleted from each.
-    thinned: BTreeMap<i64, i64>,
+    thinned: BTreeMap<BatchId, i64>,
     /// The oldest batch, if small bodies may be stored inline.
-    inline_from: Option<i64>,
+    inline_from: Option<BatchId>,
     written: Written,
 }
 
@@ -81,40 +77,40 @@ pub(super) enum AsideChange {
 /// The changes that the spool applies to its in-memory state after the commit.
 #[derive(Default)]
 pub(super) struct Written {
-    pub(super) next_id: i64,
+    pub(super) next_id: BatchId,
     pub(super) next_seqs: Vec<u64>,
     pub(super) dead_letters: DeadLetters,
-    /// For each link, the last row appended for it; 0 if none was.
-    pub(super) last_appended: Vec<i64>,
+    /// For each link, the last row appended for it; [`BatchId::NONE`] if none was.
+    pub(super) last_appended: Vec<BatchId>,
     /// Appended rows that came from other nodes in the backlog lane.
-    pub(super) late: Vec<RangeInclusive<i64>>,
+    pub(super) late: Vec<RangeInclusive<BatchId>>,
     /// Link, row and site of each batch appended for a link with per-site ordering.
-    pub(super) by_site: Vec<(usize, i64, String)>,
+    pub(super) by_site: Vec<(LinkIndex, BatchId, String)>,
     /// The appended batches, for the cache. `None` if no link needs them, or if a batch was dropped or moved.
     pub(super) recent: Option<Vec<RecentBatch>>,
     /// The appended bytes, in whole pages.
     pub(super) appended_bytes: u64,
     /// The file bytes of new metrics, per link.
-    pub(super) ingested: BTreeMap<usize, u64>,
+    pub(super) ingested: BTreeMap<LinkIndex, u64>,
     /// Link and rows of the leases whose verdict is written.
-    pub(super) settled: Vec<(usize, RangeInclusive<i64>)>,
+    pub(super) settled: Vec<(LinkIndex, RangeInclusive<BatchId>)>,
     pub(super) postponed: Vec<Postponed>,
     /// Batches that the transaction dropped while they were leased.
     dropped: DroppedWhileLeased,
     /// Link and row of the batches that were dropped while leased, in this transaction or before, and whose
     /// verdict is written now.
-    settled_dropped: HashSet<(i64, i64)>,
-    /// Changes of set-aside batches, each with the number of its link.
-    pub(super) asides: Vec<(usize, AsideChange)>,
+    settled_dropped: HashSet<(LinkId, BatchId)>,
+    /// Changes of set-aside batches, each with its link.
+    pub(super) asides: Vec<(LinkIndex, AsideChange)>,
 }
 
 /// Batches that a limit dropped while they were leased, by link and row. A late receipt still counts them as delivered.
 /// An entry is removed when the next hop responds, or when the lease is released and its rows are reread.
-pub(super) type DroppedWhileLeased = HashMap<(i64, i64), Dropped>;
+pub(super) type DroppedWhileLeased = HashMap<(LinkId, BatchId), Dropped>;
 
-/// Link number, rows and verdict of a lease whose batches are still in a corrupt file. The spool writes the
-/// verdict once they are copied.
-pub(super) type Postponed = (usize, RangeInclusive<i64>, Verdict);
+/// Link, rows and verdict of a lease whose batches are still in a corrupt file. The spool writes the verdict once they
+/// are copied.
+pub(super) type Postponed = (LinkIndex, RangeInclusive<BatchId>, Verdict);
 
 /// The outcome for a batch from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,17 +119,6 @@ pub enum InsertOutcome {
     New,
     /// The spool has accepted it before. It may be confirmed again.
     Duplicate,
-}
-
-/// The columns that identify a row of `batch`.
-struct RowLabel<'a> {
-    identity: i64,
-    origin: Arc<str>,
-    epoch: Epoch,
-    seq: u64,
-    hops: Option<&'a str>,
-    part_of: Option<&'a str>,
-    lane: Lane,
 }
 
 /// Consecutive batches with the same identity, summed for the tallies.
@@ -164,14 +149,14 @@ impl<'a> SpoolTransaction<'a> {
         links: &'a [SpoolLink],
         records: &'a mut Records,
         dropped_while_leased: &'a DroppedWhileLeased,
-        pinned: Range<i64>,
+        pinned: Range<BatchId>,
         recent: Option<Vec<RecentBatch>>,
     ) -> Self {
         let written = Written {
             next_id: records.next_id,
             next_seqs: records.next_seqs.clone(),
             dead_letters: records.dead_letters,
-            last_appended: vec![0; links.len()],
+            last_appended: vec![BatchId::NONE; links.len()],
             recent,
             ..Written::default()
         };
@@ -220,7 +205,7 @@ impl<'a> SpoolTransaction<'a> {
     /// Stores small bodies inline while the spool is nearly empty. A low-volume commit then writes only four pages, one
     /// each for `batch`, `delivery`, `tally` and `seen`. Backlog rows stay narrow.
     pub(super) fn spare_pages(&mut self) -> Result<(), rusqlite::Error> {
-        self.inline_from = Some(schema::next_batch(self.tx, 0)?.unwrap_or(self.written.next_id));
+        self.inline_from = Some(batches::next(self.tx, BatchId::NONE)?.unwrap_or(self.written.next_id));
         Ok(())
     }
 
@@ -292,9 +277,9 @@ impl<'a> SpoolTransaction<'a> {
     }
 
     /// Records that the rows from `first` onward arrived from other nodes in `lane`.
-    fn note_lane(&mut self, first: i64, lane: Lane) {
+    fn note_lane(&mut self, first: BatchId, lane: Lane) {
         if lane == Lane::Backlog && first < self.written.next_id {
-            self.written.late.push(first..=self.written.next_id - 1);
+            self.written.late.push(first..=self.written.next_id.previous());
         }
     }
 
@@ -327,7 +312,7 @@ impl<'a> SpoolTransaction<'a> {
 
     fn append_batch(&mut self, sealed: &Sealed, label: RowLabel<'_>) -> Result<(), rusqlite::Error> {
         let accepted = Amount { lines: sealed.originals.into(), ..sealed.amount() };
-        self.tallies.add(NODE, &label.origin, Account::Accepted, accepted);
+        self.tallies.add(LinkId::NODE, &label.origin, Account::Accepted, accepted);
         let links = &self.config.link_sets[sealed.link_set].links;
         links
             .iter()
@@ -338,7 +323,7 @@ impl<'a> SpoolTransaction<'a> {
     /// Appends a batch and queues it for `links`.
     fn append_for(
         &mut self,
-        links: &[usize],
+        links: &[LinkIndex],
         sealed: &Sealed,
         label: RowLabel<'_>,
     ) -> Result<(), rusqlite::Error> {
@@ -348,31 +333,12 @@ impl<'a> SpoolTransaction<'a> {
             Some(1..INLINE_BATCHES) => sealed.body.len() <= INLINE_BYTES_MAX,
             _ => false,
         };
-        self.tx.prepare_cached(schema::INSERT_BATCH)?.execute(params![
-            id,
-            self.records.names.queues[self.config.link_sets[sealed.link_set].queue],
-            label.identity,
-            label.seq,
-            sealed.lines,
-            sealed.raw_bytes,
-            sealed.body.len(),
-            schema::encoding_to_row(sealed.encoding),
-            sealed.checksum,
-            sealed.accepted_at.first.0,
-            sealed.accepted_at.last.0,
-            sealed.timestamps.0,
-            sealed.timestamps.1,
-            label.hops,
-            label.part_of,
-            is_inline.then_some(&sealed.body[..]),
-        ])?;
-        if !is_inline {
-            self.tx.prepare_cached(schema::INSERT_BODY)?.execute(params![id, &sealed.body[..]])?;
-        }
+        let queue = self.records.names.queues[self.config.link_sets[sealed.link_set].queue];
+        batches::insert(self.tx, id, queue, &label, sealed, is_inline)?;
         let amount = sealed.amount();
         self.written.appended_bytes += (sealed.body.len() as u64).next_multiple_of(PAGE_BYTES);
         for &link in links {
-            self.add_to_backlog(self.links[link].row, id, &label.origin, amount, None)?;
+            self.add_to_backlog(self.links[link].id, id, &label.origin, amount, None)?;
             self.written.last_appended[link] = id;
             if self.config.links[link].is_by_site {
                 let site = label.hops.and_then(|hops| hops.split(',').next()).unwrap_or_default();
@@ -382,250 +348,68 @@ impl<'a> SpoolTransaction<'a> {
         if let Some(recent) = &mut self.written.recent {
             recent.push(RecentBatch { id, link_set: sealed.link_set, batch: batch(sealed, label) });
         }
-        self.written.next_id += 1;
+        self.written.next_id = id.next();
         Ok(())
     }
 
-    /// Queues batch `id` for the link in row `link` with the replay markers in `marks`, and counts it as accepted.
+    /// Queues batch `id` for `link` with the replay markers in `marks`, and counts it as accepted.
     fn add_to_backlog(
         &mut self,
-        link: i64,
-        id: i64,
+        link: LinkId,
+        id: BatchId,
         origin: &Arc<str>,
         amount: Amount,
         marks: Option<&str>,
     ) -> Result<(), rusqlite::Error> {
-        self.tx.prepare_cached(schema::INSERT_DELIVERY)?.execute(params![link, WAITING, id, marks])?;
+        deliveries::insert(self.tx, link, Waiting, id, marks)?;
         self.tallies.add(link, origin, Account::Accepted, amount);
         self.tallies.add(link, origin, Account::Backlog, amount);
-        Ok(())
-    }
-
-    /// Ends the delivery of `rows` over link number `link`, according to the next hop's verdict. The rows
-    /// belong to one lease or to several. A batch is deleted once no link needs it.
-    pub fn settle(
-        &mut self,
-        link: usize,
-        rows: RangeInclusive<i64>,
-        verdict: &Verdict,
-    ) -> Result<(), rusqlite::Error> {
-        self.settle_all([(link, rows, verdict)])
-    }
-
-    /// Like [`Self::settle`], for several verdicts. The rows of a ring's shards are interleaved, and together form a
-    /// range that is cheap to delete.
-    pub(super) fn settle_all<'v>(
-        &mut self,
-        verdicts: impl IntoIterator<Item = (usize, RangeInclusive<i64>, &'v Verdict)>,
-    ) -> Result<(), rusqlite::Error> {
-        verdicts
-            .into_iter()
-            .try_for_each(|(link, rows, verdict)| self.end_deliveries(link, rows, verdict))?;
-        let mut delivered = std::mem::take(&mut self.delivered);
-        delivered.sort_unstable();
-        delivered.dedup();
-        self.release(&delivered)
-    }
-
-    fn end_deliveries(
-        &mut self,
-        link: usize,
-        rows: RangeInclusive<i64>,
-        verdict: &Verdict,
-    ) -> Result<(), rusqlite::Error> {
-        if self.records.salvages.iter().any(|salvage| salvage.is_ahead_of(&rows)) {
-            self.written.postponed.push((link, rows, verdict.clone()));
-            return Ok(());
-        }
-        let refusal = match verdict {
-            Verdict::Delivered => None,
-            Verdict::SetAside(reason) => Some(reason.as_str()),
-            Verdict::TakenInPart { left, reason } => return self.settle_in_part(link, rows, left, reason),
-        };
-        // The next hop rejects a batch with an incorrect line count. Recount so that the retry succeeds.
-        if refusal.is_some() {
-            schema::recount_lines(self.tx, &rows)?;
-        }
-        self.written.settled.push((link, rows.clone()));
-        let expected = rows.clone().count();
-        let mut settled = self.settle_state(link, WAITING, &rows, refusal)?;
-        // The remaining rows are retries of set-aside batches, or a limit has dropped them in the meantime.
-        if settled < expected {
-            settled += self.settle_state(link, ASIDE, &rows, refusal)?;
-        }
-        if settled < expected {
-            let link = self.links[link].row;
-            for id in rows {
-                self.settle_dropped(link, id, refusal.is_none())?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Settles the `rows` that are in `state` and returns their count. If `refusal` gives a reason, they are set aside.
-    fn settle_state(
-        &mut self,
-        link: usize,
-        state: i64,
-        rows: &RangeInclusive<i64>,
-        refusal: Option<&str>,
-    ) -> Result<usize, rusqlite::Error> {
-        let (row, first, last) = (self.links[link].row, *rows.start(), *rows.end());
-        let from = if state == WAITING { Account::Backlog } else { Account::Aside };
-        let to = if refusal.is_none() { Account::Delivered } else { Account::Aside };
-        let holds = refusal.is_none() && self.config.links[link].hold.is_some();
-        for Counted { origin, epoch, seqs, amount, earliest, .. } in
-            self.list_deliveries(row, state, first, last)?
-        {
-            self.tallies.transfer(row, &origin, from, to, amount);
-            if holds {
-                self.tallies.add(row, &origin, Account::Held, amount);
-            }
-            if refusal.is_none() {
-                let record = Record::Confirmed(&self.config.links[link].leads_to);
-                self.ends.add_accepted(record, epoch, seqs, Period::at(earliest));
-            }
-        }
-        match refusal {
-            None => {
-                if state == ASIDE {
-                    self.note_taken(link, first, last)?;
-                }
-                let end = if holds { schema::HOLD_DELIVERIES } else { schema::DELETE_DELIVERIES };
-                self.delivered.extend(rows.clone());
-                self.tx.prepare_cached(end)?.execute(params![row, state, first, last])
-            }
-            Some(reason) => {
-                let mut set_aside = self.tx.prepare_cached(schema::SET_ASIDE)?;
-                let settled = set_aside.execute(params![row, state, first, last, reason])?;
-                if settled > 0 {
-                    self.written.asides.push((link, AsideChange::SetAside(reason.to_owned())));
-                }
-                Ok(settled)
-            }
-        }
-    }
-
-    /// Records that the next hop accepted the set-aside batches in a row range.
-    fn note_taken(&mut self, link: usize, first: i64, last: i64) -> Result<(), rusqlite::Error> {
-        let sql = "SELECT DISTINCT reason FROM delivery
-                   WHERE link = ?1 AND state = 1 AND batch BETWEEN ?2 AND ?3 AND reason IS NOT NULL";
-        let mut reasons = self.tx.prepare_cached(sql)?;
-        let reasons = reasons.query_map([self.links[link].row, first, last], |row| row.get(0))?;
-        for reason in reasons {
-            self.written.asides.push((link, AsideChange::Delivered(reason?)));
-        }
-        Ok(())
-    }
-
-    /// Records that the next hop of link number `link` confirmed a batch. Call this before [`Self::settle`], which
-    /// stamps held batches with this time.
-    pub fn note_confirmed(&self, link: usize, now: Wall) -> Result<(), rusqlite::Error> {
-        self.tx.prepare_cached(schema::NOTE_CONFIRMED)?.execute([self.links[link].row, now.0])?;
         Ok(())
     }
 
     /// A link's deliveries in `state` within a row range. Consecutive deliveries with the same identity are summed.
     fn list_deliveries(
         &mut self,
-        link: i64,
-        state: i64,
-        first: i64,
-        last: i64,
+        link: LinkId,
+        state: DeliveryState,
+        rows: &RangeInclusive<BatchId>,
     ) -> Result<Vec<Counted>, rusqlite::Error> {
-        let mut statement = self.tx.prepare_cached(schema::LIST_DELIVERIES)?;
-        let mut rows = statement.query(params![link, state, first, last])?;
         let mut counted: Vec<Counted> = Vec::new();
-        while let Some(row) = rows.next()? {
-            let (identity, seq, earliest): (i64, u64, _) = (row.get(0)?, row.get(1)?, Wall(row.get(4)?));
-            let amount = Amount { batches: 1, lines: row.get(2)?, bytes: row.get(3)? };
-            match counted.last_mut().filter(|last| last.identity == identity) {
-                Some(last) => {
-                    last.amount = last.amount.plus(amount);
-                    last.seqs.push(seq);
-                    last.earliest = last.earliest.min(earliest);
+        deliveries::each(
+            self.tx,
+            link,
+            state,
+            rows,
+            |ListedDelivery { identity, seq, earliest, amount }| {
+                match counted.last_mut().filter(|last| last.identity == identity) {
+                    Some(last) => {
+                        last.amount = last.amount.plus(amount);
+                        last.seqs.push(seq);
+                        last.earliest = last.earliest.min(earliest);
+                    }
+                    None => {
+                        let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
+                        counted.push(Counted { identity, origin, epoch, seqs: vec![seq], earliest, amount });
+                    }
                 }
-                None => {
-                    let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
-                    counted.push(Counted { identity, origin, epoch, seqs: vec![seq], earliest, amount });
-                }
-            }
-        }
+                Ok(())
+            },
+        )?;
         Ok(counted)
     }
 
-    /// Settles `rows` as delivered over link number `link`, except for the lines in `left`. If `left` covers all lines,
-    /// the next hop accepted nothing and the rows themselves are set aside.
-    ///
-    /// Otherwise `left` becomes a new set-aside batch, so that delivered metrics do not fill the spool and only the
-    /// missing ones are resent. That batch is not compacted, so if space is low and it would be larger than the rows that
-    /// it frees, the rows are set aside instead.
-    fn settle_in_part(
-        &mut self,
-        link: usize,
-        rows: RangeInclusive<i64>,
-        left: &[u8],
-        reason: &str,
-    ) -> Result<(), rusqlite::Error> {
-        let (first, last) = (*rows.start(), *rows.end());
-        let sql = "SELECT coalesce(sum(lines), 0), coalesce(min(accepted_first_ms), 0), coalesce(max(accepted_last_ms), 0)
-                   FROM batch WHERE id BETWEEN ?1 AND ?2";
-        let read = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, Period::from_ms(row.get(1)?, row.get(2)?)));
-        let (lines, accepted_at): (u32, _) = self.tx.prepare_cached(sql)?.query_row([first, last], read)?;
-        let sealed = RawBatch::of_content(left.to_vec(), accepted_at).seal(self.config.set_of(link));
-        if lines <= sealed.lines
-            || self.is_space_low && sealed.amount().file_bytes() > self.freed_by_delivery(link, &rows)?
-        {
-            return self.end_deliveries(link, rows, &Verdict::SetAside(reason.to_owned()));
-        }
-        let counted = self.list_deliveries(self.links[link].row, WAITING, first, last)?;
-        let counted =
-            counted.into_iter().chain(self.list_deliveries(self.links[link].row, ASIDE, first, last)?).next();
-        let first_of: (Option<String>, String) = self
-            .tx
-            .prepare_cached(READ_FIRST)?
-            .query_row(params![first, last], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        self.end_deliveries(link, rows, &Verdict::Delivered)?;
-
-        if let Some(Counted { origin, .. }) = counted {
-            // Subtract the remainder, because the link counts it as accepted again in the new batch.
-            let rest = Amount { lines: -i64::from(sealed.lines), ..Amount::default() };
-            self.tallies.add(self.links[link].row, &origin, Account::Accepted, rest);
-            self.tallies.add(self.links[link].row, &origin, Account::Delivered, rest);
-        }
-        // Clear the cache, which would otherwise serve the new batch although it is set aside.
-        self.written.recent = None;
-        let id = self.written.next_id;
-        let label = self.next_label(sealed.link_set)?;
-        let (hops, part_of, lane) = (first_of.0.as_deref(), Some(&*first_of.1), Lane::Backlog);
-        self.append_for(&[link], &sealed, RowLabel { hops, part_of, lane, ..label })?;
-        self.written.by_site.retain(|&(_, row, _)| row != id);
-        self.settle_state(link, WAITING, &(id..=id), Some(reason))?;
-        Ok(())
-    }
-
-    /// The file bytes of the `rows` that link number `link` has not delivered yet.
-    fn freed_by_delivery(&mut self, link: usize, rows: &RangeInclusive<i64>) -> Result<u64, rusqlite::Error> {
-        let mut bytes = 0;
-        for state in [WAITING, ASIDE] {
-            let counted = self.list_deliveries(self.links[link].row, state, *rows.start(), *rows.end())?;
-            bytes += counted.iter().map(|it| it.amount.file_bytes()).sum::<u64>();
-        }
-        Ok(bytes)
-    }
-
-    /// Moves batch `id`, which is in `state`, from the link in row `from` to the backlog of the link in row `to`. The
-    /// tallies change as if the new link had accepted it. If the new link already has the batch, its state there does
-    /// not change. A batch that is in flight on the old link may be delivered over both.
+    /// Moves batch `id`, which is in `state`, from `from` to the backlog of `to`. The tallies change as if the new link
+    /// had accepted it. If the new link already has the batch, its state there does not change. A batch that is in
+    /// flight on the old link may be delivered over both.
     pub(super) fn move_delivery(
         &mut self,
-        from: i64,
-        to: i64,
-        state: i64,
-        id: i64,
+        from: LinkId,
+        to: LinkId,
+        state: DeliveryState,
+        id: BatchId,
     ) -> Result<(), rusqlite::Error> {
         if let Some(Counted { origin, amount, .. }) = self.withdraw(from, state, id)?
-            && !self.is_needed_by(to, id)?
+            && !deliveries::is_needed_by(self.tx, to, id)?
         {
             self.end_hold(to, id)?;
             self.add_to_backlog(to, id, &origin, amount, None)?;
@@ -633,35 +417,32 @@ impl<'a> SpoolTransaction<'a> {
         Ok(())
     }
 
-    /// Removes batch `id`, which is in `state`, from the link in row `link`, as if the link had never accepted it.
-    fn withdraw(&mut self, link: i64, state: i64, id: i64) -> Result<Option<Counted>, rusqlite::Error> {
+    /// Removes batch `id`, which is in `state`, from `link`, as if the link had never accepted it.
+    fn withdraw(
+        &mut self,
+        link: LinkId,
+        state: DeliveryState,
+        id: BatchId,
+    ) -> Result<Option<Counted>, rusqlite::Error> {
         self.written.recent = None;
-        let Some(counted) = self.list_deliveries(link, state, id, id)?.pop() else { return Ok(None) };
+        let Some(counted) = self.list_deliveries(link, state, &(id..=id))?.pop() else { return Ok(None) };
         self.recall(link, id);
-        self.tx.prepare_cached(schema::DELETE_DELIVERY)?.execute(params![link, state, id])?;
-        let account = if state == WAITING { Account::Backlog } else { Account::Aside };
-        for account in [Account::Accepted, account] {
+        deliveries::delete(self.tx, link, state, id)?;
+        for account in [Account::Accepted, Account::of(state)] {
             self.tallies.add(link, &counted.origin, account, Amount::default().minus(counted.amount));
         }
         Ok(Some(counted))
     }
 
-    /// Prevents the link in row `link` from sending batch `id`, even from memory. Returns false if it is already in
-    /// flight.
-    fn recall(&self, link: i64, id: i64) -> bool {
-        self.links.iter().find(|known| known.row == link).is_none_or(|known| known.leases.recall(id))
-    }
-
-    /// Whether batch `id` is queued or set aside for the link in row `link`.
-    fn is_needed_by(&self, link: i64, id: i64) -> Result<bool, rusqlite::Error> {
-        let sql = "SELECT EXISTS (SELECT 1 FROM delivery WHERE link = ?1 AND state IN (0, 1) AND batch = ?2)";
-        self.tx.prepare_cached(sql)?.query_row([link, id], |row| row.get(0))
+    /// Prevents `link` from sending batch `id`, even from memory. Returns false if it is already in flight.
+    fn recall(&self, link: LinkId, id: BatchId) -> bool {
+        self.links.iter().find(|known| known.id == link).is_none_or(|known| known.leases.recall(id))
     }
 }
 
 /// The batch to send for a row.
 fn batch(sealed: &Sealed, row: RowLabel<'_>) -> Batch {
-    let (hops, is_unawaited) = (schema::hops(row.hops), sealed.is_unawaited);
+    let (hops, is_unawaited) = (batches::hops(row.hops), sealed.is_unawaited);
     let label = Label { origin: row.origin, epoch: row.epoch, hops, lane: row.lane, is_unawaited };
     let part = Part {
         seq: row.seq,

@@ -6,8 +6,10 @@ use std::collections::HashMap;
 use forwarder::{Epoch, Period};
 use rusqlite::Connection;
 
+use crate::ids::{BatchId, LinkId};
 use crate::number_set::NumberSet;
-use crate::tables::schema::{self, StoredLink};
+use crate::tables::deliveries;
+use crate::tables::links::{self, StoredLink};
 use crate::tables::seen::{self, Record};
 use crate::tables::tally::{Account, Accounts};
 use crate::{Spool, SpoolError};
@@ -19,14 +21,6 @@ const SLICE_BATCHES: i64 = 8192;
 const RUNS_MAX: usize = 8;
 /// Maximum number of ranges in a watermark. Each link outage starts a new range.
 const RANGES_MAX: usize = 48;
-
-const NEXT_UNSENT: &str = "
-    SELECT min(first) FROM (
-        SELECT min(batch) AS first FROM delivery WHERE link = ?1 AND state = 0 AND batch > ?2
-        UNION ALL SELECT min(batch) FROM delivery WHERE link = ?1 AND state = 1 AND batch > ?2)";
-const OLDEST_BY_HOPS: &str = "
-    SELECT hops, min(accepted_first_ms), max(accepted_first_ms) FROM delivery JOIN batch ON batch.id = delivery.batch
-    WHERE link = ?1 AND state IN (0, 1) AND delivery.batch BETWEEN ?2 AND ?3 GROUP BY hops";
 
 /// The accept times of the batches still queued in a backlog.
 #[derive(Debug, Clone, Default)]
@@ -44,7 +38,7 @@ pub struct Unsent {
     /// The acceptance times found so far.
     pub waiting: Waiting,
     /// The remaining links, each with the last batch read. The last entry is read next.
-    to_read: Vec<(i64, i64)>,
+    to_read: Vec<(LinkId, BatchId)>,
     /// Lines accepted before the first slice.
     pub accepted: i64,
     /// How many of those lines were no longer queued or set aside.
@@ -58,22 +52,17 @@ impl Unsent {
     }
 
     fn read_slice(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
-        let next = |link: i64, after: i64| {
-            db.prepare_cached(NEXT_UNSENT)?.query_row([link, after], |row| row.get::<_, Option<i64>>(0))
-        };
+        let next = |link, after| deliveries::next_unsent(db, link, after);
         while let Some((link, after)) = self.to_read.pop() {
             let Some(first) = next(link, after)? else { continue };
-            let last = first.saturating_add(SLICE_BATCHES - 1);
-            let mut oldest = db.prepare_cached(OLDEST_BY_HOPS)?;
-            let mut rows = oldest.query([link, first, last])?;
-            while let Some(row) = rows.next()? {
-                let time = Period::from_ms(row.get(1)?, row.get(2)?);
-                let period = match row.get_ref(0)?.as_str_or_null()?.and_then(|hops| hops.split(',').next()) {
+            let last = first.checked_add(SLICE_BATCHES - 1).unwrap_or(BatchId::MAX);
+            deliveries::unsent_by_hops(db, link, &(first..=last), |hops, time| {
+                let period = match hops.and_then(|hops| hops.split(',').next()) {
                     None | Some("") => self.waiting.of_any_site.get_or_insert(time),
                     Some(site) => self.waiting.by_site.entry(site.to_owned()).or_insert(time),
                 };
                 *period = time.join(*period);
-            }
+            })?;
             self.to_read.extend(next(link, last)?.map(|_| (link, last)));
             break;
         }
@@ -85,16 +74,16 @@ impl Spool {
     /// Starts scanning the unsent batches of `backlog`. Orphaned batches are included, because a command may move them
     /// into it. `None` if there is no such backlog or a salvage is in progress.
     pub fn unsent(&self, backlog: &str) -> Result<Option<Unsent>, SpoolError> {
-        let links = schema::links(&self.db)?;
+        let links = links::all(&self.db)?;
         let own = links.iter().find(|link| link.name == backlog).filter(|_| self.records.salvages.is_empty());
         let Some(own) = own else { return Ok(None) };
         let is_gone = |link: &&StoredLink| !link.is_declared && link.queue == own.queue;
         let mut unsent = Unsent::default();
         for link in [own].into_iter().chain(links.iter().filter(is_gone)) {
-            let accounts = Accounts::read(&self.db, link.row)?;
+            let accounts = Accounts::read(&self.db, link.id)?;
             let [accepted, waiting, aside] =
                 [Account::Accepted, Account::Backlog, Account::Aside].map(|it| accounts.get(it));
-            unsent.to_read.push((link.row, 0));
+            unsent.to_read.push((link.id, BatchId::NONE));
             unsent.accepted = unsent.accepted.saturating_add(accepted.lines);
             unsent.ended = unsent.ended.saturating_add(accepted.minus(waiting).minus(aside).lines);
         }

@@ -271,7 +271,7 @@ impl Intake {
                 while !rest.lines.is_empty() {
                     let mut open = OpenBatch::default();
                     open.fill(&mut rest, self.now());
-                    entry.sealed.push(self.0.spool.seal(open.take().0, piece.link_set));
+                    entry.sealed.push(open.take().0.seal(piece.link_set));
                 }
             }
             entry.sealed.extend(self.seal_refused(from, broken, checked));
@@ -291,7 +291,7 @@ impl Intake {
         batch: &Batch,
         lines: &[u8],
     ) -> PendingCommit {
-        let Shared { spool, clock, refused_of_nodes, producers, taps, .. } = &*self.0;
+        let Shared { clock, refused_of_nodes, producers, taps, .. } = &*self.0;
         let routing = match self.routing(queue).await {
             Ok(routing) => routing,
             Err(error) => return PendingCommit::failed(error),
@@ -302,7 +302,6 @@ impl Intake {
         producers.sent(&origin, batch.lines(), example.as_ref().map_or(lines, |it| it.as_bytes()), None);
         let transit = Transit {
             router: &routing.routes.router,
-            spool,
             taps,
             from: &origin,
             queue: routing.queue,
@@ -352,7 +351,7 @@ impl Intake {
     ) -> Sealed {
         let mut batch = RawBatch::of_piece(piece, Period::at(self.0.clock.now()));
         batch.count(batch.lines, input, &mut copies);
-        self.0.spool.seal(batch, link_set)
+        batch.seal(link_set)
     }
 
     /// Commits all `pieces` of a request and its rejected samples atomically. Like [`Intake::take`], does not wait for
@@ -378,7 +377,7 @@ impl Intake {
         drop(batch.append_content(&mut content));
         let accepted_at = batch.accepted();
         let checksum = crc32c(&content);
-        let sealed = self.0.spool.seal(RawBatch::of_content(content, accepted_at), 0);
+        let sealed = RawBatch::of_content(content, accepted_at).seal(0);
         let entry = match &batch.label {
             None => vec![sealed].into(),
             Some(label) => Entry::from(vec![PeerBatch {

@@ -12,7 +12,7 @@ use topology::model::Routes;
 pub use topology::model::{LinkFilter, QueueLink};
 
 use line::{Checked, fault_of_new_name};
-use spool::LinkSet;
+use spool::{LinkIndex, LinkSet};
 
 use crate::ingest::decisions::Decisions;
 use crate::ingest::rules::Rules;
@@ -22,7 +22,7 @@ use crate::ingest::rules::Rules;
 pub struct Router {
     link_sets: Vec<LinkSet>,
     /// The links to ring shards.
-    shards: Vec<usize>,
+    shards: Vec<LinkIndex>,
     queues: Vec<QueueRoutes>,
     rules: Arc<Rules>,
     decisions: Arc<Mutex<Decisions>>,
@@ -52,7 +52,8 @@ pub struct Piece<'a> {
 impl Router {
     /// Creates a router without rules. Each queue's links must be in topology file order.
     pub fn new(queues: &[Vec<QueueLink>]) -> Self {
-        let shards = queues.iter().flatten().filter(|it| it.ring.is_some()).map(|it| it.link).collect();
+        let shards =
+            queues.iter().flatten().filter(|it| it.ring.is_some()).map(|it| LinkIndex(it.link)).collect();
         let mut router = Self {
             link_sets: Vec::new(),
             shards,
@@ -63,9 +64,12 @@ impl Router {
         for (queue, links) in queues.iter().enumerate() {
             let routes = Routes::new(links);
             let first_set = router.link_sets.len();
-            router
-                .link_sets
-                .extend(routes.link_sets().iter().map(|set| LinkSet { queue, links: set.clone() }));
+            router.link_sets.extend(
+                routes
+                    .link_sets()
+                    .iter()
+                    .map(|set| LinkSet { queue, links: set.iter().copied().map(LinkIndex).collect() }),
+            );
             router.queues.push(QueueRoutes { routes, first_set });
         }
         router
@@ -240,10 +244,13 @@ mod tests {
             .map(|piece| {
                 let set = &router.link_sets()[piece.link_set];
                 assert_eq!(set.queue, queue);
-                (&*set.links, std::str::from_utf8(&piece.lines).unwrap())
+                (
+                    Vec::from_iter(set.links.iter().map(|link| link.0)),
+                    std::str::from_utf8(&piece.lines).unwrap(),
+                )
             })
             .collect();
-        assert_eq!(found, expected);
+        assert_eq!(Vec::from_iter(found.iter().map(|(links, lines)| (&links[..], *lines))), expected);
     }
 
     #[test]

@@ -153,7 +153,7 @@ fn figures(report: &Report, now: &Totals, sent: &Totals, at: Wall) -> Vec<(Strin
 #[cfg(test)]
 mod tests {
     use forwarder::Lane;
-    use spool::{Amount, DropReason, Spool, SpoolConfig};
+    use spool::{Amount, DropReason, LinkIndex, Spool, SpoolConfig};
 
     use super::*;
     use crate::ingest::route::Router;
@@ -260,7 +260,10 @@ mod tests {
             () = reports => {}
             () = intake.keep_sealing(CancellationToken::new()) => panic!("sealing ended"),
         }
-        let leased = spool.inspect(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
+        let leased = spool
+            .inspect(|spool| spool.lease(LinkIndex::FIRST, Lane::Backlog, 1 << 20).unwrap())
+            .await
+            .unwrap();
         let mut lines = Vec::new();
         leased.iter().for_each(|leased| leased.batch.append_content(&mut lines).unwrap());
         let lines = String::from_utf8(lines).unwrap();

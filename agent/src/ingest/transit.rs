@@ -11,7 +11,7 @@ use forwarder::{Batch, Encoding, Label, LogThrottle, Part, Wall};
 use line::{Checked, Input, Reason, Refused, Sender};
 use memchr::memrchr;
 use parking_lot::Mutex;
-use spool::{Number, PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs};
+use spool::{Number, PeerBatch, RawBatch, Sealed, StoredAs};
 use tokio::time::Instant;
 
 use crate::ingest::requests::{RoutedPiece, Sorter};
@@ -57,7 +57,6 @@ impl RefusedLines {
 /// A peer batch and the context needed to route it.
 pub(super) struct Transit<'a> {
     pub(super) router: &'a Router,
-    pub(super) spool: &'a SpoolHandle,
     pub(super) taps: &'a Taps,
     /// The origin of the batch.
     pub(super) from: &'a Sender,
@@ -182,7 +181,7 @@ impl Transit<'_> {
         self.marked(if self.router.is_shard(link_set) && self.batch.encoding != Encoding::Request {
             Sealed::to_be_joined(batch, link_set)
         } else {
-            self.spool.seal(batch, link_set)
+            batch.seal(link_set)
         })
     }
 

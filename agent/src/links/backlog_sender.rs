@@ -11,7 +11,7 @@ use forwarder::sink::stomp::{LaneWindow, RECEIPT_DEADLINE, StompSink, StompSinkS
 use forwarder::wire::{NewsFeed, SendSequence, WatermarkFeed};
 use forwarder::{Blame, Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, keep_pumping};
 use futures_util::future::join_all;
-use spool::{SpoolHandle, SpoolSource};
+use spool::{LinkIndex, SpoolHandle, SpoolSource};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, StompUpstream, Upstream};
@@ -32,7 +32,7 @@ pub(crate) struct BacklogSender {
     pub(crate) destination: String,
     pub(crate) spool: SpoolHandle,
     /// The index of the backlog in the spool.
-    pub(crate) backlog: usize,
+    pub(crate) backlog: LinkIndex,
     pub(crate) pace: Pace,
     /// Stores the metrics that a database rejects.
     pub(crate) intake: Intake,

@@ -175,6 +175,7 @@ mod takeover_tests;
 
 #[cfg(test)]
 mod tests {
+    use spool::LinkIndex;
     use topology::Topology;
 
     use super::*;
@@ -206,8 +207,8 @@ agents: { a: { forward: { to: eu }, serve: true } }";
         let billing = DrainedBy::Link { link: 0, destination: "/queue/billing".to_owned() };
         assert_eq!((backlogs.all[2].queue, &backlogs.all[2].drained_by), (1, &billing));
         let sets = backlogs.router.link_sets();
-        assert_eq!((&*sets[0].links, sets[0].queue), (&[0, 1][..], 0));
-        assert_eq!((&*sets[1].links, sets[1].queue), (&[2, 3][..], 1));
+        assert_eq!((&*sets[0].links, sets[0].queue), (&[0, 1].map(LinkIndex)[..], 0));
+        assert_eq!((&*sets[1].links, sets[1].queue), (&[2, 3].map(LinkIndex)[..], 1));
     }
 
     #[test]

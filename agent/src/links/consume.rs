@@ -15,7 +15,7 @@ use forwarder::{Blame, Clock, Lane, LinkWatch, Retry, keep_pumping};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use line::Input;
-use spool::{LinkConfig, LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle, SpoolSource};
+use spool::{LinkConfig, LinkIndex, LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle, SpoolSource};
 use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, Database, ListedDatabase, WhenFull};
 
@@ -108,7 +108,7 @@ impl Consuming {
 
     async fn send_refused(&self, spool: SpoolHandle, stop: &CancellationToken) -> Result<()> {
         let Database::Prometheus(upstream) = &self.consumer.database else { return Ok(()) };
-        let mut source = SpoolSource::new(spool, 0, Lane::Backlog);
+        let mut source = SpoolSource::new(spool, LinkIndex::FIRST, Lane::Backlog);
         let uplink = PrometheusUplink::for_refused(upstream.clone());
         let observer = self.intake.metrics().link_observer(REFUSED, "consumer");
         let watch = LinkWatch::new(REFUSED, self.clock.clone(), observer);
@@ -137,7 +137,7 @@ pub(crate) fn spool(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
         dir,
         node: consumer.name.clone(),
         queues: vec![QueueConfig { name: consumer.queue.clone(), refuse_at_bytes: None }],
-        link_sets: vec![LinkSet { queue: 0, links: refused.iter().map(|_| 0).collect() }],
+        link_sets: vec![LinkSet { queue: 0, links: refused.iter().map(|_| LinkIndex::FIRST).collect() }],
         max_size_bytes: refused.is_none().then_some(DEAD_LETTERS_BYTES_MAX),
         links: Vec::from_iter(refused),
         gathered: Vec::new(),

@@ -14,7 +14,7 @@ use forwarder::stomp::{ConnectError, Connection, StompEnd};
 use forwarder::{Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, SinkEnd, keep_fetching, wire};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use spool::SpoolHandle;
+use spool::{LinkIndex, SpoolHandle};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -187,7 +187,7 @@ pub(crate) struct WhileNeeded<C> {
 pub(crate) struct BacklogNeeds {
     spool: SpoolHandle,
     /// The index of the backlog in the spool.
-    backlog: usize,
+    backlog: LinkIndex,
     /// The state of the first connection. The backlog connection is opened only while the first has a session. No
     /// receipt is required, because backlog batches may be the only traffic that can show that the next hop has
     /// recovered.
@@ -198,7 +198,7 @@ pub(crate) struct BacklogNeeds {
 
 impl BacklogNeeds {
     /// `backlog` is the index of the backlog in `spool`. `link` watches the first connection.
-    pub(crate) fn new(spool: SpoolHandle, backlog: usize, link: LinkWatch) -> Self {
+    pub(crate) fn new(spool: SpoolHandle, backlog: LinkIndex, link: LinkWatch) -> Self {
         Self { spool, backlog, link, refused: 0 }
     }
 

@@ -9,7 +9,7 @@ use forwarder::{Clock, LinkWatch, Pace};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
 use line::{Input, Sender};
-use spool::{Report, SUBSCRIBER_BACKOFF, SpoolHandle, Subscribers};
+use spool::{LinkIndex, Report, SUBSCRIBER_BACKOFF, SpoolHandle, Subscribers};
 use topology::model::{Link, Poll, PollTarget};
 
 use crate::clients::budget::Budget;
@@ -167,7 +167,7 @@ impl Jobs {
                 let observer = metrics.link_observer(backlog, &setup.node.kind.to_string());
                 observer.link_up(false);
                 let subscribers =
-                    Subscribers::new(spool, start.number(backlog), SUBSCRIBER_BACKOFF, observer, clock);
+                    Subscribers::new(spool, start.link_index(backlog), SUBSCRIBER_BACKOFF, observer, clock);
                 self.subscribers.insert(backlog.clone(), subscribers);
             }
             Job::Collect { from, origins } => {
@@ -236,7 +236,7 @@ impl Jobs {
                 link: link.clone(),
                 destination: destination.clone(),
                 spool: parts.spool.clone(),
-                backlog: start.number(name),
+                backlog: start.link_index(name),
                 pace: pace.for_another_queue(),
                 intake: parts.intake.clone(),
                 news: parts.neighbours.news(),
@@ -282,9 +282,9 @@ fn links_of<'j>(job: &'j Job, host: Option<&str>) -> Vec<(&'j str, Vec<NextHop>)
 
 impl Start<'_> {
     /// The index of a backlog in the spool.
-    fn number(&self, backlog: &str) -> usize {
+    fn link_index(&self, backlog: &str) -> LinkIndex {
         // The jobs and the spool of a setup have the same backlogs.
-        self.setup.spool.links.iter().position(|link| link.name == backlog).unwrap_or_default()
+        self.setup.spool.links.iter().position(|link| link.name == backlog).map(LinkIndex).unwrap_or_default()
     }
 }
 

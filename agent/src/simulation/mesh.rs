@@ -11,7 +11,7 @@ use forwarder::stomp::{Connection, HandshakeError, Login, Spelling, StompSetting
 use forwarder::wire::NewsFeed;
 use forwarder::{Clock, Connect, LinkWatch, Pace, Paced, Retry, Wall, keep_fetching};
 use futures_util::future::BoxFuture;
-use spool::{Commit, LinkReport, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle, Subscribers};
+use spool::{Commit, LinkIndex, LinkReport, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle, Subscribers};
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
@@ -187,15 +187,13 @@ impl Mesh {
             Vec::from_iter(router.pieces(queue, lines.as_bytes()).into_iter().map(|piece| {
                 let lines = u32::try_from(piece.lines.len() / super::LINE_BYTES).unwrap();
                 let raw = piece.lines.into_owned();
-                spool.seal(
-                    RawBatch {
-                        raw,
-                        lines,
-                        accepted_at: forwarder::Period::from_ms(now_ms, now_ms),
-                        ..RawBatch::default()
-                    },
-                    piece.link_set,
-                )
+                RawBatch {
+                    raw,
+                    lines,
+                    accepted_at: forwarder::Period::from_ms(now_ms, now_ms),
+                    ..RawBatch::default()
+                }
+                .seal(piece.link_set)
             }))
         };
         let mut sealed = Vec::new();
@@ -309,7 +307,7 @@ impl Agent {
                 DrainedBy::Subscribers => {
                     subscribers.push(Subscribers::new(
                         spool.clone(),
-                        number,
+                        LinkIndex(number),
                         SUBSCRIBER_BACKOFF,
                         observer,
                         clock.clone(),
@@ -321,7 +319,7 @@ impl Agent {
                     link: agent.forward[*link].clone(),
                     destination: destination.clone(),
                     spool: spool.clone(),
-                    backlog: number,
+                    backlog: LinkIndex(number),
                     pace: Pace::new(agent.forward[*link].pacing.max_rate),
                     intake: intake.clone(),
                     news: NewsFeed::none(),

@@ -172,7 +172,9 @@ mod tests {
     use std::time::Duration;
 
     use forwarder::Clock;
-    use spool::{Commit, LinkConfig, LinkSet, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle};
+    use spool::{
+        Commit, LinkConfig, LinkIndex, LinkSet, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle,
+    };
     use tokio::time::timeout;
 
     use super::*;
@@ -192,7 +194,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let mut config = SpoolConfig::with_one_link(dir.path(), "us-east", "eu");
             config.links.push(LinkConfig { name: "busy".to_owned(), ..LinkConfig::default() });
-            config.link_sets.push(LinkSet { queue: 0, links: vec![1] });
+            config.link_sets.push(LinkSet { queue: 0, links: vec![LinkIndex(1)] });
             let metrics = Arc::new(Metrics::new().unwrap());
             let spool = Spool::open(config, forwarder::Wall(0)).unwrap();
             let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), Clock::system());
@@ -202,7 +204,13 @@ mod tests {
 
         fn subscribers(&self, link: usize) -> Subscribers {
             let observer = self.metrics.link_observer("test", "agent");
-            Subscribers::new(self.spool.clone(), link, SUBSCRIBER_BACKOFF, observer, Clock::system())
+            Subscribers::new(
+                self.spool.clone(),
+                LinkIndex(link),
+                SUBSCRIBER_BACKOFF,
+                observer,
+                Clock::system(),
+            )
         }
 
         /// Commits `count` batches to the second backlog. They are too large to be merged.
@@ -210,7 +218,7 @@ mod tests {
             for _ in 0..count {
                 let commit = Arc::<Commit>::default();
                 let lines = RawBatch { raw: b"a 1 1\n".repeat(7000), lines: 7000, ..RawBatch::default() };
-                let (sealed, slot) = (self.spool.seal(lines, 1), self.spool.slot().await);
+                let (sealed, slot) = (lines.seal(1), self.spool.slot().await);
                 self.spool.append(vec![sealed], Arc::clone(&commit), slot);
                 commit.settled().await.unwrap();
             }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use forwarder::{Steady, Wall};
 
+use crate::ids::BatchId;
 use crate::tables::held;
 use crate::{Spool, SpoolError};
 
@@ -23,7 +24,7 @@ const IDLE_MAX: Duration = Duration::from_secs(3600);
 #[derive(Debug)]
 pub(crate) struct Pin {
     /// The ids from the first selected batch to the newest batch when the replay started.
-    ids: Range<i64>,
+    ids: Range<BatchId>,
     /// Time of the first maintenance tick after the replay's last slice.
     idle_since: Option<Steady>,
 }
@@ -39,7 +40,7 @@ impl Pin {
 impl Spool {
     /// Pins the held batches that were confirmed at `from` or later.
     pub(super) fn pin(&mut self, from: Wall) -> Result<(), SpoolError> {
-        let ids = held::first_confirmed_from(&self.db, from)?.unwrap_or(i64::MAX)..self.records.next_id;
+        let ids = held::first_confirmed_from(&self.db, from)?.unwrap_or(BatchId::MAX)..self.records.next_id;
         let file = self.config.dir.join(FILE);
         // Only the running agent exceeds the limit for held batches.
         if !self.config.is_from_file
@@ -78,7 +79,7 @@ impl Spool {
 
     /// The ids of the pinned batches. Undelivered metrics take precedence, so nothing is pinned while the disk or the
     /// spool is full (I19).
-    pub(crate) fn pinned(&self) -> Range<i64> {
+    pub(crate) fn pinned(&self) -> Range<BatchId> {
         let has_space = !self.budget.is_disk_full && self.budget.limits.fits_with_held(self.budget.usage);
         self.in_memory.pin.as_ref().filter(|_| has_space).map(|pin| pin.ids.clone()).unwrap_or_default()
     }

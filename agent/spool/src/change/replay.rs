@@ -11,15 +11,17 @@ use forwarder::Wall;
 use rusqlite::Connection;
 use topology::model::{Pattern, PatternError};
 
-use super::{ChangeAction, FoundDelivery};
+use super::ChangeAction;
+use crate::ids::{BatchId, LinkIndex};
 use crate::space::Grant;
 use crate::space::budget::Purpose;
 use crate::tables::bodies::BodyReader;
+use crate::tables::deliveries::FoundDelivery;
 use crate::tables::held::{self, COPY_OF, HeldLines, MATCHED, REPLAYED};
-use crate::tables::schema::Names;
+use crate::tables::names::Names;
 use crate::tables::tally::{self, Account};
 use crate::transaction::ReplayNumbers;
-use crate::{Spool, SpoolError};
+use crate::{Spool, SpoolError, SpoolLink};
 
 /// A confirmation may have happened up to this much later than its stored timestamp.
 const CONFIRMED_LATER: Duration = Duration::from_secs(1);
@@ -88,7 +90,8 @@ impl Replay {
     /// Whether `found` is a copy of lines whose original batch is also selected. Always false without a pattern,
     /// because such a replay removes the original from the held batches first.
     fn covers_original(&self, db: &Connection, found: &FoundDelivery) -> Result<bool, rusqlite::Error> {
-        let original = found.marks.split(' ').find_map(|mark| mark.strip_prefix(COPY_OF)?.parse().ok());
+        let original =
+            found.marks.split(' ').find_map(|mark| mark.strip_prefix(COPY_OF)?.parse().ok().map(BatchId));
         let Some(original) = original.filter(|_| self.reads_lines()) else { return Ok(false) };
         Ok(self.covers(held::confirmed_at(db, found.link, original)?))
     }
@@ -121,11 +124,11 @@ impl Replay {
 }
 
 impl Spool {
-    /// Asks the budget for space to replay `found` over link number `link`.
+    /// Asks the budget for space to replay `found` over `link`.
     fn make_space_for(
         &mut self,
         replay: &Replay,
-        link: usize,
+        link: LinkIndex,
         found: &[FoundDelivery],
         now: Wall,
     ) -> Result<Grant, SpoolError> {
@@ -153,8 +156,7 @@ impl Spool {
     ) -> Result<Grant, SpoolError> {
         self.renew_pin();
         replay.blocked_at_delivered = None;
-        let row = found.first().map(|first| first.link);
-        let Some(link) = self.links.iter().position(|link| Some(link.row) == row) else {
+        let Some(link) = found.first().and_then(|first| SpoolLink::index_of(&self.links, first.link)) else {
             // The slice is empty, or the link is no longer in the topology.
             found.clear();
             return Ok(Grant::Now);
@@ -165,7 +167,7 @@ impl Spool {
         }
         let grant = self.make_space_for(replay, link, found, now)?;
         if grant != Grant::Now {
-            let delivered = tally::amount(&self.db, self.links[link].row, Account::Delivered)?;
+            let delivered = tally::amount(&self.db, self.links[link].id, Account::Delivered)?;
             replay.blocked_at_delivered = (grant == Grant::AfterDelivery).then_some(delivered.lines);
             return Ok(grant);
         }

@@ -4,17 +4,19 @@ use forwarder::Wall;
 use rusqlite::Connection;
 use topology::model::ShardLink;
 
-use super::{ChangeError, FoundDelivery};
+use super::ChangeError;
+use crate::ids::LinkIndex;
 use crate::space::Grant;
 use crate::space::budget::Purpose;
+use crate::tables::deliveries::FoundDelivery;
 use crate::transaction::ReplayNumbers;
 use crate::{LinkConfig, Spool, SpoolError};
 
 /// The progress of a move into a ring.
 #[derive(Debug, Clone)]
 pub(super) struct RingMove {
-    /// The link number of each shard.
-    shards: Vec<usize>,
+    /// The link of each shard.
+    shards: Vec<LinkIndex>,
     /// The number of shards that get each line.
     pub(super) replicas: u64,
     numbers: ReplayNumbers,
@@ -26,7 +28,8 @@ impl RingMove {
         let is_shard = |link: &LinkConfig| {
             link.ring.is_some() && ShardLink::ring_of(&link.name).as_deref() == Some(ring)
         };
-        let shards: Vec<usize> = (0..links.len()).filter(|&link| is_shard(&links[link])).collect();
+        let shards: Vec<LinkIndex> =
+            LinkIndex::all(links.len()).filter(|&link| is_shard(&links[link])).collect();
         let Some(place) = shards.first().and_then(|&shard| links[shard].ring.as_ref()) else {
             return Err(ChangeError::UnknownRing(ring.to_owned()));
         };

@@ -10,8 +10,6 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
-use rusqlite::hooks::Wal;
-use rusqlite::{Connection, ffi};
 use rustix::fs::{Advice, fadvise};
 
 use super::lacks_room;
@@ -73,31 +71,6 @@ fn rewrite(file: &File) -> io::Result<()> {
 /// write. Without `bytes`, the range extends to the end of the file.
 fn forget(file: &File, from: u64, bytes: Option<NonZeroU64>) -> io::Result<()> {
     Ok(fadvise(file, from, bytes, Advice::DontNeed)?)
-}
-
-/// Runs a checkpoint after each commit that leaves at least `log_pages` in the WAL. SQLite's automatic checkpoint would
-/// ignore a failed fsync.
-pub(crate) fn checkpoint_at(db: &mut Connection, log_pages: u64) -> Result<(), rusqlite::Error> {
-    db.wal_hook(Some(move |log: &mut Wal, pages| {
-        if u64::try_from(pages).is_ok_and(|pages| pages >= log_pages) {
-            drop(log.checkpoint().inspect_err(end_if_fsync_failed));
-        }
-        Ok(())
-    }))
-}
-
-/// Runs a checkpoint in the given SQLite `mode`. If a reader or a full disk prevents it, the WAL is left unchanged.
-pub(crate) fn checkpoint(db: &Connection, mode: &str) -> Result<(), rusqlite::Error> {
-    db.pragma(None, "wal_checkpoint", mode, |_| Ok(())).inspect_err(end_if_fsync_failed)
-}
-
-/// Exits immediately after a failed fsync, as if killed. Another commit, or closing the database, could retry the
-/// checkpoint and overwrite the WAL.
-fn end_if_fsync_failed(error: &rusqlite::Error) {
-    if error.sqlite_error().is_some_and(|error| error.extended_code == ffi::SQLITE_IOERR_FSYNC) {
-        tracing::error!(%error, "the spool failed during a checkpoint: check its disk and the kernel log");
-        std::process::exit(1);
-    }
 }
 
 /// Syncs the ancestors of `dir` on the same file system. Any of them may be new, and losing one in a power failure

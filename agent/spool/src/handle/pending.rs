@@ -11,19 +11,21 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use forwarder::Lane;
 use forwarder::wire::SendSeq;
-use forwarder::{Lane, Period};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::commit_policy::CommitPolicy;
+use crate::ids::{BatchId, LinkIndex};
 use crate::leases::LinkLeases;
+use crate::tables::losses::InputLoss;
 use crate::{DropReason, Verdict};
 
-/// An ack: the link, the leased rows and the verdict. The link is resolved to its number only inside a transaction,
-/// because a reload changes link numbers.
-pub(super) type Ack<Link = Arc<LinkLeases>> = (Link, RangeInclusive<i64>, Verdict);
+/// An ack: the link, the leased rows and the verdict. The link is resolved to its index only inside a transaction,
+/// because a reload changes link indices.
+pub(super) type Ack<Link = Arc<LinkLeases>> = (Link, RangeInclusive<BatchId>, Verdict);
 
 /// A request to read batches ahead in one lane of a link. The reply signals completion.
 #[derive(Debug)]
@@ -31,15 +33,6 @@ pub(super) struct LeaseRequest {
     pub(super) link: Arc<LinkLeases>,
     pub(super) lane: Lane,
     pub(super) reply: oneshot::Sender<()>,
-}
-
-/// Metrics that the spool did not accept and that will not be resent, summed for one reason.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct InputLoss {
-    pub(crate) reason: DropReason,
-    pub(crate) lines: u64,
-    /// When the first and the last of them arrived.
-    pub(crate) came_at: Period,
 }
 
 /// Work that the spool thread has not picked up yet.
@@ -101,10 +94,10 @@ impl Pending {
 }
 
 /// Coalesces acks that have the same verdict and adjacent rows.
-pub(super) fn joined(mut acks: Vec<Ack<usize>>) -> Vec<Ack<usize>> {
+pub(super) fn joined(mut acks: Vec<Ack<LinkIndex>>) -> Vec<Ack<LinkIndex>> {
     acks.sort_unstable_by_key(|(link, rows, _)| (*link, *rows.start()));
     acks.dedup_by(|(link, rows, verdict), (last_link, last_rows, last_verdict)| {
-        let follows = link == last_link && *rows.start() == last_rows.end() + 1 && verdict == last_verdict;
+        let follows = link == last_link && *rows.start() == last_rows.end().next() && verdict == last_verdict;
         if follows {
             *last_rows = *last_rows.start()..=*rows.end();
         }
@@ -116,11 +109,12 @@ pub(super) fn joined(mut acks: Vec<Ack<usize>>) -> Vec<Ack<usize>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::ids;
 
     #[test]
     fn equal_verdicts_on_consecutive_leases_are_joined() {
-        let delivered = |link, rows| (link, rows, Verdict::Delivered);
-        let aside = |rows| (0, rows, Verdict::SetAside("bad".to_owned()));
+        let delivered = |link, rows| (LinkIndex(link), ids(rows), Verdict::Delivered);
+        let aside = |rows| (LinkIndex::FIRST, ids(rows), Verdict::SetAside("bad".to_owned()));
         let acks = vec![
             delivered(0, 4..=4),
             delivered(1, 1..=1),

@@ -3,16 +3,18 @@
 use std::sync::Arc;
 
 use forwarder::{Lane, Lease, LeaseOwner, Receipt, Source, SourceEnd};
-use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, sleep_until};
 
+use crate::ids::LinkIndex;
 use crate::leases::LinkLeases;
 use crate::{SpoolHandle, Verdict};
 
 /// Leases the batches that are queued in one lane of a link. Each lane has its own source.
 pub struct SpoolSource {
     handle: SpoolHandle,
-    link: usize,
+    link: LinkIndex,
     lane: Lane,
     leases: Arc<LinkLeases>,
     /// The outstanding lease request and its lane. Storing it here makes waiting cancel-safe.
@@ -22,9 +24,9 @@ pub struct SpoolSource {
 }
 
 impl SpoolSource {
-    /// Creates a source for a lane of link number `link`. A link in strict order has only the backlog lane. Cancels all
-    /// retry backoffs, because an operator who resumes a link has usually fixed something.
-    pub fn new(handle: SpoolHandle, link: usize, lane: Lane) -> Self {
+    /// Creates a source for a lane of `link`. A link in strict order has only the backlog lane. Cancels all retry
+    /// backoffs, because an operator who resumes a link has usually fixed something.
+    pub fn new(handle: SpoolHandle, link: LinkIndex, lane: Lane) -> Self {
         let leases = handle.leases(link);
         leases.end_backoffs();
         Self { handle, link, lane, leases, asked: None, queue_at_broker: Arc::default() }

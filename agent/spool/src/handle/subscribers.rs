@@ -20,9 +20,9 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedMutexGuard};
 use tokio::time::Instant;
 
-use crate::handle::SpoolClosed;
+use crate::ids::{BatchId, LinkIndex};
 use crate::leases::LinkLeases;
-use crate::{Prefetched, SpoolHandle, SpoolSource, Verdict};
+use crate::{Prefetched, SpoolClosed, SpoolHandle, SpoolSource, Verdict};
 
 /// The retry backoff for batches that subscribers do not acknowledge.
 pub const SUBSCRIBER_BACKOFF: BackoffPolicy = BackoffPolicy {
@@ -57,8 +57,8 @@ struct Seat {
 
 struct Shared {
     handle: SpoolHandle,
-    /// The number of the link that represents the subscribers.
-    link: usize,
+    /// The link that represents the subscribers.
+    link: LinkIndex,
     leases: Arc<LinkLeases>,
     /// Indexed by lane. Subscribers queue on these locks while they wait for a batch.
     sources: [tokio::sync::Mutex<SpoolSource>; Lane::ALL.len()],
@@ -86,17 +86,17 @@ pub struct Delivery {
     prefetched: Option<Prefetched>,
     /// The rows that it covers, set while its acknowledgement is part of a transaction. The batch stays
     /// leased until the transaction is committed.
-    acknowledged: Option<RangeInclusive<i64>>,
+    acknowledged: Option<RangeInclusive<BatchId>>,
 }
 
 /// Counts one subscriber until it is dropped.
 pub struct SubscriberGuard(Subscribers);
 
 impl Subscribers {
-    /// The subscribers of link number `link`.
+    /// The subscribers of `link`.
     pub fn new(
         handle: SpoolHandle,
-        link: usize,
+        link: LinkIndex,
         rests: BackoffPolicy,
         observer: Arc<dyn LinkObserver>,
         clock: Clock,
@@ -226,9 +226,9 @@ impl Delivery {
         Some(self)
     }
 
-    /// The number of the link and the rows that the transaction deletes.
-    pub(crate) fn acknowledged(&self) -> Option<(usize, RangeInclusive<i64>)> {
-        Some((self.of.shared.leases.number()?, self.acknowledged.clone()?))
+    /// The link and the rows that the transaction deletes.
+    pub(crate) fn acknowledged(&self) -> Option<(LinkIndex, RangeInclusive<BatchId>)> {
+        Some((self.of.shared.leases.index()?, self.acknowledged.clone()?))
     }
 
     /// Ends the delivery after its transaction. `committed` is true if the commit succeeded.
@@ -292,8 +292,7 @@ impl Drop for Delivery {
 impl Drop for SubscriberGuard {
     fn drop(&mut self) {
         // After a reload, a new `Subscribers` may be reporting the link state.
-        if self.0.shared.count.fetch_sub(1, Ordering::AcqRel) == 1 && self.0.shared.leases.number().is_some()
-        {
+        if self.0.shared.count.fetch_sub(1, Ordering::AcqRel) == 1 && self.0.shared.leases.index().is_some() {
             self.0.shared.observer.link_up(false);
         }
     }
@@ -324,12 +323,13 @@ mod tests {
         tasks.spawn(worker.run_here());
         let lines = RawBatch { raw: b"a 1 1\n".to_vec(), lines: 1, ..RawBatch::default() };
         let commit = Arc::<Commit>::default();
-        handle.append(vec![handle.seal(lines, 0)], Arc::clone(&commit), handle.slot().await);
+        handle.append(vec![lines.seal(0)], Arc::clone(&commit), handle.slot().await);
         commit.settled().await.unwrap();
 
         let confirmed = Arc::<Confirmed>::default();
         let observer = Arc::clone(&confirmed) as Arc<dyn LinkObserver>;
-        let subscribers = Subscribers::new(handle, 0, SUBSCRIBER_BACKOFF, observer, Clock::system());
+        let subscribers =
+            Subscribers::new(handle, LinkIndex::FIRST, SUBSCRIBER_BACKOFF, observer, Clock::system());
         for committed in [false, true] {
             let (mut delivery, _) = subscribers.lease().await.unwrap();
             assert!(!delivery.is_redelivered(), "an acknowledged batch is not redelivered");

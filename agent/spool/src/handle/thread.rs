@@ -22,10 +22,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::group::{Append, Group};
 use super::inbox::receive_until;
-use super::pending::{Ack, InputLoss, LeaseRequest, Pending, joined};
+use super::pending::{Ack, LeaseRequest, Pending, joined};
 use super::{Command, CommitObserver, CommitTrigger, Entry, FullQueues, ReadConsistency};
 use crate::commit_policy::Write;
 use crate::space::reclaim::steps_after_commit;
+use crate::tables::losses::InputLoss;
 use crate::{CommitError, Delivery, DropReason, InsertOutcome, Spool, SpoolError, SpoolTransaction, Verdict};
 
 /// A next hop counts as confirming for this long after its acks were written.
@@ -139,9 +140,8 @@ impl SpoolThread {
 
     /// Adds the pending acks to the group.
     fn collect_acks(&mut self) {
-        let is_urgent = |(link, ..): &Ack| {
-            link.number().is_some_and(|link| self.spool.config.links[link].refuses_repeats)
-        };
+        let is_urgent =
+            |(link, ..): &Ack| link.index().is_some_and(|link| self.spool.config.links[link].refuses_repeats);
         if let Some((acks, since)) = self.pending.take_acks() {
             let count = self.group.acks.len() + acks.len();
             self.schedule(if acks.iter().any(is_urgent) {
@@ -336,7 +336,7 @@ impl SpoolThread {
             let acknowledged = acknowledged.map(|(link, rows)| (link, rows, Verdict::Delivered));
             let acks = acks
                 .iter()
-                .filter_map(|(link, rows, verdict)| Some((link.number()?, rows.clone(), verdict.clone())));
+                .filter_map(|(link, rows, verdict)| Some((link.index()?, rows.clone(), verdict.clone())));
             let acks = joined(acks.chain(acknowledged).collect());
             let mut confirmed = None;
             for (link, _, verdict) in &acks {
@@ -382,7 +382,7 @@ impl SpoolThread {
     /// Serves the lease requests for which a batch is waiting. The other requests stay queued.
     fn lease(&mut self) -> Result<(), SpoolError> {
         for request in self.pending.take_requests(|request| self.can_lease(request)) {
-            let Some(link) = request.link.number() else { continue };
+            let Some(link) = request.link.index() else { continue };
             let read = self.spool.read_ahead(link, request.lane, self.clock.read());
             read.or_else(|error| self.recover(error))?;
             // If the request was cancelled, the batches stay ready for the next source.
@@ -396,7 +396,7 @@ impl SpoolThread {
     /// their number.
     fn can_lease(&self, LeaseRequest { link, lane, .. }: &LeaseRequest) -> bool {
         let acks_wait = self.spool.is_disk_full() && !self.group.acks.is_empty();
-        !acks_wait && link.number().is_some_and(|link| self.spool.can_lease(link, *lane))
+        !acks_wait && link.index().is_some_and(|link| self.spool.can_lease(link, *lane))
     }
 
     /// Recovers from an error if that is possible.

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::ids::BatchId;
+
 /// Minimum time that a batch is fresh. With one sample per second, it is fresh for two to three seconds.
 const FRESH_FOR: Duration = Duration::from_millis(1500);
 /// How long a link's newest batch is fresh.
@@ -16,11 +18,11 @@ const LAST_FRESH_FOR: Duration = Duration::from_secs(60);
 
 /// Recent samples of the newest row id, one per second.
 #[derive(Debug, Default)]
-pub(crate) struct Freshness(VecDeque<(Instant, i64)>);
+pub(crate) struct Freshness(VecDeque<(Instant, BatchId)>);
 
 impl Freshness {
     /// Samples the newest row id. Call this about once per second.
-    pub(crate) fn note(&mut self, last_row: i64, now: Instant) {
+    pub(crate) fn note(&mut self, last_row: BatchId, now: Instant) {
         self.0.push_back((now, last_row));
         while self.0.get(1).is_some_and(|&(at, _)| now >= at + LAST_FRESH_FOR) {
             self.0.pop_front();
@@ -28,9 +30,10 @@ impl Freshness {
     }
 
     /// The last row of the backlog, for a link whose last batch is in row `last_of_link`.
-    pub(crate) fn border(&self, last_of_link: i64, now: Instant) -> i64 {
-        let last_before = |age| self.0.iter().rfind(|&&(at, _)| now >= at + age).map_or(0, |&(_, row)| row);
-        last_before(FRESH_FOR).min(last_of_link - 1).max(last_before(LAST_FRESH_FOR))
+    pub(crate) fn border(&self, last_of_link: BatchId, now: Instant) -> BatchId {
+        let last_before =
+            |age| self.0.iter().rfind(|&&(at, _)| now >= at + age).map_or(BatchId::NONE, |&(_, row)| row);
+        last_before(FRESH_FOR).min(last_of_link.previous()).max(last_before(LAST_FRESH_FOR))
     }
 }
 
@@ -43,13 +46,13 @@ mod tests {
         let (mut freshness, begin) = (Freshness::default(), Instant::now());
         for second in 1..200_i64 {
             let now = begin + Duration::from_secs(second.unsigned_abs());
-            freshness.note(second, now);
-            assert_eq!(freshness.border(second, now), (second - 2).max(0));
-            assert_eq!(freshness.border(1, now) >= 1, second > 60);
+            freshness.note(BatchId(second), now);
+            assert_eq!(freshness.border(BatchId(second), now).0, (second - 2).max(0));
+            assert_eq!(freshness.border(BatchId::FIRST, now).0 >= 1, second > 60);
         }
         // A machine that slept for an hour has nothing fresh left.
         let now = begin + Duration::from_secs(3600);
-        freshness.note(199, now);
-        assert_eq!((freshness.border(199, now), freshness.0.len()), (199, 2));
+        freshness.note(BatchId(199), now);
+        assert_eq!((freshness.border(BatchId(199), now).0, freshness.0.len()), (199, 2));
     }
 }

@@ -4,30 +4,27 @@ use std::sync::Arc;
 
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
 use forwarder::{Lane, LeaseOwner, Reading};
-use rusqlite::{OptionalExtension, params};
 
+use crate::ids::{BatchId, LinkIndex};
 use crate::leases::recent::RecentBatches;
-use crate::leases::{self, Span};
-use crate::tables::leased_batch::LeaseReply;
-use crate::tables::schema;
+use crate::leases::span::Span;
+use crate::leases::table::key_of;
+use crate::tables::deliveries;
+use crate::tables::leased_batch::{self, LeaseReply};
 use crate::{LeasedBatch, Spool, SpoolError, SpoolLink};
 
 /// Total [weight](forwarder::Batch::weight) of the rows to read ahead at a time. Full batches use about a sixth of that
 /// in memory.
 const READ_AHEAD_BYTES: usize = 2 * 1024 * 1024;
-/// Selects a link's first queued batch within a range, and its block.
-const NEXT_BLOCK: &str = "
-    SELECT id, block FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
-    WHERE link = ?1 AND state = 0 AND delivery.batch BETWEEN ?2 AND ?3 ORDER BY delivery.batch LIMIT 1";
 
 impl Spool {
-    /// Reads batches ahead for one lane of link number `link`. Drops batches that have expired at `now`, so that a fast
-    /// link cannot send them before the `max_age` sweep finds them.
-    pub(crate) fn read_ahead(&mut self, link: usize, lane: Lane, now: Reading) -> Result<(), SpoolError> {
+    /// Reads batches ahead for one lane of `link`. Drops batches that have expired at `now`, so that a fast link cannot
+    /// send them before the `max_age` sweep finds them.
+    pub(crate) fn read_ahead(&mut self, link: LinkIndex, lane: Lane, now: Reading) -> Result<(), SpoolError> {
         let leases = Arc::clone(&self.links[link].leases);
         let before = leases.needed_before(lane);
         let is_needed = |spool: &Self| match before {
-            i64::MAX => spool.can_lease(link, lane),
+            BatchId::MAX => spool.can_lease(link, lane),
             row => leases.has_given_back_before(lane, row),
         };
         let mut bytes = 0;
@@ -56,30 +53,29 @@ impl Spool {
     /// Decodes a slice of the block that contains the lane's next batch. Returns false if it has not reached that batch
     /// yet, for example after a restart. The source then repeats its request, so that commits never wait for a whole
     /// block.
-    fn approach(&mut self, link: usize, lane: Lane) -> Result<bool, SpoolError> {
-        let SpoolLink { row, leases, .. } = &self.links[link];
+    fn approach(&mut self, link: LinkIndex, lane: Lane) -> Result<bool, SpoolError> {
+        let SpoolLink { id: link_id, leases, .. } = &self.links[link];
         let span = leases.next_span(lane);
         let rows = &span.rows;
         let is_cached = self.in_memory.recent.covers(&span);
         if is_cached || lane == Lane::Fresh && !self.records.compactor.has_reached(*rows.start()) {
             return Ok(true);
         }
-        let mut next = self.db.prepare_cached(NEXT_BLOCK)?;
-        let next = next.query_row([row, rows.start(), rows.end()], |row| row.try_into()).optional()?;
+        let next = deliveries::first_waiting_with_block(&self.db, *link_id, rows)?;
         let Some((id, Some(block))) = next else { return Ok(true) };
         Ok(self
             .records
             .readers
-            .of_lane(*row, lane, span.is_given_back().then_some(id))
+            .of_lane(*link_id, lane, span.is_given_back().then_some(id))
             .approach(&self.db, block, id)?)
     }
 
-    /// Leases the oldest queued batches in a lane of link number `link`: first a set-aside batch that is due, then
-    /// released batches, then batches that were never leased. Their total weight is at most `bytes_max`, except that
-    /// the first batch is always included. Corrupt batches are skipped and recorded for `drop_damaged`.
+    /// Leases the oldest queued batches in a lane of `link`: first a set-aside batch that is due, then released
+    /// batches, then batches that were never leased. Their total weight is at most `bytes_max`, except that the first
+    /// batch is always included. Corrupt batches are skipped and recorded for `drop_damaged`.
     pub fn lease(
         &mut self,
-        link: usize,
+        link: LinkIndex,
         lane: Lane,
         bytes_max: usize,
     ) -> Result<Vec<LeasedBatch>, SpoolError> {
@@ -101,12 +97,13 @@ impl Spool {
         labels.for_each(|label| label.lane = sent_in);
         // Mark the batches as leased only after the read. Otherwise a failed read would leave them leased until the
         // next restart.
-        let SpoolLink { row, leases, .. } = &self.links[link];
+        let SpoolLink { id: link_id, leases, .. } = &self.links[link];
         leases.leased(&span, &leased);
         self.in_memory.recent.forget_leased(&self.links);
         if span.is_given_back() {
             // A limit may have dropped some of these batches. A late receipt can no longer arrive for them.
-            span.rows.for_each(|id| drop(self.in_memory.dropped_while_leased.remove(&(*row, id))));
+            BatchId::each(&span.rows)
+                .for_each(|id| drop(self.in_memory.dropped_while_leased.remove(&(*link_id, id))));
         }
         Ok(leased)
     }
@@ -115,7 +112,7 @@ impl Spool {
     /// about once per second.
     pub(crate) fn move_borders(&mut self) {
         let (freshness, now) = (&mut self.maintenance.freshness, tokio::time::Instant::now());
-        freshness.note(self.records.next_id - 1, now);
+        freshness.note(self.records.next_id.previous(), now);
         for SpoolLink { leases, .. } in &self.links {
             leases.grow_old(freshness.border(leases.last_committed(), now));
             if leases.has_backlog() {
@@ -129,31 +126,29 @@ impl Spool {
         self.in_memory.recent = RecentBatches::default();
     }
 
-    fn read_waiting(&mut self, link: usize, span: &Span, reply: &mut LeaseReply) -> Result<(), SpoolError> {
-        let mut statement = self.db.prepare_cached(schema::LEASE)?;
-        let (row, first, last) = (self.links[link].row, span.rows.start(), span.rows.end());
-        let bodies = self.records.readers.of_lane(row, span.lane, span.is_given_back().then_some(*first));
-        let mut rows = statement.query(params![row, schema::WAITING, first, last])?;
-        while let Some(found) = rows.next()? {
-            if !span.is_free(found.get(0)?) {
-                continue;
-            }
-            let (id, batch) = schema::read_batch(found, &mut self.records.names, bodies, &self.db)?;
-            let Some(batch) = batch else {
+    fn read_waiting(
+        &mut self,
+        link: LinkIndex,
+        span: &Span,
+        reply: &mut LeaseReply,
+    ) -> Result<(), SpoolError> {
+        let (link, names) = (self.links[link].id, &mut self.records.names);
+        let given_back = span.is_given_back().then_some(*span.rows.start());
+        let bodies = self.records.readers.of_lane(link, span.lane, given_back);
+        let add = |id, batch| match batch {
+            Some(batch) => reply.add(id, batch),
+            None => {
                 self.in_memory.damaged.insert(id);
-                continue;
-            };
-            if !reply.add(id, batch) {
-                break;
+                true
             }
-        }
-        Ok(())
+        };
+        Ok(leased_batch::read_waiting(&self.db, names, bodies, link, &span.rows, |id| span.is_free(id), add)?)
     }
 
     /// Releases batches that were just leased.
-    pub(crate) fn take_back(&self, link: usize, unwanted: &[LeasedBatch]) {
+    pub(crate) fn take_back(&self, link: LinkIndex, unwanted: &[LeasedBatch]) {
         for leased in unwanted {
-            self.links[link].leases.release(leases::key_of(leased.first));
+            self.links[link].leases.release(key_of(leased.first));
         }
     }
 }

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::ids::BatchId;
+
 /// Maximum number of unsent overtaking rows per site. A site with more has a backlog of its own.
 const PASSING_MAX: usize = 256;
 /// Bounds the site table, because the names come from other nodes. Beyond this limit, no row overtakes until all queued
@@ -20,30 +22,30 @@ const STANDS_AFTER: Duration = Duration::from_secs(5);
 pub(super) struct Passing {
     sites: HashMap<String, Site>,
     /// The site of rows up to this one is unknown.
-    unknown_until: i64,
+    unknown_until: BatchId,
     /// The last row sent in id order. `passed` is the last row sent by overtaking.
-    left: i64,
-    passed: i64,
+    left: BatchId,
+    passed: BatchId,
     left_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
 struct Site {
     /// The site's last row that is queued in id order.
-    queued: i64,
-    passing: VecDeque<i64>,
+    queued: BatchId,
+    passing: VecDeque<BatchId>,
 }
 
 impl Passing {
     /// Records that rows up to `last` are queued with unknown sites, and that rows from `first` onward are unsent.
-    pub(super) fn restart(&mut self, first: i64, last: i64) {
+    pub(super) fn restart(&mut self, first: BatchId, last: BatchId) {
         self.sites.clear();
         self.unknown_until = self.unknown_until.max(last);
-        self.left = self.left.min(first - 1);
+        self.left = self.left.min(first.previous());
     }
 
     /// Whether the new `row` of `site` overtakes. `others_wait` is true if there is anything to overtake.
-    pub(super) fn passes(&mut self, row: i64, site: &str, others_wait: bool, now: Instant) -> bool {
+    pub(super) fn passes(&mut self, row: BatchId, site: &str, others_wait: bool, now: Instant) -> bool {
         if self.sites.len() >= SITES_MAX {
             self.restart(row, row);
         }
@@ -65,12 +67,12 @@ impl Passing {
     }
 
     /// Whether a `row` that was selected to overtake may still do so.
-    pub(super) fn still_passes(&self, row: i64) -> bool {
+    pub(super) fn still_passes(&self, row: BatchId) -> bool {
         row > self.unknown_until
     }
 
     /// Records that the rows up to `last` are being sent.
-    pub(super) fn leaves(&mut self, last: i64, has_passed: bool, now: Instant) {
+    pub(super) fn leaves(&mut self, last: BatchId, has_passed: bool, now: Instant) {
         let mark = if has_passed { &mut self.passed } else { &mut self.left };
         *mark = last.max(*mark);
         self.left_at = Some(now);

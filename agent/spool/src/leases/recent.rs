@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 
 use forwarder::{Batch, Lane};
 
-use crate::leases::Span;
+use crate::ids::{BatchId, LinkIndex};
+use crate::leases::span::Span;
 use crate::tables::leased_batch::LeaseReply;
 use crate::{LinkSet, SpoolLink};
 
@@ -14,7 +15,7 @@ const BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A batch that was appended.
 pub(crate) struct RecentBatch {
-    pub(crate) id: i64,
+    pub(crate) id: BatchId,
     /// The number of its link set in the configuration.
     pub(crate) link_set: usize,
     pub(crate) batch: Batch,
@@ -32,24 +33,24 @@ pub(crate) struct RecentBatches {
     batches: VecDeque<RecentBatch>,
     bytes: usize,
     /// Every batch from this row onward is cached.
-    first: i64,
+    first: BatchId,
 }
 
 impl Default for RecentBatches {
     fn default() -> Self {
-        Self { batches: VecDeque::new(), bytes: 0, first: i64::MAX }
+        Self { batches: VecDeque::new(), bytes: 0, first: BatchId::MAX }
     }
 }
 
 impl RecentBatches {
     /// Prepares for a transaction that appends starting at row `next`. Returns whether any of `links` is keeping up and
     /// can use the cache for the new batches.
-    pub(crate) fn prepare(&mut self, links: &[SpoolLink], next: i64) -> bool {
+    pub(crate) fn prepare(&mut self, links: &[SpoolLink], next: BatchId) -> bool {
         if self.batches.is_empty() {
             self.first = next;
         }
         links.iter().for_each(|link| link.leases.skip_to(next));
-        links.iter().any(|link| link.leases.cursor() + 1 >= self.first)
+        links.iter().any(|link| link.leases.cursor().next() >= self.first)
     }
 
     /// Adds the batches that the transaction appended. `None` clears the cache: either no link needs it, or some
@@ -71,11 +72,11 @@ impl RecentBatches {
         span.is_open_ended() && *span.rows.start() >= self.first
     }
 
-    /// Adds the batches in `span` that are queued for link number `link` to `reply`. Returns false if some of them may
-    /// no longer be cached.
+    /// Adds the batches in `span` that are queued for `link` to `reply`. Returns false if some of them may no longer be
+    /// cached.
     pub(crate) fn lease(
         &self,
-        link: usize,
+        link: LinkIndex,
         link_sets: &[LinkSet],
         span: &Span,
         reply: &mut LeaseReply,
@@ -97,7 +98,7 @@ impl RecentBatches {
 
     /// Evicts the batches that the cursors of all `links` have passed.
     pub(crate) fn forget_leased(&mut self, links: &[SpoolLink]) {
-        let leased = links.iter().map(|link| link.leases.cursor()).min().unwrap_or(0);
+        let leased = links.iter().map(|link| link.leases.cursor()).min().unwrap_or(BatchId::NONE);
         while self.batches.front().is_some_and(|oldest| oldest.id <= leased) {
             self.forget_oldest();
         }
@@ -106,7 +107,7 @@ impl RecentBatches {
     fn forget_oldest(&mut self) {
         if let Some(oldest) = self.batches.pop_front() {
             self.bytes -= oldest.bytes();
-            self.first = oldest.id + 1;
+            self.first = oldest.id.next();
         }
     }
 }

@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use forwarder::sink::prometheus::SampleFault;
 use forwarder::{BackoffPolicy, Lane};
-use rusqlite::{OptionalExtension, params};
 use tokio::time::Instant;
 
+use crate::ids::DeliveryState::Aside;
+use crate::ids::{BatchId, LinkId, LinkIndex};
+use crate::tables::{leased_batch, set_aside};
 use crate::transaction::AsideChange;
-use crate::{LeasedBatch, Spool, SpoolError, SpoolLink, tables::schema};
+use crate::{LeasedBatch, Spool, SpoolError, SpoolLink};
 
 /// The exponential backoff between retries of set-aside batches.
 const WAITS: BackoffPolicy = BackoffPolicy {
@@ -27,12 +29,7 @@ const WAITS: BackoffPolicy = BackoffPolicy {
 const DATABASE_WAITS: BackoffPolicy =
     BackoffPolicy { first: Duration::from_secs(5), longest: Duration::from_secs(30), ..BackoffPolicy::LINK };
 /// Set-aside batches returned to the backlog per transaction.
-const RETRIED_AT_ONCE: usize = 1000;
-
-/// Selects the set-aside batch with the earliest sample, for one link and reason.
-const EARLIEST: &str = "
-    SELECT id FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
-    WHERE link = ?1 AND state = 1 AND reason = ?2 ORDER BY timestamp_min, id LIMIT 1";
+const RETRIED_AT_ONCE: i64 = 1000;
 
 /// The retry schedule of one link's set-aside batches, per reason. Pure: the caller passes the time.
 #[derive(Debug, Default)]
@@ -105,39 +102,35 @@ impl AsideRetries {
 /// Set-aside batches that are returning to the backlog, because the next hop accepted one with the same reason.
 #[derive(Debug)]
 pub(crate) struct ReturningBatches {
-    link: usize,
+    link: LinkIndex,
     reason: String,
     /// Batches up to this row have returned already.
-    after: i64,
+    after: BatchId,
 }
 
 impl Spool {
-    /// Whether a lane of link number `link` has a queued batch, or a set-aside batch that is due for a retry.
-    pub(crate) fn can_lease(&self, link: usize, lane: Lane) -> bool {
+    /// Whether a lane of `link` has a queued batch, or a set-aside batch that is due for a retry.
+    pub(crate) fn can_lease(&self, link: LinkIndex, lane: Lane) -> bool {
         let SpoolLink { leases, retries, .. } = &self.links[link];
         leases.has_waiting(lane) || lane == leases.newest_lane() && retries.due(Instant::now()).is_some()
     }
 
     /// Leases a set-aside batch that is due. It counts as set aside until the next hop responds.
-    pub(crate) fn lease_set_aside(&mut self, link: usize) -> Result<Option<LeasedBatch>, SpoolError> {
-        let (now, SpoolLink { row, leases, retries }) = (Instant::now(), &mut self.links[link]);
+    pub(crate) fn lease_set_aside(&mut self, link: LinkIndex) -> Result<Option<LeasedBatch>, SpoolError> {
+        let (now, SpoolLink { id: link_id, leases, retries }) = (Instant::now(), &mut self.links[link]);
         let Some(reason) = retries.due(now).map(str::to_owned) else { return Ok(None) };
-        let mut find = self.db.prepare_cached(schema::FIND_SET_ASIDE)?;
-        let mut next_after =
-            |after| find.query_row(params![*row, reason, after, 1], |found| found.get(0)).optional();
-        let (first, last) = schema::set_aside_bounds(&self.db, *row, &reason)?;
+        let next_after = |after| set_aside::next(&self.db, *link_id, Some(&reason), after);
+        let (first, last) = set_aside::bounds(&self.db, *link_id, &reason)?;
         #[expect(clippy::cast_possible_truncation, reason = "the position is between two row ids")]
         let place = first + (retries.next_place(&reason) * (last - first + 1) as f64) as i64;
-        let next: Option<i64> = match next_after(place - 1)? {
+        let next: Option<BatchId> = match next_after(place.previous())? {
             // Future samples become valid in timestamp order, and sending a later one first would put the rest out of
             // order.
-            _ if SampleFault::of_reason(&reason) == Some(SampleFault::InFuture) => self
-                .db
-                .prepare_cached(EARLIEST)?
-                .query_row(params![*row, reason], |found| found.get(0))
-                .optional()?,
+            _ if SampleFault::of_reason(&reason) == Some(SampleFault::InFuture) => {
+                set_aside::earliest(&self.db, *link_id, &reason)?
+            }
             Some(next) => Some(next),
-            None => next_after(0)?,
+            None => next_after(BatchId::NONE)?,
         };
         let Some(id) = next else {
             retries.forget(&reason);
@@ -147,11 +140,8 @@ impl Spool {
         if !leases.recall(id) {
             return Ok(None);
         }
-        let mut read = self.db.prepare_cached(schema::LEASE)?;
-        let read = read.query_row(params![*row, schema::ASIDE, id, id], |found| {
-            schema::read_batch(found, &mut self.records.names, &mut self.records.readers.other, &self.db)
-        });
-        let Some(batch) = read?.1 else {
+        let (names, bodies) = (&mut self.records.names, &mut self.records.readers.other);
+        let Some(batch) = leased_batch::read_one(&self.db, names, bodies, *link_id, Aside, id)? else {
             self.in_memory.damaged.insert(id);
             return Ok(None);
         };
@@ -159,27 +149,27 @@ impl Spool {
         Ok(Some(LeasedBatch { first: id, last: id, batch }))
     }
 
-    pub(crate) fn note_asides(&mut self, changes: Vec<(usize, AsideChange)>) {
+    pub(crate) fn note_asides(&mut self, changes: Vec<(LinkIndex, AsideChange)>) {
         for (link, change) in changes {
             let retries = &mut self.links[link].retries;
             match change {
                 AsideChange::SetAside(reason) => retries.set_aside(&reason, Instant::now()),
                 AsideChange::Delivered(reason) => {
                     retries.forget(&reason);
-                    self.maintenance.returning.push(ReturningBatches { link, reason, after: 0 });
+                    self.maintenance.returning.push(ReturningBatches { link, reason, after: BatchId::NONE });
                 }
             }
         }
     }
 
-    /// Returns set-aside batches of the link in row `link` to its backlog. Each is leased separately, so that another
-    /// rejection affects only that batch.
-    pub(crate) fn wait_again(&mut self, link: i64, ids: &[i64]) -> Result<(), SpoolError> {
+    /// Returns set-aside batches of `link` to its backlog. Each is leased separately, so that another rejection affects
+    /// only that batch.
+    pub(crate) fn wait_again(&mut self, link: LinkId, ids: &[BatchId]) -> Result<(), SpoolError> {
         self.transact(|transaction| {
-            ids.iter().try_for_each(|&id| transaction.move_delivery(link, link, schema::ASIDE, id))
+            ids.iter().try_for_each(|&id| transaction.move_delivery(link, link, Aside, id))
         })?;
         self.note_requeued(ids.first().copied());
-        if let Some(link) = self.links.iter().find(|known| known.row == link) {
+        if let Some(link) = self.links.iter().find(|known| known.id == link) {
             link.leases.wait_again(ids);
         }
         Ok(())
@@ -187,23 +177,17 @@ impl Spool {
 
     /// Records that old batches from `first` onward have joined a backlog. If they were set aside, they are not compacted
     /// yet.
-    pub(crate) fn note_requeued(&mut self, first: Option<i64>) {
+    pub(crate) fn note_requeued(&mut self, first: Option<BatchId>) {
         first.into_iter().for_each(|first| self.records.compactor.rescan_from(first));
         self.budget.forget_links();
         self.measure();
     }
 
     /// Moves the next batches of `returning` to the backlog. Returns the last id, or `None` if none were left.
-    fn return_to_backlog(&mut self, returning: &ReturningBatches) -> Result<Option<i64>, SpoolError> {
-        let row = self.links[returning.link].row;
-        let mut find = self.db.prepare_cached(schema::FIND_SET_ASIDE)?;
-        let ids = find
-            .query_map(params![row, returning.reason, returning.after, RETRIED_AT_ONCE], |found| {
-                found.get(0)
-            })?;
-        let ids: Vec<i64> = ids.collect::<Result<_, _>>()?;
-        drop(find);
-        self.wait_again(row, &ids)?;
+    fn return_to_backlog(&mut self, returning: &ReturningBatches) -> Result<Option<BatchId>, SpoolError> {
+        let link = self.links[returning.link].id;
+        let ids = set_aside::find(&self.db, link, Some(&returning.reason), returning.after, RETRIED_AT_ONCE)?;
+        self.wait_again(link, &ids)?;
         Ok(ids.last().copied())
     }
 

@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use forwarder::Wall;
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::Connection;
 
 use crate::block::{BlockWriter, Contents, SEGMENTS_MAX};
+use crate::ids::{BatchId, LinkId};
 use crate::space::budget::Purpose;
-use crate::sqlite::all_rows;
-use crate::tables::bodies::BodyReaders;
-use crate::tables::segments;
+use crate::tables::bodies::{self, BodyReaders};
+use crate::tables::{compaction, segments, tally};
 use crate::{Spool, SpoolError};
 
 const MIB: u64 = 1024 * 1024;
@@ -43,33 +43,18 @@ const BLOCK_TIME_MAX: Duration = Duration::from_secs(600);
 /// Memory budget for the series dictionaries of all open blocks. Compaction gets whatever the readers are not using.
 const TABLES_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Selects the next batches in a row range, with their content length and whether they are uncompacted.
-const SCAN: &str =
-    "SELECT id, raw_bytes, block IS NULL FROM batch WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT 256";
-/// Selects the queued and held batches in a row range, each with its link's row.
-const WAITING: &str = "
-    SELECT batch, link.id FROM link CROSS JOIN (VALUES (0), (2)) CROSS JOIN delivery
-    WHERE delivery.link = link.id AND state = column1 AND batch > ?1 AND batch <= ?2 ORDER BY link.id";
-/// Selects a batch if it is still queued or held for a link. The leading columns match `BodyReader::of_row`.
-const STILL_WAITING: &str = "
-    SELECT id, encoding, checksum, block, bytes, accepted_last_ms FROM delivery CROSS JOIN batch CROSS JOIN body USING (id)
-    WHERE link = ?1 AND (state = 0 OR state = 2) AND delivery.batch = ?2 AND id = ?2";
-/// Selects a block's batches, with their content length.
-const OF_BLOCK: &str =
-    "SELECT id, raw_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id";
-
-/// Link row ids in ascending order.
-type Links = Vec<i64>;
+/// Links in ascending order.
+type Links = Vec<LinkId>;
 
 /// Tracks compaction progress.
 #[derive(Default)]
 pub(crate) struct Compactor {
     /// The newest batch at each recent tick, oldest tick first.
-    ticks: VecDeque<i64>,
+    ticks: VecDeque<BatchId>,
     /// Batches up to this one have waited long enough.
-    until: i64,
+    until: BatchId,
     /// Batches up to this one are compacted, assigned to a group, or skipped.
-    scanned: i64,
+    scanned: BatchId,
     /// The remaining compaction budget for this tick.
     allowance: u64,
     segment_cost_min: u64,
@@ -77,22 +62,22 @@ pub(crate) struct Compactor {
     moved_lines: i64,
     groups: BTreeMap<Links, Group>,
     /// The block that was last checked for set-aside batches.
-    swept: i64,
+    swept: BatchId,
     /// Blocks from which batches were recently deleted, with the number of ticks since then.
-    thinned: BTreeMap<i64, usize>,
+    thinned: BTreeMap<BatchId, usize>,
     /// A nearly empty block whose batches are getting separate bodies again, and the batches that remain.
-    expanding: Option<(i64, VecDeque<i64>)>,
+    expanding: Option<(BatchId, VecDeque<BatchId>)>,
     /// The first batch that may have been skipped, because it was set aside or an earlier process did not finish.
-    skipped_from: Option<i64>,
+    skipped_from: Option<BatchId>,
     /// Bytes of deleted batches, per block.
-    spent: BTreeMap<i64, u64>,
+    spent: BTreeMap<BatchId, u64>,
 }
 
 /// Batches that are queued or held for the same links.
 #[derive(Default)]
 struct Group {
     /// The id and cost of each batch for the next segments. `cost` is their sum.
-    next: VecDeque<(i64, u64)>,
+    next: VecDeque<(BatchId, u64)>,
     cost: u64,
     block: Option<GrowingBlock>,
 }
@@ -112,7 +97,7 @@ struct GrowingBlock {
 struct Taken {
     contents: Contents,
     /// The id and cost of each batch. `cost` is their sum.
-    batches: Vec<(i64, u64)>,
+    batches: Vec<(BatchId, u64)>,
     cost: u64,
     /// When the last of them was accepted.
     accepted: Wall,
@@ -127,13 +112,13 @@ impl Compactor {
             scanned: segments::last_block(db)?,
             segment_cost_min: SEGMENT_COST_MIN,
             spent,
-            skipped_from: Some(1),
+            skipped_from: Some(BatchId::FIRST),
             ..Self::default()
         })
     }
 
     /// Records that `bytes` of batches were deleted from `block`. `None` means that the block itself was deleted.
-    pub(crate) fn note_thinned(&mut self, block: i64, bytes: Option<u64>) {
+    pub(crate) fn note_thinned(&mut self, block: BatchId, bytes: Option<u64>) {
         self.thinned.remove(&block);
         let before = self.spent.remove(&block).unwrap_or(0);
         if let Some(bytes) = bytes {
@@ -146,7 +131,7 @@ impl Compactor {
     }
 
     /// Stops adding segments to `block`.
-    fn close(&mut self, block: i64) {
+    fn close(&mut self, block: BatchId) {
         for group in self.groups.values_mut() {
             group.block.take_if(|growing| growing.writer.reader.block == block);
         }
@@ -158,24 +143,24 @@ impl Compactor {
     }
 
     /// Records that batches from `first` onward may have been skipped. They are scanned again once space is low.
-    pub(crate) fn rescan_from(&mut self, first: i64) {
+    pub(crate) fn rescan_from(&mut self, first: BatchId) {
         self.skipped_from = Some(self.skipped_from.map_or(first, |earlier| earlier.min(first)));
     }
 
     /// Whether batch `id` is old enough to have been compacted by this process.
-    pub(crate) fn has_reached(&self, id: i64) -> bool {
+    pub(crate) fn has_reached(&self, id: BatchId) -> bool {
         id <= self.until
     }
 
     /// Makes all batches up to `last` eligible, and lifts the rate limit until the next tick.
-    fn hurry(&mut self, last: i64) {
+    fn hurry(&mut self, last: BatchId) {
         (self.until, self.allowance) = (last, u64::MAX);
         if let Some(first) = self.skipped_from.take().filter(|&first| first <= self.scanned) {
             // The batches of a block must be in id order, so the groups start over.
             let unfinished = std::mem::take(&mut self.groups)
                 .into_values()
                 .filter_map(|group| Some(group.next.front()?.0));
-            self.scanned = unfinished.fold(first, i64::min) - 1;
+            self.scanned = unfinished.fold(first, BatchId::min).previous();
         }
     }
 
@@ -185,10 +170,10 @@ impl Compactor {
 
     /// Records a tick. `last` is the newest batch, and `moved_lines` is the running total of accepted and delivered
     /// lines.
-    fn tick(&mut self, last: i64, moved_lines: i64) {
+    fn tick(&mut self, last: BatchId, moved_lines: i64) {
         self.ticks.push_back(last);
         if self.ticks.len() > WAITS_TICKS {
-            self.until = self.until.max(self.ticks.pop_front().unwrap_or(0));
+            self.until = self.until.max(self.ticks.pop_front().unwrap_or(BatchId::NONE));
         }
         let moved = moved_lines.saturating_sub(std::mem::replace(&mut self.moved_lines, moved_lines));
         self.allowance = if moved > BUSY_LINES { 0 } else { TICK_COST_MAX };
@@ -211,14 +196,12 @@ impl Compactor {
 
     /// Assigns the next batches to their groups.
     fn scan(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
-        let next_body: Option<i64> = db
-            .prepare_cached("SELECT min(id) FROM body WHERE id > ?1")?
-            .query_row([self.scanned], |row| row.get(0))?;
-        self.scanned = next_body.map_or(self.until, |id| self.until.min(id - 1));
-        let batches: Vec<(i64, i64, bool)> = all_rows(db, SCAN, [self.scanned, self.until])?;
+        let next_body = bodies::next(db, self.scanned)?;
+        self.scanned = next_body.map_or(self.until, |id| self.until.min(id.previous()));
+        let batches = compaction::scan(db, self.scanned, self.until)?;
         let last = batches.last().map_or(self.until, |&(id, ..)| id);
-        let mut waiting = BTreeMap::<i64, Links>::new();
-        for (id, link) in all_rows(db, WAITING, [self.scanned, last])? {
+        let mut waiting = BTreeMap::<BatchId, Links>::new();
+        for (id, link) in compaction::waiting_or_held(db, self.scanned, last)? {
             waiting.entry(id).or_default().push(link);
         }
         for (id, raw_bytes, is_uncompacted) in batches {
@@ -244,7 +227,7 @@ fn estimate(raw_bytes: i64) -> u64 {
 }
 
 impl Group {
-    fn push(&mut self, id: i64, cost: u64) {
+    fn push(&mut self, id: BatchId, cost: u64) {
         self.next.push_back((id, cost));
         self.cost += cost;
     }
@@ -253,28 +236,25 @@ impl Group {
     fn take(
         &mut self,
         db: &Connection,
-        links: &[i64],
+        links: &[LinkId],
         readers: &mut BodyReaders,
     ) -> Result<Taken, rusqlite::Error> {
         // Otherwise each query locks and unlocks the file.
         let _read = db.unchecked_transaction()?;
-        let (mut waiting, mut taken) = (db.prepare_cached(STILL_WAITING)?, Taken::default());
+        let mut taken = Taken::default();
         while taken.cost < SEGMENT_COST_MAX
             && let Some((id, cost)) = self.next.pop_front()
         {
             self.cost -= cost;
-            let read = links.iter().find_map(|&link| {
-                let read =
-                    waiting.query_row([link, id], |row| Ok((readers.other.of_row(db, row)?, row.get(5)?)));
-                read.optional().transpose()
-            });
-            let Some((Some(body), accepted_ms)) = read.transpose()? else { continue };
+            let Some((body, accepted)) = compaction::read_body(db, &mut readers.other, links, id)? else {
+                continue;
+            };
             let Some(bytes) = taken.contents.push(id, |content| body.append_content(content)) else {
                 continue;
             };
             let cost = BATCH_COST + bytes as u64;
             taken.batches.push((id, cost));
-            (taken.cost, taken.accepted) = (taken.cost + cost, taken.accepted.max(Wall(accepted_ms)));
+            (taken.cost, taken.accepted) = (taken.cost + cost, taken.accepted.max(accepted));
         }
         Ok(taken)
     }
@@ -297,9 +277,8 @@ impl Spool {
     /// Refills the compaction budget, and frees the memory and disk space of old blocks. Call this about once per
     /// second.
     pub(crate) fn tick_compaction(&mut self) -> Result<(), SpoolError> {
-        let sql = "SELECT CAST(total(lines) AS INTEGER) FROM tally WHERE reason = iif(link = 0, 'accepted', 'delivered')";
-        let moved_lines = self.db.prepare_cached(sql)?.query_row([], |row| row.get(0))?;
-        self.records.compactor.tick(self.records.next_id - 1, moved_lines);
+        let moved_lines = tally::moved_lines(&self.db)?;
+        self.records.compactor.tick(self.records.next_id.previous(), moved_lines);
         self.records.readers.tick();
         if let Some(block) = self.next_to_inspect()? {
             self.expand_if_thin(block)?;
@@ -326,7 +305,7 @@ impl Spool {
     pub(crate) fn hurry_compaction(&mut self) -> bool {
         // A salvage adds batches behind the compactor.
         self.records.salvages.is_empty() && {
-            self.records.compactor.hurry(self.records.next_id - 1);
+            self.records.compactor.hurry(self.records.next_id.previous());
             self.records.compactor.has_work()
         }
     }
@@ -355,7 +334,7 @@ impl Spool {
     /// `bytes_max`. Its series dictionary grows by at most `spare_bytes`.
     fn compact_group(
         &mut self,
-        links: &[i64],
+        links: &[LinkId],
         group: &mut Group,
         bytes_max: u64,
         spare_bytes: usize,
@@ -399,7 +378,7 @@ impl Spool {
 
     /// The next block that a few batches may be keeping alive: either it has stopped draining, or the spool has
     /// set-aside batches.
-    fn next_to_inspect(&mut self) -> Result<Option<i64>, SpoolError> {
+    fn next_to_inspect(&mut self) -> Result<Option<BatchId>, SpoolError> {
         let Compactor { thinned, swept, expanding, .. } = &mut self.records.compactor;
         if expanding.is_some() || !self.records.salvages.is_empty() {
             return Ok(None);
@@ -413,14 +392,13 @@ impl Spool {
             return Ok(None);
         }
         let next = segments::next_block(&self.db, *swept)?;
-        *swept = next.unwrap_or(0);
+        *swept = next.unwrap_or(BatchId::NONE);
         Ok(next)
     }
 
     /// Starts to expand the remaining batches of `block` into separate bodies, if that saves space.
-    fn expand_if_thin(&mut self, block: i64) -> Result<(), SpoolError> {
-        let bounds = params![block, segments::last_batch(&self.db, block)?];
-        let left: Vec<(i64, i64)> = all_rows(&self.db, OF_BLOCK, bounds)?;
+    fn expand_if_thin(&mut self, block: BatchId) -> Result<(), SpoolError> {
+        let left = compaction::batches_of(&self.db, block)?;
         // A body compresses to less than a quarter of its content size.
         let bodies_bytes: u64 = left.iter().map(|&(_, raw_bytes)| estimate(raw_bytes) / 4).sum();
         if bodies_bytes < segments::bytes(&self.db, block)?.unsigned_abs() {
@@ -431,7 +409,7 @@ impl Spool {
     }
 
     /// Expands the first of `batches`, as far as one segment of `block` contains them.
-    fn expand_a_slice(&mut self, block: i64, mut batches: VecDeque<i64>) -> Result<(), SpoolError> {
+    fn expand_a_slice(&mut self, block: BatchId, mut batches: VecDeque<BatchId>) -> Result<(), SpoolError> {
         let reader = &mut self.records.readers.other;
         if batches.front().map_or(Ok(true), |&first| reader.approach(&self.db, block, first))? {
             let count = batches.iter().skip(1).take_while(|&&id| reader.has_decoded(id)).count() + 1;
@@ -448,7 +426,7 @@ impl Spool {
     pub(crate) fn compact_all(&mut self) {
         let compactor = &mut self.records.compactor;
         (compactor.until, compactor.allowance, compactor.segment_cost_min) =
-            (self.records.next_id - 1, u64::MAX, 1);
+            (self.records.next_id.previous(), u64::MAX, 1);
         while self.work_a_slice(Wall(0)).unwrap() {}
     }
 }

@@ -11,11 +11,12 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use forwarder::{Reading, Wall};
-use rusqlite::params;
 use tokio::time::Instant;
 
-use crate::sqlite::all_rows;
-use crate::{DropReason, LeasedBatch, Spool, SpoolError, tables::schema};
+use crate::ids::DeliveryState::{self, Aside, Waiting};
+use crate::ids::{BatchId, LinkIndex};
+use crate::tables::{deliveries, owner};
+use crate::{DropReason, LeasedBatch, Spool, SpoolError};
 
 /// A clock step larger than this counts as a jump.
 const JUMP: Duration = Duration::from_secs(60);
@@ -23,14 +24,6 @@ const JUMP: Duration = Duration::from_secs(60);
 const SLICE: usize = forwarder::batch::BATCH_PARTS_MAX;
 /// The sweep of a link pauses for a second after this many slices without an expired batch.
 const SWEPT_SLICES: usize = 10;
-/// Selects a link's batches in state `?7`, after row `?2` and up to row `?8`, and whether each is older than `?3`. `?4`
-/// and `?5` are the bounds of [`young_timestamps`]. Replayed batches never expire, because the operator requested them.
-const FIND: &str = "
-    SELECT batch.id, accepted_last_ms < ?3 AND timestamp_max NOT BETWEEN ?4 AND ?5 AND coalesce(reason, '') NOT LIKE '%replayed'
-    FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
-    WHERE delivery.link = ?1 AND delivery.state = ?7
-      AND delivery.batch > max(?2, (SELECT clock_jump FROM owner)) AND delivery.batch <= ?8
-    ORDER BY delivery.batch LIMIT ?6";
 /// Approximate time budget for dropping batches, per link and second.
 const DROPS_FOR: Duration = Duration::from_millis(20);
 
@@ -42,13 +35,13 @@ pub(super) fn young_timestamps(before: Wall, now: Wall) -> RangeInclusive<i64> {
 
 /// One tick's search for the expired batches of one link.
 struct Sweep {
-    link: usize,
+    link: LinkIndex,
     /// Batches from before this time are expired.
     before: Wall,
     now: Wall,
     until: Instant,
-    /// The last row checked. It starts at 0 and wraps to 0 at the end of the backlog.
-    after: i64,
+    /// The last row checked. It starts at [`BatchId::NONE`] and wraps around at the end of the backlog.
+    after: BatchId,
 }
 
 impl Spool {
@@ -56,13 +49,14 @@ impl Spool {
     pub(crate) fn drop_expired(&mut self, now: Reading) -> Result<(), SpoolError> {
         self.note_clock_jump(now)?;
         let now = now.wall;
-        for link in 0..self.links.len() {
+        for link in LinkIndex::all(self.links.len()) {
             let Some(before) = self.expired_before(link, now) else { continue };
             self.links[link].leases.recall_older(before);
-            let swept = self.maintenance.swept_for_expired.get(&link).copied().unwrap_or(0);
-            let mut sweep = Sweep { link, before, now, until: Instant::now() + DROPS_FOR, after: 0 };
+            let swept = self.maintenance.swept_for_expired.get(&link).copied().unwrap_or(BatchId::NONE);
+            let mut sweep =
+                Sweep { link, before, now, until: Instant::now() + DROPS_FOR, after: BatchId::NONE };
             self.sweep(&mut sweep, 1)?;
-            if sweep.after > 0 {
+            if sweep.after > BatchId::NONE {
                 sweep.after = sweep.after.max(swept);
                 self.sweep(&mut sweep, SWEPT_SLICES)?;
             }
@@ -71,10 +65,10 @@ impl Spool {
         Ok(())
     }
 
-    /// Drops the expired rows of batches that were just leased for link number `link`. Returns whether there were any.
+    /// Drops the expired rows of batches that were just leased for `link`. Returns whether there were any.
     pub(crate) fn drop_expired_of(
         &mut self,
-        link: usize,
+        link: LinkIndex,
         leased: &[LeasedBatch],
         now: Reading,
     ) -> Result<bool, SpoolError> {
@@ -82,7 +76,7 @@ impl Spool {
         let mut expired = Vec::new();
         for old in leased.iter().filter(|leased| leased.batch.accepted().first < before) {
             self.note_clock_jump(now)?;
-            for state in [schema::WAITING, schema::ASIDE] {
+            for state in [Waiting, Aside] {
                 let found = self.find_expired(link, state, old.first..=old.last, before, now.wall)?;
                 expired.extend(found.into_iter().filter_map(|(id, is_expired)| is_expired.then_some(id)));
             }
@@ -95,39 +89,36 @@ impl Spool {
         let step = now.stepped - std::mem::replace(&mut self.maintenance.stepped, now.stepped);
         if step.abs() > JUMP {
             self.maintenance.jumped_at = Some(now.steady());
-            schema::note_clock_jump(&self.db, self.records.next_id - 1)?;
+            owner::note_clock_jump(&self.db, self.records.next_id.previous())?;
         }
         Ok(())
     }
 
-    /// Batches of link number `link` from before this time are expired. `None` if the link has no `max_age`.
-    fn expired_before(&self, link: usize, now: Wall) -> Option<Wall> {
+    /// Batches of `link` from before this time are expired. `None` if the link has no `max_age`.
+    fn expired_before(&self, link: LinkIndex, now: Wall) -> Option<Wall> {
         Some(now - self.config.links[link].max_age?)
     }
 
-    /// One slice of the `rows` that link number `link` has in `state`, and whether each is expired.
+    /// One slice of the `rows` that `link` has in `state`, and whether each is expired.
     fn find_expired(
         &self,
-        link: usize,
-        state: i64,
-        rows: RangeInclusive<i64>,
+        link: LinkIndex,
+        state: DeliveryState,
+        rows: RangeInclusive<BatchId>,
         before: Wall,
         now: Wall,
-    ) -> Result<Vec<(i64, bool)>, rusqlite::Error> {
-        let row = self.links[link].row;
+    ) -> Result<Vec<(BatchId, bool)>, rusqlite::Error> {
         let young = young_timestamps(before, now);
-        let values =
-            params![row, rows.start() - 1, before.0, young.start(), young.end(), SLICE, state, rows.end()];
-        all_rows(&self.db, FIND, values)
+        deliveries::find_expired(&self.db, self.links[link].id, state, &rows, before, &young, SLICE)
     }
 
-    fn expire(&mut self, link: usize, ids: &[i64], now: Wall) -> Result<(), SpoolError> {
+    fn expire(&mut self, link: LinkIndex, ids: &[BatchId], now: Wall) -> Result<(), SpoolError> {
         if ids.is_empty() {
             return Ok(());
         }
-        let row = self.links[link].row;
+        let link = self.links[link].id;
         self.transact(|transaction| {
-            ids.iter().try_for_each(|&id| transaction.drop_batch(row, id, DropReason::Expired, now))
+            ids.iter().try_for_each(|&id| transaction.drop_batch(link, id, DropReason::Expired, now))
         })
     }
 
@@ -135,7 +126,7 @@ impl Spool {
     fn sweep(&mut self, sweep: &mut Sweep, mut young_slices: usize) -> Result<(), SpoolError> {
         loop {
             young_slices -= usize::from(!self.sweep_slice(sweep)?);
-            if young_slices == 0 || sweep.after == 0 || Instant::now() >= sweep.until {
+            if young_slices == 0 || sweep.after == BatchId::NONE || Instant::now() >= sweep.until {
                 return Ok(());
             }
         }
@@ -144,10 +135,11 @@ impl Spool {
     /// Drops the expired batches in the next slice, except those in flight. Returns whether any were expired.
     fn sweep_slice(&mut self, sweep: &mut Sweep) -> Result<bool, SpoolError> {
         let Sweep { link, before, now, after, .. } = *sweep;
-        let found = self.find_expired(link, schema::WAITING, after + 1..=i64::MAX, before, now)?;
-        sweep.after = found.get(SLICE - 1).map_or(0, |&(id, _)| id);
+        let found = self.find_expired(link, Waiting, after.next()..=BatchId::MAX, before, now)?;
+        sweep.after = found.get(SLICE - 1).map_or(BatchId::NONE, |&(id, _)| id);
         let mut expired = found.iter().filter(|(_, is_expired)| *is_expired).map(|&(id, _)| id);
-        let dropped: Vec<i64> = expired.clone().filter(|&id| !self.links[link].leases.is_out(id)).collect();
+        let dropped: Vec<BatchId> =
+            expired.clone().filter(|&id| !self.links[link].leases.is_out(id)).collect();
         self.expire(link, &dropped, now)?;
         Ok(expired.next().is_some())
     }

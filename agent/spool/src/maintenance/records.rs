@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use rusqlite::Connection;
 use tokio::time::Instant;
 
 use crate::space::budget::Purpose;
+use crate::tables::tally;
 use crate::{Spool, SpoolError};
 
 /// How long after startup a removed node's records are kept. Its last batches may be resent through other agents, and
@@ -46,7 +46,7 @@ impl Spool {
         let tx = self.db.transaction()?;
         for name in removed.iter().take(REMOVED_AT_ONCE) {
             self.records.seen.forget_source(&tx, name)?;
-            fold_tallies(&tx, name, &self.config.node)?;
+            tally::fold(&tx, name, &self.config.node)?;
         }
         tx.commit()?;
         if removed.len() <= REMOVED_AT_ONCE {
@@ -54,21 +54,4 @@ impl Spool {
         }
         Ok(())
     }
-}
-
-/// Folds the tallies of `origin` into the tallies of `node`, unless the spool still has batches from `origin`. The
-/// totals do not change.
-fn fold_tallies(tx: &Connection, origin: &str, node: &str) -> Result<(), rusqlite::Error> {
-    let kept =
-        "SELECT 1 FROM tally WHERE origin = ?1 AND reason IN ('backlog', 'aside', 'held') AND batches <> 0";
-    if origin == node || tx.prepare(kept)?.exists([origin])? {
-        return Ok(());
-    }
-    tx.execute(
-        "INSERT INTO tally SELECT link, ?2, reason, batches, lines, bytes FROM tally WHERE origin = ?1
-         ON CONFLICT DO UPDATE SET
-             batches = batches + excluded.batches, lines = lines + excluded.lines, bytes = bytes + excluded.bytes",
-        [origin, node],
-    )?;
-    tx.execute("DELETE FROM tally WHERE origin = ?1", [origin]).map(drop)
 }

@@ -12,9 +12,10 @@ use std::sync::Arc;
 use forwarder::{Period, Wall};
 use rusqlite::Connection;
 
-use super::UNKNOWN_ORIGIN;
+use crate::ids::LinkId;
 use crate::tables::losses::{self, Dropped};
-use crate::tables::tally::{Account, NODE, Tallies};
+use crate::tables::salvage::UNKNOWN_ORIGIN;
+use crate::tables::tally::{self, Account, Tallies};
 use crate::{Amount, DropReason};
 
 /// The tallies of one link and origin before the correction.
@@ -43,9 +44,9 @@ pub(crate) fn balance(tx: &Connection, at: Wall, accepted_at: Period) -> Result<
     let all = read(tx)?;
     let mut accepted_by_links: BTreeMap<&Arc<str>, Amount> = BTreeMap::new();
     let unknown = all.iter().filter(|((_, origin), _)| &**origin == UNKNOWN_ORIGIN);
-    let mut unknown: BTreeMap<i64, Amount> =
+    let mut unknown: BTreeMap<LinkId, Amount> =
         unknown.map(|((link, _), it)| (*link, it.correction().accepted)).collect();
-    for ((link, origin), link_tallies) in all.iter().filter(|((link, _), _)| *link != NODE) {
+    for ((link, origin), link_tallies) in all.iter().filter(|((link, _), _)| *link != LinkId::NODE) {
         let Correction { accepted, delivered, dropped } = link_tallies.correction();
         let unknown = unknown.entry(*link).or_default();
         let copied = dropped.each(*unknown, i64::min);
@@ -63,27 +64,22 @@ pub(crate) fn balance(tx: &Connection, at: Wall, accepted_at: Period) -> Result<
         *by_links = by_links.each(link_tallies.accepted.unwrap_or_default().plus(accepted), i64::max);
     }
     // A batch for several links counts once for the node.
-    if all.iter().any(|((link, _), it)| *link == NODE && it.accepted.is_some()) {
+    if all.iter().any(|((link, _), it)| *link == LinkId::NODE && it.accepted.is_some()) {
         accepted_by_links.retain(|origin, _| &***origin != UNKNOWN_ORIGIN);
     }
     for (origin, by_links) in accepted_by_links {
-        if all.get(&(NODE, Arc::clone(origin))).and_then(|node| node.accepted).is_none() {
-            tallies.add(NODE, origin, Account::Accepted, by_links);
+        if all.get(&(LinkId::NODE, Arc::clone(origin))).and_then(|node| node.accepted).is_none() {
+            tallies.add(LinkId::NODE, origin, Account::Accepted, by_links);
         }
     }
     tallies.write(tx)?;
     Ok(lost)
 }
 
-fn read(tx: &Connection) -> Result<BTreeMap<(i64, Arc<str>), LinkTallies>, rusqlite::Error> {
-    let mut all: BTreeMap<(i64, Arc<str>), LinkTallies> = BTreeMap::new();
-    let mut statement = tx.prepare("SELECT link, origin, reason, batches, lines, bytes FROM tally")?;
-    let mut rows = statement.query([])?;
-    while let Some(row) = rows.next()? {
-        let origin: String = row.get(1)?;
-        let reason: String = row.get(2)?;
-        let amount = Amount { batches: row.get(3)?, lines: row.get(4)?, bytes: row.get(5)? };
-        let link_tallies = all.entry((row.get(0)?, origin.into())).or_default();
+fn read(tx: &Connection) -> Result<BTreeMap<(LinkId, Arc<str>), LinkTallies>, rusqlite::Error> {
+    let mut all: BTreeMap<(LinkId, Arc<str>), LinkTallies> = BTreeMap::new();
+    tally::each(tx, |link, origin, reason, amount| {
+        let link_tallies = all.entry((link, origin)).or_default();
         match reason.as_str() {
             reason if reason == Account::Accepted.as_str() => link_tallies.accepted = Some(amount),
             reason if reason == Account::Delivered.as_str() => link_tallies.delivered = amount,
@@ -91,7 +87,7 @@ fn read(tx: &Connection) -> Result<BTreeMap<(i64, Arc<str>), LinkTallies>, rusql
             reason if reason == Account::Held.as_str() => {}
             _ => link_tallies.rest = link_tallies.rest.plus(amount),
         }
-    }
+    })?;
     Ok(all)
 }
 

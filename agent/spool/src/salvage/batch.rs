@@ -4,48 +4,21 @@ use std::sync::Arc;
 
 use forwarder::crc::crc32c;
 use forwarder::{Epoch, Period, Wall};
+use rusqlite::Connection;
 use rusqlite::types::Value;
-use rusqlite::{Connection, OptionalExtension, params};
 
 use super::body::{Content, NewNumbers};
-use super::{KnownLink, UNKNOWN_ORIGIN, deliveries};
-use crate::tables::bodies::BodyReader;
+use super::routing::{self, KnownLink};
+use crate::ids::DeliveryState::{Aside, Held, Waiting};
+use crate::ids::{BatchId, LinkId};
+use crate::tables::bodies::{self, BodyReader};
 use crate::tables::losses::{self, Dropped};
-use crate::tables::schema::{self, Names};
-use crate::tables::segments;
-use crate::tables::tally::{Account, Tallies};
-use crate::{Amount, DropReason, tables::seen};
-
-/// The number of columns in the `batch` table, followed by the indices of two of them.
-const COLUMNS: usize = 17;
-const QUEUE_AT: usize = 1;
-const IDENTITY_AT: usize = 2;
-
-/// The row of a batch in the corrupt file.
-pub(super) struct Row {
-    id: i64,
-    columns: Vec<Value>,
-    identity: Identity,
-    seq: u64,
-    /// The batch's original sequence number, if this node renumbered it.
-    part_of: Option<String>,
-    /// `None` if it cannot be read.
-    queue: Option<i64>,
-    /// The block that stores its content.
-    block: Option<i64>,
-    lines: i64,
-    stored_bytes: i64,
-    accepted_at: Period,
-}
-
-/// The source of a batch's origin and epoch.
-#[derive(Clone, Copy)]
-enum Identity {
-    /// A row of the table `identity` in the corrupt file.
-    Stored(i64),
-    /// The batch gets a new sequence number in this epoch.
-    New(Epoch),
-}
+use crate::tables::names::Names;
+use crate::tables::salvage::batch_row::{BodyColumns, Identity, Row};
+use crate::tables::salvage::{UNKNOWN_ORIGIN, damaged};
+use crate::tables::tally::{self, Account, Tallies};
+use crate::tables::{deliveries, encoding, links, seen, segments};
+use crate::{Amount, DropReason};
 
 /// A batch in the corrupt file.
 pub(super) enum FoundBatch {
@@ -65,46 +38,20 @@ impl From<rusqlite::Error> for Damaged {
 }
 
 /// Whether batch `id` is held and no link still needs it. On a read error, the batch counts as needed.
-pub(super) fn is_only_held(from: &Connection, tx: &Connection, id: i64) -> bool {
-    let has = |state| {
-        let links = schema::link_rows(tx)?;
-        let sql = "SELECT 1 FROM delivery WHERE link = ?1 AND state = ?2 AND batch = ?3";
-        let mut delivery = from.prepare_cached(sql)?;
-        let mut found = links.iter().map(|link| delivery.exists(params![link, state, id]));
-        found.try_fold(false, |any, found| Ok::<_, rusqlite::Error>(any || found?))
-    };
-    let states =
-        || Ok::<_, rusqlite::Error>(has(schema::HELD)? && !has(schema::WAITING)? && !has(schema::ASIDE)?);
+pub(super) fn is_only_held(from: &Connection, tx: &Connection, id: BatchId) -> bool {
+    let has = |state| damaged::has_delivery(from, &links::ids(tx)?, state, id);
+    let states = || Ok::<_, rusqlite::Error>(has(Held)? && !has(Waiting)? && !has(Aside)?);
     states().unwrap_or(false)
 }
 
 /// Reads batch `id`; `None` if there is none.
 pub(super) fn read(
     from: &Connection,
-    id: i64,
+    id: BatchId,
     bodies: &mut BodyReader,
 ) -> Result<Option<FoundBatch>, Damaged> {
-    let mut batch = from.prepare_cached("SELECT * FROM batch WHERE id = ?1")?;
-    let read = batch.query_row([id], |row| {
-        let columns =
-            (0..row.as_ref().column_count()).map(|column| row.get(column)).collect::<Result<_, _>>()?;
-        let found = Row {
-            id,
-            columns,
-            identity: Identity::Stored(row.get(IDENTITY_AT)?),
-            seq: row.get("seq")?,
-            part_of: row.get("part_of")?,
-            queue: row.get("queue")?,
-            // An earlier release has no such column.
-            block: row.get("block").unwrap_or_default(),
-            lines: row.get("lines")?,
-            stored_bytes: row.get("stored_bytes")?,
-            accepted_at: Period::from_ms(row.get("accepted_first_ms")?, row.get("accepted_last_ms")?),
-        };
-        Ok((found, row.get::<_, u32>("checksum")?, row.get("inline").unwrap_or_default()))
-    });
-    let Some((mut row, checksum, inline)) = read.optional()? else { return Ok(None) };
-    let own = read_body(from, id).or(inline).filter(|bytes| crc32c(bytes) == checksum);
+    let Some((mut row, BodyColumns { checksum, inline })) = Row::read(from, id)? else { return Ok(None) };
+    let own = damaged::read_body(from, id).or(inline).filter(|bytes| crc32c(bytes) == checksum);
     row.block = row.block.filter(|_| own.is_none());
     let compacted = || bodies.unchecked(from, id, row.block, None).ok()?.map(Vec::from);
     Ok(Some(match own.or_else(compacted) {
@@ -113,17 +60,13 @@ pub(super) fn read(
     }))
 }
 
-fn read_body(from: &Connection, id: i64) -> Option<Vec<u8>> {
-    from.prepare_cached("SELECT bytes FROM body WHERE id = ?1").ok()?.query_row([id], |row| row.get(0)).ok()
-}
-
 /// A batch that was copied into the new file.
 pub(super) struct Copied {
     pub(super) lines: u64,
     pub(super) accepted_at: Period,
     pub(super) bytes: u64,
-    pub(super) waits_for: Vec<i64>,
-    pub(super) set_aside: Vec<(i64, String)>,
+    pub(super) waits_for: Vec<LinkId>,
+    pub(super) set_aside: Vec<(LinkId, String)>,
 }
 
 impl Row {
@@ -131,18 +74,17 @@ impl Row {
     /// that `max_age` drops nothing based on a guess.
     pub(super) fn of_body(
         from: &Connection,
-        id: i64,
+        id: BatchId,
         numbers: &mut NewNumbers,
         now: Wall,
     ) -> Option<FoundBatch> {
-        let bytes = read_body(from, id)?;
+        let bytes = damaged::read_body(from, id)?;
         let Content { encoding, lines, raw_bytes, timestamps } = Content::of(&bytes)?;
         let (lines, stored_bytes) = (i64::from(lines), i64::try_from(bytes.len()).ok()?);
         let (epoch, seq) = numbers.draw();
         // In column order. `copy` fills in the queue and the identity.
-        let names = [id, 0, 0, seq.into()];
-        let body =
-            [lines, raw_bytes.into(), stored_bytes, schema::encoding_to_row(encoding), crc32c(&bytes).into()];
+        let names = [id.0, 0, 0, seq.into()];
+        let body = [lines, raw_bytes.into(), stored_bytes, encoding::to_row(encoding), crc32c(&bytes).into()];
         let times = [now.0, now.0, timestamps.0, timestamps.1];
         let columns = names.into_iter().chain(body).chain(times).map(Value::Integer);
         let row = Self {
@@ -172,27 +114,21 @@ impl Row {
         tallies: &mut Tallies,
     ) -> Result<Copied, rusqlite::Error> {
         let (origin, epoch) = self.identity(from, epoch, tx)?;
-        self.columns[IDENTITY_AT] = Value::Integer(Names::row_of(tx, &origin, epoch)?);
-        let deliveries = deliveries::find(from, tx, links, self.id, self.queue, Some(bytes))?;
+        let identity = Names::row_of(tx, &origin, epoch)?;
+        let deliveries = routing::find(from, tx, links, self.id, self.queue, Some(bytes))?;
         if let (None, Some((link, ..))) = (self.queue, deliveries.first()) {
-            let sql = "SELECT coalesce(min(queue.id), 1) FROM link JOIN queue ON queue.name = link.queue WHERE link.id = ?1";
-            self.columns[QUEUE_AT] = tx.prepare_cached(sql)?.query_row([link], |row| row.get(0))?;
+            self.use_queue_of(tx, *link)?;
         }
-        self.columns.resize(COLUMNS, Value::Null);
-        self.columns[COLUMNS - 2..].clone_from_slice(&[self.block.into(), Value::Null]);
-        let places = ["?"; COLUMNS].join(", ");
-        tx.prepare_cached(&format!("INSERT INTO batch VALUES ({places})"))?
-            .execute(rusqlite::params_from_iter(&self.columns))?;
+        self.insert(tx, identity)?;
         match self.block {
             Some(block) => segments::copy(from, tx, block)?,
-            None => drop(tx.prepare_cached(schema::INSERT_BODY)?.execute(params![self.id, bytes])?),
+            None => bodies::insert(tx, self.id, bytes)?,
         }
         let (mut waits_for, mut set_aside) = (Vec::new(), Vec::new());
         for (link, state, reason) in deliveries {
-            tx.prepare_cached(schema::INSERT_DELIVERY)?.execute(params![link, state, self.id, reason])?;
-            let is_waiting = state == schema::WAITING;
-            let account = if is_waiting { Account::Backlog } else { Account::Aside };
-            tallies.transfer(link, &origin, Account::Salvage, account, self.amount());
+            deliveries::insert(tx, link, state, self.id, reason.as_deref())?;
+            let is_waiting = state == Waiting;
+            tallies.transfer(link, &origin, Account::Salvage, Account::of(state), self.amount());
             waits_for.extend(is_waiting.then_some(link));
             set_aside.extend(reason.filter(|_| !is_waiting).map(|reason| (link, reason)));
         }
@@ -223,7 +159,7 @@ impl Row {
         });
         let (epoch, seq) = sent_as.unwrap_or((epoch, self.seq));
         seen::note_lost(tx, epoch, seq)?;
-        let deliveries = deliveries::find(from, tx, links, self.id, self.queue, None)?;
+        let deliveries = routing::find(from, tx, links, self.id, self.queue, None)?;
         let (reason, amount, accepted_at) = (DropReason::Corrupt, self.amount(), self.accepted_at);
         for (link, ..) in &deliveries {
             tallies.transfer(*link, &origin, Account::Salvage, Account::Dropped(reason), amount);
@@ -252,21 +188,11 @@ impl Row {
     ) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
         let epoch = match self.identity {
             Identity::New(epoch) => epoch,
-            Identity::Stored(id) => match read_identity(from, id) {
+            Identity::Stored(id) => match damaged::read_identity(from, id) {
                 Ok(known) => return Ok(known),
                 Err(_) => Epoch((u128::from_be_bytes(epoch.0) ^ u128::from(id.unsigned_abs())).to_be_bytes()),
             },
         };
-        let sql = "SELECT coalesce((SELECT min(origin) FROM tally WHERE reason = 'accepted'
-                       HAVING min(origin) = max(origin)), ?1)";
-        Ok((tx.query_row(sql, [UNKNOWN_ORIGIN], |row| row.get(0))?, epoch))
+        Ok((tally::only_origin_or(tx, UNKNOWN_ORIGIN)?, epoch))
     }
-}
-
-/// Reads a row of `identity`, falling back to the table's covering index.
-fn read_identity(from: &Connection, id: i64) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
-    let read = |sql| from.prepare_cached(sql)?.query_row([id], |row| Ok((row.get(0)?, Epoch(row.get(1)?))));
-    read("SELECT origin, epoch FROM identity WHERE id = ?1").or_else(|_| {
-        read("SELECT origin, epoch FROM identity INDEXED BY sqlite_autoindex_identity_1 WHERE id = ?1")
-    })
 }

@@ -4,7 +4,8 @@ use forwarder::remote_write::Piece;
 use forwarder::{Encoding, Epoch};
 use line::Checked;
 
-use crate::tables::schema;
+use crate::ids::BatchId;
+use crate::tables::encoding;
 
 /// The metadata that can be derived from a body.
 pub(super) struct Content {
@@ -18,8 +19,8 @@ impl Content {
     /// Returns `None` if the body is corrupt: the zstd frame checksum must match, and every line must be a valid
     /// metric.
     pub(super) fn of(body: &[u8]) -> Option<Self> {
-        let encoding = schema::encoding_of_row(0, body)?;
-        let raw = schema::decode(body, encoding)?;
+        let encoding = encoding::of_row(0, body)?;
+        let raw = encoding::decode(body, encoding)?;
         let raw_bytes = raw.len().try_into().ok()?;
         if let Ok(piece) = Piece::read(&raw) {
             let timestamps = piece.timestamps().unwrap_or_default();
@@ -34,7 +35,7 @@ impl Content {
 
 /// The lines of a body; `None` if it cannot be decoded.
 pub(super) fn lines(body: &[u8]) -> Option<Vec<u8>> {
-    schema::lines(schema::decode(body, schema::encoding_of_row(0, body)?)?)
+    encoding::lines(encoding::decode(body, encoding::of_row(0, body)?)?)
 }
 
 /// Assigns new sequence numbers to the batches in one slice that lost theirs. Each slice has its own epoch, so the
@@ -46,9 +47,9 @@ pub(super) struct NewNumbers {
 
 impl NewNumbers {
     /// Creates the sequence for the slice that starts after id `after`, in the salvage with `epoch`.
-    pub(super) fn new(epoch: Epoch, after: i64) -> Self {
+    pub(super) fn new(epoch: Epoch, after: BatchId) -> Self {
         // The lower 64 bits are used to distinguish unreadable identities.
-        let own = u128::from_be_bytes(epoch.0) ^ (u128::from(after.unsigned_abs()) << 64);
+        let own = u128::from_be_bytes(epoch.0) ^ (u128::from(after.0.unsigned_abs()) << 64);
         Self { epoch: Epoch(own.to_be_bytes()), last: 0 }
     }
 

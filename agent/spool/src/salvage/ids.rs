@@ -4,28 +4,19 @@
 //! cannot serve that purpose, because it lacks compacted and inline batches. It contributes the batches of which only
 //! the body is readable.
 
-use rusqlite::{Connection, OptionalExtension};
+use rusqlite::Connection;
 
 use super::batch::Damaged;
-
-/// These two queries select the next and the last batch that has a delivery, with one primary key lookup per link and
-/// state.
-const NEXT_DELIVERY: &str = "
-    SELECT min((SELECT min(batch) FROM delivery WHERE link = link.id AND state = column1 AND batch > ?1))
-    FROM (VALUES (0), (1), (2)) CROSS JOIN link";
-const LAST_DELIVERY: &str = "
-    SELECT max((SELECT max(batch) FROM delivery WHERE link = link.id AND state = column1))
-    FROM (VALUES (0), (1), (2)) CROSS JOIN link";
-const NEXT_BATCH: &str = "SELECT id FROM batch WHERE id > ?1 ORDER BY id LIMIT 1";
-const NEXT_BODY: &str = "SELECT id FROM body WHERE id > ?1 ORDER BY id LIMIT 1";
+use crate::ids::BatchId;
+use crate::tables::salvage::damaged::{self, IdTable};
 
 /// Iterates over every id that may be in the file, in ascending order. If the next id cannot be looked up, it probes
 /// consecutive ids, so that a corrupt page hides only its own rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ids {
-    pub(super) after: i64,
+    pub(super) after: BatchId,
     /// The highest id to probe.
-    pub(super) last: i64,
+    pub(super) last: BatchId,
     /// Number of ids probed since the last successful lookup.
     tried: u32,
 }
@@ -35,23 +26,12 @@ impl Ids {
     /// cannot reach those anyway.
     const TRIED_MAX: u32 = 65_536;
 
-    pub(super) fn new(after: i64, last: i64) -> Self {
+    pub(super) fn new(after: BatchId, last: BatchId) -> Self {
         Self { after, last, tried: 0 }
     }
 
-    /// The highest id of a batch in `from`, as far as it can be read.
-    pub(super) fn last_of(from: &Connection) -> Option<i64> {
-        let last = |sql| {
-            let last = from.query_row(sql, [], |row| row.get(0)).ok();
-            last.map(|last: Option<i64>| last.unwrap_or(0))
-        };
-        last("SELECT max(id) FROM batch")
-            .or_else(|| last(LAST_DELIVERY))
-            .max(last("SELECT max(id) FROM body"))
-    }
-
     /// The next id that may be in `from`.
-    pub(super) fn next(&mut self, from: &Connection) -> Option<i64> {
+    pub(super) fn next(&mut self, from: &Connection) -> Option<BatchId> {
         let next = match self.known(from, self.after) {
             Ok(next) => {
                 self.tried = 0;
@@ -63,7 +43,7 @@ impl Ids {
             }
             Err(Damaged) => {
                 self.tried = 0;
-                let body = next_by(from, NEXT_BODY, self.after).unwrap_or_default();
+                let body = next_by(from, IdTable::Bodies, self.after).unwrap_or_default();
                 self.behind_damage(from).into_iter().chain(body).min()?
             }
         };
@@ -72,17 +52,17 @@ impl Ids {
     }
 
     /// The smallest id in the tables after `after`. Fails if corruption may be hiding a smaller one.
-    fn known(&self, from: &Connection, after: i64) -> Result<Option<i64>, Damaged> {
-        let batch =
-            next_by(from, NEXT_BATCH, after).or_else(|Damaged| next_by(from, NEXT_DELIVERY, after))?;
-        match (batch, next_by(from, NEXT_BODY, after)) {
+    fn known(&self, from: &Connection, after: BatchId) -> Result<Option<BatchId>, Damaged> {
+        let batch = next_by(from, IdTable::Batches, after)
+            .or_else(|Damaged| next_by(from, IdTable::Deliveries, after))?;
+        match (batch, next_by(from, IdTable::Bodies, after)) {
             (None, body) => body,
             (Some(batch), body) => Ok(Some(batch.min(body.unwrap_or_default().unwrap_or(batch)))),
         }
     }
 
     /// Finds the smallest id after the corrupt range by exponential search.
-    fn behind_damage(&self, from: &Connection) -> Option<i64> {
+    fn behind_damage(&self, from: &Connection) -> Option<BatchId> {
         let (mut damaged, mut step) = (self.after, 1_i64);
         let mut known = loop {
             let number = damaged.checked_add(step).filter(|number| *number <= self.last)?;
@@ -102,9 +82,9 @@ impl Ids {
     }
 }
 
-/// The id that the query `sql` finds after `after`.
-fn next_by(from: &Connection, sql: &str, after: i64) -> Result<Option<i64>, Damaged> {
-    match from.prepare_cached(sql)?.query_row([after], |row| row.get(0)).optional()?.flatten() {
+/// The id that follows `after` in `table`.
+fn next_by(from: &Connection, table: IdTable, after: BatchId) -> Result<Option<BatchId>, Damaged> {
+    match damaged::next_id(from, table, after)? {
         // SQLite does not check that the rows of a page are in order.
         Some(id) if id <= after => Err(Damaged),
         id => Ok(id),
@@ -145,13 +125,13 @@ mod tests {
     }
 
     fn all_of(path: &Path) -> Ids {
-        let last = Ids::last_of(&Connection::open(path).unwrap());
-        Ids::new(0, last.unwrap_or(i64::MAX))
+        let last = damaged::last_id(&Connection::open(path).unwrap());
+        Ids::new(BatchId::NONE, last.unwrap_or(BatchId::MAX))
     }
 
     fn walk(path: &Path, mut ids: Ids) -> impl Iterator<Item = i64> {
         let db = Connection::open(path).unwrap();
-        std::iter::from_fn(move || ids.next(&db))
+        std::iter::from_fn(move || ids.next(&db)).map(|id| id.0)
     }
 
     /// The newest page is the most likely to be corrupt.
@@ -200,7 +180,7 @@ mod tests {
         let mut leaping = walk(&path, leap);
         let first = leaping.next().unwrap();
         assert!((2..LAST).contains(&first), "{first}");
-        assert_eq!(leap.known(&Connection::open(&path).unwrap(), first - 2).ok(), None);
+        assert_eq!(leap.known(&Connection::open(&path).unwrap(), BatchId(first - 2)).ok(), None);
         assert!(leaping.eq(first + 1..=LAST));
         assert!(walk(&path, all_of(&path)).eq(1..=LAST));
     }

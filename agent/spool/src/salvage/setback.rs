@@ -4,9 +4,8 @@
 
 use forwarder::Wall;
 
-use crate::file::durable::checkpoint;
-use crate::tables::losses;
-use crate::tables::tally::NODE;
+use crate::sqlite::checkpoint;
+use crate::tables::{losses, tally};
 use crate::{Spool, SpoolError};
 
 impl Spool {
@@ -23,10 +22,7 @@ impl Spool {
     /// Records a loss if the file counts fewer accepted lines than this process has seen. The size of the loss is
     /// unknown, because the links may have delivered those lines.
     pub(crate) fn detect_setback(&mut self, now: Wall) -> Result<(), SpoolError> {
-        let sql = "SELECT coalesce(sum(lines), 0), coalesce(max(reason = 'salvage'), 0) FROM tally
-                   WHERE link = ?1 AND reason IN ('accepted', 'salvage')";
-        let (lines, are_tallies_damaged): (i64, bool) =
-            self.db.prepare_cached(sql)?.query_row([NODE], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        let (lines, are_tallies_damaged) = tally::accepted_lines(&self.db)?;
         if self.maintenance.was_log_damaged || lines < self.maintenance.accepted_lines && !are_tallies_damaged
         {
             losses::add_uncounted(&self.db, now)?;

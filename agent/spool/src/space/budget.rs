@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use topology::model::WhenFull;
 
 use super::limits::{SpoolLimits, Usage};
+use crate::ids::LinkIndex;
 
 /// The space budget of one spool.
 #[derive(Debug)]
@@ -22,7 +23,7 @@ pub(crate) struct SpaceBudget {
     /// drain it.
     pub(crate) is_headroom_lent: bool,
     /// New file bytes per link that have not been checked against the link's own limit yet.
-    pub(super) incoming: BTreeMap<usize, u64>,
+    pub(super) incoming: BTreeMap<LinkIndex, u64>,
     /// The size to which a link's held batches or backlog must shrink.
     pub(super) link_targets: BTreeMap<LinkLimit, u64>,
 }
@@ -30,8 +31,8 @@ pub(crate) struct SpaceBudget {
 /// A limit of one link, in the order in which they are enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LinkLimit {
-    Held(usize),
-    Backlog(usize),
+    Held(LinkIndex),
+    Backlog(LinkIndex),
 }
 
 /// Why a background task or a command wants to write one slice.
@@ -124,15 +125,15 @@ impl SpaceBudget {
             || self.unmeasured_bytes > self.limits.margin_bytes() / 4
     }
 
-    /// Records that new metrics added `bytes` to the backlog of link number `link`.
-    pub(crate) fn ingested(&mut self, link: usize, bytes: u64) {
+    /// Records that new metrics added `bytes` to the backlog of `link`.
+    pub(crate) fn ingested(&mut self, link: LinkIndex, bytes: u64) {
         self.may_drop = true;
         *self.incoming.entry(link).or_default() += bytes;
     }
 
     /// Applies the limit `max` of a link whose `backlog` has just grown by `incoming` bytes. The link drops at most
     /// twice that much, so that it keeps the batches that an operator retries or moves to it.
-    pub(super) fn limit_backlog(&mut self, link: usize, max: u64, backlog: u64, incoming: u64) {
+    pub(super) fn limit_backlog(&mut self, link: LinkIndex, max: u64, backlog: u64, incoming: u64) {
         let target = self.link_targets.entry(LinkLimit::Backlog(link)).or_insert(backlog);
         *target = backlog.saturating_sub(2 * incoming).min(*target).max(max);
     }

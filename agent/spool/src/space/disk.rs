@@ -1,19 +1,13 @@
 //! The disk under the spool: preallocation before writes, handling a full disk, and resuming once space is free.
 
 use std::io;
-use std::sync::Arc;
 
-use forwarder::Wall;
-use rusqlite::Connection;
-
-use crate::file::durable::checkpoint;
-use crate::file::opened::{OpenedSpool, draw_epoch};
-use crate::file::reserve::{Reserve, disk_free_bytes};
-use crate::file::{SpoolFile, lacks_inodes, lacks_room};
+use crate::file::reserve::disk_free_bytes;
+use crate::file::{lacks_inodes, lacks_room};
 use crate::space::budget::{DiskSpace, SpaceBudget};
 use crate::space::limits::SpoolLimits;
-use crate::tables::{migration, schema};
-use crate::{Disk, OpenError, Spool, SpoolConfig, SpoolError, sqlite};
+use crate::sqlite::{self, checkpoint};
+use crate::{Spool, SpoolConfig, SpoolError};
 
 /// Space preallocated for the WAL at startup. It is enough for the confirmations of one group commit.
 const LOG_CLAIMED_BYTES: u64 = 1024 * 1024;
@@ -136,7 +130,7 @@ impl Spool {
         if limits.max_size_bytes.saturating_sub(self.budget.limits.max_size_bytes)
             > self.budget.limits.max_size_bytes / 4
         {
-            schema::set_up(&mut self.db, limits.log_bytes())?;
+            sqlite::set_up(&mut self.db, limits.log_bytes())?;
             self.budget.limits = limits;
             disk.reserve.resize(limits.reserve_bytes);
         }
@@ -150,60 +144,6 @@ impl Spool {
     /// Whether the disk is full, in which case the spool accepts nothing regardless of its limit.
     pub(crate) fn is_disk_full(&self) -> bool {
         self.budget.is_disk_full
-    }
-
-    /// Like [`Spool::open`], but tolerates a full disk: the spool then has no file and accepts nothing until there is
-    /// space to create one. This lets a consumer, which needs its spool only for invalid lines, start on a full disk.
-    pub fn open_or_wait(config: SpoolConfig, now: Wall) -> Result<Self, OpenError> {
-        match Self::open(config.clone(), now) {
-            Err(error) if error.is_disk_full() => {
-                tracing::error!(
-                    dir = %config.dir.display(), %error,
-                    "no disk space for dead letters: messages with invalid lines stay at the broker; free some space"
-                );
-                Self::without_file(config)
-            }
-            opened => opened,
-        }
-    }
-
-    fn without_file(config: SpoolConfig) -> Result<Self, OpenError> {
-        let file = SpoolFile::missing(&config.dir);
-        let epoch = draw_epoch().map_err(|cause| OpenError::io(&config.dir, cause))?;
-        let limits = SpoolLimits::new(config.max_size_bytes, config.when_full, 0, 0);
-        let reserve = Reserve::take(file.reserve(), limits.reserve_bytes);
-        let begun = Connection::open_in_memory().and_then(|mut db| {
-            migration::migrate(&mut db)?;
-            OpenedSpool::enter(db, &config, &limits, epoch)
-        });
-        let begun = begun.map_err(|cause| OpenError::sqlite(&file.database(), cause))?;
-        Ok(Self::new(config, Disk::new(file, reserve), SpaceBudget::new(limits, true), begun))
-    }
-
-    /// Whether the file has not been created yet. Anything written in this state is discarded when it is created.
-    pub(crate) fn is_without_file(&self) -> bool {
-        self.disk.file.is_missing()
-    }
-
-    /// Creates the file if there is enough free space now.
-    pub(crate) fn make_file(&mut self, now: Wall) -> Result<(), SpoolError> {
-        if self.disk_lacks_bytes() != Some(0) {
-            return Ok(());
-        }
-        match Self::open(self.config.clone(), now) {
-            Ok(mut opened) => {
-                // Keep the current leases, because the sources hold references to them.
-                for (link, present) in opened.links.iter_mut().zip(&self.links) {
-                    present.leases.added(1, link.leases.last_committed());
-                    link.leases = Arc::clone(&present.leases);
-                }
-                *self = opened;
-                self.log_room();
-                Ok(())
-            }
-            Err(error) if error.is_disk_full() => Ok(()),
-            Err(error) => Err(error.into()),
-        }
     }
 }
 

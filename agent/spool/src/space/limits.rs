@@ -2,7 +2,6 @@
 
 use topology::model::{SPOOL_BYTES_DEFAULT, WhenFull};
 
-use crate::Amount;
 use crate::sqlite::PAGE_BYTES;
 
 const MIB: u64 = 1024 * 1024;
@@ -43,15 +42,6 @@ pub struct Usage {
     pub(crate) spent_bytes: u64,
     /// The largest share of `spent_bytes` in one block.
     pub(crate) spent_in_one_block: u64,
-}
-
-impl Amount {
-    /// Estimates the file space of these batches, including their rows, with an error of up to a third. SQLite counts
-    /// pages only for the whole file, so this estimate attributes them to links and delivery states.
-    pub fn file_bytes(self) -> u64 {
-        let [batches, bytes] = [self.batches, self.bytes].map(|it| u64::try_from(it).unwrap_or(0));
-        batches.saturating_mul(150).saturating_add(bytes.saturating_mul(13) / 10)
-    }
 }
 
 impl SpoolLimits {

@@ -4,8 +4,9 @@
 use forwarder::Wall;
 
 use super::budget::{Compaction, LinkLimit, Purpose, Reclaim};
+use crate::ids::LinkIndex;
 use crate::tables::tally::{self, Account};
-use crate::tables::{held, schema};
+use crate::tables::{held, links};
 use crate::{Spool, SpoolError};
 
 /// Each commit is followed by up to this many steps, plus one per [`WEIGHT_PER_STEP`] of its batches.
@@ -68,7 +69,7 @@ impl Spool {
             Compaction::Blocked
         };
         let can_evict = self.budget.usage.held_bytes > 0
-            && held::oldest(&self.db, &schema::link_rows(&self.db)?, &self.pinned())?.is_some();
+            && held::oldest(&self.db, &links::ids(&self.db)?, &self.pinned())?.is_some();
         Ok(self.budget.next_step(wanted_bytes, compaction, can_evict, link_excess))
     }
 
@@ -88,7 +89,7 @@ impl Spool {
         while let Some((&limit, &target)) = self.budget.link_targets.first_key_value() {
             let bytes = match limit {
                 LinkLimit::Held(link) => {
-                    tally::amount(&self.db, self.links[link].row, Account::Held)?.bytes.unsigned_abs()
+                    tally::amount(&self.db, self.links[link].id, Account::Held)?.bytes.unsigned_abs()
                 }
                 LinkLimit::Backlog(link) => self.backlog_bytes(link)?,
             };
@@ -108,7 +109,7 @@ impl Spool {
         }
         // Nothing arrives at a full spool, so a limit on a dead link would never free it for the healthy links.
         let starves_a_link = is_blocking && !self.report()?.behind_and_idle().1.is_empty();
-        for (link, config) in self.config.links.iter().enumerate() {
+        for (link, config) in LinkIndex::enumerate(&self.config.links) {
             if let Some(max) = config.hold.and_then(|hold| hold.max_size_bytes) {
                 self.budget.link_targets.insert(LinkLimit::Held(link), max);
             }

@@ -10,8 +10,9 @@ use forwarder::{Encoding, Lane};
 use rusqlite::{Connection, OptionalExtension, Row};
 
 use crate::block::BlockReader;
+use crate::ids::{BatchId, LinkId};
 use crate::seal::COMPRESSORS;
-use crate::tables::{schema, segments};
+use crate::tables::{encoding, segments};
 
 /// Bytes of already-read bodies that a reader caches, so that a link that releases its latest leases does not have to
 /// decode their block again.
@@ -35,12 +36,12 @@ impl Body {
     /// Returns `None` if the body is corrupt. The encoding and length are derived from the bytes, because no checksum
     /// covers their columns.
     fn of(bytes: Bytes, encoding: i64) -> Option<Self> {
-        let encoding = schema::encoding_of_row(encoding, &bytes)?;
+        let encoding = encoding::of_row(encoding, &bytes)?;
         let raw_bytes = match encoding.frame(&bytes) {
             None => bytes.len() as u64,
             Some(frame) => match zstd::zstd_safe::get_frame_content_size(frame).ok()? {
                 Some(stated) => stated,
-                None => schema::decode(&bytes, encoding)?.len() as u64,
+                None => encoding::decode(&bytes, encoding)?.len() as u64,
             },
         };
         Some(Self { bytes, encoding, raw_bytes: raw_bytes.try_into().ok()? })
@@ -54,7 +55,7 @@ impl Body {
 
     /// Appends the decoded content to `out`.
     pub(crate) fn append_content(&self, out: &mut Vec<u8>) -> Option<()> {
-        out.reserve(schema::CONTENT_BYTES_MAX.min(self.raw_bytes as usize));
+        out.reserve(encoding::CONTENT_BYTES_MAX.min(self.raw_bytes as usize));
         match self.encoding.frame(&self.bytes) {
             None => out.extend_from_slice(&self.bytes),
             Some(frame) => _ = decompress(frame, Trust::Checked, out).ok()?,
@@ -66,8 +67,8 @@ impl Body {
 /// A spool's readers. Each lane has its own, because links are at different positions in a backlog.
 #[derive(Default)]
 pub(crate) struct BodyReaders {
-    /// Keyed by link row, lane, and whether the reader serves released leases.
-    lanes: HashMap<(i64, Lane, bool), BodyReader>,
+    /// Keyed by link, lane, and whether the reader serves released leases.
+    lanes: HashMap<(LinkId, Lane, bool), BodyReader>,
     /// For set-aside batches, replays and maintenance.
     pub(crate) other: BodyReader,
 }
@@ -75,7 +76,12 @@ pub(crate) struct BodyReaders {
 impl BodyReaders {
     /// The reader for a lane, or for the released lease that starts at batch `given_back`. They are separate so that a
     /// repeatedly retried batch does not rewind the lane's reader.
-    pub(crate) fn of_lane(&mut self, link: i64, lane: Lane, given_back: Option<i64>) -> &mut BodyReader {
+    pub(crate) fn of_lane(
+        &mut self,
+        link: LinkId,
+        lane: Lane,
+        given_back: Option<BatchId>,
+    ) -> &mut BodyReader {
         let ahead = self.lanes.get(&(link, lane, false));
         let is_behind = given_back.is_some_and(|id| !ahead.is_some_and(|reader| reader.has_decoded(id)));
         let reader = self.lanes.entry((link, lane, is_behind)).or_default();
@@ -90,7 +96,7 @@ impl BodyReaders {
     }
 
     /// Closes `block` in all readers.
-    pub(crate) fn forget(&mut self, block: i64) {
+    pub(crate) fn forget(&mut self, block: BatchId) {
         for reader in self.lanes.values_mut().chain([&mut self.other]) {
             reader.open.retain(|open| open.reader.block != block);
         }
@@ -115,20 +121,20 @@ pub(crate) struct BodyReader {
     /// Whether to cache requested bodies, because they may be requested again.
     keeps_served: bool,
     /// The cached bodies by batch id, with the number of ticks since their last use.
-    served: HashMap<i64, (Bytes, u32)>,
+    served: HashMap<BatchId, (Bytes, u32)>,
 }
 
 /// A partly decoded block.
 struct OpenBlock {
     reader: BlockReader,
     /// The last batch that the block had when it was opened.
-    end: i64,
+    end: BatchId,
     /// Whether the next segment is corrupt or missing.
     is_damaged: bool,
     /// The most recently decoded batches, in id order.
-    bodies: VecDeque<(i64, Bytes)>,
+    bodies: VecDeque<(BatchId, Bytes)>,
     /// Batches before this one are not in `bodies` any more.
-    kept_from: i64,
+    kept_from: BatchId,
     idle_ticks: u32,
 }
 
@@ -147,7 +153,7 @@ impl BodyReader {
     }
 
     /// Reads the body of batch `id`. `None` if it is missing or corrupt.
-    pub(crate) fn of_batch(&mut self, db: &Connection, id: i64) -> Result<Option<Body>, rusqlite::Error> {
+    pub(crate) fn of_batch(&mut self, db: &Connection, id: BatchId) -> Result<Option<Body>, rusqlite::Error> {
         let sql = "SELECT id, encoding, checksum, block, coalesce(bytes, inline)
                    FROM batch LEFT JOIN body USING (id) WHERE id = ?1";
         Ok(db.prepare_cached(sql)?.query_row([id], |row| self.of_row(db, row)).optional()?.flatten())
@@ -158,8 +164,8 @@ impl BodyReader {
     pub(crate) fn unchecked(
         &mut self,
         db: &Connection,
-        id: i64,
-        block: Option<i64>,
+        id: BatchId,
+        block: Option<BatchId>,
         own: Option<&[u8]>,
     ) -> Result<Option<Bytes>, rusqlite::Error> {
         let (None, Some(block)) = (own, block) else { return Ok(own.map(Bytes::copy_from_slice)) };
@@ -173,13 +179,18 @@ impl BodyReader {
         Ok(body)
     }
 
-    pub(crate) fn has_decoded(&self, id: i64) -> bool {
+    pub(crate) fn has_decoded(&self, id: BatchId) -> bool {
         self.open.iter().any(|open| open.body(id).is_some())
     }
 
     /// Decodes one slice of `block` toward batch `id`. Returns whether the batch can now be read without further
     /// decoding.
-    pub(crate) fn approach(&mut self, db: &Connection, block: i64, id: i64) -> Result<bool, rusqlite::Error> {
+    pub(crate) fn approach(
+        &mut self,
+        db: &Connection,
+        block: BatchId,
+        id: BatchId,
+    ) -> Result<bool, rusqlite::Error> {
         Ok(self.served.contains_key(&id) || !self.decode(db, block, id, SEGMENTS_OF_A_SLICE)?.is_before(id))
     }
 
@@ -187,8 +198,8 @@ impl BodyReader {
     fn decode(
         &mut self,
         db: &Connection,
-        block: i64,
-        id: i64,
+        block: BatchId,
+        id: BatchId,
         segments_max: usize,
     ) -> Result<&OpenBlock, rusqlite::Error> {
         let place = self.open_for(db, block, id)?;
@@ -206,7 +217,7 @@ impl BodyReader {
     }
 
     /// The index of an open `block` that has not evicted batch `id`. Reopens the block if necessary.
-    fn open_for(&mut self, db: &Connection, block: i64, id: i64) -> Result<usize, rusqlite::Error> {
+    fn open_for(&mut self, db: &Connection, block: BatchId, id: BatchId) -> Result<usize, rusqlite::Error> {
         if let Some(place) = self.open.iter().position(|it| it.reader.block == block && it.kept_from <= id) {
             return Ok(place);
         }
@@ -214,10 +225,10 @@ impl BodyReader {
         self.open.retain(|it| it.reader.block != block && overlaps(it));
         self.open.push(OpenBlock {
             reader: BlockReader::new(block),
-            end: segments::last_batch(db, block)?.unwrap_or(0),
+            end: segments::last_batch(db, block)?.unwrap_or(BatchId::NONE),
             is_damaged: false,
             bodies: VecDeque::new(),
-            kept_from: 0,
+            kept_from: BatchId::NONE,
             idle_ticks: 0,
         });
         Ok(self.open.len() - 1)
@@ -225,23 +236,23 @@ impl BodyReader {
 }
 
 impl OpenBlock {
-    fn body(&self, id: i64) -> Option<&Bytes> {
+    fn body(&self, id: BatchId) -> Option<&Bytes> {
         self.bodies.binary_search_by_key(&id, |(id, _)| *id).ok().map(|place| &self.bodies[place].1)
     }
 
     /// Whether a later segment may contain batch `id`.
-    fn is_before(&self, id: i64) -> bool {
+    fn is_before(&self, id: BatchId) -> bool {
         self.reader.last < id && !self.is_damaged
     }
 
     /// Decodes the next segment and creates bodies for its batches, unless they all precede `wanted`.
-    fn read_segment(&mut self, db: &Connection, wanted: i64) -> Result<(), rusqlite::Error> {
+    fn read_segment(&mut self, db: &Connection, wanted: BatchId) -> Result<(), rusqlite::Error> {
         let segment = segments::read(db, self.reader.block, self.reader.segments)?;
         match segment.and_then(|segment| self.reader.read(&segment)) {
             None => self.is_damaged = true,
             Some(_) if self.reader.last < wanted => {
                 self.bodies.clear();
-                self.kept_from = self.reader.last + 1;
+                self.kept_from = self.reader.last.next();
             }
             Some(contents) => {
                 // zstd fails only if memory runs out.
@@ -260,7 +271,20 @@ impl OpenBlock {
         while bytes > bytes_max
             && let Some((id, body)) = self.bodies.pop_front()
         {
-            (bytes, self.kept_from) = (bytes - body.len(), id + 1);
+            (bytes, self.kept_from) = (bytes - body.len(), id.next());
         }
     }
+}
+
+pub(crate) fn insert(tx: &Connection, id: BatchId, bytes: &[u8]) -> Result<(), rusqlite::Error> {
+    tx.prepare_cached("INSERT INTO body (id, bytes) VALUES (?1, ?2)")?.execute((id, bytes)).map(drop)
+}
+
+pub(crate) fn delete(tx: &Connection, id: BatchId) -> Result<(), rusqlite::Error> {
+    tx.prepare_cached("DELETE FROM body WHERE id = ?1")?.execute([id]).map(drop)
+}
+
+/// The first batch after `after` that has a row in `body`.
+pub(crate) fn next(db: &Connection, after: BatchId) -> Result<Option<BatchId>, rusqlite::Error> {
+    db.prepare_cached("SELECT min(id) FROM body WHERE id > ?1")?.query_row([after], |row| row.get(0))
 }

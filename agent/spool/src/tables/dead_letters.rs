@@ -3,9 +3,10 @@
 
 use std::path::Path;
 
-use rusqlite::{Connection, params};
+use forwarder::Wall;
+use rusqlite::{Connection, Row, params};
+use serde::Serialize;
 
-use crate::space::limits::SpoolLimits;
 use crate::{NewDeadLetter, SpoolConfig};
 
 /// Maximum number of dead letters.
@@ -40,11 +41,11 @@ impl DeadLetters {
     pub(crate) fn count(
         db: &Connection,
         config: &SpoolConfig,
-        limits: &SpoolLimits,
+        max_size_bytes: u64,
     ) -> Result<Self, rusqlite::Error> {
         let (rows, bytes) = db.query_row(COUNT, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
         let share = if config.links.is_empty() { SHARE_ALONE } else { SHARE };
-        let bytes_max = i64::try_from(BYTES_MAX.min(limits.max_size_bytes / share)).unwrap_or(i64::MAX);
+        let bytes_max = i64::try_from(BYTES_MAX.min(max_size_bytes / share)).unwrap_or(i64::MAX);
         let mut counted = Self { rows, bytes, bytes_max, trimmed: 0 };
         // A command does not know the limits of the topology.
         if !config.is_from_file {
@@ -97,4 +98,66 @@ impl DeadLetters {
         }
         Ok(())
     }
+}
+
+/// The number of dead letters. The oldest are deleted first, so their number follows from the
+/// highest and the lowest id.
+pub(crate) fn stored(db: &Connection) -> Result<i64, rusqlite::Error> {
+    let sql = "SELECT (SELECT max(id) FROM reject) - (SELECT min(id) FROM reject) + 1";
+    Ok(db.prepare_cached(sql)?.query_row([], |row| row.get::<_, Option<i64>>(0))?.unwrap_or(0))
+}
+
+/// A rejected line.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct DeadLetter {
+    /// The id. Later letters have higher ids.
+    pub id: i64,
+    /// When it was rejected.
+    pub at_ms: Wall,
+    /// The input that it came through.
+    pub input: String,
+    /// The peer's address, or the queue's name.
+    pub sender: String,
+    /// The reason.
+    pub reason: String,
+    /// The line. Bytes that are not UTF-8 are replaced.
+    pub line: String,
+    /// The likely cause and its remedy, if they are not obvious from the reason.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hint: Option<&'static str>,
+}
+
+/// The latest dead letters, newest first, with at most `bytes_max` bytes of each line.
+pub(crate) fn latest(
+    db: &Connection,
+    count: usize,
+    bytes_max: usize,
+) -> Result<Vec<DeadLetter>, rusqlite::Error> {
+    let sql =
+        "SELECT id, at_ms, input, sender, reason, substr(line, 1, ?2) FROM reject ORDER BY id DESC LIMIT ?1";
+    db.prepare_cached(sql)?.query_map([count, bytes_max], dead_letter)?.collect()
+}
+
+/// Up to `limit` dead letters after id `after` that were rejected at `since` or later, oldest first.
+pub(crate) fn find(
+    db: &Connection,
+    after: i64,
+    since: Wall,
+    limit: usize,
+) -> Result<Vec<DeadLetter>, rusqlite::Error> {
+    let sql = "SELECT id, at_ms, input, sender, reason, line FROM reject
+        WHERE id > ?1 AND at_ms >= ?2 ORDER BY id LIMIT ?3";
+    db.prepare_cached(sql)?.query_map((after, since.0, limit), dead_letter)?.collect()
+}
+fn dead_letter(row: &Row<'_>) -> Result<DeadLetter, rusqlite::Error> {
+    let (reason, line): (String, _) = (row.get(4)?, row.get_ref(5)?.as_blob()?);
+    Ok(DeadLetter {
+        id: row.get(0)?,
+        at_ms: Wall(row.get(1)?),
+        input: row.get(2)?,
+        sender: row.get(3)?,
+        hint: line::hint(&reason, line),
+        reason,
+        line: String::from_utf8_lossy(line).into_owned(),
+    })
 }

@@ -7,6 +7,8 @@ use std::collections::HashSet;
 
 use rusqlite::Connection;
 
+use crate::ids::BatchId;
+
 /// A sweep starts once this many rows have been added since the last sweep.
 const NEW_ROWS_MAX: usize = 256;
 /// Batches read per step, which takes a few milliseconds.
@@ -20,7 +22,7 @@ pub(crate) struct IdentitySweep {
     /// Number of rows remaining after the last sweep.
     left: usize,
     /// The last batch that this sweep has read.
-    after: i64,
+    after: BatchId,
     /// The identities of the batches up to that one.
     used: HashSet<i64>,
 }

@@ -1,14 +1,23 @@
-//! Combines adjacent rows into one batch for sending.
+//! Reads the batches of a link, and combines adjacent rows into one batch for sending.
 
-use forwarder::Batch;
+use std::ops::RangeInclusive;
+
+use forwarder::{Batch, Label, Part};
+use rusqlite::{Connection, Row};
+
+use crate::ids::DeliveryState::{self, Waiting};
+use crate::ids::{BatchId, LinkId};
+use crate::tables::batches;
+use crate::tables::bodies::{Body, BodyReader};
+use crate::tables::names::Names;
 
 /// A leased batch, made up of adjacent rows.
 #[derive(Debug)]
 pub struct LeasedBatch {
     /// The first row. It identifies the lease.
-    pub first: i64,
+    pub first: BatchId,
     /// The last row.
-    pub last: i64,
+    pub last: BatchId,
     /// The batch to send.
     pub batch: Batch,
 }
@@ -26,7 +35,7 @@ impl LeaseReply {
     }
 
     /// Adds the batch of row `id` if it still fits. Returns whether it did.
-    pub(crate) fn add(&mut self, id: i64, batch: Batch) -> bool {
+    pub(crate) fn add(&mut self, id: BatchId, batch: Batch) -> bool {
         self.bytes += batch.weight();
         if self.bytes > self.bytes_max && !self.leased.is_empty() {
             return false;
@@ -34,7 +43,7 @@ impl LeaseReply {
         // A receipt deletes a lease's whole row range, so the range must have no gap that `spool move` could fill in
         // the meantime.
         if let Some(leased) = self.leased.last_mut()
-            && leased.last + 1 == id
+            && leased.last.next() == id
             && leased.batch.join(&batch)
         {
             leased.last = id;
@@ -47,6 +56,66 @@ impl LeaseReply {
     pub(crate) fn into_leased(self) -> Vec<LeasedBatch> {
         self.leased
     }
+}
+
+/// Selects a link's deliveries within a range of batches, oldest first. The leading columns match
+/// [`BodyReader::of_row`].
+const LEASE: &str = "
+    SELECT batch.id, batch.encoding, batch.checksum, batch.block, coalesce(body.bytes, batch.inline),
+           batch.identity, batch.seq, batch.lines, batch.accepted_first_ms, batch.accepted_last_ms, batch.hops
+    FROM delivery JOIN batch ON batch.id = delivery.batch LEFT JOIN body ON body.id = delivery.batch
+    WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch BETWEEN ?3 AND ?4
+        AND coalesce(body.id, batch.block, batch.inline) IS NOT NULL
+    ORDER BY delivery.batch";
+
+/// Reads the queued `rows` that `is_wanted` selects, oldest first, until `visit` returns false. `visit` gets `None` for
+/// a corrupt body.
+pub(crate) fn read_waiting(
+    db: &Connection,
+    names: &mut Names,
+    bodies: &mut BodyReader,
+    link: LinkId,
+    rows: &RangeInclusive<BatchId>,
+    is_wanted: impl Fn(BatchId) -> bool,
+    mut visit: impl FnMut(BatchId, Option<Batch>) -> bool,
+) -> Result<(), rusqlite::Error> {
+    let mut statement = db.prepare_cached(LEASE)?;
+    let mut found = statement.query((link, Waiting, rows.start(), rows.end()))?;
+    while let Some(row) = found.next()? {
+        let id = row.get(0)?;
+        if is_wanted(id) && !visit(id, read_batch(row, names, bodies, db)?) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Reads one batch. Returns `None` if its body is corrupt, and fails if there is no such delivery.
+pub(crate) fn read_one(
+    db: &Connection,
+    names: &mut Names,
+    bodies: &mut BodyReader,
+    link: LinkId,
+    state: DeliveryState,
+    id: BatchId,
+) -> Result<Option<Batch>, rusqlite::Error> {
+    db.prepare_cached(LEASE)?.query_row((link, state, id, id), |row| read_batch(row, names, bodies, db))
+}
+
+/// Reads a row of [`LEASE`]. Returns `None` if the body is corrupt.
+fn read_batch(
+    row: &Row<'_>,
+    names: &mut Names,
+    bodies: &mut BodyReader,
+    db: &Connection,
+) -> Result<Option<Batch>, rusqlite::Error> {
+    let identity = names.identity(db, row.get(5)?)?;
+    let Some(Body { bytes, encoding, raw_bytes }) = bodies.of_row(db, row)? else { return Ok(None) };
+    let hops = batches::hops(row.get_ref(10)?.as_str_or_null()?);
+    let part = Part { seq: row.get(6)?, lines: row.get(7)?, raw_bytes, body: bytes, plain: None };
+    let label = Label { hops, ..Label::new(identity.origin, identity.epoch) };
+    let accepted_ms = row.get(8)?..=row.get(9)?;
+    Ok(Some(Batch { label: Some(label), encoding, parts: vec![part], accepted_ms }))
 }
 
 #[cfg(test)]
@@ -67,7 +136,7 @@ mod tests {
     /// How many batches of `raw_bytes` each are joined into one.
     fn joined(raw_bytes: u32) -> usize {
         let mut reply = LeaseReply::new(usize::MAX);
-        assert!((1..1000).all(|id| reply.add(id, batch(id.unsigned_abs(), raw_bytes))));
+        assert!((1..1000).all(|id| reply.add(BatchId(id), batch(id.unsigned_abs(), raw_bytes))));
         reply.into_leased()[0].batch.parts.len()
     }
 

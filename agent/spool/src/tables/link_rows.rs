@@ -14,6 +14,8 @@
 use rusqlite::{Connection, params};
 use topology::model::{LinkFilter, ShardLink, heirs_of_shards, takes_metrics_of};
 
+use crate::ids::{LinkId, LinkIndex};
+use crate::tables::sql::sql;
 use crate::{LinkConfig, SpoolConfig};
 
 /// The rows of the table `link`, each with the link of the topology that it belongs to.
@@ -22,7 +24,7 @@ pub(crate) struct LinkRows(Vec<LinkRow>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct LinkRow {
-    id: i64,
+    id: LinkId,
     name: String,
     queue: String,
     confirmed_ms: Option<i64>,
@@ -38,8 +40,8 @@ struct LinkRow {
     holds_confirmed: bool,
     /// Whether its link is in the topology. During assignment, this still refers to the previous startup.
     is_declared: bool,
-    /// Its link's number in the topology, or `None` if the link was removed.
-    link: Option<usize>,
+    /// Its link in the topology, or `None` if the link was removed.
+    link: Option<LinkIndex>,
     /// Its old name, if a new link took over its backlog.
     adopted_from: Option<String>,
 }
@@ -64,7 +66,7 @@ impl LinkRows {
     }
 
     /// The row of each link, in the order of the topology.
-    pub(crate) fn ids(&self) -> Vec<i64> {
+    pub(crate) fn ids(&self) -> Vec<LinkId> {
         let mut owned: Vec<_> = self.0.iter().filter_map(|row| Some((row.link?, row.id))).collect();
         owned.sort_unstable();
         owned.into_iter().map(|(_, id)| id).collect()
@@ -92,12 +94,15 @@ impl LinkRows {
     }
 
     fn read(tx: &Connection) -> Result<Self, rusqlite::Error> {
-        let sql = "SELECT id, name, queue, confirmed_ms, declared,
-                          EXISTS (SELECT 1 FROM delivery WHERE delivery.link = link.id AND delivery.state IN (0, 1))
-                       OR EXISTS (SELECT 1 FROM tally WHERE link = link.id AND reason = 'salvage' AND batches > 0),
-                          EXISTS (SELECT 1 FROM delivery WHERE delivery.link = link.id AND delivery.state = 2),
-                          patterns, hold_ms, inherited IS 1
-                   FROM link ORDER BY id";
+        let sql = sql!(
+            "SELECT id, name, queue, confirmed_ms, declared,
+                    EXISTS (SELECT 1 FROM delivery WHERE delivery.link = link.id
+                            AND delivery.state IN (" WAITING ", " ASIDE "))
+                 OR EXISTS (SELECT 1 FROM tally WHERE link = link.id AND reason = 'salvage' AND batches > 0),
+                    EXISTS (SELECT 1 FROM delivery WHERE delivery.link = link.id AND delivery.state = " HELD "),
+                    patterns, hold_ms, inherited IS 1
+             FROM link ORDER BY id"
+        );
         let mut rows = tx.prepare(sql)?;
         let rows = rows.query_map([], |row| {
             Ok(LinkRow {
@@ -134,7 +139,7 @@ impl LinkRows {
     }
 
     fn assign(&mut self, config: &SpoolConfig) {
-        let declared: Vec<Declared<'_>> = (0..config.links.len())
+        let declared: Vec<Declared<'_>> = LinkIndex::all(config.links.len())
             .map(|link| Declared {
                 name: &config.links[link].name,
                 queue: config.queue_of(link),
@@ -164,12 +169,12 @@ impl LinkRows {
 
     /// Gives each link without a row the first free row that `fits`.
     fn claim(&mut self, declared: &[Declared<'_>], fits: impl Fn(&LinkRow, &Declared<'_>) -> bool) {
-        for (number, link) in declared.iter().enumerate() {
-            if self.has_row(number) {
+        for (index, link) in LinkIndex::enumerate(declared) {
+            if self.has_row(index) {
                 continue;
             }
             if let Some(row) = self.0.iter_mut().find(|row| row.link.is_none() && fits(row, link)) {
-                row.link = Some(number);
+                row.link = Some(index);
             }
         }
     }
@@ -177,7 +182,7 @@ impl LinkRows {
     /// Assigns a removed link's row to a new link on the same queue, if there is exactly one new link and one row that
     /// `has_batches`.
     fn adopt(&mut self, declared: &[Declared<'_>], queue: &str, has_batches: impl Fn(&LinkRow) -> bool) {
-        let new: Vec<usize> = self.new_links(declared, queue).collect();
+        let new: Vec<LinkIndex> = self.new_links(declared, queue).collect();
         // If links were removed since the previous startup, the new link replaces one of them, never an older link.
         let is_replaced = self.gone_rows(queue).any(|(_, row)| row.is_declared);
         let is_orphan = |(_, row): &(usize, &LinkRow)| has_batches(row) && (row.is_declared || !is_replaced);
@@ -193,14 +198,14 @@ impl LinkRows {
     fn pair_shards(&mut self, declared: &[Declared<'_>], queue: &str) {
         let gone =
             self.gone_rows(queue).filter(|(_, row)| row.is_declared).map(|(place, row)| (place, &*row.name));
-        let new = self.new_links(declared, queue).map(|link| (link, declared[link].name));
+        let new = self.new_links(declared, queue).map(|link| (link.0, declared[link].name));
         for (place, link) in heirs_of_shards(gone, new) {
-            self.hand_over(place, declared, link);
+            self.hand_over(place, declared, LinkIndex(link));
         }
     }
 
     /// Assigns the row at index `place` to a new link.
-    fn hand_over(&mut self, place: usize, declared: &[Declared<'_>], link: usize) {
+    fn hand_over(&mut self, place: usize, declared: &[Declared<'_>], link: LinkIndex) {
         let row = &mut self.0[place];
         let from = row.name.clone();
         row.adopted_from = row.has_batches().then(|| from.clone());
@@ -213,9 +218,10 @@ impl LinkRows {
         }
     }
 
-    /// The numbers of the links of a queue that have no row yet.
-    fn new_links(&self, declared: &[Declared<'_>], queue: &str) -> impl Iterator<Item = usize> {
-        (0..declared.len()).filter(move |&link| declared[link].queue == queue && !self.has_row(link))
+    /// The links of a queue that have no row yet.
+    fn new_links(&self, declared: &[Declared<'_>], queue: &str) -> impl Iterator<Item = LinkIndex> {
+        LinkIndex::all(declared.len())
+            .filter(move |&link| declared[link].queue == queue && !self.has_row(link))
     }
 
     /// The unassigned rows of a queue, with their indices.
@@ -237,21 +243,21 @@ impl LinkRows {
                 None => {}
             }
         }
-        for (number, link) in declared.iter().enumerate() {
-            if !self.has_row(number) {
-                let id = self.0.iter().map(|row| row.id).max().unwrap_or(0) + 1;
+        for (index, link) in LinkIndex::enumerate(declared) {
+            if !self.has_row(index) {
+                let id = self.0.iter().map(|row| row.id).max().unwrap_or(LinkId::NODE).next();
                 self.0.push(LinkRow {
                     id,
                     name: link.name.to_owned(),
                     queue: link.queue.to_owned(),
-                    link: Some(number),
+                    link: Some(index),
                     ..LinkRow::default()
                 });
             }
         }
     }
 
-    fn has_row(&self, link: usize) -> bool {
+    fn has_row(&self, link: LinkIndex) -> bool {
         self.0.iter().any(|row| row.link == Some(link))
     }
 }
@@ -270,15 +276,15 @@ impl LinkRow {
         }
     }
 
-    /// Whether link number `heir` would get the metrics of this row's link.
-    fn fits(&self, declared: &[Declared<'_>], heir: usize) -> bool {
+    /// Whether `heir` would get the metrics of this row's link.
+    fn fits(&self, declared: &[Declared<'_>], heir: LinkIndex) -> bool {
         if [&self.name, declared[heir].name].into_iter().any(|name| ShardLink::parse(name).is_some()) {
             return false;
         }
         let links = declared
             .iter()
             .map(|link| if link.queue == self.queue { link.takes.clone() } else { LinkFilter::default() });
-        takes_metrics_of(&links.collect::<Vec<_>>(), heir, self.patterns.as_deref().unwrap_or_default())
+        takes_metrics_of(&links.collect::<Vec<_>>(), heir.0, self.patterns.as_deref().unwrap_or_default())
     }
 
     fn has_batches(&self) -> bool {

@@ -14,7 +14,7 @@ use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
 
 use crate::Amount;
-use crate::tables::tally::NODE;
+use crate::ids::LinkId;
 
 /// Maximum number of entries. Beyond that the oldest are deleted.
 const KEPT_MAX: i64 = 1000;
@@ -115,8 +115,8 @@ pub(crate) struct Dropped {
     pub(crate) at: Wall,
 }
 
-/// Adds a drop of the link in row `link` to the latest loss, or begins a new loss.
-pub(crate) fn add(tx: &Connection, link: i64, dropped: &Dropped) -> Result<(), rusqlite::Error> {
+/// Adds a drop of `link` to the latest loss, or begins a new loss.
+pub(crate) fn add(tx: &Connection, link: LinkId, dropped: &Dropped) -> Result<(), rusqlite::Error> {
     let Dropped { reason, amount, accepted_at, at, .. } = dropped;
     let reason = reason.as_str();
     let Amount { batches, lines, .. } = amount;
@@ -144,7 +144,11 @@ pub(crate) fn add(tx: &Connection, link: i64, dropped: &Dropped) -> Result<(), r
 /// Records that corruption may have lost an unknown number of metrics.
 pub(crate) fn add_uncounted(tx: &Connection, at: Wall) -> Result<(), rusqlite::Error> {
     let (reason, amount) = (DropReason::Corrupt, Amount::default());
-    add(tx, NODE, &Dropped { origin: Arc::default(), reason, amount, accepted_at: Period::default(), at })
+    add(
+        tx,
+        LinkId::NODE,
+        &Dropped { origin: Arc::default(), reason, amount, accepted_at: Period::default(), at },
+    )
 }
 
 /// Restores the entries missing from a corrupt loss list, using the drop counts in the tallies.
@@ -160,7 +164,7 @@ pub(crate) fn restore(tx: &Connection) -> Result<(), rusqlite::Error> {
 }
 
 /// Removes a drop from the list, because the metrics turned out to be delivered.
-pub(crate) fn take_back(tx: &Connection, link: i64, dropped: &Dropped) -> Result<(), rusqlite::Error> {
+pub(crate) fn take_back(tx: &Connection, link: LinkId, dropped: &Dropped) -> Result<(), rusqlite::Error> {
     let Dropped { reason, amount, at, .. } = dropped;
     tx.prepare_cached(
         "UPDATE loss SET batches = batches - ?4, lines = lines - ?5
@@ -191,4 +195,13 @@ pub(crate) fn since(db: &Connection, since: Wall) -> Result<Vec<Loss>, rusqlite:
         })
     })?;
     losses.collect()
+}
+
+/// Metrics that the spool did not accept and that will not be resent, summed for one reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct InputLoss {
+    pub(crate) reason: DropReason,
+    pub(crate) lines: u64,
+    /// When the first and the last of them arrived.
+    pub(crate) came_at: Period,
 }

@@ -8,8 +8,8 @@ mod records;
 
 use rusqlite::{Connection, TransactionBehavior, ffi};
 
-use crate::file::durable::checkpoint;
-use crate::tables::schema::{APPLICATION_ID, MAGIC, VERSION, corrupt};
+use crate::sqlite::{checkpoint, corrupt};
+use crate::tables::schema::{APPLICATION_ID, MAGIC, VERSION};
 
 /// A released schema. Version 1 has two variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

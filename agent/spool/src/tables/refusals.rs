@@ -10,17 +10,19 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::Amount;
+use crate::ids::LinkId;
+use crate::tables::sql::sql;
 
 /// Maximum number of summaries per link.
 const SUMS_MAX: usize = 100;
 /// Cache lifetime per set-aside batch. The query reads every row, so this limits it to about 2% of the time.
 const KEPT_FOR_EACH: Duration = Duration::from_micros(100);
 
-const SUMS: &str = "
+const SUMS: &str = sql!("
     SELECT reason, coalesce(substr(hops, 1, instr(hops || ',', ',') - 1), origin) AS site,
            sum(lines), min(timestamp_min), max(timestamp_max)
     FROM delivery CROSS JOIN batch ON batch.id = delivery.batch CROSS JOIN identity ON identity.id = batch.identity
-    WHERE link = ?1 AND state = 1 GROUP BY reason, site ORDER BY sum(lines) DESC";
+    WHERE link = ?1 AND state = " ASIDE " GROUP BY reason, site ORDER BY sum(lines) DESC");
 
 /// The samples from one site that a database rejected for one reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,8 +40,8 @@ pub struct Refusal {
     pub last_ms: Wall,
 }
 
-/// The rejections for the link in row `link`, largest first.
-pub(crate) fn read(db: &Connection, link: i64) -> Result<Vec<Refusal>, rusqlite::Error> {
+/// The rejections for `link`, largest first.
+pub(crate) fn read(db: &Connection, link: LinkId) -> Result<Vec<Refusal>, rusqlite::Error> {
     let mut sums = db.prepare_cached(SUMS)?;
     let sums = sums.query_map([link], |row| {
         let fault = row.get_ref(0)?.as_str_or_null()?.and_then(SampleFault::of_reason);
@@ -59,14 +61,14 @@ pub(crate) fn read(db: &Connection, link: i64) -> Result<Vec<Refusal>, rusqlite:
 
 /// Caches each link's summaries, with the set-aside amount and the time when they were computed.
 #[derive(Debug, Default)]
-pub(crate) struct KnownRefusals(HashMap<i64, (Vec<Refusal>, Amount, Instant)>);
+pub(crate) struct KnownRefusals(HashMap<LinkId, (Vec<Refusal>, Amount, Instant)>);
 
 impl KnownRefusals {
     /// A cached [`read`] for a link with this amount set `aside`. With many batches, the result may be slightly stale.
     pub(crate) fn read(
         &mut self,
         db: &Connection,
-        link: i64,
+        link: LinkId,
         aside: Amount,
     ) -> Result<Vec<Refusal>, rusqlite::Error> {
         let kept_for = KEPT_FOR_EACH * u32::try_from(aside.batches).unwrap_or(0);

@@ -16,7 +16,7 @@ mod contents;
 mod record;
 mod sources;
 
-use forwarder::source::subscription::BatchId;
+use forwarder::source::subscription;
 use forwarder::{Epoch, Period};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
@@ -91,7 +91,10 @@ impl SeenBatches {
             return Ok(Arrival::Duplicate);
         }
         self.add(tx, records[0], number.epoch, &[number.seq], Some(accepted_at))?;
-        self.add_checksums(tx, &[BatchId { epoch: number.epoch, seq: number.seq, checksum: content }])?;
+        self.add_checksums(
+            tx,
+            &[subscription::BatchId { epoch: number.epoch, seq: number.seq, checksum: content }],
+        )?;
         Ok(if is_known && !is_same { Arrival::Reused } else { Arrival::New })
     }
 
@@ -99,7 +102,7 @@ impl SeenBatches {
     pub(crate) fn add_checksums(
         &mut self,
         tx: &Connection,
-        batches: &[BatchId],
+        batches: &[subscription::BatchId],
     ) -> Result<(), rusqlite::Error> {
         for row in batches.chunk_by(contents::share_a_row) {
             let bytes = contents::add(tx, row, self.content_growth)?;

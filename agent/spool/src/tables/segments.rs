@@ -3,18 +3,20 @@
 use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::block::{SEGMENTS_MAX, Segment};
+use crate::ids::BatchId;
 use crate::sqlite::all_rows;
+use crate::tables::sql::sql;
 
 /// The first and the last id that the segments of a block can have.
-fn ids(block: i64) -> [i64; 2] {
-    let first = block.saturating_mul(SEGMENTS_MAX);
+fn ids(block: BatchId) -> [i64; 2] {
+    let first = block.0.saturating_mul(SEGMENTS_MAX);
     [first, first.saturating_add(SEGMENTS_MAX - 1)]
 }
 
 /// Adds segment `number` to a block. Segments are numbered from 0.
 pub(crate) fn insert(
     tx: &Connection,
-    block: i64,
+    block: BatchId,
     number: i64,
     segment: &Segment,
 ) -> Result<(), rusqlite::Error> {
@@ -24,7 +26,7 @@ pub(crate) fn insert(
 }
 
 /// Reads segment `number` of a block, if it exists.
-pub(crate) fn read(db: &Connection, block: i64, number: i64) -> Result<Option<Segment>, rusqlite::Error> {
+pub(crate) fn read(db: &Connection, block: BatchId, number: i64) -> Result<Option<Segment>, rusqlite::Error> {
     let mut read = db.prepare_cached("SELECT last, checksum, bytes FROM segment WHERE id = ?1")?;
     let segment = read.query_row([ids(block)[0].saturating_add(number)], |row| {
         Ok(Segment { last: row.get(0)?, checksum: row.get(1)?, bytes: row.get(2)? })
@@ -33,35 +35,38 @@ pub(crate) fn read(db: &Connection, block: i64, number: i64) -> Result<Option<Se
 }
 
 /// The last batch added to a block. `None` if there is no such block.
-pub(crate) fn last_batch(db: &Connection, block: i64) -> Result<Option<i64>, rusqlite::Error> {
+pub(crate) fn last_batch(db: &Connection, block: BatchId) -> Result<Option<BatchId>, rusqlite::Error> {
     let sql = "SELECT last FROM segment WHERE id BETWEEN ?1 AND ?2 ORDER BY id DESC LIMIT 1";
     db.prepare_cached(sql)?.query_row(ids(block), |row| row.get(0)).optional()
 }
 
-/// The newest block; 0 if there is none.
-pub(crate) fn last_block(db: &Connection) -> Result<i64, rusqlite::Error> {
+/// The newest block; [`BatchId::NONE`] if there is none.
+pub(crate) fn last_block(db: &Connection) -> Result<BatchId, rusqlite::Error> {
     db.query_row("SELECT coalesce(max(id), 0) / ?1 FROM segment", [SEGMENTS_MAX], |row| row.get(0))
 }
 
 /// The first block after `after`.
-pub(crate) fn next_block(db: &Connection, after: i64) -> Result<Option<i64>, rusqlite::Error> {
+pub(crate) fn next_block(db: &Connection, after: BatchId) -> Result<Option<BatchId>, rusqlite::Error> {
     let sql = "SELECT min(id) / ?2 FROM segment WHERE id > ?1";
     db.prepare_cached(sql)?.query_row([ids(after)[1], SEGMENTS_MAX], |row| row.get(0))
 }
 
 /// The size of a block in bytes.
-pub(crate) fn bytes(db: &Connection, block: i64) -> Result<i64, rusqlite::Error> {
+pub(crate) fn bytes(db: &Connection, block: BatchId) -> Result<i64, rusqlite::Error> {
     let sql = "SELECT coalesce(sum(length(bytes)), 0) FROM segment WHERE id BETWEEN ?1 AND ?2";
     db.prepare_cached(sql)?.query_row(ids(block), |row| row.get(0))
 }
 
 /// The block at the head of each link's backlog and held batches, with the bytes of its deleted batches.
-pub(crate) fn spent(db: &Connection) -> Result<Vec<(i64, u64)>, rusqlite::Error> {
-    let next = "SELECT DISTINCT block FROM link CROSS JOIN (VALUES (0), (2)) CROSS JOIN batch WHERE block IS NOT NULL
-                AND batch.id = (SELECT min(batch) FROM delivery WHERE link = link.id AND state = column1)";
+pub(crate) fn spent(db: &Connection) -> Result<Vec<(BatchId, u64)>, rusqlite::Error> {
+    let next = sql!(
+        "SELECT DISTINCT block FROM link CROSS JOIN (VALUES (" WAITING "), (" HELD ")) CROSS JOIN batch
+         WHERE block IS NOT NULL
+         AND batch.id = (SELECT min(batch) FROM delivery WHERE link = link.id AND state = column1)"
+    );
     let left =
         "SELECT CAST(total(stored_bytes) AS INTEGER) FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1";
-    let spent = |(block,): (i64,)| {
+    let spent = |(block,): (BatchId,)| {
         let left: i64 = db.query_row(left, params![block, last_batch(db, block)?], |row| row.get(0))?;
         Ok((block, bytes(db, block)?.unsigned_abs().saturating_sub(left.unsigned_abs())))
     };
@@ -69,13 +74,17 @@ pub(crate) fn spent(db: &Connection) -> Result<Vec<(i64, u64)>, rusqlite::Error>
 }
 
 /// The block of each compacted batch in a row range, and the batch's share of the block's bytes.
-pub(crate) fn shares(db: &Connection, first: i64, last: i64) -> Result<Vec<(i64, i64)>, rusqlite::Error> {
+pub(crate) fn shares(
+    db: &Connection,
+    first: BatchId,
+    last: BatchId,
+) -> Result<Vec<(BatchId, i64)>, rusqlite::Error> {
     let sql = "SELECT block, stored_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block IS NOT NULL";
     all_rows(db, sql, [first, last])
 }
 
 /// Deletes a block if no batch refers to it. Returns whether the block is gone.
-pub(crate) fn delete_if_empty(tx: &Connection, block: i64) -> Result<bool, rusqlite::Error> {
+pub(crate) fn delete_if_empty(tx: &Connection, block: BatchId) -> Result<bool, rusqlite::Error> {
     let Some(last) = last_batch(tx, block)? else { return Ok(true) };
     // The oldest batches are deleted first, so search from the newest.
     let sql = "SELECT 1 FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id DESC";
@@ -89,7 +98,7 @@ pub(crate) fn delete_if_empty(tx: &Connection, block: i64) -> Result<bool, rusql
 }
 
 /// Copies a block from a corrupt file up to the first segment that cannot be read, unless `tx` has it already.
-pub(crate) fn copy(from: &Connection, tx: &Connection, block: i64) -> Result<(), rusqlite::Error> {
+pub(crate) fn copy(from: &Connection, tx: &Connection, block: BatchId) -> Result<(), rusqlite::Error> {
     if last_batch(tx, block)?.is_some() {
         return Ok(());
     }

@@ -4,37 +4,10 @@
 use std::sync::Arc;
 
 use foldhash::HashMap;
-use rusqlite::{Connection, Row, params};
+use rusqlite::{Connection, params};
 
+use crate::ids::{DeliveryState, LinkId};
 use crate::{Amount, DropReason};
-
-/// The link id used for the node's own tallies.
-pub(crate) const NODE: i64 = 0;
-
-impl Amount {
-    /// Reads batches, lines and bytes, starting at column `first`.
-    pub(crate) fn read(row: &Row<'_>, first: usize) -> Result<Self, rusqlite::Error> {
-        Ok(Self { batches: row.get(first)?, lines: row.get(first + 1)?, bytes: row.get(first + 2)? })
-    }
-
-    /// The sum of both amounts.
-    pub fn plus(self, other: Self) -> Self {
-        self.each(other, |one, other| one + other)
-    }
-
-    pub(crate) fn minus(self, other: Self) -> Self {
-        self.each(other, |one, other| one - other)
-    }
-
-    /// Combines each field with the same field of `other`.
-    pub(crate) fn each(self, other: Self, of: impl Fn(i64, i64) -> i64) -> Self {
-        Self {
-            batches: of(self.batches, other.batches),
-            lines: of(self.lines, other.lines),
-            bytes: of(self.bytes, other.bytes),
-        }
-    }
-}
 
 /// The accounts of a tally. Their names are in the column `reason`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
@@ -57,6 +30,15 @@ pub(crate) enum Account {
 }
 
 impl Account {
+    /// The account that counts the deliveries in `state`.
+    pub(crate) fn of(state: DeliveryState) -> Self {
+        match state {
+            DeliveryState::Waiting => Self::Backlog,
+            DeliveryState::Aside => Self::Aside,
+            DeliveryState::Held => Self::Held,
+        }
+    }
+
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Dropped(reason) => reason.account(),
@@ -66,7 +48,7 @@ impl Account {
 }
 
 /// An account of a link, summed over all origins.
-pub(crate) fn amount(db: &Connection, link: i64, account: Account) -> Result<Amount, rusqlite::Error> {
+pub(crate) fn amount(db: &Connection, link: LinkId, account: Account) -> Result<Amount, rusqlite::Error> {
     let sql = "SELECT coalesce(sum(batches), 0), coalesce(sum(lines), 0), coalesce(sum(bytes), 0)
                FROM tally WHERE link = ?1 AND reason = ?2";
     db.prepare_cached(sql)?.query_row(params![link, account.as_str()], |row| Amount::read(row, 0))
@@ -82,7 +64,7 @@ pub(crate) fn total(db: &Connection, account: Account) -> Result<Amount, rusqlit
 pub(crate) struct Accounts(Vec<(String, Amount)>);
 
 impl Accounts {
-    pub(crate) fn read(db: &Connection, link: i64) -> Result<Self, rusqlite::Error> {
+    pub(crate) fn read(db: &Connection, link: LinkId) -> Result<Self, rusqlite::Error> {
         let mut rows =
             db.prepare_cached("SELECT reason, batches, lines, bytes FROM tally WHERE link = ?1")?;
         let rows = rows.query_map([link], |row| Ok((row.get(0)?, Amount::read(row, 1)?)))?;
@@ -97,11 +79,11 @@ impl Accounts {
 
 /// The changes that one transaction makes to the tallies.
 #[derive(Debug, Default)]
-pub(crate) struct Tallies(HashMap<(i64, Arc<str>, Account), Amount>);
+pub(crate) struct Tallies(HashMap<(LinkId, Arc<str>, Account), Amount>);
 
 impl Tallies {
     /// Adds `amount` to an account of a link.
-    pub(crate) fn add(&mut self, link: i64, origin: &Arc<str>, account: Account, amount: Amount) {
+    pub(crate) fn add(&mut self, link: LinkId, origin: &Arc<str>, account: Account, amount: Amount) {
         let entry = self.0.entry((link, Arc::clone(origin), account)).or_default();
         *entry = entry.plus(amount);
     }
@@ -109,7 +91,7 @@ impl Tallies {
     /// Moves `amount` from one account of a link to another.
     pub(crate) fn transfer(
         &mut self,
-        link: i64,
+        link: LinkId,
         origin: &Arc<str>,
         from: Account,
         to: Account,
@@ -132,4 +114,64 @@ impl Tallies {
         }
         Ok(())
     }
+}
+
+/// The lines that the node has accepted plus the lines that its links have delivered.
+pub(crate) fn moved_lines(db: &Connection) -> Result<i64, rusqlite::Error> {
+    let sql = "SELECT CAST(total(lines) AS INTEGER) FROM tally WHERE reason = iif(link = 0, 'accepted', 'delivered')";
+    db.prepare_cached(sql)?.query_row([], |row| row.get(0))
+}
+
+/// Folds the tallies of `origin` into the tallies of `node`, unless the spool still has batches from `origin`. The
+/// totals do not change.
+pub(crate) fn fold(tx: &Connection, origin: &str, node: &str) -> Result<(), rusqlite::Error> {
+    let kept =
+        "SELECT 1 FROM tally WHERE origin = ?1 AND reason IN ('backlog', 'aside', 'held') AND batches <> 0";
+    if origin == node || tx.prepare(kept)?.exists([origin])? {
+        return Ok(());
+    }
+    tx.execute(
+        "INSERT INTO tally SELECT link, ?2, reason, batches, lines, bytes FROM tally WHERE origin = ?1
+         ON CONFLICT DO UPDATE SET
+             batches = batches + excluded.batches, lines = lines + excluded.lines, bytes = bytes + excluded.bytes",
+        [origin, node],
+    )?;
+    tx.execute("DELETE FROM tally WHERE origin = ?1", [origin]).map(drop)
+}
+
+/// Deletes the [`Account::Salvage`] accounts.
+pub(crate) fn clear_salvage(tx: &Connection) -> Result<(), rusqlite::Error> {
+    tx.execute("DELETE FROM tally WHERE reason = 'salvage'", []).map(drop)
+}
+
+/// Calls `visit` with the link, origin, account name and amount of every row.
+pub(crate) fn each(
+    db: &Connection,
+    mut visit: impl FnMut(LinkId, Arc<str>, String, Amount),
+) -> Result<(), rusqlite::Error> {
+    let mut statement = db.prepare("SELECT link, origin, reason, batches, lines, bytes FROM tally")?;
+    let mut rows = statement.query([])?;
+    while let Some(row) = rows.next()? {
+        visit(row.get(0)?, row.get(1)?, row.get(2)?, Amount::read(row, 3)?);
+    }
+    Ok(())
+}
+
+/// The origin of all accepted metrics, or `fallback` if there is not exactly one.
+pub(crate) fn only_origin_or(db: &Connection, fallback: &str) -> Result<Arc<str>, rusqlite::Error> {
+    let sql = "SELECT coalesce((SELECT min(origin) FROM tally WHERE reason = 'accepted'
+        HAVING min(origin) = max(origin)), ?1)";
+    db.query_row(sql, [fallback], |row| row.get(0))
+}
+
+/// The lines that the node has accepted, and whether a salvage has flagged the tallies as corrupt.
+pub(crate) fn accepted_lines(db: &Connection) -> Result<(i64, bool), rusqlite::Error> {
+    let sql = "SELECT coalesce(sum(lines), 0), coalesce(max(reason = 'salvage'), 0) FROM tally
+        WHERE link = ?1 AND reason IN ('accepted', 'salvage')";
+    db.prepare_cached(sql)?.query_row([LinkId::NODE], |row| row.try_into())
+}
+
+/// Reads every page of the table, to detect corruption.
+pub(crate) fn check(db: &Connection) -> Result<(), rusqlite::Error> {
+    db.query_row("SELECT total(batches + lines + bytes) FROM tally", [], |_| Ok(()))
 }

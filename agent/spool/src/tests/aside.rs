@@ -14,13 +14,13 @@ const MINUTE: Duration = Duration::from_secs(60);
 fn set_aside(spool: &mut Spool, lines: &str, reason: &str) {
     let sealed = raw(lines).seal(0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
-    let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    let leased = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     answer(spool, &leased, &Verdict::SetAside(reason.to_owned()));
 }
 
 fn answer(spool: &mut Spool, leased: &LeasedBatch, verdict: &Verdict) {
     let rows = spool.links[0].leases.end(key_of(leased.first)).unwrap();
-    spool.transact(|transaction| transaction.settle(0, rows, verdict)).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, rows, verdict)).unwrap();
 }
 
 /// The numbers of batches in the backlog, set aside, and delivered.
@@ -37,14 +37,17 @@ async fn one_batch_of_each_reason_is_retried_and_the_others_follow_its_delivery(
     set_aside(&mut spool, "damaged 1 1\n", "damaged");
     assert_eq!(counters(&spool), (0, 4, 0));
     advance(MINUTE * 9).await;
-    assert!(!spool.can_lease(0, Lane::Backlog) && spool.lease(0, Lane::Backlog, 1 << 20).unwrap().is_empty());
+    assert!(
+        !spool.can_lease(LINK, Lane::Backlog)
+            && spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap().is_empty()
+    );
 
     advance(MINUTE).await;
     let mut tried: Vec<_> =
-        (0..2).map(|_| spool.lease(0, Lane::Backlog, 1 << 20).unwrap().remove(0)).collect();
+        (0..2).map(|_| spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap().remove(0)).collect();
     tried.sort_by_key(|leased| leased.first);
-    assert_eq!((tried[0].first, tried[1].first), (1, 4));
-    assert!(spool.lease(0, Lane::Backlog, 1 << 20).unwrap().is_empty(), "one batch of each reason");
+    assert_eq!((tried[0].first.0, tried[1].first.0), (1, 4));
+    assert!(spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap().is_empty(), "one batch of each reason");
     assert_eq!(counters(&spool), (0, 4, 0), "set aside until the next hop has responded");
 
     answer(&mut spool, &tried[0], &Verdict::Delivered);
@@ -53,15 +56,15 @@ async fn one_batch_of_each_reason_is_retried_and_the_others_follow_its_delivery(
     spool.tick(at(0), || false).unwrap();
     assert_eq!(counters(&spool), (2, 1, 1));
     let followers = spool
-        .lease(0, Lane::Backlog, 1 << 20)
+        .lease(LINK, Lane::Backlog, 1 << 20)
         .unwrap()
         .into_iter()
-        .chain(spool.lease(0, Lane::Backlog, 1 << 20).unwrap());
-    assert_eq!(followers.map(|leased| leased.first).collect::<Vec<_>>(), [2, 3]);
+        .chain(spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap());
+    assert_eq!(followers.map(|leased| leased.first.0).collect::<Vec<_>>(), [2, 3]);
     advance(MINUTE * 19).await;
-    assert!(!spool.can_lease(0, Lane::Backlog), "the next wait is twice as long");
+    assert!(!spool.can_lease(LINK, Lane::Backlog), "the next wait is twice as long");
     advance(MINUTE).await;
-    assert_eq!(spool.lease(0, Lane::Backlog, 1 << 20).unwrap()[0].first, 4);
+    assert_eq!(spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap()[0].first.0, 4);
 }
 
 #[tokio::test(start_paused = true)]
@@ -73,9 +76,9 @@ async fn set_aside_batches_are_retried_after_a_restart_and_after_a_lost_session(
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     for _ in 0..2 {
         advance(MINUTE * 10).await;
-        let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+        let leased = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
         spool.links[0].leases.release(key_of(leased.first));
-        assert!(spool.lease(0, Lane::Backlog, 1).unwrap().is_empty(), "the batch is still set aside");
+        assert!(spool.lease(LINK, Lane::Backlog, 1).unwrap().is_empty(), "the batch is still set aside");
         assert_eq!(counters(&spool), (0, 1, 0));
     }
 }
@@ -88,7 +91,7 @@ async fn a_link_with_two_lanes_retries_set_aside_batches() {
     let mut spool = Spool::open(lanes::with_lanes(dir.path()), Wall(0)).unwrap();
     spool.links[0].retries.tried("loop", tokio::time::Instant::now() - MINUTE * 10);
     with_spool_thread(spool, async |handle| {
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Fresh);
+        let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Fresh);
         // The next tick serves a request for which only a set-aside batch is due.
         let (lease, ticked) =
             tokio::join!(biased; tokio::time::timeout(MINUTE, source.lease()), handle.tick());
@@ -104,11 +107,11 @@ async fn reloads_do_not_put_off_a_retry() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     set_aside(&mut spool, "a 1 1\n", "loop");
     for _ in 0..2 {
-        assert!(!spool.can_lease(0, Lane::Backlog));
+        assert!(!spool.can_lease(LINK, Lane::Backlog));
         tokio::time::advance(MINUTE * 5).await;
         spool.reconfigure(config(dir.path()), &[]).unwrap();
     }
-    assert!(spool.can_lease(0, Lane::Backlog));
+    assert!(spool.can_lease(LINK, Lane::Backlog));
 }
 
 /// A move makes the link rescan its batches, up to its last committed row.
@@ -116,7 +119,7 @@ async fn reloads_do_not_put_off_a_retry() {
 fn retried_batches_are_found_after_a_move_of_older_ones() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = faults::two_links(dir.path());
-    config.link_sets[0].links = vec![0];
+    config.link_sets[0].links = vec![LINK];
     let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
     change::append_many(&mut spool, 0..1, 1);
     set_aside(&mut spool, "a 1 1\n", "loop");
@@ -124,8 +127,8 @@ fn retried_batches_are_found_after_a_move_of_older_ones() {
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     change::change(&mut spool, change::all_of("eu", ChangeAction::Retry));
     change::change(&mut spool, change::all_of("archive", ChangeAction::MoveTo("eu".to_owned())));
-    while spool.can_lease(0, Lane::Backlog) {
-        let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    while spool.can_lease(LINK, Lane::Backlog) {
+        let leased = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
         answer(&mut spool, &leased, &Verdict::Delivered);
     }
     spool.tick(at(0), || false).expect("the file is healthy");
@@ -141,17 +144,17 @@ async fn a_batch_rejected_again_holds_up_no_other_and_is_not_retried_each_second
     (0..4).for_each(|number| set_aside(&mut spool, &format!("m{number} 1 1\n"), "loop"));
     let refused = Verdict::SetAside("loop".to_owned());
     advance(MINUTE * 10).await;
-    let oldest = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    let oldest = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     answer(&mut spool, &oldest, &refused);
     advance(MINUTE * 20).await;
-    let next = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
-    assert_eq!((oldest.first, next.first), (1, 3));
+    let next = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
+    assert_eq!((oldest.first.0, next.first.0), (1, 3));
     answer(&mut spool, &next, &Verdict::Delivered);
 
     let mut sent_again = 0;
     for _ in 0..10 {
         spool.tick(at(0), || false).unwrap();
-        while let Some(leased) = spool.lease(0, Lane::Backlog, 1).unwrap().into_iter().next() {
+        while let Some(leased) = spool.lease(LINK, Lane::Backlog, 1).unwrap().into_iter().next() {
             answer(&mut spool, &leased, &refused);
             sent_again += 1;
         }
@@ -232,11 +235,11 @@ async fn a_few_batches_that_stay_rejected_do_not_hold_up_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..100).for_each(|number| set_aside(&mut spool, &format!("m{number} 1 1\n"), "loop"));
-    let is_healthy = |leased: &LeasedBatch| leased.first > 4;
+    let is_healthy = |leased: &LeasedBatch| leased.first.0 > 4;
     for retries in 1.. {
         assert!(retries <= 2, "the first healthy batch must go soon");
         advance(MINUTE * 10 * retries).await;
-        let tried = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+        let tried = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
         if is_healthy(&tried) {
             break;
         }
@@ -251,18 +254,18 @@ async fn only_the_lines_that_the_next_hop_did_not_accept_are_set_aside() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let sealed = raw("known 1 1\nnew 2 2\nknown 3 3\n").seal(0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
-    let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    let leased = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     let rest = Verdict::TakenInPart { left: "new 2 2\n".into(), reason: "limit".to_owned() };
     answer(&mut spool, &leased, &rest);
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.delivered.lines, link.aside.lines, link.backlog.lines), (2, 1, 0));
-    assert!(spool.lease(0, Lane::Backlog, 1).unwrap().is_empty(), "it does not wait");
+    assert!(spool.lease(LINK, Lane::Backlog, 1).unwrap().is_empty(), "it does not wait");
 
     drop(spool);
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     for answered in [&rest, &Verdict::Delivered] {
         advance(MINUTE * 20).await;
-        let tried = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+        let tried = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
         let mut lines = Vec::new();
         tried.batch.append_lines(&mut lines).unwrap();
         assert_eq!(String::from_utf8(lines).unwrap(), "new 2 2\n");

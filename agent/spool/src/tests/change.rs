@@ -7,19 +7,17 @@ use super::faults::two_links;
 use super::links::spool_of;
 use super::*;
 use crate::leases::key_of;
-use crate::seal::CompressorPool;
 
 /// Enough batches that a change takes more than one slice.
 const MANY: usize = 450;
 
 /// Appends batches of one line each for the links of set `link_set`. Batch `n` counts as accepted at `n` ms.
 pub(super) fn append_many(spool: &mut Spool, numbers: std::ops::Range<usize>, link_set: usize) {
-    let compressors = CompressorPool::default();
     for number in numbers {
         let at_ms = i64::try_from(number).unwrap();
         let batch =
             RawBatch { accepted_at: Period::from_ms(at_ms, at_ms), ..raw(&format!("m{number} 1 1\n")) };
-        let sealed = compressors.seal(batch, link_set);
+        let sealed = batch.seal(link_set);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
     }
 }
@@ -45,10 +43,12 @@ pub(super) fn change(spool: &mut Spool, change: Change) -> Vec<Touched> {
 fn drain(spool: &mut Spool, link: usize) -> usize {
     let mut lines = 0;
     while spool.links[link].leases.has_waiting(Lane::Backlog) {
-        for leased in spool.lease(link, Lane::Backlog, usize::MAX).unwrap() {
+        for leased in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
             lines += usize::try_from(leased.batch.lines()).unwrap();
             let rows = spool.links[link].leases.end(key_of(leased.first)).unwrap();
-            spool.transact(|transaction| transaction.settle(link, rows, &Verdict::Delivered)).unwrap();
+            spool
+                .transact(|transaction| transaction.settle(LinkIndex(link), rows, &Verdict::Delivered))
+                .unwrap();
         }
     }
     lines
@@ -65,7 +65,7 @@ fn moved_batches_leave_once_over_the_other_link() {
     let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     append_many(&mut spool, 0..MANY, 1);
     append_many(&mut spool, MANY..MANY + 10, 0);
-    let held = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    let held = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     let held_lines = usize::try_from(held.batch.lines()).unwrap();
     assert_eq!(drain(&mut spool, 0), 10 - held_lines);
 
@@ -85,7 +85,7 @@ fn discarded_batches_count_as_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     append_many(&mut spool, 0..MANY, 0);
-    let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    let leased = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     let mut discard = all_of("eu", ChangeAction::Discard);
     discard.selection.accepted_before_ms = Some(Wall(400));
     assert_eq!(change(&mut spool, discard)[0].batches, 400);
@@ -95,7 +95,7 @@ fn discarded_batches_count_as_dropped() {
 
     // The receipt for the leased lines still counts.
     let rows = spool.links[0].leases.end(key_of(leased.first)).unwrap();
-    spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
     let delivered = spool.report().unwrap().links[0].delivered.lines;
     assert_eq!(delivered, i64::try_from(leased.batch.lines()).unwrap());
     assert_eq!(drain(&mut spool, 0), 50);
@@ -109,15 +109,15 @@ fn batches_retried_by_a_command_are_sent_alone() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
-    let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap().remove(0);
+    let leased = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().remove(0);
     let rows = spool.links[0].leases.end(key_of(leased.first)).unwrap();
-    assert_eq!(rows, 1..=3, "the batches were sent together");
+    assert_eq!(rows, ids(1..=3), "the batches were sent together");
     let refused = Verdict::SetAside("loop".to_owned());
-    spool.transact(|transaction| transaction.settle(0, rows, &refused)).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, rows, &refused)).unwrap();
 
     assert_eq!(change(&mut spool, all_of("eu", ChangeAction::Retry))[0].batches, 3);
     let again: Vec<i64> =
-        (0..3).map(|_| spool.lease(0, Lane::Backlog, usize::MAX).unwrap().remove(0).last).collect();
+        (0..3).map(|_| spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().remove(0).last.0).collect();
     assert_eq!(again, [1, 2, 3]);
 }
 
@@ -139,15 +139,15 @@ fn batches_are_shown_by_their_state() {
     spool.links[0].leases.set_backoff_policy(BackoffPolicy::LINK);
     for number in 0..3 {
         append_many(&mut spool, number..number + 1, 0);
-        let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+        let leased = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
         match number {
             0 => {
                 let rows = spool.links[0].leases.end(key_of(leased.first)).unwrap();
                 let refused = Verdict::SetAside("loop".to_owned());
-                spool.transact(|transaction| transaction.settle(0, rows, &refused)).unwrap();
+                spool.transact(|transaction| transaction.settle(LINK, rows, &refused)).unwrap();
             }
             1 => spool.links[0].leases.back_off(key_of(leased.first)),
-            _ => spool.take_back(0, &[leased]),
+            _ => spool.take_back(LINK, &[leased]),
         }
     }
     let resting = spool.resting_batches();
@@ -178,7 +178,7 @@ async fn a_large_change_runs_in_slices_between_appends() {
         let moved = handle.change(move_all("archive", "eu"), Wall(0));
         let (moved, ()) = tokio::join!(moved, append(&handle, "new 1 1\n"));
         assert!(moved.unwrap()[0].batches >= 450);
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let mut lines = 0;
         while lines < 451 {
             lines += source.lease().await.unwrap().batch().lines();
@@ -189,11 +189,9 @@ async fn a_large_change_runs_in_slices_between_appends() {
 
 /// A spool with `count` batches per link, interleaved so that they cannot be joined.
 pub(super) fn interleaved(mut config: SpoolConfig, count: usize) -> Spool {
-    config.link_sets[0].links = vec![0];
+    config.link_sets[0].links = vec![LINK];
     let mut spool = Spool::open(config, Wall(0)).unwrap();
-    let compressors = CompressorPool::default();
-    let mut sealed =
-        (0..2 * count).map(|number| compressors.seal(raw(&format!("m{number} 1 1\n")), number % 2));
+    let mut sealed = (0..2 * count).map(|number| raw(&format!("m{number} 1 1\n")).seal(number % 2));
     spool.transact(|transaction| sealed.try_for_each(|sealed| transaction.append(&sealed))).unwrap();
     spool
 }
@@ -206,7 +204,7 @@ async fn a_command_reaches_every_batch_that_is_not_in_flight() {
         let spool = interleaved(two_links(dir.path()), 50);
         spool.links[0].leases.set_backoff_policy(BackoffPolicy { always: true, ..BackoffPolicy::LINK });
         with_spool_thread(spool, async |handle| {
-            let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+            let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
             let _left = source.lease().await.unwrap();
             let resting = source.lease().await.unwrap();
             source.back_off(resting);
@@ -214,7 +212,7 @@ async fn a_command_reaches_every_batch_that_is_not_in_flight() {
             assert_eq!(handle.change(all_of("eu", action), Wall(0)).await.unwrap()[0].lines, 50);
             append(&handle, "new 1 1\n").await;
             assert_eq!(lines_of(&source.lease().await.unwrap()), "new 1 1\n");
-            assert!(handle.leases(0).resting().is_empty());
+            assert!(handle.leases(LINK).resting().is_empty());
         })
         .await;
     }
@@ -224,9 +222,9 @@ async fn a_command_reaches_every_batch_that_is_not_in_flight() {
 fn a_limit_drops_the_oldest_batch_although_it_was_read_ahead() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = interleaved(two_links(dir.path()), 50);
-    spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
+    spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
     spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
-    spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
+    spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
     assert_eq!(take_ready(&spool), (3..100).step_by(2).collect::<Vec<_>>());
 }
 
@@ -243,8 +241,8 @@ fn small_leases_are_read_ahead_by_the_thousand() {
     let mut spool = interleaved(two_links(dir.path()), 30_000);
     for is_confirmed in [false, true] {
         let mut out = Vec::new();
-        while spool.can_lease(0, Lane::Backlog) {
-            spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
+        while spool.can_lease(LINK, Lane::Backlog) {
+            spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
             let ready = take_ready(&spool);
             assert!(ready.len() <= 4096 && (ready.len() > 1000 || out.len() + ready.len() == 30_000));
             out.extend(ready);
@@ -254,7 +252,9 @@ fn small_leases_are_read_ahead_by_the_thousand() {
         let keys = out.into_iter().map(forwarder::LeaseKey);
         if is_confirmed {
             let mut ended = keys.filter_map(|key| leases.end(key));
-            spool.transact(|tx| ended.try_for_each(|rows| tx.settle(0, rows, &Verdict::Delivered))).unwrap();
+            spool
+                .transact(|tx| ended.try_for_each(|rows| tx.settle(LINK, rows, &Verdict::Delivered)))
+                .unwrap();
         } else {
             keys.for_each(|key| leases.release(key));
         }
@@ -272,7 +272,7 @@ fn open_with(dir: &Path, links: &str) -> Spool {
 /// Appends a batch for the link `name` alone.
 fn append_to(spool: &mut Spool, name: &str, batch: RawBatch) {
     let link = spool.config.links.iter().position(|link| link.name == name).unwrap();
-    let set = spool.config.link_sets.iter().position(|set| set.links == [link]).unwrap();
+    let set = spool.config.link_sets.iter().position(|set| set.links == [LinkIndex(link)]).unwrap();
     let sealed = batch.seal(set);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 }
@@ -291,8 +291,12 @@ fn waiting(dir: &Path, link: &str) -> String {
 
 /// Checks that each link of `queue` has exactly the `lines` that would be routed to it as new metrics.
 fn check_places(spool: &Spool, queue: &str, lines: &str) {
-    let links =
-        spool.config.links.iter().enumerate().filter(|(link, _)| spool.config.queue_of(*link) == queue);
+    let links = spool
+        .config
+        .links
+        .iter()
+        .enumerate()
+        .filter(|(link, _)| spool.config.queue_of(LinkIndex(*link)) == queue);
     for (_, link) in links {
         let is_taken = |line: &&str| {
             let name = line.split(' ').next().unwrap().as_bytes();
@@ -372,7 +376,7 @@ fn a_shard_gets_no_copy_of_a_batch_that_it_has() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_with(dir.path(), "{ to: a }, { graphite: { ring: [x:1] } }");
     // An earlier release lets a shard share batches with other links.
-    spool.config.link_sets[0].links = vec![0, 1];
+    spool.config.link_sets[0].links = vec![LINK, LinkIndex(1)];
     append_many(&mut spool, 0..1, 0);
     change(&mut spool, move_all("a", "graphite"));
     assert_eq!([waiting(dir.path(), "a"), waiting(dir.path(), "graphite:x:1")], ["", "m0 1 1\n"]);

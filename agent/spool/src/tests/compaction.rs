@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::change::{change, take_ready, verify};
 use super::faults::{noise, two_links};
-use super::hold::{deliver, holding};
+use super::hold::deliver;
 use super::*;
 
 /// Batches per reporting interval, in which every series appears once.
@@ -30,8 +30,7 @@ fn text(numbers: impl Iterator<Item = usize>) -> String {
 }
 
 fn append_all(spool: &mut Spool, batches: impl Iterator<Item = (RawBatch, usize)>) {
-    let compressors = seal::CompressorPool::default();
-    let mut sealed = batches.map(|(batch, link_set)| compressors.seal(batch, link_set));
+    let mut sealed = batches.map(|(batch, link_set)| batch.seal(link_set));
     spool.transact(|transaction| sealed.try_for_each(|sealed| transaction.append(&sealed))).unwrap();
     spool.forget_recent();
 }
@@ -76,7 +75,7 @@ fn lines(amount: Amount) -> usize {
 fn an_outage_of_ten_minutes_takes_few_bytes_per_metric() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    let file_bytes = |spool: &Spool| schema::page_counts(&spool.db).unwrap().0 * PAGE_BYTES;
+    let file_bytes = |spool: &Spool| sqlite::page_counts(&spool.db).unwrap().0 * PAGE_BYTES;
     let empty = file_bytes(&spool);
     for second in 0..600 {
         add(&mut spool, 4 * second..4 * (second + 1));
@@ -103,7 +102,7 @@ fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
         let lines = if number % 2 == 0 { &large } else { &batch(number) };
         let sealed = raw(lines).seal(0);
         let commit = |transaction: &mut SpoolTransaction<'_>| {
-            transaction.settle(0, id..=id, &Verdict::Delivered)?;
+            transaction.settle(LINK, ids(id..=id), &Verdict::Delivered)?;
             transaction.spare_pages()?;
             transaction.append(&sealed)
         };
@@ -158,13 +157,13 @@ fn a_compacted_batch_is_sent_as_before() {
         contents.into_iter().map(|it| (RawBatch::of_content(it.to_vec(), Period::at(Wall(5))), 0)),
     );
     let lease = |spool: &mut Spool| {
-        let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
-        spool.take_back(0, &leased[..]);
+        let leased = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
+        spool.take_back(LINK, &leased[..]);
         leased.into_iter().next().unwrap().batch
     };
     let mut bodies = tables::bodies::BodyReader::default();
     let mut all = |spool: &Spool| {
-        Vec::from_iter((1..=4).map(|id| bodies.of_batch(&spool.db, id).unwrap().unwrap().bytes))
+        Vec::from_iter((1..=4).map(|id| bodies.of_batch(&spool.db, BatchId(id)).unwrap().unwrap().bytes))
     };
     let before = (lease(&mut spool), all(&spool));
     spool.compact_all();
@@ -180,8 +179,8 @@ fn a_drain_decodes_each_block_once() {
     let mut spool = compacted(two_links(dir.path()), 5);
     assert_eq!(blocks(&spool), 2);
     for link in 0..2 {
-        let leased = spool.lease(link, Lane::Backlog, 200_000).unwrap();
-        spool.take_back(link, &leased);
+        let leased = spool.lease(LinkIndex(link), Lane::Backlog, 200_000).unwrap();
+        spool.take_back(LinkIndex(link), &leased);
     }
     spool.db.execute("DELETE FROM segment WHERE id % 1024 = 0", []).unwrap();
     assert!(deliver(&mut spool, 1, Lane::Backlog, 0) == text(0..5 * ROUND));
@@ -195,14 +194,14 @@ fn a_drain_decodes_each_block_once() {
 fn a_batch_that_comes_back_again_and_again_is_decoded_once() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 40);
-    let lease = |spool: &mut Spool, bytes_max| spool.lease(0, Lane::Backlog, bytes_max).unwrap();
+    let lease = |spool: &mut Spool, bytes_max| spool.lease(LINK, Lane::Backlog, bytes_max).unwrap();
     let mut refused = lease(&mut spool, 1);
     lease(&mut spool, 6_000_000);
     for _ in 0..3 {
-        spool.take_back(0, &refused);
+        spool.take_back(LINK, &refused);
         refused = lease(&mut spool, 1);
         spool.db.execute("DELETE FROM segment WHERE id % 1024 = 0", []).unwrap();
-        assert_eq!(refused[0].first, 1);
+        assert_eq!(refused[0].first.0, 1);
         assert!(!lease(&mut spool, 100_000).is_empty() && spool.in_memory.damaged.is_empty());
     }
 }
@@ -211,11 +210,11 @@ fn a_batch_that_comes_back_again_and_again_is_decoded_once() {
 fn after_a_start_the_place_in_a_block_is_found_in_slices() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 10);
-    spool.transact(|transaction| transaction.settle(0, 1..=390, &Verdict::Delivered)).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, ids(1..=390), &Verdict::Delivered)).unwrap();
     drop(spool);
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let reads = (1..).find(|_| {
-        spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
+        spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
         take_ready(&spool) == [391]
     });
     assert_eq!(reads, Some(10));
@@ -272,9 +271,8 @@ fn check_drop_oldest(link: &str) {
         ..config
     };
     let mut spool = Spool::open(small, Wall(0)).unwrap();
-    let compressors = seal::CompressorPool::default();
     for number in 0..1000 * sets {
-        let sealed = compressors.seal(raw(&noise(number)), number % sets);
+        let sealed = raw(&noise(number)).seal(number % sets);
         ingest(&mut spool, &sealed);
         pass(&mut spool, 1);
         let (used, limits) = (spool.usage().unwrap().pages_bytes, spool.budget.limits);
@@ -295,7 +293,7 @@ fn a_full_spool_has_space_before_a_whole_block_has_left() {
     spool.budget.limits.close_at_bytes = pages_bytes - records_bytes - 1000;
     spool.budget.limits.max_size_bytes = 7 * pages_bytes;
     assert!(spool.is_full());
-    spool.transact(|transaction| transaction.settle(0, 1..=20, &Verdict::Delivered)).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, ids(1..=20), &Verdict::Delivered)).unwrap();
     assert_eq!((spool.is_full(), spool.budget.usage.pages_bytes), (false, pages_bytes));
     let spent_bytes = spool.budget.usage.spent_bytes;
     spool.reconfigure(config(dir.path()), &[]).unwrap();
@@ -309,7 +307,7 @@ fn a_few_set_aside_batches_do_not_keep_their_block() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 5);
     spool
-        .transact(|transaction| transaction.settle(0, 70..=71, &Verdict::SetAside("no".to_owned())))
+        .transact(|transaction| transaction.settle(LINK, ids(70..=71), &Verdict::SetAside("no".to_owned())))
         .unwrap();
     pass(&mut spool, 3);
     assert_eq!(count(&spool, "body"), 0, "the block is smaller than the bodies of its batches");
@@ -326,7 +324,7 @@ fn a_few_unacknowledged_batches_do_not_keep_their_block() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 5);
     let last = i64::try_from(5 * ROUND).unwrap();
-    spool.transact(|transaction| transaction.settle(0, 3..=last, &Verdict::Delivered)).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, ids(3..=last), &Verdict::Delivered)).unwrap();
     pass(&mut spool, 11);
     assert_eq!((count(&spool, "body"), count(&spool, "segment")), (2, 0));
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), text(0..2));
@@ -340,7 +338,7 @@ fn corrupt_columns_without_a_checksum_cost_nothing() {
     spool.db.execute("UPDATE batch SET raw_bytes = -raw_bytes WHERE id = 7", []).unwrap();
     spool.compact_all();
     spool.db.execute("UPDATE segment SET last = 3", []).unwrap();
-    spool.transact(|transaction| transaction.settle(0, 1..=3, &Verdict::Delivered)).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, ids(1..=3), &Verdict::Delivered)).unwrap();
     assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(3..2 * ROUND));
 }
 

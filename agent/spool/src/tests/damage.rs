@@ -20,7 +20,7 @@ fn batch(number: usize) -> String {
 
 /// Drains the spool and runs maintenance until no more batches appear. Returns the number of distinct lines.
 async fn drained(spool: Spool) -> usize {
-    let lease = |spool: &mut Spool| spool.lease(0, Lane::Backlog, usize::MAX);
+    let lease = |spool: &mut Spool| spool.lease(LINK, Lane::Backlog, usize::MAX);
     with_spool_thread(spool, async |handle| {
         let mut lines = BTreeSet::new();
         for _ in 0..5 {
@@ -34,7 +34,7 @@ async fn drained(spool: Spool) -> usize {
                     let mut text = Vec::new();
                     batch.append_lines(&mut text).unwrap();
                     lines.extend(String::from_utf8(text).unwrap().lines().map(str::to_owned));
-                    handle.end_lease(0, leases::key_of(first), Verdict::Delivered).unwrap();
+                    handle.end_lease(LINK, leases::key_of(first), Verdict::Delivered).unwrap();
                 }
             }
             handle.tick().await.unwrap();
@@ -122,7 +122,7 @@ fn a_deleted_file_is_written_again() {
     assert_eq!(fs::read(dir.path().join("spool.db.replaced-7")).unwrap(), b"another file");
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let mut lines = Vec::new();
-    for leased in spool.lease(0, Lane::Backlog, usize::MAX).unwrap() {
+    for leased in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
         leased.batch.append_lines(&mut lines).unwrap();
     }
     assert_eq!(String::from_utf8(lines).unwrap(), "a 1 1\nb 1 1\nc 1 1\n");
@@ -164,7 +164,7 @@ fn a_corrupt_batch_is_a_loss_of_each_link_that_needs_it() {
     damage_the_first(&spool);
     let faults = Inspection::open_own(dir.path()).unwrap().verify().unwrap();
     assert_eq!(faults, ["batch 1: its data is missing or corrupt"]);
-    let ((), log) = with_log(|| spool.read_ahead(0, Lane::Backlog, at(0)).unwrap());
+    let ((), log) = with_log(|| spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap());
     assert!(log.contains("ERROR") && log.contains("corrupt on disk"), "{log}");
     assert_eq!((take_ready(&spool), fates(&spool)), (vec![2], vec![[1, 1, 0]; 2]));
     assert_eq!(spool.losses(Wall(0)).unwrap().iter().filter(|loss| loss.reason == "corrupt").count(), 2);
@@ -176,9 +176,9 @@ fn a_corrupt_batch_is_a_loss_of_each_link_that_needs_it() {
 fn a_link_that_has_read_a_batch_before_the_corruption_delivers_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(two_links(dir.path()));
-    spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
+    spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
     damage_the_first(&spool);
-    spool.read_ahead(1, Lane::Backlog, at(0)).unwrap();
+    spool.read_ahead(LinkIndex(1), Lane::Backlog, at(0)).unwrap();
     assert_eq!((take_ready(&spool), fates(&spool)), (vec![1], vec![[0, 2, 0], [1, 1, 0]]));
 }
 
@@ -189,7 +189,9 @@ fn a_corrupt_batch_that_a_released_version_has_set_aside_is_a_loss() {
     let mut spool = with_two_batches(two_links(dir.path()));
     damage_the_first(&spool);
     spool
-        .transact(|transaction| transaction.settle(1, 1..=2, &Verdict::SetAside("checksum".to_owned())))
+        .transact(|transaction| {
+            transaction.settle(LinkIndex(1), ids(1..=2), &Verdict::SetAside("checksum".to_owned()))
+        })
         .unwrap();
     drop(spool);
     let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
@@ -224,7 +226,7 @@ fn a_corrupt_size_costs_nothing() {
     let mut spool = with_two_batches(config(dir.path()));
     spool.db.execute("UPDATE batch SET raw_bytes = 4 WHERE id = 1", []).unwrap();
     let mut lines = Vec::new();
-    spool.lease(0, Lane::Backlog, usize::MAX).unwrap()[0].batch.append_lines(&mut lines).unwrap();
+    spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap()[0].batch.append_lines(&mut lines).unwrap();
     assert_eq!(lines, b"a 1 1\nb 2 2\n");
 }
 
@@ -234,7 +236,7 @@ fn a_corrupt_number_of_lines_is_corrected_once_the_next_hop_rejects_it() {
     let mut spool = with_two_batches(config(dir.path()));
     spool.db.execute("UPDATE batch SET lines = 65 WHERE id = 1", []).unwrap();
     spool
-        .transact(|transaction| transaction.settle(0, 1..=2, &Verdict::SetAside("lines".to_owned())))
+        .transact(|transaction| transaction.settle(LINK, ids(1..=2), &Verdict::SetAside("lines".to_owned())))
         .unwrap();
     assert_eq!(fates(&spool), [[0, 0, 2]]);
     drop(spool);
@@ -247,6 +249,6 @@ fn a_corrupt_number_of_lines_leaves_no_backlog() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(config(dir.path()));
     spool.db.execute("UPDATE batch SET lines = 65 WHERE id = 1", []).unwrap();
-    spool.transact(|transaction| transaction.settle(0, 1..=2, &Verdict::Delivered)).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, ids(1..=2), &Verdict::Delivered)).unwrap();
     assert_eq!(fates(&spool), [[0, 0, 0]]);
 }

@@ -1,7 +1,6 @@
 //! Dead letters stay within their limit and leave the rest of the spool to valid lines.
 
 use super::*;
-use crate::seal::CompressorPool;
 
 fn dead_letter(from: &str, bytes: usize) -> NewDeadLetter {
     NewDeadLetter {
@@ -57,8 +56,7 @@ fn the_bound_holds_after_a_restart_and_the_newest_dead_letter_always_stays() {
 fn a_failed_transaction_counts_no_dead_letters() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
-    let sealed = CompressorPool::default()
-        .seal(RawBatch { dead_letters: vec![dead_letter("a", 1 << 20); 2], ..RawBatch::default() }, 0);
+    let sealed = RawBatch { dead_letters: vec![dead_letter("a", 1 << 20); 2], ..RawBatch::default() }.seal(0);
     for _ in 0..3 {
         let failed = spool.transact(|transaction| {
             transaction.append(&sealed)?;

@@ -16,7 +16,7 @@ async fn batches_behind_many_leased_ones_expire() {
     config.links[0].max_age = Some(Duration::from_secs(60));
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..450, 0);
-    spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
+    spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
     append_many(&mut spool, 450..460, 0);
     spool.drop_expired(at(2 * MINUTE_MS)).unwrap();
     assert_eq!(spool.report().unwrap().links[0].backlog.batches, 450);
@@ -30,7 +30,7 @@ fn later_batches_expire_although_the_clock_jumped_before_them() {
     config.links[0].max_age = Some(Duration::from_secs(60));
     let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
     append_many(&mut spool, 0..5, 0);
-    schema::note_clock_jump(&spool.db, 5).unwrap();
+    tables::owner::note_clock_jump(&spool.db, BatchId(5)).unwrap();
     deliver(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
     let mut spool = Spool::open(config, Wall(0)).unwrap();
@@ -46,10 +46,9 @@ fn left_of(batches: &[(i64, i64)]) -> i64 {
     let mut config = config(dir.path());
     config.links[0].max_age = Some(Duration::from_secs(600));
     let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
-    let compressors = seal::CompressorPool::default();
     let mut sealed = batches.iter().map(|(accepted, timestamp)| {
         let accepted_at = Period::at(Wall(accepted * MINUTE_MS));
-        compressors.seal(RawBatch { accepted_at, timestamps: (0, timestamp * 60), ..raw("a 1 1\n") }, 0)
+        RawBatch { accepted_at, timestamps: (0, timestamp * 60), ..raw("a 1 1\n") }.seal(0)
     });
     spool.transact(|transaction| sealed.try_for_each(|sealed| transaction.append(&sealed))).unwrap();
     drop(spool);
@@ -79,7 +78,7 @@ async fn an_expired_batch_does_not_leave_before_the_sweep_finds_it() {
     config.links[0].max_age = Some(Duration::from_secs(60));
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..10, 0);
-    spool.read_ahead(0, Lane::Backlog, at(MINUTE_MS + 4)).unwrap();
+    spool.read_ahead(LINK, Lane::Backlog, at(MINUTE_MS + 4)).unwrap();
     assert_eq!(take_ready(&spool), [5]);
     assert_eq!(spool.report().unwrap().links[0].dropped(DropReason::Expired).lines, 4);
     assert!(spool.in_memory.dropped_while_leased.is_empty());
@@ -92,7 +91,7 @@ fn a_batch_expires_although_it_was_read_ahead() {
     config.links[0].max_age = Some(Duration::from_secs(60));
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..10, 0);
-    spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
+    spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
     spool.drop_expired(at(2 * MINUTE_MS)).unwrap();
     assert_eq!(spool.report().unwrap().links[0].dropped(DropReason::Expired).lines, 10);
     assert!(take_ready(&spool).is_empty());

@@ -4,7 +4,6 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 
 use super::*;
-use crate::seal::CompressorPool;
 
 fn open_error(dir: &Path) -> String {
     match Spool::open(config(dir), Wall(0)) {
@@ -133,7 +132,10 @@ async fn a_corrupt_file_is_set_aside_and_salvaged() {
 pub(super) fn two_links(dir: &Path) -> SpoolConfig {
     let mut two = config(dir);
     two.links.push(LinkConfig { name: "archive".to_owned(), ..LinkConfig::default() });
-    two.link_sets = vec![LinkSet { queue: 0, links: vec![0, 1] }, LinkSet { queue: 0, links: vec![1] }];
+    two.link_sets = vec![
+        LinkSet { queue: 0, links: vec![LINK, LinkIndex(1)] },
+        LinkSet { queue: 0, links: vec![LinkIndex(1)] },
+    ];
     two
 }
 
@@ -144,10 +146,10 @@ fn with_a_past(dir: &Path) {
     (0..20).for_each(|number| append_now(&mut spool, &noise(number)));
     spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     for number in 0..7 {
-        let leased = spool.lease(0, Lane::Backlog, 1).unwrap();
+        let leased = spool.lease(LINK, Lane::Backlog, 1).unwrap();
         let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
         let verdict = if number < 5 { Verdict::Delivered } else { Verdict::SetAside("disliked".to_owned()) };
-        spool.transact(|transaction| transaction.settle(0, rows, &verdict)).unwrap();
+        spool.transact(|transaction| transaction.settle(LINK, rows, &verdict)).unwrap();
     }
 }
 
@@ -236,11 +238,11 @@ fn after_a_salvage_batches_that_wait_again_are_leased_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     (1..=3).for_each(|number| append_now(&mut spool, &format!("m{number} 1 1\n")));
-    let leased = spool.lease(0, Lane::Backlog, 1).unwrap();
+    let leased = spool.lease(LINK, Lane::Backlog, 1).unwrap();
     let had = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
-    spool.transact(|transaction| transaction.settle(0, had, &Verdict::Delivered)).unwrap();
-    let out = spool.lease(0, Lane::Backlog, 1).unwrap();
-    assert_eq!((out[0].first, out[0].last), (2, 2));
+    spool.transact(|transaction| transaction.settle(LINK, had, &Verdict::Delivered)).unwrap();
+    let out = spool.lease(LINK, Lane::Backlog, 1).unwrap();
+    assert_eq!((out[0].first.0, out[0].last.0), (2, 2));
     let only_for_the_other = raw("m4 1 1\n").seal(1);
     spool.transact(|transaction| transaction.append(&only_for_the_other)).unwrap();
 
@@ -251,19 +253,19 @@ fn after_a_salvage_batches_that_wait_again_are_leased_again() {
         while spool.links[link].leases.has_waiting(Lane::Backlog) {
             rows.extend(
                 spool
-                    .lease(link, Lane::Backlog, usize::MAX)
+                    .lease(LinkIndex(link), Lane::Backlog, usize::MAX)
                     .unwrap()
                     .iter()
-                    .flat_map(|leased| leased.first..=leased.last),
+                    .flat_map(|leased| leased.first.0..=leased.last.0),
             );
         }
         rows
     };
     assert_eq!(lease(0), [1, 3, 4]);
     assert_eq!(lease(1), [1, 2, 3, 4]);
-    spool.take_back(0, &out);
-    let again = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
-    assert_eq!((again.len(), again[0].first, again[0].last), (1, 2, 2));
+    spool.take_back(LINK, &out);
+    let again = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
+    assert_eq!((again.len(), again[0].first.0, again[0].last.0), (1, 2, 2));
     assert!(!spool.links[0].leases.has_waiting(Lane::Backlog));
 }
 
@@ -274,27 +276,27 @@ fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_verdict_is_written
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
-    let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
+    let leased = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
     let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
     replace(&mut spool);
-    assert_eq!(spool.lease(0, Lane::Backlog, usize::MAX).unwrap().len(), 0);
+    assert_eq!(spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().len(), 0);
     spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
-    spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.delivered.lines, link.dropped(DropReason::SpoolLimit).lines), (1, 0));
     append_now(&mut spool, "b 1 1\n");
-    assert_eq!(spool.lease(0, Lane::Backlog, usize::MAX).unwrap().len(), 1);
+    assert_eq!(spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().len(), 1);
 }
 
 /// Drains the first link to the end and returns the lines that it got.
 async fn drain(handle: &SpoolHandle) -> String {
     while handle.inspect(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
-    let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+    let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
     let mut drained = String::new();
-    while handle.leases(0).has_waiting(Lane::Backlog) || !drained.contains("after.the.damage") {
+    while handle.leases(LINK).has_waiting(Lane::Backlog) || !drained.contains("after.the.damage") {
         let lease = source.lease().await.unwrap();
         drained.push_str(&lines_of(&lease));
-        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
     }
     drained
 }
@@ -318,7 +320,7 @@ fn the_log_may_be_truncated_at_any_byte() {
         assert!(kept >= kept_before, "cut at {cut}");
         kept_before = kept;
         let mut lines = Vec::new();
-        for leased in spool.lease(0, Lane::Backlog, usize::MAX).unwrap() {
+        for leased in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
             leased.batch.append_lines(&mut lines).unwrap();
         }
         let expected: String = (0..kept).map(|number| format!("m{number} 1 1\n")).collect();
@@ -355,13 +357,13 @@ fn a_spool_at_its_limit_rejects_until_it_is_drained() {
         assert!(number < 10_000, "the spool never fills up");
     }
     loop {
-        let leased = spool.lease(0, Lane::Backlog, 1 << 20).unwrap();
+        let leased = spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap();
         if leased.is_empty() {
             break;
         }
         for leased in leased {
             let rows = spool.links[0].leases.end(leases::key_of(leased.first)).unwrap();
-            spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+            spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
         }
     }
     assert!(!spool.is_full());
@@ -376,10 +378,9 @@ fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
     small.when_full = WhenFull::DropOldest;
     let mut spool = Spool::open(small, Wall(0)).unwrap();
     append_now(&mut spool, "leased.first 1 1\n");
-    let leased = spool.lease(0, Lane::Backlog, 1).unwrap();
-    let compressors = CompressorPool::default();
+    let leased = spool.lease(LINK, Lane::Backlog, 1).unwrap();
     for number in 0..1000 {
-        let sealed = compressors.seal(raw(&noise(number)), 0);
+        let sealed = raw(&noise(number)).seal(0);
         ingest(&mut spool, &sealed);
         assert!(spool.usage().unwrap().pages_bytes < 4 << 20);
     }
@@ -395,7 +396,7 @@ fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
 
     // The leased batch is still there, and its receipt counts.
     let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
-    spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
     assert_eq!(spool.report().unwrap().links[0].delivered.lines, 1);
 }
 
@@ -405,7 +406,7 @@ fn a_late_receipt_for_a_dropped_batch_counts_it_as_delivered() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     append_now(&mut spool, "b 2 2\n");
-    let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
+    let leased = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
     spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     assert_eq!(
         spool.report().unwrap().links[0].dropped(DropReason::SpoolLimit).lines,
@@ -413,7 +414,7 @@ fn a_late_receipt_for_a_dropped_batch_counts_it_as_delivered() {
         "the limit drops leased batches only if no others are left"
     );
     let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
-    spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
     let report = spool.report().unwrap();
     assert_eq!(report.links[0].dropped(DropReason::SpoolLimit).lines, 0);
     assert_eq!(report.links[0].delivered.lines, 2);
@@ -425,7 +426,7 @@ fn a_failed_transaction_changes_nothing_in_memory() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
-    let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
+    let leased = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
     let fail = || Err::<(), _>(rusqlite::Error::QueryReturnedNoRows);
     let failed = spool.transact(|transaction| transaction.drop_oldest(1, Wall(0)).and_then(|_| fail()));
     assert!(failed.is_err());
@@ -433,10 +434,10 @@ fn a_failed_transaction_changes_nothing_in_memory() {
     spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
     let delivered = Verdict::Delivered;
-    let failed =
-        spool.transact(|transaction| transaction.settle(0, rows.clone(), &delivered).and_then(|()| fail()));
+    let failed = spool
+        .transact(|transaction| transaction.settle(LINK, rows.clone(), &delivered).and_then(|()| fail()));
     assert!(failed.is_err());
-    spool.transact(|transaction| transaction.settle(0, rows, &delivered)).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, rows, &delivered)).unwrap();
     assert_eq!(spool.report().unwrap().links[0].delivered.lines, 1);
     assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
 }
@@ -447,15 +448,19 @@ fn a_batch_dropped_while_leased_is_forgotten_on_release() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     append_now(&mut spool, "b 2 2\n");
-    let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
+    let leased = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
     spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     assert_eq!(
         spool.in_memory.dropped_while_leased.len(),
         1,
         "a receipt for the dropped batch may still come"
     );
-    spool.take_back(0, &leased);
-    assert_eq!(spool.lease(0, Lane::Backlog, usize::MAX).unwrap().len(), 1, "only the other batch is leased");
+    spool.take_back(LINK, &leased);
+    assert_eq!(
+        spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().len(),
+        1,
+        "only the other batch is leased"
+    );
     assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
     let report = spool.report().unwrap();
     assert_eq!(
@@ -473,11 +478,10 @@ fn a_link_at_its_own_limit_drops_only_its_own_oldest_batches() {
         max_size_bytes: Some(20_000),
         ..LinkConfig::default()
     });
-    two.link_sets = vec![LinkSet { queue: 0, links: vec![0, 1] }];
+    two.link_sets = vec![LinkSet { queue: 0, links: vec![LINK, LinkIndex(1)] }];
     let mut spool = Spool::open(two, Wall(0)).unwrap();
-    let compressors = CompressorPool::default();
     let append = |spool: &mut Spool, number| {
-        let sealed = compressors.seal(raw(&noise(number)), 0);
+        let sealed = raw(&noise(number)).seal(0);
         ingest(spool, &sealed);
     };
     (0..50).for_each(|number| append(&mut spool, number));

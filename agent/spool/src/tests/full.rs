@@ -1,7 +1,6 @@
 //! A spool without space: on a full disk, or at its own limit.
 
 use super::*;
-use crate::seal::CompressorPool;
 use crate::tests::faults::noise;
 
 fn append_now(spool: &mut Spool, lines: &str) {
@@ -17,7 +16,7 @@ fn fill_the_disk(spool: &Spool) {
 
 async fn try_append(handle: &SpoolHandle, lines: &str) -> Result<(), CommitError> {
     let commit = Arc::<Commit>::default();
-    handle.append(vec![handle.seal(raw(lines), 0)], Arc::clone(&commit), handle.slot().await);
+    handle.append(vec![raw(lines).seal(0)], Arc::clone(&commit), handle.slot().await);
     commit.settled().await
 }
 
@@ -36,9 +35,9 @@ async fn a_full_disk_rejects_new_batches_and_the_backlog_still_drains() {
         assert_eq!(try_append(&handle, "a 1 1\n").await, Err(CommitError::Full));
         assert!(handle.full().all());
 
-        let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
+        let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog).lease().await.unwrap();
         assert_eq!(lines_of(&lease), "kept 1 1\n");
-        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
         let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
         assert_eq!((report.links[0].backlog.lines, report.links[0].delivered.lines), (0, 1));
 
@@ -67,7 +66,7 @@ async fn after_a_failed_commit_the_spool_accepts_no_later_batch_of_that_session(
         let append_in_chain = async |lines: String| {
             let commit = Arc::<Commit>::default();
             commit.join(&chain);
-            handle.append(vec![handle.seal(raw(&lines), 0)], Arc::clone(&commit), handle.slot().await);
+            handle.append(vec![raw(&lines).seal(0)], Arc::clone(&commit), handle.slot().await);
             commit.settled().await
         };
         assert_eq!(append_in_chain(noise(1)).await, Err(CommitError::Full));
@@ -146,8 +145,8 @@ fn a_spool_that_is_full_only_of_its_log_empties_the_log() {
     snapshot.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
     for number in 0.. {
         append_now(&mut spool, &noise(number));
-        let id = spool.records.next_id - 1;
-        spool.transact(|transaction| transaction.settle(0, id..=id, &Verdict::Delivered)).unwrap();
+        let id = spool.records.next_id.previous();
+        spool.transact(|transaction| transaction.settle(LINK, id..=id, &Verdict::Delivered)).unwrap();
         if spool.is_full() {
             break;
         }
@@ -170,14 +169,13 @@ fn a_reader_of_the_file_causes_rejections_and_no_drops() {
     let mut reader = Connection::open(dir.path().join("spool.db")).unwrap();
     let snapshot = reader.transaction().unwrap();
     snapshot.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
-    let compressors = CompressorPool::default();
     for number in 0..2000 {
-        let sealed = compressors.seal(raw(&noise(number)), 0);
+        let sealed = raw(&noise(number)).seal(0);
         let id = spool.records.next_id;
         spool
             .transact(|transaction| {
                 transaction.append(&sealed)?;
-                if id > BACKLOG { transaction.settle(0, id..=id, &Verdict::Delivered) } else { Ok(()) }
+                if id.0 > BACKLOG { transaction.settle(LINK, id..=id, &Verdict::Delivered) } else { Ok(()) }
             })
             .unwrap();
         work(&mut spool);
@@ -219,8 +217,8 @@ async fn confirmations_cause_no_drops() {
     let spool = Spool::open(config, Wall(0)).unwrap();
     assert!(spool.budget.excess_bytes() > 0, "the appends exceeded the limit");
     with_spool_thread(spool, async |handle| {
-        let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
-        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog).lease().await.unwrap();
+        handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
         let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
         let link = &report.links[0];
         assert!(link.delivered.batches > 0);
@@ -244,7 +242,7 @@ async fn a_full_queue_stops_no_other_queue() {
     config.queues[0].refuse_at_bytes = Some(1);
     config.queues.push(QueueConfig { name: "/queue/billing".to_owned(), refuse_at_bytes: None });
     config.links.push(LinkConfig { name: "eu:/queue/billing".to_owned(), ..LinkConfig::default() });
-    config.link_sets.push(LinkSet { queue: 1, links: vec![1] });
+    config.link_sets.push(LinkSet { queue: 1, links: vec![LinkIndex(1)] });
     let queues = Vec::from_iter(config.queues.iter().map(|queue| queue.name.clone()));
     with_spool_thread(Spool::open(config, Wall(0)).unwrap(), async |handle| {
         assert_eq!(*handle.full().among(&queues), [false, false]);
@@ -254,8 +252,8 @@ async fn a_full_queue_stops_no_other_queue() {
         assert!(!handle.full().all(), "the spool still accepts batches for the other queue");
         handle.room(&queues[1]).await;
 
-        let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
-        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog).lease().await.unwrap();
+        handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
         handle.inspect(|_| ()).await.unwrap();
         handle.room(DEFAULT_QUEUE).await;
     })

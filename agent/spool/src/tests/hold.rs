@@ -22,12 +22,12 @@ pub(super) fn holding(config: SpoolConfig) -> SpoolConfig {
 pub(super) fn deliver(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64) -> String {
     let mut lines = Vec::new();
     while spool.links[link].leases.has_waiting(lane) {
-        for leased in spool.lease(link, lane, usize::MAX).unwrap() {
+        for leased in spool.lease(LinkIndex(link), lane, usize::MAX).unwrap() {
             leased.batch.append_lines(&mut lines).unwrap();
             let rows = spool.links[link].leases.end(key_of(leased.first)).unwrap();
             let confirmed = spool.transact(|transaction| {
-                transaction.note_confirmed(link, Wall(at_ms))?;
-                transaction.settle(link, rows, &Verdict::Delivered)
+                transaction.note_confirmed(LinkIndex(link), Wall(at_ms))?;
+                transaction.settle(LinkIndex(link), rows, &Verdict::Delivered)
             });
             confirmed.unwrap();
         }
@@ -69,13 +69,13 @@ fn a_replay_sends_again_what_was_confirmed_in_that_time() {
 
     assert_eq!(replay(&mut spool, (60_000, 119_000), None)[0].lines, 10);
     assert_eq!(counts(&spool, 0), [20, 10, 30]);
-    let first = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+    let first = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     let label = first.batch.label.clone().unwrap();
     assert!(
         label.epoch != spool.records.epoch && first.batch.parts[0].seq == 1,
         "the next hop must not know the number"
     );
-    spool.take_back(0, &[first]);
+    spool.take_back(LINK, &[first]);
     let lines = deliver(&mut spool, 0, Lane::Backlog, HOUR_MS);
     assert_eq!(lines, (10..20).map(|number| format!("m{number} 1 1\n")).collect::<String>());
     assert_eq!(counts(&spool, 0), [30, 0, 40]);
@@ -136,7 +136,7 @@ fn a_batch_that_another_link_needs_keeps_its_number_there() {
     deliver(&mut spool, 0, Lane::Backlog, 0);
     assert_eq!(replay(&mut spool, (0, 0), None)[0].lines, 3);
     assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 3, 3], [0, 3, 0]));
-    let other = spool.lease(1, Lane::Backlog, usize::MAX).unwrap().remove(0);
+    let other = spool.lease(LinkIndex(1), Lane::Backlog, usize::MAX).unwrap().remove(0);
     assert_eq!(other.batch.label.unwrap().epoch, spool.records.epoch);
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), "m0 1 1\nm1 1 1\nm2 1 1\n");
     assert_eq!(spool.report().unwrap().accepted.lines, 3, "a replay brings nothing new into the node");
@@ -210,7 +210,7 @@ fn a_link_that_the_topology_gets_back_still_holds_its_batches() {
     drop(spool);
     let mut with_one = with_both.clone();
     with_one.links.remove(0);
-    with_one.link_sets = vec![LinkSet { queue: 0, links: vec![0] }];
+    with_one.link_sets = vec![LinkSet { queue: 0, links: vec![LINK] }];
     let mut spool = Spool::open(with_one, Wall(0)).unwrap();
     spool.tick(at(1000), || false).unwrap();
     drop(spool);
@@ -226,7 +226,7 @@ fn replayed_batches_go_in_the_backlog_lane() {
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..6, 0);
     deliver(&mut spool, 0, Lane::Fresh, 0);
-    spool.links[0].leases.grow_old(3);
+    spool.links[0].leases.grow_old(BatchId(3));
     replay(&mut spool, (0, 0), None);
     append_many(&mut spool, 6..7, 0);
     assert_eq!(deliver(&mut spool, 0, Lane::Fresh, 0), "m6 1 1\n");
@@ -261,7 +261,7 @@ fn held_batches_are_deleted_by_age_and_by_size() {
     config.links[0].hold = None;
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     assert_eq!(held(&mut spool, HOUR_MS).batches, 0, "without `hold`, all go");
-    assert_eq!(schema::last_batch(&spool.db).unwrap(), 0);
+    assert_eq!(tables::batches::last(&spool.db).unwrap(), BatchId::NONE);
 }
 
 /// Regardless of `when_full`, held batches are evicted before anything is rejected or dropped.
@@ -272,11 +272,11 @@ async fn held_batches_never_fill_the_spool() {
         let dir = tempfile::tempdir().unwrap();
         let small = SpoolConfig { max_size_bytes: Some(4 << 20), when_full, ..config(dir.path()) };
         with_spool_thread(Spool::open(holding(small), Wall(0)).unwrap(), async |handle| {
-            let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+            let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
             for number in 0..1500 {
                 append(&handle, &noise(number)).await;
                 let lease = source.lease().await.unwrap();
-                handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+                handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
                 assert!(!handle.full().all(), "after {number} batches");
             }
             let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
@@ -299,9 +299,8 @@ fn a_backlog_displaces_held_batches() {
     };
     let mut spool = Spool::open(holding(small), Wall(0)).unwrap();
     // The second link is down, so it needs every batch that the first one holds.
-    let compressors = seal::CompressorPool::default();
     for number in 0.. {
-        let sealed = compressors.seal(raw(&noise(number)), 0);
+        let sealed = raw(&noise(number)).seal(0);
         ingest(&mut spool, &sealed);
         deliver(&mut spool, 0, Lane::Backlog, 0);
         let report = spool.report().unwrap();

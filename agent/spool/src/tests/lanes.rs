@@ -31,7 +31,7 @@ fn lease(spool: &mut Spool, lane: Lane, bytes_max: usize) -> Vec<(LeasedBatch, S
         leased.batch.append_lines(&mut lines).unwrap();
         (leased, String::from_utf8(lines).unwrap())
     };
-    spool.lease(0, lane, bytes_max).unwrap().into_iter().map(with_lines).collect()
+    spool.lease(LINK, lane, bytes_max).unwrap().into_iter().map(with_lines).collect()
 }
 
 fn lines(spool: &mut Spool, lane: Lane) -> String {
@@ -50,7 +50,7 @@ fn a_batch_is_backlog_after_a_restart_and_once_it_is_old() {
     drop(spool);
     let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
     (2..=5).for_each(|number| append_now(&mut spool, &line(number)));
-    spool.links[0].leases.grow_old(3);
+    spool.links[0].leases.grow_old(BatchId(3));
     assert_eq!(lines(&mut spool, Lane::Fresh), line(4) + &line(5));
     assert_eq!(lines(&mut spool, Lane::Backlog), line(1) + &line(2) + &line(3));
 }
@@ -75,8 +75,8 @@ fn in_strict_order_nothing_waits_in_the_fresh_lane() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, &line(1));
-    assert!(!spool.can_lease(0, Lane::Fresh));
-    assert!(spool.can_lease(0, Lane::Backlog));
+    assert!(!spool.can_lease(LINK, Lane::Fresh));
+    assert!(spool.can_lease(LINK, Lane::Backlog));
 }
 
 /// Prometheus rejects out-of-order samples.
@@ -88,7 +88,7 @@ async fn in_strict_order_a_batch_that_came_back_goes_first() {
         for _ in 0..5 {
             append(&handle, &line(1).repeat(7000)).await;
         }
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let first = [source.lease().await.unwrap(), source.lease().await.unwrap()];
         let keys = first.each_ref().map(Lease::key);
         let [one, two] = first;
@@ -104,14 +104,14 @@ async fn in_strict_order_a_batch_that_came_back_goes_first() {
 async fn a_link_that_is_resumed_sends_its_batches_in_backoff_at_once() {
     let dir = tempfile::tempdir().unwrap();
     with_spool_thread(Spool::open(config(dir.path()), Wall(0)).unwrap(), async |handle| {
-        handle.leases(0).set_backoff_policy(forwarder::BackoffPolicy::LINK);
+        handle.leases(LINK).set_backoff_policy(forwarder::BackoffPolicy::LINK);
         append(&handle, &line(1)).await;
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let lease = source.lease().await.unwrap();
         source.back_off(lease);
-        assert_eq!(handle.leases(0).resting().len(), 1);
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
-        assert_eq!(handle.leases(0).resting(), []);
+        assert_eq!(handle.leases(LINK).resting().len(), 1);
+        let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
+        assert_eq!(handle.leases(LINK).resting(), []);
         source.lease().await.unwrap();
     })
     .await;
@@ -144,7 +144,7 @@ fn the_report_knows_how_old_the_oldest_fresh_batch_is() {
     append_now(&mut spool, &line(2));
     lease(&mut spool, Lane::Fresh, 1);
     assert!(has_fresh(&spool), "a batch in flight has not arrived yet");
-    spool.links[0].leases.grow_old(2);
+    spool.links[0].leases.grow_old(BatchId(2));
     assert!(!has_fresh(&spool));
 }
 
@@ -155,13 +155,13 @@ async fn a_backlog_that_was_read_ahead_is_still_a_backlog() {
     append_now(&mut Spool::open(with_lanes(dir.path()), Wall(0)).unwrap(), &line(1));
     let spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
     with_spool_thread(spool, async |handle| {
-        assert!(handle.has_backlog(0));
-        let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
-        assert!(handle.has_backlog(0));
-        handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        assert!(handle.has_backlog(LINK));
+        let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog).lease().await.unwrap();
+        assert!(handle.has_backlog(LINK));
+        handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
         append(&handle, &line(2)).await;
-        let _fresh = SpoolSource::new(handle.clone(), 0, Lane::Fresh).lease().await.unwrap();
-        assert!(!handle.has_backlog(0));
+        let _fresh = SpoolSource::new(handle.clone(), LINK, Lane::Fresh).lease().await.unwrap();
+        assert!(!handle.has_backlog(LINK));
     })
     .await;
 }
@@ -173,9 +173,9 @@ async fn the_connection_for_fresh_batches_carries_a_backlog_that_has_none() {
     append_now(&mut Spool::open(with_lanes(dir.path()), Wall(0)).unwrap(), &line(1));
     let spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
     with_spool_thread(spool, async |handle| {
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Fresh);
+        let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Fresh);
         assert!(timeout(Duration::from_millis(10), source.lease()).await.is_err(), "nothing is fresh");
-        handle.strand_backlog(0, true);
+        handle.strand_backlog(LINK, true);
         let old = source.lease().await.unwrap();
         append(&handle, &line(2)).await;
         let fresh = source.lease().await.unwrap();
@@ -191,7 +191,7 @@ fn a_late_batch_that_was_released_survives_a_move_of_others() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = two_links(dir.path());
     config.links[0].fresh_first = true;
-    config.link_sets[0].links = vec![0];
+    config.link_sets[0].links = vec![LINK];
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     let late = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
     spool.transact(|transaction| transaction.take(&late)).unwrap();
@@ -212,7 +212,7 @@ fn a_link_does_not_wait_for_late_batches_of_another_link() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = two_links(dir.path());
     config.links[1].fresh_first = true;
-    config.link_sets[0].links = vec![0];
+    config.link_sets[0].links = vec![LINK];
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     let late = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
     spool.transact(|transaction| transaction.take(&late)).unwrap();
@@ -221,7 +221,7 @@ fn a_link_does_not_wait_for_late_batches_of_another_link() {
     later.number.seq += 1;
     let sealed = raw(&line(1)).seal(1);
     spool.transact(|transaction| transaction.take(&later).and_then(|_| transaction.append(&sealed))).unwrap();
-    assert!(spool.lease(1, Lane::Backlog, usize::MAX).unwrap().is_empty());
+    assert!(spool.lease(LinkIndex(1), Lane::Backlog, usize::MAX).unwrap().is_empty());
     assert!(!spool.links[1].leases.has_waiting(Lane::Backlog));
 }
 
@@ -275,11 +275,11 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let mut config = holding(two_links(dir.path()));
         config.links[0].fresh_first = true;
-        config.link_sets[0].links = vec![0];
+        config.link_sets[0].links = vec![LINK];
         let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
         let (mut next, mut waiting, mut held) = (0, BTreeSet::new(), BTreeSet::new());
         let (mut aside, mut elsewhere) = (BTreeSet::new(), BTreeSet::new());
-        let mut out = Vec::<(i64, String)>::new();
+        let mut out = Vec::<(BatchId, String)>::new();
         for operation in operations {
             match operation {
                 Operation::Append => {
@@ -307,14 +307,14 @@ proptest! {
                 Operation::Confirm(nth) if nth < out.len() => {
                     let (first, lines) = out.remove(nth);
                     let rows = spool.links[0].leases.end(key_of(first)).unwrap();
-                    spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+                    spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
                     held.extend(lines.split_inclusive('\n').map(str::to_owned));
                 }
                 Operation::SetAside(nth) if nth < out.len() => {
                     let (first, lines) = out.remove(nth);
                     let rows = spool.links[0].leases.end(key_of(first)).unwrap();
                     let verdict = Verdict::SetAside("loop".to_owned());
-                    spool.transact(|transaction| transaction.settle(0, rows, &verdict)).unwrap();
+                    spool.transact(|transaction| transaction.settle(LINK, rows, &verdict)).unwrap();
                     aside.extend(lines.split_inclusive('\n').map(str::to_owned));
                 }
                 Operation::Retry => {
@@ -349,8 +349,8 @@ proptest! {
                 }
                 Operation::GrowOld(part) => {
                     #[expect(clippy::cast_possible_truncation, reason = "a few rows")]
-                    let row = (part * spool.records.next_id as f64) as i64;
-                    spool.links[0].leases.grow_old(row);
+                    let row = (part * spool.records.next_id.0 as f64) as i64;
+                    spool.links[0].leases.grow_old(BatchId(row));
                 }
                 Operation::Reopen => {
                     drop(spool);
@@ -368,7 +368,7 @@ proptest! {
                 prop_assert!(waiting.remove(line), "{line} was leased twice");
             }
         }
-        let resting: usize = resting.iter().map(|rows| rows.clone().count()).sum();
+        let resting: usize = resting.iter().flat_map(BatchId::each).count();
         prop_assert_eq!(waiting.len(), resting, "{:?}", waiting);
     }
 }
@@ -406,7 +406,7 @@ impl BySite {
     fn lease(&mut self) -> Option<(forwarder::LeaseKey, (usize, u64))> {
         let leases = Arc::clone(&self.spool.links[0].leases);
         let (key, batch) = (0..300).find_map(|_| {
-            self.spool.read_ahead(0, leases.lane_to_lease(Lane::Backlog), at(0)).unwrap();
+            self.spool.read_ahead(LINK, leases.lane_to_lease(Lane::Backlog), at(0)).unwrap();
             leases.take_ready(Lane::Backlog)
         })?;
         let mut line = Vec::new();
@@ -417,7 +417,7 @@ impl BySite {
 
     fn confirm(&mut self, key: forwarder::LeaseKey) {
         let rows = self.spool.links[0].leases.end(key).unwrap();
-        self.spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+        self.spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
     }
 }
 

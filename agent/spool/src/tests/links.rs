@@ -27,7 +27,10 @@ agents:
             ..LinkConfig::default()
         }));
         link_sets.extend(
-            routes(&links, first).link_sets().iter().map(|set| LinkSet { queue, links: set.clone() }),
+            routes(&links, first)
+                .link_sets()
+                .iter()
+                .map(|set| LinkSet { queue, links: set.iter().copied().map(LinkIndex).collect() }),
         );
         queues.push(QueueConfig { name: declared.name.clone(), refuse_at_bytes: None });
     }

@@ -61,7 +61,7 @@ fn the_list_is_bounded() {
             accepted_at: Period::from_ms(0, 0),
             at: Wall(hour * 60 * MINUTE_MS),
         };
-        losses::add(&tx, 1, &dropped).unwrap();
+        losses::add(&tx, LinkId::NODE.next(), &dropped).unwrap();
     }
     tx.commit().unwrap();
     let losses = spool.losses(Wall(0)).unwrap();

@@ -87,10 +87,10 @@ fn damage(dir: &TempDir, offset: u64) {
 /// Delivers the backlog. Returns its lines.
 fn drain(spool: &mut Spool) -> usize {
     let mut lines = Vec::new();
-    for leased in spool.lease(0, Lane::Backlog, 1 << 30).unwrap() {
+    for leased in spool.lease(LINK, Lane::Backlog, 1 << 30).unwrap() {
         leased.batch.append_lines(&mut lines).unwrap();
         let rows = spool.links[0].leases.end(leases::key_of(leased.first)).unwrap();
-        spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+        spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
     }
     lines.chunks(LINE.len()).filter(|line| *line == LINE).count()
 }
@@ -176,7 +176,7 @@ fn commands_read_an_old_file_and_leave_it_alone() {
         );
         let config = read.config().unwrap();
         assert_eq!(
-            [&*config.node, config.queue_of(0), config.queue_of(1)],
+            [&*config.node, config.queue_of(LINK), config.queue_of(LinkIndex(1))],
             ["us-east", "/queue/billing", "/queue/graphite"]
         );
         let mut lines = Vec::new();

@@ -9,7 +9,6 @@ use super::faults::two_links;
 use super::hold::holding;
 use super::*;
 use crate::leases::key_of;
-use crate::seal::CompressorPool;
 
 /// The links of [`two_links`]. The first one holds what it has delivered.
 const LINKS: [&str; 2] = ["eu", "archive"];
@@ -120,7 +119,6 @@ impl ModelLink {
 struct Model {
     dir: tempfile::TempDir,
     spool: Option<Spool>,
-    compressors: CompressorPool,
     /// The number of lines in each batch, by its number. A replay may add copies of batches.
     lines: Vec<i64>,
     /// How many sequence numbers the spool has assigned. A replay assigns new ones.
@@ -134,9 +132,8 @@ impl Model {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let spool = Some(Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap());
-        let compressors = CompressorPool::default();
         let (lines, links) = (Vec::new(), Default::default());
-        Self { dir, spool, compressors, lines, numbered: 0, accepted_lines: 0, now_ms: 0, links }
+        Self { dir, spool, lines, numbered: 0, accepted_lines: 0, now_ms: 0, links }
     }
 
     fn spool(&mut self) -> &mut Spool {
@@ -175,7 +172,7 @@ impl Model {
     fn append(&mut self, link_set: usize, lines: u32) {
         let number = self.lines.len();
         let body: String = (0..lines).map(|line| format!("m{number}.{line} 1 1\n")).collect();
-        let sealed = self.compressors.seal(raw(&body), link_set);
+        let sealed = raw(&body).seal(link_set);
         let append = |transaction: &mut SpoolTransaction<'_>| {
             if lines.is_multiple_of(3) {
                 transaction.spare_pages()?;
@@ -200,7 +197,7 @@ impl Model {
     /// Leases batches and checks that they are the oldest queued batches, in order and without gaps.
     fn lease(&mut self, link: usize) {
         finish_salvage(self.spool());
-        for leased in self.spool().lease(link, Lane::Backlog, 4096).unwrap() {
+        for leased in self.spool().lease(LinkIndex(link), Lane::Backlog, 4096).unwrap() {
             let mut found = Vec::new();
             leased.batch.append_lines(&mut found).unwrap();
             let found = String::from_utf8(found).unwrap();
@@ -228,7 +225,7 @@ impl Model {
         };
         let spool = self.spool.as_mut().unwrap();
         let rows = spool.links[link].leases.end(key_of(leased.first)).unwrap();
-        spool.transact(|transaction| transaction.settle(link, rows, verdict)).unwrap();
+        spool.transact(|transaction| transaction.settle(LinkIndex(link), rows, verdict)).unwrap();
         let (holds, link) = (link == 0, &mut self.links[link]);
         for (number, body) in bodies(&leased, &numbers) {
             let was_dropped = link.dropped_while_leased.remove(&number);
@@ -421,7 +418,7 @@ proptest! {
             let aside = usize::try_from(spool.report().unwrap().links[link].aside.batches).unwrap();
             let rows: usize = spool
                 .db
-                .query_row("SELECT count(*) FROM delivery WHERE link = ?1", [spool.links[link].row], |row| row.get(0))
+                .query_row("SELECT count(*) FROM delivery WHERE link = ?1", [spool.links[link].id], |row| row.get(0))
                 .unwrap();
             prop_assert_eq!(rows, leased + waiting + aside + model.links[link].held.len());
         }

@@ -22,9 +22,8 @@ fn lines_of_batches(numbers: impl Iterator<Item = usize>) -> BTreeSet<String> {
 /// A spool with batches of two origins. `archive` gets all of them, and `eu` those with even numbers.
 fn filled(dir: &Path) -> Spool {
     let mut spool = Spool::open(two_links(dir), Wall(0)).unwrap();
-    let compressors = seal::CompressorPool::default();
     let append = |transaction: &mut SpoolTransaction<'_>, number: usize| {
-        let sealed = compressors.seal(raw(&batch(number)), number % 2);
+        let sealed = raw(&batch(number)).seal(number % 2);
         if !number.is_multiple_of(3) {
             return transaction.append(&sealed);
         }
@@ -47,7 +46,7 @@ fn renamed(dir: &Path) -> SpoolConfig {
 /// Delivers everything queued for a link and returns its lines. Checks that no sequence number repeats.
 fn deliver(spool: &mut Spool, link: usize) -> BTreeSet<String> {
     let (mut lines, mut numbers) = (Vec::new(), BTreeSet::new());
-    let leased = spool.lease(link, Lane::Backlog, usize::MAX).unwrap();
+    let leased = spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap();
     for LeasedBatch { batch, .. } in &leased {
         batch.append_lines(&mut lines).unwrap();
         assert!(
@@ -55,7 +54,9 @@ fn deliver(spool: &mut Spool, link: usize) -> BTreeSet<String> {
         );
     }
     let settle = |transaction: &mut SpoolTransaction<'_>| {
-        leased.iter().try_for_each(|it| transaction.settle(link, it.first..=it.last, &Verdict::Delivered))
+        leased
+            .iter()
+            .try_for_each(|it| transaction.settle(LinkIndex(link), it.first..=it.last, &Verdict::Delivered))
     };
     spool.transact(settle).unwrap();
     String::from_utf8(lines).unwrap().lines().map(str::to_owned).collect()
@@ -197,7 +198,7 @@ fn batches_with_corrupt_deliveries_follow_match() {
         let dir = tempfile::tempdir().unwrap();
         let mut both = two_links(dir.path());
         both.links[1].takes = topology::model::LinkFilter::from_stored("m*").unwrap();
-        both.link_sets[0].links = vec![0];
+        both.link_sets[0].links = vec![LINK];
         let mut spool = Spool::open(both.clone(), Wall(0)).unwrap();
         append_now(&mut spool, "web.a 1 1\n");
         let sealed = raw("m1 1 1\nm2 1 1\n").seal(1);
@@ -222,7 +223,7 @@ fn the_size_of_a_batch_in_the_file_is_roughly_known() {
             db.execute("INSERT INTO body (bytes) VALUES (zeroblob(?1))", [bytes]).unwrap();
         }
         // The rows of a batch in the other tables have about 120 bytes.
-        let real = schema::page_counts(&db).unwrap().0 * PAGE_BYTES + 120 * ROWS.unsigned_abs();
+        let real = sqlite::page_counts(&db).unwrap().0 * PAGE_BYTES + 120 * ROWS.unsigned_abs();
         let ratio = Amount { batches: ROWS, lines: 0, bytes: ROWS * bytes }.file_bytes() as f64 / real as f64;
         assert!((0.65..1.5).contains(&ratio), "{bytes} bytes: {ratio}");
     }

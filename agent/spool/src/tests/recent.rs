@@ -17,7 +17,7 @@ fn append_for(spool: &mut Spool, link_set: usize, lines: &str) {
 fn leased(spool: &mut Spool, link: usize) -> String {
     let mut lines = Vec::new();
     while spool.links[link].leases.has_waiting(Lane::Backlog) {
-        let leased = spool.lease(link, Lane::Backlog, 64 * 1024).unwrap();
+        let leased = spool.lease(LinkIndex(link), Lane::Backlog, 64 * 1024).unwrap();
         leased.iter().for_each(|leased| leased.batch.append_content(&mut lines).unwrap());
     }
     String::from_utf8(lines).unwrap()
@@ -99,7 +99,7 @@ fn a_few_batches_of_a_plain_drain_are_decoded_ahead() {
         if is_compacted {
             spool.compact_all();
         }
-        spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
+        spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
         for number in 0..30 {
             let (_, ready) = spool.links[0].leases.take_ready(Lane::Backlog).unwrap();
             assert_eq!(ready.parts[0].plain.is_some(), expected.contains(&number), "{number}");

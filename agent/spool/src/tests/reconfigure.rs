@@ -5,7 +5,7 @@ use super::*;
 /// A spool whose `links` all get every batch.
 fn with_links(dir: &Path, links: &[&str]) -> SpoolConfig {
     let link = |name: &&str| LinkConfig { name: (*name).to_owned(), ..LinkConfig::default() };
-    let link_sets = vec![LinkSet { queue: 0, links: (0..links.len()).collect() }];
+    let link_sets = vec![LinkSet { queue: 0, links: LinkIndex::all(links.len()).collect() }];
     SpoolConfig { links: links.iter().map(link).collect(), link_sets, ..config(dir) }
 }
 
@@ -21,7 +21,7 @@ async fn a_running_link_keeps_its_leases_under_another_number() {
     let dir = tempfile::tempdir().unwrap();
     with_spool_thread(Spool::open(with_links(dir.path(), &["eu"]), Wall(0)).unwrap(), async |old| {
         append(&old, "a 1 1\n").await;
-        let mut source = SpoolSource::new(old.clone(), 0, Lane::Backlog);
+        let mut source = SpoolSource::new(old.clone(), LINK, Lane::Backlog);
         let first = source.lease().await.unwrap();
         let new = old.reconfigure(with_links(dir.path(), &["us", "eu"]), vec!["eu".to_owned()]);
         let new = new.await.unwrap().unwrap();
@@ -29,7 +29,7 @@ async fn a_running_link_keeps_its_leases_under_another_number() {
         let second = source.lease().await.unwrap();
         assert_eq!(lines_of(&second), "b 2 2\n", "the first batch is still leased");
         for lease in [first, second] {
-            old.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+            old.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
         }
         assert_eq!([counts(&new, "us").await, counts(&new, "eu").await], [(1, 0), (0, 2)]);
     })
@@ -40,12 +40,12 @@ async fn a_running_link_keeps_its_leases_under_another_number() {
 async fn a_running_link_finds_the_batches_after_a_reload_of_an_empty_spool() {
     let dir = tempfile::tempdir().unwrap();
     with_spool_thread(Spool::open(config(dir.path()), Wall(0)).unwrap(), async |handle| {
-        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         for lines in ["a 1 1\n", "b 2 2\n", "c 3 3\n"] {
             append(&handle, lines).await;
             let lease = source.lease().await.unwrap();
             assert_eq!(lines_of(&lease), lines);
-            handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+            handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
             handle.reconfigure(config(dir.path()), vec!["eu".to_owned()]).await.unwrap().unwrap();
         }
         assert_eq!(counts(&handle, "eu").await, (0, 3));
@@ -58,9 +58,9 @@ async fn a_late_response_from_a_removed_link_confirms_nothing_for_its_successor(
     let dir = tempfile::tempdir().unwrap();
     with_spool_thread(Spool::open(with_links(dir.path(), &["eu", "us"]), Wall(0)).unwrap(), async |old| {
         append(&old, "a 1 1\n").await;
-        let lease = SpoolSource::new(old.clone(), 0, Lane::Backlog).lease().await.unwrap();
+        let lease = SpoolSource::new(old.clone(), LINK, Lane::Backlog).lease().await.unwrap();
         let new = old.reconfigure(with_links(dir.path(), &["us"]), Vec::new()).await.unwrap().unwrap();
-        old.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
+        old.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
         assert_eq!([counts(&new, "us").await, counts(&new, "eu").await], [(1, 0), (1, 0)]);
     })
     .await;

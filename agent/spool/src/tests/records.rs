@@ -14,9 +14,9 @@ fn take(spool: &mut Spool, batches: impl IntoIterator<Item = PeerBatch>, leave: 
     spool
         .transact(|transaction| batches.into_iter().try_for_each(|batch| transaction.take(&batch).map(drop)))
         .unwrap();
-    let rows = first..=spool.records.next_id - 1;
+    let rows = first..=spool.records.next_id.previous();
     if leave {
-        spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+        spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
     }
 }
 
@@ -55,7 +55,7 @@ fn only_the_identities_of_the_backlog_stay() {
     }
     assert_eq!(rows(&spool, "identity"), 260 + 1);
     spool.forget_recent();
-    let leased = spool.lease(0, Lane::Backlog, 1 << 20).unwrap();
+    let leased = spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap();
     assert!(
         leased.into_iter().map(|leased| u128::from_le_bytes(leased.batch.label.unwrap().epoch.0)).eq(0..260)
     );

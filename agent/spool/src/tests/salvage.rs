@@ -24,7 +24,7 @@ fn filled(dir: &Path) -> Spool {
 fn leased(spool: &mut Spool, link: usize) -> String {
     let mut lines = Vec::new();
     while spool.links[link].leases.has_waiting(Lane::Backlog) {
-        for leased in spool.lease(link, Lane::Backlog, usize::MAX).unwrap() {
+        for leased in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
             leased.batch.append_lines(&mut lines).unwrap();
         }
     }
@@ -44,9 +44,9 @@ fn check_all_waits(spool: &mut Spool, numbers: impl Iterator<Item = usize>) {
 
 /// Leases and confirms everything queued for the first link.
 fn deliver(spool: &mut Spool) {
-    for leased in spool.lease(0, Lane::Backlog, usize::MAX).unwrap() {
+    for leased in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
         let rows = spool.links[0].leases.end(leases::key_of(leased.first)).unwrap();
-        spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+        spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
     }
 }
 
@@ -155,12 +155,12 @@ fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
     while !spool.records.salvages.is_empty() || spool.links[0].leases.has_waiting(Lane::Backlog) {
         while spool.salvage(Wall(0)).unwrap() {}
         waits += usize::from(!spool.records.salvages.is_empty());
-        let leased = spool.lease(0, Lane::Backlog, 1 << 30).unwrap();
+        let leased = spool.lease(LINK, Lane::Backlog, 1 << 30).unwrap();
         assert!(!leased.is_empty(), "no batch can be leased");
         for leased in leased {
             let rows = spool.links[0].leases.end(leases::key_of(leased.first)).unwrap();
             delivered += leased.batch.lines();
-            spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+            spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
         }
     }
     assert_eq!(delivered, 2000 * 200);

@@ -8,7 +8,6 @@ use super::faults::two_links;
 use super::hold::{deliver, holding};
 use super::*;
 use crate::leases::key_of;
-use crate::seal::COMPRESSORS;
 
 /// The links of [`two_links`], as the shards of a ring.
 pub(super) fn ring(dir: &Path) -> SpoolConfig {
@@ -20,7 +19,7 @@ pub(super) fn ring(dir: &Path) -> SpoolConfig {
         .iter_mut()
         .zip(&mesh.agents[0].forward)
         .for_each(|(link, shard)| link.ring = shard.ring.clone());
-    config.link_sets[0].links = vec![0];
+    config.link_sets[0].links = vec![LINK];
     config
 }
 
@@ -35,7 +34,7 @@ fn add(spool: &mut Spool, rounds: std::ops::Range<i64>, lines: usize) -> String 
                 timestamps: (round, round),
                 ..raw(&text(round))
             };
-            transaction.append(&COMPRESSORS.seal(batch, set))
+            transaction.append(&batch.seal(set))
         })
     };
     spool.transact(append).unwrap();
@@ -97,7 +96,7 @@ proptest! {
                     round += rounds;
                 }
                 Operation::Compact => spool.compact_all(),
-                Operation::Lease => out.extend(spool.lease(0, Lane::Backlog, 2048).unwrap()),
+                Operation::Lease => out.extend(spool.lease(LINK, Lane::Backlog, 2048).unwrap()),
                 Operation::Confirm | Operation::SetAside => {
                     let Some(leased) = out.pop() else { continue };
                     let verdict = match operation {
@@ -105,9 +104,9 @@ proptest! {
                         _ => Verdict::SetAside("bad".to_owned()),
                     };
                     let rows = spool.links[0].leases.end(key_of(leased.first)).unwrap();
-                    spool.transact(|transaction| transaction.settle(0, rows, &verdict)).unwrap();
+                    spool.transact(|transaction| transaction.settle(LINK, rows, &verdict)).unwrap();
                 }
-                Operation::GiveBack => spool.take_back(0, out.pop().as_slice()),
+                Operation::GiveBack => spool.take_back(LINK, out.pop().as_slice()),
                 Operation::Reopen => {
                     out.clear();
                     drop(spool);
@@ -117,7 +116,7 @@ proptest! {
             }
         }
         verify(dir.path());
-        spool.take_back(0, &out);
+        spool.take_back(LINK, &out);
         change(&mut spool, all_of("eu", ChangeAction::Retry));
         let arrived = String::from_utf8(arrived).unwrap() + &deliver(&mut spool, 0, Lane::Backlog, 0);
         prop_assert_eq!(arrived.len(), sent.len());
@@ -134,8 +133,9 @@ fn verdicts_of_one_transaction_delete_only_their_own_batches() {
     add(&mut spool, 0..6, 4);
     let (delivered, refused) = (Verdict::Delivered, Verdict::SetAside("no".to_owned()));
     // The first shard has the odd rows.
-    let verdicts = [1, 3, 5, 11, 2, 4, 8]
-        .map(|row| (usize::from(row % 2 == 0), row..=row, if row == 4 { &refused } else { &delivered }));
+    let verdicts = [1, 3, 5, 11, 2, 4, 8].map(|row| {
+        (LinkIndex(usize::from(row % 2 == 0)), ids(row..=row), if row == 4 { &refused } else { &delivered })
+    });
     spool.transact(|transaction| transaction.settle_all(verdicts)).unwrap();
     for table in ["batch", "body"] {
         let left: Vec<(i64,)> = sqlite::all_rows(&spool.db, &format!("SELECT id FROM {table}"), []).unwrap();

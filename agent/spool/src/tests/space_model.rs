@@ -44,7 +44,8 @@ impl Model {
         let mut config =
             SpoolConfig { max_size_bytes: Some(MAX_SIZE), ..links::spool_of(dir.path(), "", LINKS) };
         config.links.iter_mut().for_each(|link| link.fresh_first = false);
-        config.link_sets = Vec::from_iter((0..4).map(|link| LinkSet { queue: 0, links: vec![link] }));
+        config.link_sets =
+            Vec::from_iter((0..4).map(|link| LinkSet { queue: 0, links: vec![LinkIndex(link)] }));
         let spool = Spool::open(adjust(config), Wall(0)).unwrap();
         Self { spool: Some(spool), dir, random: Rng::with_seed(seed), lines: 0, inherited_bytes: 0 }
     }
@@ -91,7 +92,7 @@ impl Model {
             assert!(used + 96 * KIB > limits.close_at_bytes, "too much was dropped: {used} bytes remain");
         }
         if dropped[1] > before[1] {
-            let left = self.spool().backlog_bytes(1).unwrap();
+            let left = self.spool().backlog_bytes(LinkIndex(1)).unwrap();
             assert!(
                 Some(left + 32 * KIB) > self.spool().config.links[1].max_size_bytes,
                 "{left} bytes remain"
@@ -150,7 +151,7 @@ impl Model {
     fn deliver(&mut self, link: usize, response: Response) -> bool {
         self.step(|spool| {
             let has_backlog = spool.links[link].leases.has_waiting(Lane::Backlog);
-            for leased in spool.lease(link, Lane::Backlog, 512 * 1024).unwrap() {
+            for leased in spool.lease(LinkIndex(link), Lane::Backlog, 512 * 1024).unwrap() {
                 let (mut lines, reason) = (Vec::new(), "no".to_owned());
                 leased.batch.append_lines(&mut lines).unwrap();
                 let left = lines.split_off(memchr::memchr(b'\n', &lines).unwrap() + 1).into();
@@ -160,7 +161,7 @@ impl Model {
                     Response::AcceptOneLine => Verdict::TakenInPart { left, reason },
                 };
                 let rows = spool.links[link].leases.end(key_of(leased.first)).unwrap();
-                spool.transact(|it| it.settle(link, rows, &verdict)).unwrap();
+                spool.transact(|it| it.settle(LinkIndex(link), rows, &verdict)).unwrap();
             }
             has_backlog
         })
@@ -245,7 +246,7 @@ fn dropping(config: SpoolConfig) -> SpoolConfig {
 fn run(seed: u64) {
     println!("seed {seed}");
     let mut model = Model::new(seed, |mut config| {
-        config.link_sets[0].links.extend((seed & 4 != 0).then_some(1));
+        config.link_sets[0].links.extend((seed & 4 != 0).then_some(LinkIndex(1)));
         config.links[1].max_size_bytes = (seed & 8 != 0).then_some(MAX_SIZE / 2);
         let config = if seed & 1 == 0 { dropping(config) } else { config };
         if seed & 2 == 0 { holding(config) } else { config }

@@ -1,27 +1,30 @@
 //! Drops batches that exceed a limit or are corrupt. Every drop is recorded in the loss list.
 
-use forwarder::{Period, Wall};
-use rusqlite::{OptionalExtension, params};
+use forwarder::Wall;
 
 use super::{DELETED_AT_ONCE, SpoolTransaction};
-use crate::tables::losses::{self, Dropped};
-use crate::tables::schema::{self, ASIDE, OriginEpoch, WAITING};
+use crate::ids::DeliveryState::{Aside, Waiting};
+use crate::ids::{BatchId, LinkId, LinkIndex};
+use crate::tables::batches::{self, BatchSummary};
+use crate::tables::losses::{self, Dropped, InputLoss};
+use crate::tables::names::OriginEpoch;
 use crate::tables::seen::Record;
-use crate::tables::tally::{Account, NODE};
-use crate::{Amount, DropReason, InputLoss, SpoolLink};
+use crate::tables::tally::Account;
+use crate::tables::{deliveries, links, set_aside};
+use crate::{Amount, DropReason, SpoolLink};
 
 impl SpoolTransaction<'_> {
     /// Drops the oldest batches across all links, up to about `bytes` of file space. Queued batches go first, then leased
     /// batches. Batches that are only set aside go last, because they have their own allowance.
     pub(crate) fn drop_oldest(&mut self, bytes: u64, now: Wall) -> Result<Amount, rusqlite::Error> {
         // Links that are no longer configured have backlogs, too.
-        let links = schema::link_rows(self.tx)?;
+        let links = links::ids(self.tx)?;
         let mut freed = Amount::default();
         for (leased_too, aside_too) in [(false, false), (true, false), (true, true)] {
-            let mut after = 0;
+            let mut after = BatchId::NONE;
             while needs_more(freed, bytes) {
                 let next = if aside_too {
-                    schema::next_batch(self.tx, after)?
+                    batches::next(self.tx, after)?
                 } else {
                     self.next_waiting_of_any(&links, after)?
                 };
@@ -32,7 +35,7 @@ impl SpoolTransaction<'_> {
                     for &link in &links {
                         self.drop_delivery(link, id, DropReason::SpoolLimit, now)?;
                     }
-                    freed = freed.plus(schema::amount_of(self.tx, id)?);
+                    freed = freed.plus(batches::amount(self.tx, id)?);
                     self.release(&[id])?;
                 }
             }
@@ -41,10 +44,14 @@ impl SpoolTransaction<'_> {
     }
 
     /// The first batch after `after` that is queued for one of `links`.
-    fn next_waiting_of_any(&self, links: &[i64], after: i64) -> Result<Option<i64>, rusqlite::Error> {
-        let mut next: Option<i64> = None;
+    fn next_waiting_of_any(
+        &self,
+        links: &[LinkId],
+        after: BatchId,
+    ) -> Result<Option<BatchId>, rusqlite::Error> {
+        let mut next: Option<BatchId> = None;
         for &link in links {
-            next = next.into_iter().chain(schema::next_waiting(self.tx, link, after)?).min();
+            next = next.into_iter().chain(deliveries::next_waiting(self.tx, link, after)?).min();
         }
         Ok(next)
     }
@@ -53,22 +60,22 @@ impl SpoolTransaction<'_> {
     /// if nothing else is left. A batch stays in the file while another link needs it.
     pub(crate) fn drop_oldest_of(
         &mut self,
-        link: usize,
+        link: LinkIndex,
         bytes: u64,
         now: Wall,
     ) -> Result<Amount, rusqlite::Error> {
-        let SpoolLink { row, leases, .. } = &self.links[link];
+        let SpoolLink { id: link_id, leases, .. } = &self.links[link];
         let mut freed = Amount::default();
         for leased_too in [false, true] {
-            let mut after = 0;
+            let mut after = BatchId::NONE;
             while needs_more(freed, bytes) {
-                let Some(id) = schema::next_waiting(self.tx, *row, after)? else {
+                let Some(id) = deliveries::next_waiting(self.tx, *link_id, after)? else {
                     break;
                 };
                 after = id;
                 if leased_too || !leases.is_out(id) {
-                    freed = freed.plus(schema::amount_of(self.tx, id)?);
-                    self.drop_batch(*row, id, DropReason::LinkLimit, now)?;
+                    freed = freed.plus(batches::amount(self.tx, id)?);
+                    self.drop_batch(*link_id, id, DropReason::LinkLimit, now)?;
                 }
             }
         }
@@ -77,33 +84,30 @@ impl SpoolTransaction<'_> {
 
     /// Drops the corrupt batch `id` for each link that needs it, except links that have its lines in memory and can
     /// still deliver them.
-    pub(crate) fn drop_damaged(&mut self, id: i64, now: Wall) -> Result<(), rusqlite::Error> {
-        for link in schema::link_rows(self.tx)? {
-            if !self.links.iter().any(|known| known.row == link && known.leases.has_lines_of(id)) {
+    pub(crate) fn drop_damaged(&mut self, id: BatchId, now: Wall) -> Result<(), rusqlite::Error> {
+        for link in links::ids(self.tx)? {
+            if !self.links.iter().any(|known| known.id == link && known.leases.has_lines_of(id)) {
                 self.drop_delivery(link, id, DropReason::Corrupt, now)?;
             }
         }
         self.release(&[id])
     }
 
-    /// Drops batch `id` for the link in row `link`, whether it is queued or set aside. Every drop of accepted metrics
-    /// goes through here, so that the tallies and the loss list are complete. The caller must then call
-    /// [`Self::release`].
+    /// Drops batch `id` for `link`, whether it is queued or set aside. Every drop of accepted metrics goes through
+    /// here, so that the tallies and the loss list are complete. The caller must then call [`Self::release`].
     pub(super) fn drop_delivery(
         &mut self,
-        link: i64,
-        id: i64,
+        link: LinkId,
+        id: BatchId,
         reason: DropReason,
         at: Wall,
     ) -> Result<(), rusqlite::Error> {
-        for (state, account) in [(WAITING, Account::Backlog), (ASIDE, Account::Aside)] {
-            let deleted =
-                self.tx.prepare_cached(schema::DELETE_DELIVERY)?.execute(params![link, state, id])?;
-            if deleted > 0 {
+        for state in [Waiting, Aside] {
+            if deliveries::delete(self.tx, link, state, id)? {
                 self.written.recent = None;
                 let dropped = self.read_dropped(id, reason, at)?;
                 let Dropped { origin, amount, .. } = &dropped;
-                self.tallies.transfer(link, origin, account, Account::Dropped(reason), *amount);
+                self.tallies.transfer(link, origin, Account::of(state), Account::Dropped(reason), *amount);
                 losses::add(self.tx, link, &dropped)?;
                 if !self.recall(link, id) {
                     self.written.dropped.insert((link, id), dropped);
@@ -113,11 +117,11 @@ impl SpoolTransaction<'_> {
         Ok(())
     }
 
-    /// Drops batch `id` for the link in row `link`, and deletes it unless another link needs it.
+    /// Drops batch `id` for `link`, and deletes it unless another link needs it.
     pub(crate) fn drop_batch(
         &mut self,
-        link: i64,
-        id: i64,
+        link: LinkId,
+        id: BatchId,
         reason: DropReason,
         at: Wall,
     ) -> Result<(), rusqlite::Error> {
@@ -135,24 +139,22 @@ impl SpoolTransaction<'_> {
         let &InputLoss { reason, lines, came_at } = loss;
         let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own[0])?;
         let amount = Amount { lines: i64::try_from(lines).unwrap_or(i64::MAX), ..Amount::default() };
-        self.tallies.add(NODE, &origin, Account::Dropped(reason), amount);
-        losses::add(self.tx, NODE, &Dropped { origin, reason, amount, accepted_at: came_at, at })
+        self.tallies.add(LinkId::NODE, &origin, Account::Dropped(reason), amount);
+        losses::add(self.tx, LinkId::NODE, &Dropped { origin, reason, amount, accepted_at: came_at, at })
     }
 
     /// Drops the oldest set-aside batches, up to about `bytes` of file space.
     pub(crate) fn drop_set_aside(&mut self, bytes: u64, now: Wall) -> Result<Amount, rusqlite::Error> {
-        let links = schema::link_rows(self.tx)?;
+        let links = links::ids(self.tx)?;
         let mut freed = Amount::default();
         while needs_more(freed, bytes) {
             let mut oldest = None;
             for &link in &links {
-                let mut first = self.tx.prepare_cached(schema::FIND_SET_ASIDE)?;
-                let first =
-                    first.query_row(params![link, None::<&str>, 0, 1], |row| row.get(0)).optional()?;
-                oldest = oldest.into_iter().chain(first.map(|id: i64| (id, link))).min();
+                let first = set_aside::next(self.tx, link, None, BatchId::NONE)?;
+                oldest = oldest.into_iter().chain(first.map(|id| (id, link))).min();
             }
             let Some((id, link)) = oldest else { break };
-            freed = freed.plus(schema::amount_of(self.tx, id)?);
+            freed = freed.plus(batches::amount(self.tx, id)?);
             self.drop_batch(link, id, DropReason::SetAsideLimit, now)?;
         }
         Ok(freed)
@@ -162,8 +164,8 @@ impl SpoolTransaction<'_> {
     /// longer counts as lost.
     pub(super) fn settle_dropped(
         &mut self,
-        link: i64,
-        id: i64,
+        link: LinkId,
+        id: BatchId,
         is_delivered: bool,
     ) -> Result<(), rusqlite::Error> {
         let key = (link, id);
@@ -177,12 +179,13 @@ impl SpoolTransaction<'_> {
         Ok(())
     }
 
-    fn read_dropped(&mut self, id: i64, reason: DropReason, at: Wall) -> Result<Dropped, rusqlite::Error> {
-        let mut statement = self.tx.prepare_cached(schema::READ_BATCH)?;
-        let (identity, amount, accepted_at, seq) = statement.query_row([id], |row| {
-            let amount = Amount { batches: 1, lines: row.get(1)?, bytes: row.get(2)? };
-            Ok((row.get(0)?, amount, Period::from_ms(row.get(3)?, row.get(4)?), row.get(5)?))
-        })?;
+    fn read_dropped(
+        &mut self,
+        id: BatchId,
+        reason: DropReason,
+        at: Wall,
+    ) -> Result<Dropped, rusqlite::Error> {
+        let BatchSummary { identity, seq, amount, accepted_at } = batches::summary(self.tx, id)?;
         let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
         self.ends.add(Record::Dropped, epoch, [seq]);
         Ok(Dropped { origin, reason, amount, accepted_at, at })

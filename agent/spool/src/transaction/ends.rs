@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use forwarder::source::subscription::BatchId;
+use forwarder::source::subscription;
 use forwarder::{Epoch, Period};
 use rusqlite::Connection;
 
@@ -13,7 +13,7 @@ use crate::tables::seen::{Record, SeenBatches};
 pub(super) struct BatchEnds {
     numbers: BTreeMap<(String, Epoch), Numbers>,
     /// The batches that a consumer has written. Their checksums are recorded too.
-    pub(super) written: Vec<BatchId>,
+    pub(super) written: Vec<subscription::BatchId>,
 }
 
 #[derive(Debug, Default)]

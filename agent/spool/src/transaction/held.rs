@@ -5,22 +5,19 @@
 use std::sync::Arc;
 
 use forwarder::{Epoch, Lane, Period, Wall};
-use rusqlite::{Connection, params};
+use rusqlite::Connection;
 use topology::model::Pattern;
 
-use super::{Counted, DELETED_AT_ONCE, RowLabel, SpoolTransaction};
+use super::{Counted, DELETED_AT_ONCE, SpoolTransaction};
+use crate::ids::DeliveryState::Held;
+use crate::ids::{BatchId, LinkId, LinkIndex};
+use crate::tables::batches::{self, RowLabel};
 use crate::tables::held::{self, COPY_OF, HeldBatch, HeldLines, MATCHED, REPLAYED};
-use crate::tables::schema::{self, HELD, Names, OriginEpoch};
+use crate::tables::names::{self, Names, OriginEpoch};
 use crate::tables::seen::Record;
 use crate::tables::tally::Account;
+use crate::tables::{deliveries, links};
 use crate::{Amount, DropReason, RawBatch, Records};
-
-/// Assigns a batch a new sequence number and acceptance time.
-const RENUMBER: &str = "
-    UPDATE batch SET identity = ?2, seq = ?3, accepted_first_ms = ?4, accepted_last_ms = ?4,
-        part_of = coalesce(part_of, (
-            SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
-    WHERE id = ?1";
 
 /// The sequence numbers for one replay over one link. They use a separate epoch, so that other next hops see no gaps.
 #[derive(Debug, Clone, Copy)]
@@ -39,65 +36,64 @@ pub(crate) struct Replayed {
 
 impl ReplayNumbers {
     pub(crate) fn draw(db: &Connection) -> Result<Self, rusqlite::Error> {
-        let epoch = db.query_row("SELECT randomblob(16)", [], |row| row.get(0))?;
-        Ok(Self { epoch: Epoch(epoch), next_seq: 1 })
+        Ok(Self { epoch: names::random_epoch(db)?, next_seq: 1 })
     }
 }
 
 impl SpoolTransaction<'_> {
-    /// Requeues the held batch `id` for link number `link`, with the next sequence number from `numbers`. Its
-    /// acceptance time becomes `now`, so that no later hop drops it immediately. With a `pattern`, only the matching
-    /// lines are copied and the original stays held. If another link shares the batch, all lines are copied. A corrupt
-    /// batch is lost as a whole.
+    /// Requeues the held batch `id` for `link`, with the next sequence number from `numbers`. Its acceptance time
+    /// becomes `now`, so that no later hop drops it immediately. With a `pattern`, only the matching lines are copied
+    /// and the original stays held. If another link shares the batch, all lines are copied. A corrupt batch is lost as
+    /// a whole.
     pub(crate) fn replay(
         &mut self,
-        (link, id): (usize, i64),
+        (link, id): (LinkIndex, BatchId),
         pattern: Option<&Pattern>,
         numbers: &mut ReplayNumbers,
         now: Wall,
     ) -> Result<Replayed, rusqlite::Error> {
-        let row = self.links[link].row;
+        let link_id = self.links[link].id;
         // Clear the cache, which has the old sequence numbers.
         self.written.recent = None;
         if self.records.readers.other.of_batch(self.tx, id)?.is_none() {
-            self.lose_held(row, id, now)?;
+            self.lose_held(link_id, id, now)?;
             return Ok(Replayed { lines: 0, is_in_place: false });
         }
-        if pattern.is_some() || held::is_shared(self.tx, row, id)? {
+        if pattern.is_some() || held::is_shared(self.tx, link_id, id)? {
             let lines = self.copy_lines((link, id), pattern, numbers, now)?;
             if pattern.is_none() {
-                self.end_hold(row, id)?;
+                self.end_hold(link_id, id)?;
             }
             return Ok(Replayed { lines, is_in_place: false });
         }
-        let Some(Counted { amount, .. }) = self.end_hold(row, id)? else {
+        let Some(Counted { amount, .. }) = self.end_hold(link_id, id)? else {
             return Ok(Replayed { lines: 0, is_in_place: false });
         };
         let (origin, identity, seq) = self.take_number(numbers)?;
-        self.tx.prepare_cached(RENUMBER)?.execute(params![id, identity, seq, now.0])?;
-        self.add_to_backlog(row, id, &origin, amount, Some(REPLAYED))?;
+        batches::renumber(self.tx, id, identity, seq, now)?;
+        self.add_to_backlog(link_id, id, &origin, amount, Some(REPLAYED))?;
         Ok(Replayed { lines: amount.lines.unsigned_abs(), is_in_place: true })
     }
 
-    /// Counts the corrupt held batch `id` as accepted again and then lost by the link in row `link`.
-    fn lose_held(&mut self, link: i64, id: i64, now: Wall) -> Result<(), rusqlite::Error> {
+    /// Counts the corrupt held batch `id` as accepted again and then lost by `link`.
+    fn lose_held(&mut self, link: LinkId, id: BatchId, now: Wall) -> Result<(), rusqlite::Error> {
         let Some(Counted { origin, amount, .. }) = self.end_hold(link, id)? else { return Ok(()) };
         self.add_to_backlog(link, id, &origin, amount, Some(REPLAYED))?;
         self.drop_delivery(link, id, DropReason::Corrupt, now)?;
         self.drop_damaged(id, now)
     }
 
-    /// Copies the lines of the held batch `id` that match `pattern` into a new batch for link number `link`. Returns
-    /// the line count.
+    /// Copies the lines of the held batch `id` that match `pattern` into a new batch for `link`. Returns the line
+    /// count.
     fn copy_lines(
         &mut self,
-        (link, id): (usize, i64),
+        (link, id): (LinkIndex, BatchId),
         pattern: Option<&Pattern>,
         numbers: &mut ReplayNumbers,
         now: Wall,
     ) -> Result<u64, rusqlite::Error> {
         let Records { names, readers, .. } = &mut *self.records;
-        let held = HeldLines::read(self.tx, names, &mut readers.other, (self.links[link].row, id), pattern)?;
+        let held = HeldLines::read(self.tx, names, &mut readers.other, (self.links[link].id, id), pattern)?;
         let Some(HeldLines { number, hops, batch }) = held else { return Ok(0) };
         let batch = RawBatch { accepted_at: Period::at(now), ..batch };
         let sealed = batch.seal(self.config.set_of(link));
@@ -107,13 +103,13 @@ impl SpoolTransaction<'_> {
         let copy = self.written.next_id;
         self.written.late.push(copy..=copy);
         self.append_for(&[link], &sealed, RowLabel { identity, origin, epoch, seq, hops, part_of, lane })?;
-        let row = self.links[link].row;
+        let link_id = self.links[link].id;
         match pattern {
             Some(pattern) => {
-                held::mark(self.tx, row, copy, &format!("{COPY_OF}{id} {REPLAYED}"))?;
-                held::mark(self.tx, row, id, &format!("{MATCHED}{}", pattern.as_str()))?;
+                held::mark(self.tx, link_id, copy, &format!("{COPY_OF}{id} {REPLAYED}"))?;
+                held::mark(self.tx, link_id, id, &format!("{MATCHED}{}", pattern.as_str()))?;
             }
-            None => held::mark(self.tx, row, copy, REPLAYED)?,
+            None => held::mark(self.tx, link_id, copy, REPLAYED)?,
         }
         Ok(sealed.lines.into())
     }
@@ -134,19 +130,19 @@ impl SpoolTransaction<'_> {
 
     /// Evicts the oldest held batches of all links, up to about `bytes` of file space.
     pub(crate) fn evict_held(&mut self, bytes: u64) -> Result<Amount, rusqlite::Error> {
-        self.evict_while(&schema::link_rows(self.tx)?, |evicted, _| evicted.file_bytes() < bytes)
+        self.evict_while(&links::ids(self.tx)?, |evicted, _| evicted.file_bytes() < bytes)
     }
 
-    /// Evicts the oldest held batches of link number `link`, up to about this many stored `bytes`.
-    pub(crate) fn evict_held_of(&mut self, link: usize, bytes: u64) -> Result<Amount, rusqlite::Error> {
-        self.evict_while(&[self.links[link].row], |evicted, _| evicted.bytes.unsigned_abs() < bytes)
+    /// Evicts the oldest held batches of `link`, up to about this many stored `bytes`.
+    pub(crate) fn evict_held_of(&mut self, link: LinkIndex, bytes: u64) -> Result<Amount, rusqlite::Error> {
+        self.evict_while(&[self.links[link].id], |evicted, _| evicted.bytes.unsigned_abs() < bytes)
     }
 
     /// Evicts the oldest batches that `links` hold while `is_wanted` returns true. The predicate receives the amount
     /// evicted so far and the next batch. Returns the total evicted.
     pub(crate) fn evict_while(
         &mut self,
-        links: &[i64],
+        links: &[LinkId],
         is_wanted: impl Fn(&Amount, HeldBatch) -> bool,
     ) -> Result<Amount, rusqlite::Error> {
         let mut evicted = Amount::default();
@@ -161,14 +157,14 @@ impl SpoolTransaction<'_> {
         Ok(evicted)
     }
 
-    /// Removes the hold on batch `id` for the link in row `link`. Returns `None` if it is not held. The caller must
-    /// then call [`Self::release`] or requeue the batch.
-    pub(super) fn end_hold(&mut self, link: i64, id: i64) -> Result<Option<Counted>, rusqlite::Error> {
-        let held = self.list_deliveries(link, HELD, id, id)?.pop();
+    /// Removes the hold on batch `id` for `link`. Returns `None` if it is not held. The caller must then call
+    /// [`Self::release`] or requeue the batch.
+    pub(super) fn end_hold(&mut self, link: LinkId, id: BatchId) -> Result<Option<Counted>, rusqlite::Error> {
+        let held = self.list_deliveries(link, Held, &(id..=id))?.pop();
         if let Some(Counted { origin, amount, .. }) = &held {
             self.tallies.add(link, origin, Account::Held, Amount::default().minus(*amount));
         }
-        self.tx.prepare_cached(schema::DELETE_DELIVERY)?.execute(params![link, HELD, id])?;
+        deliveries::delete(self.tx, link, Held, id)?;
         Ok(held)
     }
 }

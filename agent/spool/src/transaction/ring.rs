@@ -9,8 +9,10 @@ use forwarder::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
 use forwarder::{Lane, Period, Wall, exporter_label, remote_write};
 use topology::model::{Ring, RingPlace, Shards};
 
-use super::{Counted, ReplayNumbers, RowLabel, SpoolTransaction};
-use crate::seal::COMPRESSORS;
+use super::{Counted, ReplayNumbers, SpoolTransaction};
+use crate::ids::{BatchId, DeliveryState, LinkId, LinkIndex};
+use crate::tables::batches::RowLabel;
+use crate::tables::deliveries;
 use crate::tables::seen::Record;
 use crate::{DropReason, RawBatch, Sealed};
 
@@ -51,22 +53,22 @@ impl SpoolTransaction<'_> {
         let (first, lane) = (self.written.next_id, self.joined.lane);
         for (link_set, Share(batches)) in std::mem::take(&mut self.joined.shares) {
             for batch in batches {
-                self.append_own(&COMPRESSORS.seal(batch, link_set), None, None, lane)?;
+                self.append_own(&batch.seal(link_set), None, None, lane)?;
             }
         }
         self.note_lane(first, lane);
         Ok(())
     }
 
-    /// Removes `batches`, which are in `state`, from the link in row `from`, and queues their lines for the ring whose
-    /// link numbers are `shards`. A shard gets no copy of a batch that it already has. A corrupt batch is lost.
+    /// Removes `batches`, which are in `state`, from `from`, and queues their lines for the ring of `shards`. A shard
+    /// gets no copy of a batch that it already has. A corrupt batch is lost.
     ///
     /// The new batches are numbered as in a replay, so that the next hops of other links see no gaps.
     pub(crate) fn move_into_ring(
         &mut self,
-        (from, state): (i64, i64),
-        batches: &[(i64, Period)],
-        shards: &[usize],
+        (from, state): (LinkId, DeliveryState),
+        batches: &[(BatchId, Period)],
+        shards: &[LinkIndex],
         numbers: &mut ReplayNumbers,
         now: Wall,
     ) -> Result<(), rusqlite::Error> {
@@ -84,14 +86,14 @@ impl SpoolTransaction<'_> {
             }
             let mut wanted: Shards = 0;
             for (shard, &link) in shards.iter().enumerate() {
-                wanted |= Shards::from(!self.is_needed_by(self.links[link].row, id)?) << shard;
+                wanted |= Shards::from(!deliveries::is_needed_by(self.tx, self.links[link].id, id)?) << shard;
             }
             sort(&content, accepted_at, (ring, wanted), &mut shares);
             self.release(&[id])?;
         }
         for (&link, Share(batches)) in shards.iter().zip(shares) {
             for RawBatch { raw, accepted_at, .. } in batches {
-                let sealed = COMPRESSORS.seal(RawBatch::of_content(raw, accepted_at), config.set_of(link));
+                let sealed = RawBatch::of_content(raw, accepted_at).seal(config.set_of(link));
                 let (origin, identity, seq) = self.take_number(numbers)?;
                 let (epoch, lane, id) = (numbers.epoch, Lane::Backlog, self.written.next_id);
                 let label = RowLabel { identity, origin, epoch, seq, hops: None, part_of: None, lane };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use forwarder::Clock;
 use futures_util::FutureExt;
 use line::Input;
-use spool::{Loss, Spool, SpoolConfig, SpoolHandle};
+use spool::{LinkIndex, Loss, Spool, SpoolConfig, SpoolHandle};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -117,7 +117,7 @@ impl Agent {
             let mut lines = Vec::new();
             loop {
                 // These leases are kept, so the next call returns only newer batches.
-                let leased = spool.lease(0, forwarder::Lane::Backlog, usize::MAX).unwrap();
+                let leased = spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, usize::MAX).unwrap();
                 if leased.is_empty() {
                     return lines;
                 }

@@ -37,8 +37,7 @@ impl Intake {
     pub(super) fn seal_refused(&self, from: &Sender, broken: u64, checked: &mut Checked) -> Option<Sealed> {
         let dead_letters = self.dead_letters(from, checked);
         self.lose_broken(broken, checked);
-        (!dead_letters.is_empty())
-            .then(|| self.0.spool.seal(RawBatch { dead_letters, ..RawBatch::default() }, 0))
+        (!dead_letters.is_empty()).then(|| RawBatch { dead_letters, ..RawBatch::default() }.seal(0))
     }
 
     /// Stores dead letters, even if some queues are at their limit. Waits for free space if the disk is full.

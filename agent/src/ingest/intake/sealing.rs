@@ -152,7 +152,7 @@ impl Intake {
 
     /// Seals a `batch` that was removed from `shared_batch`.
     fn entry(&self, batch: RawBatch, shared_batch: &SharedBatch, trigger: CommitTrigger) -> Entry {
-        let mut sealed = self.0.spool.seal(batch, shared_batch.link_set);
+        let mut sealed = batch.seal(shared_batch.link_set);
         sealed.is_unawaited = trigger == CommitTrigger::FlushInterval;
         let mut entry = Entry::from(vec![sealed]);
         entry.trigger = trigger;

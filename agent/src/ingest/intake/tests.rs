@@ -4,8 +4,8 @@ use forwarder::{Encoding, Epoch, Label, Part, Source as _};
 use futures_util::FutureExt;
 use line::Input;
 use spool::{
-    LinkConfig, NewDeadLetter, QueueConfig, ReadConsistency, SUBSCRIBER_BACKOFF, Spool, SpoolConfig,
-    SpoolSource, SpoolThread, Subscribers,
+    LinkConfig, LinkIndex, NewDeadLetter, QueueConfig, ReadConsistency, SUBSCRIBER_BACKOFF, Spool,
+    SpoolConfig, SpoolSource, SpoolThread, Subscribers,
 };
 use tempfile::TempDir;
 use tokio::time::timeout;
@@ -139,7 +139,7 @@ async fn dead_letters_are_kept_while_another_queue_is_full() {
 async fn a_batch_that_is_about_to_be_leased_is_not_a_backlog() {
     let Agent { intake, spool, worker, _dir } = Agent::new();
     std::thread::spawn(move || worker.run());
-    let mut source = SpoolSource::new(spool, 0, forwarder::Lane::Backlog);
+    let mut source = SpoolSource::new(spool, LinkIndex::FIRST, forwarder::Lane::Backlog);
     let live = async {
         let first = intake.accept(&sender("a"), DEFAULT_QUEUE, &mut checked(1)).await;
         assert_eq!(first.committed().await, Ok(()));
@@ -200,8 +200,13 @@ async fn a_trickle_has_four_commits_per_second_with_any_number_of_links() {
     for links in ["a", "abcdefghijkl"] {
         let commits = commits_of(links, None, async |intake, spool| {
             let observer = intake.metrics().link_observer("a", "agent");
-            let subscribers =
-                Subscribers::new(spool.clone(), 0, SUBSCRIBER_BACKOFF, observer, Clock::system());
+            let subscribers = Subscribers::new(
+                spool.clone(),
+                LinkIndex::FIRST,
+                SUBSCRIBER_BACKOFF,
+                observer,
+                Clock::system(),
+            );
             let link = async {
                 loop {
                     subscribers.lease().await.unwrap().0.answered().confirm().unwrap();

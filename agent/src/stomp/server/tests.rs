@@ -4,7 +4,7 @@ use std::sync::mpsc::sync_channel;
 
 use forwarder::BackoffPolicy;
 use line::{Input, Sender};
-use spool::{Report, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle, Verdict};
+use spool::{LinkIndex, Report, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle, Verdict};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
@@ -121,7 +121,7 @@ async fn with_server_that<F: Future<Output = ()>>(
     let observer = metrics.link_observer("eu", "agent");
     let (first, longest) = (Duration::from_millis(1), Duration::from_millis(50));
     let rest = BackoffPolicy { first, longest, ..SUBSCRIBER_BACKOFF };
-    let subscribers = Subscribers::new(spool.clone(), 0, rest, observer, Clock::system());
+    let subscribers = Subscribers::new(spool.clone(), LinkIndex::FIRST, rest, observer, Clock::system());
     // The thread ends, with or without an error, once every `SpoolHandle` is dropped.
     std::thread::spawn(|| worker.run());
     let intake = Intake::new(Router::to_one_link(), spool.clone(), metrics, Clock::system(), None);
@@ -205,10 +205,12 @@ impl Rig {
     async fn drain(&self) {
         let drained = self.spool.inspect(|spool| {
             while let Some(leased) =
-                spool.lease(0, forwarder::Lane::Backlog, 1 << 20).unwrap().into_iter().next()
+                spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, 1 << 20).unwrap().into_iter().next()
             {
                 spool
-                    .transact(|writer| writer.settle(0, leased.first..=leased.last, &Verdict::Delivered))
+                    .transact(|writer| {
+                        writer.settle(LinkIndex::FIRST, leased.first..=leased.last, &Verdict::Delivered)
+                    })
                     .unwrap();
             }
         });

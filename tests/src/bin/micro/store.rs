@@ -5,8 +5,8 @@ use std::sync::Arc;
 use agent::metrics::Metrics;
 use forwarder::Clock;
 use spool::{
-    LeasedBatch, LinkConfig, LinkSet, QueueConfig, RawBatch, Sealed, Spool, SpoolConfig, SpoolHandle,
-    SpoolThread, Verdict,
+    LeasedBatch, LinkConfig, LinkIndex, LinkSet, QueueConfig, RawBatch, Sealed, Spool, SpoolConfig,
+    SpoolHandle, SpoolThread, Verdict,
 };
 use tempfile::TempDir;
 use topology::model::WhenFull;
@@ -28,8 +28,7 @@ pub(crate) struct Store {
 impl Store {
     /// Creates an empty store, warmed up with as many batches as the benchmark will use.
     pub(crate) fn used() -> Self {
-        let (handle, _kept) = handle();
-        let sealed = (0..BATCHES).map(|_| handle.seal(batch(), 0)).collect();
+        let sealed = (0..BATCHES).map(|_| batch().seal(0)).collect();
         let (spool, dir) = spool();
         let mut store = Self { spool, sealed, _dir: dir };
         store.store();
@@ -63,8 +62,10 @@ impl Store {
     pub(crate) fn lease(&mut self) -> Vec<LeasedBatch> {
         let mut all = Vec::new();
         loop {
-            let leased =
-                self.spool.lease(0, forwarder::Lane::Backlog, READ_AHEAD_BYTES).expect("what was committed");
+            let leased = self
+                .spool
+                .lease(LinkIndex::FIRST, forwarder::Lane::Backlog, READ_AHEAD_BYTES)
+                .expect("what was committed");
             if leased.is_empty() {
                 return all;
             }
@@ -76,7 +77,7 @@ impl Store {
     pub(crate) fn confirm(&mut self, leased: &[LeasedBatch]) {
         let rows = || leased.iter().map(|leased| leased.first..=leased.last);
         let settled = self.spool.transact(|transaction| {
-            rows().try_for_each(|rows| transaction.settle(0, rows, &Verdict::Delivered))
+            rows().try_for_each(|rows| transaction.settle(LinkIndex::FIRST, rows, &Verdict::Delivered))
         });
         settled.expect("the commit");
     }
@@ -109,7 +110,7 @@ fn spool() -> (Spool, TempDir) {
         node: "micro".to_owned(),
         queues: vec![QueueConfig { name: QUEUE.to_owned(), refuse_at_bytes: None }],
         links: vec![LinkConfig { name: "eu".to_owned(), ..LinkConfig::default() }],
-        link_sets: vec![LinkSet { queue: 0, links: vec![0] }],
+        link_sets: vec![LinkSet { queue: 0, links: vec![LinkIndex::FIRST] }],
         gathered: Vec::new(),
         nodes: None,
         max_size_bytes: Some(64 << 20),

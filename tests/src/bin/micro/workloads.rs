@@ -148,14 +148,12 @@ fn intake(known: usize, series: usize) -> Work {
 }
 
 fn sealing() -> Work {
-    let (spool, kept) = store::handle();
-    black_box(spool.seal(store::batch(), 0));
+    black_box(store::batch().seal(0));
     let mut batch = Some(store::batch());
     Box::new(move || {
-        let _kept = &kept;
         let batch = batch.take().expect("it is done once");
         let lines = batch.lines as usize;
-        black_box(spool.seal(batch, 0));
+        black_box(batch.seal(0));
         lines
     })
 }

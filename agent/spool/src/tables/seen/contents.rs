@@ -4,7 +4,7 @@
 //! may be rolled back too, so only the content distinguishes such a batch from a duplicate.
 
 use forwarder::Epoch;
-use forwarder::source::subscription::BatchId;
+use forwarder::source::subscription;
 use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::Number;
@@ -26,13 +26,17 @@ pub(super) fn has(db: &Connection, number: &Number, content: u32) -> Result<bool
     Ok(read(db, number.epoch, number.seq)?.as_chunks().0.contains(&entry(number.seq, content)))
 }
 
-pub(super) fn share_a_row(one: &BatchId, other: &BatchId) -> bool {
+pub(super) fn share_a_row(one: &subscription::BatchId, other: &subscription::BatchId) -> bool {
     (one.epoch, one.seq / CHUNK) == (other.epoch, other.seq / CHUNK)
 }
 
 /// Adds the checksums of `batches`, which [share a row](share_a_row). Returns the bytes by which the table grows.
-pub(super) fn add(tx: &Connection, batches: &[BatchId], grown: u64) -> Result<u64, rusqlite::Error> {
-    let Some(&BatchId { epoch, seq, .. }) = batches.first() else { return Ok(0) };
+pub(super) fn add(
+    tx: &Connection,
+    batches: &[subscription::BatchId],
+    grown: u64,
+) -> Result<u64, rusqlite::Error> {
+    let Some(&subscription::BatchId { epoch, seq, .. }) = batches.first() else { return Ok(0) };
     let mut entries = read(tx, epoch, seq)?;
     let before = row_bytes(entries.len());
     for new in batches.iter().map(|batch| entry(batch.seq, batch.checksum)) {
@@ -51,7 +55,7 @@ pub(super) fn add(tx: &Connection, batches: &[BatchId], grown: u64) -> Result<u6
 /// Calls `show` with the origin and the batches of each row, oldest first.
 pub(crate) fn each_batch(
     db: &Connection,
-    mut show: impl FnMut(&str, &[BatchId]),
+    mut show: impl FnMut(&str, &[subscription::BatchId]),
 ) -> Result<(), rusqlite::Error> {
     // Origin records are the only records without a space in their name.
     let mut rows = db.prepare(
@@ -61,7 +65,7 @@ pub(crate) fn each_batch(
     let mut rows = rows.query([])?;
     while let Some(row) = rows.next()? {
         let (epoch, first) = (Epoch(row.get(0)?), row.get::<_, u64>(1)?.wrapping_mul(CHUNK));
-        let id = |&[low, checksum @ ..]: &[u8; ENTRY_BYTES]| BatchId {
+        let id = |&[low, checksum @ ..]: &[u8; ENTRY_BYTES]| subscription::BatchId {
             epoch,
             seq: first + u64::from(low) % CHUNK,
             checksum: u32::from_le_bytes(checksum),

@@ -127,14 +127,11 @@ fn stored_once(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use ::topology::Topology;
-    use forwarder::Clock;
-    use spool::{RawBatch, Spool, SpoolConfig, SpoolHandle};
+    use spool::{RawBatch, Spool, SpoolConfig};
 
     use super::*;
-    use crate::metrics::Metrics;
 
     #[test]
     fn the_backlog_of_a_removed_link_is_counted_separately() {
@@ -154,12 +151,9 @@ mod tests {
 
     #[test]
     fn only_the_old_metrics_of_the_right_agent_are_counted() {
-        let [dir, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let [mut spool, other] = [&dir, &other].map(|dir| {
-            Spool::open(SpoolConfig::with_one_link(dir.path(), "us-east", "eu"), Wall(0)).unwrap()
-        });
-        // Only a handle seals batches.
-        let (sealer, _thread) = SpoolHandle::new(other, Arc::new(Metrics::new().unwrap()), Clock::system());
+        let dir = tempfile::tempdir().unwrap();
+        let mut spool =
+            Spool::open(SpoolConfig::with_one_link(dir.path(), "us-east", "eu"), Wall(0)).unwrap();
         for (lines, at_ms) in [(3, 1000), (2, 100_000)] {
             let raw = "a 1 1\n".repeat(lines as usize).into_bytes();
             let batch = RawBatch {
@@ -168,7 +162,7 @@ mod tests {
                 accepted_at: forwarder::Period::at(Wall(at_ms)),
                 ..RawBatch::default()
             };
-            let sealed = sealer.seal(batch, 0);
+            let sealed = batch.seal(0);
             spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         }
         drop(spool);

@@ -57,8 +57,11 @@ impl Rig {
 
     /// The origin and the lines of every queued batch.
     async fn waiting(&self) -> Vec<(String, String)> {
-        let leased =
-            self.spool.inspect(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
+        let leased = self
+            .spool
+            .inspect(|spool| spool.lease(LinkIndex::FIRST, Lane::Backlog, 1 << 20).unwrap())
+            .await
+            .unwrap();
         let origin_and_lines = |leased: &spool::LeasedBatch| {
             let mut lines = Vec::new();
             leased.batch.append_lines(&mut lines).unwrap();
@@ -94,8 +97,11 @@ async fn a_batch_that_is_sent_repeatedly_is_deduplicated() {
         let report = rig.report().await;
         assert_eq!((report.accepted.batches, report.accepted.lines), (1, 2));
 
-        let leased =
-            rig.spool.inspect(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
+        let leased = rig
+            .spool
+            .inspect(|spool| spool.lease(LinkIndex::FIRST, Lane::Backlog, 1 << 20).unwrap())
+            .await
+            .unwrap();
         let label = leased[0].batch.label.clone().unwrap();
         assert_eq!((&*label.origin, label.epoch, leased[0].batch.parts[0].seq), ("web", Epoch([7; 16]), 9));
         assert_eq!(label.hops.iter().map(AsRef::as_ref).collect::<Vec<&str>>(), ["web", "dmz"]);
@@ -252,8 +258,11 @@ async fn forged_node_headers_of_a_producer_are_ignored() {
             producer.say(&sent(&forged, receipts)).await;
             producer.hears(&receipt(receipts)).await;
         }
-        let leased =
-            rig.spool.inspect(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
+        let leased = rig
+            .spool
+            .inspect(|spool| spool.lease(LinkIndex::FIRST, Lane::Backlog, 1 << 20).unwrap())
+            .await
+            .unwrap();
         assert!(leased.iter().all(|leased| &*leased.batch.label.as_ref().unwrap().origin == "us-east"));
         assert_eq!(rig.report().await.accepted.lines, 2, "both copies are accepted");
         rig.stop();

@@ -302,7 +302,7 @@ async fn a_transaction_does_not_overtake_earlier_sends() {
         assert_eq!(client.hears(&receipt(2)).await, receipt(1));
         let lines = rig.spool.inspect(|spool| {
             let mut lines = Vec::new();
-            for leased in spool.lease(0, forwarder::Lane::Backlog, usize::MAX).unwrap() {
+            for leased in spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, usize::MAX).unwrap() {
                 leased.batch.append_lines(&mut lines).unwrap();
             }
             String::from_utf8(lines).unwrap()

@@ -55,7 +55,13 @@ async fn a_subscriber_of_a_changed_queue_subscribes_again_and_gets_what_it_has_n
         producer.say(&send(1, "a 1 1700000002")).await;
         subscriber.hears("a 1 1700000002").await;
         let observer = Metrics::new().unwrap().link_observer("eu", "agent");
-        let others = Subscribers::new(rig.spool.clone(), 0, SUBSCRIBER_BACKOFF, observer, Clock::system());
+        let others = Subscribers::new(
+            rig.spool.clone(),
+            LinkIndex::FIRST,
+            SUBSCRIBER_BACKOFF,
+            observer,
+            Clock::system(),
+        );
         rig.reload_with(serving(), Users::everybody(), Arc::new([others]));
         let heard = subscriber.hears_the_end().await;
         assert!(error_text(&heard).contains("subscribe again"), "{heard}");

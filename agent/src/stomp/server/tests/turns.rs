@@ -26,8 +26,13 @@ fn common(rig: &Rig, subscribers: &Subscribers, limits: SessionLimits) -> Arc<Co
 async fn a_subscriber_that_sends_without_a_pause_gets_its_messages() {
     with_server(serving(), async |rig: Rig| {
         let observer = Metrics::new().unwrap().link_observer("other", "agent");
-        let subscribers =
-            Subscribers::new(rig.spool.clone(), 0, SUBSCRIBER_BACKOFF, observer, Clock::system());
+        let subscribers = Subscribers::new(
+            rig.spool.clone(),
+            LinkIndex::FIRST,
+            SUBSCRIBER_BACKOFF,
+            observer,
+            Clock::system(),
+        );
         rig.append("a").await;
         let identity = ClientIdentity { address: [127, 0, 0, 1].into(), names: Vec::new(), permit: None };
         let frames = CONNECT.to_owned() + &subscribe("s", "");
@@ -60,8 +65,13 @@ async fn a_subscriber_that_sends_without_a_pause_gets_its_messages() {
 async fn a_subscriber_that_is_no_longer_read_keeps_no_leases() {
     with_server(serving(), async |rig: Rig| {
         let observer = Metrics::new().unwrap().link_observer("other", "agent");
-        let subscribers =
-            Subscribers::new(rig.spool.clone(), 0, SUBSCRIBER_BACKOFF, observer, Clock::system());
+        let subscribers = Subscribers::new(
+            rig.spool.clone(),
+            LinkIndex::FIRST,
+            SUBSCRIBER_BACKOFF,
+            observer,
+            Clock::system(),
+        );
         let limits = SessionLimits { write_time: 10 * TIME_LIMIT, ..SessionLimits::default() };
         for last in [Some("NONSENSE\n"), Some("DISCONNECT\n\n\0"), None] {
             let common = common(&rig, &subscribers, limits);

@@ -130,7 +130,7 @@ async fn only_a_node_forwards_batches_and_only_under_its_own_name() {
         node.hears(&receipt(1)).await;
         let leased = rig
             .spool
-            .inspect(|spool| spool.lease(0, forwarder::Lane::Backlog, 1 << 20).unwrap())
+            .inspect(|spool| spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, 1 << 20).unwrap())
             .await
             .unwrap();
         let origins: Vec<_> =

@@ -1,17 +1,15 @@
 //! Starts a salvage by copying the small tables of the corrupt file into its replacement.
 
-use std::path::Path;
-
 use forwarder::Wall;
 use rusqlite::types::Value;
 use rusqlite::{Connection, params};
 
-use super::ids::Ids;
-use super::{UNKNOWN_ORIGIN, inner_pages, open};
-use crate::sqlite::{self, is_nonsense};
+use crate::ids::LinkId;
+use crate::sqlite::is_nonsense;
+use crate::tables::salvage::UNKNOWN_ORIGIN;
 use crate::tables::seen::SeenBatches;
-use crate::tables::tally::NODE;
-use crate::tables::{losses, migration, schema};
+use crate::tables::sql::sql;
+use crate::tables::{links, losses, migration};
 
 /// Limit on the dead letters to copy, newest first, so that they do not delay the metrics.
 const REJECTS_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -25,64 +23,40 @@ const LINKS_OF_INDEX: &str = "
         WHERE delivery.link = link.id), '') AS queue
     FROM main.link INDEXED BY sqlite_autoindex_link_1 ORDER BY name";
 
-/// Whether the schema on the first page of the file `corrupt` is intact.
-pub(crate) fn has_tables(corrupt: &Path) -> Result<bool, rusqlite::Error> {
-    match migration::check_tables(&open(corrupt)?) {
-        Err(error) if sqlite::is_disk_full(&error) => Err(error),
-        checked => Ok(checked.is_ok()),
-    }
-}
-
-/// Copies the readable rows of the small tables from `corrupt` into the empty database `into`, and records that the
-/// batches are to be copied from `name`, the future name of `corrupt`. `last` is an upper bound on the batch ids. Fails
-/// only on errors from `into` or on a full disk.
-pub(crate) fn begin(
-    corrupt: &Path,
-    into: &mut Connection,
-    name: &str,
-    last: i64,
+/// Copies the readable rows. `has_all_rows` is whether the `batch` table of `from` was intact.
+pub(crate) fn copy(
+    from: &Connection,
+    tx: &Connection,
+    has_all_rows: bool,
     now: Wall,
 ) -> Result<(), rusqlite::Error> {
-    // Check this first, because a rebuilt table no longer shows that rows are missing.
-    let has_all_rows = open(corrupt)?.query_row("SELECT total(lines) FROM batch", [], |_| Ok(())).is_ok();
-    if let Err(error) = inner_pages::rebuild(corrupt) {
-        tracing::warn!(%error, "the corrupt file cannot be repaired, so fewer batches may be recovered");
-    }
-    let from = open(corrupt)?;
-    let tx = into.transaction()?;
     for (table, of_index) in [("queue", QUEUES_OF_INDEX), ("link", LINKS_OF_INDEX)] {
-        if !copy_table(&from, &tx, &format!("SELECT * FROM {table} ORDER BY id"), table, usize::MAX)? {
-            copy_table(&from, &tx, of_index, table, usize::MAX)?;
+        if !copy_table(from, tx, &format!("SELECT * FROM {table} ORDER BY id"), table, usize::MAX)? {
+            copy_table(from, tx, of_index, table, usize::MAX)?;
         }
     }
     for table in ["identity", "lost", "outage", "salvage"] {
-        copy_table(&from, &tx, &format!("SELECT * FROM {table}"), table, usize::MAX)?;
+        copy_table(from, tx, &format!("SELECT * FROM {table}"), table, usize::MAX)?;
     }
-    if !copy_records(&from, &tx)? {
-        SeenBatches::forget_all(&tx)?;
+    if !copy_records(from, tx)? {
+        SeenBatches::forget_all(tx)?;
     }
-    let has_all_tallies = copy_tallies(&from, &tx)?;
-    if !copy_table(&from, &tx, "SELECT * FROM loss", "loss", usize::MAX)? {
-        losses::restore(&tx)?;
+    let has_all_tallies = copy_tallies(from, tx)?;
+    if !copy_table(from, tx, "SELECT * FROM loss", "loss", usize::MAX)? {
+        losses::restore(tx)?;
     }
     // Either the batch rows or the tallies are enough to count the lost lines.
     if !has_all_rows && !has_all_tallies {
-        losses::add_uncounted(&tx, now)?;
+        losses::add_uncounted(tx, now)?;
     }
-    copy_table(&from, &tx, "SELECT * FROM reject ORDER BY id DESC", "reject", REJECTS_BYTES_MAX)?;
+    copy_table(from, tx, "SELECT * FROM reject ORDER BY id DESC", "reject", REJECTS_BYTES_MAX)?;
     // The salvage recounts the backlog and the set-aside batches as it copies them.
     tx.execute_batch(
         "INSERT OR REPLACE INTO tally
              SELECT link, origin, 'salvage', sum(batches), sum(lines), sum(bytes) FROM tally
              WHERE reason IN ('backlog', 'aside', 'salvage') GROUP BY link, origin;
          DELETE FROM tally WHERE reason IN ('backlog', 'aside', 'held');",
-    )?;
-    let last = Ids::last_of(&from).unwrap_or(last);
-    tx.execute(
-        "INSERT INTO salvage (file, last, epoch) VALUES (?1, ?2, randomblob(16))",
-        params![name, last],
-    )?;
-    tx.commit()
+    )
 }
 
 /// Copies the sequence number records. Returns false if some are lost. Lost checksums are ignored, because they only
@@ -105,17 +79,17 @@ fn copy_tallies(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Er
     // would count as lost.
     tx.execute(
         "DELETE FROM tally WHERE (link, origin) =
-             (SELECT link, origin FROM tally ORDER BY link DESC, origin DESC LIMIT 1)",
+         (SELECT link, origin FROM tally ORDER BY link DESC, origin DESC LIMIT 1)",
         [],
     )?;
     // This empty node account flags the tallies as corrupt until the salvage finishes.
     tx.execute(
         "INSERT OR REPLACE INTO tally VALUES (?1, ?2, 'salvage', 0, 0, 0)",
-        params![NODE, UNKNOWN_ORIGIN],
+        params![LinkId::NODE, UNKNOWN_ORIGIN],
     )?;
     // A renamed link takes over a backlog before it is copied, so the tallies must show that there is one.
-    for link in schema::link_rows(tx)? {
-        let sql = "SELECT 1 FROM delivery WHERE link = ?1 AND state IN (0, 1)";
+    for link in links::ids(tx)? {
+        let sql = sql!("SELECT 1 FROM delivery WHERE link = ?1 AND state IN (" WAITING ", " ASIDE ")");
         if from.prepare_cached(sql).and_then(|mut waiting| waiting.exists([link])).unwrap_or(true) {
             tx.execute(
                 "INSERT OR REPLACE INTO tally VALUES (?1, ?2, 'salvage', 1, 0, 0)",
@@ -124,11 +98,6 @@ fn copy_tallies(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Er
         }
     }
     Ok(false)
-}
-
-/// The name under which the corrupt file is set aside, as recorded in its `replacement`.
-pub(crate) fn replaced_by(replacement: &Connection) -> Result<String, rusqlite::Error> {
-    replacement.query_row("SELECT file FROM salvage ORDER BY rowid DESC LIMIT 1", [], |row| row.get(0))
 }
 
 /// Copies the rows of a table up to the first one that cannot be read. Stops after about `bytes_max` bytes of

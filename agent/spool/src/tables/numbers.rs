@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, HashMap};
 
 use forwarder::{Epoch, Wall};
+use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
+use crate::number::public_name;
 use crate::sqlite::optional_time;
+use crate::tables::salvage::progress;
 use crate::tables::seen::{self, Chunks, Record};
-use crate::{Inspection, Number, OpenError};
 
 /// The batches that a node accepted, and the outcome of each.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -53,61 +54,38 @@ impl NumberAccount {
 /// Sequence numbers, keyed by the public name of their epoch.
 pub type EpochNumbers = BTreeMap<String, Vec<Chunks>>;
 
-/// The public name of an epoch. It is a hash, because anyone who knows the epoch could forge the node's sequence
-/// numbers and get its real batches treated as duplicates.
-fn public(epoch: Epoch) -> String {
-    let digest: [u8; 32] = Sha256::digest(epoch.0).into();
-    let mut short = [0; 16];
-    short.copy_from_slice(&digest[..16]);
-    Epoch(short).to_string()
-}
-
-impl Number {
-    /// Formats the number as `packetboat audit` does.
-    pub fn shown(&self) -> String {
-        format!("{}:{}:{}", self.origin, public(self.epoch), self.seq)
-    }
-}
-
-impl Inspection {
-    /// Reads all records in one transaction, for a consistent snapshot.
-    pub fn numbers(&self) -> Result<NumberAccount, OpenError> {
-        self.read_numbers().map_err(|cause| self.failed(cause))
-    }
-
-    fn read_numbers(&self) -> Result<NumberAccount, rusqlite::Error> {
-        let read = self.db.unchecked_transaction()?;
-        let mut records: BTreeMap<String, EpochNumbers> = BTreeMap::new();
-        seen::each_row(&read, |record, epoch, chunks| {
-            let record = records.entry(record).or_default();
-            record.entry(public(epoch)).or_default().push(chunks);
-        })?;
-        let sql = "SELECT EXISTS (SELECT 1 FROM salvage)";
-        let is_salvaging = read.query_row(sql, [], |row| row.get(0))?;
-        let lost = collect(read.prepare("SELECT epoch, seq FROM lost")?.query([])?)?;
-        records.insert(Record::Lost.to_string(), by_epoch(lost, |epoch| Some(Epoch(epoch))));
-        let mut identities = read.prepare("SELECT id, epoch FROM identity")?;
-        let identities = identities.query_map([], |row| Ok((row.get(0)?, Epoch(row.get(1)?))))?;
-        let identities: HashMap<i64, Epoch> = identities.collect::<Result<_, _>>()?;
-        let kept = collect(read.prepare("SELECT identity, seq FROM batch")?.query([])?)?;
-        let mut epochs =
-            read.prepare("SELECT epoch, min(first_ms), max(forgotten_ms) FROM seen GROUP BY epoch")?;
-        let epochs = epochs.query_map([], |row| {
-            Ok((
-                public(Epoch(row.get(0)?)),
-                EpochTimes { first_ms: optional_time(row, 1)?, forgotten_ms: optional_time(row, 2)? },
-            ))
-        })?;
-        let mut forgotten = read.prepare("SELECT origin, until_ms FROM forgotten")?;
-        let forgotten = forgotten.query_map([], |row| Ok((row.get(0)?, Wall(row.get(1)?))))?;
-        Ok(NumberAccount {
-            epochs: epochs.collect::<Result<_, _>>()?,
-            forgotten_ms: forgotten.collect::<Result<_, _>>()?,
-            is_salvaging,
-            kept: by_epoch(kept, |id: i64| identities.get(&id).copied()),
-            records,
-        })
-    }
+/// Reads all records in one transaction.
+pub(crate) fn read(db: &Connection) -> Result<NumberAccount, rusqlite::Error> {
+    let read = db.unchecked_transaction()?;
+    let mut records: BTreeMap<String, EpochNumbers> = BTreeMap::new();
+    seen::each_row(&read, |record, epoch, chunks| {
+        let record = records.entry(record).or_default();
+        record.entry(public_name(epoch)).or_default().push(chunks);
+    })?;
+    let is_salvaging = progress::any(&read)?;
+    let lost = collect(read.prepare("SELECT epoch, seq FROM lost")?.query([])?)?;
+    records.insert(Record::Lost.to_string(), by_epoch(lost, |epoch| Some(Epoch(epoch))));
+    let mut identities = read.prepare("SELECT id, epoch FROM identity")?;
+    let identities = identities.query_map([], |row| Ok((row.get(0)?, Epoch(row.get(1)?))))?;
+    let identities: HashMap<i64, Epoch> = identities.collect::<Result<_, _>>()?;
+    let kept = collect(read.prepare("SELECT identity, seq FROM batch")?.query([])?)?;
+    let mut epochs =
+        read.prepare("SELECT epoch, min(first_ms), max(forgotten_ms) FROM seen GROUP BY epoch")?;
+    let epochs = epochs.query_map([], |row| {
+        Ok((
+            public_name(Epoch(row.get(0)?)),
+            EpochTimes { first_ms: optional_time(row, 1)?, forgotten_ms: optional_time(row, 2)? },
+        ))
+    })?;
+    let mut forgotten = read.prepare("SELECT origin, until_ms FROM forgotten")?;
+    let forgotten = forgotten.query_map([], |row| Ok((row.get(0)?, Wall(row.get(1)?))))?;
+    Ok(NumberAccount {
+        epochs: epochs.collect::<Result<_, _>>()?,
+        forgotten_ms: forgotten.collect::<Result<_, _>>()?,
+        is_salvaging,
+        kept: by_epoch(kept, |id: i64| identities.get(&id).copied()),
+        records,
+    })
 }
 
 /// Collects (key, sequence number) rows into chunks.
@@ -127,7 +105,7 @@ fn by_epoch<K>(chunks: BTreeMap<(K, u64), Chunks>, epoch: impl Fn(K) -> Option<E
     let mut numbers = EpochNumbers::new();
     for ((key, _), chunks) in chunks {
         if let Some(epoch) = epoch(key) {
-            numbers.entry(public(epoch)).or_default().push(chunks);
+            numbers.entry(public_name(epoch)).or_default().push(chunks);
         }
     }
     numbers

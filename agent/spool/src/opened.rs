@@ -6,19 +6,22 @@ use forwarder::{Epoch, Wall};
 use rusqlite::{Connection, TransactionBehavior};
 use tokio::time::Instant;
 
+use crate::file::reserve::Reserve;
 use crate::file::{SpoolFile, last_id};
+use crate::ids::{BatchId, LinkIndex};
 use crate::leases::LinkLeases;
 use crate::maintenance::aside::AsideRetries;
 use crate::maintenance::compaction::Compactor;
 use crate::salvage::Salvage;
+use crate::space::budget::SpaceBudget;
 use crate::space::limits::SpoolLimits;
-use crate::sqlite;
 use crate::tables::bodies::BodyReaders;
 use crate::tables::dead_letters::DeadLetters;
 use crate::tables::link_rows::LinkRows;
-use crate::tables::schema::{self, Names};
+use crate::tables::names::Names;
 use crate::tables::seen::SeenBatches;
-use crate::{OpenError, Records, SpoolConfig, SpoolLink};
+use crate::tables::{batches, deliveries, migration, owner, set_aside, tally};
+use crate::{Disk, OpenError, Records, Spool, SpoolConfig, SpoolError, SpoolLink, sqlite};
 
 /// Generates a random epoch. Every startup gets a new one.
 pub(crate) fn draw_epoch() -> Result<Epoch, std::io::Error> {
@@ -68,10 +71,10 @@ impl OpenedSpool {
         limits: &SpoolLimits,
         epoch: Epoch,
     ) -> Result<(Vec<SpoolLink>, Records), rusqlite::Error> {
-        schema::set_up(db, limits.log_bytes())?;
+        sqlite::set_up(db, limits.log_bytes())?;
         let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        // Read every page of `tally`, so that corruption is detected while the file can still be replaced.
-        tx.query_row("SELECT total(batches + lines + bytes) FROM tally", [], |_| Ok(()))?;
+        // Detect corrupt tallies while the file can still be replaced.
+        tally::check(&tx)?;
         let last_sequence = config.links.iter().map(|link| link.sequence).max().unwrap_or(0);
         let epochs = (0..=last_sequence).map(|sequence| epoch.of_sequence(sequence));
         let names =
@@ -79,23 +82,24 @@ impl OpenedSpool {
         let rows = LinkRows::declare(&tx, config)?;
         let salvages = Salvage::unfinished(&tx, &config.dir)?;
         // Salvaged batches keep their ids, so new ids begin after them.
-        let last_id = salvages.iter().map(Salvage::last).chain([schema::last_batch(&tx)?]).max().unwrap_or(0);
+        let last_id =
+            salvages.iter().map(Salvage::last).chain([batches::last(&tx)?]).max().unwrap_or(BatchId::NONE);
         let mut links = Vec::new();
-        for (number, (row, link)) in rows.ids().into_iter().zip(&config.links).enumerate() {
-            let last_waiting = schema::last_waiting(&tx, row)?;
+        for (index, (id, link)) in LinkIndex::enumerate(rows.ids().into_iter().zip(&config.links)) {
+            let last_waiting = deliveries::last_waiting(&tx, id)?;
             let mut retries = AsideRetries::default();
-            let reasons = schema::set_aside_reasons(&tx, row)?;
+            let reasons = set_aside::reasons(&tx, id)?;
             reasons.iter().for_each(|reason| retries.set_aside(reason, Instant::now()));
             // Everything that is already queued at startup is backlog.
             let border = link.fresh_first.then_some(last_id);
             let leases = Arc::new(LinkLeases::new(last_waiting, border));
-            leases.renumber(number);
-            links.push(SpoolLink { row, leases, retries });
+            leases.set_index(index);
+            links.push(SpoolLink { id, leases, retries });
         }
-        let next_id = last_id + 1;
-        schema::bound_clock_jump(&tx, last_id)?;
+        let next_id = last_id.next();
+        owner::bound_clock_jump(&tx, last_id)?;
         let seen = SeenBatches::count(&tx, limits.max_size_bytes)?;
-        let dead_letters = DeadLetters::count(&tx, config, limits)?;
+        let dead_letters = DeadLetters::count(&tx, config, limits.max_size_bytes)?;
         let (compactor, readers) = (Compactor::new(&tx)?, BodyReaders::default());
         tx.commit()?;
         rows.log(config);
@@ -103,5 +107,61 @@ impl OpenedSpool {
         let records =
             Records { epoch, next_id, next_seqs, names, seen, dead_letters, salvages, compactor, readers };
         Ok((links, records))
+    }
+}
+
+impl Spool {
+    /// Like [`Spool::open`], but tolerates a full disk: the spool then has no file and accepts nothing until there is
+    /// space to create one. This lets a consumer, which needs its spool only for invalid lines, start on a full disk.
+    pub fn open_or_wait(config: SpoolConfig, now: Wall) -> Result<Self, OpenError> {
+        match Self::open(config.clone(), now) {
+            Err(error) if error.is_disk_full() => {
+                tracing::error!(
+                    dir = %config.dir.display(), %error,
+                    "no disk space for dead letters: messages with invalid lines stay at the broker; free some space"
+                );
+                Self::without_file(config)
+            }
+            opened => opened,
+        }
+    }
+
+    fn without_file(config: SpoolConfig) -> Result<Self, OpenError> {
+        let file = SpoolFile::missing(&config.dir);
+        let epoch = draw_epoch().map_err(|cause| OpenError::io(&config.dir, cause))?;
+        let limits = SpoolLimits::new(config.max_size_bytes, config.when_full, 0, 0);
+        let reserve = Reserve::take(file.reserve(), limits.reserve_bytes);
+        let begun = Connection::open_in_memory().and_then(|mut db| {
+            migration::migrate(&mut db)?;
+            OpenedSpool::enter(db, &config, &limits, epoch)
+        });
+        let begun = begun.map_err(|cause| OpenError::sqlite(&file.database(), cause))?;
+        Ok(Self::new(config, Disk::new(file, reserve), SpaceBudget::new(limits, true), begun))
+    }
+
+    /// Whether the file has not been created yet. Anything written in this state is discarded when it is created.
+    pub(crate) fn is_without_file(&self) -> bool {
+        self.disk.file.is_missing()
+    }
+
+    /// Creates the file if there is enough free space now.
+    pub(crate) fn make_file(&mut self, now: Wall) -> Result<(), SpoolError> {
+        if self.disk_lacks_bytes() != Some(0) {
+            return Ok(());
+        }
+        match Self::open(self.config.clone(), now) {
+            Ok(mut opened) => {
+                // Keep the current leases, because the sources hold references to them.
+                for (link, present) in opened.links.iter_mut().zip(&self.links) {
+                    present.leases.added(BatchId::FIRST, link.leases.last_committed());
+                    link.leases = Arc::clone(&present.leases);
+                }
+                *self = opened;
+                self.log_room();
+                Ok(())
+            }
+            Err(error) if error.is_disk_full() => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::Inspection;
+use crate::{Inspection, file};
 
 /// Maximum number of directories to examine. A host's spools share a parent directory that contains little else.
 const LOOKED_AT_MAX: usize = 1000;
@@ -19,7 +19,7 @@ struct Sibling {
 
 /// Warns about each spool of `node` in a sibling directory of `dir`, if `dir` contains no spool yet.
 pub fn warn_of_siblings(dir: &Path, node: &str) {
-    if super::database(dir).exists() {
+    if file::database(dir).exists() {
         return;
     }
     for sibling in siblings(dir, node) {

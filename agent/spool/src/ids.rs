@@ -1,0 +1,172 @@
+//! The identifiers of links and batches within one spool, and the state of a delivery.
+
+use std::fmt;
+use std::ops::{Add, Index, IndexMut, RangeInclusive, Sub};
+
+use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSql, ToSqlOutput, ValueRef};
+use serde::{Deserialize, Serialize};
+
+/// The position of a link in [`SpoolConfig::links`](crate::SpoolConfig::links). A reload may change it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LinkIndex(pub usize);
+
+impl LinkIndex {
+    /// The first configured link.
+    pub const FIRST: Self = Self(0);
+
+    /// The indices of `count` links.
+    pub(crate) fn all(count: usize) -> impl Iterator<Item = Self> {
+        (0..count).map(Self)
+    }
+
+    /// Pairs each item of a per-link list with its index.
+    pub(crate) fn enumerate<T>(links: impl IntoIterator<Item = T>) -> impl Iterator<Item = (Self, T)> {
+        (0..).map(Self).zip(links)
+    }
+}
+
+impl<T> Index<LinkIndex> for [T] {
+    type Output = T;
+
+    fn index(&self, link: LinkIndex) -> &T {
+        &self[link.0]
+    }
+}
+
+impl<T> Index<LinkIndex> for Vec<T> {
+    type Output = T;
+
+    fn index(&self, link: LinkIndex) -> &T {
+        &self[link.0]
+    }
+}
+
+impl<T> IndexMut<LinkIndex> for Vec<T> {
+    fn index_mut(&mut self, link: LinkIndex) -> &mut T {
+        &mut self[link.0]
+    }
+}
+
+/// A row of the `link` table. It identifies a backlog, even after its link is renamed or removed from the topology.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct LinkId(i64);
+
+impl LinkId {
+    /// Stands for the node itself in the tallies and the loss list. It precedes all links.
+    pub(crate) const NODE: Self = Self(0);
+
+    pub(crate) fn next(self) -> Self {
+        Self(self.0 + 1)
+    }
+}
+
+/// A row of the `batch` table. Ids ascend in commit order and are not reused while the spool is open. A block of
+/// compacted batches has the id of its first batch.
+///
+/// The id is local to one spool. Across nodes, a batch is identified by its [`Number`](crate::Number).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct BatchId(pub(crate) i64);
+
+impl BatchId {
+    /// Precedes all batches. Cursors start here.
+    pub(crate) const NONE: Self = Self(0);
+    pub(crate) const FIRST: Self = Self(1);
+    /// A lower bound even for corrupt ids.
+    pub(crate) const MIN: Self = Self(i64::MIN);
+    /// The end of an unbounded range.
+    pub(crate) const MAX: Self = Self(i64::MAX);
+
+    pub(crate) fn next(self) -> Self {
+        Self(self.0 + 1)
+    }
+
+    pub(crate) fn previous(self) -> Self {
+        Self(self.0 - 1)
+    }
+
+    pub(crate) fn checked_add(self, count: i64) -> Option<Self> {
+        self.0.checked_add(count).map(Self)
+    }
+
+    pub(crate) fn abs_diff(self, other: Self) -> u64 {
+        self.0.abs_diff(other.0)
+    }
+
+    /// The ids in `range`, in ascending order.
+    pub(crate) fn each(range: &RangeInclusive<Self>) -> impl Iterator<Item = Self> + use<> {
+        (range.start().0..=range.end().0).map(Self)
+    }
+}
+
+impl Add<i64> for BatchId {
+    type Output = Self;
+
+    fn add(self, count: i64) -> Self {
+        Self(self.0 + count)
+    }
+}
+
+impl Sub for BatchId {
+    type Output = i64;
+
+    fn sub(self, earlier: Self) -> i64 {
+        self.0 - earlier.0
+    }
+}
+
+impl fmt::Display for BatchId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The state of a batch for one link. The discriminants are stored in `delivery.state`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DeliveryState {
+    /// Queued for the link.
+    Waiting = 0,
+    /// Set aside with a reason.
+    Aside = 1,
+    /// Confirmed by the next hop, and kept for a replay.
+    Held = 2,
+}
+
+impl ToSql for LinkId {
+    fn to_sql(&self) -> Result<ToSqlOutput<'_>, rusqlite::Error> {
+        Ok(self.0.into())
+    }
+}
+
+impl FromSql for LinkId {
+    fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
+        value.as_i64().map(Self)
+    }
+}
+
+impl ToSql for BatchId {
+    fn to_sql(&self) -> Result<ToSqlOutput<'_>, rusqlite::Error> {
+        Ok(self.0.into())
+    }
+}
+
+impl FromSql for BatchId {
+    fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
+        value.as_i64().map(Self)
+    }
+}
+
+impl ToSql for DeliveryState {
+    fn to_sql(&self) -> Result<ToSqlOutput<'_>, rusqlite::Error> {
+        Ok((*self as i64).into())
+    }
+}
+
+impl FromSql for DeliveryState {
+    fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
+        let stored = value.as_i64()?;
+        let state =
+            [Self::Waiting, Self::Aside, Self::Held].into_iter().find(|&state| state as i64 == stored);
+        state.ok_or(FromSqlError::OutOfRange(stored))
+    }
+}

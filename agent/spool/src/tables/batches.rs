@@ -1,0 +1,183 @@
+//! The `batch` table: one narrow row per batch.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use forwarder::batch::count_metrics;
+use forwarder::{Epoch, Lane, Period, Wall};
+use rusqlite::{Connection, OptionalExtension, Row, params};
+
+use crate::ids::BatchId;
+use crate::tables::bodies::{self, BodyReader};
+use crate::tables::encoding;
+use crate::{Amount, Sealed};
+
+/// The columns that identify a row of `batch`.
+pub(crate) struct RowLabel<'a> {
+    pub(crate) identity: i64,
+    pub(crate) origin: Arc<str>,
+    pub(crate) epoch: Epoch,
+    pub(crate) seq: u64,
+    pub(crate) hops: Option<&'a str>,
+    pub(crate) part_of: Option<&'a str>,
+    pub(crate) lane: Lane,
+}
+
+/// The batch columns needed for the tallies, the loss list and the sequence number records.
+pub(crate) struct BatchSummary {
+    pub(crate) identity: i64,
+    pub(crate) seq: u64,
+    pub(crate) amount: Amount,
+    pub(crate) accepted_at: Period,
+}
+
+/// Inserts a batch and its body. An inline body is stored in the batch row.
+pub(crate) fn insert(
+    tx: &Connection,
+    id: BatchId,
+    queue: i64,
+    label: &RowLabel<'_>,
+    sealed: &Sealed,
+    is_inline: bool,
+) -> Result<(), rusqlite::Error> {
+    let sql = "INSERT INTO batch (id, queue, identity, seq, lines, raw_bytes, stored_bytes, encoding, checksum,
+                           accepted_first_ms, accepted_last_ms, timestamp_min, timestamp_max, hops, part_of, inline)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16)";
+    tx.prepare_cached(sql)?.execute(params![
+        id,
+        queue,
+        label.identity,
+        label.seq,
+        sealed.lines,
+        sealed.raw_bytes,
+        sealed.body.len(),
+        encoding::to_row(sealed.encoding),
+        sealed.checksum,
+        sealed.accepted_at.first.0,
+        sealed.accepted_at.last.0,
+        sealed.timestamps.0,
+        sealed.timestamps.1,
+        label.hops,
+        label.part_of,
+        is_inline.then_some(&sealed.body[..]),
+    ])?;
+    if is_inline { Ok(()) } else { bodies::insert(tx, id, &sealed.body) }
+}
+
+pub(crate) fn summary(db: &Connection, id: BatchId) -> Result<BatchSummary, rusqlite::Error> {
+    let sql = "SELECT identity, lines, stored_bytes, accepted_first_ms, accepted_last_ms, seq FROM batch WHERE id = ?1";
+    db.prepare_cached(sql)?.query_row([id], |row| {
+        Ok(BatchSummary {
+            amount: Amount { batches: 1, lines: row.get(1)?, bytes: row.get(2)? },
+            identity: row.get(0)?,
+            accepted_at: Period::from_ms(row.get(3)?, row.get(4)?),
+            seq: row.get(5)?,
+        })
+    })
+}
+
+/// The highest batch id, or [`BatchId::NONE`].
+pub(crate) fn last(db: &Connection) -> Result<BatchId, rusqlite::Error> {
+    Ok(db
+        .query_row("SELECT max(id) FROM batch", [], |row| row.get::<_, Option<BatchId>>(0))?
+        .unwrap_or(BatchId::NONE))
+}
+
+/// The first batch after `after`.
+pub(crate) fn next(db: &Connection, after: BatchId) -> Result<Option<BatchId>, rusqlite::Error> {
+    let sql = "SELECT id FROM batch WHERE id > ?1 ORDER BY id LIMIT 1";
+    db.prepare_cached(sql)?.query_row([after], |row| row.get(0)).optional()
+}
+
+/// The size of a batch.
+pub(crate) fn amount(db: &Connection, batch: BatchId) -> Result<Amount, rusqlite::Error> {
+    db.prepare_cached("SELECT 1, lines, stored_bytes FROM batch WHERE id = ?1")?
+        .query_row([batch], |row| Amount::read(row, 0))
+}
+
+/// Recounts the lines in the bodies of `rows` and corrects the `lines` column, which no checksum covers. Skips
+/// compacted batches, because a commit must not wait for a block to be decoded.
+pub(crate) fn recount_lines(db: &Connection, rows: &RangeInclusive<BatchId>) -> Result<(), rusqlite::Error> {
+    let sql =
+        "SELECT id, encoding, checksum, block, coalesce(bytes, inline) FROM batch LEFT JOIN body USING (id)
+         WHERE id BETWEEN ?1 AND ?2 AND block IS NULL";
+    let count = |row: &Row<'_>| {
+        let content = BodyReader::default().of_row(db, row)?.and_then(|body| body.content());
+        Ok((row.get(0)?, content.map(|content| count_metrics(&content))))
+    };
+    let counted: Vec<(BatchId, Option<u32>)> =
+        db.prepare_cached(sql)?.query_map([rows.start(), rows.end()], count)?.collect::<Result<_, _>>()?;
+    let mut correct = db.prepare_cached("UPDATE batch SET lines = ?2 WHERE id = ?1 AND lines <> ?2")?;
+    counted.into_iter().try_for_each(|(id, lines)| correct.execute(params![id, lines]).map(drop))
+}
+
+/// Reads the names of `batch.hops`.
+pub(crate) fn hops(column: Option<&str>) -> Vec<Arc<str>> {
+    column.iter().flat_map(|hops| hops.split(',')).map(Arc::from).collect()
+}
+
+/// The hops and the original sequence number of the first batch in `rows`.
+pub(crate) fn provenance(
+    db: &Connection,
+    rows: &RangeInclusive<BatchId>,
+) -> Result<(Option<String>, String), rusqlite::Error> {
+    let sql = "SELECT hops, coalesce(part_of, (
+            SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
+        FROM batch WHERE id BETWEEN ?1 AND ?2 ORDER BY id LIMIT 1";
+    db.prepare_cached(sql)?.query_row([rows.start(), rows.end()], |row| row.try_into())
+}
+
+/// The total lines of `rows`, and when they were accepted.
+pub(crate) fn lines_and_period(
+    db: &Connection,
+    rows: &RangeInclusive<BatchId>,
+) -> Result<(u32, Period), rusqlite::Error> {
+    let sql = "SELECT coalesce(sum(lines), 0), coalesce(min(accepted_first_ms), 0), coalesce(max(accepted_last_ms), 0)
+        FROM batch WHERE id BETWEEN ?1 AND ?2";
+    let read = |row: &Row<'_>| Ok((row.get(0)?, Period::from_ms(row.get(1)?, row.get(2)?)));
+    db.prepare_cached(sql)?.query_row([rows.start(), rows.end()], read)
+}
+
+/// Records that the content of a batch has moved into `block`, or back into a body.
+pub(crate) fn set_storage(
+    tx: &Connection,
+    id: BatchId,
+    bytes: u64,
+    checksum: u32,
+    block: Option<BatchId>,
+) -> Result<(), rusqlite::Error> {
+    let sql = "UPDATE batch SET stored_bytes = ?2, checksum = ?3, block = ?4 WHERE id = ?1";
+    tx.prepare_cached(sql)?.execute((id, bytes, checksum, block)).map(drop)
+}
+
+/// Assigns a batch a new sequence number and acceptance time.
+pub(crate) fn renumber(
+    tx: &Connection,
+    id: BatchId,
+    identity: i64,
+    seq: u64,
+    now: Wall,
+) -> Result<(), rusqlite::Error> {
+    let sql = "UPDATE batch SET identity = ?2, seq = ?3, accepted_first_ms = ?4, accepted_last_ms = ?4,
+            part_of = coalesce(part_of, (
+                SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
+        WHERE id = ?1";
+    tx.prepare_cached(sql)?.execute((id, identity, seq, now.0)).map(drop)
+}
+
+/// Deletes a range of batches and their bodies.
+pub(crate) fn delete(tx: &Connection, first: BatchId, last: BatchId) -> Result<(), rusqlite::Error> {
+    for delete in
+        ["DELETE FROM batch WHERE id BETWEEN ?1 AND ?2", "DELETE FROM body WHERE id BETWEEN ?1 AND ?2"]
+    {
+        tx.prepare_cached(delete)?.execute([first, last])?;
+    }
+    Ok(())
+}
+
+/// When the first line of a batch was accepted.
+pub(crate) fn accepted_at(db: &Connection, batch: Option<BatchId>) -> Result<Option<Wall>, rusqlite::Error> {
+    let Some(id) = batch else { return Ok(None) };
+    let mut read = db.prepare_cached("SELECT accepted_first_ms FROM batch WHERE id = ?1")?;
+    read.query_row([id], |row| row.get(0).map(Wall)).optional()
+}

@@ -1,0 +1,250 @@
+//! The `delivery` table: the state of each batch per link. `set_aside` and `held` have the queries for those states.
+
+use std::ops::RangeInclusive;
+
+use forwarder::{Period, Wall};
+use rusqlite::{Connection, OptionalExtension, params};
+
+use crate::Amount;
+use crate::ids::DeliveryState::{self, Waiting};
+use crate::ids::{BatchId, LinkId};
+use crate::sqlite::{self, all_rows};
+use crate::tables::sql::sql;
+
+/// The batch columns that the tallies and the sequence number records need when a delivery ends.
+pub(crate) struct ListedDelivery {
+    pub(crate) identity: i64,
+    pub(crate) seq: u64,
+    /// When the first line was accepted.
+    pub(crate) earliest: Wall,
+    pub(crate) amount: Amount,
+}
+
+/// A delivery that an operator's change examines.
+pub(crate) struct FoundDelivery {
+    pub(crate) link: LinkId,
+    pub(crate) state: DeliveryState,
+    pub(crate) batch: BatchId,
+    pub(crate) lines: u64,
+    pub(crate) accepted_at: Period,
+    pub(crate) raw_bytes: u64,
+    pub(crate) block: Option<BatchId>,
+    /// When the next hop confirmed it, if the link holds it.
+    pub(crate) confirmed_at: Option<Wall>,
+    /// The markers left by earlier replays, if the link holds it.
+    pub(crate) marks: String,
+}
+
+/// Adds a delivery. `reason` is why it is set aside, or its replay markers in any other state.
+pub(crate) fn insert(
+    tx: &Connection,
+    link: LinkId,
+    state: DeliveryState,
+    id: BatchId,
+    reason: Option<&str>,
+) -> Result<(), rusqlite::Error> {
+    let sql = "INSERT INTO delivery (link, state, batch, reason) VALUES (?1, ?2, ?3, ?4)";
+    tx.prepare_cached(sql)?.execute((link, state, id, reason)).map(drop)
+}
+
+/// Deletes a delivery. Returns whether it existed.
+pub(crate) fn delete(
+    tx: &Connection,
+    link: LinkId,
+    state: DeliveryState,
+    id: BatchId,
+) -> Result<bool, rusqlite::Error> {
+    let sql = "DELETE FROM delivery WHERE link = ?1 AND state = ?2 AND batch = ?3";
+    Ok(tx.prepare_cached(sql)?.execute((link, state, id))? > 0)
+}
+
+/// Deletes the deliveries of `rows` that are in `state`. Returns their count.
+pub(crate) fn delete_range(
+    tx: &Connection,
+    link: LinkId,
+    state: DeliveryState,
+    rows: &RangeInclusive<BatchId>,
+) -> Result<usize, rusqlite::Error> {
+    let sql = "DELETE FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4";
+    tx.prepare_cached(sql)?.execute((link, state, rows.start(), rows.end()))
+}
+
+/// Calls `visit` with each delivery of `rows` that is in `state`, oldest first.
+pub(crate) fn each(
+    db: &Connection,
+    link: LinkId,
+    state: DeliveryState,
+    rows: &RangeInclusive<BatchId>,
+    mut visit: impl FnMut(ListedDelivery) -> Result<(), rusqlite::Error>,
+) -> Result<(), rusqlite::Error> {
+    let sql = "SELECT batch.identity, batch.seq, batch.lines, batch.stored_bytes, batch.accepted_first_ms
+        FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
+        WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch BETWEEN ?3 AND ?4
+        ORDER BY delivery.batch";
+    let mut statement = db.prepare_cached(sql)?;
+    let mut found = statement.query((link, state, rows.start(), rows.end()))?;
+    while let Some(row) = found.next()? {
+        visit(ListedDelivery {
+            identity: row.get(0)?,
+            seq: row.get(1)?,
+            earliest: Wall(row.get(4)?),
+            amount: Amount { batches: 1, lines: row.get(2)?, bytes: row.get(3)? },
+        })?;
+    }
+    Ok(())
+}
+
+/// The last batch that is queued for a link, or [`BatchId::NONE`].
+pub(crate) fn last_waiting(db: &Connection, link: LinkId) -> Result<BatchId, rusqlite::Error> {
+    let sql = "SELECT max(batch) FROM delivery WHERE link = ?1 AND state = ?2";
+    Ok(db
+        .query_row(sql, params![link, Waiting], |row| row.get::<_, Option<BatchId>>(0))?
+        .unwrap_or(BatchId::NONE))
+}
+
+/// The first batch after `after` that is queued for `link`.
+pub(crate) fn next_waiting(
+    db: &Connection,
+    link: LinkId,
+    after: BatchId,
+) -> Result<Option<BatchId>, rusqlite::Error> {
+    let sql = sql!(
+        "SELECT batch FROM delivery WHERE link = ?1 AND state = " WAITING " AND batch > ?2 ORDER BY batch LIMIT 1"
+    );
+    db.prepare_cached(sql)?.query_row((link, after), |row| row.get(0)).optional()
+}
+
+/// Whether batch `id` is queued or set aside for `link`.
+pub(crate) fn is_needed_by(db: &Connection, link: LinkId, id: BatchId) -> Result<bool, rusqlite::Error> {
+    let sql = sql!(
+        "SELECT EXISTS (SELECT 1 FROM delivery WHERE link = ?1 AND state IN (" WAITING ", " ASIDE ") AND batch = ?2)"
+    );
+    db.prepare_cached(sql)?.query_row((link, id), |row| row.get(0))
+}
+
+/// The batches in `rows` that have a delivery, unsorted and once per delivery.
+pub(crate) fn batches_in(
+    db: &Connection,
+    rows: &RangeInclusive<BatchId>,
+) -> Result<Vec<BatchId>, rusqlite::Error> {
+    // Look up each link and state by primary key, so that `delivery` needs no secondary index. For `state IN`, SQLite
+    // would build a temporary table.
+    let sql = sql!(
+        "SELECT batch FROM " ALL_STATES " CROSS JOIN link CROSS JOIN delivery
+         WHERE link = link.id AND state = column1 AND batch BETWEEN ?1 AND ?2"
+    );
+    db.prepare_cached(sql)?.query_map([rows.start(), rows.end()], |row| row.get(0))?.collect()
+}
+
+/// The first batch in `rows` that is queued for `link`, and its block if it is compacted.
+pub(crate) fn first_waiting_with_block(
+    db: &Connection,
+    link: LinkId,
+    rows: &RangeInclusive<BatchId>,
+) -> Result<Option<(BatchId, Option<BatchId>)>, rusqlite::Error> {
+    let sql = sql!(
+        "SELECT id, block FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
+         WHERE link = ?1 AND state = " WAITING " AND delivery.batch BETWEEN ?2 AND ?3 ORDER BY delivery.batch LIMIT 1"
+    );
+    db.prepare_cached(sql)?.query_row((link, rows.start(), rows.end()), |row| row.try_into()).optional()
+}
+
+/// Up to `limit` of the `rows` that are in `state`, and whether each is expired: accepted before `before`, with its
+/// latest timestamp outside `young`. Skips batches from before a clock jump. Replayed batches never expire, because the
+/// operator requested them.
+pub(crate) fn find_expired(
+    db: &Connection,
+    link: LinkId,
+    state: DeliveryState,
+    rows: &RangeInclusive<BatchId>,
+    before: Wall,
+    young: &RangeInclusive<i64>,
+    limit: usize,
+) -> Result<Vec<(BatchId, bool)>, rusqlite::Error> {
+    let sql = "SELECT batch.id, accepted_last_ms < ?3 AND timestamp_max NOT BETWEEN ?4 AND ?5
+        AND coalesce(reason, '') NOT LIKE '%replayed'
+        FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
+        WHERE delivery.link = ?1 AND delivery.state = ?7
+          AND delivery.batch > max(?2, (SELECT clock_jump FROM owner)) AND delivery.batch <= ?8
+        ORDER BY delivery.batch LIMIT ?6";
+    let after = rows.start().previous();
+    all_rows(db, sql, (link, after, before.0, young.start(), young.end(), limit, state, rows.end()))
+}
+
+/// Up to `limit` deliveries in `state`, after `after` and up to `last`, oldest first.
+pub(crate) fn find(
+    db: &Connection,
+    link: LinkId,
+    state: DeliveryState,
+    after: BatchId,
+    last: BatchId,
+    limit: usize,
+) -> Result<Vec<FoundDelivery>, rusqlite::Error> {
+    let sql = "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, confirmed_ms,
+        coalesce(reason, ''), abs(raw_bytes), block
+        FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
+        WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch > ?3 AND delivery.batch <= ?4
+        ORDER BY delivery.batch LIMIT ?5";
+    let mut found = db.prepare_cached(sql)?;
+    let found = found.query_map(params![link, state, after, last, limit], |row| {
+        Ok(FoundDelivery {
+            link,
+            state,
+            batch: row.get(0)?,
+            lines: row.get(1)?,
+            accepted_at: Period::from_ms(row.get(2)?, row.get(3)?),
+            confirmed_at: sqlite::optional_time(row, 4)?,
+            marks: row.get(5)?,
+            raw_bytes: row.get(6)?,
+            block: row.get(7)?,
+        })
+    })?;
+    found.collect()
+}
+
+/// The first batch after `after` that is queued or set aside for `link`.
+pub(crate) fn next_unsent(
+    db: &Connection,
+    link: LinkId,
+    after: BatchId,
+) -> Result<Option<BatchId>, rusqlite::Error> {
+    let sql = sql!(
+        "SELECT min(first) FROM (
+         SELECT min(batch) AS first FROM delivery WHERE link = ?1 AND state = " WAITING " AND batch > ?2
+         UNION ALL SELECT min(batch) FROM delivery WHERE link = ?1 AND state = " ASIDE " AND batch > ?2)"
+    );
+    db.prepare_cached(sql)?.query_row((link, after), |row| row.get(0))
+}
+
+/// Groups the queued and set-aside `rows` by their hops. Calls `visit` with the hops of each group, and the period in
+/// which the first lines of its batches were accepted.
+pub(crate) fn unsent_by_hops(
+    db: &Connection,
+    link: LinkId,
+    rows: &RangeInclusive<BatchId>,
+    mut visit: impl FnMut(Option<&str>, Period),
+) -> Result<(), rusqlite::Error> {
+    let sql = sql!(
+        "SELECT hops, min(accepted_first_ms), max(accepted_first_ms)
+         FROM delivery JOIN batch ON batch.id = delivery.batch
+         WHERE link = ?1 AND state IN (" WAITING ", " ASIDE ") AND delivery.batch BETWEEN ?2 AND ?3 GROUP BY hops"
+    );
+    let mut statement = db.prepare_cached(sql)?;
+    let mut groups = statement.query((link, rows.start(), rows.end()))?;
+    while let Some(row) = groups.next()? {
+        let time = Period::from_ms(row.get(1)?, row.get(2)?);
+        visit(row.get_ref(0)?.as_str_or_null()?, time);
+    }
+    Ok(())
+}
+
+/// The first batch in `rows` that `link` has in `state`.
+pub(crate) fn first_in(
+    db: &Connection,
+    link: LinkId,
+    state: DeliveryState,
+    rows: &RangeInclusive<BatchId>,
+) -> Result<Option<BatchId>, rusqlite::Error> {
+    let sql = "SELECT min(batch) FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4";
+    db.prepare_cached(sql)?.query_row((link, state, rows.start(), rows.end()), |row| row.get(0))
+}

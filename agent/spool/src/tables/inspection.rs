@@ -1,0 +1,137 @@
+//! Queries that verify a file and show its batches to an operator.
+
+use forwarder::Epoch;
+use rusqlite::{Connection, OptionalExtension, params};
+
+use crate::ids::BatchId;
+use crate::tables::bodies::BodyReader;
+use crate::tables::encoding;
+use crate::tables::sql::sql;
+use crate::{Amount, Number};
+
+/// A batch that a spool keeps.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredBatch {
+    /// Its origin, epoch and sequence number.
+    pub number: Number,
+    /// Its queue.
+    pub queue: String,
+    /// The nodes that it passed through before this one.
+    pub hops: Option<String>,
+    /// Its original sequence number, if it was split or replayed.
+    pub part_of: Option<String>,
+    /// The LF-terminated lines, or the reason why they cannot be read.
+    pub lines: Result<Vec<u8>, String>,
+}
+
+/// Compares the rows with the tallies in a single query, so that both come from one snapshot. 100,000 batches take
+/// a second or two.
+pub(crate) fn recount(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
+    let sql = sql!(
+        "WITH rows AS (
+             SELECT link, CASE state WHEN " WAITING " THEN 'backlog' WHEN " ASIDE " THEN 'aside' ELSE 'held' END
+                    AS reason,
+                    count(*) AS batches, sum(lines) AS lines, sum(stored_bytes) AS bytes
+             FROM delivery JOIN batch ON batch.id = delivery.batch GROUP BY link, state
+         ), tallies AS (
+             SELECT link, reason, sum(batches) AS batches, sum(lines) AS lines, sum(bytes) AS bytes
+             FROM tally WHERE reason IN ('backlog', 'aside', 'held') GROUP BY link, reason
+         )
+         SELECT name, reason, coalesce(rows.batches, 0), coalesce(rows.lines, 0), coalesce(rows.bytes, 0),
+                coalesce(tallies.batches, 0), coalesce(tallies.lines, 0), coalesce(tallies.bytes, 0)
+         FROM rows FULL JOIN tallies USING (link, reason) LEFT JOIN link ON link.id = link"
+    );
+    let mut statement = db.prepare(sql)?;
+    let mut found = statement.query([])?;
+    let mut faults = Vec::new();
+    while let Some(row) = found.next()? {
+        let counted = Amount::read(row, 2)?;
+        let tallied = Amount::read(row, 5)?;
+        if counted != tallied {
+            let link = row.get::<_, Option<String>>(0)?.unwrap_or_else(|| "unknown".to_owned());
+            let account: String = row.get(1)?;
+            faults.push(format!("link {link}, {account}: found {counted}, but the counters show {tallied}"));
+        }
+    }
+    Ok(faults)
+}
+
+/// Checks that everything each link has accepted is delivered, dropped or still in the spool. Skipped during a
+/// salvage, when this does not hold.
+pub(crate) fn unbalanced(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
+    let mut statement = db.prepare(
+        "SELECT name, total(lines) FILTER (WHERE reason = 'accepted') AS accepted,
+                total(lines) FILTER (WHERE reason NOT IN ('accepted', 'held')) AS rest
+         FROM tally JOIN link ON link.id = link WHERE NOT EXISTS (SELECT 1 FROM salvage)
+         GROUP BY link.id HAVING accepted <> rest",
+    )?;
+    let faults = statement.query_map([], |row| {
+        let (link, accepted, rest): (String, f64, f64) = (row.get(0)?, row.get(1)?, row.get(2)?);
+        Ok(format!(
+            "link {link}: accepted {accepted} lines, but {rest} are delivered, dropped or still in the spool"
+        ))
+    })?;
+    faults.collect()
+}
+
+/// Verifies the bodies of up to `limit` batches after `after`. Returns the last id, or `None` at the end.
+pub(crate) fn check_bytes(
+    db: &Connection,
+    after: BatchId,
+    limit: usize,
+    bodies: &mut BodyReader,
+    faults: &mut Vec<String>,
+) -> Result<Option<BatchId>, rusqlite::Error> {
+    let mut statement = db.prepare_cached(
+        "SELECT batch.id, encoding, checksum, block, coalesce(bytes, inline)
+         FROM batch LEFT JOIN body ON body.id = batch.id WHERE batch.id > ?1 ORDER BY batch.id LIMIT ?2",
+    )?;
+    let mut rows = statement.query(params![after, limit])?;
+    let mut last = None;
+    while let Some(row) = rows.next()? {
+        let id: BatchId = row.get(0)?;
+        if bodies.of_row(db, row)?.is_none() {
+            faults.push(format!("batch {id}: its data is missing or corrupt"));
+        }
+        last = Some(id);
+    }
+    Ok(last)
+}
+
+/// Reads a batch without verifying its checksum. `None` if there is no such batch.
+pub(crate) fn stored_batch(
+    db: &Connection,
+    id: BatchId,
+    bodies: &mut BodyReader,
+) -> Result<Option<StoredBatch>, rusqlite::Error> {
+    let sql = "SELECT queue.name, origin, epoch, seq, raw_bytes, encoding, hops, part_of, coalesce(bytes, inline), block
+        FROM batch JOIN queue ON queue.id = batch.queue JOIN identity ON identity.id = batch.identity
+        LEFT JOIN body ON body.id = batch.id WHERE batch.id = ?1";
+    db.prepare_cached(sql)?
+        .query_row([id], |row| {
+            let body = bodies.unchecked(db, id, row.get(9)?, row.get_ref(8)?.as_blob_or_null()?)?;
+            let invalid = || std::io::Error::from(std::io::ErrorKind::InvalidData);
+            let content = match body.as_deref() {
+                Some(body) => match encoding::of_row(row.get(5)?, body).map(|it| it.frame(body)) {
+                    Some(Some(frame)) => zstd::bulk::decompress(frame, row.get(4)?),
+                    Some(None) => Ok(body.to_vec()),
+                    None => Err(invalid()),
+                },
+                None => Err(invalid()),
+            };
+            let lines = content.and_then(|content| encoding::lines(content).ok_or_else(invalid));
+            let number = Number {
+                origin: row.get::<_, String>(1)?.into(),
+                epoch: Epoch(row.get(2)?),
+                seq: row.get(3)?,
+            };
+            Ok(StoredBatch {
+                number,
+                queue: row.get(0)?,
+                hops: row.get(6)?,
+                part_of: row.get(7)?,
+                lines: lines.map_err(|error| error.to_string()),
+            })
+        })
+        .optional()
+}

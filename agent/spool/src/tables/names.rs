@@ -1,0 +1,100 @@
+//! The `queue` and `identity` tables, which store the names that batches refer to.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use forwarder::Epoch;
+use rusqlite::{Connection, OptionalExtension, params};
+
+use crate::tables::identities::IdentitySweep;
+
+/// The origin and epoch in a row of `identity`.
+#[derive(Debug, Clone)]
+pub(crate) struct OriginEpoch {
+    pub(crate) origin: Arc<str>,
+    pub(crate) epoch: Epoch,
+}
+
+/// The rows of `queue` and `identity` that `batch` refers to.
+#[derive(Debug, Default)]
+pub(crate) struct Names {
+    /// The rows of the queues, in the order of the configuration.
+    pub(crate) queues: Vec<i64>,
+    /// The rows for this node's current epochs, one per sequence. Never empty.
+    pub(crate) own: Vec<i64>,
+    known: HashMap<i64, OriginEpoch>,
+    sweep: IdentitySweep,
+}
+
+impl Names {
+    /// Stores the new `epochs` of `node`, and deletes epochs that no batch refers to. Every startup generates new
+    /// epochs, so no sequence number is reused, even if a spool is restored from a copy or two hosts have the same
+    /// name.
+    pub(crate) fn start<'a>(
+        db: &Connection,
+        queues: impl Iterator<Item = &'a str>,
+        node: &str,
+        epochs: impl Iterator<Item = Epoch>,
+    ) -> Result<Self, rusqlite::Error> {
+        let queues = queues.map(|queue| queue_row(db, queue)).collect::<Result<_, _>>()?;
+        // Finding the epochs that a backlog refers to is slow, so `Self::sweep` handles that case later.
+        db.execute(
+            "DELETE FROM identity WHERE NOT EXISTS (SELECT 1 FROM batch) AND NOT EXISTS (SELECT 1 FROM salvage)",
+            [],
+        )?;
+        db.execute("UPDATE owner SET node = ?1 WHERE node <> ?1", [node])?;
+        // The rows exist already if a corrupt file was replaced while the agent ran.
+        let own = epochs.map(|epoch| Self::row_of(db, node, epoch)).collect::<Result<_, _>>()?;
+        Ok(Self { queues, own, known: HashMap::new(), sweep: IdentitySweep::default() })
+    }
+
+    /// Runs one step of deleting the identities that no batch refers to.
+    pub(crate) fn sweep(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
+        if self.sweep.step(db, self.own[0])? {
+            // Clear the cache, because new identities reuse the deleted ids.
+            self.known = HashMap::new();
+        }
+        Ok(())
+    }
+
+    /// Finds or creates the `identity` row for an origin and epoch. The result is not cached, because the transaction
+    /// that creates it may fail.
+    pub(crate) fn row_of(db: &Connection, origin: &str, epoch: Epoch) -> Result<i64, rusqlite::Error> {
+        let find = "SELECT id FROM identity WHERE origin = ?1 AND epoch = ?2";
+        let found =
+            db.prepare_cached(find)?.query_row(params![origin, epoch.0], |row| row.get(0)).optional()?;
+        if let Some(row) = found {
+            return Ok(row);
+        }
+        db.execute("INSERT INTO identity (origin, epoch) VALUES (?1, ?2)", params![origin, epoch.0])?;
+        Ok(db.last_insert_rowid())
+    }
+
+    /// The origin and the epoch of a row of `identity`.
+    pub(crate) fn identity(&mut self, db: &Connection, row: i64) -> Result<OriginEpoch, rusqlite::Error> {
+        if let Some(known) = self.known.get(&row) {
+            return Ok(known.clone());
+        }
+        let identity = db.query_row("SELECT origin, epoch FROM identity WHERE id = ?1", [row], |found| {
+            Ok(OriginEpoch { origin: found.get::<_, String>(0)?.into(), epoch: Epoch(found.get(1)?) })
+        })?;
+        self.known.insert(row, identity.clone());
+        Ok(identity)
+    }
+}
+
+/// The row of `queue` for `name`. It is created if there is none.
+fn queue_row(db: &Connection, name: &str) -> Result<i64, rusqlite::Error> {
+    db.execute("INSERT INTO queue (name) VALUES (?1) ON CONFLICT (name) DO NOTHING", [name])?;
+    db.query_row("SELECT id FROM queue WHERE name = ?1", [name], |row| row.get(0))
+}
+
+/// Generates an epoch for a new identity.
+pub(crate) fn random_epoch(db: &Connection) -> Result<Epoch, rusqlite::Error> {
+    db.query_row("SELECT randomblob(16)", [], |row| row.get(0).map(Epoch))
+}
+
+/// The names of all queues in the file, in the order in which they were first declared.
+pub(crate) fn queues(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
+    db.prepare("SELECT name FROM queue ORDER BY id")?.query_map([], |row| row.get(0))?.collect()
+}

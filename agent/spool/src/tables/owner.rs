@@ -1,0 +1,20 @@
+//! The `owner` table: the node name and the clock jump marker.
+
+use rusqlite::Connection;
+
+use crate::ids::BatchId;
+
+/// Records that the clock jumped after batch `last`.
+pub(crate) fn note_clock_jump(db: &Connection, last: BatchId) -> Result<(), rusqlite::Error> {
+    db.execute("UPDATE owner SET clock_jump = ?1", [last]).map(drop)
+}
+
+/// Clamps the clock jump marker to the existing batches, because ids are reused after an empty spool is opened.
+pub(crate) fn bound_clock_jump(db: &Connection, last: BatchId) -> Result<(), rusqlite::Error> {
+    db.execute("UPDATE owner SET clock_jump = min(clock_jump, ?1)", [last]).map(drop)
+}
+
+/// The node that owns the spool.
+pub(crate) fn node(db: &Connection) -> Result<String, rusqlite::Error> {
+    db.query_row("SELECT node FROM owner", [], |row| row.get(0))
+}

@@ -1,0 +1,9 @@
+//! The queries of a salvage. `from` is the corrupt file, and `tx` is a transaction on its replacement.
+
+pub(crate) mod batch_row;
+pub(crate) mod damaged;
+pub(crate) mod progress;
+pub(crate) mod small_tables;
+
+/// The origin of batches whose real origin cannot be read.
+pub(crate) const UNKNOWN_ORIGIN: &str = "unknown";

@@ -1,0 +1,94 @@
+//! Copies a `batch` row column by column, so that a corrupt value in an unused column does not lose the batch.
+
+use forwarder::{Epoch, Period};
+use rusqlite::types::Value;
+use rusqlite::{Connection, OptionalExtension};
+
+use crate::ids::{BatchId, LinkId};
+
+/// The number of columns in the `batch` table, followed by the indices of two of them.
+const COLUMNS: usize = 17;
+const QUEUE_AT: usize = 1;
+const IDENTITY_AT: usize = 2;
+
+/// The row of a batch in the corrupt file.
+pub(crate) struct Row {
+    pub(crate) id: BatchId,
+    pub(crate) columns: Vec<Value>,
+    pub(crate) identity: Identity,
+    pub(crate) seq: u64,
+    /// The batch's original sequence number, if this node renumbered it.
+    pub(crate) part_of: Option<String>,
+    /// `None` if it cannot be read.
+    pub(crate) queue: Option<i64>,
+    /// The block that stores its content.
+    pub(crate) block: Option<BatchId>,
+    pub(crate) lines: i64,
+    pub(crate) stored_bytes: i64,
+    pub(crate) accepted_at: Period,
+}
+
+/// The source of a batch's origin and epoch.
+#[derive(Clone, Copy)]
+pub(crate) enum Identity {
+    /// A row of the table `identity` in the corrupt file.
+    Stored(i64),
+    /// The batch gets a new sequence number in this epoch.
+    New(Epoch),
+}
+
+/// The columns that locate and verify the body of a batch.
+pub(crate) struct BodyColumns {
+    pub(crate) checksum: u32,
+    pub(crate) inline: Option<Vec<u8>>,
+}
+
+impl Row {
+    /// Reads the row of batch `id`; `None` if there is none.
+    pub(crate) fn read(
+        from: &Connection,
+        id: BatchId,
+    ) -> Result<Option<(Self, BodyColumns)>, rusqlite::Error> {
+        let mut batch = from.prepare_cached("SELECT * FROM batch WHERE id = ?1")?;
+        let read = batch.query_row([id], |row| {
+            let columns =
+                (0..row.as_ref().column_count()).map(|column| row.get(column)).collect::<Result<_, _>>()?;
+            let found = Self {
+                id,
+                columns,
+                identity: Identity::Stored(row.get(IDENTITY_AT)?),
+                seq: row.get("seq")?,
+                part_of: row.get("part_of")?,
+                queue: row.get("queue")?,
+                // An earlier release has no such column.
+                block: row.get("block").unwrap_or_default(),
+                lines: row.get("lines")?,
+                stored_bytes: row.get("stored_bytes")?,
+                accepted_at: Period::from_ms(row.get("accepted_first_ms")?, row.get("accepted_last_ms")?),
+            };
+            Ok((
+                found,
+                BodyColumns { checksum: row.get("checksum")?, inline: row.get("inline").unwrap_or_default() },
+            ))
+        });
+        read.optional()
+    }
+
+    /// Replaces an unreadable queue with the queue of `link`.
+    pub(crate) fn use_queue_of(&mut self, tx: &Connection, link: LinkId) -> Result<(), rusqlite::Error> {
+        let sql = "SELECT coalesce(min(queue.id), 1) FROM link JOIN queue ON queue.name = link.queue WHERE link.id = ?1";
+        self.columns[QUEUE_AT] = tx.prepare_cached(sql)?.query_row([link], |row| row.get(0))?;
+        Ok(())
+    }
+
+    /// Inserts the row, without an inline body. `identity` refers to the new file.
+    pub(crate) fn insert(&mut self, tx: &Connection, identity: i64) -> Result<(), rusqlite::Error> {
+        self.columns[IDENTITY_AT] = Value::Integer(identity);
+        self.columns.resize(COLUMNS, Value::Null);
+        self.columns[COLUMNS - 2..].clone_from_slice(&[self.block.map(|block| block.0).into(), Value::Null]);
+        let places = ["?"; COLUMNS].join(", ");
+        tx.prepare_cached(&format!("INSERT INTO batch VALUES ({places})"))?
+            .execute(rusqlite::params_from_iter(&self.columns))?;
+        Ok(())
+    }
+}

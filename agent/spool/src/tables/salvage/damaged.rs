@@ -1,0 +1,105 @@
+//! Reads from a corrupt file. Each query touches as few pages as possible.
+
+use std::sync::Arc;
+
+use forwarder::Epoch;
+use rusqlite::{Connection, OptionalExtension, params};
+
+use crate::ids::DeliveryState::{self, Aside, Waiting};
+use crate::ids::{BatchId, LinkId};
+use crate::tables::sql::sql;
+
+/// Reads the schema page.
+pub(crate) fn probe(from: &Connection) -> Result<(), rusqlite::Error> {
+    from.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))
+}
+
+/// Whether every page of `batch` is readable.
+pub(crate) fn has_all_batch_rows(from: &Connection) -> bool {
+    from.query_row("SELECT total(lines) FROM batch", [], |_| Ok(())).is_ok()
+}
+
+/// Whether one of `links` has batch `id` in `state`.
+pub(crate) fn has_delivery(
+    from: &Connection,
+    links: &[LinkId],
+    state: DeliveryState,
+    id: BatchId,
+) -> Result<bool, rusqlite::Error> {
+    let sql = "SELECT 1 FROM delivery WHERE link = ?1 AND state = ?2 AND batch = ?3";
+    let mut delivery = from.prepare_cached(sql)?;
+    let mut found = links.iter().map(|link| delivery.exists(params![link, state, id]));
+    found.try_fold(false, |any, found| Ok(any || found?))
+}
+
+/// The unverified body of batch `id`, if it is readable.
+pub(crate) fn read_body(from: &Connection, id: BatchId) -> Option<Vec<u8>> {
+    from.prepare_cached("SELECT bytes FROM body WHERE id = ?1").ok()?.query_row([id], |row| row.get(0)).ok()
+}
+
+/// Reads a row of `identity`, falling back to the table's covering index.
+pub(crate) fn read_identity(from: &Connection, id: i64) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
+    let read = |sql| from.prepare_cached(sql)?.query_row([id], |row| Ok((row.get(0)?, Epoch(row.get(1)?))));
+    read("SELECT origin, epoch FROM identity WHERE id = ?1").or_else(|_| {
+        read("SELECT origin, epoch FROM identity INDEXED BY sqlite_autoindex_identity_1 WHERE id = ?1")
+    })
+}
+
+/// The link, the state and the reason of a delivery.
+pub(crate) type DeliveryRow = (LinkId, DeliveryState, Option<String>);
+
+/// The delivery of batch `id` over `link`, if it is queued or set aside.
+pub(crate) fn read_delivery(
+    from: &Connection,
+    link: LinkId,
+    id: BatchId,
+) -> Result<Option<DeliveryRow>, rusqlite::Error> {
+    let mut statement =
+        from.prepare_cached("SELECT reason FROM delivery WHERE link = ?1 AND state = ?2 AND batch = ?3")?;
+    for state in [Waiting, Aside] {
+        if let Some(reason) = statement.query_row(params![link, state, id], |row| row.get(0)).optional()? {
+            return Ok(Some((link, state, reason)));
+        }
+    }
+    Ok(None)
+}
+
+/// A table that contains batch ids.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum IdTable {
+    Batches,
+    Bodies,
+    /// Needs one primary key lookup per link and state.
+    Deliveries,
+}
+
+/// The id that follows `after` in `table`. A corrupt page may yield a lower id.
+pub(crate) fn next_id(
+    from: &Connection,
+    table: IdTable,
+    after: BatchId,
+) -> Result<Option<BatchId>, rusqlite::Error> {
+    let of_deliveries = sql!(
+        "SELECT min((SELECT min(batch) FROM delivery WHERE link = link.id AND state = column1 AND batch > ?1))
+         FROM " ALL_STATES " CROSS JOIN link"
+    );
+    let sql = match table {
+        IdTable::Batches => "SELECT id FROM batch WHERE id > ?1 ORDER BY id LIMIT 1",
+        IdTable::Bodies => "SELECT id FROM body WHERE id > ?1 ORDER BY id LIMIT 1",
+        IdTable::Deliveries => of_deliveries,
+    };
+    Ok(from.prepare_cached(sql)?.query_row([after], |row| row.get(0)).optional()?.flatten())
+}
+
+/// The highest batch id, as far as it can be read.
+pub(crate) fn last_id(from: &Connection) -> Option<BatchId> {
+    let of_deliveries = sql!(
+        "SELECT max((SELECT max(batch) FROM delivery WHERE link = link.id AND state = column1))
+         FROM " ALL_STATES " CROSS JOIN link"
+    );
+    let last = |sql| {
+        let last = from.query_row(sql, [], |row| row.get(0)).ok();
+        last.map(|last: Option<BatchId>| last.unwrap_or(BatchId::NONE))
+    };
+    last("SELECT max(id) FROM batch").or_else(|| last(of_deliveries)).max(last("SELECT max(id) FROM body"))
+}

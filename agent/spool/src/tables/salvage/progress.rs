@@ -1,0 +1,88 @@
+//! The `salvage` table: the corrupt files that are being copied into this file.
+
+use forwarder::{Epoch, Period};
+use rusqlite::{Connection, Row, params};
+
+use crate::ids::BatchId;
+use crate::sqlite;
+
+/// The result of a salvage.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Salvaged {
+    pub(crate) batches: u64,
+    pub(crate) lines: u64,
+    /// Batches that were found but have a corrupt row or body.
+    pub(crate) unreadable_batches: u64,
+    /// Lost lines, summed over all links.
+    pub(crate) lost_lines: i64,
+    /// When the first and the last of the copied lines were accepted.
+    pub(crate) accepted_at: Option<Period>,
+}
+
+impl Salvaged {
+    pub(crate) fn accept(&mut self, at: Period) {
+        self.accepted_at = Some(self.accepted_at.unwrap_or(at).join(at));
+    }
+}
+
+/// A salvage that has not finished.
+pub(crate) struct Unfinished {
+    /// The name of the corrupt file.
+    pub(crate) name: String,
+    /// Batches up to this one are done.
+    pub(crate) after: BatchId,
+    /// An upper bound on the batch ids.
+    pub(crate) last: BatchId,
+    pub(crate) epoch: Epoch,
+}
+
+/// Records that the batches up to `last` are to be copied from the file `name`.
+pub(crate) fn insert(tx: &Connection, name: &str, last: BatchId) -> Result<(), rusqlite::Error> {
+    let sql = "INSERT INTO salvage (file, last, epoch) VALUES (?1, ?2, randomblob(16))";
+    tx.execute(sql, (name, last)).map(drop)
+}
+
+/// The unfinished salvages, oldest first.
+pub(crate) fn unfinished(db: &Connection) -> Result<Vec<Unfinished>, rusqlite::Error> {
+    let mut rows = db.prepare("SELECT file, after, last, epoch FROM salvage ORDER BY rowid")?;
+    let read = |row: &Row<'_>| {
+        Ok(Unfinished { name: row.get(0)?, after: row.get(1)?, last: row.get(2)?, epoch: Epoch(row.get(3)?) })
+    };
+    rows.query_map([], read)?.collect()
+}
+
+/// Whether any salvage is unfinished.
+pub(crate) fn any(db: &Connection) -> Result<bool, rusqlite::Error> {
+    db.query_row("SELECT EXISTS (SELECT 1 FROM salvage)", [], |row| row.get(0))
+}
+
+pub(crate) fn delete(tx: &Connection, name: &str) -> Result<(), rusqlite::Error> {
+    tx.execute("DELETE FROM salvage WHERE file = ?1", [name]).map(drop)
+}
+
+/// Records a salvage's progress. Returns its totals so far.
+pub(crate) fn note(
+    tx: &Connection,
+    name: &str,
+    after: BatchId,
+    copied: Salvaged,
+) -> Result<Salvaged, rusqlite::Error> {
+    let sql = "UPDATE salvage SET after = ?2, batches = batches + ?3, lines = lines + ?4, unreadable = unreadable + ?5,
+            lost = lost + ?6,
+            first_ms = min(coalesce(first_ms, ?7), coalesce(?7, first_ms)),
+            last_ms = max(coalesce(last_ms, ?8), coalesce(?8, last_ms))
+        WHERE file = ?1 RETURNING batches, lines, unreadable, lost, first_ms, last_ms";
+    let Salvaged { batches, lines, unreadable_batches, lost_lines, accepted_at } = copied;
+    let (first, last) = accepted_at.map(|at| (at.first.0, at.last.0)).unzip();
+    let noted = params![name, after, batches, lines, unreadable_batches, lost_lines, first, last];
+    tx.query_row(sql, noted, |row| {
+        let accepted_at = sqlite::optional_period(row, 4)?;
+        let (batches, lines, unreadable_batches) = (row.get(0)?, row.get(1)?, row.get(2)?);
+        Ok(Salvaged { batches, lines, unreadable_batches, lost_lines: row.get(3)?, accepted_at })
+    })
+}
+
+/// The name under which the corrupt file is set aside, as recorded in its `replacement`.
+pub(crate) fn replaced_by(replacement: &Connection) -> Result<String, rusqlite::Error> {
+    replacement.query_row("SELECT file FROM salvage ORDER BY rowid DESC LIMIT 1", [], |row| row.get(0))
+}

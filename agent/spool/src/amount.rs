@@ -30,7 +30,7 @@ impl Amount {
     }
 
     /// The sum of both amounts.
-    pub fn plus(self, other: Self) -> Self {
+    pub(crate) fn plus(self, other: Self) -> Self {
         self.each(other, |one, other| one + other)
     }
 

@@ -352,7 +352,7 @@ impl ChangeProgress {
     }
 
     /// The affected batches per link. Fails if a replay stopped early.
-    pub fn into_touched(mut self) -> Result<Vec<Touched>, ChangeError> {
+    pub(crate) fn into_touched(mut self) -> Result<Vec<Touched>, ChangeError> {
         let Some((link, _)) = self.lists.pop() else { return Ok(self.touched) };
         if self.ring.is_none() {
             return Err(ChangeError::NoRoom {

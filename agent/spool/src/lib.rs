@@ -143,8 +143,8 @@ pub use tables::seen::Chunks;
 pub use tables::seen::Record;
 use tables::seen::SeenBatches;
 use tables::{losses, outages};
-use transaction::{DroppedWhileLeased, Postponed};
-pub use transaction::{InsertOutcome, SpoolTransaction};
+pub use transaction::SpoolTransaction;
+use transaction::{DroppedWhileLeased, InsertOutcome, Postponed};
 pub use unsent::{Unsent, Waiting};
 
 /// Approximate bytes written per transaction, excluding batch bodies: four pages in the WAL and the same pages in the
@@ -486,7 +486,7 @@ impl Spool {
     }
 
     /// Inserts or updates entries in the outage list. Returns false if the disk is full.
-    pub fn write_outages(&mut self, outages: &[Outage]) -> Result<bool, SpoolError> {
+    pub(crate) fn write_outages(&mut self, outages: &[Outage]) -> Result<bool, SpoolError> {
         if !self.may_write(Purpose::Bookkeeping) {
             return Ok(false);
         }

@@ -116,7 +116,7 @@ impl Spool {
     }
 
     /// Whether the spool has stopped accepting metrics, because of its limit or a full disk.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.budget.is_full()
     }
 

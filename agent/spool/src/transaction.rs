@@ -114,7 +114,7 @@ pub(super) type Postponed = (LinkIndex, RangeInclusive<BatchId>, Verdict);
 
 /// The outcome for a batch from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InsertOutcome {
+pub(crate) enum InsertOutcome {
     /// The spool stored it.
     New,
     /// The spool has accepted it before. It may be confirmed again.
@@ -216,7 +216,7 @@ impl<'a> SpoolTransaction<'a> {
 
     /// Appends a batch from another node, unless it is a duplicate. If only its sequence number was seen before, it is
     /// renumbered so that no later hop mistakes it for a duplicate.
-    pub fn take(&mut self, peer_batch: &PeerBatch) -> Result<InsertOutcome, rusqlite::Error> {
+    pub(crate) fn take(&mut self, peer_batch: &PeerBatch) -> Result<InsertOutcome, rusqlite::Error> {
         let PeerBatch { number, hops, content, accepted_at, .. } = peer_batch;
         let (record, earlier) = peer_batch.records(&self.config.node);
         let arrival =

@@ -102,7 +102,7 @@ impl SpoolLimits {
     }
 
     /// Bytes by which the backlog can grow before the spool blocks or drops.
-    pub fn free_bytes(&self, usage: Usage) -> u64 {
+    pub(crate) fn free_bytes(&self, usage: Usage) -> u64 {
         self.close_at_bytes.saturating_sub(self.needed_bytes(usage))
     }
 

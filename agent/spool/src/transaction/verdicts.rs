@@ -16,7 +16,7 @@ use crate::{Amount, RawBatch, Verdict};
 impl SpoolTransaction<'_> {
     /// Records that the next hop of `link` confirmed a batch. Call this before [`Self::settle`], which stamps held
     /// batches with this time.
-    pub fn note_confirmed(&self, link: LinkIndex, now: Wall) -> Result<(), rusqlite::Error> {
+    pub(crate) fn note_confirmed(&self, link: LinkIndex, now: Wall) -> Result<(), rusqlite::Error> {
         links::note_confirmed(self.tx, self.links[link].id, now)
     }
 

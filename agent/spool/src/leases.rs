@@ -45,6 +45,8 @@ const RETIRED: LinkIndex = LinkIndex(usize::MAX);
 /// leased again.
 #[derive(Debug)]
 pub(super) struct LinkLeases {
+    /// The link's name, for the log.
+    name: String,
     /// The link's index in the current configuration, or [`RETIRED`]. Set by the spool thread.
     index: AtomicUsize,
     /// The lane for newly committed batches.
@@ -61,7 +63,7 @@ pub(super) struct LinkLeases {
 impl LinkLeases {
     /// Creates the leases for a link with batches queued up to row `last_committed`. Rows after `border` are fresh.
     /// Without a border, the link keeps strict order.
-    pub(super) fn new(last_committed: BatchId, border: Option<BatchId>) -> Self {
+    pub(super) fn new(name: &str, last_committed: BatchId, border: Option<BatchId>) -> Self {
         let mut table = LeaseTable {
             border: border.unwrap_or(BatchId::MAX),
             cursors: [border.unwrap_or(BatchId::NONE), BatchId::NONE],
@@ -80,6 +82,7 @@ impl LinkLeases {
         };
         table.stop_passing(BatchId::FIRST, last_committed);
         Self {
+            name: name.to_owned(),
             index: AtomicUsize::new(0),
             newest_lane: if border.is_some() { Lane::Fresh } else { Lane::Backlog },
             table: Mutex::new(table),
@@ -101,7 +104,7 @@ impl LinkLeases {
     /// Ends all leases, because a reload removed the link or replaced its leases. Later responses are ignored.
     pub(super) fn retire(&self) {
         self.set_index(RETIRED);
-        *self.table.lock() = Self::new(BatchId::NONE, None).table.into_inner();
+        *self.table.lock() = Self::new(&self.name, BatchId::NONE, None).table.into_inner();
     }
 
     /// The lane for newly committed batches.
@@ -151,6 +154,8 @@ impl LinkLeases {
         let (first, ReadyBatch { rows, batch }) = table.ready[lane as usize].pop_first()?;
         table.passing.leaves(rows.last, lane == Lane::Fresh, Instant::now());
         table.out.insert(first, rows);
+        drop(table);
+        tracing::debug!(%first, last = %rows.last, link = self.name, ?lane, "batches leased");
         Some((key_of(first), batch))
     }
 
@@ -244,6 +249,7 @@ impl LinkLeases {
     /// Assigns the newly committed `rows` to the backlog lane, in which they arrived. Call this before
     /// [`LinkLeases::committed`].
     pub(super) fn came_late(&self, rows: &RangeInclusive<BatchId>) {
+        debug_assert!(!rows.is_empty(), "a late range has a row: {rows:?}");
         let mut table = self.table.lock();
         if *rows.start() <= table.border {
             return;
@@ -305,9 +311,12 @@ impl LinkLeases {
         let mut table = self.table.lock();
         let Some(rows) = table.out.remove(&first) else { return };
         table.stop_passing(first, self.last_committed());
-        if let Err(rows) = table.resting.back_off(key, rows, Instant::now()) {
+        let backoff = table.resting.back_off(key, rows, Instant::now()).is_ok();
+        if !backoff {
             table.give_back(first, rows);
         }
+        drop(table);
+        tracing::debug!(%first, last = %rows.last, link = self.name, backoff, "lease released");
         self.wake();
     }
 
@@ -366,6 +375,7 @@ impl LinkLeases {
     /// Marks the set-aside `row` as leased again.
     pub(super) fn lease_again(&self, row: BatchId) {
         let mut table = self.table.lock();
+        debug_assert!(!table.is_out(row), "a batch in flight is not retried: {row}");
         table.out.insert(row, LeasedRows { last: row, lane: Lane::Backlog });
         table.retried.insert(row);
     }
@@ -496,6 +506,11 @@ impl LinkLeases {
     /// Records the leases created from `span`. `leased` must contain all of them.
     pub(super) fn leased(&self, span: &Span, leased: &[LeasedBatch]) {
         let mut table = self.table.lock();
+        // A corrupt page may yield ids outside the span, so those prove nothing.
+        debug_assert!(
+            !leased.iter().any(|it| span.rows.contains(&it.first) && table.out.contains_key(&it.first)),
+            "a batch in flight is not leased again: {span:?}"
+        );
         for leased in leased {
             table.out.insert(leased.first, LeasedRows { last: leased.last, lane: span.lane });
         }
@@ -563,6 +578,8 @@ impl LeaseOwner for LinkLeases {
         if let Some(rows) = table.out.remove(&first) {
             table.stop_passing(first, self.last_committed());
             table.give_back(first, rows);
+            drop(table);
+            tracing::debug!(%first, last = %rows.last, link = self.name, backoff = false, "lease released");
             self.wake();
         }
     }

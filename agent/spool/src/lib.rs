@@ -42,6 +42,9 @@
 //! batches in slices while the agent keeps running. If the file is deleted, the agent recreates it. Any WAL found at
 //! startup is rewritten to disk, because an earlier fsync may have failed (`file/durable.rs`).
 //!
+//! **Logging.** `PACKETBOAT_LOG=spool=debug` logs each step of a batch under its [`BatchId`]: `batch=7`, or
+//! `first=7 last=9` for a range. Changes are logged before their commit. If it fails, `transaction rolled back` follows.
+//!
 //! Only this crate uses rusqlite, and its SQL is in `tables` and `sqlite`. It contains no socket or protocol code.
 
 mod amount;
@@ -399,9 +402,10 @@ impl Spool {
         let mut transaction =
             SpoolTransaction::new(&tx, &self.config, &self.links, &mut self.records, dropped, pinned, recent);
         transaction.is_space_low = self.budget.is_low(0);
-        let done = work(&mut transaction)?;
-        let mut written = transaction.finish()?;
-        tx.commit()?;
+        let log_rollback = |error: &rusqlite::Error| tracing::debug!(%error, "transaction rolled back");
+        let done = work(&mut transaction).inspect_err(log_rollback)?;
+        let mut written = transaction.finish().inspect_err(log_rollback)?;
+        tx.commit().inspect_err(log_rollback)?;
         self.maintenance.was_used = true;
         self.records.next_id = written.next_id;
         self.records.next_seqs.clone_from(&written.next_seqs);

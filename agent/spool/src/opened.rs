@@ -92,7 +92,7 @@ impl OpenedSpool {
             reasons.iter().for_each(|reason| retries.set_aside(reason, Instant::now()));
             // Everything that is already queued at startup is backlog.
             let border = link.fresh_first.then_some(last_id);
-            let leases = Arc::new(LinkLeases::new(last_waiting, border));
+            let leases = Arc::new(LinkLeases::new(&link.name, last_waiting, border));
             leases.set_index(index);
             links.push(SpoolLink { id, leases, retries });
         }

@@ -26,6 +26,7 @@ mod full;
 mod hold;
 mod lanes;
 mod links;
+mod logging;
 mod losses;
 mod migration;
 mod model;
@@ -49,9 +50,15 @@ pub(crate) fn ids(rows: RangeInclusive<i64>) -> RangeInclusive<BatchId> {
 
 /// The result of `work`, and the lines that it logs.
 fn with_log<T>(work: impl FnOnce() -> T) -> (T, String) {
+    with_log_at(tracing::Level::INFO, work)
+}
+
+fn with_log_at<T>(level: tracing::Level, work: impl FnOnce() -> T) -> (T, String) {
+    // With a single subscriber, tracing would let a parallel test that logs nothing disable an event for all threads.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let log = tempfile::NamedTempFile::new().unwrap();
     let logging = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false);
-    let result = tracing::subscriber::with_default(logging.finish(), work);
+    let result = tracing::subscriber::with_default(logging.with_max_level(level).finish(), work);
     (result, std::fs::read_to_string(log.path()).unwrap())
 }
 

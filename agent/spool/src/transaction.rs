@@ -29,7 +29,9 @@ use crate::tables::names::{Names, OriginEpoch};
 use crate::tables::seen::{Arrival, Record};
 use crate::tables::segments;
 use crate::tables::tally::{Account, Tallies};
-use crate::{Amount, DropReason, PeerBatch, Records, Sealed, SpoolConfig, SpoolLink, StoredAs, Verdict};
+use crate::{
+    Amount, DropReason, Number, PeerBatch, Records, Sealed, SpoolConfig, SpoolLink, StoredAs, Verdict,
+};
 use ends::BatchEnds;
 use ring::Joined;
 
@@ -152,6 +154,8 @@ impl<'a> SpoolTransaction<'a> {
         pinned: Range<BatchId>,
         recent: Option<Vec<RecentBatch>>,
     ) -> Self {
+        debug_assert_eq!(links.len(), config.links.len(), "a link index is valid in both lists");
+        debug_assert_eq!(records.next_seqs.len(), records.names.own.len(), "each sequence has an epoch");
         let written = Written {
             next_id: records.next_id,
             next_seqs: records.next_seqs.clone(),
@@ -181,6 +185,7 @@ impl<'a> SpoolTransaction<'a> {
     /// Appends the joined batches, deletes empty blocks, and writes the tallies and sequence number records. The caller
     /// commits.
     pub(super) fn finish(mut self) -> Result<Written, rusqlite::Error> {
+        debug_assert!(self.delivered.is_empty(), "delivered batches are released before the commit");
         self.append_joined()?;
         for (&block, &bytes) in &self.thinned {
             let is_gone = segments::delete_if_empty(self.tx, block)?;
@@ -222,6 +227,7 @@ impl<'a> SpoolTransaction<'a> {
         let arrival =
             self.records.seen.enter(self.tx, [&record, &earlier], number, *content, *accepted_at)?;
         if arrival == Arrival::Duplicate {
+            tracing::debug!(number = number.shown(), from = &*peer_batch.sent_by, "duplicate batch ignored");
             return Ok(InsertOutcome::Duplicate);
         }
         self.join_in(peer_batch.lane)?;
@@ -236,6 +242,7 @@ impl<'a> SpoolTransaction<'a> {
             }
             _ => {
                 self.ends.add(Record::Renumbered, number.epoch, [number.seq]);
+                tracing::debug!(number = number.shown(), from = &*peer_batch.sent_by, "batch renumbered");
                 let part_of = number.to_string();
                 for sealed in peer_batch.sealed() {
                     if sealed.is_to_be_joined {
@@ -335,6 +342,13 @@ impl<'a> SpoolTransaction<'a> {
         };
         let queue = self.records.names.queues[self.config.link_sets[sealed.link_set].queue];
         batches::insert(self.tx, id, queue, &label, sealed, is_inline)?;
+        tracing::debug!(
+            batch = %id,
+            number = Number { origin: Arc::clone(&label.origin), epoch: label.epoch, seq: label.seq }.shown(),
+            lines = sealed.lines,
+            links = ?Vec::from_iter(links.iter().map(|&link| &self.config.links[link].name)),
+            "batch appended"
+        );
         let amount = sealed.amount();
         self.written.appended_bytes += (sealed.body.len() as u64).next_multiple_of(PAGE_BYTES);
         for &link in links {
@@ -408,9 +422,9 @@ impl<'a> SpoolTransaction<'a> {
         state: DeliveryState,
         id: BatchId,
     ) -> Result<(), rusqlite::Error> {
-        if let Some(Counted { origin, amount, .. }) = self.withdraw(from, state, id)?
-            && !deliveries::is_needed_by(self.tx, to, id)?
-        {
+        let Some(Counted { origin, amount, .. }) = self.withdraw(from, state, id)? else { return Ok(()) };
+        tracing::debug!(batch = %id, link = self.link_name(from), to = self.link_name(to), "batch moved");
+        if !deliveries::is_needed_by(self.tx, to, id)? {
             self.end_hold(to, id)?;
             self.add_to_backlog(to, id, &origin, amount, None)?;
         }
@@ -432,6 +446,11 @@ impl<'a> SpoolTransaction<'a> {
             self.tallies.add(link, &counted.origin, account, Amount::default().minus(counted.amount));
         }
         Ok(Some(counted))
+    }
+
+    /// The name of a link for the log. `None` if the link is no longer in the topology.
+    fn link_name(&self, link: LinkId) -> Option<&str> {
+        Some(&self.config.links[SpoolLink::index_of(self.links, link)?].name)
     }
 
     /// Prevents `link` from sending batch `id`, even from memory. Returns false if it is already in flight.

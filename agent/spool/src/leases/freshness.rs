@@ -23,6 +23,7 @@ pub(crate) struct Freshness(VecDeque<(Instant, BatchId)>);
 impl Freshness {
     /// Samples the newest row id. Call this about once per second.
     pub(crate) fn note(&mut self, last_row: BatchId, now: Instant) {
+        debug_assert!(self.0.back().is_none_or(|&(_, row)| row <= last_row), "batch ids are not reused");
         self.0.push_back((now, last_row));
         while self.0.get(1).is_some_and(|&(at, _)| now >= at + LAST_FRESH_FOR) {
             self.0.pop_front();

@@ -47,6 +47,7 @@ impl RecentBatches {
     /// can use the cache for the new batches.
     pub(crate) fn prepare(&mut self, links: &[SpoolLink], next: BatchId) -> bool {
         if self.batches.is_empty() {
+            debug_assert_eq!(self.bytes, 0, "an empty cache has no weight");
             self.first = next;
         }
         links.iter().for_each(|link| link.leases.skip_to(next));
@@ -60,6 +61,10 @@ impl RecentBatches {
             *self = Self::default();
             return;
         };
+        debug_assert!(
+            self.batches.back().into_iter().chain(&recent).is_sorted_by(|one, next| one.id.next() == next.id),
+            "the cached ids are consecutive"
+        );
         self.bytes += recent.iter().map(RecentBatch::bytes).sum::<usize>();
         self.batches.extend(recent);
         while self.bytes > BYTES_MAX {

@@ -7,7 +7,7 @@ use super::*;
 /// One batch in the lease may be causing the failure. It must not keep the others in backoff forever.
 #[tokio::test(start_paused = true)]
 async fn batches_that_backed_off_together_are_retried_separately() {
-    let leases = LinkLeases::new(BatchId(3), None);
+    let leases = LinkLeases::new("eu", BatchId(3), None);
     leases.set_backoff_policy(BackoffPolicy::LINK);
     leases.table.lock().out.insert(BatchId(1), LeasedRows { last: BatchId(3), lane: Lane::Backlog });
     leases.table.lock().cursors = [BatchId(0), BatchId(3)];
@@ -25,7 +25,7 @@ async fn batches_that_backed_off_together_are_retried_separately() {
 /// The fresh lane releases the batches that have aged, which may be 100,000 single-line batches.
 #[test]
 fn a_span_leaves_out_the_leases_behind_it() {
-    let leases = LinkLeases::new(BatchId(1000), Some(BatchId(1000)));
+    let leases = LinkLeases::new("eu", BatchId(1000), Some(BatchId(1000)));
     let alone = |row| LeasedRows { last: row, lane: Lane::Fresh };
     BatchId::each(&(BatchId(4)..=BatchId(1000)))
         .for_each(|row| leases.table.lock().give_back(row, alone(row)));

@@ -29,6 +29,7 @@ impl SpoolTransaction<'_> {
             // Zero the checksum to make space for the block id. A row that grew would split its page.
             self.store((id, &states), share.max(1), 0, Some(reader.block))?;
             bodies::delete(self.tx, id)?;
+            tracing::debug!(batch = %id, block = %reader.block, "batch compacted");
         }
         // Insert the segment last, so that it reuses the pages freed by the bodies.
         segments::insert(self.tx, reader.block, reader.segments - 1, segment)
@@ -40,6 +41,7 @@ impl SpoolTransaction<'_> {
             let Some(body) = self.records.readers.other.of_batch(self.tx, id)? else { continue };
             bodies::insert(self.tx, id, &body.bytes)?;
             self.store((id, &[Waiting, Aside, Held]), body.bytes.len() as u64, crc32c(&body.bytes), None)?;
+            tracing::debug!(batch = %id, %block, "batch expanded");
         }
         self.thinned.entry(block).or_default();
         Ok(())

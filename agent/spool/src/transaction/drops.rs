@@ -109,6 +109,7 @@ impl SpoolTransaction<'_> {
                 let Dropped { origin, amount, .. } = &dropped;
                 self.tallies.transfer(link, origin, Account::of(state), Account::Dropped(reason), *amount);
                 losses::add(self.tx, link, &dropped)?;
+                tracing::debug!(batch = %id, link = self.link_name(link), %reason, "batch dropped");
                 if !self.recall(link, id) {
                     self.written.dropped.insert((link, id), dropped);
                 }
@@ -175,6 +176,7 @@ impl SpoolTransaction<'_> {
             let Dropped { origin, reason, amount, .. } = dropped;
             self.tallies.transfer(link, origin, Account::Dropped(*reason), Account::Delivered, *amount);
             losses::take_back(self.tx, link, dropped)?;
+            tracing::debug!(batch = %id, link = self.link_name(link), "dropped batch was delivered");
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use crate::tables::names::{self, Names, OriginEpoch};
 use crate::tables::seen::Record;
 use crate::tables::tally::Account;
 use crate::tables::{deliveries, links};
-use crate::{Amount, DropReason, RawBatch, Records};
+use crate::{Amount, DropReason, Number, RawBatch, Records};
 
 /// The sequence numbers for one replay over one link. They use a separate epoch, so that other next hops see no gaps.
 #[derive(Debug, Clone, Copy)]
@@ -72,6 +72,12 @@ impl SpoolTransaction<'_> {
         let (origin, identity, seq) = self.take_number(numbers)?;
         batches::renumber(self.tx, id, identity, seq, now)?;
         self.add_to_backlog(link_id, id, &origin, amount, Some(REPLAYED))?;
+        tracing::debug!(
+            batch = %id,
+            link = self.config.links[link].name,
+            number = Number { origin, epoch: numbers.epoch, seq }.shown(),
+            "batch replayed"
+        );
         Ok(Replayed { lines: amount.lines.unsigned_abs(), is_in_place: true })
     }
 
@@ -103,6 +109,7 @@ impl SpoolTransaction<'_> {
         let copy = self.written.next_id;
         self.written.late.push(copy..=copy);
         self.append_for(&[link], &sealed, RowLabel { identity, origin, epoch, seq, hops, part_of, lane })?;
+        tracing::debug!(batch = %id, link = self.config.links[link].name, %copy, "batch replayed");
         let link_id = self.links[link].id;
         match pattern {
             Some(pattern) => {
@@ -152,6 +159,7 @@ impl SpoolTransaction<'_> {
         {
             let held = self.end_hold(oldest.link, oldest.batch)?;
             evicted = evicted.plus(held.map(|held| held.amount).unwrap_or_default());
+            tracing::debug!(batch = %oldest.batch, link = self.link_name(oldest.link), "held batch evicted");
             self.release(&[oldest.batch])?;
         }
         Ok(evicted)

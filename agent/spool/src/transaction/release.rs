@@ -7,6 +7,7 @@ use crate::tables::{batches, deliveries, segments};
 impl SpoolTransaction<'_> {
     /// Deletes the batches in `ids` that have no delivery. `ids` must be in ascending order.
     pub(super) fn release(&mut self, ids: &[BatchId]) -> Result<(), rusqlite::Error> {
+        debug_assert!(ids.is_sorted_by(|one, next| one < next), "ids ascend: {ids:?}");
         // The batches of different shards are interleaved. Reading all their deliveries is cheaper than one query per
         // batch.
         let apart_max = (self.links.len() as u64).max(1);
@@ -26,6 +27,7 @@ impl SpoolTransaction<'_> {
             let lost = self.thinned.entry(block).or_default();
             *lost = lost.saturating_add(bytes);
         }
+        tracing::debug!(%first, %last, "batches deleted");
         batches::delete(self.tx, first, last)
     }
 }

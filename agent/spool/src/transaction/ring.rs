@@ -83,6 +83,7 @@ impl SpoolTransaction<'_> {
             };
             if let Some(Counted { epoch, seqs, .. }) = self.withdraw(from, state, id)? {
                 self.ends.add(Record::Renumbered, epoch, seqs);
+                tracing::debug!(batch = %id, link = self.link_name(from), "batch moved into a ring");
             }
             let mut wanted: Shards = 0;
             for (shard, &link) in shards.iter().enumerate() {

@@ -104,6 +104,7 @@ impl SpoolTransaction<'_> {
                 self.ends.add_accepted(record, epoch, seqs, Period::at(earliest));
             }
         }
+        let (name, first, last) = (&self.config.links[link].name, rows.start(), rows.end());
         match refusal {
             None => {
                 if state == Aside {
@@ -113,11 +114,16 @@ impl SpoolTransaction<'_> {
                 }
                 self.delivered.extend(BatchId::each(rows));
                 let end = if holds { held::add } else { deliveries::delete_range };
-                end(self.tx, link_id, state, rows)
+                let settled = end(self.tx, link_id, state, rows)?;
+                if settled > 0 {
+                    tracing::debug!(%first, %last, link = name, held = holds, "batches delivered");
+                }
+                Ok(settled)
             }
             Some(reason) => {
                 let settled = set_aside::add(self.tx, link_id, state, rows, reason)?;
                 if settled > 0 {
+                    tracing::debug!(%first, %last, link = name, reason, "batches set aside");
                     self.written.asides.push((link, AsideChange::SetAside(reason.to_owned())));
                 }
                 Ok(settled)

@@ -268,7 +268,7 @@ impl Spool {
     /// Truncates a WAL that grew beyond its normal size while another process was reading the file. The WAL counts as
     /// used space. Usually the next commit truncates it, but there is no next commit if the WAL fills the spool and
     /// there is nothing to confirm.
-    fn cut_log(&mut self) -> Result<(), SpoolError> {
+    pub(crate) fn cut_log(&mut self) -> Result<(), SpoolError> {
         // Do not wait for a reader. The next tick retries.
         self.db.busy_timeout(Duration::ZERO)?;
         let cut = checkpoint(&self.db, "TRUNCATE");

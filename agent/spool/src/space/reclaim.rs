@@ -59,13 +59,11 @@ impl Spool {
         if self.config.is_from_file || link_excess.is_none() && !self.budget.is_low(wanted_bytes) {
             return Ok(None);
         }
-        let can_compact = self.hurry_compaction();
         // One large commit also leaves a long WAL. Only a WAL that cannot be truncated indicates a reader.
-        let is_log_long = self.budget.is_log_long() || self.budget.limits.is_full_of_log(self.budget.usage);
-        if can_compact && is_log_long && self.budget.may_drop && !self.budget.is_disk_full {
+        if self.budget.is_log_long() && self.budget.may_drop && !self.budget.is_disk_full {
             self.cut_log()?;
         }
-        let compaction = if !can_compact {
+        let compaction = if !self.hurry_compaction() {
             Compaction::Exhausted
         } else if self.may_write(Purpose::Rewrite) {
             Compaction::Ready

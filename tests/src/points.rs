@@ -47,6 +47,11 @@ impl Points {
         }
     }
 
+    /// As [`Points::bulky`], but no name repeats, so compaction frees no space.
+    pub fn incompressible(prefix: &str, count: usize) -> Self {
+        Self::bulky(prefix, count, count)
+    }
+
     /// The number of points.
     pub fn count(&self) -> usize {
         self.count

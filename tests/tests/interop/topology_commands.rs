@@ -151,7 +151,7 @@ fn a_plan_tells_how_much_a_smaller_limit_drops() {
         (text("", "max_size: 16MiB"), text("max_size: 16MiB, when_full: drop_oldest,", ""));
     assert!(plan(&of_link).contains("run this on the node's host to see metric counts"));
     let mut agent = edge.start(&file, &scratch);
-    let points = Points::bulky("plan", 100, LINES);
+    let points = Points::incompressible("plan", LINES);
     plaintext(edge.graphite(), &points, points.all()).unwrap();
 
     let said = plan(&text("", "max_age: 1h"));

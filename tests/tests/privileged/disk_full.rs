@@ -17,9 +17,11 @@ use tests::disk::Disk;
 use tests::edge::QUEUE;
 use tests::load::plaintext;
 use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
-use tests::packetboat::{Packetboat, command};
+use tests::packetboat::{Packetboat, binary, command};
 use tests::points::Points;
+use tests::process::Process;
 use tests::scratch::Scratch;
+use tests::sink::Sink;
 use tests::stomp::Stomp;
 use tests::wait::{until, when};
 
@@ -132,6 +134,44 @@ fn an_agent_survives_a_disk_that_another_process_keeps_full() {
     check(&fixture, &mut agent, &load);
 }
 
+/// The replicas need twice the space of the backlog, and more than the reserve.
+#[test]
+fn a_move_into_a_ring_waits_for_its_shards_on_a_full_disk() {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full-ring"));
+    let shards = [&fixture.sink, &Sink::alone()];
+    shards.iter().for_each(|shard| shard.proxy().leave());
+    let mut agent = fixture.agent(&fixture.topology(&spool_on(&disk)));
+    let points = Points::incompressible("ring", 36_000);
+    plaintext(fixture.graphite(), &points, points.all()).unwrap();
+    assert!(agent.terminate(LIMIT).success());
+
+    let [one, other] = shards.map(Sink::address);
+    let ring = format!(
+        "name: ring, graphite: {{ ring: ['{one}:a', '{other}:b'], replicas: 2, diverse_replicas: false }}"
+    );
+    let _agent = fixture.agent(&fixture.topology_with(&spool_on(&disk), &ring));
+    disk.fill();
+    disk.free(4 << 20);
+    let mut command = Process::command(binary());
+    command.args(["spool", "move", "--from", LINK, "--to", "ring", "--dir"]).arg(disk.path().join("spool"));
+    let log = fixture.scratch.path().join("move.log");
+    let _moving = Process::spawn("spool move", &mut command, &log);
+    let prints = |text: &str| {
+        until(4 * LIMIT, text, || {
+            let printed = std::fs::read_to_string(&log).unwrap();
+            when(printed.contains(text), printed)
+        })
+    };
+    prints("the rest will move as the shards drain");
+    shards.iter().for_each(|shard| shard.proxy().restore());
+    prints("done: 36,000 metrics");
+    for shard in shards {
+        until(LIMIT, "every line", || {
+            when(shard.ledger().distinct() == points.count(), shard.ledger().distinct())
+        });
+    }
+}
+
 /// Salvage copies a corrupt file into a new one. Only part of the copy fits on a full disk, so each part waits until
 /// the link has drained the previous one.
 #[test]
@@ -141,7 +181,7 @@ fn an_agent_salvages_a_damaged_file_on_a_full_disk() {
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&topology);
     // Three times the space that the reserve provides for the copy.
-    let points = Points::bulky("salvage", 500, 30_000);
+    let points = Points::incompressible("salvage", 30_000);
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
     assert!(agent.terminate(LIMIT).success());
 
@@ -204,7 +244,7 @@ fn a_limit_that_follows_the_disk_does_not_shrink_with_the_backlog() {
     let limit = |agent: &Packetboat| agent.status()["spool"]["limit_bytes"].as_u64().unwrap();
     let first = limit(&agent);
     assert!((DISK_MIB << 20) / 3 < first && first <= (DISK_MIB << 20) / 2, "{first}");
-    let points = Points::bulky("limit", 500, 15_000);
+    let points = Points::incompressible("limit", 15_000);
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
     assert!(agent.terminate(LIMIT).success());
     agent.restart();
@@ -367,7 +407,7 @@ fn an_agent_that_has_filled_its_disk_takes_metrics_again_as_it_drains() {
     let (disk, fixture) = (Disk::of_mib(32), AgentFixture::new("disk-own"));
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&fixture.topology(&spool_on(&disk).replace("64MiB", "200MiB")));
-    let points = Points::bulky("own", 500, 40_000);
+    let points = Points::incompressible("own", 40_000);
     let stopped = AtomicBool::new(false);
     let taken = std::thread::scope(|scope| {
         // The agent either rejects the last part or applies backpressure.

@@ -204,7 +204,7 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
     mesh.tells("wrong passcode", EDGE, ["link far: down", "edge.passcode", "PacketboatLinkDown"]);
     mesh.broker.control(&["set_vm_memory_high_watermark", "0.4"]);
 
-    mesh.send(EDGE, &Points::bulky("night", 500, 40_000));
+    mesh.send(EDGE, &Points::incompressible("night", 40_000));
     mesh.tells("limit dropping", EDGE, ["link far: lost", "max_size", "PacketboatLosesMetrics"]);
     // With two new links, neither takes over the backlog automatically.
     let renamed = "forward: [{ to: far, name: one }, { to: mq, name: two }]";

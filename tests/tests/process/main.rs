@@ -28,6 +28,7 @@ mod questions;
 mod reload;
 mod rules;
 mod series_code;
+mod space_budget;
 mod spool_full;
 mod steering;
 mod stomp_rules;

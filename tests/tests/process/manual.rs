@@ -169,7 +169,7 @@ fn only_the_table_of_versions_names_commits() {
 fn the_package_has_every_page_that_a_text_names() {
     const INSTALLED: &str = "/usr/share/doc/packetboat/";
     let mut search = Command::new("grep");
-    search.args(["-rhoE", &format!("{INSTALLED}[A-Za-z0-9_./-]+[a-z0-9]"), "deploy", "docs", "agent/src"]);
+    search.args(["-rhoE", &format!("{INSTALLED}[A-Za-z0-9_./-]+[a-z0-9]"), "deploy", "docs", "agent"]);
     let output = search.current_dir(ROOT).output().unwrap();
     let found = String::from_utf8(output.stdout).unwrap();
     let pages: BTreeSet<&str> = found.lines().filter_map(|path| path.strip_prefix(INSTALLED)).collect();

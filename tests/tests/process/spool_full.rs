@@ -36,7 +36,7 @@ fn a_full_spool_makes_tcp_clients_wait_and_counts_lost_datagrams() {
     let topology = fixture.topology(&spool(&fixture, "refuse"));
     fixture.sink.proxy().cut();
     let mut agent = fixture.agent(&topology);
-    let points = Points::bulky("refuse", 500, 2 * LINES_OF_A_FULL_SPOOL);
+    let points = Points::incompressible("refuse", 2 * LINES_OF_A_FULL_SPOOL);
 
     let mut session = std::thread::scope(|scope| {
         let producer = scope.spawn(|| plaintext(fixture.graphite(), &points, points.all()));
@@ -104,7 +104,7 @@ fn with_drop_oldest_all_producers_are_served_and_the_counters_balance() {
     // drop leased batches to make space for newer ones.
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&topology);
-    let points = Points::bulky("drop", 500, 3 * LINES_OF_A_FULL_SPOOL);
+    let points = Points::incompressible("drop", 3 * LINES_OF_A_FULL_SPOOL);
     for start in points.all().step_by(1000) {
         plaintext(fixture.graphite(), &points, start..start + 1000).unwrap();
         let spool = &agent.status()["spool"];
@@ -150,7 +150,7 @@ fn the_limit_that_status_names_for_a_dead_link_frees_the_healthy_one() {
         let text = std::fs::read_to_string(topology).unwrap().replace("{ LINKS }", &links);
         fixture.scratch.write("topology.yaml", &text)
     };
-    let points = Points::bulky("starved", 500, 5 * LINES_OF_A_FULL_SPOOL / 2);
+    let points = Points::incompressible("starved", 5 * LINES_OF_A_FULL_SPOOL / 2);
     std::thread::scope(|scope| {
         let mut agent = fixture.agent(&write(""));
         let producer = scope.spawn(|| plaintext(fixture.graphite(), &points, points.all()));
@@ -201,7 +201,7 @@ fn a_reader_of_the_spool_file_causes_refusals_and_no_drops() {
     let topology = fixture.topology(&spool(&fixture, "drop_oldest"));
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&topology);
-    let points = Points::bulky("reader", 500, LINES_OF_A_FULL_SPOOL / 4 * 3);
+    let points = Points::incompressible("reader", LINES_OF_A_FULL_SPOOL / 4 * 3);
     let reader = rusqlite::Connection::open(fixture.spool().join("spool.db")).unwrap();
     reader.execute_batch("BEGIN").unwrap();
     reader.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();

@@ -32,10 +32,10 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 /// Maximum attempts per request. A load balancer may route a retry to a healthy backend.
 const ATTEMPTS: usize = 3;
 const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// The minimum number of series to check, and the maximum number of requests to use, when verifying that the database
-/// stored a request whose response was lost.
+/// The minimum and maximum number of series to check when verifying that the database stored a request whose response
+/// was lost.
 const WITNESSES_MIN: usize = 8;
-const WITNESS_REQUESTS_MAX: usize = 256;
+const WITNESSES_MAX: usize = 256;
 
 /// A database client for one sender.
 #[derive(Clone)]
@@ -150,10 +150,9 @@ impl Client {
             by_series.entry(sample.series).or_default().push(sample);
         }
         let last = Vec::from_iter(by_series.values_mut().filter_map(Vec::pop));
-        let may_have_prefix = !self.memory.lock().resumed.contains(&self.sender.id);
-        let witnesses = witnesses(by_series.values(), may_have_prefix);
+        let witnesses = witnesses(by_series.values(), &self.memory.lock().resumed);
         // If no series has earlier samples, the database simply accepts the request again.
-        if !(1..=WITNESS_REQUESTS_MAX).contains(&witnesses.len()) {
+        if witnesses.is_empty() {
             return Ok(false);
         }
         for witness in witnesses {
@@ -314,11 +313,12 @@ impl Client {
 /// Chooses witnesses from the samples of each series, in the order in which to send them.
 ///
 /// The database stores the first witness that it does not have, and would then reject the earlier samples of that series
-/// for ever. The oldest samples therefore go first. If the database `may_have_prefix`, that is, only the first batches
-/// of the request, the witnesses advance one batch at a time.
+/// for ever. The oldest samples therefore go first. Unless a series has `resumed`, the database may have only
+/// the first batches of the request, so its witnesses advance one batch at a time. Returns none if too many series are
+/// needed.
 fn witnesses<'a>(
     series: impl Iterator<Item = &'a Vec<&'a Sample>>,
-    may_have_prefix: bool,
+    resumed: &foldhash::HashSet<u64>,
 ) -> Vec<&'a Sample> {
     let (mut oldest, mut steps, mut newest) = (Vec::new(), Vec::new(), Vec::new());
     let mut batches = HashSet::new();
@@ -328,9 +328,12 @@ fn witnesses<'a>(
             oldest.push(samples[0]);
             newest.push(samples[samples.len() - 1]);
         }
-        if may_have_prefix {
+        if !resumed.contains(&samples[0].series) {
             steps.extend(of_new_batches);
         }
+    }
+    if oldest.len() > WITNESSES_MAX {
+        return Vec::new();
     }
     steps.sort_by_key(|it| it.order());
     let mut chosen = HashSet::new();

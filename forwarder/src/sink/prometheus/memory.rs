@@ -47,8 +47,8 @@ pub(super) struct Known {
     gap: Duration,
     /// When the database last accepted samples, by tenant hash. `None` while it is rejecting the tenant.
     pub(super) tenants: HashMap<u64, Option<Instant>>,
-    /// The senders whose samples the database has accepted from this process. For any other sender, the database may
-    /// already have the first batches of a request from a process that was killed.
+    /// Some series in which the database has accepted a sample from this process. In any other series, it may already
+    /// have the first batches of a request from a process that was killed.
     pub(super) resumed: HashSet<u64>,
     /// The sender and end time of the last unsuccessful search.
     pub(super) fruitless: Option<(u64, Instant)>,

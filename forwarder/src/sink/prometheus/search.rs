@@ -192,7 +192,8 @@ impl Search {
         self.unconfirmed_suspects.clear();
         let mut known = self.client.memory.lock();
         known.tenants.insert(self.client.tenant(), Some(Instant::now()));
-        known.resumed.insert(self.client.sender.id);
+        // The lowest series is enough, because it is the first witness after a lost response.
+        known.resumed.extend(part.iter().filter(|it| it.kind != Kind::Note).map(|it| it.series).min());
         for sample in part.iter().filter(|it| it.kind != Kind::Note) {
             known.suspects.remove(&sample.series);
         }

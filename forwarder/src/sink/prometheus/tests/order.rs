@@ -175,11 +175,21 @@ async fn no_sample_is_skipped_after_a_restart() {
         let batches = Vec::from_iter((1..=40).map(|second| scrape(series, second)));
         database.send(&batches[..stored]).await;
         database.fixture.memory = LinkMemory::default();
+        database.send(&["unrelated 1 1\n".to_owned()]).await;
         let mut sink = database.fixture.open().await.unwrap();
         database.loses_answer.store(lost, Ordering::Relaxed);
         set_aside(&mut sink, &batches).await.unwrap();
-        assert_eq!(database.samples(), 40 * series, "{stored} batches stored, {lost} responses lost");
+        assert_eq!(database.samples(), 40 * series + 1, "{stored} batches stored, {lost} responses lost");
     }
+}
+
+#[tokio::test]
+async fn a_lost_response_to_hundreds_of_batches_sets_nothing_aside() {
+    let database = Database::new(Manner::Prometheus, 0).await;
+    let mut sink = database.fixture.open().await.unwrap();
+    database.loses_answer.store(1, Ordering::Relaxed);
+    let batches = Vec::from_iter((1..=300).map(|second| scrape(10, second)));
+    assert_eq!((set_aside(&mut sink, &batches).await.unwrap(), database.samples()), (Vec::new(), 3000));
 }
 
 #[test]

@@ -14,6 +14,7 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use topology::model::{PatternError, ShardLink};
 
+use crate::block::SEGMENTS_MAX;
 use crate::ids::DeliveryState::{self, Aside, Held, Waiting};
 use crate::ids::{BatchId, LinkId};
 use crate::space::Grant;
@@ -122,6 +123,9 @@ pub struct ChangeProgress {
     lists: Vec<(String, DeliveryState)>,
     /// The last batch processed in the current list.
     after: BatchId,
+    /// Slices spent on decoding toward a batch of the current list. The number is limited, because two concurrent changes
+    /// share a reader and undo each other's progress.
+    approach_slices: i64,
     /// The newest batch when the change started. Later batches are not affected.
     last: BatchId,
     touched: Vec<Touched>,
@@ -297,6 +301,7 @@ impl ChangeProgress {
             accepted_before: selection.accepted_before_ms.unwrap_or(Wall::MAX),
             lists,
             after: BatchId::NONE,
+            approach_slices: 0,
             last,
             touched: Vec::new(),
         })
@@ -341,6 +346,7 @@ impl ChangeProgress {
         self.after = slice.next.unwrap_or(BatchId::NONE);
         if slice.next.is_none() {
             self.lists.pop();
+            self.approach_slices = 0;
             self.replay.iter_mut().for_each(Replay::begin_list);
         }
         !self.lists.is_empty()
@@ -405,8 +411,10 @@ impl Spool {
         // The slice may start deep inside a block, and commits must not wait while all of that is decoded.
         if let Some(&FoundDelivery { batch, block: Some(block), .. }) = slice.selected.first()
             && progress.reads_lines()
+            && progress.approach_slices < SEGMENTS_MAX
             && !self.records.readers.other.approach(&self.db, block, batch)?
         {
+            progress.approach_slices += 1;
             return Ok(true);
         }
         let grant = match (&mut progress.replay, &mut progress.ring) {

@@ -410,7 +410,7 @@ impl Spool {
 
     /// Expands the first of `batches`, as far as one segment of `block` contains them.
     fn expand_a_slice(&mut self, block: BatchId, mut batches: VecDeque<BatchId>) -> Result<(), SpoolError> {
-        let reader = &mut self.records.readers.other;
+        let reader = &mut self.records.readers.expansion;
         if batches.front().map_or(Ok(true), |&first| reader.approach(&self.db, block, first))? {
             let count = batches.iter().skip(1).take_while(|&&id| reader.has_decoded(id)).count() + 1;
             let ids = Vec::from_iter(batches.drain(..count.min(batches.len())));

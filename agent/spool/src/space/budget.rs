@@ -19,8 +19,7 @@ pub(crate) struct SpaceBudget {
     pub(crate) is_disk_full: bool,
     /// Whether new metrics have arrived since the spool was last within its limit. Only they justify drops.
     pub(super) may_drop: bool,
-    /// Whether a move into a ring may use the headroom above the limit. That causes no drops, because the shards will
-    /// drain it.
+    /// Whether a move into a ring may exceed the limit by two slices. That causes no drops until the shards have drained.
     pub(crate) is_headroom_lent: bool,
     /// New file bytes per link that have not been checked against the link's own limit yet.
     pub(super) incoming: BTreeMap<LinkIndex, u64>,
@@ -171,17 +170,17 @@ impl SpaceBudget {
         let Self { limits, usage, .. } = *self;
         // Free a little more than necessary, so that not every commit is followed by another one.
         let slice = |bytes: u64| (bytes + limits.slice_bytes() / 32).min(limits.slice_bytes());
-        let lent_bytes = if self.is_headroom_lent { limits.margin_bytes() } else { 0 };
+        let lent_bytes = if self.is_headroom_lent { 2 * limits.slice_bytes() } else { 0 };
         let excess = self.excess_bytes().saturating_sub(lent_bytes);
         let set_aside_excess = limits.set_aside_excess_bytes(usage);
         if compaction == Compaction::Ready {
             Some(Reclaim::Compact)
+        } else if compaction == Compaction::Blocked {
+            None
         } else if can_evict && self.is_disk_full {
             Some(Reclaim::EvictHeld(limits.slice_bytes()))
         } else if can_evict && self.is_low(wanted_bytes) {
             Some(Reclaim::EvictHeld(slice(limits.soft_excess_bytes(self.usage_with(wanted_bytes)))))
-        } else if compaction == Compaction::Blocked {
-            None
         } else if let Some((limit, bytes)) = link_excess {
             Some(Reclaim::ShrinkLink(limit, bytes.min(limits.slice_bytes())))
         } else if set_aside_excess > 0 {

@@ -163,7 +163,7 @@ impl SpoolLimits {
     /// Whether an oversized WAL fills the remaining space. This happens only while another process is reading the file.
     pub(crate) fn is_full_of_log(&self, usage: Usage) -> bool {
         usage.wal_bytes > self.log_bytes()
-            && self.needed_bytes(usage).min(self.close_at_bytes) + usage.wal_bytes >= self.max_size_bytes
+            && self.counted_bytes(usage).min(self.close_at_bytes) + usage.wal_bytes >= self.max_size_bytes
     }
 
     /// Whether the spool has stopped accepting metrics.
@@ -236,6 +236,10 @@ mod tests {
             assert_eq!((limits.excess_bytes(usual), limits.is_full(usual)), (0, false));
             let long = usage(pages_bytes, limits.max_size_bytes - pages_bytes);
             assert_eq!((limits.excess_bytes(long), limits.is_full(long)), (0, true));
+            assert!(
+                limits.is_full(Usage { held_bytes: pages_bytes, ..long }),
+                "eviction frees no disk space"
+            );
             let lowered = usage(2 * limits.max_size_bytes, limits.log_bytes() + PAGE_BYTES);
             assert!(!limits.is_full_of_log(lowered), "an ordinary WAL after the limit was lowered");
             let over = usage(pages_bytes + 10, 0);

@@ -121,7 +121,8 @@ impl Spool {
                 self.budget.limit_backlog(link, max, self.backlog_bytes(link)?, IDLE_INCOMING_BYTES);
             }
         }
-        if self.budget.excess_bytes() == 0 && !self.links.iter().any(|link| link.leases.has_backlog()) {
+        let mut links = self.links.iter().zip(&self.config.links);
+        if !links.any(|(link, config)| config.ring.is_some() && link.leases.has_backlog()) {
             self.budget.is_headroom_lent = false;
         }
         Ok(())

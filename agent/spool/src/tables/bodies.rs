@@ -71,6 +71,8 @@ pub(crate) struct BodyReaders {
     lanes: HashMap<(LinkId, Lane, bool), BodyReader>,
     /// For set-aside batches, replays and maintenance.
     pub(crate) other: BodyReader,
+    /// For the block that is being expanded. It takes turns with a replay, and each would close the block of the other.
+    pub(crate) expansion: BodyReader,
 }
 
 impl BodyReaders {
@@ -91,20 +93,20 @@ impl BodyReaders {
 
     /// Memory used by the readers' series dictionaries.
     pub(crate) fn table_bytes(&self) -> usize {
-        let open = self.lanes.values().chain([&self.other]).flat_map(|reader| &reader.open);
+        let open = self.lanes.values().chain([&self.other, &self.expansion]).flat_map(|reader| &reader.open);
         open.map(|open| open.reader.table_bytes()).sum()
     }
 
     /// Closes `block` in all readers.
     pub(crate) fn forget(&mut self, block: BatchId) {
-        for reader in self.lanes.values_mut().chain([&mut self.other]) {
+        for reader in self.lanes.values_mut().chain([&mut self.other, &mut self.expansion]) {
             reader.open.retain(|open| open.reader.block != block);
         }
     }
 
     /// Closes idle blocks. Call this about once per second.
     pub(crate) fn tick(&mut self) {
-        for reader in self.lanes.values_mut().chain([&mut self.other]) {
+        for reader in self.lanes.values_mut().chain([&mut self.other, &mut self.expansion]) {
             reader.open.iter_mut().for_each(|open| open.idle_ticks += 1);
             reader.open.retain(|open| open.idle_ticks < IDLE_TICKS_MAX);
             reader.served.values_mut().for_each(|(_, idle_ticks)| *idle_ticks += 1);

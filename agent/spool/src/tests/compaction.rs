@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::change::{change, take_ready, verify};
 use super::faults::{noise, two_links};
-use super::hold::deliver;
+use super::hold::{deliver, holding};
 use super::*;
 
 /// Batches per reporting interval, in which every series appears once.
@@ -317,6 +317,32 @@ fn a_few_set_aside_batches_do_not_keep_their_block() {
     verify(dir.path());
     change(&mut spool, change::all_of("eu", ChangeAction::Retry));
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), text(69..71));
+}
+
+#[test]
+fn a_replay_and_an_expansion_in_different_blocks_both_finish() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = compacted(holding(config(dir.path())), 5);
+    spool.reconfigure(spool.config.clone(), &[]).unwrap();
+    for round in 5..10 {
+        add(&mut spool, round * ROUND..(round + 1) * ROUND);
+        spool.compact_all();
+    }
+    // Only the last batch of the first block remains, and the replay selects the last batch of the second.
+    for (rows, at_ms) in [(1..=399, 9000), (400..=400, 0)] {
+        let confirmed = spool.transact(|it| {
+            it.note_confirmed(LINK, Wall(at_ms))?;
+            it.settle(LINK, ids(rows), &Verdict::Delivered)
+        });
+        confirmed.unwrap();
+    }
+    spool.transact(|it| (0..199).try_for_each(|_| it.evict_held(1).map(drop))).unwrap();
+    (0..11).for_each(|_| spool.tick(at(0), || false).unwrap());
+    let mut replay = spool.begin_change(replay_space::replay_all(None)).unwrap();
+    let mut has_more =
+        || spool.change_slice(&mut replay, Wall(0)).unwrap() | spool.work_a_slice(Wall(0)).unwrap();
+    assert!((0..20).any(|_| !has_more()));
+    assert_eq!((blocks(&spool), replay.into_touched().unwrap()[0].batches), (1, 1));
 }
 
 #[test]

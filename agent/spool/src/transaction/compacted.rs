@@ -38,7 +38,7 @@ impl SpoolTransaction<'_> {
     /// Restores separate bodies for the batches `ids` of `block`. Skips corrupt batches.
     pub(crate) fn expand(&mut self, block: BatchId, ids: &[BatchId]) -> Result<(), rusqlite::Error> {
         for &id in ids {
-            let Some(body) = self.records.readers.other.of_batch(self.tx, id)? else { continue };
+            let Some(body) = self.records.readers.expansion.of_batch(self.tx, id)? else { continue };
             bodies::insert(self.tx, id, &body.bytes)?;
             self.store((id, &[Waiting, Aside, Held]), body.bytes.len() as u64, crc32c(&body.bytes), None)?;
             tracing::debug!(batch = %id, %block, "batch expanded");

@@ -240,7 +240,8 @@ async fn a_trickle_has_four_commits_per_second_with_any_number_of_links() {
 #[tokio::test(start_paused = true)]
 async fn a_reload_keeps_the_flush_deadline() {
     commits_of("a", None, async |intake, spool| {
-        let end = intake.flush_deadline();
+        let end = Instant::now() + Duration::from_millis(250);
+        assert!(intake.flush_deadline() < end);
         intake.pause().await.resume(Router::to_one_link(), spool.clone(), None);
         tokio::time::sleep(Duration::from_millis(230)).await;
         assert_eq!(send(intake, 'a').await.settled().await, Ok(()));
@@ -256,6 +257,7 @@ async fn lines_wait_a_quarter_of_a_second_unless_their_sender_waits() {
         assert_eq!(send(intake, 'a').await.settled().await, Ok(()));
         assert_eq!(start.elapsed(), Duration::from_millis(250));
 
+        tokio::time::sleep(Duration::from_millis(2)).await;
         let start = Instant::now();
         assert_eq!(send(intake, 'b').await.committed().await, Ok(()));
         assert_eq!(start.elapsed(), Duration::ZERO);
@@ -297,6 +299,8 @@ async fn a_hub_holds_up_neither_a_producer_that_waited_nor_a_busy_link() {
     commits_of("a", None, async |intake, _| {
         let mut numbers = 1..;
         let mut wait_of_first = async |batches: &[(u32, bool)]| {
+            // Commits are at least this far apart.
+            tokio::time::sleep(Duration::from_millis(2)).await;
             let (start, mut commits) = (Instant::now(), Vec::new());
             for (&(lines, is_unawaited), seq) in batches.iter().zip(&mut numbers) {
                 commits.push(of_a_site(intake, seq, lines, is_unawaited).await);

@@ -249,7 +249,8 @@ mod tests {
             let accepted = Amount { bytes: 1000 * second.min(60), ..Amount::default() };
             forecast.take(&Report { accepted, ..report(0, 0) }, [], at(second * 1000));
         }
-        assert!(is_about(forecast.lasts_seconds(), 10_000.0), "{}", forecast.lasts_seconds());
+        // A stored byte takes 1.3 bytes in the file.
+        assert!(is_about(forecast.lasts_seconds(), 10_000.0 / 1.3), "{}", forecast.lasts_seconds());
     }
 
     #[test]

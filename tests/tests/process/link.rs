@@ -117,7 +117,8 @@ fn a_session_without_receipts_is_closed_and_dialled_again() {
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
     wait_for_drained(&agent);
     check(&upstream, &points);
-    assert_eq!(upstream.dials(), 2);
+    // After a minute the batch becomes backlog, which gets its own connection if the reconnect comes later.
+    assert!((2..=3).contains(&upstream.dials()), "{}", upstream.dials());
     assert!(agent.log().contains("the link is down"), "{}", agent.log());
     assert!(agent.terminate(LIMIT).success());
 }

@@ -133,8 +133,9 @@ impl SpaceBudget {
     /// Applies the limit `max` of a link whose `backlog` has just grown by `incoming` bytes. The link drops at most
     /// twice that much, so that it keeps the batches that an operator retries or moves to it.
     pub(super) fn limit_backlog(&mut self, link: LinkIndex, max: u64, backlog: u64, incoming: u64) {
-        let target = self.link_targets.entry(LinkLimit::Backlog(link)).or_insert(backlog);
-        *target = backlog.saturating_sub(2 * incoming).min(*target).max(max);
+        let target =
+            self.link_targets.entry(LinkLimit::Backlog(link)).or_insert(backlog.saturating_sub(incoming));
+        *target = target.saturating_sub(incoming).max(max);
     }
 
     /// Forgets the state of the links, because they were renumbered or an operator has added to their backlogs.

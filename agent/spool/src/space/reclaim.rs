@@ -81,13 +81,7 @@ impl Spool {
     fn link_excess(&mut self) -> Result<Option<(LinkLimit, u64)>, SpoolError> {
         while let Some((link, incoming)) = self.budget.incoming.pop_first() {
             if let Some(max) = self.config.links[link].max_size_bytes {
-                // The link has not had a chance to send the new batches, so they do not count yet.
-                self.budget.limit_backlog(
-                    link,
-                    max.saturating_add(incoming),
-                    self.backlog_bytes(link)?,
-                    incoming,
-                );
+                self.budget.limit_backlog(link, max, self.backlog_bytes(link)?, incoming);
             }
         }
         while let Some((&limit, &target)) = self.budget.link_targets.first_key_value() {

@@ -113,6 +113,7 @@ async fn with_server_that<F: Future<Output = ()>>(
     let dir = Arc::new(tempfile::tempdir().unwrap());
     let config = SpoolConfig {
         max_size_bytes: Some(4 << 20),
+        gathered: vec!["web".to_owned()],
         ..SpoolConfig::with_one_link(dir.path(), "us-east", "eu")
     };
     let spool = Spool::open(config, forwarder::Wall(0)).unwrap();

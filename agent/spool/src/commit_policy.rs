@@ -6,6 +6,7 @@
 //! | write | deadline |
 //! |---|---|
 //! | lines that no sender waits for | the end of the flush interval, to limit disk wear |
+//! | a full batch of such lines | after [`FULL_BATCH_DELAY`], because more are likely to follow |
 //! | lines that a sender waits for | now, but at least [`SPACING`] after the last lines, so that streams share commits |
 //! | an open batch behind a backlog | not before the backlog delay, so that the backlog gets larger batches |
 //! | acks | after [`ACK_DELAY`], in the hope of sharing a commit with lines |
@@ -21,6 +22,9 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 /// Open batches are sealed this long before the interval ends, so that the batches of all links share its commit.
 const SEALING_TIME: Duration = Duration::from_millis(5);
 const SPACING: Duration = Duration::from_millis(2);
+/// Awaited batches for the same links are sealed at least this far apart, so that a stream fills larger batches.
+const BATCH_SPACING: Duration = Duration::from_millis(3);
+const FULL_BATCH_DELAY: Duration = Duration::from_millis(10);
 const BACKLOG_DELAY: Duration = Duration::from_millis(20);
 const ACK_DELAY: Duration = Duration::from_millis(500);
 
@@ -50,7 +54,7 @@ pub struct OpenLines {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Write {
     /// Sealed batches that a sender is waiting for, or a full batch.
-    Awaited { stored_bytes: u64 },
+    Sealed { stored_bytes: u64, is_awaited: bool },
     /// A batch that was sealed because the flush interval is ending.
     Flushed,
     /// Batches from another node for which no producer waited. A hub thus commits as rarely as one site.
@@ -86,8 +90,7 @@ impl CommitPolicy {
     pub(crate) fn seal_at(&mut self, lines: OpenLines, now: Instant) -> Instant {
         let backlog_delay = self.commit_interval.unwrap_or(BACKLOG_DELAY);
         let usual = if lines.is_awaited {
-            // The last commit may be long ago because the current one is slow.
-            self.spaced(now).max(lines.previous.map_or(now, |sealed| sealed + SPACING))
+            self.spaced(now).max(lines.previous.map_or(now, |sealed| sealed + BATCH_SPACING))
         } else {
             self.join_flush(lines.since) - SEALING_TIME
         };
@@ -100,9 +103,13 @@ impl CommitPolicy {
     pub(crate) fn add(&mut self, write: Write, now: Instant) {
         let group = &mut self.group;
         let deadline = match write {
-            Write::Awaited { stored_bytes } => {
+            Write::Sealed { stored_bytes, is_awaited } => {
                 group.stored_bytes += stored_bytes;
-                if group.stored_bytes < GROUP_BYTES_MAX { self.spaced(now) } else { now }
+                match is_awaited {
+                    _ if group.stored_bytes >= GROUP_BYTES_MAX => now,
+                    true => self.spaced(now),
+                    false => now + FULL_BATCH_DELAY,
+                }
             }
             Write::Flushed => self.flush_at.unwrap_or(now).clamp(self.spaced(now), now + SEALING_TIME),
             Write::Relayed { weight } => {
@@ -149,7 +156,7 @@ impl CommitPolicy {
 mod tests {
     use super::*;
 
-    const SMALL: Write = Write::Awaited { stored_bytes: 100 };
+    const SMALL: Write = Write::Sealed { is_awaited: true, stored_bytes: 100 };
     const RELAYED: Write = Write::Relayed { weight: 100 };
 
     /// A policy, and a function that converts milliseconds to instants.
@@ -193,10 +200,10 @@ mod tests {
         assert_eq!(policy.seal_at(OpenLines { is_awaited: true, ..open(at(1)) }, at(1)), at(3));
         policy.add(SMALL, at(1));
         assert_eq!(policy.deadline(), Some(at(3)));
-        policy.add(Write::Awaited { stored_bytes: GROUP_BYTES_MAX }, at(2));
+        policy.add(Write::Sealed { is_awaited: true, stored_bytes: GROUP_BYTES_MAX }, at(2));
         assert_eq!(policy.deadline(), Some(at(2)));
         let during_commit = OpenLines { is_awaited: true, previous: Some(at(9)), ..open(at(9)) };
-        assert_eq!(policy.seal_at(during_commit, at(10)), at(11));
+        assert_eq!(policy.seal_at(during_commit, at(10)), at(12));
     }
 
     #[test]
@@ -218,6 +225,15 @@ mod tests {
             writes.iter().for_each(|&write| policy.add(write, at(7)));
             assert_eq!(policy.deadline(), Some(at(7)));
         }
+    }
+
+    #[test]
+    fn a_full_batch_waits_for_others_until_a_sender_waits() {
+        let (mut policy, at) = start();
+        policy.add(Write::Sealed { stored_bytes: 9000, is_awaited: false }, at(0));
+        assert_eq!(policy.deadline(), Some(at(10)));
+        policy.add(SMALL, at(4));
+        assert_eq!(policy.deadline(), Some(at(4)));
     }
 
     #[test]

@@ -257,6 +257,8 @@ impl SpoolFile {
 
     /// Preallocates `bytes` for the WAL, regardless of its current length.
     pub(super) fn claim_log(&self, bytes: u64) -> io::Result<()> {
+        #[cfg(test)]
+        small_disk::allocate(&self.dir, self.unclaimed_bytes(0, bytes))?;
         self.log.as_ref().map_or(Ok(()), |log| log.claim_log(bytes))
     }
 

@@ -148,7 +148,7 @@ impl Entry {
     }
 
     /// Classifies the entry for the commit policy.
-    fn as_write(&self) -> Write {
+    fn as_write(&self, commit: &Commit) -> Write {
         let is_relayed = self.done.as_ref().is_some_and(|done| done.label.is_unawaited)
             || self.sealed.is_empty()
                 && self.appends()
@@ -158,7 +158,8 @@ impl Entry {
         } else if self.trigger == CommitTrigger::FlushInterval {
             Write::Flushed
         } else {
-            Write::Awaited { stored_bytes: self.all_sealed().map(Sealed::stored_bytes).sum() }
+            let is_awaited = self.trigger == CommitTrigger::Request || commit.is_awaited();
+            Write::Sealed { stored_bytes: self.all_sealed().map(Sealed::stored_bytes).sum(), is_awaited }
         }
     }
 
@@ -232,11 +233,14 @@ impl SpoolHandle {
     /// Returns a handle for `spool`, and the worker to run on a dedicated thread.
     pub fn new(spool: Spool, metrics: Arc<impl CommitObserver>, clock: Clock) -> (Self, SpoolThread) {
         let (commands, inbox) = mpsc::channel(SLOTS * SHARES_OF_A_SLOT);
+        // Uncommitted batches must fit into the headroom below the limit.
+        let is_small = spool.budget.limits.margin_bytes() < (SLOTS * BATCH_RAW_BYTES_MAX) as u64;
+        let slots = if is_small { SLOTS / 2 } else { SLOTS };
         let (tell_full, full) = watch::channel(FullQueues::of(&spool));
         let (tell_failure, failures) = watch::channel(());
         let handle = Self {
             commands,
-            slots: Arc::new(Semaphore::new(SLOTS * SHARES_OF_A_SLOT)),
+            slots: Arc::new(Semaphore::new(slots * SHARES_OF_A_SLOT)),
             full,
             failures,
             pending: Arc::default(),

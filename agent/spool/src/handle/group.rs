@@ -4,13 +4,15 @@ use super::pending::Ack;
 use super::{CommitGuard, Entry, Uncommitted};
 use crate::CommitError;
 
-pub(super) type Append = (Entry, CommitGuard, Uncommitted);
+pub(super) type Append = (Entry, CommitGuard);
 
 /// The entries and acks that the spool thread has received and not written yet.
 #[derive(Default)]
 pub(super) struct Group {
     pub(super) appends: Vec<Append>,
     pub(super) acks: Vec<Ack>,
+    /// The slots of the entries. They are freed only once senders can see whether the commit has filled the spool.
+    pub(super) slots: Vec<Uncommitted>,
 }
 
 impl Group {
@@ -31,7 +33,7 @@ impl Group {
     }
 
     pub(super) fn answer(&mut self, result: &Result<(), CommitError>) {
-        for (entry, owed, _uncommitted) in self.appends.drain(..) {
+        for (entry, owed) in self.appends.drain(..) {
             entry.end_leases(result.is_ok());
             owed.0.settle(result.clone());
         }

@@ -122,8 +122,9 @@ impl SpoolThread {
         while let Some(command) = next {
             match command {
                 Command::Append { entry, owed, uncommitted } => {
-                    self.schedule(entry.as_write());
-                    self.group.appends.push((entry, owed, uncommitted));
+                    self.schedule(entry.as_write(&owed.0));
+                    self.group.appends.push((entry, owed));
+                    self.group.slots.push(uncommitted);
                 }
                 // A nudge carries no data. Every step reads the pending acks and lease requests.
                 Command::Nudge => {}
@@ -276,7 +277,7 @@ impl SpoolThread {
     /// resent, so it may use the reserve. There are few such batches, because listeners stop reading while the disk is
     /// full.
     fn refuse_requests(&self, group: &mut Group, refusal: &CommitError) {
-        let is_spared = |(entry, ..): &mut (Entry, _, _)| {
+        let is_spared = |(entry, ..): &mut Append| {
             entry.trigger != CommitTrigger::Request && entry.sealed.iter().any(|sealed| sealed.lines > 0)
         };
         let spared: Vec<_> = group.appends.extract_if(.., is_spared).collect();
@@ -286,7 +287,7 @@ impl SpoolThread {
 
     fn refuse(&self, group: &mut Group, refusal: &CommitError) {
         // Lines are lost if their sender is not waiting for the result.
-        for (entry, owed, _) in &group.appends {
+        for (entry, owed) in &group.appends {
             for sealed in entry.all_sealed() {
                 let unawaited: u32 =
                     MOSTLY_UNAWAITED.iter().map(|&input| sealed.inputs[input as usize]).sum();
@@ -308,7 +309,7 @@ impl SpoolThread {
     /// Rejects batches that would overtake a failed commit of the same session.
     fn refuse_overtaking(&self, group: &mut Group) {
         for append in std::mem::take(&mut group.appends) {
-            let (entry, owed, _) = &append;
+            let (entry, owed) = &append;
             match owed.0.earlier_failure().filter(|_| entry.appends()) {
                 Some(failure) => {
                     self.refuse(&mut Group { appends: vec![append], ..Group::default() }, &failure)

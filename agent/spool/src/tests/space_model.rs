@@ -103,7 +103,12 @@ impl Model {
         assert!(used <= bound, "{used} bytes in use: {:?}", self.spool().budget);
         let reserve = std::fs::metadata(self.dir.path().join("spool.reserve")).map_or(0, |file| file.len());
         let on_disk = small_disk::used_bytes(self.dir.path()) - reserve;
-        assert!(small_disk::SIZE.get().is_none_or(|size| on_disk <= size), "the reserve is used up");
+        assert!(
+            small_disk::SIZE.get().is_none_or(|size| on_disk <= size),
+            "{on_disk} of {:?} bytes used, without the reserve: {:?}",
+            small_disk::SIZE.get(),
+            self.spool().budget
+        );
         result
     }
 
@@ -169,6 +174,7 @@ impl Model {
 
     /// Runs a command until it is done or has to wait. Returns whether it is done.
     fn command(&mut self, change: Change) -> bool {
+        println!("{}", change.action);
         let mut progress = self.spool().begin_change(change).unwrap();
         while self.step(|spool| spool.change_slice(&mut progress, Wall(0)).unwrap()) {}
         progress.into_touched().is_ok_and(|touched| touched.iter().all(|it| !it.is_unfinished))

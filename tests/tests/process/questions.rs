@@ -110,7 +110,9 @@ fn a_flood_of_names_is_named_with_its_sender_and_its_prefix() {
     }
     let gauge = "packetboat_prefix_new_series{growing=\"app.requests.user.\",prefix=\"app\"}";
     assert_eq!(site.agent.metrics().get(gauge), Some(30_000.0));
-    until(LIMIT, "the log", || when(site.agent.log().contains(problem), "nothing"));
+    // The problem is logged once, possibly before all series have arrived.
+    let is_logged = |line: &str| line.contains("127.0.0.1: cardinality spike") && line.contains("under app.");
+    until(LIMIT, "the log", || when(site.agent.log().lines().any(is_logged), site.agent.log()));
 }
 
 #[test]

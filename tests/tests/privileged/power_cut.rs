@@ -215,9 +215,9 @@ fn a_power_cut_loses_a_file_without_an_fsync() {
         let disk = FaultyDisk::with(file_system);
         let write = |name| {
             let mut file = File::create(disk.path().join(name))?;
-            file.write_all(b"some text").and_then(|()| file.sync_all())
+            file.write_all(b"some text").and_then(|()| spool::fsync(&file))
         };
-        write("synced").and_then(|()| File::open(disk.path())?.sync_all()).unwrap();
+        write("synced").and_then(|()| spool::fsync(&File::open(disk.path())?)).unwrap();
         disk.image.cut_power_after(0, Forget::All, 0);
         assert!(write("unsynced").is_err(), "{file_system:?}");
         disk.mount_again();
@@ -234,10 +234,10 @@ fn a_power_cut_forgets_none_half_or_all_of_the_unflushed_blocks() {
     for (forget, expected) in FORGETS.into_iter().zip([0..=0, 30..=70, 100..=100]) {
         let mut blocks = vec![b'o'; 100 * BLOCK_BYTES];
         image.cut_power_after(1, forget, 7);
-        file.write_all_at(&blocks, 0).and_then(|()| file.sync_all()).unwrap();
+        file.write_all_at(&blocks, 0).and_then(|()| spool::fsync(&file)).unwrap();
         blocks.fill(b'n');
         file.write_all_at(&blocks, 0).unwrap();
-        assert!(image.has_power() && file.sync_all().is_err() && !image.has_power());
+        assert!(image.has_power() && spool::fsync(&file).is_err() && !image.has_power());
         image.restore();
         file.read_exact_at(&mut blocks, 0).unwrap();
         let old = blocks.chunks(BLOCK_BYTES).filter(|block| block[0] == b'o').count();

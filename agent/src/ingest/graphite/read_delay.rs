@@ -1,6 +1,6 @@
 //! Coalesces the reads of a connection to save wake-ups. Pure: the caller passes the time.
 //!
-//! collectd sends a report in a read_delayn small writes, and a wake-up costs more than processing one write. The lines would
+//! collectd sends a report in a dozen small writes, and a wake-up costs more than processing one write. The lines would
 //! wait for the next group commit anyway, so they stay in the socket buffer. While a session delays its reads, the kernel
 //! wakes it only for a large amount of data or at the end of the stream.
 

@@ -150,7 +150,7 @@ impl SpoolLimits {
     fn exempt_set_aside_bytes(&self, usage: Usage) -> u64 {
         match self.when_full {
             WhenFull::Refuse => usage.set_aside_bytes.min(self.set_aside_room_bytes()),
-            // Those that do not fit are dropped.
+            // The spool drops the set-aside batches that do not fit.
             WhenFull::DropOldest => usage.set_aside_bytes,
         }
     }

@@ -43,6 +43,10 @@ brokers:
     # RabbitMQ's management API, used to show queues and alarms on the /mesh page:
     #management: { urls: [http://mq.example.invalid:15672], login: watcher, passcode_file: /etc/packetboat/watcher.passcode }
 
+    # Keep each metric until a consumer has acknowledged it, and resend what the broker loses. Enable this once the queue's
+    # consumers are in this file. See /usr/share/doc/packetboat/docs/acknowledgements.md for the broker permissions.
+    #acks: end-to-end
+
     # Extra headers for each SEND and SUBSCRIBE. These make RabbitMQ use a replicated quorum queue:
     #headers: { send: { x-queue-type: quorum }, subscribe: { x-queue-type: quorum } }
 

@@ -51,10 +51,13 @@ groups:
         expr: packetboat_clock_timestamp_seconds - timestamp(packetboat_clock_timestamp_seconds)
 
       # The watermark per origin and database: the minimum across all nodes that write there. It is absent until each of
-      # these nodes has a watermark, and keeps its last value while one of them is down.
+      # these nodes has a watermark, and keeps its last value while one of them is down. If one node is sufficient, as with
+      # competing consumers, the latest watermark applies. Nodes of 0.2.0 do not report how many are needed.
       - record: mesh_origin_database:packetboat_complete_until:timestamp
         expr: >-
-          (min by (mesh, origin, database) (packetboat_complete_until_timestamp_seconds) > 0)
+          (max by (mesh, origin, database) (packetboat_complete_until_timestamp_seconds) > 0)
+          and max by (mesh, origin, database) (packetboat_complete_writers_needed or packetboat_complete_writers) == 1
+          or (min by (mesh, origin, database) (packetboat_complete_until_timestamp_seconds) > 0)
           and count by (mesh, origin, database) (packetboat_complete_writers) >= max by (mesh, origin, database) (packetboat_complete_writers)
           or last_over_time(mesh_origin_database:packetboat_complete_until:timestamp[1h])
           and on (mesh, origin, database) last_over_time(packetboat_complete_writers[1h])
@@ -259,6 +262,38 @@ groups:
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatlinkstalled
           dashboard_url: >-
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+
+      # Overdue acknowledgements have no alert of their own. They stall the watermark, which PacketboatDataLate covers.
+      - alert: PacketboatAcksRefused
+        expr: >-
+          ((packetboat_acks_refused or last_over_time(packetboat_acks_refused[5m]) and on (job, instance) up == 0) == 1)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A broker denies access to a reply queue.
+          description: >-
+            {{ $labels.node }} cannot {{ $labels.direction }} end-to-end acknowledgements through broker {{ $labels.broker }}.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatacksrefused
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=27&var-instance={{ $labels.instance }}
+
+      # A single purge or broker failure needs no action, and its resends end before this fires.
+      - alert: PacketboatKeepsResending
+        expr: >-
+          (increase(packetboat_resent_metrics_total[5m]) > 0)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Messages keep leaving a broker unacknowledged.
+          description: >-
+            Link {{ $labels.to }} on {{ $labels.node }} resent {{ $value | humanize }} metrics in 5 minutes.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatkeepsresending
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=29&var-instance={{ $labels.instance }}
 
       - alert: PacketboatEndpointDown
         expr: >-

@@ -793,3 +793,74 @@ tests:
         exp_samples:
           - { labels: '{alertname="PacketboatEndpointDown", node="edge"}', value: 1 }
       - { eval_time: 69m, expr: *firing }
+
+  - name: a broker denies access to the reply queue
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_acks_refused{instance="a:9613", broker="eu", direction="receive"}
+        values: _x10 1x19 stale 1x8 stale
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatAcksRefused", node="edge"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: one link keeps resending, and another resends once
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_resent_metrics_total{instance="a:9613", to="eu"}
+        values: 0x4 stale 0x3 60+60x19 stale 1320+60x8 1800x29
+      - series: packetboat_resent_metrics_total{instance="a:9613", to="us"}
+        values: 0x4 stale 0x21 9000x1 stale 9000x38
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatKeepsResending", node="edge"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: the watermark advances while a consumer is down, unless that consumer may store metrics
+    interval: 1m
+    input_series:
+      - series: packetboat_complete_until_timestamp_seconds{instance="a:9613", origin="us", database="graphite"}
+        values: 0+60x69
+      - series: packetboat_complete_writers{instance="a:9613", origin="us", database="graphite"}
+        values: 2x69
+      - series: packetboat_complete_writers_needed{instance="a:9613", origin="us", database="graphite"}
+        values: 1x69
+      - series: packetboat_complete_until_timestamp_seconds{instance="b:9613", origin="us", database="graphite"}
+        values: 0+60x9 stale _x29 2390+60x29
+      - series: packetboat_complete_writers{instance="b:9613", origin="us", database="graphite"}
+        values: 2x9 stale _x29 2x29
+      - series: packetboat_complete_writers_needed{instance="b:9613", origin="us", database="graphite"}
+        values: 1x9 stale _x29 1x29
+      - series: packetboat_complete_until_timestamp_seconds{instance="a:9613", origin="us", database="prometheus"}
+        values: 0+60x69
+      - series: packetboat_complete_writers{instance="a:9613", origin="us", database="prometheus"}
+        values: 2x69
+      - series: packetboat_complete_writers_needed{instance="a:9613", origin="us", database="prometheus"}
+        values: 2x69
+      - series: packetboat_complete_until_timestamp_seconds{instance="b:9613", origin="us", database="prometheus"}
+        values: 0+60x9 stale _x29 2390+60x29
+      - series: packetboat_complete_writers{instance="b:9613", origin="us", database="prometheus"}
+        values: 2x9 stale _x29 2x29
+      - series: packetboat_complete_writers_needed{instance="b:9613", origin="us", database="prometheus"}
+        values: 2x9 stale _x29 2x29
+    promql_expr_test:
+      - eval_time: 30m
+        expr: max by (database) (mesh_origin_database:packetboat_complete_until:timestamp)
+        exp_samples:
+          - { labels: '{database="graphite"}', value: 1800 }
+          - { labels: '{database="prometheus"}', value: 540 }
+      - eval_time: 69m
+        expr: max by (database) (mesh_origin_database:packetboat_complete_until:timestamp)
+        exp_samples:
+          - { labels: '{database="graphite"}', value: 4140 }
+          - { labels: '{database="prometheus"}', value: 4130 }

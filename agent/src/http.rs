@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
@@ -101,8 +101,9 @@ async fn numbers(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError>
     Ok(json(shown.numbers_page.get(shown.monitor.numbers()).await?))
 }
 
-async fn watermarks(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    Ok(json(shown.monitor.watermarks()?))
+/// A competing consumer that is shutting down adds `?leaving`, so that this node fetches its last records first.
+async fn watermarks(State(shown): State<Arc<Shown>>, uri: Uri) -> Result<Response, ShowError> {
+    Ok(json(shown.monitor.watermarks(uri.query() == Some("leaving")).await?))
 }
 
 async fn history(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {

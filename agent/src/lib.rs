@@ -4,6 +4,7 @@
 //! batches and leases them to senders. The `forwarder` crate sends and confirms them. `node` wires the components
 //! together.
 
+mod acks;
 #[cfg(test)]
 #[path = "../../tests/cases.rs"]
 mod cases;

@@ -5,7 +5,7 @@ pub(crate) mod backlogs;
 pub(crate) mod collect;
 pub(crate) mod consume;
 mod consumer_self_metrics;
-mod failover;
+pub(crate) mod failover;
 pub(crate) mod inspector;
 mod sequences;
 pub(crate) mod uplink;

@@ -232,8 +232,7 @@ impl Node {
         maintenance.start("the next hop certificate check", |stop| async move {
             _ = stop.run_until_cancelled(certificates).await
         });
-        let updater =
-            WatermarkUpdater::new(neighbours.watermark_tracker().clone(), spool.clone(), clock.clone());
+        let updater = WatermarkUpdater::new(&neighbours, spool.clone(), clock.clone());
         maintenance.start("the watermark updater", |stop| {
             updater.run(self.setup.spool.dir.clone(), self.asking.subscribe(), stop)
         });
@@ -269,6 +268,7 @@ impl Node {
         self.clients.fit(setup.files);
         parts.neighbours.set(&setup.mesh.neighbours, &setup.mesh.feeds, parts.clock.steady());
         parts.neighbours.watermark_tracker().follow(Arc::clone(&setup.watermarks));
+        parts.neighbours.acks().follow(&setup.mesh.acknowledged, draining_since_ms.is_some());
         self.asking.send_replace(setup.asking());
         parts.orders.forget_other_links(&setup.link_names()).await;
         let links = self.jobs.start(setup, draining_since_ms.is_some(), parts).await?;
@@ -319,7 +319,7 @@ impl Node {
             _ if before == since_ms => return Ok(()),
             (None, Some(_)) => {
                 listening.drain(self.backends()).await?;
-                self.jobs.stop_others(&self.setup, &self.setup, true).await?;
+                self.jobs.stop_others(&self.setup, &self.setup, true, &self.parts.spool).await?;
                 drop(self.parts.intake.pause().await);
             }
             (Some(_), None) => listening.reopen(self.backends()).await?,
@@ -345,7 +345,10 @@ impl Node {
             Ok(guards) => guards,
             Err(error) => return Ok(Err(format!("{error:#}"))),
         };
-        let running = self.jobs.stop_others(&self.setup, &new, self.draining_since_ms.is_some()).await?;
+        let running = self
+            .jobs
+            .stop_others(&self.setup, &new, self.draining_since_ms.is_some(), &self.parts.spool)
+            .await?;
         if new.rules != self.setup.rules {
             self.rules = Arc::new(Rules::new(&new.rules));
         }

@@ -12,8 +12,12 @@
 //! - A link that is making progress is never reported as down or stalled (I6).
 //!
 //! A failure prints its seed. `PACKETBOAT_SEED=N cargo test simulation::seeds::part_0` reproduces it with logging.
+//!
+//! [`brokered`] simulates the reference deployment, with several sites, a broker and competing consumers.
 
+mod brokered;
 mod graphite;
+mod links;
 mod mesh;
 mod network;
 mod scenario;
@@ -70,14 +74,21 @@ struct Outcome {
     has_shrunk: bool,
 }
 
-/// Runs `scenario`, and panics if an assertion fails.
-fn simulate(scenario: &Scenario) -> Outcome {
+/// Runs `simulation` on a paused clock.
+fn in_virtual_time<T>(seed: u64, simulation: impl Future<Output = T>) -> T {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     // Seed the reconnect jitter.
-    fastrand::seed(scenario.seed);
+    fastrand::seed(seed);
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let _log = std::env::var_os("PACKETBOAT_SEED").map(|_| log_in_virtual_time());
+        simulation.await
+    })
+}
+
+/// Runs `scenario`, and panics if an assertion fails.
+fn simulate(scenario: &Scenario) -> Outcome {
+    in_virtual_time(scenario.seed, async {
         let world = World::start(scenario);
         let mesh = Mesh::start(scenario, &world);
         let began = Instant::now();

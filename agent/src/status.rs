@@ -25,6 +25,7 @@ use forwarder::{LinkState, LinkWatch, Reading, Wall};
 use serde::{Deserialize, Serialize};
 use spool::{Loss, Outage, Report};
 
+use crate::acks::AcksShown;
 use crate::clients::clocks::ClockShown;
 use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::NeighbourShown;
@@ -84,6 +85,8 @@ pub(crate) struct Status {
     pub(crate) unverified: Vec<Unverified>,
     /// The node's outbound connections.
     pub(crate) links: Vec<LinkShown>,
+    /// The state of the end-to-end acknowledgements.
+    pub(crate) acks: AcksShown,
     /// The nodes that send metrics to this one.
     pub(crate) neighbours: Vec<NeighbourShown>,
     /// The health reports received from peers in the last few minutes.

@@ -12,9 +12,9 @@
 //! minimum over all its feeds, and caps it at its own oldest unsent batch. The watermark is unknown until every feed
 //! has reported one.
 //!
-//! A broker's receipt does not mean that the nodes reading from the broker have the metrics. A watermark received
-//! through a broker therefore takes effect only once those nodes have processed every send sequence number that it
-//! lists (`feed`).
+//! A broker's receipt does not mean that the nodes reading from the broker have the metrics. With end-to-end
+//! acknowledgements, the sender therefore counts a batch as unsent until it is acknowledged. Without them, its watermark
+//! lists send sequence numbers, and takes effect only once the readers have processed them all (`feed`, `routes`).
 //!
 //! `progress` classifies each site by its watermark, and `unverified` lists the ranges that a watermark has passed
 //! without evidence of delivery.
@@ -23,9 +23,12 @@
 
 mod feed;
 mod gaps;
+mod in_progress;
 mod message;
 mod progress;
+mod readers;
 mod report;
+mod routes;
 #[cfg(test)]
 mod tests;
 mod unverified;
@@ -34,23 +37,25 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::wire::{SendSeq, WatermarkFeed, Watermarks};
-use forwarder::{Label, Reading, Wall};
+use forwarder::wire::{WatermarkFeed, Watermarks};
+use forwarder::{Label, Period, Reading, Wall};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use spool::{NumberSet, Waiting};
-use tokio::sync::watch;
+use spool::{NumberSet, UnverifiedMetrics, Waiting};
+use tokio::sync::{Notify, watch};
 use topology::model::{Feed, Member};
 
 use feed::FeedState;
 pub(crate) use feed::{Overdue, Proof};
 pub(crate) use gaps::Gap;
 use gaps::Gaps;
+use in_progress::InProgress;
 pub(crate) use message::Times;
-use message::{Watermark, advance};
+use message::{Claim, Watermark, advance};
 use progress::Progress;
 pub(crate) use progress::{BEHIND_AFTER, STALLED_AFTER, SiteState, WrittenMessage};
 pub(crate) use report::CompleteShown;
+use routes::Routes;
 pub(crate) use unverified::{Unverified, UnverifiedReason};
 
 /// In a healthy mesh, the watermark lags by less than this.
@@ -71,8 +76,6 @@ pub(crate) struct Plan {
     pub(crate) is_origin: bool,
     /// All nodes of the mesh.
     pub(crate) sites: BTreeSet<String>,
-    /// Whether this node or a competing consumer has no `host`, and so may run on several hosts under one name.
-    pub(crate) may_have_twins: bool,
     /// Whether this node emits self-metrics.
     pub(crate) has_figures: bool,
     /// How long a line may wait for its commit.
@@ -83,6 +86,8 @@ pub(crate) struct Plan {
     pub(crate) competitors: Vec<Member>,
     /// The number of nodes that write an origin's metrics to a database, keyed by this node's databases and by origin.
     pub(crate) writers: BTreeMap<(String, String), usize>,
+    /// The keys of `writers` whose nodes are all in one [consumer group](Member::consumer_group).
+    pub(crate) written_by_one_group: BTreeSet<(String, String)>,
 }
 
 /// A route by which metrics leave this node.
@@ -99,7 +104,7 @@ pub(crate) enum FarEnd {
     /// An agent or a consumer that receives the batches directly.
     Node,
     /// A broker queue, named as in the record of its send sequence numbers.
-    Broker(String),
+    Broker { queue: String, awaits_acks: bool },
     /// The database with this name.
     Database(String),
 }
@@ -124,23 +129,28 @@ pub(crate) struct Saved {
     /// When the consumers last wrote backlog from a broker. Present only in the HTTP response.
     #[serde(skip_serializing_if = "Option::is_none")]
     backlog_written_ms: Option<Wall>,
+    /// The broker messages that this node is working on. Present only in the HTTP response, and only since 0.3.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    in_progress: Option<NumberSet>,
+    /// The names of the competing consumers. Present only in the file, like the following fields.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) competitors: Vec<String>,
+    #[serde(skip_serializing_if = "Routes::is_empty")]
+    pub(crate) routes: Routes,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rerouted: Option<Unverified>,
 }
 
 impl Saved {
     /// The unverified ranges, newest first.
     pub(crate) fn unverified(&self) -> Vec<Unverified> {
         Unverified::merged(
-            self.feeds.iter().flat_map(|(sender, all)| all.values().flat_map(|it| it.gaps.ranges(sender))),
+            self.feeds
+                .iter()
+                .flat_map(|(sender, all)| all.values().flat_map(|it| it.gaps.ranges(sender)))
+                .chain(self.rerouted.clone()),
         )
     }
-}
-
-/// A competing consumer that could not be queried.
-#[derive(Debug)]
-pub(crate) struct Unasked {
-    pub(crate) why: String,
-    /// Whether it is running but lacks the endpoint, as in version 0.1.0.
-    pub(crate) keeps_no_records: bool,
 }
 
 /// Tracks the low watermarks of one node. Cheap to clone.
@@ -159,8 +169,20 @@ struct State {
     /// The outgoing watermarks, by backlog.
     passed: HashMap<String, Times>,
     watermarks: HashMap<String, watch::Sender<Watermarks>>,
-    /// The competing consumers that could not be queried in the last update, by name.
-    unasked: HashMap<String, Unasked>,
+    /// The competing consumers that could not be queried in the last update, each with its error.
+    unasked: HashMap<String, String>,
+    /// Notified when a competing consumer is shutting down, and once its records have been fetched.
+    departure: Arc<Notify>,
+    fetched: watch::Sender<()>,
+    in_progress: InProgress,
+    /// [`Saved::in_progress`] of each competing consumer.
+    in_progress_elsewhere: HashMap<String, Option<NumberSet>>,
+    /// The number of messages and lines from each sender.
+    sizes: HashMap<String, (u64, u64)>,
+    routes: Routes,
+    /// This node's own unverified ranges.
+    rerouted: Option<Unverified>,
+    unacknowledged: Vec<Unverified>,
     gaps: Gaps,
     progress: Progress,
     spool_created: Option<Wall>,
@@ -181,6 +203,7 @@ impl WatermarkTracker {
         let stays = |backlog: &String| plan.outlets.iter().any(|outlet| outlet.backlog == *backlog);
         state.passed.retain(|backlog, _| stays(backlog));
         state.watermarks.retain(|backlog, watermarks| stays(backlog) || watermarks.receiver_count() > 0);
+        state.routes.follow(&plan.outlets);
         state.plan = plan;
     }
 
@@ -202,7 +225,7 @@ impl WatermarkTracker {
         let Some(feed) = state.feeds.get_mut(&(watermark.sender.clone(), watermark.backlog.clone())) else {
             return;
         };
-        let expected = (!feed.feed.is_through_broker).then_some(&*watermark.sender);
+        let expected = feed.feed.broker.is_none().then_some(&*watermark.sender);
         if watermark.mesh == state.plan.mesh && from == expected {
             feed.heard(watermark, now);
         }
@@ -242,17 +265,6 @@ impl WatermarkTracker {
         self.0.lock().origins.contains(origin)
     }
 
-    /// Marks a send sequence number from `sender` as processed when the spool could not record it.
-    pub(crate) fn redeem_unrecorded(&self, sender: &str, SendSeq { run, number }: SendSeq) {
-        let send_seq = NumberSet::of_epoch(run, vec![(number, number)]);
-        let mut state = self.0.lock();
-        state
-            .feeds
-            .values_mut()
-            .filter(|it| it.feed.sender == sender)
-            .for_each(|feed| feed.redeem(&send_seq));
-    }
-
     /// Merges state from a competing consumer, or from this node's own state file.
     pub(crate) fn learn(&self, known: Saved, now: Wall) {
         let state = &mut *self.0.lock();
@@ -273,44 +285,27 @@ impl WatermarkTracker {
         if is_own {
             state.gaps = Gaps::of(known.gaps);
             state.planned_at = known.planned_ms;
+            (state.routes, state.rerouted) = (known.routes, known.rerouted);
+            state.routes.follow(&state.plan.outlets);
+        } else {
+            state.in_progress_elsewhere.insert(known.name, known.in_progress);
         }
     }
 
-    /// Records which competing consumers could not be queried in this update, and why.
-    pub(crate) fn set_unasked(&self, unasked: HashMap<String, Unasked>) {
-        self.0.lock().unasked = unasked;
-    }
-
-    /// Returns, per feed, its key, the send sequence numbers that its watermarks are waiting for, and its range limit.
-    pub(crate) fn missing(&self) -> Vec<((String, String), NumberSet, usize)> {
-        let state = self.0.lock();
-        let missing = state.feeds.iter().map(|(key, feed)| (key.clone(), feed.missing(), feed.ranges_max));
-        missing.filter(|(_, send_seqs, _)| !send_seqs.is_empty()).collect()
-    }
-
-    /// Marks a feed's `send_seqs` as processed or recorded as lost. Returns any other numbers that are now overdue.
-    pub(crate) fn settle(
-        &self,
-        key: &(String, String),
-        send_seqs: &NumberSet,
-        now: Reading,
-    ) -> Option<Overdue> {
-        let State { plan, feeds, unasked, .. } = &mut *self.0.lock();
-        let feed = feeds.get_mut(key)?;
-        feed.redeem(send_seqs);
-        feed.settle(now.wall);
-        let unasked =
-            Vec::from_iter(feed.feed.competitors.iter().filter_map(|competitor| unasked.get(competitor)));
-        let mut overdue = feed.overdue(unasked.is_empty(), now);
-        let has_twin = overdue.is_some() && plan.may_have_twins && feed.keeps_missing();
-        if has_twin || unasked.iter().any(|competitor| competitor.keeps_no_records) {
-            feed.note_unrecorded();
-            overdue = overdue.map(|overdue| Overdue { is_lost: false, ..overdue });
+    /// Restores the `saved` state at startup. Records are missing if this node has lost its directory, or if a competing
+    /// consumer was removed.
+    pub(crate) fn restore(&self, saved: Saved, now: Wall) {
+        let plan = self.plan();
+        let is_removed = |name: &String| plan.competitors.iter().all(|it| it.name != *name);
+        if saved.feeds.is_empty() || saved.competitors.iter().any(is_removed) {
+            let feeds = &mut self.0.lock().feeds;
+            feeds
+                .values_mut()
+                .filter(|it| it.feed.broker.is_some())
+                .for_each(|feed| feed.note_unrecorded(Some(now)));
         }
-        if let Some(Overdue { accepted_at, is_lost: false, .. }) = overdue {
-            feed.pass_unverified(accepted_at, now.wall);
-        }
-        overdue
+        self.set_spool_created(saved.spool_created_ms);
+        self.learn(saved, now);
     }
 
     /// Returns the input watermark per origin: the time before which all its metrics for `queue` have reached the
@@ -351,24 +346,65 @@ impl WatermarkTracker {
         });
     }
 
-    /// Advances the watermarks of `outlet` to `times` and publishes them to its next hop. `send_seqs` identifies the
-    /// messages that a broker has confirmed.
-    pub(crate) fn pass(&self, outlet: &Outlet, times: Times, send_seqs: &NumberSet, now: Wall) {
-        let State { plan, origins, passed, watermarks, spool_created, .. } = &mut *self.0.lock();
+    /// The broker queues whose messages the watermarks of `outlet` must list.
+    pub(crate) fn queues_to_verify(&self, outlet: &Outlet) -> Vec<String> {
+        self.0.lock().routes.queues(outlet)
+    }
+
+    /// Stops listing those messages.
+    pub(crate) fn forget_queues(&self, outlet: &Outlet) {
+        self.0.lock().routes.forget_queues(outlet);
+    }
+
+    /// Records the metrics that this node's spool has deleted without an acknowledgement, newest first.
+    pub(crate) fn set_unacknowledged(&self, deleted: Vec<UnverifiedMetrics>) {
+        let state = &mut *self.0.lock();
+        state.unacknowledged =
+            deleted.into_iter().map(|it| Unverified::of_spool(&state.plan.node, it)).collect();
+    }
+
+    /// Advances the watermarks of `outlet` to `times` and publishes them to its next hop. `issued` contains the messages
+    /// in [`Self::queues_to_verify`], and the lines that the outlet has delivered.
+    pub(crate) fn pass(
+        &self,
+        outlet: &Outlet,
+        times: Times,
+        mut issued: Option<(NumberSet, u64)>,
+        now: Wall,
+    ) {
+        let State {
+            plan, origins, passed, watermarks, spool_created, routes, rerouted, unacknowledged, ..
+        } = &mut *self.0.lock();
+        // Only the readers of a broker have records of its messages.
+        if let Some((send_seqs, _)) = issued.take_if(|_| !matches!(outlet.leads_to, FarEnd::Broker { .. })) {
+            routes.forget_queues(outlet);
+            if !send_seqs.is_empty() {
+                *rerouted = Some(Unverified::new(
+                    &plan.node,
+                    UnverifiedReason::Rerouted,
+                    Period { first: Wall::EPOCH, last: now },
+                    now,
+                ));
+            }
+        }
         let passed = passed.entry(outlet.backlog.clone()).or_default();
         passed.retain(|origin, _| {
             *origin == plan.node || origins.contains(origin) || times.contains_key(origin)
         });
         advance(passed, times, now);
         if !matches!(outlet.leads_to, FarEnd::Database(_)) {
-            let told = Watermark::write(
-                [&plan.mesh, &plan.node, &outlet.backlog],
-                *spool_created,
-                passed,
-                send_seqs,
-                now,
-            );
-            watermarks.entry(outlet.backlog.clone()).or_default().send_replace(told);
+            let (send_seqs, lines) = issued.unzip();
+            let unverified = unacknowledged.iter().chain(&*rerouted).max_by_key(|it| it.detected_ms);
+            let watermark = Watermark {
+                mesh: plan.mesh.clone(),
+                sender: plan.node.clone(),
+                backlog: outlet.backlog.clone(),
+                told_ms: now,
+                spool_created_ms: *spool_created,
+                unverified: unverified.cloned(),
+                claim: Claim { times: passed.clone(), send_seqs: send_seqs.unwrap_or_default(), lines },
+            };
+            watermarks.entry(outlet.backlog.clone()).or_default().send_replace(watermark.write());
         }
     }
 
@@ -395,28 +431,23 @@ impl WatermarkTracker {
 
     /// The unverified ranges, newest first.
     pub(crate) fn unverified(&self) -> Vec<Unverified> {
-        Unverified::merged(
-            self.0.lock().feeds.iter().flat_map(|((sender, _), feed)| feed.proof().gaps.ranges(sender)),
-        )
+        let State { feeds, rerouted, unacknowledged, .. } = &*self.0.lock();
+        let of_feeds = feeds.iter().flat_map(|((sender, _), feed)| feed.proof().gaps.ranges(sender));
+        Unverified::merged(of_feeds.chain(unacknowledged.iter().chain(rerouted).cloned()))
     }
 
     /// Returns the state to persist across restarts.
     pub(crate) fn for_file(&self) -> Saved {
-        let planned_ms = self.0.lock().planned_at.clone();
+        let proofs = self.proofs(|feed| Some(feed.lasting(RANGES_MIN)));
+        let state = self.0.lock();
         Saved {
-            planned_ms,
-            spool_created_ms: self.spool_created(),
-            gaps: self.gaps(),
-            ..self.proofs(|feed| Some(feed.lasting(RANGES_MIN)))
-        }
-    }
-
-    /// Returns the state to share with competing consumers.
-    pub(crate) fn for_competitors(&self) -> Saved {
-        let backlog_written_ms = self.0.lock().progress.backlog_written_at;
-        Saved {
-            backlog_written_ms,
-            ..self.proofs(|feed| (!feed.feed.competitors.is_empty()).then(|| feed.proof().clone()))
+            planned_ms: state.planned_at.clone(),
+            spool_created_ms: state.spool_created,
+            gaps: state.gaps.all(),
+            competitors: state.plan.competitors.iter().map(|it| it.name.clone()).collect(),
+            routes: state.routes.clone(),
+            rerouted: state.rerouted.clone(),
+            ..proofs
         }
     }
 

@@ -208,6 +208,11 @@ pub enum DecodeError {
 }
 
 impl Batch {
+    /// The lane in which the batch travels. A batch without a label is fresh.
+    pub fn lane(&self) -> Lane {
+        self.label.as_ref().map_or(Lane::Fresh, |label| label.lane)
+    }
+
     /// When the first and the last line were accepted.
     pub fn accepted(&self) -> Period {
         Period::from_ms(*self.accepted_ms.start(), *self.accepted_ms.end())

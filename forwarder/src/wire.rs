@@ -23,6 +23,7 @@ use crate::batch::crc::crc32c;
 use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, DecodeError, Encoding, Label, Lane};
 use crate::remote_write::{self, LeftOut, Sender};
 
+mod ack;
 mod coding_time;
 mod decode;
 mod knows;
@@ -31,6 +32,8 @@ mod other_meshes;
 mod parts;
 mod watermark;
 
+pub(crate) use ack::ACK;
+pub use ack::{AckRequest, Envelope};
 pub use decode::{Decoded, decode};
 pub use knows::{KNOWN_HERE, KNOWS, Knows};
 pub use news::{HEALTH_BYTES_MAX, News, NewsFeed, Waiting};
@@ -76,8 +79,8 @@ pub const ZSTD: &str = "zstd";
 pub const SERIES: &str = "series";
 
 /// The eight identity headers, plus [`LANE`] or [`UNAWAITED`], [`CRC`], [`PARTS`], [`CONTENT_ENCODING`], a [`NewsFeed`]
-/// header, and the send sequence number.
-const HEADERS_MAX: usize = 8 + 6;
+/// header, the send sequence number and the acknowledgement request.
+const HEADERS_MAX: usize = 8 + 7;
 
 /// A batch in wire format.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

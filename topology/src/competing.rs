@@ -1,20 +1,21 @@
 //! Checks the requirements of competing consumers: nodes that read the same queue.
 //!
-//! Behind a broker, each consumer sees only some of a site's messages, so they query each other's `/marks.json` to
-//! compute the watermark. They also write a site's samples out of order, which Prometheus rejects by default.
+//! Behind a broker, each consumer sees only some of a site's messages, so without end-to-end acknowledgements
+//! they query each other's `/marks.json` to compute the watermark. They also write a site's samples out of order, which
+//! Prometheus rejects by default.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
 
 use crate::Fault;
-use crate::model::{Feeds, Machine, Mesh, Node, Protocol};
+use crate::model::{Acks, Feeds, Machine, Mesh, Node, Protocol};
 use crate::remote_write_paths::RemoteWritePaths;
 
 /// The node pairs in which the first node queries the second for its watermarks.
 pub(crate) fn asking_pairs(mesh: &Mesh) -> Vec<(Node<'_>, Node<'_>)> {
     let mut pairs = Vec::new();
     for (from, readers) in Feeds::of(mesh).competing() {
-        if mesh.brokers.iter().any(|broker| broker.name == from) {
+        if mesh.brokers.iter().any(|broker| broker.name == from && broker.acks != Some(Acks::EndToEnd)) {
             pairs.extend(readers.iter().flat_map(|&asker| readers.iter().map(move |&asked| (asker, asked))));
         }
     }

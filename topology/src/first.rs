@@ -154,13 +154,19 @@ impl First {
             return String::new();
         }
         let (url, login) = (scalar(&self.to.url), self.login(here, "    "));
+        let acks = match self.consumer {
+            Some(_) => {
+                "    # The agent keeps each metric until the consumer has written it. See docs/acknowledgements.md for the permissions.\n    acks: end-to-end\n"
+            }
+            None => "",
+        };
         format!(
             "
 brokers:
   # A STOMP broker, such as RabbitMQ, ActiveMQ or Artemis. It queues the metrics in /queue/graphite.
   {BROKER}:
     urls: [{url}]
-{login}"
+{login}{acks}"
         )
     }
 

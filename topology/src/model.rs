@@ -2,6 +2,7 @@
 //!
 //! Node names are already resolved: a [`Link`] contains the addresses of its next hop. No other code looks them up.
 
+mod acks;
 mod expression;
 mod feeds;
 mod label_template;
@@ -28,6 +29,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use acks::{Acks, reply_queue};
 pub(crate) use feeds::Feeds;
 pub use feeds::{Feed, backlog_name};
 pub(crate) use label_template::LabelPart;
@@ -93,6 +95,8 @@ pub struct Broker {
     pub stomp: StompUpstream,
     /// RabbitMQ's management API. Without it, queue depths are unknown.
     pub management: Option<Management>,
+    /// `None` if the key is not set, which means [`Acks::Broker`].
+    pub acks: Option<Acks>,
 }
 
 /// Connection settings for RabbitMQ's management API.

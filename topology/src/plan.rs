@@ -54,6 +54,7 @@ pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
     }
     clients::queues(&mut changes.of(ALL), old, new);
     places::brokers(&mut changes, old, new);
+    settings::acks(&mut changes, old, new);
     places::firewall(&mut changes, old, new);
     places::monitoring(&mut changes.of(ALL), old, new);
     let told = changes.0.iter().filter(|change| matches!(change.effect, Start | Restart | Reload));

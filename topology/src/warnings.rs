@@ -1,8 +1,9 @@
-//! Warns about valid settings that can make a broker or database lose or reorder acknowledged metrics. Settings that
-//! only waste bandwidth get a hint.
+//! Warns about valid settings that can make a broker or database lose or reorder acknowledged metrics. Optional
+//! improvements get a hint.
 
 use crate::model::{
-    Agent, Broker, Database, Encoding, GraphiteConfirm, GraphiteUpstream, Link, Mesh, Pacing, Paths,
+    Acks, Agent, Broker, Database, Encoding, Feeds, GraphiteConfirm, GraphiteUpstream, Link, Mesh, Pacing,
+    Paths,
 };
 use crate::remote_write_paths::RemoteWritePaths;
 use crate::{Fault, competing};
@@ -32,13 +33,28 @@ impl Mesh {
             .chain(pickle_ports(self))
             .chain(unordered_receipts(self))
             .chain(competing::warnings(self))
+            .chain(ineffective_acks(self))
             .collect()
     }
 
-    /// The hints of `packetboat topology check`: links to a broker that default to plain lines although all known
-    /// consumers support zstd. A link that carries remote write requests gets a warning instead, which recommends
-    /// another encoding.
+    /// The hints of `packetboat topology check`.
     pub fn hints(&self) -> Vec<Fault> {
+        let feeds = Feeds::of(self);
+        let without_acks =
+            self.brokers.iter().filter(|it| it.acks.is_none() && feeds.can_acknowledge(&it.name));
+        let suggest_acks = |broker: &Broker| {
+            Fault::of_key(
+                format!("brokers.{}", broker.name),
+                "metrics are lost if this broker loses messages that it has confirmed",
+                "set `acks: end-to-end` (see docs/acknowledgements.md), or `acks: broker` if programs other than Packetboat read its queues",
+            )
+        };
+        without_acks.map(suggest_acks).chain(self.uncompressed_links()).collect()
+    }
+
+    /// Finds links to a broker that default to plain lines although all known consumers support zstd. A link that
+    /// carries remote write requests gets a warning instead, which recommends another encoding.
+    fn uncompressed_links(&self) -> Vec<Fault> {
         let (write_paths, paths) = (RemoteWritePaths::of(self), Paths::of(self));
         let has_own_readers = |link: &Link| {
             link.to
@@ -58,6 +74,21 @@ impl Mesh {
             })
             .collect()
     }
+}
+
+fn ineffective_acks(mesh: &Mesh) -> impl Iterator<Item = Fault> {
+    let feeds = Feeds::of(mesh);
+    let brokers = mesh
+        .brokers
+        .iter()
+        .filter(move |it| it.acks == Some(Acks::EndToEnd) && !feeds.can_acknowledge(&it.name));
+    brokers.map(|broker| {
+        Fault::of_key(
+            format!("brokers.{}.acks", broker.name),
+            "has no effect, because no queue on this broker has both a sender and a reader in this file",
+            "add the agents and consumers to the file, and use a queue instead of a topic or an exchange",
+        )
+    })
 }
 
 fn carries_requests(write_paths: &RemoteWritePaths, agent: &Agent, link: &Link) -> bool {
@@ -257,7 +288,7 @@ mod tests {
     fn a_link_to_a_broker_gets_one_advice_about_its_encoding() {
         let advised = |listen: &str, link: &str, reader: &str| {
             let text = format!(
-                "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://eu] }}, us: {{ urls: [stomp://us] }} }}
+                "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://eu], acks: broker }}, us: {{ urls: [stomp://us] }} }}
 agents: {{ site: {{ listen: {{ {listen}: 127.0.0.1:1 }}, forward: {{ {link} }} }} }}
 consumers: {{ db: {{ {reader}, to: 'prometheus+http://db' }} }}"
             );
@@ -275,6 +306,24 @@ consumers: {{ db: {{ {reader}, to: 'prometheus+http://db' }} }}"
         ] {
             assert_eq!(advised("post", link, reader), [""; 0], "{link}, {reader}");
         }
+    }
+
+    #[test]
+    fn acknowledgements_are_suggested_only_where_a_node_reads_the_queue() {
+        let advised = |acks: &str, queue: &str| {
+            let text = format!(
+                "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://eu], {acks} }} }}
+agents: {{ site: {{ forward: {{ to: eu, encoding: zstd, {queue} }} }} }}
+consumers: {{ db: {{ from: eu, graphite: 'db:2003' }} }}"
+            );
+            let mesh = Topology::parse(&text).unwrap();
+            (mesh.hints().len(), ineffective_acks(&mesh).count())
+        };
+        assert_eq!(advised("", ""), (1, 0));
+        assert_eq!(advised("acks: broker", ""), (0, 0));
+        assert_eq!(advised("acks: end-to-end", ""), (0, 0));
+        assert_eq!(advised("", "queue: /queue/theirs"), (0, 0));
+        assert_eq!(advised("acks: end-to-end", "queue: /queue/theirs"), (0, 1));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::humanize::ShellWord;
@@ -152,4 +153,8 @@ pub struct LinkConfig {
     pub max_age: Option<Duration>,
     /// How long to keep confirmed batches. With `None` they are deleted immediately.
     pub hold: Option<Hold>,
+    /// Identifies the broker and the queue that it sends to. Its send sequence numbers are recorded under this name.
+    pub broker_queue: Option<Arc<str>>,
+    /// Whether it retains each batch until a reader of that queue acknowledges it.
+    pub awaits_acks: bool,
 }

@@ -17,8 +17,9 @@ use std::time::Duration;
 
 use forwarder::batch::{BATCH_OVERHEAD_BYTES, BATCH_RAW_BYTES_MAX};
 use forwarder::source::subscription::Numbers;
-use forwarder::{Clock, Lane, LeaseKey, Period, Wall};
+use forwarder::{Clock, Epoch, Lane, LeaseKey, Period, Wall};
 use line::Input;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
@@ -31,8 +32,8 @@ use crate::leases::LinkLeases;
 use crate::space::budget::Purpose;
 use crate::tables::losses::InputLoss;
 use crate::{
-    Commit, CommitError, Delivery, DropReason, LinkSet, Outage, PeerBatch, Sealed, Spool, SpoolClosed,
-    SpoolConfig, SpoolError, Verdict,
+    Acknowledgement, Commit, CommitError, Delivery, DropReason, LinkConfig, LinkSet, Outage, Outstanding,
+    PeerBatch, Sealed, Spool, SpoolClosed, SpoolConfig, SpoolError, Verdict,
 };
 
 pub use crate::handle::thread::SpoolThread;
@@ -57,6 +58,7 @@ pub struct SpoolHandle {
     failures: watch::Receiver<()>,
     pending: Arc<Pending>,
     links: Arc<Links>,
+    acknowledgements: Arc<Mutex<Acknowledgement>>,
 }
 
 /// Counts what the spool thread commits. It must not block. `()` counts nothing.
@@ -75,8 +77,8 @@ impl CommitObserver for () {}
 struct Links {
     /// Indexed by link.
     leases: Vec<Arc<LinkLeases>>,
-    /// Whether each link's acks are committed immediately.
-    urgent_acks: Vec<bool>,
+    /// Indexed by link.
+    configs: Vec<LinkConfig>,
     sets: Vec<LinkSet>,
 }
 
@@ -84,7 +86,7 @@ impl Links {
     fn of(spool: &Spool) -> Arc<Self> {
         Arc::new(Self {
             leases: spool.links.iter().map(|link| Arc::clone(&link.leases)).collect(),
-            urgent_acks: spool.config.links.iter().map(|link| link.refuses_repeats).collect(),
+            configs: spool.config.links.clone(),
             sets: spool.config.link_sets.clone(),
         })
     }
@@ -245,6 +247,7 @@ impl SpoolHandle {
             failures,
             pending: Arc::default(),
             links: Links::of(&spool),
+            acknowledgements: Arc::clone(&spool.in_memory.retention.inbox),
         };
         let worker = SpoolThread {
             spool,
@@ -381,17 +384,18 @@ impl SpoolHandle {
         self.pending.add_loss(InputLoss { reason, lines: u64::from(lines), came_at: Period::at(now) });
     }
 
-    /// Records that a broker lost this many `messages`. Returns false if the caller must retry.
+    /// Records that a broker lost about this many `lines` from the agent `sender`. Returns false if the caller must retry.
     pub async fn lose_at_broker(
         &self,
-        messages: u64,
+        sender: Arc<str>,
+        lines: u64,
         accepted_at: Period,
         now: Wall,
     ) -> Result<bool, SpoolClosed> {
-        let loss = InputLoss { reason: DropReason::AtBroker, lines: messages, came_at: accepted_at };
+        let loss = InputLoss { reason: DropReason::AtBroker, lines, came_at: accepted_at };
         let list = move |spool: &mut Spool| match spool.may_write(Purpose::Bookkeeping) {
             false => Ok(false),
-            true => spool.transact(|transaction| transaction.lose_at(&loss, now)).map(|()| true),
+            true => spool.transact(|transaction| transaction.lose_at(&loss, sender, now)).map(|()| true),
         };
         Ok(self.attempt(list).await?.unwrap_or(false))
     }
@@ -481,7 +485,7 @@ impl SpoolHandle {
         // If the lease has ended already, there is nothing to write.
         let Some(rows) = self.links.leases[link].end(key) else { return Ok(()) };
         let waiting = self.pending.add_ack((self.leases(link), rows, verdict));
-        if waiting >= GROUP_ACKS_MAX || self.links.urgent_acks[link] || self.full.borrow().any() {
+        if waiting >= GROUP_ACKS_MAX || self.links.configs[link].refuses_repeats || self.full.borrow().any() {
             self.nudge();
         }
         Ok(())
@@ -491,6 +495,21 @@ impl SpoolHandle {
     pub(super) fn nudge(&self) {
         // If the inbox is full, the thread reads them anyway.
         drop(self.commands.try_send(Command::Nudge));
+    }
+
+    /// Passes on a report from a reader of a broker queue. The next tick applies it to all links.
+    pub fn acknowledge(&self, acknowledgement: &Acknowledgement) {
+        self.acknowledgements.lock().merge(acknowledgement);
+    }
+
+    /// Records that the messages of `run` come after all earlier messages of `link`.
+    pub fn start_run(&self, link: LinkIndex, run: Epoch) {
+        self.links.leases[link].outstanding.lock().run = Some(run);
+    }
+
+    /// The unacknowledged messages of `link`, as of the last tick.
+    pub fn outstanding(&self, link: LinkIndex) -> Outstanding {
+        self.links.leases[link].outstanding.lock().clone()
     }
 
     /// Whether `link` has a backlog besides its fresh batches.

@@ -151,6 +151,11 @@ impl Inspection {
         losses::since(&self.db, Wall::MIN).map_err(|cause| self.failed(cause))
     }
 
+    /// The metrics that were deleted without an end-to-end acknowledgement, newest first.
+    pub fn unverified(&self) -> Result<Vec<losses::UnverifiedMetrics>, OpenError> {
+        losses::unverified(&self.db).map_err(|cause| self.failed(cause))
+    }
+
     /// All stored outages, newest first.
     pub fn outages(&self) -> Result<Vec<Outage>, OpenError> {
         outages::all(&self.db).map_err(|cause| self.failed(cause))

@@ -10,6 +10,7 @@
 
 pub(super) mod freshness;
 mod leasing;
+pub(super) mod outstanding;
 mod passing;
 pub(super) mod recent;
 mod span;
@@ -24,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use self::outstanding::Outstanding;
 use self::passing::Passing;
 use self::span::{Span, SpanKind};
 use self::table::{LeaseTable, LeasedRows, ReadyBatch, row_of};
@@ -58,6 +60,7 @@ pub(super) struct LinkLeases {
     is_backlog_stranded: AtomicBool,
     /// Indexed by lane. Notified when a lease is released or goes into retry backoff.
     given_back: [Notify; Lane::ALL.len()],
+    pub(super) outstanding: Mutex<Outstanding>,
 }
 
 impl LinkLeases {
@@ -88,6 +91,7 @@ impl LinkLeases {
             table: Mutex::new(table),
             last_committed: AtomicI64::new(last_committed.0),
             is_backlog_stranded: AtomicBool::new(false),
+            outstanding: Mutex::default(),
             given_back: Default::default(),
         }
     }

@@ -34,6 +34,9 @@
 //! and delta encoding (`block`, `maintenance/compaction.rs`). A compacted batch keeps its other rows.
 //! `tables/bodies.rs` reads a body in either form.
 //!
+//! **End-to-end acknowledgements.** A link to a broker can keep its batches until a consumer acknowledges them
+//! (`retention`).
+//!
 //! **Space.** One budget decides what may be written and what is reclaimed (`space`). The spool preallocates space for
 //! confirmations before it appends a batch, and keeps a reserve file for file systems that cannot preallocate
 //! (`file/reserve.rs`). This lets the backlog drain while the disk is full.
@@ -66,6 +69,7 @@ mod number_set;
 mod opened;
 mod peer_batch;
 mod report;
+mod retention;
 mod salvage;
 mod seal;
 mod space;
@@ -85,7 +89,8 @@ use bytes::Bytes;
 use forwarder::batch::count_metrics;
 use forwarder::remote_write::Piece;
 use forwarder::source::subscription;
-use forwarder::{Epoch, LogThrottle, Period, Wall};
+use forwarder::wire::SendSeq;
+use forwarder::{Epoch, Lane, LogThrottle, Period, Wall};
 use line::Checked;
 use line::{Input, Sender};
 use rusqlite::{Connection, TransactionBehavior};
@@ -114,6 +119,7 @@ pub use ids::{BatchId, LinkIndex};
 pub use inspect::siblings::warn_of_siblings;
 pub use inspect::{BatchFilter, Inspection, RestingBatch};
 use leases::LinkLeases;
+pub use leases::outstanding::Outstanding;
 use leases::recent::RecentBatches;
 use maintenance::Maintenance;
 use maintenance::aside::AsideRetries;
@@ -123,6 +129,9 @@ pub use number_set::NumberSet;
 use opened::{OpenedSpool, draw_epoch};
 pub use peer_batch::{PeerBatch, StoredAs};
 pub use report::{LinkReport, Report};
+pub use retention::Resends;
+use retention::Retention;
+pub use retention::ledger::Acknowledgement;
 use salvage::Salvage;
 pub use seal::Sealed;
 use space::budget::{Purpose, SpaceBudget};
@@ -136,7 +145,7 @@ use tables::dead_letters::DeadLetters;
 pub use tables::held::HeldTime;
 pub use tables::inspection::StoredBatch;
 pub use tables::leased_batch::LeasedBatch;
-pub use tables::losses::{DropReason, Loss};
+pub use tables::losses::{DropReason, Loss, UnverifiedMetrics};
 use tables::names::Names;
 pub use tables::numbers::{EpochNumbers, EpochTimes, NumberAccount};
 pub use tables::outages::KEPT_MAX as OUTAGES_MAX;
@@ -271,6 +280,7 @@ struct InMemory {
     /// Rows with a corrupt body that have not been dropped yet.
     damaged: BTreeSet<BatchId>,
     pin: Option<Pin>,
+    retention: Retention,
 }
 
 /// A configured link: its id, its leases, and the retries of its set-aside batches.
@@ -304,6 +314,8 @@ impl Disk {
 pub enum Verdict {
     /// The next hop accepted the batch.
     Delivered,
+    /// A broker confirmed the batch in this message and lane. The spool keeps it until a reader acknowledges it.
+    Retained(SendSeq, Lane),
     /// The next hop rejected the batch. The spool keeps it with this reason.
     SetAside(String),
     /// The next hop accepted the batch except for the lines in `left`, which the spool keeps with the reason.
@@ -386,7 +398,8 @@ impl Spool {
 
     fn new(config: SpoolConfig, disk: Disk, budget: SpaceBudget, opened: OpenedSpool) -> Self {
         let OpenedSpool { db, links, records } = opened;
-        let in_memory = InMemory { pin: Pin::load(&config.dir), ..InMemory::default() };
+        let mut in_memory = InMemory { pin: Pin::load(&config.dir), ..InMemory::default() };
+        in_memory.retention.reload(&db);
         Self { config, db, disk, budget, links, records, in_memory, maintenance: Maintenance::default() }
     }
 
@@ -427,6 +440,7 @@ impl Spool {
         for (link, rows) in written.settled {
             self.links[link].leases.settled(&rows);
         }
+        self.in_memory.retention.committed(written.retention, &self.links);
         let any_set_aside = !written.asides.is_empty();
         self.note_asides(written.asides);
         self.budget.unmeasured_bytes += TRANSACTION_BYTES + 2 * written.appended_bytes;
@@ -467,6 +481,7 @@ impl Spool {
         for (link, anew) in self.links.iter_mut().zip(begun.links) {
             (link.id, link.retries) = (anew.id, anew.retries);
         }
+        self.in_memory.retention.reload(&self.db);
         self.measure();
         Ok(())
     }

@@ -82,10 +82,10 @@ impl Maintenance {
 }
 
 impl Spool {
-    /// Runs one slice of background work between commands: reclaiming space, salvage, or compaction. Returns whether
-    /// more work is ready.
+    /// Runs one slice of background work between commands: acknowledgements, reclaiming space, salvage, or compaction.
+    /// Returns whether more work is ready.
     pub(crate) fn work_a_slice(&mut self, now: Wall) -> Result<bool, SpoolError> {
-        if self.reclaim(0, now)? {
+        if self.work_on_retention(now)? || self.reclaim(0, now)? {
             return Ok(true);
         }
         if self.records.salvages.is_empty() { self.compact() } else { self.salvage(now) }
@@ -231,6 +231,7 @@ impl Spool {
         self.detect_setback(now)?;
         self.tick_set_aside()?;
         self.drop_expired(reading)?;
+        self.tick_retention(now)?;
         self.expire_held(reading)?;
         self.trim_records()?;
         self.tick_compaction()?;
@@ -391,7 +392,8 @@ impl Spool {
         let young = young_timestamps(before, now);
         let is_old = |held: HeldBatch| held.confirmed_at < before && !young.contains(&held.timestamp_max);
         // Check before starting a transaction, so that an idle spool stays idle.
-        if !held::oldest(&self.db, &[link], &self.pinned())?.is_some_and(is_old) {
+        let links = held::with_acknowledged(&self.db, &[link])?;
+        if !held::oldest_acknowledged(&self.db, &links, &self.pinned(), BatchId::MIN)?.is_some_and(is_old) {
             return Ok(false);
         }
         self.transact(|transaction| transaction.evict_while(&[link], |_, held| is_old(held))).map(|_| true)

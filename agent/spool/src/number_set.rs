@@ -5,7 +5,7 @@ use std::fmt;
 
 use forwarder::Epoch;
 use forwarder::humanize::grouped;
-use forwarder::wire::SEND_SEQ_MAX;
+use forwarder::wire::{SEND_SEQ_MAX, SendSeq};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of ranges per epoch in text output.
@@ -41,6 +41,16 @@ impl FromIterator<(String, Vec<(u64, u64)>)> for NumberSet {
     }
 }
 
+impl FromIterator<SendSeq> for NumberSet {
+    fn from_iter<T: IntoIterator<Item = SendSeq>>(send_seqs: T) -> Self {
+        let mut runs = BTreeMap::<Epoch, Vec<_>>::new();
+        for SendSeq { run, number } in send_seqs {
+            runs.entry(run).or_default().push((number, number));
+        }
+        runs.into_iter().map(|(run, ranges)| (run.to_string(), ranges)).collect()
+    }
+}
+
 impl NumberSet {
     /// The inclusive `ranges` of one epoch.
     pub fn of_epoch(epoch: Epoch, ranges: Vec<(u64, u64)>) -> Self {
@@ -65,7 +75,18 @@ impl NumberSet {
         self.0.iter().filter_map(|(epoch, ranges)| Some((&**epoch, ranges.first()?.0)))
     }
 
-    pub(crate) fn range_count(&self) -> usize {
+    /// The inclusive ranges of `epoch`, in ascending order.
+    pub fn ranges(&self, epoch: Epoch) -> &[(u64, u64)] {
+        self.0.get(&epoch.to_string()).map_or(&[], Vec::as_slice)
+    }
+
+    /// The highest number of `epoch`.
+    pub fn highest(&self, epoch: Epoch) -> Option<u64> {
+        self.ranges(epoch).last().map(|&(_, last)| last)
+    }
+
+    /// The number of ranges in all epochs.
+    pub fn range_count(&self) -> usize {
         self.0.values().map(Vec::len).sum()
     }
 

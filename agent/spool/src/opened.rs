@@ -20,7 +20,7 @@ use crate::tables::dead_letters::DeadLetters;
 use crate::tables::link_rows::LinkRows;
 use crate::tables::names::Names;
 use crate::tables::seen::SeenBatches;
-use crate::tables::{batches, deliveries, migration, owner, set_aside, tally};
+use crate::tables::{batches, deliveries, migration, owner, set_aside, tally, unacknowledged};
 use crate::{Disk, OpenError, Records, Spool, SpoolConfig, SpoolError, SpoolLink, sqlite};
 
 /// Generates a random epoch. Every startup gets a new one.
@@ -80,6 +80,7 @@ impl OpenedSpool {
         let names =
             Names::start(&tx, config.queues.iter().map(|queue| queue.name.as_str()), &config.node, epochs)?;
         let rows = LinkRows::declare(&tx, config)?;
+        unacknowledged::recount(&tx)?;
         let salvages = Salvage::unfinished(&tx, &config.dir)?;
         // Salvaged batches keep their ids, so new ids begin after them.
         let last_id =

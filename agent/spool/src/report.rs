@@ -18,7 +18,7 @@ use crate::tables::links::{self, StoredLink};
 use crate::tables::refusals::{self, Refusal};
 use crate::tables::tally::{Account, Accounts};
 use crate::tables::{batches, dead_letters, deliveries};
-use crate::{Amount, DropReason, Spool, SpoolConfig, SpoolError, SpoolLink};
+use crate::{Amount, DropReason, Resends, Spool, SpoolConfig, SpoolError, SpoolLink};
 
 /// A backlog is reported downstream only once it is this old. Newer lines are usually in flight, and a quiet link would
 /// take a minute to correct the value.
@@ -91,6 +91,12 @@ pub struct LinkReport {
     pub refused: Vec<Refusal>,
     /// Batches that the next hop has confirmed and that are kept for a replay. They are part of `delivered`.
     pub held: Amount,
+    /// Batches that a broker has confirmed and that no reader has acknowledged yet. They are part of `delivered`.
+    pub unacknowledged: Amount,
+    /// When the broker confirmed the oldest of them.
+    pub unacknowledged_since_ms: Option<Wall>,
+    /// The metrics that were sent again because the broker had lost them.
+    pub resent: Resends,
     /// Backlog batches in retry backoff, because the running agent suspects that the next hop rejects them.
     pub resting_batches: usize,
     /// Everything that was dropped, by reason. In JSON each reason is a key of its own, such as
@@ -123,7 +129,7 @@ impl Report {
         Usage {
             pages_bytes: self.used_bytes,
             set_aside_bytes: sum(|link| link.aside),
-            held_bytes: sum(|link| link.held),
+            held_bytes: sum(|link| link.held.plus(link.unacknowledged)),
             backlog_bytes: sum(|link| link.backlog),
             ..Usage::default()
         }
@@ -137,6 +143,11 @@ impl Report {
     /// Queued and set-aside lines, summed over all links.
     pub fn unsent_lines(&self) -> i64 {
         self.links.iter().map(|link| link.backlog.lines + link.aside.lines).sum()
+    }
+
+    /// Lines that are waiting for an end-to-end acknowledgement, summed over all links.
+    pub fn unacknowledged_lines(&self) -> i64 {
+        self.links.iter().map(|link| link.unacknowledged.lines).sum()
     }
 
     /// When the oldest waiting line was accepted.
@@ -225,6 +236,10 @@ impl Spool {
     /// Adds the link state that exists only in the running agent.
     fn add_running(&self, report: &mut LinkReport, link: &SpoolLink) -> Result<(), rusqlite::Error> {
         report.resting_batches = link.leases.resting().len();
+        let retention = &self.in_memory.retention;
+        report.unacknowledged_since_ms =
+            retention.oldest_confirmation(link.id).filter(|_| report.unacknowledged.batches > 0);
+        report.resent = retention.resends.get(&link.id).copied().unwrap_or_default();
         if report.aside.batches > 0 {
             report.refused = self.maintenance.refusals.borrow_mut().read(&self.db, link.id, report.aside)?;
         }
@@ -240,7 +255,10 @@ impl Spool {
 /// batches.
 fn used_bytes(usage: Usage, links: &[LinkReport]) -> u64 {
     const EMPTY_TABLES_BYTES: u64 = 80 * 1024;
-    let kept = links.iter().map(|link| link.backlog.plus(link.aside).plus(link.held).bytes).max();
+    let kept = links
+        .iter()
+        .map(|link| link.backlog.plus(link.aside).plus(link.held).plus(link.unacknowledged).bytes)
+        .max();
     let least = EMPTY_TABLES_BYTES + kept.unwrap_or(0).unsigned_abs();
     usage.pages_bytes.saturating_sub(usage.records_bytes).max(least).min(usage.pages_bytes)
 }
@@ -253,6 +271,7 @@ pub(super) fn links(
     let mut links = Vec::new();
     for StoredLink { id: link, name, queue, confirmed_at, .. } in links::all(db)? {
         let accounts = Accounts::read(db, link)?;
+        let unacknowledged = unacknowledged(&accounts);
         let mut report = LinkReport {
             name,
             backlog: backlog(&accounts),
@@ -260,7 +279,8 @@ pub(super) fn links(
             delivered: accounts.get(Account::Delivered),
             confirmed_ms: confirmed_at,
             aside: accounts.get(Account::Aside),
-            held: accounts.get(Account::Held),
+            held: accounts.get(Account::Held).minus(unacknowledged),
+            unacknowledged,
             dropped: dropped(&accounts, &DropReason::OF_LINKS),
             ..LinkReport::default()
         };
@@ -292,6 +312,13 @@ fn fresh_oldest(db: &Connection, link: LinkId, leases: &LinkLeases) -> Result<Op
 
 fn dropped(accounts: &Accounts, reasons: &[DropReason]) -> BTreeMap<DropReason, Amount> {
     reasons.iter().map(|&reason| (reason, accounts.get(Account::Dropped(reason)))).collect()
+}
+
+/// The unacknowledged batches of a link, with their share of the held bytes.
+fn unacknowledged(accounts: &Accounts) -> Amount {
+    let [held, own] = [Account::Held, Account::Unacknowledged].map(|it| accounts.get(it));
+    let bytes = i128::from(held.bytes) * i128::from(own.lines) / i128::from(held.lines.max(1));
+    Amount { bytes: bytes.try_into().unwrap_or(0), ..own }
 }
 
 /// The backlog of a link. It includes batches that are still in a corrupt file.

@@ -27,3 +27,4 @@ pub(super) mod segments;
 pub(super) mod set_aside;
 mod sql;
 pub(super) mod tally;
+pub(super) mod unacknowledged;

@@ -36,6 +36,7 @@ mod recent;
 mod reconfigure;
 mod records;
 mod replay_space;
+mod retention;
 mod salvage;
 mod shards;
 mod siblings;

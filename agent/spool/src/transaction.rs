@@ -5,6 +5,7 @@ mod drops;
 mod ends;
 mod held;
 mod release;
+mod retained;
 mod ring;
 mod verdicts;
 
@@ -20,6 +21,7 @@ use rusqlite::Connection;
 use crate::ids::DeliveryState::{self, Waiting};
 use crate::ids::{BatchId, LinkId, LinkIndex};
 use crate::leases::recent::RecentBatch;
+use crate::retention::RetentionChanges;
 use crate::sqlite::PAGE_BYTES;
 use crate::tables::batches::{self, RowLabel};
 use crate::tables::dead_letters::DeadLetters;
@@ -104,6 +106,7 @@ pub(super) struct Written {
     settled_dropped: HashSet<(LinkId, BatchId)>,
     /// Changes of set-aside batches, each with its link.
     pub(super) asides: Vec<(LinkIndex, AsideChange)>,
+    pub(super) retention: RetentionChanges,
 }
 
 /// Batches that a limit dropped while they were leased, by link and row. A late receipt still counts them as delivered.

@@ -8,10 +8,11 @@ use rusqlite::Connection;
 
 use crate::ids::{BatchId, LinkId};
 use crate::number_set::NumberSet;
+use crate::retention::Retention;
 use crate::tables::deliveries;
 use crate::tables::links::{self, StoredLink};
 use crate::tables::seen::{self, Record};
-use crate::tables::tally::{Account, Accounts};
+use crate::tables::tally::{self, Account, Accounts};
 use crate::{Spool, SpoolError};
 
 /// Maximum batches read per slice, which takes a few milliseconds.
@@ -31,8 +32,8 @@ pub struct Waiting {
     pub of_any_site: Option<Period>,
 }
 
-/// An incremental scan of a backlog's queued and set-aside batches. Batches may be added or removed between slices, but
-/// every batch that exists for the whole scan is counted.
+/// An incremental scan of a backlog's queued, set-aside and unacknowledged batches. Batches may be added or removed
+/// between slices, but every batch that exists for the whole scan is counted.
 #[derive(Debug, Clone, Default)]
 pub struct Unsent {
     /// The acceptance times found so far.
@@ -41,7 +42,7 @@ pub struct Unsent {
     to_read: Vec<(LinkId, BatchId)>,
     /// Lines accepted before the first slice.
     pub accepted: i64,
-    /// How many of those lines were no longer queued or set aside.
+    /// How many of those lines were no longer queued, set aside or unacknowledged.
     pub ended: i64,
 }
 
@@ -51,8 +52,8 @@ impl Unsent {
         self.to_read.is_empty()
     }
 
-    fn read_slice(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
-        let next = |link, after| deliveries::next_unsent(db, link, after);
+    fn read_slice(&mut self, db: &Connection, retention: &Retention) -> Result<(), rusqlite::Error> {
+        let next = |link, after| deliveries::next_unsent(db, link, after, retention.first_batch(link));
         while let Some((link, after)) = self.to_read.pop() {
             let Some(first) = next(link, after)? else { continue };
             let last = first.checked_add(SLICE_BATCHES - 1).unwrap_or(BatchId::MAX);
@@ -81,32 +82,45 @@ impl Spool {
         let mut unsent = Unsent::default();
         for link in [own].into_iter().chain(links.iter().filter(is_gone)) {
             let accounts = Accounts::read(&self.db, link.id)?;
-            let [accepted, waiting, aside] =
-                [Account::Accepted, Account::Backlog, Account::Aside].map(|it| accounts.get(it));
+            let [accepted, waiting, aside, unacknowledged] =
+                [Account::Accepted, Account::Backlog, Account::Aside, Account::Unacknowledged]
+                    .map(|it| accounts.get(it));
             unsent.to_read.push((link.id, BatchId::NONE));
             unsent.accepted = unsent.accepted.saturating_add(accepted.lines);
-            unsent.ended = unsent.ended.saturating_add(accepted.minus(waiting).minus(aside).lines);
+            unsent.ended =
+                unsent.ended.saturating_add(accepted.minus(waiting).minus(aside).minus(unacknowledged).lines);
         }
         Ok(Some(unsent))
     }
 
     /// Reads the next slice. `None` if the file turns out to be corrupt.
     pub fn read_unsent(&self, mut unsent: Unsent) -> Result<Option<Unsent>, SpoolError> {
-        unsent.read_slice(&self.db)?;
+        unsent.read_slice(&self.db, &self.in_memory.retention)?;
         Ok(self.records.salvages.is_empty().then_some(unsent))
     }
 
-    /// The latest send sequence numbers that a broker has confirmed for `queue`.
-    pub fn issued(&self, queue: &str) -> Result<NumberSet, SpoolError> {
-        let (record, mut room) = (Record::Issued(queue).to_string(), RANGES_MAX);
-        let mut issued = NumberSet::default();
-        for run in self.records.seen.runs(&record).into_iter().take(RUNS_MAX) {
+    /// The latest send sequence numbers that brokers have confirmed for `queues`, and the number of lines that `backlog`
+    /// has delivered.
+    pub fn issued(&self, backlog: &str, queues: &[String]) -> Result<(NumberSet, u64), SpoolError> {
+        let (mut issued, mut room) = (NumberSet::default(), RANGES_MAX);
+        let mut runs = Vec::new();
+        for record in queues.iter().map(|queue| Record::Issued(queue).to_string()) {
+            runs.extend(self.records.seen.runs(&record).into_iter().map(|run| (record.clone(), run)));
+        }
+        for (record, run) in runs.into_iter().take(RUNS_MAX) {
             let send_seqs =
                 NumberSet::of_epoch(run, seen::ranges(&self.db, &record, run, 0, usize::MAX)?).last(room);
             room -= send_seqs.range_count();
             issued = issued.union(&send_seqs);
         }
-        Ok(issued)
+        let delivered =
+            links::id_of(&self.db, backlog)?.map(|link| tally::amount(&self.db, link, Account::Delivered));
+        Ok((issued, delivered.transpose()?.unwrap_or_default().lines.unsigned_abs()))
+    }
+
+    /// The latest runs of `sender` from which messages have been processed here.
+    pub fn redeemed_runs(&self, sender: &str) -> Vec<Epoch> {
+        self.records.seen.runs(&Record::Redeemed(sender).to_string()).into_iter().take(RUNS_MAX).collect()
     }
 
     /// Looks up which of the `wanted` send sequence numbers of `sender` have been processed here. Reads about

@@ -29,6 +29,8 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 const ANSWER_TIME: Duration = Duration::from_secs(60);
 /// Interval between progress lines during a drain.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
+/// Without `--timeout`, a drain fails if only end-to-end acknowledgements are missing, and none arrives for this long.
+const ACKS_PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(super) struct DrainArguments {
@@ -216,14 +218,31 @@ async fn next_status(dir: &Path) -> Result<Status> {
 async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Duration>) -> Result<Status> {
     let (began, screen) = (Instant::now(), Screen::of_stdout());
     let (mut progress_due, mut told) = (began, HashSet::new());
+    let (mut acknowledged, mut progressed_at) = (0, began);
     loop {
         if status.draining_since_ms.is_none() {
             bail!("the drain was cancelled");
         }
         let left = status.spool.unsent_lines().unsigned_abs();
-        if left == 0 {
+        let unacknowledged = status.spool.unacknowledged_lines().unsigned_abs();
+        if left == 0 && unacknowledged == 0 {
             return Ok(status);
         }
+        let total: i64 =
+            status.spool.links.iter().map(|it| it.delivered.lines - it.unacknowledged.lines).sum();
+        if std::mem::replace(&mut acknowledged, total) < total || left > 0 {
+            progressed_at = Instant::now();
+        } else if timeout.is_none() && progressed_at.elapsed() >= ACKS_PATIENCE {
+            bail!(
+                "the broker has confirmed everything, but no consumer has acknowledged {} metrics; check the consumers and \
+                 run this command again. Without this spool, they cannot be resent if the broker loses them",
+                grouped(unacknowledged)
+            );
+        }
+        let remaining = match left {
+            0 => format!("{} metrics waiting for a consumer's acknowledgement", grouped(unacknowledged)),
+            _ => format!("{} metrics left to send", grouped(left)),
+        };
         if status.spool.waiting_lines() == 0 && status.spool.links.iter().any(|link| !link.refused.is_empty())
         {
             for problem in status.problems.iter().filter(|it| delays_drain(it) && !told.contains(&it.remedy))
@@ -237,7 +256,7 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
         }
         if Instant::now() >= progress_due {
             progress_due = Instant::now() + PROGRESS_EVERY;
-            writeln!(io::stdout(), "{} metrics left to send", grouped(left))?;
+            writeln!(io::stdout(), "{remaining}")?;
         }
         for problem in status.problems.iter().filter(|it| delays_drain(it)) {
             if told.insert(problem.remedy.clone()) {
@@ -245,10 +264,7 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
             }
         }
         if timeout.is_some_and(|timeout| began.elapsed() >= timeout) {
-            bail!(
-                "timed out with {} metrics left to send; the agent is still draining, so keep the host running",
-                grouped(left)
-            );
+            bail!("timed out with {remaining}; the agent is still draining, so keep the host running");
         }
         status = next_status(dir).await?;
     }

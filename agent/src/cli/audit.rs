@@ -115,7 +115,7 @@ impl Audit {
             writeln!(out, "{agent}: cannot be reached: {why}")?;
         }
         for gap in &self.unverified {
-            let (reason, range) = (gap.reason.describe(), unverified_range(gap, ""));
+            let (reason, range) = (gap.describe(), unverified_range(gap, ""));
             writeln!(
                 out,
                 "{}: UNVERIFIED: {reason}, so metrics accepted {range} UTC may be missing",

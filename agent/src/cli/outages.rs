@@ -114,9 +114,10 @@ impl History {
         let losses = spool.losses()?;
         let watermarks = fs::read(dir.join(watermark::FILE)).unwrap_or_default();
         let watermarks: Saved = serde_json::from_slice(&watermarks).unwrap_or_default();
+        let deleted = spool.unverified()?.into_iter().map(|it| Unverified::of_spool(&watermarks.name, it));
         Ok(Self {
             outages: OutageShown::all(spool.outages()?, &losses),
-            unverified: watermarks.unverified(),
+            unverified: Unverified::merged(deleted.chain(watermarks.unverified())),
             spool_created: watermarks.spool_created_ms,
             gaps: watermarks.gaps,
             losses,
@@ -237,7 +238,7 @@ fn unverified_row(range: &Unverified) -> Vec<Cell> {
     vec![
         Cell::text(&range.node),
         Cell::text(unverified_range(range, "")).tone(Tone::Doubtful),
-        Cell::text(range.reason.describe()),
+        Cell::text(range.describe()),
     ]
 }
 

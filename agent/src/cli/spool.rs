@@ -110,7 +110,7 @@ fn status(spool: &Inspection) -> Result<(), Failure> {
             number(link.backlog.batches),
             number(link.backlog.bytes),
             number(link.delivered.lines),
-            number(link.held.lines),
+            number(link.held.lines + link.unacknowledged.lines),
             number(link.aside.lines),
             number(link.dropped_lines())
         )?;

@@ -103,5 +103,5 @@ fn check(CheckArguments { topology, node }: &CheckArguments) -> Result<(), Failu
             writeln!(io::stdout(), "{}: {kind}: {remark}", file.display())?;
         }
     }
-    mesh.nodes().find(|it| Some(it.name) == node.as_deref()).map_or(Ok(()), host::check)
+    mesh.nodes().find(|it| Some(it.name) == node.as_deref()).map_or(Ok(()), |node| host::check(&mesh, node))
 }

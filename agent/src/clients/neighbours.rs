@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use topology::model;
 
+use crate::acks::Acks;
 use crate::clients::clocks::Clocks;
 use crate::watermark::WatermarkTracker;
 
@@ -31,6 +32,7 @@ struct Inner {
     reports: watch::Sender<News>,
     clocks: Clocks,
     watermark_tracker: WatermarkTracker,
+    acks: Acks,
     news: NewsFeed,
 }
 
@@ -91,8 +93,8 @@ impl Neighbours {
     pub fn none() -> Self {
         let reports = watch::Sender::default();
         let news = NewsFeed::of(&reports);
-        let (known, clocks, watermark_tracker) = Default::default();
-        Self(Arc::new(Inner { known, reports, clocks, watermark_tracker, news }))
+        let (known, clocks, watermark_tracker, acks) = Default::default();
+        Self(Arc::new(Inner { known, reports, clocks, watermark_tracker, acks, news }))
     }
 
     /// Applies a topology loaded at `now`. Tracks the direct `neighbours` and the senders of all `feeds`, preserving
@@ -162,6 +164,11 @@ impl Neighbours {
     /// The tracker for incoming and outgoing watermarks.
     pub(crate) fn watermark_tracker(&self) -> &WatermarkTracker {
         &self.0.watermark_tracker
+    }
+
+    /// The state of the end-to-end acknowledgements.
+    pub(crate) fn acks(&self) -> &Acks {
+        &self.0.acks
     }
 
     /// Returns the status of each peer at `now`.

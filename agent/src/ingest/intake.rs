@@ -128,6 +128,11 @@ impl Intake {
         }))
     }
 
+    /// The spool that it commits to.
+    pub(crate) fn spool(&self) -> &SpoolHandle {
+        &self.0.spool
+    }
+
     /// Blocks new callers, and flushes all accepted lines to the spool.
     pub(crate) async fn pause(&self) -> Paused<'_> {
         let alone = self.0.routing.write().await;

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use forwarder::sink::graphite::Network;
-use forwarder::sink::stomp::{LaneWindow, RECEIPT_DEADLINE, StompSink, StompSinkSettings, WINDOW_BYTES};
+use forwarder::sink::stomp::{
+    LaneWindow, RECEIPT_DEADLINE, RequestAcks, StompSink, StompSinkSettings, WINDOW_BYTES,
+};
 use forwarder::wire::{NewsFeed, SendSequence, WatermarkFeed};
 use forwarder::{Blame, Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, keep_pumping};
 use futures_util::future::join_all;
@@ -16,8 +18,8 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, StompUpstream, Upstream};
 
+use crate::acks::source::{AckPaced, AckedLink};
 use crate::ingest::intake::Intake;
-use crate::links::backlogs::queue_at_broker;
 use crate::links::failover::Failover;
 use crate::links::uplink::{BacklogNeeds, DatabaseConnector, SendJob, StompUplink, WhileNeeded};
 
@@ -40,6 +42,8 @@ pub(crate) struct BacklogSender {
     pub(crate) news: NewsFeed,
     /// Reports to the next hop the time up to which the backlog is confirmed.
     pub(crate) watermarks: WatermarkFeed,
+    /// Set if the backlog expects end-to-end acknowledgements.
+    pub(crate) acks: Option<AckedLink>,
     pub(crate) watch: LinkWatch,
     /// Opens connections to Graphite.
     pub(crate) network: Arc<dyn Network>,
@@ -62,7 +66,7 @@ impl BacklogSender {
         match &self.link.upstream {
             Upstream::Stomp(upstream) => {
                 let failover = || Failover::new(upstream.clone(), &self.node);
-                let send_seqs = (!upstream.is_agent).then(SendSequence::draw);
+                let send_seqs = (!upstream.is_agent).then(|| self.start_run());
                 let uplink = |lane| {
                     StompUplink::new(failover(), self.stomp_settings(upstream, lane, send_seqs.clone()))
                 };
@@ -83,6 +87,13 @@ impl BacklogSender {
                 connector.run(SendLanes(self, stop)).await
             }
         }
+    }
+
+    /// Starts a new run of send sequence numbers.
+    pub(crate) fn start_run(&self) -> SendSequence {
+        let send_seqs = SendSequence::draw();
+        self.acks.iter().for_each(|acks| acks.start_run(send_seqs.peek().run));
+        send_seqs
     }
 
     /// Sends watermarks to every agent in a failover list. A standby agent may still have batches, and needs to know
@@ -124,6 +135,7 @@ impl BacklogSender {
             news: self.news.clone(),
             watermarks: if lane == Lane::Fresh { self.watermarks.clone() } else { WatermarkFeed::default() },
             send_seqs,
+            acks: self.acks.clone().map(|acks| Arc::new(acks) as Arc<dyn RequestAcks>),
             sends: Arc::default(),
         }
     }
@@ -155,10 +167,14 @@ impl BacklogSender {
         stop: &CancellationToken,
     ) -> Result<()> {
         let source = SpoolSource::new(self.spool.clone(), self.backlog, lane);
-        let source = source.with_send_seqs_for(queue_at_broker(&self.link, &self.destination).into());
+        let source = AckPaced { source, link: self.acks.as_ref().filter(|_| lane == Lane::Backlog) };
         let mut source = Paced::new(source, lane, self.pace.clone());
         let pacing = self.link.pacing;
-        if self.link.upstream.is_broker() && pacing.is_by_site() && pacing.max_rate.is_none() {
+        if self.link.upstream.is_broker()
+            && pacing.is_by_site()
+            && pacing.max_rate.is_none()
+            && self.acks.is_none()
+        {
             source.limit_catching_up();
         }
         let blame = Blame::new(!pacing.fresh_first);

@@ -55,11 +55,13 @@ impl Backlogs {
                     takes: link.takes.clone(),
                     ring: link.ring.clone(),
                 });
+                let name = backlog_name(&link.name, &declared.name, &mesh.queues[0].name);
                 all.push(Backlog {
                     queue,
                     drained_by: DrainedBy::Link { link: number, destination: carried.destination.clone() },
                     link: LinkConfig {
-                        name: backlog_name(&link.name, &declared.name, &mesh.queues[0].name),
+                        awaits_acks: mesh.acknowledged.contains_key(&name),
+                        name,
                         leads_to: link.to.join(","),
                         sequence: 0,
                         takes: link.takes.clone(),
@@ -71,6 +73,10 @@ impl Backlogs {
                         is_plain: link.upstream.database().is_none() && link.encoding == Encoding::Plain,
                         max_age: link.max_age,
                         hold: link.hold,
+                        broker_queue: link
+                            .upstream
+                            .is_broker()
+                            .then(|| queue_at_broker(link, &carried.destination).into()),
                     },
                 });
             }
@@ -114,16 +120,17 @@ impl Backlogs {
 
     /// The backlogs that lead to a database, or to a node that needs their watermarks.
     pub(crate) fn outlets(&self, mesh: &MeshView, agent: &Agent) -> Vec<Outlet> {
-        let outlet = |Backlog { queue, drained_by, link: LinkConfig { name, .. } }: &Backlog| {
+        let outlet = |Backlog { queue, drained_by, link: LinkConfig { name, awaits_acks, .. } }: &Backlog| {
             let leads_to = match drained_by {
                 DrainedBy::Subscribers => FarEnd::Node,
                 DrainedBy::Link { link, destination } => {
                     let link = &agent.forward[*link];
                     match ListedDatabase::of_link(link, agent.host.as_deref()) {
                         Some(database) => FarEnd::Database(database.name),
-                        None if link.upstream.is_broker() => {
-                            FarEnd::Broker(queue_at_broker(link, destination))
-                        }
+                        None if link.upstream.is_broker() => FarEnd::Broker {
+                            queue: queue_at_broker(link, destination),
+                            awaits_acks: *awaits_acks,
+                        },
                         None => FarEnd::Node,
                     }
                 }
@@ -162,7 +169,7 @@ fn queue(queue: &Queue) -> QueueConfig {
 
 /// The key under which the spool records the send sequence numbers for `destination`. It omits the link name, so a
 /// renamed link keeps its record.
-pub(super) fn queue_at_broker(link: &Link, destination: &str) -> String {
+fn queue_at_broker(link: &Link, destination: &str) -> String {
     format!("{} {destination}", link.to.join(","))
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use forwarder::sink::store::{Durable, Store, StoreError, StoreSink};
 use forwarder::source::subscription::{SubscriptionSettings, UNACKED_MAX};
 use forwarder::{Batch, Clock, Connect, LinkWatch, Retry, keep_fetching};
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use line::Checked;
 use line::{Input, Sender};
@@ -16,6 +17,7 @@ use topology::model::{Collect, Peer};
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_hops;
+use crate::links::failover::Failover;
 use crate::links::inspector::Inspector;
 use crate::links::uplink::{PREFETCH, PREFETCH_MAX, Subscriber};
 use crate::users::TrustedPeer;
@@ -72,7 +74,9 @@ impl Collector {
             let watch = from.watch(watch);
             keep_fetching(into.clone(), Retry::default(), from, Retry::default(), &watch, &stop).await;
         });
-        join_all(fetching).await;
+        inspector
+            .acknowledge(join_all(fetching).map(drop), Failover::new(from.upstream.clone(), &into.0.node))
+            .await;
     }
 }
 

@@ -22,6 +22,7 @@ use topology::model::{Consumer, Database, ListedDatabase, WhenFull};
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
+use crate::links::failover::Failover;
 use crate::links::inspector::Inspector;
 use crate::links::uplink::{
     Consume, DatabaseConnector, PREFETCH, PREFETCH_MAX, PrometheusUplink, Subscriber,
@@ -61,20 +62,20 @@ impl Consuming {
         if let Err(error) = spool.read(load).await? {
             tracing::warn!(%error, "cannot read the record of written batches, so some may be written twice");
         }
-        let lanes = async {
-            join_all(self.subscribers().into_iter().map(|subscriber| self.fetch(subscriber, watch, stop)))
-                .await;
-            Ok(())
-        };
         let Self { consumer, neighbours, clock, .. } = self;
+        let (subscribers, inspector) = self.subscribers();
+        let lanes = join_all(subscribers.into_iter().map(|subscriber| self.fetch(subscriber, watch, stop)));
+        let lanes = inspector
+            .acknowledge(lanes.map(drop), Failover::new(consumer.broker.clone(), &consumer.name))
+            .map(Ok);
         let figures =
             consumer_self_metrics::keep_writing(consumer, neighbours.watermark_tracker(), watch, clock);
         tokio::try_join!(lanes, self.send_refused(spool, stop), stop.run_until_cancelled(figures).map(Ok))
             .map(drop)
     }
 
-    /// The subscriptions to the queue, one for each lane.
-    pub(crate) fn subscribers(&self) -> Vec<Subscriber<Inspector>> {
+    /// The subscriptions to the queue, one for each lane, and the inspector that they share.
+    pub(crate) fn subscribers(&self) -> (Vec<Subscriber<Inspector>>, Inspector) {
         let Self { mesh, consumer, intake, neighbours, written, clock } = self;
         let settings = SubscriptionSettings {
             queue: consumer.queue.clone(),
@@ -90,7 +91,10 @@ impl Consuming {
         let inspector =
             Inspector::new(upstream, intake.clone(), Input::Queue, neighbours.clone(), clock.clone())
                 .skipping(written.clone());
-        Subscriber::all(&consumer.broker, &consumer.name, &settings, inspector, consumer.pacing)
+        (
+            Subscriber::all(&consumer.broker, &consumer.name, &settings, inspector.clone(), consumer.pacing),
+            inspector,
+        )
     }
 
     async fn fetch(&self, subscriber: Subscriber<Inspector>, watch: &LinkWatch, stop: &CancellationToken) {

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use forwarder::Transport;
 use forwarder::dial::name_moved;
 use forwarder::stomp::{self, ConnectError, Connection, StompSettings};
+use forwarder::{Connect, Transport};
 use tokio::time::{Instant, sleep_until};
 use topology::model::{Endpoint, StompUpstream};
 
@@ -115,6 +115,19 @@ impl Failover {
                 return;
             }
         }
+    }
+}
+
+impl Connect for Failover {
+    type Session = Connection<Transport>;
+    type Error = ConnectError;
+
+    async fn connect(&mut self) -> Result<Self::Session, ConnectError> {
+        Self::connect(self).await
+    }
+
+    fn stopped_confirming(&mut self) {
+        self.move_on();
     }
 }
 

@@ -1,23 +1,28 @@
 //! Validates the lines in the messages of a subscription, and stores rejected lines as dead letters. Also records the
-//! sequence numbers of completed messages.
+//! sequence numbers of completed messages, and acknowledges them to their senders.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forwarder::source::subscription::{BadLines, BatchId, Inspect, InspectError, Inspected, Numbers};
-use forwarder::wire::News;
-use forwarder::{Batch, Clock, Label, remote_write};
+use forwarder::source::subscription::{
+    BadLines, BatchId, Inspect, InspectError, Inspected, MessageGuard, Numbers,
+};
+use forwarder::stomp::Connection;
+use forwarder::wire::{Envelope, News};
+use forwarder::{Batch, Clock, Connect, Label, remote_write};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use line::Checked;
 use line::{Input, Sender};
 use spool::CommitObserver as _;
 use spool::{DropReason, NewDeadLetter};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use topology::model::StompUpstream;
 
+use crate::acks::replier::Replier;
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
 use crate::links::written::WrittenBatches;
@@ -42,6 +47,7 @@ pub(crate) struct Inspector {
     is_agent: bool,
     neighbours: Neighbours,
     written: WrittenBatches,
+    replier: Replier,
 }
 
 impl Inspector {
@@ -62,6 +68,7 @@ impl Inspector {
             waiting,
             upstream: name.to_owned(),
             is_agent: upstream.is_agent,
+            replier: Replier::new(name, neighbours.watermark_tracker().clone()),
             neighbours,
             written: WrittenBatches::default(),
         }
@@ -70,6 +77,17 @@ impl Inspector {
     /// Enables deduplication: the inspector skips batches in `written`, and adds each batch that it records.
     pub(crate) fn skipping(self, written: WrittenBatches) -> Self {
         Self { written, ..self }
+    }
+
+    /// Runs `subscription`, and sends the end-to-end acknowledgements for its messages over the sessions of `broker`.
+    pub(crate) async fn acknowledge<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        subscription: impl Future<Output = ()>,
+        broker: impl Connect<Session = Connection<S>>,
+    ) {
+        self.replier
+            .run_beside(subscription, broker, self.neighbours.acks(), self.intake.spool(), &self.clock)
+            .await;
     }
 
     /// The key for tracking and counting batches from `origin`. Origins that the topology does not expect share the
@@ -142,6 +160,17 @@ impl Inspect for Inspector {
         self.intake.metrics().duplicate(self.known_as(origin));
     }
 
+    fn arrived(&self, envelope: Envelope<'_>) -> Option<MessageGuard> {
+        let watermark_tracker = self.neighbours.watermark_tracker();
+        if self.is_agent || !watermark_tracker.expects(envelope.sender) {
+            return None;
+        }
+        let guard =
+            (!envelope.is_heartbeat).then(|| watermark_tracker.begin(envelope.sender, envelope.send_seq));
+        self.replier.arrived(envelope);
+        Some(Box::new(guard?))
+    }
+
     fn heard(&self, label: &Label, news: News) {
         let now = self.clock.read();
         self.neighbours.watermark_tracker().received(label, now.wall);
@@ -188,6 +217,10 @@ impl Inspect for Inspector {
             numbers.parts.clear();
         }
         let send_seq = numbers.send_seq;
+        if let Some(send_seq) = send_seq {
+            self.replier.done(&sender, send_seq);
+            watermark_tracker.note_size(&sender, numbers.lines);
+        }
         if numbers.parts.is_empty() && send_seq.is_none() {
             return None;
         }

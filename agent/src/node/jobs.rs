@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use forwarder::sink::graphite::Tcp;
@@ -10,8 +11,11 @@ use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
 use line::{Input, Sender};
 use spool::{LinkIndex, Report, SUBSCRIBER_BACKOFF, SpoolHandle, Subscribers};
-use topology::model::{Link, Poll, PollTarget};
+use tokio::time::{sleep, timeout};
+use topology::model::{Link, Poll, PollTarget, reply_queue};
 
+use crate::acks::receiver::Receiver;
+use crate::acks::source::AckedLink;
 use crate::clients::budget::Budget;
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
@@ -22,6 +26,7 @@ use crate::ingest::self_metrics::{SelfMetrics, Totals};
 use crate::links::backlog_sender::BacklogSender;
 use crate::links::collect::Collector;
 use crate::links::consume::Consuming;
+use crate::links::failover::Failover;
 use crate::links::written::WrittenBatches;
 use crate::metrics::Metrics;
 use crate::node::admin::{Orders, unless_paused};
@@ -31,6 +36,10 @@ use crate::node::task_group::TaskGroup;
 use crate::status::monitor::WatchedLink;
 use crate::status::next_hop::NextHop;
 use crate::tls;
+
+/// How long a reload waits for the last acknowledgements from a broker queue that the agent stops using. Batches that are
+/// still unacknowledged then return to the backlog.
+const LAST_ACKS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node components that all jobs share.
 #[derive(Clone)]
@@ -100,12 +109,18 @@ impl Jobs {
         old: &Setup,
         new: &Setup,
         is_draining: bool,
+        spool: &SpoolHandle,
     ) -> Result<Vec<String>> {
         // Each link sends the mesh name to its next hop, so renaming the mesh restarts all jobs.
         let stays =
             |job: &Job| old.mesh.name == new.mesh.name && new.jobs(is_draining).any(|other| other == job);
-        let stopped = self.running.extract_if(.., |(job, _)| !stays(job)).map(|(_, tasks)| tasks.finish());
-        try_join_all(Vec::from_iter(stopped)).await?;
+        let (receivers, others): (Vec<_>, Vec<_>) = self
+            .running
+            .extract_if(.., |(job, _)| !stays(job))
+            .partition(|(job, _)| matches!(job, Job::ReceiveAcks { .. }));
+        try_join_all(others.into_iter().map(|(_, tasks)| tasks.finish())).await?;
+        timeout(LAST_ACKS_TIMEOUT, wait_for_acks(spool, &old.leaving_their_queue(new))).await.ok();
+        try_join_all(receivers.into_iter().map(|(_, tasks)| tasks.finish())).await?;
         Ok(self.running.iter().flat_map(|(job, _)| job.backlogs()).map(str::to_owned).collect())
     }
 
@@ -162,7 +177,18 @@ impl Jobs {
         let name = job.name();
         let mut tasks = TaskGroup::default();
         match job {
-            Job::Forward { link, backlogs } => self.forward(link, backlogs, start, &mut tasks),
+            Job::Forward { link, backlogs, .. } => self.forward(link, backlogs, start, &mut tasks),
+            Job::ReceiveAcks { broker, upstream } => {
+                let receiver = Receiver {
+                    acks: neighbours.acks().clone(),
+                    spool,
+                    broker: broker.clone(),
+                    queue: reply_queue(names.0, names.1),
+                    send_headers: upstream.send_headers.clone(),
+                };
+                let failover = Failover::new(upstream.clone(), names.1);
+                tasks.start(name, |stop| async move { receiver.run(failover, stop).await });
+            }
             Job::Serve { backlog, .. } => {
                 let observer = metrics.link_observer(backlog, &setup.node.kind.to_string());
                 observer.link_up(false);
@@ -241,6 +267,14 @@ impl Jobs {
                 intake: parts.intake.clone(),
                 news: parts.neighbours.news(),
                 watermarks: parts.neighbours.watermark_tracker().watermarks_of(name),
+                acks: setup.mesh.acknowledged.contains_key(name).then(|| AckedLink {
+                    acks: parts.neighbours.acks().clone(),
+                    name: name.clone(),
+                    broker: link.to.concat(),
+                    spool: parts.spool.clone(),
+                    backlog: start.link_index(name),
+                    clock: parts.clock.clone(),
+                }),
                 watch: self.watch(name, start),
                 network: Arc::new(Tcp),
             };
@@ -268,10 +302,20 @@ impl Jobs {
     }
 }
 
+/// Waits until `backlogs` have no unacknowledged batches, or the spool fails.
+async fn wait_for_acks(spool: &SpoolHandle, backlogs: &[&str]) {
+    while !backlogs.is_empty()
+        && let Ok(Ok(report)) = spool.read(|spool| spool.report()).await
+        && report.links.iter().any(|it| backlogs.contains(&&*it.name) && it.unacknowledged.batches > 0)
+    {
+        sleep(Duration::from_millis(250)).await;
+    }
+}
+
 /// The links of `job` that the status shows, with their next hops. `host` is this node's host.
 fn links_of<'j>(job: &'j Job, host: Option<&str>) -> Vec<(&'j str, Vec<NextHop>)> {
     match job {
-        Job::Forward { link, backlogs } => {
+        Job::Forward { link, backlogs, .. } => {
             backlogs.iter().map(|(name, _)| (&**name, vec![NextHop::of_link(link, host)])).collect()
         }
         Job::Collect { from, .. } => vec![(&from.name, vec![NextHop::of_collect(from)])],

@@ -1,15 +1,15 @@
 //! Derives the runtime configuration of one node from the topology. Agents and consumers differ only here. No I/O, so a
 //! reload can simply compare two setups.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use spool::SpoolConfig;
 use topology::model::{
-    Agent, Collect, Consumer, Limits, Link, Listen, Member, MeshView, OtlpNames, Poll, Rule, TlsClient,
-    TlsIdentity, TlsServer, User, WhenFull,
+    Agent, Collect, Consumer, Limits, Link, Listen, Member, MeshView, OtlpNames, Poll, Rule, StompUpstream,
+    TlsClient, TlsIdentity, TlsServer, Upstream, User, WhenFull,
 };
 use topology::{Mesh, NoSuchNode};
 
@@ -43,7 +43,7 @@ pub(crate) struct Setup {
     pub(super) router: Router,
     pub(super) otlp_names: OtlpNames,
     pub(super) commit_interval: Option<Duration>,
-    pub(super) spool: SpoolConfig,
+    pub(crate) spool: SpoolConfig,
     pub(super) jobs: Vec<Job>,
     pub(crate) watermarks: Arc<Plan>,
     /// Whether a burst of new series at startup is intended, as in the demo, and is not a cardinality spike.
@@ -59,6 +59,13 @@ pub(super) enum Job {
     Forward {
         link: Link,
         backlogs: Vec<(String, String)>,
+        /// The backlogs that expect end-to-end acknowledgements.
+        acknowledged: Vec<String>,
+    },
+    /// Read this agent's reply queue on a broker.
+    ReceiveAcks {
+        broker: String,
+        upstream: StompUpstream,
     },
     /// Keep the backlog with this name for subscribers.
     Serve {
@@ -87,6 +94,7 @@ impl Job {
             Self::Forward { link: Link { name, .. }, .. }
             | Self::Collect { from: Collect { name, .. }, .. }
             | Self::Consume(Consumer { name, .. }) => format!("link {name}"),
+            Self::ReceiveAcks { broker, .. } => format!("acknowledgements from {broker}"),
             Self::Serve { backlog, .. } => backlog.clone(),
             Self::Poll(poll) => format!("poll {}", poll.target),
             Self::SelfMetrics => "self_metrics".to_owned(),
@@ -274,6 +282,17 @@ impl Setup {
         }
     }
 
+    /// The backlogs that expect acknowledgements from a broker queue that `next` no longer sends to.
+    pub(super) fn leaving_their_queue(&self, next: &Self) -> Vec<&str> {
+        let stays = |queue| next.spool.links.iter().any(|it| it.broker_queue == queue);
+        self.spool
+            .links
+            .iter()
+            .filter(|it| it.awaits_acks && !stays(it.broker_queue.clone()))
+            .map(|it| &*it.name)
+            .collect()
+    }
+
     /// Summarizes the changes from `old`.
     pub(super) fn differences(&self, old: &Self) -> Vec<String> {
         let named = |setup: &'_ Self| Vec::from_iter(setup.jobs.iter().map(Job::name));
@@ -303,13 +322,15 @@ fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
     let forward = |link: &Link| Job::Forward {
         link: Link { when_full: WhenFull::Refuse, ..link.clone() },
         backlogs: Vec::new(),
+        acknowledged: Vec::new(),
     };
     let mut jobs: Vec<Job> = agent.forward.iter().map(forward).collect();
     for backlog in &backlogs.all {
         let name = backlog.link.name.clone();
         match &backlog.drained_by {
             DrainedBy::Link { link, destination } => {
-                if let Job::Forward { backlogs, .. } = &mut jobs[*link] {
+                if let Job::Forward { backlogs, acknowledged, .. } = &mut jobs[*link] {
+                    acknowledged.extend(backlog.link.awaits_acks.then(|| name.clone()));
                     backlogs.push((name, destination.clone()));
                 }
             }
@@ -318,6 +339,7 @@ fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
             }
         }
     }
+    jobs.extend(ack_receivers(&jobs));
     for from in &agent.collect {
         let origins = mesh.collected.get(&from.from).cloned().unwrap_or_default();
         jobs.push(Job::Collect { from: from.clone(), origins });
@@ -330,6 +352,21 @@ fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
     jobs
 }
 
+/// One job for each broker through which `jobs` expect acknowledgements. It logs in like the first such link.
+fn ack_receivers(jobs: &[Job]) -> Vec<Job> {
+    let mut brokers = BTreeMap::new();
+    for job in jobs {
+        if let Job::Forward {
+            link: Link { to, upstream: Upstream::Stomp(upstream), .. }, acknowledged, ..
+        } = job
+            && !acknowledged.is_empty()
+        {
+            brokers.entry(to.concat()).or_insert_with(|| upstream.clone());
+        }
+    }
+    brokers.into_iter().map(|(broker, upstream)| Job::ReceiveAcks { broker, upstream }).collect()
+}
+
 /// The watermark plan for a `node` that is not an origin.
 fn plan_of_watermarks(mesh: &MeshView, node: &str, outlets: Vec<Outlet>) -> Plan {
     let members = &mesh.roster.members;
@@ -338,9 +375,6 @@ fn plan_of_watermarks(mesh: &MeshView, node: &str, outlets: Vec<Outlet>) -> Plan
         mesh: mesh.name.clone(),
         node: node.to_owned(),
         sites: members.iter().map(|member| member.name.clone()).collect(),
-        may_have_twins: members.iter().any(|it| {
-            it.is_consumer && it.host.is_none() && (it.name == node || competitors.contains(&it.name))
-        }),
         has_figures: mesh.self_metrics,
         feeds: mesh.feeds.clone(),
         outlets,
@@ -350,10 +384,16 @@ fn plan_of_watermarks(mesh: &MeshView, node: &str, outlets: Vec<Outlet>) -> Plan
     for (database, origins) in
         members.iter().filter(|member| member.name == node).flat_map(|own| &own.written)
     {
-        let written = Vec::from_iter(members.iter().filter_map(|member| member.written.get(database)));
+        let written =
+            Vec::from_iter(members.iter().filter_map(|member| Some((member, member.written.get(database)?))));
         for origin in origins {
-            let writers = written.iter().filter(|origins| origins.contains(origin)).count();
-            plan.writers.insert((database.clone(), origin.clone()), writers);
+            let writers = written.iter().filter(|(_, origins)| origins.contains(origin));
+            let groups = Vec::from_iter(writers.map(|(member, _)| &member.consumer_group));
+            let key = (database.clone(), origin.clone());
+            if groups.iter().all(|group| group.is_some() && *group == groups[0]) {
+                plan.written_by_one_group.insert(key.clone());
+            }
+            plan.writers.insert(key, groups.len());
         }
     }
     plan

@@ -5,24 +5,26 @@
 //! batches, and finally reads the send sequence numbers of the sent batches.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forwarder::tls::TlsOnce;
 use forwarder::{Clock, Wall};
-use spool::NumberSet;
-use spool::{ReadConsistency, Spool, SpoolError, SpoolHandle, Unsent};
+use spool::{NumberSet, ReadConsistency, Spool, SpoolError, SpoolHandle, Unsent};
 use tokio::fs;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use topology::model::TlsClient;
 
+use crate::acks::Acks;
+use crate::clients::neighbours::Neighbours;
 use crate::state_file;
 use crate::survey::asker::{Asker, Place};
-use crate::survey::fetch::{Cause, Fetcher, NoAnswer};
+use crate::survey::fetch::{Fetcher, NoAnswer};
 use crate::survey::{PAGE_BYTES_MAX, PATIENCE};
-use crate::watermark::{FILE, FarEnd, Outlet, Overdue, Plan, Saved, Unasked, WatermarkTracker};
+use crate::watermark::{FILE, FarEnd, Outlet, Overdue, Plan, Saved, WatermarkTracker};
 
 /// The update interval. Each node on the path adds up to this much watermark lag.
 pub(crate) const ROUND: Duration = Duration::from_secs(10);
@@ -33,10 +35,13 @@ const SLICES_A_ROUND: u32 = 16;
 /// The maximum number of updates that skip a long backlog, so that its watermark does not look stalled.
 const RESTS_MAX: u32 = 8;
 const COMPETITORS_AT_ONCE: usize = 8;
+/// The minimum interval between the queries that departing consumers trigger.
+const DEPARTURES_APART: Duration = Duration::from_millis(500);
 
 /// Updates the watermarks of one node.
 pub(crate) struct WatermarkUpdater {
     watermark_tracker: WatermarkTracker,
+    acks: Acks,
     spool: SpoolHandle,
     clock: Clock,
     /// The backlogs that took several slices to read, by name.
@@ -59,8 +64,9 @@ pub(super) struct Asking {
 }
 
 impl WatermarkUpdater {
-    pub(crate) fn new(watermark_tracker: WatermarkTracker, spool: SpoolHandle, clock: Clock) -> Self {
-        Self { watermark_tracker, spool, clock, long: HashMap::new() }
+    pub(crate) fn new(neighbours: &Neighbours, spool: SpoolHandle, clock: Clock) -> Self {
+        let (watermark_tracker, acks) = (neighbours.watermark_tracker().clone(), neighbours.acks().clone());
+        Self { watermark_tracker, acks, spool, clock, long: HashMap::new() }
     }
 
     /// Runs an update every [`ROUND`] until `stop`. A file in `dir` preserves the watermarks across restarts.
@@ -71,26 +77,70 @@ impl WatermarkUpdater {
         stop: CancellationToken,
     ) {
         let mut saved = read(&dir).await;
-        self.watermark_tracker.set_spool_created(saved.spool_created_ms);
-        self.watermark_tracker.learn(saved.clone(), self.clock.now());
-        let (mut tick, mut saved_at) = (interval(ROUND), Instant::now());
+        self.watermark_tracker.restore(saved.clone(), self.clock.now());
+        let (mut tick, mut saved_at) = (interval(ROUND), None::<Instant>);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !stop.is_cancelled() {
             let round = async {
-                tick.tick().await;
-                let asking = asking.borrow().clone();
-                self.ask_competitors(asking).await;
+                tokio::select! {
+                    biased;
+                    _ = tick.tick() => {}
+                    never = self.serve_departures(&asking) => match never {},
+                }
+                if self.watermark_tracker.needs_competitors(self.clock.now()) {
+                    self.ask_competitors(&asking, "marks.json").await;
+                }
                 self.round().await;
             };
             stop.run_until_cancelled(round).await;
-            if stop.is_cancelled() || saved_at.elapsed() >= SAVED_EVERY {
-                saved_at = Instant::now();
+            if stop.is_cancelled() && self.load_last_records().await {
+                self.ask_competitors(&asking, "marks.json?leaving").await;
+            }
+            if stop.is_cancelled() || saved_at.is_none_or(|at| at.elapsed() >= SAVED_EVERY) {
+                saved_at = Some(Instant::now());
                 save(&dir, self.watermark_tracker.for_file(), &mut saved).await;
             }
         }
     }
 
-    async fn ask_competitors(&self, Asking { machine, tls }: Asking) {
+    async fn serve_departures(&self, asking: &watch::Receiver<Asking>) -> Infallible {
+        loop {
+            self.watermark_tracker.serve_departure(self.ask_competitors(asking, "marks.json")).await;
+            sleep(DEPARTURES_APART).await;
+        }
+    }
+
+    /// Loads the records of the messages that no watermark has listed yet, so that the competing consumers can continue
+    /// without this node. Returns whether they need them.
+    pub(crate) async fn load_last_records(&self) -> bool {
+        let plan = self.watermark_tracker.plan();
+        let feeds =
+            Vec::from_iter(plan.feeds.iter().filter(|it| !it.is_acknowledged && !it.competitors.is_empty()));
+        for feed in &feeds {
+            let (key, sender) = ((feed.sender.clone(), feed.backlog.clone()), feed.sender.clone());
+            let runs = self.read(move |spool| Ok(spool.redeemed_runs(&sender))).await.unwrap_or_default();
+            if let Some((wanted, ranges_max)) = self.watermark_tracker.uncounted(&key, &runs) {
+                self.load_records(&key, wanted, ranges_max).await;
+            }
+        }
+        !feeds.is_empty()
+    }
+
+    /// Looks up which of the `wanted` messages of a `feed` this node has processed. Returns `None` on a spool error.
+    async fn load_records(
+        &self,
+        feed: &(String, String),
+        wanted: NumberSet,
+        ranges_max: usize,
+    ) -> Option<()> {
+        let sender = feed.0.clone();
+        let redeemed = self.read(move |spool| spool.redeemed(&sender, &wanted, ranges_max)).await?;
+        self.watermark_tracker.redeem(feed, &redeemed, self.clock.now());
+        Some(())
+    }
+
+    async fn ask_competitors(&self, asking: &watch::Receiver<Asking>, page: &str) {
+        let Asking { machine, tls } = asking.borrow().clone();
         let Plan { mesh, competitors, .. } = &*self.watermark_tracker.plan();
         let place = Place::Node { machine, shows_certificate: tls.identity.is_some() };
         let fetcher = Fetcher::new(PATIENCE, TlsOnce::new(tls)).with_large_pages(1, PAGE_BYTES_MAX);
@@ -99,13 +149,10 @@ impl WatermarkUpdater {
         let mut unasked = HashMap::new();
         let asked = asker.ask_all(
             competitors.iter().collect(),
-            "marks.json",
+            page,
             |competitor, answer: Result<Saved, NoAnswer>| match answer {
                 Ok(known) => self.watermark_tracker.learn(known, self.clock.now()),
-                Err(NoAnswer { cause, text }) => {
-                    let keeps_no_records = cause == Cause::Wrong;
-                    unasked.insert(competitor.name.clone(), Unasked { why: text, keeps_no_records });
-                }
+                Err(NoAnswer { text, .. }) => _ = unasked.insert(competitor.name.clone(), text),
             },
         );
         asked.await;
@@ -115,14 +162,11 @@ impl WatermarkUpdater {
     /// Advances all watermarks as far as the spool allows.
     pub(crate) async fn round(&mut self) {
         for (feed, missing, ranges_max) in self.watermark_tracker.missing() {
-            let sender = feed.0.clone();
-            let redeemed = self.read(move |spool| spool.redeemed(&sender, &missing, ranges_max)).await;
-            let overdue = redeemed
-                .and_then(|send_seqs| self.watermark_tracker.settle(&feed, &send_seqs, self.clock.read()));
-            if let Some(overdue) = overdue
-                && self.list(&feed.0, &overdue).await
+            if self.load_records(&feed, missing, ranges_max).await.is_some()
+                && let Some(overdue) = self.watermark_tracker.overdue(&feed, self.clock.now())
+                && (!overdue.is_lost || self.list(&feed.0, &overdue).await)
             {
-                self.watermark_tracker.settle(&feed, &overdue.send_seqs, self.clock.read());
+                self.watermark_tracker.redeem(&feed, &overdue.send_seqs, self.clock.now());
             }
         }
         let plan = self.watermark_tracker.plan();
@@ -130,24 +174,20 @@ impl WatermarkUpdater {
         for outlet in &plan.outlets {
             self.pass(outlet).await;
         }
+        self.load_unverified().await;
         let now = self.clock.read();
         self.watermark_tracker.follow_clock(now);
         self.watermark_tracker.finish_update(now.wall);
     }
 
     /// Records overdue messages from `sender` as lost. Returns false if this must be retried.
-    async fn list(&self, sender: &str, Overdue { send_seqs, accepted_at, is_lost }: &Overdue) -> bool {
-        let messages = send_seqs.count();
-        if !is_lost {
-            tracing::info!(
-                sender,
-                messages,
-                "no delivery record for messages sent to the broker; they may have been written by a 0.1.0 consumer, \
-                 a removed consumer, or a consumer with the same name"
-            );
-            return true;
-        }
-        self.spool.lose_at_broker(messages, *accepted_at, self.clock.now()).await.unwrap_or(false)
+    async fn list(&self, sender: &str, &Overdue { lines, accepted_at, .. }: &Overdue) -> bool {
+        self.spool.lose_at_broker(sender.into(), lines, accepted_at, self.clock.now()).await.unwrap_or(false)
+    }
+
+    async fn load_unverified(&self) -> Option<()> {
+        self.watermark_tracker.set_unacknowledged(self.read(|spool| spool.unverified()).await?);
+        Some(())
     }
 
     /// Advances the watermarks of `outlet`. Returns `None` if they are left unchanged.
@@ -157,11 +197,20 @@ impl WatermarkUpdater {
             let unsent = self.unsent(&outlet.backlog).await?;
             self.watermark_tracker.hold_back(&mut times, &unsent.waiting, self.clock.now());
         }
-        let send_seqs = match outlet.leads_to.clone() {
-            FarEnd::Broker(queue) => self.read(move |spool| spool.issued(&queue)).await?,
-            FarEnd::Node | FarEnd::Database(_) => NumberSet::default(),
+        if matches!(outlet.leads_to, FarEnd::Broker { .. }) {
+            self.load_unverified().await?;
+        }
+        // By now the readers have a watermark that lists the messages from before the acknowledgements began.
+        if self.acks.is_established(&outlet.backlog) {
+            self.watermark_tracker.forget_queues(outlet);
+        }
+        let (backlog, queues) = (outlet.backlog.clone(), self.watermark_tracker.queues_to_verify(outlet));
+        let issued = if queues.is_empty() {
+            None
+        } else {
+            Some(self.read(move |spool| spool.issued(&backlog, &queues)).await?)
         };
-        self.watermark_tracker.pass(outlet, times, &send_seqs, self.clock.now());
+        self.watermark_tracker.pass(outlet, times, issued, self.clock.now());
         Some(())
     }
 
@@ -225,8 +274,8 @@ async fn read(dir: &Path) -> Saved {
 /// Writes `state` to `dir` if it has changed. Failure is harmless, because older watermarks remain valid. The file is
 /// replaced atomically, because an empty file would lose the spool creation time.
 async fn save(dir: &Path, state: Saved, saved: &mut Saved) {
-    if (&state.feeds, &state.gaps, state.spool_created_ms)
-        == (&saved.feeds, &saved.gaps, saved.spool_created_ms)
+    if (&state.feeds, &state.gaps, &state.routes, &state.competitors, state.spool_created_ms)
+        == (&saved.feeds, &saved.gaps, &saved.routes, &saved.competitors, saved.spool_created_ms)
     {
         return;
     }

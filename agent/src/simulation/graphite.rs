@@ -15,6 +15,15 @@ pub(super) fn line(number: usize) -> String {
     format!("sim.{number:07}.some.hosts.with.a.name.of.usual.length 1 1700000000\n")
 }
 
+/// A sample of one of a site's hundred series. Its timestamp contains the line number.
+pub(super) fn sample(site: usize, number: usize) -> String {
+    format!(
+        "sim.site{site}.host{:02}.with.a.name.of.the.usual.length {:03} 169{number:07}\n",
+        number % 100,
+        number % 97
+    )
+}
+
 /// The record of all lines that were read.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
@@ -35,12 +44,18 @@ impl Ledger {
         self.read.saturating_sub(self.distinct * 105 / 100)
     }
 
+    pub(super) fn has(&self, number: usize) -> bool {
+        self.seen.get(number) == Some(&true)
+    }
+
     /// Records whole `lines`.
     pub(super) fn note(&mut self, shard: usize, lines: &[u8]) {
         self.highest.resize(self.highest.len().max(shard + 1), 0);
         for line in lines.chunks(LINE_BYTES) {
             assert!(line.starts_with(b"sim.") && line.ends_with(b"\n"), "{}", line.escape_ascii());
-            let number: usize = std::str::from_utf8(&line[4..11]).unwrap().parse().unwrap();
+            let digits =
+                if line.starts_with(b"sim.site") { &line[LINE_BYTES - 8..][..7] } else { &line[4..11] };
+            let number: usize = std::str::from_utf8(digits).unwrap().parse().unwrap();
             if number >= self.seen.len() {
                 self.seen.resize(2 * number + 1, false);
             }

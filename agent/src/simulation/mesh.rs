@@ -5,12 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use forwarder::sink::stomp::{StompSink, StompSinkSettings};
-use forwarder::source::subscription::{DriverEnd, Subscription};
-use forwarder::stomp::{Connection, HandshakeError, Login, Spelling, StompSettings};
+use forwarder::stomp::{Connection, HandshakeError};
 use forwarder::wire::NewsFeed;
-use forwarder::{Clock, Connect, LinkWatch, Pace, Paced, Retry, Wall, keep_fetching};
-use futures_util::future::BoxFuture;
+use forwarder::{Clock, Connect, LinkWatch, Pace, Wall};
 use spool::{Commit, LinkIndex, LinkReport, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle, Subscribers};
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
@@ -19,9 +16,10 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use topology::Topology;
-use topology::model::{self, Database};
+use topology::model;
 
 use super::graphite::line;
+use super::links::{consume, log_in, push};
 use super::network::{FIRST_PORT, World};
 use super::scenario::{Episode, Route, Scenario};
 use crate::clients::neighbours::Neighbours;
@@ -30,8 +28,6 @@ use crate::ingest::route::Router;
 use crate::links::backlog_sender::BacklogSender;
 use crate::links::backlogs::{Backlogs, DrainedBy};
 use crate::links::consume::Consuming;
-use crate::links::inspector::Inspector;
-use crate::links::uplink::{GraphiteUplink, Subscriber};
 use crate::metrics::Metrics;
 use crate::node::setup::Setup;
 use crate::node::watermark_updater::{ROUND, WatermarkUpdater};
@@ -39,7 +35,7 @@ use crate::stomp::{self, Backend};
 use crate::users::{Peers, Users};
 use crate::watermark::WatermarkTracker;
 
-const BEGIN_MS: i64 = 1_700_000_000_000;
+pub(super) const BEGIN_MS: i64 = 1_700_000_000_000;
 
 pub(super) struct Mesh {
     /// The first agent ingests the traffic.
@@ -115,7 +111,7 @@ impl Mesh {
         for sender in Vec::from_iter(agents.iter_mut().flat_map(|agent| agent.senders.drain(..))) {
             watches.push(sender.watch.clone());
             if scenario.route == Route::Hub && sender.node == "edge" {
-                spawn_local(push(sender, dialler(&agents[1], "edge")));
+                spawn_local(push(sender, dialler(&agents[1], "edge"), CancellationToken::new()));
             } else {
                 spawn_local(async move { sender.forward(CancellationToken::new()).await.unwrap() });
             }
@@ -127,9 +123,6 @@ impl Mesh {
             watermark_tracker = neighbours.watermark_tracker().clone();
             let watch =
                 LinkWatch::new("c", clock.clone(), Metrics::new().unwrap().link_observer("c", "consumer"));
-            let Database::Graphite(upstream) = &consumer.database else {
-                unreachable!("the topology has no other")
-            };
             let intake = &agents[0].intake;
             let consuming = Consuming {
                 written: Default::default(),
@@ -139,28 +132,13 @@ impl Mesh {
                 neighbours,
                 clock: clock.clone(),
             };
-            for subscriber in consuming.subscribers() {
-                let graphite = GraphiteUplink::new(
-                    "c",
-                    upstream,
-                    consumer.pacing,
-                    Arc::new(world.clone()),
-                    intake.clone(),
-                );
-                let watch = subscriber.watch(&watch);
-                let from = Subscribing(subscriber, dialler(&agents[0], "c"));
-                spawn_local(async move {
-                    keep_fetching(
-                        graphite,
-                        Retry::default(),
-                        from,
-                        Retry::default(),
-                        &watch,
-                        &CancellationToken::new(),
-                    )
-                    .await;
-                });
-            }
+            spawn_local(consume(
+                consuming,
+                dialler(&agents[0], "c"),
+                world.clone(),
+                watch.clone(),
+                CancellationToken::new(),
+            ));
             watches.push(watch);
         }
         Self { agents, watches, watermark_tracker, now_ms, began: Instant::now(), _dir: dir }
@@ -271,8 +249,7 @@ fn start_watermark_updates(setup: &Setup, spool: &SpoolHandle, clock: &Clock) ->
     // Nobody drains the second queue.
     plan.outlets.retain(|outlet| outlet.queue == "/queue/graphite");
     neighbours.watermark_tracker().follow(Arc::new(plan));
-    let mut updater =
-        WatermarkUpdater::new(neighbours.watermark_tracker().clone(), spool.clone(), clock.clone());
+    let mut updater = WatermarkUpdater::new(&neighbours, spool.clone(), clock.clone());
     spawn_local(async move {
         loop {
             updater.round().await;
@@ -323,6 +300,7 @@ impl Agent {
                     pace: Pace::new(agent.forward[*link].pacing.max_rate),
                     intake: intake.clone(),
                     news: NewsFeed::none(),
+                    acks: None,
                     watermarks: neighbours.watermark_tracker().watermarks_of(&backlog.link.name),
                     watch: LinkWatch::new(&backlog.link.name, clock.clone(), observer),
                     network: Arc::new(world.clone()),
@@ -354,40 +332,13 @@ struct Dialler {
     clock: Clock,
 }
 
-impl Dialler {
-    async fn dial(&self) -> Result<Connection<DuplexStream>, HandshakeError> {
+impl Connect for Dialler {
+    type Session = Connection<DuplexStream>;
+    type Error = HandshakeError;
+
+    async fn connect(&mut self) -> Result<Self::Session, HandshakeError> {
         let [near, far] = self.world.pipe();
         spawn_local(stomp::serve_one(far, self.server.clone(), self.clock.clone()));
-        let login =
-            Login { host: "/".to_owned(), login: None, passcode: None, node: Some(self.node.clone()) };
-        Connection::open(near, "agent", &login, Spelling::AsIs, &StompSettings::default()).await
+        log_in(near, &self.node).await
     }
-}
-
-struct Subscribing(Subscriber<Inspector>, Dialler);
-
-impl Connect for Subscribing {
-    type Session = (Paced<Subscription<Inspector>>, BoxFuture<'static, DriverEnd>);
-    type Error = HandshakeError;
-
-    async fn connect(&mut self) -> Result<Self::Session, HandshakeError> {
-        Ok(self.0.subscribe(self.1.dial().await?))
-    }
-}
-
-struct Sending(StompSinkSettings, Dialler);
-
-impl Connect for Sending {
-    type Session = StompSink<DuplexStream>;
-    type Error = HandshakeError;
-
-    async fn connect(&mut self) -> Result<Self::Session, HandshakeError> {
-        Ok(StompSink::new(self.1.dial().await?, self.0.clone()))
-    }
-}
-
-async fn push(sender: BacklogSender, dialler: Dialler) {
-    let model::Upstream::Stomp(upstream) = &sender.link.upstream else { unreachable!("it leads to the hub") };
-    let uplink = |lane| Sending(sender.stomp_settings(upstream, lane, None), dialler.clone());
-    sender.send_lanes(uplink, &CancellationToken::new()).await.unwrap();
 }

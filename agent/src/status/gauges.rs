@@ -7,6 +7,7 @@ use forwarder::{LinkState, LinkStatus, Wall};
 use line::Input;
 use spool::{LinkReport, Report};
 
+use crate::acks::AcksShown;
 use crate::clients::Clients;
 use crate::clients::clocks::ClockShown;
 use crate::clients::habits::OddProducer;
@@ -30,6 +31,7 @@ pub(super) struct Moment<'a> {
     pub(super) next_hop_certificates: Vec<NextHopCertificate>,
     pub(super) complete: Vec<CompleteShown>,
     pub(super) unverified: Vec<Unverified>,
+    pub(super) acks: AcksShown,
     pub(super) neighbours: Vec<NeighbourShown>,
     pub(super) neighbours_health: Vec<Health>,
     /// Link name and database name of each link that writes to a database.
@@ -90,7 +92,7 @@ const OF_THE_NODE: [NodeGauge; 9] = [
 ];
 
 /// Each has the label `to`.
-const OF_EACH_BACKLOG: [GaugeOf<LinkReport>; 10] = [
+const OF_EACH_BACKLOG: [GaugeOf<LinkReport>; 12] = [
     ("packetboat_backlog_metrics", "Metrics waiting for the next hop's receipt.", |link, _| {
         link.backlog.lines as f64
     }),
@@ -120,6 +122,16 @@ const OF_EACH_BACKLOG: [GaugeOf<LinkReport>; 10] = [
         "packetboat_held_metrics",
         "Confirmed metrics retained for replay by the link's `hold` setting.",
         |link, _| link.held.lines as f64,
+    ),
+    (
+        "packetboat_unacknowledged_metrics",
+        "Metrics that a broker has confirmed and that are waiting for an end-to-end acknowledgement.",
+        |link, _| link.unacknowledged.lines as f64,
+    ),
+    (
+        "packetboat_unacknowledged_oldest_age_seconds",
+        "Time since the broker confirmed the oldest unacknowledged metric; 0 if there is none.",
+        |link, it| it.age_seconds(link.unacknowledged_since_ms),
     ),
     (
         "packetboat_orphaned_metrics",
@@ -252,11 +264,27 @@ impl Moment<'_> {
             "topology",
             self.topology.iter().map(|it| (&**it, 1.0)),
         )?;
+        self.show_acks(&page)?;
         self.show_next_hops(&page)?;
         self.show_producers(&page)?;
         self.show_health(&page)?;
         self.show_complete(&page)?;
         Ok(page)
+    }
+
+    fn show_acks(&self, page: &Registry) -> Result<(), MetricsError> {
+        let help = "Metrics sent again because they left the broker without an end-to-end acknowledgement.";
+        let resent = page.counters("packetboat_resent_metrics_total", help, &["to"])?;
+        for link in &self.spool.links {
+            resent.with_label_values(&[&link.name]).inc_by(link.resent.lines.unsigned_abs());
+        }
+        let help =
+            "1 for each broker that does not let this node send or receive end-to-end acknowledgements.";
+        let refused = page.gauges("packetboat_acks_refused", help, &["broker", "direction"])?;
+        for it in &self.acks.refusals {
+            refused.with_label_values(&[&*it.broker, it.direction.into()]).set(1.0);
+        }
+        Ok(())
     }
 
     fn show_next_hops(&self, page: &Registry) -> Result<(), MetricsError> {
@@ -282,6 +310,8 @@ impl Moment<'_> {
         let until = page.gauges("packetboat_complete_until_timestamp_seconds", help, &labels)?;
         let help = "Number of nodes that write the origin's metrics to the database. Their earliest watermark applies.";
         let writers = page.gauges("packetboat_complete_writers", help, &labels)?;
+        let help = "Number of those nodes whose watermark is needed: 1 if they all read one broker queue and store nothing.";
+        let needed = page.gauges("packetboat_complete_writers_needed", help, &labels)?;
         let help = "Always 1. `state` rates the origin's watermark: current, behind, stalled, unverified or unknown. \
          `blocked_at` is the nearest node that blocks it, and `blocked_link` is that node's silent link.";
         let states = page.gauges(
@@ -296,6 +326,7 @@ impl Moment<'_> {
             let labels = [self.names[0], &it.origin, &it.database];
             until.with_label_values(&labels).set(it.until_ms.map_or(0.0, seconds));
             writers.with_label_values(&labels).set(it.writers as f64);
+            needed.with_label_values(&labels).set(if it.is_sufficient { 1.0 } else { it.writers as f64 });
             let state = [
                 it.state.into(),
                 it.blocked_at.as_deref().unwrap_or_default(),

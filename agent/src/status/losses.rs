@@ -116,8 +116,8 @@ pub(crate) fn minute(time: Wall) -> String {
 }
 
 /// Returns why metrics were dropped.
-pub(crate) fn cause(loss: &Loss) -> &str {
-    cause_and_remedy(loss).0
+pub(crate) fn cause(loss: &Loss) -> String {
+    loss.site.as_ref().map(|site| format!("sent by {site}, ")).unwrap_or_default() + cause_and_remedy(loss).0
 }
 
 /// Returns the remedy for a loss in the spool at `dir`.
@@ -167,9 +167,10 @@ fn cause_and_remedy(loss: &Loss) -> (&str, &'static str) {
             "point the producers at another agent, or run `packetboat drain --cancel --dir DIR`",
         ),
         Some(DropReason::AtBroker) => (
-            "confirmed by the broker but never consumed by a node; each message counts as one",
+            "confirmed by the broker but never consumed by a node; the count is an estimate",
             "check the broker for a purge, a queue limit, or a subscriber that is not in the topology; if the \
-             link has `hold`, resend the metrics with `packetboat spool replay`",
+             link has `hold`, resend the metrics with `packetboat spool replay`. `acks: end-to-end` on the broker \
+             prevents this",
         ),
         None => (&loss.reason, "`packetboat outages` lists every loss"),
     }
@@ -183,6 +184,7 @@ mod tests {
 
     fn loss(link: &str, lines: i64) -> Loss {
         Loss {
+            site: None,
             link: link.to_owned(),
             reason: "spool_limit".to_owned(),
             began_ms: Wall(0),

@@ -17,6 +17,7 @@ use spool::{
     Inspection, NumberAccount, OpenError, ReadConsistency, Report, Spool, SpoolClosed, SpoolError,
     SpoolHandle,
 };
+use tokio::time::timeout;
 
 use crate::clients::Clients;
 use crate::clients::habits::OddProducer;
@@ -49,6 +50,9 @@ const LATE_AFTER: Duration = Duration::from_secs(10);
 
 /// Rejected producers may take this long to reconnect.
 const PRODUCERS_RETURN: Duration = Duration::from_secs(5 * 60);
+
+/// How long a competing consumer that is shutting down is kept waiting while its records are fetched.
+const LAST_RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Monitors one node and reports its state. Cheap to clone.
 #[derive(Clone)]
@@ -310,7 +314,12 @@ impl Monitor {
     }
 
     /// The watermarks and send sequence numbers that competing consumers of a broker queue need, as JSON.
-    pub(crate) fn watermarks(&self) -> Result<Bytes, ShowError> {
+    pub(crate) async fn watermarks(&self, is_asker_leaving: bool) -> Result<Bytes, ShowError> {
+        if is_asker_leaving {
+            timeout(LAST_RECORDS_TIMEOUT, self.0.neighbours.watermark_tracker().fetch_last_records())
+                .await
+                .ok();
+        }
         Ok(serde_json::to_vec(&self.0.neighbours.watermark_tracker().for_competitors())?.into())
     }
 
@@ -391,6 +400,7 @@ impl Monitor {
             databases: databases.collect(),
             complete: self.sites(&report, now),
             unverified: self.0.neighbours.watermark_tracker().unverified(),
+            acks: self.0.neighbours.acks().shown(),
             neighbours,
             neighbours_health: self.neighbours_health(now),
             topology: topology.map(|it| it.fingerprint),
@@ -437,6 +447,7 @@ impl Monitor {
             unverified: self.0.neighbours.watermark_tracker().unverified(),
             spool_created_ms: self.0.neighbours.watermark_tracker().spool_created(),
             gaps: self.0.neighbours.watermark_tracker().gaps(),
+            acks: self.0.neighbours.acks().shown(),
             neighbours: self.0.neighbours.shown(now),
             neighbours_health: self.neighbours_health(now),
             topology,

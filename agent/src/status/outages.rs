@@ -382,6 +382,7 @@ mod tests {
         };
         let outages = [outage("eu", 500, None), outage("us", 400, None), outage("eu", 100, Some(200))];
         let loss = |link: &str, began_ms, ended_ms, lines| Loss {
+            site: None,
             link: link.to_owned(),
             reason: String::new(),
             began_ms: Wall(began_ms),

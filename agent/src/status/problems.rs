@@ -3,6 +3,7 @@
 //!
 //! A remedy is a sentence, often with a copyable command in backticks.
 
+mod acks;
 mod admin;
 mod certificates;
 mod clients;
@@ -57,6 +58,7 @@ pub(crate) fn find(status: &Status) -> Vec<Problem> {
     let mut problems = spool::losses(status);
     problems.extend(spool::full(status));
     problems.extend(links::links(status));
+    problems.extend(acks::all(status));
     problems.extend(node::silent_neighbours(status));
     problems.extend(topologies::all(status));
     problems.extend(node::wrong_clocks(status));

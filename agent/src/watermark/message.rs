@@ -9,6 +9,8 @@ use forwarder::wire::Watermarks;
 use serde::{Deserialize, Serialize};
 use spool::NumberSet;
 
+use super::unverified::Unverified;
+
 /// Approximate size limit for the timestamps in one message. Names and send sequence numbers fit in the rest of the
 /// header.
 const TIMES_BYTES_MAX: usize = 3500;
@@ -31,6 +33,22 @@ pub(super) struct Claim {
     #[serde(skip_serializing_if = "NumberSet::is_empty")]
     #[serde(rename = "tickets")]
     pub(super) send_seqs: NumberSet,
+    /// The total number of lines that the backlog has delivered to a broker. It shows how large the messages are.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) lines: Option<u64>,
+}
+
+impl Claim {
+    /// Estimates the lines in those `messages` that were sent between the `previous` claim and this one. Without line
+    /// counts, each message is assumed to have `usual_lines`.
+    pub(super) fn lines_in(&self, messages: &NumberSet, previous: &Self, usual_lines: u64) -> u64 {
+        let new = self.send_seqs.difference(&previous.send_seqs);
+        let count = new.intersection(messages).count();
+        match self.lines.zip(previous.lines).and_then(|(now, before)| now.checked_sub(before)) {
+            Some(lines) => lines.saturating_mul(count) / new.count().max(1),
+            None => usual_lines.saturating_mul(count),
+        }
+    }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -43,6 +61,9 @@ pub(super) struct Watermark {
     /// When the sender's spool was created. `None` if it was created by a release before 0.3.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) spool_created_ms: Option<Wall>,
+    /// The latest range that the sender has passed without evidence of delivery.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) unverified: Option<Unverified>,
     #[serde(flatten)]
     pub(super) claim: Claim,
 }
@@ -52,27 +73,18 @@ impl Watermark {
         serde_json::from_slice(json).ok()
     }
 
-    /// Serializes `times`, split across as many messages as necessary.
-    pub(super) fn write(
-        [mesh, sender, backlog]: [&String; 3],
-        spool_created_ms: Option<Wall>,
-        times: &Times,
-        send_seqs: &NumberSet,
-        now: Wall,
-    ) -> Watermarks {
+    /// Serializes the watermark, with its times split across as many messages as necessary.
+    pub(super) fn write(mut self) -> Watermarks {
         let (mut parts, mut bytes) = (BTreeMap::<usize, Times>::new(), 0);
-        for (origin, time) in times {
+        for (origin, time) in std::mem::take(&mut self.claim.times) {
             bytes += origin.len() + TIME_BYTES;
-            parts.entry(bytes / TIMES_BYTES_MAX).or_default().insert(origin.clone(), *time);
+            parts.entry(bytes / TIMES_BYTES_MAX).or_default().insert(origin, time);
         }
-        let watermark = |times| {
-            let (mesh, sender, backlog) = (mesh.clone(), sender.clone(), backlog.clone());
-            let claim = Claim { times, send_seqs: send_seqs.clone() };
-            serde_json::to_vec(&Self { mesh, sender, backlog, told_ms: now, spool_created_ms, claim })
-                .ok()
-                .map(Bytes::from)
+        let message = |times| {
+            self.claim.times = times;
+            serde_json::to_vec(&self).ok().map(Bytes::from)
         };
-        parts.into_values().filter_map(watermark).collect()
+        parts.into_values().filter_map(message).collect()
     }
 }
 

@@ -20,6 +20,9 @@ pub(crate) struct CompleteShown {
     /// The number of nodes that write the origin's metrics to the database. The database's watermark is the minimum
     /// across these nodes.
     pub(crate) writers: usize,
+    /// Whether this node's watermark is valid for all writers, because they form one consumer group.
+    #[serde(skip)]
+    pub(crate) is_sufficient: bool,
     /// The reason the watermark is late or unknown.
     pub(crate) waits_for: Option<String>,
     /// The nearest node that is blocking a late or unknown watermark.
@@ -57,8 +60,10 @@ impl WatermarkTracker {
                 blocking.filter(|it| !it.is_heard(now)).find_map(|it| it.feed.link()).map(str::to_owned);
             let eta_seconds =
                 is_behind.then(|| state.progress.eta(&key, now)).flatten().map(|eta| eta.as_secs());
+            let is_sufficient = state.plan.written_by_one_group.contains(&(database.clone(), origin.clone()));
             let (origin, database) = key;
             CompleteShown {
+                is_sufficient,
                 origin,
                 database,
                 until_ms,

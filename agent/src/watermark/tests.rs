@@ -2,12 +2,11 @@
 
 mod sites;
 
-use forwarder::Period;
-use forwarder::{Epoch, Offset};
+use forwarder::Epoch;
+use forwarder::wire::SendSeq;
 use futures_util::FutureExt as _;
 use topology::Topology;
 
-use super::feed::LOST_AFTER;
 use super::*;
 use crate::node::setup::Setup;
 
@@ -61,17 +60,17 @@ impl Node {
     /// `issued`.
     fn round(&mut self, issued: &NumberSet, now: Wall) -> Watermarks {
         let Self { watermark_tracker, redeemed, lost, unsent } = self;
-        let reading = Reading { wall: now, stepped: Offset(0) };
         for (feed, ..) in watermark_tracker.missing() {
-            if let Some(overdue) = watermark_tracker.settle(&feed, redeemed, reading) {
-                watermark_tracker.settle(&feed, &overdue.send_seqs, reading);
+            watermark_tracker.redeem(&feed, redeemed, now);
+            if let Some(overdue) = watermark_tracker.overdue(&feed, now) {
+                watermark_tracker.redeem(&feed, &overdue.send_seqs, now);
                 lost.push(overdue);
             }
         }
         let outlet = &watermark_tracker.plan().outlets[0];
         let mut times = watermark_tracker.arrived(&outlet.queue, now);
         watermark_tracker.hold_back(&mut times, unsent, now);
-        watermark_tracker.pass(outlet, times, issued, now);
+        watermark_tracker.pass(outlet, times, Some((issued.clone(), 100 * issued.count())), now);
         watermark_tracker.finish_update(now);
         watermark_tracker.watermarks_of(&outlet.backlog).next().now_or_never().unwrap()
     }
@@ -146,7 +145,12 @@ fn many_origins_need_several_watermarks() {
     let run =
         |run| NumberSet::of_epoch(Epoch([run; 16]), (1..=6).map(|it| (it << 40, (it << 40) + 5)).collect());
     let send_seqs = (0..8).fold(NumberSet::default(), |all, number| all.union(&run(number)));
-    let watermarks = Watermark::write([&name; 3], Some(at(1_800_000_000)), &times, &send_seqs, at(5));
+    let (now, [mesh, sender, backlog]) = (at(1_800_000_000), [&name; 3].map(String::clone));
+    let unverified = Some(Unverified::new(&name, UnverifiedReason::Unacknowledged, Period::at(now), now));
+    let claim = Claim { times: times.clone(), send_seqs, lines: Some(u64::MAX) };
+    let watermarks =
+        Watermark { mesh, sender, backlog, told_ms: now, spool_created_ms: Some(now), unverified, claim }
+            .write();
     assert!(watermarks.iter().all(|watermark| watermark.len() <= forwarder::wire::WATERMARK_BYTES_MAX));
     assert_eq!(
         Times::from_iter(
@@ -207,49 +211,97 @@ fn no_message_before_the_watermark_is_missing_whatever_the_broker_does() {
     }
 }
 
-/// `us` sends a message and a watermark every ten seconds. The broker loses the messages in `lost`.
-fn lose_at_broker(lost: &[u64], is_competitor_asked: bool, backlog: Duration) -> Node {
-    let (mut us, mut c1) = (Node::new(BROKER, "us"), Node::new(BROKER, "c1"));
-    c1.watermark_tracker.set_unasked(HashMap::from_iter(
-        (!is_competitor_asked)
-            .then(|| ("c2".to_owned(), Unasked { why: "no route".to_owned(), keeps_no_records: false })),
-    ));
-    for number in 1..=LOST_AFTER.as_secs() / 10 + 20 {
-        let told = at(10 * number.cast_signed());
-        c1.redeemed = c1.redeemed.union(&send_seqs([number]).difference(&send_seqs(lost.iter().copied())));
-        c1.fetch(&us.round(&send_seqs(1..=number), told), told + backlog);
-        c1.complete(told + backlog);
+/// For five minutes, `us` sends five messages of 100 lines and a watermark every ten seconds. `c1` gets them `late`, and
+/// has no record of those that are `missing`. Returns the lines that it lists as lost and as unverified.
+fn miss(c1: &mut Node, missing: impl IntoIterator<Item = u64>, late: Duration) -> [u64; 2] {
+    let (mut us, missing) = (Node::new(BROKER, "us"), send_seqs(missing));
+    for round in 1..=30_u64 {
+        let (told, issued) = (at(10 * round.cast_signed()), send_seqs(1..=5 * round));
+        c1.redeemed = issued.difference(&missing);
+        c1.fetch(&us.round(&issued, told), told + late);
+        c1.complete(told + late);
     }
+    let unverified = c1.watermark_tracker.unverified().iter().filter_map(|it| it.metrics).sum();
+    [c1.lost.iter().filter(|it| it.is_lost).map(|it| it.lines).sum(), unverified]
+}
+
+fn cut_off_from_c2() -> Node {
+    let c1 = Node::new(BROKER, "c1");
+    c1.watermark_tracker.set_unasked([("c2".to_owned(), "no route".to_owned())].into());
     c1
 }
 
 #[test]
 fn messages_that_a_broker_has_lost_are_listed_before_the_watermark_advances() {
-    let mut c1 = lose_at_broker(&[5, 6], true, Duration::ZERO);
-    let lost = c1.lost.iter().fold(NumberSet::default(), |all, it| all.union(&it.send_seqs));
-    assert_eq!(lost, send_seqs([5, 6]));
-    assert_eq!((c1.lost[0].accepted_at.first, c1.lost[0].is_lost), (at(39), true));
-    assert_eq!(c1.complete(at(1400)).until_ms, Some(at(1399)));
+    let mut c1 = Node::new(BROKER, "c1");
+    assert_eq!(miss(&mut c1, 22..=32, Duration::ZERO), [1100, 0]);
+    assert_eq!(c1.lost[0].accepted_at.first, at(39));
+    assert_eq!(c1.complete(at(300)).until_ms, Some(at(299)));
 }
 
 #[test]
-fn nothing_is_lost_while_a_competitor_or_a_backlog_may_have_it() {
-    let mut c1 = lose_at_broker(&[5], false, Duration::ZERO);
-    let shown = c1.complete(at(1500));
-    assert_eq!((c1.lost.len(), shown.until_ms), (0, Some(at(39))));
+fn nothing_is_lost_while_a_reader_or_a_long_queue_may_have_it() {
+    assert_eq!(miss(&mut Node::new(BROKER, "c1"), 21..=25, Duration::from_secs(600)), [0, 0]);
+    for is_old_release in [false, true] {
+        let [mut c1, c2] = ["c1", "c2"].map(|name| Node::new(BROKER, name));
+        let _writing = c2.watermark_tracker.begin("us", SendSeq { run: RUN, number: 21 });
+        let mut page = c2.watermark_tracker.for_competitors();
+        page.in_progress.take_if(|_| is_old_release);
+        c1.watermark_tracker.learn(page, at(0));
+        assert_eq!(miss(&mut c1, 21..=25, Duration::ZERO), [0, 0]);
+        assert_eq!(c1.complete(at(300)).until_ms, Some(at(39)));
+    }
+}
+
+#[test]
+fn the_watermark_waits_for_an_unreachable_competitor_that_is_still_reading() {
+    let mut c1 = cut_off_from_c2();
+    assert_eq!(miss(&mut c1, (21..150).step_by(2), Duration::ZERO), [0, 0]);
+    let shown = c1.complete(at(400));
+    assert_eq!(shown.until_ms, Some(at(39)));
     assert_eq!(
         shown.waits_for.unwrap(),
         "no watermarks are arriving from us, and competing consumer c2 cannot be queried: no route"
     );
-    assert_eq!(lose_at_broker(&[5], true, Duration::from_secs(600)).lost, []);
+}
+
+#[test]
+fn messages_are_unverified_if_a_reader_without_records_may_have_written_them() {
+    let reinstalled = Node::new(BROKER, "c1");
+    reinstalled.watermark_tracker.restore(Saved::default(), at(55));
+    let cases = [
+        ("a dead competitor", cut_off_from_c2(), (21..=25).step_by(1)),
+        ("a lost directory", reinstalled, (21..=25).step_by(1)),
+        ("an unknown reader", Node::new(BROKER, "c1"), (21..=29).step_by(2)),
+    ];
+    for (case, mut c1, missing) in cases {
+        assert_eq!(miss(&mut c1, missing, Duration::ZERO), [0, 500], "{case}");
+        assert_eq!(c1.complete(at(300)).until_ms, Some(at(299)), "{case}");
+    }
 }
 
 #[test]
 fn messages_from_before_the_first_watermark_are_no_loss() {
+    let mut c1 = Node::new(BROKER, "c1");
+    c1.watermark_tracker.note_size("us", 80);
+    assert_eq!(miss(&mut c1, 1..=5, Duration::ZERO), [0, 400]);
+}
+
+#[test]
+fn a_new_route_does_not_pass_the_messages_in_the_old_queue_silently() {
+    let us = Node::new(BROKER, "us");
+    let mut moved = Node::new(&BROKER.replace("mq", "other"), "us");
+    moved.watermark_tracker.restore(us.watermark_tracker.for_file(), at(0));
+    let outlet = &moved.watermark_tracker.plan().outlets[0];
     assert_eq!(
-        lose_at_broker(&[1], true, Duration::ZERO).lost,
-        [Overdue { send_seqs: send_seqs([1]), accepted_at: Period::from_ms(0, 10_000), is_lost: false }]
+        moved.watermark_tracker.queues_to_verify(outlet),
+        ["other /queue/graphite", "mq /queue/graphite"]
     );
+
+    moved.watermark_tracker.follow(Node::new(HUBS, "us").watermark_tracker.plan());
+    let hub = Node::new(HUBS, "h1");
+    hub.watermark_tracker.heard(Some("us"), &moved.round(&send_seqs([1]), at(10))[0], at(10));
+    assert_eq!(hub.watermark_tracker.unverified()[0].reason, UnverifiedReason::Rerouted);
 }
 
 #[test]
@@ -317,30 +369,8 @@ fn the_gaps_of_many_outages_use_no_memory() {
         let now = at(cut.cast_signed());
         feed.redeem(&send_seqs([2 * cut]));
         let send_seqs = send_seqs((1..=cut).map(|it| 2 * it)).last(48);
-        let claim = message::Claim { times: [("us".to_owned(), now)].into(), send_seqs };
+        let claim = message::Claim { times: [("us".to_owned(), now)].into(), send_seqs, lines: None };
         feed.heard(Watermark { told_ms: now, claim, ..Watermark::default() }, now);
         assert_eq!(feed.time_of("us"), Some(now));
     }
-}
-
-/// Another subscriber consumes every other message for half an hour. Returns how many messages `c1` records as lost.
-fn listed_beside_another_subscriber(text: &str, is_old_competitor: bool) -> u64 {
-    let (mut us, mut c1) = (Node::new(text, "us"), Node::new(text, "c1"));
-    for number in 1..=400_u64 {
-        let (now, is_shared) = (at(10 * number.cast_signed()), (10..190).contains(&number));
-        let old = ("c2".to_owned(), Unasked { why: "404".to_owned(), keeps_no_records: true });
-        c1.watermark_tracker.set_unasked(HashMap::from_iter((is_old_competitor && is_shared).then_some(old)));
-        c1.redeemed = c1.redeemed.union(&send_seqs((!is_shared || number % 2 == 0).then_some(number)));
-        c1.fetch(&us.round(&send_seqs(1..=number), now), now);
-        c1.complete(now);
-    }
-    assert_eq!(c1.complete(at(4000)).until_ms, Some(at(3999)));
-    c1.lost.iter().filter(|it| it.is_lost).map(|it| it.send_seqs.count()).sum()
-}
-
-#[test]
-fn messages_that_an_old_competitor_or_a_twin_has_consumed_are_no_loss() {
-    assert_eq!(listed_beside_another_subscriber(BROKER, false), 90);
-    assert_eq!(listed_beside_another_subscriber(BROKER, true), 0);
-    assert_eq!(listed_beside_another_subscriber(&BROKER.replace("host: c1, ", ""), false), 0);
 }

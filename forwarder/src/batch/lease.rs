@@ -13,7 +13,7 @@ use crate::batch::{Batch, Encoding};
 use crate::remote_write::LeftOut;
 
 /// A send sequence number, which identifies one SEND to a broker. A resent batch gets a new number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SendSeq {
     /// Chosen at random whenever a link starts.
     pub run: Epoch,

@@ -1,18 +1,20 @@
 //! The STOMP sink. Each SEND is persistent, and only its own RECEIPT confirms it. Brokers have a per-message cost, so
 //! small batches with consecutive sequence numbers are combined into one SEND for them.
 //!
-//! Watermarks are sent between batches without a receipt, because the next watermark supersedes a lost one.
+//! Watermarks are sent between batches without a receipt, because the next watermark supersedes a lost one. With
+//! end-to-end acknowledgements they also serve as heartbeats.
 //!
 //! This sink does not retry. Once the session has closed, dropping the sink releases its leases.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use topology::model;
 
@@ -22,7 +24,7 @@ use crate::fault::Fault as _;
 use crate::sink::{Event, Sink, SinkEnd};
 use crate::stomp::{Connection, Incoming, ReceiptFrame, StompEnd};
 use crate::window::Answer;
-use crate::wire::{self, Encoded, NewsFeed, SendSeq, SendSequence, WatermarkFeed, Watermarks};
+use crate::wire::{self, AckRequest, Encoded, Envelope, NewsFeed, SendSeq, SendSequence, WatermarkFeed};
 use declarations::Declarations;
 pub use window::LaneWindow;
 
@@ -40,6 +42,18 @@ const OVERTAKEN_BY: Duration = Duration::from_secs(60);
 const ANYCAST: (&str, &str) = ("destination-type", "ANYCAST");
 /// `send` returns once at most this many bytes are waiting to be written, so several full batches can share one write.
 const OUTBOX_LOW_BYTES: usize = 256 * 1024;
+
+/// How often a session checks whether heartbeats are due.
+pub const HEARTBEAT_EVERY: Duration = Duration::from_secs(5);
+
+/// Decides what a session requests from the nodes that read its broker queue.
+pub trait RequestAcks: fmt::Debug + Send + Sync {
+    /// The request for the next message, or `None` if acknowledgements cannot be received.
+    fn request(&self) -> Option<AckRequest>;
+
+    /// The lane of each heartbeat to send now. Called for each new watermark, and every [`HEARTBEAT_EVERY`] in between.
+    fn heartbeats(&self, has_new_watermark: bool) -> Vec<Lane>;
+}
 
 /// The destination, the headers and the limits of a sink.
 #[derive(Debug, Clone)]
@@ -69,6 +83,8 @@ pub struct StompSinkSettings {
     pub watermarks: WatermarkFeed,
     /// Assigns send sequence numbers to SENDs to a broker.
     pub send_seqs: Option<SendSequence>,
+    /// Set if the link uses end-to-end acknowledgements.
+    pub acks: Option<Arc<dyn RequestAcks>>,
     /// Notified each time a batch is sent.
     pub sends: Arc<Notify>,
 }
@@ -86,6 +102,10 @@ struct InFlight {
     /// The weight of all batches in flight when it was sent.
     weight_then: usize,
     sent_at: Instant,
+}
+
+fn priority(lane: Lane) -> (&'static str, &'static str) {
+    ("priority", if lane == Lane::Backlog { "0" } else { "5" })
 }
 
 fn weight(leases: &[Lease]) -> usize {
@@ -114,6 +134,8 @@ pub struct StompSink<S> {
     ended: Option<SinkEnd>,
     /// When the last receipt arrived, or when the first SEND after an idle period was sent.
     progress_at: Instant,
+    /// When to check for heartbeats next. `None` until the first watermark, and if the session sends no heartbeats.
+    heartbeat_at: Option<Instant>,
 }
 
 impl From<StompEnd> for SinkEnd {
@@ -156,6 +178,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             heard: VecDeque::new(),
             ended: None,
             progress_at: Instant::now(),
+            heartbeat_at: None,
         }
     }
 
@@ -215,6 +238,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
                 encoded.headers.extend(self.settings.news.take().headers());
                 let send_seq = self.settings.send_seqs.as_ref().map(SendSequence::next);
                 encoded.headers.extend(send_seq.map(|send_seq| (wire::SEND_SEQ, send_seq.to_string())));
+                let request = self.settings.acks.as_ref().and_then(|acks| acks.request());
+                encoded.headers.extend(request.map(|request| (wire::ACK, request.to_string())));
                 self.put_in_flight(batch, leases, &encoded, send_seq);
             }
             Err(error) => self.refused(leases, error.to_string()),
@@ -247,8 +272,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         let own = [("persistent", "true"), ("content-type", "text/plain"), ("receipt", receipt.as_str())];
         let wire = encoded.headers.iter().map(|(name, value)| (*name, value.as_str()));
         let broker = self.settings.send_headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let is_backlog = batch.label.as_ref().is_some_and(|label| label.lane == Lane::Backlog);
-        let usual = [("priority", if is_backlog { "0" } else { "5" }), ANYCAST];
+        let usual = [priority(batch.lane()), ANYCAST];
         let usual = usual.into_iter().filter(|_| !self.settings.is_agent);
         // The first occurrence of a header wins, so configured headers can override only the `usual` defaults.
         let headers = own.into_iter().chain(wire).chain(broker).chain(usual);
@@ -275,23 +299,43 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             .insert(number, InFlight { leases, send_seq, body_bytes, weight_then, sent_at: Instant::now() });
     }
 
-    /// Sends `watermarks` unless the connection is congested. At a broker they have backlog priority, so that they
-    /// never overtake a batch.
-    fn send_watermarks(&mut self, watermarks: &Watermarks) {
-        let StompSinkSettings { queue, send_headers, is_agent, news, .. } = &self.settings;
+    /// Sends the latest watermarks unless the connection is congested. Unless they are heartbeats, they have backlog
+    /// priority at a broker, so that they never overtake a batch.
+    fn send_watermarks(&mut self, is_new: bool) {
+        let StompSinkSettings { mesh, node, is_agent, news, watermarks, send_seqs, acks, .. } =
+            &self.settings;
+        self.heartbeat_at = acks.as_ref().map(|_| Instant::now() + HEARTBEAT_EVERY);
         if self.connection.queued_bytes() > OUTBOX_LOW_BYTES {
             return;
         }
-        let news = if *is_agent { Vec::new() } else { news.latest().headers().collect() };
-        for watermark in watermarks.iter().map(|watermark| wire::watermark_header(watermark)) {
-            let broker = send_headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-            let usual =
-                [("persistent", "true"), ("priority", "0"), ANYCAST].into_iter().filter(|_| !is_agent);
-            let news = news.iter().map(|(name, value)| (*name, value.as_str()));
-            let headers =
-                [(wire::WATERMARK, watermark.as_str())].into_iter().chain(news).chain(broker).chain(usual);
-            self.connection.send(queue, headers, &Bytes::new());
+        let mut watermarks = Vec::from_iter(watermarks.latest().iter().map(|it| wire::watermark_header(it)));
+        let mut messages = vec![(Lane::Backlog, Vec::new())];
+        if let (Some(acks), Some(send_seq)) = (acks, send_seqs.as_ref().map(SendSequence::peek)) {
+            let envelope =
+                |lane| Envelope { sender: node, send_seq, lane, is_heartbeat: true, request: acks.request() };
+            messages = acks
+                .heartbeats(is_new)
+                .into_iter()
+                .map(|lane| (lane, envelope(lane).headers(mesh)))
+                .collect();
+            // Heartbeats are needed even while the watermark is unknown.
+            watermarks.extend(watermarks.is_empty().then(|| wire::watermark_header(b"{}")));
         }
+        if let Some((_, headers)) = messages.first_mut().filter(|_| is_new && !is_agent) {
+            headers.extend(news.latest().headers());
+        }
+        for watermark in &watermarks {
+            messages.iter().for_each(|(lane, headers)| self.send_watermark(watermark, *lane, headers));
+        }
+    }
+
+    fn send_watermark(&mut self, watermark: &str, lane: Lane, headers: &[(&'static str, String)]) {
+        let StompSinkSettings { queue, send_headers, is_agent, .. } = &self.settings;
+        let own = headers.iter().map(|(name, value)| (*name, value.as_str()));
+        let broker = send_headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let usual = [("persistent", "true"), priority(lane), ANYCAST].into_iter().filter(|_| !is_agent);
+        let headers = [(wire::WATERMARK, watermark)].into_iter().chain(own).chain(broker).chain(usual);
+        self.connection.send(queue, headers, &Bytes::new());
     }
 
     fn end(&mut self, end: StompEnd) {
@@ -353,14 +397,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Drives the session until there is an event, the session closes, or at most `low_bytes` are waiting to be
     /// written. Cancel-safe.
     async fn carry_on(&mut self, low_bytes: Option<usize>) {
-        let (connection, feed, mut watermarks) = (&mut self.connection, &mut self.settings.watermarks, None);
+        let (connection, feed, heartbeat_at) =
+            (&mut self.connection, &mut self.settings.watermarks, self.heartbeat_at);
+        let (mut has_new_watermark, mut is_heartbeat_due) = (false, false);
         let step = async {
             match low_bytes {
                 Some(low_bytes) => connection.flushed(low_bytes).await,
                 None => tokio::select! {
                     biased;
-                    new = feed.next() => {
-                        watermarks = Some(new);
+                    _ = feed.next() => {
+                        has_new_watermark = true;
+                        Ok(None)
+                    }
+                    () = sleep_until(heartbeat_at.unwrap_or_else(Instant::now)), if heartbeat_at.is_some() => {
+                        is_heartbeat_due = true;
                         Ok(None)
                     }
                     incoming = connection.next() => incoming.map(Some),
@@ -382,7 +432,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
                 },
             }
         };
-        watermarks.iter().for_each(|watermarks| self.send_watermarks(watermarks));
+        if has_new_watermark || is_heartbeat_due {
+            self.send_watermarks(has_new_watermark);
+        }
         match result {
             Ok(Some(Incoming::Receipt(receipt))) => self.on_receipt(receipt),
             Ok(Some(Incoming::Message(_)) | None) => {}

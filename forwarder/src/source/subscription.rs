@@ -41,7 +41,7 @@ use crate::batch::{Batch, Label, Lease, LeaseKey, Receipt};
 use crate::clock::{Clock, Period};
 use crate::source::{Source, SourceEnd};
 use crate::stomp::Connection;
-use crate::wire::{News, SendSeq, Waiting};
+use crate::wire::{Envelope, News, SendSeq, Waiting};
 
 mod batches;
 mod checker;
@@ -119,6 +119,9 @@ pub struct Numbers {
     pub send_seq: Option<SendSeq>,
 }
 
+/// Lives as long as this node is working on a message.
+pub type MessageGuard = Box<dyn Send + Sync>;
+
 /// Validates received lines, and stores rejected lines as dead letters.
 pub trait Inspect: Send + Sync {
     /// Validates each line of `body`. `sender` is a human-readable description of its source. `of_node` means that a
@@ -138,6 +141,12 @@ pub trait Inspect: Send + Sync {
 
     /// Called when a batch from `origin` is skipped as a duplicate.
     fn skipped(&self, _origin: &str) {}
+
+    /// Called when a broker delivers a message from an agent. The guard is dropped once the message is done or has
+    /// returned to the broker.
+    fn arrived(&self, _envelope: Envelope<'_>) -> Option<MessageGuard> {
+        None
+    }
 
     /// Called when a batch with this label arrives. `news` describes its last hop.
     fn heard(&self, _label: &Label, _news: News) {}

@@ -56,6 +56,11 @@ impl WatermarkFeed {
         Self(Some(watermarks))
     }
 
+    /// The current watermarks, even if they have been returned before.
+    pub(crate) fn latest(&self) -> Watermarks {
+        self.0.as_ref().map(|watermarks| Arc::clone(&watermarks.borrow())).unwrap_or_default()
+    }
+
     /// Waits for watermarks that this feed has not returned yet. Cancel-safe.
     pub async fn next(&mut self) -> Watermarks {
         if let Some(watermarks) = &mut self.0
@@ -75,7 +80,7 @@ impl fmt::Display for SendSeq {
 
 impl SendSeq {
     /// Parses the text that [`fmt::Display`] writes.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let (run, number) = text.split_once(':')?;
         Some(Self { run: Epoch::parse(run)?, number: number.parse().ok().filter(|it| *it <= SEND_SEQ_MAX)? })
     }
@@ -92,6 +97,11 @@ impl SendSequence {
     /// Begins a new run.
     pub fn draw() -> Self {
         Self { run: Epoch(fastrand::u128(..).to_be_bytes()), last: Arc::default() }
+    }
+
+    /// The number that the next message will get.
+    pub fn peek(&self) -> SendSeq {
+        SendSeq { run: self.run, number: self.last.load(Ordering::Relaxed) + 1 }
     }
 
     pub(crate) fn next(&self) -> SendSeq {

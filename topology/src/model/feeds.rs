@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use super::{Agent, Entry, Link, ListedDatabase, Mesh, Node};
+use super::{Acks, Agent, Database, Entry, Link, ListedDatabase, Mesh, Node};
 
 /// Replaces the link name in the name of a subscriber backlog.
 const SUBSCRIBERS: &str = "subscribers";
@@ -19,8 +19,10 @@ pub struct Feed {
     pub queue: String,
     /// The agents whose metrics the backlog may contain, sorted.
     pub origins: Vec<String>,
-    /// Whether the metrics pass through a broker.
-    pub is_through_broker: bool,
+    /// The broker that the metrics pass through.
+    pub broker: Option<String>,
+    /// Whether the sender expects end-to-end acknowledgements through that broker.
+    pub is_acknowledged: bool,
     /// The competing consumers at that broker, sorted.
     pub competitors: Vec<String>,
 }
@@ -110,7 +112,9 @@ impl<'m> Feeds<'m> {
                     backlog: backlog.clone(),
                     queue: queue.to_owned(),
                     origins: self.origins(&sender.name, carried).into_iter().map(str::to_owned).collect(),
-                    is_through_broker: to_broker.is_some(),
+                    broker: to_broker.and_then(|link| link.to.first().cloned()),
+                    is_acknowledged: to_broker
+                        .is_some_and(|link| !self.acknowledging(link, queue).is_empty()),
                     competitors,
                 };
                 feeds.insert((&sender.name, backlog), feed);
@@ -137,6 +141,38 @@ impl<'m> Feeds<'m> {
         let fetched = queues.filter(|queue| self.fetchers.contains_key(&place(&agent.name, queue)));
         backlogs.extend(fetched.map(|queue| format!("{SUBSCRIBERS}:{queue}")));
         backlogs
+    }
+
+    /// The backlogs of `agent` that use end-to-end acknowledgements, each with the nodes that send them.
+    pub(crate) fn acknowledged(&self, agent: &'m Agent) -> BTreeMap<String, Vec<String>> {
+        let carried = agent.forward.iter().flat_map(|link| link.queues.iter().map(move |it| (link, it)));
+        let backlogs = carried.map(|(link, it)| {
+            (backlog_name(&link.name, &it.queue, &self.mesh.queue), self.acknowledging(link, &it.destination))
+        });
+        backlogs.filter(|(_, readers)| !readers.is_empty()).collect()
+    }
+
+    /// The nodes that acknowledge the messages that `link` sends to `queue`.
+    fn acknowledging(&self, link: &'m Link, queue: &'m str) -> Vec<String> {
+        let is_enabled =
+            self.mesh.brokers.iter().any(|it| it.acks == Some(Acks::EndToEnd) && link.to.contains(&it.name));
+        if is_enabled { self.competitors(link, queue) } else { Vec::new() }
+    }
+
+    /// Whether `broker` has a queue that agents send to and that nodes could acknowledge.
+    pub(crate) fn can_acknowledge(&self, broker: &str) -> bool {
+        self.fetchers
+            .keys()
+            .any(|place| place.0 == broker && !is_broadcast(place.1) && self.brought.contains_key(place))
+    }
+
+    /// See [`super::Member::consumer_group`].
+    pub(crate) fn consumer_group(&self, node: Node<'m>) -> Option<String> {
+        let Entry::Consumer(consumer) = node.entry else { return None };
+        let (broker, queue) = place(&consumer.from, &consumer.queue);
+        let stores_nothing = matches!(consumer.database, Database::Graphite(_));
+        (stores_nothing && !self.agents.contains_key(broker) && !is_broadcast(queue))
+            .then(|| format!("{broker} {queue}"))
     }
 
     /// The origins whose metrics `node` writes, keyed by database name.

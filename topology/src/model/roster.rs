@@ -41,6 +41,9 @@ pub struct Member {
     pub writes_to: Box<[ListedDatabase]>,
     /// The origins whose metrics it writes, keyed by database name.
     pub written: BTreeMap<String, BTreeSet<String>>,
+    /// Identifies the broker queue of a consumer that stores no metrics itself. The watermark of any one consumer in
+    /// a group is valid for the whole group.
+    pub consumer_group: Option<String>,
 }
 
 /// A database. A ring counts as one.
@@ -157,6 +160,7 @@ impl Member {
             fetches,
             writes_to: writes_to.into_iter().collect(),
             written: feeds.written_by(node),
+            consumer_group: feeds.consumer_group(node),
         }
     }
 }

@@ -19,6 +19,8 @@ pub struct MeshView {
     pub feeds: Vec<Feed>,
     /// The local backlogs that feed other nodes.
     pub watermarked: BTreeSet<String>,
+    /// The local backlogs that use end-to-end acknowledgements, each with the nodes that send them.
+    pub acknowledged: BTreeMap<String, Vec<String>>,
     /// The names of all agents and brokers.
     pub nodes: Vec<String>,
     /// See [`Paths::peers`].
@@ -41,6 +43,7 @@ impl Mesh {
         view.feeds = self.nodes().filter(|it| it.name == node).flat_map(|it| feeds.leading_to(it)).collect();
         if let Some(agent) = paths.agent(node) {
             view.watermarked = feeds.out_of(agent);
+            view.acknowledged = feeds.acknowledged(agent);
             let agents = self.agents.iter().map(|agent| &agent.name);
             view.nodes = agents.chain(self.brokers.iter().map(|broker| &broker.name)).cloned().collect();
         }

@@ -117,6 +117,7 @@ brokers.mq.urls | [stomp+tls://mq, stomp+tls://mq2] | Note (all): brokers.mq: a 
 brokers.mq.urls | ['stomp+tls://mq:9'] | Note a: the firewall must allow it to reach mq:9
 brokers.mq.vhost | v | Orphan mq: no node uses vhost / of mq:61614 any more
 brokers.mq.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload d
+brokers.mq.acks | end-to-end | Note mq: its users need access to the reply queues
 brokers.mq.prefer_first | true | Reload d
 brokers.mq.headers.{send,subscribe} | { x-queue-type: quorum } | Refuse mq: RabbitMQ rejects `headers`
 brokers.mq.management.urls | https://new | Reload (all)

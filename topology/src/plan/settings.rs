@@ -3,10 +3,10 @@
 use std::collections::{HashMap, HashSet};
 
 use super::change::Effect::{Drop, Note};
-use super::change::{Effects, tighter};
+use super::change::{Changes, Effects, tighter};
 use crate::model::{
-    Action, Agent, Consumer, Database, Encoding, GraphiteConfirm, Pacing, PollTarget, Ring, Rule, Ruling,
-    ShardLink, Spread, StompUpstream, Upstream, try_rules,
+    Acks, Action, Agent, Consumer, Database, Encoding, GraphiteConfirm, Mesh, Pacing, PollTarget, Ring, Rule,
+    Ruling, ShardLink, Spread, StompUpstream, Upstream, try_rules,
 };
 
 const IN_CLEAR: &str = "no longer encrypts its connection";
@@ -43,6 +43,21 @@ pub(super) fn agent(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
         let text = "changes its ring, so metrics move to other shards; let its backlog drain first, and move their \
                     files";
         effects.add(Note, text);
+    }
+}
+
+/// Notes the brokers whose acknowledgement mode changes.
+pub(super) fn acks(changes: &mut Changes, old: &Mesh, new: &Mesh) {
+    for now in &new.brokers {
+        let Some(before) = old.brokers.iter().find(|it| it.name == now.name) else { continue };
+        let note = match [before, now].map(|it| it.acks == Some(Acks::EndToEnd)) {
+            [false, true] => {
+                "its users need access to the reply queues; test that with `packetboat topology check --node`"
+            }
+            [true, false] => "agents no longer resend the metrics that it loses",
+            _ => continue,
+        };
+        changes.of(&now.name).add(Note, note);
     }
 }
 

@@ -197,7 +197,7 @@ fn the_smallest_example_uses_the_defaults() {
             max_size_bytes: None,
             when_full: WhenFull::Refuse,
         }],
-        brokers: vec![Broker { name: "eu".to_owned(), stomp: eu, management: None }],
+        brokers: vec![Broker { name: "eu".to_owned(), stomp: eu, management: None, acks: None }],
         agents: vec![edge],
         consumers: Vec::new(),
     };

@@ -19,8 +19,6 @@ pub struct SpoolSource {
     leases: Arc<LinkLeases>,
     /// The outstanding lease request and its lane. Storing it here makes waiting cancel-safe.
     asked: Option<(Lane, oneshot::Receiver<()>)>,
-    /// The broker queue that the send sequence numbers in receipts belong to.
-    queue_at_broker: Arc<str>,
 }
 
 impl SpoolSource {
@@ -29,12 +27,7 @@ impl SpoolSource {
     pub fn new(handle: SpoolHandle, link: LinkIndex, lane: Lane) -> Self {
         let leases = handle.leases(link);
         leases.end_backoffs();
-        Self { handle, link, lane, leases, asked: None, queue_at_broker: Arc::default() }
-    }
-
-    /// Makes the source record the send sequence numbers of its receipts under this queue.
-    pub fn with_send_seqs_for(self, queue_at_broker: Arc<str>) -> Self {
-        Self { queue_at_broker, ..self }
+        Self { handle, link, lane, leases, asked: None }
     }
 
     /// Requests more batches if few are ready and no request is outstanding.
@@ -86,8 +79,13 @@ impl Source for SpoolSource {
 
     async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceEnd> {
         debug_assert_eq!(lease.key(), receipt.key());
-        if let Some(send_seq) = receipt.send_seq {
-            self.handle.pending.send_seqs.lock().push((Arc::clone(&self.queue_at_broker), send_seq));
+        let config = &self.handle.links.configs[self.link];
+        if let Some((queue, send_seq)) = config.broker_queue.as_ref().zip(receipt.send_seq) {
+            if config.awaits_acks {
+                let lane = lease.batch().lane();
+                return self.end(lease, Verdict::Retained(send_seq, lane));
+            }
+            self.handle.pending.send_seqs.lock().push((Arc::clone(queue), send_seq));
         }
         self.end(lease, Verdict::Delivered)
     }

@@ -330,7 +330,9 @@ impl SpoolThread {
         let now = self.clock.now();
         let has_lately_acked = self.acked_at.is_some_and(|last| last.elapsed() < CONFIRMING_FOR);
         let send_seqs = if acks.is_empty() { Vec::new() } else { self.pending.send_seqs.lock().clone() };
+        let decisions = self.spool.in_memory.retention.next_decisions();
         let (new, duplicates) = self.spool.transact(|transaction| {
+            transaction.decide(&decisions, now)?;
             send_seqs.iter().for_each(|(queue, send_seq)| transaction.record_issued(queue, *send_seq));
             entries().flat_map(|entry| &entry.done).for_each(|done| transaction.record(done));
             let acknowledged = entries().flat_map(|entry| &entry.ends).filter_map(Delivery::acknowledged);

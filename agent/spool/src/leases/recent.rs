@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use forwarder::{Batch, Lane};
+use forwarder::Batch;
 
 use crate::ids::{BatchId, LinkIndex};
 use crate::leases::span::Span;
@@ -92,7 +92,7 @@ impl RecentBatches {
         }
         let is_waiting = |recent: &&RecentBatch| {
             let links = &link_sets[recent.link_set].links;
-            let lane = recent.batch.label.as_ref().map_or(Lane::Fresh, |label| label.lane);
+            let lane = recent.batch.lane();
             links.contains(&link) && span.takes(lane) && span.is_free(recent.id)
         };
         let skipped = self.batches.partition_point(|recent| recent.id < from);

@@ -79,6 +79,9 @@ pub(crate) fn balance(tx: &Connection, at: Wall, accepted_at: Period) -> Result<
 fn read(tx: &Connection) -> Result<BTreeMap<(LinkId, Arc<str>), LinkTallies>, rusqlite::Error> {
     let mut all: BTreeMap<(LinkId, Arc<str>), LinkTallies> = BTreeMap::new();
     tally::each(tx, |link, origin, reason, amount| {
+        if reason.starts_with(Account::Unacknowledged.as_str()) {
+            return;
+        }
         let link_tallies = all.entry((link, origin)).or_default();
         match reason.as_str() {
             reason if reason == Account::Accepted.as_str() => link_tallies.accepted = Some(amount),

@@ -202,22 +202,26 @@ pub(crate) fn find(
     found.collect()
 }
 
-/// The first batch after `after` that is queued or set aside for `link`.
+/// The first batch after `after` that is queued or set aside for `link`, or that may be unacknowledged because it is
+/// held and not before `unacknowledged_from`.
 pub(crate) fn next_unsent(
     db: &Connection,
     link: LinkId,
     after: BatchId,
+    unacknowledged_from: BatchId,
 ) -> Result<Option<BatchId>, rusqlite::Error> {
     let sql = sql!(
         "SELECT min(first) FROM (
          SELECT min(batch) AS first FROM delivery WHERE link = ?1 AND state = " WAITING " AND batch > ?2
-         UNION ALL SELECT min(batch) FROM delivery WHERE link = ?1 AND state = " ASIDE " AND batch > ?2)"
+         UNION ALL SELECT min(batch) FROM delivery WHERE link = ?1 AND state = " ASIDE " AND batch > ?2
+         UNION ALL SELECT min(batch) FROM delivery WHERE link = ?1 AND state = " HELD " AND batch > ?3)"
     );
-    db.prepare_cached(sql)?.query_row((link, after), |row| row.get(0))
+    db.prepare_cached(sql)?
+        .query_row((link, after, after.max(unacknowledged_from.previous())), |row| row.get(0))
 }
 
-/// Groups the queued and set-aside `rows` by their hops. Calls `visit` with the hops of each group, and the period in
-/// which the first lines of its batches were accepted.
+/// Groups the queued, set-aside and unacknowledged `rows` by their hops. Calls `visit` with the hops of each group, and
+/// the period in which the first lines of its batches were accepted.
 pub(crate) fn unsent_by_hops(
     db: &Connection,
     link: LinkId,
@@ -227,7 +231,9 @@ pub(crate) fn unsent_by_hops(
     let sql = sql!(
         "SELECT hops, min(accepted_first_ms), max(accepted_first_ms)
          FROM delivery JOIN batch ON batch.id = delivery.batch
-         WHERE link = ?1 AND state IN (" WAITING ", " ASIDE ") AND delivery.batch BETWEEN ?2 AND ?3 GROUP BY hops"
+         WHERE link = ?1 AND state IN (" WAITING ", " ASIDE ", " HELD ") AND delivery.batch BETWEEN ?2 AND ?3
+             AND (state <> " HELD " OR " UNACKNOWLEDGED ")
+         GROUP BY hops"
     );
     let mut statement = db.prepare_cached(sql)?;
     let mut groups = statement.query((link, rows.start(), rows.end()))?;

@@ -14,6 +14,7 @@ use crate::tables::bodies::BodyReader;
 use crate::tables::leased_batch;
 use crate::tables::names::Names;
 use crate::tables::sql::sql;
+use crate::tables::tally::{Account, Accounts};
 use crate::{Number, RawBatch};
 
 /// Marks a delivery that a replay added. The marker stays while the link holds the batch.
@@ -90,9 +91,42 @@ pub(crate) fn oldest(
     links: &[LinkId],
     pinned: &Range<BatchId>,
 ) -> Result<Option<HeldBatch>, rusqlite::Error> {
+    find_oldest(db, links, pinned, BatchId::MIN, true)
+}
+
+/// Like [`oldest`], but starts at batch `from` and skips the batches that are waiting for an acknowledgement.
+pub(crate) fn oldest_acknowledged(
+    db: &Connection,
+    links: &[LinkId],
+    pinned: &Range<BatchId>,
+    from: BatchId,
+) -> Result<Option<HeldBatch>, rusqlite::Error> {
+    find_oldest(db, links, pinned, from, false)
+}
+
+/// Removes the `links` that hold only unacknowledged batches, which [`oldest_acknowledged`] would scan in vain.
+pub(crate) fn with_acknowledged(db: &Connection, links: &[LinkId]) -> Result<Vec<LinkId>, rusqlite::Error> {
+    let mut found = Vec::new();
+    for &link in links {
+        let accounts = Accounts::read(db, link)?;
+        let [held, unacknowledged] =
+            [Account::Held, Account::Unacknowledged].map(|it| accounts.get(it).batches);
+        found.extend((unacknowledged == 0 || held > unacknowledged).then_some(link));
+    }
+    Ok(found)
+}
+
+fn find_oldest(
+    db: &Connection,
+    links: &[LinkId],
+    pinned: &Range<BatchId>,
+    from: BatchId,
+    unacknowledged_too: bool,
+) -> Result<Option<HeldBatch>, rusqlite::Error> {
     let mut first = db.prepare_cached(sql!(
         "SELECT batch, confirmed_ms, coalesce((SELECT timestamp_max FROM batch WHERE id = delivery.batch), 0)
-         FROM delivery WHERE link = ?1 AND state = " HELD " AND batch >= ?2 ORDER BY batch LIMIT 1"
+         FROM delivery WHERE link = ?1 AND state = " HELD " AND batch >= ?2 AND (?3 OR NOT " UNACKNOWLEDGED ")
+         ORDER BY batch LIMIT 1"
     ))?;
     let mut oldest: Option<HeldBatch> = None;
     for &link in links {
@@ -104,9 +138,9 @@ pub(crate) fn oldest(
                 timestamp_max: row.get(2)?,
             })
         };
-        let first = match first.query_row((link, BatchId::MIN), held).optional()? {
+        let first = match first.query_row((link, from, unacknowledged_too), held).optional()? {
             Some(found) if pinned.contains(&found.batch) => {
-                first.query_row((link, pinned.end), held).optional()?
+                first.query_row((link, pinned.end, unacknowledged_too), held).optional()?
             }
             found => found,
         };

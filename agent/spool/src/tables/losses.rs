@@ -4,6 +4,9 @@
 //! Consecutive drops with the same link and reason are combined, so that a long outage is one entry. An entry's time
 //! range is when the lost metrics were accepted, not their own timestamps. For live metrics both match the gap in the
 //! graphs, but a single sender with an unset clock would stretch the timestamp range back to 1970.
+//!
+//! The table also lists unverified metrics, which may or may not be lost. The reason of a loss at a broker is followed
+//! by the name of the agent that sent the metrics.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,11 +18,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::Amount;
 use crate::ids::LinkId;
+use crate::sqlite::all_rows;
 
 /// Maximum number of entries. Beyond that the oldest are deleted.
 const KEPT_MAX: i64 = 1000;
 /// A drop within this time of the last one belongs to the same loss.
 const GAP: Duration = Duration::from_secs(10 * 60);
+
+/// The reason of the entries for [`UnverifiedMetrics`].
+const UNVERIFIED: &str = "unverified";
 
 /// Why metrics were dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, strum::IntoStaticStr)]
@@ -46,7 +53,7 @@ pub enum DropReason {
     Refused,
     /// They arrived while the agent was draining, and their sender did not request a receipt.
     Drained,
-    /// A broker confirmed them, but no node that consumes the queue has a record of them. Each message counts as one.
+    /// A broker confirmed them, but no node that consumes the queue has a record of them. The count is an estimate.
     AtBroker,
 }
 
@@ -89,6 +96,9 @@ pub struct Loss {
     pub link: String,
     /// A [`DropReason`].
     pub reason: String,
+    /// The agent that sent them, if a broker lost them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// When the first of them were dropped.
     pub began_ms: Wall,
     /// When the last of them were dropped.
@@ -101,6 +111,17 @@ pub struct Loss {
     pub accepted_first_ms: Wall,
     /// When the last lost metric was accepted.
     pub accepted_last_ms: Wall,
+}
+
+/// Metrics that a broker confirmed, and that the spool deleted without an end-to-end acknowledgement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnverifiedMetrics {
+    /// Their number.
+    pub lines: i64,
+    /// When they were accepted. The period starts at [`Wall::EPOCH`] if its start is unknown.
+    pub accepted_at: Period,
+    /// When the last of them were deleted.
+    pub deleted_at: Wall,
 }
 
 /// Metrics of one origin that are dropped together.
@@ -117,8 +138,32 @@ pub(crate) struct Dropped {
 
 /// Adds a drop of `link` to the latest loss, or begins a new loss.
 pub(crate) fn add(tx: &Connection, link: LinkId, dropped: &Dropped) -> Result<(), rusqlite::Error> {
-    let Dropped { reason, amount, accepted_at, at, .. } = dropped;
-    let reason = reason.as_str();
+    let &Dropped { ref origin, reason, amount, accepted_at, at } = dropped;
+    match reason {
+        DropReason::AtBroker => add_entry(tx, link, &format!("{reason} {origin}"), amount, accepted_at, at),
+        _ => add_entry(tx, link, reason.as_str(), amount, accepted_at, at),
+    }
+}
+
+/// Lists metrics of `link` as unverified.
+pub(crate) fn add_unverified(
+    tx: &Connection,
+    link: LinkId,
+    amount: Amount,
+    accepted_at: Period,
+    at: Wall,
+) -> Result<(), rusqlite::Error> {
+    add_entry(tx, link, UNVERIFIED, amount, accepted_at, at)
+}
+
+fn add_entry(
+    tx: &Connection,
+    link: LinkId,
+    reason: &str,
+    amount: Amount,
+    accepted_at: Period,
+    at: Wall,
+) -> Result<(), rusqlite::Error> {
     let Amount { batches, lines, .. } = amount;
     let Period { first, last } = accepted_at;
     let goes_on = tx
@@ -129,7 +174,7 @@ pub(crate) fn add(tx: &Connection, link: LinkId, dropped: &Dropped) -> Result<()
              WHERE id = (SELECT id FROM loss WHERE link = ?1 AND reason = ?2 ORDER BY id DESC LIMIT 1)
                AND ended_ms >= ?8",
         )?
-        .execute(params![link, reason, at.0, batches, lines, first.0, last.0, (*at - GAP).0])?;
+        .execute(params![link, reason, at.0, batches, lines, first.0, last.0, (at - GAP).0])?;
     if goes_on == 0 {
         tx.prepare_cached(
             "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
@@ -158,7 +203,7 @@ pub(crate) fn restore(tx: &Connection) -> Result<(), rusqlite::Error> {
          SELECT link, reason, 0, 0, CAST(total(batches) AS INTEGER), CAST(total(lines) AS INTEGER), 0, 0 FROM (
              SELECT link, replace(reason, 'dropped:', '') AS reason, batches, lines FROM tally
              WHERE tally.reason LIKE 'dropped:%'
-             UNION ALL SELECT link, reason, -batches, -lines FROM loss)
+             UNION ALL SELECT link, iif(reason LIKE 'at_broker %', 'at_broker', reason), -batches, -lines FROM loss)
          GROUP BY link, reason HAVING total(lines) > 0",
     )
 }
@@ -180,12 +225,14 @@ pub(crate) fn take_back(tx: &Connection, link: LinkId, dropped: &Dropped) -> Res
 pub(crate) fn since(db: &Connection, since: Wall) -> Result<Vec<Loss>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
         "SELECT coalesce(name, ''), reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms
-         FROM loss LEFT JOIN link ON link.id = loss.link WHERE ended_ms >= ?1 ORDER BY loss.id DESC",
+         FROM loss LEFT JOIN link ON link.id = loss.link WHERE ended_ms >= ?1 AND reason <> ?2 ORDER BY loss.id DESC",
     )?;
-    let losses = statement.query_map([since.0], |row| {
+    let losses = statement.query_map((since.0, UNVERIFIED), |row| {
+        let mut words = row.get_ref(1)?.as_str()?.split(' ').map(str::to_owned);
         Ok(Loss {
             link: row.get(0)?,
-            reason: row.get(1)?,
+            reason: words.next().unwrap_or_default(),
+            site: words.next(),
             began_ms: Wall(row.get(2)?),
             ended_ms: Wall(row.get(3)?),
             batches: row.get(4)?,
@@ -195,6 +242,19 @@ pub(crate) fn since(db: &Connection, since: Wall) -> Result<Vec<Loss>, rusqlite:
         })
     })?;
     losses.collect()
+}
+
+/// The unverified metrics of all links, newest first.
+pub(crate) fn unverified(db: &Connection) -> Result<Vec<UnverifiedMetrics>, rusqlite::Error> {
+    let sql = "SELECT lines, accepted_first_ms, accepted_last_ms, ended_ms FROM loss WHERE reason = ?1 ORDER BY ended_ms DESC";
+    let entries = all_rows(db, sql, [UNVERIFIED])?.into_iter();
+    Ok(entries
+        .map(|(lines, first, last, at)| UnverifiedMetrics {
+            lines,
+            accepted_at: Period::from_ms(first, last),
+            deleted_at: Wall(at),
+        })
+        .collect())
 }
 
 /// Metrics that the spool did not accept and that will not be resent, summed for one reason.

@@ -275,7 +275,14 @@ pub(crate) fn ranges(
     while ranges.len() < ranges_max
         && let Some(row) = rows.next()?
     {
-        ranges.extend(read_chunks(row)?.iter().flat_map(Chunks::ranges).filter(|(_, last)| *last >= from));
+        for (first, last) in
+            read_chunks(row)?.iter().flat_map(Chunks::ranges).filter(|(_, last)| *last >= from)
+        {
+            match ranges.last_mut() {
+                Some((_, end)) if *end + 1 == first => *end = last,
+                _ => ranges.push((first, last)),
+            }
+        }
     }
     Ok(ranges)
 }

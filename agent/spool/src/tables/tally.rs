@@ -23,6 +23,11 @@ pub(crate) enum Account {
     Aside,
     /// Currently held for replay. Also counted as delivered.
     Held,
+    /// The held batches and lines that are waiting for an end-to-end acknowledgement. The origin is empty.
+    Unacknowledged,
+    /// The negative of [`Account::Unacknowledged`]. With it, the accounts still balance for release 0.2.0, which adds up
+    /// those that it does not know.
+    UnacknowledgedOffset,
     /// Unconfirmed and not yet copied from a corrupt file. Reported as part of the backlog.
     Salvage,
     /// Total dropped.

@@ -28,6 +28,7 @@ fn consecutive_drops_are_one_loss() {
         drop_one(&mut spool, minute * MINUTE_MS);
     }
     let loss = |minutes: (i64, i64), batches, accepted_ms: (i64, i64)| Loss {
+        site: None,
         link: "eu".to_owned(),
         reason: "spool_limit".to_owned(),
         began_ms: Wall(minutes.0 * MINUTE_MS),

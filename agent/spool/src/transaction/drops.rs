@@ -1,5 +1,7 @@
 //! Drops batches that exceed a limit or are corrupt. Every drop is recorded in the loss list.
 
+use std::sync::Arc;
+
 use forwarder::Wall;
 
 use super::{DELETED_AT_ONCE, SpoolTransaction};
@@ -132,13 +134,18 @@ impl SpoolTransaction<'_> {
 
     /// Records metrics that were never accepted in the node's tallies and the loss list.
     pub(crate) fn lose(&mut self, loss: &InputLoss) -> Result<(), rusqlite::Error> {
-        self.lose_at(loss, loss.came_at.last)
+        let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own[0])?;
+        self.lose_at(loss, origin, loss.came_at.last)
     }
 
-    /// Like [`Self::lose`], for a loss that is detected later, at time `at`.
-    pub(crate) fn lose_at(&mut self, loss: &InputLoss, at: Wall) -> Result<(), rusqlite::Error> {
+    /// Like [`Self::lose`], for metrics from `origin` whose loss is detected later, at time `at`.
+    pub(crate) fn lose_at(
+        &mut self,
+        loss: &InputLoss,
+        origin: Arc<str>,
+        at: Wall,
+    ) -> Result<(), rusqlite::Error> {
         let &InputLoss { reason, lines, came_at } = loss;
-        let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own[0])?;
         let amount = Amount { lines: i64::try_from(lines).unwrap_or(i64::MAX), ..Amount::default() };
         self.tallies.add(LinkId::NODE, &origin, Account::Dropped(reason), amount);
         losses::add(self.tx, LinkId::NODE, &Dropped { origin, reason, amount, accepted_at: came_at, at })

@@ -16,7 +16,7 @@ use crate::tables::held::{self, COPY_OF, HeldBatch, HeldLines, MATCHED, REPLAYED
 use crate::tables::names::{self, Names, OriginEpoch};
 use crate::tables::seen::Record;
 use crate::tables::tally::Account;
-use crate::tables::{deliveries, links};
+use crate::tables::{deliveries, links, unacknowledged};
 use crate::{Amount, DropReason, Number, RawBatch, Records};
 
 /// The sequence numbers for one replay over one link. They use a separate epoch, so that other next hops see no gaps.
@@ -135,9 +135,25 @@ impl SpoolTransaction<'_> {
         Ok((origin, identity, seq))
     }
 
-    /// Evicts the oldest held batches of all links, up to about `bytes` of file space.
-    pub(crate) fn evict_held(&mut self, bytes: u64) -> Result<Amount, rusqlite::Error> {
-        self.evict_while(&links::ids(self.tx)?, |evicted, _| evicted.file_bytes() < bytes)
+    /// Evicts the oldest held batches of all links, up to about `bytes` of file space. Unacknowledged batches go last,
+    /// and are listed as unverified.
+    pub(crate) fn evict_held(&mut self, bytes: u64, now: Wall) -> Result<Amount, rusqlite::Error> {
+        let links = links::ids(self.tx)?;
+        let mut evicted = self.evict_while(&links, |evicted, _| evicted.file_bytes() < bytes)?;
+        if evicted.batches > 0 {
+            return Ok(evicted);
+        }
+        while evicted.batches < DELETED_AT_ONCE
+            && evicted.file_bytes() < bytes
+            && let Some(oldest) = held::oldest(self.tx, &links, &self.pinned)?
+        {
+            self.list_unverified(oldest.link, oldest.batch, now)?;
+            if oldest.batch < self.pinned.start || self.pinned.is_empty() {
+                self.written.retention.evicted.insert(oldest.link, oldest.batch);
+            }
+            evicted = evicted.plus(self.evict(oldest)?);
+        }
+        Ok(evicted)
     }
 
     /// Evicts the oldest held batches of `link`, up to about this many stored `bytes`.
@@ -146,23 +162,28 @@ impl SpoolTransaction<'_> {
     }
 
     /// Evicts the oldest batches that `links` hold while `is_wanted` returns true. The predicate receives the amount
-    /// evicted so far and the next batch. Returns the total evicted.
+    /// evicted so far and the next batch. Returns the total evicted. Unacknowledged batches are kept.
     pub(crate) fn evict_while(
         &mut self,
         links: &[LinkId],
         is_wanted: impl Fn(&Amount, HeldBatch) -> bool,
     ) -> Result<Amount, rusqlite::Error> {
-        let mut evicted = Amount::default();
-        while let Some(oldest) = held::oldest(self.tx, links, &self.pinned)?
+        let (mut evicted, mut from) = (Amount::default(), BatchId::MIN);
+        let links = held::with_acknowledged(self.tx, links)?;
+        while let Some(oldest) = held::oldest_acknowledged(self.tx, &links, &self.pinned, from)?
             && evicted.batches < DELETED_AT_ONCE
             && is_wanted(&evicted, oldest)
         {
-            let held = self.end_hold(oldest.link, oldest.batch)?;
-            evicted = evicted.plus(held.map(|held| held.amount).unwrap_or_default());
-            tracing::debug!(batch = %oldest.batch, link = self.link_name(oldest.link), "held batch evicted");
-            self.release(&[oldest.batch])?;
+            (evicted, from) = (evicted.plus(self.evict(oldest)?), oldest.batch);
         }
         Ok(evicted)
+    }
+
+    fn evict(&mut self, HeldBatch { link, batch, .. }: HeldBatch) -> Result<Amount, rusqlite::Error> {
+        let held = self.end_hold(link, batch)?;
+        tracing::debug!(%batch, link = self.link_name(link), "held batch evicted");
+        self.release(&[batch])?;
+        Ok(held.map(|held| held.amount).unwrap_or_default())
     }
 
     /// Removes the hold on batch `id` for `link`. Returns `None` if it is not held. The caller must then call
@@ -171,6 +192,9 @@ impl SpoolTransaction<'_> {
         let held = self.list_deliveries(link, Held, &(id..=id))?.pop();
         if let Some(Counted { origin, amount, .. }) = &held {
             self.tallies.add(link, origin, Account::Held, Amount::default().minus(*amount));
+            if !unacknowledged::find(self.tx, link, &(id..=id), 1)?.is_empty() {
+                self.count_unacknowledged(link, Amount::default().minus(*amount));
+            }
         }
         deliveries::delete(self.tx, link, Held, id)?;
         Ok(held)

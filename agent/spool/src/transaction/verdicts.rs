@@ -10,7 +10,7 @@ use crate::ids::{BatchId, LinkIndex};
 use crate::tables::batches::{self, RowLabel};
 use crate::tables::seen::Record;
 use crate::tables::tally::Account;
-use crate::tables::{deliveries, held, links, set_aside};
+use crate::tables::{deliveries, held, links, set_aside, unacknowledged};
 use crate::{Amount, RawBatch, Verdict};
 
 impl SpoolTransaction<'_> {
@@ -57,7 +57,7 @@ impl SpoolTransaction<'_> {
             return Ok(());
         }
         let refusal = match verdict {
-            Verdict::Delivered => None,
+            Verdict::Delivered | Verdict::Retained(..) => None,
             Verdict::SetAside(reason) => Some(reason.as_str()),
             Verdict::TakenInPart { left, reason } => return self.settle_in_part(link, rows, left, reason),
         };
@@ -67,10 +67,16 @@ impl SpoolTransaction<'_> {
         }
         self.written.settled.push((link, rows.clone()));
         let expected = BatchId::each(&rows).count();
-        let mut settled = self.settle_state(link, Waiting, &rows, refusal)?;
+        let mut settled = self.settle_state(link, Waiting, &rows, verdict)?;
         // The remaining rows are retries of set-aside batches, or a limit has dropped them in the meantime.
         if settled < expected {
-            settled += self.settle_state(link, Aside, &rows, refusal)?;
+            settled += self.settle_state(link, Aside, &rows, verdict)?;
+        }
+        if let Verdict::Retained(send_seq, lane) = *verdict {
+            let (id, queue) =
+                (self.links[link].id, self.config.links[link].broker_queue.as_deref().unwrap_or_default());
+            let marked = unacknowledged::mark(self.tx, id, &rows, (send_seq, lane), queue)?;
+            self.written.retention.added.extend(marked.into_iter().map(|batch| (id, batch)));
         }
         if settled < expected {
             let link = self.links[link].id;
@@ -81,23 +87,28 @@ impl SpoolTransaction<'_> {
         Ok(())
     }
 
-    /// Settles the `rows` that are in `state` and returns their count. If `refusal` gives a reason, they are set aside.
+    /// Settles the `rows` that are in `state` and returns their count.
     fn settle_state(
         &mut self,
         link: LinkIndex,
         state: DeliveryState,
         rows: &RangeInclusive<BatchId>,
-        refusal: Option<&str>,
+        verdict: &Verdict,
     ) -> Result<usize, rusqlite::Error> {
+        let refusal = if let Verdict::SetAside(reason) = verdict { Some(reason.as_str()) } else { None };
+        let is_retained = matches!(verdict, Verdict::Retained(..));
         let (link_id, from) = (self.links[link].id, Account::of(state));
         let to = if refusal.is_none() { Account::Delivered } else { Account::Aside };
-        let holds = refusal.is_none() && self.config.links[link].hold.is_some();
+        let holds = is_retained || refusal.is_none() && self.config.links[link].hold.is_some();
         for Counted { origin, epoch, seqs, amount, earliest, .. } in
             self.list_deliveries(link_id, state, rows)?
         {
             self.tallies.transfer(link_id, &origin, from, to, amount);
             if holds {
                 self.tallies.add(link_id, &origin, Account::Held, amount);
+            }
+            if is_retained {
+                self.count_unacknowledged(link_id, amount);
             }
             if refusal.is_none() {
                 let record = Record::Confirmed(&self.config.links[link].leads_to);
@@ -112,7 +123,9 @@ impl SpoolTransaction<'_> {
                         self.written.asides.push((link, AsideChange::Delivered(reason)));
                     }
                 }
-                self.delivered.extend(BatchId::each(rows));
+                if !is_retained {
+                    self.delivered.extend(BatchId::each(rows));
+                }
                 let end = if holds { held::add } else { deliveries::delete_range };
                 let settled = end(self.tx, link_id, state, rows)?;
                 if settled > 0 {
@@ -170,7 +183,7 @@ impl SpoolTransaction<'_> {
         let (hops, part_of, lane) = (hops.as_deref(), Some(&*part_of), Lane::Backlog);
         self.append_for(&[link], &sealed, RowLabel { hops, part_of, lane, ..label })?;
         self.written.by_site.retain(|&(_, row, _)| row != id);
-        self.settle_state(link, Waiting, &(id..=id), Some(reason))?;
+        self.settle_state(link, Waiting, &(id..=id), &Verdict::SetAside(reason.to_owned()))?;
         Ok(())
     }
 

@@ -20,8 +20,19 @@ use crate::status::losses::minute;
 use crate::status::{LinkShown, NodeKind, Status};
 use crate::watermark::{CompleteShown, LATE_AFTER};
 
-const LINK_HEAD: [&str; 10] =
-    ["LINK", "STATE", "WAITING", "OLDEST", "DRAIN", "RATE/S", "DELIVERED", "SET ASIDE", "HELD", "IN FLIGHT"];
+const LINK_HEAD: [&str; 11] = [
+    "LINK",
+    "STATE",
+    "WAITING",
+    "OLDEST",
+    "DRAIN",
+    "RATE/S",
+    "DELIVERED",
+    "UNACKED",
+    "SET ASIDE",
+    "HELD",
+    "IN FLIGHT",
+];
 
 /// Spool capacity above this many seconds is shown as "more than" this value.
 const HOLDS_SHOWN_MAX: u64 = 30 * 24 * 3600;
@@ -87,7 +98,7 @@ fn dialled_link(link: &LinkShown, report: Option<&LinkReport>, now: Wall) -> Vec
         let (none, in_flight) = (Cell::default, number(link.in_flight_batches as u64));
         let name = Cell::text(&link.name);
         let delivered = number(link.confirmed_lines);
-        return vec![name, state, none(), none(), none(), rate, delivered, none(), none(), in_flight];
+        return vec![name, state, none(), none(), none(), rate, delivered, none(), none(), none(), in_flight];
     };
     backlog(report, state, link.drain_seconds, rate, now)
 }
@@ -114,6 +125,7 @@ fn backlog(report: &LinkReport, state: Cell, drain_seconds: Option<u64>, rate: C
         Cell::number(drain.unwrap_or_default()),
         rate,
         number(count(report.delivered.lines)),
+        unless_none(report.unacknowledged.lines),
         unless_none(report.aside.lines),
         unless_none(report.held.lines),
     ]

@@ -1,7 +1,7 @@
 //! `packetboat topology check --node`: preflight checks for running a node on this host. Verifies that the node can
-//! read its files, bind its ports, write its spool and log in to its upstreams.
+//! read its files, bind its ports, write its spool, log in to its upstreams and use their reply queues.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::future::ready;
 use std::io::{self, Write};
@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use ::topology::flows::{Dial, Server};
 use ::topology::model::{
-    Database, Endpoint, Entry, Node, PasscodeHash, PollTarget, SPOOL_BYTES_DEFAULT, StompUpstream, TlsServer,
+    Database, Endpoint, Entry, Mesh, Node, PasscodeHash, PollTarget, SPOOL_BYTES_DEFAULT, StompUpstream,
+    TlsServer, Upstream, reply_queue,
 };
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use forwarder::Clock;
 use forwarder::dial::{CONNECT_TIMEOUT, dial_endpoint};
 use forwarder::sink::prometheus;
-use forwarder::stomp::{self, StompSettings};
+use forwarder::stomp::{self, StompEnd, StompSettings};
 use forwarder::tls::{Authorities, Identity};
 use futures_util::future::{LocalBoxFuture, join_all};
 use rustix::fs::{Access, access};
@@ -25,6 +26,8 @@ use rustix::process::geteuid;
 use spool::disk_free_bytes;
 use tokio::sync::Semaphore;
 
+use crate::acks::Direction;
+use crate::acks::reply::{self, Reply};
 use crate::cli::Failure;
 use crate::cli::one_line::OneLine;
 use crate::cli::reach::block_on;
@@ -33,6 +36,7 @@ use crate::ingest::graphite::{UnixSocketError, is_left_over};
 use crate::ingest::poll::munin::Conversation;
 use crate::ingest::poll::prometheus as exporters;
 use crate::links::consume::DEAD_LETTERS_BYTES_MAX;
+use crate::node::admin::covers;
 use crate::users::check_hash_file;
 
 /// systemd creates the state directories under this path.
@@ -46,12 +50,14 @@ const GRAPHITE_REMARK: &str = "; durability depends on the receiver and its sett
      \"Graphite acknowledgements\" in /usr/share/doc/packetboat/docs/databases.md";
 
 /// Runs the checks and prints the results. Failures come last, where they are most visible.
-pub(super) fn check(node: Node<'_>) -> Result<(), Failure> {
+pub(super) fn check(mesh: &Mesh, node: Node<'_>) -> Result<(), Failure> {
     let turns = Semaphore::new(AT_ONCE);
-    let checks = checks(node).into_iter().map(async |Check { kind, subject, found }| {
-        let _turn = turns.acquire().await;
-        (kind, subject, found.await)
-    });
+    let checks = checks(node).into_iter().chain(reply_queues(mesh, node)).map(
+        async |Check { kind, subject, found }| {
+            let _turn = turns.acquire().await;
+            (kind, subject, found.await)
+        },
+    );
     let mut checks = block_on(join_all(checks))?;
     checks.sort_by_key(|(.., found)| found.is_err());
     let mut out = io::stdout().lock();
@@ -131,6 +137,58 @@ fn checks(node: Node<'_>) -> Vec<Check<'_>> {
         }
     }
     checks
+}
+
+/// Returns a check for each reply queue that `node` uses for end-to-end acknowledgements.
+fn reply_queues<'m>(mesh: &Mesh, node: Node<'m>) -> impl Iterator<Item = Check<'m>> + use<'m> {
+    let (view, mut queues) = (mesh.view(node.name), BTreeMap::new());
+    let (links, sources) = match node.entry {
+        Entry::Agent(agent) => {
+            (&*agent.forward, agent.collect.iter().map(|it| (&it.from, &it.upstream)).collect())
+        }
+        Entry::Consumer(consumer) => (&[][..], vec![(&consumer.from, &consumer.broker)]),
+    };
+    for link in
+        links.iter().filter(|link| view.acknowledged.keys().any(|backlog| covers(&link.name, backlog)))
+    {
+        if let Upstream::Stomp(upstream) = &link.upstream {
+            queues
+                .entry((link.to.concat(), reply_queue(&mesh.name, node.name), Direction::Receive))
+                .or_insert(upstream);
+        }
+    }
+    for (broker, upstream) in sources {
+        for feed in view.feeds.iter().filter(|it| it.is_acknowledged && it.broker.as_ref() == Some(broker)) {
+            queues.insert((broker.clone(), reply_queue(&mesh.name, &feed.sender), Direction::Send), upstream);
+        }
+    }
+    queues.into_iter().map(move |((broker, queue, direction), upstream)| {
+        Check::new(
+            "reply queue",
+            format!("{queue} on {broker}"),
+            use_reply_queue(upstream, queue, direction, node.name),
+        )
+    })
+}
+
+/// Subscribes to a reply queue without consuming from it, or sends it an empty reply.
+async fn use_reply_queue(
+    upstream: &StompUpstream,
+    queue: String,
+    direction: Direction,
+    node: &str,
+) -> Result<String> {
+    let mut connection = stomp::connect(upstream, Some(node), &StompSettings::default()).await?;
+    match direction {
+        Direction::Receive => reply::subscribe(&mut connection, &queue, &upstream.send_headers),
+        Direction::Send => Reply::default().send(&mut connection, &queue, true, Clock::system().now()),
+    }
+    match reply::response(&mut connection).await {
+        Err(StompEnd::Error(error)) => bail!("{error}. {}", reply::remedy(&error)),
+        response => response?,
+    };
+    connection.close(CONNECT_TIMEOUT).await.ok();
+    Ok(format!("this node can {} acknowledgements", <&str>::from(direction)))
 }
 
 /// Checks that the spool directory is writable and that the disk has enough space for the spool size limit.

@@ -169,6 +169,7 @@ mod tests {
             news: NewsFeed::none(),
             watermarks: WatermarkFeed::default(),
             send_seqs: None,
+            acks: None,
             sends: Arc::default(),
         };
         let mut uplink = StompUplink::new(failover(&[first_port, second_port], false), sink);

@@ -17,9 +17,10 @@ pub(super) fn all(status: &Status) -> Vec<Problem> {
 }
 
 fn drain(status: &Status, since: Wall) -> Problem {
-    let left = match status.spool.unsent_lines() {
-        0 => "backlog empty, safe to shut down".to_owned(),
-        lines => format!("{} still to send", metrics(lines)),
+    let left = match (status.spool.unsent_lines(), status.spool.unacknowledged_lines()) {
+        (0, 0) => "backlog empty, safe to shut down".to_owned(),
+        (0, lines) => format!("{} at the broker still unacknowledged", metrics(lines)),
+        (lines, _) => format!("{} still to send", metrics(lines)),
     };
     let text = format!("not accepting metrics for {}; {left}", age(status, since));
     let dir = ShellWord::path(&status.spool_dir);

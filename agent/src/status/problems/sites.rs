@@ -109,11 +109,14 @@ pub(crate) fn problem(sites: &[&CompleteShown], now: Wall) -> Option<Problem> {
 pub(super) fn unverified(status: &Status) -> impl Iterator<Item = Problem> {
     let recent = status.unverified.iter().filter(|it| status.now_ms.since(it.detected_ms) < LOSS_SHOWN);
     recent.map(|gap| {
-        let text = format!("{}; metrics accepted {} UTC are unverified", gap.reason.describe(), unverified_range(gap, &day(status.now_ms)));
+        let text = format!("{}; metrics accepted {} UTC are unverified", gap.describe(), unverified_range(gap, &day(status.now_ms)));
         let remedy = match gap.reason {
             UnverifiedReason::SpoolReplaced => "any backlog in the old spool has not been delivered. If you still have the old directory, `packetboat spool export` prints its metrics. Nothing is missing if the agent was drained first",
-            UnverifiedReason::Unrecorded => "either the broker lost them, or they were written by a consumer that was removed, was reinstalled or \
-             is older than 0.2.0. Check the graphs for that period",
+            UnverifiedReason::Unrecorded => "either the broker lost them, or a subscriber with unavailable records read them, such as a consumer that \
+             crashed or was replaced. Check the graphs for that period. `acks: end-to-end` on the broker prevents this",
+            UnverifiedReason::Unacknowledged => "the broker had confirmed them, but the spool was full or corrupt, or all resends went unacknowledged. \
+             Check the graphs for that period",
+            UnverifiedReason::Rerouted => "keep a consumer on the old queue until it is empty. Nothing is missing after that",
         };
         let problem = Problem::new(Severity::Warning, Subject::Other(format!("agent {}", gap.node)), text, remedy.to_owned());
         Problem { tense: Tense::Past, ..problem.since(gap.detected_ms) }

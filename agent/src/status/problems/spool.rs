@@ -36,7 +36,9 @@ pub(super) fn losses(status: &Status) -> Vec<Problem> {
         };
         Problem {
             severity,
-            subject: if loss.link.is_empty() {
+            subject: if let Some(site) = &loss.site {
+                Subject::Other(format!("agent {site}"))
+            } else if loss.link.is_empty() {
                 Subject::Other("spool".to_owned())
             } else {
                 Subject::Link(loss.link.clone())

@@ -357,6 +357,7 @@ fn a_full_spool_comes_before_all_but_losses() {
     let mut status = with_link("down", HOUR_MS, "closed", graphite());
     (status.spool.is_full, status.spool.limit_bytes) = (true, 1 << 30);
     let loss = Loss {
+        site: None,
         link: "eu".to_owned(),
         reason: "spool_limit".to_owned(),
         began_ms: Wall(NOW_MS - HOUR_MS),
@@ -535,6 +536,7 @@ fn subscribers_that_cannot_keep_up() {
 
 fn loss(ended_ms: i64) -> Loss {
     Loss {
+        site: None,
         link: "eu".to_owned(),
         reason: "set_aside_limit".to_owned(),
         began_ms: Wall(NOW_MS - 5 * HOUR_MS),

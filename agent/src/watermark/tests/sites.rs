@@ -144,8 +144,14 @@ fn competing_consumers_agree_on_the_range_of_a_replaced_spool() {
         c1.ask(&c2, at(950));
         c2.ask(&c1, at(950));
         let (node, reason) = ("us".to_owned(), UnverifiedReason::SpoolReplaced);
-        let expected =
-            [Unverified { node, reason, first_ms: at(99), last_ms: at(900), detected_ms: at(910) }];
+        let expected = [Unverified {
+            node,
+            reason,
+            first_ms: at(99),
+            last_ms: at(900),
+            detected_ms: at(910),
+            metrics: None,
+        }];
         assert_eq!(c1.watermark_tracker.unverified(), expected);
         assert_eq!(c2.watermark_tracker.for_file().unverified(), expected);
     }

@@ -45,6 +45,7 @@ fn settings() -> StompSinkSettings {
         news: NewsFeed::none(),
         watermarks: WatermarkFeed::default(),
         send_seqs: None,
+        acks: None,
         sends: Arc::default(),
     }
 }

@@ -17,13 +17,13 @@ use super::checker::{Checked, MessageChecker, Outcome};
 use super::credit::Credit;
 use super::duplicates::InFlight;
 use super::places::{Places, WINDOW_BYTES_MAX, Window};
-use super::{Answer, Inspect, InspectError, MessageKey, Numbers, Shared, SubscriptionSettings};
+use super::{Answer, Inspect, InspectError, MessageGuard, MessageKey, Numbers, Shared, SubscriptionSettings};
 use crate::batch::Batch;
 use crate::duration::Rounded;
 use crate::fault::Fault as _;
 use crate::source::SourceEnd;
 use crate::stomp::{AckToken, Connection, Incoming, Message, StompEnd};
-use crate::wire::{OtherMeshes, PREFETCH_BYTES, WIRE_VERSION};
+use crate::wire::{Envelope, OtherMeshes, PREFETCH_BYTES, WIRE_VERSION};
 
 /// The id of the first SUBSCRIBE. RabbitMQ copies the id into other headers without escaping it,
 /// so it has no special characters.
@@ -111,6 +111,7 @@ struct Unacked {
     bad_bytes: Option<usize>,
     /// Its sequence numbers, until recording starts. Boxed, because the many small producer messages have none.
     numbers: Option<Box<Numbers>>,
+    _guard: Option<MessageGuard>,
 }
 
 /// Maintains the session of one subscription. Run it concurrently with the pump that drains the subscription.
@@ -407,6 +408,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         self.next_message += 1;
         self.arrived_at = Instant::now();
         let Checked { outcome, numbers, originals } = self.checker.check(key, message);
+        let envelope = Envelope::read(|name| message.headers.get(name), &self.settings.mesh);
         let mut unacked = Unacked {
             token: message.ack.clone(),
             since: self.arrived_at,
@@ -415,6 +417,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             batches: 1,
             bad_bytes: None,
             numbers: numbers.map(Box::new),
+            _guard: envelope.and_then(|it| self.checker.inspect.arrived(it)),
         };
         let batches = match outcome {
             Outcome::Taken(batches, bad_lines) => {
@@ -492,7 +495,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             self.count_memory(key, 0);
             self.recording.push(recorded.map(move |()| key).boxed());
         } else if let Some(unacked) = self.forget(key) {
-            self.delayed_acks.push_back(Unacked { since: Instant::now(), ..unacked });
+            self.delayed_acks.push_back(Unacked { since: Instant::now(), _guard: None, ..unacked });
         }
     }
 

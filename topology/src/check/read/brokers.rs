@@ -4,7 +4,7 @@ use super::dials::{Credentials, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
 use super::section::{Key, Section, Shape, TEXTS, keys};
 use super::value::{Checked, Parsed, Value, every, wrong};
 use super::{addresses, tls};
-use crate::model::{Broker, Endpoint, HttpUrl, Management, StompUpstream, TlsClient};
+use crate::model::{Acks, Broker, Endpoint, HttpUrl, Management, StompUpstream, TlsClient};
 use crate::yaml::Node;
 
 keys! { Broker:
@@ -18,6 +18,11 @@ keys! { Broker:
     PASSCODE_FILE,
     TLS => stomp.tls = tls::client,
     PREFER_FIRST => stomp.prefer_first = Value::flag,
+    Key::new(
+        "acks",
+        Shape::Choice(&ACKS),
+        "With `end-to-end`, agents keep metrics until a consumer has acknowledged them, and resend what the broker loses. Default: `broker`.",
+    ) => acks = |at| at.choice(&ACKS),
     Key::new("headers", Shape::Map(HEADER_KEYS), "Extra headers for the broker."),
     Key::new(
         "management",
@@ -25,6 +30,7 @@ keys! { Broker:
         "RabbitMQ's management API. With it, /mesh and `status -t` show queues, consumers and alarms.",
     ) => management = management,
 }
+const ACKS: [(&str, Acks); 2] = [("broker", Acks::Broker), ("end-to-end", Acks::EndToEnd)];
 const MANAGEMENT_KEYS: &[Key] = &[
     Key::required(
         "urls",
@@ -71,7 +77,7 @@ pub(crate) fn read(name: &str, at: &Value<'_>) -> Checked<Broker> {
     let credentials = Credentials::read(&section).and_then(|it| it.override_in(&mut stomp, &section));
     let headers = section.inner("headers", HEADER_KEYS).and_then(|it| headers(&it, &mut stomp));
     let is_plain = urls.is_ok() && stomp.tls.is_none();
-    let mut broker = Broker { name: name.to_owned(), stomp, management: None };
+    let mut broker = Broker { name: name.to_owned(), stomp, management: None, acks: None };
     let filled = fill(&mut broker, &section);
     if is_plain && section.has("tls") {
         let fix = "use stomp+tls:// in `urls`, or remove the key";

@@ -206,7 +206,7 @@ fn an_invalid_node_is_reported_once() {
     check(
         "mesh: m\nbrokers: { eu: 7 }\nagents: { a: { forward: { to: eu } } }",
         "line 2: brokers.eu: is the number 7, but must be a map; use a map with keys like `urls`, `vhost`, `login`, \
-             `passcode_file`, `tls`, `prefer_first`, `headers`, `management`",
+             `passcode_file`, `tls`, `prefer_first`, `acks`, `headers`, `management`",
     );
     check(
         "mesh: m\nagents: { a: { forward: { to: b } }, b: [] }",

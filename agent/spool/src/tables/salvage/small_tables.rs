@@ -1,6 +1,6 @@
 //! Starts a salvage by copying the small tables of the corrupt file into its replacement.
 
-use forwarder::Wall;
+use forwarder::{Period, Wall};
 use rusqlite::types::Value;
 use rusqlite::{Connection, params};
 
@@ -9,7 +9,7 @@ use crate::sqlite::is_nonsense;
 use crate::tables::salvage::UNKNOWN_ORIGIN;
 use crate::tables::seen::SeenBatches;
 use crate::tables::sql::sql;
-use crate::tables::{links, losses, migration};
+use crate::tables::{links, losses, migration, unacknowledged};
 
 /// Limit on the dead letters to copy, newest first, so that they do not delay the metrics.
 const REJECTS_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -50,12 +50,19 @@ pub(crate) fn copy(
         losses::add_uncounted(tx, now)?;
     }
     copy_table(from, tx, "SELECT * FROM reject ORDER BY id DESC", "reject", REJECTS_BYTES_MAX)?;
+    // Held batches are not copied.
+    for link in links::ids(tx)? {
+        let amount = unacknowledged::amount(tx, link)?;
+        if amount.batches > 0 {
+            losses::add_unverified(tx, link, amount, Period { first: Wall::EPOCH, last: now }, now)?;
+        }
+    }
     // The salvage recounts the backlog and the set-aside batches as it copies them.
     tx.execute_batch(
         "INSERT OR REPLACE INTO tally
              SELECT link, origin, 'salvage', sum(batches), sum(lines), sum(bytes) FROM tally
              WHERE reason IN ('backlog', 'aside', 'salvage') GROUP BY link, origin;
-         DELETE FROM tally WHERE reason IN ('backlog', 'aside', 'held');",
+         DELETE FROM tally WHERE reason IN ('backlog', 'aside', 'held', 'unacknowledged', 'unacknowledged_offset');",
     )
 }
 

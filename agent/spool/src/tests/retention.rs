@@ -1,0 +1,156 @@
+//! Retaining batches until they are acknowledged end to end (I31).
+
+use std::time::Duration;
+
+use super::change::verify;
+use super::faults::{append_now, noise};
+use super::hold::{deliver, holding};
+use super::*;
+use crate::leases::key_of;
+
+const RUN: Epoch = Epoch([7; 16]);
+
+fn acked(mut config: SpoolConfig) -> SpoolConfig {
+    (config.links[0].broker_queue, config.links[0].awaits_acks) = (Some("eu /queue/graphite".into()), true);
+    config
+}
+
+fn numbers(range: RangeInclusive<u64>) -> NumberSet {
+    NumberSet::of_epoch(RUN, vec![range.into_inner()])
+}
+
+/// The broker confirms the whole backlog as message `number`.
+fn confirm(spool: &mut Spool, number: u64) {
+    for leased in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
+        let rows = spool.links[0].leases.end(key_of(leased.first)).unwrap();
+        spool
+            .transact(|it| {
+                it.settle(LINK, rows, &Verdict::Retained(SendSeq { run: RUN, number }, Lane::Fresh))
+            })
+            .unwrap();
+    }
+}
+
+/// Opens a spool that has sent `count` messages of one line each.
+fn with_messages(config: SpoolConfig, count: u64) -> Spool {
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    for number in 1..=count {
+        append_now(&mut spool, &format!("m {number} 1\n"));
+        confirm(&mut spool, number);
+    }
+    spool
+}
+
+/// The readers send `reply` once per second.
+async fn hear(spool: &mut Spool, reply: &Acknowledgement, seconds: u32) {
+    for _ in 0..seconds {
+        tokio::time::advance(Duration::from_secs(1)).await;
+        spool.in_memory.retention.inbox.lock().merge(reply);
+        maintain(spool, at(0));
+    }
+}
+
+fn done(range: RangeInclusive<u64>) -> Acknowledgement {
+    Acknowledgement { done: numbers(range), ..Acknowledgement::default() }
+}
+
+fn arrival(lane: Lane, number: u64) -> Acknowledgement {
+    let mut reply = Acknowledgement::default();
+    reply.arrived[lane as usize] = numbers(number..=number);
+    reply
+}
+
+/// The queued, unacknowledged, held and unverified lines.
+fn counts(spool: &Spool) -> [i64; 4] {
+    verify(spool.dir());
+    let link = &spool.report().unwrap().links[0];
+    [
+        link.backlog.lines,
+        link.unacknowledged.lines,
+        link.held.lines,
+        spool.unverified().unwrap().iter().map(|it| it.lines).sum(),
+    ]
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_later_arrivals_in_the_same_lane_cause_a_resend() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = with_messages(acked(config(dir.path())), 4);
+    hear(&mut spool, &done(1..=1), 30).await;
+    hear(&mut spool, &arrival(Lane::Backlog, 5), 30).await;
+    for _ in 0..2 {
+        hear(&mut spool, &arrival(Lane::Fresh, 4), 1).await;
+        hear(&mut spool, &Acknowledgement::default(), 100).await;
+    }
+    assert_eq!(counts(&spool), [0, 3, 0, 0]);
+    hear(&mut spool, &Acknowledgement { pending: numbers(2..=2), ..arrival(Lane::Fresh, 4) }, 30).await;
+    assert_eq!(counts(&spool), [1, 2, 0, 0]);
+    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), "m 3 1\n");
+}
+
+#[tokio::test(start_paused = true)]
+async fn resends_back_off_and_end_as_unverified_across_restarts() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(with_messages(acked(config(dir.path())), 1));
+    for (number, grace) in (2..).zip([14, 28, 56, 112, 120, 120, 120, 120, 120]) {
+        let mut spool = Spool::open(acked(config(dir.path())), Wall(0)).unwrap();
+        hear(&mut spool, &arrival(Lane::Fresh, number), grace).await;
+        assert_eq!(counts(&spool), [0, 1, 0, 0]);
+        hear(&mut spool, &arrival(Lane::Fresh, number), 3).await;
+        assert_eq!(counts(&spool), if number < 10 { [1, 0, 0, 0] } else { [0, 0, 0, 1] });
+        confirm(&mut spool, number);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_beyond_the_memory_limit_are_retained_and_block_the_watermark() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = with_messages(holding(acked(config(dir.path()))), 200);
+    for last in [199, 200] {
+        hear(&mut spool, &done(1..=last), 20).await;
+        assert_eq!(counts(&spool), [0, 200 - last.cast_signed(), last.cast_signed(), 0]);
+        let unsent = spool.read_unsent(spool.unsent("eu").unwrap().unwrap()).unwrap().unwrap();
+        assert_eq!(unsent.waiting.of_any_site.is_some(), last < 200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_spool_evicts_acknowledged_batches_first_and_blocks_no_producer() {
+    let dir = tempfile::tempdir().unwrap();
+    let small = SpoolConfig { max_size_bytes: Some(2 << 20), ..holding(acked(config(dir.path()))) };
+    let mut spool = with_messages(small, 3);
+    hear(&mut spool, &done(3..=3), 2).await;
+    assert_eq!(counts(&spool), [0, 2, 1, 0]);
+    for number in 4..504 {
+        ingest(&mut spool, &raw(&noise(number)).seal(0));
+        confirm(&mut spool, number as u64);
+        assert!(!spool.is_full());
+        assert!(spool.unverified().unwrap().is_empty() || spool.report().unwrap().links[0].held.lines == 0);
+    }
+    let [_, unacknowledged, _, unverified] = counts(&spool);
+    assert!(unacknowledged > 0 && unverified > 0);
+    assert_eq!((unacknowledged + unverified, spool.losses(Wall::MIN).unwrap()), (2 + 500 * 200, vec![]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_without_acks_leaves_its_messages_to_the_readers_or_sends_them_elsewhere() {
+    for (queue, queued, issued) in
+        [(Some("eu /queue/graphite"), 0, 3), (Some("other /queue/graphite"), 3, 0), (None, 3, 0)]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut spool, mut changed) = (with_messages(acked(config(dir.path())), 3), config(dir.path()));
+        changed.links[0].broker_queue = queue.map(Arc::from);
+        spool.reconfigure(changed, &[]).unwrap();
+        hear(&mut spool, &Acknowledgement::default(), 2).await;
+        assert_eq!(counts(&spool), [queued, 0, 0, 0]);
+        assert_eq!(spool.issued("eu", &["eu /queue/graphite".to_owned()]).unwrap().0.count(), issued);
+    }
+}
+
+#[test]
+fn the_unacknowledged_batches_of_a_corrupt_file_are_unverified() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = with_messages(acked(config(dir.path())), 3);
+    replace(&mut spool);
+    assert_eq!((counts(&spool), spool.losses(Wall::MIN).unwrap()), ([0, 0, 0, 3], vec![]));
+}

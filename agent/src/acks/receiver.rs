@@ -1,0 +1,70 @@
+//! Reads an agent's reply queue on one broker.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use forwarder::Connect;
+use forwarder::stomp::{Connection, Incoming, StompEnd};
+use spool::SpoolHandle;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::reply::{self, Reply};
+use super::session::{CLOSE_TIMEOUT, Sessions};
+use super::{Acks, Direction};
+
+/// A subscription is renewed after this long without a reply. Its queue may have been deleted without notice.
+const RENEW_AFTER: Duration = Duration::from_secs(70);
+
+/// Passes the replies from one broker to the spool and the links.
+pub(crate) struct Receiver {
+    pub(crate) acks: Acks,
+    pub(crate) spool: SpoolHandle,
+    pub(crate) broker: String,
+    pub(crate) queue: String,
+    /// The broker's extra SEND headers.
+    pub(crate) send_headers: Vec<(String, String)>,
+}
+
+impl Receiver {
+    /// Reads replies until `stop`.
+    pub(crate) async fn run<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        connect: impl Connect<Session = Connection<S>>,
+        stop: CancellationToken,
+    ) {
+        let mut sessions = Sessions::new(connect, &self.acks, &self.broker, Direction::Receive);
+        while let Some(mut connection) = stop.run_until_cancelled(sessions.open()).await {
+            match stop.run_until_cancelled(self.read(&mut connection, || sessions.accepted())).await {
+                Some(Err(StompEnd::Silent(RENEW_AFTER))) | None => {
+                    drop(connection.close(CLOSE_TIMEOUT).await)
+                }
+                Some(Err(end)) => sessions.failed(end),
+            }
+        }
+    }
+
+    async fn read<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        connection: &mut Connection<S>,
+        on_subscribed: impl FnOnce(),
+    ) -> Result<Infallible, StompEnd> {
+        reply::subscribe(connection, &self.queue, &self.send_headers);
+        let mut incoming = reply::response(connection).await?;
+        on_subscribed();
+        loop {
+            if let Incoming::Message(message) = incoming {
+                connection.ack(&message.ack);
+                if let Some(reply) = Reply::read(&message.body) {
+                    tracing::trace!(?reply, "reply received");
+                    self.spool.acknowledge(&reply.messages);
+                    self.acks.received(&reply);
+                }
+            }
+            incoming = timeout(RENEW_AFTER, connection.next())
+                .await
+                .map_err(|_| StompEnd::Silent(RENEW_AFTER))??;
+        }
+    }
+}

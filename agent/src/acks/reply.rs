@@ -1,0 +1,106 @@
+//! The format of a reply, which is JSON compressed with zstd, and how each broker's reply queue is used.
+
+use std::io::Read as _;
+use std::time::Duration;
+
+use forwarder::Wall;
+use forwarder::fault::{BrokerFault, Fault as _, FaultKind};
+use forwarder::stomp::{Connection, Incoming, StompEnd};
+use serde::{Deserialize, Serialize};
+use spool::Acknowledgement;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::timeout;
+
+/// Maximum size of a decompressed reply.
+const JSON_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// ActiveMQ Classic drops a reply after this long. The value allows for clock skew.
+const EXPIRES_AFTER: Duration = Duration::from_secs(6 * 3600);
+/// The timeout for the broker's response to a SUBSCRIBE or SEND.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// RabbitMQ keeps the newest 1,000 replies, and deletes the queue of an agent that has been gone for a week.
+const SUBSCRIBE_HEADERS: [(&str, &str); 7] = [
+    ("x-max-length", "1000"),
+    ("x-expires", "604800000"),
+    ("subscription-type", "ANYCAST"),
+    ("prefetch-count", "1000"),
+    ("activemq.prefetchSize", "1000"),
+    ("consumer-window-size", "1048576"),
+    ("receipt", "subscribed"),
+];
+
+/// A message from a reader to an agent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Reply {
+    pub(super) reader: String,
+    /// Whether the agent's recent watermarks have all gone to other readers.
+    pub(super) wants_watermark: bool,
+    #[serde(flatten)]
+    pub(super) messages: Acknowledgement,
+}
+
+impl Reply {
+    pub(super) fn read(body: &[u8]) -> Option<Self> {
+        let mut json = Vec::new();
+        zstd::Decoder::with_buffer(body).ok()?.take(JSON_BYTES_MAX).read_to_end(&mut json).ok()?;
+        serde_json::from_slice(&json).ok()
+    }
+
+    /// Queues the reply for `queue`. With `wants_receipt`, call [`response`] next.
+    pub(crate) fn send<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        connection: &mut Connection<S>,
+        queue: &str,
+        wants_receipt: bool,
+        now: Wall,
+    ) {
+        let Ok(body) = zstd::bulk::compress(&serde_json::to_vec(self).unwrap_or_default(), 1) else { return };
+        let expires = (now + EXPIRES_AFTER).0.to_string();
+        let (prefix, header) = match connection.connected() {
+            // This form does not declare the queue, so readers need no permission on it.
+            broker if broker.is_rabbitmq() => ("/amq", None),
+            // Artemis would keep expired replies in its expiry queue.
+            broker if broker.is_artemis() => ("", Some(("destination-type", "ANYCAST"))),
+            _ => ("", Some(("expires", &*expires))),
+        };
+        let headers = header.into_iter().chain(wants_receipt.then_some(("receipt", "sent")));
+        connection.send(&format!("{prefix}{queue}"), headers, &body.into());
+    }
+}
+
+/// Subscribes to the reply `queue`. Of the link's `send_headers`, only the queue type applies. Call [`response`] next.
+pub(crate) fn subscribe<S: AsyncRead + AsyncWrite + Unpin>(
+    connection: &mut Connection<S>,
+    queue: &str,
+    send_headers: &[(String, String)],
+) {
+    let headers = send_headers.iter().map(|(name, value)| (&**name, &**value));
+    let quorum = headers.filter(|header| *header == ("x-queue-type", "quorum"));
+    connection.subscribe(queue, "acks", quorum.chain(SUBSCRIBE_HEADERS));
+}
+
+/// Waits for the broker's next frame. Only the first response counts, because RabbitMQ follows an ERROR with a RECEIPT.
+pub(crate) async fn response<S: AsyncRead + AsyncWrite + Unpin>(
+    connection: &mut Connection<S>,
+) -> Result<Incoming, StompEnd> {
+    timeout(RESPONSE_TIMEOUT, connection.next()).await.unwrap_or(Err(StompEnd::Silent(RESPONSE_TIMEOUT)))
+}
+
+/// The fix for the `error` with which a broker rejects the use of a reply queue.
+pub(crate) fn remedy(error: &str) -> &'static str {
+    match StompEnd::Error(error.to_owned()).fault().kind {
+        FaultKind::Broker(BrokerFault::AccessRefused) => {
+            "With `rabbitmqctl set_permissions`, add '^packetboat\\.acks\\.' to the configure and read patterns of the \
+             agent's user, and '^amq\\.default$' to the write pattern of the consumers' users"
+        }
+        FaultKind::Broker(BrokerFault::OtherArguments) => {
+            "Delete that reply queue with `rabbitmqctl delete_queue`. It contains no metrics, and the agent recreates it"
+        }
+        FaultKind::Broker(BrokerFault::NoPermission) => {
+            "In broker.xml, copy the 'security-setting' of the metrics queue to the match '/queue/packetboat.acks.#'"
+        }
+        _ => {
+            "Allow the user to create, read and write the queues 'packetboat.acks.>'; see docs/acknowledgements.md"
+        }
+    }
+}

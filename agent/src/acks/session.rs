@@ -1,0 +1,82 @@
+//! Reconnects the sessions that carry replies, and reports a broker that keeps rejecting them. Connection failures are
+//! only logged, because the link to the same broker already reports them.
+
+use std::time::Duration;
+
+use forwarder::stomp::StompEnd;
+use forwarder::{Connect, Retry};
+use tokio::time::sleep;
+
+use super::{Acks, Direction};
+
+/// How long closing a session may take.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The first and the longest reconnect delay. A reader must be back before the agent's grace period ends.
+const DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(8)];
+/// The additional delay after a rejection, which the broker logs each time.
+const REFUSED_DELAY: Duration = Duration::from_secs(15);
+
+/// The successive sessions with one broker.
+pub(super) struct Sessions<'a, C> {
+    connect: C,
+    acks: &'a Acks,
+    broker: &'a str,
+    direction: Direction,
+    retry: Retry,
+    delay: Duration,
+    /// Whether the last session ended with an ERROR. A broker that shuts down may send one too.
+    had_error: bool,
+}
+
+impl<'a, C: Connect> Sessions<'a, C> {
+    pub(super) fn new(connect: C, acks: &'a Acks, broker: &'a str, direction: Direction) -> Self {
+        Self {
+            connect,
+            acks,
+            broker,
+            direction,
+            retry: Retry::new(DELAYS[0], DELAYS[1]),
+            delay: Duration::ZERO,
+            had_error: false,
+        }
+    }
+
+    /// Retries until the broker accepts a login. Cancel-safe.
+    pub(super) async fn open(&mut self) -> C::Session {
+        loop {
+            sleep(std::mem::take(&mut self.delay)).await;
+            match self.connect.connect().await {
+                Ok(session) => return session,
+                Err(error) => {
+                    tracing::debug!(broker = self.broker, %error, "cannot connect for acknowledgements")
+                }
+            }
+            (self.delay, self.had_error) = (self.retry.delay(), false);
+        }
+    }
+
+    /// Records that nothing prevents the use of the reply queues.
+    pub(super) fn accepted(&mut self) {
+        self.had_error = false;
+        self.retry.confirmed();
+        self.acks.set_refusal(self.broker, self.direction, None);
+    }
+
+    pub(super) fn failed(&mut self, end: StompEnd) {
+        tracing::debug!(broker = self.broker, %end, "the session for acknowledgements ended");
+        self.delay = self.retry.delay();
+        if let StompEnd::Error(error) = end
+            && std::mem::replace(&mut self.had_error, true)
+        {
+            self.acks.set_refusal(self.broker, self.direction, Some(error));
+            self.connect.stopped_confirming();
+            self.delay += REFUSED_DELAY;
+        }
+    }
+}
+
+impl<C> Drop for Sessions<'_, C> {
+    fn drop(&mut self) {
+        self.acks.set_refusal(self.broker, self.direction, None);
+    }
+}

@@ -1,0 +1,175 @@
+//! Simulates the reference deployment: two sites, a broker 100 ms away, two competing consumers, and Graphite. Each seed
+//! combines broker faults, outages, kills, reloads and replaced consumers, and asserts:
+//!
+//! - With end-to-end acknowledgements, every line reaches Graphite (I31). Without them, every missing line is reported,
+//!   and no loss is reported unless the broker has lost something.
+//! - No watermark is ever early, and every watermark recovers in a time that follows from the backlog (I30).
+//! - Duplicates are bounded by the number of faults.
+//!
+//! `PACKETBOAT_SEED=N cargo test simulation::brokered::seeds_with_acks` reproduces a run with logging.
+
+mod broker;
+mod deployment;
+mod node;
+mod situations;
+
+use fastrand::Rng;
+use tokio::time::Instant;
+
+use self::broker::Behaviour;
+use self::deployment::{CONSUMERS, Deployment, NODES, SITES, Settings};
+use super::scenario::{Fault, FaultKind};
+use super::{SECOND, in_virtual_time};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Event {
+    Purge,
+    Expiry,
+    BrokerRestart,
+    BrokerWipe,
+    LostReplies,
+    Outage,
+    Burst,
+    Kill,
+    Stop,
+    StopConsumers,
+    ReplaceConsumer,
+    Reload,
+    GraphiteFreeze,
+    GraphiteKill,
+    /// Ends all faults, except those of Graphite.
+    Repair,
+}
+
+impl Event {
+    const ALL: [Self; 15] = [
+        Self::Purge,
+        Self::Expiry,
+        Self::BrokerRestart,
+        Self::BrokerWipe,
+        Self::LostReplies,
+        Self::Outage,
+        Self::Burst,
+        Self::Kill,
+        Self::Stop,
+        Self::StopConsumers,
+        Self::ReplaceConsumer,
+        Self::Reload,
+        Self::GraphiteFreeze,
+        Self::GraphiteKill,
+        Self::Repair,
+    ];
+
+    async fn happen(self, to: &mut Deployment, rng: &mut Rng) {
+        let (node, consumer) = (rng.choice(NODES).unwrap(), rng.choice(CONSUMERS).unwrap());
+        tracing::info!(event = ?self, node, consumer);
+        match self {
+            Self::Purge => to.broker().purge(),
+            Self::Expiry => to.broker().behaviour.ttl = Some(SECOND * rng.u32(1..20)),
+            Self::BrokerRestart | Self::BrokerWipe => {
+                NODES.iter().for_each(|node| to.broker().cut(node));
+                if self == Self::BrokerWipe {
+                    to.broker().purge();
+                }
+            }
+            Self::LostReplies => to.broker().behaviour.lost_replies_percent = 20,
+            Self::Outage => to.broker().cut(node),
+            Self::Burst => to.accept(rng.usize(..SITES.len()), rng.usize(..20_000)).await,
+            Self::Kill => to.kill(node).await,
+            Self::Stop => to.stop(node).await,
+            Self::StopConsumers => {
+                for consumer in CONSUMERS {
+                    to.stop(consumer).await;
+                }
+            }
+            Self::ReplaceConsumer => {
+                to.kill(consumer).await;
+                to.wipe(consumer);
+            }
+            Self::Reload => to.reload(node).await,
+            Self::GraphiteFreeze | Self::GraphiteKill => {
+                let kind = if self == Self::GraphiteKill { FaultKind::Kill } else { FaultKind::Freeze };
+                to.graphite.plan(
+                    Instant::now(),
+                    Fault { kind, port: None, at: SECOND * 0, lasts: SECOND * rng.u32(1..60) },
+                );
+            }
+            Self::Repair => {
+                to.broker().restore();
+                to.broker().behaviour = to.settings.broker.clone();
+                to.start_nodes();
+            }
+        }
+    }
+}
+
+async fn run_seed(seed: u64, has_acks: bool) {
+    let rng = &mut Rng::with_seed(seed);
+    let settings = Settings {
+        has_acks,
+        consumers_meet: !has_acks,
+        keys: rng.choice(["", "encoding: zstd", "hold: { for: 10m }", "fresh_first: false"]).unwrap(),
+        site_rate: rng.choice([0, 1, 50, 50]).unwrap(),
+        graphite_rate: rng.choice([300, 2000, 100_000]).unwrap(),
+        broker: Behaviour {
+            has_priorities: rng.bool(),
+            requeues_at_back: rng.bool(),
+            reorders: rng.bool(),
+            ..Behaviour::default()
+        },
+    };
+    let events = Vec::from_iter((0..rng.usize(..12)).map(|_| rng.choice(Event::ALL).unwrap()));
+    eprintln!("PACKETBOAT_SEED={seed}: {settings:?} {events:?}");
+    let mut mesh = Deployment::start(settings.clone());
+    mesh.run(rng.u32(..40)).await;
+    // A fault may duplicate what has not been acknowledged at that time, but nothing else.
+    let mut duplicates_max = 0;
+    for event in events.iter().chain([&Event::Repair]) {
+        let unacknowledged: i64 = mesh.links().await.iter().map(|link| link.unacknowledged.lines).sum();
+        duplicates_max += mesh.unread() + usize::try_from(unacknowledged).unwrap() + 20 * settings.site_rate;
+        let before = mesh.unread();
+        event.happen(&mut mesh, rng).await;
+        duplicates_max += mesh.unread().saturating_sub(before);
+        mesh.run(rng.u32(..90) >> rng.u8(..4)).await;
+    }
+    let allowed = 300 + 2 * u32::try_from(mesh.unread()).unwrap() / settings.graphite_rate;
+    mesh.catch_up(allowed).await;
+    if has_acks {
+        mesh.finish(allowed).await;
+    } else {
+        mesh.settings.site_rate = 0;
+        mesh.catch_up(allowed).await;
+        let can_lose = events.iter().any(|it| matches!(it, Event::Purge | Event::Expiry | Event::BrokerWipe));
+        assert!(
+            can_lose || mesh.unread() == 0 && mesh.losses().await.is_empty(),
+            "{:?}",
+            mesh.losses().await
+        );
+    }
+    let has_faults = events.iter().any(|it| !matches!(it, Event::Burst | Event::Repair));
+    // A slow Graphite gets a few repeated lines as probes.
+    assert!(
+        mesh.duplicates() <= 10 + duplicates_max * usize::from(has_faults),
+        "{} duplicates",
+        mesh.duplicates()
+    );
+}
+
+/// `PACKETBOAT_SEEDS` sets the number of seeds for all simulations together. A tenth of them run here.
+fn run_seeds(has_acks: bool) {
+    let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().unwrap());
+    let count = number("PACKETBOAT_SEEDS").map_or(crate::cases::scaled(60).into(), |all| all / 20);
+    for seed in number("PACKETBOAT_SEED").map_or(0..count, |seed| seed..seed + 1) {
+        in_virtual_time(seed, run_seed(seed, has_acks));
+    }
+}
+
+#[test]
+fn seeds_with_acks() {
+    run_seeds(true);
+}
+
+#[test]
+fn seeds_without_acks() {
+    run_seeds(false);
+}

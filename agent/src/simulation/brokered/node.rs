@@ -1,0 +1,161 @@
+//! An agent or consumer process that can be reloaded, stopped and killed. It is wired as in `crate::node`, but without
+//! listeners or threads.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use forwarder::wire::NewsFeed;
+use forwarder::{Clock, Epoch, LinkWatch, Pace};
+use spool::{LinkIndex, Spool, SpoolConfig, SpoolHandle};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use topology::model::{Mesh, reply_queue};
+
+use super::broker::Dialler;
+use crate::acks::receiver::Receiver;
+use crate::acks::source::AckedLink;
+use crate::clients::neighbours::Neighbours;
+use crate::ingest::intake::Intake;
+use crate::ingest::route::Router;
+use crate::links::backlog_sender::BacklogSender;
+use crate::links::consume::Consuming;
+use crate::metrics::Metrics;
+use crate::node::setup::Setup;
+use crate::node::watermark_updater::WatermarkUpdater;
+use crate::simulation::links::{consume, push};
+use crate::simulation::network::World;
+use crate::watermark::Saved;
+
+/// The part of a node that outlives its process.
+#[derive(Clone)]
+pub(super) struct Host {
+    pub(super) dialler: Dialler,
+    pub(super) graphite: World,
+    pub(super) clock: Clock,
+    pub(super) dir: PathBuf,
+    /// The content of its watermark file.
+    pub(super) saved: Saved,
+}
+
+pub(super) struct Node {
+    host: Host,
+    pub(super) spool: SpoolHandle,
+    pub(super) neighbours: Neighbours,
+    pub(super) updater: WatermarkUpdater,
+    intake: Intake,
+    spool_thread: JoinSet<()>,
+    jobs: JoinSet<()>,
+    stop: CancellationToken,
+}
+
+fn setup(mesh: &Mesh, name: &str, dir: &Path) -> Setup {
+    let mut setup =
+        Setup::of_agent(mesh, name).or_else(|_| Setup::of_consumer(mesh, name, dir.to_owned())).unwrap();
+    setup.spool = SpoolConfig { dir: dir.to_owned(), max_size_bytes: Some(32 << 20), ..setup.spool };
+    setup
+}
+
+impl Node {
+    pub(super) fn start(host: Host, mesh: &Mesh) -> Self {
+        let (Host { dialler, clock, dir, saved, .. }, metrics) =
+            (host.clone(), Arc::new(Metrics::new().unwrap()));
+        let epoch = Epoch(fastrand::u128(..).to_be_bytes());
+        let spool =
+            Spool::open_with_epoch(setup(mesh, &dialler.node, &dir).spool, clock.now(), epoch).unwrap();
+        let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
+        let (mut spool_thread, neighbours) = (JoinSet::new(), Neighbours::none());
+        spool_thread.spawn_local(async { thread.run_here().await.unwrap() });
+        let mut node = Self {
+            host,
+            updater: WatermarkUpdater::new(&neighbours, spool.clone(), clock.clone()),
+            intake: Intake::new(Router::new(&[Vec::new()]), spool.clone(), metrics, clock.clone(), None),
+            spool,
+            neighbours,
+            spool_thread,
+            jobs: JoinSet::new(),
+            stop: CancellationToken::new(),
+        };
+        node.start_jobs(mesh);
+        node.neighbours.watermark_tracker().restore(saved, clock.now());
+        node
+    }
+
+    fn start_jobs(&mut self, mesh: &Mesh) {
+        let Host { dialler, graphite, clock, dir, .. } = self.host.clone();
+        let (node, acks, stop) = (dialler.node.clone(), self.neighbours.acks().clone(), self.stop.clone());
+        let (spool, intake, neighbours) = (self.spool.clone(), self.intake.clone(), self.neighbours.clone());
+        let acknowledged = mesh.view(&node).acknowledged;
+        neighbours.watermark_tracker().follow(setup(mesh, &node, &dir).watermarks);
+        acks.follow(&acknowledged, false);
+        let watch = LinkWatch::new(&node, clock.clone(), intake.metrics().link_observer("eu", "node"));
+        if let Ok(consumer) = mesh.consumer(&node).cloned() {
+            let consuming = Consuming {
+                mesh: mesh.name.clone(),
+                consumer,
+                intake,
+                neighbours,
+                written: Default::default(),
+                clock,
+            };
+            self.jobs.spawn_local(consume(consuming, dialler, graphite, watch, stop));
+            return;
+        }
+        let (link, backlog) = (mesh.agent(&node).unwrap().forward[0].clone(), LinkIndex::FIRST);
+        let acks = acknowledged.into_keys().next().map(|name| AckedLink {
+            acks,
+            broker: name.clone(),
+            name,
+            spool: spool.clone(),
+            backlog,
+            clock,
+        });
+        if let Some(AckedLink { acks, broker, spool, .. }) = acks.clone() {
+            let receiver = Receiver {
+                acks,
+                spool,
+                broker,
+                queue: reply_queue(&mesh.name, &node),
+                send_headers: Vec::new(),
+            };
+            let (dialler, stop) = (dialler.clone(), stop.clone());
+            self.jobs.spawn_local(async move { receiver.run(dialler, stop).await });
+        }
+        let sender = BacklogSender {
+            mesh: mesh.name.clone(),
+            destination: mesh.queue.clone(),
+            pace: Pace::new(None),
+            news: NewsFeed::none(),
+            watermarks: neighbours.watermark_tracker().watermarks_of(&link.name),
+            network: Arc::new(graphite),
+            node,
+            link,
+            spool,
+            backlog,
+            intake,
+            acks,
+            watch,
+        };
+        self.jobs.spawn_local(push(sender, dialler, stop));
+    }
+
+    /// Stops the links gracefully.
+    pub(super) async fn stop_jobs(&mut self) {
+        std::mem::take(&mut self.stop).cancel();
+        std::mem::take(&mut self.jobs).join_all().await;
+        self.spool.flush().await.unwrap();
+    }
+
+    pub(super) async fn reload(&mut self, mesh: &Mesh) {
+        self.stop_jobs().await;
+        let config = setup(mesh, &self.host.dialler.node, &self.host.dir).spool;
+        self.spool = self.spool.reconfigure(config, Vec::new()).await.unwrap().unwrap();
+        self.start_jobs(mesh);
+    }
+
+    /// Ends all tasks at once. Whatever is not committed is lost.
+    pub(super) async fn kill(mut self) {
+        assert!(self.jobs.try_join_next().is_none(), "a job has ended by itself");
+        self.jobs.shutdown().await;
+        self.spool_thread.shutdown().await;
+    }
+}

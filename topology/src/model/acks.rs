@@ -1,0 +1,15 @@
+//! The acknowledgement mode of a broker.
+
+/// Which acknowledgement allows an agent to delete a batch that it has sent to a broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Acks {
+    /// The broker's receipt.
+    Broker,
+    /// An acknowledgement from a node that reads the queue.
+    EndToEnd,
+}
+
+/// The broker queue in which `agent` receives its end-to-end acknowledgements.
+pub fn reply_queue(mesh: &str, agent: &str) -> String {
+    format!("/queue/packetboat.acks.{mesh}.{agent}")
+}

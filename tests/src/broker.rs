@@ -242,6 +242,26 @@ impl Broker {
         self.ready();
     }
 
+    /// Deletes the data directory of a broker that is not running.
+    pub fn wipe(&mut self) {
+        let data = match self.kind {
+            Kind::RabbitMq | Kind::RabbitMq4 => "mnesia",
+            Kind::ActiveMq => "data",
+            Kind::Artemis => "instance/data",
+        };
+        std::fs::remove_dir_all(self.folder().join(data)).expect("the broker has a data directory");
+    }
+
+    /// Deletes the messages of a queue that has no subscribers. Except on RabbitMQ, the queue goes with them.
+    pub fn purge(&mut self, queue: &str) {
+        match self.kind {
+            Kind::RabbitMq | Kind::RabbitMq4 => {
+                drop(self.control(&["purge_queue", queue.trim_start_matches("/queue/")]))
+            }
+            Kind::ActiveMq | Kind::Artemis => self.delete_queue(queue),
+        }
+    }
+
     /// Deletes a queue and its messages, as an operator would. The queue must have no subscribers.
     pub fn delete_queue(&mut self, queue: &str) {
         let name = queue.trim_start_matches("/queue/");

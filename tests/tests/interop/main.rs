@@ -14,6 +14,7 @@ mod consumer;
 mod convert;
 mod credentials;
 mod day;
+mod end_to_end;
 mod exactly_once;
 mod exporters;
 mod failover;

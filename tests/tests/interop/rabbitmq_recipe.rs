@@ -5,7 +5,7 @@ use std::time::Duration;
 use tests::broker::{self, Broker, Kind};
 use tests::load::plaintext;
 use tests::mesh_agent_fixture::MeshAgentFixture;
-use tests::packetboat::binary;
+use tests::packetboat::{binary, command};
 use tests::points::Points;
 use tests::process::Process;
 use tests::scratch::Scratch;
@@ -38,7 +38,10 @@ fn carries_a_metric(broker: &Broker) {
     let mq = broker::topology_entry("mq", broker.address(), &broker::passcode_file(&scratch));
     let agent = edge.entry(&scratch, &["forward: mq"]);
     let consumer = format!("consumers: {{ graphite: {{ from: mq, graphite: '{}' }} }}", sink.address());
-    scratch.write("topology.yaml", &format!("mesh: test\nbrokers:\n{mq}agents:\n{agent}{consumer}\n"));
+    scratch.write(
+        "topology.yaml",
+        &format!("mesh: test\nbrokers:\n{mq}    acks: end-to-end\nagents:\n{agent}{consumer}\n"),
+    );
     let _nodes = ["agent edge", "consumer graphite --dead-letters letters"].map(|node| {
         let mut command = Process::command(binary());
         command.args(node.split(' ')).args(["-t", "topology.yaml"]).current_dir(scratch.path());
@@ -48,4 +51,7 @@ fn carries_a_metric(broker: &Broker) {
     until(LIMIT, "the agent", || plaintext(edge.graphite(), &points, points.all()));
     let missing = || sink.ledger().compare(&points, points.all()).missing.len();
     until(LIMIT, "the metric behind the broker", || when(missing() == 0, "it is missing"));
+    // A drain succeeds only after the consumer's acknowledgement.
+    let drain = command(&["drain", "--dir", &scratch.path().join("edge").display().to_string()]);
+    assert!(drain.status.success(), "{drain:?}");
 }

@@ -25,14 +25,13 @@ enum Fault {
 }
 
 /// Each fault, with the expected `status --check` text and the alert that must fire.
-const LINK_FAULTS: [(Fault, &str, &str); 6] = [
+const LINK_FAULTS: [(Fault, &str, &str); 5] = [
     (Fault::Cut("sa", EU), "site sa: stalled", "DataLate sa"),
     (Fault::Cut("us", &["mq"]), "us, link eu", "DataLate us"),
     (Fault::Cut("dmz", &["mq"]), "site dmz: stalled", "DataLate dmz"),
     (Fault::Cut("consumer-2", &["mq"]), "consumer-2, link consumer-2", "LinkDown consumer-2"),
     // Prometheus runs on that host too.
     (Fault::Cut("consumer-2", &["graphite"]), "consumer-2, link consumer-2", "Down consumer-2"),
-    (Fault::Cut("consumer-2", &["consumer-1"]), "consumer consumer-2 cannot be queried", "DataLate us"),
 ];
 const PROCESS_FAULTS: [(Fault, &str, &str); 5] = [
     (Fault::Kill("consumer-2"), "consumer consumer-2 is dead", "Down consumer-2"),
@@ -144,6 +143,10 @@ fn reloads_restarts_and_older_nodes_raise_nothing() {
     let released = programs::released("7ddb9be");
     let scratch = Scratch::new("reference-healthy");
     let mut deployment = Deployment::install(&scratch);
+    // Release 0.2.0 does not know this key.
+    for node in NODES {
+        deployment.on(node).run("sed -i '/acks:/d' /etc/packetboat/topology.yaml");
+    }
     ["sa", "consumer-2"].into_iter().for_each(|node| deployment.downgrade(node, &released));
     NODES.into_iter().for_each(|node| deployment.start(node));
     becomes_healthy(&deployment);

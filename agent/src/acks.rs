@@ -35,6 +35,8 @@ use self::window::AckWindow;
 
 /// A reader counts as silent after this long without a reply. That is two missed keepalives.
 const SILENT_AFTER: Duration = Duration::from_secs(35);
+/// After this long, the readers have received a watermark and saved it.
+const ESTABLISHED_AFTER: Duration = Duration::from_secs(90);
 /// The number of copies of a watermark if a reader has been missing them.
 const COPIES_MAX: usize = 32;
 
@@ -113,7 +115,7 @@ impl Acks {
     /// Whether the readers of `backlog` have been receiving its watermarks for a while.
     pub(crate) fn is_established(&self, backlog: &str) -> bool {
         let since = self.state.lock().links.get(backlog).and_then(|link| link.established_at);
-        since.is_some_and(|since| since.elapsed() >= SILENT_AFTER)
+        since.is_some_and(|since| since.elapsed() >= ESTABLISHED_AFTER)
     }
 
     pub(crate) fn shown(&self) -> AcksShown {

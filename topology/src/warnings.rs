@@ -85,7 +85,7 @@ fn ineffective_acks(mesh: &Mesh) -> impl Iterator<Item = Fault> {
     brokers.map(|broker| {
         Fault::of_key(
             format!("brokers.{}.acks", broker.name),
-            "has no effect, because no queue on this broker has both a sender and a reader in this file",
+            "nothing will be acknowledged, because no queue on this broker has both a sender and a reader in this file",
             "add the agents and consumers to the file, and use a queue instead of a topic or an exchange",
         )
     })
@@ -317,7 +317,8 @@ agents: {{ site: {{ forward: {{ to: eu, encoding: zstd, {queue} }} }} }}
 consumers: {{ db: {{ from: eu, graphite: 'db:2003' }} }}"
             );
             let mesh = Topology::parse(&text).unwrap();
-            (mesh.hints().len(), ineffective_acks(&mesh).count())
+            assert_eq!(mesh.view("site").acknowledged.contains_key("eu"), acks.ends_with("end-to-end"));
+            (mesh.hints().len(), super::ineffective_acks(&mesh).count())
         };
         assert_eq!(advised("", ""), (1, 0));
         assert_eq!(advised("acks: broker", ""), (0, 0));

@@ -46,7 +46,8 @@ impl OpenedSpool {
         epoch: Epoch,
         now: Wall,
     ) -> Result<Self, OpenError> {
-        let mut begun = Self::enter(file.open_database(now)?, config, limits, epoch);
+        let mut begun = Self::enter(file.open_database(now)?, config, limits, epoch)
+            .and_then(|it| unacknowledged::recount(&it.db, now).map(|()| it));
         if begun.as_ref().is_err_and(sqlite::is_corrupt) {
             begun = Self::enter(file.replace_corrupt(now, last_id(now))?, config, limits, epoch);
         }
@@ -80,7 +81,6 @@ impl OpenedSpool {
         let names =
             Names::start(&tx, config.queues.iter().map(|queue| queue.name.as_str()), &config.node, epochs)?;
         let rows = LinkRows::declare(&tx, config)?;
-        unacknowledged::recount(&tx)?;
         let salvages = Salvage::unfinished(&tx, &config.dir)?;
         // Salvaged batches keep their ids, so new ids begin after them.
         let last_id =

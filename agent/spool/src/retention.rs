@@ -14,6 +14,7 @@ pub(crate) mod ledger;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use forwarder::Wall;
 use parking_lot::Mutex;
@@ -29,6 +30,8 @@ use crate::{LinkConfig, LinkReport, Report, Spool, SpoolError, SpoolLink, Unveri
 
 /// Approximate maximum number of batches whose outcome is written in one transaction.
 const SLICE_BATCHES: u64 = 256;
+/// How long a removed link waits for its last acknowledgements, if the agent still receives any.
+const REMOVED_LINK_WAITS: Duration = Duration::from_secs(30);
 /// Number of markers that are read into a ledger per slice.
 const LOADED_AT_ONCE: usize = 4096;
 
@@ -44,6 +47,7 @@ pub(crate) struct Retention {
     pub(crate) inbox: Arc<Mutex<Acknowledgement>>,
     /// The acknowledgements of the last tick. They may have overtaken the commit of the broker's receipt.
     previous: Acknowledgement,
+    reloaded_at: Option<Instant>,
     pub(crate) resends: BTreeMap<LinkId, Resends>,
 }
 
@@ -79,6 +83,7 @@ impl Retention {
         let links = links.filter(|&link| !unacknowledged::amount(db, link).is_ok_and(|it| it.batches == 0));
         self.ledgers = links.map(|link| (link, Ledger::unloaded())).collect();
         self.decided.clear();
+        self.reloaded_at = Some(Instant::now());
     }
 
     /// A lower bound on the unacknowledged batches of `link`.
@@ -128,6 +133,8 @@ impl Retention {
 impl Spool {
     /// Evaluates the acknowledgements that have arrived. Call this about once per second.
     pub(crate) fn tick_retention(&mut self, now: Wall) -> Result<(), SpoolError> {
+        let is_patient = self.config.links.iter().any(|it| it.awaits_acks)
+            && self.in_memory.retention.reloaded_at.is_some_and(|at| at.elapsed() < REMOVED_LINK_WAITS);
         let Retention { ledgers, decided, is_overdue, inbox, previous, .. } = &mut self.in_memory.retention;
         let mut news = std::mem::take(&mut *inbox.lock());
         news.done = std::mem::replace(previous, news.clone()).done.union(&news.done);
@@ -142,6 +149,7 @@ impl Spool {
                     let outstanding = &mut *leases.outstanding.lock();
                     (outstanding.oldest, outstanding.lanes) = (ledger.oldest(), ledger.lanes());
                 }
+                None if is_patient && SpoolLink::index_of(&self.links, id).is_none() => {}
                 None => decisions.extend(ledger.decide_all(Outcome::Unawaited)),
             }
             decided.extend(decisions.into_iter().map(|decision| (id, decision)));

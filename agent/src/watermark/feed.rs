@@ -136,8 +136,12 @@ impl FeedState {
 
     /// Returns the part of the state to persist.
     pub(super) fn lasting(&self, ranges_max: usize) -> Proof {
-        let proof = self.proof.clone();
-        Proof { done: proof.done.first(ranges_max), waiting: BTreeMap::new(), ..proof }
+        let mut proof = self.proof.clone();
+        // The next watermark lists the pending messages again, unless the sender has switched to acknowledgements.
+        if !self.feed.is_acknowledged && !proof.listed.is_empty() {
+            proof.waiting.clear();
+        }
+        Proof { done: proof.done.first(ranges_max), ..proof }
     }
 
     pub(super) fn time_of(&self, origin: &str) -> Option<Wall> {

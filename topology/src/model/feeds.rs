@@ -113,8 +113,7 @@ impl<'m> Feeds<'m> {
                     queue: queue.to_owned(),
                     origins: self.origins(&sender.name, carried).into_iter().map(str::to_owned).collect(),
                     broker: to_broker.and_then(|link| link.to.first().cloned()),
-                    is_acknowledged: to_broker
-                        .is_some_and(|link| !self.acknowledging(link, queue).is_empty()),
+                    is_acknowledged: to_broker.is_some_and(|link| self.acknowledging(link, queue).is_some()),
                     competitors,
                 };
                 feeds.insert((&sender.name, backlog), feed);
@@ -146,17 +145,26 @@ impl<'m> Feeds<'m> {
     /// The backlogs of `agent` that use end-to-end acknowledgements, each with the nodes that send them.
     pub(crate) fn acknowledged(&self, agent: &'m Agent) -> BTreeMap<String, Vec<String>> {
         let carried = agent.forward.iter().flat_map(|link| link.queues.iter().map(move |it| (link, it)));
-        let backlogs = carried.map(|(link, it)| {
-            (backlog_name(&link.name, &it.queue, &self.mesh.queue), self.acknowledging(link, &it.destination))
+        let backlogs = carried.filter_map(|(link, it)| {
+            Some((
+                backlog_name(&link.name, &it.queue, &self.mesh.queue),
+                self.acknowledging(link, &it.destination)?,
+            ))
         });
-        backlogs.filter(|(_, readers)| !readers.is_empty()).collect()
+        backlogs.collect()
     }
 
-    /// The nodes that acknowledge the messages that `link` sends to `queue`.
-    fn acknowledging(&self, link: &'m Link, queue: &'m str) -> Vec<String> {
-        let is_enabled =
-            self.mesh.brokers.iter().any(|it| it.acks == Some(Acks::EndToEnd) && link.to.contains(&it.name));
-        if is_enabled { self.competitors(link, queue) } else { Vec::new() }
+    /// The nodes that acknowledge the messages that `link` sends to `queue`. `None` if the link expects no acknowledgements.
+    /// It keeps expecting them while its broker has no readers at all, so that the last consumer can be replaced.
+    fn acknowledging(&self, link: &'m Link, queue: &'m str) -> Option<Vec<String>> {
+        let broker = self
+            .mesh
+            .brokers
+            .iter()
+            .find(|it| it.acks == Some(Acks::EndToEnd) && link.to.contains(&it.name))?;
+        let readers = self.competitors(link, queue);
+        (!readers.is_empty() || !is_broadcast(queue) && !self.can_acknowledge(&broker.name))
+            .then_some(readers)
     }
 
     /// Whether `broker` has a queue that agents send to and that nodes could acknowledge.

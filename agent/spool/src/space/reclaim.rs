@@ -5,8 +5,8 @@ use forwarder::Wall;
 
 use super::budget::{Compaction, LinkLimit, Purpose, Reclaim};
 use crate::ids::LinkIndex;
+use crate::tables::held;
 use crate::tables::tally::{self, Account};
-use crate::tables::{held, links};
 use crate::{Spool, SpoolError};
 
 /// Each commit is followed by up to this many steps, plus one per [`WEIGHT_PER_STEP`] of its batches.
@@ -73,7 +73,7 @@ impl Spool {
             Compaction::Blocked
         };
         let can_evict = self.budget.usage.held_bytes > 0
-            && held::oldest(&self.db, &links::ids(&self.db)?, &self.pinned())?.is_some();
+            && held::oldest(&self.db, &held::worth_evicting(&self.db)?, &self.pinned())?.is_some();
         Ok(self.budget.next_step(wanted_bytes, compaction, can_evict, link_excess))
     }
 

@@ -116,6 +116,19 @@ pub(crate) fn with_acknowledged(db: &Connection, links: &[LinkId]) -> Result<Vec
     Ok(found)
 }
 
+/// The links that hold batches, unless these are only a few unacknowledged batches that other links have yet to send. Evicting those
+/// would free no space.
+pub(crate) fn worth_evicting(db: &Connection) -> Result<Vec<LinkId>, rusqlite::Error> {
+    let sql = sql!(
+        "SELECT id FROM link AS own WHERE
+             (SELECT total(batches) FROM tally WHERE link = own.id AND reason = 'held') > 1024
+             OR EXISTS (SELECT 1 FROM delivery WHERE link = own.id AND state = " HELD " AND NOT (" UNACKNOWLEDGED " AND EXISTS (
+                 SELECT 1 FROM link CROSS JOIN delivery AS other
+                 WHERE other.link = link.id AND other.state = " WAITING " AND other.batch = delivery.batch)))"
+    );
+    db.prepare_cached(sql)?.query_map([], |row| row.get(0))?.collect()
+}
+
 fn find_oldest(
     db: &Connection,
     links: &[LinkId],

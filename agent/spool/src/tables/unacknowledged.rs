@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use forwarder::crc::crc32c;
 use forwarder::wire::SendSeq;
-use forwarder::{Lane, Wall};
+use forwarder::{Lane, Period, Wall};
 use rusqlite::Connection;
 
 use crate::Amount;
@@ -16,6 +16,7 @@ use crate::ids::{BatchId, LinkId};
 use crate::sqlite;
 use crate::tables::sql::sql;
 use crate::tables::tally::{self, Account};
+use crate::tables::{links, losses};
 
 const SENT: &str = "sent:";
 const RESENT: &str = "resent:";
@@ -125,13 +126,24 @@ pub(crate) fn amount(db: &Connection, link: LinkId) -> Result<Amount, rusqlite::
     tally::amount(db, link, Account::Unacknowledged)
 }
 
-/// Recounts the unacknowledged batches, because release 0.2.0 deletes them without updating their tally.
-pub(crate) fn recount(tx: &Connection) -> Result<(), rusqlite::Error> {
+/// Recounts the unacknowledged batches, because release 0.2.0 deletes them without updating their tally. The
+/// missing ones are listed as unverified.
+pub(crate) fn recount(db: &Connection, now: Wall) -> Result<(), rusqlite::Error> {
+    let tx = db.unchecked_transaction()?;
+    let links = links::ids(&tx)?;
+    let tallied: Vec<Amount> = links.iter().map(|&link| amount(&tx, link)).collect::<Result<_, _>>()?;
     tx.execute_batch(sql!(
         "UPDATE tally SET (batches, lines) = (
              SELECT sign(tally.batches) * count(*), sign(tally.batches) * coalesce(sum(batch.lines), 0)
              FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
              WHERE delivery.link = tally.link AND state = " HELD " AND " UNACKNOWLEDGED ")
          WHERE reason IN ('unacknowledged', 'unacknowledged_offset') AND batches <> 0"
-    ))
+    ))?;
+    for (link, tallied) in links.into_iter().zip(tallied) {
+        let missing = tallied.minus(amount(&tx, link)?);
+        if missing.batches > 0 {
+            losses::add_unverified(&tx, link, missing, Period { first: Wall::EPOCH, last: now }, now)?;
+        }
+    }
+    tx.commit()
 }

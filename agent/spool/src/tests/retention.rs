@@ -15,6 +15,12 @@ fn acked(mut config: SpoolConfig) -> SpoolConfig {
     config
 }
 
+fn with_second_link(mut config: SpoolConfig) -> SpoolConfig {
+    config.links.push(LinkConfig { name: "copy".to_owned(), ..config.links[0].clone() });
+    config.link_sets[0].links = vec![LINK, LinkIndex(1)];
+    config
+}
+
 fn numbers(range: RangeInclusive<u64>) -> NumberSet {
     NumberSet::of_epoch(RUN, vec![range.into_inner()])
 }
@@ -153,4 +159,50 @@ fn the_unacknowledged_batches_of_a_corrupt_file_are_unverified() {
     let mut spool = with_messages(acked(config(dir.path())), 3);
     replace(&mut spool);
     assert_eq!((counts(&spool), spool.losses(Wall::MIN).unwrap()), ([0, 0, 0, 3], vec![]));
+}
+
+#[test]
+fn batches_that_release_0_2_0_has_deleted_are_unverified() {
+    let dir = tempfile::tempdir().unwrap();
+    with_messages(acked(config(dir.path())), 3)
+        .db
+        .execute_batch("UPDATE delivery SET reason = NULL WHERE batch < (SELECT max(id) FROM batch)")
+        .unwrap();
+    let [_, unacknowledged, _, unverified] =
+        counts(&Spool::open(acked(config(dir.path())), Wall(0)).unwrap());
+    assert_eq!((unacknowledged, unverified), (1, 2));
+}
+
+#[test]
+fn a_replay_leaves_the_unacknowledged_original() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = with_messages(acked(config(dir.path())), 1);
+    let mut numbers = crate::transaction::ReplayNumbers::draw(&spool.db).unwrap();
+    spool.transact(|it| it.replay((LINK, BatchId::NONE.next()), None, &mut numbers, Wall(60_000))).unwrap();
+    assert_eq!(counts(&spool), [1, 1, 0, 0]);
+}
+
+#[test]
+fn a_batch_that_another_link_still_needs_is_not_evicted() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = with_messages(with_second_link(acked(config(dir.path()))), 3);
+    let evict = |spool: &mut Spool| spool.transact(|it| it.evict_held(u64::MAX, Wall(0))).unwrap().batches;
+    assert_eq!(evict(&mut spool), 0);
+    deliver(&mut spool, 1, Lane::Backlog, 0);
+    assert_eq!(evict(&mut spool), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_link_waits_for_its_last_acknowledgements() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut changed = acked(config(dir.path()));
+    let mut spool = with_messages(with_second_link(changed.clone()), 3);
+    deliver(&mut spool, 1, Lane::Backlog, 0);
+    changed.links[0].name = "copy".to_owned();
+    spool.reconfigure(changed, &[]).unwrap();
+    hear(&mut spool, &Acknowledgement::default(), 5).await;
+    let unsent = spool.read_unsent(spool.unsent("copy").unwrap().unwrap()).unwrap().unwrap();
+    assert!(unsent.waiting.of_any_site.is_some());
+    hear(&mut spool, &done(1..=2), 30).await;
+    assert_eq!(spool.report().unwrap().waiting_lines(), 1);
 }

@@ -16,7 +16,7 @@ use crate::tables::held::{self, COPY_OF, HeldBatch, HeldLines, MATCHED, REPLAYED
 use crate::tables::names::{self, Names, OriginEpoch};
 use crate::tables::seen::Record;
 use crate::tables::tally::Account;
-use crate::tables::{deliveries, links, unacknowledged};
+use crate::tables::{deliveries, unacknowledged};
 use crate::{Amount, DropReason, Number, RawBatch, Records};
 
 /// The sequence numbers for one replay over one link. They use a separate epoch, so that other next hops see no gaps.
@@ -59,9 +59,12 @@ impl SpoolTransaction<'_> {
             self.lose_held(link_id, id, now)?;
             return Ok(Replayed { lines: 0, is_in_place: false });
         }
-        if pattern.is_some() || held::is_shared(self.tx, link_id, id)? {
+        // An unacknowledged original must keep holding back the watermark.
+        let stays_held =
+            pattern.is_some() || !unacknowledged::find(self.tx, link_id, &(id..=id), 1)?.is_empty();
+        if stays_held || held::is_shared(self.tx, link_id, id)? {
             let lines = self.copy_lines((link, id), pattern, numbers, now)?;
-            if pattern.is_none() {
+            if !stays_held {
                 self.end_hold(link_id, id)?;
             }
             return Ok(Replayed { lines, is_in_place: false });
@@ -138,7 +141,7 @@ impl SpoolTransaction<'_> {
     /// Evicts the oldest held batches of all links, up to about `bytes` of file space. Unacknowledged batches go last,
     /// and are listed as unverified.
     pub(crate) fn evict_held(&mut self, bytes: u64, now: Wall) -> Result<Amount, rusqlite::Error> {
-        let links = links::ids(self.tx)?;
+        let links = held::worth_evicting(self.tx)?;
         let mut evicted = self.evict_while(&links, |evicted, _| evicted.file_bytes() < bytes)?;
         if evicted.batches > 0 {
             return Ok(evicted);

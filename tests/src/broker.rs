@@ -48,7 +48,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 pub enum Kind {
     /// RabbitMQ 3.10 with `rabbitmq_stomp`.
     RabbitMq,
-    /// RabbitMQ 4 with `rabbitmq_stomp`, using quorum queues by default.
+    /// RabbitMQ 4 with `rabbitmq_stomp`.
     RabbitMq4,
     /// ActiveMQ Classic 5.17 with KahaDB.
     ActiveMq,

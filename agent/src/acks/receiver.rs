@@ -1,13 +1,13 @@
 //! Reads an agent's reply queue on one broker.
 
-use std::convert::Infallible;
+use std::pin::pin;
 use std::time::Duration;
 
 use forwarder::Connect;
 use forwarder::stomp::{Connection, Incoming, StompEnd};
 use spool::SpoolHandle;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::timeout;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::reply::{self, Reply};
@@ -36,23 +36,23 @@ impl Receiver {
     ) {
         let mut sessions = Sessions::new(connect, &self.acks, &self.broker, Direction::Receive);
         while let Some(mut connection) = stop.run_until_cancelled(sessions.open()).await {
-            match stop.run_until_cancelled(self.read(&mut connection, || sessions.accepted())).await {
-                Some(Err(StompEnd::Silent(RENEW_AFTER))) | None => {
-                    drop(connection.close(CLOSE_TIMEOUT).await)
-                }
+            match stop.run_until_cancelled(self.read(&mut connection, &mut sessions)).await {
+                Some(Ok(())) | None => drop(connection.close(CLOSE_TIMEOUT).await),
                 Some(Err(end)) => sessions.failed(end),
             }
         }
     }
 
+    /// Reads replies until the subscription should be renewed.
     async fn read<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         connection: &mut Connection<S>,
-        on_subscribed: impl FnOnce(),
-    ) -> Result<Infallible, StompEnd> {
+        sessions: &mut Sessions<'_, impl Connect>,
+    ) -> Result<(), StompEnd> {
         reply::subscribe(connection, &self.queue, &self.send_headers);
         let mut incoming = reply::response(connection).await?;
-        on_subscribed();
+        sessions.accepted();
+        let mut better = pin!(sessions.better());
         loop {
             if let Incoming::Message(message) = incoming {
                 connection.ack(&message.ack);
@@ -62,9 +62,12 @@ impl Receiver {
                     self.acks.received(&reply);
                 }
             }
-            incoming = timeout(RENEW_AFTER, connection.next())
-                .await
-                .map_err(|_| StompEnd::Silent(RENEW_AFTER))??;
+            incoming = tokio::select! {
+                biased;
+                () = &mut better => return Ok(()),
+                incoming = connection.next() => incoming?,
+                () = sleep(RENEW_AFTER) => return Ok(()),
+            };
         }
     }
 }

@@ -4,6 +4,7 @@
 //! everything that the agent is still waiting for. A lost reply, or a restart at either end, therefore causes no resend.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -195,7 +196,7 @@ impl Replier {
         senders.values().map(|it| it.reply_at).min()
     }
 
-    /// Sends replies over one session until `stop`, or until no agent wants any.
+    /// Sends replies over one session until `stop`, a failback, or until no agent wants any.
     async fn reply<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         mut connection: Connection<S>,
@@ -204,33 +205,38 @@ impl Replier {
         clock: &Clock,
         stop: &CancellationToken,
     ) -> Result<(), StompEnd> {
-        let mut is_first = true;
+        self.send(&mut connection, true, spool, clock).await?;
+        sessions.accepted();
+        let mut better = pin!(sessions.better());
         while let Some(at) = self.next_reply_at() {
             tokio::select! {
                 biased;
-                () = stop.cancelled() => {}
-                () = sleep_until(if is_first { Instant::now() } else { at }) => {}
-                () = self.hurry.notified() => continue,
+                () = stop.cancelled() => break,
+                () = &mut better => break,
+                () = sleep_until(at) => self.send(&mut connection, false, spool, clock).await?,
+                () = self.hurry.notified() => {}
                 incoming = connection.next() => drop(incoming?),
             }
-            // The first replies request receipts, to show whether the broker accepts them.
-            let is_last = stop.is_cancelled();
-            let replies = self.take_replies(is_first || is_last, spool).await;
-            replies.iter().for_each(|(queue, reply)| {
-                reply.send(&mut connection, queue, is_first || is_last, clock.now())
-            });
-            if std::mem::take(&mut is_first) || is_last {
-                for _ in &replies {
-                    reply::response(&mut connection).await?;
-                }
-                sessions.accepted();
-            }
-            connection.flushed(0).await?;
-            if is_last {
-                break;
-            }
         }
+        self.send(&mut connection, true, spool, clock).await?;
         connection.close(CLOSE_TIMEOUT).await
+    }
+
+    /// Sends the replies that are due. With `all`, sends one to every agent and checks that the broker accepts them.
+    async fn send<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        connection: &mut Connection<S>,
+        all: bool,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) -> Result<(), StompEnd> {
+        let replies = self.take_replies(all, spool).await;
+        replies.iter().for_each(|(queue, reply)| reply.send(connection, queue, all, clock.now()));
+        let receipts = if all { replies.len() } else { 0 };
+        for _ in 0..receipts {
+            reply::response(connection).await?;
+        }
+        connection.flushed(0).await.map(drop)
     }
 
     /// Builds `all` replies, or those that are due. Returns each with its queue.

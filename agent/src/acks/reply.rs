@@ -17,9 +17,10 @@ const JSON_BYTES_MAX: u64 = 4 * 1024 * 1024;
 const EXPIRES_AFTER: Duration = Duration::from_secs(6 * 3600);
 /// The timeout for the broker's response to a SUBSCRIBE or SEND.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// RabbitMQ keeps the newest 1,000 replies, and deletes the queue of an agent that has been gone for a week.
+/// RabbitMQ keeps replies for ten minutes, and deletes the queue of an agent that has been gone for a week. With a length
+/// limit, a `reject-publish` policy would close the connection that carries the replies to all agents.
 const SUBSCRIBE_HEADERS: [(&str, &str); 7] = [
-    ("x-max-length", "1000"),
+    ("x-message-ttl", "600000"),
     ("x-expires", "604800000"),
     ("subscription-type", "ANYCAST"),
     ("prefetch-count", "1000"),

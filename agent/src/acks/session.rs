@@ -55,6 +55,11 @@ impl<'a, C: Connect> Sessions<'a, C> {
         }
     }
 
+    /// Completes when the link to the same broker fails back or follows a DNS change. The session must then move too.
+    pub(super) async fn better(&mut self) {
+        self.connect.better().await;
+    }
+
     /// Records that nothing prevents the use of the reply queues.
     pub(super) fn accepted(&mut self) {
         self.had_error = false;

@@ -126,6 +126,10 @@ impl Connect for Failover {
         Self::connect(self).await
     }
 
+    async fn better(&mut self) {
+        Self::better(self).await;
+    }
+
     fn stopped_confirming(&mut self) {
         self.move_on();
     }

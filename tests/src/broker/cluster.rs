@@ -49,7 +49,7 @@ impl Cluster {
             let folder = cluster.scratch.path().join(format!("node{number}"));
             std::fs::create_dir(&folder).expect("a folder can be made in the temporary folder");
             write_cookie(folder.join(".erlang.cookie"));
-            rabbitmq::configure(Kind::RabbitMq, &folder, &ports, &formation);
+            rabbitmq::configure(&folder, &ports, &formation);
             let process = rabbitmq::launch_node(Kind::RabbitMq, &folder, &ports);
             cluster.nodes.push(Node { process, ports, folder });
             if number == 0 {

@@ -15,7 +15,7 @@ const EPMD_LIMIT: std::time::Duration = std::time::Duration::from_secs(20);
 
 /// Starts epmd and the node with the files in `folder`. The node comes first in the result, because it must exit first.
 pub(super) fn launch(kind: Kind, folder: &Path, ports: &Ports) -> Vec<Process> {
-    configure(kind, folder, ports, "");
+    configure(folder, ports, "");
     let epmd = launch_epmd(folder, ports);
     vec![launch_node(kind, folder, ports), epmd]
 }
@@ -53,7 +53,7 @@ pub(super) fn launch_epmd(folder: &Path, ports: &Ports) -> Process {
 }
 
 /// Writes the files of a node into `folder`; `more` are further lines of its configuration.
-pub(super) fn configure(kind: Kind, folder: &Path, ports: &Ports, more: &str) {
+pub(super) fn configure(folder: &Path, ports: &Ports, more: &str) {
     let definitions = folder.join("definitions.json");
     let mut settings = format!(
         "listeners.tcp.1 = 127.0.0.1:{native}\n\
@@ -79,7 +79,7 @@ pub(super) fn configure(kind: Kind, folder: &Path, ports: &Ports, more: &str) {
         plugins += ", rabbitmq_management";
     }
     write(folder, "rabbitmq.conf", &settings);
-    write(folder, "definitions.json", &contents(kind).to_string());
+    write(folder, "definitions.json", &contents().to_string());
     write(folder, "enabled_plugins", &format!("[{plugins}].\n"));
     write(folder, "env.conf", "");
 }
@@ -93,16 +93,12 @@ fn command(kind: Kind, program: &str) -> Command {
 }
 
 /// The users and the vhost.
-fn contents(kind: Kind) -> serde_json::Value {
-    let vhost = match kind {
-        Kind::RabbitMq4 => serde_json::json!({ "name": "/", "default_queue_type": "quorum" }),
-        _ => serde_json::json!({ "name": "/" }),
-    };
+fn contents() -> serde_json::Value {
     let permission = |user| serde_json::json!({ "user": user, "vhost": "/", "configure": ".*", "write": ".*", "read": ".*" });
     let nothing =
         serde_json::json!({ "user": WATCHER, "vhost": "/", "configure": "^$", "write": "^$", "read": "^$" });
     serde_json::json!({
-        "vhosts": [vhost],
+        "vhosts": [{ "name": "/" }],
         "users": [
             { "name": "guest", "password": "guest", "tags": "" },
             { "name": LOGIN, "password": PASSCODE, "tags": "" },

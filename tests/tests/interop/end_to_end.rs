@@ -201,6 +201,9 @@ fn has_problem(node: &Packetboat, words: &str) -> Result<(), String> {
 
 fn survives_a_purge_an_expiry_and_an_empty_disk(kind: Kind) {
     let mut broker = Broker::start(kind);
+    if kind == Kind::RabbitMq4 {
+        broker.control(&["update_vhost_metadata", "/", "--default-queue-type", "quorum"]);
+    }
     let mut mesh = Mesh::start(&broker, &[ACKS]);
     mesh.completes();
     assert_eq!((mesh.resent(), mesh.duplicates()), (0.0, 0));

@@ -94,6 +94,7 @@ function hop(backlog, link, { forecast, now_ms }) {
     return neighbour({ name, ...unknown, figures });
   }
   figures.sent = rate(link.confirmed_per_second);
+  if (backlog.unacknowledged?.lines > 0) figures.unacknowledged = count(backlog.unacknowledged.lines);
   const known = condition(link, now_ms);
   if (!isSmall && isBroken) known.state += `; once it is up, drained in ${drained}`;
   return neighbour({ name, detail: place(link.next_hops[0]), ...known, figures });

@@ -36,8 +36,8 @@ fn refused(AckRefusal { broker, direction, error }: &AckRefusal) -> Problem {
 fn silent_readers(status: &Status, link: &LinkReport) -> Option<String> {
     let silent = status.acks.silent_readers.get(&link.name).filter(|it| !it.is_empty())?;
     Some(format!(
-        "no acknowledgements are arriving from {}. Run `packetboat status` there: a consumer must run 0.3.0 or later, and \
-         its topology must contain this agent",
+        "no acknowledgements are arriving from {}. Run `packetboat status` there: a consumer must be running, use the \
+         same broker cluster, have version 0.3.0 or later, and have this agent in its topology",
         some_of(silent.iter().map(String::as_str))
     ))
 }

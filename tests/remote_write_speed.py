@@ -11,6 +11,7 @@ default settings. Prometheus has a window, because the queues of vmagent mix up 
 import argparse
 import asyncio
 import contextlib
+import functools
 import os
 import random
 import re
@@ -47,6 +48,7 @@ def snappy(message):
     return varint(len(message)) + b"\xfc" + struct.pack("<I", len(message) - 1) + message
 
 
+@functools.cache
 def labels(series):
     host, metric = divmod(series, SERIES_PER_HOST)
     name = ["node_cpu_seconds_total", "node_network_receive_bytes_total", "node_memory_bytes", "node_up"][metric % 4]

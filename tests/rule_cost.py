@@ -90,13 +90,16 @@ class Agent:
     def peak_mib(self):
         return int(Path(f"/proc/{self.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024
 
-    def cost(self, load):
-        """The CPU seconds that it takes to carry `load`."""
-        before = self.cpu_seconds()
+    def send(self, load):
         with socket.create_connection((HOST, self.port)) as producer:
             producer.sendall(load)
             producer.shutdown(socket.SHUT_WR)
             producer.recv(1)
+
+    def cost(self, load):
+        """The CPU seconds that it takes to carry `load`."""
+        before = self.cpu_seconds()
+        self.send(load)
         while waiting(self.http) != 0:
             time.sleep(0.02)
         return self.cpu_seconds() - before

@@ -294,7 +294,7 @@ impl Node {
                 queues: settings.destinations.iter().cloned().collect(),
                 intake: intake.clone(),
                 is_draining,
-                otlp_names: setup.otlp_names.clone(),
+                otlp: setup.otlp.clone(),
             },
             stomp: Arc::new(stomp::Backend {
                 settings: Arc::new(settings),

@@ -112,6 +112,9 @@ pub(crate) struct Status {
     pub(crate) next_hop_certificates: Vec<NextHopCertificate>,
     /// The clients whose lines or sessions were rejected recently.
     pub(crate) troubled_clients: Vec<TroubledClient>,
+    /// The clients whose OTLP resources collide. Release 0.2.0 could not parse them in `troubled_clients`.
+    #[serde(default)]
+    pub(crate) otlp_collisions: Vec<TroubledClient>,
     /// The spool directory.
     pub(crate) spool_dir: PathBuf,
     /// When an agent's spool was created. `None` if a release before 0.3.0 created it.

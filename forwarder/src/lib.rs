@@ -11,7 +11,6 @@ mod cases;
 mod clock;
 pub mod dial;
 mod duration;
-pub mod exporter_label;
 pub mod fault;
 pub mod http;
 pub mod humanize;

@@ -8,9 +8,11 @@
 //! A piece is converted to lines only for a receiver that supports nothing else. Those lines also fit in one batch.
 
 mod cutter;
+mod histogram;
 pub(crate) mod lines;
 mod message;
 pub mod protobuf;
+pub(crate) mod read;
 mod series;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -30,7 +32,8 @@ pub use self::message::{Item, Message};
 pub use self::protobuf::Malformed;
 use self::protobuf::{Fields, Value};
 pub use self::series::{Label, NAME, Point, Series};
-pub(crate) use self::writer::Writer;
+pub use self::verbatim::Verbatim;
+pub(crate) use self::writer::{Writer, compress};
 
 /// The first byte of a piece, and of its compressed form.
 pub(crate) const MAGIC: u8 = 0;
@@ -96,7 +99,10 @@ impl Sender {
     pub(crate) fn has_target_info_in(&self, entry: &[u8]) -> bool {
         let has_name =
             |item| matches!(item, Item::Series(it) if it.labels.contains(&(NAME, TARGET_INFO.as_bytes())));
-        self.id == 0 && self.is_version_2 && Item::of_entry(entry).is_ok_and(has_name)
+        self.id == 0
+            && self.is_version_2
+            && memchr::memmem::find(entry, TARGET_INFO.as_bytes()).is_some()
+            && Item::of_entry(entry).is_ok_and(has_name)
     }
 
     /// The prefix of each of its pieces.

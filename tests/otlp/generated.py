@@ -69,7 +69,7 @@ def metric(number):
         points.append(point)
     data = {"data_points": points}
     if kind not in ("gauge", "summary"):
-        data["aggregation_temporality"] = 2
+        data["aggregation_temporality"] = 1 + number % 2
     if kind == "sum":
         data["is_monotonic"] = random.random() < 0.5
     return {"name": random.choice(NAMES).format(number), "unit": random.choice(UNITS), "description": "Help.", kind: data}

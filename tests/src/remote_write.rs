@@ -104,7 +104,7 @@ impl Database {
     /// Starts the current upstream Prometheus, which also accepts OTLP.
     pub fn start_upstream(config: &str) -> Self {
         let mut command = Process::command(Part::Upstream.path("prometheus"));
-        command.arg("--web.enable-otlp-receiver");
+        command.args(["--web.enable-otlp-receiver", "--enable-feature=otlp-native-delta-ingestion"]);
         let (kind, scratch, port, lines) =
             (Kind::Prometheus3, Scratch::new("database"), Port::free(), Port::free());
         scratch.write("prometheus.yaml", config);
@@ -228,12 +228,28 @@ impl Sender {
 
     /// Starts vmagent from the Debian release that ships this Prometheus `version`.
     pub fn vmagent(version: Version, job: Job<'_>, to: &[SocketAddr]) -> Self {
-        let (scratch, port) = (Scratch::new("sender"), Port::free());
+        let scratch = Scratch::new("sender");
         let mut command = Process::command(version.program().with_file_name("vmagent"));
         command.arg(format!(
             "-promscrape.config={}",
             scratch.write("scrape.yaml", &scrape_config(job)).display()
         ));
+        Self::start_vmagent(command, to, scratch)
+    }
+
+    /// Starts a current vmagent that forwards what it receives, with one more `flag`. Waits until it responds.
+    pub fn vmagent_relay(flag: &str, to: SocketAddr) -> Self {
+        let mut command = Process::command(Version::Three.program().with_file_name("vmagent"));
+        command.args([flag, "-remoteWrite.forcePromProto"]);
+        let relay = Self::start_vmagent(command, &[to], Scratch::new("sender"));
+        until(START_LIMIT, "an answer of vmagent", || {
+            ureq::get(format!("http://{}/health", relay.address())).call()
+        });
+        relay
+    }
+
+    fn start_vmagent(mut command: Command, to: &[SocketAddr], scratch: Scratch) -> Self {
+        let port = Port::free();
         command.args(to.iter().map(|to| format!("-remoteWrite.url=http://{to}/api/v1/write")));
         // Parallel queues would reorder samples.
         command.arg("-remoteWrite.queues=1");

@@ -59,6 +59,7 @@
 mod cases;
 mod check;
 mod competing;
+pub mod exporter_label;
 mod fault;
 pub mod first;
 pub mod flows;

@@ -13,6 +13,7 @@ mod machine;
 mod name_template;
 mod new_name;
 mod node;
+mod otlp;
 mod paths;
 mod pattern;
 mod pattern_list;
@@ -40,18 +41,18 @@ pub use lookup::NoSuchNode;
 pub use machine::is_loopback;
 pub(crate) use machine::{ListenerIndex, Machine};
 pub(crate) use name_template::NamePart;
-pub use name_template::{LABELS, LABELS_AS_WRITTEN, NameTemplate, OtlpNames, write_path, write_word};
+pub use name_template::{LABELS, LABELS_AS_WRITTEN, NameTemplate, write_path, write_word};
 pub use new_name::NewName;
 pub use node::{Entry, Node};
+pub use otlp::{Otlp, OtlpNames};
 pub use paths::Paths;
 pub use pattern::{Pattern, PatternError};
 pub use pattern_list::PatternList;
 pub(crate) use ring::Relay;
 pub use ring::{Ring, RingHash, RingPlace, Shard, Shards};
 pub use roster::{ListedBroker, ListedDatabase, Member, Roster};
-pub use routes::untagged;
-pub use routes::{QueueLink, Routes, StoredName};
-pub use rule::{Action, Rule, Ruling, apply_rules, try_rules};
+pub use routes::{QueueLink, Routes};
+pub use rule::{Action, Rule, Ruling, apply_rules, tag_edits, try_rules};
 pub use shard_link::{ShardLink, heirs_of_shards};
 pub use upstream::*;
 pub use view::MeshView;
@@ -166,8 +167,8 @@ pub struct Agent {
     pub collect: Vec<Collect>,
     /// Poll targets, in file order.
     pub poll: Vec<Poll>,
-    /// The naming scheme for OpenTelemetry metrics.
-    pub otlp_names: OtlpNames,
+    /// How OpenTelemetry metrics are converted.
+    pub otlp: Otlp,
     /// Whether clients may subscribe to its queues.
     pub serve: bool,
     /// The rules applied to all incoming metrics, in order.

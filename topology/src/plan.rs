@@ -13,7 +13,7 @@ mod settings;
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
-use crate::model::{Entry, Machine, Mesh, MeshView, Node, Paths, untagged};
+use crate::model::{Entry, Machine, Mesh, MeshView, Node, Paths};
 use crate::route::{Hop, Hops, Stop};
 use change::Effect::{Orphan, Reload, Reroute, Restart, Start};
 use change::{ALL, Changes, Effects};
@@ -130,7 +130,7 @@ fn successor(effects: &mut Effects<'_>, [old, new]: &[Paths<'_>; 2], before: Nod
 
 /// Compares the next hops of each stop that exists in both versions.
 fn reroutes(changes: &mut Changes, old: &Mesh, new: &Mesh, of_other_kind: &HashSet<&str>) {
-    let [old_hops, new_hops] = [old, new].map(|mesh| Hops::of(mesh, untagged));
+    let [old_hops, new_hops] = [old, new].map(Hops::of);
     let staying = &(&nodes(old) & &nodes(new)) - of_other_kind;
     let agents: HashSet<&str> = new.agents.iter().map(|agent| &*agent.name).collect();
     let mut seen = HashSet::new();

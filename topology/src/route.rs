@@ -9,7 +9,7 @@ use std::mem::discriminant;
 use crate::groups::grouped;
 use crate::model::{
     Database, Endpoint, Link, LinkFilter, ListenerIndex, Mesh, Paths, Pattern, Protocol, QueueLink, Routes,
-    Rule, Ruling, StoredName, Upstream, User, is_loopback, try_rules,
+    Rule, Ruling, Upstream, User, is_loopback, try_rules,
 };
 
 /// A location on a metric's route.
@@ -143,14 +143,13 @@ pub struct Hops<'m> {
     users: HashMap<(&'m str, &'m str), &'m User>,
     from: HashMap<Stop<'m>, (Routes, Vec<Hop<'m>>)>,
     paths: Paths<'m>,
-    stored_name: StoredName,
     /// By agent or consumer.
     rules: HashMap<&'m str, &'m [Rule]>,
 }
 
 impl<'m> Hops<'m> {
     /// Collects the hops of `mesh`.
-    pub fn of(mesh: &'m Mesh, stored_name: StoredName) -> Hops<'m> {
+    pub fn of(mesh: &'m Mesh) -> Hops<'m> {
         let users = mesh
             .agents
             .iter()
@@ -159,7 +158,7 @@ impl<'m> Hops<'m> {
         let hops = grouped(mesh.hops().map(|hop| (hop.from.clone(), hop)));
         let from = hops.into_iter().map(|(stop, hops)| (stop, (routes(&hops), hops))).collect();
         let rules = mesh.nodes().map(|node| (node.name, node.rules)).collect();
-        Hops { users, from, paths: Paths::of(mesh), stored_name, rules }
+        Hops { users, from, paths: Paths::of(mesh), rules }
     }
 
     /// Every hop that some metric can take from `stop`.
@@ -253,7 +252,7 @@ impl<'m> Hops<'m> {
     /// The hops that the metric `name` takes from `stop`.
     pub fn next(&self, stop: &Stop<'m>, name: &str) -> Vec<Hop<'m>> {
         let Some((routes, hops)) = self.from.get(stop) else { return Vec::new() };
-        let taken = routes.links_for(name.as_bytes(), self.stored_name);
+        let taken = routes.links_for(name.as_bytes());
         let taken = taken.iter().map(|(hop, there)| {
             let there = String::from_utf8_lossy(there);
             let mut hop = self.with_refusals(&hops[*hop], &there);
@@ -385,7 +384,7 @@ mod tests {
     fn route(mesh: &Mesh, from: &[&str], name: &str) -> (Vec<String>, Vec<String>, Outcome) {
         let starts =
             from.iter().map(|from| Stop::Queue { node: &mesh.agent(from).unwrap().name, queue: &mesh.queue });
-        let route = Hops::of(mesh, crate::model::untagged).route(starts, name);
+        let route = Hops::of(mesh).route(starts, name);
         let hop = |hop: &Hop<'_>| {
             let way = match hop.way {
                 Way::Link(link) => &link.name,

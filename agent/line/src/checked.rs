@@ -122,6 +122,28 @@ impl Checked {
         }
     }
 
+    /// Renames every line. `write` appends the new name for an old one. Lines that become invalid are rejected.
+    pub fn rename_all(&mut self, write: impl Fn(&[u8], &mut Vec<u8>)) {
+        let (old, mut lengths) = (std::mem::take(&mut self.lines), std::mem::take(&mut self.lengths));
+        self.lines.reserve(old.len() + old.len() / 4);
+        let mut unread = &old[..];
+        lengths.retain_mut(|lengths| {
+            let (line, start);
+            ((line, unread), start) = (unread.split_at(lengths.line.into()), self.lines.len());
+            let (name, rest) = line.split_at(lengths.name.into());
+            write(name, &mut self.lines);
+            if let Some(reason) = fault_of_new_name(&self.lines[start..], rest) {
+                self.lines.truncate(start);
+                self.refuse(reason, line.trim_ascii_end());
+                return false;
+            }
+            *lengths = Lengths::new(self.lines.len() - start, self.lines.len() - start + rest.len());
+            self.lines.extend_from_slice(rest);
+            true
+        });
+        self.lengths = lengths;
+    }
+
     /// Applies a `revision` to `line`, appending the new name if there is one. Returns the line's new lengths. `rest`
     /// is the part after the name.
     #[inline]

@@ -6,6 +6,9 @@ use super::malformed::{MARK_IN_LATIN1, has_invisible};
 use super::secrets::HIDDEN;
 use super::{Reason, TIMESTAMP_MIN, fields, is_finite_decimal, whole_seconds};
 
+/// The value in the dead letter of an invalid native histogram.
+pub const INVALID_HISTOGRAM: &str = "invalid-histogram";
+
 /// Returns the likely cause and its remedy. `reason` is the name of a [`Reason`], as stored in a dead letter.
 pub fn hint(reason: &str, line: &[u8]) -> Option<&'static str> {
     let reason = Reason::ALL.iter().copied().find(|known| known.as_str() == reason)?;
@@ -13,9 +16,9 @@ pub fn hint(reason: &str, line: &[u8]) -> Option<&'static str> {
         (Reason::NameTooLong, _) => Some(
             "Graphite stores at most 255 bytes between two dots, and 251 after the last one; shorten the name",
         ),
-        (Reason::Delta, _) => {
-            Some("set OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=cumulative on the sender")
-        }
+        (Reason::Delta, _) => Some(
+            "set OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=cumulative on the sender, or `otlp_deltas: pass` on the agent",
+        ),
         (Reason::SamePath, _) => {
             Some("two series differ only in punctuation, or in an attribute that `otlp_names` omits")
         }
@@ -62,6 +65,9 @@ fn of_fields(reason: Reason, fields: &[&[u8]]) -> Option<&'static str> {
         }
         (Reason::Name, [name, ..]) if name.iter().all(u8::is_ascii_graphic) => {
             "this looks like JSON, YAML or a comment; a metric has a name, a value and a timestamp"
+        }
+        (Reason::Value, [_, value, _]) if *value == INVALID_HISTOGRAM.as_bytes() => {
+            "the buckets of this histogram disagree with its count or schema"
         }
         (Reason::Value, [_, value]) if is_finite_decimal(value) => {
             "the value before the timestamp is missing"

@@ -41,7 +41,7 @@ use memchr::memchr;
 pub use checked::{Checked, REFUSED_KEPT_MAX, Refused};
 pub use checked::{Revision, fault_of_new_name};
 pub use forwarder::batch::LINE_BYTES_MAX;
-pub use hint::hint;
+pub use hint::{INVALID_HISTOGRAM, hint};
 pub use secrets::hide as hide_secret;
 pub use sender::Listener;
 pub use sender::{Input, Sender};

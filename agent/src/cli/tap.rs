@@ -4,9 +4,9 @@ use std::io::{self, BufRead, BufWriter, Read as _, Write};
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use forwarder::exporter_label::{for_graphite, sample::Shortest};
 use forwarder::humanize::grouped;
 use forwarder::remote_write::{Item, Message, Sender, Version, is_request};
+use topology::exporter_label::{sample::Shortest, write_for_graphite};
 use topology::model::Pattern;
 
 use crate::cli::Failure;
@@ -56,13 +56,13 @@ fn next_copy(stream: &mut impl BufRead) -> Option<(CopyHead, Vec<u8>)> {
     (bytes as u64 == head.bytes).then_some((head, content))
 }
 
-/// Formats part of a remote write request as one line per sample, with the name that Graphite would receive.
+/// Formats part of a remote write request as one line per sample.
 fn lines_of(piece: &[u8]) -> Result<Vec<u8>> {
     let (mut message, mut lines) = (Message::new(Sender::of(piece)?.1, Version::One)?, Vec::new());
     while let Some(item) = message.next_item()? {
         let Item::Series(series) = item else { continue };
         for point in &series.points {
-            lines.extend_from_slice(&for_graphite(series.name().unwrap_or_default().as_bytes()));
+            lines.extend_from_slice(series.name().unwrap_or_default().as_bytes());
             let value =
                 point.float.map_or("histogram".to_owned(), |bits| Shortest(f64::from_bits(bits)).to_string());
             writeln!(lines, " {value} {}.{:03}", point.time_ms / 1000, point.time_ms % 1000)?;
@@ -83,8 +83,12 @@ impl TapArguments {
         }
         let lines = if is_request(&content) { lines_of(&content)? } else { content };
         for line in String::from_utf8_lossy(&lines).lines() {
-            if self.pattern.matches(line.split_once(' ').map_or(line, |(name, _)| name)) {
-                writeln!(out, "{}\t{}\t{}", OneLine(sender), OneLine(input), OneLine(line))?;
+            let (name, rest) = line.split_at(line.find(' ').unwrap_or(line.len()));
+            if self.pattern.matches(name) {
+                let mut shown = Vec::new();
+                write_for_graphite(name, &mut shown);
+                let line = String::from_utf8_lossy(&shown) + rest;
+                writeln!(out, "{}\t{}\t{}", OneLine(sender), OneLine(input), OneLine(&line))?;
             }
         }
         Ok(())

@@ -62,6 +62,8 @@ pub(crate) enum Trouble {
     Sessions,
     /// Polls of this target are failing.
     Polls,
+    /// Several OTLP resources write the same series. The reason is an attribute in which they differ.
+    Collisions,
 }
 
 impl TroubledClients {
@@ -86,6 +88,11 @@ impl TroubledClients {
         if let Some(known) = self.known.lock().get_mut(&(client.into().to_string(), Trouble::Sessions)) {
             known.is_restored = true;
         }
+    }
+
+    /// Records a request with an OTLP resource whose series collide with those of another, for lack of `attribute`.
+    pub(crate) fn resources_collided(&self, from: &Sender, attribute: &str) {
+        self.note(&from.peer, Trouble::Collisions, 1, attribute, None);
     }
 
     /// Records a failed poll of `node`.

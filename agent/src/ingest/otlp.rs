@@ -8,6 +8,7 @@
 //! The SDKs abandon a request after 10 s, so timeouts are short, and retryable errors request a short retry delay.
 
 mod attributes;
+mod collisions;
 mod json;
 mod messages;
 mod names;
@@ -18,6 +19,7 @@ mod translation;
 mod transport;
 mod values;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -27,10 +29,13 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use forwarder::remote_write::{Message, Sender, TARGET_INFO, Version};
 use line::Input;
+use parking_lot::Mutex;
 use tokio::io::AsyncBufRead;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use self::collisions::{Collisions, SampledSeries};
+use self::names::Resource;
 use self::series::SeriesWriter;
 use self::translation::{Part, Translation, TranslationError};
 use self::transport::Transport;
@@ -112,19 +117,27 @@ impl OtlpError {
     }
 }
 
+/// The state that all OTLP listeners of a node share.
+pub(crate) type SharedCollisions = Arc<Mutex<Collisions>>;
+
 /// Returns the listener's HTTP service.
-pub(crate) fn service(backend: watch::Receiver<Backend>, clients: Clients) -> Router {
-    Router::new().fallback(answer).with_state(RequestPipeline::new(Input::Otlp, backend, clients, PATIENCE))
+pub(crate) fn service(
+    backend: watch::Receiver<Backend>,
+    clients: Clients,
+    collisions: SharedCollisions,
+) -> Router {
+    let pipeline = RequestPipeline::new(Input::Otlp, backend, clients, PATIENCE);
+    Router::new().fallback(answer).with_state((pipeline, collisions))
 }
 
 async fn answer(
-    State(pipeline): State<RequestPipeline>,
+    State((pipeline, collisions)): State<(RequestPipeline, SharedCollisions)>,
     Extension(client): Extension<HttpClient>,
     request: Request,
 ) -> Response {
     let (head, mut body) = post::head_and_body(request);
     let address = client.address;
-    let error = match take(&pipeline, client, &head, &mut body).await {
+    let error = match take(&pipeline, &collisions, client, &head, &mut body).await {
         Ok(receipt) => return receipt,
         Err(error) => error,
     };
@@ -137,6 +150,7 @@ async fn answer(
 
 async fn take(
     pipeline: &RequestPipeline,
+    collisions: &Mutex<Collisions>,
     client: HttpClient,
     head: &Parts,
     body: &mut (impl AsyncBufRead + Unpin),
@@ -157,29 +171,45 @@ async fn take(
     let intake = post.intake.clone();
     let routing = pipeline.routing(&mut post, &intake).await?;
     let hash = pipeline.hash((address, &post.queue, post.permissions().login(), &tenant, &message));
+    let destination = pipeline.hash((&post.queue, &tenant));
     let mut cutting = Cutting::new(&post, &routing, Sender::of_otlp(tenant), memory, message.len());
-    let names = pipeline.backend().otlp_names;
+    let settings = pipeline.backend().otlp;
     let machine = rustix::system::uname();
     let host = if address.to_canonical().is_loopback() {
         machine.nodename().to_string_lossy()
     } else {
         (*post.from.peer).into()
     };
-    let writer = SeriesWriter::new(&names, &host, intake.now().1);
-    let rejected = at_length(message.len() > QUICK_BYTES, || cut(&message, writer, &post, &mut cutting))?;
+    let writer = SeriesWriter::new(&settings, &host, intake.now().1);
+    let (now, mut collision) = (Instant::now(), None);
+    let check = |resource: &Resource, sampled: &SampledSeries| {
+        collision = collisions.lock().check(destination, resource, sampled, now).or(collision.take());
+    };
+    let rejected =
+        at_length(message.len() > QUICK_BYTES, || cut(&message, writer, &post, &mut cutting, check))?;
     let cut = cutting.finish()?;
     drop(message);
-    let receipt = transport.receipt(rejected, &cut.refusals());
+    let mut warning = cut.refusals();
+    if let Some(attribute) = collision {
+        intake.troubled_clients().resources_collided(&post.from, &attribute);
+        if warning.is_empty() {
+            warning = format!(
+                "several resources write the same series; add {attribute} to the agent's `otlp_promote_resource_attributes`"
+            );
+        }
+    }
+    let receipt = transport.receipt(rejected, &warning);
     pipeline.commit(&mut post, routing, hash, cut).await?;
     Ok(receipt)
 }
 
-/// Passes the series in `message` to `cutting`. Returns the number of points with a rejected sample.
+/// Passes the series in `message` to `cutting`, and its resources to `check`. Returns the number of points with a rejected sample.
 fn cut(
     message: &[u8],
     writer: SeriesWriter<'_>,
     post: &PostRequest,
     cutting: &mut Cutting<'_>,
+    mut check: impl FnMut(&Resource, &SampledSeries),
 ) -> Result<u64, OtlpError> {
     let mut gathered = Gathered::default();
     let take = |part: Part<'_>| {
@@ -190,6 +220,7 @@ fn cut(
                 gathered.series.extend_from_slice(series);
                 gathered.ends.push((gathered.series.len(), matches!(part, Part::Point(_))));
             }
+            Part::Resource(resource, sampled) => check(resource, sampled),
             Part::Refused(reason, name) => {
                 cutting.refused().refuse(reason, name.as_bytes());
                 gathered.rejected += 1;

@@ -32,7 +32,7 @@ use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt as _, copy_buf, sink};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::io::StreamReader;
-use topology::model::OtlpNames;
+use topology::model::Otlp;
 use topology::text::Visible;
 
 use crate::clients::budget::{Budget, Share};
@@ -76,7 +76,7 @@ pub(crate) struct Backend {
     pub(crate) intake: Intake,
     /// Whether the agent is being drained.
     pub(crate) is_draining: bool,
-    pub(crate) otlp_names: OtlpNames,
+    pub(crate) otlp: Otlp,
 }
 
 /// The client that sends a request.

@@ -7,11 +7,12 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use forwarder::exporter_label::sample::write_sample;
 use forwarder::remote_write::{
     Cutter, Item, Label, Message, MessageError, NAME, Piece, Point, Sender, Series, Version, labels_of,
 };
-use line::{Checked, REFUSED_KEPT_MAX, Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
+use line::{Checked, INVALID_HISTOGRAM, REFUSED_KEPT_MAX, Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
+use topology::exporter_label::sample::write_sample;
+use topology::exporter_label::{TagEdits, for_graphite};
 use topology::model::Ruling;
 
 use crate::ingest::cardinality::CardinalityTracker;
@@ -120,16 +121,29 @@ impl<'a> Sorter<'a> {
     /// Fast path: copies the next series in `message` without decoding them, unless permissions, rules, routes or
     /// cardinality tracking need their names.
     pub(crate) fn copy_from(&mut self, message: &mut Message<'_>) {
-        if let Some(link_set) = self.router.set_for_all(self.queue)
-            && self.permissions.prefixes().is_none()
-        {
-            let mut counter = self.cardinality.map(|(cardinality, from)| cardinality.of(from));
-            let is_plain = |key: &[u8], time_ms| {
-                has_time(time_ms) && counter.as_mut().is_none_or(|it| it.has_counted(key))
-            };
-            let copied = message.copy_into(&mut self.cutter(link_set).0, is_plain);
-            self.taken.floats += copied;
-        }
+        let rules = self.router.rules();
+        let needs_names = rules.reads_names() || self.permissions.prefixes().is_some();
+        let Some(sets) = self.router.sets_for_all(self.queue).filter(|_| !needs_names) else { return };
+        let mut counter = self.cardinality.map(|(cardinality, from)| cardinality.of(from));
+        let (mut of_node, mut of_link, mut has_full) = (Vec::new(), Vec::new(), false);
+        let copied = message.copy_while(|series, bytes_left| {
+            let series = series.retagged(rules.edits(), &mut of_node);
+            if has_full
+                || !has_time(series.time_ms)
+                || counter.as_mut().is_some_and(|it| !it.has_counted(series.key))
+            {
+                return false;
+            }
+            for (place, (link_set, edits)) in sets.iter().enumerate() {
+                let (cutter, copies) = self.cutter(*link_set);
+                cutter.add_verbatim(series.retagged(edits, &mut of_link), bytes_left);
+                *copies += u32::from(place > 0);
+                has_full |= cutter.has_full();
+            }
+            true
+        });
+        rules.count_tagged(copied);
+        self.taken.floats += copied;
     }
 
     fn add_series(&mut self, mut series: Series<'_>) {
@@ -144,17 +158,28 @@ impl<'a> Sorter<'a> {
         }
         let timeless = Vec::from_iter(series.points.extract_if(.., |it| !has_time(it.time_ms)));
         self.refuse(Reason::Timestamp, &name, &timeless);
+        for Point { time_ms, .. } in series.points.extract_if(.., |it| !it.is_valid()) {
+            let rest = format!(" {INVALID_HISTOGRAM} {}", time_ms / 1000);
+            self.taken
+                .refused
+                .refuse(Reason::Value, &[&for_graphite(name.as_bytes()), rest.as_bytes()].concat());
+        }
         let floats = series.points.iter().filter(|it| it.float.is_some()).count() as u64;
         self.taken.floats += floats;
         self.taken.histograms += series.points.len() as u64 - floats;
         self.taken.exemplars += series.exemplars() as u64;
         if self.taken.example.is_empty() {
-            self.taken.example.clone_from(&name);
+            self.taken.example = String::from_utf8_lossy(&for_graphite(name.as_bytes())).into();
         }
-        match self.router.rules().rule_on(name.as_bytes(), series.points.len() as u64) {
+        let rules = self.router.rules();
+        let pass = |sorter: &mut Self, series: &Series<'_>, name: &str| {
+            rules.count_tagged(series.points.len() as u64);
+            sorter.retag(series, name, rules.edits(), Self::keep);
+        };
+        match rules.rule_on(name.as_bytes(), series.points.len() as u64) {
             Ruling::Dropped => {}
-            Ruling::Passed(Cow::Borrowed(same)) if same == name.as_bytes() => self.keep(&series, &name),
-            Ruling::Passed(new) => self.rename(series, &name, &new, Self::keep),
+            Ruling::Passed(Cow::Borrowed(same)) if same == name.as_bytes() => pass(self, &series, &name),
+            Ruling::Passed(new) => self.rename(series, &name, &new, pass),
         }
     }
 
@@ -178,6 +203,28 @@ impl<'a> Sorter<'a> {
         }
     }
 
+    /// Passes the series to `then` with `edits` applied, or rejects it if its labels become too long.
+    fn retag(
+        &mut self,
+        series: &Series<'_>,
+        name: &str,
+        edits: &TagEdits,
+        then: impl FnOnce(&mut Self, &Series<'_>, &str),
+    ) {
+        if edits.is_empty() {
+            return then(self, series, name);
+        }
+        let mut series = series.clone();
+        series.retag(edits);
+        match String::from_utf8(edits.of(name.as_bytes())) {
+            Ok(name) if has_room(&series.labels) => then(self, &series, &name),
+            _ => {
+                self.taken.broken += series.points.len() as u64;
+                self.refuse(Reason::TooLong, name, &series.points);
+            }
+        }
+    }
+
     fn keep(&mut self, series: &Series<'_>, name: &str) {
         if let Some((cardinality, from)) = self.cardinality {
             self.key.clear();
@@ -191,18 +238,26 @@ impl<'a> Sorter<'a> {
             }
         }
         let mut is_copy = false;
-        for (link_set, new) in self.router.sets_for(self.queue, name.as_bytes(), series.points.len() as u64) {
-            let mut cut = |sorter: &mut Self, series: &Series<'_>, name: &str| {
-                let (cutter, copies) = sorter.cutter(link_set);
-                let too_large = cutter.add(series, name.len());
-                match std::mem::replace(&mut is_copy, true) {
-                    false => sorter.refuse(Reason::TooLong, name, &too_large),
-                    true => *copies += u32::try_from(series.points.len() - too_large.len()).unwrap_or(0),
-                }
-            };
+        let mut cut = |sorter: &mut Self, link_set, series: &Series<'_>, name: &str| {
+            let (cutter, copies) = sorter.cutter(link_set);
+            let too_large = cutter.add(series, name.len());
+            match std::mem::replace(&mut is_copy, true) {
+                false => sorter.refuse(Reason::TooLong, name, &too_large),
+                true => *copies += u32::try_from(series.points.len() - too_large.len()).unwrap_or(0),
+            }
+        };
+        if let Some(sets) = self.router.sets_for_all(self.queue) {
+            for (set, edits) in sets {
+                self.retag(series, name, edits, |sorter, series, name| cut(sorter, *set, series, name));
+            }
+            return;
+        }
+        for (set, new) in self.router.sets_for(self.queue, name.as_bytes(), series.points.len() as u64) {
             match new {
-                None => cut(self, series, name),
-                Some(new) => self.rename(series.clone(), name, &new, cut),
+                None => cut(self, set, series, name),
+                Some(new) => self.rename(series.clone(), name, &new, |sorter, series, name| {
+                    cut(sorter, set, series, name)
+                }),
             }
         }
     }
@@ -260,7 +315,52 @@ fn quote(labels: &[Label<'_>]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use forwarder::remote_write::protobuf::{put_nested, put_number};
+    use proptest::prelude::*;
+    use topology::Topology;
+
     use super::*;
+    use crate::ingest::route::{LinkFilter, QueueLink};
+    use crate::ingest::rules::Rules;
+
+    /// A piece with two samples of a series. The second one can take the fast path.
+    fn piece(labels: &BTreeMap<String, String>) -> Vec<u8> {
+        let (labels, mut piece) = (Vec::from_iter(labels.clone()), vec![0, 0]);
+        for time_ms in [1_700_000_000_000, 1_700_000_000_001] {
+            put_nested(1, &mut piece, |out| {
+                Series::default().with_labels(&labels).write_key(out);
+                put_nested(2, out, |out| put_number(2, time_ms, out));
+            });
+        }
+        piece
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(2000)))]
+        #[test]
+        fn a_rule_changes_only_the_labels_that_it_names(
+            name in "up|up|[a.%/; é|=]{1,4}",
+            mut labels in prop::collection::btree_map(
+                "dc|dc2|name|exported_name|pod|[a-z]|[aZ.%; é=]{1,3}",
+                "[a-z]{1,70}|([a;~| =é\n]|%3B|%){1,4}",
+                0..5,
+            ),
+            pattern in prop::sample::select(&["'**'", "regex ^"][..]),
+            is_on_link: bool,
+        ) {
+            let rules = format!("{{ untag: {pattern}, names: [name, pod] }}, {{ tag: {pattern}, with: {{ dc: eu, Z: é }} }}");
+            let rules = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ rules: [{rules}] }} }}")).unwrap().agents.remove(0).rules;
+            let router = match is_on_link {
+                true => Router::new(&[vec![QueueLink { link: 0, takes: LinkFilter { rules: rules.into(), ..LinkFilter::default() }, ring: None }]]),
+                false => Router::to_one_link().with_rules(Rules::new(&rules)),
+            };
+            labels.insert("__name__".into(), name);
+            let found = Sorter::sort(&router, 0, &Permissions::of_everybody(), &piece(&labels)).unwrap().0;
+            labels.retain(|label, _| label != "name" && label != "pod");
+            labels.extend([("dc".into(), "eu".into()), ("Z".into(), "é".into())]);
+            prop_assert_eq!(&found[0].piece.content, &piece(&labels));
+        }
+    }
 
     /// Processes one series with a sample at this timestamp, and returns the rejection reasons.
     fn refused(labels: &[Label<'_>], time_ms: i64) -> Vec<Reason> {

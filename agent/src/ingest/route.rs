@@ -4,10 +4,10 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use forwarder::exporter_label;
 use memchr::memchr;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
+use topology::exporter_label::TagEdits;
 use topology::model::Routes;
 pub use topology::model::{LinkFilter, QueueLink};
 
@@ -34,6 +34,8 @@ struct QueueRoutes {
     routes: Routes,
     /// The global index of this queue's first link set.
     first_set: usize,
+    /// See [`Routes::unconditional`]. These routes need no cache. The set indices are global.
+    unconditional: Option<Vec<(usize, TagEdits)>>,
 }
 
 /// All lines for one link set, in order.
@@ -47,6 +49,13 @@ pub struct Piece<'a> {
     pub copies: u32,
     /// Bounds of their timestamps.
     pub timestamps: Option<(i64, i64)>,
+}
+
+/// What has happened to a line in its link sets so far.
+#[derive(Default)]
+struct Routed {
+    is_stored: bool,
+    is_rejected: bool,
 }
 
 impl Router {
@@ -70,7 +79,9 @@ impl Router {
                     .iter()
                     .map(|set| LinkSet { queue, links: set.iter().copied().map(LinkIndex).collect() }),
             );
-            router.queues.push(QueueRoutes { routes, first_set });
+            let mut unconditional = routes.unconditional();
+            unconditional.iter_mut().flatten().for_each(|(set, _)| *set += first_set);
+            router.queues.push(QueueRoutes { routes, first_set, unconditional });
         }
         router
     }
@@ -100,10 +111,10 @@ impl Router {
         self.link_sets[link_set].links.first().is_some_and(|link| self.shards.contains(link))
     }
 
-    /// The link set that gets every metric of a queue unchanged, if there is one.
-    pub(crate) fn set_for_all(&self, queue: usize) -> Option<usize> {
-        let QueueRoutes { routes, first_set } = &self.queues[queue];
-        (self.rules.is_empty() && !routes.reads_names()).then_some(*first_set)
+    /// The link sets that get every metric of a queue, each with the changes to its tags. `None` if routing depends on
+    /// the name.
+    pub(crate) fn sets_for_all(&self, queue: usize) -> Option<&[(usize, TagEdits)]> {
+        self.queues[queue].unconditional.as_deref()
     }
 
     /// Returns the link sets for a series with `metrics` samples, each with the new name if the series is renamed for
@@ -114,7 +125,7 @@ impl Router {
         name: &[u8],
         metrics: u64,
     ) -> SmallVec<[(usize, Option<Vec<u8>>); 2]> {
-        let QueueRoutes { routes, first_set } = &self.queues[queue];
+        let QueueRoutes { routes, first_set, .. } = &self.queues[queue];
         if !routes.reads_names() {
             return smallvec![(*first_set, None)];
         }
@@ -128,7 +139,7 @@ impl Router {
     /// Groups a queue's lines by link set. Lines that a link's rules make invalid are added to `checked` as rejected,
     /// and their number is also returned.
     pub(crate) fn sort<'a>(&self, queue: usize, checked: &'a mut Checked) -> (Vec<Piece<'a>>, u64) {
-        let QueueRoutes { routes, first_set } = &self.queues[queue];
+        let QueueRoutes { routes, first_set, .. } = &self.queues[queue];
         let timestamps = checked.timestamps;
         let piece = |set, lines: &'a [u8], copies| {
             (!lines.is_empty()).then(|| Piece {
@@ -147,22 +158,37 @@ impl Router {
         sorted.iter_mut().for_each(Vec::clear);
         // Twice the mean, so that few new buffers have to grow.
         let piece_bytes = 2 * checked.lines.len() / sorted.len().max(2);
-        let (mut decisions, mut broken) = (self.decisions.lock(), Vec::new());
-        let decisions = decisions.look_up(queue, checked.names(), 1, decider(routes));
-        for ((name, rest), decision) in checked.split_lines().zip(decisions.iter()) {
-            let (mut is_copy, mut fault) = (false, None);
-            for (set, new) in self.ways(decision, name, 1) {
-                if let Some(reason) = fault_of_new_name(new, rest).filter(|_| new != name) {
-                    fault = Some(reason);
-                    continue;
+        let mut broken = Vec::new();
+        let mut add = |set: usize, (name, rest): (&[u8], &[u8]), new: &[u8], line: &mut Routed| {
+            if let Some(reason) = fault_of_new_name(new, rest).filter(|_| new != name) {
+                if !std::mem::replace(&mut line.is_rejected, true) {
+                    broken.push((reason, [name, rest.trim_ascii_end()].concat()));
                 }
-                let own = &mut sorted[set];
-                own.reserve(if own.is_empty() { piece_bytes } else { 0 });
-                own.extend_from_slice(new);
-                own.extend_from_slice(rest);
-                copies[set] += u32::from(std::mem::replace(&mut is_copy, true));
+                return;
             }
-            broken.extend(fault.map(|reason| (reason, [name, rest.trim_ascii_end()].concat())));
+            let own = &mut sorted[set];
+            own.reserve(if own.is_empty() { piece_bytes } else { 0 });
+            own.extend_from_slice(new);
+            own.extend_from_slice(rest);
+            copies[set] += u32::from(std::mem::replace(&mut line.is_stored, true));
+        };
+        if let Some(sets) = self.sets_for_all(queue) {
+            let mut new = Vec::new();
+            for line in checked.split_lines() {
+                let mut routed = Routed::default();
+                for (set, edits) in sets {
+                    new.clear();
+                    edits.write(line.0, &mut new);
+                    add(set - first_set, line, &new, &mut routed);
+                }
+            }
+        } else {
+            let mut decisions = self.decisions.lock();
+            let decisions = decisions.look_up(queue, checked.names(), 1, decider(routes));
+            for (line, decision) in checked.split_lines().zip(decisions.iter()) {
+                let mut routed = Routed::default();
+                self.ways(decision, line.0, 1).for_each(|(set, new)| add(set, line, new, &mut routed));
+            }
         }
         broken.iter().for_each(|(reason, line)| checked.refuse(*reason, line));
         checked.sorted = sorted;
@@ -198,7 +224,8 @@ impl Router {
     /// Routes `lines` that are already in canonical form.
     #[cfg(test)]
     pub(crate) fn pieces(&self, queue: usize, lines: &[u8]) -> Vec<Piece<'static>> {
-        if let Some(link_set) = self.set_for_all(queue).filter(|_| !lines.is_empty()) {
+        if !self.queues[queue].routes.reads_names() && !lines.is_empty() {
+            let link_set = self.queues[queue].first_set;
             return vec![Piece { link_set, lines: lines.to_vec().into(), copies: 0, timestamps: None }];
         }
         let mut checked = Checked::default();
@@ -212,8 +239,7 @@ impl Router {
 /// every set, each followed by a space.
 fn decider(routes: &Routes) -> impl Fn(&[u8], &mut Vec<u8>) -> Vec<usize> {
     |name, text| {
-        let (sets, names): (_, Vec<_>) =
-            routes.sets_for(name, exporter_label::for_graphite).into_iter().unzip();
+        let (sets, names): (_, Vec<_>) = routes.sets_for(name).into_iter().unzip();
         if names.iter().any(|new| **new != *name) {
             names.iter().for_each(|new| text.extend(new.iter().chain(b" ")));
         }

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use line::{Checked, Reason, Refused, Revision};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use topology::model::{Action, PatternList, Rule, Ruling, apply_rules};
+use topology::exporter_label::TagEdits;
+use topology::model::{Action, PatternList, Rule, Ruling, apply_rules, tag_edits};
 
 use crate::ingest::decisions::{Decisions, Found};
 
@@ -18,8 +19,12 @@ pub(crate) const RULES_SHOWN: usize = 10;
 #[derive(Debug, Default)]
 pub struct Rules {
     rules: Vec<Rule>,
-    /// `None` without rules.
+    /// The number of rules that need pattern matching, and their state if there are any.
+    matched: usize,
     state: Option<Mutex<State>>,
+    /// The effect of the other rules, which tag every metric. Caching it would store a copy of every name.
+    edits: TagEdits,
+    tagged: AtomicU64,
     unrouted: AtomicU64,
 }
 
@@ -44,30 +49,49 @@ pub(crate) struct RuleShown {
 impl Rules {
     /// Compiles `rules`.
     pub fn new(rules: &[Rule]) -> Self {
+        let (matched, edits) = tag_edits(rules);
         let state = || State {
-            patterns: PatternList::new(rules.iter().map(|rule| &rule.pattern)),
+            patterns: PatternList::new(matched.iter().map(|rule| &rule.pattern)),
             decisions: Decisions::default(),
         };
         Self {
             rules: rules.to_vec(),
-            state: (!rules.is_empty()).then(state).map(Mutex::new),
+            matched: matched.len(),
+            edits,
+            state: (!matched.is_empty()).then(state).map(Mutex::new),
             ..Self::default()
         }
     }
 
     /// Drops and renames lines in `checked`. Rejects lines that a rename makes invalid, and returns their number.
     pub fn apply(&self, checked: &mut Checked) -> u64 {
-        let Some(state) = &self.state else { return 0 };
         let refused_before = checked.refused_count();
-        let state = &mut *state.lock();
-        let found = state.look_up(&self.rules, checked.names(), 1);
-        let decisions = found.iter().enumerate();
-        checked.revise(decisions.filter_map(|(line, decision)| Some((line, self.revision(decision)?))));
+        if let Some(state) = &self.state {
+            let state = &mut *state.lock();
+            let found = state.look_up(&self.rules, checked.names(), 1);
+            let decisions = found.iter().enumerate();
+            checked.revise(decisions.filter_map(|(line, decision)| Some((line, self.revision(decision)?))));
+        }
+        if !self.edits.is_empty() {
+            self.count_tagged(checked.count() as u64);
+            checked.rename_all(|name, out| self.edits.write(name, out));
+        }
         checked.refused_count() - refused_before
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.state.is_none()
+    /// Whether any rule depends on the name of a metric.
+    pub(crate) fn reads_names(&self) -> bool {
+        self.state.is_some()
+    }
+
+    /// The changes that the final rules make to every metric. [`Self::rule_on`] leaves them to the caller.
+    pub(crate) fn edits(&self) -> &TagEdits {
+        &self.edits
+    }
+
+    /// Counts `metrics` to which [`Self::edits`] were applied.
+    pub(crate) fn count_tagged(&self, metrics: u64) {
+        self.tagged.fetch_add(metrics, Ordering::Relaxed);
     }
 
     /// Applies the rules to the `name` of a series with `metrics` samples.
@@ -123,7 +147,12 @@ impl Rules {
         let rules = self.rules.iter().enumerate().filter(|(_, rule)| rule.action != Action::Keep);
         let rules = rules.map(|(number, rule)| {
             let action = if rule.renames() { "rename" } else { "drop" };
-            shown(rule.to_string(), action, taken.get(&number).copied().unwrap_or(0))
+            let metrics = if number < self.matched {
+                taken.get(&number).copied().unwrap_or(0)
+            } else {
+                self.tagged.load(Ordering::Relaxed)
+            };
+            shown(rule.to_string(), action, metrics)
         });
         let unrouted = self.unrouted.load(Ordering::Relaxed);
         rules
@@ -220,7 +249,7 @@ mod tests {
             names in prop::collection::vec("[ab][abé.]{0,20}(;t=a)?", 0..300),
             first in prop::sample::select(&["{ drop: '**.a' }", "{ drop: a.a* }", "{ rename: regex é, to: a, times: all }", "{ keep: [ba**, b] }"][..]),
         ) {
-            let rules = rules(&format!("[{first}, {{ rename: 'b*.**', to: $2x }}, {{ drop: ax }}]"));
+            let rules = rules(&format!("[{first}, {{ rename: 'b*.**', to: $2x }}, {{ drop: ax }}, {{ untag: '**', names: t }}, {{ tag: '**', with: {{ u: b }} }}]"));
             let line = |name: &[u8]| [name, b" 1 1700000000\n"].concat();
             let ruled = |name: &String| match try_rules(&rules.rules, name.as_bytes()).0 {
                 Ruling::Passed(name) => line(&name),

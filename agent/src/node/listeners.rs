@@ -61,6 +61,7 @@ pub(super) struct Listening {
     /// The previous STOMP backends. A drain waits until no session uses any of them.
     replaced: Vec<Weak<stomp::Backend>>,
     posts: watch::Sender<post::Backend>,
+    otlp_collisions: otlp::SharedCollisions,
     guards: watch::Sender<Guards>,
     surveyor: watch::Sender<Arc<Surveyor>>,
     listen: Listen,
@@ -163,6 +164,7 @@ impl Listening {
             stomp: watch::Sender::new(stomp),
             replaced: Vec::new(),
             posts: watch::Sender::new(posts),
+            otlp_collisions: Arc::default(),
             guards: watch::Sender::new(guards),
             surveyor: watch::Sender::new(surveyor),
             listen: setup.listen.clone(),
@@ -213,7 +215,8 @@ impl Listening {
                 tasks.start(name, |stop| http::serve(tcp, service, requests_max(Input::RemoteWrite), stop));
             }
             Protocol::Otlp => {
-                let service = otlp::service(self.posts.subscribe(), clients);
+                let service =
+                    otlp::service(self.posts.subscribe(), clients, Arc::clone(&self.otlp_collisions));
                 tasks.start(name, |stop| {
                     http::serve(tcp.with_http2(), service, requests_max(Input::Otlp), stop)
                 });

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use spool::SpoolConfig;
 use topology::model::{
-    Agent, Collect, Consumer, Limits, Link, Listen, Member, MeshView, OtlpNames, Poll, Rule, StompUpstream,
+    Agent, Collect, Consumer, Limits, Link, Listen, Member, MeshView, Otlp, Poll, Rule, StompUpstream,
     TlsClient, TlsIdentity, TlsServer, Upstream, User, WhenFull,
 };
 use topology::{Mesh, NoSuchNode};
@@ -41,7 +41,7 @@ pub(crate) struct Setup {
     pub(super) rules: Vec<Rule>,
     /// The router, without `rules` attached.
     pub(super) router: Router,
-    pub(super) otlp_names: OtlpNames,
+    pub(super) otlp: Otlp,
     pub(super) commit_interval: Option<Duration>,
     pub(crate) spool: SpoolConfig,
     pub(super) jobs: Vec<Job>,
@@ -145,7 +145,7 @@ impl Setup {
             files: InputFiles::of(agent, mesh.queues.len()),
             stomp: stomp_settings(&mesh, agent),
             rules: agent.rules.clone(),
-            otlp_names: agent.otlp_names.clone(),
+            otlp: agent.otlp.clone(),
             commit_interval: agent.spool.commit_interval,
             expects_new_series: false,
             spool: backlogs.spool(&mesh, agent),
@@ -184,7 +184,7 @@ impl Setup {
             stomp: stomp::Settings::new(&mesh.name, name, Vec::new()),
             rules: std::mem::take(&mut consumer.rules),
             router: Router::new(&[Vec::new()]),
-            otlp_names: OtlpNames::default(),
+            otlp: Otlp::default(),
             commit_interval: None,
             expects_new_series: false,
             watermarks: Arc::new(plan_of_watermarks(&mesh, name, vec![consume::outlet(&consumer)])),
@@ -309,7 +309,7 @@ impl Setup {
             ("queues", self.mesh.queues != old.mesh.queues),
             ("limits", self.limits != old.limits),
             ("rules", self.rules != old.rules),
-            ("otlp_names", self.otlp_names != old.otlp_names),
+            ("OTLP settings", self.otlp != old.otlp),
             ("spool", spool(self) != spool(old)),
         ];
         differences.extend(keys.iter().filter(|(_, differs)| *differs).map(|(key, _)| (*key).to_owned()));

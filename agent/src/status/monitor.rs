@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use crate::clients::Clients;
 use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::Neighbours;
+use crate::clients::troubled_clients::Trouble;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::metrics::MetricsError;
 use crate::status::forecast::Forecast;
@@ -430,6 +431,8 @@ impl Monitor {
         let links = self.links(now.wall).into_iter();
         let stale = self.recent().stale_topology.clone();
         let topology = self.recent().topology.as_ref().map(|it| it.shown(now));
+        let (otlp_collisions, troubled_clients) = (self.0.intake.troubled_clients().shown().into_iter())
+            .partition(|it| it.trouble == Trouble::Collisions);
         let status = Status {
             mesh: node.mesh,
             name: node.name,
@@ -462,7 +465,8 @@ impl Monitor {
             locked_out_users: self.watched().users.locked_out(),
             certificates: self.0.intake.metrics().certificates(),
             next_hop_certificates: NextHopCertificate::all(self.watched().tls_endpoints(), now.wall),
-            troubled_clients: self.0.intake.troubled_clients().shown(),
+            troubled_clients,
+            otlp_collisions,
             spool_dir,
             spool,
         };

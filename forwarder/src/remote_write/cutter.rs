@@ -82,7 +82,7 @@ impl Cutter {
     }
 
     /// Copies a series from a message that has `left` unread bytes.
-    pub(super) fn add_verbatim(&mut self, series: Verbatim<'_>, left: usize) {
+    pub fn add_verbatim(&mut self, series: Verbatim<'_>, left: usize) {
         if self.make_room(series.field.len(), line_bytes_max(series.name_bytes)) {
             let content = &mut self.open.content;
             if content.capacity() - content.len() < series.field.len() {
@@ -96,7 +96,7 @@ impl Cutter {
     }
 
     /// Whether a completed piece is available.
-    pub(super) fn has_full(&self) -> bool {
+    pub fn has_full(&self) -> bool {
         !self.full.is_empty()
     }
 

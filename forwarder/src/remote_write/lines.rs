@@ -1,13 +1,14 @@
 //! Converts between entries and lines. [`exporter_label::sample`] describes the line format.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
+use topology::exporter_label;
+use topology::exporter_label::sample::{split_value, write_sample};
 use topology::model::{self, LabelTemplate};
 
 use super::protobuf::{put_fixed64, put_number};
 use super::{Item, Label, LeftOut, Malformed, NAME, Point, Series};
-use crate::exporter_label;
-use crate::exporter_label::sample::{split_value, write_sample};
 use crate::sizes::LINE_BYTES_MAX;
 
 /// The maximum length of a line after the series name.
@@ -77,14 +78,15 @@ fn fields(line: &str) -> Option<(&str, f64, i64)> {
 ///
 /// Names received by remote write are preserved.
 pub fn labels_of(name: &str, templates: &[LabelTemplate]) -> Vec<(String, String)> {
-    let mut parts = name.split(';').peekable();
+    let mut parts = name.split(';');
     let path = parts.next().unwrap_or_default();
-    let is_verbatim = parts.next_if(|tag| exporter_label::is_verbatim(tag)).is_some();
+    let is_verbatim = parts.clone().any(exporter_label::is_verbatim);
     let path = if is_verbatim { exporter_label::sample::decoded_path(path) } else { path.into() };
     let mapped = templates.iter().filter(|_| !is_verbatim).find_map(|template| template.read(&path));
     let model::Series { name, labels: of_path } =
         mapped.unwrap_or_else(|| model::Series { name: path.to_string(), labels: Vec::new() });
-    let tags = exporter_label::labels(parts).map(|(tag, value)| {
+    // As in Graphite, the last of two tags with the same name wins.
+    let tags = BTreeMap::from_iter(exporter_label::labels(parts)).into_iter().map(|(tag, value)| {
         let name = match if is_verbatim { exporter_label::decoded(tag) } else { tag.into() } {
             tag if !is_verbatim || tag.is_empty() || exporter_label::is_like_name(&tag) => label_name(tag),
             tag => tag,

@@ -2,7 +2,7 @@
 
 use super::protobuf::{Fields, Malformed};
 use super::verbatim::Verbatim;
-use super::{Cutter, ENTRIES_BYTES_MAX, MessageError, Series, Version};
+use super::{ENTRIES_BYTES_MAX, MessageError, Series, Version};
 
 /// The maximum number of symbols in a version 2 message.
 const SYMBOLS_MAX: usize = 1 << 19;
@@ -66,17 +66,14 @@ impl<'a> Message<'a> {
         Ok(Self { symbols, rest: Fields(bytes), entries_bytes: 0 })
     }
 
-    /// Copies series to `cutter` while they can be copied verbatim and `is_plain` accepts their
-    /// [key](Series::write_key) and timestamp in ms. Stops when a piece is full. Returns the number of series copied,
-    /// each of which has one float sample.
-    pub fn copy_into(&mut self, cutter: &mut Cutter, mut is_plain: impl FnMut(&[u8], i64) -> bool) -> u64 {
+    /// Offers the next series to `take`, as long as they can be copied verbatim and it accepts them. It also gets the number
+    /// of unread bytes. Returns the number of accepted series, each of which has one float sample.
+    pub fn copy_while(&mut self, mut take: impl FnMut(Verbatim<'_>, usize) -> bool) -> u64 {
         let (mut rest, mut copied) = (self.rest.clone(), 0);
         while self.symbols.is_none()
-            && !cutter.has_full()
             && let Some(series) = Verbatim::read(&mut rest)
-            && is_plain(series.key, series.time_ms)
+            && take(series, rest.0.len())
         {
-            cutter.add_verbatim(series, rest.0.len());
             self.entries_bytes += series.field.len();
             self.rest = rest.clone();
             copied += 1;

@@ -1,11 +1,13 @@
 //! Parses one series from either protocol version, and converts it to entries.
 
+use topology::exporter_label::sample::write_series;
+use topology::exporter_label::{TagEdits, is_like_name};
+
 use super::MessageError;
+use super::histogram::Histogram;
 use super::protobuf::{
     Fields, Malformed, Value, put_bytes, put_fixed64, put_nested, put_number, put_varint, varint,
 };
-use crate::exporter_label::is_like_name;
-use crate::exporter_label::sample::write_series;
 
 /// The label that holds the name of a series.
 pub const NAME: &[u8] = b"__name__";
@@ -60,6 +62,23 @@ pub(super) struct Metadata<'a> {
 }
 
 impl<'a> Point<'a> {
+    /// Whether a database can store it. Only a native histogram can be invalid.
+    pub fn is_valid(&self) -> bool {
+        self.float.is_some() || Histogram::read(self.bytes).is_some_and(|it| it.is_valid())
+    }
+
+    /// Whether `other` has the same value. Prometheus may change the buckets of a histogram, so only its sum and count
+    /// are compared.
+    pub(super) fn has_value_of(&self, other: &Point<'_>) -> bool {
+        let value = |it: &Point<'_>| match it.float {
+            Some(bits) => Some([f64::from_bits(bits), 0.0]),
+            None => Histogram::read(it.bytes).map(|it| it.sum_and_count()),
+        };
+        value(self).zip(value(other)).is_some_and(|(own, other)| {
+            own == other || own[0].is_nan() && own[0].to_bits() == other[0].to_bits()
+        })
+    }
+
     #[inline]
     pub(super) fn read(is_histogram: bool, bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut point = Self { float: (!is_histogram).then_some(0), time_ms: 0, bytes };
@@ -98,6 +117,14 @@ impl<'a> Series<'a> {
         series.labels.retain(|(_, value)| !value.is_empty());
         series.labels.sort_unstable();
         Ok(series)
+    }
+
+    /// Sets and removes labels.
+    pub fn retag(&mut self, edits: &'a TagEdits) {
+        self.labels.retain(|(label, _)| !edits.replaces(label));
+        let set = edits.labels().iter().filter(|(_, value)| !value.is_empty());
+        self.labels.extend(set.map(|(label, value)| (label.as_bytes(), value.as_bytes())));
+        self.labels.sort_unstable();
     }
 
     /// The number of its exemplars.
@@ -267,7 +294,7 @@ fn symbol<'a>(symbols: &[&'a [u8]], number: u64) -> Result<&'a [u8], Malformed> 
     usize::try_from(number).ok().and_then(|number| symbols.get(number).copied()).ok_or(Malformed)
 }
 
-fn write_labels(labels: &[Label<'_>], symbol: &mut Numbering<'_>, out: &mut Vec<u8>) {
+pub(super) fn write_labels(labels: &[Label<'_>], symbol: &mut Numbering<'_>, out: &mut Vec<u8>) {
     if let Some(symbol) = symbol {
         let texts = labels.iter().flat_map(|&(name, value)| [name, value]);
         return put_nested(1, out, |out| texts.for_each(|text| put_varint(symbol(text), out)));

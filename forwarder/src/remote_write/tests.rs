@@ -204,7 +204,7 @@ proptest! {
     fn every_name_has_valid_labels_and_no_tag_decides_the_name(name in "\\PC{0,30}|[a.;=_1~é]{0,30}|z;[-_é]{2}name[-_.]{2}=a") {
         let labels = labels_of(&name, &[]);
         prop_assert!(labels.windows(2).all(|pair| pair[0].0 < pair[1].0), "{:?}", labels);
-        let is_valid = |label: &str| !label.is_empty() && crate::exporter_label::sample::is_classic(label.as_bytes(), b"_");
+        let is_valid = |label: &str| !label.is_empty() && topology::exporter_label::sample::is_classic(label.as_bytes(), b"_");
         prop_assert!(labels.iter().all(|(label, value)| is_valid(label) && !value.is_empty()), "{:?}", labels);
         let path = name.split(';').next().filter(|path| !path.is_empty()).unwrap_or("_");
         prop_assert!(labels.contains(&("__name__".to_owned(), path.to_owned())));
@@ -255,17 +255,17 @@ fn a_copied_series_gives_the_same_piece_as_one_that_was_read() {
             message[at] = rng.u8(..);
         }
         let mut cutter = Cutter::new(&Sender::default());
-        let is_plain = |key: &[u8], time_ms| {
+        let copy = |verbatim: Verbatim<'_>, left| {
             let (Ok(Item::Series(series)), mut written) = (Item::of_entry(&message), Vec::new()) else {
                 panic!()
             };
             series.write_key(&mut written);
-            assert_eq!(key, written);
-            let verbatim = verbatim::Verbatim::read(&mut protobuf::Fields(&message)).unwrap();
+            assert_eq!(verbatim.key, written);
             assert_eq!(verbatim.name_bytes, series.name().unwrap().len());
-            time_ms >= 0
+            cutter.add_verbatim(verbatim, left);
+            verbatim.time_ms >= 0
         };
-        if Message::new(&message, Version::One).unwrap().copy_into(&mut cutter, is_plain) == 1 {
+        if Message::new(&message, Version::One).unwrap().copy_while(copy) == 1 {
             cutter.close();
             assert_eq!(cutter.take(), cut(&message, Version::One).unwrap(), "{}", message.escape_ascii());
             copied += 1;
@@ -285,8 +285,8 @@ fn the_series_of_common_exporters_are_copied() {
         ("DCGM_FI_DEV_GPU_TEMP", "gpu", "0"),
     ] {
         let labels = [(NAME, name.as_bytes()), (label.as_bytes(), value.as_bytes())];
-        let (bytes, mut cutter) = (series(&labels, &sample(1.5, TIME_MS)), Cutter::new(&Sender::default()));
+        let bytes = series(&labels, &sample(1.5, TIME_MS));
         let mut message = Message::new(&bytes, Version::One).unwrap();
-        assert_eq!(message.copy_into(&mut cutter, |_, _| true), 1, "{name}");
+        assert_eq!(message.copy_while(|_, _| true), 1, "{name}");
     }
 }

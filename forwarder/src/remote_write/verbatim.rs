@@ -3,10 +3,12 @@
 //! Nearly all version 1.0 series qualify: they have sorted labels with classic names, and one float sample. Parsing and
 //! re-encoding them would produce the same bytes and take several times as long.
 
+use topology::exporter_label::sample::is_classic;
+use topology::exporter_label::{TagEdits, write_tag};
+
 use super::NAME;
-use super::protobuf::{Fields, varint};
-use crate::exporter_label::sample::is_classic;
-use crate::exporter_label::write_tag;
+use super::protobuf::{Fields, put_nested, varint};
+use super::series::write_labels;
 
 const IN_A_NAME: u8 = 1;
 const IN_A_VALUE: u8 = 2;
@@ -23,21 +25,24 @@ const PLACES: [u8; 256] = {
     }
     places
 };
-/// A series up to this size is within all limits.
+/// A series up to this size is within all limits, even with the tags that rules may add.
 const BYTES_MAX: usize = 4096;
 /// Graphite reserves the tag `name`. A `name` label maps to this tag, unless another label already uses it.
 const TAG_FOR_NAME: &str = "exported_name";
 
 /// A valid series with one float.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Verbatim<'a> {
+pub struct Verbatim<'a> {
     /// Its field in the message.
     pub(super) field: &'a [u8],
     /// See [`super::Series::write_key`].
-    pub(super) key: &'a [u8],
+    pub key: &'a [u8],
+    /// The rest of the field, after the key.
+    sample: &'a [u8],
     /// The length of its [name](super::Series::name).
     pub(super) name_bytes: usize,
-    pub(super) time_ms: i64,
+    /// In ms since the Unix epoch.
+    pub time_ms: i64,
 }
 
 impl<'a> Verbatim<'a> {
@@ -59,15 +64,55 @@ impl<'a> Verbatim<'a> {
             before = (is_plain && before.iter().lt(label)).then_some(label)?;
             name_bytes += tag_bytes(label, value)?;
         }
-        let key = &all[..all.len() - rest.len()];
+        let (key, sample) = all.split_at(all.len() - rest.len());
         let time_ms = time_of(take_short(2, &mut rest)?)?;
         ((rest.is_empty() || is_metadata_and_start(rest)) && field.len() <= BYTES_MAX).then_some(Self {
             field,
             key,
+            sample,
             name_bytes,
             time_ms,
         })
     }
+
+    /// Like [`super::Series::retag`]. The result is written to `buffer`.
+    #[inline]
+    pub fn retagged(self, edits: &TagEdits, buffer: &'a mut Vec<u8>) -> Self {
+        if edits.is_empty() {
+            return self;
+        }
+        let (mut name_bytes, mut key_bytes) = (self.name_bytes, 0);
+        buffer.clear();
+        put_nested(1, buffer, |out| {
+            let (start, mut rest) = (out.len(), self.key);
+            for (label, value) in edits.labels().iter().map(|it| (it.0.as_bytes(), it.1.as_bytes())) {
+                let earlier = rest;
+                while take_label_if(&mut rest, |own| own < label).is_some() {}
+                out.extend_from_slice(&earlier[..earlier.len() - rest.len()]);
+                name_bytes -= take_label_if(&mut rest, |own| own == label)
+                    .and_then(|old| tag_bytes(label, old))
+                    .unwrap_or(0);
+                if !value.is_empty() {
+                    write_labels(&[(label, value)], &mut None, out);
+                    name_bytes += label.len() + value.len() + ";=".len();
+                }
+            }
+            out.extend_from_slice(rest);
+            key_bytes = out.len() - start;
+            out.extend_from_slice(self.sample);
+        });
+        let key = &buffer[buffer.len() - self.sample.len() - key_bytes..][..key_bytes];
+        Self { field: buffer, key, name_bytes, ..self }
+    }
+}
+
+/// Consumes the next label if `is_wanted` accepts its name, and returns its value.
+#[inline]
+fn take_label_if<'a>(rest: &mut &'a [u8], is_wanted: impl Fn(&[u8]) -> bool) -> Option<&'a [u8]> {
+    let mut after = *rest;
+    let (_, value) = take_label(&mut after).filter(|(label, _)| is_wanted(label))?;
+    *rest = after;
+    Some(value)
 }
 
 /// The number of bytes that a label adds to the tagged series name. `None` if its value is not UTF-8.

@@ -105,7 +105,7 @@ impl Writer {
     }
 }
 
-fn compress(message: &[u8]) -> Bytes {
+pub(crate) fn compress(message: &[u8]) -> Bytes {
     // Only a message of more than 4 GiB fails.
     snap::raw::Encoder::new().compress_vec(message).unwrap_or_default().into()
 }

@@ -108,13 +108,16 @@ fn content(database: &Database) -> BTreeSet<String> {
 #[test]
 #[cfg_attr(without = "upstream", ignore)]
 fn prometheus_makes_the_same_series_of_the_same_requests() {
+    let promote = "promote_resource_attributes: [http.route, service.name, 1st, name, le, job, zoné]";
     for (names, config) in
-        [("prometheus", "global: {}"), ("unchanged", "otlp: { translation_strategy: NoTranslation }")]
+        [("prometheus", ""), ("prometheus", promote), ("unchanged", "translation_strategy: NoTranslation")]
     {
-        let [oracle, database] = [config, "global: {}"].map(Database::start_upstream);
+        let [oracle, database] =
+            [&format!("otlp: {{ {config} }}"), "global: {}"].map(Database::start_upstream);
+        let promoted = if config == promote { format!("otlp_{promote}") } else { String::new() };
         let site = Site::start(
             "otlp",
-            &[&format!("otlp_names: {names}")],
+            &[&format!("otlp_names: {names}"), "otlp_deltas: pass", &promoted],
             &[&format!("forward: {}", link_to(&database))],
         );
         let hub = site.start_hub();
@@ -337,4 +340,55 @@ fn a_late_point_leaves_no_target_info_aside() {
     }
     assert_eq!(database.samples().len(), 3);
     assert_eq!(hub.metrics().sum("packetboat_rejected_metrics_total"), Some(0.0));
+}
+
+/// A request from 30 resources that differ only in `attribute`. Each has one point for each name and time in `points`.
+fn of_targets(attribute: &str, points: &[(&str, i64)]) -> String {
+    let metrics = Vec::from_iter(points.iter().map(|(name, time_ms)| {
+        json!({ "name": name, "gauge": { "dataPoints": [{ "asInt": 1, "timeUnixNano": time_ms * 1_000_000 }] } })
+    }));
+    let resource = |number: u32| {
+        let attributes = [("service.name", 0), ("os", 0), (attribute, number)];
+        let attributes = attributes
+            .map(|(key, value)| json!({ "key": key, "value": { "stringValue": value.to_string() } }));
+        json!({ "resource": { "attributes": attributes }, "scopeMetrics": [{ "metrics": metrics }] })
+    };
+    json!({ "resourceMetrics": Vec::from_iter((0..30).map(resource)) }).to_string()
+}
+
+#[test]
+#[cfg_attr(without = "upstream", ignore)]
+fn points_that_lag_behind_others_cause_no_rejected_request() {
+    let database = Database::start_upstream("global: {}");
+    let site = Site::start("otlp", &[], &[&format!("forward: {}", link_to(&database))]);
+    let (hub, first_ms) = (site.start_hub(), forwarder::Clock::system().now_ms() - 60_000);
+    let rejected = Vec::from_iter((first_ms..).step_by(5000).take(6).map(|time_ms| {
+        site.post(
+            "/v1/metrics",
+            &[],
+            of_targets("service.instance.id", &[("up", time_ms), ("late", time_ms - 15_000)]),
+        );
+        drained(&site.edge, "hub");
+        drained(&hub, "db");
+        let page = ureq::get(format!("http://{}/metrics", database.address()))
+            .call()
+            .unwrap()
+            .body_mut()
+            .read_to_string()
+            .unwrap();
+        String::from_iter(page.lines().filter(|it| it.contains("code=\"400\"")))
+    }));
+    assert_eq!(rejected[0], rejected[5], "only the probes at the start are rejected");
+    assert_eq!(database.samples().values().map(|it| it.len()).sum::<usize>(), 30 * (6 + 6 + 7));
+}
+
+#[test]
+fn a_collision_names_the_attribute_to_promote() {
+    let site = Site::start("otlp", &["otlp_promote_resource_attributes: host.name"], &["serve: true"]);
+    let post =
+        |attribute| site.post("/v1/metrics", &[], of_targets(attribute, &[("up", 1_700_000_000_000)])).2;
+    assert_eq!(post("host.name"), json!({}));
+    assert!(post("container.name").to_string().contains("add container.name"));
+    let status = site.edge.status()["problems"].to_string();
+    assert!(status.contains("add container.name to `otlp_promote_resource_attributes`"), "{status}");
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use topology::Mesh;
-use topology::model::{Agent, Database, Link, Pattern, QueueLink, Routes, Ruling, try_rules, untagged};
+use topology::model::{Agent, Database, Link, Pattern, QueueLink, Routes, Ruling, try_rules};
 
 use super::Converted;
 use super::condition::Names;
@@ -122,11 +122,7 @@ fn routed(agent: &Agent, names: &[&str]) -> Vec<Places> {
     })));
     let places = |name: &&str| {
         let Ruling::Passed(name) = try_rules(&agent.rules, name.as_bytes()).0 else { return Places::new() };
-        routes
-            .links_for(&name, untagged)
-            .iter()
-            .map(|(link, name)| end_of(&agent.forward[*link], name))
-            .collect()
+        routes.links_for(&name).iter().map(|(link, name)| end_of(&agent.forward[*link], name)).collect()
     };
     names.iter().map(places).collect()
 }

@@ -23,11 +23,15 @@ pub(super) struct Expression {
 impl Expression {
     /// Compiles `text`, or returns an error message.
     pub(super) fn parse(text: &str, sees_tags: bool) -> Result<Self, String> {
-        let tree = regex_syntax::parse(text).map_err(|error| match error {
-            regex_syntax::Error::Parse(error) => error.kind().to_string(),
-            regex_syntax::Error::Translate(error) => error.kind().to_string(),
-            other => other.to_string(),
-        })?;
+        // A label value can contain a line break.
+        let tree =
+            regex_syntax::ParserBuilder::new().dot_matches_new_line(true).build().parse(text).map_err(
+                |error| match error {
+                    regex_syntax::Error::Parse(error) => error.kind().to_string(),
+                    regex_syntax::Error::Translate(error) => error.kind().to_string(),
+                    other => other.to_string(),
+                },
+            )?;
         let limits = Regex::config()
             .dfa(false)
             .onepass(false)

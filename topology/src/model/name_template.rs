@@ -9,18 +9,6 @@ pub const LABELS: &str = "labels";
 /// Like [`LABELS`], but in the order of the exporter's response.
 pub const LABELS_AS_WRITTEN: &str = "labels_as_written";
 
-/// The naming scheme for OpenTelemetry metrics.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum OtlpNames {
-    /// The default translation of Prometheus 3.
-    #[default]
-    Prometheus,
-    /// Names and attribute keys are preserved.
-    Unchanged,
-    /// Dotted paths without labels.
-    Path(NameTemplate),
-}
-
 /// A metric name template, created by `check`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameTemplate(pub(crate) Vec<NamePart>);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use smallvec::{SmallVec, smallvec};
 
 use super::expression::Expression;
+use crate::exporter_label::{EncodedName, View};
 
 /// The byte ranges captured by a pattern's wildcards or groups.
 pub(super) type Caught = SmallVec<[Range<usize>; 4]>;
@@ -84,9 +85,24 @@ impl Pattern {
         self.text == "**"
     }
 
-    /// Whether a metric name matches. Runs in linear time in the length of the name.
+    /// Whether a stored name matches, either as it was sent or as Graphite receives it. Runs in linear time.
     pub fn matches(&self, name: impl AsRef<[u8]>) -> bool {
-        let seen = self.seen(name.as_ref());
+        let name = name.as_ref();
+        // A path without escapes is the same in every view.
+        let may_differ = memchr::memchr2(b'|', b'%', self.seen(name)).is_some();
+        match may_differ.then(|| EncodedName::parse(name)).flatten() {
+            Some(name) => self.matching_view(&name).is_some(),
+            None => self.matches_text(name),
+        }
+    }
+
+    /// The first view of `name` that matches.
+    pub(super) fn matching_view(&self, name: &EncodedName<'_>) -> Option<View> {
+        View::ALL.into_iter().find(|&view| self.matches_text(name.shown(view).as_bytes()))
+    }
+
+    fn matches_text(&self, name: &[u8]) -> bool {
+        let seen = self.seen(name);
         self.expression
             .as_ref()
             .map_or_else(|| self.catch(seen).is_some(), |expression| expression.is_in(seen))

@@ -8,6 +8,7 @@ use regex_automata::{Anchored, MatchKind};
 
 use super::Pattern;
 use super::pattern::without_tags;
+use crate::exporter_label::{EncodedName, View};
 
 /// Each DFA state lists all patterns that can still match, so memory grows quadratically with the group size.
 const GROUP_PATTERNS_MAX: usize = 64;
@@ -33,8 +34,14 @@ impl PatternList {
     /// The index of the first pattern at or after `from` that matches `name`.
     pub fn first(&mut self, from: usize, name: &[u8]) -> Option<usize> {
         let path = without_tags(name);
-        let mut groups = self.groups.iter_mut().filter(|group| group.numbers.last() >= Some(&from));
-        let first = groups.find_map(|group| group.first(from, path));
+        let sent =
+            path.contains(&b'%').then(|| EncodedName::parse(name)).flatten().map(|it| it.shown(View::Sent));
+        let first_glob = |path| {
+            let mut groups = self.groups.iter_mut().filter(|group| group.numbers.last() >= Some(&from));
+            groups.find_map(|group| group.first(from, path))
+        };
+        let first =
+            sent.iter().map(|it| without_tags(it.as_bytes())).chain([path]).filter_map(first_glob).min();
         let earlier = from..first.unwrap_or(usize::MAX);
         let expression =
             self.expressions.iter().find(|(number, it)| earlier.contains(number) && it.matches(name));

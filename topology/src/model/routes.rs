@@ -12,7 +12,8 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::{LinkFilter, Ring, RingPlace, Ruling, try_rules};
+use super::{LinkFilter, Ring, RingPlace, Ruling, tag_edits, try_rules};
+use crate::exporter_label::{TagEdits, for_graphite};
 
 /// Each copy link doubles the number of sets. This limit covers every combination of seven copy links and one other
 /// link. Additional copy links get separate batches.
@@ -45,14 +46,6 @@ struct Branch {
     ring: Option<Arc<Ring>>,
     /// The index of its link set. For a ring, the first of the shards' consecutive sets.
     set: usize,
-}
-
-/// Returns the name under which Graphite stores a metric. A ring hashes that name, as a Graphite relay would.
-pub type StoredName = fn(&[u8]) -> Cow<'_, [u8]>;
-
-/// The [`StoredName`] of a metric without tags.
-pub fn untagged(name: &[u8]) -> Cow<'_, [u8]> {
-    name.into()
 }
 
 impl Routes {
@@ -111,23 +104,42 @@ impl Routes {
         self.link_sets.len() > 1 || self.branches.iter().any(|branch| branch.takes.reads_names())
     }
 
+    /// The link sets that receive every metric, each with the changes to its tags. `None` if that depends on the name.
+    pub fn unconditional(&self) -> Option<Vec<(usize, TagEdits)>> {
+        if self.branches.iter().any(|it| it.ring.is_some() || !it.takes.patterns.is_empty()) {
+            return None;
+        }
+        let mut sets = Vec::new();
+        for Branch { takes, set, .. } in &self.branches {
+            let ([], edits) = tag_edits(&takes.rules) else { return None };
+            self.add_set(&mut sets, *set, edits);
+        }
+        Some(sets)
+    }
+
+    /// Adds `set` to `sets`. It shares the batches of an earlier set that gets the same `outcome`, if possible.
+    fn add_set<T: PartialEq>(&self, sets: &mut Vec<(usize, T)>, set: usize, outcome: T) {
+        let mut same = sets.iter_mut().filter(|(_, other)| *other == outcome);
+        match same.find_map(|(earlier, _)| Some((*self.unions.get(&(*earlier, set))?, earlier))) {
+            Some((union, earlier)) => *earlier = union,
+            None => sets.push((set, outcome)),
+        }
+    }
+
     /// The link set indices for the metric `name`, each with the name after link rules. Empty only if rules drop the
     /// metric.
-    pub fn sets_for<'n>(&self, name: &'n [u8], stored_name: StoredName) -> Vec<(usize, Cow<'n, [u8]>)> {
+    pub fn sets_for<'n>(&self, name: &'n [u8]) -> Vec<(usize, Cow<'n, [u8]>)> {
         let mut sets: Vec<(usize, Cow<'_, [u8]>)> = Vec::new();
         for Branch { takes, ring, set } in self.branches_for(name) {
             let Ruling::Passed(name) = try_rules(&takes.rules, name).0 else { continue };
             if let Some(ring) = ring {
-                let shards = ring.shards_of(&stored_name(&name));
+                // A ring hashes the name that Graphite stores, as a Graphite relay would.
+                let shards = ring.shards_of(&for_graphite(&name));
                 let shards = (0..ring.shards().len()).filter(|shard| shards >> shard & 1 == 1);
                 sets.extend(shards.map(|shard| (set + shard, name.clone())));
                 continue;
             }
-            let mut namesakes = sets.iter_mut().filter(|(_, other)| *other == name);
-            match namesakes.find_map(|(earlier, _)| Some((*self.unions.get(&(*earlier, *set))?, earlier))) {
-                Some((union, earlier)) => *earlier = union,
-                None => sets.push((*set, name)),
-            }
+            self.add_set(&mut sets, *set, name);
         }
         sets
     }
@@ -143,9 +155,9 @@ impl Routes {
     }
 
     /// The sorted links that receive the metric `name`, each with the name after link rules.
-    pub fn links_for<'n>(&self, name: &'n [u8], stored_name: StoredName) -> Vec<(usize, Cow<'n, [u8]>)> {
+    pub fn links_for<'n>(&self, name: &'n [u8]) -> Vec<(usize, Cow<'n, [u8]>)> {
         let mut links = Vec::new();
-        for (set, name) in self.sets_for(name, stored_name) {
+        for (set, name) in self.sets_for(name) {
             links.extend(self.link_sets[set].iter().map(|&link| (link, name.clone())));
         }
         links.sort_unstable();
@@ -170,7 +182,7 @@ mod tests {
         let links =
             links.map(|(link, it)| QueueLink { link, takes: it.takes.clone(), ring: it.ring.clone() });
         let routes = Routes::new(&Vec::from_iter(links));
-        let sets = routes.sets_for(name.as_bytes(), untagged).into_iter();
+        let sets = routes.sets_for(name.as_bytes()).into_iter();
         sets.map(|(set, name)| format!("{:?} {}", routes.link_sets[set], name.escape_ascii())).collect()
     }
 

@@ -1,4 +1,4 @@
-//! Rules that drop, keep and rename metrics by name.
+//! Rules that drop, keep, rename and tag metrics by name.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::pattern::without_tags;
 use super::{NewName, Pattern};
+use crate::exporter_label::{EncodedName, TagEdits, View};
 
 /// One rule of an agent, a consumer or a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +32,8 @@ pub enum Action {
     Clean(String),
     /// Sort the tags like carbon.
     SortTags,
+    /// Set or remove tags.
+    Tag(TagEdits),
 }
 
 /// The result of all rules for one name.
@@ -78,9 +81,12 @@ pub fn apply_rules<'n>(
                     applied,
                 );
             }
-            Action::Rename(to) => to.of(&name, &rule.pattern),
+            Action::Rename(to) => {
+                edited(&name, |it| rule.pattern.matching_view(it), |it| to.of(it, &rule.pattern))
+            }
             Action::Clean(allowed) => cleaned(&name, allowed),
-            Action::SortTags => with_sorted_tags(&name),
+            Action::SortTags => edited(&name, |_| Some(View::Graphite), with_sorted_tags),
+            Action::Tag(edits) => edits.of(&name),
         };
         if new != *name {
             applied.push(number);
@@ -95,6 +101,31 @@ pub fn try_rules<'n>(rules: &[Rule], name: &'n [u8]) -> (Ruling<'n>, Vec<usize>)
     apply_rules(rules, name, |from, name| {
         (from..rules.len()).find(|&number| rules[number].pattern.matches(name))
     })
+}
+
+/// Splits off the final `tag` and `untag` rules that apply to every metric, which need no pattern matching. Returns the
+/// other rules, and the combined effect of the final ones.
+pub fn tag_edits(rules: &[Rule]) -> (&[Rule], TagEdits) {
+    let can_skip = rules.iter().any(|rule| rule.action == Action::Keep);
+    let last = Vec::from_iter(rules.iter().rev().map_while(|rule| match &rule.action {
+        Action::Tag(edits) if rule.pattern.matches_all() && rule.unless.is_empty() && !can_skip => {
+            Some(edits.labels())
+        }
+        _ => None,
+    }));
+    (&rules[..rules.len() - last.len()], TagEdits::new(last.into_iter().rev().flatten().cloned()))
+}
+
+/// Applies `edit` to a stored name. If that has internal tags, `edit` gets the chosen `view` of it.
+fn edited(
+    name: &[u8],
+    view: impl FnOnce(&EncodedName<'_>) -> Option<View>,
+    edit: impl FnOnce(&[u8]) -> Vec<u8>,
+) -> Vec<u8> {
+    match EncodedName::parse(name) {
+        Some(encoded) => view(&encoded).map_or_else(|| name.into(), |view| encoded.edited(view, edit)),
+        None => edit(name),
+    }
 }
 
 /// Removes empty segments and replaces disallowed bytes with `_`. Like carbon-c-relay, preserves tags and a dot
@@ -112,13 +143,10 @@ fn cleaned(name: &[u8], allowed: &str) -> Vec<u8> {
     clean
 }
 
-/// The sort is stable, because the last of duplicate tags wins. Packetboat's internal tags keep their position at the
-/// start or end.
+/// The sort is stable, because the last of duplicate tags wins.
 fn with_sorted_tags(name: &[u8]) -> Vec<u8> {
     let mut parts: Vec<&[u8]> = name.split(|&byte| byte == b';').collect();
-    for tags in parts[1..].split_mut(|tag| tag.starts_with(b"packetboat%")) {
-        tags.sort_by_key(|&tag| tag.split_inclusive(|&byte| byte == b'=').next());
-    }
+    parts[1..].sort_by_key(|&tag| tag.split_inclusive(|&byte| byte == b'=').next());
     parts.join(&b';')
 }
 
@@ -133,6 +161,14 @@ impl fmt::Display for Rule {
             Action::Clean(allowed) if allowed.is_empty() => write!(f, "clean {pattern}"),
             Action::Clean(allowed) => write!(f, "clean {pattern} and allow {allowed}"),
             Action::SortTags => write!(f, "sort_tags {pattern}"),
+            Action::Tag(edits) if edits.tags().is_empty() => {
+                write!(
+                    f,
+                    "untag {pattern} names {}",
+                    Vec::from_iter(edits.labels().iter().map(|it| &*it.0)).join(",")
+                )
+            }
+            Action::Tag(edits) => write!(f, "tag {pattern} with {}", edits.tags().join(";")),
         }?;
         self.unless.iter().try_for_each(|pattern| write!(f, " unless {pattern}"))
     }
@@ -142,6 +178,7 @@ impl fmt::Display for Rule {
 mod tests {
     use super::*;
     use crate::Topology;
+    use crate::exporter_label::sample::write_series;
 
     fn ruled(rules: &str, name: &str) -> (String, Vec<usize>) {
         let mesh = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ rules: [{rules}] }} }}"));
@@ -191,12 +228,46 @@ mod tests {
             ("clean: '**', allow: /%", "a/(%).;b=c..(", "a/_%_.;b=c..("),
             (
                 "sort_tags: '**'",
-                "m;packetboat%v=1;z=1;a=1;packetboat%b=1",
-                "m;packetboat%v=1;a=1;z=1;packetboat%b=1",
+                "m;packetboat%verbatim=|1;z=1;a=1;packetboat%bits=|7ff0000000000002",
+                "m;packetboat%verbatim=|1;a=1;z=1;packetboat%bits=|7ff0000000000002",
             ),
+            ("tag: '**', with: { dc: eu, n: 1 }", "m;a=1;dc=us;dc=ap;z=1", "m;a=1;dc=eu;n=1;z=1"),
+            ("tag: '**', with: { dc: eu }, unless: 'regex+tags ;dc='", "m;dc=us", "m;dc=us"),
+            ("untag: '**', names: [a, b]", "m;a=1;ab=2;b=3", "m;ab=2"),
             ("sort_tags: '**'", "m;b=2;a=9;b=1;a1=0", "m;a1=0;a=9;b=2;b=1"),
         ] {
             assert_eq!(ruled(&format!("{{ {rule} }}"), name).0, new, "{rule}");
+        }
+    }
+
+    #[test]
+    fn rules_see_the_labels_that_were_sent() {
+        // A stale marker has one more internal tag.
+        let stored = |series: &str| {
+            let (mut parts, mut name) = (series.split(','), String::new());
+            let metric = parts.next().unwrap();
+            write_series(metric, &Vec::from_iter(parts.filter_map(|it| it.split_once('='))), &mut name);
+            name + ";packetboat%bits=|7ff0000000000002"
+        };
+        for (rule, sent, expected) in [
+            ("rename: '**', to: '$0;dc=eu'", "a/b,http.method=GET", Some("a/b,dc=eu,http.method=GET")),
+            ("rename: 'regex+tags $', to: ';z=1'", "up,a=b", Some("up,a=b,z=1")),
+            ("rename: 'regex+tags ;command=[^;]*', to: ''", "up,command=a; b,job=x y", Some("up,job=x y")),
+            ("rename: 'regex+tags ;name=', to: ';unit='", "up,name=a; b", Some("up,unit=a; b")),
+            ("rename: 'regex+tags ;a=', to: ';name='", "up,a=%3B b", Some("up,name=%3B b")),
+            ("rename: 'regex+tags ;a=([^;]*)', to: _$1", "up,a=b c", Some("up_b_c")),
+            ("rename: 'regex+tags ;.*', to: ''", "up,a=b\nc,d=e", Some("up")),
+            ("rename: 'regex+tags ;a=', to: ';b='", "up,a=%3B,c=;", Some("up,b=%3B,c=;")),
+            ("rename: 'a/*', to: 'c/$1'", "a/b", Some("c/b")),
+            ("drop: 'regex+tags ;name=sshd$'", "up,name=sshd", None),
+            ("drop: 'regex+tags packetboat|[|]'", "a.b,name=x", Some("a.b,name=x")),
+            ("untag: '**', names: [name, 'a b']", "a.b,a b=1,c=2,name=x", Some("a.b,c=2")),
+            // Rules that were written for the name in Graphite keep working.
+            ("drop: 'regex+tags ;exported_name=my_disk'", "up,name=my disk", None),
+            ("rename: 'a%2F*', to: '$0.x'", "a/b,c=d e", Some("a/b.x,c=d e")),
+        ] {
+            let found = ruled(&format!("{{ {rule} }}"), &stored(sent)).0;
+            assert_eq!(found, expected.map_or("(dropped)".to_owned(), stored), "{rule}");
         }
     }
 

@@ -51,7 +51,7 @@ agents:
     forward: { name: p, to: 'prometheus+https://p', proxy: &proxy { url: 'http://proxy:3128', login: l, passcode_file: /p } }
     collect: { from: mq, proxy: *proxy }
   e: { host: e, serve: true, collect: { from: mq }, forward: { name: g, to: 'graphite://g' } }
-  r: { host: r, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }, { rename: regex e, to: f }, { clean: g }, { sort_tags: h }], forward: { graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 } } }
+  r: { host: r, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }, { rename: regex e, to: f }, { clean: g }, { sort_tags: h }, { tag: i, with: { j: k } }, { untag: l, names: m }], forward: { graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 } } }
   s: { host: s, forward: [{ name: g, to: 'graphite://g', match: regex ^a+ }, { name: h, to: ['graphite://h', 'graphite://i'] }] }
 consumers:
   q: { from: mq, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }], graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 }, spool: { max_size: 8GiB } }
@@ -86,6 +86,9 @@ agents.r.rules.1.unless | x | Drop r: has the new rule `drop b unless x`
 agents.r.rules.3.times | all | Note r: has the new rule `rename regex e to f everywhere`
 agents.r.rules.4.{clean,allow} | / | Note r: has the new rule `clean
 agents.r.rules.5.sort_tags | x | Note r: has the new rule `sort_tags x`
+agents.r.rules.6.tag | x | Note r: has the new rule `tag x with j=k`
+agents.r.rules.6.with.j | x | Note r: has the new rule `tag i with j=x`
+agents.r.rules.7.{untag,names} | x | Note r: has the new rule `untag
 agents.r.forward.rules | [{ drop: x }] | Drop r: `graphite` has the new rule `drop x`
 agents.r.forward.graphite.hash_as | [{ rename: x, to: y }] | Note r: changes its ring
 consumers.q.graphite.hash_as | [{ rename: x, to: y }] | Note q: changes its ring
@@ -129,7 +132,9 @@ agents.b.open | true | nothing
 agents.e.serve | false | Refuse e: rejects subscribers
 agents.a.listen.{stomp,stomp+tls,graphite,graphite+tls,post,post+tls,http,https} | 0.0.0.0:9 | Refuse a: clients of
 agents.a.listen.{remote_write,remote_write+tls,pickle,otlp,otlp+tls} | 0.0.0.0:9 | Refuse a: clients of
-agents.a.otlp_names | unchanged | Reload a
+agents.a.otlp_names | unchanged | Note a: writes its OTLP metrics to different series
+agents.a.otlp_promote_resource_attributes | [host.name] | Note a: writes its OTLP metrics to different series
+agents.a.otlp_deltas | pass | Reload a
 agents.a.listen.unix | ~ | Refuse a: clients of `unix` at /s must use a different address
 agents.b.listen | { unix: /s } | Restart b
 agents.a.tls.{ca,cert,key} | /x | Reload a

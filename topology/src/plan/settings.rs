@@ -12,6 +12,9 @@ use crate::model::{
 const IN_CLEAR: &str = "no longer encrypts its connection";
 
 pub(super) fn agent(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
+    if (&before.otlp.names, &before.otlp.promoted) != (&now.otlp.names, &now.otlp.promoted) {
+        effects.add(Note, "writes its OTLP metrics to different series");
+    }
     let links: HashMap<_, _> = before.forward.iter().map(|link| (&link.name, link)).collect();
     for (old, new) in now.forward.iter().filter_map(|new| Some((links.get(&new.name)?, new))) {
         let mut notes = pacing(old.pacing, new.pacing);

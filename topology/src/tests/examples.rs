@@ -176,7 +176,7 @@ fn the_smallest_example_uses_the_defaults() {
         limits: Limits::default(),
         collect: Vec::new(),
         poll: Vec::new(),
-        otlp_names: Default::default(),
+        otlp: Default::default(),
         serve: false,
         rules: Vec::new(),
         is_consumer: false,

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use forwarder::exporter_label;
 use rusqlite::Connection;
 use topology::model::{LinkFilter, QueueLink, RingPlace, Routes, Rule};
 
@@ -101,7 +100,7 @@ fn route(links: &[Candidate<'_>], body: Option<&[u8]>) -> BTreeSet<LinkId> {
     let names = lines
         .split_inclusive(|&byte| byte == b'\n')
         .filter_map(|line| line.split(|&byte| byte == b' ').next());
-    let of_names = names.map(|name| routes.links_for(name, exporter_label::for_graphite));
+    let of_names = names.map(|name| routes.links_for(name));
     let of_names: Vec<Vec<usize>> =
         of_names.map(|links| links.iter().map(|(link, _)| *link).collect()).collect();
     let any: BTreeSet<usize> = of_names.iter().flatten().copied().collect();

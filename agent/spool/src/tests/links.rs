@@ -60,7 +60,7 @@ fn a_salvage_gives_each_shard_its_own_metrics() {
         let routes = routes(&spool.config.links, 0);
         let mut batches = vec![String::new(); spool.config.link_sets.len()];
         for name in (0..100).map(|number| format!("web.m{number}")) {
-            for (link_set, _) in routes.sets_for(name.as_bytes(), |name| name.into()) {
+            for (link_set, _) in routes.sets_for(name.as_bytes()) {
                 batches[link_set] += &format!("{name} 1 1\n");
             }
         }

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forwarder::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
-use forwarder::{Lane, Period, Wall, exporter_label, remote_write};
+use forwarder::{Lane, Period, Wall, remote_write};
+use topology::exporter_label;
 use topology::model::{Ring, RingPlace, Shards};
 
 use super::{Counted, ReplayNumbers, SpoolTransaction};

@@ -8,7 +8,6 @@ use ::topology::text::without_mark;
 use anyhow::{Context, anyhow};
 use clap::Args;
 use forwarder::Clock;
-use forwarder::exporter_label::for_graphite;
 use line::Checked;
 
 use crate::cli::one_line::OneLine;
@@ -43,7 +42,7 @@ pub(super) fn run(arguments: &RouteArguments) -> Result<(), Failure> {
         None => mesh.agents.iter().collect(),
     };
     let queue = queue(&mesh, arguments.queue.as_deref())?;
-    let (hops, mut out) = (Hops::of(&mesh, for_graphite), io::stdout().lock());
+    let (hops, mut out) = (Hops::of(&mesh), io::stdout().lock());
     let route =
         |name: &str| hops.route(agents.iter().map(|agent| Stop::Queue { node: &agent.name, queue }), name);
     if arguments.name == "-" {
@@ -190,7 +189,7 @@ mod tests {
     fn a_ring_hashes_the_name_that_graphite_stores() {
         let mesh = Topology::parse("mesh: m\nagents: { a: { forward: { graphite: { ring: [x, y, z] } } } }")
             .unwrap();
-        let hops = Hops::of(&mesh, for_graphite);
+        let hops = Hops::of(&mesh);
         let ends = |name: String| hops.route([Stop::Queue { node: "a", queue: &mesh.queue }], &name).ends;
         for number in 0..20 {
             let labelled = format!("free{number};disk=|disk=my%20disk;disk=my_disk");
@@ -214,7 +213,7 @@ agents:
       - { to: eu, name: copy, queue: /queue/b }
       - { to: eu, name: all, match: '**', queue: /queue/b }";
         let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
-        let (agent, hops) = (&mesh.agents[0], Hops::of(&mesh, for_graphite));
+        let (agent, hops) = (&mesh.agents[0], Hops::of(&mesh));
         let backlogs = Backlogs::of(&mesh.view("a"), agent);
         for (number, queue) in mesh.queues.iter().enumerate() {
             for name in ["a.x", "a.x.y", "b", "b.x", "c", "a.x;tag=b"] {

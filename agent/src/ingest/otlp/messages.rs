@@ -180,6 +180,8 @@ pub(super) struct NativeHistogram {
     pub(super) positive_span: Option<Span>,
     #[prost(sint64, repeated, tag = "12")]
     pub(super) positive_deltas: Vec<i64>,
+    #[prost(uint32, tag = "14")]
+    pub(super) reset_hint: u32,
     #[prost(uint64, tag = "15")]
     pub(super) time_ms: u64,
 }

@@ -5,15 +5,17 @@ use std::cmp::Ordering;
 use std::hash::BuildHasher as _;
 use std::mem::take;
 use std::ops::Range;
+use std::rc::Rc;
 
 use forwarder::Wall;
 use forwarder::remote_write::TARGET_INFO;
 use forwarder::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_number};
 use line::{Reason, TIMESTAMP_MIN};
 use prost::Message;
-use topology::model::OtlpNames;
+use topology::model::{Otlp, OtlpNames};
 
 use super::attributes::{AttributeReader, Attributes, put_joined};
+use super::collisions::SampledSeries;
 use super::messages::{Exemplar, ExponentialPoint, HistogramPoint, NumberPoint, Quantile, SummaryPoint};
 use super::names::{self, Resource};
 use super::values::{NS_PER_MS, STALE, native, put_label};
@@ -39,7 +41,7 @@ pub(super) enum Kind {
 
 /// Writes series, and holds the state of the current resource, metric and point.
 pub(super) struct SeriesWriter<'a> {
-    names: &'a OtlpNames,
+    pub(super) settings: &'a Otlp,
     /// The default for `host.name`.
     host: &'a str,
     /// The latest timestamp for [`TARGET_INFO`]. A later sample would make Prometheus reject current samples.
@@ -47,14 +49,19 @@ pub(super) struct SeriesWriter<'a> {
     /// Hashes of the paths and timestamps seen so far.
     paths: foldhash::HashSet<u64>,
     reader: AttributeReader,
-    resource: Resource,
+    pub(super) resource: Resource,
     /// The `instance` and `job` labels, if the resource defines them.
     identity: Attributes,
+    /// The resource attributes that every point gets, unless it has its own value.
+    promoted: Attributes,
+    /// The series that are checked for collisions with other resources.
+    pub(super) sampled: SampledSeries,
     /// The earliest and latest timestamp of the resource's points.
     times_ms: Option<(u64, u64)>,
     /// The metric name. `metadata` holds the metric's encoded metadata field.
     name: String,
     metadata: Vec<u8>,
+    is_delta: bool,
     /// The path of the point, if there is a template.
     path: Option<String>,
     /// The point's encoded labels, sorted by name, if there is no template.
@@ -70,11 +77,14 @@ pub(super) struct SeriesWriter<'a> {
 }
 
 impl<'a> SeriesWriter<'a> {
-    pub(super) fn new(names: &'a OtlpNames, host: &'a str, now: Wall) -> Self {
+    pub(super) fn new(settings: &'a Otlp, host: &'a str, now: Wall) -> Self {
         let (resource, identity, times_ms, name, metadata, path, labels, bounds, out) = Default::default();
         Self {
-            names,
-            reader: AttributeReader::new(*names == OtlpNames::Prometheus),
+            settings,
+            promoted: Attributes::new(),
+            is_delta: false,
+            sampled: SampledSeries::default(),
+            reader: AttributeReader::new(settings.names == OtlpNames::Prometheus),
             host,
             latest_ms: now.0.saturating_add(60_000),
             paths: Default::default(),
@@ -106,11 +116,15 @@ impl<'a> SeriesWriter<'a> {
             Some(self.reader.attribute(label.to_owned(), value.filter(|it| !it.is_empty())?))
         };
         self.identity = [("instance", instance), ("job", job)].into_iter().filter_map(known).collect();
+        let promoted = resource.iter().filter(|(key, _)| self.settings.promoted.contains(key));
+        self.promoted =
+            promoted.map(|(key, value)| self.reader.attribute(key.clone(), value.clone())).collect();
+        self.sampled = SampledSeries::default();
         self.resource = resource;
         self.times_ms = None;
     }
 
-    pub(super) fn begin_metric(&mut self, kind: Kind, [name, help, unit]: [&str; 3]) {
+    pub(super) fn begin_metric(&mut self, kind: Kind, is_delta: bool, [name, help, unit]: [&str; 3]) {
         let (type_number, last_word) = match kind {
             Kind::Counter => (1, Some("total")),
             Kind::Gauge => (2, (unit == "1").then_some("ratio")),
@@ -118,15 +132,17 @@ impl<'a> SeriesWriter<'a> {
             Kind::Histogram | Kind::Exponential => (3, None),
             Kind::Summary => (5, None),
         };
-        self.name = if *self.names == OtlpNames::Prometheus {
+        self.name = if self.settings.names == OtlpNames::Prometheus {
             names::metric(name, unit, last_word)
         } else {
             name.to_owned()
         };
+        self.is_delta = is_delta;
         self.metadata.clear();
-        if !matches!(self.names, OtlpNames::Path(_)) {
+        if !matches!(self.settings.names, OtlpNames::Path(_)) {
             put_nested(5, &mut self.metadata, |out| {
-                put_number(1, type_number, out);
+                // Prometheus has no type for deltas.
+                put_number(1, if is_delta { 0 } else { type_number }, out);
                 put_bytes(4, help.as_bytes(), out);
                 put_bytes(5, names::unit(unit).as_bytes(), out);
             });
@@ -135,14 +151,15 @@ impl<'a> SeriesWriter<'a> {
 
     /// Finishes the resource. Returns the time range that its [`TARGET_INFO`] must cover, if it has one.
     pub(super) fn begin_target_info(&mut self) -> Option<(u64, u64)> {
-        let times_ms = self
-            .times_ms
-            .filter(|_| !self.identity.is_empty() && !matches!(self.names, OtlpNames::Path(_)))?;
+        let is_identified =
+            self.identity.iter().chain(&self.promoted).any(|it| matches!(&*it.label, "job" | "instance"));
+        let times_ms =
+            self.times_ms.filter(|_| is_identified && !matches!(self.settings.names, OtlpNames::Path(_)))?;
         let others = take(&mut self.resource).into_iter().filter(|(key, _)| !IDENTITY.contains(&&**key));
         let others =
             Some(Attributes::from_iter(others.map(|(key, value)| self.reader.attribute(key, value))))
                 .filter(|others| !others.is_empty())?;
-        self.begin_metric(Kind::Gauge, [TARGET_INFO, "Target metadata", ""]);
+        self.begin_metric(Kind::Gauge, false, [TARGET_INFO, "Target metadata", ""]);
         self.begin_point(others, "", [0, 0], 0);
         Some(times_ms)
     }
@@ -154,7 +171,13 @@ impl<'a> SeriesWriter<'a> {
             Kind::Exponential => 1,
             _ => 7,
         };
-        let attributes = self.reader.read(message, field).ok_or(Reason::Value)?;
+        let mut attributes = self.reader.read(message, field).ok_or(Reason::Value)?;
+        for promoted in &self.promoted {
+            attributes.retain(|own| own.label != promoted.label || !own.value.is_empty());
+            if attributes.iter().all(|own| own.label != promoted.label) {
+                attributes.push(Rc::clone(promoted));
+            }
+        }
         match kind {
             // A gauge's start time may change with each point, and Prometheus keeps no exemplars for gauges.
             Kind::Gauge => self
@@ -164,6 +187,7 @@ impl<'a> SeriesWriter<'a> {
             Kind::Exponential => self.exponential(attributes, decode(message)?),
             Kind::Summary => self.summary(attributes, decode(message)?),
         }?;
+        self.sampled.add((&self.name, &self.path, &self.labels), self.time_ms);
         match self.path.as_ref().filter(|_| self.paths.len() < PATHS_MAX) {
             Some(path)
                 if !self.paths.insert(self.paths.hasher().hash_one((path, self.time_ms, kind as u8))) =>
@@ -209,7 +233,7 @@ impl<'a> SeriesWriter<'a> {
         if self.path.is_some() {
             return self.sum_and_count(point.sum, point.count);
         }
-        let histogram = native(&point, self.is_stale).ok_or(Reason::Value)?.encode_to_vec();
+        let histogram = native(&point, self.is_stale, self.is_delta).ok_or(Reason::Value)?.encode_to_vec();
         self.series("", None, |out| put_bytes(4, &histogram, out), point.exemplars)
     }
 
@@ -235,7 +259,7 @@ impl<'a> SeriesWriter<'a> {
             let (first, last) = self.times_ms.unwrap_or((u64::MAX, 0));
             self.times_ms = Some((first.min(self.time_ms), last.max(self.time_ms)));
         }
-        if let OtlpNames::Path(template) = self.names {
+        if let OtlpNames::Path(template) = &self.settings.names {
             attributes.sort_unstable();
             let pairs = Vec::from_iter(attributes.iter().map(|it| (&it.label, &it.value)));
             self.path = Some(names::path(template, &self.name, &pairs, &self.resource, self.host));
@@ -300,7 +324,8 @@ impl<'a> SeriesWriter<'a> {
             exemplars.sort_by_key(|it| it.time_ns);
             exemplars.into_iter().filter(|_| !self.is_stale).for_each(|exemplar| exemplar.put(out));
             out.extend_from_slice(&self.metadata);
-            put_number(6, self.start_ms, out);
+            // The start time of a delta changes with each point.
+            put_number(6, if self.is_delta { 0 } else { self.start_ms }, out);
         });
         if self.out.len() > SERIES_BYTES_MAX { Err(Reason::TooLong) } else { Ok(()) }
     }

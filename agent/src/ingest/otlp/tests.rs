@@ -4,7 +4,7 @@ use forwarder::remote_write::protobuf::put_bytes;
 use forwarder::remote_write::{Cutter, Item};
 use serde_json::{Value, json};
 use topology::Topology;
-use topology::model::OtlpNames;
+use topology::model::Otlp;
 
 use super::*;
 
@@ -44,23 +44,26 @@ fn every_kind() -> String {
     ])
 }
 
-fn names(text: &str) -> OtlpNames {
+fn names(text: &str) -> Otlp {
     let text =
         format!("mesh: m\nagents: {{ a: {{ listen: {{ otlp: 127.0.0.1:1 }}, otlp_names: '{text}' }} }}");
-    Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}")).agents[0].otlp_names.clone()
+    Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}")).agents[0].otlp.clone()
 }
 
 /// Returns each series with its value, and each rejection. Checks that copying and decoding a series produce the same
 /// piece.
-fn translate(message: &[u8], names: &OtlpNames) -> Result<Vec<String>, TranslationError> {
+fn translate(message: &[u8], names: &Otlp) -> Result<Vec<String>, TranslationError> {
     let mut shown = Vec::new();
     let take = |part: Part<'_>| {
         match part {
+            Part::Resource(..) => {}
             Part::Refused(reason, _) => shown.push(reason.as_str().to_owned()),
             Part::Point(series) | Part::TargetInfo(series) => {
                 let [mut copied, mut read] = [(); 2].map(|()| Cutter::new(&Sender::default()));
-                let mut copies =
-                    0..Message::new(series, Version::One).unwrap().copy_into(&mut copied, |_, _| true);
+                let mut copies = 0..Message::new(series, Version::One).unwrap().copy_while(|it, left| {
+                    copied.add_verbatim(it, left);
+                    true
+                });
                 let mut series = Message::new(series, Version::One).unwrap();
                 while let Some(Item::Series(series)) = series.next_item().unwrap() {
                     let name = series.name().unwrap_or_default();
@@ -162,10 +165,7 @@ fn deep_nesting_is_rejected() {
     };
     let numbers = [[1, 5].repeat(3000), vec![2, 7, 1, 5]].concat();
     let metric = [wrap(b"a".into(), 1), numbers.into_iter().fold(Vec::new(), wrap)].concat();
-    assert_eq!(
-        translate(&[2, 2, 1].into_iter().fold(metric, wrap), &OtlpNames::Prometheus).unwrap(),
-        ["value"]
-    );
+    assert_eq!(translate(&[2, 2, 1].into_iter().fold(metric, wrap), &Otlp::default()).unwrap(), ["value"]);
     let json = format!(r#"{{"resourceMetrics":{}"#, "[".repeat(100_000));
     assert!(json::to_protobuf(json.as_bytes()).unwrap_err().to_string().contains("recursion limit"));
 }

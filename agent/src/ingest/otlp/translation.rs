@@ -5,6 +5,7 @@ use forwarder::remote_write::protobuf::{Fields, Malformed, Value};
 use line::Reason;
 use prost::Message as _;
 
+use super::collisions::SampledSeries;
 use super::messages::KeyValue;
 use super::names::Resource;
 use super::series::{Kind, SeriesWriter};
@@ -24,7 +25,8 @@ const RESOURCE_KEYS_MAX: usize = 1024;
 const RESOURCE_BYTES_MAX: usize = 1 << 20;
 /// The maximum length of a metric's name, unit or description.
 const TEXT_BYTES_MAX: usize = 4096;
-/// The `aggregation_temporality` that can be translated without state.
+/// The values of `aggregation_temporality`.
+const DELTA: u64 = 1;
 const CUMULATIVE: u64 = 2;
 
 /// Returns the maximum memory needed to translate a message of `bytes` bytes.
@@ -56,6 +58,8 @@ pub(super) enum Part<'a> {
     Point(&'a [u8]),
     /// A sample of `target_info`.
     TargetInfo(&'a [u8]),
+    /// A resource whose points are complete.
+    Resource(&'a Resource, &'a SampledSeries),
     /// A permanently rejected point, with its metric name.
     Refused(Reason, &'a str),
 }
@@ -77,16 +81,18 @@ impl<'a, E: From<TranslationError>, F: FnMut(Part<'_>) -> Result<(), E>> Transla
         each(message, 1, |of_resource| {
             self.writer.begin_resource(read_resource(of_resource)?);
             each(of_resource, 2, |of_scope| each(of_scope, 2, |metric| self.metric(metric)))?;
+            (self.take)(Part::Resource(&self.writer.resource, &self.writer.sampled))?;
             self.target_info()
         })
     }
 
     fn metric(&mut self, message: &[u8]) -> Result<(), E> {
         let Some(metric) = Metric::read(message).map_err(TranslationError::from)? else { return Ok(()) };
-        self.writer.begin_metric(metric.kind, [metric.name, metric.help, metric.unit]);
+        self.writer.begin_metric(metric.kind, metric.is_delta, [metric.name, metric.help, metric.unit]);
         each(metric.points, 1, |point| {
             let written = match metric.fault {
                 Some(reason) => Err(reason),
+                None if metric.is_delta && !self.writer.settings.passes_deltas => Err(Reason::Delta),
                 None if point.len() > POINT_BYTES_MAX => Err(Reason::TooLong),
                 None => self.writer.point(metric.kind, point),
             };
@@ -159,6 +165,7 @@ struct Metric<'m> {
     help: &'m str,
     unit: &'m str,
     kind: Kind,
+    is_delta: bool,
     /// The message that contains the points.
     points: &'m [u8],
     /// The reason for rejecting all points, if any.
@@ -183,10 +190,11 @@ impl<'m> Metric<'m> {
             }
         }
         let Some((mut kind, points)) = data else { return Ok(None) };
-        let (mut fields, mut is_cumulative) = (Fields(points), matches!(kind, Kind::Gauge | Kind::Summary));
+        let has_temporality = !matches!(kind, Kind::Gauge | Kind::Summary);
+        let (mut fields, mut temporality) = (Fields(points), if has_temporality { 0 } else { CUMULATIVE });
         while let Some(field) = fields.next()? {
             match field {
-                (2, Value::Varint(CUMULATIVE)) => is_cumulative = true,
+                (2, Value::Varint(found)) if has_temporality => temporality = found,
                 (3, Value::Varint(1..)) if kind == Kind::UpDownSum => kind = Kind::Counter,
                 _ => {}
             }
@@ -195,7 +203,11 @@ impl<'m> Metric<'m> {
             text[..text.len().min(TEXT_BYTES_MAX)].utf8_chunks().next().map_or("", |it| it.valid())
         });
         let is_whole = !name.is_empty() && name.len() == texts[0].len() && unit.len() == texts[2].len();
-        let fault = if is_whole { (!is_cumulative).then_some(Reason::Delta) } else { Some(Reason::Name) };
-        Ok(Some(Self { name, help, unit, kind, points, fault }))
+        let fault = if is_whole {
+            (!matches!(temporality, DELTA | CUMULATIVE)).then_some(Reason::Delta)
+        } else {
+            Some(Reason::Name)
+        };
+        Ok(Some(Self { name, help, unit, kind, is_delta: temporality == DELTA, points, fault }))
     }
 }

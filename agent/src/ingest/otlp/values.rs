@@ -13,6 +13,8 @@ pub(super) const NS_PER_MS: u64 = 1_000_000;
 pub(super) const STALE: u64 = 0x7ff0_0000_0000_0002;
 /// Prometheus drops an exemplar whose labels exceed this many characters.
 const EXEMPLAR_CHARS_MAX: usize = 128;
+/// The reset hint of a native histogram whose counts may fall.
+const GAUGE: u32 = 3;
 /// The scales that a native histogram may have.
 const SCALE_MIN: i32 = -4;
 const SCALE_MAX: i32 = 8;
@@ -95,12 +97,12 @@ impl Exemplar {
 
 /// Converts a point to a native histogram, merging buckets that are too narrow. Returns `None` if the buckets are wider
 /// than Prometheus allows.
-pub(super) fn native(point: &ExponentialPoint, is_stale: bool) -> Option<NativeHistogram> {
+pub(super) fn native(point: &ExponentialPoint, is_stale: bool, is_delta: bool) -> Option<NativeHistogram> {
     let schema = Some(point.scale.min(SCALE_MAX)).filter(|it| *it >= SCALE_MIN)?;
     let [(positive_span, positive_deltas), (negative_span, negative_deltas)] =
         [&point.positive, &point.negative].map(|buckets| span(buckets, (point.scale - schema).min(32)));
     Some(NativeHistogram {
-        count: point.count,
+        count: if is_stale { STALE } else { point.count },
         sum: if is_stale { f64::from_bits(STALE) } else { point.sum.unwrap_or_default() },
         schema,
         zero_threshold: 1e-128,
@@ -109,6 +111,7 @@ pub(super) fn native(point: &ExponentialPoint, is_stale: bool) -> Option<NativeH
         negative_deltas,
         positive_span,
         positive_deltas,
+        reset_hint: if is_delta { GAUGE } else { 0 },
         time_ms: point.time_ns / NS_PER_MS,
     })
 }

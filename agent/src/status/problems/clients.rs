@@ -18,7 +18,8 @@ const WRONG_LOGIN: &str = "wrong login or passcode";
 pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
     let mut faults: BTreeMap<(&str, Trouble), Vec<&TroubledClient>> = BTreeMap::new();
     // A client at its cardinality limit is reported separately.
-    for client in status.troubled_clients.iter().filter(|it| it.reason != Reason::TooManySeries.as_str()) {
+    let clients = status.troubled_clients.iter().chain(&status.otlp_collisions);
+    for client in clients.filter(|it| it.reason != Reason::TooManySeries.as_str()) {
         faults.entry((fault(&client.reason), client.trouble)).or_default().push(client);
     }
     let dir = ShellWord::path(&status.spool_dir);
@@ -56,12 +57,19 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
                 ),
             ),
             Trouble::Sessions => (format!("sessions failing: {count} rejected"), foreign(reason)),
+            Trouble::Collisions => (
+                format!("OTLP resources that differ in {} write the same series", foreign(reason)),
+                format!(
+                    "add {} to `otlp_promote_resource_attributes`, or give each resource its own service.instance.id",
+                    foreign(reason)
+                ),
+            ),
             Trouble::Polls => (format!("metrics missing: {count} polls failed"), foreign(reason)),
         };
         let subject = match trouble {
             Trouble::Polls => Subject::Other(format!("polled {named}")),
             Trouble::Samples => Subject::Link(named),
-            Trouble::Lines | Trouble::Sessions => Subject::Client(named),
+            Trouble::Lines | Trouble::Sessions | Trouble::Collisions => Subject::Client(named),
         };
         let began = clients.iter().map(|client| client.first_ms).min();
         // Listeners record their errors only as text. This text is our own, so no other version depends on it.

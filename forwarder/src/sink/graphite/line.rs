@@ -4,8 +4,7 @@
 //! `-5.` as 5, and carbon-c-relay turns `.50` into 50. Exponents, leading zeros and long digit strings are safe.
 
 use memchr::{memchr, memchr_iter, memmem};
-
-use crate::exporter_label;
+use topology::exporter_label;
 
 /// Every line that needs rewriting contains one of these patterns. Few other lines do.
 const SIGNS: [&[u8]; 6] = [b" +", b" .", b" -.", b". ", b".\n", b"=|"];

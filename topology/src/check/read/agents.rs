@@ -4,7 +4,7 @@ use super::collects::{self, CollectDraft};
 use super::links::{self, LinkDraft};
 use super::listeners::{AGENT_KEYS, Listeners};
 use super::nodes::{self, NodeDraft};
-use super::section::{Key, Section, Shape, keys};
+use super::section::{Key, Section, Shape, TEXTS, keys};
 use super::spools::{self, Spool};
 use super::users::{self, UserDraft};
 use super::value::{Checked, Value, every};
@@ -35,8 +35,13 @@ keys! { Agent:
         => poll = polls::read,
     Key::new("serve", Shape::Flag, "Keep a backlog for subscribers that are not in this file."),
     Key::new("otlp_names", Shape::Text, "How to name OpenTelemetry metrics: `prometheus`, `unchanged`, or a template.")
-        => otlp_names = |at| at.parse(name_templates::otlp),
+        => otlp.names = |at| at.parse(name_templates::otlp),
+    Key::new("otlp_promote_resource_attributes", TEXTS, "The OpenTelemetry resource attributes that become labels of every series.")
+        => otlp.promoted = |at| at.each("use attributes such as [host.name]", Value::string),
+    Key::new("otlp_deltas", Shape::Choice(&DELTAS), "With `pass`, delta points are forwarded unchanged. Default: `refuse`.")
+        => otlp.passes_deltas = |at| at.choice(&DELTAS),
 }
+const DELTAS: [(&str, bool); 2] = [("refuse", false), ("pass", true)];
 
 /// An agent whose links are not resolved yet.
 pub(crate) struct AgentDraft<'c> {
@@ -99,8 +104,10 @@ fn check_listeners(agent: &Section<'_>, node: &NodeDraft<'_>, users: &[UserDraft
             at.fault("no listener requests a client certificate", fix);
         }
     }
-    if agent.has("otlp_names") && !listeners.has(|key| key.protocol == Protocol::Otlp) {
-        agent.fault("otlp_names", "has no effect without an OTLP listener", "add `otlp` to `listen`");
+    for key in ["otlp_names", "otlp_promote_resource_attributes", "otlp_deltas"] {
+        if agent.has(key) && !listeners.has(|key| key.protocol == Protocol::Otlp) {
+            agent.fault(key, "has no effect without an OTLP listener", "add `otlp` to `listen`");
+        }
     }
     if serves && !listeners.has(|key| key.protocol == Protocol::Stomp) {
         fault("serve");

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
-use super::section::{Key, Section, Shape};
+use super::section::{Key, Section, Shape, TEXTS};
 use super::value::{Checked, Parsed, Value, every, wrong};
-use crate::model::{Action, NewName, Pattern, Rule};
+use crate::exporter_label::TagEdits;
+use crate::exporter_label::sample::is_classic;
+use crate::model::{Action, NewName, Pattern, Rule, tag_edits};
 use crate::names::plain;
-use crate::text::has_stray_invisible;
+use crate::text::{has_stray_invisible, is_invisible};
 use crate::yaml::Node;
 
 pub(crate) const PATTERNS: Shape = Shape::AnyOf(&[Shape::Scalar, Shape::List(&Shape::Scalar)]);
@@ -43,17 +45,29 @@ const KEYS: &[Key] = &[
         PATTERNS,
         "Sort the tags of these metrics, so that tag order does not affect sharding.",
     ),
+    Key::new("tag", PATTERNS, "Set the tags in `with` on matching metrics, replacing the sender's values."),
+    Key::new("with", Shape::Names(&Shape::Scalar), "The tags that `tag` sets, such as { dc: eu }."),
+    Key::new("untag", PATTERNS, "Remove the tags in `names` from matching metrics."),
+    Key::new("names", TEXTS, "The tags that `untag` removes."),
     Key::new("unless", PATTERNS, "The rule does not apply to these names."),
 ];
-const ACTIONS: [&str; 5] = ["drop", "keep", "rename", "clean", "sort_tags"];
+const ACTIONS: [&str; 7] = ["drop", "keep", "rename", "clean", "sort_tags", "tag", "untag"];
 /// Keys that apply to only one action.
-const OPTIONS: [(&str, &str); 3] = [("to", "rename"), ("times", "rename"), ("allow", "clean")];
+const OPTIONS: [(&str, &str); 5] =
+    [("to", "rename"), ("times", "rename"), ("allow", "clean"), ("with", "tag"), ("names", "untag")];
 const ALL: [(&str, usize); 1] = [("all", usize::MAX)];
 /// The maximum line length in bytes, which bounds the number of matches.
 const TIMES_MAX: usize = 4096;
-pub(crate) const RULES: Key =
-    Key::new("rules", Shape::List(&Shape::Map(KEYS)), "Rules that drop, keep and rename metrics, in order.");
+pub(crate) const RULES: Key = Key::new(
+    "rules",
+    Shape::List(&Shape::Map(KEYS)),
+    "Rules that drop, keep, rename and tag metrics, in order.",
+);
 const FIX: &str = "write { drop: PATTERN }, { keep: PATTERN } or { rename: PATTERN, to: NAME }";
+/// Half of the longest line.
+const TAGS_BYTES_MAX: usize = 2048;
+const TAGS_FIX: &str = "list the tags, such as { dc: eu }";
+const NAMES_FIX: &str = "list the tag names, such as [pod]";
 /// `docs/limits.md` lists the memory usage at this limit.
 const RULES_MAX: usize = 10_000;
 
@@ -73,6 +87,12 @@ pub(crate) fn read(at: &Value<'_>) -> Checked<Vec<Rule>> {
     let rules = entries.concat();
     if rules.len() > RULES_MAX {
         return Err(at.fault(format!("has more than {RULES_MAX} patterns"), "combine them with `*` or `**`"));
+    }
+    if tag_edits(&rules).1.of(b"").len() > TAGS_BYTES_MAX {
+        return Err(at.fault(
+            format!("adds more than {TAGS_BYTES_MAX} bytes of tags to every metric"),
+            "shorten them",
+        ));
     }
     Ok(rules)
 }
@@ -103,6 +123,8 @@ fn action(section: &Section<'_>, key: &str, pattern: &Pattern) -> Checked<Action
         "keep" => Action::Keep,
         "clean" => Action::Clean(section.read("allow", |at| at.parse(signs))?.unwrap_or_default()),
         "sort_tags" => Action::SortTags,
+        "tag" => Action::Tag(section.need("with", TAGS_FIX, new_tags)?),
+        "untag" => Action::Tag(section.need("names", NAMES_FIX, removed_tags)?),
         _ => {
             let times = section.read("times", |at| match at.node() {
                 _ if !pattern.is_expression() => Err(at.fault(
@@ -123,6 +145,39 @@ fn action(section: &Section<'_>, key: &str, pattern: &Pattern) -> Checked<Action
             )?)
         }
     })
+}
+
+/// Accepts only tags that Graphite and every Prometheus version store unchanged.
+fn new_tags(at: &Value<'_>) -> Checked<TagEdits> {
+    let tag = |(name, at): (&str, Value<'_>)| {
+        if name.is_empty() || !is_classic(name.as_bytes(), b"_") {
+            return Err(
+                at.fault("is not a valid tag name", "use letters, digits and `_`, and start with a letter")
+            );
+        }
+        if name == "__name__" || name.trim_start_matches("exported_") == "name" {
+            return Err(at.fault("is a reserved tag name", "choose another name"));
+        }
+        Ok((name.to_owned(), at.parse(tag_value)?))
+    };
+    let edits = TagEdits::new(every(at.map(TAGS_FIX)?.into_iter().map(tag))?);
+    if edits.is_empty() { Err(at.fault("is empty", TAGS_FIX)) } else { Ok(edits) }
+}
+
+fn tag_value(text: &str) -> Parsed<String> {
+    if text.starts_with(['~', '|']) || text.contains([';', ' ']) || text.contains(is_invisible) {
+        return wrong(text, "is not a valid tag value", "remove whitespace, `;` and a leading `~` or `|`");
+    }
+    Ok(text.to_owned())
+}
+
+fn removed_tags(at: &Value<'_>) -> Checked<TagEdits> {
+    let name = |text: &str| match text {
+        "__name__" => wrong(text, "is the metric name", "use `drop` or `rename`"),
+        _ if text.contains(['*', ',']) => wrong(text, "is not a single tag name", NAMES_FIX),
+        _ => Ok((text.to_owned(), String::new())),
+    };
+    at.each(NAMES_FIX, |at| at.parse(name)).map(TagEdits::new)
 }
 
 fn signs(text: &str) -> Parsed<String> {
@@ -204,6 +259,16 @@ mod tests {
             (
                 "[{ clean: a, allow: é }]",
                 "[0].allow: `é` contains whitespace or non-ASCII characters; use characters such as '/%'",
+            ),
+            ("[{ tag: a }]", "[0].with: is missing; list the tags, such as { dc: eu }"),
+            ("[{ tag: a, with: { name: b } }]", "[0].with.name: is a reserved tag name; choose another name"),
+            (
+                "[{ tag: a, with: { dc: e u } }]",
+                "[0].with.dc: `e u` is not a valid tag value; remove whitespace, `;` and a leading `~` or `|`",
+            ),
+            (
+                "[{ untag: a, names: __name__ }]",
+                "[0].names: `__name__` is the metric name; use `drop` or `rename`",
             ),
             ("[{ rename: a }]", "[0].to: is missing; specify the new name, such as web.$1"),
             (

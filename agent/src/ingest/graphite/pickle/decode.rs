@@ -9,7 +9,7 @@ use std::io::{self, Write};
 use crate::ingest::rules::Rules;
 
 use foldhash::HashMap;
-use forwarder::exporter_label::sample::Shortest;
+use topology::exporter_label::sample::Shortest;
 
 use super::MESSAGE_BYTES_MAX;
 

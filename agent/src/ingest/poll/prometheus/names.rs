@@ -1,8 +1,8 @@
 //! Builds the Graphite name for a sample. Labels become tags, or path components if the topology sets a template. If
 //! Graphite cannot represent a label exactly, the original is carried next to its tag; see [`exporter_label`].
 
-use forwarder::exporter_label::{self, write_tag};
 use line::LINE_BYTES_MAX;
+use topology::exporter_label::{self, write_tag};
 use topology::model::{Exporter, LABELS, LABELS_AS_WRITTEN, NameTemplate, write_path, write_word};
 
 use super::text::Labels;

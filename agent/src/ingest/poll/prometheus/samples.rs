@@ -7,8 +7,8 @@ use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::hash::{BuildHasher, RandomState};
 
-use forwarder::exporter_label::sample::write_sample;
 use line::hide_secret;
+use topology::exporter_label::sample::write_sample;
 use topology::model::Exporter;
 use topology::text::{SAVE_AS_UTF8, Visible, is_utf16, without_mark};
 

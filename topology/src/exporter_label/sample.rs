@@ -2,7 +2,8 @@
 //! format cannot express.
 //!
 //! - `;packetboat%verbatim=|1` follows the metric name if that name or a label name contains characters outside the
-//!   classic Prometheus character set. The names are then percent-encoded, and templates do not apply.
+//!   classic Prometheus character set. The names are then percent-encoded, and templates do not apply. An ordinary
+//!   Graphite path without labels needs no such tag.
 //! - `;packetboat%bits=|7ff0000000000002` is the last tag if the value is NaN, infinite or the stale marker. The line
 //!   has the value 0, so it passes validation on every node.
 //!
@@ -12,9 +13,8 @@
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 
-use topology::text::is_invisible;
-
 use super::{escape, write_tag};
+use crate::text::is_invisible;
 
 pub(super) const VERBATIM: &str = "packetboat%verbatim=|1";
 const BITS: &str = ";packetboat%bits=|";
@@ -24,7 +24,8 @@ const BITS_DIGITS: usize = 16;
 /// Appends the tagged name of a series. `labels` must have unique names and exclude `__name__`.
 pub fn write_series(name: &str, labels: &[(&str, &str)], line: &mut String) {
     line.push_str(&encoded(name));
-    if !is_classic(name.as_bytes(), b"_:")
+    let is_graphite_path = labels.is_empty() && encoded(name) == name;
+    if !is_graphite_path && !is_classic(name.as_bytes(), b"_:")
         || !labels.iter().all(|(label, _)| is_classic(label.as_bytes(), b"_"))
     {
         line.push(';');
@@ -70,28 +71,33 @@ pub fn write_sample(value: f64, time_ms: i64, line: &mut String) {
 }
 
 /// If the tagged `name` carries a non-finite value, returns the series name and that value.
-pub(crate) fn split_value(name: &str) -> Option<(&str, f64)> {
+pub fn split_value(name: &str) -> Option<(&str, f64)> {
     let (rest, digits) = name.split_at_checked(name.len().checked_sub(BITS_DIGITS)?)?;
     let series = rest.strip_suffix(BITS)?;
     let value = f64::from_bits(u64::from_str_radix(digits, 16).ok()?);
     (!value.is_finite()).then_some((series, value))
 }
 
+/// Splits a tagged `name` into the series name and the tag that carries a non-finite value, if any.
+pub(super) fn split_value_tag(name: &str) -> (&str, &str) {
+    name.split_at(split_value(name).map_or(name, |(series, _)| series).len())
+}
+
 /// Whether `name` contains only ASCII letters, digits and `signs`, and does not start with a digit.
-pub(crate) fn is_classic(name: &[u8], signs: &[u8]) -> bool {
+pub fn is_classic(name: &[u8], signs: &[u8]) -> bool {
     !name.first().is_some_and(u8::is_ascii_digit)
         && name.iter().all(|byte| byte.is_ascii_alphanumeric() || signs.contains(byte))
 }
 
 /// Decodes a verbatim `path` into the metric name. A path with unnecessary escapes is left encoded, because they could
 /// be used to bypass rules and permissions.
-pub(crate) fn decoded_path(path: &str) -> Cow<'_, str> {
+pub fn decoded_path(path: &str) -> Cow<'_, str> {
     let name = super::decoded(path);
     let escapes = |text: &str| text.matches('%').count();
     if escapes(&encoded(&name)) < escapes(path) { path.into() } else { name }
 }
 
-fn encoded(name: &str) -> Cow<'_, str> {
+pub(super) fn encoded(name: &str) -> Cow<'_, str> {
     let is_unfit = |char: char| {
         !matches!(char, '_' | ':' | '.' | '-') && (!char.is_alphanumeric() || is_invisible(char))
     };

@@ -5,14 +5,19 @@
 //! the second is for Graphite. Graphite receivers keep the last of two tags with the same name, so Graphite gets the
 //! correct name even from nodes that do not support this encoding and forward the line unchanged.
 
+mod edits;
 pub mod sample;
+mod view;
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::iter;
 
 use percent_encoding::percent_decode_str;
-use topology::text::is_invisible;
+
+pub use self::edits::TagEdits;
+pub(crate) use self::view::{EncodedName, View};
+use crate::text::is_invisible;
 
 /// The first character of a tag value that encodes a label. It sorts after letters and digits, because nodes that do
 /// not support this encoding write the lower of two duplicate values to Prometheus.
@@ -73,24 +78,48 @@ fn escape(text: &str, is_unfit: impl Fn(char) -> bool, into: &mut String) {
 }
 
 /// Whether `tag` indicates that the metric and label names are percent-encoded and must be delivered unchanged.
-pub(crate) fn is_verbatim(tag: &str) -> bool {
+pub fn is_verbatim(tag: &str) -> bool {
     tag == sample::VERBATIM
 }
 
-/// Restores the original exporter labels from the `tags` of a series.
-pub(crate) fn labels<'a>(
-    tags: impl Iterator<Item = &'a str>,
-) -> impl Iterator<Item = (&'a str, Cow<'a, str>)> {
-    let mut tags = tags.peekable();
-    let next = move || {
-        let tag = tags.next()?;
-        if let Some((label, value)) = label_in(tag, tags.peek()) {
-            tags.next();
-            return Some(Some((label, decoded(value))));
+/// One tag of a stored name.
+#[derive(Debug, Clone, Copy)]
+struct Tag<'a> {
+    /// The preceding tag that encodes the original label, if there is one.
+    original: Option<&'a str>,
+    /// The `tag=value` for Graphite.
+    text: &'a str,
+}
+
+impl<'a> Tag<'a> {
+    /// Pairs each encoded label in `tags` with its Graphite tag.
+    fn all(tags: impl Iterator<Item = &'a str>) -> impl Iterator<Item = Self> {
+        let mut tags = tags.peekable();
+        iter::from_fn(move || {
+            let tag = tags.next()?;
+            Some(match label_in(tag, tags.peek()) {
+                Some(_) => Self { original: Some(tag), text: tags.next()? },
+                None => Self { original: None, text: tag },
+            })
+        })
+    }
+
+    /// The original label and its value. `None` for a tag without `=`.
+    fn label(self) -> Option<(&'a str, Cow<'a, str>)> {
+        match self.original.and_then(|tag| label_in(tag, Some(&self.text))) {
+            Some((label, value)) => Some((label, decoded(value))),
+            None => self.text.split_once('=').map(|(tag, value)| (tag, value.into())),
         }
-        Some(tag.split_once('=').map(|(tag, value)| (tag, value.into())))
-    };
-    iter::from_fn(next).flatten()
+    }
+
+    fn write(self, name: &mut String) {
+        self.original.into_iter().chain([self.text]).for_each(|tag| name.extend([";", tag]));
+    }
+}
+
+/// Restores the original exporter labels from the `tags` of a series.
+pub fn labels<'a>(tags: impl Iterator<Item = &'a str>) -> impl Iterator<Item = (&'a str, Cow<'a, str>)> {
+    Tag::all(tags.filter(|tag| !is_verbatim(tag))).filter_map(Tag::label)
 }
 
 /// The series name to send to Graphite. A non-finite sample gets the same name as the other samples of its series.
@@ -104,7 +133,7 @@ pub fn for_graphite(name: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Writes a tagged name in the form that is sent to Graphite.
-pub(crate) fn write_for_graphite(name: &str, into: &mut Vec<u8>) {
+pub fn write_for_graphite(name: &str, into: &mut Vec<u8>) {
     let mut parts = name.split(';').peekable();
     let path = parts.next().unwrap_or_default();
     into.extend_from_slice(path.as_bytes());
@@ -121,7 +150,7 @@ pub(crate) fn write_for_graphite(name: &str, into: &mut Vec<u8>) {
 
 /// Whether VictoriaMetrics could treat a label or tag called `name` as the metric name. It uses `__name__`, and can be
 /// configured to replace other special characters with `_`.
-pub(crate) fn is_like_name(name: &str) -> bool {
+pub fn is_like_name(name: &str) -> bool {
     let is_two_signs =
         |text: &str| text.chars().count() == 2 && !text.contains(|it: char| it.is_ascii_alphanumeric());
     (8..=20).contains(&name.len())
@@ -136,7 +165,7 @@ fn label_in<'a>(tag: &'a str, next: Option<&&str>) -> Option<(&'a str, &'a str)>
 }
 
 /// Percent-decodes `value`. A `%` without two hex digits is preserved, because a `rename` rule may have added it.
-pub(crate) fn decoded(value: &str) -> Cow<'_, str> {
+pub fn decoded(value: &str) -> Cow<'_, str> {
     if value.contains('%') { percent_decode_str(value).decode_utf8_lossy() } else { value.into() }
 }
 

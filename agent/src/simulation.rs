@@ -20,6 +20,7 @@ mod graphite;
 mod links;
 mod mesh;
 mod network;
+mod remote_write;
 mod scenario;
 
 use std::fmt;
@@ -84,6 +85,13 @@ fn in_virtual_time<T>(seed: u64, simulation: impl Future<Output = T>) -> T {
         let _log = std::env::var_os("PACKETBOAT_SEED").map(|_| log_in_virtual_time());
         simulation.await
     })
+}
+
+/// The seeds for one of the smaller simulations, which gets a twentieth of `PACKETBOAT_SEEDS`.
+fn some_seeds() -> std::ops::Range<u64> {
+    let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().unwrap());
+    let count = number("PACKETBOAT_SEEDS").map_or(crate::cases::scaled(60).into(), |all| all / 20);
+    number("PACKETBOAT_SEED").map_or(0..count, |seed| seed..seed + 1)
 }
 
 /// Runs `scenario`, and panics if an assertion fails.

@@ -13,13 +13,15 @@ mod deployment;
 mod node;
 mod situations;
 
+use std::time::Duration;
+
 use fastrand::Rng;
 use tokio::time::Instant;
 
 use self::broker::Behaviour;
 use self::deployment::{CONSUMERS, Deployment, NODES, SITES, Settings};
 use super::scenario::{Fault, FaultKind};
-use super::{SECOND, in_virtual_time};
+use super::{SECOND, in_virtual_time, some_seeds};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Event {
@@ -91,7 +93,7 @@ impl Event {
                 let kind = if self == Self::GraphiteKill { FaultKind::Kill } else { FaultKind::Freeze };
                 to.graphite.plan(
                     Instant::now(),
-                    Fault { kind, port: None, at: SECOND * 0, lasts: SECOND * rng.u32(1..60) },
+                    Fault { kind, port: None, at: Duration::ZERO, lasts: SECOND * rng.u32(1..60) },
                 );
             }
             Self::Repair => {
@@ -155,21 +157,12 @@ async fn run_seed(seed: u64, has_acks: bool) {
     );
 }
 
-/// `PACKETBOAT_SEEDS` sets the number of seeds for all simulations together. A tenth of them run here.
-fn run_seeds(has_acks: bool) {
-    let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().unwrap());
-    let count = number("PACKETBOAT_SEEDS").map_or(crate::cases::scaled(60).into(), |all| all / 20);
-    for seed in number("PACKETBOAT_SEED").map_or(0..count, |seed| seed..seed + 1) {
-        in_virtual_time(seed, run_seed(seed, has_acks));
-    }
-}
-
 #[test]
 fn seeds_with_acks() {
-    run_seeds(true);
+    some_seeds().for_each(|seed| in_virtual_time(seed, run_seed(seed, true)));
 }
 
 #[test]
 fn seeds_without_acks() {
-    run_seeds(false);
+    some_seeds().for_each(|seed| in_virtual_time(seed, run_seed(seed, false)));
 }

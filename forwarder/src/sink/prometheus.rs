@@ -5,18 +5,21 @@
 //! request. Several jobs run concurrently.
 //!
 //! Rejected samples are never dropped, because the cause is usually a database setting. The job isolates them with a
-//! few more requests (`search.rs`), and the source sets them aside.
+//! few more requests (`lookup.rs`, `search.rs`), and the source sets them aside.
 
 mod answer;
 mod client;
+mod connections;
 mod error;
 mod fault;
 mod job;
+mod lookup;
 mod meaning;
 mod memory;
 mod profile;
 mod search;
 mod success;
+mod target_info;
 #[cfg(test)]
 mod tests;
 mod waiting;
@@ -28,10 +31,11 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::Instant;
 use topology::model::PrometheusUpstream;
 
 use self::client::Client;
+use self::connections::Connections;
+pub use self::connections::Exchange;
 pub use self::error::{Rejection, WriteError};
 pub use self::fault::SampleFault;
 use self::job::Job;
@@ -48,8 +52,6 @@ pub const CONNECTIONS_MAX: usize = 16;
 const TAKEN_BYTES_MIN: usize = 1 << 20;
 /// Maximum number of batches in the sink. Each request scans all of them.
 const TAKEN_BATCHES_MAX: usize = 2048;
-/// Batches leased within this time after connecting may already have been sent by an earlier session.
-const REPEATS_WITHIN: Duration = Duration::from_secs(5);
 
 /// Receives notifications of samples that the database rejects. It must not block.
 pub trait Refusals: Send + Sync {
@@ -60,7 +62,9 @@ pub trait Refusals: Send + Sync {
 /// Checks that the address is a database that accepts writes from this login. Returns its `out_of_order_time_window`,
 /// if it reports one.
 pub async fn try_out(upstream: &PrometheusUpstream) -> Result<Option<Duration>, WriteError> {
-    let mut client = Client::new(upstream, LinkMemory::default()).await?;
+    let memory = LinkMemory::default();
+    let connections = Arc::new(Connections::new(upstream, &memory));
+    let mut client = Client::new(upstream, memory, connections).await?;
     profile::learn(&mut client).await?;
     // A TLS port would also reject the malformed probe, so check that a valid request succeeds.
     client.write(&[]).await?;
@@ -76,7 +80,6 @@ pub struct PrometheusSink {
     /// The first failure. The session closes once the other jobs have completed.
     failure: Option<SinkEnd>,
     refusals: Arc<dyn Refusals>,
-    opened_at: Instant,
 }
 
 impl PrometheusSink {
@@ -86,7 +89,17 @@ impl PrometheusSink {
         memory: LinkMemory,
         refusals: Arc<dyn Refusals>,
     ) -> Result<Self, WriteError> {
-        let mut client = Client::new(upstream, memory).await?;
+        Self::open_over(Arc::new(Connections::new(upstream, &memory)), upstream, memory, refusals).await
+    }
+
+    /// Like [`Self::open`], but over the given `connections`.
+    pub async fn open_over(
+        connections: Arc<dyn Exchange>,
+        upstream: &PrometheusUpstream,
+        memory: LinkMemory,
+        refusals: Arc<dyn Refusals>,
+    ) -> Result<Self, WriteError> {
+        let mut client = Client::new(upstream, memory, connections).await?;
         profile::learn(&mut client).await?;
         job::settle_unanswered(&client).await;
         Ok(Self {
@@ -96,7 +109,6 @@ impl PrometheusSink {
             events: VecDeque::new(),
             failure: None,
             refusals,
-            opened_at: Instant::now(),
         })
     }
 
@@ -118,8 +130,7 @@ impl PrometheusSink {
 
 impl Sink for PrometheusSink {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
-        let may_repeat = self.opened_at.elapsed() < REPEATS_WITHIN;
-        self.events.extend(self.waiting.push(lease, &self.client.upstream.labels, may_repeat));
+        self.events.extend(self.waiting.push(lease, &self.client.upstream.labels));
         Ok(())
     }
 

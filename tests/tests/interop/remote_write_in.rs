@@ -3,7 +3,9 @@
 mod chain;
 mod message;
 mod real_senders;
+mod rejections;
 mod requests;
+mod rules;
 
 use std::net::SocketAddr;
 use std::time::Duration;

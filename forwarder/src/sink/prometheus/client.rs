@@ -1,37 +1,36 @@
-//! Sends Prometheus remote write requests over keep-alive connections.
+//! Sends Prometheus remote write requests.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use tokio::time::Instant;
+use hyper::http::request::Builder;
 use topology::model::{LabelTemplate, PrometheusUpstream};
 
 use super::answer::{self, Answer};
+use super::connections::Exchange;
 use super::error::{ANSWER_WITHIN, Rejection, WriteError};
 use super::meaning::Meaning;
 use super::success::{Responder, Signature};
 use super::waiting::{Sample, hash};
 use super::{LinkMemory, SampleFault};
-use crate::dial::CONNECT_TIMEOUT;
 use crate::dial::passcode;
-use crate::dial::path::{PathWatch, Progress};
-use crate::http::{HttpConnection, HttpError, Request, Response, header};
+use crate::dial::path::Progress;
+use crate::http::{HttpError, Request, Response, header};
 use crate::remote_write::{Kind, Sender, TENANT_HEADERS, Version, Writer};
-use crate::tls::TlsOnce;
 
+/// The Prometheus endpoints for remote write and remote read.
+const WRITE: &str = "/api/v1/write";
+const READ: &str = "/api/v1/read";
+const READ_WITHIN: Duration = Duration::from_secs(10);
 /// An invalid snappy body. A database rejects it after checking the login.
 pub(super) const NO_REQUEST: Bytes = Bytes::from_static(b"\xff\xff\xff\xff\xff\xff");
 /// The request timeout grows by one second per this many bytes, because a tunnel or proxy buffers the body and hides a
 /// slow path.
 const SLOWEST_BYTES_PER_SECOND: u64 = 1000;
-/// A connection that has been idle for this long is not reused, because the server or a proxy may be about to close it.
-const IDLE_MAX: Duration = Duration::from_secs(30);
 /// Maximum attempts per request. A load balancer may route a retry to a healthy backend.
 const ATTEMPTS: usize = 3;
-const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The minimum and maximum number of series to check when verifying that the database stored a request whose response
 /// was lost.
 const WITNESSES_MIN: usize = 8;
@@ -49,13 +48,16 @@ pub(super) struct Client {
     pub(super) has_lost_answer: bool,
     /// The signature of the last response to a POST, if it had a 2xx status.
     success: Option<Signature>,
-    /// Idle connections, each with the time of its last response. All clients in a session share them.
-    idle: Arc<Mutex<Vec<(HttpConnection, PathWatch, Instant)>>>,
+    connections: Arc<dyn Exchange>,
 }
 
 impl Client {
     /// Reads the passcode. The connection is opened by the first request.
-    pub(super) async fn new(upstream: &PrometheusUpstream, memory: LinkMemory) -> Result<Self, WriteError> {
+    pub(super) async fn new(
+        upstream: &PrometheusUpstream,
+        memory: LinkMemory,
+        connections: Arc<dyn Exchange>,
+    ) -> Result<Self, WriteError> {
         let authorization =
             passcode::authorization(upstream.login.as_deref(), upstream.passcode_file.as_deref()).await?;
         Ok(Self {
@@ -66,7 +68,7 @@ impl Client {
             sender: Sender::default(),
             has_lost_answer: false,
             success: None,
-            idle: Arc::default(),
+            connections,
         })
     }
 
@@ -227,18 +229,9 @@ impl Client {
             Version::One => ("application/x-protobuf", "0.1.0"),
             Version::Two => ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "2.0.0"),
         };
-        let mut request = Request::post(&self.upstream.url.path)
-            .header(header::CONTENT_TYPE, content_type)
-            .header(header::CONTENT_ENCODING, "snappy")
+        let request = self
+            .request(&self.upstream.url.path, content_type)
             .header("X-Prometheus-Remote-Write-Version", number);
-        for (name, tenant) in TENANT_HEADERS.into_iter().zip(&self.sender.tenant) {
-            // Headers in the topology take precedence.
-            if !tenant.is_empty()
-                && !self.upstream.headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
-            {
-                request = request.header(name, &tenant[..]);
-            }
-        }
         let response = self.exchange(request, body, ANSWER_WITHIN).await?;
         self.memory.lock().ahead_ms = answer::ahead_ms(&response);
         self.success = response.status().is_success().then(|| Signature::of(&response));
@@ -261,9 +254,46 @@ impl Client {
         answer
     }
 
+    /// Sends a remote read request, with retries. Returns the body of a successful response.
+    pub(super) async fn read(&mut self, body: Bytes) -> Option<Bytes> {
+        for _ in 0..ATTEMPTS {
+            let request = self
+                .request(&self.endpoint(READ)?, "application/x-protobuf")
+                .header("X-Prometheus-Remote-Read-Version", "0.1.0");
+            match self.exchange(request, body.clone(), READ_WITHIN).await {
+                Ok(response) if response.status().is_success() => return Some(response.into_body()),
+                Ok(response) if response.status().is_server_error() => {}
+                Err(WriteError::Http(_)) => {}
+                _ => break,
+            }
+        }
+        None
+    }
+
+    /// The path of another Prometheus endpoint under the same prefix. `None` if the write path is not that of Prometheus.
+    pub(super) fn endpoint(&self, path: &str) -> Option<String> {
+        Some(format!("{}{path}", self.upstream.url.path.split('?').next()?.strip_suffix(WRITE)?))
+    }
+
+    /// Starts a POST request for the sender's tenant.
+    fn request(&self, path: &str, content_type: &str) -> Builder {
+        let mut request = Request::post(path)
+            .header(header::CONTENT_TYPE, content_type)
+            .header(header::CONTENT_ENCODING, "snappy");
+        for (name, tenant) in TENANT_HEADERS.into_iter().zip(&self.sender.tenant) {
+            // Headers in the topology take precedence.
+            if !tenant.is_empty()
+                && !self.upstream.headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
+            {
+                request = request.header(name, &tenant[..]);
+            }
+        }
+        request
+    }
+
     pub(super) async fn exchange(
         &mut self,
-        mut request: hyper::http::request::Builder,
+        mut request: Builder,
         body: Bytes,
         limit: Duration,
     ) -> Result<Response<Bytes>, WriteError> {
@@ -277,36 +307,16 @@ impl Client {
         let limit = limit + Duration::from_secs(body.len() as u64 / SLOWEST_BYTES_PER_SECOND);
         let request = request.body(body)?;
         self.memory.turn().await;
-        // A connection is discarded after an error, so that a partial response cannot be attributed to another request.
-        self.idle.lock().retain_mut(|(it, _, at)| at.elapsed() < IDLE_MAX && it.is_open());
-        let idle = self.idle.lock().pop();
-        let (mut connection, mut path) = match idle {
-            Some((connection, path, _)) => (connection, path),
-            None => self.open().await?,
+        let response = self.connections.exchange(request, limit, self.progress.clone()).await;
+        self.has_lost_answer |= match &response {
+            // These statuses mean that a proxy got no response from its backend.
+            Ok(response) => matches!(response.status().as_u16(), 502 | 504),
+            Err(error) => matches!(
+                error,
+                WriteError::Silent | WriteError::Http(HttpError::Broken(_) | HttpError::Body(_))
+            ),
         };
-        path.progress = self.progress.clone();
-        let exchange = connection.exchange(request, ANSWER_BYTES_MAX);
-        let response = path.wait_for(limit, exchange).await;
-        let status = response.as_ref().and_then(|it| it.as_ref().ok()).map(|it| it.status().as_u16());
-        // 502 and 504 mean that a proxy got no response from its backend.
-        self.has_lost_answer |= matches!(status, None | Some(502 | 504));
-        if status.is_none() {
-            // The idle connections may be dead, too. The next attempt needs a new one.
-            self.idle.lock().clear();
-        }
-        let response = response.ok_or(WriteError::Silent)??;
-        self.idle.lock().push((connection, path, Instant::now()));
-        Ok(response)
-    }
-
-    async fn open(&self) -> Result<(HttpConnection, PathWatch), HttpError> {
-        let PrometheusUpstream { url, proxy, tls, .. } = &*self.upstream;
-        let tls = TlsOnce::new(tls.clone());
-        let tls = url.is_tls.then_some(&tls);
-        let (connection, path) =
-            HttpConnection::open(&url.endpoint, proxy.as_deref(), tls, CONNECT_TIMEOUT).await?;
-        self.memory.lock().address = Some(path.address);
-        Ok((connection, path))
+        response
     }
 }
 

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use tokio::time::Instant;
 
 use super::client::Client;
 use super::error::WriteError;
 use super::search::{Fate, Search};
-use super::waiting::{Load, Sample};
-use super::{Refusals, SampleFault, profile};
+use super::target_info::is_visible_from;
+use super::waiting::{AHEAD_MAX_MS, Load, Sample};
+use super::{Refusals, SampleFault, lookup, profile};
 use crate::batch::{Lease, Receipt};
 use crate::clock::Clock;
 use crate::remote_write::{self, Kind};
@@ -19,9 +20,6 @@ use crate::window;
 
 /// The target latency: the window covers what the database accepts in this time.
 const ALLOWED: Duration = Duration::from_secs(2);
-/// How far a timestamp may be ahead of the database's clock. Prometheus 2.42 would accept later samples and then reject
-/// current ones.
-const AHEAD_MAX_MS: i64 = 10 * 60 * 1000;
 /// If a request fails for this long while the database can be reached, a sample may be the cause.
 const FAILING_MAX: Duration = Duration::from_secs(30);
 /// The statuses with which a database rejects a tenant. Another tenant counts as working if its samples were accepted
@@ -32,6 +30,8 @@ const WORKS_FOR: Duration = Duration::from_secs(600);
 pub(super) struct Job {
     pub(super) loads: Vec<Load>,
     search: Search,
+    /// The ids of the `target_info` samples that an agent has generated.
+    target_infos: HashSet<usize>,
 }
 
 impl Job {
@@ -50,7 +50,10 @@ impl Job {
             });
         }
         known.make_room();
-        Self { search: Search::new(client.of(&loads[0].sender), fates, loads[0].may_repeat), loads }
+        let sender = &loads[0].sender;
+        let target_infos =
+            samples(&loads).filter(|it| sender.has_target_info_in(&it.entry)).map(|it| it.id).collect();
+        Self { search: Search::new(client.of(sender), fates), target_infos, loads }
     }
 
     /// Sends requests until every sample is accepted or rejected. `in_flight` is the total batch weight in the sink.
@@ -67,7 +70,7 @@ impl Job {
         let key = self.loads[0].samples.first().map_or(0, Sample::fingerprint);
         let is_failing = memory.lock().failing.get(&key).is_some_and(|since| since.elapsed() >= FAILING_MAX);
         let began = Instant::now();
-        let result = self.search.run(samples(&self.loads).collect(), is_failing).await;
+        let result = self.write(is_failing).await;
         let result = result.or_else(|error| self.blame_tenant(error, is_failing));
         memory.note_job(key, result.is_ok());
         let weight = self.loads.iter().map(|load| load.lease.batch().weight()).sum();
@@ -76,6 +79,48 @@ impl Job {
         // Count the weight twice, because the same amount has been queued in the meantime.
         window.answered(window::Answer { bytes: 2 * weight, in_flight, took: began.elapsed() }, ALLOWED);
         Ok(())
+    }
+
+    /// Writes the samples. Generated ones must not get the others rejected, so they share a request only if they are known
+    /// to be in order.
+    async fn write(&mut self, is_failing: bool) -> Result<(), WriteError> {
+        let (generated, mut together): (Vec<_>, Vec<_>) =
+            samples(&self.loads).partition(|it| self.target_infos.contains(&it.id));
+        let mut separate = Vec::new();
+        for sample in generated {
+            match self.search.client.memory.lock().target_infos.get(&sample.series) {
+                Some(stored) if stored.ends_before(sample.time_ms) => together.push(sample),
+                Some(stored) if stored.contains(sample.time_ms) => self.search.fates[sample.id] = Fate::Taken,
+                _ => separate.push(sample),
+            }
+        }
+        self.search.run(together, is_failing).await?;
+        self.search.run(separate, is_failing).await?;
+        self.settle_target_infos();
+        Ok(())
+    }
+
+    /// Records the generated samples that were stored, and gives up the rejected ones that no point needs.
+    fn settle_target_infos(&mut self) {
+        let Search { client, fates, .. } = &mut self.search;
+        let is_generated = |it: &&Sample| self.target_infos.contains(&it.id);
+        let rejected = samples(&self.loads).filter(|it| fates[it.id] != Fate::Taken && !is_generated(it));
+        let rejected_ms = rejected.map(|it| it.time_ms).collect();
+        // The points may be in another batch.
+        let has_points = self.target_infos.len() < fates.len();
+        for &Sample { id, series, time_ms, .. } in samples(&self.loads).filter(is_generated) {
+            match fates[id] {
+                Fate::Taken => client.memory.lock().target_infos.entry(series).or_default().add(time_ms),
+                // The database already has a later sample with the same information.
+                Fate::Refused(SampleFault::OutOfOrder) => fates[id] = Fate::Taken,
+                Fate::Refused(SampleFault::TooOld)
+                    if has_points && !is_visible_from(&rejected_ms, time_ms) =>
+                {
+                    fates[id] = Fate::Taken
+                }
+                _ => {}
+            }
+        }
     }
 
     /// Marks all remaining samples as rejected if `error` is specific to their tenant. They would otherwise block the
@@ -106,11 +151,6 @@ impl Job {
         let mut new = BTreeMap::new();
         for sample in samples(&self.loads) {
             let Fate::Refused(fault) = fates[sample.id] else { continue };
-            // The database already has a later sample with the same information.
-            if fault == SampleFault::OutOfOrder && client.sender.has_target_info_in(&sample.entry) {
-                fates[sample.id] = Fate::Taken;
-                continue;
-            }
             refused_series.insert(sample.series, fault);
             if sample.kind != Kind::Note && client.memory.lock().counted.insert(sample.fingerprint()) {
                 *new.entry(fault).or_default() += 1;
@@ -149,7 +189,10 @@ pub(super) async fn settle_unanswered(client: &Client) {
     let unanswered = std::mem::take(&mut client.memory.lock().unanswered);
     for (sender, mut samples) in unanswered {
         samples.sort_by_key(Sample::order);
-        if client.of(&sender).was_taken(&Vec::from_iter(&samples)).await.unwrap_or(false) {
+        // If the database can be read, the repeated request is looked up, which is exact.
+        let mut client = client.of(&sender);
+        let is_readable = lookup::look_up(&client, &[&samples[0]], SampleFault::OutOfOrder).await.is_some();
+        if !is_readable && client.was_taken(&Vec::from_iter(&samples)).await.unwrap_or(false) {
             client.memory.lock().taken.extend(samples.iter().map(Sample::fingerprint));
         }
     }

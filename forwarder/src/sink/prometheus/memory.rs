@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::SampleFault;
 use super::success::Successes;
+use super::target_info::Coverage;
 use super::waiting::Sample;
 use crate::remote_write::Sender;
 use crate::window::Window;
@@ -39,6 +40,10 @@ pub(super) struct Known {
     pub(super) keeps_good: bool,
     /// When to poll the WAL status next. `None` if the database is not Prometheus.
     pub(super) poll_log_at: Option<Instant>,
+    /// From when samples may be looked up. `None` if the database has no Prometheus query API.
+    pub(super) readable_at: Option<Instant>,
+    /// The stored part of each `target_info` series that an agent generates.
+    pub(super) target_infos: HashMap<u64, Coverage>,
     pub(super) window: Window,
     /// The size of the smallest request that was too large.
     too_large: Option<usize>,
@@ -128,8 +133,10 @@ impl LinkMemory {
 impl Known {
     /// Empties the collections that have grown too large. Each job calls this before it adds its entries.
     pub(super) fn make_room(&mut self) {
-        if self.tenants.len() + self.failing.len() + self.suspects.len() > ENTRIES_MAX {
-            (self.tenants, self.failing, self.suspects) = Default::default();
+        if self.tenants.len() + self.failing.len() + self.suspects.len() + self.target_infos.len()
+            > ENTRIES_MAX
+        {
+            (self.tenants, self.failing, self.suspects, self.target_infos) = Default::default();
         }
         for hashes in [&mut self.taken, &mut self.counted, &mut self.resumed] {
             if hashes.len() > ENTRIES_MAX {

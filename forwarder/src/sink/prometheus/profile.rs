@@ -12,8 +12,7 @@ use crate::clock::Clock;
 use crate::http::Request;
 use crate::remote_write::{Version, Writer};
 
-/// The Prometheus endpoints for remote write, version, configuration and metrics.
-const WRITE: &str = "/api/v1/write";
+/// The Prometheus endpoints for version, configuration and metrics.
 const VERSION: &str = "/api/v1/status/buildinfo";
 const CONFIG: &str = "/api/v1/status/config";
 const METRICS: &str = "/metrics";
@@ -41,6 +40,7 @@ pub(super) async fn learn(client: &mut Client) -> Result<(), WriteError> {
     let build = page(client, VERSION).await?.unwrap_or_default();
     let version = version(&build);
     client.memory.lock().poll_log_at = version.map(|_| Instant::now());
+    client.memory.lock().readable_at = tells_version(&build).then(Instant::now);
     let drops_dots = match version {
         Some(version) => drops_dotted_names(version),
         None if tells_version(&build) || client.has_plain_names() => false,
@@ -90,9 +90,7 @@ async fn takes_only_dotted_names(client: &mut Client) -> Result<bool, WriteError
 /// Fetches an endpoint under the same prefix as the write path. Returns `None` if the write path is not the Prometheus
 /// one or the server does not respond.
 async fn page(client: &mut Client, page: &str) -> Result<Option<Bytes>, WriteError> {
-    let write_path = client.upstream.url.path.split('?').next().unwrap_or_default();
-    let Some(prefix) = write_path.strip_suffix(WRITE) else { return Ok(None) };
-    let request = Request::get(format!("{prefix}{page}"));
+    let Some(request) = client.endpoint(page).map(Request::get) else { return Ok(None) };
     match client.exchange(request, Bytes::new(), PAGE_WITHIN).await {
         Ok(response) => Ok(Some(response.into_body())),
         Err(WriteError::Silent | WriteError::Http(_)) => Ok(None),

@@ -1,4 +1,4 @@
-//! Sends samples, and isolates rejected ones by bisection with a bounded number of requests.
+//! Sends samples, and isolates rejected ones: by a lookup if the database can be read, and otherwise by bisection.
 //!
 //! Prometheus rejects a whole request because of one sample. All samples in a rejected part are therefore marked as
 //! rejected, and the search splits the part and resends the pieces. A split never lets a sample overtake an older one
@@ -15,10 +15,11 @@ use std::time::Duration;
 use foldhash::{HashMap, HashSet};
 use tokio::time::Instant;
 
-use super::SampleFault::{self, Histograms, NoTenant, OutOfOrder, TooLarge, TooOld, Unknown};
+use super::SampleFault::{self, Duplicate, Histograms, NoTenant, OutOfOrder, TooLarge, TooOld, Unknown};
 use super::answer::{Answer, Refusal};
 use super::client::Client;
 use super::error::WriteError;
+use super::lookup::{self, Finding};
 use super::meaning::Meaning;
 use super::waiting::{Sample, hash};
 use crate::clock::Clock;
@@ -34,8 +35,8 @@ const FRUITLESS_FOR: Duration = Duration::from_secs(10);
 const AGE_SHARE: i64 = 8;
 /// Prometheus accepts samples from the last hour even without an out-of-order window.
 const HOUR_MS: i64 = 3_600_000;
-/// The number of pieces into which a part is split if it may duplicate an earlier request.
-const REPEAT_CUTS: usize = 8;
+/// The number of pieces into which a part is split by batch.
+const BATCH_CUTS: usize = 8;
 /// The statuses that indicate a problem with the request content. A filtering proxy responds with 403.
 const OF_REQUEST: &[u16] = &[400, 403, 409, 422];
 
@@ -67,8 +68,8 @@ pub(super) struct Search {
     pub(super) fates: Vec<Fate>,
     /// The last response text for each kind of error.
     pub(super) said: BTreeMap<SampleFault, String>,
-    /// Whether the database may have received the first batches in an earlier session.
-    may_repeat: bool,
+    /// The samples that have been looked up, by id and the error that prompted it.
+    looked_up: HashSet<(usize, SampleFault)>,
     /// Whether the job has been failing for a long time. If so, nearly every error is treated as a rejection.
     is_failing: bool,
     /// An error that is treated as a rejection although it may be an outage.
@@ -81,12 +82,12 @@ pub(super) struct Search {
 }
 
 impl Search {
-    pub(super) fn new(client: Client, fates: Vec<Fate>, may_repeat: bool) -> Self {
+    pub(super) fn new(client: Client, fates: Vec<Fate>) -> Self {
         Self {
             client,
             fates,
             said: BTreeMap::new(),
-            may_repeat,
+            looked_up: HashSet::default(),
             is_failing: false,
             doubt: None,
             in_doubt_since: Instant::now(),
@@ -155,7 +156,17 @@ impl Search {
         let mut answer = self.client.write(part).await;
         if !self.client.has_lost_answer {
             self.mark(part, Fate::Open);
-        } else if matches!(answer, Ok(Answer::Refused(_))) && self.client.was_taken(part).await? {
+        }
+        if let Ok(Answer::Refused(refusal)) = &answer
+            && let Some(rest) = self.look_up(part, refusal).await
+        {
+            if rest.len() < part.len() {
+                return Ok(vec![rest]);
+            }
+        } else if self.client.has_lost_answer
+            && matches!(answer, Ok(Answer::Refused(_)))
+            && self.client.was_taken(part).await?
+        {
             answer = Ok(Answer::Taken);
         }
         let refusal = match answer {
@@ -167,6 +178,31 @@ impl Search {
             Err(error) => self.blame(part, error).await?,
         };
         Ok(self.refused(part, refusal))
+    }
+
+    /// Settles the samples of a rejected `part` that the database has or would reject, and returns the others. Returns
+    /// `None` if a lookup cannot explain the `refusal`.
+    async fn look_up<'a>(&mut self, part: &[&'a Sample], refusal: &Refusal) -> Option<Part<'a>> {
+        let fault = Some(refusal.meaning.fault()).filter(|&it| lookup::explains(it))?;
+        let may_have_changed = self.client.has_lost_answer || refusal.keeps_good;
+        if !may_have_changed && part.iter().all(|it| self.looked_up.contains(&(it.id, fault))) {
+            return None;
+        }
+        let findings = lookup::look_up(&self.client, part, fault).await?;
+        self.looked_up.extend(part.iter().map(|it| (it.id, fault)));
+        self.said.insert(fault, refusal.text.clone());
+        let suspects = &mut self.client.memory.lock().suspects;
+        for sample in part {
+            self.fates[sample.id] = match findings.get(&sample.id) {
+                None => Fate::Open,
+                Some(Finding::Stored) => Fate::Taken,
+                Some(&Finding::Blocked(fault)) => {
+                    suspects.insert(sample.series, fault);
+                    Fate::Refused(fault)
+                }
+            };
+        }
+        Some(part.iter().copied().filter(|it| self.fates[it.id] == Fate::Open).collect())
     }
 
     /// Treats `error` as a rejection of `part` if a sample may have caused it and the database is working.
@@ -225,10 +261,16 @@ impl Search {
 
     /// Splits a part by series, or by sample if it contains only one series. Returns no pieces if the search gives up.
     fn halves<'a>(&mut self, part: Part<'a>, fault: SampleFault) -> Vec<Part<'a>> {
+        let are_suspects = self.are_suspects(&part, fault);
         let has_batches = part.iter().any(|it| it.batch != part[0].batch);
-        if fault == OutOfOrder && self.may_repeat && has_batches {
-            // The database may already have the first batches. The later batches must not be rejected along with them.
-            return cut(part, REPEAT_CUTS, |it| it.batch);
+        if matches!(fault, OutOfOrder | Duplicate)
+            && has_batches
+            && (!are_suspects || self.cuts.all < CUTS_MAX.all)
+        {
+            // A batch that is late, or that the database already has, must not take the other batches with it.
+            // Only the splits of series that keep being rejected count against the limit.
+            self.cuts.all += if are_suspects { BATCH_CUTS } else { 0 };
+            return cut(part, BATCH_CUTS, |it| it.batch);
         }
         let is_one_series = part.iter().all(|it| it.series == part[0].series);
         if is_one_series {

@@ -12,6 +12,9 @@ use crate::batch::{Batch, DecodeError, Lease};
 use crate::remote_write::{self, Entry, Kind, Sender};
 use crate::sink::Event;
 
+/// How far a timestamp may be ahead of the database's clock. Prometheus 2.42 would accept later samples and then reject
+/// current ones.
+pub(super) const AHEAD_MAX_MS: i64 = 10 * 60 * 1000;
 /// Above this many tracked series, the series of finished batches are evicted.
 const SERIES_MAX: usize = 1 << 18;
 
@@ -22,8 +25,6 @@ pub(super) struct Load {
     pub(super) sender: Sender,
     /// One sample per entry, and one entry per line.
     pub(super) samples: Vec<Sample>,
-    /// Whether an earlier session may have sent it.
-    pub(super) may_repeat: bool,
     number: u64,
     /// The earlier loads with which it shares a series.
     follows: HashSet<u64>,
@@ -120,12 +121,7 @@ impl Waiting {
     }
 
     /// Decodes and queues a lease. Returns a rejection event if it cannot be decoded.
-    pub(super) fn push(
-        &mut self,
-        mut lease: Lease,
-        templates: &[LabelTemplate],
-        may_repeat: bool,
-    ) -> Option<Event> {
+    pub(super) fn push(&mut self, mut lease: Lease, templates: &[LabelTemplate]) -> Option<Event> {
         let number = self.next_number;
         let (sender, samples) = match decode(lease.batch(), number, templates) {
             Ok(decoded) => decoded,
@@ -140,7 +136,7 @@ impl Waiting {
         self.next_number += 1;
         self.open.insert(number);
         self.weight += lease.batch().weight();
-        self.loads.push_back(Load { lease, sender, samples, may_repeat, number, follows });
+        self.loads.push_back(Load { lease, sender, samples, number, follows });
         None
     }
 

@@ -21,24 +21,27 @@ use super::{LIMIT, entry, query};
 
 /// The node between the sites and the central database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Middle {
+pub(super) enum Middle {
     Hub,
     /// RabbitMQ and a consumer. The string contains extra keys for the sites' links.
     Broker(&'static str),
 }
 
-struct Site {
-    agent: Packetboat,
-    port: Port,
+/// A hub, and a broker that carries remote write unchanged.
+pub(super) const MIDDLES: [Middle; 2] = [Middle::Hub, Middle::Broker(", encoding: remote_write")];
+
+pub(super) struct Site {
+    pub(super) agent: Packetboat,
+    pub(super) port: Port,
     /// The site's path to the middle node.
     way: Proxy,
     _fixture: MeshAgentFixture,
 }
 
 /// Two sites, `east` and `west`, and the node that writes to the database. Fields are dropped in order.
-struct Chain {
-    sites: [Site; 2],
-    last: Packetboat,
+pub(super) struct Chain {
+    pub(super) sites: [Site; 2],
+    pub(super) last: Packetboat,
     topology: PathBuf,
     _hub: MeshAgentFixture,
     _broker: Option<Broker>,
@@ -46,13 +49,13 @@ struct Chain {
 }
 
 impl Chain {
-    fn start(middle: Middle, database: &str) -> Self {
+    pub(super) fn start(middle: Middle, database: &str) -> Self {
         Self::of_versions([&packetboat::binary(); 2].map(|it| &**it), middle, database, "")
     }
 
     /// The sites run `binaries[0]`, and the last node runs `binaries[1]`. `keys` contains extra keys for the sites'
     /// links.
-    fn of_versions(binaries: [&Path; 2], middle: Middle, database: &str, keys: &str) -> Self {
+    pub(super) fn of_versions(binaries: [&Path; 2], middle: Middle, database: &str, keys: &str) -> Self {
         let (scratch, hub) = (Scratch::new("road"), MeshAgentFixture::new("hub"));
         let sites = ["east", "west"].map(|name| (name, MeshAgentFixture::new(name), Port::free()));
         let to = format!("\"prometheus+http://{database}\"");
@@ -94,14 +97,19 @@ impl Chain {
         Self { sites, last, topology, _hub: hub, _broker: broker, scratch }
     }
 
-    fn write(&self, site: usize, headers: &[(&str, &str)], series: impl IntoIterator<Item = Series>) {
+    pub(super) fn write(
+        &self,
+        site: usize,
+        headers: &[(&str, &str)],
+        series: impl IntoIterator<Item = Series>,
+    ) {
         assert_eq!(
             post(self.sites[site].port.address(), "/api/v1/write", headers, &body(series)).status(),
             204
         );
     }
 
-    fn command(&self, words: &[&str]) -> (bool, String) {
+    pub(super) fn command(&self, words: &[&str]) -> (bool, String) {
         let output =
             command(&[words, &["--dir", &self.scratch.path().join("hub").display().to_string()]].concat());
         (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
@@ -112,7 +120,7 @@ fn central() -> Database {
     Database::start(Kind::Prometheus3)
 }
 
-fn count(database: &Database, name: &str) -> usize {
+pub(super) fn count(database: &Database, name: &str) -> usize {
     database
         .samples()
         .iter()
@@ -121,7 +129,7 @@ fn count(database: &Database, name: &str) -> usize {
         .sum()
 }
 
-fn has(database: &Database, name: &str, samples: usize) {
+pub(super) fn has(database: &Database, name: &str, samples: usize) {
     until(LIMIT, name, || {
         let found = count(database, name);
         when(found == samples, found)

@@ -21,7 +21,7 @@ pub(crate) struct Series {
     #[prost(message, repeated, tag = "3")]
     exemplars: Vec<Exemplar>,
     #[prost(message, repeated, tag = "4")]
-    histograms: Vec<Histogram>,
+    pub(crate) histograms: Vec<Histogram>,
 }
 
 #[derive(Message)]

@@ -198,7 +198,7 @@ fn a_retry_shares_no_request_with_fresh_batches() {
     for (key, is_retry) in (0..).zip([true, true, false]) {
         let mut lease = lease(key, &format!("m{key} 1 1\n"));
         lease.is_retry = is_retry;
-        assert!(waiting.push(lease, &[], false).is_none());
+        assert!(waiting.push(lease, &[]).is_none());
     }
     assert_eq!([(); 2].map(|()| waiting.next_job(usize::MAX).len()), [2, 1]);
 }
@@ -242,7 +242,7 @@ fn only_batches_of_one_sender_share_a_request_and_each_waits_only_for_its_series
         lease.leave(
             crate::remote_write::from_lines(&Sender { id, ..Sender::default() }, lines.as_bytes()).unwrap(),
         );
-        assert!(waiting.push(lease, &[], false).is_none());
+        assert!(waiting.push(lease, &[]).is_none());
     }
     let keys = |job: &[waiting::Load]| Vec::from_iter(job.iter().map(|load| load.lease.key().0));
     let [first, second, none] = [(); 3].map(|()| waiting.next_job(usize::MAX));

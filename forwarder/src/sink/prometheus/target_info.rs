@@ -1,0 +1,53 @@
+//! Decides which samples of a generated `target_info` series are needed. Does no I/O.
+//!
+//! The series goes backwards whenever some points of its resource lag behind others. Its value never changes, so a sample
+//! only matters if a query for one of those points would otherwise find none.
+
+use std::collections::BTreeSet;
+
+/// How long a sample stays visible to Prometheus queries by default.
+const LOOKBACK_MS: i64 = 5 * 60 * 1000;
+
+/// The latest period in which queries find a stored sample of a series.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Coverage {
+    first_ms: i64,
+    last_ms: i64,
+}
+
+impl Coverage {
+    /// Records a stored sample. Only the recent past is remembered, so that a replay writes the series again.
+    pub(super) fn add(&mut self, time_ms: i64) {
+        if time_ms > self.last_ms + LOOKBACK_MS {
+            self.first_ms = time_ms;
+        }
+        self.last_ms = self.last_ms.max(time_ms);
+        self.first_ms = self.first_ms.max(self.last_ms - LOOKBACK_MS);
+    }
+
+    pub(super) fn contains(self, time_ms: i64) -> bool {
+        (self.first_ms..=self.last_ms).contains(&time_ms)
+    }
+
+    pub(super) fn ends_before(self, time_ms: i64) -> bool {
+        self.last_ms < time_ms
+    }
+}
+
+/// Whether a query for any of these points would find a sample at `time_ms`.
+pub(super) fn is_visible_from(points_ms: &BTreeSet<i64>, time_ms: i64) -> bool {
+    points_ms.range(time_ms..time_ms + LOOKBACK_MS).next().is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sample_covers_only_the_time_after_it() {
+        let mut coverage = Coverage::default();
+        [1_000_000, 2_000_000, 2_060_000].into_iter().for_each(|it| coverage.add(it));
+        assert_eq!([1_999_999, 2_045_000, 2_060_001].map(|it| coverage.contains(it)), [false, true, false]);
+        assert_eq!([0, 1, 300_001].map(|it| is_visible_from(&[300_000].into(), it)), [false, true, false]);
+    }
+}

@@ -10,6 +10,7 @@ The broker must allow the user to create queues. `target/debug/examples/brokers 
 import argparse
 import asyncio
 import contextlib
+import itertools
 import random
 import socket
 import statistics
@@ -60,7 +61,7 @@ class Mesh:
             topology = self.folder / f"{node}.yaml"
             topology.write_text(text)
             role = ["agent", node] if node in SITES else ["consumer", node, "--dead-letters", self.folder / node]
-            process = subprocess.Popen([self.options.binary, *role, "-t", topology], stderr=subprocess.DEVNULL)
+            process = await asyncio.to_thread(subprocess.Popen, [self.options.binary, *role, "-t", topology], stderr=subprocess.DEVNULL)
             self.processes[node] = stack.enter_context(process)
             stack.callback(process.kill)
         await asyncio.sleep(5)
@@ -145,7 +146,7 @@ async def cost(options, stack):
         await asyncio.sleep(20)
         samples.append([mesh.usage() for mesh in meshes])
     for column, name in enumerate(["CPU ns, agents", "CPU ns, consumers", "link bytes"]):
-        without, acked = (statistics.median(b[mode][column] - a[mode][column] for a, b in zip(samples, samples[1:])) / 80_000 for mode in (0, 1))
+        without, acked = (statistics.median(b[mode][column] - a[mode][column] for a, b in itertools.pairwise(samples)) / 80_000 for mode in (0, 1))
         print(f"{name} per metric: {without:.1f} without, {acked:.1f} with ({acked / without - 1:+.0%})")
 
 

@@ -163,12 +163,11 @@ impl Mesh {
     /// Waits until Graphite has all points so far.
     #[track_caller]
     fn delivers(&mut self) {
-        let (began, sent) = (now_ms(), self.sent);
+        let sent = self.sent;
         self.under_load("all points", |mesh| {
             let missing = mesh.graphite.ledger().compare(&mesh.points, 0..sent).missing.len();
             when(missing == 0, format!("{missing} missing"))
         });
-        println!("all points arrived within {} ms", now_ms() - began);
     }
 
     fn resent(&self) -> f64 {

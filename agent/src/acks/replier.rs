@@ -54,7 +54,7 @@ pub(crate) struct Replier {
     hurry: Arc<Notify>,
 }
 
-/// What an agent has not been told yet.
+/// The content and schedule of the next reply to one agent.
 struct Sender {
     done: Vec<SendSeq>,
     /// Per lane, the latest arrival of each run.

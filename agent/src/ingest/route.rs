@@ -51,7 +51,7 @@ pub struct Piece<'a> {
     pub timestamps: Option<(i64, i64)>,
 }
 
-/// What has happened to a line in its link sets so far.
+/// Records whether any link set has stored or rejected a line so far.
 #[derive(Default)]
 struct Routed {
     is_stored: bool,

@@ -77,7 +77,7 @@ pub(crate) struct Overdue {
     pub(crate) is_lost: bool,
 }
 
-/// What is known about the readers of a feed, including this node.
+/// The known state of a feed's readers, including this node.
 #[derive(Debug)]
 pub(super) struct Readers {
     /// The messages that they are working on. `None` if a reader runs 0.2.0, which does not report them.

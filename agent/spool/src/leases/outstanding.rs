@@ -3,7 +3,7 @@
 use forwarder::wire::SendSeq;
 use forwarder::{Epoch, Lane};
 
-/// What a link needs to know about its unacknowledged messages. The spool updates it once per second.
+/// A summary of a link's unacknowledged messages. The spool updates it once per second.
 #[derive(Debug, Clone, Default)]
 pub struct Outstanding {
     /// The run that the link is sending. Set by the link.

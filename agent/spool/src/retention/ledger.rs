@@ -25,7 +25,7 @@ const GRACE_MAX: Duration = Duration::from_secs(120);
 /// Maximum number of messages in memory. The rest are loaded once earlier messages are resolved.
 const MESSAGES_MAX: usize = if cfg!(test) { 64 } else { 32 * 1024 };
 
-/// What readers report about an agent's messages. Reports are idempotent, and can be merged.
+/// The readers' report on an agent's messages. Reports are idempotent, and can be merged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Acknowledgement {
@@ -52,7 +52,7 @@ impl Acknowledgement {
     }
 }
 
-/// What has become of a message.
+/// The outcome of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Acknowledged,

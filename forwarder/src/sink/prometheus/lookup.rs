@@ -29,7 +29,7 @@ const LOOK_AHEAD_MS: i64 = 15 * 60 * 1000;
 /// The pause after a failed lookup. A proxy may allow only writes.
 const RETRY_AFTER: Duration = Duration::from_secs(20);
 
-/// What the database's content says about a sample.
+/// The result of looking up one sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Finding {
     Stored,

@@ -161,14 +161,16 @@ fn many_origins_need_several_watermarks() {
 }
 
 /// The broker delivers messages and watermarks to any consumer, in any order and more than once. Consumers crash and
-/// sometimes fail to reach each other.
+/// sometimes fail to reach each other. The watermark may pass a queued message only after a consumer has reported it as
+/// overdue, which takes several later watermarks.
 #[test]
-fn no_message_before_the_watermark_is_missing_whatever_the_broker_does() {
+fn the_watermark_passes_no_message_silently_whatever_the_broker_does() {
     for seed in 0..crate::cases::scaled(100).into() {
         let rng = &mut fastrand::Rng::with_seed(seed);
         let mut us = Node::new(BROKER, "us");
         let mut consumers = ["c1", "c2", "c3"].map(|name| Node::new(BROKER, name));
         let (mut issued, mut queue, mut watermarks) = (NumberSet::default(), Vec::new(), Vec::new());
+        let mut watermark_seconds = Vec::new();
         for second in 1..=300 {
             let (now, is_calm) = (at(second), second > 280);
             // Each message uses the current second as its send sequence number. Without a receipt it does not count as
@@ -177,7 +179,10 @@ fn no_message_before_the_watermark_is_missing_whatever_the_broker_does() {
                 issued = issued.union(&send_seqs([second.unsigned_abs()]));
                 queue.push(second);
             }
-            watermarks.extend(rng.bool().then(|| us.round(&issued, now)));
+            if rng.bool() {
+                watermarks.push(us.round(&issued, now));
+                watermark_seconds.push(second);
+            }
             while !queue.is_empty() && (is_calm || rng.bool()) {
                 let consumer = &mut consumers[rng.usize(..3)];
                 let taken = queue.swap_remove(rng.usize(..queue.len()));
@@ -201,10 +206,15 @@ fn no_message_before_the_watermark_is_missing_whatever_the_broker_does() {
                     consumers[own].watermark_tracker.learn(saved, now);
                 }
                 let until = consumers[own].complete(now).until_ms;
-                assert!(
-                    queue.iter().all(|&waiting| Some(at(waiting)) >= until),
-                    "seed {seed}, second {second}"
-                );
+                for &passed in queue.iter().filter(|&&waiting| Some(at(waiting)) < until) {
+                    let message = send_seqs([passed.unsigned_abs()]);
+                    let is_reported = consumers
+                        .iter()
+                        .flat_map(|it| &it.lost)
+                        .any(|it| message.difference(&it.send_seqs).is_empty());
+                    let later = watermark_seconds.iter().filter(|&&sent| sent > passed).count() as u64;
+                    assert!(is_reported && later >= feed::OVERDUE_AFTER, "seed {seed}, second {second}");
+                }
                 assert!(second < 300 || until >= Some(at(280)), "seed {seed}: {until:?}");
             }
         }

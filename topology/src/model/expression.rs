@@ -1,6 +1,10 @@
 //! Regular expressions for metric names. Matching takes linear time in the length of the name.
+//!
+//! Every node reads the rules of all nodes, but applies only its own. An expression is therefore validated when it is
+//! read, and compiled when it is first used.
 
-use regex_automata::PatternID;
+use std::sync::OnceLock;
+
 use regex_automata::meta::Regex;
 use regex_automata::util::captures::Captures;
 use regex_syntax::hir::{Class, Hir, HirKind};
@@ -10,10 +14,16 @@ const AUTOMATON_BYTES_MAX: usize = 2 << 20;
 /// Cache limit for the lazy DFA. Beyond it, searches fall back to a slower engine that is also linear.
 const STATES_BYTES_MAX: usize = 128 << 10;
 
-/// A compiled expression.
+/// A generous estimate of the NFA size per literal byte or character range.
+const ELEMENT_BYTES: usize = 128;
+
+/// A valid expression.
 #[derive(Debug)]
 pub(super) struct Expression {
-    regex: Regex,
+    text: String,
+    regex: OnceLock<Regex>,
+    /// The name of each capture group, excluding the whole match.
+    groups: Vec<Option<Box<str>>>,
     /// Whether it also matches against the tags after the name.
     pub(super) sees_tags: bool,
     /// A best-effort example of a matching name.
@@ -21,45 +31,85 @@ pub(super) struct Expression {
 }
 
 impl Expression {
-    /// Compiles `text`, or returns an error message.
+    /// Validates `text`, or returns an error message.
     pub(super) fn parse(text: &str, sees_tags: bool) -> Result<Self, String> {
-        // A label value can contain a line break.
-        let tree =
-            regex_syntax::ParserBuilder::new().dot_matches_new_line(true).build().parse(text).map_err(
-                |error| match error {
-                    regex_syntax::Error::Parse(error) => error.kind().to_string(),
-                    regex_syntax::Error::Translate(error) => error.kind().to_string(),
-                    other => other.to_string(),
-                },
-            )?;
-        let limits = Regex::config()
-            .dfa(false)
-            .onepass(false)
-            .nfa_size_limit(Some(AUTOMATON_BYTES_MAX))
-            .hybrid_cache_capacity(STATES_BYTES_MAX);
-        let regex = Regex::builder().configure(limits).build_from_hir(&tree);
-        let regex = regex.map_err(|_| "too many repetitions (the compiled size exceeds 2 MiB)")?;
-        Ok(Self { regex, sees_tags, sample: sample(&tree) })
+        let tree = syntax_tree(text)?;
+        if elements(&tree) > AUTOMATON_BYTES_MAX / ELEMENT_BYTES {
+            compile(&tree, Some(AUTOMATON_BYTES_MAX))?;
+        }
+        let mut groups = Vec::new();
+        collect_groups(&tree, &mut groups);
+        Ok(Self { text: text.to_owned(), regex: OnceLock::new(), groups, sees_tags, sample: sample(&tree) })
+    }
+
+    #[expect(clippy::expect_used, reason = "`parse` has checked the syntax, and no size limit is set")]
+    fn regex(&self) -> &Regex {
+        self.regex.get_or_init(|| {
+            syntax_tree(&self.text).and_then(|tree| compile(&tree, None)).expect("the expression is valid")
+        })
     }
 
     pub(super) fn is_in(&self, text: &[u8]) -> bool {
-        self.regex.is_match(text)
+        self.regex().is_match(text)
     }
 
     /// The non-overlapping matches in `text`, from left to right.
     pub(super) fn matches_in(&self, text: &[u8]) -> impl Iterator<Item = Captures> {
-        self.regex.captures_iter(text)
+        self.regex().captures_iter(text)
     }
 
     /// The number of capture groups, excluding the whole match.
     pub(super) fn groups(&self) -> usize {
-        self.regex.captures_len() - 1
+        self.groups.len()
     }
 
     /// The index of a named capture group.
     pub(super) fn group(&self, name: &str) -> Option<usize> {
-        self.regex.group_info().to_index(PatternID::ZERO, name)
+        self.groups.iter().position(|it| it.as_deref() == Some(name)).map(|position| position + 1)
     }
+}
+
+fn syntax_tree(text: &str) -> Result<Hir, String> {
+    // A label value can contain a line break.
+    regex_syntax::ParserBuilder::new().dot_matches_new_line(true).build().parse(text).map_err(|error| {
+        match error {
+            regex_syntax::Error::Parse(error) => error.kind().to_string(),
+            regex_syntax::Error::Translate(error) => error.kind().to_string(),
+            other => other.to_string(),
+        }
+    })
+}
+
+fn compile(tree: &Hir, bytes_max: Option<usize>) -> Result<Regex, String> {
+    let limits = Regex::config()
+        .dfa(false)
+        .onepass(false)
+        .nfa_size_limit(bytes_max)
+        .hybrid_cache_capacity(STATES_BYTES_MAX);
+    let regex = Regex::builder().configure(limits).build_from_hir(tree);
+    regex.map_err(|_| "too many repetitions (the compiled size exceeds 2 MiB)".to_owned())
+}
+
+/// Counts the nodes, literal bytes and character ranges in `tree`, with repetitions expanded.
+fn elements(tree: &Hir) -> usize {
+    let inner = tree.kind().subs().iter().map(elements).fold(1, usize::saturating_add);
+    match tree.kind() {
+        HirKind::Literal(literal) => literal.0.len(),
+        // A wide range consists of several UTF-8 sequences.
+        HirKind::Class(Class::Unicode(class)) => class.ranges().len() + 10,
+        HirKind::Class(Class::Bytes(class)) => class.ranges().len() + 1,
+        HirKind::Repetition(it) => inner.saturating_mul(it.max.unwrap_or(it.min).max(1) as usize),
+        _ => inner,
+    }
+}
+
+fn collect_groups(tree: &Hir, groups: &mut Vec<Option<Box<str>>>) {
+    if let HirKind::Capture(group) = tree.kind() {
+        // A group that is repeated zero times keeps its number, but is not in the tree.
+        groups.resize(group.index as usize - 1, None);
+        groups.push(group.name.clone());
+    }
+    tree.kind().subs().iter().for_each(|inner| collect_groups(inner, groups));
 }
 
 fn sample(tree: &Hir) -> String {
@@ -81,4 +131,34 @@ fn sample(tree: &Hir) -> String {
 fn letter(ranges: impl Iterator<Item = (char, char)>) -> String {
     let letters = ranges.map(|(first, last)| 'x'.clamp(first, last));
     String::from_iter(letters.min_by_key(|&letter| u32::from(letter).abs_diff('x'.into())))
+}
+
+#[cfg(test)]
+mod tests {
+    use regex_automata::PatternID;
+
+    use super::*;
+
+    #[test]
+    fn the_groups_are_known_without_compiling() {
+        for text in ["a", r"^(\w+)\.(?<host>[^.]+(x)?)|(y)", "(a){0}(?<host>b)(c){0}", "(?:a)()*"] {
+            let expression = Expression::parse(text, false).unwrap();
+            let known = (expression.groups() + 1, expression.group("host"));
+            assert!(expression.regex.get().is_none());
+            let regex = expression.regex();
+            assert_eq!(
+                known,
+                (regex.captures_len(), regex.group_info().to_index(PatternID::ZERO, "host")),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_size_estimate_is_not_too_low() {
+        for text in [r"\w{5}", r"\d{50}", ".{0,200}", "[^.]{200}", "(ab|cd){200}", r"(?i)\pL{3}"] {
+            let tree = syntax_tree(text).unwrap();
+            assert!(compile(&tree, Some(elements(&tree) * ELEMENT_BYTES)).is_ok(), "{text}");
+        }
+    }
 }

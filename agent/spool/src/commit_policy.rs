@@ -5,8 +5,8 @@
 //!
 //! | write | deadline |
 //! |---|---|
-//! | lines that no sender waits for | the end of the flush interval, to limit disk wear |
-//! | a full batch of such lines | after [`FULL_BATCH_DELAY`], because more are likely to follow |
+//! | lines that no sender waits for | the end of the flush interval, to limit disk wear and CPU time |
+//! | a large batch from another node | after [`BURST_DELAY`], because the rest of that node's commit follows |
 //! | lines that a sender waits for | now, but at least [`SPACING`] after the last lines, so that streams share commits |
 //! | an open batch behind a backlog | not before the backlog delay, so that the backlog gets larger batches |
 //! | acks | after [`ACK_DELAY`], in the hope of sharing a commit with lines |
@@ -24,13 +24,14 @@ const SEALING_TIME: Duration = Duration::from_millis(5);
 const SPACING: Duration = Duration::from_millis(2);
 /// Awaited batches for the same links are sealed at least this far apart, so that a stream fills larger batches.
 const BATCH_SPACING: Duration = Duration::from_millis(3);
-const FULL_BATCH_DELAY: Duration = Duration::from_millis(10);
+const BURST_DELAY: Duration = Duration::from_millis(10);
 const BACKLOG_DELAY: Duration = Duration::from_millis(20);
 const ACK_DELAY: Duration = Duration::from_millis(500);
 
-/// A group is large with this many stored bytes or acks. A larger one would save little, and uncommitted batches must
-/// fit into the headroom below the spool limit.
+/// A group is large with this many stored bytes, large batches or acks. A larger one would save little. Uncommitted
+/// batches must also fit into the headroom below the spool limit, and must leave slots for the next group.
 const GROUP_BYTES_MAX: u64 = 128 * 1024;
+const GROUP_BATCHES_MAX: usize = 16;
 pub(crate) const GROUP_ACKS_MAX: usize = 128;
 /// Other nodes count as waiting once they have this many entries or this batch weight in the group. More could fill a
 /// sender's window or a broker's prefetch.
@@ -53,8 +54,12 @@ pub struct OpenLines {
 /// A write that is ready for the next commit.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Write {
-    /// Sealed batches that a sender is waiting for, or a full batch.
-    Sealed { stored_bytes: u64, is_awaited: bool },
+    /// Batches that a sender is waiting for.
+    Awaited { stored_bytes: u64 },
+    /// A full batch that no sender is waiting for, and the time of its first line.
+    Full { stored_bytes: u64, since: Instant },
+    /// A large batch from another node.
+    Burst { stored_bytes: u64 },
     /// A batch that was sealed because the flush interval is ending.
     Flushed,
     /// Batches from another node for which no producer waited. A hub thus commits as rarely as one site.
@@ -81,6 +86,7 @@ pub(crate) struct CommitPolicy {
 #[derive(Debug, Default)]
 struct GroupSize {
     stored_bytes: u64,
+    large_batches: usize,
     relayed: usize,
     relayed_weight: usize,
 }
@@ -103,12 +109,20 @@ impl CommitPolicy {
     pub(crate) fn add(&mut self, write: Write, now: Instant) {
         let group = &mut self.group;
         let deadline = match write {
-            Write::Sealed { stored_bytes, is_awaited } => {
+            Write::Awaited { stored_bytes }
+            | Write::Full { stored_bytes, .. }
+            | Write::Burst { stored_bytes } => {
                 group.stored_bytes += stored_bytes;
-                match is_awaited {
-                    _ if group.stored_bytes >= GROUP_BYTES_MAX => now,
-                    true => self.spaced(now),
-                    false => now + FULL_BATCH_DELAY,
+                group.large_batches += usize::from(!matches!(write, Write::Awaited { .. }));
+                match write {
+                    _ if group.stored_bytes >= GROUP_BYTES_MAX
+                        || group.large_batches >= GROUP_BATCHES_MAX =>
+                    {
+                        now
+                    }
+                    Write::Full { since, .. } => self.join_flush(since),
+                    Write::Burst { .. } => now + BURST_DELAY,
+                    _ => self.spaced(now),
                 }
             }
             Write::Flushed => self.flush_at.unwrap_or(now).clamp(self.spaced(now), now + SEALING_TIME),
@@ -156,7 +170,7 @@ impl CommitPolicy {
 mod tests {
     use super::*;
 
-    const SMALL: Write = Write::Sealed { is_awaited: true, stored_bytes: 100 };
+    const SMALL: Write = Write::Awaited { stored_bytes: 100 };
     const RELAYED: Write = Write::Relayed { weight: 100 };
 
     /// A policy, and a function that converts milliseconds to instants.
@@ -200,7 +214,7 @@ mod tests {
         assert_eq!(policy.seal_at(OpenLines { is_awaited: true, ..open(at(1)) }, at(1)), at(3));
         policy.add(SMALL, at(1));
         assert_eq!(policy.deadline(), Some(at(3)));
-        policy.add(Write::Sealed { is_awaited: true, stored_bytes: GROUP_BYTES_MAX }, at(2));
+        policy.add(Write::Awaited { stored_bytes: GROUP_BYTES_MAX }, at(2));
         assert_eq!(policy.deadline(), Some(at(2)));
         let during_commit = OpenLines { is_awaited: true, previous: Some(at(9)), ..open(at(9)) };
         assert_eq!(policy.seal_at(during_commit, at(10)), at(12));
@@ -230,10 +244,20 @@ mod tests {
     #[test]
     fn a_full_batch_waits_for_others_until_a_sender_waits() {
         let (mut policy, at) = start();
-        policy.add(Write::Sealed { stored_bytes: 9000, is_awaited: false }, at(0));
-        assert_eq!(policy.deadline(), Some(at(10)));
+        policy.add(Write::Full { stored_bytes: 9000, since: at(0) }, at(1));
+        assert_eq!(policy.deadline(), Some(at(250)));
+        policy.add(Write::Burst { stored_bytes: 9000 }, at(2));
+        assert_eq!(policy.deadline(), Some(at(12)));
         policy.add(SMALL, at(4));
         assert_eq!(policy.deadline(), Some(at(4)));
+    }
+
+    #[test]
+    fn batches_that_compress_well_do_not_use_up_the_slots() {
+        let (mut policy, at) = start();
+        (0..GROUP_BATCHES_MAX)
+            .for_each(|_| policy.add(Write::Full { stored_bytes: 100, since: at(0) }, at(1)));
+        assert_eq!(policy.deadline(), Some(at(1)));
     }
 
     #[test]

@@ -119,8 +119,10 @@ pub enum CommitTrigger {
     /// A single sender is waiting for the result, and resends if the entry is rejected.
     #[default]
     Request,
-    /// A batch shared by all senders is full, or one of its senders is waiting.
+    /// A batch shared by all senders is needed now, usually because one of them is waiting.
     Urgent,
+    /// A shared batch is full. It got its first line at this time.
+    Full(Instant),
     /// The flush interval has elapsed. The batches of other links and the pending acks share the commit.
     FlushInterval,
 }
@@ -155,13 +157,14 @@ impl Entry {
             || self.sealed.is_empty()
                 && self.appends()
                 && self.all_sealed().all(|sealed| sealed.is_unawaited);
-        if is_relayed {
-            Write::Relayed { weight: self.weight() }
-        } else if self.trigger == CommitTrigger::FlushInterval {
-            Write::Flushed
-        } else {
-            let is_awaited = self.trigger == CommitTrigger::Request || commit.is_awaited();
-            Write::Sealed { stored_bytes: self.all_sealed().map(Sealed::stored_bytes).sum(), is_awaited }
+        let stored_bytes = self.all_sealed().map(Sealed::stored_bytes).sum();
+        let is_large = !self.peer_batches.is_empty() && self.weight() > BATCH_RAW_BYTES_MAX / 2;
+        match self.trigger {
+            _ if is_relayed => Write::Relayed { weight: self.weight() },
+            CommitTrigger::Request if is_large => Write::Burst { stored_bytes },
+            CommitTrigger::FlushInterval => Write::Flushed,
+            CommitTrigger::Full(since) if !commit.is_awaited() => Write::Full { stored_bytes, since },
+            _ => Write::Awaited { stored_bytes },
         }
     }
 
@@ -224,6 +227,8 @@ enum Command {
     },
     /// Wakes the thread to write acks or serve a lease request.
     Nudge,
+    /// Reports that a sender has started to wait for a batch in the group.
+    Hurry,
     Work(Work, ReadConsistency),
     /// Runs periodic maintenance.
     Tick,
@@ -349,6 +354,11 @@ impl SpoolHandle {
     pub fn append(&self, entry: impl Into<Entry>, commit: Arc<Commit>, slot: Slot) {
         let Slot { uncommitted, place } = slot;
         let entry = entry.into();
+        if matches!(entry.trigger, CommitTrigger::Full(_)) {
+            // A sender may start to wait after its batch has filled up.
+            let commands = self.commands.downgrade();
+            commit.on_hurry(move || drop(commands.upgrade().map(|it| it.try_send(Command::Hurry))));
+        }
         match place {
             Some(place) => {
                 drop(place.send(Command::Append { entry, owed: CommitGuard(commit), uncommitted }))

@@ -1,5 +1,6 @@
 //! Reports to senders whether the spool has committed their lines.
 
+use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -14,6 +15,15 @@ pub struct Commit {
     awaited: SetOnce<()>,
     /// The chains of the sessions that have lines in this commit.
     chains: Mutex<Vec<CommitChain>>,
+    on_hurry: Mutex<Option<Callback>>,
+}
+
+struct Callback(Box<dyn FnOnce() + Send>);
+
+impl fmt::Debug for Callback {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Callback")
+    }
 }
 
 /// Keeps the batches of one session in order: once one of its commits fails, all later ones fail too. Otherwise, if
@@ -55,7 +65,17 @@ impl Commit {
 
     /// Signals that a sender is waiting for the result.
     pub fn hurry(&self) {
-        self.awaited.set(()).ok();
+        if self.awaited.set(()).is_ok()
+            && self.result().is_none()
+            && let Some(Callback(callback)) = self.on_hurry.lock().take()
+        {
+            callback();
+        }
+    }
+
+    /// Calls `callback` if a sender starts to wait between now and the result.
+    pub(super) fn on_hurry(&self, callback: impl FnOnce() + Send + 'static) {
+        *self.on_hurry.lock() = Some(Callback(Box::new(callback)));
     }
 
     /// Whether a sender is or will be waiting for the result. A session with a chain confirms all its lines.

@@ -128,6 +128,7 @@ impl SpoolThread {
                 }
                 // A nudge carries no data. Every step reads the pending acks and lease requests.
                 Command::Nudge => {}
+                Command::Hurry => self.schedule(Write::Awaited { stored_bytes: 0 }),
                 Command::Work(_, ReadConsistency::Exact) | Command::Close => {
                     self.schedule(Write::Blocking);
                     after_commit.push(command);
@@ -170,7 +171,7 @@ impl SpoolThread {
                 self.inbox.close();
                 Ok(())
             }
-            Command::Append { .. } | Command::Nudge => Ok(()),
+            Command::Append { .. } | Command::Nudge | Command::Hurry => Ok(()),
         };
         self.tell_full();
         done.or_else(|error| self.recover(error))

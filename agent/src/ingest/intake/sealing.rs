@@ -30,6 +30,8 @@ struct Filled {
     commit: Arc<Commit>,
     /// Whether the next line would not fit.
     is_full: bool,
+    /// When the batch got its first line.
+    since: Instant,
 }
 
 impl Intake {
@@ -43,13 +45,13 @@ impl Intake {
     ) {
         let mut filled = shared_batch.fill(&mut rest, chain, self.now());
         loop {
-            let Filled { bytes, commit, is_full } = filled;
+            let Filled { bytes, commit, is_full, since } = filled;
             if bytes > 0 {
                 commits.push(Arc::clone(&commit));
             }
             if rest.lines.is_empty() {
                 if is_full {
-                    self.seal_if_open(shared_batch, &commit, CommitTrigger::Urgent).await;
+                    self.seal_if_open(shared_batch, &commit, CommitTrigger::Full(since)).await;
                 }
                 break;
             }
@@ -130,7 +132,11 @@ impl Intake {
         let Some(batch) = shared_batch.take_if_open(&filled.commit) else { return fill() };
         // Fill the new batch before compressing the old batch, or other senders could fill it first.
         let next = fill();
-        self.0.spool.append(self.entry(batch, shared_batch, CommitTrigger::Urgent), filled.commit, slot);
+        self.0.spool.append(
+            self.entry(batch, shared_batch, CommitTrigger::Full(filled.since)),
+            filled.commit,
+            slot,
+        );
         next
     }
 
@@ -204,7 +210,7 @@ impl SharedBatch {
             open.commit.join(chain);
         }
         let is_full = !incoming.lines.is_empty() || open.is_full();
-        Filled { bytes, commit: Arc::clone(&open.commit), is_full }
+        Filled { bytes, commit: Arc::clone(&open.commit), is_full, since: open.since().unwrap_or(now.0) }
     }
 
     pub(super) fn refuse(&self, dead_letters: Vec<NewDeadLetter>, now: Instant) -> Arc<Commit> {

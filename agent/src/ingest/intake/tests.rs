@@ -189,8 +189,12 @@ async fn commits_of(
 }
 
 async fn send(intake: &Intake, letter: char) -> PendingCommit {
+    send_many(intake, letter, 1).await
+}
+
+async fn send_many(intake: &Intake, letter: char, lines: usize) -> PendingCommit {
     let mut checked = Checked::default();
-    line::check(format!("{letter}.load 1 1700000001\n").as_bytes(), 0, &mut checked);
+    line::check(format!("{letter}.load 1 1700000001\n").repeat(lines).as_bytes(), 0, &mut checked);
     intake.accept(&sender("a"), DEFAULT_QUEUE, &mut checked).await
 }
 
@@ -234,6 +238,33 @@ async fn a_trickle_has_four_commits_per_second_with_any_number_of_links() {
         let commits = commits.await;
         assert!((38..=41).contains(&commits), "{links}: {commits}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_batches_share_the_commit_of_their_flush_interval() {
+    let commits = commits_of("a", None, async |intake, _| {
+        let start = Instant::now();
+        let first = send_many(intake, 'a', 700).await;
+        for _ in 0..6 {
+            tokio::time::sleep(Duration::from_millis(40)).await;
+            drop(send_many(intake, 'a', 700).await);
+        }
+        assert_eq!(first.settled().await, Ok(()));
+        assert_eq!(start.elapsed(), Duration::from_millis(250));
+    });
+    assert_eq!(commits.await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sender_that_starts_to_wait_after_its_batch_has_filled_up_is_not_delayed() {
+    commits_of("a", None, async |intake, _| {
+        let own = send(intake, 'a').await;
+        drop(send_many(intake, 'a', MANY_LINES).await);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        let start = Instant::now();
+        assert_eq!((own.committed().await, start.elapsed()), (Ok(()), Duration::ZERO));
+    })
+    .await;
 }
 
 /// A delayed session delivers lines that have been waiting since the start of the flush interval.

@@ -12,8 +12,11 @@ use crate::batch::BATCH_RAW_BYTES_MAX;
 pub const FIRST_BYTES: usize = BATCH_RAW_BYTES_MAX;
 /// A window shrinks below [`FIRST_BYTES`] only if the next hop needs longer than this to accept that much.
 const FIRST_ALLOWED: Duration = Duration::from_secs(8);
-/// The maximum window size. It also limits the total weight of a sink's unconfirmed batches.
+/// The maximum window size.
 pub const BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The maximum weight of the unconfirmed batches for Graphite. Lines leave the window 250 ms before they are confirmed,
+/// so this limits the throughput to 256 MiB per second.
+pub(crate) const UNCONFIRMED_BYTES_MAX: usize = 4 * BYTES_MAX;
 /// The minimum window size.
 const BYTES_MIN: usize = 4096;
 

@@ -20,7 +20,7 @@ use crate::duration::Rounded;
 use crate::fault::LinkFault;
 use crate::log_throttle::{LogThrottle, Summary};
 use crate::sink::{Event, FailedEndpoints, SinkEnd};
-use crate::window::BYTES_MAX;
+use crate::window::UNCONFIRMED_BYTES_MAX;
 
 /// The source is idle if the next lease is overdue by this time.
 const IDLE_AFTER: Duration = Duration::from_millis(50);
@@ -167,7 +167,7 @@ impl Pool {
     /// Whether more leases could exceed the sink's memory limit. The pump may overshoot the offered capacity by one
     /// lease.
     fn is_heavy(&self) -> bool {
-        self.work.queue.weight() + 2 * BATCH_RAW_BYTES_MAX > BYTES_MAX
+        self.work.queue.weight() + 2 * BATCH_RAW_BYTES_MAX > UNCONFIRMED_BYTES_MAX
     }
 
     /// Updates the list of failed endpoints. A single endpoint is not listed, because the link state covers it.

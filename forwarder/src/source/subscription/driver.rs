@@ -23,7 +23,8 @@ use crate::duration::Rounded;
 use crate::fault::Fault as _;
 use crate::source::SourceEnd;
 use crate::stomp::{AckToken, Connection, Incoming, Message, StompEnd};
-use crate::wire::{Envelope, OtherMeshes, PREFETCH_BYTES, WIRE_VERSION};
+use crate::window::UNCONFIRMED_BYTES_MAX;
+use crate::wire::{BACKLOG, Envelope, LANE, OtherMeshes, PREFETCH_BYTES, WIRE_VERSION};
 
 /// The id of the first SUBSCRIBE. RabbitMQ copies the id into other headers without escaping it,
 /// so it has no special characters.
@@ -34,7 +35,7 @@ const SUBSCRIPTION_TYPE: &str = "subscription-type";
 /// subscriptions in total.
 const EXTRA_SUBSCRIPTIONS_MAX: usize = 60;
 /// The session stops reading once unacknowledged bodies reach this size. The prefetch only counts messages, which may
-/// be 4 MiB each. A Graphite pool has the same in-flight limit, so buffering more would waste memory.
+/// be 4 MiB each. The limit grows with the prefetch, up to the in-flight limit of a Graphite pool.
 pub(super) const UNANSWERED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A subscription is closed if pushed messages stay unread for this long. While its writes are blocked, RabbitMQ reads
 /// neither ACKs nor heartbeats, and it drops the session after 30 s.
@@ -47,6 +48,9 @@ const QUIET_AFTER: Duration = Duration::from_secs(1);
 /// RabbitMQ 3 may stop delivering to its subscribers without an ERROR, and only a new session receives messages.
 /// Metrics that arrive once per minute keep the session open.
 pub(super) const RENEW_AFTER: Duration = Duration::from_secs(70);
+/// The idle timeout for a session that has carried an agent's backlog. Closing it frees the series dictionary at both
+/// ends, whose memory the session for fresh metrics needs.
+const BACKLOG_DONE_AFTER: Duration = Duration::from_secs(10);
 /// How often the session recalculates its credit.
 const TICK: Duration = Duration::from_millis(50);
 /// Maximum number of acknowledgements that are written together.
@@ -72,8 +76,8 @@ pub enum DriverEnd {
     /// The next hop accepted nothing, and another consumer's next hop may be working.
     #[error("the next hop is not accepting batches, so the messages were requeued")]
     HandedOver,
-    /// No message came from a broker that can stop delivering without notice.
-    #[error("no message received for {}; resubscribing", Rounded(RENEW_AFTER))]
+    /// The session reached its idle timeout.
+    #[error("the session is idle; resubscribing")]
     Idle,
     /// Invalid lines could not be saved.
     #[error("a message could not be set aside: {0}")]
@@ -136,8 +140,9 @@ pub struct ConnectionDriver<S, I> {
     later: usize,
     /// Unacknowledged messages, oldest first.
     unacked: BTreeMap<MessageKey, Unacked>,
-    /// The memory that those messages use.
+    /// The memory that those messages use, and its limit.
     unacked_bytes: usize,
+    unacked_bytes_max: usize,
     /// Pending writes of invalid lines.
     bad_lines: FuturesUnordered<BoxFuture<'static, (MessageKey, Result<(), InspectError>)>>,
     /// The messages whose sequence numbers are being recorded.
@@ -191,6 +196,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             later: 0,
             unacked: BTreeMap::new(),
             unacked_bytes: 0,
+            unacked_bytes_max: UNANSWERED_BYTES_MAX,
             bad_lines: FuturesUnordered::new(),
             recording: FuturesUnordered::new(),
             duplicate_answers: Vec::new(),
@@ -316,11 +322,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         // Skip messages with unsaved invalid lines, which may wait a long time for disk space.
         let oldest = self.unacked.iter().find(|(_, unacked)| unacked.bad_bytes.is_none());
         let is_new_round = oldest.is_some_and(|(oldest, _)| *oldest >= self.round) && self.added.is_none();
-        let fits = self.unacked_bytes <= UNANSWERED_BYTES_MAX / 2;
+        let fits = self.unacked_bytes <= UNCONFIRMED_BYTES_MAX / 2;
         if more > 0 && self.delayed_acks.is_empty() && coming <= max / 2 && is_new_round && fits {
             let id = format!("more-{}", self.next_message);
             let window = self.subscribe_as(&id, more);
             self.added = Some((id, window));
+            self.unacked_bytes_max =
+                (4 * self.unacked_bytes).clamp(self.unacked_bytes_max, UNCONFIRMED_BYTES_MAX);
             self.round = MessageKey(self.next_message);
         }
     }
@@ -328,14 +336,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
     /// Reports to the subscription whether delivery is blocked until some messages are acknowledged.
     fn tell_full(&self) {
         let is_full = self.delayed_acks.is_empty() && self.places.are_used_up();
-        self.shared.is_full.store(is_full || self.unacked_bytes >= UNANSWERED_BYTES_MAX, Ordering::Relaxed);
+        self.shared.is_full.store(is_full || self.unacked_bytes >= self.unacked_bytes_max, Ordering::Relaxed);
     }
 
     /// Reports an overrun if the upstream has pushed more than the session can read in time.
     fn tell_overrun(&mut self) {
-        let has_room = self.unacked_bytes <= UNANSWERED_BYTES_MAX / 2;
+        let has_room = self.unacked_bytes <= self.unacked_bytes_max / 2;
         self.unread.take_if(|&mut (_, end)| has_room || self.next_message >= end);
-        if self.unacked_bytes >= UNANSWERED_BYTES_MAX {
+        if self.unacked_bytes >= self.unacked_bytes_max {
             let end = self.next_message + self.places.free() as u64;
             if self.unread.get_or_insert((Instant::now(), end)).0.elapsed() >= UNREAD_MAX {
                 let fitting = u16::try_from(self.unacked.len() / 2).unwrap_or(u16::MAX);
@@ -353,6 +361,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
     }
 
     async fn carry(&mut self) -> DriverEnd {
+        let is_for_backlog =
+            self.settings.subscribe_headers.iter().any(|(name, lane)| name == LANE && lane == BACKLOG);
         let is_rabbitmq_3 = matches!(self.connection.connected().rabbitmq_version(), Some((3, _)));
         loop {
             while let Some((key, answer)) = self.duplicate_answers.pop() {
@@ -365,8 +375,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             let oldest = self.unacked.first_key_value().map(|(_, unacked)| unacked.since);
             let gives_back_at = oldest.map(|since| since + self.settings.unacked_max);
             let is_idle = self.unacked.is_empty() && self.delayed_acks.is_empty();
+            let has_carried_backlog = is_for_backlog && self.next_message > 0;
             let mut answers = Vec::new();
-            let has_memory = self.unacked_bytes < UNANSWERED_BYTES_MAX;
+            let has_memory = self.unacked_bytes < self.unacked_bytes_max;
             tokio::select! {
                 biased;
                 () = self.shared.closing.cancelled() => return DriverEnd::Closed,
@@ -394,6 +405,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
                 },
                 () = sleep(TICK), if !is_idle => {}
                 () = sleep(RENEW_AFTER), if is_idle && is_rabbitmq_3 => return DriverEnd::Idle,
+                () = sleep(BACKLOG_DONE_AFTER), if is_idle && has_carried_backlog => return DriverEnd::Idle,
             }
         }
     }

@@ -260,3 +260,22 @@ async fn only_rabbitmq_3_gets_a_new_subscription_when_no_message_comes() {
         assert_eq!(commands, ["SUBSCRIBE", "ACK", "UNSUBSCRIBE", "DISCONNECT"]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_session_is_renewed_only_after_it_has_carried_a_backlog() {
+    for (lane, messages, is_renewed) in [("backlog", 1, true), ("backlog", 0, false), ("fresh", 1, false)] {
+        let subscribe_headers = vec![(crate::wire::LANE.to_owned(), lane.to_owned())];
+        let Fixture { mut subscription, driver, mut peer, .. } =
+            fixture_of(SubscriptionSettings { subscribe_headers, ..settings() }, 1024).await;
+        peer.say(message(1, "", b"a 1 1").repeat(messages)).await;
+        let pump = async move {
+            for _ in 0..messages {
+                let lease = subscription.lease().await.unwrap();
+                confirm(&mut subscription, lease).await;
+            }
+            matches!(timeout(Duration::from_secs(30), subscription.lease()).await, Ok(Err(SourceEnd::Closed)))
+        };
+        let (_, is_closed, _) = tokio::join!(driver.run(), pump, peer.confirm_all());
+        assert_eq!(is_closed, is_renewed, "{lane} with {messages} messages");
+    }
+}

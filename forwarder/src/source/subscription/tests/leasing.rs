@@ -402,13 +402,12 @@ async fn lease_all(
 
 /// Leases a full prefetch of messages and confirms the first. Returns the frames that follow within a second, each
 /// SUBSCRIBE with its `prefetch-count`.
-async fn frames_after_the_first_receipt(line_bytes: usize) -> Vec<String> {
+async fn frames_after_the_first_receipt() -> Vec<String> {
     let settings = SubscriptionSettings { prefetch_max: 1000, ..settings() };
     let Fixture { mut subscription, driver, mut peer, .. } = fixture_of(settings, 4 * 1024 * 1024).await;
-    let body = format!("{} 1 1\n", "a".repeat(line_bytes - 5));
     beside(driver, async {
         peer.frame().await.unwrap();
-        let mut leases = lease_all(&mut subscription, &mut peer, 0..8, &body).await;
+        let mut leases = lease_all(&mut subscription, &mut peer, 0..8, "a 1 1\n").await;
         sleep(Duration::from_millis(900)).await;
         confirm(&mut subscription, leases.pop_front().unwrap()).await;
         let mut frames = Vec::new();
@@ -422,8 +421,30 @@ async fn frames_after_the_first_receipt(line_bytes: usize) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn the_prefetch_grows_while_the_next_hop_keeps_up() {
-    assert_eq!(frames_after_the_first_receipt(10).await, ["ACK", "SUBSCRIBE8"]);
-    assert_eq!(frames_after_the_first_receipt(UNANSWERED_BYTES_MAX / 10).await, ["ACK"]);
+    assert_eq!(frames_after_the_first_receipt().await, ["ACK", "SUBSCRIBE8"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_memory_limit_grows_with_the_prefetch() {
+    let settings = SubscriptionSettings { prefetch_max: 1000, ..settings() };
+    let Fixture { mut subscription, driver, mut peer, .. } = fixture_of(settings, 4 * 1024 * 1024).await;
+    let body = format!("{} 1 1\n", "a".repeat(UNANSWERED_BYTES_MAX / 10));
+    beside(driver, async {
+        peer.frame().await.unwrap();
+        let mut leases = lease_all(&mut subscription, &mut peer, 0..8, &body).await;
+        confirm(&mut subscription, leases.pop_front().unwrap()).await;
+        for id in 8..100 {
+            let Ok(more) =
+                timeout(UNREAD_MAX / 2, lease_all(&mut subscription, &mut peer, id..id + 1, &body)).await
+            else {
+                break;
+            };
+            leases.extend(more);
+        }
+        let allowed = 2 * UNANSWERED_BYTES_MAX..=crate::window::UNCONFIRMED_BYTES_MAX;
+        assert!(allowed.contains(&(leases.len() * body.len())), "{} messages", leases.len());
+    })
+    .await;
 }
 
 /// Queues 5 backlog batches followed by 15 fresh one-line batches, and returns their lanes in lease order.

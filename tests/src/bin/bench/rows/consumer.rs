@@ -20,11 +20,11 @@ const LINES: usize = 4_000_000;
 /// The total line count for the run with one line per message.
 const SINGLE_LINES: usize = 100_000;
 const DISTINCT_LINES: usize = 200_000;
-/// A consumer keeps at most 16 MiB (280,000 of these lines) in flight, and releases lines only 250 ms after Graphite's
+/// A consumer keeps at most 64 MiB (1.1 million of these lines) in flight, and releases lines only 250 ms after Graphite's
 /// FIN. The baseline does not wait.
-const RATE: Mark = Mark::AtLeast(700_000.0);
-/// The agent's memory target plus the 16 MiB in flight.
-const PEAK_RSS: Mark = Mark::AtMost(48.0);
+const RATE: Mark = Mark::AtLeast(1_500_000.0);
+/// The agent's memory target plus the 64 MiB in flight.
+const PEAK_RSS: Mark = Mark::AtMost(96.0);
 /// A consumer acknowledges messages individually, which is more work for the broker than the baseline's one ACK per 64
 /// messages.
 const RATE_OF_SINGLE_LINES: Mark = Mark::OfYardstick(0.4);

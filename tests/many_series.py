@@ -1,0 +1,100 @@
+#!/usr/bin/env python3
+"""Measures a site with many series beside vmagent. `tests/bench series` builds and runs it.
+
+Hosts send the collectd traffic of `everyday.py` once per minute, each report in one write. All relays get the same
+metrics in real time. The first two minutes count only for memory and spool size.
+"""
+
+import argparse
+import asyncio
+import contextlib
+import tempfile
+import time
+from collections import deque
+from pathlib import Path
+
+import fleet
+from everyday import Agent, Broker, FarEnd, Lines, Proxy, Vmagent, in_turns
+
+INTERVAL = 60
+WARM_UP_ROUNDS = 2
+CONNECTIONS = 500
+# Generating millions of values per minute would take a core, so every 211th host has the same values. Such hosts are
+# further apart than any compressor looks back.
+DISTINCT_HOSTS = 211
+
+
+class Template(fleet.Plaintext):
+    """Generates reports with placeholders for the host and the timestamp."""
+
+    @staticmethod
+    def name(recorded, _):
+        return recorded
+
+    def next_report(self):
+        readings = [self.report(0) for _ in range(INTERVAL // fleet.INTERVAL)]
+        return b"".join(readings[0]).replace(b" 0\n", b" TIME\n")
+
+
+async def relays_in(folder):
+    """Returns the relays that get their metrics from other relays, and those that get them from the hosts."""
+    ours, theirs = Agent(folder, "hub", FarEnd(), "stomp", None), Vmagent(folder, "hub", FarEnd(), "remote_write")
+    return [ours, theirs], [
+        Agent(folder, "link up", await Proxy(ours.input).open(), "graphite", "hub"),
+        Vmagent(folder, "link up", await Proxy(theirs.input).open(), "graphite"),
+        Agent(folder, "link down", FarEnd(), "graphite", "hub"),
+        Vmagent(folder, "link down", FarEnd(), "graphite"),
+        Agent(folder, "broker, plain", await Broker().open(), "graphite", {"to": "mq", "encoding": "plain"}),
+        Agent(folder, "broker, zstd", await Broker().open(), "graphite", {"to": "mq", "encoding": "zstd"}),
+    ]
+
+
+async def play(rounds, hosts, connections):
+    """Sends the `rounds` of reports, with the hosts spread evenly across the interval."""
+    began = time.monotonic()
+    for number, reports in enumerate(rounds):
+        for host in range(hosts):
+            await asyncio.sleep(began + (number + host / hosts) * INTERVAL - time.monotonic())
+            name = b"%s%d_example_net" % ((b"web", b"db", b"cache")[host % 3], host * 7919 % 1_000_003)
+            report = reports[host % DISTINCT_HOSTS].replace(b"HOST", name).replace(b"TIME", b"%d" % time.time())
+            for connection in in_turns(connections[host % CONNECTIONS]):
+                connection.sendall(report)
+
+
+async def measure(options, stack):
+    series = fleet.recording("collectd")
+    templates = [Template(number, series) for number in range(DISTINCT_HOSTS)]
+    rounds = [[it.next_report() for it in templates] for _ in range(WARM_UP_ROUNDS + options.minutes)]
+    hosts = round(options.series / len(series))
+    hubs, sites = await relays_in(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+    relays = hubs + sites
+    for relay in relays:
+        stack.callback(relay.kill)
+        await relay.start()
+    connections = [deque(Lines.connect(site.input) for site in sites) for _ in range(CONNECTIONS)]
+    await play(rounds[:WARM_UP_ROUNDS], hosts, connections)
+    before = [relay.used() for relay in relays]
+    await play(rounds[WARM_UP_ROUNDS:], hosts, connections)
+    after = [relay.used() for relay in relays]
+
+    sent, counted = (hosts * len(series) * count for count in (len(rounds), options.minutes))
+    for relay in relays:
+        await relay.has_taken(sent)
+    print(f"| {options.series:,} series | CPU seconds per million | peak memory, MiB | bytes per metric on the link | on disk |")
+    print("|---|---|---|---|---|")
+    for relay, first, last in zip(relays, before, after, strict=True):
+        cpu, _, wire = ((end - start) / counted for start, end in zip(first, last, strict=True))
+        memory, stored = relay.proc("status", "VmHWM") / 1024, await relay.stop() / sent
+        print(f"| {relay.program}, {relay.name} | {cpu * 1e6:.2f} | {memory:.0f} | {wire:.1f} | {stored:.1f} |")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--series", type=int, default=2_000_000)
+    parser.add_argument("--minutes", type=int, default=8, help="measured after the warm-up")
+    with contextlib.ExitStack() as stack:
+        asyncio.run(measure(parser.parse_args(), stack))
+
+
+if __name__ == "__main__":
+    main()

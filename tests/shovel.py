@@ -1,0 +1,174 @@
+#!/usr/bin/env python3
+"""Measures the reference deployment end to end, beside a RabbitMQ shovel. `tests/bench shovel` builds and runs it.
+
+    producer -> Packetboat agent           -> EU RabbitMQ -> two consumers -> Graphite stub
+    producer -> site RabbitMQ and a shovel -> EU RabbitMQ -> two consumers -> Graphite stub
+
+The producer sends persistent STOMP messages with 500 collectd lines, as fast as it gets receipts. The runs alternate,
+and the table has the medians. All programs use loopback.
+"""
+
+import argparse
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import statistics
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+import fleet
+from everyday import HOST, PACKETBOAT, WAIT_SECONDS, FarEnd, Port, Proxy, Relay
+
+LINES_PER_MESSAGE = 500
+# The producer sends this many messages ahead of their receipts.
+WINDOW = 200
+
+
+class Graphite(FarEnd):
+    lines = 0
+
+    async def answer(self, reader, _):
+        while data := await reader.read(1 << 20):
+            self.lines += data.count(b"\n")
+
+
+class Server(Relay):
+    """A process that is ready once its `input` accepts connections."""
+
+    async def taken(self):
+        _, writer = await asyncio.open_connection(HOST, self.input.number)
+        writer.close()
+        return 0
+
+
+class RabbitMq(Server):
+    program = "RabbitMQ"
+
+    def __init__(self, folder, name, far_end, epmd):
+        """With a `far_end`, it shovels the queue `shovel` there, and deletes each message once it is confirmed."""
+        super().__init__(folder, name, far_end)
+        self.input, self.amqp = Port(), Port()
+        shovel = {"src-uri": "amqp://", "src-queue": "shovel", "dest-uri": f"amqp://{far_end}", "dest-queue": "shovel"}
+        definitions = {
+            "vhosts": [{"name": "/"}],
+            "users": [{"name": "guest", "password": "guest", "tags": ""}],
+            "permissions": [{"user": "guest", "vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}],
+            "parameters": [{"component": "shovel", "vhost": "/", "name": "eu", "value": shovel}] if far_end else [],
+        }
+        self.data.mkdir()
+        (self.data / "definitions.json").write_text(json.dumps(definitions))
+        (self.data / "plugins").write_text("[rabbitmq_stomp, rabbitmq_shovel].\n")
+        (self.data / "rabbitmq.conf").write_text(
+            f"listeners.tcp.1 = {self.amqp}\nstomp.listeners.tcp.1 = {self.input}\nstomp.default_user = guest\n"
+            f"stomp.default_pass = guest\nload_definitions = {self.data}/definitions.json\n"
+        )
+        environment = {
+            "HOME": self.data,
+            "ERL_EPMD_PORT": epmd.number,
+            "RABBITMQ_NODENAME": f"{name}@localhost",
+            "RABBITMQ_DIST_PORT": Port().number,
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
+            "RABBITMQ_CONF_ENV_FILE": os.devnull,
+            "RABBITMQ_CONFIG_FILE": self.data / "rabbitmq.conf",
+            "RABBITMQ_ENABLED_PLUGINS_FILE": self.data / "plugins",
+            "RABBITMQ_MNESIA_BASE": self.data / "mnesia",
+            "RABBITMQ_LOG_BASE": self.data / "log",
+            # The start script then replaces itself with the node.
+            "RUNNING_UNDER_SYSTEMD": "true",
+        }
+        self.command = ["env", *(f"{key}={value}" for key, value in environment.items()), "/usr/lib/rabbitmq/bin/rabbitmq-server"]
+
+
+class Node(Server):
+    program = "Packetboat"
+
+    def __init__(self, folder, queue, name, broker, graphite):
+        """The agent `us` or a consumer. Each has its own topology file, because only the agent uses the proxy."""
+        super().__init__(folder, f"{queue}-{name}", broker)
+        ports = {node: Port() for node in ("us", "c1", "c2")}
+        agent = {"listen": {"stomp": str(ports["us"])}, "spool": {"dir": str(self.data)}, "forward": {"to": "eu", "encoding": "zstd"}}
+        mesh = {
+            "mesh": queue,
+            "queue": f"/queue/{queue}",
+            "self_metrics": "off",
+            "brokers": {"eu": {"urls": [f"stomp://{broker}"], "vhost": "/", "acks": "end-to-end"}},
+            "agents": {"us": agent},
+            "consumers": {it: {"from": "eu", "graphite": [str(graphite)], "listen": {"http": str(ports[it])}} for it in ("c1", "c2")},
+        }
+        self.input, topology = ports[name], self.data.with_suffix(".yaml")
+        topology.write_text(json.dumps(mesh))
+        role = ["agent", name] if name == "us" else ["consumer", name, "--dead-letters", self.data]
+        self.command = [PACKETBOAT, *role, "-t", topology]
+
+
+async def produce(port, queue, bodies, messages):
+    reader, writer = await asyncio.open_connection(HOST, port.number)
+    writer.write(b"CONNECT\naccept-version:1.2\nhost:/\n\n\0")
+    await reader.readuntil(b"\0")
+    for number, body in zip(range(messages + WINDOW), itertools.cycle(bodies)):
+        if number >= WINDOW:
+            frame = await reader.readuntil(b"\0")
+            assert frame.lstrip().startswith(b"RECEIPT"), frame
+        if number < messages:
+            head = f"SEND\ndestination:/queue/{queue}\npersistent:true\nreceipt:{number}\ncontent-length:{len(body)}\n\n"
+            writer.write(head.encode() + body + b"\0")
+            await writer.drain()
+    writer.close()
+
+
+async def run(queue, site, eu, graphite, bodies, messages):
+    """Returns one row of the table."""
+    lines = messages * LINES_PER_MESSAGE
+    expected, began, before = graphite.lines + lines, time.monotonic(), [site.used(), eu.used()]
+    await produce(site.input, queue, bodies, messages)
+    while graphite.lines < expected:
+        assert time.monotonic() < began + WAIT_SECONDS, f"{expected - graphite.lines} metrics have not arrived"
+        await asyncio.sleep(0.01)
+    seconds = time.monotonic() - began
+    # The last acknowledgements and deletions count towards the CPU time.
+    await asyncio.sleep(3)
+    (site_cpu, _, wire), (eu_cpu, *_) = ([(end - start) / lines for start, end in zip(first, it.used())] for first, it in zip(before, (site, eu)))
+    return lines / seconds, site_cpu * 1e6, eu_cpu * 1e6, site.proc("status", "VmHWM") / 1024, wire
+
+
+async def measure(options, stack):
+    async def start(server):
+        stack.callback(server.kill)
+        await server.start()
+        return server
+
+    folder, epmd, graphite = Path(stack.enter_context(tempfile.TemporaryDirectory())), Port(), await Graphite().open()
+    stack.callback((await asyncio.to_thread(subprocess.Popen, ["epmd", "-address", HOST, "-port", str(epmd.number)])).kill)
+    eu = await start(RabbitMq(folder, "eu", None, epmd))
+    eu.far_end = graphite
+    sites = {
+        "agent": await start(Node(folder, "agent", "us", await Proxy(eu.input).open(), graphite)),
+        "shovel": await start(RabbitMq(folder, "us", await Proxy(eu.amqp).open(), epmd)),
+    }
+    for queue, name in itertools.product(sites, ("c1", "c2")):
+        await start(Node(folder, queue, name, eu.input, graphite))
+    lines = (line for sender in fleet.senders("collectd", 20_000) for line in sender.report(time.time()))
+    bodies = [b"".join(body) for body in zip(*[lines] * LINES_PER_MESSAGE)]
+    rows = {queue: [] for queue in sites}
+    for _, (queue, site) in itertools.product(range(options.runs), sites.items()):
+        rows[queue].append(await run(queue, site, eu, graphite, bodies, options.metrics // LINES_PER_MESSAGE))
+    print("| site | metrics per second | site CPU seconds per million | EU broker CPU | site peak memory, MiB | WAN bytes per metric |")
+    print("|---|---|---|---|---|---|")
+    for queue, runs in rows.items():
+        print("| {} | {:,.0f} | {:.2f} | {:.2f} | {:.0f} | {:.1f} |".format(queue, *map(statistics.median, zip(*runs))))
+
+
+async def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--metrics", type=int, default=5_000_000, help="per run")
+    parser.add_argument("--runs", type=int, default=5)
+    with contextlib.ExitStack() as stack:
+        await measure(parser.parse_args(), stack)
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -265,6 +265,8 @@ impl Node {
         let Self { setup, parts, draining_since_ms, .. } = self;
         self.clients.limit(setup.limits);
         parts.intake.cardinality().limit(setup.limits.series_per_client);
+        parts.intake.cardinality().expect_growth(setup.expected_senders.new_series.clone());
+        parts.intake.producers().set_expected(setup.expected_senders.clone());
         self.clients.fit(setup.files);
         parts.neighbours.set(&setup.mesh.neighbours, &setup.mesh.feeds, parts.clock.steady());
         parts.neighbours.watermark_tracker().follow(Arc::clone(&setup.watermarks));

@@ -1,4 +1,4 @@
-//! Atomically replaces the small state files that a node keeps beside its spool.
+//! Atomically replaces the state files that a node keeps beside its spool.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -8,11 +8,21 @@ use spool::fsync;
 
 /// Replaces the content of `path`. After a power failure, the file has either the old or the new content.
 pub(crate) async fn replace(path: &Path, content: Vec<u8>) -> io::Result<()> {
+    replace_in_parts(path, std::iter::once(content)).await
+}
+
+/// Like [`replace`], for content that is generated part by part.
+pub(crate) async fn replace_in_parts(
+    path: &Path,
+    mut parts: impl Iterator<Item = Vec<u8>> + Send + 'static,
+) -> io::Result<()> {
     on_blocking_thread(path, move |path| {
         let new = path.with_extension("new");
         let mut file = File::create(&new)?;
-        let replaced =
-            file.write_all(&content).and_then(|()| fsync(&file)).and_then(|()| fs::rename(&new, path));
+        let replaced = parts
+            .try_for_each(|part| file.write_all(&part))
+            .and_then(|()| fsync(&file))
+            .and_then(|()| fs::rename(&new, path));
         replaced.inspect_err(|_| drop(fs::remove_file(&new)))
     })
     .await
@@ -23,11 +33,12 @@ pub(crate) async fn sync_directory_of(path: &Path) -> io::Result<()> {
     on_blocking_thread(path, |path| fsync(&File::open(path.with_file_name("."))?)).await
 }
 
+/// Runs `work` on the file at `path`.
 #[expect(clippy::disallowed_methods, reason = "commits on the spool thread must not wait for these files")]
-async fn on_blocking_thread(
+pub(crate) async fn on_blocking_thread<T: Send + 'static>(
     path: &Path,
-    work: impl FnOnce(PathBuf) -> io::Result<()> + Send + 'static,
-) -> io::Result<()> {
+    work: impl FnOnce(PathBuf) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     let path = path.to_owned();
     tokio::task::spawn_blocking(|| work(path)).await?
 }

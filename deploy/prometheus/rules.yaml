@@ -414,6 +414,7 @@ groups:
             increase(packetboat_accepted_metrics_total{input!~"queue|node|collect|munin|prometheus|self|link"}[10m]) == 0
             and count_over_time((increase(packetboat_accepted_metrics_total[3m]) > 0)[1h:3m]) >= 3
             unless on (job, instance) max_over_time(packetboat_draining[10m]) == 1
+            unless on (job, instance, input) last_over_time(packetboat_input_silence_expected[5m])
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 1m
@@ -462,13 +463,16 @@ groups:
 
       - alert: PacketboatNewSeriesFlood
         expr: >-
-          (max by (job, instance, client, growing) (last_over_time(packetboat_client_new_series[2m])) >= 10000)
+          (
+            max by (job, instance, client, growing) (last_over_time(packetboat_client_new_series[2m])) >= 10000
+            or max by (job, instance, growing) (last_over_time(packetboat_fleet_new_series[2m]))
+          )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         labels: { severity: warning }
         annotations:
           summary: A producer is causing a cardinality spike.
           description: >-
-            {{ $labels.client }} has sent {{ $value | humanize }} new series to {{ $labels.node }} in the last few minutes.
+            {{ or $labels.client "A group of clients" }} has sent {{ $value | humanize }} new series to {{ $labels.node }} in the last few minutes.
             {{ with $labels.growing }}Most begin with {{ . }}{{ end }}
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatnewseriesflood

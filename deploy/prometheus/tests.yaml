@@ -558,6 +558,25 @@ tests:
           - { labels: '{alertname="PacketboatNewSeriesFlood", node="edge"}', value: 1 }
       - { eval_time: 69m, expr: *firing }
 
+  - name: many producers flood together, and a nightly job stops as expected
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_fleet_new_series{instance="a:9613", growing="app."}
+        values: _x10 200000x19 stale 200000x8 stale
+      - series: packetboat_accepted_metrics_total{instance="a:9613", input="post"}
+        values: 0+100x14 1400x54
+      - series: packetboat_input_silence_expected{instance="a:9613", input="post"}
+        values: 1x4 stale 1x23 stale 1x38
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatNewSeriesFlood", node="edge"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
   - name: a host in a DMZ runs another topology
     interval: 1m
     input_series:

@@ -3,6 +3,7 @@
 //! Node names are already resolved: a [`Link`] contains the addresses of its next hop. No other code looks them up.
 
 mod acks;
+mod expected_senders;
 mod expression;
 mod feeds;
 mod label_template;
@@ -31,6 +32,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use acks::{Acks, reply_queue};
+pub(crate) use expected_senders::ClientSelector;
+pub use expected_senders::{ClientSet, ExpectedSenders};
 pub(crate) use feeds::Feeds;
 pub use feeds::{Feed, backlog_name};
 pub(crate) use label_template::LabelPart;
@@ -167,6 +170,8 @@ pub struct Agent {
     pub collect: Vec<Collect>,
     /// Poll targets, in file order.
     pub poll: Vec<Poll>,
+    /// The sender warnings that are suppressed.
+    pub expected_senders: ExpectedSenders,
     /// How OpenTelemetry metrics are converted.
     pub otlp: Otlp,
     /// Whether clients may subscribe to its queues.

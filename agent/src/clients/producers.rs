@@ -9,6 +9,7 @@ use forwarder::{Reading, Steady};
 use line::{Input, Sender};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use topology::model::ExpectedSenders;
 
 use crate::clients::habits::{Habits, OddProducer};
 
@@ -19,6 +20,8 @@ const KNOWN_MAX: usize = 16_384;
 /// Rates cover the current and the previous period.
 const PERIOD: Duration = Duration::from_secs(150);
 const EXAMPLE_BYTES_MAX: usize = 100;
+/// A quiet input is attributed to the clients that used it within this time before its last metric.
+const RECENT: Duration = Duration::from_secs(3600);
 
 /// The producers of one agent.
 #[derive(Debug)]
@@ -33,6 +36,9 @@ struct Known {
     started: Steady,
     /// The time of the last tick, cached to avoid reading the clock on every socket read.
     now: Reading,
+    expected: ExpectedSenders,
+    /// Per input, the last metric of any evicted producer that was not expected to stop.
+    evicted_sent: [Option<Steady>; Input::ALL.len()],
 }
 
 #[derive(Debug)]
@@ -59,7 +65,20 @@ pub(crate) struct ProducerShown {
 impl Producers {
     pub(crate) fn new(now: Reading) -> Self {
         let started = now.steady();
-        Self(Mutex::new(Known { counts: HashMap::new(), lines: [0; 2], began: [started; 2], started, now }))
+        Self(Mutex::new(Known {
+            counts: HashMap::new(),
+            lines: [0; 2],
+            began: [started; 2],
+            started,
+            now,
+            expected: ExpectedSenders::default(),
+            evicted_sent: Default::default(),
+        }))
+    }
+
+    /// Sets the warnings that are suppressed.
+    pub(crate) fn set_expected(&self, expected: ExpectedSenders) {
+        self.0.lock().expected = expected;
     }
 
     /// Counts `lines` sent by `from`. `text` contains the valid lines, and `timestamps` their minimum and maximum
@@ -88,29 +107,37 @@ impl Producers {
         known.now = reading;
         if now.since(known.began[0]) >= PERIOD {
             (known.lines, known.began) = ([0, known.lines[0]], [now, known.began[0]]);
-            known.counts.retain(|_, count| {
+            known.retain(|count| {
                 count.lines = [0, count.lines[0]];
                 count.habits.are_worth_keeping(now)
             });
         }
     }
 
-    /// Returns the producers that have stopped or have skewed timestamps, most recent first.
+    /// Whether all recent clients of `input` are expected to stop. The input received its `last` metric at this time.
+    pub(crate) fn expects_silence(&self, input: Input, last: Steady) -> bool {
+        let Known { counts, expected, evicted_sent, .. } = &*self.0.lock();
+        let others =
+            counts.iter().filter(|(from, _)| from.input == input && !expected.stopped.contains(&from.peer));
+        let mut sent = others.map(|(_, it)| it.habits.last_sent()).chain(evicted_sent[input as usize]);
+        has_clients(input) && !expected.stopped.is_empty() && sent.all(|at| last.since(at) > RECENT)
+    }
+
+    /// Returns the producers that have unexpectedly stopped or have skewed timestamps, most recent first.
     pub(crate) fn odd(&self, now: Reading) -> Vec<OddProducer> {
         let known = self.0.lock();
-        // Problems with nodes and polls are reported separately.
-        let clients = || {
-            known
-                .counts
-                .iter()
-                .filter(|(from, _)| from.input.listener().is_some() || from.input == Input::Udp)
-        };
+        let clients = || known.counts.iter().filter(|(from, _)| has_clients(from.input));
         let regular_after =
             Habits::regular_after(clients().map(|(_, it)| &it.habits), known.started, now.steady());
         let oddity = |(from, count): (&'_ Sender, &Count)| {
             let (since, ahead_seconds) = count.habits.oddity(regular_after, now.steady())?;
             let (client, input) = (from.peer.to_string(), from.input.as_str().to_owned());
-            Some(OddProducer {
+            let expected = match ahead_seconds {
+                None => &known.expected.stopped,
+                Some(..0) => &known.expected.old_timestamps,
+                Some(0..) => &known.expected.future_timestamps,
+            };
+            (!expected.contains(&client)).then(|| OddProducer {
                 client,
                 input,
                 example: count.example.clone(),
@@ -150,11 +177,19 @@ impl Producers {
 }
 
 impl Known {
+    fn retain(&mut self, mut is_kept: impl FnMut(&mut Count) -> bool) {
+        for (from, count) in self.counts.extract_if(|_, count| !is_kept(count)) {
+            let latest = &mut self.evicted_sent[from.input as usize];
+            *latest =
+                (!self.expected.stopped.contains(&from.peer)).then(|| count.habits.last_sent()).max(*latest);
+        }
+    }
+
     fn add(&mut self, from: Sender) -> &mut Count {
         if self.counts.len() >= KNOWN_MAX {
             let mut sums: Vec<u64> = self.counts.values().map(Count::sum).collect();
             let (_, &mut median, _) = sums.select_nth_unstable(KNOWN_MAX / 2);
-            self.counts.retain(|_, count| count.sum() > median);
+            self.retain(|count| count.sum() > median);
         }
         let habits = Habits::new(self.now.steady());
         self.counts.entry(from).or_insert(Count { lines: [0; 2], example: String::new(), habits })
@@ -165,6 +200,11 @@ impl Count {
     fn sum(&self) -> u64 {
         self.lines[0] + self.lines[1]
     }
+}
+
+/// Whether producers connect to `input`. Problems with nodes and polls are reported separately.
+fn has_clients(input: Input) -> bool {
+    input.listener().is_some() || input == Input::Udp
 }
 
 fn first_name(text: &[u8]) -> String {
@@ -218,6 +258,45 @@ mod tests {
             named.extend(producers.odd(minute(minutes)).into_iter().map(|it| (minutes, it.example)));
         }
         assert_eq!((&named[0], named.len() / 60), (&(65, "web.load".to_owned()), 23));
+    }
+
+    #[test]
+    fn only_the_listed_warning_of_a_listed_client_is_suppressed() {
+        let minute = |minutes: i64| at(Steady(minutes * 60_000));
+        let producers = Producers::new(minute(0));
+        let text = "mesh: m\nagents: { a: { serve: true, expected_senders: { stopped: uid 1, old_timestamps: [uid 2, uid 3, uid 4] } } }";
+        producers.set_expected(
+            topology::Topology::parse(text).unwrap().agent("a").unwrap().expected_senders.clone(),
+        );
+        let senders = [
+            ("uid 1", Input::Unix, 0..60, 0),
+            ("uid 1", Input::Post, 0..60, 0),
+            ("uid 2", Input::Graphite, 0..60, 0),
+            ("uid 3", Input::Graphite, 0..90, -3600),
+            ("uid 4", Input::Graphite, 0..90, 3600),
+            ("short-lived", Input::Post, 30..32, 0),
+        ];
+        for minutes in 0..90 {
+            producers.tick(minute(minutes));
+            for (client, input, active, ahead) in senders.clone() {
+                let timestamp = minutes * 60 + ahead;
+                producers.sent(
+                    &Sender { input, ..from(client) },
+                    active.contains(&minutes).into(),
+                    b"",
+                    Some((timestamp, timestamp)),
+                );
+            }
+        }
+        assert_eq!(
+            Vec::from_iter(producers.odd(minute(89)).into_iter().map(|it| it.client)),
+            ["uid 2", "uid 4"]
+        );
+        let inputs = [Input::Unix, Input::Post, Input::Graphite, Input::Queue];
+        assert_eq!(
+            inputs.map(|it| producers.expects_silence(it, minute(59).steady())),
+            [true, false, false, false]
+        );
     }
 
     #[test]

@@ -8,16 +8,18 @@ pub(crate) mod file;
 mod known;
 mod tally;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::{Reading, Steady};
 use line::{Checked, Input, Reason, Revision, Sender};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
+use topology::model::ClientSet;
 
 use known::{Known, KnownSeries};
-use tally::Tallies;
 pub(crate) use tally::TallyShown;
+use tally::{FleetSpike, Tallies};
 
 /// The counts of new series and rejected metrics cover the current and the previous period.
 const PERIOD: Duration = Duration::from_secs(5 * 60);
@@ -27,7 +29,7 @@ const DAY_SECONDS: i64 = 24 * 3600;
 
 /// Tracks the cardinality of one agent.
 #[derive(Debug, Default)]
-pub(crate) struct CardinalityTracker(Mutex<State>);
+pub(crate) struct CardinalityTracker(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -40,6 +42,10 @@ struct State {
     period_began: Steady,
     /// The end of the learning period, during which no series counts as new.
     learns_until: Option<Steady>,
+    /// Until this time, a new agent expects every client to send new series.
+    first_start_until: Option<Steady>,
+    /// `expected_senders.new_series`.
+    expected: ClientSet,
 }
 
 /// Counts series for one sender. Holds the lock, which blocks other senders.
@@ -59,6 +65,8 @@ pub(crate) struct CardinalityShown {
     /// The top ten clients and prefixes, sorted by growth, then by series count.
     pub(crate) clients: Vec<TallyShown>,
     pub(crate) prefixes: Vec<TallyShown>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) fleet_spike: Option<FleetSpike>,
 }
 
 impl CardinalityTracker {
@@ -73,6 +81,11 @@ impl CardinalityTracker {
         if std::mem::replace(&mut state.limit, series) != series {
             state.clients.forget_refusals();
         }
+    }
+
+    /// Sets the `clients` whose new series are not reported as a spike.
+    pub(crate) fn expect_growth(&self, clients: ClientSet) {
+        self.0.lock().expected = clients;
     }
 
     /// Returns a counter for a sender.
@@ -97,8 +110,10 @@ impl CardinalityTracker {
 
     /// Rolls over to the next period and the next day when they are due. Call this about once per second.
     pub(crate) fn tick(&self, now: Reading) {
-        let State { known, clients, prefixes, period_began, learns_until, .. } = &mut *self.0.lock();
+        let State { known, clients, prefixes, period_began, learns_until, first_start_until, .. } =
+            &mut *self.0.lock();
         learns_until.take_if(|until| *until <= now.steady());
+        first_start_until.take_if(|until| *until <= now.steady());
         if now.steady().since(*period_began) >= PERIOD {
             *period_began = now.steady();
             [&mut *clients, prefixes].into_iter().for_each(Tallies::next_period);
@@ -109,9 +124,14 @@ impl CardinalityTracker {
     }
 
     pub(crate) fn shown(&self) -> CardinalityShown {
-        let State { known, clients, prefixes, .. } = &*self.0.lock();
-        let (clients, prefixes) = (clients.shown(), prefixes.shown());
-        CardinalityShown { known: known.len() as u64, is_full: known.is_full(), clients, prefixes }
+        let State { known, clients, prefixes, expected, first_start_until, .. } = &*self.0.lock();
+        CardinalityShown {
+            known: known.len() as u64,
+            is_full: known.is_full(),
+            clients: clients.shown(expected),
+            prefixes: prefixes.shown(&ClientSet::default()),
+            fleet_spike: clients.fleet_spike(expected, known.len(), first_start_until.is_some()),
+        }
     }
 }
 
@@ -134,10 +154,6 @@ impl Counter<'_> {
         let State { known, clients, prefixes, limit, learns_until, .. } = &mut *self.state;
         let series = known.fingerprint(key);
         let is_known = known.find(series) != Known::Never;
-        // Fail open: once the set is full, an unknown series is not necessarily new.
-        if !is_known && known.is_full() {
-            return true;
-        }
         let is_new = !is_known && learns_until.is_none();
         let client = clients.of(self.from.peer.as_bytes());
         // Collected metrics are exempt, because a broker carries series from many clients.
@@ -145,6 +161,10 @@ impl Counter<'_> {
         {
             client.count_refused(name, series.0);
             return false;
+        }
+        // A series that cannot be remembered would be counted again with each metric.
+        if !is_known && known.is_full() {
+            return true;
         }
         known.note(series);
         client.count(is_new.then_some((name, series.0)));

@@ -6,14 +6,16 @@ use std::hash::{BuildHasher as _, Hasher as _};
 
 use foldhash::fast::RandomState;
 
-use crate::ingest::name_list::{Fingerprint, NAMES_MAX, NameList};
+use crate::ingest::name_list::{Fingerprint, NameList};
 
+/// The maximum number of cached names. Other names are decided each time.
+const NAMES_MAX: usize = 1_800_000;
 /// The maximum total size of the cached texts, enough for a million typical names.
 const TEXTS_BYTES_MAX: usize = 64 << 20;
 /// The cache is cleared once the distinct choices exceed this size. Usually there are only a few.
 const CHOICES_BYTES_MAX: usize = 8 << 20;
 /// A full cache is cleared after this many failed insertions, which evicts names that are no longer in use.
-const TURNED_AWAY_MAX: usize = 16 * NAMES_MAX as usize;
+const TURNED_AWAY_MAX: usize = 16 * NAMES_MAX;
 
 /// The cache. A decision consists of a choice (a list of indexes, such as rule numbers) and a text, such as a new name.
 #[derive(Debug, Default)]
@@ -122,7 +124,8 @@ impl Decisions {
             self.choices.push((choice.clone(), 0));
             short(self.choices.len() - 1)
         });
-        self.turned_away += usize::from(self.texts.len() > TEXTS_BYTES_MAX || !self.names.push(name));
+        let is_full = self.texts.len() > TEXTS_BYTES_MAX || self.entries.len() >= NAMES_MAX;
+        self.turned_away += usize::from(is_full || !self.names.push(name));
         self.entries.push(Entry { choice, text_end: short(self.texts.len()) });
         self.entries.len() - 1
     }

@@ -2,13 +2,20 @@
 //!
 //! Senders repeat their names in the same order. The list therefore keeps names in insertion order, and a lookup first
 //! tries the entry after the previous hit, which reads memory sequentially. Other lookups fall back to a hash index.
+//!
+//! The index uses linear probing. Unlike a standard hash table it can have any size, and it is rebuilt from the list when
+//! it grows, so the old and the new index never exist together. A long list uses 13 to 14 bytes per name.
 
-use hashbrown::hash_table::{Entry, HashTable};
+/// An index slot contains a position in its low bits. Its other bits come from the fingerprint, which saves most reads of
+/// the list.
+const POSITION_MASK: u32 = (1 << 23) - 1;
+const EMPTY: u32 = u32::MAX;
+/// The maximum length of a list. All positions are below [`POSITION_MASK`].
+pub(super) const NAMES_MAX: usize = 8_000_000;
+/// The index doubles, but grows by at most this many names.
+const GROWTH_MAX: usize = 1 << 20;
 
-/// A full list uses 26 MiB, including its index.
-pub(super) const NAMES_MAX: u32 = 1_800_000;
-
-/// The hash of a name. A new name collides with a known name with a probability of at most 2^-43.
+/// The hash of a name. A new name collides with a known name with a probability of at most 2^-41.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Fingerprint(pub(super) u64);
 
@@ -16,8 +23,8 @@ pub(super) struct Fingerprint(pub(super) u64);
 #[derive(Debug, Default)]
 pub(super) struct NameList {
     names: Vec<Fingerprint>,
-    /// The position of each name in `names`.
-    index: HashTable<u32>,
+    /// The position of each name in `names`. At least an eighth of the slots are empty.
+    index: Vec<u32>,
     /// The position after the last hit.
     expected: usize,
 }
@@ -27,7 +34,7 @@ impl NameList {
     #[inline]
     pub(super) fn find(&mut self, name: Fingerprint) -> Option<usize> {
         if self.names.get(self.expected) != Some(&name) {
-            self.expected = *self.index.find(name.0, |&place| self.names[place as usize] == name)? as usize;
+            self.expected = self.search(name).ok()?;
         }
         self.expected += 1;
         Some(self.expected - 1)
@@ -35,15 +42,46 @@ impl NameList {
 
     /// Appends a name. Returns `false` if the list already contains it or is full.
     pub(super) fn push(&mut self, name: Fingerprint) -> bool {
-        let Ok(place @ ..NAMES_MAX) = u32::try_from(self.names.len()) else { return false };
-        let at = |place: &u32| self.names[*place as usize];
-        let Entry::Vacant(entry) = self.index.entry(name.0, |place| at(place) == name, |place| at(place).0)
-        else {
+        if self.is_full() {
             return false;
-        };
-        entry.insert(place);
+        }
+        if self.names.len() >= self.index.len() / 8 * 7 {
+            self.rebuild_index();
+        }
+        let Err(slot) = self.search(name) else { return false };
+        self.index[slot] = slot_content(name, self.names.len());
         self.names.push(name);
         true
+    }
+
+    /// Returns the position of `name` in the list, or else the empty index slot for it.
+    fn search(&self, name: Fingerprint) -> Result<usize, usize> {
+        // Multiplication maps the high half of the fingerprint to a slot.
+        let first = (((name.0 >> 32) * self.index.len() as u64) >> 32) as usize;
+        for slot in (first..self.index.len()).chain(0..first) {
+            let content = self.index[slot];
+            let position = (content & POSITION_MASK) as usize;
+            if content == EMPTY {
+                return Err(slot);
+            } else if content == slot_content(name, position) && self.names[position] == name {
+                return Ok(position);
+            }
+        }
+        Err(first)
+    }
+
+    /// Builds an index with space for more names.
+    fn rebuild_index(&mut self) {
+        let capacity = self.names.len() + self.names.len().clamp(64, GROWTH_MAX);
+        let slots = capacity.min(NAMES_MAX).div_ceil(7) * 8;
+        self.index.clear();
+        self.index.resize(slots, EMPTY);
+        self.index.shrink_to_fit();
+        for (position, &name) in self.names.iter().enumerate() {
+            if let Err(slot) = self.search(name) {
+                self.index[slot] = slot_content(name, position);
+            }
+        }
     }
 
     pub(super) fn names(&self) -> &[Fingerprint] {
@@ -51,24 +89,26 @@ impl NameList {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.names.len() >= NAMES_MAX as usize
+        self.names.len() >= NAMES_MAX
     }
 
     /// Keeps the names that `is_kept` selects. Calls it once per name, in order.
     pub(super) fn retain(&mut self, mut is_kept: impl FnMut() -> bool) {
-        let Self { names, index, .. } = self;
-        let before = names.len();
-        names.retain(|_| is_kept());
-        if names.len() < before {
-            names.shrink_to_fit();
-            // Free the old index before allocating the new one.
-            *index = HashTable::new();
-            *index = HashTable::with_capacity(names.len());
-            for (place, name) in (0..).zip(&*names) {
-                index.insert_unique(name.0, place, |&place| names[place as usize].0);
-            }
+        let before = self.names.len();
+        self.names.retain(|_| is_kept());
+        if self.names.len() < before {
+            self.names.shrink_to_fit();
+            self.rebuild_index();
         }
     }
+}
+
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "a position has 23 bits, and only part of the name is needed"
+)]
+fn slot_content(name: Fingerprint, position: usize) -> u32 {
+    name.0 as u32 & !POSITION_MASK | position as u32
 }
 
 #[cfg(test)]
@@ -80,11 +120,23 @@ mod tests {
     }
 
     #[test]
-    fn a_full_list_accepts_no_more_names_and_uses_26_mib() {
-        let mut list = NameList::default();
-        assert!((0..NAMES_MAX).all(|number| list.push(name(number))));
-        assert!(list.is_full() && !list.push(name(NAMES_MAX)));
-        assert!(list.index.allocation_size() + 8 * list.names.capacity() < 27 << 20);
+    fn a_list_finds_its_names_in_any_order_as_it_grows() {
+        let (mut list, mut rng) = (NameList::default(), fastrand::Rng::with_seed(1));
+        for length in 1..=20_000 {
+            let new = Fingerprint(rng.u64(..));
+            assert!(list.find(new).is_none() && list.push(new) && !list.push(new));
+            let position = rng.usize(..length);
+            assert_eq!(list.find(list.names[position]), Some(position));
+        }
+    }
+
+    #[test]
+    fn a_full_list_accepts_no_more_names_and_its_index_uses_35_mib() {
+        let mut list =
+            NameList { names: (1..).map(name).take(NAMES_MAX - 1).collect(), ..NameList::default() };
+        assert!(list.push(name(0)) && list.is_full() && !list.push(name(u32::MAX)));
+        assert_eq!(list.find(name(0)), Some(NAMES_MAX - 1));
+        assert!(4 * list.index.capacity() < 35 << 20);
     }
 
     #[test]

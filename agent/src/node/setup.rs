@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use spool::SpoolConfig;
 use topology::model::{
-    Agent, Collect, Consumer, Limits, Link, Listen, Member, MeshView, Otlp, Poll, Rule, StompUpstream,
-    TlsClient, TlsIdentity, TlsServer, Upstream, User, WhenFull,
+    Agent, Collect, Consumer, ExpectedSenders, Limits, Link, Listen, Member, MeshView, Otlp, Poll, Rule,
+    StompUpstream, TlsClient, TlsIdentity, TlsServer, Upstream, User, WhenFull,
 };
 use topology::{Mesh, NoSuchNode};
 
@@ -42,6 +42,7 @@ pub(crate) struct Setup {
     /// The router, without `rules` attached.
     pub(super) router: Router,
     pub(super) otlp: Otlp,
+    pub(super) expected_senders: ExpectedSenders,
     pub(super) commit_interval: Option<Duration>,
     pub(crate) spool: SpoolConfig,
     pub(super) jobs: Vec<Job>,
@@ -146,6 +147,7 @@ impl Setup {
             stomp: stomp_settings(&mesh, agent),
             rules: agent.rules.clone(),
             otlp: agent.otlp.clone(),
+            expected_senders: agent.expected_senders.clone(),
             commit_interval: agent.spool.commit_interval,
             expects_new_series: false,
             spool: backlogs.spool(&mesh, agent),
@@ -185,6 +187,7 @@ impl Setup {
             rules: std::mem::take(&mut consumer.rules),
             router: Router::new(&[Vec::new()]),
             otlp: Otlp::default(),
+            expected_senders: ExpectedSenders::default(),
             commit_interval: None,
             expects_new_series: false,
             watermarks: Arc::new(plan_of_watermarks(&mesh, name, vec![consume::outlet(&consumer)])),
@@ -308,6 +311,7 @@ impl Setup {
             ("mesh", self.mesh.name != old.mesh.name),
             ("queues", self.mesh.queues != old.mesh.queues),
             ("limits", self.limits != old.limits),
+            ("expected senders", self.expected_senders != old.expected_senders),
             ("rules", self.rules != old.rules),
             ("OTLP settings", self.otlp != old.otlp),
             ("spool", spool(self) != spool(old)),

@@ -41,6 +41,7 @@ pub(super) struct Moment<'a> {
     pub(super) clocks: Vec<ClockShown>,
     pub(super) clients: &'a Clients,
     pub(super) odd_producers: Vec<OddProducer>,
+    pub(super) inputs_with_expected_silence: Vec<&'static str>,
     pub(super) series: CardinalityShown,
     pub(super) rules: Vec<RuleShown>,
     pub(super) locked_out_users: usize,
@@ -52,7 +53,10 @@ pub(super) struct Moment<'a> {
 type NodeGauge = (&'static str, &'static str, fn(&Moment<'_>) -> f64);
 type GaugeOf<Part, Value = f64> = (&'static str, &'static str, fn(&Part, &Moment<'_>) -> Value);
 
-const OF_THE_NODE: [NodeGauge; 9] = [
+const OF_THE_NODE: [NodeGauge; 10] = [
+    ("packetboat_known_series_full", "1 if the agent cannot track any more series.", |it| {
+        it.series.is_full.into()
+    }),
     (
         "packetboat_known_series",
         "Distinct series that producers sent to this agent in the last 35 days.",
@@ -379,11 +383,23 @@ impl Moment<'_> {
             let help = "New series in the last five to ten minutes. During a cardinality spike, `growing` is the most common \
              name prefix.";
             let new = page.gauges(&format!("packetboat_{label}_new_series"), help, &[label, "growing"])?;
-            for it in tallies {
+            for it in tallies.iter().filter(|it| !it.is_expected) {
                 new.with_label_values(&[&it.name, it.growing.as_deref().unwrap_or_default()])
                     .set(it.new_series.into());
             }
         }
+        page.show_each(
+"packetboat_fleet_new_series",
+"New series in the last five to ten minutes; only during a cardinality spike that is spread across clients.",
+"growing",
+self.series.fleet_spike.iter().map(|it| (it.growing.as_deref().unwrap_or_default(), it.new_series.into())),
+)?;
+        page.show_each(
+            "packetboat_input_silence_expected",
+            "1 if all recent clients of the input are listed in `expected_senders.stopped`.",
+            "input",
+            self.inputs_with_expected_silence.iter().map(|&input| (input, 1.0)),
+        )?;
         let stopped = self.odd_producers.iter().filter(|it| it.ahead_seconds.is_none());
         page.show_each(
             "packetboat_client_stopped_seconds",

@@ -49,6 +49,11 @@ impl Inputs {
         }
     }
 
+    /// Each input that has received metrics, with the time of the last.
+    pub(crate) fn last_metrics(&self) -> impl Iterator<Item = (Input, Steady)> {
+        Input::ALL.into_iter().zip(&self.0).filter_map(|(input, activity)| Some((input, activity.last?)))
+    }
+
     /// The inputs that have received metrics since startup.
     pub(crate) fn shown(&self, now: Reading) -> Vec<InputShown> {
         let shown = |(input, activity): (&Input, &Activity)| {

@@ -407,6 +407,7 @@ impl Monitor {
             topology: topology.map(|it| it.fingerprint),
             clocks: self.0.neighbours.clocks().shown(now),
             clients: &self.0.clients,
+            inputs_with_expected_silence: self.inputs_with_expected_silence(),
             odd_producers: self.odd_producers(now),
             series: self.0.intake.cardinality().shown(),
             rules: self.0.intake.rules().shown(),
@@ -512,10 +513,20 @@ impl Monitor {
         odd
     }
 
+    /// The names of the inputs whose clients are all expected to stop.
+    fn inputs_with_expected_silence(&self) -> Vec<&'static str> {
+        let mut inputs = Vec::from_iter(self.recent().inputs.last_metrics());
+        inputs.retain(|&(input, last)| self.0.intake.producers().expects_silence(input, last));
+        inputs.into_iter().map(|(input, _)| input.as_str()).collect()
+    }
+
     fn inputs(&self, now: Reading) -> Vec<InputShown> {
-        let is_excused = self.excuses_silence(now);
-        let inputs = self.recent().inputs.shown(now).into_iter();
-        inputs.map(|input| InputShown { is_quiet: input.is_quiet && !is_excused, ..input }).collect()
+        let (is_excused, expected) = (self.excuses_silence(now), self.inputs_with_expected_silence());
+        let mut inputs = self.recent().inputs.shown(now);
+        inputs
+            .iter_mut()
+            .for_each(|input| input.is_quiet &= !is_excused && !expected.contains(&&*input.name));
+        inputs
     }
 
     /// Whether a link to the node `name` is paused, in which case its silence is expected.

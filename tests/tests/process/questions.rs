@@ -93,7 +93,7 @@ fn a_tap_that_hangs_holds_no_producer_back() {
 
 #[test]
 fn a_flood_of_names_is_named_with_its_sender_and_its_prefix() {
-    let site = Site::start("");
+    let mut site = Site::start("expected_senders: { new_series: [] }");
     site.send((0..200).map(|number| format!("web{number}.load")));
     let (healthy, code) = site.status(&["--check"]);
     assert!(
@@ -113,6 +113,14 @@ fn a_flood_of_names_is_named_with_its_sender_and_its_prefix() {
     // The problem is logged once, possibly before all series have arrived.
     let is_logged = |line: &str| line.contains("127.0.0.1: cardinality spike") && line.contains("under app.");
     until(LIMIT, "the log", || when(site.agent.log().lines().any(is_logged), site.agent.log()));
+
+    let topology = std::fs::read_to_string(&site.topology).unwrap();
+    std::fs::write(&site.topology, topology.replace("new_series: []", "new_series: 127.0.0.0/8")).unwrap();
+    site.agent.signal(Signal::HUP);
+    until(LIMIT, "no warning for an expected sender", || {
+        let (page, code) = site.status(&["--check"]);
+        when(code == Some(0) && site.agent.metrics().sum("packetboat_client_new_series").is_none(), page)
+    });
 }
 
 #[test]

@@ -7,6 +7,7 @@ pub(crate) mod collects;
 pub(crate) mod consumers;
 pub(crate) mod dials;
 pub(crate) mod drafts;
+mod expected_senders;
 pub(crate) mod graphite;
 pub(crate) mod limits;
 pub(crate) mod links;

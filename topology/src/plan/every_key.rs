@@ -135,6 +135,7 @@ agents.a.listen.{remote_write,remote_write+tls,pickle,otlp,otlp+tls} | 0.0.0.0:9
 agents.a.otlp_names | unchanged | Note a: writes its OTLP metrics to different series
 agents.a.otlp_promote_resource_attributes | [host.name] | Note a: writes its OTLP metrics to different series
 agents.a.otlp_deltas | pass | Reload a
+agents.a.expected_senders.{stopped,old_timestamps,future_timestamps,new_series} | 192.0.2.7 | Reload a
 agents.a.listen.unix | ~ | Refuse a: clients of `unix` at /s must use a different address
 agents.b.listen | { unix: /s } | Restart b
 agents.a.tls.{ca,cert,key} | /x | Reload a

@@ -1,16 +1,17 @@
 //! Persists the known series in a file next to the spool, so that they do not count as new after a restart.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, BufReader, Write as _};
+use std::iter;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Reading;
-use tokio::fs::File;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::known::{FILE_BYTES_MAX, KnownSeries, Unsaved};
+use super::known::KnownSeries;
 use super::{CardinalityTracker, LEARNING};
 use crate::state_file;
 
@@ -23,21 +24,20 @@ const AGES_SAVED_EVERY: Duration = Duration::from_secs(3600);
 const RETRY: Duration = Duration::from_secs(60);
 
 impl CardinalityTracker {
-    /// Loads the file from `dir`. If it is missing or corrupt and the agent `has_accepted` metrics before, starts a
+    /// Loads the file from `dir`. If it is missing, corrupt or incomplete and the agent `has_accepted` metrics before, starts a
     /// learning period.
     pub(crate) async fn load(&self, dir: &Path, has_accepted: bool, now: Reading) {
-        let mut bytes = Vec::new();
-        let read =
-            async { File::open(dir.join(FILE)).await?.take(FILE_BYTES_MAX).read_to_end(&mut bytes).await };
-        let known = read.await.ok().and_then(|_| KnownSeries::read(&bytes));
-        if known.is_none() && has_accepted {
-            tracing::info!(file = %dir.join(FILE).display(), "the known-series file is missing or unreadable; no series counts as new for 15 minutes");
+        let read = |path| Ok(KnownSeries::read(BufReader::new(File::open(path)?)));
+        let known = state_file::on_blocking_thread(&dir.join(FILE), read).await.ok().flatten();
+        if known.as_ref().is_none_or(KnownSeries::may_be_incomplete) && has_accepted {
+            tracing::info!(file = %dir.join(FILE).display(), "the known-series file is missing, unreadable or incomplete; no series counts as new for 15 minutes");
             self.start_learning(now);
         }
         {
             let mut state = self.0.lock();
             state.known = known.unwrap_or_default();
             state.period_began = now.steady();
+            state.first_start_until = (!has_accepted).then(|| now.steady() + LEARNING);
         }
         self.tick(now);
     }
@@ -71,34 +71,26 @@ impl CardinalityTracker {
     }
 
     pub(super) async fn save(&self, dir: &Path) -> io::Result<()> {
-        let unsaved = {
-            let mut state = self.0.lock();
-            // Do not save while learning: after a restart, the partial set would look complete.
-            if state.learns_until.is_some() { None } else { state.known.take_unsaved() }
-        };
-        let path = dir.join(FILE);
-        let saved = async {
-            match unsaved {
-                None => Ok(()),
-                Some(Unsaved::End(bytes)) => {
-                    write(File::options().append(true).open(&path).await?, &bytes).await
-                }
-                Some(Unsaved::Whole(bytes)) => state_file::replace(&path, bytes).await,
-            }
-        };
-        let saved = saved.await;
-        if saved.is_err() {
-            self.0.lock().known.lose_file();
+        // Do not save while learning: after a restart, the partial set would look complete.
+        if self.0.lock().learns_until.is_some() {
+            return Ok(());
         }
-        saved
+        let (path, state) = (dir.join(FILE), Arc::clone(&self.0));
+        let head = state.lock().known.begin_file();
+        let mut parts = iter::from_fn(move || state.lock().known.take_unsaved()).peekable();
+        let saved = match head {
+            Some(head) => state_file::replace_in_parts(&path, iter::once(head).chain(parts)).await,
+            None if parts.peek().is_some() => {
+                state_file::on_blocking_thread(&path, |path| append(&path, parts)).await
+            }
+            None => Ok(()),
+        };
+        saved.inspect_err(|_| self.0.lock().known.lose_file())
     }
 }
 
-async fn write(mut file: File, bytes: &[u8]) -> io::Result<()> {
-    // Tokio copies each write.
-    for part in bytes.chunks(64 * 1024) {
-        file.write_all(part).await?;
-    }
-    file.flush().await?;
-    file.sync_data().await
+fn append(path: &Path, mut parts: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
+    let mut file = File::options().append(true).open(path)?;
+    parts.try_for_each(|part| file.write_all(&part))?;
+    file.sync_data()
 }

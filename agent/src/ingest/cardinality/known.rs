@@ -1,4 +1,4 @@
-//! The set of recently ingested series, and its file format. Does no I/O.
+//! The set of recently ingested series, and its file format.
 //!
 //! The file is a sequence of parts. Each part consists of a 4-byte length, a 4-byte CRC32C and the content. The first
 //! part starts with four 8-byte fields: [`MAGIC`], the two halves of the hash key, and the day. All other content is
@@ -6,21 +6,23 @@
 //! part.
 
 use std::hash::{BuildHasher as _, RandomState};
+use std::io::{BufRead, Read as _};
 
 use forwarder::crc::crc32c;
 
 use crate::ingest::name_list::{Fingerprint, NAMES_MAX, NameList};
 
 const MAGIC: [u8; 8] = *b"PKTBSER1";
-const PART_HEAD_BYTES: usize = 8;
 const HEAD_BYTES: usize = 32;
 const RECORD_BYTES: usize = 9;
-/// The maximum file size. The file is rewritten daily, so it contains few parts.
-pub(super) const FILE_BYTES_MAX: u64 = (RECORD_BYTES as u64 + 1) * NAMES_MAX as u64;
+/// The file is written in parts of at most this many series, so that it is never in memory as a whole.
+const PART_SERIES_MAX: usize = 8192;
+/// The capacity of release 0.2.0.
+const RELEASED_NAMES_MAX: usize = 1_800_000;
 /// A series expires after this many days without a metric, which is long enough for monthly jobs.
 const AGE_MAX: u8 = 35;
 /// If more than this many series remain after expiry, series that were not seen yesterday are evicted too.
-const CROWDED: usize = NAMES_MAX as usize / 4 * 3;
+const CROWDED: usize = NAMES_MAX / 4 * 3;
 
 /// When a series was last seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,13 +31,6 @@ pub(super) enum Known {
     Today,
     Earlier,
     Never,
-}
-
-/// The part of the file that has changed.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Unsaved {
-    End(Vec<u8>),
-    Whole(Vec<u8>),
 }
 
 #[derive(Debug)]
@@ -62,9 +57,10 @@ impl Default for KnownSeries {
 
 impl KnownSeries {
     /// Parses a file. Returns `None` if it is corrupt.
-    pub(super) fn read(mut file: &[u8]) -> Option<Self> {
-        let (head, mut records) = take_part(&mut file)?.split_at_checked(HEAD_BYTES)?;
-        let &[MAGIC, one, other, day] = head.as_chunks().0 else { return None };
+    pub(super) fn read(mut file: impl BufRead) -> Option<Self> {
+        let mut records = read_part(&mut file)?;
+        let &[MAGIC, one, other, day, ..] = records.as_chunks().0 else { return None };
+        records.drain(..HEAD_BYTES);
         let mut known = Self {
             key: [one, other].map(u64::from_le_bytes),
             day: i64::from_le_bytes(day),
@@ -76,10 +72,10 @@ impl KnownSeries {
                     .ages
                     .extend(known.names.push(Fingerprint(u64::from_le_bytes(name))).then_some(age.max(1)));
             }
-            if file.is_empty() {
+            if file.fill_buf().ok()?.is_empty() {
                 return Some(Self { saved: Some(known.len()), ..known });
             }
-            records = take_part(&mut file)?;
+            records = read_part(&mut file)?;
         }
     }
 
@@ -125,6 +121,11 @@ impl KnownSeries {
         self.names.is_full()
     }
 
+    /// Whether an agent may have accepted series that did not fit into this set.
+    pub(super) fn may_be_incomplete(&self) -> bool {
+        self.is_full() || self.len() == RELEASED_NAMES_MAX
+    }
+
     /// Expires old series if `day` has changed, and returns whether it has. A clock jump counts as one day.
     pub(super) fn begin_day(&mut self, day: i64) -> bool {
         if std::mem::replace(&mut self.day, day) == day {
@@ -141,31 +142,24 @@ impl KnownSeries {
         true
     }
 
-    /// Returns the unsaved changes and marks them as saved.
-    pub(super) fn take_unsaved(&mut self) -> Option<Unsaved> {
-        let saved = self.saved.replace(self.ages.len());
-        if saved == Some(self.len()) {
+    /// Returns the first part of a new file, if the file must be rewritten. All series are then unsaved.
+    pub(super) fn begin_file(&mut self) -> Option<Vec<u8>> {
+        if self.saved.is_some() {
             return None;
         }
-        let first = saved.unwrap_or(0);
-        let mut part = Vec::with_capacity(PART_HEAD_BYTES + HEAD_BYTES + (self.len() - first) * RECORD_BYTES);
-        part.resize(PART_HEAD_BYTES, 0);
-        if saved.is_none() {
-            self.has_stale_ages = false;
-            part.extend(
-                [MAGIC, self.key[0].to_le_bytes(), self.key[1].to_le_bytes(), self.day.to_le_bytes()]
-                    .concat(),
-            );
-        }
-        for (name, &age) in self.names.names()[first..].iter().zip(&self.ages[first..]) {
-            part.extend(name.0.to_le_bytes());
-            part.push(age);
-        }
-        let (head, content) = part.split_at_mut(PART_HEAD_BYTES);
-        head.copy_from_slice(
-            [u32::try_from(content.len()).ok()?, crc32c(content)].map(u32::to_le_bytes).as_flattened(),
-        );
-        Some(if saved.is_none() { Unsaved::Whole(part) } else { Unsaved::End(part) })
+        (self.saved, self.has_stale_ages) = (Some(0), false);
+        part(
+            [MAGIC, self.key[0].to_le_bytes(), self.key[1].to_le_bytes(), self.day.to_le_bytes()]
+                .as_flattened(),
+        )
+    }
+
+    /// Returns the next part to append, and marks its series as saved.
+    pub(super) fn take_unsaved(&mut self) -> Option<Vec<u8>> {
+        let first = self.saved.filter(|&saved| saved < self.len())?;
+        let end = *self.saved.insert(self.ages.len().min(first + PART_SERIES_MAX));
+        let series = self.names.names()[first..end].iter().zip(&self.ages[first..end]);
+        part(&Vec::from_iter(series.flat_map(|(name, &age)| name.0.to_le_bytes().into_iter().chain([age]))))
     }
 
     /// Makes the next save rewrite the file if any saved age is more than a day too high.
@@ -179,11 +173,18 @@ impl KnownSeries {
     }
 }
 
-/// Removes the first part from `file` and returns its content. Returns `None` if the part is corrupt.
-fn take_part<'a>(file: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let &[length, crc] = file.split_off(..PART_HEAD_BYTES)?.as_chunks().0 else { return None };
-    let content = file.split_off(..usize::try_from(u32::from_le_bytes(length)).ok()?)?;
-    (!content.is_empty() && crc32c(content).to_le_bytes() == crc).then_some(content)
+fn part(content: &[u8]) -> Option<Vec<u8>> {
+    let head = [u32::try_from(content.len()).ok()?, crc32c(content)].map(u32::to_le_bytes);
+    Some([head.as_flattened(), content].concat())
+}
+
+/// Returns the content of the next part, or `None` if the part is corrupt.
+fn read_part(file: &mut impl BufRead) -> Option<Vec<u8>> {
+    let (mut head, mut content) = ([[0; 4]; 2], Vec::new());
+    file.read_exact(head.as_flattened_mut()).ok()?;
+    let [length, crc] = head.map(u32::from_le_bytes);
+    file.take(length.into()).read_to_end(&mut content).ok()?;
+    (length > 0 && content.len() == length as usize && crc32c(&content) == crc).then_some(content)
 }
 
 #[inline]
@@ -232,12 +233,13 @@ mod tests {
     fn a_file_contains_its_appended_series_and_any_corruption_is_detected() {
         let mut known = KnownSeries::default();
         note(&mut known, "a");
-        let Some(Unsaved::Whole(whole)) = known.take_unsaved() else { panic!() };
+        let head = known.begin_file().unwrap();
+        let whole = [head.clone(), known.take_unsaved().unwrap()].concat();
         assert_eq!(known.take_unsaved(), None);
         note(&mut known, "b");
-        let Some(Unsaved::End(end)) = known.take_unsaved() else { panic!() };
+        let end = known.take_unsaved().unwrap();
         let file = [&whole[..], &end].concat();
-        let mut read = KnownSeries::read(&file).unwrap();
+        let mut read = KnownSeries::read(&file[..]).unwrap();
         assert_eq!(
             ["a", "b", "c"].map(|name| find(&mut read, name)),
             [Known::Earlier, Known::Earlier, Known::Never]
@@ -247,8 +249,14 @@ mod tests {
             let mut flipped = file.clone();
             flipped[place] ^= 1;
             let zeroed = [&file[..place], &[0; 64]].concat();
-            assert!(KnownSeries::read(&flipped).is_none() && KnownSeries::read(&zeroed).is_none(), "{place}");
-            assert_eq!(KnownSeries::read(&file[..place]).is_some(), place == whole.len());
+            assert!(
+                KnownSeries::read(&flipped[..]).is_none() && KnownSeries::read(&zeroed[..]).is_none(),
+                "{place}"
+            );
+            assert_eq!(
+                KnownSeries::read(&file[..place]).is_some(),
+                place == head.len() || place == whole.len()
+            );
         }
     }
 
@@ -260,14 +268,11 @@ mod tests {
             assert_eq!(find(&mut known, "a"), if day == 1 { Known::Never } else { Known::Earlier });
             for _save in 0..2 {
                 known.renew_ages();
-                match known.take_unsaved() {
-                    Some(Unsaved::Whole(whole)) => file = whole,
-                    Some(Unsaved::End(end)) => file.extend(end),
-                    None => {}
-                }
+                file = known.begin_file().unwrap_or(file);
+                file.extend(known.take_unsaved().unwrap_or_default());
                 note(&mut known, "a");
             }
-            known = KnownSeries::read(&file).unwrap();
+            known = KnownSeries::read(&file[..]).unwrap();
         }
     }
 

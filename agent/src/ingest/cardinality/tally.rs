@@ -5,7 +5,16 @@ use std::cmp::Reverse;
 
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
+use topology::model::ClientSet;
 
+/// This many new series from one client are a spike. The alert rule has the same threshold.
+const SPIKE_SERIES: u32 = 10_000;
+/// Smaller increases are a spike once they add up to this many series and to this percentage of the known series. A
+/// fleet that replaces a tenth of its hosts per hour stays below the percentage.
+const FLEET_SPIKE_SERIES: usize = 20_000;
+const FLEET_SPIKE_PERCENT: usize = 3;
+/// An ordinary host has at most this many series.
+const HOST_SERIES: u32 = 2000;
 /// The maximum number of tallies. At the limit, the half with the fewest series is evicted.
 const TALLIES_MAX: usize = 8192;
 const SHOWN_MAX: usize = 10;
@@ -42,6 +51,27 @@ pub(crate) struct TallyShown {
     pub(crate) refused_metrics: u32,
     /// The longest prefix that most new names share. Set only if there are many new names.
     pub(crate) growing: Option<String>,
+    /// Whether the client is listed in `expected_senders.new_series`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_expected: bool,
+}
+
+impl TallyShown {
+    /// Whether this client is causing a spike on its own.
+    pub(crate) fn is_spiking(&self) -> bool {
+        self.new_series >= SPIKE_SERIES && !self.is_expected
+    }
+}
+
+/// A cardinality spike that is spread across clients, in `/status.json`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct FleetSpike {
+    pub(crate) clients: u64,
+    /// The client with the most new series.
+    pub(crate) top_client: String,
+    pub(crate) new_series: u32,
+    pub(crate) growing: Option<String>,
 }
 
 impl Tallies {
@@ -76,19 +106,53 @@ impl Tallies {
         self.0.retain(|_, tally| tally.series() > 0);
     }
 
-    /// Returns the top tallies, sorted by growth, then by series count.
-    pub(super) fn shown(&self) -> Vec<TallyShown> {
-        let mut all = Vec::from_iter(&self.0);
-        all.sort_unstable_by_key(|&(name, tally)| (Reverse((tally.growth(), tally.series())), name));
-        let shown = |(name, tally): (&Vec<u8>, &Tally)| TallyShown {
+    /// Returns the top tallies, sorted by growth that is not `expected`, then by series count.
+    pub(super) fn shown(&self, expected: &ClientSet) -> Vec<TallyShown> {
+        let mut all = Vec::from_iter(self.0.iter().map(|(name, tally)| (is_in(expected, name), name, tally)));
+        all.sort_unstable_by_key(|&(is_expected, name, tally)| {
+            let (refused, new) = tally.growth();
+            (Reverse((refused, if is_expected { 0 } else { new }, tally.series())), name)
+        });
+        let shown = |(is_expected, name, tally): (bool, &Vec<u8>, &Tally)| TallyShown {
             name: String::from_utf8_lossy(name).into_owned(),
             series: tally.series(),
             new_series: tally.growth().1,
             refused_metrics: tally.growth().0,
-            growing: tally.common_beginning().map(|it| String::from_utf8_lossy(it).into_owned()),
+            growing: common_beginning(&tally.examples),
+            is_expected,
         };
         all.into_iter().take(SHOWN_MAX).map(shown).collect()
     }
+
+    /// Adds up the new series of the clients that are neither `expected` nor a spike on their own. At an agent's first
+    /// start all series are new, so ordinary hosts do not count.
+    pub(super) fn fleet_spike(
+        &self,
+        expected: &ClientSet,
+        known: usize,
+        is_first_start: bool,
+    ) -> Option<FleetSpike> {
+        let counted = if is_first_start { HOST_SERIES + 1 } else { 1 }..SPIKE_SERIES;
+        let mut clients = Vec::from_iter(
+            self.0.iter().filter(|(name, it)| counted.contains(&it.growth().1) && !is_in(expected, name)),
+        );
+        let new_series: u32 = clients.iter().map(|(_, it)| it.growth().1).sum();
+        if (new_series as usize) < FLEET_SPIKE_SERIES.max(known * FLEET_SPIKE_PERCENT / 100) {
+            return None;
+        }
+        clients.sort_unstable_by_key(|&(name, it)| (Reverse(it.growth().1), name));
+        let examples = clients.iter().filter_map(|(_, it)| it.examples.first().cloned());
+        Some(FleetSpike {
+            clients: clients.len() as u64,
+            top_client: String::from_utf8_lossy(clients.first()?.0).into_owned(),
+            new_series,
+            growing: common_beginning(&Vec::from_iter(examples.take(EXAMPLES_MAX))),
+        })
+    }
+}
+
+fn is_in(clients: &ClientSet, name: &[u8]) -> bool {
+    !clients.is_empty() && clients.contains(&String::from_utf8_lossy(name))
 }
 
 impl Tally {
@@ -128,17 +192,16 @@ impl Tally {
             self.examples[place] = example();
         }
     }
+}
 
-    /// Returns the longest prefix that two thirds of the examples share and that ends in a path or tag separator.
-    fn common_beginning(&self) -> Option<&[u8]> {
-        let beginnings = self
-            .examples
-            .iter()
-            .flat_map(|name| memchr::memchr3_iter(b'.', b';', b'=', name).map(|end| &name[..=end]));
-        let sharing =
-            |beginning: &[u8]| self.examples.iter().filter(|name| name.starts_with(beginning)).count();
-        beginnings.filter(|it| 3 * sharing(it) >= 2 * self.examples.len()).max_by_key(|it| it.len())
-    }
+/// Returns the longest prefix that two thirds of the `examples` share and that ends in a path or tag separator.
+fn common_beginning(examples: &[Box<[u8]>]) -> Option<String> {
+    let beginnings = examples
+        .iter()
+        .flat_map(|name| memchr::memchr3_iter(b'.', b';', b'=', name).map(|end| &name[..=end]));
+    let sharing = |beginning: &[u8]| examples.iter().filter(|name| name.starts_with(beginning)).count();
+    let longest = beginnings.filter(|it| 3 * sharing(it) >= 2 * examples.len()).max_by_key(|it| it.len())?;
+    Some(String::from_utf8_lossy(longest).into_owned())
 }
 
 #[cfg(test)]
@@ -153,6 +216,6 @@ mod tests {
             tallies.of(b"large").count(None);
         }
         assert!(tallies.0.len() <= TALLIES_MAX);
-        assert_eq!(tallies.shown()[0].series as usize, 5 * TALLIES_MAX);
+        assert_eq!(tallies.shown(&ClientSet::default())[0].series as usize, 5 * TALLIES_MAX);
     }
 }

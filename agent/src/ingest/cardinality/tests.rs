@@ -87,3 +87,59 @@ async fn an_upgraded_agent_learns_its_series_before_it_rejects_any() {
         assert_eq!(send(&cardinality, "web", "a.#", 0..150), 100);
     }
 }
+
+/// Each of the `hosts` sends this many `series` under `prefix`. Returns the clients, series and prefix of the spike.
+fn deploy(
+    cardinality: &CardinalityTracker,
+    hosts: Range<u32>,
+    prefix: &str,
+    series: u32,
+) -> Option<(u64, u32, Option<String>)> {
+    hosts.for_each(|host| {
+        _ = send(cardinality, &format!("10.0.0.{host}"), &format!("{prefix}.h{host}.#"), 0..series)
+    });
+    cardinality.shown().fleet_spike.map(|it| (it.clients, it.new_series, it.growing))
+}
+
+#[tokio::test]
+async fn a_spike_across_many_clients_is_reported_but_a_new_site_is_not() {
+    let (dir, cardinality) = (tempfile::tempdir().unwrap(), CardinalityTracker::default());
+    cardinality.load(dir.path(), false, at(0)).await;
+    assert_eq!(deploy(&cardinality, 0..100, "collectd", 300), None);
+    assert_eq!(
+        deploy(&cardinality, 100..110, "app.user", 3000),
+        Some((10, 30_000, Some("app.user.".to_owned())))
+    );
+    [450, 900].into_iter().for_each(|second| cardinality.tick(at(second)));
+    assert_eq!(deploy(&cardinality, 0..120, "collectd", 300), None, "a few new hosts");
+    assert_eq!(deploy(&cardinality, 0..100, "app.order", 200), Some((120, 26_000, None)));
+}
+
+#[test]
+fn an_expected_client_causes_no_spike_but_keeps_its_limit() {
+    let cardinality = CardinalityTracker::default();
+    let text = "mesh: m\nagents: { a: { serve: true, expected_senders: { new_series: 10.0.0.0/29 } } }";
+    cardinality.expect_growth(
+        topology::Topology::parse(text).unwrap().agent("a").unwrap().expected_senders.new_series.clone(),
+    );
+    cardinality.limit(Some(11_000));
+    assert_eq!(deploy(&cardinality, 0..7, "ci", 3000), None);
+    assert_eq!(deploy(&cardinality, 7..9, "ci", 11_500), None);
+    let clients = cardinality.shown().clients;
+    let top = [0, 1].map(|it| (&*clients[it].name, clients[it].is_spiking(), clients[it].refused_metrics));
+    assert_eq!(top, [("10.0.0.8", true, 500), ("10.0.0.7", false, 500)]);
+}
+
+#[tokio::test]
+#[ignore = "slow; tests/run includes it"]
+async fn limits_and_spikes_work_with_millions_of_series_also_after_a_restart() {
+    let (dir, before, after) =
+        (tempfile::tempdir().unwrap(), CardinalityTracker::default(), CardinalityTracker::default());
+    deploy(&before, 0..200, "a", 10_000);
+    before.save(dir.path()).await.unwrap();
+    after.load(dir.path(), true, at(0)).await;
+    after.limit(Some(20_000));
+    assert_eq!(send(&after, "flood", "b.#", 0..30_000), 20_000);
+    assert_eq!(send(&after, "flood", "a.h199.#", 0..10_000), 10_000, "known series pass");
+    assert!(after.shown().clients[0].is_spiking() && after.shown().known == 2_020_000);
+}

@@ -16,18 +16,24 @@ const WRONG_LOGIN: &str = "wrong login or passcode";
 
 /// Clients that send invalid lines or whose sessions fail, grouped by error.
 pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
-    let mut faults: BTreeMap<(&str, Trouble), Vec<&TroubledClient>> = BTreeMap::new();
+    let mut faults: BTreeMap<_, Vec<&TroubledClient>> = BTreeMap::new();
     // A client at its cardinality limit is reported separately.
     let clients = status.troubled_clients.iter().chain(&status.otlp_collisions);
     for client in clients.filter(|it| it.reason != Reason::TooManySeries.as_str()) {
-        faults.entry((fault(&client.reason), client.trouble)).or_default().push(client);
+        faults
+            .entry((fault(&client.reason), client.trouble, client.hint.as_deref()))
+            .or_default()
+            .push(client);
     }
     let dir = ShellWord::path(&status.spool_dir);
-    let problem = |((reason, trouble), mut clients): ((&str, Trouble), Vec<&TroubledClient>)| {
+    let problem = |((reason, trouble, hint), mut clients): (
+        (&str, Trouble, Option<&str>),
+        Vec<&TroubledClient>,
+    )| {
         clients.sort_by_key(|client| std::cmp::Reverse(client.count));
         let named = some_of(clients.iter().map(|client| &*client.client));
         let count = grouped(clients.iter().map(|client| client.count).sum());
-        let hint = clients.iter().find_map(|client| client.hint.as_deref());
+        let count = if clients.len() > 1 { format!("a total of {count}") } else { count };
         let (text, remedy) = match trouble {
             Trouble::Lines => (
                 format!("sending invalid lines: {count} rejected, reason {reason}"),

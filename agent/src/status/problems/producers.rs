@@ -1,5 +1,6 @@
 //! Producer problems: cardinality spikes, skewed timestamps, and producers that have stopped sending.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use forwarder::Offset;
@@ -11,17 +12,16 @@ use crate::clients::habits::OddProducer;
 use crate::ingest::cardinality::TallyShown;
 use crate::status::Status;
 
-/// This many new series from one client in the last few minutes count as a cardinality spike.
-const FLOOD_SERIES: u32 = 10_000;
 /// A stopped producer is a warning only for this long, because it may have been decommissioned.
 const STOP_WARNED: Duration = Duration::from_secs(3600);
 
 pub(super) fn all(status: &Status) -> Vec<Problem> {
     let mut problems =
         Vec::from_iter(status.series.clients.iter().filter_map(|client| flood(status, client)));
+    problems.extend(fleet_spike(status));
     problems.extend(uncounted(status));
-    problems.extend(off_time(status));
-    problems.extend([Severity::Warning, Severity::Info].into_iter().filter_map(|it| stopped(status, it)));
+    problems.extend([true, false].into_iter().filter_map(|is_ahead| off_time(status, is_ahead)));
+    problems.extend(stopped(status));
     problems
 }
 
@@ -37,8 +37,7 @@ fn tap(status: &Status, beginning: &str, client: &str) -> String {
 
 fn flood(status: &Status, client: &TallyShown) -> Option<Problem> {
     let beginning = client.growing.as_deref().unwrap_or_default();
-    let place =
-        if beginning.is_empty() { String::new() } else { format!(", most under {}", foreign(beginning)) };
+    let place = most_under(beginning);
     let (text, remedy) = if client.refused_metrics > 0 {
         let (series, refused) = (grouped(client.series.into()), metrics(client.refused_metrics.into()));
         let dir = ShellWord::path(&status.spool_dir);
@@ -50,17 +49,13 @@ fn flood(status: &Status, client: &TallyShown) -> Option<Problem> {
                  until the end of tomorrow (UTC)"
             ),
         )
-    } else if client.new_series >= FLOOD_SERIES {
+    } else if client.is_spiking() {
         (
             format!(
                 "cardinality spike: {} new series in the last few minutes{place}",
                 grouped(client.new_series.into())
             ),
-            format!(
-                "each series permanently uses database storage. Inspect them with {}. If they are unintended, fix \
-                 the sender, add a `drop` rule, or set `limits.series_per_client`",
-                tap(status, beginning, &client.name)
-            ),
+            spike_remedy(status, beginning, &client.name),
         )
     } else {
         return None;
@@ -68,59 +63,105 @@ fn flood(status: &Status, client: &TallyShown) -> Option<Problem> {
     Some(Problem::new(Severity::Warning, Subject::Client(client.name.clone()), text, remedy))
 }
 
+fn fleet_spike(status: &Status) -> Option<Problem> {
+    let spike = status.series.fleet_spike.as_ref()?;
+    let beginning = spike.growing.as_deref().unwrap_or_default();
+    let text = format!(
+        "cardinality spike: {} new series from {} clients in the last few minutes{}",
+        grouped(spike.new_series.into()),
+        grouped(spike.clients),
+        most_under(beginning)
+    );
+    let remedy = spike_remedy(status, beginning, &spike.top_client);
+    Some(Problem::new(Severity::Warning, Subject::Other("series".to_owned()), text, remedy))
+}
+
+fn most_under(beginning: &str) -> String {
+    if beginning.is_empty() { String::new() } else { format!(", most under {}", foreign(beginning)) }
+}
+
+fn spike_remedy(status: &Status, beginning: &str, client: &str) -> String {
+    format!(
+        "each series permanently uses database storage. Inspect them with {}. If they are unintended, fix the sender, \
+         add a `drop` rule, or set `limits.series_per_client`. Otherwise list it in `expected_senders.new_series`",
+        tap(status, beginning, client)
+    )
+}
+
 /// The cardinality tracker is at capacity.
 fn uncounted(status: &Status) -> Option<Problem> {
     let largest =
         status.series.clients.iter().max_by_key(|client| client.series).filter(|_| status.series.is_full)?;
     let text = format!(
-        "cardinality tracking is full at {}; further series are not counted or limited",
+        "cardinality tracking is full at {}; further series are not counted, so spikes go undetected",
         grouped(status.series.known)
     );
     let remedy = format!(
         "{} sends the most series. If that is intended, spread the producers across more agents",
         largest.name
     );
-    Some(Problem::new(Severity::Info, Subject::Other("series".to_owned()), text, remedy))
+    Some(Problem::new(Severity::Warning, Subject::Other("series".to_owned()), text, remedy))
 }
 
-fn off_time(status: &Status) -> Option<Problem> {
-    let off = Vec::from_iter(status.odd_producers.iter().filter(|it| it.ahead_seconds.is_some()));
-    let first = off.first()?;
-    let offset = Offset(first.ahead_seconds?.saturating_mul(1000));
-    let text =
-        format!("timestamps are {} this host's clock (example: {})", ahead(offset), foreign(&first.example));
+/// The producers whose timestamps are off in one direction.
+fn off_time(status: &Status, is_ahead: bool) -> Option<Problem> {
+    let is_meant = |it: &&OddProducer| it.ahead_seconds.is_some_and(|seconds| (seconds > 0) == is_ahead);
+    let off = Vec::from_iter(status.odd_producers.iter().filter(is_meant));
+    let least = off.iter().filter_map(|it| it.ahead_seconds).min_by_key(|it| it.unsigned_abs())?;
+    let text = format!(
+        "timestamps are {}{} this host's clock ({})",
+        at_least(&off),
+        ahead(Offset(least.saturating_mul(1000))),
+        example(&off)
+    );
     let remedy = format!(
         "the database stores these metrics at the wrong time or drops them. Run `timedatectl` on both hosts, and \
-         make sure that the client sends Unix time in seconds. Inspect them with {}",
-        tap(status, "", &first.client)
+         make sure that the client sends Unix time in seconds. Inspect them with {}. If the timestamps are correct, \
+         list the client in `expected_senders.{}`",
+        tap(status, "", &off[0].client),
+        if is_ahead { "future_timestamps" } else { "old_timestamps" }
     );
-    Some(Problem::new(Severity::Warning, clients(&off), text, remedy).since(first.since_ms))
+    Some(Problem::new(Severity::Warning, clients(&off), text, remedy).since(off[0].since_ms))
 }
 
-/// The stopped producers that are rated at this `severity`.
-fn stopped(status: &Status, severity: Severity) -> Option<Problem> {
-    let is_meant = |it: &&OddProducer| {
-        it.ahead_seconds.is_none()
-            && (status.now_ms.since(it.since_ms) < STOP_WARNED) == (severity == Severity::Warning)
-    };
+/// The producers that have stopped, grouped by severity and input.
+fn stopped(status: &Status) -> impl Iterator<Item = Problem> {
     // An entirely quiet input is reported separately.
     let is_alone =
         |it: &&OddProducer| !status.inputs.iter().any(|input| input.is_quiet && input.name == it.input);
-    let stopped = Vec::from_iter(status.odd_producers.iter().filter(is_meant).filter(is_alone));
-    let first = stopped.first()?;
-    let text = format!(
-        "stopped sending: no metrics for {} (example: {})",
-        age(status, first.since_ms),
-        foreign(&first.example)
-    );
-    let remedy = format!(
-        "check that the client is running and can reach `listen.{}`. If it was shut down on purpose, this clears \
-         after a day",
-        first.input
-    );
-    Some(Problem::new(severity, clients(&stopped), text, remedy).since(first.since_ms))
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for producer in status.odd_producers.iter().filter(|it| it.ahead_seconds.is_none()).filter(is_alone) {
+        let severity = if status.now_ms.since(producer.since_ms) < STOP_WARNED {
+            Severity::Warning
+        } else {
+            Severity::Info
+        };
+        groups.entry((severity, &producer.input)).or_default().push(producer);
+    }
+    groups.into_iter().map(|((severity, input), group)| {
+        let latest = group[0].since_ms;
+        let text = format!("stopped sending: no metrics for {}{} ({})", at_least(&group), age(status, latest), example(&group));
+        let remedy = format!(
+            "check that the client is running and can reach `listen.{input}`. If it stopped on purpose, list it in \
+             `expected_senders.stopped`, or wait a day"
+        );
+        Problem::new(severity, clients(&group), text, remedy).since(latest)
+    })
 }
 
-fn clients(producers: &[&OddProducer]) -> Subject {
-    Subject::Client(some_of(producers.iter().map(|it| &*it.client)))
+/// Qualifies the minimum of a group, so that the text is true of each member.
+fn at_least(group: &[&OddProducer]) -> &'static str {
+    if group.len() > 1 { "at least " } else { "" }
+}
+
+/// Names a metric of the first producer in a non-empty group.
+fn example(group: &[&OddProducer]) -> String {
+    let from = if group.len() > 1 { format!(" from {}", group[0].client) } else { String::new() };
+    format!("example{from}: {}", foreign(&group[0].example))
+}
+
+/// Names each client once, even if it uses several inputs.
+fn clients(group: &[&OddProducer]) -> Subject {
+    let mut named = BTreeSet::new();
+    Subject::Client(some_of(group.iter().map(|it| &*it.client).filter(|&client| named.insert(client))))
 }

@@ -451,7 +451,7 @@ fn clients_that_send_garbage_or_the_old_passcode() {
              `packetboat spool dead-letters --dir /spool`; fix the sender",
             "Warning link metrics: carbon cannot store some metrics: 1,200, reason name_too_long | inspect them \
              with `packetboat spool dead-letters --dir /spool`",
-            "Warning client 192.0.2.8, 192.0.2.1, 192.0.2.2 and 2 more: cannot log in: 6,000 attempts | wrong \
+            "Warning client 192.0.2.8, 192.0.2.1, 192.0.2.2 and 2 more: cannot log in: a total of 6,000 attempts | wrong \
              login or passcode: give the client the current passcode, or hash the one it uses with `packetboat \
              passcode`",
         ],
@@ -639,12 +639,19 @@ fn producers_that_have_stopped_or_have_skewed_timestamps() {
         since_ms: Wall(NOW_MS - minutes * MINUTE_MS),
         ahead_seconds,
     };
-    let odd_producers =
-        vec![odd("a", 2, Some(7199)), odd("b", 6, None), odd("c", 9, None), odd("d", 120, None)];
+    let odd_producers = vec![
+        odd("a", 2, Some(7199)),
+        odd("e", 3, Some(-7200)),
+        odd("f", 4, Some(-3600)),
+        odd("b", 6, None),
+        odd("c", 9, None),
+        odd("d", 120, None),
+    ];
     let problems = find(&Status { now_ms: Wall(NOW_MS), odd_producers, ..Status::default() });
     let expected = [
         "warning client a: timestamps are 2h ahead of this host's clock (example: a.load)",
-        "warning client b, c: stopped sending: no metrics for 6m (example: b.load)",
+        "warning client e, f: timestamps are at least 1h behind this host's clock (example from e: e.load)",
+        "warning client b, c: stopped sending: no metrics for at least 6m (example from b: b.load)",
         "info client d: stopped sending: no metrics for 2h (example: d.load)",
     ];
     assert_eq!(

@@ -8,7 +8,7 @@ use super::section::{Key, Section, Shape, TEXTS, keys};
 use super::spools::{self, Spool};
 use super::users::{self, UserDraft};
 use super::value::{Checked, Value, every};
-use super::{limits, name_templates, polls, rules};
+use super::{expected_senders, limits, name_templates, polls, rules};
 use crate::model::{Agent, Protocol, Queue};
 
 keys! { Agent:
@@ -27,6 +27,7 @@ keys! { Agent:
         "The STOMP users by login. By default, every client has full access.",
     ),
     Key::new("limits", Shape::Map(limits::KEYS), "Connection, rate and cardinality limits for clients.") => limits = limits::read,
+    Key::new("expected_senders", Shape::Map(expected_senders::KEYS), "The sender warnings to suppress, with their clients."),
     rules::RULES => rules = rules::read,
     Key::new("spool", Shape::Map(spools::KEYS), "The disk queue that stores metrics until the next hop confirms them."),
     Key::new("forward", links::SHAPE, "The next hop: an agent or a broker, one link, or a list of them."),
@@ -66,7 +67,8 @@ impl<'c> AgentDraft<'c> {
         check_listeners(&section, &node, &users, serve == Ok(Some(true)));
         // Keep checking the other items after an invalid one.
         let items = |key| section.get(key).map(Value::zero_or_more).unwrap_or_default();
-        let collects = items("collect").iter().flat_map(|at| CollectDraft::read(at, queues)).collect();
+        let collects: Vec<_> =
+            items("collect").iter().flat_map(|at| CollectDraft::read(at, queues)).collect();
         let spool = Spool::read(&section, name);
         let settings = spool.as_ref().ok().map(|spool| &spool.settings);
         let forward = items("forward");
@@ -85,6 +87,10 @@ impl<'c> AgentDraft<'c> {
             ..Agent::default()
         };
         _ = fill(&mut model, &section);
+        let polled = model.poll.iter().map(|it| it.target.to_string());
+        let fetched = Vec::from_iter(polled.chain(collects.iter().flat_map(|it| it.name.clone())));
+        model.expected_senders =
+            section.value("expected_senders", |at| expected_senders::read(at, &fetched)).unwrap_or_default();
         Ok(AgentDraft { model, node, spool, links, collects, users, serve, forward_at })
     }
 }

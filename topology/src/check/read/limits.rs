@@ -10,8 +10,8 @@ const CONNECTIONS_MAX: usize = 60_000;
 const NODE_CONNECTIONS: usize = 2;
 /// A higher limit would make no difference.
 const RATE_MAX: usize = 100_000_000;
-/// An agent tracks 1,800,000 series across all clients.
-const SERIES_MAX: usize = 1_000_000;
+/// An agent tracks 8,000,000 series across all clients.
+const SERIES_MAX: usize = 6_000_000;
 
 keys! { Limits:
     Key::new("connections", Shape::Count(CONNECTIONS_MAX), "Maximum number of connections per listener.")

@@ -211,7 +211,7 @@ fn an_invalid_node_is_reported_once() {
     check(
         "mesh: m\nagents: { a: { forward: { to: b } }, b: [] }",
         "line 2: agents.b: is a list, but must be a map; use a map with keys like `region`, `host`, `open`, `listen`, \
-             `tls`, `users`, `limits`, `rules`, `spool`, `forward`, `collect`, `poll`, `serve`, `otlp_names`, \
-             `otlp_promote_resource_attributes`, `otlp_deltas`",
+             `tls`, `users`, `limits`, `expected_senders`, `rules`, `spool`, `forward`, `collect`, `poll`, `serve`, \
+             `otlp_names`, `otlp_promote_resource_attributes`, `otlp_deltas`",
     );
 }

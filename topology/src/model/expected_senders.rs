@@ -1,0 +1,55 @@
+//! The sender warnings that an operator has marked as expected.
+
+use std::net::IpAddr;
+
+/// The clients for which each kind of warning is suppressed. None of these warnings reports a loss or an outage.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ExpectedSenders {
+    /// The clients that may stop sending.
+    pub stopped: ClientSet,
+    /// The clients whose timestamps may be in the past.
+    pub old_timestamps: ClientSet,
+    /// The clients whose timestamps may be in the future.
+    pub future_timestamps: ClientSet,
+    /// The clients that may create many series at once.
+    pub new_series: ClientSet,
+}
+
+/// A set of clients.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClientSet(pub(crate) Vec<ClientSelector>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ClientSelector {
+    /// An address and a prefix length.
+    Network(IpAddr, u32),
+    /// A local user, a poll target or a `collect` entry, as the status names it.
+    Name(String),
+}
+
+impl ClientSet {
+    /// Whether the set selects no client.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether the set contains the `client` that the status shows under this name.
+    pub fn contains(&self, client: &str) -> bool {
+        let address = client.parse().ok().map(|it: IpAddr| it.to_canonical());
+        self.0.iter().any(|selector| match selector {
+            ClientSelector::Network(network, bits) => {
+                address.and_then(|it| common_bits(it, *network)) >= Some(*bits)
+            }
+            ClientSelector::Name(name) => name == client,
+        })
+    }
+}
+
+/// The length of the common prefix. `None` if the addresses are of different families.
+fn common_bits(one: IpAddr, other: IpAddr) -> Option<u32> {
+    match (one, other) {
+        (IpAddr::V4(one), IpAddr::V4(other)) => Some((one.to_bits() ^ other.to_bits()).leading_zeros()),
+        (IpAddr::V6(one), IpAddr::V6(other)) => Some((one.to_bits() ^ other.to_bits()).leading_zeros()),
+        _ => None,
+    }
+}

@@ -1,5 +1,6 @@
 //! Parses carbon-c-relay configurations. In its source, `conffile.y` defines the grammar and `router.c` the semantics.
 
+mod added_tags;
 mod cluster;
 mod statements;
 
@@ -162,10 +163,15 @@ impl<'s> Reader<'s> {
     fn steps(&mut self, top: &Place, actions: &[(&Place, Action<'s>)]) {
         self.relay.change(self.draft, top, "clean: \"**\"".to_owned());
         self.draft.check(top, "the `clean` rule sanitizes names as the relay does; if the relay runs with -c, add those characters to `allow`");
+        let mut tag_added = None;
         for (at, action) in actions {
             match action {
-                Action::Match(route) => self.send(at, route),
+                Action::Match(route) => self.send(at, route, tag_added),
                 Action::Rewrite(old, new) => {
+                    if let Some(added) = tag_added.filter(|_| added_tags::affect_rewrite(old)) {
+                        added_tags::note_match(self.draft, at, added);
+                    }
+                    tag_added = tag_added.or(new.contains(';').then_some(*at));
                     if let Some(rule) = self.rename(at, old, new) {
                         self.relay.change(self.draft, at, rule);
                     }
@@ -175,10 +181,13 @@ impl<'s> Reader<'s> {
         }
     }
 
-    fn send(&mut self, at: &Place, route: &Route<'s>) {
+    /// Translates a `match`. `tag_added` is the first earlier `rewrite` that adds a tag.
+    fn send(&mut self, at: &Place, route: &Route<'s>, tag_added: Option<&Place>) {
         let is_passable = route.validate.is_none_or(|expression| self.validate(at, expression));
         for expression in route.expressions.iter().map(|word| bare(word)) {
-            if expression.contains(';') {
+            if let Some(added) = tag_added.filter(|_| added_tags::affect_match(expression)) {
+                added_tags::note_match(self.draft, at, added);
+            } else if expression.contains(';') {
                 self.draft.check(
                     at,
                     "the relay matches tags only if its -c option includes `;`; if so, replace `regex` with `regex+tags`",
@@ -188,8 +197,12 @@ impl<'s> Reader<'s> {
             let Some(when) = self.draft.condition(at, source, Dialect::Posix) else { continue };
             let hash_as = route.using.and_then(|name| self.rename(at, expression, name));
             let clusters = route.clusters.iter().filter(|_| is_passable);
-            let targets = clusters.flat_map(|cluster| self.targets(cluster, hash_as.clone())).collect();
-            self.relay.send(when, targets, route.stops || (!is_passable && route.clusters.is_empty()));
+            let targets = Vec::from_iter(clusters.flat_map(|cluster| self.targets(cluster, hash_as.clone())));
+            let hashed_tag = tag_added.or(route.using.filter(|name| name.contains(';')).map(|_| at));
+            if let Some(added) = hashed_tag.filter(|_| targets.iter().any(|it| it.hashes_names())) {
+                added_tags::note_hash(self.draft, at, added);
+            }
+            self.relay.send(at, when, targets, route.stops || (!is_passable && route.clusters.is_empty()));
         }
     }
 
@@ -266,7 +279,7 @@ impl<'s> Reader<'s> {
                 cluster.at,
                 format!("replace this statement with `cluster \"{}\" forward {address};`", cluster.name),
             );
-            relay.send(Condition::default(), targets, true);
+            relay.send(cluster.at, Condition::default(), targets, true);
             Relay { instance: cluster.name.to_owned(), ..relay }
         };
         clusters.into_iter().filter(|(_, targets)| !targets.is_empty()).map(relay).collect()

@@ -151,7 +151,7 @@ impl Reader<'_> {
         for Section { at, name, .. } in group {
             self.draft.missing(at, format!("Packetboat does not aggregate, so the aggregator stays in front of the agent; in [{}], set `DESTINATIONS = {address}` and `REPLICATION_FACTOR = 1`", plain(name)));
         }
-        relay.send(Condition::default(), targets, true);
+        relay.send(&first.at, Condition::default(), targets, true);
         Relay { instance: first.name.clone(), ..relay }
     }
 
@@ -190,11 +190,11 @@ impl Reader<'_> {
         }
         match settings.or("RELAY_METHOD", "rules") {
             ("rules" | "relay-rules", _) => self.rules(&mut relay, settings, &rules)?,
-            ("constant", _) => relay.send(Condition::default(), self.targets(settings, settings), true),
-            ("consistent-hashing", _) => relay.send(Condition::default(), self.ring(settings), true),
+            ("constant", _) => relay.send(&settings.at, Condition::default(), self.targets(settings, settings), true),
+            ("consistent-hashing", _) => relay.send(&settings.at, Condition::default(), self.ring(settings), true),
             ("aggregated-consistent-hashing", at) if !self.aggregates(settings) => {
                 self.draft.check(at, "there are no aggregation rules next to this file, so the ring hashes names unchanged; make sure that the relay has none");
-                relay.send(Condition::default(), self.ring(settings), true);
+                relay.send(&settings.at, Condition::default(), self.ring(settings), true);
             }
             (other, at) if other.contains("aggregated") => self.draft.missing(at, "this relay sends to aggregators, where a backlog would distort the aggregates; keep it, and convert the aggregators' carbon.conf"),
             (other, at) => self.draft.missing(at, format!("Packetboat does not support `{}`; keep the relay, and put an agent in front of it", plain(other))),
@@ -246,7 +246,7 @@ impl Reader<'_> {
     }
 
     /// Parses a whitelist or blacklist. `None` represents a line that could not be translated.
-    fn list(&mut self, file: &Path) -> Result<Vec<Option<Condition>>, String> {
+    fn list(&mut self, file: &Path) -> Result<Vec<Option<(Place, Condition)>>, String> {
         let (text, mut found) = (self.text(file)?.unwrap_or_default(), Vec::new());
         for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.starts_with('#')) {
             let at = Place::new(file, number);
@@ -256,7 +256,7 @@ impl Reader<'_> {
                     &at,
                     "carbon skips this line because it is not a valid regex, and the topology omits it",
                 ),
-                line => found.push(self.draft.condition(&at, line, Dialect::Python)),
+                line => found.push(self.draft.condition(&at, line, Dialect::Python).map(|when| (at, when))),
             }
         }
         Ok(found)
@@ -265,8 +265,8 @@ impl Reader<'_> {
     /// An empty whitelist lets all names pass.
     fn lists(&mut self, relay: &mut Relay) -> Result<(), String> {
         let [black, white] = ["blacklist.conf", "whitelist.conf"].map(|name| self.file.with_file_name(name));
-        self.list(&black)?.into_iter().flatten().for_each(|when| relay.drop(when));
-        let allowed = self.list(&white)?;
+        self.list(&black)?.into_iter().flatten().for_each(|(at, when)| relay.drop(&at, when));
+        let allowed = Vec::from_iter(self.list(&white)?.into_iter().map(|entry| Some(entry?.1)));
         let (simple, further): (Vec<_>, Vec<_>) =
             allowed.iter().partition(|it| it.as_ref().is_some_and(Condition::is_simple));
         let none = simple.into_iter().flatten().flat_map(|it| it.all.clone()).collect();
@@ -275,8 +275,8 @@ impl Reader<'_> {
             .try_fold(vec![Condition { all: Vec::new(), none }], |left, it| without(left, it.as_ref()?));
         match others.filter(|others| others.iter().all(|it| it.all.len() <= 1)) {
             _ if allowed.is_empty() => {}
-            Some(others) => others.into_iter().for_each(|when| relay.drop(when)),
-            None => self.draft.missing(
+            Some(others) => others.into_iter().for_each(|when| relay.drop(&Place::new(&white, 1), when)),
+            None => self.draft.misrouted(
                 &Place::new(&white, 1),
                 "the list cannot be fully translated and a partial list would drop too much, so all names pass; \
                  rewrite it as `keep` rules",
@@ -347,7 +347,7 @@ impl Reader<'_> {
             if !relay.has_ended()
                 && let Some(when) = self.draft.condition(at, expression, Dialect::PythonAnyCase)
             {
-                relay.send(when, self.targets(settings, rule), rule.flag("CONTINUE") != Some(true));
+                relay.send(at, when, self.targets(settings, rule), rule.flag("CONTINUE") != Some(true));
             }
         }
         Ok(())

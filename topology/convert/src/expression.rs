@@ -62,7 +62,7 @@ impl Draft {
             Err(regex_syntax::Error::Translate(error)) => error.kind().to_string(),
             Err(other) => other.to_string(),
         };
-        self.missing(at, format!("`{}` is omitted: {why}; rewrite it and convert again", plain(source)));
+        self.misrouted(at, format!("`{}` is omitted: {why}; rewrite it and convert again", plain(source)));
         None
     }
 

@@ -63,6 +63,7 @@ pub struct Converted {
     /// The names of the agents, each with the relay that it replaces.
     agents: Vec<(String, Relay)>,
     line_ports: HashMap<String, String>,
+    misrouted: Option<Place>,
 }
 
 /// A difference between the relay and the topology.
@@ -81,7 +82,7 @@ impl fmt::Display for Note {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
     file: PathBuf,
     line: usize,
@@ -109,6 +110,8 @@ struct Draft {
     line_ports: HashMap<String, String>,
     /// Ports already in use on the host.
     taken_ports: Vec<u16>,
+    /// The first statement that the steps do not reproduce.
+    misrouted: Option<Place>,
 }
 
 /// Converts `file`, detecting which relay it configures.
@@ -154,12 +157,25 @@ pub fn convert(file: &Path, host: &dyn Host, choices: Choices<'_>) -> Result<Con
             String::from_iter(reasons)
         ));
     }
-    Ok(Converted { relay, text, notes: draft.notes, agents, line_ports: draft.line_ports })
+    Ok(Converted {
+        relay,
+        text,
+        notes: draft.notes,
+        agents,
+        line_ports: draft.line_ports,
+        misrouted: draft.misrouted,
+    })
 }
 
 impl Draft {
     fn missing(&mut self, at: &Place, text: impl Into<String>) {
         self.notes.push(Note { at: at.clone(), is_missing: true, text: text.into() });
+    }
+
+    /// Notes an untranslated statement that affects routing, so that only the real relay can verify a topology.
+    fn misrouted(&mut self, at: &Place, text: impl Into<String>) {
+        self.misrouted.get_or_insert_with(|| at.clone());
+        self.missing(at, text);
     }
 
     fn check(&mut self, at: &Place, text: impl Into<String>) {
@@ -172,7 +188,7 @@ impl Draft {
         let mesh = Topology::parse(&text).map_err(|faults| {
             for fault in faults.faults() {
                 let key = fault.path.rsplit('.').next().unwrap_or_default();
-                self.missing(at, format!("{what}: {key} {}; {}", fault.message, fault.fix));
+                self.misrouted(at, format!("{what}: {key} {}; {}", fault.message, fault.fix));
             }
         });
         mesh.ok()?.agents.pop()

@@ -27,9 +27,9 @@ pub(super) fn read(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) 
     settings(draft, &mut relay, &table, file);
     for block in &table.blocks {
         if CONDITIONS.iter().all(|key| block.get(key).is_empty()) {
-            draft.missing(&block.at, "unknown blocklist entry; add a `drop` rule instead");
+            draft.misrouted(&block.at, "unknown blocklist entry; add a `drop` rule instead");
         } else {
-            alternatives(draft, block).into_iter().for_each(|when| relay.drop(when));
+            alternatives(draft, block).into_iter().for_each(|when| relay.drop(&block.at, when));
         }
     }
     for rewriter in &table.rewriters {
@@ -238,7 +238,7 @@ fn route(draft: &mut Draft, relay: &mut Relay, route: &Entry) {
     if let Some(version) = kind.strip_prefix("consistentHashing") {
         let shards = Vec::from_iter(route.destinations.iter().map(|it| shard(draft, it)));
         let ring = Vec::from_iter(draft.ring(at, key, &shards, &format!("relay: carbon-relay-ng{version}")));
-        return left.into_iter().for_each(|when| relay.send(when, ring.clone(), false));
+        return left.into_iter().for_each(|when| relay.send(at, when, ring.clone(), false));
     }
     for destination in &route.destinations {
         if left.is_empty() {
@@ -246,15 +246,15 @@ fn route(draft: &mut Draft, relay: &mut Relay, route: &Entry) {
         }
         let (at, own) = (&destination.at, alternatives(draft, destination));
         if ["regex", "notregex"].iter().any(|key| destination.get(key).contains('$')) {
-            draft.missing(at, "the relay matches the whole line here, so `$` is the end of the timestamp, but in the topology it is the end of the name; move the condition to a route");
+            draft.misrouted(at, "the relay matches the whole line here, so `$` is the end of the timestamp, but in the topology it is the end of the name; move the condition to a route");
         } else if CONDITIONS.iter().any(|key| !key.ends_with("prefix") && !destination.get(key).is_empty()) {
             draft.check(at, "the relay also matches this condition against the value and timestamp, but Packetboat only matches the name; make sure that no number matches it");
         }
         let shard = shard(draft, destination);
         let target = Vec::from_iter(draft.graphite(at, key, &shard, route.destinations.len()));
-        both(&left, &own).into_iter().for_each(|when| relay.send(when, target.clone(), false));
+        both(&left, &own).into_iter().for_each(|when| relay.send(at, when, target.clone(), false));
         if kind == "sendFirstMatch" {
-            let Some(rest) = own.iter().try_fold(left, without) else { return draft.missing(at, TOO_MANY) };
+            let Some(rest) = own.iter().try_fold(left, without) else { return draft.misrouted(at, TOO_MANY) };
             left = rest;
         }
     }

@@ -53,10 +53,10 @@ impl Listener {
 #[derive(Debug, Clone)]
 pub(super) enum Step {
     /// A rule that renames metrics for later steps, as YAML keys and in parsed form.
-    Change(String, Vec<Rule>),
+    Change(Place, String, Vec<Rule>),
     /// Sends matching metrics to `targets`. If the step `stops`, later steps do not see those metrics, and it has at
     /// most one pattern that a name must match.
-    Send { when: Condition, targets: Vec<Rc<Target>>, stops: bool },
+    Send { at: Place, when: Condition, targets: Vec<Rc<Target>>, stops: bool },
 }
 
 impl Step {
@@ -82,21 +82,21 @@ impl Relay {
         self.steps.last().is_some_and(Step::is_last)
     }
 
-    pub(super) fn send(&mut self, when: Condition, targets: Vec<Rc<Target>>, stops: bool) {
+    pub(super) fn send(&mut self, at: &Place, when: Condition, targets: Vec<Rc<Target>>, stops: bool) {
         if !self.has_ended() && (stops || !targets.is_empty()) {
-            self.steps.push(Step::Send { when, targets, stops });
+            self.steps.push(Step::Send { at: at.clone(), when, targets, stops });
         }
     }
 
-    pub(super) fn drop(&mut self, when: Condition) {
-        self.send(when, Vec::new(), true);
+    pub(super) fn drop(&mut self, at: &Place, when: Condition) {
+        self.send(at, when, Vec::new(), true);
     }
 
     /// Adds the rule with these `keys`.
     pub(super) fn change(&mut self, draft: &mut Draft, at: &Place, keys: String) {
         if !self.has_ended() {
             let agent = draft.trial(at, "the new name", &format!("rules: [{{ {keys} }}]"));
-            self.steps.extend(agent.map(|agent| Step::Change(keys, agent.rules)));
+            self.steps.extend(agent.map(|agent| Step::Change(at.clone(), keys, agent.rules)));
         }
     }
 

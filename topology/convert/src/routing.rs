@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use super::condition::{Condition, Names};
 use super::relay::{Relay, Step};
 use super::target::Target;
-use super::{list, quoted};
+use super::{Place, list, quoted};
 
 /// The name prefix of an agent's self-metrics.
 const SELF_METRICS: &str = "carbon.packetboat.";
@@ -72,7 +72,7 @@ fn figures(relay: &Relay, steps: &[Step]) -> Option<Step> {
         |step: &&Step| matches!(step, Step::Send { when, .. } if when.pattern().contains("carbon"));
     let found = steps.iter().filter(names_carbon).chain(steps).map(Step::targets);
     let targets = std::iter::once(&relay.figures[..]).chain(found).find(|it| !it.is_empty())?.to_vec();
-    Some(Step::Send { when: own, targets, stops: true })
+    Some(Step::Send { at: Place::default(), when: own, targets, stops: true })
 }
 
 /// With `is_sparing`, a target gets as few links as possible.
@@ -159,7 +159,7 @@ fn sends(steps: &[Step]) -> Vec<(&Target, Vec<usize>)> {
 
 fn rule(step: &Step, is_own: bool) -> Option<Rule<'_>> {
     match step {
-        Step::Change(keys, _) => Some(Rule::Change(keys)),
+        Step::Change(_, keys, _) => Some(Rule::Change(keys)),
         Step::Send { when, .. } if is_own => Some(Rule::Keep(when)),
         Step::Send { when, stops, .. } => stops.then_some(Rule::Drop(when)),
     }

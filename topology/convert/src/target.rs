@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use topology::model::{Database, Endpoint, Link, is_loopback};
+use topology::model::{Database, Endpoint, Link, Spread, is_loopback};
 use topology::names::plain;
 
 use super::{Draft, Place, list, quoted};
@@ -25,6 +25,13 @@ impl PartialEq for Target {
 }
 
 impl Target {
+    /// Whether the hash of a name selects among several servers.
+    pub(super) fn hashes_names(&self) -> bool {
+        let mut databases = self.links.iter().filter_map(|link| link.upstream.database());
+        self.links.len() > 1
+            || databases.any(|it| matches!(it, Database::Graphite(it) if it.spread == Spread::ByName))
+    }
+
     /// Returns the target's loopback endpoints.
     pub(super) fn near(&self) -> impl Iterator<Item = &Endpoint> {
         let all = self.links.iter().filter_map(|link| link.upstream.database()).flat_map(Database::endpoints);

@@ -365,3 +365,39 @@ fn an_early_blacklist_of_ng_is_a_table() {
     let text = "listen_addr = ':2003'\n[[blacklist]]\npatt = 'junk'\n[[route]]\ntype = 'sendAllMatch'\ndestinations = ['p:2003']";
     check(&[("f", text)], &["junk"], &[]);
 }
+
+#[test]
+fn a_tag_from_a_rewrite_is_reported_where_the_relay_reads_it() {
+    let clusters =
+        "cluster f forward a b; cluster r carbon_ch a b; cluster any any_of a b; cluster one any_of a;";
+    for (rest, missing) in [
+        ("match * send to r;", &[2][..]),
+        ("match * send to any;", &[2]),
+        ("match cpu$ send to f;", &[2]),
+        ("match dc=eu send to f;", &[2]),
+        ("rewrite ^(.*) into \\1.x; match * send to f;", &[2]),
+        (r"rewrite ^old into new; match ^web[0-9]\..* send to f; match * send to one;", &[]),
+    ] {
+        check(&[("f", &format!("{clusters} rewrite ^(.*)$ into \"\\\\1;dc=eu\";\n{rest}"))], &[], missing);
+    }
+    let using = format!("{clusters} match (.*) route using \"\\\\1;a=b\" send to r;");
+    check(&[("f", &using)], &[], &[1]);
+    let verified = converted(&[("f", &using)]).unwrap().verify(&mesh(&using), "a.b").unwrap();
+    assert!(verified.failure.unwrap().contains("cannot simulate f:1"));
+}
+
+#[test]
+fn verify_reports_what_it_did_not_test() {
+    let text =
+        "cluster c forward g;\nrewrite ^old into web;\nmatch ^web send to c stop;\nmatch ^db send to c;";
+    let converted = converted(&[("f", text)]).unwrap();
+    let edited = converted.text.as_ref().unwrap().replace("- { clean", "- { drop: tmp.* }\n      - { clean");
+    let verify = |names| converted.verify(&Topology::parse(&edited).unwrap(), names).unwrap();
+    let Verified { notes, failure, .. } = verify("./web/a.wsp");
+    let places = Vec::from_iter(notes.iter().filter_map(|note| Some(note.split_once(": not verified")?.0)));
+    assert_eq!((places, failure), (vec!["f:2", "f:4", "agents.a"], None));
+    assert_eq!(verify("old.a\ndb.a\ntmp.a").notes, ["read 3 names, such as `old.a`"]);
+    assert!(verify("other.a").failure.unwrap().starts_with("nothing was verified"));
+    let elsewhere = mesh("cluster c forward elsewhere; match ^web send to c;");
+    assert!(converted.verify(&elsewhere, r#"["web.a"]"#).unwrap().failure.unwrap().contains("differently"));
+}

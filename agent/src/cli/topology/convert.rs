@@ -30,7 +30,7 @@ pub(in crate::cli) struct ConvertArguments {
     #[arg(long)]
     force: bool,
     /// Compare how the relay and the topology route the metric names in this file (`-` for standard input), and print
-    /// the differences instead of the topology
+    /// the differences instead of the topology. Reads names, metric lines, .wsp paths, or Graphite's index.json
     #[arg(long, value_name = "NAMES")]
     verify: Option<PathBuf>,
     /// Verify this existing topology, for example after editing it, instead of a newly generated one
@@ -80,11 +80,8 @@ fn compare(converted: &Converted, mesh: &Mesh, names: &Path) -> Result<()> {
         .iter()
         .chain(&verified.summary)
         .try_for_each(|line| writeln!(io::stdout(), "{line}"))?;
-    ensure!(
-        verified.differences.is_empty(),
-        "the topology handles some names differently from the relay; fix it, then verify it with --against FILE"
-    );
-    Ok(())
+    verified.notes.iter().try_for_each(|line| writeln!(io::stderr(), "{line}"))?;
+    verified.failure.map_or(Ok(()), |why| Err(Error::msg(why)))
 }
 
 struct ThisHost;

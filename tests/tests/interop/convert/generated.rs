@@ -79,7 +79,8 @@ fn verify(seed: u64, scratch: &Scratch, file: &Path, program: &str) {
         == format!("edge: 400 of 400 names have the same destinations and new names as with {program}\n");
     // A few configurations drop every name.
     let is_empty = notes.contains("nothing was written") && !notes.contains("not translated");
-    assert!(is_empty || (agrees && output.status.success()), "seed {seed}\n{text}\n{notes}\n{found}");
+    let has_passed = output.status.success() || notes.contains("the relay drops all these names");
+    assert!(is_empty || (agrees && has_passed), "seed {seed}\n{text}\n{notes}\n{found}");
 }
 
 #[test]

@@ -1,0 +1,173 @@
+//! Reads the metric names to verify. A misread name takes the default route in both the relay and the topology, and
+//! the two then agree. Input in an unknown format is therefore an error.
+
+use std::collections::HashSet;
+
+use topology::names::plain;
+use topology::text::BYTE_ORDER_MARK;
+
+const FORMATS: &str = "provide one name, metric line or .wsp path per line, or a JSON array of names";
+const EXTENSIONS: [&str; 2] = [".wsp", ".wsp.gz"];
+
+/// Returns the names in `text`, in order. The result is never empty.
+pub(super) fn read(text: &str) -> Result<Vec<String>, String> {
+    // Concatenated files have a byte-order mark each.
+    let text = text.replace(BYTE_ORDER_MARK, "");
+    if text.contains(|char: char| char.is_control() && !char.is_whitespace()) {
+        return Err(
+            "the list of names is not plain text; decompress it, remove colour codes, or save it as UTF-8"
+                .to_owned(),
+        );
+    }
+    let entries = if text.trim_start().starts_with(['[', '{']) { json(&text)? } else { lines(&text)? };
+    let files = Vec::from_iter(entries.iter().filter_map(|entry| without_extension(entry)));
+    let root = shared_root(&files);
+    // Without `-name`, `find` also lists the directories.
+    let directories: HashSet<&str> =
+        files.iter().flat_map(|file| file.match_indices('/').map(|(end, _)| &file[..end])).collect();
+    let entries = entries.iter().filter(|entry| !directories.contains(entry.trim_end_matches('/')));
+    let names = entries.map(|entry| name(entry, root)).collect::<Result<Vec<_>, _>>()?;
+    if names.is_empty() {
+        return Err(format!("no metric names to verify; {FORMATS}"));
+    }
+    // A real database has a few odd names, but a list in another format consists of them.
+    let odd = Vec::from_iter(names.iter().filter(|name| is_odd(name)));
+    if odd.len() * 2 >= names.len() {
+        let (count, all, example) = (odd.len(), names.len(), plain(odd[0]));
+        return Err(format!(
+            "{count} of {all} entries do not look like metric names, such as `{example}`; {FORMATS}"
+        ));
+    }
+    Ok(names)
+}
+
+/// Reads one or more arrays of strings, such as the `/metrics/index.json` of each Graphite server.
+fn json(text: &str) -> Result<Vec<String>, String> {
+    let mut names = Vec::new();
+    for array in serde_json::Deserializer::from_str(text).into_iter::<Vec<String>>() {
+        names.extend(array.map_err(|cause| format!("cannot read the names as JSON: {cause}; {FORMATS}"))?);
+    }
+    Ok(names)
+}
+
+fn lines(text: &str) -> Result<Vec<String>, String> {
+    let lines = text.lines().flat_map(|line| line.split('\r')).map(str::trim).zip(1..);
+    let read = |(line, number): (&str, usize)| {
+        entry(line).ok_or_else(|| {
+            format!("line {number} of the names is not understood: `{}`; {FORMATS}", plain(line))
+        })
+    };
+    lines.filter(|(line, _)| !["", "#"].contains(line) && !line.starts_with("# ")).map(read).collect()
+}
+
+/// Reads a JSON string, a single word, or the name in a metric line.
+fn entry(line: &str) -> Option<String> {
+    if line.starts_with('"') {
+        return serde_json::from_str(line.trim_end_matches(',')).ok();
+    }
+    // `packetboat tap` prints the sender and the input before the metric line.
+    let tapped = line.splitn(3, '\t').nth(2).filter(|metric| metric.contains(' '));
+    let mut words = tapped.unwrap_or(line).split_whitespace();
+    let name = words.next().filter(|name| !name.starts_with("[\""))?;
+    words.take(2).all(|word| word == "N" || word.parse::<f64>().is_ok()).then(|| name.to_owned())
+}
+
+fn without_extension(entry: &str) -> Option<&str> {
+    EXTENSIONS.iter().find_map(|extension| entry.strip_suffix(extension))
+}
+
+/// Returns the start of `path` up to and including its first `whisper/` directory.
+fn root_of(path: &str) -> Option<&str> {
+    let (at, name) = path.match_indices("whisper/").find(|(at, _)| *at == 0 || path[..*at].ends_with('/'))?;
+    Some(&path[..at + name.len()])
+}
+
+/// Returns the `whisper/` directory that contains all `files`. Otherwise `whisper` in a relative path is a name segment.
+fn shared_root<'f>(files: &[&'f str]) -> Option<&'f str> {
+    root_of(files.first()?).filter(|root| files.iter().all(|file| file.starts_with(root)))
+}
+
+fn name(entry: &str, shared_root: Option<&str>) -> Result<String, String> {
+    let error = |what: &str| format!("`{}` {what}", plain(entry));
+    let mut name = entry.to_owned();
+    if let Some(path) = without_extension(entry) {
+        let is_outside = path.starts_with(['/', '~']) || path.starts_with("../") || path.contains(":/");
+        let root = if is_outside { root_of(path) } else { shared_root.or(Some("")) };
+        let root = root.ok_or_else(|| {
+            error("does not show where the metric name starts; run `find . -name '*.wsp'` in Graphite's data directory")
+        })?;
+        name = Vec::from_iter(path[root.len()..].split(['/', '.']).filter(|it| !it.is_empty())).join(".");
+    }
+    // Carbon stores a tagged series below two directories that are named after its hash.
+    if let ["_tagged", _, _, series] = name.splitn(4, '.').collect::<Vec<_>>()[..] {
+        if !series.contains(';') {
+            return Err(error(
+                "is only the hash of a tagged series; remove the `_tagged` entries, and get those names from Graphite's /tags/findSeries",
+            ));
+        }
+        name = series.replace("_DOT_", ".");
+    }
+    if name.is_empty() || name.contains(|char: char| char.is_whitespace() || char.is_control()) {
+        return Err(error(
+            "is empty or contains whitespace, so a relay cannot receive it; remove it from the names",
+        ));
+    }
+    Ok(name)
+}
+
+/// Whether `name` looks like markup, CSV, StatsD, a query, a file path, a number or a JSON `null`.
+fn is_odd(name: &str) -> bool {
+    let path = name.split(';').next().unwrap_or_default();
+    path.contains(['"', '\'', '`', '<', '{', '[', '*', ',', '|', '\\'])
+        || path.split_once('/').is_some_and(|(first, _)| !first.trim_start_matches('.').contains('.'))
+        || !path.contains(char::is_alphabetic)
+        || path == "null"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_format_gives_the_same_names() {
+        for text in [
+            "\u{feff}# names\r\nweb.a\r\n\r\n db.b;dc=e.u",
+            "web.a 1 1789012345\rdb.b;dc=e.u\t-1e3\r",
+            r#"["web.a", "_tagged.1a2.b3c.db_DOT_b;dc=e_DOT_u"]"#,
+            "[\n  \"web.a\"\n]\n[\"db.b;dc\\u003de.u\"]",
+            "\"web.a\",\n\"db.b;dc=e.u\"\n",
+            ".\n./web\n./web/a.wsp\n./_tagged/1a2/b3c/db_DOT_b;dc=e_DOT_u.wsp",
+            "/var/lib/graphite/whisper/web/a.wsp\n/opt/whisper/_tagged/1a2/b3c/db_DOT_b;dc=e_DOT_u.wsp",
+            "h1\tudp\tweb.a 1 2\nh2\tpost\tdb.b;dc=e.u 1 2",
+            "storage/whisper/web/a.wsp\ndb.b;dc=e.u",
+            r#"["web/a.wsp", "db.b;dc=e.u"]"#,
+        ] {
+            assert_eq!(read(text).unwrap(), ["web.a", "db.b;dc=e.u"], "{text}");
+        }
+    }
+
+    #[test]
+    fn unusual_names_are_kept() {
+        assert_eq!(read("./app/whisper/a.wsp\n./b.wsp").unwrap(), ["app.whisper.a", "b"]);
+        assert_eq!(read("df./var\na[0]\n.b..c").unwrap(), ["df./var", "a[0]", ".b..c"]);
+    }
+
+    #[test]
+    fn other_formats_are_errors() {
+        for (texts, error) in [
+            (&["", "[]", "# none"][..], "no metric names"),
+            (&["a\0.\0b\0", "\u{1b}[0ma.b"], "not plain text"),
+            (&["[\"a.b\", \"a", "{\"error\": 1}", "[{\"id\": \"a\"}]", "['a.b']"], "as JSON"),
+            (&["a.b a.c", "5 a.b", "- a.b", "404 Not Found", "\"a.b\",\"a.c\""], "line 1"),
+            (
+                &["<html>", "a.b,1,2", "'a.b'", "a.*", "a/b", "./a/b.rrd", "null", "a:1|c", "7"],
+                "do not look like",
+            ),
+            (&["/data/web/a.wsp", "../web/a.wsp"], "where the metric name starts"),
+            (&["_tagged/1a2/b3c/1a2b3c.wsp"], "only the hash"),
+            (&["\"a b\""], "whitespace"),
+        ] {
+            texts.iter().for_each(|text| assert!(read(text).unwrap_err().contains(error), "{text}"));
+        }
+    }
+}

@@ -8,6 +8,7 @@
 //! values. It also keeps the values that other checks depend on, so that one mistake produces one error.
 
 mod compare;
+mod normalize;
 mod read;
 mod resolve;
 
@@ -56,7 +57,8 @@ pub(crate) const KEYS: &[Key] = &[
 const QUEUE: &str = "/queue/graphite";
 
 /// Returns the mesh that a file describes, or all errors in the file.
-pub(crate) fn check(Document { root, misread }: Document) -> Result<Mesh, Vec<Fault>> {
+pub(crate) fn check(Document { mut root, misread }: Document) -> Result<Mesh, Vec<Fault>> {
+    normalize::value(&mut root.node, Shape::Map(KEYS));
     let fault_list = FaultList::default();
     let checked = mesh(&Value::root(&root, &fault_list));
     let faults = fault_list.into_faults(misread);
@@ -109,7 +111,7 @@ mod tests {
     use crate::tests::check;
 
     /// Whether a value conforms to the schema. This runs on every topology that this crate's tests accept, so the
-    /// schema cannot be stricter than the parser.
+    /// schema cannot be stricter than the parser, apart from the spellings that `normalize` replaces.
     fn fits(node: &Node, shape: Shape) -> bool {
         match (shape, node) {
             (Shape::Text | Shape::Scalar, Node::Text(_)) => true,
@@ -178,7 +180,7 @@ mod tests {
         for (switch, expected) in [("on", true), ("off", false), ("true", true), ("false", false)] {
             assert_eq!(Topology::parse(&text(switch)).unwrap().self_metrics, expected, "{switch}");
         }
-        check(&text("no"), "line 2: self_metrics: `no` is not a valid value; use `on` or `off`");
+        check(&text("never"), "line 2: self_metrics: `never` is not a valid value; use `on` or `off`");
     }
 
     #[test]

@@ -86,8 +86,8 @@ fn broken_yaml_is_an_error_with_its_line() {
     );
     check(
         "mesh: !name m\n",
-        "line 1: cannot be read as YAML: mesh: invalid type: enum, expected a value without a tag (`!name`) at line 1 \
-         column 7; check indentation and brackets there, and quote strings that start with one of [ { * & ! % @ `",
+        "line 1: cannot be read as YAML: mesh: unsupported tag `!name` at line 1 column 7; remove the tag, or \
+         quote a string that starts with `!`",
     );
 }
 
@@ -116,7 +116,7 @@ agents: { a: { <<: *agent, host: a } }";
     check(
         "mesh: m\nx-headers: &headers { send: { api-version: 1.10 } }\nbrokers: { eu: { urls: [stomp://mq], headers: *headers } }\n\
          agents: { a: {} }",
-        "line 2: x-headers.send.api-version: `1.10` would be read as 1.1; put it in quotes, or write 1.1",
+        "line 2: x-headers.send.api-version: `1.10` would be read as 1.1; write 1.1 for a number, or quote it for a string",
     );
 }
 
@@ -173,11 +173,13 @@ fn a_value_that_yaml_changes_is_an_error() {
         )
     };
     let path = "line 5: brokers.eu.headers.send.api-version";
-    check(&headers("1.10"), &format!("{path}: `1.10` would be read as 1.1; put it in quotes, or write 1.1"));
-    check(&headers("0x1F"), &format!("{path}: `0x1F` would be read as 31; put it in quotes, or write 31"));
     check(
-        &headers("True"),
-        &format!("{path}: `True` would be read as true; put it in quotes, or write true"),
+        &headers("1.10"),
+        &format!("{path}: `1.10` would be read as 1.1; write 1.1 for a number, or quote it for a string"),
+    );
+    check(
+        &headers("0x1F"),
+        &format!("{path}: `0x1F` would be read as 31; write 31 for a number, or quote it for a string"),
     );
     for value in ["'1.10'", "!!str 1.10", "1.0", "1.1", "007", "1.10.2"] {
         let mesh = Topology::parse(&headers(value)).unwrap_or_else(|faults| panic!("{faults}"));

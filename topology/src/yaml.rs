@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 
 use serde::de::{
-    Deserialize, DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor,
+    Deserialize, DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
 };
 
 use crate::fault::Fault;
@@ -156,7 +157,7 @@ impl Reader<'_> {
     /// Whether a tag such as `!!bool` precedes this slice, which shows that the type is intentional.
     fn has_tag(&self, slice: &str) -> bool {
         let mut before = self.text[..self.place(slice)].split_ascii_whitespace();
-        before.next_back().is_some_and(|word| word.starts_with('!'))
+        before.next_back().is_some_and(|word| word.starts_with('!') && word != "!unsafe")
     }
 
     /// Applies the merge key `<<`. The map's own keys win over merged ones, and earlier merged maps win over
@@ -202,6 +203,10 @@ fn syntax_fix(line: Option<usize>, text: &str) -> &'static str {
     let line = line.and_then(|line| text.lines().nth(line.saturating_sub(1))).unwrap_or_default();
     if line.chars().take_while(|char| char.is_whitespace()).any(|char| char == '\t') {
         "indent with spaces instead of tabs"
+    } else if line.contains("{{") || line.contains("{%") {
+        "render the Jinja template first, and check its output"
+    } else if line.split('"').skip(1).step_by(2).any(|quoted| quoted.contains('\\')) {
+        "use single quotes around a string that contains backslashes"
     } else {
         "check indentation and brackets there, and quote strings that start with one of [ { * & ! % @ `"
     }
@@ -239,7 +244,7 @@ impl<'de> Visitor<'de> for Next<'_> {
     type Value = Placed;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.is_key { "a key that is plain text" } else { "a value without a tag (`!name`)" })
+        f.write_str(if self.is_key { "a key that is plain text" } else { "a value" })
     }
 
     fn visit_unit<E: Error>(self) -> Result<Placed, E> {
@@ -289,6 +294,17 @@ impl<'de> Visitor<'de> for Next<'_> {
         Next { around: self.reader.line(text, self.around), ..self }.visit_str(text)
     }
 
+    /// A value with a tag. Ansible's `!unsafe` only disables templating.
+    fn visit_enum<A: EnumAccess<'de>>(self, tagged: A) -> Result<Placed, A::Error> {
+        let (tag, value) = tagged.variant::<String>()?;
+        let fix = match &*tag {
+            "unsafe" => return value.newtype_variant_seed(self),
+            "vault" => "let Ansible decrypt the value, and put secrets in a `passcode_file`",
+            _ => "remove the tag, or quote a string that starts with `!`",
+        };
+        Err(self.reader.refuse(&format!("unsupported tag `!{}`", plain(&tag)), fix))
+    }
+
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Placed, A::Error> {
         let mut list: Vec<Placed> = Vec::new();
         while let Some(item) = items.next_element_seed(self)? {
@@ -317,7 +333,7 @@ struct Misread {
     is_used: bool,
 }
 
-/// The second pass: compares each number and boolean with its source text, and applies merge keys.
+/// The second pass: compares each number with its source text, and applies merge keys.
 struct Again<'r> {
     reader: &'r Reader<'r>,
     value: &'r mut Placed,
@@ -350,15 +366,11 @@ impl<'de> Visitor<'de> for Again<'_> {
     }
 
     fn visit_borrowed_str<E: Error>(self, written: &'de str) -> Result<(), E> {
-        let read = match &self.value.node {
-            Node::Number(number) => number.as_str(),
-            Node::Flag(true) => "true",
-            _ => "false",
-        };
         self.value.line = self.reader.line(written, self.value.line);
+        let Node::Number(read) = &self.value.node else { return Ok(()) };
         if written != read && !self.reader.has_tag(written) {
             let message = format!("`{}` would be read as {read}", plain(written));
-            let fix = format!("put it in quotes, or write {read}");
+            let fix = format!("write {read} for a number, or quote it for a string");
             let is_used = !is_extension(&self.path);
             let fault = Fault { path: self.path, line: self.value.line, message, fix };
             let mut misread = self.reader.misread.borrow_mut();
@@ -423,7 +435,8 @@ mod tests {
     fn a_scalar_is_misread_if_its_text_changes() {
         let check = |scalar, expected: Option<&str>| {
             let fixes: Vec<_> = read(scalar).unwrap().misread.into_iter().map(|fault| fault.fix).collect();
-            let expected = expected.map(|read| format!("put it in quotes, or write {read}"));
+            let expected =
+                expected.map(|read| format!("write {read} for a number, or quote it for a string"));
             assert_eq!(fixes, expected.as_slice(), "{scalar}");
         };
         check("1.10", Some("1.1"));
@@ -432,7 +445,8 @@ mod tests {
         check("1e3", Some("1000.0"));
         check("-.INF", Some("-.inf"));
         check("+99999999999999999999999", Some("99999999999999999999999"));
-        check("True", Some("true"));
+        check("True", None);
+        check("!unsafe 1.10", Some("1.1"));
         for kept in [
             "1",
             "-1.5",

@@ -190,6 +190,14 @@ fn signs(text: &str) -> Parsed<String> {
 /// One pattern or a list of them.
 pub(crate) fn patterns(at: &Value<'_>) -> Checked<Vec<Pattern>> {
     at.each("use patterns such as [cpu.*, disk.**]", |at| {
+        if let Node::Flag(flag) = at.node() {
+            let fix = if *flag {
+                "write \"**\" to match every metric"
+            } else {
+                "write a pattern such as web.**, or remove it"
+            };
+            return Err(at.fault(format!("is the boolean {flag}, but must be a pattern"), fix));
+        }
         at.parse(|text| Pattern::parse(text).or_else(|error| wrong(text, error.reason, error.fix)))
     })
 }

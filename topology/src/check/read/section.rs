@@ -36,6 +36,33 @@ pub(crate) enum Shape {
     AnyOf(&'static [Shape]),
 }
 
+impl Shape {
+    /// Applies `test` to this shape or to its alternatives, and returns the first result.
+    pub(crate) fn find<T>(self, test: &impl Fn(Shape) -> Option<T>) -> Option<T> {
+        match self {
+            Shape::AnyOf(shapes) => shapes.iter().find_map(|shape| shape.find(test)),
+            shape => test(shape),
+        }
+    }
+
+    /// The shape of a list item.
+    pub(crate) fn item(self) -> Option<Shape> {
+        self.find(&|shape| if let Shape::List(each) = shape { Some(*each) } else { None })
+    }
+
+    /// The shape of each value in a map whose keys the user chooses.
+    pub(crate) fn named(self) -> Option<Shape> {
+        self.find(&|shape| if let Shape::Names(each) = shape { Some(*each) } else { None })
+    }
+
+    /// The declaration of a key in a map.
+    pub(crate) fn key(self, name: &str) -> Option<&'static Key> {
+        self.find(&|shape| {
+            if let Shape::Map(keys) = shape { keys.iter().find(|key| key.name == name) } else { None }
+        })
+    }
+}
+
 /// A string or a list of strings.
 pub(crate) const TEXTS: Shape = Shape::AnyOf(&[Shape::Text, Shape::List(&Shape::Text)]);
 

@@ -11,6 +11,8 @@ use crate::groups::repeats;
 use crate::names::{NAME_RULE, is_name, plain};
 use crate::yaml::{Node, Placed, entry_path, is_extension, item_path};
 
+const NOT_A_SWITCH: &str = "set a value or remove the key, and quote the word only if it is the value";
+
 /// The errors found so far.
 #[derive(Default)]
 pub(crate) struct FaultList(RefCell<Vec<Fault>>);
@@ -162,7 +164,8 @@ impl<'c> Value<'c> {
                 Err(self.wrong(text, "contains a control character", "use a single line of plain text"))
             }
             Node::Text(text) => Ok(text),
-            Node::Flag(_) | Node::Number(_) => Err(self.wrong_type("a string", "put it in quotes")),
+            Node::Flag(_) => Err(self.wrong_type("a string", NOT_A_SWITCH)),
+            Node::Number(_) => Err(self.wrong_type("a string", "put it in quotes")),
             Node::Null => Err(self.wrong_type("a string", "set a value, or remove the key")),
             Node::List(_) | Node::Map(_) => Err(self.wrong_type("a string", "use a single string")),
         }
@@ -177,6 +180,11 @@ impl<'c> Value<'c> {
     pub(crate) fn parse<T>(&self, parser: impl FnOnce(&'c str) -> Parsed<T>) -> Checked<T> {
         let text = match self.node() {
             Node::Number(number) => number,
+            // The parser's remedy shows a valid value, whereas quotes would only lead to the next error.
+            Node::Flag(flag) => {
+                let fix = parser(if *flag { "true" } else { "false" }).err().map(|error| error.fix);
+                return Err(self.wrong_type("a string", fix.as_deref().unwrap_or(NOT_A_SWITCH)));
+            }
             _ => self.text()?,
         };
         self.checked(parser(text))
@@ -233,7 +241,11 @@ impl<'c> Value<'c> {
 
     /// One of the given words.
     pub(crate) fn choice<T: Copy>(&self, choices: &[(&str, T)]) -> Checked<T> {
-        let text = self.text()?;
+        let text = match self.node() {
+            Node::Flag(flag) => &flag.to_string(),
+            Node::Number(number) => number,
+            _ => self.text()?,
+        };
         let found = choices.iter().find(|(word, _)| *word == text);
         found.map(|(_, choice)| *choice).ok_or_else(|| {
             let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
@@ -307,10 +319,16 @@ mod tests {
             check_agent(&format!("region: {value}"), &format!("line 4: agents.a.region: {rest}"))
         };
         region("7", "is the number 7, but must be a string; put it in quotes");
-        region("true", "is the boolean true, but must be a string; put it in quotes");
+        region(
+            "true",
+            "is the boolean true, but must be a string; set a value or remove the key, and quote the word only if it is the value",
+        );
         region("[a]", "is a list, but must be a string; use a single string");
         region("{ a: b }", "is a map, but must be a string; use a single string");
-        region("~", "is empty, but must be a string; set a value, or remove the key");
+        check_agent(
+            "host: ~",
+            "line 4: agents.a.host: is empty, but must be a string; set a value, or remove the key",
+        );
         region("' '", "is empty; set a value, or remove the key");
     }
 
@@ -325,8 +343,8 @@ mod tests {
     #[test]
     fn a_boolean_is_true_or_false() {
         check_agent(
-            "open: yes",
-            "line 4: agents.a.open: is the string `yes`, but must be a boolean; use true or false",
+            "open: maybe",
+            "line 4: agents.a.open: is the string `maybe`, but must be a boolean; use true or false",
         );
     }
 

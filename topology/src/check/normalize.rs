@@ -1,0 +1,142 @@
+//! Replaces the spellings that Ansible, PyYAML and Jinja produce with the canonical ones. The declared type of a key
+//! decides, so `no` is a boolean under `copy` and a string under `region`. Only values that would be errors change.
+
+use super::{Key, Shape};
+use crate::yaml::Node;
+
+/// Null selects the default for these keys, and for booleans, counts and keywords. Keys such as `users`, `match` and
+/// `client_ca` are excluded, because an undefined template variable must not grant access or widen a filter.
+const OPTIONAL: [&str; 8] =
+    ["rules", "poll", "queues", "every", "commit_interval", "max_size", "max_age", "max_rate"];
+/// Null also selects the default for these keys, but the word `None` is a valid value.
+const OPTIONAL_NAMES: [&str; 4] = ["region", "job", "vhost", "collect"];
+
+/// Normalizes `node` and everything in it.
+pub(super) fn value(node: &mut Node, shape: Shape) {
+    match node {
+        Node::Map(entries) => entries.retain_mut(|(name, entry)| {
+            let key = shape.key(name);
+            if let Some(shape) = key.map(|key| key.shape).or(shape.named()) {
+                value(&mut entry.node, shape);
+            }
+            !key.is_some_and(|key| is_unset(key, &entry.node))
+        }),
+        Node::List(items) => {
+            if let Some(shape) = shape.item() {
+                items.iter_mut().for_each(|item| value(&mut item.node, shape));
+            }
+        }
+        Node::Text(text) | Node::Number(text) => {
+            // A block scalar ends with a line break.
+            if !text.trim().is_empty() {
+                text.truncate(text.trim_end_matches('\n').len());
+            }
+            if let Some(typed) = shape.find(&|shape| typed(text, shape)) {
+                *node = typed;
+            }
+        }
+        Node::Null | Node::Flag(_) => {}
+    }
+}
+
+fn typed(text: &str, shape: Shape) -> Option<Node> {
+    match shape {
+        Shape::Flag | Shape::Switch => match &*text.to_ascii_lowercase() {
+            "true" | "yes" | "on" => Some(Node::Flag(true)),
+            "false" | "no" | "off" => Some(Node::Flag(false)),
+            _ => None,
+        },
+        Shape::Count(_) => {
+            // Division in Jinja yields a float. A leading zero is refused, because YAML 1.1 reads it as octal.
+            let digits = text.strip_suffix(".0").unwrap_or(text);
+            digits.parse::<u64>().ok().map(|it| it.to_string()).filter(|it| it == digits).map(Node::Number)
+        }
+        _ => None,
+    }
+}
+
+fn is_unset(key: &Key, node: &Node) -> bool {
+    let has_default = OPTIONAL.contains(&key.name)
+        || matches!(key.shape, Shape::Flag | Shape::Switch | Shape::Count(_) | Shape::Choice(_));
+    match node {
+        Node::Null => has_default || OPTIONAL_NAMES.contains(&key.name),
+        Node::Text(text) => has_default && text == "None",
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::{agent, examples};
+    use crate::{Topology, plan, yaml};
+
+    #[test]
+    fn generated_spellings_mean_the_same() {
+        let link = |keys| agent(&format!("forward: [eu, {{ name: g, to: graphite://g, {keys} }}]"));
+        for (generated, canonical) in [
+            ("copy: True, fresh_first: FALSE", "copy: true, fresh_first: false"),
+            ("copy: yes, fresh_first: Off", "copy: true, fresh_first: false"),
+            ("'copy': 'True', connections: '4'", "copy: true, connections: 4"),
+            ("connections: 4.0", "connections: 4"),
+            ("copy: null, rules: ~, max_age: None, confirm: None", ""),
+            ("match: !unsafe 'a.*', copy: !unsafe True", "match: a.*, copy: true"),
+            ("match: !unsafe [!!python/unicode 'a', \"b\\n\"]", "match: [a, b]"),
+            (
+                "rules: [{ rename: regex a, times: '2', to: no }]",
+                "rules: [{ rename: regex a, times: 2, to: 'no' }]",
+            ),
+        ] {
+            assert_eq!(link(generated), link(canonical), "{generated}");
+        }
+        assert_eq!(agent("region: None").region.as_deref(), Some("None"));
+    }
+
+    #[test]
+    fn key_order_and_document_markers_do_not_matter() {
+        for path in examples().values() {
+            let text = Topology::read(path).unwrap();
+            let mut tree = yaml::to_json(&text);
+            tree.sort_all_objects();
+            let sorted = format!("%YAML 1.1\n---\n{tree:#}\n...\n");
+            let [old, new] = [text, sorted].map(|text| Topology::parse(&text).unwrap());
+            // The model lists listeners and users in file order, which `plan` reports as a reload.
+            let changes = plan::plan(&old, &new);
+            assert!(changes.iter().all(|it| it.effect == plan::Effect::Reload), "{path:?}: {changes:?}");
+        }
+    }
+
+    fn fix(settings: &str) -> String {
+        let text = format!("mesh: m\nagents: {{ a: {{ {settings} }} }}");
+        Topology::parse(&text).unwrap_err().faults()[0].fix.clone()
+    }
+
+    #[test]
+    fn null_does_not_lift_a_restriction() {
+        for settings in [
+            "users: null",
+            "rules: [{ drop: a, unless: null }]",
+            "forward: { name: g, to: graphite://g, match: null }",
+        ] {
+            assert!(fix(settings).contains("remove"), "{settings}");
+        }
+    }
+
+    #[test]
+    fn a_remedy_works_when_followed() {
+        for (settings, wrong, advised) in [
+            ("rules: [{ clean: @ }]", "true", "\"**\""),
+            ("rules: [{ sort_tags: @ }]", "True", "\"**\""),
+            ("rules: [{ drop: @ }]", "false", "web.**"),
+            ("rules: [{ rename: regex a, to: b, times: @ }]", "true", "all"),
+            ("spool: { when_full: @ }", "1", "refuse"),
+            ("spool: { max_size: @ }", "false", "4GiB"),
+            ("limits: { connections: @ }", "0x10", "16"),
+        ] {
+            assert!(fix(&settings.replace('@', wrong)).contains(advised), "{settings}");
+            agent(&settings.replace('@', advised));
+        }
+        assert!(fix(r#"rules: [{ drop: "regex a\." }]"#).contains("single quotes"));
+        assert!(fix("host: {{ name }}").contains("render"));
+        assert!(fix("host: !vault abc").contains("decrypt"));
+    }
+}

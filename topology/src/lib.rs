@@ -29,7 +29,7 @@
 //!   receives.
 //! - Paths (`spool.dir`, `passcode_file`, `tls.cert`) are absolute. A service runs in `/` and an operator's
 //!   shell does not, and a path must mean the same file to both. The checks do not open these files.
-//! - The syntax is YAML 1.2. `NO` and `on` are strings; only `true` and `false` are booleans. A number must be in its
+//! - The syntax is YAML 1.2. `NO` and `on` are strings, unless the key takes a boolean. A number must be in its
 //!   shortest form or quoted, because `1.10` would become `1.1`. Anchors, aliases and the merge key `<<` are supported.
 //!   Top-level keys that start with `x-` are ignored, so they can hold anchors.
 //!
@@ -59,6 +59,7 @@
 mod cases;
 mod check;
 mod competing;
+mod dead_rules;
 pub mod exporter_label;
 mod fault;
 pub mod first;

@@ -1,12 +1,12 @@
-//! Warns about valid settings that can make a broker or database lose or reorder acknowledged metrics. Optional
-//! improvements get a hint.
+//! Warns about valid settings that can make a broker or database lose or reorder acknowledged metrics, and about
+//! rules that never match. Optional improvements get a hint.
 
 use crate::model::{
     Acks, Agent, Broker, Database, Encoding, Feeds, GraphiteConfirm, GraphiteUpstream, Link, Mesh, Pacing,
     Paths,
 };
 use crate::remote_write_paths::RemoteWritePaths;
-use crate::{Fault, competing};
+use crate::{Fault, competing, dead_rules};
 
 const QUEUE_TYPE: &str = "x-queue-type";
 /// Headers that make a broker drop queued messages or delete the queue.
@@ -34,6 +34,7 @@ impl Mesh {
             .chain(unordered_receipts(self))
             .chain(competing::warnings(self))
             .chain(ineffective_acks(self))
+            .chain(dead_rules::warnings(self))
             .collect()
     }
 

@@ -1,0 +1,105 @@
+use proptest::prelude::*;
+
+use super::*;
+use crate::Topology;
+use crate::model::try_rules;
+
+/// Checks for one warning that contains `expected`, or for none if `expected` is empty.
+#[track_caller]
+fn check(settings: &str, expected: &str) {
+    let text = format!(
+        "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nqueues: [/queue/graphite, /queue/b]\nagents: {{ a: {{ {settings} }} }}"
+    );
+    let found = warnings(&Topology::parse(&text).unwrap());
+    assert_eq!(found.len(), usize::from(!expected.is_empty()), "{settings}: {found:?}");
+    assert!(found.iter().all(|it| it.to_string().contains(expected)), "{settings}: {found:?}");
+}
+
+#[test]
+fn a_dead_rule_is_reported_with_its_cause() {
+    for (rules, expected) in [
+        ("{ drop: a.** }, { keep: a.b.* }", "agents.a.rules: `a.b.*` never matches because `drop a.**`"),
+        (r"{ keep: a.** }, { drop: 'regex+tags ^a\.\w+;b=' }", "`keep a.**`"),
+        ("{ drop: regex (?i)debug }, { sort_tags: '**' }, { keep: '**.debug' }", "`drop regex"),
+        ("{ drop: regex .* }, { keep: a }", "`drop regex .*`"),
+        ("{ rename: old.**, to: new.$1 }, { drop: old.a }", "match the new name"),
+        ("{ drop: a.b.*, unless: a.** }", "`unless: a.**` excludes"),
+        ("{ drop: 'regex ;dc=' }", "regex+tags"),
+        ("{ drop: '**dc=eu**' }", "regex+tags"),
+        ("{ drop: [a, b], unless: regex dc=eu }", "regex+tags"),
+        ("{ drop: 'regex /^a/' }", "matches no name"),
+        (r"{ drop: 'regex ^a\\.b' }", "backslash"),
+        ("{ drop: node_.*_total }", "read as a glob"),
+        ("{ drop: 'a.*,b.*' }", "use a list"),
+        ("{ clean: 'true' }", "\"**\""),
+        ("{ clean: yes }", "\"**\""),
+    ] {
+        check(&format!("rules: [{rules}]"), expected);
+    }
+}
+
+#[test]
+fn a_rule_that_can_match_is_not_reported() {
+    for rules in [
+        "{ keep: a.b }, { drop: a.* }, { drop: a.** }",
+        "{ drop: a.**, unless: a.b }, { keep: a.b }",
+        "{ drop: a.** }, { rename: b.*, to: a.$1 }, { drop: a.b }",
+        "{ drop: a_b }, { clean: '**' }, { drop: a_b }",
+        "{ drop: 'regex+tags ;a=' }, { tag: b, with: { a: c } }, { keep: 'regex+tags ;a=' }",
+        "{ drop: 'regex+tags a$' }, { drop: 'regex a$' }",
+        r"{ drop: ['regex a(;|$)', 'regex ^b[^;]*c', 'regex ^e[^\\.]', unit=B.**, df._.*, 'disk.(C)*'] }",
+    ] {
+        check(&format!("rules: [{rules}]"), "");
+    }
+}
+
+#[test]
+fn link_filters_are_checked() {
+    for (rules, first, second, expected) in [
+        ("", "match: a.**", "match: a.b", "forward.two.match: `a.b` never matches because the link `one`"),
+        ("", "match: a.**", "match: a.b, copy: true", ""),
+        ("", "match: a.**, copy: true", "match: a.b", ""),
+        ("", "match: a.**, queue: /queue/b", "match: a.b", ""),
+        ("", "", "match: node_.*", "read as a glob"),
+        ("", "", "match: a.**, rules: [{ drop: b.* }]", "selects other names"),
+        ("", "", "match: a.**, rules: [{ rename: a.*, to: b.$1 }, { drop: b.c }]", ""),
+        ("{ drop: a.** }", "", "match: a.b", "`drop a.**`"),
+        ("{ keep: a.** }, { drop: '**' }", "", "match: a.b", ""),
+        ("{ drop: carbon.** }", "", "match: carbon.**", ""),
+    ] {
+        let links = format!(
+            "{{ name: one, to: eu, {first} }}, {{ name: two, graphite: {{ ring: [x:1, y:1] }}, {second} }}"
+        );
+        check(&format!("rules: [{rules}], forward: [{{ name: rest, to: graphite://r }}, {links}]"), expected);
+    }
+}
+
+#[test]
+fn agents_that_share_rules_share_the_proofs() {
+    let agent = crate::tests::agent("rules: [{ drop: [regex ^a, regex ^ab, regex c] }]");
+    let (agents, mut analysis) = (vec![agent; 300], Analysis::default());
+    agents.iter().for_each(|agent| analysis.agent(agent));
+    assert_eq!((analysis.facts.len(), analysis.proofs.len(), analysis.warnings.len()), (3, 1, 300));
+}
+
+proptest! {
+    #[test]
+    fn a_reported_rule_applies_to_no_name(
+        rules in prop::collection::vec(
+            (r"drop|keep|clean|to: '[ab](\$0)?', rename", r"\*{0,2}[ab]\.?\*{0,2}|regex(\+tags)? \^?[ab.;]{1,2}\$?"),
+            2..6,
+        ),
+        names in prop::collection::vec("[ab.]{1,3}(;[ab])?", 100),
+    ) {
+        let rules = String::from_iter(rules.iter().map(|(action, pattern)| format!("{{ {action}: '{pattern}' }},")));
+        let rules = crate::tests::agent(&format!("rules: [{rules}]")).rules;
+        let count = |end: usize| {
+            let mut analysis = Analysis::default();
+            analysis.rules("", &rules[..end]);
+            analysis.warnings.len()
+        };
+        for dead in (0..rules.len()).filter(|&rule| count(rule + 1) > count(rule)) {
+            prop_assert!(names.iter().all(|name| !try_rules(&rules, name.as_bytes()).1.contains(&dead)));
+        }
+    }
+}

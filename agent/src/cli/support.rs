@@ -43,7 +43,8 @@ pub(super) struct SupportArguments {
 pub(super) fn run(SupportArguments { output, topology, url, tls }: &SupportArguments) -> Result<(), Failure> {
     let now = Clock::system().now();
     let source = Topology::read(topology).map_err(anyhow::Error::from);
-    let json = fetch(url, tls, "status.json").and_then(|json| Ok(serde_json::from_str(&json)?));
+    let json =
+        fetch(url, tls, "status.json").and_then(|json| Ok(serde_json::from_str::<serde_json::Value>(&json)?));
     let gauges = fetch(url, tls, "metrics");
     let mut redactor = Redactor::new(topology, url);
     source.iter().for_each(|text| redactor.learn_topology(text));

@@ -148,15 +148,15 @@ impl Redactor {
     fn text(&self, text: &str, end: Option<usize>) -> String {
         let markers = QUOTES.into_iter().chain(self.files.iter().map(|file| (&**file, 0)));
         let ends = markers.filter_map(|(marker, safe)| Some(text.find(marker)? + marker.len() + safe));
-        let end = ends.chain(end).min().map(|end| text.floor_char_boundary(end));
-        let shown = address::redact_all(&text[..end.unwrap_or(text.len())]);
+        let end = ends.chain(end).min();
+        let shown = address::redact_all(truncated(text, end.unwrap_or(text.len())));
         self.without_secrets(&shown) + end.map_or("", |_| HIDDEN)
     }
 
     fn without_secrets(&self, text: &str) -> String {
         let mut is_secret = vec![false; text.len()];
         for secret in &self.secrets {
-            for (at, _) in text.match_indices(&secret[..secret.floor_char_boundary(PREFIX_BYTES)]) {
+            for (at, _) in text.match_indices(truncated(secret, PREFIX_BYTES)) {
                 let length = text[at..].bytes().zip(secret.bytes()).take_while(|(a, b)| a == b).count();
                 is_secret[at..at + length].fill(true);
             }
@@ -171,6 +171,11 @@ impl Redactor {
         }
         out
     }
+}
+
+/// Returns at most `bytes` bytes of `text`, without splitting a character.
+fn truncated(text: &str, bytes: usize) -> &str {
+    (0..=bytes).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
 fn is_identifier(text: &str) -> bool {

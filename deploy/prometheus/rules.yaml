@@ -479,6 +479,20 @@ groups:
           dashboard_url: >-
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
 
+      - alert: PacketboatSeriesUntracked
+        expr: >-
+          (last_over_time(packetboat_known_series_full[5m]) == 1)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        labels: { severity: warning }
+        annotations:
+          summary: Cardinality tracking is full.
+          description: >-
+            {{ $labels.node }} cannot track any more series, so it no longer detects cardinality spikes.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatseriesuntracked
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+
       - alert: PacketboatLinesRefused
         expr: >-
           (sum by (job, instance, input, reason) (increase(packetboat_rejected_metrics_total{reason!="nan"}[5m])) > 0)

@@ -565,6 +565,8 @@ tests:
       - *info
       - series: packetboat_fleet_new_series{instance="a:9613", growing="app."}
         values: _x10 200000x19 stale 200000x8 stale
+      - series: packetboat_known_series_full{instance="a:9613"}
+        values: 0x4 stale 0x3 1x19 stale 1x8 0x29
       - series: packetboat_accepted_metrics_total{instance="a:9613", input="post"}
         values: 0+100x14 1400x54
       - series: packetboat_input_silence_expected{instance="a:9613", input="post"}
@@ -575,6 +577,7 @@ tests:
         expr: *firing
         exp_samples:
           - { labels: '{alertname="PacketboatNewSeriesFlood", node="edge"}', value: 1 }
+          - { labels: '{alertname="PacketboatSeriesUntracked", node="edge"}', value: 1 }
       - { eval_time: 69m, expr: *firing }
 
   - name: a host in a DMZ runs another topology

@@ -72,7 +72,7 @@ def system_parts(debian):
     yield Part("Rust standard library", version, "MIT OR Apache-2.0", f"pkg:generic/rust@{version}", [])
     common = Path("/usr/share/common-licenses")
     for package, folder, license, text, remark in [
-        ("libc6-dev", "amd64", "LGPL-2.1-or-later", "LGPL-2.1", "glibc, only in the static binaries and the images"),
+        ("libc6-dev", "amd64", "LGPL-2.1-or-later", "LGPL-2.1", "glibc, in the static binaries, images, RPMs and arm64 package"),
         ("ca-certificates", "certificates", "MPL-2.0", "MPL-2.0", "only in the images"),
     ]:
         version = output("dpkg-deb", "--field", next(debian.glob(f"{package}_*.deb")), "Version")

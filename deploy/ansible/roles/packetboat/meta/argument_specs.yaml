@@ -4,7 +4,7 @@ argument_specs:
     short_description: Install Packetboat, apply a topology and run each host's nodes
     options:
       packetboat_package:
-        description: Path to the Debian package on the Ansible control machine.
+        description: Path to the Debian or RPM package on the Ansible control machine.
         type: path
         required: true
       packetboat_topology:

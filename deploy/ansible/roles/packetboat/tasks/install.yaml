@@ -19,8 +19,8 @@
   register: packetboat_version
   changed_when: packetboat_old_version.stdout != packetboat_new_version.stdout ~ ' installed'
 
-- name: Install the new version
-  when: packetboat_version is changed and not ansible_check_mode
+- name: Install the new Debian package
+  when: packetboat_format == 'deb' and packetboat_version is changed and not ansible_check_mode
   block:
     - name: Install xz, which Ansible needs to read the package
       ansible.builtin.apt:
@@ -32,6 +32,21 @@
       ansible.builtin.apt:
         deb: "{{ packetboat_new.path }}/packetboat.deb"
         policy_rc_d: 101
+
+# rpm needs no repository, and refuses to downgrade. SYSTEMD_OFFLINE prevents the package from starting services.
+- name: Install the new RPM package
+  when: packetboat_format == 'rpm' and packetboat_version is changed and not ansible_check_mode
+  ansible.builtin.command: # noqa: command-instead-of-module
+    cmd: rpm --upgrade packetboat.rpm
+    chdir: "{{ packetboat_new.path }}"
+  environment:
+    SYSTEMD_OFFLINE: "1"
+  changed_when: true
+
+- name: Load the RPM package's units
+  when: packetboat_format == 'rpm' and (packetboat_version is changed or packetboat_broken_off.stat.exists)
+  ansible.builtin.systemd:
+    daemon_reload: true
 
 - name: Install the secrets
   ansible.builtin.copy:

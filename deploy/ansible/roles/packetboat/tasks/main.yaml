@@ -12,6 +12,11 @@
       add the missing nodes, or fix packetboat_agents and packetboat_consumers for this host
     quiet: true
 
+- name: Read the host architecture if the play has not gathered facts
+  ansible.builtin.setup:
+    gather_subset: ["!all", "!min", platform]
+  when: ansible_facts.architecture is not defined
+
 # Avoid /tmp, which hardened hosts mount with noexec.
 - name: Create the staging directory
   ansible.builtin.tempfile:

@@ -22,6 +22,8 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          # The check builds the previous release from the git history.
+          fetch-depth: 0
       # The container's user does not own the checkout. git would refuse to tell the revision.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: deploy/release/build

@@ -30,3 +30,23 @@ http() {
 spool_has() { [ "$(packetboat spool export --dir "/var/lib/packetboat/$1" --waiting | grep -c "^$2 ")" = 1 ]; }
 # block KIND [PAGE]: prints the fenced blocks of this kind.
 block() { sed -n "/^\`\`\`$1\$/,/^\`\`\`\$/{/^\`\`\`/!p}" "${@:2}"; }
+# install_rpm_tools: installs rpm and dnf. The RPM database is empty on Debian, so a stub package declares the programs
+# that a Red Hat base system provides.
+install_rpm_tools() {
+    apt-get install --no-install-recommends cpio dnf procps rpm >/dev/null 2>&1
+    mkdir -p /etc/rpm
+    echo '%_dbpath /var/lib/rpm' >/etc/rpm/macros
+    cat >/tmp/base.spec <<'SPEC'
+Name: base
+Version: 1
+Release: 1
+Summary: Base system
+License: none
+BuildArch: noarch
+Provides: system-release /bin/sh /usr/bin/getent /usr/bin/kill /usr/bin/systemctl /usr/sbin/groupadd /usr/sbin/useradd
+%description
+%files
+SPEC
+    rpmbuild -bb --quiet --define '_topdir /tmp/rpm' /tmp/base.spec
+    rpm --install /tmp/rpm/RPMS/noarch/base-1-1.noarch.rpm
+}

@@ -468,8 +468,9 @@ impl Receiver {
             (Input::State(state), _) if state.has_vanished() => self.lose(index, Loss::Vanished, work, now),
             (Input::State(state), _) => {
                 work.has_progress |= connection.note(state, now);
-                // On a slow path, a probe can overtake the first lines, and then proves nothing about them.
-                if connection.loaded_at().is_some() && !state.has_delivered() {
+                // On a slow path, a probe can overtake the first lines, and then proves nothing about them. An empty
+                // send queue also shows delivery, where an emulator such as qemu-user provides no TCP statistics.
+                if connection.loaded_at().is_some() && connection.is_sending && !state.has_delivered() {
                     self.session.takes_lines_at.take_if(|at| now < *at);
                 }
                 if self.settings.confirm == GraphiteConfirm::Kernel {

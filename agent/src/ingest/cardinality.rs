@@ -19,7 +19,7 @@ use topology::model::ClientSet;
 
 use known::{Known, KnownSeries};
 pub(crate) use tally::TallyShown;
-use tally::{FleetSpike, Tallies};
+use tally::{FLEET_SPIKE_SERIES, FleetSpike, Tallies};
 
 /// The counts of new series and rejected metrics cover the current and the previous period.
 const PERIOD: Duration = Duration::from_secs(5 * 60);
@@ -42,8 +42,8 @@ struct State {
     period_began: Steady,
     /// The end of the learning period, during which no series counts as new.
     learns_until: Option<Steady>,
-    /// Until this time, a new agent expects every client to send new series.
-    first_start_until: Option<Steady>,
+    /// Until this time, the agent may be getting its first hosts, because it has recently known few series.
+    new_site_until: Option<Steady>,
     /// `expected_senders.new_series`.
     expected: ClientSet,
 }
@@ -110,10 +110,13 @@ impl CardinalityTracker {
 
     /// Rolls over to the next period and the next day when they are due. Call this about once per second.
     pub(crate) fn tick(&self, now: Reading) {
-        let State { known, clients, prefixes, period_began, learns_until, first_start_until, .. } =
+        let State { known, clients, prefixes, period_began, learns_until, new_site_until, .. } =
             &mut *self.0.lock();
         learns_until.take_if(|until| *until <= now.steady());
-        first_start_until.take_if(|until| *until <= now.steady());
+        new_site_until.take_if(|until| *until <= now.steady());
+        if known.len() < FLEET_SPIKE_SERIES {
+            *new_site_until = Some(now.steady() + LEARNING);
+        }
         if now.steady().since(*period_began) >= PERIOD {
             *period_began = now.steady();
             [&mut *clients, prefixes].into_iter().for_each(Tallies::next_period);
@@ -124,13 +127,13 @@ impl CardinalityTracker {
     }
 
     pub(crate) fn shown(&self) -> CardinalityShown {
-        let State { known, clients, prefixes, expected, first_start_until, .. } = &*self.0.lock();
+        let State { known, clients, prefixes, expected, new_site_until, .. } = &*self.0.lock();
         CardinalityShown {
             known: known.len() as u64,
             is_full: known.is_full(),
             clients: clients.shown(expected),
             prefixes: prefixes.shown(&ClientSet::default()),
-            fleet_spike: clients.fleet_spike(expected, known.len(), first_start_until.is_some()),
+            fleet_spike: clients.fleet_spike(expected, known.len(), new_site_until.is_some()),
         }
     }
 }

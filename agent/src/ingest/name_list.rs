@@ -29,6 +29,16 @@ pub(super) struct NameList {
     expected: usize,
 }
 
+impl From<Vec<Fingerprint>> for NameList {
+    /// Indexes the first [`NAMES_MAX`] of these distinct `names`.
+    fn from(mut names: Vec<Fingerprint>) -> Self {
+        names.truncate(NAMES_MAX);
+        let mut list = Self { names, ..Self::default() };
+        list.rebuild_index();
+        list
+    }
+}
+
 impl NameList {
     /// Returns the position of `name`.
     #[inline]
@@ -132,8 +142,7 @@ mod tests {
 
     #[test]
     fn a_full_list_accepts_no_more_names_and_its_index_uses_35_mib() {
-        let mut list =
-            NameList { names: (1..).map(name).take(NAMES_MAX - 1).collect(), ..NameList::default() };
+        let mut list = NameList::from(Vec::from_iter((1..).map(name).take(NAMES_MAX - 1)));
         assert!(list.push(name(0)) && list.is_full() && !list.push(name(u32::MAX)));
         assert_eq!(list.find(name(0)), Some(NAMES_MAX - 1));
         assert!(4 * list.index.capacity() < 35 << 20);

@@ -37,7 +37,6 @@ impl CardinalityTracker {
             let mut state = self.0.lock();
             state.known = known.unwrap_or_default();
             state.period_began = now.steady();
-            state.first_start_until = (!has_accepted).then(|| now.steady() + LEARNING);
         }
         self.tick(now);
     }

@@ -61,22 +61,27 @@ impl KnownSeries {
         let mut records = read_part(&mut file)?;
         let &[MAGIC, one, other, day, ..] = records.as_chunks().0 else { return None };
         records.drain(..HEAD_BYTES);
-        let mut known = Self {
-            key: [one, other].map(u64::from_le_bytes),
-            day: i64::from_le_bytes(day),
-            ..Self::default()
-        };
+        let (mut names, mut ages) = (Vec::new(), Vec::new());
         loop {
-            for &[name @ .., age] in records.as_chunks::<RECORD_BYTES>().0 {
-                known
-                    .ages
-                    .extend(known.names.push(Fingerprint(u64::from_le_bytes(name))).then_some(age.max(1)));
+            for &[name @ .., age] in
+                records.as_chunks::<RECORD_BYTES>().0.iter().take(NAMES_MAX - names.len())
+            {
+                names.push(Fingerprint(u64::from_le_bytes(name)));
+                ages.push(age.max(1));
             }
             if file.fill_buf().ok()?.is_empty() {
-                return Some(Self { saved: Some(known.len()), ..known });
+                break;
             }
             records = read_part(&mut file)?;
         }
+        Some(Self {
+            saved: Some(names.len()),
+            names: names.into(),
+            ages,
+            key: [one, other].map(u64::from_le_bytes),
+            day: i64::from_le_bytes(day),
+            has_stale_ages: false,
+        })
     }
 
     /// Hashes the name with a keyed folded multiply, 16 bytes at a time. Fingerprints are persisted, so they must be

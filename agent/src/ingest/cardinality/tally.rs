@@ -11,7 +11,7 @@ use topology::model::ClientSet;
 const SPIKE_SERIES: u32 = 10_000;
 /// Smaller increases are a spike once they add up to this many series and to this percentage of the known series. A
 /// fleet that replaces a tenth of its hosts per hour stays below the percentage.
-const FLEET_SPIKE_SERIES: usize = 20_000;
+pub(super) const FLEET_SPIKE_SERIES: usize = 20_000;
 const FLEET_SPIKE_PERCENT: usize = 3;
 /// An ordinary host has at most this many series.
 const HOST_SERIES: u32 = 2000;
@@ -124,18 +124,21 @@ impl Tallies {
         all.into_iter().take(SHOWN_MAX).map(shown).collect()
     }
 
-    /// Adds up the new series of the clients that are neither `expected` nor a spike on their own. At an agent's first
-    /// start all series are new, so ordinary hosts do not count.
+    /// Adds up the new series of the clients that are neither `expected` nor a spike on their own. At a new site all
+    /// series are new, so the arrival of ordinary hosts does not count.
     pub(super) fn fleet_spike(
         &self,
         expected: &ClientSet,
         known: usize,
-        is_first_start: bool,
+        is_new_site: bool,
     ) -> Option<FleetSpike> {
-        let counted = if is_first_start { HOST_SERIES + 1 } else { 1 }..SPIKE_SERIES;
-        let mut clients = Vec::from_iter(
-            self.0.iter().filter(|(name, it)| counted.contains(&it.growth().1) && !is_in(expected, name)),
-        );
+        let counts = |client: &Tally| {
+            let (_, new) = client.growth();
+            let is_arrival = is_new_site && (client.series()..=HOST_SERIES).contains(&new);
+            (1..SPIKE_SERIES).contains(&new) && !is_arrival
+        };
+        let mut clients =
+            Vec::from_iter(self.0.iter().filter(|(name, it)| counts(it) && !is_in(expected, name)));
         let new_series: u32 = clients.iter().map(|(_, it)| it.growth().1).sum();
         if (new_series as usize) < FLEET_SPIKE_SERIES.max(known * FLEET_SPIKE_PERCENT / 100) {
             return None;

@@ -101,16 +101,25 @@ fn deploy(
     cardinality.shown().fleet_spike.map(|it| (it.clients, it.new_series, it.growing))
 }
 
-#[tokio::test]
-async fn a_spike_across_many_clients_is_reported_but_a_new_site_is_not() {
-    let (dir, cardinality) = (tempfile::tempdir().unwrap(), CardinalityTracker::default());
-    cardinality.load(dir.path(), false, at(0)).await;
+#[test]
+fn a_bad_deploy_at_a_small_site_is_a_spike() {
+    let cardinality = CardinalityTracker::default();
+    deploy(&cardinality, 0..100, "collectd", 10);
+    [300, 600].into_iter().for_each(|second| cardinality.tick(at(second)));
+    assert_eq!(deploy(&cardinality, 0..100, "app", 200), Some((100, 20_000, None)));
+}
+
+#[test]
+fn a_spike_across_many_clients_is_reported_but_a_new_site_is_not() {
+    let cardinality = CardinalityTracker::default();
+    send(&cardinality, "test", "hello", 0..1);
+    [0, 300, 3600].into_iter().for_each(|second| cardinality.tick(at(second)));
     assert_eq!(deploy(&cardinality, 0..100, "collectd", 300), None);
     assert_eq!(
         deploy(&cardinality, 100..110, "app.user", 3000),
         Some((10, 30_000, Some("app.user.".to_owned())))
     );
-    [450, 900].into_iter().for_each(|second| cardinality.tick(at(second)));
+    [4000, 4500].into_iter().for_each(|second| cardinality.tick(at(second)));
     assert_eq!(deploy(&cardinality, 0..120, "collectd", 300), None, "a few new hosts");
     assert_eq!(deploy(&cardinality, 0..100, "app.order", 200), Some((120, 26_000, None)));
 }

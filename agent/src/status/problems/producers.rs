@@ -83,22 +83,22 @@ fn most_under(beginning: &str) -> String {
 fn spike_remedy(status: &Status, beginning: &str, client: &str) -> String {
     format!(
         "each series permanently uses database storage. Inspect them with {}. If they are unintended, fix the sender, \
-         add a `drop` rule, or set `limits.series_per_client`. Otherwise list it in `expected_senders.new_series`",
+         add a `drop` rule, or set `limits.series_per_client`. Otherwise list the address or network in \
+         `expected_senders.new_series`",
         tap(status, beginning, client)
     )
 }
 
 /// The cardinality tracker is at capacity.
 fn uncounted(status: &Status) -> Option<Problem> {
-    let largest =
-        status.series.clients.iter().max_by_key(|client| client.series).filter(|_| status.series.is_full)?;
+    let known = status.series.is_full.then(|| grouped(status.series.known))?;
     let text = format!(
-        "cardinality tracking is full at {}; further series are not counted, so spikes go undetected",
-        grouped(status.series.known)
+        "cardinality tracking is full at {known}; further series raise no spike and count toward no limit"
     );
     let remedy = format!(
-        "{} sends the most series. If that is intended, spread the producers across more agents",
-        largest.name
+        "fix the sender that created them, or spread the producers across more agents. To start over, stop the agent \
+         and delete {}",
+        status.spool_dir.join("series.bin").display()
     );
     Some(Problem::new(Severity::Warning, Subject::Other("series".to_owned()), text, remedy))
 }

@@ -659,3 +659,10 @@ fn producers_that_have_stopped_or_have_skewed_timestamps() {
         expected
     );
 }
+
+#[test]
+fn full_cardinality_tracking_is_a_warning_even_without_clients() {
+    let mut status = Status::default();
+    status.series.is_full = true;
+    assert_eq!(Vec::from_iter(find(&status).iter().map(|it| it.severity)), [Severity::Warning]);
+}

@@ -104,7 +104,11 @@ impl<'m> Check<'m> {
 fn checks(node: Node<'_>) -> Vec<Check<'_>> {
     let (dir, max_size_bytes, users) = match node.entry {
         Entry::Agent(agent) => (agent.spool.dir.clone(), agent.spool.max_size_bytes, &*agent.users),
-        Entry::Consumer(_) => (Path::new(STATE).join(node.name), Some(DEAD_LETTERS_BYTES_MAX), &[][..]),
+        Entry::Consumer(_) => {
+            let dir = std::env::var_os("STATE_DIRECTORY")
+                .map_or_else(|| Path::new(STATE).join(node.name), Into::into);
+            (dir, Some(DEAD_LETTERS_BYTES_MAX), &[][..])
+        }
     };
     // The PID of the node's current or most recent process.
     let process = fs::read_to_string(dir.join("spool.lock")).unwrap_or_default().trim().to_owned();

@@ -22,6 +22,7 @@ use crate::tables::bodies::BodyReader;
 use crate::tables::deliveries::{self, FoundDelivery};
 use crate::tables::links::{self, StoredLink};
 use crate::tables::names::Names;
+use crate::tables::unacknowledged;
 use crate::{DropReason, LinkConfig, Spool, SpoolClosed, SpoolError};
 use replay::Replay;
 use ring::RingMove;
@@ -50,6 +51,8 @@ pub struct Change {
 pub enum ChangeAction {
     /// Return set-aside batches to the backlog, to be sent again.
     Retry,
+    /// Return the batches that await an end-to-end acknowledgement to the backlog. Affects no other batches.
+    Requeue,
     /// Move the batches to the named link or ring.
     MoveTo(String),
     /// Drop them.
@@ -73,6 +76,7 @@ impl fmt::Display for ChangeAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Retry => f.write_str("retry"),
+            Self::Requeue => f.write_str("requeue"),
             Self::MoveTo(link) => write!(f, "move to {link}"),
             Self::Discard => f.write_str("discard"),
             Self::Replay { .. } => f.write_str("replay"),
@@ -286,7 +290,8 @@ impl ChangeProgress {
             only.map_or(Ok(()), |from| check_move(from, target, &to.queue))?;
         }
         let replay = Replay::of(&action)?;
-        let states = [(selection.set_aside, Aside), (selection.waiting, Waiting), (replay.is_some(), Held)];
+        let reads_held = replay.is_some() || action == ChangeAction::Requeue;
+        let states = [(selection.set_aside, Aside), (selection.waiting, Waiting), (reads_held, Held)];
         let states = states.into_iter().filter(|(is_selected, _)| *is_selected);
         let links = known.iter().rev().filter(|link| only.is_none_or(|only| only.id == link.id));
         // A replay skips links that are not in the topology, because their batches would never be sent.
@@ -318,6 +323,11 @@ impl ChangeProgress {
         selected.retain(|found| found.accepted_at.last < self.accepted_before);
         if let Some(replay) = &self.replay {
             selected = replay.select(db, selected)?;
+        }
+        if self.action == ChangeAction::Requeue {
+            let marked =
+                unacknowledged::find(db, link, &(self.after.next()..=next.unwrap_or(self.last)), at_once)?;
+            selected.retain(|found| marked.binary_search_by_key(&found.batch, |it| it.id).is_ok());
         }
         let mut bytes_left =
             READ_BYTES_MAX.min(bytes_max / self.ring.as_ref().map_or(1, |ring| ring.replicas));
@@ -455,6 +465,10 @@ impl Spool {
                     &set_aside.iter().map(|found| found.batch).collect::<Vec<BatchId>>(),
                 )
             }
+            ChangeAction::Requeue if found.is_empty() => Ok(()),
+            ChangeAction::Requeue => self.transact(|transaction| {
+                found.iter().try_for_each(|it| transaction.requeue_unacknowledged(it.link, it.batch, now))
+            }),
             ChangeAction::MoveTo(target) => match links::id_of(&self.db, target)? {
                 Some(target) => self.move_to(target, found),
                 None => Ok(()),

@@ -17,11 +17,11 @@ pub(super) use crate::cli::spool::change::{answer_of, ask_agent};
 use crate::cli::spool::replay::ReplayArguments;
 use crate::node::control::Request;
 use forwarder::humanize::grouped;
-use spool::{BatchFilter, DeadLetter, Inspection, RestingBatch, StoredBatch};
+use spool::{BatchFilter, ChangeError, DeadLetter, Inspection, RestingBatch, StoredBatch};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SpoolCommand {
-    /// Show the number of queued, delivered, held, set-aside and dropped metrics per link
+    /// Show the number of queued, delivered, held, set-aside, dropped and unacknowledged metrics per link
     Status(SpoolArguments),
     /// Verify the spool's counters and batch checksums; exits with 1 if there are errors
     Verify(SpoolArguments),
@@ -98,21 +98,22 @@ fn status(spool: &Inspection) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     writeln!(
         out,
-        "{:<24} {:>14} {:>10} {:>16} {:>14} {:>12} {:>12} {:>12}",
-        "link", "backlog", "batches", "bytes", "delivered", "held", "aside", "dropped"
+        "{:<24} {:>14} {:>10} {:>16} {:>14} {:>12} {:>12} {:>12} {:>12}",
+        "link", "backlog", "batches", "bytes", "delivered", "held", "aside", "dropped", "unacked"
     )?;
     for link in spool.links()? {
         writeln!(
             out,
-            "{:<24} {:>14} {:>10} {:>16} {:>14} {:>12} {:>12} {:>12}",
+            "{:<24} {:>14} {:>10} {:>16} {:>14} {:>12} {:>12} {:>12} {:>12}",
             link.name,
             number(link.backlog.lines),
             number(link.backlog.batches),
             number(link.backlog.bytes),
             number(link.delivered.lines),
-            number(link.held.lines + link.unacknowledged.lines),
+            number(link.held.lines),
             number(link.aside.lines),
-            number(link.dropped_lines())
+            number(link.dropped_lines()),
+            number(link.unacknowledged.lines)
         )?;
     }
     Ok(())
@@ -133,6 +134,13 @@ fn verify(spool: &Inspection) -> Result<(), Failure> {
 fn export(arguments: &ExportArguments) -> Result<(), Failure> {
     let ExportArguments { spool, link, waiting, set_aside, resting, numbers } = arguments;
     let spool_file = Inspection::open(&spool.dir)?;
+    if let Some(name) = link {
+        // An empty export would suggest that the link has no backlog.
+        let known: Vec<String> = spool_file.links()?.into_iter().map(|link| link.name).collect();
+        if !known.contains(name) {
+            return Err(anyhow::Error::from(ChangeError::NoSuchLink { name: name.clone(), known }).into());
+        }
+    }
     let all = !(*waiting || *set_aside || *resting);
     // Retry backoff state exists only in a running agent.
     let resting: Option<Vec<RestingBatch>> =

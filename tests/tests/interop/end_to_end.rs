@@ -335,3 +335,33 @@ fn a_consumer_of_0_2_0_is_named_in_a_warning() {
     mesh.completes();
     mesh.reports_no_loss();
 }
+
+#[test]
+fn spool_move_includes_the_unacknowledged_batches() {
+    let broker = Broker::shared(Kind::RabbitMq);
+    let mut mesh = Mesh::start(&broker, &[ACKS]);
+    mesh.stop_consumers();
+    let (topology, link) = (mesh.file("topology.yaml"), "{ to: eu, encoding: zstd }");
+    let links = format!(
+        "[{link}, {{ name: direct, to: 'graphite://{}', match: other.** }}]",
+        mesh.graphite.address()
+    );
+    std::fs::write(&topology, std::fs::read_to_string(&topology).unwrap().replace(link, &links)).unwrap();
+    mesh.sites.iter_mut().for_each(reload);
+    mesh.send(100);
+    mesh.sites.iter().for_each(|site| drained(site, "eu"));
+    mesh.path.leave();
+    assert!(mesh.sites[0].terminate(LIMIT).success());
+    for dir in ["us", "asia"].map(|site| mesh.file(site)) {
+        let spool = |words: &[&str]| command(&[&["spool"], words, &["--dir", &dir]].concat());
+        assert!(!spool(&["move", "--from", "eu", "--to", "typo"]).status.success());
+        let status = text(&spool(&["status"]).stdout);
+        let row = status.lines().find(|row| row.starts_with("eu ")).unwrap();
+        assert_eq!(row.split_whitespace().skip(5).collect::<Vec<_>>(), ["0", "0", "0", "100"], "{status}");
+        assert!(spool(&["move", "--from", "eu", "--to", "direct"]).status.success());
+        assert!(spool(&["verify"]).status.success());
+    }
+    mesh.sites[0].restart();
+    mesh.sites[0].ready();
+    mesh.delivers();
+}

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::change::verify;
+use super::change::{change, verify};
 use super::faults::{append_now, noise};
 use super::hold::{deliver, holding};
 use super::*;
@@ -205,4 +205,16 @@ async fn a_removed_link_waits_for_its_last_acknowledgements() {
     assert!(unsent.waiting.of_any_site.is_some());
     hear(&mut spool, &done(1..=2), 30).await;
     assert_eq!(spool.report().unwrap().waiting_lines(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_requeue_skips_acknowledged_batches_and_survives_late_acknowledgements() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = with_messages(holding(acked(config(dir.path()))), 210);
+    hear(&mut spool, &done(2..=4), 3).await;
+    let requeue =
+        Change { selection: Selection::default(), action: ChangeAction::Requeue, is_dry_run: false };
+    assert_eq!(change(&mut spool, requeue)[0].lines, 207);
+    hear(&mut spool, &done(1..=210), 20).await;
+    assert_eq!(counts(&spool), [207, 0, 3, 0]);
 }

@@ -59,6 +59,19 @@ impl SpoolTransaction<'_> {
         self.release(&ended)
     }
 
+    /// Queues batch `id` again if it is unacknowledged. The ledger's later decision about its message has no effect.
+    pub(crate) fn requeue_unacknowledged(
+        &mut self,
+        link: LinkId,
+        id: BatchId,
+        now: Wall,
+    ) -> Result<(), rusqlite::Error> {
+        self.written.retention.decisions.1 = now;
+        unacknowledged::find(self.tx, link, &(id..=id), 1)?
+            .pop()
+            .map_or(Ok(()), |batch| self.requeue(link, batch))
+    }
+
     /// Queues a batch again. It keeps its sequence number, so that a reader that already has it can skip it.
     fn requeue(&mut self, link: LinkId, batch: UnacknowledgedBatch) -> Result<(), rusqlite::Error> {
         let Some(Counted { origin, amount, .. }) = self.end_hold(link, batch.id)? else { return Ok(()) };

@@ -51,6 +51,9 @@ pub(in crate::cli) struct RetryArguments {
     /// Retry only batches for this link
     #[arg(long)]
     link: Option<String>,
+    /// Queue the batches that no consumer has acknowledged yet, instead of set-aside batches; use this before a downgrade
+    #[arg(long)]
+    unacknowledged: bool,
     /// Show what would be retried, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -84,12 +87,25 @@ impl MoveArguments {
         };
         let outcome = format!("to be moved to link {}", self.to);
         let action = ChangeAction::MoveTo(self.to.clone());
-        run(&self.spool, &Change { selection, action, is_dry_run: self.dry_run }, &outcome)
+        let change = Change { selection, action, is_dry_run: self.dry_run };
+        let links = Inspection::open(&self.spool.dir).and_then(|spool| spool.links()).unwrap_or_default();
+        if !links.iter().any(|link| link.name == self.from && link.unacknowledged.batches > 0) {
+            return run(&self.spool, &change, &outcome);
+        }
+        // The dry run rejects an invalid destination before anything is requeued.
+        ask(&self.spool.dir, &Change { is_dry_run: true, ..change.clone() })?;
+        let requeue = requeue(Some(self.from.clone()), self.dry_run);
+        change_any(&self.spool, &requeue, "unacknowledged, to be queued again for the move")?;
+        change_any(&self.spool, &change, &outcome)?;
+        Ok(())
     }
 }
 
 impl RetryArguments {
     pub(in crate::cli) fn run(&self) -> Result<(), Failure> {
+        if self.unacknowledged {
+            return run(&self.spool, &requeue(self.link.clone(), self.dry_run), "to be queued again");
+        }
         let selection = Selection { link: self.link.clone(), set_aside: true, ..Selection::default() };
         run(
             &self.spool,
@@ -109,6 +125,14 @@ impl DiscardArguments {
             &Change { selection, action: ChangeAction::Discard, is_dry_run: self.dry_run },
             "to be discarded",
         )
+    }
+}
+
+fn requeue(link: Option<String>, is_dry_run: bool) -> Change {
+    Change {
+        selection: Selection { link, ..Selection::default() },
+        action: ChangeAction::Requeue,
+        is_dry_run,
     }
 }
 

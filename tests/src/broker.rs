@@ -106,6 +106,8 @@ pub struct Broker {
 #[derive(Debug)]
 struct Instance {
     processes: Vec<Process>,
+    /// Additional lines for `rabbitmq.conf`.
+    settings: String,
     ports: Ports,
     scratch: Scratch,
 }
@@ -150,7 +152,7 @@ impl Broker {
 
     /// Starts a broker without waiting, so that several can start at the same time.
     pub fn launch(kind: Kind) -> Self {
-        Self::launch_on(kind, Ports::free(Arc::new(Port::free())))
+        Self::launch_on(kind, Ports::free(Arc::new(Port::free())), "")
     }
 
     /// Starts RabbitMQ with its management API, and waits like [`Broker::start`]. Also returns the API address. The
@@ -159,14 +161,26 @@ impl Broker {
         let port = Port::free();
         let api = port.address();
         let ports = Ports { management: Some(port), ..Ports::free(Arc::new(Port::free())) };
-        let mut broker = Self::launch_on(kind, ports);
+        let mut broker = Self::launch_on(kind, ports, "");
         broker.ready();
         (broker, api)
     }
 
-    fn launch_on(kind: Kind, ports: Ports) -> Self {
+    /// Starts RabbitMQ with more lines in its `rabbitmq.conf`, and waits like [`Broker::start`].
+    pub fn start_configured(settings: &str) -> Self {
+        let mut broker = Self::launch_on(Kind::RabbitMq, Ports::free(Arc::new(Port::free())), settings);
+        broker.ready();
+        broker
+    }
+
+    fn launch_on(kind: Kind, ports: Ports, settings: &str) -> Self {
         let address = ports.stomp.address();
-        let instance = Instance { processes: Vec::new(), ports, scratch: Scratch::new(&kind.to_string()) };
+        let instance = Instance {
+            processes: Vec::new(),
+            settings: settings.to_owned(),
+            ports,
+            scratch: Scratch::new(&kind.to_string()),
+        };
         let mut broker = Self { kind, address, instance: Some(instance) };
         broker.spawn();
         broker
@@ -302,7 +316,7 @@ impl Broker {
         let instance = self.own();
         let (folder, ports) = (instance.scratch.path(), &instance.ports);
         instance.processes = match kind {
-            Kind::RabbitMq | Kind::RabbitMq4 => rabbitmq::launch(kind, folder, ports),
+            Kind::RabbitMq | Kind::RabbitMq4 => rabbitmq::launch(kind, folder, ports, &instance.settings),
             Kind::ActiveMq => activemq::launch(folder, ports),
             Kind::Artemis => artemis::launch(folder, ports),
         };

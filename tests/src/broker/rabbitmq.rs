@@ -14,8 +14,8 @@ pub(super) const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 const EPMD_LIMIT: std::time::Duration = std::time::Duration::from_secs(20);
 
 /// Starts epmd and the node with the files in `folder`. The node comes first in the result, because it must exit first.
-pub(super) fn launch(kind: Kind, folder: &Path, ports: &Ports) -> Vec<Process> {
-    configure(folder, ports, "");
+pub(super) fn launch(kind: Kind, folder: &Path, ports: &Ports, settings: &str) -> Vec<Process> {
+    configure(folder, ports, settings);
     let epmd = launch_epmd(folder, ports);
     vec![launch_node(kind, folder, ports), epmd]
 }

@@ -22,6 +22,7 @@ mod fleet;
 mod fsync;
 mod graphite_receivers;
 mod harness;
+mod maintenance;
 mod mesh_page;
 mod missing_queue;
 mod monitoring;

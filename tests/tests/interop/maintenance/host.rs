@@ -1,0 +1,156 @@
+//! A host runs the manual's commands in its own directory. The test stands in for systemd and the package manager.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::process::Signal;
+use tests::packetboat::{Packetboat, binary, text};
+use tests::ports::Port;
+use tests::scratch::Scratch;
+use tests::wait::{until, when};
+
+use super::LIMIT;
+
+/// This path resolves to each node's own `/etc/packetboat`, so that all hosts can have the same topology.
+pub(super) const ETC: &str = "/proc/self/cwd/etc";
+/// `rabbitmqctl` prints its arguments, so that the caller can pass them to the test's broker.
+const SHIMS: &str = r#"
+sudo() { shift 2; "$@"; }
+packetboat() { "$binary" "$@"; }
+rabbitmqctl() { (IFS=$'\t'; echo "$*"); }
+"#;
+
+/// Runs `script` in `folder`, with `$node` set. Returns its output.
+pub(super) fn shell(folder: &Path, binary: &Path, node: &str, script: &str) -> Result<String, String> {
+    let local = [
+        (" -g packetboat", ""),
+        (" -g rabbitmq", ""),
+        ("/etc/packetboat", "etc"),
+        ("/etc/rabbitmq", "etc"),
+        ("/var/lib/packetboat", "lib"),
+        ("cp /usr/bin/packetboat", "ln -s $binary"),
+        ("$node.example.net", "localhost,IP:127.0.0.1"),
+        ("$name.example.net", "localhost,IP:127.0.0.1"),
+    ];
+    let script = local.iter().fold(script.to_owned(), |script, (from, to)| script.replace(from, to));
+    let mut bash = Command::new("bash");
+    bash.args(["-euc", &format!("{SHIMS}{script}")]).current_dir(folder);
+    bash.env("STATE_DIRECTORY", folder.join("lib").join(node));
+    let output = bash.env("node", node).env("binary", binary).output().unwrap();
+    let [printed, errors] = [&output.stdout, &output.stderr].map(|bytes| text(bytes));
+    if output.status.success() { Ok(printed) } else { Err(format!("{node}: {script}\n{printed}{errors}")) }
+}
+
+pub(super) fn is_consumer(name: &str) -> bool {
+    name.starts_with("consumer")
+}
+
+pub(super) struct Host {
+    pub(super) node: Option<Packetboat>,
+    pub(super) name: &'static str,
+    pub(super) broker: &'static str,
+    /// The next `apt install` installs this binary.
+    pub(super) package: PathBuf,
+    pub(super) has_producers: bool,
+    pub(super) graphite: Port,
+    pub(super) https: Port,
+    http: Port,
+    binary: PathBuf,
+    pub(super) scratch: Scratch,
+}
+
+impl Host {
+    pub(super) fn new(name: &'static str, broker: &'static str) -> Self {
+        let scratch = Scratch::new(&format!("maintenance-{name}"));
+        fs::create_dir(scratch.path().join("etc")).unwrap();
+        let [graphite, https, http] = std::array::from_fn(|_| Port::free());
+        let has_producers = !is_consumer(name);
+        Self {
+            node: None,
+            name,
+            broker,
+            package: binary(),
+            has_producers,
+            graphite,
+            https,
+            http,
+            binary: binary(),
+            scratch,
+        }
+    }
+
+    fn state_dir(&self) -> String {
+        format!("{}/lib/{}", self.scratch.path().display(), self.name)
+    }
+
+    /// Returns the node's entry in the topology.
+    pub(super) fn entry(&self, database: &str) -> String {
+        let Self { name, broker, .. } = self;
+        let login = format!("login: {name}, passcode_file: {ETC}/eu.passcode");
+        let mut listen = vec![format!("http: '{}'", self.http.address())];
+        let mut keys = Vec::new();
+        if *name != "dmz" {
+            listen.push(format!("https: '{}'", self.https.address()));
+            keys.push("host: localhost, tls: *tls".to_owned());
+        }
+        if is_consumer(name) {
+            keys.push(format!("from: {broker}, {login}, graphite: '{database}'"));
+        } else {
+            listen.push(format!("graphite: '{}'", self.graphite.address()));
+            keys.push(format!("spool: {{ dir: {} }}", self.state_dir()));
+            keys.push(format!("forward: {{ to: {broker}, encoding: zstd, {login} }}"));
+        }
+        format!("  {name}: {{ {}, listen: {{ {} }} }}\n", keys.join(", "), listen.join(", "))
+    }
+
+    pub(super) fn shell(&self, script: &str) -> Result<String, String> {
+        shell(self.scratch.path(), &self.binary, self.name, script)
+    }
+
+    /// Runs a command that fits on one line.
+    pub(super) fn run(&mut self, line: &str) {
+        match line.split(' ').collect::<Vec<_>>()[..] {
+            ["systemctl", "start" | "enable", .., "$unit"] => self.start(),
+            ["systemctl", "stop" | "disable", .., "$unit"] => {
+                assert!(self.node.take().unwrap().terminate(LIMIT).success());
+            }
+            ["systemctl", "reload", "$unit"] => self.reload(),
+            ["apt", "install", ..] => self.binary.clone_from(&self.package),
+            ["dpkg", "--extract", _, to] => {
+                self.run(&format!("mkdir -p {to}/usr/bin; ln -s {} {to}/usr/bin/", self.package.display()));
+            }
+            ["systemctl" | "apt" | "dpkg", ..] => panic!("the test cannot emulate `{line}`"),
+            // The check times out if the broker is slow to respond.
+            [.., "check", _, "--node", _] => drop(until(LIMIT, line, || self.shell(line))),
+            _ => drop(self.shell(line).unwrap()),
+        }
+    }
+
+    fn start(&mut self) {
+        fs::create_dir_all(self.state_dir()).unwrap();
+        let folder = self.scratch.path();
+        let mut node = Packetboat::start_binary(
+            &self.binary,
+            &[if is_consumer(self.name) { "consumer" } else { "agent" }, self.name],
+            &folder.join("etc/topology.yaml"),
+            self.http.address(),
+            &self.scratch,
+            &["env", "-C", folder.to_str().unwrap(), &format!("STATE_DIRECTORY={}", self.state_dir())],
+        );
+        if is_consumer(self.name) {
+            node.answers();
+        } else {
+            node.ready();
+        }
+        self.node = Some(node);
+    }
+
+    fn reload(&mut self) {
+        let node = self.node.as_mut().unwrap();
+        let reloads = |node: &Packetboat| node.log().matches("topology reloaded").count();
+        let before = reloads(node);
+        node.signal(Signal::HUP);
+        until(LIMIT, "the reload", || when(reloads(node) > before, node.log()));
+    }
+}

@@ -357,7 +357,7 @@ impl SpoolHandle {
         if matches!(entry.trigger, CommitTrigger::Full(_)) {
             // A sender may start to wait after its batch has filled up.
             let commands = self.commands.downgrade();
-            commit.on_hurry(move || drop(commands.upgrade().map(|it| it.try_send(Command::Hurry))));
+            commit.on_hurry(move || _ = commands.upgrade().and_then(|it| it.try_send(Command::Hurry).ok()));
         }
         match place {
             Some(place) => {

@@ -6,9 +6,9 @@ use std::path::Path;
 use super::examples;
 use crate::Topology;
 use crate::model::{
-    Agent, Broker, Database, Encoding, Endpoint, GraphiteConfirm, GraphiteUpstream, Limits, Link, LinkQueue,
-    Listen, Mesh, Pacing, PasscodeHash, Paths, Protocol, Queue, SpoolSettings, StompUpstream, Upstream,
-    WhenFull,
+    Agent, Broker, Database, Encoding, Endpoint, ExpectedSenders, GraphiteConfirm, GraphiteUpstream, Limits,
+    Link, LinkQueue, Listen, Mesh, Pacing, PasscodeHash, Paths, Protocol, Queue, SpoolSettings,
+    StompUpstream, Upstream, WhenFull,
 };
 
 fn example(name: &str) -> Mesh {
@@ -163,6 +163,7 @@ fn the_smallest_example_uses_the_defaults() {
         name: "edge".to_owned(),
         region: None,
         host: None,
+        expected_senders: ExpectedSenders::default(),
         listen: Listen {
             lacks_udp: false,
             ports: [(Protocol::Stomp, 61613), (Protocol::Graphite, 2003), (Protocol::Pages, 9613)]

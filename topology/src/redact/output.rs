@@ -21,11 +21,16 @@ const LOG_FIELDS: &str = "age aside attempts backlog backoff batch batches batch
     in_flight_batches keys lane last lasted lines links log_bytes loss lost_lines metrics needed_bytes number offset \
     order other outcome path peer receipt reset samples seconds sender seq sessions signal silence status step times \
     unreadable usage user wanted";
-/// These markers precede a quoted line, a database response or a topology error. Each is paired with the number of
+/// These markers precede a quoted line, a server response or a topology error. Each is paired with the number of
 /// following bytes that are safe to keep.
-const QUOTES: [(&str, usize); 8] = [
+const QUOTES: [(&str, usize); 13] = [
     ("\\\"", 0),
     ("the database answers ", 4),
+    ("is not a metric: ", 0),
+    ("is not UTF-8: ", 0),
+    ("as an earlier line: ", 0),
+    ("it responded with ", 0),
+    ("redirected to ", 0),
     (".yaml:", 0),
     (".yml:", 0),
     ("as YAML:", 0),
@@ -59,9 +64,13 @@ impl Redactor {
         file::secrets(text).iter().for_each(|secret| self.learn(secret));
     }
 
-    /// Collects the path of the topology that the node runs.
+    /// Collects the path of the topology that the node runs, and the secrets of targets that it polled before a reload.
     pub fn learn_status(&mut self, status: &Value) {
         self.files.extend(status["topology"]["file"].as_str().map(|file| format!("{file}:")));
+        for (list, key) in [(&status["producers"], "client"), (&status["series"]["clients"], "name")] {
+            let clients = list.as_array().into_iter().flatten().filter_map(|it| it[key].as_str());
+            clients.for_each(|client| self.learn_address(client));
+        }
     }
 
     /// Collects the secrets in the addresses that the node polls.
@@ -217,6 +226,7 @@ mod tests {
         let mut redactor = Redactor::new(Path::new("/etc/mesh"), "127.0.0.1:1");
         redactor.learn_topology("brokers: { mq: { headers: { send: { auth: Bearer 0123456789abcdef } } } }");
         redactor.learn_status(&json!({ "topology": { "file": "/etc/running" } }));
+        redactor.learn_status(&json!({ "producers": [{ "client": "w:1/metrics?key=retired" }] }));
         redactor.learn_metrics(r#"packetboat_poll_up{target="http://w:1/probe?key=a.b"} 1"#);
         redactor
     }
@@ -247,6 +257,9 @@ mod tests {
             ("example", "up;instance=w:1/probe?a=b", "up;instance=w:1/probe?(hidden)"),
             ("example", "w_1_probe_key_a_b.up", "w_1_probe_(hidden).up"),
             ("reason", r#""x 4711 1" is no command"#, "(hidden)"),
+            ("example", "w_1_metrics_key_retired.up", "w_1_metrics_(hidden).up"),
+            ("remedy", "line 1 is not a metric: 'x 4711,5'", "line 1 is not a metric: (hidden)"),
+            ("reason", "redirected to /login;id=a; use that address", "redirected to (hidden)"),
             ("last_error", "the database answers 400 Bad: 4711", "the database answers 400 (hidden)"),
         ] {
             assert_eq!(

@@ -401,3 +401,11 @@ fn verify_reports_what_it_did_not_test() {
     let elsewhere = mesh("cluster c forward elsewhere; match ^web send to c;");
     assert!(converted.verify(&elsewhere, r#"["web.a"]"#).unwrap().failure.unwrap().contains("differently"));
 }
+
+#[test]
+fn paths_that_take_only_the_default_route_verify_nothing() {
+    let text = "cluster w forward w; cluster c forward g; match ^web send to w stop; match * send to c;";
+    let failure = |names| converted(&[("f", text)]).unwrap().verify(&mesh(text), names).unwrap().failure;
+    assert!(failure("/mnt/whisper/data/web/a.wsp").unwrap().contains("wrong directory"));
+    assert_eq!(failure("/mnt/whisper/web/a.wsp"), None);
+}

@@ -23,6 +23,8 @@ use super::{Converted, Place};
 const NAMES_AT_ONCE: usize = 50_000;
 const DIFFERENT: &str =
     "the topology handles some names differently from the relay; fix it, then verify it with --against FILE";
+const WRONG_ROOT: &str = "no name matches a route, so the paths may start in the wrong directory; run \
+    `find . -name '*.wsp'` in Graphite's data directory, or add a name for each route";
 const ALL_DROPPED: &str =
     "nothing was verified because the relay drops all these names; list the names as the senders write them";
 
@@ -49,6 +51,7 @@ impl Converted {
     ///
     /// Fails if `names` is empty or in an unknown format, or if a converted agent is missing from `mesh`.
     pub fn verify(&self, mesh: &Mesh, names: &str) -> Result<Verified, String> {
+        let has_paths = names.contains(".wsp");
         let names = names::read(names)?;
         let names = Vec::from_iter(names.iter().map(String::as_str));
         let generated = self.text.as_deref().and_then(|text| Topology::parse(text).ok());
@@ -79,7 +82,11 @@ impl Converted {
             verified.summary.push(format!(
                 "{name}: {same} of {all} names have the same destinations and new names as with {source}"
             ));
-            verified.notes.extend(coverage::of_relay(relay, &names));
+            let unused = coverage::unused_steps(relay, &names);
+            if has_paths && coverage::misses_all_routes(relay, &unused) {
+                verified.failure.get_or_insert(WRONG_ROOT.to_owned());
+            }
+            verified.notes.extend(coverage::of_relay(relay, unused));
             if let Some(generated) = generated.as_ref().and_then(|mesh| mesh.agent(name).ok()) {
                 verified.notes.extend(coverage::of_edits(agent, generated, &names));
             }

@@ -6,10 +6,11 @@ use topology::model::{Agent, Pattern, Rule, Ruling, try_rules};
 use topology::names::plain;
 
 use super::stepped;
+use crate::condition::ALL;
 use crate::relay::{Relay, Step};
 
-/// Returns a line for each step of `relay` that applied to none of the `names`.
-pub(super) fn of_relay(relay: &Relay, names: &[&str]) -> Vec<String> {
+/// Returns the index of each step of `relay` that applied to none of the `names`.
+pub(super) fn unused_steps(relay: &Relay, names: &[&str]) -> BTreeSet<usize> {
     let (mut unused, mut patterns) = (BTreeSet::from_iter(0..relay.steps.len()), HashMap::new());
     for name in names {
         stepped(relay, name, &mut patterns, |step| _ = unused.remove(&step));
@@ -17,6 +18,23 @@ pub(super) fn of_relay(relay: &Relay, names: &[&str]) -> Vec<String> {
             break;
         }
     }
+    unused
+}
+
+/// Whether `relay` routes by name, and all those routes are `unused`.
+pub(super) fn misses_all_routes(relay: &Relay, unused: &BTreeSet<usize>) -> bool {
+    let is_route = |step: &usize| match &relay.steps[*step] {
+        Step::Send { when, targets, .. } => {
+            !targets.is_empty() && when.all.iter().any(|it| it.as_ref() != ALL)
+        }
+        Step::Change(..) => false,
+    };
+    let routes = BTreeSet::from_iter((0..relay.steps.len()).filter(is_route));
+    !routes.is_empty() && routes.is_subset(unused)
+}
+
+/// Returns a line for each `unused` step of `relay`.
+pub(super) fn of_relay(relay: &Relay, unused: BTreeSet<usize>) -> Vec<String> {
     let line = |step: usize| match &relay.steps[step] {
         Step::Change(at, keys, _) => unexercised(at, keys),
         Step::Send { at, when, .. } => unexercised(at, &format!("{}{}", when.pattern(), when.unless())),

@@ -32,7 +32,7 @@ fn in_glob(text: &str) -> Option<(&'static str, &'static str)> {
     if ["true", "false", "yes", "no", "on", "off", "none"].contains(&&*lower) {
         Some((
             "matches only a metric with exactly that name",
-            "write \"**\" to match every metric, or remove it",
+            "remove the rule, or give it a pattern such as app.**; \"**\" selects every metric",
         ))
     } else if is_prometheus_regex
         || text.contains("(.*)")

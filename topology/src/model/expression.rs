@@ -148,7 +148,10 @@ mod tests {
             let regex = expression.regex();
             assert_eq!(
                 known,
-                (regex.captures_len(), regex.group_info().to_index(PatternID::ZERO, "host")),
+                (
+                    regex.group_info().group_len(PatternID::ZERO),
+                    regex.group_info().to_index(PatternID::ZERO, "host")
+                ),
                 "{text}"
             );
         }

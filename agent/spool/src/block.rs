@@ -16,6 +16,9 @@ use crate::ids::BatchId;
 pub(super) const SEGMENTS_MAX: i64 = 1024;
 /// Format limit on the size of a block's series dictionary.
 const TABLE_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// A writer stops growing its dictionary at this many series, which bounds its memory if names are short. The series of
+/// a larger site repeat too rarely within a block to gain much from the dictionary.
+const SERIES_MAX: usize = 220_000;
 /// Format limit on the decoded content of one segment.
 const CONTENT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
@@ -150,7 +153,8 @@ impl BlockWriter {
         let mut spare = self.ungranted.min(more_bytes);
         for (_, content) in contents.iter() {
             // Granted memory is unavailable to other blocks, so grant only as much as this batch may need.
-            let granted = (2 * content.len()).saturating_sub(self.encoder.room()).min(spare);
+            let needed = if self.encoder.series() < SERIES_MAX { 2 * content.len() } else { 0 };
+            let granted = needed.saturating_sub(self.encoder.room()).min(spare);
             (spare, self.ungranted) = (spare - granted, self.ungranted - granted);
             self.encoder.grant(granted);
             self.encoder.put(content, &mut bytes);
@@ -184,6 +188,18 @@ mod tests {
         assert_eq!(reader.read(&first), Some(contents(7, "a 1 1\n")));
         assert_eq!(reader.read(&third), None);
         assert_eq!(BlockReader::new(BatchId(6)).read(&first), None);
+    }
+
+    #[test]
+    fn series_beyond_the_limit_are_stored_without_growing_the_dictionary() {
+        let mut writer = BlockWriter::new(BatchId(1));
+        for (id, host) in (1..).zip(0..SERIES_MAX / 1000 + 10) {
+            let lines: String = (0..1000)
+                .map(|series| format!("servers.host{host}.disk{series}.used_bytes 1048576 1800000000\n"))
+                .collect();
+            writer.write(&contents(id, &lines), TABLE_BYTES_MAX).expect("the segment is verified");
+        }
+        assert!((SERIES_MAX..SERIES_MAX + 2000).contains(&writer.encoder.series()));
     }
 
     #[test]

@@ -46,6 +46,11 @@ impl Encoder {
         self.table.bytes()
     }
 
+    /// The number of series in the dictionary.
+    pub fn series(&self) -> usize {
+        self.table.len()
+    }
+
     /// Adds `text` to the open chunk. The chunk is flushed to `out` when it reaches 1 MiB of input.
     pub fn put(&mut self, text: &[u8], out: &mut Vec<u8>) {
         for (record, metric) in Records::of(text) {

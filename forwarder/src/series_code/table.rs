@@ -57,6 +57,11 @@ impl<K: Copy + Default> Table<K> {
         self.name_bytes + self.rows.len() * ROW_BYTES
     }
 
+    /// The number of series.
+    pub(super) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
     /// The key and name length of a series. `None` if the index is out of range.
     #[inline]
     pub(super) fn key(&self, series: u32) -> Option<(K, usize)> {

@@ -2,7 +2,7 @@
 """Measures a site with many series beside vmagent. `tests/bench series` builds and runs it.
 
 Hosts send the collectd traffic of `everyday.py` once per minute, each report in one write. All relays get the same
-metrics in real time. The first two minutes count only for memory and spool size.
+metrics in real time. The first two minutes count only for memory and spool size. The hubs buffer all that they receive.
 """
 
 import argparse
@@ -84,17 +84,19 @@ async def measure(options, stack):
     print("|---|---|---|---|---|")
     for relay, first, last in zip(relays, before, after, strict=True):
         cpu, _, wire = ((end - start) / counted for start, end in zip(first, last, strict=True))
-        memory, stored = relay.proc("status", "VmHWM") / 1024, await relay.stop() / sent
+        memory = relay.proc("status", "VmHWM") / 1024
+        # The file of known series does not grow with the backlog.
+        stored = (await relay.stop() - sum(file.stat().st_size for file in relay.data.glob("series.bin"))) / sent
         print(f"| {relay.program}, {relay.name} | {cpu * 1e6:.2f} | {memory:.0f} | {wire:.1f} | {stored:.1f} |")
 
 
-def main():
+async def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--series", type=int, default=2_000_000)
     parser.add_argument("--minutes", type=int, default=8, help="measured after the warm-up")
     with contextlib.ExitStack() as stack:
-        asyncio.run(measure(parser.parse_args(), stack))
+        await measure(parser.parse_args(), stack)
 
 
 if __name__ == "__main__":
-    main()
+    asyncio.run(main())

@@ -21,7 +21,7 @@ pub(crate) const UNCONFIRMED_BYTES_MAX: usize = 4 * BYTES_MAX;
 const BYTES_MIN: usize = 4096;
 
 /// The limit on unconfirmed bytes for one receiver.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Window(usize);
 
 /// Measurements from one response of the next hop.

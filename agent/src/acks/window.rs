@@ -12,7 +12,7 @@ use tokio::time::Instant;
 const TARGET: Duration = Duration::from_secs(3);
 /// The path has two hops and several readers, so its window is this many times as large as the window for one hop.
 const SCALE: usize = 4;
-/// A message that has left the broker stops counting at this age. It is lost, or its reader is stuck.
+/// A message that has left the broker stops counting at this age. It is lost, or its reader is slow or stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// Readers that cannot acknowledge look the same as stopped readers, so pacing ends once a backlog has waited this long
 /// without any reply. The longer time applies if there have been replies before.
@@ -58,6 +58,8 @@ impl AckWindow {
             && now >= oldest.get().confirmed_at + STUCK_AFTER
         {
             self.bytes -= oldest.remove().bytes;
+            // Its acknowledgement can no longer shrink the window, so slow start begins again, as after a TCP timeout.
+            self.window = self.window.min(Window::default());
         }
         let waited = self.polled_at.replace(now).map_or(Duration::ZERO, |at| POLL_INTERVAL.min(now - at));
         if self.bytes + self.unconfirmed < self.limit() {
@@ -137,6 +139,33 @@ mod tests {
         let last = fill(&mut window, now);
         window.replied(&[(last, last)], [None; 2], now + TARGET);
         assert!(window.is_empty() && window.is_open(now + TARGET));
+    }
+
+    #[test]
+    fn the_queue_becomes_short_again_after_fast_readers_slow_down() {
+        const PREFETCH: u64 = 128;
+        let (mut window, mut now) = (AckWindow::default(), Instant::now());
+        let (mut sent, mut done) = (0, 0);
+        // Returns the number of messages that are done and queued after `seconds`.
+        let mut read = |seconds: u32, per_second: u64| {
+            let before = done;
+            for _ in 0..seconds {
+                while window.is_open(now) {
+                    sent += 1;
+                    window.confirmed(sent, Lane::Backlog, MESSAGE_BYTES, now);
+                }
+                now += Duration::from_secs(1);
+                let range = (done + 1, sent.min(done + per_second));
+                done = range.1;
+                window.replied(&[range], [Some(sent.min(done + PREFETCH)); 2], now);
+            }
+            (done - before, sent - done)
+        };
+        assert!(read(30, 2000).1 > 1000);
+        read(120, 50);
+        let (delivered, queued) = read(60, 50);
+        assert_eq!(delivered, 60 * 50);
+        assert!(queued <= 4 * 50, "{queued} messages are queued");
     }
 
     #[test]

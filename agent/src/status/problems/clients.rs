@@ -112,7 +112,8 @@ pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
     let takes_metrics = !status.spool.is_full && status.draining_since_ms.is_none();
     let quiet = status.inputs.iter().filter(|input| input.is_quiet && takes_metrics);
     let problem = |input: &InputShown| {
-        let remedy = match Input::ALL.into_iter().find(|known| known.as_str() == input.name)? {
+        let kind = Input::ALL.into_iter().find(|known| known.as_str() == input.name)?;
+        let mut remedy = match kind {
             Input::Stomp
             | Input::Graphite
             | Input::Post
@@ -138,7 +139,15 @@ pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
             _ => return None,
         };
         let subject = Subject::Other(format!("input {}", input.name));
-        let text = format!("no metrics for {}", age(status, input.last_ms));
+        let mut text = format!("no metrics for {}", age(status, input.last_ms));
+        let stopped =
+            status.odd_producers.iter().filter(|it| it.ahead_seconds.is_none() && it.input == input.name);
+        if stopped.clone().next().is_some() {
+            text += &format!("; {} stopped sending", some_of(stopped.map(|it| &*it.client)));
+        }
+        if kind != Input::Queue {
+            remedy += ". If they stopped on purpose, list them in `expected_senders.stopped`";
+        }
         Some(Problem::new(Severity::Warning, subject, text, remedy).since(input.last_ms))
     };
     quiet.filter_map(problem).collect()

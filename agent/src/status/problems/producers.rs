@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use forwarder::Offset;
 use forwarder::humanize::{ShellWord, grouped};
+use line::Input;
 
 use super::node::ahead;
 use super::{Problem, Severity, Subject, age, foreign, metrics, some_of};
@@ -141,8 +142,9 @@ fn stopped(status: &Status) -> impl Iterator<Item = Problem> {
     groups.into_iter().map(|((severity, input), group)| {
         let latest = group[0].since_ms;
         let text = format!("stopped sending: no metrics for {}{} ({})", at_least(&group), age(status, latest), example(&group));
+        let listener = if input == Input::Udp.as_str() { Input::Graphite.as_str() } else { input };
         let remedy = format!(
-            "check that the client is running and can reach `listen.{input}`. If it stopped on purpose, list it in \
+            "check that the client is running and can reach `listen.{listener}`. If it stopped on purpose, list it in \
              `expected_senders.stopped`, or wait a day"
         );
         Problem::new(severity, clients(&group), text, remedy).since(latest)

@@ -423,8 +423,20 @@ fn an_input_that_fell_quiet() {
     check(
         Status { inputs: ["stomp", "graphite", "node"].map(input).into(), ..Status::default() },
         &["Warning input graphite: no metrics for 12m | check that the producers are running and can reach \
-             `listen.graphite`; `ss -tn` lists connections"],
+             `listen.graphite`; `ss -tn` lists connections. If they stopped on purpose, list them in \
+             `expected_senders.stopped`"],
     );
+}
+
+#[test]
+fn a_stopped_udp_sender_is_named_before_and_after_its_input_falls_quiet() {
+    let (client, input, since_ms) = ("10.0.0.7".to_owned(), "udp".to_owned(), Wall(NOW_MS - 12 * MINUTE_MS));
+    let quiet = InputShown { name: input.clone(), last_ms: since_ms, is_quiet: true };
+    let sender = OddProducer { client, input, example: "load".to_owned(), since_ms, ahead_seconds: None };
+    let mut status = Status { now_ms: Wall(NOW_MS), odd_producers: vec![sender], ..Status::default() };
+    assert!(find(&status)[0].remedy.contains("`listen.graphite`"));
+    status.inputs.push(quiet);
+    assert_eq!(find(&status)[0].text, "no metrics for 12m; 10.0.0.7 stopped sending");
 }
 
 #[test]

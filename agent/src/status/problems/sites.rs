@@ -48,11 +48,13 @@ pub(crate) fn severity(state: SiteState) -> Option<Severity> {
 /// Groups sites by state and blocking node. Each site appears once, with its worst watermark. If a state has many
 /// groups, they are merged.
 pub(crate) fn by_cause(mut watermarks: Vec<&CompleteShown>) -> Vec<Vec<&CompleteShown>> {
-    watermarks.sort_by_key(|it| (it.state, it.eta_seconds.is_none(), it.until_ms));
+    // A site without an ETA must not share the advice to wait.
+    let state = |it: &CompleteShown| (it.state, it.eta_seconds.is_none());
+    watermarks.sort_by_key(|it| (state(it), it.until_ms));
     let mut origins = HashSet::new();
     watermarks.retain(|it| origins.insert(&it.origin));
     let mut groups = Vec::new();
-    for of_state in watermarks.chunk_by(|one, other| one.state == other.state) {
+    for of_state in watermarks.chunk_by(|one, other| state(one) == state(other)) {
         let mut by_node = BTreeMap::<_, Vec<_>>::new();
         of_state.iter().for_each(|it| {
             by_node.entry(it.blocked_at.as_ref().unwrap_or(&it.origin)).or_default().push(*it)
@@ -121,4 +123,21 @@ pub(super) fn unverified(status: &Status) -> impl Iterator<Item = Problem> {
         let problem = Problem::new(Severity::Warning, Subject::Other(format!("agent {}", gap.node)), text, remedy.to_owned());
         Problem { tense: Tense::Past, ..problem.since(gap.detected_ms) }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_site_without_an_eta_is_not_reported_as_catching_up() {
+        let sites = [("sa", None), ("us", Some(60))].map(|(origin, eta_seconds)| CompleteShown {
+            origin: origin.to_owned(),
+            blocked_at: Some("gateway".to_owned()),
+            state: SiteState::Behind,
+            eta_seconds,
+            ..CompleteShown::default()
+        });
+        assert_eq!(by_cause(sites.iter().collect()), [[&sites[1]], [&sites[0]]]);
+    }
 }

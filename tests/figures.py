@@ -28,7 +28,6 @@ SPEEDS = {
     "backlog to a broker stub": "drain to an answering stub",
     "backlog to an agent": "drain agent to agent, zstd",
     "backlog to RabbitMQ": "drain to rabbitmq",
-    "from RabbitMQ through a consumer": "consumer of rabbitmq, 500 lines a message",
 }
 # Single figures of `tests/bench`, by group and unit.
 OTHERS = {

@@ -58,7 +58,7 @@ impl AckWindow {
             && now >= oldest.get().confirmed_at + STUCK_AFTER
         {
             self.bytes -= oldest.remove().bytes;
-            // Its acknowledgement can no longer shrink the window, so slow start begins again, as after a TCP timeout.
+            // An expired message yields no latency sample, so the window returns to slow start, as after a TCP timeout.
             self.window = self.window.min(Window::default());
         }
         let waited = self.polled_at.replace(now).map_or(Duration::ZERO, |at| POLL_INTERVAL.min(now - at));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::batch::count_metrics;
-use forwarder::sink::graphite::{Graphite, Tcp};
+use forwarder::sink::graphite::{Graphite, HungEndpoints, Tcp};
 use forwarder::{
     Batch, Clock, Encoding, Lease, LeaseKey, LeaseOwner, LinkState, LinkWatch, Part, Sink, SinkEnd,
 };
@@ -42,7 +42,9 @@ pub(super) async fn keep_writing(
         if lines.is_empty() || watch.status().state != LinkState::Up {
             continue;
         }
-        let graphite = Graphite::new(&consumer.name, upstream, consumer.pacing, Arc::new(Tcp), |_: &[u8]| ());
+        let hung = HungEndpoints::default();
+        let graphite =
+            Graphite::new(&consumer.name, upstream, consumer.pacing, Arc::new(Tcp), &hung, |_: &[u8]| ());
         if let Ok(Err(error)) = timeout(PATIENCE, write(&graphite, lines, clock.now_ms())).await {
             tracing::debug!(%error, "cannot write the consumer's self-metrics to Graphite");
         }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forwarder::dial::name_moved;
-use forwarder::sink::graphite::{Graphite, GraphiteSink, Network};
+use forwarder::sink::graphite::{Graphite, GraphiteSink, HungEndpoints, Network};
 use forwarder::sink::prometheus::{LinkMemory, PrometheusSink, Refusals, WriteError};
 use forwarder::source::subscription::{
     DriverEnd, Inspect, Overrun, Subscription, SubscriptionSettings, UNACKED_MAX,
@@ -71,8 +71,11 @@ impl DatabaseConnector {
         let Self { name, database, pacing, network, intake } = self;
         match database {
             Database::Graphite(upstream) => {
-                job.run(|| GraphiteUplink::new(name, upstream, *pacing, Arc::clone(network), intake.clone()))
-                    .await
+                let hung = HungEndpoints::default();
+                let uplink = || {
+                    GraphiteUplink::new(name, upstream, *pacing, Arc::clone(network), &hung, intake.clone())
+                };
+                job.run(uplink).await
             }
             Database::Prometheus(upstream) => {
                 job.run(|| PrometheusUplink::new(name, upstream.clone(), intake.clone())).await
@@ -112,11 +115,12 @@ impl GraphiteUplink {
         upstream: &GraphiteUpstream,
         pacing: Pacing,
         network: Arc<dyn Network>,
+        hung: &HungEndpoints,
         intake: Intake,
     ) -> Self {
         let refusals = RefusedSamples::new(name, intake);
         let on_long_name = move |line: &[u8]| refusals.has_long_name(line);
-        let graphite = Graphite::new(name, upstream, pacing, network, on_long_name);
+        let graphite = Graphite::new(name, upstream, pacing, network, hung, on_long_name);
         Self { graphite, unconnected: Some(name.to_owned()) }
     }
 }

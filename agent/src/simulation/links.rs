@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use forwarder::sink::graphite::HungEndpoints;
 use forwarder::sink::stomp::{StompSink, StompSinkSettings};
 use forwarder::source::subscription::{DriverEnd, Subscription};
 use forwarder::stomp::{Connection, HandshakeError, Login, Spelling, StompSettings};
@@ -55,8 +56,14 @@ pub(super) async fn consume(
     let Database::Graphite(upstream) = database else { unreachable!("the topology has no other") };
     let (subscribers, inspector) = consuming.subscribers();
     let lanes = subscribers.into_iter().map(async |subscriber| {
-        let graphite =
-            GraphiteUplink::new(name, upstream, *pacing, Arc::new(world.clone()), consuming.intake.clone());
+        let graphite = GraphiteUplink::new(
+            name,
+            upstream,
+            *pacing,
+            Arc::new(world.clone()),
+            &HungEndpoints::default(),
+            consuming.intake.clone(),
+        );
         let watch = subscriber.watch(&watch);
         let from = Subscribing(subscriber, dialler.clone());
         keep_fetching(graphite, Retry::default(), from, Retry::default(), &watch, &stop).await;

@@ -18,6 +18,7 @@
 //! continuously.
 
 mod connection;
+mod hung;
 mod line;
 mod long_names;
 mod pool;
@@ -39,6 +40,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use topology::model::{Endpoint, GraphiteUpstream, Pacing};
 
 use self::connection::{Action, ConnectionId};
+pub use self::hung::HungEndpoints;
 use self::pool::Pool;
 use self::socket::Wire;
 pub use self::socket::{Dialling, Network, Socket, Tcp};
@@ -56,16 +58,17 @@ pub struct Graphite {
 impl Graphite {
     /// `name` identifies the link or consumer in logs. With strict ordering, only one connection carries lines at a
     /// time. `on_long_name` is called for each line whose name is too long for whisper. Those lines are still sent,
-    /// because other receivers can store them.
+    /// because other receivers can store them. Pass the same `hung` to all lanes of a link.
     pub fn new(
         name: &str,
         upstream: &GraphiteUpstream,
         pacing: Pacing,
         network: Arc<dyn Network>,
+        hung: &HungEndpoints,
         on_long_name: impl Fn(&[u8]) + Send + 'static,
     ) -> Self {
         Self {
-            pool: Arc::new(Mutex::new(Pool::new(name, upstream, pacing, Box::new(on_long_name)))),
+            pool: Arc::new(Mutex::new(Pool::new(name, upstream, pacing, hung, Box::new(on_long_name)))),
             network,
         }
     }

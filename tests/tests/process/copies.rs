@@ -83,20 +83,23 @@ fn the_first_graphite_that_works_gets_all_metrics() {
     returns_to_the_first(&agent, &sinks);
 }
 
-fn returns_to_the_first(agent: &OpenAgent, sinks: &[Sink; 3]) {
+fn returns_to_the_first<const N: usize>(agent: &OpenAgent, sinks: &[Sink; N]) {
     let mut rounds = 0..;
     until(LIMIT, "the return", || {
         let shares = shares(agent, sinks, &format!("after{}", rounds.next().unwrap()));
-        when(shares == [900, 0, 0], format!("{shares:?}"))
+        when(shares[0] == 900 && shares.iter().sum::<usize>() == 900, format!("{shares:?}"))
     });
 }
 
+/// During three timeouts, the first batch ages into the backlog lane, which must not try the hung servers again.
 #[test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
-fn two_graphites_that_hang_give_way_to_the_third_until_they_answer() {
-    let (agent, sinks) = list::<3>("failover");
-    sinks[..2].iter().for_each(|sink| sink.proxy().hold());
-    assert_eq!(["first", "next"].map(|prefix| shares(&agent, &sinks, prefix)), [[0, 0, 900]; 2]);
+fn hung_graphites_are_skipped_by_both_lanes_until_they_respond() {
+    let (agent, sinks) = list::<4>("failover");
+    sinks[..3].iter().for_each(|sink| sink.proxy().hold());
+    assert_eq!(["first", "next"].map(|prefix| shares(&agent, &sinks, prefix)), [[0, 0, 0, 900]; 2]);
+    let timeout = format!("error=\"{}: no receipt within", sinks[0].address());
+    assert_eq!(agent.process.log().matches(&timeout).count(), 1);
     sinks[0].proxy().restore();
     returns_to_the_first(&agent, &sinks);
 }

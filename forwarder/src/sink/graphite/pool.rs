@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use topology::model::{Endpoint, GraphiteConfirm, GraphiteUpstream, Pacing, Spread};
 
 use super::connection::{Action, ConnectionId, Input, Timer};
+use super::hung::HungEndpoints;
 use super::queue::{OnLine, Queue};
 use super::receiver::{Receiver, Session, Settings, Work};
 use super::verdict::PROVEN_AGE;
@@ -49,15 +50,22 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) fn new(name: &str, upstream: &GraphiteUpstream, pacing: Pacing, on_long_name: OnLine) -> Self {
+    pub(super) fn new(
+        name: &str,
+        upstream: &GraphiteUpstream,
+        pacing: Pacing,
+        hung: &HungEndpoints,
+        on_long_name: OnLine,
+    ) -> Self {
         let is_in_order = !pacing.fresh_first;
         // One extra connection accepts lines while the others are waiting for responses.
         let carriers_max = upstream.connections + usize::from(upstream.confirm == GraphiteConfirm::HalfClose);
         let carriers_max = if is_in_order { 1 } else { carriers_max };
         let has_stand_ins = upstream.spread != Spread::InTurn && upstream.endpoints.len() > 1;
         let settings = Settings { confirm: upstream.confirm, carriers_max, is_in_order, has_stand_ins };
-        let receiver =
-            |(number, endpoint): (usize, &Endpoint)| Receiver::new(number, endpoint.clone(), settings);
+        let receiver = |(number, endpoint): (usize, &Endpoint)| {
+            Receiver::new(number, endpoint.clone(), settings, hung.clone())
+        };
         let first_choices = if upstream.spread == Spread::ByName { upstream.endpoints.len() } else { 1 };
         let queue = Queue::new(first_choices, on_long_name);
         Self {

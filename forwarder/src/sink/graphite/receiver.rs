@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use topology::model::{Endpoint, GraphiteConfirm};
 
 use super::connection::{Action, Connection, ConnectionId, Kind, Phase, Timer, is_within};
+use super::hung::HungEndpoints;
 use super::queue::Queue;
 use super::verdict::{LATE, PROVEN_AGE, SLOW};
 use crate::fault::LinkFault;
@@ -49,6 +50,7 @@ pub(super) struct Work {
 pub(super) struct Receiver {
     pub(super) endpoint: Endpoint,
     settings: Settings,
+    hung: HungEndpoints,
     last_id: ConnectionId,
     pub(super) session: Session,
     window: Window,
@@ -84,17 +86,16 @@ pub(super) struct Session {
     probed_at: Option<Instant>,
     /// The longest time that a probe has waited since the witness was opened.
     probe_waited: Duration,
-    /// When traffic failed over because Graphite stopped reading. Cleared when it responds.
-    hung_at: Option<Instant>,
     /// The minimum response latency.
     quickest: Option<Duration>,
 }
 
 impl Receiver {
-    pub(super) fn new(number: usize, endpoint: Endpoint, settings: Settings) -> Self {
+    pub(super) fn new(number: usize, endpoint: Endpoint, settings: Settings, hung: HungEndpoints) -> Self {
         Self {
             endpoint,
             settings,
+            hung,
             last_id: (number, 0),
             session: Session::default(),
             window: Window::SMALL,
@@ -131,7 +132,7 @@ impl Receiver {
     /// With `confirm: kernel` there are no responses, and the state expires instead.
     pub(super) fn hangs(&self, now: Instant) -> bool {
         let has_answers = self.settings.confirm == GraphiteConfirm::HalfClose;
-        self.session.hung_at.is_some_and(|at| has_answers || now < at + SLOW_FOR)
+        self.hung.timed_out_at(&self.endpoint).is_some_and(|at| has_answers || now < at + SLOW_FOR)
     }
 
     /// Whether the receiver is up and appears to be reading all lines sent to it.

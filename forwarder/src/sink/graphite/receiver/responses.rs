@@ -116,7 +116,7 @@ impl Receiver {
         if may_be_timeout {
             return;
         }
-        self.session.hung_at = None;
+        self.hung.responded(&self.endpoint);
         let vouches = probe.bytes > 0 && waited < VOUCHED_WITHIN + probe.round_trip;
         let was_waiting =
             |it: &&mut Connection| !matches!(it.phase, Phase::Answered(_, at) if now > at + SETTLES);
@@ -244,7 +244,7 @@ impl Receiver {
         connection.into_pieces().iter().for_each(|piece| work.queue.confirm(piece));
         (self.session.retry_at, self.answered_in) = (None, Some(fin.answered_in));
         (self.is_overdue, self.is_refusing) = (false, false);
-        self.session.hung_at = None;
+        self.hung.responded(&self.endpoint);
         work.has_progress = true;
     }
 
@@ -291,7 +291,7 @@ impl Receiver {
             _ => format!("{}: {loss}", self.endpoint),
         };
         if self.settings.has_stand_ins && matches!(loss, Loss::Silent(_)) {
-            self.session.hung_at = Some(now);
+            self.hung.timed_out(&self.endpoint, now);
         }
         if loss.is_failure() {
             self.session.retry_at = Some(now + AVOIDED_FOR);
@@ -310,6 +310,7 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
+    use crate::sink::graphite::hung::HungEndpoints;
     use crate::sink::graphite::queue::Queue;
     use crate::sink::graphite::receiver::Settings;
 
@@ -325,7 +326,8 @@ mod tests {
                 has_stand_ins: false,
             },
         );
-        let mut receiver = Receiver::new(0, SocketAddr::from(([127, 0, 0, 1], 2003)).into(), settings);
+        let endpoint = SocketAddr::from(([127, 0, 0, 1], 2003)).into();
+        let mut receiver = Receiver::new(0, endpoint, settings, HungEndpoints::default());
         let queue = Queue::new(1, Box::new(|_| ()));
         let mut work = Work { queue, actions: Vec::new(), errors: Vec::new(), has_progress: false };
         for (number, kind, asked_after) in [(1, Kind::Carrier, 0), (2, Kind::Probe, 2), (3, Kind::Probe, 12)]

@@ -65,10 +65,10 @@ impl BacklogSender {
     pub(crate) async fn forward(&self, stop: CancellationToken) -> Result<()> {
         match &self.link.upstream {
             Upstream::Stomp(upstream) => {
-                let failover = || Failover::new(upstream.clone(), &self.node);
+                let failover = Failover::new(upstream.clone(), &self.node);
                 let send_seqs = (!upstream.is_agent).then(|| self.start_run());
                 let uplink = |lane| {
-                    StompUplink::new(failover(), self.stomp_settings(upstream, lane, send_seqs.clone()))
+                    StompUplink::new(failover.clone(), self.stomp_settings(upstream, lane, send_seqs.clone()))
                 };
                 tokio::select! {
                     biased;

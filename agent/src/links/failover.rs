@@ -1,12 +1,14 @@
 //! Decides which endpoint of an upstream to connect to next, and when to fail back to the first endpoint.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::dial::name_moved;
 use forwarder::stomp::{self, ConnectError, Connection, StompSettings};
 use forwarder::{Connect, Transport};
-use tokio::time::{Instant, sleep_until};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 use topology::model::{Endpoint, StompUpstream};
 
 /// How often a preferred first endpoint is probed while another endpoint is in use.
@@ -19,6 +21,10 @@ const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30 * 60);
 /// After a lost session, the link tries the same endpoint first, unless it accepted no messages. With `prefer_first`,
 /// the link fails back as soon as the first endpoint accepts a session. If that endpoint then accepts no messages,
 /// further failbacks are delayed with exponential backoff.
+///
+/// Each lane of a link has a clone. Clones share the endpoint choice, so that a batch that times out and ages into the
+/// backlog lane is not sent to the same endpoint again.
+#[derive(Clone)]
 pub(crate) struct Failover {
     upstream: StompUpstream,
     node: String,
@@ -28,10 +34,17 @@ pub(crate) struct Failover {
     connected: Option<(Endpoint, SocketAddr)>,
     /// Whether the previous endpoint accepted no messages.
     moves_on: bool,
-    /// The earliest time to fail back to the first endpoint.
-    first_again_at: Instant,
     /// The backoff to apply the next time the first endpoint accepts no messages.
     first_left_for: Duration,
+    choice: Arc<Mutex<Choice>>,
+}
+
+/// The endpoint choice that the lanes of a link share.
+struct Choice {
+    /// The index of the endpoint to which a lane last connected.
+    latest: usize,
+    /// The earliest time to fail back to the first endpoint.
+    first_again_at: Instant,
 }
 
 impl Failover {
@@ -43,24 +56,37 @@ impl Failover {
             at: 0,
             connected: None,
             moves_on: false,
-            first_again_at: Instant::now(),
             first_left_for: PROBE_INTERVAL,
+            choice: Arc::new(Mutex::new(Choice { latest: 0, first_again_at: Instant::now() })),
         }
     }
 
     /// Tries each endpoint once, in order, until one accepts a session.
     pub(crate) async fn connect(&mut self) -> Result<Connection<Transport>, ConnectError> {
         let mut around = self.upstream.clone();
-        let may_go_back = !self.moves_on && self.first_again_at <= Instant::now();
-        let start = if self.upstream.prefer_first && may_go_back { 0 } else { self.at };
-        around.endpoints.rotate_left(start);
+        around.endpoints.rotate_left(self.first_to_try());
         let connection = stomp::connect(&around, Some(&self.node), &StompSettings::default()).await?;
         let is_served = |endpoint: &Endpoint| endpoint.to_string() == connection.peer();
         self.at = self.upstream.endpoints.iter().position(is_served).unwrap_or(0);
+        self.choice.lock().latest = self.at;
         self.moves_on = false;
         let proxy = self.upstream.proxy.as_ref().map(|proxy| &proxy.endpoint);
         self.connected = proxy.or(self.upstream.endpoints.get(self.at)).cloned().zip(connection.address());
         Ok(connection)
+    }
+
+    fn first_to_try(&self) -> usize {
+        if self.moves_on {
+            self.at
+        } else if self.may_fail_back() {
+            0
+        } else {
+            self.choice.lock().latest
+        }
+    }
+
+    fn may_fail_back(&self) -> bool {
+        self.upstream.prefer_first && self.choice.lock().first_again_at <= Instant::now()
     }
 
     /// Opens one more session with the endpoint in use.
@@ -78,7 +104,7 @@ impl Failover {
     /// Selects the next endpoint, because the current one accepts a session but no messages, as with a full queue.
     pub(crate) fn move_on(&mut self) {
         if self.at == 0 {
-            self.first_again_at = Instant::now() + self.first_left_for;
+            self.choice.lock().first_again_at = Instant::now() + self.first_left_for;
             self.first_left_for = PROBE_INTERVAL_MAX.min(self.first_left_for * 2);
         }
         self.at = (self.at + 1) % self.upstream.endpoints.len().max(1);
@@ -107,8 +133,10 @@ impl Failover {
             return std::future::pending().await;
         }
         loop {
-            sleep_until(self.first_again_at.max(Instant::now() + PROBE_INTERVAL)).await;
-            if let Ok(connection) = self.dial(0).await {
+            sleep(PROBE_INTERVAL).await;
+            if self.may_fail_back()
+                && let Ok(connection) = self.dial(0).await
+            {
                 let (from, to) = (&self.upstream.endpoints[self.at], &self.upstream.endpoints[0]);
                 tracing::info!(%from, %to, "the first endpoint has recovered; failing back to it");
                 drop(connection);
@@ -239,6 +267,38 @@ pub(crate) mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn a_lane_skips_the_endpoint_that_the_other_lane_has_left() {
+        for prefer_first in [false, true] {
+            let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
+            let mut fresh = failover(&[first_port, second_port], prefer_first);
+            let mut backlog = fresh.clone();
+            connects_to(&mut fresh, &first, first_port).await;
+            fresh.move_on();
+            connects_to(&mut fresh, &second, second_port).await;
+            tokio::select! {
+                () = connects_to(&mut backlog, &second, second_port) => {}
+                never = serve(&first) => match never {},
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn two_lanes_that_leave_an_endpoint_both_use_the_next_one() {
+        let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
+        let mut lanes = vec![failover(&[first_port, second_port], false); 2];
+        for lane in &mut lanes {
+            connects_to(lane, &first, first_port).await;
+        }
+        for lane in &mut lanes {
+            lane.move_on();
+            tokio::select! {
+                () = connects_to(lane, &second, second_port) => {}
+                never = serve(&first) => match never {},
+            }
+        }
+    }
+
     /// The endpoint accepts every session, so each failback wastes time discovering that it accepts no messages.
     #[tokio::test]
     async fn the_wait_before_a_first_endpoint_that_accepts_nothing_is_retried_doubles() {
@@ -252,7 +312,7 @@ pub(crate) mod tests {
         for times in [2, 4, 8, 16, 32, 60, 60] {
             failover.at = 0;
             failover.move_on();
-            let left_alone = failover.first_again_at - Instant::now();
+            let left_alone = failover.choice.lock().first_again_at - Instant::now();
             assert!(left_alone > PROBE_INTERVAL * (times - 1), "{left_alone:?}");
             assert!(left_alone <= PROBE_INTERVAL * times, "{left_alone:?}");
         }

@@ -36,11 +36,11 @@ fn shares<const N: usize>(agent: &OpenAgent, sinks: &[Sink; N], prefix: &str) ->
     })
 }
 
-fn list<const N: usize>(spread: &str) -> (OpenAgent, [Sink; N]) {
+fn list<const N: usize>(settings: &str) -> (OpenAgent, [Sink; N]) {
     let sinks = std::array::from_fn(|_| Sink::alone());
     let forward =
-        format!("forward: {{ name: g, to: [{}], spread: {spread} }}", sinks.each_ref().map(url).join(", "));
-    (OpenAgent::start(Scratch::new(spread), &[&forward]), sinks)
+        format!("forward: {{ name: g, to: [{}], {settings} }}", sinks.each_ref().map(url).join(", "));
+    (OpenAgent::start(Scratch::new("list"), &[&forward]), sinks)
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn a_copy_that_is_away_is_stored_once_and_holds_nobody_up() {
 #[test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
 fn the_first_graphite_that_works_gets_all_metrics() {
-    let (agent, sinks) = list("failover");
+    let (agent, sinks) = list("spread: failover");
     assert_eq!(shares(&agent, &sinks, "before"), [900, 0, 0]);
     sinks[0].proxy().leave();
     assert_eq!(shares(&agent, &sinks, "meanwhile"), [0, 900, 0]);
@@ -95,7 +95,7 @@ fn returns_to_the_first<const N: usize>(agent: &OpenAgent, sinks: &[Sink; N]) {
 #[test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
 fn hung_graphites_are_skipped_by_both_lanes_until_they_respond() {
-    let (agent, sinks) = list::<4>("failover");
+    let (agent, sinks) = list::<4>("spread: failover");
     sinks[..3].iter().for_each(|sink| sink.proxy().hold());
     assert_eq!(["first", "next"].map(|prefix| shares(&agent, &sinks, prefix)), [[0, 0, 0, 900]; 2]);
     let timeout = format!("error=\"{}: no receipt within", sinks[0].address());
@@ -105,8 +105,35 @@ fn hung_graphites_are_skipped_by_both_lanes_until_they_respond() {
 }
 
 #[test]
+#[ignore = "waits for real timeouts; tests/run includes it"]
+fn with_kernel_receipts_a_hung_graphite_is_the_last_resort_until_the_link_reconnects() {
+    // With a single lane, it does not matter how quickly the batches age.
+    let (agent, sinks) = list::<2>("confirm: kernel, fresh_first: false");
+    let link = || {
+        let status = agent.process.status();
+        status["links"].as_array().unwrap().iter().find(|it| it["name"] == "g").unwrap().clone()
+    };
+    sinks[0].proxy().hold();
+    let points = Points::bulky("fill", 300, 20_000);
+    plaintext(agent.ports.graphite(), &points, points.all()).unwrap();
+    until(LIMIT, "the failover", || when(link()["failed_endpoints"][0].is_object(), link()));
+
+    sinks[0].proxy().restore();
+    sinks[1].proxy().leave();
+    until(LIMIT, "only the second server listed as failed", || {
+        let failed = link()["failed_endpoints"].clone();
+        when(failed[0]["address"] == sinks[1].address().to_string() && failed[1].is_null(), failed)
+    });
+
+    sinks[0].proxy().leave();
+    until(LIMIT, "the outage", || when(link()["state"] == "down", link()));
+    sinks.iter().for_each(|sink| sink.proxy().restore());
+    until(LIMIT, "no failed servers", || when(link()["failed_endpoints"][0].is_null(), link()));
+}
+
+#[test]
 fn each_name_has_its_graphite_and_the_next_one_stands_in() {
-    let (agent, sinks) = list::<3>("by_name");
+    let (agent, sinks) = list::<3>("spread: by_name");
     let usual = shares(&agent, &sinks, "web");
     assert!(usual.iter().all(|share| share % 3 == 0 && *share > 200), "{usual:?}");
     let topology = agent.scratch.path().join("topology.yaml");

@@ -180,8 +180,11 @@ impl Pool {
 
     /// Updates the list of failed endpoints. A single endpoint is not listed, because the link state covers it.
     fn report_failed(&self, timer: &Timer) {
-        for receiver in self.receivers.iter().filter(|_| self.receivers.len() > 1) {
-            if receiver.has_failed(timer) || receiver.hangs(timer.now) {
+        for (number, receiver) in self.receivers.iter().enumerate().filter(|_| self.receivers.len() > 1) {
+            // Kernel receipts cannot prove a recovery. If a receiver in use still hangs, the link reports a stall.
+            let may_have_recovered =
+                self.settings.confirm == GraphiteConfirm::Kernel && self.work.queue.takers.contains(&number);
+            if receiver.has_failed(timer) || receiver.hangs(timer.now) && !may_have_recovered {
                 self.failed.failed(&receiver.endpoint, timer.now);
             } else if receiver.is_up(timer) {
                 self.failed.recovered(&receiver.endpoint);

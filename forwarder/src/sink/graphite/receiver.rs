@@ -86,6 +86,8 @@ pub(super) struct Session {
     probed_at: Option<Instant>,
     /// The longest time that a probe has waited since the witness was opened.
     probe_waited: Duration,
+    /// With `confirm: kernel`, when traffic failed over because Graphite stopped reading.
+    hung_at: Option<Instant>,
     /// The minimum response latency.
     quickest: Option<Duration>,
 }
@@ -129,10 +131,12 @@ impl Receiver {
     }
 
     /// Whether Graphite is considered hung. Its kernel still accepts connections, so only a response clears this state.
-    /// With `confirm: kernel` there are no responses, and the state expires instead.
+    /// With `confirm: kernel` there are no responses, so the state expires, at the latest with the session.
     pub(super) fn hangs(&self, now: Instant) -> bool {
-        let has_answers = self.settings.confirm == GraphiteConfirm::HalfClose;
-        self.hung.timed_out_at(&self.endpoint).is_some_and(|at| has_answers || now < at + SLOW_FOR)
+        match self.settings.confirm {
+            GraphiteConfirm::HalfClose => self.hung.contains(&self.endpoint),
+            GraphiteConfirm::Kernel => is_within(self.session.hung_at, SLOW_FOR, now),
+        }
     }
 
     /// Whether the receiver is up and appears to be reading all lines sent to it.

@@ -291,7 +291,10 @@ impl Receiver {
             _ => format!("{}: {loss}", self.endpoint),
         };
         if self.settings.has_stand_ins && matches!(loss, Loss::Silent(_)) {
-            self.hung.timed_out(&self.endpoint, now);
+            match self.settings.confirm {
+                GraphiteConfirm::HalfClose => self.hung.timed_out(&self.endpoint),
+                GraphiteConfirm::Kernel => self.session.hung_at = Some(now),
+            }
         }
         if loss.is_failure() {
             self.session.retry_at = Some(now + AVOIDED_FOR);

@@ -104,7 +104,8 @@ impl Failover {
     /// Selects the next endpoint, because the current one accepts a session but no messages, as with a full queue.
     pub(crate) fn move_on(&mut self) {
         if self.at == 0 {
-            self.choice.lock().first_again_at = Instant::now() + self.first_left_for;
+            let mut choice = self.choice.lock();
+            choice.first_again_at = choice.first_again_at.max(Instant::now() + self.first_left_for);
             self.first_left_for = PROBE_INTERVAL_MAX.min(self.first_left_for * 2);
         }
         self.at = (self.at + 1) % self.upstream.endpoints.len().max(1);

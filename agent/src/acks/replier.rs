@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use spool::{Acknowledgement, NumberSet, ReadConsistency, Spool, SpoolHandle};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use topology::model::reply_queue;
 
@@ -32,6 +32,8 @@ const LAZY: Duration = Duration::from_secs(2);
 const KEEPALIVE: Duration = Duration::from_secs(15);
 /// The interval between repetitions.
 const REPEAT: Duration = Duration::from_secs(4);
+/// The interval between receipt requests, which detect a broker that sends heartbeats but accepts no replies.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Replies stop this long after an agent's last request, which bounds the queue of an agent that is gone.
 const ACTIVE_FOR: Duration = Duration::from_secs(3600);
 /// A reader asks for more watermarks after this long without one.
@@ -208,11 +210,14 @@ impl Replier {
         self.send(&mut connection, true, spool, clock).await?;
         sessions.accepted();
         let mut better = pin!(sessions.better());
+        let mut check = interval_at(Instant::now() + CHECK_INTERVAL, CHECK_INTERVAL);
+        check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while let Some(at) = self.next_reply_at() {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 () = &mut better => break,
+                _ = check.tick() => self.check(&mut connection, spool, clock).await?,
                 () = sleep_until(at) => self.send(&mut connection, false, spool, clock).await?,
                 () = self.hurry.notified() => {}
                 incoming = connection.next() => drop(incoming?),
@@ -237,6 +242,22 @@ impl Replier {
             reply::response(connection).await?;
         }
         connection.flushed(0).await.map(drop)
+    }
+
+    /// Sends a reply to every agent, and waits for the first receipt. Waiting for all receipts would let one
+    /// unavailable reply queue delay the other agents.
+    async fn check<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        connection: &mut Connection<S>,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) -> Result<(), StompEnd> {
+        let replies = self.take_replies(true, spool).await;
+        replies.iter().for_each(|(queue, reply)| reply.send(connection, queue, true, clock.now()));
+        if !replies.is_empty() {
+            reply::response(connection).await?;
+        }
+        Ok(())
     }
 
     /// Builds `all` replies, or those that are due. Returns each with its queue.

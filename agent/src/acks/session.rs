@@ -26,6 +26,8 @@ pub(super) struct Sessions<'a, C> {
     delay: Duration,
     /// Whether the last session ended with an ERROR. A broker that shuts down may send one too.
     had_error: bool,
+    /// Whether a session has failed, and none has been accepted since.
+    has_failed: bool,
 }
 
 impl<'a, C: Connect> Sessions<'a, C> {
@@ -38,6 +40,7 @@ impl<'a, C: Connect> Sessions<'a, C> {
             retry: Retry::new(DELAYS[0], DELAYS[1]),
             delay: Duration::ZERO,
             had_error: false,
+            has_failed: false,
         }
     }
 
@@ -62,19 +65,23 @@ impl<'a, C: Connect> Sessions<'a, C> {
 
     /// Records that nothing prevents the use of the reply queues.
     pub(super) fn accepted(&mut self) {
-        self.had_error = false;
+        (self.had_error, self.has_failed) = (false, false);
+        self.connect.worked();
         self.retry.confirmed();
         self.acks.set_refusal(self.broker, self.direction, None);
     }
 
+    /// Records why a session closed. After a timeout or a repeated failure, the next session uses the next endpoint.
     pub(super) fn failed(&mut self, end: StompEnd) {
         tracing::debug!(broker = self.broker, %end, "the session for acknowledgements ended");
         self.delay = self.retry.delay();
+        if std::mem::replace(&mut self.has_failed, true) || matches!(end, StompEnd::Silent(_)) {
+            self.connect.stopped_confirming();
+        }
         if let StompEnd::Error(error) = end
             && std::mem::replace(&mut self.had_error, true)
         {
             self.acks.set_refusal(self.broker, self.direction, Some(error));
-            self.connect.stopped_confirming();
             self.delay += REFUSED_DELAY;
         }
     }

@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use tests::agent_fixture::AgentFixture;
@@ -11,6 +12,7 @@ use tests::load::{StompLoad, plaintext, plaintext_across};
 use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
 use tests::packetboat::Packetboat;
 use tests::points::Points;
+use tests::ports::Port;
 use tests::scratch::Scratch;
 use tests::short_or_full;
 use tests::sink::Sink;
@@ -252,4 +254,43 @@ fn an_upstream_that_takes_no_messages_is_skipped() {
         let distinct = second.ledger().distinct();
         when(distinct == points.count(), distinct)
     });
+}
+
+#[test]
+fn acknowledgements_fail_over_from_a_broker_that_stops_confirming() {
+    acknowledgements_fail_over_after(Answer::Silence);
+}
+
+#[test]
+fn acknowledgements_fail_over_from_a_broker_that_keeps_closing_the_session() {
+    acknowledgements_fail_over_after(Answer::Close);
+}
+
+/// The first broker confirms one reply from a consumer, and responds to all later replies with `failure`.
+fn acknowledgements_fail_over_after(failure: Answer) {
+    let has_confirmed = AtomicBool::new(false);
+    let first = Upstream::new(move |frame| {
+        let fails = frame.command == "SEND" && has_confirmed.swap(true, Ordering::SeqCst);
+        if fails { failure.clone() } else { Answer::Yes }
+    });
+    let (sent, destinations) = mpsc::channel();
+    let second = Upstream::new(move |frame| {
+        if frame.command == "SEND" {
+            sent.send(frame.header("destination").unwrap().to_owned()).ok();
+        }
+        Answer::Yes
+    });
+    let (scratch, sink, http) = (Scratch::new("reply-failover"), Sink::alone(), Port::free());
+    let text = format!(
+        "mesh: test\nbrokers:\n  eu: {{ urls: ['stomp://{}', 'stomp://{}'], acks: end-to-end }}\nagents:\n{}\
+         consumers:\n  c: {{ from: eu, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
+        first.address(),
+        second.address(),
+        MeshAgentFixture::new("us").entry(&scratch, &["forward: { to: eu }"]),
+        sink.address(),
+        http.address(),
+    );
+    let _consumer =
+        Packetboat::consumer("c", &scratch.write("topology.yaml", &text), http.address(), &scratch);
+    assert_eq!(destinations.recv_timeout(LIMIT).unwrap(), "/queue/packetboat.acks.test.us");
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use spool::{Acknowledgement, NumberSet, ReadConsistency, Spool, SpoolHandle};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use topology::model::reply_queue;
 
@@ -32,8 +32,10 @@ const LAZY: Duration = Duration::from_secs(2);
 const KEEPALIVE: Duration = Duration::from_secs(15);
 /// The interval between repetitions.
 const REPEAT: Duration = Duration::from_secs(4);
-/// The interval between receipt requests, which detect a broker that sends heartbeats but accepts no replies.
-const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Replies request a receipt once the last receipt is this old.
+const RECEIPT_INTERVAL: Duration = Duration::from_secs(15);
+/// A session fails after this long without a receipt, because a broker may send heartbeats but accept no messages.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Replies stop this long after an agent's last request, which bounds the queue of an agent that is gone.
 const ACTIVE_FOR: Duration = Duration::from_secs(3600);
 /// A reader asks for more watermarks after this long without one.
@@ -207,46 +209,36 @@ impl Replier {
         clock: &Clock,
         stop: &CancellationToken,
     ) -> Result<(), StompEnd> {
-        self.send(&mut connection, true, spool, clock).await?;
+        self.send_all(&mut connection, spool, clock).await?;
         sessions.accepted();
         let mut better = pin!(sessions.better());
-        let mut check = interval_at(Instant::now() + CHECK_INTERVAL, CHECK_INTERVAL);
-        check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut confirmed_at = Instant::now();
         while let Some(at) = self.next_reply_at() {
-            tokio::select! {
+            let receipt = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 () = &mut better => break,
-                _ = check.tick() => self.check(&mut connection, spool, clock).await?,
-                () = sleep_until(at) => self.send(&mut connection, false, spool, clock).await?,
-                () = self.hurry.notified() => {}
-                incoming = connection.next() => drop(incoming?),
+                () = sleep_until(at) => {
+                    let wants_receipt = confirmed_at.elapsed() >= RECEIPT_INTERVAL;
+                    for (queue, reply) in self.take_replies(false, spool).await {
+                        reply.send(&mut connection, &queue, wants_receipt, clock.now());
+                    }
+                    connection.flushed(0).await?
+                }
+                () = self.hurry.notified() => None,
+                incoming = connection.next() => Some(incoming?),
+                () = sleep_until(confirmed_at + SILENCE_MAX) => return Err(StompEnd::Silent(SILENCE_MAX)),
+            };
+            if receipt.is_some() {
+                confirmed_at = Instant::now();
             }
         }
-        self.send(&mut connection, true, spool, clock).await?;
+        self.send_all(&mut connection, spool, clock).await?;
         connection.close(CLOSE_TIMEOUT).await
     }
 
-    /// Sends the replies that are due. With `all`, sends one to every agent and checks that the broker accepts them.
-    async fn send<S: AsyncRead + AsyncWrite + Unpin>(
-        &self,
-        connection: &mut Connection<S>,
-        all: bool,
-        spool: &SpoolHandle,
-        clock: &Clock,
-    ) -> Result<(), StompEnd> {
-        let replies = self.take_replies(all, spool).await;
-        replies.iter().for_each(|(queue, reply)| reply.send(connection, queue, all, clock.now()));
-        let receipts = if all { replies.len() } else { 0 };
-        for _ in 0..receipts {
-            reply::response(connection).await?;
-        }
-        connection.flushed(0).await.map(drop)
-    }
-
-    /// Sends a reply to every agent, and waits for the first receipt. Waiting for all receipts would let one
-    /// unavailable reply queue delay the other agents.
-    async fn check<S: AsyncRead + AsyncWrite + Unpin>(
+    /// Sends a reply to every agent, and checks that the broker accepts them.
+    async fn send_all<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         connection: &mut Connection<S>,
         spool: &SpoolHandle,
@@ -254,10 +246,10 @@ impl Replier {
     ) -> Result<(), StompEnd> {
         let replies = self.take_replies(true, spool).await;
         replies.iter().for_each(|(queue, reply)| reply.send(connection, queue, true, clock.now()));
-        if !replies.is_empty() {
+        for _ in &replies {
             reply::response(connection).await?;
         }
-        Ok(())
+        connection.flushed(0).await.map(drop)
     }
 
     /// Builds `all` replies, or those that are due. Returns each with its queue.

@@ -273,10 +273,10 @@ fn acknowledgements_fail_over_after(failure: Answer) {
         let fails = frame.command == "SEND" && has_confirmed.swap(true, Ordering::SeqCst);
         if fails { failure.clone() } else { Answer::Yes }
     });
-    let (sent, destinations) = mpsc::channel();
+    let (sent, destinations) = mpsc::sync_channel(1);
     let second = Upstream::new(move |frame| {
         if frame.command == "SEND" {
-            sent.send(frame.header("destination").unwrap().to_owned()).ok();
+            sent.try_send(frame.header("destination").unwrap().to_owned()).ok();
         }
         Answer::Yes
     });

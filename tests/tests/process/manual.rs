@@ -218,3 +218,22 @@ fn the_sum_of_the_limits_fits_into_the_unit() {
     let gib: u32 = setting("MemoryMax=").trim_matches(|char: char| !char.is_ascii_digit()).parse().unwrap();
     assert!(all <= gib * 1024);
 }
+
+#[test]
+fn cargo_the_packages_and_the_changelog_agree_on_the_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    let read = |file: &str| fs::read_to_string(Path::new(ROOT).join(file)).unwrap();
+
+    assert_eq!(read("CHANGELOG.md").lines().find_map(|line| line.strip_prefix("## ")), Some(version));
+    assert!(read("deploy/debian/changelog").starts_with(&format!("packetboat ({version}-1) ")));
+    assert!(read("deploy/kubernetes/kustomization.yaml").contains(&format!("newTag: {version}\n")));
+
+    // The manual names packages and images, such as `packetboat_1.2.3-1_amd64.deb`.
+    for page in ["install", "reference-deployment", "rollout", "three-sites"] {
+        for suffix in read(&format!("docs/{page}.md")).split("packetboat").skip(1) {
+            if let [b'_' | b'-' | b':', b'0'..=b'9', b'.', ..] = suffix.as_bytes() {
+                assert!(suffix[1..].starts_with(version), "{page}: packetboat{suffix}");
+            }
+        }
+    }
+}

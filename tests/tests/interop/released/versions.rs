@@ -17,8 +17,7 @@ impl Version {
         Self { name: "today".to_owned(), binary: packetboat::binary() }
     }
 
-    /// The released versions that `tests/run` builds: the newest two, and in the full form all. An earlier run may have
-    /// left older ones on this machine, and the short form ignores them.
+    /// The released versions to test against: the newest two, and in the full form all.
     pub(crate) fn released() -> Vec<Self> {
         let built = |name: String| Self { binary: programs::released(&name), name };
         let count = short_or_full(2, usize::MAX);

@@ -11,7 +11,10 @@
 //! node by node. Replies use separate connections, so a failure there never interrupts the metrics.
 //!
 //! The spool retains the batches and decides what is lost. This module holds the rest of the sender's state: the
-//! `window` that paces each backlog, and what is known about the readers.
+//! `window` that paces each link, and what is known about the readers.
+//!
+//! Other users of the broker may be able to publish to a reply queue. A reply therefore counts only if it names one of
+//! the agent's runs. A run is 128 random bits, which only the readers of the data queue see.
 
 pub(crate) mod receiver;
 pub(crate) mod replier;
@@ -31,7 +34,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::reply::Reply;
-use self::window::AckWindow;
+use self::window::{AckWindow, ReaderProgress};
 
 /// A reader counts as silent after this long without a reply. That is two missed keepalives.
 const SILENT_AFTER: Duration = Duration::from_secs(35);
@@ -54,7 +57,6 @@ struct State {
     links: BTreeMap<String, LinkAcks>,
     /// The broker's error, by broker and direction.
     refusals: BTreeMap<(String, Direction), String>,
-    is_draining: bool,
 }
 
 /// Whether a node sends replies or receives them.
@@ -74,6 +76,8 @@ pub(crate) enum Direction {
 pub(crate) struct AcksShown {
     /// For each link that expects acknowledgements, the readers that are not sending any.
     pub(crate) silent_readers: BTreeMap<String, Vec<String>>,
+    /// The links that are waiting for acknowledgements before they send more.
+    pub(crate) paced_links: Vec<String>,
     pub(crate) refusals: Vec<AckRefusal>,
 }
 
@@ -102,9 +106,8 @@ struct LinkAcks {
 
 impl Acks {
     /// Applies a topology. `links` contains the readers of each backlog that expects acknowledgements.
-    pub(crate) fn follow(&self, links: &BTreeMap<String, Vec<String>>, is_draining: bool) {
+    pub(crate) fn follow(&self, links: &BTreeMap<String, Vec<String>>) {
         let mut state = self.state.lock();
-        state.is_draining = is_draining;
         state.links.retain(|name, _| links.contains_key(name));
         for (name, readers) in links {
             let known = &mut state.links.entry(name.clone()).or_default().readers;
@@ -124,7 +127,9 @@ impl Acks {
             link.readers.iter().filter(|(_, at)| !is_recent(**at)).map(|(name, _)| name.clone()).collect()
         };
         let refusal = |((broker, direction), error)| AckRefusal { broker, direction, error };
+        let paced = state.links.iter().filter(|(_, link)| link.window.is_blocking(Instant::now()));
         AcksShown {
+            paced_links: paced.map(|(name, _)| name.clone()).collect(),
             silent_readers: state.links.iter().map(|(name, link)| (name.clone(), silent(link))).collect(),
             refusals: state.refusals.clone().into_iter().map(refusal).collect(),
         }
@@ -146,7 +151,7 @@ impl Acks {
 }
 
 impl LinkAcks {
-    fn received(&mut self, Reply { reader, wants_watermark, messages }: &Reply, now: Instant) {
+    fn received(&mut self, Reply { reader, wants_watermark, messages, .. }: &Reply, now: Instant) {
         let Some(run) = self.run else { return };
         let arrived = messages.arrived.each_ref().map(|lane| lane.highest(run));
         let (done, has_arrival) = (messages.done.highest(run), arrived != [None; 2]);
@@ -157,9 +162,24 @@ impl LinkAcks {
             None => return,
         }
         self.is_watermark_wanted |= wants_watermark;
-        self.arrived_at = has_arrival.then_some(now).or(self.arrived_at);
-        self.established_at = self.established_at.or(arrived[Lane::Backlog as usize].map(|_| now));
-        self.window.replied(messages.done.ranges(run), arrived, now);
+        if has_arrival {
+            self.arrived_at = Some(now);
+        }
+        if arrived[Lane::Backlog as usize].is_some() {
+            self.established_at.get_or_insert(now);
+        }
+
+        let progress = ReaderProgress {
+            done: messages.done.ranges(run),
+            arrived,
+            is_busy: messages.pending.highest(run).is_some(),
+            has_mute_competitor: self.readers.values().any(Option::is_none),
+        };
+        self.window.on_reply(&progress, now);
+    }
+
+    fn has_silent_reader(&self) -> bool {
+        self.readers.values().any(|&replied_at| !is_recent(replied_at))
     }
 
     /// The heartbeats to send while the `unacknowledged` lanes have messages at the broker.

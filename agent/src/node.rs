@@ -48,6 +48,7 @@ use crate::metrics::Metrics;
 use crate::status::monitor::{Monitor, Watched};
 use crate::stomp;
 use crate::survey::SurveyHistory;
+use crate::watermark::Saved;
 
 /// How long startup waits for another process to release the spool lock.
 const OWNED_TIME: Duration = Duration::from_secs(5);
@@ -69,7 +70,7 @@ pub(crate) async fn run(setup: Setup, clock: Clock, reloads: Reloads, stop: Canc
     let is_new_spool = !has_database(&setup.spool.dir);
     let (spool, thread) =
         SpoolHandle::new(open_spool(&setup, &clock).await?, Arc::clone(&metrics), clock.clone());
-    if is_new_spool && setup.is_agent() {
+    if is_new_spool && !setup.spool.links.is_empty() {
         watermark_updater::note_new_spool(&setup.spool.dir, clock.now()).await;
     }
     let ended = thread.spawn().context("cannot start the spool thread")?;
@@ -169,8 +170,15 @@ impl Node {
         stop: CancellationToken,
     ) -> Result<()> {
         reloads.show_in(&self.monitor);
+
+        // The first replies that the jobs send and receive depend on this state.
+        let saved = watermark_updater::read(&self.setup.spool.dir).await;
+        let watermark_tracker = self.parts.neighbours.watermark_tracker();
+        watermark_tracker.follow(Arc::clone(&self.setup.watermarks));
+        watermark_tracker.restore(saved.clone(), self.parts.clock.now());
+
         self.start_jobs().await?;
-        let (mut sealing, mut maintenance) = self.start_maintenance();
+        let (mut sealing, mut maintenance) = self.start_maintenance(saved);
         let mut listening = Listening::start(
             sockets,
             self.backends(),
@@ -218,7 +226,7 @@ impl Node {
 
     /// Starts the tasks that survive reloads. Returns one group for the intake, and one for the spool, monitor and
     /// control socket.
-    fn start_maintenance(&self) -> (TaskGroup, TaskGroup) {
+    fn start_maintenance(&self, saved: Saved) -> (TaskGroup, TaskGroup) {
         let Parts { spool, intake, orders, clock, neighbours, .. } = self.parts.clone();
         let mut sealing = TaskGroup::default();
         let sealer = intake.clone();
@@ -234,7 +242,7 @@ impl Node {
         });
         let updater = WatermarkUpdater::new(&neighbours, spool.clone(), clock.clone());
         maintenance.start("the watermark updater", |stop| {
-            updater.run(self.setup.spool.dir.clone(), self.asking.subscribe(), stop)
+            updater.run(self.setup.spool.dir.clone(), saved, self.asking.subscribe(), stop)
         });
         if self.setup.is_agent() {
             let (counting, dir) = (intake.clone(), self.setup.spool.dir.clone());
@@ -270,7 +278,8 @@ impl Node {
         self.clients.fit(setup.files);
         parts.neighbours.set(&setup.mesh.neighbours, &setup.mesh.feeds, parts.clock.steady());
         parts.neighbours.watermark_tracker().follow(Arc::clone(&setup.watermarks));
-        parts.neighbours.acks().follow(&setup.mesh.acknowledged, draining_since_ms.is_some());
+        parts.neighbours.acks().follow(&setup.mesh.acknowledged);
+        parts.spool.set_draining(draining_since_ms.is_some());
         self.asking.send_replace(setup.asking());
         parts.orders.forget_other_links(&setup.link_names()).await;
         let links = self.jobs.start(setup, draining_since_ms.is_some(), parts).await?;

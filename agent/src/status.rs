@@ -83,6 +83,8 @@ pub(crate) struct Status {
     pub(crate) gaps: Vec<Gap>,
     /// The ranges in which metrics from other nodes may be missing, newest first.
     pub(crate) unverified: Vec<Unverified>,
+    /// The names under which several agents are sending to this node.
+    pub(crate) duplicate_agents: Vec<String>,
     /// The node's outbound connections.
     pub(crate) links: Vec<LinkShown>,
     /// The state of the end-to-end acknowledgements.
@@ -295,7 +297,8 @@ impl ForecastShown {
     /// The forecasts for `spool` at `now`.
     pub(crate) fn of(forecast: &Forecast, spool: &Report, now: Reading) -> Self {
         // The rates are too volatile for a forecast when a spool has only just started to fill.
-        let has_backlog = spool.oldest().is_some_and(|oldest| now.wall.since(oldest) >= FILLS_AFTER);
+        let has_backlog =
+            spool.undelivered_since().is_some_and(|oldest| now.wall.since(oldest) >= FILLS_AFTER);
         let is_filling = has_backlog || spool.needed_bytes() >= spool.limit_bytes / 10;
         let drain = |name: &str| Some((name.to_owned(), whole(forecast.drain_seconds(name))?));
         let links =

@@ -21,11 +21,13 @@
 //!
 //! This module does no I/O. `node/watermark_updater.rs` reads the spool and queries other nodes on its behalf.
 
+mod duplicate_agents;
 mod feed;
 mod gaps;
 mod in_progress;
 mod message;
 mod progress;
+mod reader_spools;
 mod readers;
 mod report;
 mod routes;
@@ -45,6 +47,7 @@ use spool::{NumberSet, UnverifiedMetrics, Waiting};
 use tokio::sync::{Notify, watch};
 use topology::model::{Feed, Member};
 
+use duplicate_agents::AgentProcesses;
 use feed::FeedState;
 pub(crate) use feed::{Overdue, Proof};
 pub(crate) use gaps::Gap;
@@ -54,6 +57,8 @@ pub(crate) use message::Times;
 use message::{Claim, Watermark, advance};
 use progress::Progress;
 pub(crate) use progress::{BEHIND_AFTER, STALLED_AFTER, SiteState, WrittenMessage};
+pub(crate) use reader_spools::ReaderSpool;
+use reader_spools::ReaderSpools;
 pub(crate) use report::CompleteShown;
 use routes::Routes;
 pub(crate) use unverified::{Unverified, UnverifiedReason};
@@ -74,6 +79,8 @@ pub(crate) struct Plan {
     pub(crate) node: String,
     /// Whether producers send to this node.
     pub(crate) is_origin: bool,
+    /// Whether all metrics pass through the spool. A consumer stores only those that its database rejects.
+    pub(crate) spools_all_metrics: bool,
     /// All nodes of the mesh.
     pub(crate) sites: BTreeSet<String>,
     /// Whether this node emits self-metrics.
@@ -139,6 +146,8 @@ pub(crate) struct Saved {
     pub(crate) routes: Routes,
     #[serde(skip_serializing_if = "Option::is_none")]
     rerouted: Option<Unverified>,
+    #[serde(skip_serializing_if = "ReaderSpools::is_empty")]
+    pub(crate) reader_spools: ReaderSpools,
 }
 
 impl Saved {
@@ -148,7 +157,8 @@ impl Saved {
             self.feeds
                 .iter()
                 .flat_map(|(sender, all)| all.values().flat_map(|it| it.gaps.ranges(sender)))
-                .chain(self.rerouted.clone()),
+                .chain(self.rerouted.clone())
+                .chain(self.reader_spools.unverified.clone()),
         )
     }
 }
@@ -183,6 +193,13 @@ struct State {
     /// This node's own unverified ranges.
     rerouted: Option<Unverified>,
     unacknowledged: Vec<Unverified>,
+    /// The evicted metrics that may still be acknowledged. They hold back the watermark, so the next hops need not know.
+    evicted: Vec<Unverified>,
+    reader_spools: ReaderSpools,
+    agent_processes: AgentProcesses,
+    /// When this process sent its first watermark.
+    started_at: Option<Wall>,
+    has_backlog: bool,
     gaps: Gaps,
     progress: Progress,
     spool_created: Option<Wall>,
@@ -227,6 +244,9 @@ impl WatermarkTracker {
         };
         let expected = feed.feed.broker.is_none().then_some(&*watermark.sender);
         if watermark.mesh == state.plan.mesh && from == expected {
+            if let Some(started_at) = watermark.started_ms {
+                state.agent_processes.record(&watermark.sender, started_at, watermark.told_ms, now);
+            }
             feed.heard(watermark, now);
         }
     }
@@ -285,6 +305,7 @@ impl WatermarkTracker {
         if is_own {
             state.gaps = Gaps::of(known.gaps);
             state.planned_at = known.planned_ms;
+            state.reader_spools = known.reader_spools;
             (state.routes, state.rerouted) = (known.routes, known.rerouted);
             state.routes.follow(&state.plan.outlets);
         } else {
@@ -356,11 +377,22 @@ impl WatermarkTracker {
         self.0.lock().routes.forget_queues(outlet);
     }
 
-    /// Records the metrics that this node's spool has deleted without an acknowledgement, newest first.
-    pub(crate) fn set_unacknowledged(&self, deleted: Vec<UnverifiedMetrics>) {
+    /// Records the metrics that this node's spool has evicted without an acknowledgement: those that it has given up,
+    /// newest first, and those that it still `awaits`.
+    pub(crate) fn set_unacknowledged(
+        &self,
+        given_up: Vec<UnverifiedMetrics>,
+        awaits: Vec<UnverifiedMetrics>,
+    ) {
         let state = &mut *self.0.lock();
-        state.unacknowledged =
-            deleted.into_iter().map(|it| Unverified::of_spool(&state.plan.node, it)).collect();
+        let range = |metrics| Unverified::of_spool(&state.plan.node, metrics);
+        state.unacknowledged = given_up.into_iter().map(range).collect();
+        state.evicted = awaits.into_iter().map(range).collect();
+    }
+
+    /// The names under which several agents are sending to this node.
+    pub(crate) fn duplicate_agents(&self, now: Wall) -> Vec<String> {
+        self.0.lock().agent_processes.duplicates(now)
     }
 
     /// Advances the watermarks of `outlet` to `times` and publishes them to its next hop. `issued` contains the messages
@@ -373,7 +405,16 @@ impl WatermarkTracker {
         now: Wall,
     ) {
         let State {
-            plan, origins, passed, watermarks, spool_created, routes, rerouted, unacknowledged, ..
+            plan,
+            origins,
+            passed,
+            watermarks,
+            spool_created,
+            routes,
+            rerouted,
+            unacknowledged,
+            started_at,
+            ..
         } = &mut *self.0.lock();
         // Only the readers of a broker have records of its messages.
         if let Some((send_seqs, _)) = issued.take_if(|_| !matches!(outlet.leads_to, FarEnd::Broker { .. })) {
@@ -400,6 +441,7 @@ impl WatermarkTracker {
                 sender: plan.node.clone(),
                 backlog: outlet.backlog.clone(),
                 told_ms: now,
+                started_ms: Some(*started_at.get_or_insert(now)),
                 spool_created_ms: *spool_created,
                 unverified: unverified.cloned(),
                 claim: Claim { times: passed.clone(), send_seqs: send_seqs.unwrap_or_default(), lines },
@@ -416,8 +458,9 @@ impl WatermarkTracker {
     /// Completes an update: records the current origins, their progress, and any gaps that opened or were filled.
     pub(crate) fn finish_update(&self, now: Wall) {
         let complete = self.shown(now);
-        let State { plan, origins, planned_at, gaps, progress, .. } = &mut *self.0.lock();
+        let State { plan, origins, planned_at, gaps, progress, reader_spools, .. } = &mut *self.0.lock();
         gaps.note(&complete, now);
+        reader_spools.forget_removed(&plan.sites, now);
 
         progress.finish_update(complete.into_iter().map(|it| ((it.origin, it.database), it.until_ms)), now);
         planned_at.retain(|site, _| plan.sites.contains(site));
@@ -431,9 +474,10 @@ impl WatermarkTracker {
 
     /// The unverified ranges, newest first.
     pub(crate) fn unverified(&self) -> Vec<Unverified> {
-        let State { feeds, rerouted, unacknowledged, .. } = &*self.0.lock();
+        let State { feeds, rerouted, unacknowledged, evicted, reader_spools, .. } = &*self.0.lock();
         let of_feeds = feeds.iter().flat_map(|((sender, _), feed)| feed.proof().gaps.ranges(sender));
-        Unverified::merged(of_feeds.chain(unacknowledged.iter().chain(rerouted).cloned()))
+        let own = unacknowledged.iter().chain(evicted).chain(rerouted).chain(&reader_spools.unverified);
+        Unverified::merged(of_feeds.chain(own.cloned()))
     }
 
     /// Returns the state to persist across restarts.
@@ -447,6 +491,7 @@ impl WatermarkTracker {
             competitors: state.plan.competitors.iter().map(|it| it.name.clone()).collect(),
             routes: state.routes.clone(),
             rerouted: state.rerouted.clone(),
+            reader_spools: state.reader_spools.clone(),
             ..proofs
         }
     }

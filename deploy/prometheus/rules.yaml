@@ -720,6 +720,18 @@ groups:
           dashboard_url: >-
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
 
+      - alert: PacketboatDuplicateAgent
+        expr: max by (mesh, node) (label_replace(packetboat_duplicate_agent, "node", "$1", "origin", "(.+)"))
+        labels: { severity: warning }
+        annotations:
+          summary: Several hosts run an agent with the same name.
+          description: >-
+            The watermark of {{ $labels.node }} is unreliable until each agent has its own name.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatduplicateagent
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
+
       # An example of an alert that tolerates delayed data. It covers the targets of a site's Prometheus whose external label
       # `packetboat_origin` is the name of its agent. It compares their last successful scrape with the watermark instead of
       # the current time, so a link outage does not trigger it.

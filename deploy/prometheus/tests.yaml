@@ -771,6 +771,18 @@ tests:
           - { labels: '{alertname="PacketboatSiteBehind", node="us"}', value: 1 }
       - { eval_time: 69m, expr: *firing }
 
+  - name: a host is cloned
+    interval: 1m
+    input_series:
+      - series: packetboat_duplicate_agent{instance="a:9613", origin="us"}
+        values: 1x15 stale
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDuplicateAgent", node="us"}', value: 1 }
+      - { eval_time: 20m, expr: *firing }
+
   - name: a spool is replaced
     interval: 1m
     input_series:

@@ -30,7 +30,8 @@ impl Amount {
     }
 
     /// The sum of both amounts.
-    pub(crate) fn plus(self, other: Self) -> Self {
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
         self.each(other, |one, other| one + other)
     }
 

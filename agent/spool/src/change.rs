@@ -15,14 +15,13 @@ use serde::{Deserialize, Serialize};
 use topology::model::{PatternError, ShardLink};
 
 use crate::block::SEGMENTS_MAX;
-use crate::ids::DeliveryState::{self, Aside, Held, Waiting};
+use crate::ids::DeliveryState::{self, Aside, Held, Unacknowledged, Waiting};
 use crate::ids::{BatchId, LinkId};
 use crate::space::Grant;
 use crate::tables::bodies::BodyReader;
 use crate::tables::deliveries::{self, FoundDelivery};
 use crate::tables::links::{self, StoredLink};
 use crate::tables::names::Names;
-use crate::tables::unacknowledged;
 use crate::{DropReason, LinkConfig, Spool, SpoolClosed, SpoolError};
 use replay::Replay;
 use ring::RingMove;
@@ -57,7 +56,7 @@ pub enum ChangeAction {
     MoveTo(String),
     /// Drop them.
     Discard,
-    /// Resend held batches, which the next hop has already confirmed. Affects no other batches.
+    /// Resend held and unacknowledged batches, which the next hop has confirmed. Affects no other batches.
     Replay {
         /// Only batches that the next hop confirmed in this time range.
         confirmed_ms: RangeInclusive<Wall>,
@@ -93,6 +92,9 @@ pub struct Selection {
     pub waiting: bool,
     /// Include batches that are set aside.
     pub set_aside: bool,
+    /// Include batches that are waiting for an end-to-end acknowledgement.
+    #[serde(default)]
+    pub unacknowledged: bool,
     /// Only batches whose last line was accepted before this time.
     pub accepted_before_ms: Option<Wall>,
 }
@@ -123,8 +125,8 @@ pub struct ChangeProgress {
     ring: Option<RingMove>,
     is_dry_run: bool,
     accepted_before: Wall,
-    /// The remaining delivery lists, each as a link name and a delivery state. The last entry is processed next.
-    lists: Vec<(String, DeliveryState)>,
+    /// The remaining delivery lists, each as a link name and delivery states. The last entry is processed next.
+    lists: Vec<(String, Vec<DeliveryState>)>,
     /// The last batch processed in the current list.
     after: BatchId,
     /// Slices spent on decoding toward a batch of the current list. The number is limited, because two concurrent changes
@@ -249,6 +251,26 @@ fn check_move(from: &StoredLink, to: &str, other: &str) -> Result<(), ChangeErro
     }
 }
 
+/// The states that a change reads. The states of a group are read in one pass, because a running link moves batches
+/// from one to the next, and separate passes would miss a batch or find it twice.
+fn state_groups(selection: &Selection, action: &ChangeAction) -> Vec<Vec<DeliveryState>> {
+    match action {
+        ChangeAction::Replay { .. } => return vec![vec![Unacknowledged, Held]],
+        ChangeAction::Requeue => return vec![vec![Unacknowledged]],
+        _ => {}
+    }
+
+    let mut on_their_way = Vec::new();
+    if selection.waiting {
+        on_their_way.push(Waiting);
+    }
+    if selection.unacknowledged {
+        on_their_way.push(Unacknowledged);
+    }
+
+    if selection.set_aside { vec![vec![Aside], on_their_way] } else { vec![on_their_way] }
+}
+
 impl ChangeProgress {
     fn begin(
         db: &Connection,
@@ -290,14 +312,13 @@ impl ChangeProgress {
             only.map_or(Ok(()), |from| check_move(from, target, &to.queue))?;
         }
         let replay = Replay::of(&action)?;
-        let reads_held = replay.is_some() || action == ChangeAction::Requeue;
-        let states = [(selection.set_aside, Aside), (selection.waiting, Waiting), (reads_held, Held)];
-        let states = states.into_iter().filter(|(is_selected, _)| *is_selected);
+        let state_groups = state_groups(&selection, &action);
         let links = known.iter().rev().filter(|link| only.is_none_or(|only| only.id == link.id));
         // A replay skips links that are not in the topology, because their batches would never be sent.
         let links = links.filter(|link| link.is_declared || replay.is_none());
-        let lists =
-            links.flat_map(|link| states.clone().map(|(_, state)| (link.name.clone(), state))).collect();
+        let lists = links
+            .flat_map(|link| state_groups.iter().map(|states| (link.name.clone(), states.clone())))
+            .collect();
         Ok(Self {
             action,
             replay,
@@ -314,20 +335,15 @@ impl ChangeProgress {
 
     /// Selects the next slice. If its lines will be read, their copies need at most `bytes_max`.
     fn select(&self, db: &Connection, bytes_max: u64) -> Result<Slice, SpoolError> {
-        let Some((link, state)) = self.lists.last() else { return Ok(Slice::default()) };
+        let Some((link, states)) = self.lists.last() else { return Ok(Slice::default()) };
         // The link is looked up by name each time, because the file may have been replaced since the last slice.
         let Some(link) = links::id_of(db, link)? else { return Ok(Slice::default()) };
         let at_once = if self.is_dry_run && !self.reads_lines() { SCANNED_AT_ONCE } else { CHANGED_AT_ONCE };
-        let mut selected = deliveries::find(db, link, *state, self.after, self.last, at_once)?;
+        let mut selected = deliveries::find(db, link, states, &(self.after.next()..=self.last), at_once)?;
         let mut next = selected.get(at_once - 1).map(|last| last.batch);
         selected.retain(|found| found.accepted_at.last < self.accepted_before);
         if let Some(replay) = &self.replay {
             selected = replay.select(db, selected)?;
-        }
-        if self.action == ChangeAction::Requeue {
-            let marked =
-                unacknowledged::find(db, link, &(self.after.next()..=next.unwrap_or(self.last)), at_once)?;
-            selected.retain(|found| marked.binary_search_by_key(&found.batch, |it| it.id).is_ok());
         }
         let mut bytes_left =
             READ_BYTES_MAX.min(bytes_max / self.ring.as_ref().map_or(1, |ring| ring.replicas));
@@ -427,6 +443,10 @@ impl Spool {
             progress.approach_slices += 1;
             return Ok(true);
         }
+
+        if progress.replay.is_none() && !progress.is_dry_run {
+            self.requeue_unacknowledged(&mut slice.selected)?;
+        }
         let grant = match (&mut progress.replay, &mut progress.ring) {
             (Some(replay), _) => self.replay(replay, &mut slice.selected, progress.is_dry_run, now)?,
             _ if progress.is_dry_run => Grant::Now,
@@ -441,6 +461,21 @@ impl Spool {
             self.unpin();
         }
         Ok(has_more)
+    }
+
+    /// Returns the unacknowledged batches in `found` to the backlog, from where they can be moved or discarded.
+    fn requeue_unacknowledged(&mut self, found: &mut [FoundDelivery]) -> Result<(), SpoolError> {
+        if found.iter().all(|delivery| delivery.state != Unacknowledged) {
+            return Ok(());
+        }
+
+        self.transact(|transaction| {
+            for delivery in found.iter_mut().filter(|delivery| delivery.state == Unacknowledged) {
+                transaction.requeue_unacknowledged(delivery.link, delivery.batch)?;
+                delivery.state = Waiting;
+            }
+            Ok(())
+        })
     }
 
     fn change(
@@ -465,16 +500,12 @@ impl Spool {
                     &set_aside.iter().map(|found| found.batch).collect::<Vec<BatchId>>(),
                 )
             }
-            ChangeAction::Requeue if found.is_empty() => Ok(()),
-            ChangeAction::Requeue => self.transact(|transaction| {
-                found.iter().try_for_each(|it| transaction.requeue_unacknowledged(it.link, it.batch, now))
-            }),
             ChangeAction::MoveTo(target) => match links::id_of(&self.db, target)? {
                 Some(target) => self.move_to(target, found),
                 None => Ok(()),
             },
-            // `change_slice` handles replays itself, because it has to count the lines.
-            ChangeAction::Replay { .. } => Ok(()),
+            // `change_slice` handles these itself.
+            ChangeAction::Requeue | ChangeAction::Replay { .. } => Ok(()),
         }
     }
 

@@ -29,6 +29,7 @@ use crate::handle::group::Group;
 use crate::handle::pending::{LeaseRequest, Pending};
 use crate::ids::LinkIndex;
 use crate::leases::LinkLeases;
+use crate::retention::SharedRetention;
 use crate::space::budget::Purpose;
 use crate::tables::losses::InputLoss;
 use crate::{
@@ -58,7 +59,7 @@ pub struct SpoolHandle {
     failures: watch::Receiver<()>,
     pending: Arc<Pending>,
     links: Arc<Links>,
-    acknowledgements: Arc<Mutex<Acknowledgement>>,
+    retention: Arc<Mutex<SharedRetention>>,
 }
 
 /// Counts what the spool thread commits. It must not block. `()` counts nothing.
@@ -252,7 +253,7 @@ impl SpoolHandle {
             failures,
             pending: Arc::default(),
             links: Links::of(&spool),
-            acknowledgements: Arc::clone(&spool.in_memory.retention.inbox),
+            retention: Arc::clone(&spool.in_memory.retention.shared),
         };
         let worker = SpoolThread {
             spool,
@@ -509,12 +510,28 @@ impl SpoolHandle {
 
     /// Passes on a report from a reader of a broker queue. The next tick applies it to all links.
     pub fn acknowledge(&self, acknowledgement: &Acknowledgement) {
-        self.acknowledgements.lock().merge(acknowledgement);
+        self.retention.lock().inbox.merge(acknowledgement);
     }
 
     /// Records that the messages of `run` come after all earlier messages of `link`.
     pub fn start_run(&self, link: LinkIndex, run: Epoch) {
         self.links.leases[link].outstanding.lock().run = Some(run);
+        self.retention.lock().runs.insert(run);
+    }
+
+    /// Whether `run` is a current or recent run of one of this spool's links.
+    pub fn is_own_run(&self, run: Epoch) -> bool {
+        self.retention.lock().runs.contains(&run)
+    }
+
+    /// Records whether a reader of `link` is not replying. If so, a missing message is not proven to be lost.
+    pub fn set_silent_reader(&self, link: LinkIndex, has_silent_reader: bool) {
+        self.links.leases[link].outstanding.lock().has_silent_reader = has_silent_reader;
+    }
+
+    /// Records whether the agent has stopped accepting metrics. If so, the spool needs no space for new ones.
+    pub fn set_draining(&self, is_draining: bool) {
+        self.retention.lock().is_draining = is_draining;
     }
 
     /// The unacknowledged messages of `link`, as of the last tick.

@@ -128,8 +128,14 @@ pub(crate) enum DeliveryState {
     Waiting = 0,
     /// Set aside with a reason.
     Aside = 1,
-    /// Confirmed by the next hop, and kept for a replay.
+    /// Delivered, and kept for a replay.
     Held = 2,
+    /// Confirmed by a broker, but undelivered until a reader of its queue acknowledges it.
+    Unacknowledged = 3,
+}
+
+impl DeliveryState {
+    pub(crate) const ALL: [Self; 4] = [Self::Waiting, Self::Aside, Self::Held, Self::Unacknowledged];
 }
 
 impl ToSql for LinkId {
@@ -165,8 +171,7 @@ impl ToSql for DeliveryState {
 impl FromSql for DeliveryState {
     fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
         let stored = value.as_i64()?;
-        let state =
-            [Self::Waiting, Self::Aside, Self::Held].into_iter().find(|&state| state as i64 == stored);
+        let state = Self::ALL.into_iter().find(|&state| state as i64 == stored);
         state.ok_or(FromSqlError::OutOfRange(stored))
     }
 }

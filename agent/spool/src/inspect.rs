@@ -14,16 +14,17 @@ use topology::model::WhenFull;
 
 use crate::change::{self, Change, ChangeError, Touched};
 use crate::file::{self, OpenError};
-use crate::ids::DeliveryState::{self, Aside, Waiting};
+use crate::ids::DeliveryState::{self, Aside, Unacknowledged, Waiting};
 use crate::ids::{BatchId, LinkId, LinkIndex};
 use crate::report::{self, LinkReport};
 use crate::space::limits::Usage;
 use crate::space::usage_of;
 use crate::tables::bodies::BodyReader;
-use crate::tables::links::{self, StoredLink};
+use crate::tables::links::{self, ReplayHorizon, StoredLink};
 use crate::tables::seen::SeenBatches;
 use crate::tables::{
-    dead_letters, deliveries, held, inspection, losses, migration, names, numbers, outages, owner, segments,
+    dead_letters, deliveries, evicted, held, inspection, losses, migration, names, numbers, outages, owner,
+    segments,
 };
 use crate::{
     DeadLetter, HeldTime, LinkConfig, LinkSet, Loss, NumberAccount, Outage, QueueConfig, Spool, SpoolConfig,
@@ -48,6 +49,8 @@ pub struct BatchFilter<'a> {
     pub waiting: bool,
     /// Include batches that are set aside.
     pub set_aside: bool,
+    /// Include batches that are waiting for an end-to-end acknowledgement.
+    pub unacknowledged: bool,
     /// Include these batches in retry backoff, if they are still queued.
     pub resting: &'a [RestingBatch],
 }
@@ -136,6 +139,11 @@ impl Inspection {
         held::confirmation_times(&self.db).map_err(|cause| self.failed(cause))
     }
 
+    /// How far back each link can replay.
+    pub fn replay_horizons(&self) -> Result<Vec<ReplayHorizon>, OpenError> {
+        links::replay_horizons(&self.db).map_err(|cause| self.failed(cause))
+    }
+
     /// The batches that `change` would affect.
     pub fn dry_run(&self, change: Change) -> Result<Vec<Touched>, ChangeError> {
         change::dry_run(&self.db, change)
@@ -153,7 +161,9 @@ impl Inspection {
 
     /// The metrics that were deleted without an end-to-end acknowledgement, newest first.
     pub fn unverified(&self) -> Result<Vec<losses::UnverifiedMetrics>, OpenError> {
-        losses::unverified(&self.db).map_err(|cause| self.failed(cause))
+        let mut metrics = evicted::totals(&self.db).map_err(|cause| self.failed(cause))?;
+        metrics.extend(losses::unverified(&self.db).map_err(|cause| self.failed(cause))?);
+        Ok(metrics)
     }
 
     /// All stored outages, newest first.
@@ -256,6 +266,7 @@ impl Inspection {
             let all = |state| DeliveryRange { link, state, rows: BatchId::NONE..=BatchId::MAX };
             ranges.extend(filter.waiting.then(|| all(Waiting)));
             ranges.extend(filter.set_aside.then(|| all(Aside)));
+            ranges.extend(filter.unacknowledged.then(|| all(Unacknowledged)));
             let resting = filter.resting.iter().filter(|resting| resting.link == name);
             let rows = resting.map(|resting| resting.first_row..=resting.last_row);
             ranges.extend(rows.map(|rows| DeliveryRange { link, state: Waiting, rows }));

@@ -19,8 +19,8 @@
 //! # Design
 //!
 //! **Format.** `tables/schema.sql` defines the tables. A batch is a narrow row in `batch` plus its compressed lines in
-//! `body`. `delivery` records the batch's state per link: waiting, set aside or held. The spool deletes a batch once no
-//! link needs it. `tally` keeps running counters, so that no gauge has to scan the backlog; they are updated in the
+//! `body`. `delivery` records the batch's state per link: waiting, set aside, unacknowledged or held. The spool deletes
+//! a batch once no link needs it. `tally` keeps running counters, so that no gauge has to scan the backlog; they are updated in the
 //! same transaction as the rows they count. `seen` records the sequence numbers of batches that came from other nodes
 //! or have left the spool.
 //!
@@ -58,6 +58,7 @@ mod cases;
 mod change;
 mod commit_policy;
 mod config;
+mod downgrade;
 mod file;
 mod handle;
 mod ids;
@@ -101,6 +102,7 @@ pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, T
 pub use commit_policy::OpenLines;
 pub use config::BacklogName;
 pub use config::{LinkConfig, LinkSet, QueueConfig, SpoolConfig};
+pub use downgrade::DowngradeError;
 pub use file::OpenError;
 use file::SpoolFile;
 pub use file::durable::fsync;
@@ -126,7 +128,8 @@ use maintenance::aside::AsideRetries;
 use maintenance::compaction::Compactor;
 pub use number::Number;
 pub use number_set::NumberSet;
-use opened::{OpenedSpool, draw_epoch};
+use opened::OpenedSpool;
+pub use opened::draw_epoch;
 pub use peer_batch::{PeerBatch, StoredAs};
 pub use report::{LinkReport, Report};
 pub use retention::Resends;
@@ -145,6 +148,7 @@ use tables::dead_letters::DeadLetters;
 pub use tables::held::HeldTime;
 pub use tables::inspection::StoredBatch;
 pub use tables::leased_batch::LeasedBatch;
+pub use tables::links::ReplayHorizon;
 pub use tables::losses::{DropReason, Loss, UnverifiedMetrics};
 use tables::names::Names;
 pub use tables::numbers::{EpochNumbers, EpochTimes, NumberAccount};

@@ -70,6 +70,7 @@ pub(super) struct Maintenance {
     pub(super) accepted_lines: i64,
     /// Whether the WAL was corrupt at startup and this is not in the loss list yet.
     pub(super) was_log_damaged: bool,
+    pub(super) overflow_updated_at: Option<Instant>,
 }
 
 impl Maintenance {
@@ -85,6 +86,11 @@ impl Spool {
     /// Runs one slice of background work between commands: acknowledgements, reclaiming space, salvage, or compaction.
     /// Returns whether more work is ready.
     pub(crate) fn work_a_slice(&mut self, now: Wall) -> Result<bool, SpoolError> {
+        // A fast producer could fill a small spool between two ticks.
+        if self.budget.is_low(0) {
+            self.update_overflow(now)?;
+        }
+
         if self.work_on_retention(now)? || self.reclaim(0, now)? {
             return Ok(true);
         }
@@ -392,8 +398,7 @@ impl Spool {
         let young = young_timestamps(before, now);
         let is_old = |held: HeldBatch| held.confirmed_at < before && !young.contains(&held.timestamp_max);
         // Check before starting a transaction, so that an idle spool stays idle.
-        let links = held::with_acknowledged(&self.db, &[link])?;
-        if !held::oldest_acknowledged(&self.db, &links, &self.pinned(), BatchId::MIN)?.is_some_and(is_old) {
+        if !held::oldest(&self.db, &[link], &self.pinned())?.is_some_and(is_old) {
             return Ok(false);
         }
         self.transact(|transaction| transaction.evict_while(&[link], |_, held| is_old(held))).map(|_| true)

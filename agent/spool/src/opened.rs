@@ -20,11 +20,11 @@ use crate::tables::dead_letters::DeadLetters;
 use crate::tables::link_rows::LinkRows;
 use crate::tables::names::Names;
 use crate::tables::seen::SeenBatches;
-use crate::tables::{batches, deliveries, migration, owner, set_aside, tally, unacknowledged};
+use crate::tables::{batches, deliveries, migration, owner, runs, set_aside, tally};
 use crate::{Disk, OpenError, Records, Spool, SpoolConfig, SpoolError, SpoolLink, sqlite};
 
-/// Generates a random epoch. Every startup gets a new one.
-pub(crate) fn draw_epoch() -> Result<Epoch, std::io::Error> {
+/// Generates an unguessable epoch from the system's random number generator.
+pub fn draw_epoch() -> Result<Epoch, std::io::Error> {
     let mut epoch = [0; 16];
     getrandom::fill(&mut epoch).map_err(std::io::Error::from)?;
     Ok(Epoch(epoch))
@@ -46,8 +46,7 @@ impl OpenedSpool {
         epoch: Epoch,
         now: Wall,
     ) -> Result<Self, OpenError> {
-        let mut begun = Self::enter(file.open_database(now)?, config, limits, epoch)
-            .and_then(|it| unacknowledged::recount(&it.db, now).map(|()| it));
+        let mut begun = Self::enter(file.open_database(now)?, config, limits, epoch);
         if begun.as_ref().is_err_and(sqlite::is_corrupt) {
             begun = Self::enter(file.replace_corrupt(now, last_id(now))?, config, limits, epoch);
         }
@@ -99,6 +98,7 @@ impl OpenedSpool {
         }
         let next_id = last_id.next();
         owner::bound_clock_jump(&tx, last_id)?;
+        runs::trim(&tx)?;
         let seen = SeenBatches::count(&tx, limits.max_size_bytes)?;
         let dead_letters = DeadLetters::count(&tx, config, limits.max_size_bytes)?;
         let (compactor, readers) = (Compactor::new(&tx)?, BodyReaders::default());

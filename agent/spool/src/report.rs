@@ -95,6 +95,8 @@ pub struct LinkReport {
     pub unacknowledged: Amount,
     /// When the broker confirmed the oldest of them.
     pub unacknowledged_since_ms: Option<Wall>,
+    /// Further unacknowledged metrics, which overflow has evicted. The broker has the only copy.
+    pub evicted_lines: i64,
     /// The metrics that were sent again because the broker had lost them.
     pub resent: Resends,
     /// Backlog batches in retry backoff, because the running agent suspects that the next hop rejects them.
@@ -129,7 +131,8 @@ impl Report {
         Usage {
             pages_bytes: self.used_bytes,
             set_aside_bytes: sum(|link| link.aside),
-            held_bytes: sum(|link| link.held.plus(link.unacknowledged)),
+            held_bytes: sum(|link| link.held),
+            unacknowledged_bytes: sum(|link| link.unacknowledged),
             backlog_bytes: sum(|link| link.backlog),
             ..Usage::default()
         }
@@ -147,7 +150,7 @@ impl Report {
 
     /// Lines that are waiting for an end-to-end acknowledgement, summed over all links.
     pub fn unacknowledged_lines(&self) -> i64 {
-        self.links.iter().map(|link| link.unacknowledged.lines).sum()
+        self.links.iter().map(LinkReport::unacknowledged_lines).sum()
     }
 
     /// When the oldest waiting line was accepted.
@@ -155,11 +158,17 @@ impl Report {
         self.links.iter().filter_map(|link| link.oldest_ms).min()
     }
 
+    /// Since when the oldest queued or unacknowledged line has been waiting.
+    pub fn undelivered_since(&self) -> Option<Wall> {
+        self.links.iter().flat_map(|link| [link.oldest_ms, link.unacknowledged_since_ms]).flatten().min()
+    }
+
     /// Splits the configured links into those whose backlogs are using the space and those with almost nothing to send.
     pub fn behind_and_idle(&self) -> (Vec<&LinkReport>, Vec<&LinkReport>) {
         let links = self.links.iter().filter(|link| link.is_configured);
-        let most = self.links.iter().map(|link| link.backlog.bytes).max().unwrap_or(0);
-        links.partition(|link| link.backlog.bytes > most / 10)
+        let undelivered_bytes = |link: &LinkReport| link.backlog.bytes + link.unacknowledged.bytes;
+        let most = self.links.iter().map(undelivered_bytes).max().unwrap_or(0);
+        links.partition(|link| undelivered_bytes(link) > most / 10)
     }
 
     /// The number and age of the queued lines, as reported downstream at `now`.
@@ -172,6 +181,11 @@ impl Report {
 }
 
 impl LinkReport {
+    /// Lines that are waiting for an end-to-end acknowledgement, whether or not they are still in the spool.
+    pub fn unacknowledged_lines(&self) -> i64 {
+        self.unacknowledged.lines + self.evicted_lines
+    }
+
     /// Metrics still stored for this link although it is no longer in the topology.
     pub fn orphaned_lines(&self) -> i64 {
         if self.is_configured { 0 } else { self.backlog.lines + self.aside.lines }
@@ -238,7 +252,7 @@ impl Spool {
         report.resting_batches = link.leases.resting().len();
         let retention = &self.in_memory.retention;
         report.unacknowledged_since_ms =
-            retention.oldest_confirmation(link.id).filter(|_| report.unacknowledged.batches > 0);
+            retention.oldest_confirmation(link.id).filter(|_| report.unacknowledged_lines() > 0);
         report.resent = retention.resends.get(&link.id).copied().unwrap_or_default();
         if report.aside.batches > 0 {
             report.refused = self.maintenance.refusals.borrow_mut().read(&self.db, link.id, report.aside)?;
@@ -271,7 +285,6 @@ pub(super) fn links(
     let mut links = Vec::new();
     for StoredLink { id: link, name, queue, confirmed_at, .. } in links::all(db)? {
         let accounts = Accounts::read(db, link)?;
-        let unacknowledged = unacknowledged(&accounts);
         let mut report = LinkReport {
             name,
             backlog: backlog(&accounts),
@@ -279,8 +292,9 @@ pub(super) fn links(
             delivered: accounts.get(Account::Delivered),
             confirmed_ms: confirmed_at,
             aside: accounts.get(Account::Aside),
-            held: accounts.get(Account::Held).minus(unacknowledged),
-            unacknowledged,
+            held: accounts.get(Account::Held),
+            unacknowledged: accounts.get(Account::Unacknowledged),
+            evicted_lines: accounts.get(Account::Evicted).lines,
             dropped: dropped(&accounts, &DropReason::OF_LINKS),
             ..LinkReport::default()
         };
@@ -312,13 +326,6 @@ fn fresh_oldest(db: &Connection, link: LinkId, leases: &LinkLeases) -> Result<Op
 
 fn dropped(accounts: &Accounts, reasons: &[DropReason]) -> BTreeMap<DropReason, Amount> {
     reasons.iter().map(|&reason| (reason, accounts.get(Account::Dropped(reason)))).collect()
-}
-
-/// The unacknowledged batches of a link, with their share of the held bytes.
-fn unacknowledged(accounts: &Accounts) -> Amount {
-    let [held, own] = [Account::Held, Account::Unacknowledged].map(|it| accounts.get(it));
-    let bytes = i128::from(held.bytes) * i128::from(own.lines) / i128::from(held.lines.max(1));
-    Amount { bytes: bytes.try_into().unwrap_or(0), ..own }
 }
 
 /// The backlog of a link. It includes batches that are still in a corrupt file.

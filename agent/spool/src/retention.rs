@@ -3,20 +3,20 @@
 //! ```text
 //! waiting --broker's receipt--> unacknowledged --acknowledged--> deleted, or held for a replay
 //!    ^                            |        |
-//!    '----------lost--------------'        '--evicted, or lost too often--> listed as unverified
+//!    '----------lost--------------'        '--overflow--> tombstone --> acknowledged, or listed as lost
 //! ```
 //!
-//! An unacknowledged batch is a held batch with a marker that names its message (`tables/unacknowledged.rs`). The
-//! markers are the source of truth. A bounded in-memory index of them (`ledger`) decides what the acknowledgements mean,
-//! and its decisions are written with the next commit. After a crash, the readers simply repeat their acknowledgements.
+//! An unacknowledged batch is undelivered data, and only overflow evicts it (`space/overflow.rs`). The file is the source
+//! of truth. A bounded in-memory index of its messages (`ledger`) decides what the acknowledgements mean, and its
+//! decisions are written with the next commit. After a crash, the readers simply repeat their acknowledgements.
 
 pub(crate) mod ledger;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::Wall;
+use forwarder::{Epoch, Wall};
 use parking_lot::Mutex;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
@@ -25,14 +25,16 @@ use tokio::time::Instant;
 use self::ledger::{Acknowledgement, Decision, Ledger, Outcome};
 use crate::ids::{BatchId, LinkId};
 use crate::tables::unacknowledged::{self, UnacknowledgedBatch};
-use crate::tables::{links, losses};
-use crate::{LinkConfig, LinkReport, Report, Spool, SpoolError, SpoolLink, UnverifiedMetrics};
+use crate::tables::{evicted, links, losses, runs};
+use crate::{Spool, SpoolError, SpoolLink, UnverifiedMetrics};
 
+/// The minimum interval between log lines about resends and evictions.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Approximate maximum number of batches whose outcome is written in one transaction.
 const SLICE_BATCHES: u64 = 256;
 /// How long a removed link waits for its last acknowledgements, if the agent still receives any.
 const REMOVED_LINK_WAITS: Duration = Duration::from_secs(30);
-/// Number of markers that are read into a ledger per slice.
+/// Number of batches that are read into a ledger per slice.
 const LOADED_AT_ONCE: usize = 4096;
 
 /// The unacknowledged messages of all links.
@@ -43,12 +45,31 @@ pub(crate) struct Retention {
     decided: VecDeque<(LinkId, Decision)>,
     /// Whether they have waited a whole tick for a commit to share.
     is_overdue: bool,
-    /// The acknowledgements since the last tick.
-    pub(crate) inbox: Arc<Mutex<Acknowledgement>>,
+    pub(crate) shared: Arc<Mutex<SharedRetention>>,
     /// The acknowledgements of the last tick. They may have overtaken the commit of the broker's receipt.
     previous: Acknowledgement,
     reloaded_at: Option<Instant>,
     pub(crate) resends: BTreeMap<LinkId, Resends>,
+    unlogged: BTreeMap<LinkId, UnloggedLines>,
+    logged_at: Option<Instant>,
+}
+
+/// The state that the agent's tasks share with the spool thread.
+#[derive(Debug, Default)]
+pub(crate) struct SharedRetention {
+    /// The acknowledgements since the last tick.
+    pub(crate) inbox: Acknowledgement,
+    /// The recent runs of all links.
+    pub(crate) runs: BTreeSet<Epoch>,
+    /// Whether the agent has stopped accepting metrics.
+    pub(crate) is_draining: bool,
+}
+
+/// The lines that a link has resent and evicted since that was last logged.
+#[derive(Debug, Default)]
+struct UnloggedLines {
+    resent: i64,
+    evicted: i64,
 }
 
 /// The metrics that a link has resent since the agent started.
@@ -67,29 +88,39 @@ pub struct Resends {
 #[derive(Debug, Default)]
 pub(crate) struct RetentionChanges {
     pub(crate) added: Vec<(LinkId, UnacknowledgedBatch)>,
-    /// The batches that are queued again, each with its line count.
-    pub(crate) requeued: Vec<(LinkId, UnacknowledgedBatch, i64)>,
-    /// The last evicted batch of each link.
-    pub(crate) evicted: BTreeMap<LinkId, BatchId>,
-    /// How many of the pending decisions were written, and when.
-    pub(crate) decisions: (usize, Wall),
+    /// The batches that are queued again, whether for a resend or by a command.
+    pub(crate) requeued: BTreeMap<LinkId, Vec<BatchId>>,
+    pub(crate) resent: Vec<ResentBatch>,
+    pub(crate) evicted_lines: Vec<(LinkId, i64)>,
+    /// How many of the pending decisions were written.
+    pub(crate) decision_count: usize,
+}
+
+/// A batch that is queued again because no reader will acknowledge its message.
+#[derive(Debug)]
+pub(crate) struct ResentBatch {
+    pub(crate) link: LinkId,
+    pub(crate) lines: i64,
+    /// Whether it has been resent before.
+    pub(crate) is_repeated: bool,
+    pub(crate) at: Wall,
 }
 
 impl Retention {
-    /// Starts over with the markers in `db`. They are loaded in the background.
+    /// Starts over with the messages in `db`. They are loaded in the background.
     pub(crate) fn reload(&mut self, db: &Connection) {
         // If the file cannot be read, the next transaction reports the error.
-        let links = links::ids(db).unwrap_or_default().into_iter();
-        let links = links.filter(|&link| !unacknowledged::amount(db, link).is_ok_and(|it| it.batches == 0));
-        self.ledgers = links.map(|link| (link, Ledger::unloaded())).collect();
+        let links = links::ids(db).unwrap_or_default();
+        self.shared.lock().runs.extend(runs::all(db).unwrap_or_default());
+
+        self.ledgers.clear();
+        for link in links {
+            if !next_messages(db, link, BatchId::FIRST, 1).is_ok_and(|batches| batches.is_empty()) {
+                self.ledgers.insert(link, Ledger::unloaded());
+            }
+        }
         self.decided.clear();
         self.reloaded_at = Some(Instant::now());
-    }
-
-    /// A lower bound on the unacknowledged batches of `link`.
-    pub(crate) fn first_batch(&self, link: LinkId) -> BatchId {
-        let decided = self.decided.iter().filter(|it| it.0 == link).map(|(_, it)| *it.rows.start());
-        decided.chain(self.ledgers.get(&link).and_then(Ledger::first_batch)).min().unwrap_or(BatchId::MAX)
     }
 
     /// When the broker confirmed the oldest unacknowledged message of `link`.
@@ -109,23 +140,30 @@ impl Retention {
     }
 
     /// Applies the `changes` of a committed transaction.
-    pub(crate) fn committed(&mut self, changes: RetentionChanges, links: &[SpoolLink]) {
-        let RetentionChanges { added, requeued, evicted, decisions: (count, now) } = changes;
-        self.decided.drain(..count);
-        added.iter().for_each(|(link, batch)| self.ledgers.entry(*link).or_default().add(batch));
-        evicted
-            .into_iter()
-            .for_each(|(link, last)| self.ledgers.entry(link).or_default().forget_through(last));
-        let mut rows = BTreeMap::<_, Vec<_>>::new();
-        for (link, batch, lines) in requeued {
-            let resends = self.resends.entry(link).or_default();
-            (resends.lines, resends.last_ms) = (resends.lines + lines, Some(now));
-            resends.lost_again_ms = (batch.resends > 0).then_some(now).or(resends.lost_again_ms);
-            rows.entry(link).or_default().push(batch.id);
+    pub(crate) fn committed(&mut self, mut changes: RetentionChanges, links: &[SpoolLink]) {
+        self.decided.drain(..changes.decision_count);
+        for (link, batch) in &changes.added {
+            self.ledgers.entry(*link).or_default().add(batch);
         }
-        for (link, mut rows) in links.iter().filter_map(|link| Some((link, rows.remove(&link.id)?))) {
-            rows.sort_unstable();
-            link.leases.replayed(&rows);
+
+        for link in links {
+            if let Some(mut rows) = changes.requeued.remove(&link.id) {
+                rows.sort_unstable();
+                link.leases.replayed(&rows);
+            }
+        }
+
+        for batch in changes.resent {
+            let resends = self.resends.entry(batch.link).or_default();
+            resends.lines += batch.lines;
+            resends.last_ms = Some(batch.at);
+            if batch.is_repeated {
+                resends.lost_again_ms = Some(batch.at);
+            }
+            self.unlogged.entry(batch.link).or_default().resent += batch.lines;
+        }
+        for (link, lines) in changes.evicted_lines {
+            self.unlogged.entry(link).or_default().evicted += lines;
         }
     }
 }
@@ -135,15 +173,16 @@ impl Spool {
     pub(crate) fn tick_retention(&mut self, now: Wall) -> Result<(), SpoolError> {
         let is_patient = self.config.links.iter().any(|it| it.awaits_acks)
             && self.in_memory.retention.reloaded_at.is_some_and(|at| at.elapsed() < REMOVED_LINK_WAITS);
-        let Retention { ledgers, decided, is_overdue, inbox, previous, .. } = &mut self.in_memory.retention;
-        let mut news = std::mem::take(&mut *inbox.lock());
+        let Retention { ledgers, decided, is_overdue, shared, previous, .. } = &mut self.in_memory.retention;
+        let mut news = std::mem::take(&mut shared.lock().inbox);
         news.done = std::mem::replace(previous, news.clone()).done.union(&news.done);
         *is_overdue = !decided.is_empty();
         for (&id, ledger) in ledgers {
             let link = SpoolLink::index_of(&self.links, id).filter(|&it| self.config.links[it].awaits_acks);
             let leases = link.map(|link| &self.links[link].leases);
-            let run = leases.and_then(|it| it.outstanding.lock().run);
-            let mut decisions = ledger.judge(&news, run, Instant::now());
+            let outstanding = leases.map(|leases| leases.outstanding.lock().clone()).unwrap_or_default();
+            let mut decisions =
+                ledger.judge(&news, outstanding.run, outstanding.has_silent_reader, Instant::now());
             match leases {
                 Some(leases) => {
                     let outstanding = &mut *leases.outstanding.lock();
@@ -154,24 +193,36 @@ impl Spool {
             }
             decided.extend(decisions.into_iter().map(|decision| (id, decision)));
         }
-        self.check_limits(now)
+
+        self.log_resends_and_evictions()?;
+        self.update_overflow(now)
     }
 
-    /// Updates [`crate::Outstanding::is_near_limit`] for the links that have a backlog.
-    fn check_limits(&self, now: Wall) -> Result<(), SpoolError> {
-        let links = self.links.iter().zip(&self.config.links).filter(|(_, config)| config.awaits_acks);
-        let report =
-            links.clone().any(|(link, _)| link.leases.has_backlog()).then(|| self.report()).transpose()?;
-        for (link, config) in links {
-            let is_near_limit = report.as_ref().is_some_and(|report| {
-                report.links.iter().any(|it| it.name == config.name && is_near_limit(report, it, config, now))
-            });
-            link.leases.outstanding.lock().is_near_limit = is_near_limit;
+    fn log_resends_and_evictions(&mut self) -> Result<(), SpoolError> {
+        let Retention { unlogged, logged_at, .. } = &mut self.in_memory.retention;
+        if unlogged.is_empty() || logged_at.is_some_and(|time| time.elapsed() < LOG_INTERVAL) {
+            return Ok(());
+        }
+        *logged_at = Some(Instant::now());
+
+        for (id, link) in links::names(&self.db)? {
+            let UnloggedLines { resent, evicted } = unlogged.remove(&id).unwrap_or_default();
+            if resent > 0 {
+                tracing::warn!(link, metrics = resent, "resending metrics that no consumer has acknowledged");
+            }
+            if evicted > 0 {
+                tracing::warn!(
+                    link,
+                    metrics = evicted,
+                    "evicted unacknowledged metrics to free space, so the broker has the only copy; check the \
+                     consumers and the database, or raise `max_size`"
+                );
+            }
         }
         Ok(())
     }
 
-    /// Writes decisions that have found no commit to share, or loads markers. Returns whether it did anything.
+    /// Writes decisions that have found no commit to share, or loads messages. Returns whether it did anything.
     pub(crate) fn work_on_retention(&mut self, now: Wall) -> Result<bool, SpoolError> {
         let retention = &mut self.in_memory.retention;
         if !retention.decided.is_empty() {
@@ -187,23 +238,36 @@ impl Spool {
         }
         for (&link, ledger) in &mut retention.ledgers {
             let Some(from) = ledger.load_from() else { continue };
-            let batches = unacknowledged::find(&self.db, link, &(from..=BatchId::MAX), LOADED_AT_ONCE)?;
-            ledger.load(&batches, batches.get(LOADED_AT_ONCE - 1).map(|last| last.id.next()));
+            let batches = next_messages(&self.db, link, from, LOADED_AT_ONCE)?;
+            ledger.load(&batches, batches.get(LOADED_AT_ONCE - 1).map(|last| last.id));
             return Ok(true);
         }
         Ok(false)
     }
 
-    /// The metrics that were deleted without an acknowledgement, newest first.
+    /// The evicted metrics whose acknowledgement is no longer expected, newest first.
     pub fn unverified(&self) -> Result<Vec<UnverifiedMetrics>, SpoolError> {
         Ok(losses::unverified(&self.db)?)
     }
+
+    /// The evicted metrics that are still waiting for their acknowledgement, with one entry per link.
+    pub fn evicted(&self) -> Result<Vec<UnverifiedMetrics>, SpoolError> {
+        Ok(evicted::totals(&self.db)?)
+    }
 }
 
-/// Whether the spool is three quarters full, or a backlog is halfway to a limit at which it drops metrics.
-fn is_near_limit(spool: &Report, link: &LinkReport, config: &LinkConfig, now: Wall) -> bool {
-    spool.free_bytes() < spool.needed_bytes() / 3
-        || !spool.full_queues.is_empty()
-        || config.max_size_bytes.is_some_and(|max| link.backlog.file_bytes() > max / 2)
-        || config.max_age.zip(link.oldest_ms).is_some_and(|(max, oldest)| now.since(oldest) > max / 2)
+/// Up to `limit` unacknowledged batches and tombstones of `link`, starting at batch `from`.
+fn next_messages(
+    db: &Connection,
+    link: LinkId,
+    from: BatchId,
+    limit: usize,
+) -> Result<Vec<UnacknowledgedBatch>, rusqlite::Error> {
+    let rows = from..=BatchId::MAX;
+    let mut batches = unacknowledged::find(db, link, &rows, limit)?;
+    batches.extend(evicted::find(db, link, &rows, limit)?);
+
+    batches.sort_by_key(|batch| batch.id);
+    batches.truncate(limit);
+    Ok(batches)
 }

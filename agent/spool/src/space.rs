@@ -9,12 +9,13 @@
 //! | the rejected rest of a batch | [`budget::SpaceBudget::is_low`] |
 //! | verdicts, drops and the loss list, retry, move to a link | nothing: they drain the spool, and the reserve is for them |
 //!
-//! Space is always reclaimed in the same order (`reclaim`): compact, evict held batches, then block or drop as
-//! configured. `disk` handles a full disk.
+//! Space is always reclaimed in the same order (`reclaim`): compact, evict held batches, evict unacknowledged
+//! batches (`overflow`), then block or drop as configured. `disk` handles a full disk.
 
 pub(crate) mod budget;
 pub(crate) mod disk;
 pub(crate) mod limits;
+mod overflow;
 pub(crate) mod reclaim;
 
 use std::sync::Arc;
@@ -52,6 +53,7 @@ pub(crate) fn usage_of(
         set_aside_bytes: tally::total(db, Account::Aside)?.file_bytes(),
         held_bytes: tally::total(db, Account::Held)?.file_bytes(),
         backlog_bytes: tally::total(db, Account::Backlog)?.file_bytes(),
+        unacknowledged_bytes: tally::total(db, Account::Unacknowledged)?.file_bytes(),
         records_bytes,
         spent_bytes: spent.clone().sum(),
         spent_in_one_block: spent.max().unwrap_or(0),

@@ -3,8 +3,9 @@
 mod compacted;
 mod drops;
 mod ends;
-mod held;
+mod eviction;
 mod release;
+mod replay;
 mod retained;
 mod ring;
 mod verdicts;
@@ -18,7 +19,7 @@ use forwarder::wire::SendSeq;
 use forwarder::{Batch, Epoch, Label, Lane, Part, Period, Wall};
 use rusqlite::Connection;
 
-use crate::ids::DeliveryState::{self, Waiting};
+use crate::ids::DeliveryState::{self, Held, Waiting};
 use crate::ids::{BatchId, LinkId, LinkIndex};
 use crate::leases::recent::RecentBatch;
 use crate::retention::RetentionChanges;
@@ -37,7 +38,7 @@ use crate::{
 use ends::BatchEnds;
 use ring::Joined;
 
-pub(super) use held::ReplayNumbers;
+pub(super) use replay::ReplayNumbers;
 
 /// This many batches, counted from the oldest, may store their body inline if it is at most half a page. The oldest
 /// batch's body may be twice as large.
@@ -355,7 +356,7 @@ impl<'a> SpoolTransaction<'a> {
         let amount = sealed.amount();
         self.written.appended_bytes += (sealed.body.len() as u64).next_multiple_of(PAGE_BYTES);
         for &link in links {
-            self.add_to_backlog(self.links[link].id, id, &label.origin, amount, None)?;
+            self.add_to_backlog(self.links[link].id, id, &label.origin, amount)?;
             self.written.last_appended[link] = id;
             if self.config.links[link].is_by_site {
                 let site = label.hops.and_then(|hops| hops.split(',').next()).unwrap_or_default();
@@ -369,19 +370,34 @@ impl<'a> SpoolTransaction<'a> {
         Ok(())
     }
 
-    /// Queues batch `id` for `link` with the replay markers in `marks`, and counts it as accepted.
+    /// Queues batch `id` for `link`, and counts it as accepted.
     fn add_to_backlog(
         &mut self,
         link: LinkId,
         id: BatchId,
         origin: &Arc<str>,
         amount: Amount,
-        marks: Option<&str>,
     ) -> Result<(), rusqlite::Error> {
-        deliveries::insert(self.tx, link, Waiting, id, marks)?;
+        deliveries::insert(self.tx, link, Waiting, id, None)?;
         self.tallies.add(link, origin, Account::Accepted, amount);
         self.tallies.add(link, origin, Account::Backlog, amount);
         Ok(())
+    }
+
+    /// Removes the held or unacknowledged delivery of batch `id`. Returns `None` if `link` does not have it in `state`.
+    /// The caller must then call [`Self::release`] or requeue the batch.
+    fn remove_confirmed(
+        &mut self,
+        link: LinkId,
+        state: DeliveryState,
+        id: BatchId,
+    ) -> Result<Option<Counted>, rusqlite::Error> {
+        let counted = self.list_deliveries(link, state, &(id..=id))?.pop();
+        if let Some(Counted { origin, amount, .. }) = &counted {
+            self.tallies.add(link, origin, Account::of(state), Amount::default().minus(*amount));
+        }
+        deliveries::delete(self.tx, link, state, id)?;
+        Ok(counted)
     }
 
     /// A link's deliveries in `state` within a row range. Consecutive deliveries with the same identity are summed.
@@ -428,8 +444,8 @@ impl<'a> SpoolTransaction<'a> {
         let Some(Counted { origin, amount, .. }) = self.withdraw(from, state, id)? else { return Ok(()) };
         tracing::debug!(batch = %id, link = self.link_name(from), to = self.link_name(to), "batch moved");
         if !deliveries::is_needed_by(self.tx, to, id)? {
-            self.end_hold(to, id)?;
-            self.add_to_backlog(to, id, &origin, amount, None)?;
+            self.remove_confirmed(to, Held, id)?;
+            self.add_to_backlog(to, id, &origin, amount)?;
         }
         Ok(())
     }

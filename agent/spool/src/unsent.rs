@@ -8,11 +8,10 @@ use rusqlite::Connection;
 
 use crate::ids::{BatchId, LinkId};
 use crate::number_set::NumberSet;
-use crate::retention::Retention;
-use crate::tables::deliveries;
 use crate::tables::links::{self, StoredLink};
 use crate::tables::seen::{self, Record};
 use crate::tables::tally::{self, Account, Accounts};
+use crate::tables::{deliveries, evicted};
 use crate::{Spool, SpoolError};
 
 /// Maximum batches read per slice, which takes a few milliseconds.
@@ -52,10 +51,13 @@ impl Unsent {
         self.to_read.is_empty()
     }
 
-    fn read_slice(&mut self, db: &Connection, retention: &Retention) -> Result<(), rusqlite::Error> {
-        let next = |link, after| deliveries::next_unsent(db, link, after, retention.first_batch(link));
+    fn read_slice(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
+        let next = |link, after| deliveries::next_undelivered(db, link, after);
         while let Some((link, after)) = self.to_read.pop() {
-            let Some(first) = next(link, after)? else { continue };
+            let Some(first) = next(link, after)? else {
+                self.read_tombstones(db, link)?;
+                continue;
+            };
             let last = first.checked_add(SLICE_BATCHES - 1).unwrap_or(BatchId::MAX);
             deliveries::unsent_by_hops(db, link, &(first..=last), |hops, time| {
                 let period = match hops.and_then(|hops| hops.split(',').next()) {
@@ -64,8 +66,21 @@ impl Unsent {
                 };
                 *period = time.join(*period);
             })?;
-            self.to_read.extend(next(link, last)?.map(|_| (link, last)));
+            if next(link, last)?.is_some() {
+                self.to_read.push((link, last));
+            } else {
+                self.read_tombstones(db, link)?;
+            }
             break;
+        }
+        Ok(())
+    }
+
+    /// Call this after the batches of `link`, so that an eviction during the scan hides nothing.
+    fn read_tombstones(&mut self, db: &Connection, link: LinkId) -> Result<(), rusqlite::Error> {
+        if let Some(evicted) = evicted::total(db, link)? {
+            let period = self.waiting.of_any_site.get_or_insert(evicted.accepted_at);
+            *period = period.join(evicted.accepted_at);
         }
         Ok(())
     }
@@ -82,20 +97,22 @@ impl Spool {
         let mut unsent = Unsent::default();
         for link in [own].into_iter().chain(links.iter().filter(is_gone)) {
             let accounts = Accounts::read(&self.db, link.id)?;
-            let [accepted, waiting, aside, unacknowledged] =
-                [Account::Accepted, Account::Backlog, Account::Aside, Account::Unacknowledged]
-                    .map(|it| accounts.get(it));
+            let accepted = accounts.get(Account::Accepted);
+            let mut ended = accepted;
+            for undelivered in [Account::Backlog, Account::Aside, Account::Unacknowledged, Account::Evicted] {
+                ended = ended.minus(accounts.get(undelivered));
+            }
+
             unsent.to_read.push((link.id, BatchId::NONE));
             unsent.accepted = unsent.accepted.saturating_add(accepted.lines);
-            unsent.ended =
-                unsent.ended.saturating_add(accepted.minus(waiting).minus(aside).minus(unacknowledged).lines);
+            unsent.ended = unsent.ended.saturating_add(ended.lines);
         }
         Ok(Some(unsent))
     }
 
     /// Reads the next slice. `None` if the file turns out to be corrupt.
     pub fn read_unsent(&self, mut unsent: Unsent) -> Result<Option<Unsent>, SpoolError> {
-        unsent.read_slice(&self.db, &self.in_memory.retention)?;
+        unsent.read_slice(&self.db)?;
         Ok(self.records.salvages.is_empty().then_some(unsent))
     }
 

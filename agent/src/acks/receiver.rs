@@ -3,8 +3,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use forwarder::Connect;
 use forwarder::stomp::{Connection, Incoming, StompEnd};
+use forwarder::{Clock, Connect};
 use spool::SpoolHandle;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::sleep;
@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::reply::{self, Reply};
 use super::session::{CLOSE_TIMEOUT, Sessions};
 use super::{Acks, Direction};
+use crate::watermark::WatermarkTracker;
 
 /// A subscription is renewed after this long without a reply. Its queue may have been deleted without notice.
 const RENEW_AFTER: Duration = Duration::from_secs(70);
@@ -21,6 +22,8 @@ const RENEW_AFTER: Duration = Duration::from_secs(70);
 pub(crate) struct Receiver {
     pub(crate) acks: Acks,
     pub(crate) spool: SpoolHandle,
+    pub(crate) watermark_tracker: WatermarkTracker,
+    pub(crate) clock: Clock,
     pub(crate) broker: String,
     pub(crate) queue: String,
     /// The broker's extra SEND headers.
@@ -57,9 +60,7 @@ impl Receiver {
             if let Incoming::Message(message) = incoming {
                 connection.ack(&message.ack);
                 if let Some(reply) = Reply::read(&message.body) {
-                    tracing::trace!(?reply, "reply received");
-                    self.spool.acknowledge(&reply.messages);
-                    self.acks.received(&reply);
+                    self.apply(&reply);
                 }
             }
             incoming = tokio::select! {
@@ -69,5 +70,17 @@ impl Receiver {
                 () = sleep(RENEW_AFTER) => return Ok(()),
             };
         }
+    }
+
+    fn apply(&self, reply: &Reply) {
+        if !reply.runs().any(|run| self.spool.is_own_run(run)) {
+            tracing::debug!(broker = self.broker, "ignoring a reply that names no run of this agent");
+            return;
+        }
+        tracing::trace!(?reply, "reply received");
+
+        self.watermark_tracker.record_reader_spool(&reply.reader, reply.spool, self.clock.now());
+        self.spool.acknowledge(&reply.messages);
+        self.acks.received(reply);
     }
 }

@@ -33,10 +33,11 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 /// The interval between repetitions.
 const REPEAT: Duration = Duration::from_secs(4);
 /// Replies request a receipt once the last receipt is this old.
-const RECEIPT_INTERVAL: Duration = Duration::from_secs(15);
+const RECEIPT_INTERVAL: Duration = Duration::from_secs(10);
 /// A session fails after this long without a receipt, because a broker may send heartbeats but accept no messages.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Replies stop this long after an agent's last request, which bounds the queue of an agent that is gone.
+/// Replies to an agent stop once only other agents have sent requests for this long, which bounds the queue of an agent
+/// that is gone. During a database outage no requests arrive, and the replies keep the agents' windows closed.
 const ACTIVE_FOR: Duration = Duration::from_secs(3600);
 /// A reader asks for more watermarks after this long without one.
 const WATERMARK_OVERDUE: Duration = Duration::from_secs(25);
@@ -46,6 +47,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 const RANGES_MAX: usize = 4096;
 /// Maximum number of runs per reply.
 const RUNS_MAX: usize = 64;
+/// Maximum number of runs that an otherwise empty reply echoes.
+const ECHOED_RUNS_MAX: usize = 4;
 
 /// Collects and sends the replies for one subscription. Cheap to clone.
 #[derive(Clone)]
@@ -65,6 +68,8 @@ struct Sender {
     arrived: [BTreeMap<Epoch, u64>; 2],
     /// For each run, the number from which to repeat.
     wanted: BTreeMap<Epoch, u64>,
+    /// The runs whose messages arrived last, newest first.
+    recent_runs: Vec<Epoch>,
     /// The latest message whose request was urgent.
     urgent: Option<SendSeq>,
     requested_at: Instant,
@@ -81,6 +86,7 @@ impl Sender {
             done,
             arrived,
             wanted,
+            recent_runs: Vec::new(),
             urgent: None,
             requested_at: now,
             watermark_at: now,
@@ -114,7 +120,12 @@ impl Sender {
         let done = std::mem::take(&mut self.done).into_iter().collect();
         let messages = Acknowledgement { done, pending, arrived: self.arrived.each_mut().map(take) };
         let wants_watermark = now >= self.watermark_at + WATERMARK_OVERDUE;
-        (Reply { reader: reader.to_owned(), wants_watermark, messages }, wanted)
+
+        let mut reply = Reply { reader: reader.to_owned(), wants_watermark, messages, ..Reply::default() };
+        if reply.runs().next().is_none() {
+            reply.runs = self.recent_runs.iter().map(Epoch::to_string).collect();
+        }
+        (reply, wanted)
     }
 }
 
@@ -137,6 +148,9 @@ impl Replier {
             Sender::new(now)
         });
         sender.requested_at = now;
+        sender.recent_runs.retain(|&run| run != send_seq.run);
+        sender.recent_runs.insert(0, send_seq.run);
+        sender.recent_runs.truncate(ECHOED_RUNS_MAX);
         if is_heartbeat {
             sender.watermark_at = now;
         }
@@ -195,9 +209,10 @@ impl Replier {
     }
 
     fn next_reply_at(&self) -> Option<Instant> {
-        let (mut senders, now) = (self.senders.lock(), Instant::now());
-        senders.retain(|_, it| now < it.requested_at + ACTIVE_FOR);
-        senders.values().map(|it| it.reply_at).min()
+        let mut senders = self.senders.lock();
+        let latest_request = senders.values().map(|sender| sender.requested_at).max()?;
+        senders.retain(|_, sender| latest_request < sender.requested_at + ACTIVE_FOR);
+        senders.values().map(|sender| sender.reply_at).min()
     }
 
     /// Sends replies over one session until `stop`, a failback, or until no agent wants any.
@@ -209,47 +224,86 @@ impl Replier {
         clock: &Clock,
         stop: &CancellationToken,
     ) -> Result<(), StompEnd> {
-        self.send_all(&mut connection, spool, clock).await?;
-        sessions.accepted();
+        if let Some(greeted) = stop.run_until_cancelled(self.greet(&mut connection, spool, clock)).await {
+            greeted?;
+            sessions.accepted();
+        }
+
         let mut better = pin!(sessions.better());
-        let mut confirmed_at = Instant::now();
-        while let Some(at) = self.next_reply_at() {
-            let receipt = tokio::select! {
+        while self.next_reply_at().is_some() {
+            tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 () = &mut better => break,
-                () = sleep_until(at) => {
-                    let wants_receipt = confirmed_at.elapsed() >= RECEIPT_INTERVAL;
-                    for (queue, reply) in self.take_replies(false, spool).await {
-                        reply.send(&mut connection, &queue, wants_receipt, clock.now());
-                    }
-                    connection.flushed(0).await?
-                }
-                () = self.hurry.notified() => None,
-                incoming = connection.next() => Some(incoming?),
-                () = sleep_until(confirmed_at + SILENCE_MAX) => return Err(StompEnd::Silent(SILENCE_MAX)),
-            };
-            if receipt.is_some() {
-                confirmed_at = Instant::now();
+                sent = self.send_until_receipt(&mut connection, SILENCE_MAX, spool, clock) => sent?,
             }
         }
-        self.send_all(&mut connection, spool, clock).await?;
+
+        let last_replies = self.send_all(&mut connection, spool, clock).await;
+        let deadline = Instant::now() + CLOSE_TIMEOUT / 2;
+        for _ in 0..last_replies {
+            let Ok(receipt) = timeout_at(deadline, connection.next()).await else { break };
+            receipt?;
+        }
         connection.close(CLOSE_TIMEOUT).await
     }
 
-    /// Sends a reply to every agent, and checks that the broker accepts them.
-    async fn send_all<S: AsyncRead + AsyncWrite + Unpin>(
+    /// Sends a reply to every agent, and returns once the broker has sent that many receipts. RabbitMQ 4.4 sends none
+    /// for a queue that does not exist, so other replies continue in the meantime, and their receipts count too.
+    async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         connection: &mut Connection<S>,
         spool: &SpoolHandle,
         clock: &Clock,
     ) -> Result<(), StompEnd> {
-        let replies = self.take_replies(true, spool).await;
-        replies.iter().for_each(|(queue, reply)| reply.send(connection, queue, true, clock.now()));
-        for _ in &replies {
-            reply::response(connection).await?;
+        for _ in 0..self.send_all(connection, spool, clock).await {
+            self.send_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock).await?;
         }
-        connection.flushed(0).await.map(drop)
+        Ok(())
+    }
+
+    /// Sends the replies as they become due, until a receipt arrives or no agent wants any. Fails after `timeout`.
+    async fn send_until_receipt<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        connection: &mut Connection<S>,
+        timeout: Duration,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) -> Result<(), StompEnd> {
+        let started_at = Instant::now();
+        while let Some(reply_at) = self.next_reply_at() {
+            let receipt = tokio::select! {
+                biased;
+                () = sleep_until(reply_at) => {
+                    let wants_receipt = started_at.elapsed() >= RECEIPT_INTERVAL;
+                    for (queue, reply) in self.take_replies(false, spool).await {
+                        reply.send(connection, &queue, wants_receipt, clock.now());
+                    }
+                    connection.flushed(0).await?
+                }
+                () = self.hurry.notified() => None,
+                incoming = connection.next() => Some(incoming?),
+                () = sleep_until(started_at + timeout) => return Err(StompEnd::Silent(timeout)),
+            };
+            if receipt.is_some() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Queues a reply to every agent, each with a request for a receipt. Returns their number.
+    async fn send_all<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        connection: &mut Connection<S>,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) -> usize {
+        let replies = self.take_replies(true, spool).await;
+        for (queue, reply) in &replies {
+            reply.send(connection, queue, true, clock.now());
+        }
+        replies.len()
     }
 
     /// Builds `all` replies, or those that are due. Returns each with its queue.
@@ -264,6 +318,17 @@ impl Replier {
         let mut replies = Vec::new();
         for (sender, (mut reply, wanted)) in due {
             let queue = reply_queue(&plan.mesh, &sender);
+            reply.spool = self.watermark_tracker.own_spool(&sender);
+
+            // No message has arrived since this node started, but its records have the agent's earlier runs.
+            if reply.runs().next().is_none() {
+                let sender = sender.clone();
+                let lookup = spool.inspect(move |spool| spool.redeemed_runs(&sender));
+                if let Ok(Ok(runs)) = timeout_at(now + LOOKUP_TIMEOUT, lookup).await {
+                    reply.runs = runs.iter().map(Epoch::to_string).collect();
+                }
+            }
+
             if !wanted.is_empty() {
                 let lookup = spool.read_at(ReadConsistency::Recent, move |spool: &mut Spool| {
                     spool.redeemed(&sender, &wanted, RANGES_MAX)

@@ -3,20 +3,22 @@
 use std::io::Read as _;
 use std::time::Duration;
 
-use forwarder::Wall;
 use forwarder::fault::{BrokerFault, Fault as _, FaultKind};
 use forwarder::stomp::{Connection, Incoming, StompEnd};
+use forwarder::{Epoch, Wall};
 use serde::{Deserialize, Serialize};
 use spool::Acknowledgement;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
+
+use crate::watermark::ReaderSpool;
 
 /// Maximum size of a decompressed reply.
 const JSON_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// ActiveMQ Classic drops a reply after this long. The value allows for clock skew.
 const EXPIRES_AFTER: Duration = Duration::from_secs(6 * 3600);
 /// The timeout for the broker's response to a SUBSCRIBE or SEND.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// RabbitMQ keeps replies for ten minutes, and deletes the queue of an agent that has been gone for a week. With a length
 /// limit, a `reject-publish` policy would close the connection that carries the replies to all agents.
 const SUBSCRIBE_HEADERS: [(&str, &str); 7] = [
@@ -36,6 +38,12 @@ pub(crate) struct Reply {
     pub(super) reader: String,
     /// Whether the agent's recent watermarks have all gone to other readers.
     pub(super) wants_watermark: bool,
+    /// The agent's latest runs, if `messages` names none. They show that the reply is from a reader.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) runs: Vec<String>,
+    /// Present if the reader acknowledges metrics that are only in its own spool.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) spool: Option<ReaderSpool>,
     #[serde(flatten)]
     pub(super) messages: Acknowledgement,
 }
@@ -45,6 +53,11 @@ impl Reply {
         let mut json = Vec::new();
         zstd::Decoder::with_buffer(body).ok()?.take(JSON_BYTES_MAX).read_to_end(&mut json).ok()?;
         serde_json::from_slice(&json).ok()
+    }
+
+    /// All runs that the reply names.
+    pub(super) fn runs(&self) -> impl Iterator<Item = Epoch> {
+        self.messages.runs().chain(self.runs.iter().filter_map(|run| Epoch::parse(run)))
     }
 
     /// Queues the reply for `queue`. With `wants_receipt`, call [`response`] next.

@@ -55,16 +55,18 @@ impl AckedLink {
             .any(|(broker, direction)| *broker == self.broker && *direction == Direction::Receive)
     }
 
-    /// Waits until more backlog may be sent. Cancel-safe.
-    async fn wait_for_window(&self) {
+    /// Waits until `lane` may send more. Cancel-safe.
+    async fn wait_for_window(&self, lane: Lane, is_sending_backlog: bool) {
         loop {
             let replied = self.acks.replied.notified();
-            let is_draining = self.acks.state.lock().is_draining;
-            let is_open = self.with(|link| link.window.is_open(Instant::now())).unwrap_or(true);
-            if is_open
-                || is_draining
+            let is_open = self.with(|link| {
+                // Fresh metrics never wait for readers that may be unable to acknowledge.
+                let is_exempt = !is_sending_backlog && !link.window.has_replies();
+                is_exempt || link.window.poll_open(lane, Instant::now())
+            });
+            if is_open.unwrap_or(true)
                 || self.is_refused()
-                || self.spool.outstanding(self.backlog).is_near_limit
+                || self.spool.outstanding(self.backlog).is_overflowing
             {
                 return;
             }
@@ -80,48 +82,64 @@ impl AckedLink {
 impl RequestAcks for AckedLink {
     /// Requests nothing while the reply queue cannot be read, because it would only fill up.
     fn request(&self) -> Option<AckRequest> {
-        let is_urgent = self.with(|link| !link.window.is_empty()).filter(|_| !self.is_refused())?;
+        let is_urgent = self.with(|link| link.window.is_nearly_full()).filter(|_| !self.is_refused())?;
         Some(AckRequest { is_urgent, oldest: self.spool.outstanding(self.backlog).oldest })
     }
 
     fn heartbeats(&self, has_new_watermark: bool) -> Vec<Lane> {
+        let has_silent_reader = self.with(|link| link.has_silent_reader()).unwrap_or(true);
+        self.spool.set_silent_reader(self.backlog, has_silent_reader);
+
         let unacknowledged = self.spool.outstanding(self.backlog).lanes;
         self.with(|link| link.heartbeats(has_new_watermark, unacknowledged)).unwrap_or_default()
     }
 }
 
-/// A source whose backlog is paced by the acknowledgements of `link`, if there is one.
+/// A source that is paced by the acknowledgements of `link`, if there is one.
 pub(crate) struct AckPaced<'a, S> {
-    pub(crate) source: S,
-    pub(crate) link: Option<&'a AckedLink>,
+    source: S,
+    lane: Lane,
+    link: Option<&'a AckedLink>,
+    /// Whether the last batch was backlog.
+    is_sending_backlog: bool,
+}
+
+impl<'a, S> AckPaced<'a, S> {
+    pub(crate) fn new(source: S, lane: Lane, link: Option<&'a AckedLink>) -> Self {
+        Self { source, lane, link, is_sending_backlog: false }
+    }
 }
 
 impl<S: Source> Source for AckPaced<'_, S> {
     async fn lease(&mut self) -> Result<Lease, SourceEnd> {
         let Some(link) = self.link else { return self.source.lease().await };
-        link.wait_for_window().await;
+        link.wait_for_window(self.lane, self.is_sending_backlog).await;
+
         let lease = self.source.lease().await?;
-        if link.is_backlog(lease.batch()) {
-            link.with(|it| it.window.unconfirmed += lease.batch().weight());
-        }
+        self.is_sending_backlog = self.lane == Lane::Backlog && link.is_backlog(lease.batch());
+        link.with(|link| link.window.on_leased(self.lane, lease.batch().weight()));
         Ok(lease)
     }
 
     async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceEnd> {
-        let batch = lease.batch();
-        if let Some((link, send_seq)) = self.link.filter(|link| link.is_backlog(batch)).zip(receipt.send_seq)
-        {
-            link.with(|it| {
-                it.window.confirmed(send_seq.number, batch.lane(), batch.weight(), Instant::now())
+        if let (Some(link), Some(send_seq)) = (self.link, receipt.send_seq) {
+            let batch = lease.batch();
+            link.with(|link| {
+                link.window.on_confirmed(
+                    self.lane,
+                    send_seq.number,
+                    batch.lane(),
+                    batch.weight(),
+                    Instant::now(),
+                );
             });
         }
         self.source.confirm(lease, receipt).await
     }
 
     fn next_hop_waits(&mut self, since: Option<Instant>) {
-        // Nothing is in flight, so any remainder belongs to leases that were released or set aside.
         if let (Some(link), None) = (self.link, since) {
-            link.with(|it| it.window.unconfirmed = 0);
+            link.with(|link| link.window.on_idle(self.lane));
         }
         self.source.next_hop_waits(since);
     }

@@ -1,114 +1,278 @@
-//! Flow control for a backlog that goes through a broker. It keeps a few seconds' worth unacknowledged, so the readers
-//! stay busy while the broker's queue stays short. Pure: the caller passes the time.
+//! Flow control for a link that goes through a broker. It keeps a few seconds' worth of metrics unacknowledged, so the
+//! readers stay busy while everything else waits in the spool, where fresh metrics can go first. Pure: the caller passes
+//! the time.
+//!
+//! While the readers make progress, each lane has a byte limit that follows their speed, starting with slow start. When
+//! they stop, the window closes for both lanes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forwarder::Lane;
-use forwarder::window::{Answer, Window};
+use forwarder::batch::BATCH_RAW_BYTES_MAX;
 use tokio::time::Instant;
 
-/// The target time from the broker's receipt to the acknowledgement.
-const TARGET: Duration = Duration::from_secs(3);
-/// The path has two hops and several readers, so its window is this many times as large as the window for one hop.
-const SCALE: usize = 4;
-/// A message that has left the broker stops counting at this age. It is lost, or its reader is slow or stuck.
-const STUCK_AFTER: Duration = Duration::from_secs(10);
-/// Readers that cannot acknowledge look the same as stopped readers, so pacing ends once a backlog has waited this long
-/// without any reply. The longer time applies if there have been replies before.
-const PATIENCE: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(180)];
-/// How often a blocked link must call [`AckWindow::is_open`].
-pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The target time from the broker's receipt to the acknowledgement. Fresh metrics wait this long behind a backlog.
+const BACKLOG_TARGET: Duration = Duration::from_secs(3);
+/// This target is higher, so that the backlog yields first.
+const FRESH_TARGET: Duration = Duration::from_secs(10);
+/// On a path with a high base latency, the backlog target allows for this much queueing.
+const QUEUEING_MIN: Duration = Duration::from_secs(1);
 
-/// The unacknowledged backlog of one run.
-#[derive(Debug, Default)]
+const LIMIT_BYTES_MIN: usize = BATCH_RAW_BYTES_MAX / 2;
+const LIMIT_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The initial limit for fresh metrics. Most sites never reach it.
+const FRESH_BYTES_INITIAL: usize = 8 * BATCH_RAW_BYTES_MAX;
+/// While the window is not enforced, this many messages per lane are enough to close it again.
+const MESSAGES_MAX: usize = 32 * 1024;
+
+/// The readers have stalled if a message has waited this long and they have acknowledged nothing in that time.
+const STALLED_AFTER: Duration = Duration::from_secs(6);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// Readers that cannot acknowledge look like stopped readers, so the window is no longer enforced once it has been closed
+/// for this long without a reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
+const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a blocked link must call [`AckWindow::poll_open`].
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The unacknowledged messages of one run.
+#[derive(Debug)]
 pub(super) struct AckWindow {
-    window: Window,
-    /// The messages that the broker has confirmed, by send sequence number. `bytes` is their total size.
-    messages: BTreeMap<u64, Message>,
-    bytes: usize,
-    /// The bytes that are still on their way to the broker.
-    pub(super) unconfirmed: usize,
-    /// The latest message that has arrived at a reader, per lane.
+    lanes: [LaneWindow; 2],
+    /// The latest message or heartbeat that has arrived at a reader, per priority.
     arrived: [u64; 2],
+    acknowledged_at: Option<Instant>,
+    /// The lowest latency of an acknowledgement so far.
+    base_latency: Duration,
     has_replies: bool,
     /// How long the link has been blocked since the last reply. Link outages do not count.
-    silence: Duration,
-    polled_at: Option<Instant>,
+    blocked_for: Duration,
+    blocked_at: Option<Instant>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
+struct LaneWindow {
+    limit_bytes: usize,
+    /// The messages that the broker has confirmed, by send sequence number.
+    messages: BTreeMap<u64, Message>,
+    confirmed_bytes: usize,
+    /// The bytes that are still on their way to the broker.
+    unconfirmed_bytes: usize,
+}
+
+#[derive(Debug, Clone, Copy)]
 struct Message {
-    lane: Lane,
+    /// Its priority at the broker. A link in strict order sends both priorities in one lane.
+    priority: Lane,
     bytes: usize,
-    /// The size of all unacknowledged messages when it was confirmed.
-    in_flight: usize,
+    /// The size of the lane's unacknowledged messages when it was confirmed.
+    in_flight_bytes: usize,
     confirmed_at: Instant,
 }
 
+/// What one reply says about a run.
+#[derive(Debug, Default)]
+pub(super) struct ReaderProgress<'a> {
+    /// The acknowledged ranges, in ascending order.
+    pub(super) done: &'a [(u64, u64)],
+    /// The latest arrival since the reader's previous reply, per priority.
+    pub(super) arrived: [Option<u64>; 2],
+    /// Whether the reader is still working on some messages.
+    pub(super) is_busy: bool,
+    /// Whether another reader has never replied. It may be unable to, and must still get metrics.
+    pub(super) has_mute_competitor: bool,
+}
+
+impl Default for AckWindow {
+    fn default() -> Self {
+        let lane = |limit_bytes| LaneWindow { limit_bytes, ..LaneWindow::default() };
+        Self {
+            lanes: [lane(FRESH_BYTES_INITIAL), lane(LIMIT_BYTES_MIN)],
+            arrived: [0; 2],
+            acknowledged_at: None,
+            base_latency: FRESH_TARGET - QUEUEING_MIN,
+            has_replies: false,
+            blocked_for: Duration::ZERO,
+            blocked_at: None,
+        }
+    }
+}
+
 impl AckWindow {
-    pub(super) fn is_empty(&self) -> bool {
-        self.bytes + self.unconfirmed == 0
+    pub(super) fn has_replies(&self) -> bool {
+        self.has_replies
     }
 
-    /// Whether the link may send another batch.
-    pub(super) fn is_open(&mut self, now: Instant) -> bool {
-        while let Some(oldest) = self.messages.first_entry()
-            && *oldest.key() <= self.arrived[oldest.get().lane as usize]
-            && now >= oldest.get().confirmed_at + STUCK_AFTER
-        {
-            self.bytes -= oldest.remove().bytes;
-            // An expired message yields no latency sample, so the window returns to slow start, as after a TCP timeout.
-            self.window = self.window.min(Window::default());
-        }
-        let waited = self.polled_at.replace(now).map_or(Duration::ZERO, |at| POLL_INTERVAL.min(now - at));
-        if self.bytes + self.unconfirmed < self.limit() {
+    /// Whether a delayed acknowledgement could slow the link down.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.lanes.iter().any(|lane| lane.bytes() > lane.limit_bytes / 2)
+    }
+
+    /// Whether the readers have recently kept the link from sending.
+    pub(super) fn is_blocking(&self, now: Instant) -> bool {
+        self.blocked_at.is_some_and(|time| now - time < STALLED_AFTER) && !self.has_timed_out()
+    }
+
+    /// Whether `lane` may send another batch.
+    pub(super) fn poll_open(&mut self, lane: Lane, now: Instant) -> bool {
+        let is_open = if self.is_stalled(now) {
+            // The readers' speed after the stall is unknown, so the backlog returns to slow start.
+            self.lanes[Lane::Backlog as usize].limit_bytes = LIMIT_BYTES_MIN;
+            self.is_probe_due(now)
+        } else {
+            let lane = &self.lanes[lane as usize];
+            lane.bytes() < lane.limit_bytes
+        };
+        if is_open {
             return true;
         }
-        if self.unconfirmed == 0 {
-            self.silence += waited;
+
+        let waits_for_broker = self.lanes[lane as usize].unconfirmed_bytes > 0;
+        if !waits_for_broker && let Some(previous) = self.blocked_at.replace(now) {
+            self.blocked_for += POLL_INTERVAL.min(now - previous);
         }
-        self.silence >= PATIENCE[usize::from(self.has_replies)]
+        self.has_timed_out()
     }
 
-    fn limit(&self) -> usize {
-        SCALE * self.window.bytes()
+    fn has_timed_out(&self) -> bool {
+        let timeout = if self.has_replies { REPLY_TIMEOUT } else { FIRST_REPLY_TIMEOUT };
+        self.blocked_for >= timeout
+    }
+
+    fn oldest_confirmation(&self) -> Option<Instant> {
+        let oldest = self.lanes.iter().filter_map(|lane| lane.messages.values().next());
+        oldest.map(|message| message.confirmed_at).min()
+    }
+
+    fn is_stalled(&self, now: Instant) -> bool {
+        let is_long_ago = |time: Instant| now - time >= STALLED_AFTER;
+        self.oldest_confirmation().is_some_and(is_long_ago) && self.acknowledged_at.is_none_or(is_long_ago)
+    }
+
+    /// Readers that have received everything may be stuck on those particular messages. One more batch finds out, with
+    /// exponential backoff.
+    fn is_probe_due(&self, now: Instant) -> bool {
+        let newest = self
+            .lanes
+            .iter()
+            .filter_map(|lane| lane.messages.last_key_value())
+            .max_by_key(|(number, _)| **number);
+        let (Some((&number, newest)), Some(oldest)) = (newest, self.oldest_confirmation()) else {
+            return false;
+        };
+
+        let has_arrived = number <= self.arrived[newest.priority as usize];
+        let is_sending = self.lanes.iter().any(|lane| lane.unconfirmed_bytes > 0);
+        let interval = (2 * (newest.confirmed_at - oldest)).clamp(STALLED_AFTER, PROBE_INTERVAL_MAX);
+        has_arrived && !is_sending && now >= newest.confirmed_at + interval
+    }
+
+    pub(super) fn on_leased(&mut self, lane: Lane, bytes: usize) {
+        self.lanes[lane as usize].unconfirmed_bytes += bytes;
+    }
+
+    /// Records that `lane` has nothing on its way to the broker. Any remainder was released or set aside.
+    pub(super) fn on_idle(&mut self, lane: Lane) {
+        self.lanes[lane as usize].unconfirmed_bytes = 0;
     }
 
     /// Records that the broker has confirmed `bytes` in message `number`.
-    pub(super) fn confirmed(&mut self, number: u64, lane: Lane, bytes: usize, now: Instant) {
-        self.unconfirmed = self.unconfirmed.saturating_sub(bytes);
-        self.bytes += bytes;
-        let message = self.messages.entry(number).or_insert(Message {
-            lane,
-            bytes: 0,
-            in_flight: 0,
-            confirmed_at: now,
-        });
-        (message.bytes, message.in_flight) = (message.bytes + bytes, self.bytes);
-        // While pacing is off, the newest messages are enough to keep the window closed.
-        while self.bytes > SCALE * forwarder::window::BYTES_MAX * 2
-            && let Some((_, oldest)) = self.messages.pop_first()
+    pub(super) fn on_confirmed(
+        &mut self,
+        lane: Lane,
+        number: u64,
+        priority: Lane,
+        bytes: usize,
+        now: Instant,
+    ) {
+        let lane = &mut self.lanes[lane as usize];
+        lane.unconfirmed_bytes = lane.unconfirmed_bytes.saturating_sub(bytes);
+        lane.confirmed_bytes += bytes;
+
+        let new = Message { priority, bytes: 0, in_flight_bytes: 0, confirmed_at: now };
+        let message = lane.messages.entry(number).or_insert(new);
+        message.bytes += bytes;
+        message.in_flight_bytes = lane.confirmed_bytes;
+
+        if lane.messages.len() > MESSAGES_MAX
+            && let Some((_, oldest)) = lane.messages.pop_first()
         {
-            self.bytes -= oldest.bytes;
+            lane.confirmed_bytes -= oldest.bytes;
         }
     }
 
-    /// Applies a reply. The messages before the latest that is `done` leave the window too, so that one slow reader does
-    /// not throttle the others.
-    pub(super) fn replied(&mut self, done: &[(u64, u64)], arrived: [Option<u64>; 2], now: Instant) {
-        (self.has_replies, self.silence) = (true, Duration::ZERO);
-        self.arrived = [0, 1].map(|lane| self.arrived[lane].max(arrived[lane].unwrap_or(0)));
+    pub(super) fn on_reply(&mut self, reply: &ReaderProgress<'_>, now: Instant) {
+        self.has_replies = true;
+        if !reply.has_mute_competitor {
+            self.blocked_for = Duration::ZERO;
+        }
+
+        // A message with backlog priority overtakes nothing, so its arrival counts for both priorities.
+        let [fresh, backlog] = reply.arrived.map(Option::unwrap_or_default);
+        let arrived = [fresh.max(backlog), backlog];
+
+        for lane in Lane::ALL {
+            let index = lane as usize;
+            self.arrived[index] = self.arrived[index].max(arrived[index]);
+            self.acknowledge(lane, reply.done, now);
+
+            // An idle reader could take more. The messages that it has overtaken are lost, or another reader is stuck.
+            if !reply.is_busy {
+                self.lanes[index].remove_while(|number, message| {
+                    number < arrived[message.priority as usize] && now - message.confirmed_at >= STALLED_AFTER
+                });
+            }
+        }
+    }
+
+    /// Removes the latest message of `lane` that is `done`. The earlier messages leave the window too, so that one slow
+    /// reader does not throttle the others.
+    fn acknowledge(&mut self, lane: Lane, done: &[(u64, u64)], now: Instant) {
+        let window = &mut self.lanes[lane as usize];
         let latest =
-            done.iter().rev().find_map(|&(first, last)| self.messages.range(first..=last).next_back());
-        let Some((&number, &Message { in_flight, confirmed_at, .. })) = latest else { return };
-        let later = self.messages.split_off(&(number + 1));
-        let bytes: usize = std::mem::replace(&mut self.messages, later).values().map(|it| it.bytes).sum();
-        self.bytes -= bytes;
-        self.window.answered(
-            Answer { bytes: bytes / SCALE, in_flight: in_flight / SCALE, took: now - confirmed_at },
-            TARGET,
-        );
+            done.iter().rev().find_map(|&(first, last)| window.messages.range(first..=last).next_back());
+        let Some((&latest, &message)) = latest else { return };
+        let acknowledged_bytes = window.remove_while(|number, _| number <= latest);
+
+        let latency = now - message.confirmed_at;
+        self.base_latency = self.base_latency.min(latency);
+        self.acknowledged_at = Some(now);
+        self.blocked_for = Duration::ZERO;
+
+        let target = match lane {
+            Lane::Fresh => FRESH_TARGET,
+            Lane::Backlog => BACKLOG_TARGET.max(self.base_latency + QUEUEING_MIN),
+        };
+        let fitting_bytes = message.in_flight_bytes as u128 * target.as_nanos() / latency.as_nanos().max(1);
+        let fitting_bytes = usize::try_from(fitting_bytes).unwrap_or(usize::MAX);
+
+        let limit_bytes = if latency > target {
+            window.limit_bytes.min(fitting_bytes)
+        } else {
+            // Fast acknowledgements under light load do not reveal the readers' capacity.
+            let grown_bytes = (window.limit_bytes + 2 * acknowledged_bytes).min(3 * message.in_flight_bytes);
+            window.limit_bytes.max(grown_bytes.min(fitting_bytes))
+        };
+        window.limit_bytes = limit_bytes.clamp(LIMIT_BYTES_MIN, LIMIT_BYTES_MAX);
+    }
+}
+
+impl LaneWindow {
+    fn bytes(&self) -> usize {
+        self.confirmed_bytes + self.unconfirmed_bytes
+    }
+
+    /// Removes the oldest messages while `is_over` returns true. Returns their size.
+    fn remove_while(&mut self, is_over: impl Fn(u64, &Message) -> bool) -> usize {
+        let mut removed_bytes = 0;
+        while let Some(oldest) = self.messages.first_entry()
+            && is_over(*oldest.key(), oldest.get())
+        {
+            removed_bytes += oldest.remove().bytes;
+        }
+        self.confirmed_bytes -= removed_bytes;
+        removed_bytes
     }
 }
 
@@ -118,49 +282,56 @@ mod tests {
 
     const MESSAGE_BYTES: usize = 16 * 1024;
 
-    /// Sends messages from number 1 until the window closes, and returns the last number.
-    fn fill(window: &mut AckWindow, now: Instant) -> u64 {
-        let mut last = 0;
-        while window.is_open(now) {
+    /// Sends backlog messages after number `last` until the window closes, and returns the new last number.
+    fn fill(window: &mut AckWindow, mut last: u64, now: Instant) -> u64 {
+        while window.poll_open(Lane::Backlog, now) {
             last += 1;
-            window.confirmed(last, Lane::Backlog, MESSAGE_BYTES, now);
+            window.on_confirmed(Lane::Backlog, last, Lane::Backlog, MESSAGE_BYTES, now);
         }
         last
     }
 
-    /// Polls a closed window, and returns how long it took to open.
-    fn time_to_open(window: &mut AckWindow, start: Instant) -> Duration {
-        (1..1000).map(|polls| POLL_INTERVAL * polls).find(|&it| window.is_open(start + it)).unwrap()
+    /// Polls a full window for up to an hour while the readers repeat `reply`. Returns how long it took to open.
+    fn time_to_open(mut window: AckWindow, reply: Option<ReaderProgress<'_>>) -> Option<Duration> {
+        let start = Instant::now();
+        fill(&mut window, 0, start);
+        (1..4 * 3600).map(|polls| POLL_INTERVAL * polls).find(|&elapsed| {
+            if let Some(reply) = &reply {
+                window.on_reply(reply, start + elapsed);
+            }
+            window.poll_open(Lane::Backlog, start + elapsed)
+        })
     }
 
     #[test]
     fn one_slow_reader_does_not_keep_the_window_closed() {
-        let (mut window, now) = (AckWindow::default(), Instant::now());
-        let last = fill(&mut window, now);
-        window.replied(&[(last, last)], [None; 2], now + TARGET);
-        assert!(window.is_empty() && window.is_open(now + TARGET));
+        let mut window = AckWindow::default();
+        let now = Instant::now();
+        let last = fill(&mut window, 0, now);
+
+        window.on_reply(&ReaderProgress { done: &[(last, last)], ..ReaderProgress::default() }, now);
+        assert!(!window.is_nearly_full() && window.poll_open(Lane::Backlog, now));
     }
 
     #[test]
     fn the_queue_becomes_short_again_after_fast_readers_slow_down() {
-        const PREFETCH: u64 = 128;
-        let (mut window, mut now) = (AckWindow::default(), Instant::now());
-        let (mut sent, mut done) = (0, 0);
+        let mut window = AckWindow::default();
+        let mut now = Instant::now();
+        let mut sent = 0;
+        let mut done = 0;
         // Returns the number of messages that are done and queued after `seconds`.
         let mut read = |seconds: u32, per_second: u64| {
             let before = done;
             for _ in 0..seconds {
-                while window.is_open(now) {
-                    sent += 1;
-                    window.confirmed(sent, Lane::Backlog, MESSAGE_BYTES, now);
-                }
+                sent = fill(&mut window, sent, now);
                 now += Duration::from_secs(1);
                 let range = (done + 1, sent.min(done + per_second));
                 done = range.1;
-                window.replied(&[range], [Some(sent.min(done + PREFETCH)); 2], now);
+                window.on_reply(&ReaderProgress { done: &[range], ..ReaderProgress::default() }, now);
             }
             (done - before, sent - done)
         };
+
         assert!(read(30, 2000).1 > 1000);
         read(120, 50);
         let (delivered, queued) = read(60, 50);
@@ -169,19 +340,46 @@ mod tests {
     }
 
     #[test]
-    fn lost_messages_leave_the_window() {
-        let (mut window, now) = (AckWindow::default(), Instant::now());
-        let last = fill(&mut window, now);
-        window.replied(&[], [Some(last); 2], now);
-        assert_eq!(time_to_open(&mut window, now), STUCK_AFTER);
+    fn a_stall_closes_both_lanes_however_little_is_in_flight() {
+        let mut window = AckWindow::default();
+        let now = Instant::now();
+        window.on_confirmed(Lane::Fresh, 1, Lane::Fresh, 100, now);
+
+        assert_eq!(Lane::ALL.map(|lane| window.poll_open(lane, now)), [true; 2]);
+        assert_eq!(Lane::ALL.map(|lane| window.poll_open(lane, now + STALLED_AFTER)), [false; 2]);
     }
 
     #[test]
-    fn missing_replies_do_not_block_the_backlog_for_good() {
-        for (has_replies, patience) in [false, true].into_iter().zip(PATIENCE) {
-            let (mut window, now) = (AckWindow { has_replies, ..AckWindow::default() }, Instant::now());
-            fill(&mut window, now);
-            assert_eq!(time_to_open(&mut window, now), patience);
+    fn lost_messages_leave_the_window() {
+        let heartbeat = ReaderProgress { arrived: [None, Some(100)], ..ReaderProgress::default() };
+        assert_eq!(time_to_open(AckWindow::default(), Some(heartbeat)), Some(STALLED_AFTER));
+    }
+
+    #[test]
+    fn stuck_readers_get_only_a_few_probes() {
+        let mut window = AckWindow::default();
+        let start = Instant::now();
+        let stuck = fill(&mut window, 0, start);
+
+        let mut last = stuck;
+        for now in (0..240).map(|seconds| start + Duration::from_secs(seconds)) {
+            window.on_reply(
+                &ReaderProgress { arrived: [Some(last + 1); 2], is_busy: true, ..ReaderProgress::default() },
+                now,
+            );
+            last = fill(&mut window, last, now);
         }
+        assert_eq!(last - stuck, 4);
+    }
+
+    #[test]
+    fn only_readers_that_all_reply_can_keep_the_window_closed() {
+        let after_replies = AckWindow { has_replies: true, ..AckWindow::default() };
+        let beside_a_mute_reader = ReaderProgress { has_mute_competitor: true, ..ReaderProgress::default() };
+
+        assert_eq!(time_to_open(AckWindow::default(), None), Some(FIRST_REPLY_TIMEOUT));
+        assert_eq!(time_to_open(after_replies, None), Some(REPLY_TIMEOUT));
+        assert_eq!(time_to_open(AckWindow::default(), Some(beside_a_mute_reader)), Some(REPLY_TIMEOUT));
+        assert_eq!(time_to_open(AckWindow::default(), Some(ReaderProgress::default())), None);
     }
 }

@@ -23,13 +23,14 @@ use crate::node::control::Request;
 use crate::status::Status;
 use crate::status::losses;
 use crate::status::problems::{Problem, Severity, Subject};
+use crate::watermark::{Unverified, UnverifiedReason};
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 /// Maximum time for an agent to apply an admin command or to restart.
 const ANSWER_TIME: Duration = Duration::from_secs(60);
 /// Interval between progress lines during a drain.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
-/// Without `--timeout`, a drain fails if only end-to-end acknowledgements are missing, and none arrives for this long.
+/// Without `--timeout`, a drain fails if it is waiting for end-to-end acknowledgements, and none arrives for this long.
 const ACKS_PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
@@ -229,14 +230,15 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
             return Ok(status);
         }
         let total: i64 =
-            status.spool.links.iter().map(|it| it.delivered.lines - it.unacknowledged.lines).sum();
-        if std::mem::replace(&mut acknowledged, total) < total || left > 0 {
+            status.spool.links.iter().map(|it| it.delivered.lines - it.unacknowledged_lines()).sum();
+        let waits_for_consumers = left == 0 || !status.acks.paced_links.is_empty();
+        if std::mem::replace(&mut acknowledged, total) < total || !waits_for_consumers {
             progressed_at = Instant::now();
         } else if timeout.is_none() && progressed_at.elapsed() >= ACKS_PATIENCE {
             bail!(
-                "the broker has confirmed everything, but no consumer has acknowledged {} metrics; check the consumers and \
-                 run this command again. Without this spool, they cannot be resent if the broker loses them",
-                grouped(unacknowledged)
+                "no consumer has acknowledged {} metrics; check the consumers and their database, and run this command \
+                 again. Keep this spool, because it may have the only copy",
+                grouped(left + unacknowledged)
             );
         }
         let remaining = match left {
@@ -287,6 +289,21 @@ fn farewell(status: &Status) -> Result<String> {
             each.join(", ")
         );
     }
+
+    let is_own =
+        |range: &&Unverified| range.reason == UnverifiedReason::Unacknowledged && range.node == status.name;
+    if let Some(range) = status
+        .unverified
+        .iter()
+        .filter(is_own)
+        .find(|range| Some(range.detected_ms) >= status.draining_since_ms)
+    {
+        bail!(
+            "the backlog is empty, but some metrics are unverified because {}. Run `packetboat outages` before shutting down the host",
+            range.describe()
+        );
+    }
+
     let all = if discarded.is_empty() { "everything" } else { "everything that was not discarded" };
     let done =
         format!("drained: the next hops have confirmed {all}; it is safe to shut down {}", status.name);

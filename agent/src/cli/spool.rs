@@ -25,7 +25,7 @@ pub(super) enum SpoolCommand {
     Status(SpoolArguments),
     /// Verify the spool's counters and batch checksums; exits with 1 if there are errors
     Verify(SpoolArguments),
-    /// Print the stored metrics in Graphite plaintext format, oldest first
+    /// Print the undelivered metrics in Graphite plaintext format, oldest first
     Export(ExportArguments),
     /// Retry set-aside (quarantined) batches now, without waiting for the next scheduled retry
     Retry(RetryArguments),
@@ -35,6 +35,8 @@ pub(super) enum SpoolCommand {
     Move(MoveArguments),
     /// Delete set-aside or queued batches; their metrics count as dropped
     Discard(DiscardArguments),
+    /// Convert the spool of a stopped node to format 4, before a rollback to 0.3.0 or 0.2.0
+    Downgrade(SpoolArguments),
     /// Show rejected lines with their time, sender and reason
     #[command(alias = "rejects")]
     DeadLetters {
@@ -56,7 +58,7 @@ pub(in crate::cli) struct SpoolArguments {
     dir: PathBuf,
 }
 
-/// Exports batches in every state unless an option selects a state.
+/// Exports all undelivered batches unless an option selects a state.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ExportArguments {
     #[command(flatten)]
@@ -64,9 +66,12 @@ pub(in crate::cli) struct ExportArguments {
     /// Export only batches for this link
     #[arg(long)]
     link: Option<String>,
-    /// Export queued batches, including those in retry backoff
+    /// Export queued and unacknowledged batches, including those in retry backoff
     #[arg(long)]
     waiting: bool,
+    /// Export batches that a broker has confirmed and no consumer has acknowledged
+    #[arg(long)]
+    unacknowledged: bool,
     /// Export batches that the next hop explicitly rejected
     #[arg(long)]
     set_aside: bool,
@@ -87,6 +92,7 @@ pub(super) fn run(command: &SpoolCommand) -> Result<(), Failure> {
         SpoolCommand::Replay(arguments) => arguments.run(),
         SpoolCommand::Move(arguments) => arguments.run(),
         SpoolCommand::Discard(arguments) => arguments.run(),
+        SpoolCommand::Downgrade(spool) => Ok(change::downgrade(&spool.dir)?),
         SpoolCommand::DeadLetters { spool, since, json } => {
             dead_letters(&Inspection::open(&spool.dir)?, since.unwrap_or(Duration::MAX), *json)
         }
@@ -113,7 +119,7 @@ fn status(spool: &Inspection) -> Result<(), Failure> {
             number(link.held.lines),
             number(link.aside.lines),
             number(link.dropped_lines()),
-            number(link.unacknowledged.lines)
+            number(link.unacknowledged_lines())
         )?;
     }
     Ok(())
@@ -132,7 +138,7 @@ fn verify(spool: &Inspection) -> Result<(), Failure> {
 }
 
 fn export(arguments: &ExportArguments) -> Result<(), Failure> {
-    let ExportArguments { spool, link, waiting, set_aside, resting, numbers } = arguments;
+    let ExportArguments { spool, link, waiting, unacknowledged, set_aside, resting, numbers } = arguments;
     let spool_file = Inspection::open(&spool.dir)?;
     if let Some(name) = link {
         // An empty export would suggest that the link has no backlog.
@@ -141,13 +147,14 @@ fn export(arguments: &ExportArguments) -> Result<(), Failure> {
             return Err(anyhow::Error::from(ChangeError::NoSuchLink { name: name.clone(), known }).into());
         }
     }
-    let all = !(*waiting || *set_aside || *resting);
+    let all = !(*waiting || *unacknowledged || *set_aside || *resting);
     // Retry backoff state exists only in a running agent.
     let resting: Option<Vec<RestingBatch>> =
         if *resting { ask_agent(&spool.dir, &Request::Resting)? } else { None };
     let filter = BatchFilter {
         link: link.as_deref(),
         waiting: *waiting || all,
+        unacknowledged: *unacknowledged || *waiting || all,
         set_aside: *set_aside || all,
         resting: resting.as_deref().unwrap_or_default(),
     };
@@ -170,7 +177,11 @@ fn export(arguments: &ExportArguments) -> Result<(), Failure> {
     match unreadable {
         0 => {
             shown?;
-            Ok(out.flush()?)
+            out.flush()?;
+            if filter.unacknowledged {
+                change::ensure_none_evicted(&spool.dir, link.as_deref())?;
+            }
+            Ok(())
         }
         count => {
             Err(anyhow::anyhow!("{count} batches cannot be read; run `packetboat spool verify` for details")

@@ -11,9 +11,9 @@ use forwarder::sink::stomp::{
     LaneWindow, RECEIPT_DEADLINE, RequestAcks, StompSink, StompSinkSettings, WINDOW_BYTES,
 };
 use forwarder::wire::{NewsFeed, SendSequence, WatermarkFeed};
-use forwarder::{Blame, Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, keep_pumping};
+use forwarder::{Blame, Connect, Epoch, Lane, LinkWatch, Pace, Paced, Retry, Sink, keep_pumping};
 use futures_util::future::join_all;
-use spool::{LinkIndex, SpoolHandle, SpoolSource};
+use spool::{LinkIndex, SpoolHandle, SpoolSource, draw_epoch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, StompUpstream, Upstream};
@@ -66,7 +66,7 @@ impl BacklogSender {
         match &self.link.upstream {
             Upstream::Stomp(upstream) => {
                 let failover = Failover::new(upstream.clone(), &self.node);
-                let send_seqs = (!upstream.is_agent).then(|| self.start_run());
+                let send_seqs = if upstream.is_agent { None } else { Some(self.start_run(draw_epoch()?)) };
                 let uplink = |lane| {
                     StompUplink::new(failover.clone(), self.stomp_settings(upstream, lane, send_seqs.clone()))
                 };
@@ -89,11 +89,12 @@ impl BacklogSender {
         }
     }
 
-    /// Starts a new run of send sequence numbers.
-    pub(crate) fn start_run(&self) -> SendSequence {
-        let send_seqs = SendSequence::draw();
-        self.acks.iter().for_each(|acks| acks.start_run(send_seqs.peek().run));
-        send_seqs
+    /// Starts a new `run` of send sequence numbers. It must be unguessable, because it authenticates the replies.
+    pub(crate) fn start_run(&self, run: Epoch) -> SendSequence {
+        if let Some(acks) = &self.acks {
+            acks.start_run(run);
+        }
+        SendSequence::new(run)
     }
 
     /// Sends watermarks to every agent in a failover list. A standby agent may still have batches, and needs to know
@@ -167,7 +168,7 @@ impl BacklogSender {
         stop: &CancellationToken,
     ) -> Result<()> {
         let source = SpoolSource::new(self.spool.clone(), self.backlog, lane);
-        let source = AckPaced { source, link: self.acks.as_ref().filter(|_| lane == Lane::Backlog) };
+        let source = AckPaced::new(source, lane, self.acks.as_ref());
         let mut source = Paced::new(source, lane, self.pace.clone());
         let pacing = self.link.pacing;
         if self.link.upstream.is_broker()

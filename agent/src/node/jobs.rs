@@ -181,6 +181,8 @@ impl Jobs {
             Job::ReceiveAcks { broker, upstream } => {
                 let receiver = Receiver {
                     acks: neighbours.acks().clone(),
+                    watermark_tracker: neighbours.watermark_tracker().clone(),
+                    clock,
                     spool,
                     broker: broker.clone(),
                     queue: reply_queue(names.0, names.1),
@@ -306,7 +308,7 @@ impl Jobs {
 async fn wait_for_acks(spool: &SpoolHandle, backlogs: &[&str]) {
     while !backlogs.is_empty()
         && let Ok(Ok(report)) = spool.read(|spool| spool.report()).await
-        && report.links.iter().any(|it| backlogs.contains(&&*it.name) && it.unacknowledged.batches > 0)
+        && report.links.iter().any(|it| backlogs.contains(&&*it.name) && it.unacknowledged_lines() > 0)
     {
         sleep(Duration::from_millis(250)).await;
     }

@@ -154,6 +154,7 @@ impl Setup {
             jobs: jobs(&mesh, agent, &backlogs),
             watermarks: Arc::new(Plan {
                 is_origin: !agent.is_consumer,
+                spools_all_metrics: true,
                 commit_time: COMMIT_TIME + agent.spool.commit_interval.unwrap_or_default(),
                 ..plan_of_watermarks(&mesh, name, backlogs.outlets(&mesh, agent))
             }),

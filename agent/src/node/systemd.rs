@@ -39,12 +39,13 @@ impl StatusLine {
     }
 }
 
-/// The most severe problem, or the number of queued metrics if there are no problems.
+/// The most severe problem, or the number of queued and unacknowledged metrics if there are no problems.
 fn status_line(status: &Status) -> String {
     match status.problems.first() {
         Some(worst) => format!("{}: {}", worst.subject, worst.text),
         None => {
-            let waiting = u64::try_from(status.spool.waiting_lines()).unwrap_or(0);
+            let waiting = u64::try_from(status.spool.waiting_lines() + status.spool.unacknowledged_lines())
+                .unwrap_or(0);
             format!("no problems; {} metrics waiting", grouped(waiting))
         }
     }

@@ -69,15 +69,15 @@ impl WatermarkUpdater {
         Self { watermark_tracker, acks, spool, clock, long: HashMap::new() }
     }
 
-    /// Runs an update every [`ROUND`] until `stop`. A file in `dir` preserves the watermarks across restarts.
+    /// Runs an update every [`ROUND`] until `stop`. A file in `dir` preserves the watermarks across restarts, and
+    /// `saved` is its content.
     pub(super) async fn run(
         mut self,
         dir: PathBuf,
+        mut saved: Saved,
         asking: watch::Receiver<Asking>,
         stop: CancellationToken,
     ) {
-        let mut saved = read(&dir).await;
-        self.watermark_tracker.restore(saved.clone(), self.clock.now());
         let (mut tick, mut saved_at) = (interval(ROUND), None::<Instant>);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !stop.is_cancelled() {
@@ -175,6 +175,11 @@ impl WatermarkUpdater {
             self.pass(outlet).await;
         }
         self.load_unverified().await;
+        if !plan.spools_all_metrics
+            && let Some(report) = self.read(|spool| spool.report()).await
+        {
+            self.watermark_tracker.set_has_backlog(report.unsent_lines() > 0);
+        }
         let now = self.clock.read();
         self.watermark_tracker.follow_clock(now);
         self.watermark_tracker.finish_update(now.wall);
@@ -186,7 +191,8 @@ impl WatermarkUpdater {
     }
 
     async fn load_unverified(&self) -> Option<()> {
-        self.watermark_tracker.set_unacknowledged(self.read(|spool| spool.unverified()).await?);
+        let (given_up, awaited) = self.read(|spool| Ok((spool.unverified()?, spool.evicted()?))).await?;
+        self.watermark_tracker.set_unacknowledged(given_up, awaited);
         Some(())
     }
 
@@ -263,7 +269,7 @@ pub(super) async fn note_new_spool(dir: &Path, now: Wall) {
 }
 
 /// Loads the state from `dir`. Without a readable file, the watermarks are unknown until new ones arrive.
-async fn read(dir: &Path) -> Saved {
+pub(super) async fn read(dir: &Path) -> Saved {
     fs::read(dir.join(FILE))
         .await
         .ok()
@@ -276,6 +282,7 @@ async fn read(dir: &Path) -> Saved {
 async fn save(dir: &Path, state: Saved, saved: &mut Saved) {
     if (&state.feeds, &state.gaps, &state.routes, &state.competitors, state.spool_created_ms)
         == (&saved.feeds, &saved.gaps, &saved.routes, &saved.competitors, saved.spool_created_ms)
+        && state.reader_spools == saved.reader_spools
     {
         return;
     }

@@ -1,8 +1,9 @@
 //! Simulates the reference deployment: two sites, a broker 100 ms away, two competing consumers, and Graphite. Each seed
-//! combines broker faults, outages, kills, reloads and replaced consumers, and asserts:
+//! combines broker faults, link and database outages, small spools, drains, kills, reloads and replaced consumers, and
+//! asserts:
 //!
-//! - With end-to-end acknowledgements, every line reaches Graphite (I31). Without them, every missing line is reported,
-//!   and no loss is reported unless the broker has lost something.
+//! - With end-to-end acknowledgements, a site keeps every line until Graphite has it, unless its spool overflows (I31).
+//! - Every missing line is reported, and no loss is reported unless the broker has lost something.
 //! - No watermark is ever early, and every watermark recovers in a time that follows from the backlog (I30).
 //! - Duplicates are bounded by the number of faults.
 //!
@@ -19,7 +20,7 @@ use fastrand::Rng;
 use tokio::time::Instant;
 
 use self::broker::Behaviour;
-use self::deployment::{CONSUMERS, Deployment, NODES, SITES, Settings};
+use self::deployment::{CONSUMERS, Deployment, LARGE_SPOOL, NODES, SITES, SMALL_SPOOL, Settings};
 use super::scenario::{Fault, FaultKind};
 use super::{SECOND, in_virtual_time, some_seeds};
 
@@ -39,12 +40,14 @@ enum Event {
     Reload,
     GraphiteFreeze,
     GraphiteKill,
+    GraphiteOutage,
+    Drain,
     /// Ends all faults, except those of Graphite.
     Repair,
 }
 
 impl Event {
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 17] = [
         Self::Purge,
         Self::Expiry,
         Self::BrokerRestart,
@@ -59,6 +62,8 @@ impl Event {
         Self::Reload,
         Self::GraphiteFreeze,
         Self::GraphiteKill,
+        Self::GraphiteOutage,
+        Self::Drain,
         Self::Repair,
     ];
 
@@ -76,7 +81,7 @@ impl Event {
             }
             Self::LostReplies => to.broker().behaviour.lost_replies_percent = 20,
             Self::Outage => to.broker().cut(node),
-            Self::Burst => to.accept(rng.usize(..SITES.len()), rng.usize(..20_000)).await,
+            Self::Burst => to.accept(rng.usize(..SITES.len()), rng.usize(..40_000)).await,
             Self::Kill => to.kill(node).await,
             Self::Stop => to.stop(node).await,
             Self::StopConsumers => {
@@ -96,7 +101,20 @@ impl Event {
                     Fault { kind, port: None, at: Duration::ZERO, lasts: SECOND * rng.u32(1..60) },
                 );
             }
+            Self::GraphiteOutage => {
+                let outage = Fault {
+                    kind: FaultKind::Kill,
+                    port: None,
+                    at: Duration::ZERO,
+                    lasts: SECOND * rng.u32(60..240),
+                };
+                to.graphite.plan(Instant::now(), outage);
+            }
+            Self::Drain => to.set_draining(rng.choice(SITES).unwrap(), true),
             Self::Repair => {
+                for site in SITES {
+                    to.set_draining(site, false);
+                }
                 to.broker().restore();
                 to.broker().behaviour = to.settings.broker.clone();
                 to.start_nodes();
@@ -113,6 +131,7 @@ async fn run_seed(seed: u64, has_acks: bool) {
         keys: rng.choice(["", "encoding: zstd", "hold: { for: 10m }", "fresh_first: false"]).unwrap(),
         site_rate: rng.choice([0, 1, 50, 50]).unwrap(),
         graphite_rate: rng.choice([300, 2000, 100_000]).unwrap(),
+        spool_bytes: rng.choice([SMALL_SPOOL, LARGE_SPOOL]).unwrap(),
         broker: Behaviour {
             has_priorities: rng.bool(),
             requeues_at_back: rng.bool(),
@@ -134,9 +153,12 @@ async fn run_seed(seed: u64, has_acks: bool) {
         duplicates_max += mesh.unread().saturating_sub(before);
         mesh.run(rng.u32(..90) >> rng.u8(..4)).await;
     }
-    let allowed = 300 + 2 * u32::try_from(mesh.unread()).unwrap() / settings.graphite_rate;
+    let outage = if events.contains(&Event::GraphiteOutage) { 240 } else { 0 };
+    let allowed = 300 + outage + 2 * u32::try_from(mesh.unread()).unwrap() / settings.graphite_rate;
     mesh.catch_up(allowed).await;
-    if has_acks {
+    if has_acks && mesh.has_overflowed() {
+        mesh.finish_after_overflow(allowed).await;
+    } else if has_acks {
         mesh.finish(allowed).await;
     } else {
         mesh.settings.site_rate = 0;

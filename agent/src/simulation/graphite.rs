@@ -24,6 +24,14 @@ pub(super) fn sample(site: usize, number: usize) -> String {
     )
 }
 
+/// Like [`sample`], with a random name, so that a few thousand lines fill a small spool.
+pub(super) fn incompressible_sample(site: usize, number: usize) -> String {
+    let mut line = sample(site, number);
+    let name = "sim.site0.".len()..line.find(' ').unwrap();
+    line.replace_range(name.clone(), &String::from_iter(name.map(|_| fastrand::lowercase())));
+    line
+}
+
 /// The record of all lines that were read.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {

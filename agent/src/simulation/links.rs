@@ -6,7 +6,7 @@ use forwarder::sink::graphite::HungEndpoints;
 use forwarder::sink::stomp::{StompSink, StompSinkSettings};
 use forwarder::source::subscription::{DriverEnd, Subscription};
 use forwarder::stomp::{Connection, HandshakeError, Login, Spelling, StompSettings};
-use forwarder::{Connect, LinkWatch, Paced};
+use forwarder::{Connect, Epoch, LinkWatch, Paced};
 use forwarder::{Retry, keep_fetching};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
@@ -39,7 +39,7 @@ pub(super) async fn log_in(
 /// Runs a link until `stop`.
 pub(super) async fn push(sender: BacklogSender, dialler: impl Dial, stop: CancellationToken) {
     let Upstream::Stomp(upstream) = &sender.link.upstream else { unreachable!("databases need no dialler") };
-    let send_seqs = (!upstream.is_agent).then(|| sender.start_run());
+    let send_seqs = (!upstream.is_agent).then(|| sender.start_run(Epoch(fastrand::u128(..).to_be_bytes())));
     let uplink = |lane| Sending(sender.stomp_settings(upstream, lane, send_seqs.clone()), dialler.clone());
     sender.send_lanes(uplink, &stop).await.unwrap();
 }

@@ -67,7 +67,7 @@ impl Forecast {
     ) {
         // Set-aside batches have no age in the report.
         let has_set_aside = report.links.iter().any(|link| link.aside.lines > 0);
-        let backlog_age = report.oldest().map_or(Duration::ZERO, |oldest| now.wall.since(oldest));
+        let backlog_age = report.undelivered_since().map_or(Duration::ZERO, |oldest| now.wall.since(oldest));
         let (backlog_age, now) = (if has_set_aside { Duration::MAX } else { backlog_age }, now.steady());
         let seconds = self.taken_at.replace(now).map(|taken| now.since(taken).as_secs_f64());
         if seconds == Some(0.0) {
@@ -77,8 +77,8 @@ impl Forecast {
         self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
         let used_bytes = report.needed_bytes();
         self.used_bytes = used_bytes as f64;
-        self.growth
-            .record(Size { at: now, bytes: used_bytes, unsent_lines: report.unsent_lines() }, backlog_age);
+        let undelivered_lines = report.unsent_lines() + report.unacknowledged_lines();
+        self.growth.record(Size { at: now, bytes: used_bytes, undelivered_lines }, backlog_age);
         self.room_bytes = report.free_bytes() as f64;
         self.accepted_bytes.take(report.accepted.file_bytes() as f64, seconds);
         for link in &report.links {

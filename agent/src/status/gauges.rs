@@ -31,6 +31,7 @@ pub(super) struct Moment<'a> {
     pub(super) next_hop_certificates: Vec<NextHopCertificate>,
     pub(super) complete: Vec<CompleteShown>,
     pub(super) unverified: Vec<Unverified>,
+    pub(super) duplicate_agents: Vec<String>,
     pub(super) acks: AcksShown,
     pub(super) neighbours: Vec<NeighbourShown>,
     pub(super) neighbours_health: Vec<Health>,
@@ -348,6 +349,12 @@ impl Moment<'_> {
             detected
                 .with_label_values(&[self.names[0], &gap.node, gap.reason.into()])
                 .set(seconds(gap.detected_ms));
+        }
+
+        let help = "1 if several agents are sending under the name of the origin.";
+        let duplicates = page.gauges("packetboat_duplicate_agent", help, &["mesh", "origin"])?;
+        for name in &self.duplicate_agents {
+            duplicates.with_label_values(&[self.names[0], name]).set(1.0);
         }
         Ok(())
     }

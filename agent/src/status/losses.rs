@@ -170,7 +170,7 @@ fn cause_and_remedy(loss: &Loss) -> (&str, &'static str) {
             "confirmed by the broker but never consumed by a node; the count is an estimate",
             "check the broker for a purge, a queue limit, or a subscriber that is not in the topology; if the \
              link has `hold`, resend the metrics with `packetboat spool replay`. `acks: end-to-end` on the broker \
-             prevents this",
+             prevents this, unless the spool overflows",
         ),
         None => (&loss.reason, "`packetboat outages` lists every loss"),
     }

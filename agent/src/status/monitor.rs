@@ -259,8 +259,13 @@ impl Monitor {
     }
 
     fn tick_links(&self, report: &Report, now: Wall) {
+        let paced_links = self.0.neighbours.acks().shown().paced_links;
         for WatchedLink { watch, .. } in &self.watched().links {
-            let backlog = report.links.iter().find(|it| it.name == watch.name());
+            // A link that waits for the consumers is not stalled at its next hop.
+            let backlog = report
+                .links
+                .iter()
+                .find(|link| link.name == watch.name() && !paced_links.contains(&link.name));
             let late =
                 backlog.filter(|it| it.oldest_ms.is_some_and(|oldest| now.since(oldest) >= LATE_AFTER));
             watch.tick(late.map_or(0, |it| it.backlog.lines.unsigned_abs()));
@@ -401,6 +406,7 @@ impl Monitor {
             databases: databases.collect(),
             complete: self.sites(&report, now),
             unverified: self.0.neighbours.watermark_tracker().unverified(),
+            duplicate_agents: self.0.neighbours.watermark_tracker().duplicate_agents(now.wall),
             acks: self.0.neighbours.acks().shown(),
             neighbours,
             neighbours_health: self.neighbours_health(now),
@@ -426,6 +432,11 @@ impl Monitor {
             Ok((report, losses, outages, spool.dir().to_owned()))
         };
         let (mut spool, losses, outages, spool_dir) = self.0.spool.read_at(consistency, read).await??;
+        if self.is_draining() && spool.unacknowledged_lines() == 0 {
+            // The result of the drain depends on these ranges, so it cannot wait for the next watermark update.
+            let given_up = self.0.spool.read(|spool| spool.unverified()).await??;
+            self.0.neighbours.watermark_tracker().set_unacknowledged(given_up, Vec::new());
+        }
         let now = self.correct(&mut spool);
         let node = self.watched().node.clone();
         let forecast = ForecastShown::of(&self.recent().forecast, &spool, now);
@@ -449,6 +460,7 @@ impl Monitor {
             losses,
             complete: self.sites(&spool, now),
             unverified: self.0.neighbours.watermark_tracker().unverified(),
+            duplicate_agents: self.0.neighbours.watermark_tracker().duplicate_agents(now.wall),
             spool_created_ms: self.0.neighbours.watermark_tracker().spool_created(),
             gaps: self.0.neighbours.watermark_tracker().gaps(),
             acks: self.0.neighbours.acks().shown(),

@@ -71,6 +71,7 @@ pub(crate) fn find(status: &Status) -> Vec<Problem> {
     problems.extend(clients::quiet_inputs(status));
     problems.extend(producers::all(status));
     problems.extend(sites::unverified(status));
+    problems.extend(sites::duplicate_agents(status));
     let late_sites = sites::late(status, &problems);
     problems.extend(late_sites);
     certificates::add(status, &mut problems);

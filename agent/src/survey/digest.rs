@@ -45,6 +45,8 @@ pub(crate) struct Figures {
     #[serde(skip)]
     pub(super) unreached_databases: Vec<String>,
     pub(crate) waiting_metrics: Option<i64>,
+    /// The metrics at a broker that no reader has acknowledged. They are not part of `waiting_metrics`.
+    pub(crate) unacknowledged_metrics: Option<i64>,
     pub(crate) oldest_seconds: Option<u64>,
     /// The time until its spool is full.
     pub(crate) full_seconds: Option<u64>,
@@ -103,6 +105,7 @@ impl Digest {
                 .map_or(0, |it| status.now_ms.since(it.loaded_ms).as_secs()),
             unreached_databases: unreached_databases(status),
             waiting_metrics: (status.kind != NodeKind::Consumer).then(|| status.spool.waiting_lines()),
+            unacknowledged_metrics: Some(status.spool.unacknowledged_lines()),
             oldest_seconds: status.spool.oldest().map(|oldest| status.now_ms.since(oldest).as_secs()),
             full_seconds: status.forecast.full_seconds,
             draining_since_ms: status.draining_since_ms,

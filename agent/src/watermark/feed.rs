@@ -245,6 +245,19 @@ impl FeedState {
         self.proof.waiting.values().fold(NumberSet::default(), |all, claim| all.union(&claim.send_seqs))
     }
 
+    /// The `send_seqs` that may be shown over HTTP. With end-to-end acknowledgements a run authenticates the replies, so
+    /// it is secret until a watermark lists it.
+    pub(super) fn without_secret_runs(&self, send_seqs: &NumberSet) -> NumberSet {
+        let listed = self.wanted().union(&self.proof.listed);
+        send_seqs
+            .of_epochs(|run| !self.feed.is_acknowledged || listed.epochs().any(|(other, _)| other == run))
+    }
+
+    /// The state to share with competing consumers.
+    pub(super) fn shared_proof(&self) -> Proof {
+        Proof { done: self.without_secret_runs(&self.proof.done), ..self.proof.clone() }
+    }
+
     /// Returns the send sequence numbers that pending watermarks are waiting for.
     pub(super) fn missing(&self) -> NumberSet {
         self.wanted().difference(&self.proof.done)

@@ -28,10 +28,6 @@ impl InProgress {
     pub(super) fn of(&self, sender: &str) -> NumberSet {
         self.0.get(sender).map(|messages| messages.lock().keys().copied().collect()).unwrap_or_default()
     }
-
-    pub(super) fn all(&self) -> NumberSet {
-        self.0.values().flat_map(|messages| Vec::from_iter(messages.lock().keys().copied())).collect()
-    }
 }
 
 impl Drop for InProgressGuard {

@@ -58,6 +58,9 @@ pub(super) struct Watermark {
     pub(super) backlog: String,
     /// The send time, on the sender's clock.
     pub(super) told_ms: Wall,
+    /// When the sender's process started. Releases before 0.4.0 do not report it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) started_ms: Option<Wall>,
     /// When the sender's spool was created. `None` if it was created by a release before 0.3.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) spool_created_ms: Option<Wall>,

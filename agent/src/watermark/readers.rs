@@ -107,12 +107,19 @@ impl WatermarkTracker {
 
     /// Returns the state to share with competing consumers.
     pub(crate) fn for_competitors(&self) -> Saved {
-        let backlog_written_ms = self.0.lock().progress.backlog_written_at;
-        let in_progress = Some(self.0.lock().in_progress.all());
+        let state = self.0.lock();
+        let backlog_written_ms = state.progress.backlog_written_at;
+        let mut in_progress = NumberSet::default();
+        for feed in state.feeds.values() {
+            in_progress =
+                in_progress.union(&feed.without_secret_runs(&state.in_progress.of(&feed.feed.sender)));
+        }
+        drop(state);
+
         Saved {
-            in_progress,
+            in_progress: Some(in_progress),
             backlog_written_ms,
-            ..self.proofs(|feed| (!feed.feed.competitors.is_empty()).then(|| feed.proof().clone()))
+            ..self.proofs(|feed| (!feed.feed.competitors.is_empty()).then(|| feed.shared_proof()))
         }
     }
 }

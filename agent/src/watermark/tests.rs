@@ -148,9 +148,17 @@ fn many_origins_need_several_watermarks() {
     let (now, [mesh, sender, backlog]) = (at(1_800_000_000), [&name; 3].map(String::clone));
     let unverified = Some(Unverified::new(&name, UnverifiedReason::Unacknowledged, Period::at(now), now));
     let claim = Claim { times: times.clone(), send_seqs, lines: Some(u64::MAX) };
-    let watermarks =
-        Watermark { mesh, sender, backlog, told_ms: now, spool_created_ms: Some(now), unverified, claim }
-            .write();
+    let watermarks = Watermark {
+        started_ms: None,
+        mesh,
+        sender,
+        backlog,
+        told_ms: now,
+        spool_created_ms: Some(now),
+        unverified,
+        claim,
+    }
+    .write();
     assert!(watermarks.iter().all(|watermark| watermark.len() <= forwarder::wire::WATERMARK_BYTES_MAX));
     assert_eq!(
         Times::from_iter(

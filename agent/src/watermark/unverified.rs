@@ -39,6 +39,8 @@ pub(crate) struct Unverified {
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum UnverifiedReason {
     SpoolReplaced,
+    /// A reader had acknowledged the metrics from its own spool, and was replaced or removed.
+    ReaderReplaced,
     /// The agent deleted the batches without an end-to-end acknowledgement.
     Unacknowledged,
     /// The agent stopped using a broker queue, and its new route cannot verify what it had sent there.
@@ -91,7 +93,8 @@ impl UnverifiedReason {
     fn describe(self) -> &'static str {
         match self {
             Self::SpoolReplaced => "its spool was replaced",
-            Self::Unacknowledged => "it deleted batches that no consumer had acknowledged",
+            Self::ReaderReplaced => "it was replaced or removed and may have had a backlog",
+            Self::Unacknowledged => "it evicted batches that no consumer has acknowledged",
             Self::Rerouted => "it stopped using a broker queue that may not have been empty",
             Self::Unrecorded => "no consumer has a record of some of its messages",
         }

@@ -95,8 +95,8 @@ pub struct SendSequence {
 
 impl SendSequence {
     /// Begins a new run.
-    pub fn draw() -> Self {
-        Self { run: Epoch(fastrand::u128(..).to_be_bytes()), last: Arc::default() }
+    pub fn new(run: Epoch) -> Self {
+        Self { run, last: Arc::default() }
     }
 
     /// The number that the next message will get.
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn send_seqs_follow_each_other_and_survive_their_header() {
-        let send_seqs = SendSequence::draw();
+        let send_seqs = SendSequence::new(Epoch([7; 16]));
         let [first, second] = [send_seqs.next(), send_seqs.clone().next()];
         assert_eq!((first.number, second), (1, SendSeq { number: 2, ..first }));
         assert_eq!(SendSeq::parse(&second.to_string()), Some(second));

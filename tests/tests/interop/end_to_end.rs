@@ -1,6 +1,8 @@
 //! With end-to-end acknowledgements, a broker can lose its messages without losing a metric (I31). Two sites are 100 ms
 //! away from a real broker, and two consumers write to one Graphite.
 
+mod undelivered;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -138,10 +140,41 @@ impl Mesh {
         self.consumers.iter_mut().for_each(Packetboat::answers);
     }
 
-    /// Leaves 20,000 points in a queue without consumers.
-    fn fill_queue(&mut self) {
+    /// Sends 20,000 points while there are no consumers. Returns how many of them are certainly in the queue.
+    fn fill_queue(&mut self) -> f64 {
         self.send(10_000);
-        self.sites.iter().for_each(|site| drained(site, "eu"));
+        let unacknowledged =
+            |site: &Packetboat| site.metrics().sum("packetboat_unacknowledged_metrics").unwrap();
+        for site in &self.sites {
+            until(LIMIT, "a full window", || {
+                let status = site.status();
+                when(
+                    site.backlog("eu") == 0 || status["acks"]["paced_links"] == json!(["eu"]),
+                    status["acks"].to_string(),
+                )
+            });
+        }
+        self.sites.iter().map(unacknowledged).sum()
+    }
+
+    /// Waits until the consumers have acknowledged everything.
+    fn settles(&self) {
+        for site in &self.sites {
+            until(LIMIT, "all acknowledgements", || {
+                let link = site.link_status("eu");
+                let undelivered =
+                    [&link["backlog"]["lines"], &link["unacknowledged"]["lines"], &link["evicted_lines"]];
+                when(undelivered.iter().all(|lines| lines.as_i64().unwrap_or(0) == 0), link.to_string())
+            });
+        }
+    }
+
+    /// Replaces `old` with `new` in the topology, and reloads the sites.
+    fn edit_topology(&mut self, old: &str, new: &str) {
+        let text = std::fs::read_to_string(self.file("topology.yaml")).unwrap();
+        assert!(text.contains(old), "{text}");
+        self.scratch.write("topology.yaml", &text.replace(old, new));
+        self.sites.iter_mut().for_each(reload);
     }
 
     /// Waits until every consumer's watermarks have passed the present, and checks that they are not early.
@@ -207,8 +240,9 @@ fn survives_a_purge_an_expiry_and_an_empty_disk(kind: Kind) {
     mesh.completes();
     assert_eq!((mesh.resent(), mesh.duplicates()), (0.0, 0));
 
+    mesh.settles();
     mesh.stop_consumers();
-    mesh.fill_queue();
+    let purged = mesh.fill_queue();
     broker.purge(&mesh.queue);
     mesh.sites[0].kill();
     mesh.sites[0].restart();
@@ -216,16 +250,17 @@ fn survives_a_purge_an_expiry_and_an_empty_disk(kind: Kind) {
     mesh.restart_consumers();
     mesh.delivers();
     let resent = mesh.resent();
-    assert!(resent >= 20_000.0, "{resent}");
+    assert!(resent >= purged.max(1000.0), "{resent} of {purged}");
 
     // RabbitMQ takes a duration, and the other brokers a time.
+    mesh.settles();
     mesh.stop_consumers();
     mesh.reload_sites(&[ACKS, "headers: { send: { expiration: 0, expires: 1 } }"]);
-    mesh.fill_queue();
+    let expired = mesh.fill_queue();
     mesh.reload_sites(&[ACKS]);
     mesh.restart_consumers();
     mesh.delivers();
-    assert!(mesh.resent() >= resent + 20_000.0, "{}", mesh.resent());
+    assert!(mesh.resent() >= resent + expired.max(1000.0), "{}", mesh.resent());
 
     // One consumer loses its disk too.
     mesh.stop_consumers();
@@ -323,6 +358,7 @@ fn a_consumer_of_0_2_0_is_named_in_a_warning() {
     let broker = Broker::shared(Kind::RabbitMq);
     let mut mesh = Mesh::start(&broker, &[ACKS]);
     mesh.consumers[1].kill();
+    assert!(command(&["spool", "downgrade", "--dir", &mesh.file("c2")]).status.success());
     mesh.consumers[1] =
         mesh.start_consumer(1, &programs::released("7ddb9be"), &mesh.write_topology("old.yaml", &[]));
     mesh.under_load("the warning", |mesh| {
@@ -341,13 +377,12 @@ fn spool_move_includes_the_unacknowledged_batches() {
     let broker = Broker::shared(Kind::RabbitMq);
     let mut mesh = Mesh::start(&broker, &[ACKS]);
     mesh.stop_consumers();
-    let (topology, link) = (mesh.file("topology.yaml"), "{ to: eu, encoding: zstd }");
+    let link = "{ to: eu, encoding: zstd }";
     let links = format!(
         "[{link}, {{ name: direct, to: 'graphite://{}', match: other.** }}]",
         mesh.graphite.address()
     );
-    std::fs::write(&topology, std::fs::read_to_string(&topology).unwrap().replace(link, &links)).unwrap();
-    mesh.sites.iter_mut().for_each(reload);
+    mesh.edit_topology(link, &links);
     mesh.send(100);
     mesh.sites.iter().for_each(|site| drained(site, "eu"));
     mesh.path.leave();

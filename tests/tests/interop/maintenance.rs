@@ -66,8 +66,7 @@ fn lose_the_broker(all: &mut Deployment, sites: &[&str]) {
     all.run(&CONSUMERS, "systemctl stop $unit");
     for site in sites {
         let lines = |all: &Deployment| all.node(site).link_status("eu")["unacknowledged"]["lines"].as_i64();
-        let before = lines(all);
-        all.wait("unacknowledged metrics", |all| when(lines(all) > before, (*site).to_owned()));
+        all.wait("unacknowledged metrics", |all| when(lines(all) > Some(0), (*site).to_owned()));
     }
     all.brokers["eu"].path.leave();
     let mut purge = all.brokers["eu"].server.connect();
@@ -176,7 +175,7 @@ fn all_nodes_roll_back_to_0_2_0_and_upgrade_again() {
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn all_nodes_roll_back_to_spool_format_2_with_the_link_down() {
-    let [roll_back, export] = [0, 1].map(|number| recipe("Roll back across a spool format change", number));
+    let [roll_back, export] = [0, 1].map(|number| recipe("Roll back to 0.1.0", number));
     let mut all = running();
     prepare_rollback(&mut all, "4ca7728");
     lose_the_broker(&mut all, &AGENTS);

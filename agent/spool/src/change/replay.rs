@@ -1,4 +1,4 @@
-//! Resends held batches.
+//! Resends held and unacknowledged batches.
 //!
 //! A replay copies the batches that it filters or that several links share, and a copy is about five times as large as
 //! a compacted original. The replay therefore pins its selection against eviction and, when space is low, copies only
@@ -7,17 +7,18 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use forwarder::Wall;
+use forwarder::{Period, Wall};
 use rusqlite::Connection;
 use topology::model::{Pattern, PatternError};
 
 use super::ChangeAction;
-use crate::ids::{BatchId, LinkIndex};
+use crate::ids::DeliveryState::{Held, Unacknowledged};
+use crate::ids::LinkIndex;
 use crate::space::Grant;
 use crate::space::budget::Purpose;
 use crate::tables::bodies::BodyReader;
-use crate::tables::deliveries::FoundDelivery;
-use crate::tables::held::{self, COPY_OF, HeldLines, MATCHED, REPLAYED};
+use crate::tables::deliveries::{self, FoundDelivery};
+use crate::tables::held::{self, HeldLines};
 use crate::tables::names::Names;
 use crate::tables::tally::{self, Account};
 use crate::transaction::ReplayNumbers;
@@ -53,7 +54,6 @@ impl Replay {
             only_once: *only_once,
             until_now: *until_now,
             numbers: None,
-
             blocked_at_delivered: None,
         }))
     }
@@ -66,7 +66,7 @@ impl Replay {
     ) -> Result<Vec<FoundDelivery>, rusqlite::Error> {
         let mut selected = Vec::new();
         for found in found {
-            let is_due = self.covers(found.confirmed_at) && !(self.only_once && self.is_repeat(&found));
+            let is_due = self.covers(found.delivered_at) && !(self.only_once && self.is_repeat(&found));
             if is_due && !self.covers_original(db, &found)? {
                 selected.push(found);
             }
@@ -74,26 +74,32 @@ impl Replay {
         Ok(selected)
     }
 
-    fn covers(&self, at: Option<Wall>) -> bool {
-        let future = *self.confirmed.end() + AHEAD;
-        at.is_some_and(|at| self.confirmed.contains(&at) || self.until_now && at > future)
+    /// Whether `period` overlaps the replay's time range.
+    fn covers(&self, period: Period) -> bool {
+        let end = *self.confirmed.end();
+        let overlaps = period.first <= end && period.last >= *self.confirmed.start();
+        overlaps || self.until_now && period.first > end + AHEAD
     }
 
-    /// Whether an earlier run already sent these lines. A replayed batch's acceptance time is the time of that run.
+    /// Whether an earlier run of this replay has already sent these lines.
     fn is_repeat(&self, found: &FoundDelivery) -> bool {
-        found.marks.split(' ').any(|mark| match mark.strip_prefix(MATCHED) {
-            Some(matched) => self.pattern.as_ref().is_some_and(|pattern| pattern.as_str() == matched),
-            None => mark == REPLAYED && self.until_now && self.covers(Some(found.accepted_at.first)),
-        })
+        if let Some(pattern) = &self.pattern
+            && found.matched_patterns.split(' ').any(|matched| matched == pattern.as_str())
+        {
+            return true;
+        }
+
+        // A replay within a closed range is one of the deliveries to repeat.
+        let earlier_runs_since = if self.until_now { self.confirmed.start() } else { self.confirmed.end() };
+        found.replayed_at.is_some_and(|time| time > *earlier_runs_since)
     }
 
     /// Whether `found` is a copy of lines whose original batch is also selected. Always false without a pattern,
     /// because such a replay removes the original from the held batches first.
     fn covers_original(&self, db: &Connection, found: &FoundDelivery) -> Result<bool, rusqlite::Error> {
-        let original =
-            found.marks.split(' ').find_map(|mark| mark.strip_prefix(COPY_OF)?.parse().ok().map(BatchId));
-        let Some(original) = original.filter(|_| self.reads_lines()) else { return Ok(false) };
-        Ok(self.covers(held::confirmed_at(db, found.link, original)?))
+        let Some(id) = found.copy_of.filter(|_| self.reads_lines()) else { return Ok(false) };
+        let original = deliveries::find(db, found.link, &[Unacknowledged, Held], &(id..=id), 1)?.pop();
+        Ok(original.is_some_and(|original| self.covers(original.delivered_at)))
     }
 
     /// Sets the number of lines that each batch in `found` would send.
@@ -106,7 +112,7 @@ impl Replay {
     ) -> Result<(), rusqlite::Error> {
         let Some(pattern) = &self.pattern else { return Ok(()) };
         for found in found {
-            let held = HeldLines::read(db, names, bodies, (found.link, found.batch), Some(pattern))?;
+            let held = HeldLines::read(db, names, bodies, found, Some(pattern))?;
             found.lines = held.map_or(0, |held| held.batch.lines.into());
         }
         Ok(())
@@ -179,7 +185,7 @@ impl Spool {
         self.transact(|transaction| {
             found.iter_mut().try_for_each(|found| {
                 let pattern = replay.pattern.as_ref();
-                let replayed = transaction.replay((link, found.batch), pattern, &mut numbers, now)?;
+                let replayed = transaction.replay(link, found, pattern, &mut numbers, now)?;
                 found.lines = replayed.lines;
                 waiting.extend(replayed.is_in_place.then_some(found.batch));
                 Ok(())

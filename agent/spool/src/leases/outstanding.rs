@@ -8,10 +8,12 @@ use forwarder::{Epoch, Lane};
 pub struct Outstanding {
     /// The run that the link is sending. Set by the link.
     pub(crate) run: Option<Epoch>,
+    /// Whether a reader in the topology is not replying. Set by the link.
+    pub(crate) has_silent_reader: bool,
     /// The oldest unacknowledged message of each run.
     pub oldest: Vec<SendSeq>,
     /// The lanes that have unacknowledged messages.
     pub lanes: Vec<Lane>,
-    /// Whether the backlog is so close to a limit that it is safer at the broker.
-    pub is_near_limit: bool,
+    /// Whether the backlog must go to the broker, because the spool would otherwise soon block or drop.
+    pub is_overflowing: bool,
 }

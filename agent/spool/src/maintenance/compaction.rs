@@ -1,4 +1,4 @@
-//! Compacts queued and held batches into [blocks](crate::block).
+//! Compacts queued, unacknowledged and held batches into [blocks](crate::block).
 //!
 //! All batches in a block belong to the same links, so they leave together and a link never decodes another link's
 //! batches. Each transaction replaces some batch bodies with a segment. It takes a few milliseconds and alternates with
@@ -201,7 +201,7 @@ impl Compactor {
         let batches = compaction::scan(db, self.scanned, self.until)?;
         let last = batches.last().map_or(self.until, |&(id, ..)| id);
         let mut waiting = BTreeMap::<BatchId, Links>::new();
-        for (id, link) in compaction::waiting_or_held(db, self.scanned, last)? {
+        for (id, link) in compaction::compactable(db, self.scanned, last)? {
             waiting.entry(id).or_default().push(link);
         }
         for (id, raw_bytes, is_uncompacted) in batches {

@@ -50,13 +50,22 @@ impl Acknowledgement {
             *set = set.union(more);
         }
     }
+
+    /// The runs that the report mentions.
+    pub fn runs(&self) -> impl Iterator<Item = Epoch> {
+        let sets = [&self.done, &self.pending].into_iter().chain(&self.arrived);
+        sets.flat_map(NumberSet::epochs).filter_map(|(run, _)| Epoch::parse(run))
+    }
 }
 
 /// The outcome of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Acknowledged,
+    /// It has left the broker, and all readers are replying without reporting it.
     Lost,
+    /// Like [`Self::Lost`], but a silent reader may have delivered it.
+    Unreported,
     /// Its link was removed, or no longer uses end-to-end acknowledgements.
     Unawaited,
 }
@@ -74,7 +83,7 @@ pub(crate) struct Decision {
 pub(crate) struct Ledger {
     /// By run and send sequence number. No run is empty.
     runs: BTreeMap<Epoch, BTreeMap<u64, Message>>,
-    /// The first batch whose marker may be missing from `runs`.
+    /// The first batch that may be missing from `runs`.
     unloaded: Option<BatchId>,
     /// For each lane, when a message last arrived at a reader.
     arrived_at: [Option<Instant>; 2],
@@ -84,7 +93,7 @@ pub(crate) struct Ledger {
 struct Message {
     rows: RangeInclusive<BatchId>,
     lane: Lane,
-    resends: u8,
+    resends: u32,
     confirmed_at: Wall,
     suspect_for: Option<Duration>,
 }
@@ -96,7 +105,7 @@ impl Message {
 }
 
 impl Ledger {
-    /// A ledger whose markers are all still in the file.
+    /// A ledger whose messages are all still in the file.
     pub(crate) fn unloaded() -> Self {
         Self { unloaded: Some(BatchId::FIRST), ..Self::default() }
     }
@@ -132,18 +141,13 @@ impl Ledger {
         batches.iter().for_each(|batch| self.add(batch));
     }
 
-    /// Removes the messages whose batches were all evicted, up to `last`.
-    pub(crate) fn forget_through(&mut self, last: BatchId) {
-        self.runs.values_mut().for_each(|messages| messages.retain(|_, it| *it.rows.end() > last));
-        self.runs.retain(|_, messages| !messages.is_empty());
-    }
-
     /// Removes and returns the messages that `news` shows to be acknowledged or lost. The `current` run comes after all
     /// other runs.
     pub(crate) fn judge(
         &mut self,
         news: &Acknowledgement,
         current: Option<Epoch>,
+        has_silent_reader: bool,
         now: Instant,
     ) -> Vec<Decision> {
         for lane in Lane::ALL {
@@ -156,6 +160,7 @@ impl Ledger {
                 message.suspect_for.take_if(|_| contains(pending, number));
                 let outcome = match contains(done, number) {
                     true => Outcome::Acknowledged,
+                    false if message.is_lost() && has_silent_reader => Outcome::Unreported,
                     false if message.is_lost() => Outcome::Lost,
                     false => return true,
                 };
@@ -205,10 +210,6 @@ impl Ledger {
     /// The lanes that have messages.
     pub(crate) fn lanes(&self) -> Vec<Lane> {
         Lane::ALL.into_iter().filter(|&lane| self.messages().any(|it| it.lane == lane)).collect()
-    }
-
-    pub(crate) fn first_batch(&self) -> Option<BatchId> {
-        self.messages().map(|it| *it.rows.start()).chain(self.unloaded).min()
     }
 
     pub(crate) fn oldest_confirmation(&self) -> Option<Wall> {

@@ -79,15 +79,13 @@ pub(crate) fn balance(tx: &Connection, at: Wall, accepted_at: Period) -> Result<
 fn read(tx: &Connection) -> Result<BTreeMap<(LinkId, Arc<str>), LinkTallies>, rusqlite::Error> {
     let mut all: BTreeMap<(LinkId, Arc<str>), LinkTallies> = BTreeMap::new();
     tally::each(tx, |link, origin, reason, amount| {
-        if reason.starts_with(Account::Unacknowledged.as_str()) {
+        if Account::PARTS_OF_DELIVERED.iter().any(|account| account.as_str() == reason) {
             return;
         }
         let link_tallies = all.entry((link, origin)).or_default();
         match reason.as_str() {
             reason if reason == Account::Accepted.as_str() => link_tallies.accepted = Some(amount),
             reason if reason == Account::Delivered.as_str() => link_tallies.delivered = amount,
-            // Held batches count as delivered.
-            reason if reason == Account::Held.as_str() => {}
             _ => link_tallies.rest = link_tallies.rest.plus(amount),
         }
     })?;

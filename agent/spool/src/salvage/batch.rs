@@ -9,9 +9,10 @@ use rusqlite::types::Value;
 
 use super::body::{Content, NewNumbers};
 use super::routing::{self, KnownLink};
-use crate::ids::DeliveryState::{Aside, Held, Waiting};
+use crate::ids::DeliveryState::{Held, Waiting};
 use crate::ids::{BatchId, LinkId};
 use crate::tables::bodies::{self, BodyReader};
+use crate::tables::held::{self, ReplayHistory};
 use crate::tables::losses::{self, Dropped};
 use crate::tables::names::Names;
 use crate::tables::salvage::batch_row::{BodyColumns, Identity, Row};
@@ -39,9 +40,9 @@ impl From<rusqlite::Error> for Damaged {
 
 /// Whether batch `id` is held and no link still needs it. On a read error, the batch counts as needed.
 pub(super) fn is_only_held(from: &Connection, tx: &Connection, id: BatchId) -> bool {
-    let has = |state| damaged::has_delivery(from, &links::ids(tx)?, state, id);
-    let states = || Ok::<_, rusqlite::Error>(has(Held)? && !has(Waiting)? && !has(Aside)?);
-    states().unwrap_or(false)
+    let Ok(links) = links::ids(tx) else { return false };
+    let is_held = damaged::has_delivery(from, &links, Held, id).unwrap_or(false);
+    is_held && links.iter().all(|&link| matches!(damaged::read_delivery(from, link, id), Ok(None)))
 }
 
 /// Reads batch `id`; `None` if there is none.
@@ -127,6 +128,14 @@ impl Row {
         let (mut waits_for, mut set_aside) = (Vec::new(), Vec::new());
         for (link, state, reason) in deliveries {
             deliveries::insert(tx, link, state, self.id, reason.as_deref())?;
+            if let Some(time) = damaged::replayed_at(from, link, self.id) {
+                held::set_history(
+                    tx,
+                    link,
+                    self.id,
+                    ReplayHistory { replayed_at: Some(time), ..ReplayHistory::default() },
+                )?;
+            }
             let is_waiting = state == Waiting;
             tallies.transfer(link, &origin, Account::Salvage, Account::of(state), self.amount());
             waits_for.extend(is_waiting.then_some(link));

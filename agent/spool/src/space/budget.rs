@@ -23,7 +23,7 @@ pub(crate) struct SpaceBudget {
     pub(crate) is_headroom_lent: bool,
     /// New file bytes per link that have not been checked against the link's own limit yet.
     pub(super) incoming: BTreeMap<LinkIndex, u64>,
-    /// The size to which a link's held batches or backlog must shrink.
+    /// The size to which a link's held batches, unacknowledged batches or backlog must shrink.
     pub(super) link_targets: BTreeMap<LinkLimit, u64>,
 }
 
@@ -31,6 +31,7 @@ pub(crate) struct SpaceBudget {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LinkLimit {
     Held(LinkIndex),
+    Unacknowledged(LinkIndex),
     Backlog(LinkIndex),
 }
 

@@ -35,6 +35,8 @@ pub struct Usage {
     pub(crate) held_bytes: u64,
     /// The sum of all backlogs. A batch counts once per link.
     pub(crate) backlog_bytes: u64,
+    /// The sum of all unacknowledged batches. A batch counts once per link.
+    pub(crate) unacknowledged_bytes: u64,
     /// The part of `pages_bytes` used by sequence number records, which have a separate budget.
     pub(crate) records_bytes: u64,
     /// The part of `pages_bytes` that blocks still use for deleted batches. It counts as available for new batches.
@@ -96,12 +98,23 @@ impl SpoolLimits {
     pub fn needed_bytes(&self, usage: Usage) -> u64 {
         let counted = self.counted_bytes(usage);
         // Evicting a held batch frees nothing if another link still needs it, so sum up what would remain.
-        let unsent =
-            usage.backlog_bytes.saturating_add(usage.set_aside_bytes - self.exempt_set_aside_bytes(usage));
-        if usage.held_bytes == 0 { counted } else { counted.min(unsent) }
+        let undelivered = usage
+            .backlog_bytes
+            .saturating_add(usage.unacknowledged_bytes)
+            .saturating_add(usage.set_aside_bytes - self.exempt_set_aside_bytes(usage));
+        if usage.held_bytes == 0 { counted } else { counted.min(undelivered) }
     }
 
-    /// Bytes by which the backlog can grow before the spool blocks or drops.
+    /// The part of [`Self::needed_bytes`] that belongs to unacknowledged batches.
+    pub(crate) fn unacknowledged_share(&self, usage: Usage) -> u64 {
+        let unacknowledged = u128::from(usage.unacknowledged_bytes);
+        let undelivered =
+            unacknowledged + u128::from(usage.backlog_bytes) + u128::from(usage.set_aside_bytes);
+        let share = u128::from(self.needed_bytes(usage)) * unacknowledged / undelivered.max(1);
+        u64::try_from(share).unwrap_or(u64::MAX)
+    }
+
+    /// Bytes by which the undelivered batches can grow before the spool overflows.
     pub(crate) fn free_bytes(&self, usage: Usage) -> u64 {
         self.close_at_bytes.saturating_sub(self.needed_bytes(usage))
     }

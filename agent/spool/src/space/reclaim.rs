@@ -5,8 +5,8 @@ use forwarder::Wall;
 
 use super::budget::{Compaction, LinkLimit, Purpose, Reclaim};
 use crate::ids::LinkIndex;
-use crate::tables::held;
 use crate::tables::tally::{self, Account};
+use crate::tables::{held, links};
 use crate::{Spool, SpoolError};
 
 /// Each commit is followed by up to this many steps, plus one per [`WEIGHT_PER_STEP`] of its batches.
@@ -26,19 +26,32 @@ pub(crate) fn steps_after_commit(weight: usize) -> usize {
 impl Spool {
     /// Takes one step toward meeting all limits with `wanted_bytes` to spare. Returns false if there is nothing to do.
     pub(crate) fn reclaim(&mut self, wanted_bytes: u64, now: Wall) -> Result<bool, SpoolError> {
-        let Some(step) = self.next_step(wanted_bytes)? else {
+        let step = self.next_step(wanted_bytes)?;
+
+        let is_harmless = matches!(
+            step,
+            Some(Reclaim::Compact | Reclaim::EvictHeld(_) | Reclaim::ShrinkLink(LinkLimit::Held(_), _))
+        );
+        if !is_harmless && self.evict_overflow(now)? {
+            return Ok(true);
+        }
+
+        let Some(step) = step else {
             self.budget.may_drop = false;
             return Ok(false);
         };
         tracing::debug!(?step, usage = ?self.budget.usage, "reclaiming space");
         let freed = match step {
             Reclaim::Compact => return self.compact_a_slice().map(|()| true),
-            Reclaim::EvictHeld(bytes) => self.transact(|it| it.evict_held(bytes, now))?,
+            Reclaim::EvictHeld(bytes) => self.transact(|it| it.evict_held(bytes))?,
             Reclaim::ShrinkLink(LinkLimit::Held(link), bytes) => {
                 self.transact(|it| it.evict_held_of(link, bytes))?
             }
             Reclaim::ShrinkLink(LinkLimit::Backlog(link), bytes) => {
                 self.transact(|it| it.drop_oldest_of(link, bytes, now))?
+            }
+            Reclaim::ShrinkLink(LinkLimit::Unacknowledged(link), bytes) => {
+                self.evict_overflow_of(link, bytes, now)?
             }
             Reclaim::DropSetAside(bytes) => self.transact(|it| it.drop_set_aside(bytes, now))?,
             Reclaim::DropOldest(bytes) => self.transact(|it| it.drop_oldest(bytes, now))?,
@@ -73,7 +86,7 @@ impl Spool {
             Compaction::Blocked
         };
         let can_evict = self.budget.usage.held_bytes > 0
-            && held::oldest(&self.db, &held::worth_evicting(&self.db)?, &self.pinned())?.is_some();
+            && held::oldest(&self.db, &links::ids(&self.db)?, &self.pinned())?.is_some();
         Ok(self.budget.next_step(wanted_bytes, compaction, can_evict, link_excess))
     }
 
@@ -83,11 +96,17 @@ impl Spool {
             if let Some(max) = self.config.links[link].max_size_bytes {
                 self.budget.limit_backlog(link, max, self.backlog_bytes(link)?, incoming);
             }
+            if let Some(max) = self.unacknowledged_bytes_max(link)? {
+                self.budget.link_targets.insert(LinkLimit::Unacknowledged(link), max);
+            }
         }
         while let Some((&limit, &target)) = self.budget.link_targets.first_key_value() {
             let bytes = match limit {
                 LinkLimit::Held(link) => {
                     tally::amount(&self.db, self.links[link].id, Account::Held)?.bytes.unsigned_abs()
+                }
+                LinkLimit::Unacknowledged(link) => {
+                    tally::amount(&self.db, self.links[link].id, Account::Unacknowledged)?.file_bytes()
                 }
                 LinkLimit::Backlog(link) => self.backlog_bytes(link)?,
             };

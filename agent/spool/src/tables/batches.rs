@@ -156,13 +156,13 @@ pub(crate) fn renumber(
     id: BatchId,
     identity: i64,
     seq: u64,
-    now: Wall,
+    accepted_at: Period,
 ) -> Result<(), rusqlite::Error> {
-    let sql = "UPDATE batch SET identity = ?2, seq = ?3, accepted_first_ms = ?4, accepted_last_ms = ?4,
+    let sql = "UPDATE batch SET identity = ?2, seq = ?3, accepted_first_ms = ?4, accepted_last_ms = ?5,
             part_of = coalesce(part_of, (
                 SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
         WHERE id = ?1";
-    tx.prepare_cached(sql)?.execute((id, identity, seq, now.0)).map(drop)
+    tx.prepare_cached(sql)?.execute((id, identity, seq, accepted_at.first.0, accepted_at.last.0)).map(drop)
 }
 
 /// Deletes a range of batches and their bodies.

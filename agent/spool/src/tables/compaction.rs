@@ -45,21 +45,21 @@ pub(crate) fn scan(
     all_rows(db, sql, [after, last])
 }
 
-/// The queued and held deliveries after `after` and up to `last`, in link order.
-pub(crate) fn waiting_or_held(
+/// The deliveries after `after` and up to `last` that are not set aside, in link order.
+pub(crate) fn compactable(
     db: &Connection,
     after: BatchId,
     last: BatchId,
 ) -> Result<Vec<(BatchId, LinkId)>, rusqlite::Error> {
     let sql = sql!(
-        "SELECT batch, link.id FROM link CROSS JOIN (VALUES (" WAITING "), (" HELD ")) CROSS JOIN delivery
+        "SELECT batch, link.id FROM link CROSS JOIN (VALUES (" WAITING "), (" HELD "), (" UNACKNOWLEDGED ")) CROSS JOIN delivery
          WHERE delivery.link = link.id AND state = column1 AND batch > ?1 AND batch <= ?2 ORDER BY link.id"
     );
     all_rows(db, sql, [after, last])
 }
 
-/// The body of a batch, and when its last line was accepted. `None` if the body is corrupt, or if the batch is no
-/// longer queued or held for any of `links`.
+/// The body of a batch, and when its last line was accepted. `None` if the body is corrupt, or if the batch is
+/// deleted or set aside for all of `links`.
 pub(crate) fn read_body(
     db: &Connection,
     bodies: &mut BodyReader,
@@ -70,7 +70,7 @@ pub(crate) fn read_body(
     let sql = sql!(
         "SELECT id, encoding, checksum, block, bytes, accepted_last_ms
          FROM delivery CROSS JOIN batch CROSS JOIN body USING (id)
-         WHERE link = ?1 AND (state = " WAITING " OR state = " HELD ") AND delivery.batch = ?2 AND id = ?2"
+         WHERE link = ?1 AND state IN (" WAITING ", " HELD ", " UNACKNOWLEDGED ") AND delivery.batch = ?2 AND id = ?2"
     );
     let mut statement = db.prepare_cached(sql)?;
     for link in links {

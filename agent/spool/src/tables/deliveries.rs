@@ -1,4 +1,5 @@
-//! The `delivery` table: the state of each batch per link. `set_aside` and `held` have the queries for those states.
+//! The `delivery` table: the state of each batch per link. `set_aside`, `unacknowledged` and `held` have the queries for
+//! those states.
 
 use std::ops::RangeInclusive;
 
@@ -6,7 +7,7 @@ use forwarder::{Period, Wall};
 use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::Amount;
-use crate::ids::DeliveryState::{self, Waiting};
+use crate::ids::DeliveryState::{self, Held, Waiting};
 use crate::ids::{BatchId, LinkId};
 use crate::sqlite::{self, all_rows};
 use crate::tables::sql::sql;
@@ -29,13 +30,17 @@ pub(crate) struct FoundDelivery {
     pub(crate) accepted_at: Period,
     pub(crate) raw_bytes: u64,
     pub(crate) block: Option<BatchId>,
-    /// When the next hop confirmed it, if the link holds it.
-    pub(crate) confirmed_at: Option<Wall>,
-    /// The markers left by earlier replays, if the link holds it.
-    pub(crate) marks: String,
+    /// From the next hop's first receipt to the latest delivery. The end is [`Wall::MAX`] while it is undelivered.
+    pub(crate) delivered_at: Period,
+    /// When `spool replay` last queued it.
+    pub(crate) replayed_at: Option<Wall>,
+    /// The batch from which a replay with a pattern has copied its lines.
+    pub(crate) copy_of: Option<BatchId>,
+    /// The space-separated patterns whose lines a replay has copied from it.
+    pub(crate) matched_patterns: String,
 }
 
-/// Adds a delivery. `reason` is why it is set aside, or its replay markers in any other state.
+/// Adds a delivery. `reason` is why it is set aside.
 pub(crate) fn insert(
     tx: &Connection,
     link: LinkId,
@@ -114,12 +119,20 @@ pub(crate) fn next_waiting(
     db.prepare_cached(sql)?.query_row((link, after), |row| row.get(0)).optional()
 }
 
-/// Whether batch `id` is queued or set aside for `link`.
+/// Whether batch `id` is undelivered for `link`.
 pub(crate) fn is_needed_by(db: &Connection, link: LinkId, id: BatchId) -> Result<bool, rusqlite::Error> {
     let sql = sql!(
-        "SELECT EXISTS (SELECT 1 FROM delivery WHERE link = ?1 AND state IN (" WAITING ", " ASIDE ") AND batch = ?2)"
+        "SELECT EXISTS (SELECT 1 FROM delivery WHERE link = ?1 AND state IN " UNDELIVERED " AND batch = ?2)"
     );
     db.prepare_cached(sql)?.query_row((link, id), |row| row.get(0))
+}
+
+/// Whether any link has yet to send batch `id`.
+pub(crate) fn is_unsent(db: &Connection, id: BatchId) -> Result<bool, rusqlite::Error> {
+    let sql = sql!(
+        "SELECT 1 FROM link CROSS JOIN delivery WHERE link = link.id AND state IN (" WAITING ", " ASIDE ") AND batch = ?1"
+    );
+    db.prepare_cached(sql)?.exists([id])
 }
 
 /// The batches in `rows` that have a delivery, unsorted and once per delivery.
@@ -162,7 +175,7 @@ pub(crate) fn find_expired(
     limit: usize,
 ) -> Result<Vec<(BatchId, bool)>, rusqlite::Error> {
     let sql = "SELECT batch.id, accepted_last_ms < ?3 AND timestamp_max NOT BETWEEN ?4 AND ?5
-        AND coalesce(reason, '') NOT LIKE '%replayed'
+        AND replayed_ms IS NULL
         FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
         WHERE delivery.link = ?1 AND delivery.state = ?7
           AND delivery.batch > max(?2, (SELECT clock_jump FROM owner)) AND delivery.batch <= ?8
@@ -171,53 +184,60 @@ pub(crate) fn find_expired(
     all_rows(db, sql, (link, after, before.0, young.start(), young.end(), limit, state, rows.end()))
 }
 
-/// Up to `limit` deliveries in `state`, after `after` and up to `last`, oldest first.
+/// Up to `limit` deliveries of `rows` that are in one of `states`, oldest first.
 pub(crate) fn find(
     db: &Connection,
     link: LinkId,
-    state: DeliveryState,
-    after: BatchId,
-    last: BatchId,
+    states: &[DeliveryState],
+    rows: &RangeInclusive<BatchId>,
     limit: usize,
 ) -> Result<Vec<FoundDelivery>, rusqlite::Error> {
-    let sql = "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, confirmed_ms,
-        coalesce(reason, ''), abs(raw_bytes), block
-        FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
-        WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch > ?3 AND delivery.batch <= ?4
-        ORDER BY delivery.batch LIMIT ?5";
-    let mut found = db.prepare_cached(sql)?;
-    let found = found.query_map(params![link, state, after, last, limit], |row| {
-        Ok(FoundDelivery {
-            link,
-            state,
-            batch: row.get(0)?,
-            lines: row.get(1)?,
-            accepted_at: Period::from_ms(row.get(2)?, row.get(3)?),
-            confirmed_at: sqlite::optional_time(row, 4)?,
-            marks: row.get(5)?,
-            raw_bytes: row.get(6)?,
-            block: row.get(7)?,
-        })
-    })?;
-    found.collect()
+    let mut statement = db.prepare_cached(
+        "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, abs(raw_bytes), block,
+                coalesce(sent_ms, confirmed_ms, 0), confirmed_ms, replayed_ms, copy_of, coalesce(matched, '')
+         FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
+         WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch BETWEEN ?3 AND ?4
+         ORDER BY delivery.batch LIMIT ?5",
+    )?;
+
+    let mut found = Vec::new();
+    for &state in states {
+        let mut result = statement.query(params![link, state, rows.start(), rows.end(), limit])?;
+        while let Some(row) = result.next()? {
+            let sent_at = Wall(row.get(6)?);
+            let delivered_at = if state == Held { Wall(row.get(7)?) } else { Wall::MAX };
+            found.push(FoundDelivery {
+                link,
+                state,
+                batch: row.get(0)?,
+                lines: row.get(1)?,
+                accepted_at: Period::from_ms(row.get(2)?, row.get(3)?),
+                raw_bytes: row.get(4)?,
+                block: row.get(5)?,
+                delivered_at: Period::at(sent_at).join(Period::at(delivered_at)),
+                replayed_at: sqlite::optional_time(row, 8)?,
+                copy_of: row.get(9)?,
+                matched_patterns: row.get(10)?,
+            });
+        }
+    }
+
+    found.sort_by_key(|delivery| delivery.batch);
+    found.truncate(limit);
+    Ok(found)
 }
 
-/// The first batch after `after` that is queued or set aside for `link`, or that may be unacknowledged because it is
-/// held and not before `unacknowledged_from`.
-pub(crate) fn next_unsent(
+/// The first batch after `after` that is undelivered for `link`.
+pub(crate) fn next_undelivered(
     db: &Connection,
     link: LinkId,
     after: BatchId,
-    unacknowledged_from: BatchId,
 ) -> Result<Option<BatchId>, rusqlite::Error> {
     let sql = sql!(
-        "SELECT min(first) FROM (
-         SELECT min(batch) AS first FROM delivery WHERE link = ?1 AND state = " WAITING " AND batch > ?2
-         UNION ALL SELECT min(batch) FROM delivery WHERE link = ?1 AND state = " ASIDE " AND batch > ?2
-         UNION ALL SELECT min(batch) FROM delivery WHERE link = ?1 AND state = " HELD " AND batch > ?3)"
+        "SELECT min((SELECT min(batch) FROM delivery WHERE link = ?1 AND state = column1 AND batch > ?2))
+         FROM " ALL_STATES " WHERE column1 IN " UNDELIVERED
     );
-    db.prepare_cached(sql)?
-        .query_row((link, after, after.max(unacknowledged_from.previous())), |row| row.get(0))
+    db.prepare_cached(sql)?.query_row((link, after), |row| row.get(0))
 }
 
 /// Groups the queued, set-aside and unacknowledged `rows` by their hops. Calls `visit` with the hops of each group, and
@@ -231,8 +251,7 @@ pub(crate) fn unsent_by_hops(
     let sql = sql!(
         "SELECT hops, min(accepted_first_ms), max(accepted_first_ms)
          FROM delivery JOIN batch ON batch.id = delivery.batch
-         WHERE link = ?1 AND state IN (" WAITING ", " ASIDE ", " HELD ") AND delivery.batch BETWEEN ?2 AND ?3
-             AND (state <> " HELD " OR " UNACKNOWLEDGED ")
+         WHERE link = ?1 AND state IN " UNDELIVERED " AND delivery.batch BETWEEN ?2 AND ?3
          GROUP BY hops"
     );
     let mut statement = db.prepare_cached(sql)?;
@@ -251,6 +270,6 @@ pub(crate) fn first_in(
     state: DeliveryState,
     rows: &RangeInclusive<BatchId>,
 ) -> Result<Option<BatchId>, rusqlite::Error> {
-    let sql = "SELECT min(batch) FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4";
-    db.prepare_cached(sql)?.query_row((link, state, rows.start(), rows.end()), |row| row.get(0))
+    let sql = "SELECT batch FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4 ORDER BY batch LIMIT 1";
+    db.prepare_cached(sql)?.query_row((link, state, rows.start(), rows.end()), |row| row.get(0)).optional()
 }

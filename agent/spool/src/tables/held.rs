@@ -1,4 +1,4 @@
-//! Finds and reads held batches, and records their replay history as space-separated markers in `delivery.reason`.
+//! Finds and reads held batches, and records their replay history.
 
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
@@ -8,44 +8,51 @@ use forwarder::{Period, Wall, remote_write};
 use rusqlite::{Connection, OptionalExtension, Row};
 use topology::model::Pattern;
 
-use crate::ids::DeliveryState::{self, Held};
-use crate::ids::{BatchId, LinkId};
+use crate::ids::{BatchId, DeliveryState, LinkId};
 use crate::tables::bodies::BodyReader;
+use crate::tables::deliveries::FoundDelivery;
 use crate::tables::leased_batch;
 use crate::tables::names::Names;
 use crate::tables::sql::sql;
-use crate::tables::tally::{Account, Accounts};
 use crate::{Number, RawBatch};
 
-/// Marks a delivery that a replay added. The marker stays while the link holds the batch.
-pub(crate) const REPLAYED: &str = "replayed";
-/// Followed by a pattern: a replay has copied the lines that match it.
-pub(crate) const MATCHED: &str = "match:";
-/// Followed by the id of a held batch: this batch is a copy of some of its lines.
-pub(crate) const COPY_OF: &str = "copy:";
-
-/// Adds markers to a queued or held delivery.
-pub(crate) fn mark(
-    tx: &Connection,
-    link: LinkId,
-    batch: BatchId,
-    marks: &str,
-) -> Result<(), rusqlite::Error> {
-    let sql = sql!(
-        "UPDATE delivery SET reason = concat_ws(' ', reason, ?3)
-         WHERE link = ?1 AND state IN (" WAITING ", " HELD ") AND batch = ?2"
-    );
-    tx.prepare_cached(sql)?.execute((link, batch, marks)).map(drop)
+/// What a replayed delivery records about its past.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ReplayHistory {
+    /// When the next hop first confirmed its lines.
+    pub(crate) sent_at: Option<Wall>,
+    /// When `spool replay` last queued it.
+    pub(crate) replayed_at: Option<Wall>,
+    /// The batch from which a replay with a pattern has copied its lines.
+    pub(crate) copy_of: Option<BatchId>,
 }
 
-/// When the next hop confirmed a batch, if the link holds it.
-pub(crate) fn confirmed_at(
-    db: &Connection,
+/// Stores the `history` of the queued batch `id`.
+pub(crate) fn set_history(
+    tx: &Connection,
     link: LinkId,
-    batch: BatchId,
-) -> Result<Option<Wall>, rusqlite::Error> {
-    let sql = sql!("SELECT confirmed_ms FROM delivery WHERE link = ?1 AND state = " HELD " AND batch = ?2");
-    db.prepare_cached(sql)?.query_row((link, batch), |row| row.get(0).map(Wall)).optional()
+    id: BatchId,
+    history: ReplayHistory,
+) -> Result<(), rusqlite::Error> {
+    let sql = sql!(
+        "UPDATE delivery SET sent_ms = ?3, replayed_ms = ?4, copy_of = ?5
+         WHERE link = ?1 AND state = " WAITING " AND batch = ?2"
+    );
+    let sent_ms = history.sent_at.map(|time| time.0);
+    let replayed_ms = history.replayed_at.map(|time| time.0);
+    tx.prepare_cached(sql)?.execute((link, id, sent_ms, replayed_ms, history.copy_of)).map(drop)
+}
+
+/// Records that a replay has copied the lines of `delivery` that match `pattern`.
+pub(crate) fn add_matched_pattern(
+    tx: &Connection,
+    delivery: &FoundDelivery,
+    pattern: &Pattern,
+) -> Result<(), rusqlite::Error> {
+    let sql = "UPDATE delivery SET matched = concat_ws(' ', matched, ?4) WHERE link = ?1 AND state = ?2 AND batch = ?3";
+    tx.prepare_cached(sql)?
+        .execute((delivery.link, delivery.state, delivery.batch, pattern.as_str()))
+        .map(drop)
 }
 
 /// The retention time of a link's held batches, if stored. It still applies after the link is removed.
@@ -70,7 +77,7 @@ pub(crate) struct HeldBatch {
 pub(crate) fn is_shared(db: &Connection, link: LinkId, batch: BatchId) -> Result<bool, rusqlite::Error> {
     let sql = sql!(
         "SELECT EXISTS (SELECT 1 FROM link CROSS JOIN delivery
-         WHERE link.id <> ?1 AND delivery.link = link.id AND delivery.state IN (" WAITING ", " ASIDE ", " HELD ")
+         WHERE link.id <> ?1 AND delivery.link = link.id AND delivery.state IN (" WAITING ", " ASIDE ", " HELD ", " UNACKNOWLEDGED ")
              AND delivery.batch = ?2)"
     );
     db.prepare_cached(sql)?.query_row((link, batch), |row| row.get(0))
@@ -91,55 +98,9 @@ pub(crate) fn oldest(
     links: &[LinkId],
     pinned: &Range<BatchId>,
 ) -> Result<Option<HeldBatch>, rusqlite::Error> {
-    find_oldest(db, links, pinned, BatchId::MIN, true)
-}
-
-/// Like [`oldest`], but starts at batch `from` and skips the batches that are waiting for an acknowledgement.
-pub(crate) fn oldest_acknowledged(
-    db: &Connection,
-    links: &[LinkId],
-    pinned: &Range<BatchId>,
-    from: BatchId,
-) -> Result<Option<HeldBatch>, rusqlite::Error> {
-    find_oldest(db, links, pinned, from, false)
-}
-
-/// Removes the `links` that hold only unacknowledged batches, which [`oldest_acknowledged`] would scan in vain.
-pub(crate) fn with_acknowledged(db: &Connection, links: &[LinkId]) -> Result<Vec<LinkId>, rusqlite::Error> {
-    let mut found = Vec::new();
-    for &link in links {
-        let accounts = Accounts::read(db, link)?;
-        let [held, unacknowledged] =
-            [Account::Held, Account::Unacknowledged].map(|it| accounts.get(it).batches);
-        found.extend((unacknowledged == 0 || held > unacknowledged).then_some(link));
-    }
-    Ok(found)
-}
-
-/// The links that hold batches, unless these are only a few unacknowledged batches that other links have yet to send. Evicting those
-/// would free no space.
-pub(crate) fn worth_evicting(db: &Connection) -> Result<Vec<LinkId>, rusqlite::Error> {
-    let sql = sql!(
-        "SELECT id FROM link AS own WHERE
-             (SELECT total(batches) FROM tally WHERE link = own.id AND reason = 'held') > 1024
-             OR EXISTS (SELECT 1 FROM delivery WHERE link = own.id AND state = " HELD " AND NOT (" UNACKNOWLEDGED " AND EXISTS (
-                 SELECT 1 FROM link CROSS JOIN delivery AS other
-                 WHERE other.link = link.id AND other.state = " WAITING " AND other.batch = delivery.batch)))"
-    );
-    db.prepare_cached(sql)?.query_map([], |row| row.get(0))?.collect()
-}
-
-fn find_oldest(
-    db: &Connection,
-    links: &[LinkId],
-    pinned: &Range<BatchId>,
-    from: BatchId,
-    unacknowledged_too: bool,
-) -> Result<Option<HeldBatch>, rusqlite::Error> {
     let mut first = db.prepare_cached(sql!(
         "SELECT batch, confirmed_ms, coalesce((SELECT timestamp_max FROM batch WHERE id = delivery.batch), 0)
-         FROM delivery WHERE link = ?1 AND state = " HELD " AND batch >= ?2 AND (?3 OR NOT " UNACKNOWLEDGED ")
-         ORDER BY batch LIMIT 1"
+         FROM delivery WHERE link = ?1 AND state = " HELD " AND batch >= ?2 ORDER BY batch LIMIT 1"
     ))?;
     let mut oldest: Option<HeldBatch> = None;
     for &link in links {
@@ -151,9 +112,9 @@ fn find_oldest(
                 timestamp_max: row.get(2)?,
             })
         };
-        let first = match first.query_row((link, from, unacknowledged_too), held).optional()? {
+        let first = match first.query_row((link, BatchId::MIN), held).optional()? {
             Some(found) if pinned.contains(&found.batch) => {
-                first.query_row((link, pinned.end, unacknowledged_too), held).optional()?
+                first.query_row((link, pinned.end), held).optional()?
             }
             found => found,
         };
@@ -172,16 +133,17 @@ pub(crate) struct HeldLines {
 }
 
 impl HeldLines {
-    /// Reads the lines that match `pattern` from batch `id`, held by `link`. Returns `None` if there are none or the
+    /// Reads the lines that match `pattern` from the batch of `delivery`. Returns `None` if there are none or the
     /// body is corrupt.
     pub(crate) fn read(
         db: &Connection,
         names: &mut Names,
         bodies: &mut BodyReader,
-        (link, id): (LinkId, BatchId),
+        delivery: &FoundDelivery,
         pattern: Option<&Pattern>,
     ) -> Result<Option<Self>, rusqlite::Error> {
-        let held = leased_batch::read_one(db, names, bodies, link, Held, id);
+        let id = delivery.batch;
+        let held = leased_batch::read_one(db, names, bodies, delivery.link, delivery.state, id);
         let Some(batch) = held.optional()?.flatten() else { return Ok(None) };
         let mut raw = Vec::new();
         let (Ok(()), Some(label), [part]) = (batch.append_content(&mut raw), &batch.label, &batch.parts[..])
@@ -225,7 +187,7 @@ pub(crate) fn add(
 ) -> Result<usize, rusqlite::Error> {
     let sql = sql!(
         "UPDATE delivery
-         SET state = " HELD ", reason = iif(state = " WAITING ", reason, NULL),
+         SET state = " HELD ", reason = NULL,
              confirmed_ms = coalesce((SELECT confirmed_ms FROM link WHERE id = ?1), 0)
          WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4"
     );
@@ -246,7 +208,7 @@ pub struct HeldTime {
 /// The confirmation times for each link that holds batches.
 pub(crate) fn confirmation_times(db: &Connection) -> Result<Vec<HeldTime>, rusqlite::Error> {
     let sql = sql!(
-        "SELECT name, min(delivery.confirmed_ms), max(delivery.confirmed_ms), declared
+        "SELECT name, min(coalesce(sent_ms, delivery.confirmed_ms)), max(delivery.confirmed_ms), declared
          FROM link CROSS JOIN delivery ON delivery.link = link.id AND delivery.state = " HELD " GROUP BY link.id"
     );
     let held = |row: &Row<'_>| {

@@ -29,13 +29,13 @@ pub struct StoredBatch {
 pub(crate) fn recount(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
     let sql = sql!(
         "WITH rows AS (
-             SELECT link, CASE state WHEN " WAITING " THEN 'backlog' WHEN " ASIDE " THEN 'aside' ELSE 'held' END
-                    AS reason,
+             SELECT link, CASE state WHEN " WAITING " THEN 'backlog' WHEN " ASIDE " THEN 'aside'
+                    WHEN " HELD " THEN 'held' ELSE 'unacknowledged' END AS reason,
                     count(*) AS batches, sum(lines) AS lines, sum(stored_bytes) AS bytes
              FROM delivery JOIN batch ON batch.id = delivery.batch GROUP BY link, state
          ), tallies AS (
              SELECT link, reason, sum(batches) AS batches, sum(lines) AS lines, sum(bytes) AS bytes
-             FROM tally WHERE reason IN ('backlog', 'aside', 'held') GROUP BY link, reason
+             FROM tally WHERE reason IN ('backlog', 'aside', 'held', 'unacknowledged') GROUP BY link, reason
          )
          SELECT name, reason, coalesce(rows.batches, 0), coalesce(rows.lines, 0), coalesce(rows.bytes, 0),
                 coalesce(tallies.batches, 0), coalesce(tallies.lines, 0), coalesce(tallies.bytes, 0)
@@ -61,7 +61,7 @@ pub(crate) fn recount(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
 pub(crate) fn unbalanced(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
     let mut statement = db.prepare(
         "SELECT name, total(lines) FILTER (WHERE reason = 'accepted') AS accepted,
-                total(lines) FILTER (WHERE reason NOT IN ('accepted', 'held')) AS rest
+                total(lines) FILTER (WHERE reason NOT IN ('accepted', 'held', 'unacknowledged', 'evicted')) AS rest
          FROM tally JOIN link ON link.id = link WHERE NOT EXISTS (SELECT 1 FROM salvage)
          GROUP BY link.id HAVING accepted <> rest",
     )?;

@@ -28,13 +28,14 @@ struct LinkRow {
     name: String,
     queue: String,
     confirmed_ms: Option<i64>,
+    purged_ms: Option<i64>,
     /// The link's space-separated `match` patterns. If they are unknown, the link may have carried any metric.
     patterns: Option<String>,
     /// Retention of its held batches in milliseconds, if known.
     hold_ms: Option<i64>,
     /// Whether the retention was inherited from a link that this link replaced.
     is_hold_inherited: bool,
-    /// Whether it has a backlog or set-aside batches.
+    /// Whether it has undelivered batches.
     has_backlog: bool,
     /// Whether it holds batches that the next hop has confirmed.
     holds_confirmed: bool,
@@ -97,10 +98,10 @@ impl LinkRows {
         let sql = sql!(
             "SELECT id, name, queue, confirmed_ms, declared,
                     EXISTS (SELECT 1 FROM delivery WHERE delivery.link = link.id
-                            AND delivery.state IN (" WAITING ", " ASIDE "))
-                 OR EXISTS (SELECT 1 FROM tally WHERE link = link.id AND reason = 'salvage' AND batches > 0),
+                            AND delivery.state IN " UNDELIVERED ")
+                 OR EXISTS (SELECT 1 FROM tally WHERE link = link.id AND reason IN ('salvage', 'evicted') AND batches > 0),
                     EXISTS (SELECT 1 FROM delivery WHERE delivery.link = link.id AND delivery.state = " HELD "),
-                    patterns, hold_ms, inherited IS 1
+                    patterns, hold_ms, inherited IS 1, purged_ms
              FROM link ORDER BY id"
         );
         let mut rows = tx.prepare(sql)?;
@@ -116,6 +117,7 @@ impl LinkRows {
                 patterns: row.get(7)?,
                 hold_ms: row.get(8)?,
                 is_hold_inherited: row.get(9)?,
+                purged_ms: row.get(10)?,
                 link: None,
                 adopted_from: None,
             })
@@ -127,13 +129,22 @@ impl LinkRows {
     fn write(&self, tx: &Connection) -> Result<(), rusqlite::Error> {
         tx.execute("DELETE FROM link", [])?;
         let mut insert = tx.prepare(
-            "INSERT INTO link (id, name, queue, confirmed_ms, declared, patterns, hold_ms, inherited)
-             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
+            "INSERT INTO link (id, name, queue, confirmed_ms, declared, patterns, hold_ms, inherited, purged_ms)
+             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)",
         )?;
         self.0.iter().try_for_each(|row| {
             let LinkRow { id, name, queue, confirmed_ms, is_declared, patterns, hold_ms, .. } = row;
-            let values =
-                params![id, name, queue, confirmed_ms, is_declared, patterns, hold_ms, row.is_hold_inherited];
+            let values = params![
+                id,
+                name,
+                queue,
+                confirmed_ms,
+                is_declared,
+                patterns,
+                hold_ms,
+                row.is_hold_inherited,
+                row.purged_ms
+            ];
             insert.execute(values).map(drop)
         })
     }

@@ -43,11 +43,50 @@ pub(crate) fn ids(db: &Connection) -> Result<Vec<LinkId>, rusqlite::Error> {
 }
 
 /// Updates a link's last confirmation time. Updates are throttled because each writes a page, and only `hold` needs
-/// one-second resolution.
-pub(crate) fn note_confirmed(tx: &Connection, link: LinkId, now: Wall) -> Result<(), rusqlite::Error> {
-    let sql = "UPDATE link SET confirmed_ms = ?2 WHERE id = ?1
+/// one-second resolution. `is_purged` is whether the link deletes the confirmed batches.
+pub(crate) fn note_confirmed(
+    tx: &Connection,
+    link: LinkId,
+    is_purged: bool,
+    now: Wall,
+) -> Result<(), rusqlite::Error> {
+    let sql = "UPDATE link SET confirmed_ms = ?2, purged_ms = iif(?3, ?2, purged_ms) WHERE id = ?1
         AND abs(?2 - coalesce(confirmed_ms, 0)) >= iif(hold_ms > 0, 1000, 3000)";
-    tx.prepare_cached(sql)?.execute((link, now.0)).map(drop)
+    tx.prepare_cached(sql)?.execute((link, now.0, is_purged)).map(drop)
+}
+
+/// Records that a batch that was delivered at `delivered_at` can no longer be replayed.
+pub(crate) fn note_purged(tx: &Connection, link: LinkId, delivered_at: Wall) -> Result<(), rusqlite::Error> {
+    let sql = "UPDATE link SET purged_ms = ?2 WHERE id = ?1 AND (purged_ms IS NULL OR purged_ms < ?2)";
+    tx.prepare_cached(sql)?.execute((link, delivered_at.0)).map(drop)
+}
+
+/// How far back a link can replay.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplayHorizon {
+    /// The name of the link.
+    pub link: String,
+    /// Whether the link keeps batches after the next hop's receipt.
+    pub keeps_batches: bool,
+    /// The latest delivery that is no longer in the spool. `None` if the link can replay everything.
+    pub purged_until: Option<Wall>,
+}
+
+/// The replay horizon of each link in the topology.
+pub(crate) fn replay_horizons(db: &Connection) -> Result<Vec<ReplayHorizon>, rusqlite::Error> {
+    let mut statement = db.prepare_cached(
+        "SELECT name, purged_ms,
+                coalesce(hold_ms, 0) > 0 OR EXISTS (SELECT 1 FROM tally WHERE link = link.id AND reason = 'unacknowledged')
+         FROM link WHERE declared ORDER BY id",
+    )?;
+    let horizons = statement.query_map([], |row| {
+        Ok(ReplayHorizon {
+            link: row.get(0)?,
+            purged_until: optional_time(row, 1)?,
+            keeps_batches: row.get(2)?,
+        })
+    })?;
+    horizons.collect()
 }
 
 /// The name of each link. Unlike [`all`], this tolerates corruption in the other columns.

@@ -53,7 +53,8 @@ pub enum DropReason {
     Refused,
     /// They arrived while the agent was draining, and their sender did not request a receipt.
     Drained,
-    /// A broker confirmed them, but no node that consumes the queue has a record of them. The count is an estimate.
+    /// A broker confirmed them, but no node that consumes the queue has a record of them. A consumer can only
+    /// estimate their count.
     AtBroker,
 }
 
@@ -145,15 +146,14 @@ pub(crate) fn add(tx: &Connection, link: LinkId, dropped: &Dropped) -> Result<()
     }
 }
 
-/// Lists metrics of `link` as unverified.
+/// Lists `metrics` of `link` as unverified for good.
 pub(crate) fn add_unverified(
     tx: &Connection,
     link: LinkId,
-    amount: Amount,
-    accepted_at: Period,
-    at: Wall,
+    metrics: UnverifiedMetrics,
 ) -> Result<(), rusqlite::Error> {
-    add_entry(tx, link, UNVERIFIED, amount, accepted_at, at)
+    let amount = Amount { lines: metrics.lines, ..Amount::default() };
+    add_entry(tx, link, UNVERIFIED, amount, metrics.accepted_at, metrics.deleted_at)
 }
 
 fn add_entry(

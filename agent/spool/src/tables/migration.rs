@@ -1,9 +1,10 @@
 //! Opens the files of earlier releases. The owner migrates a file, and readers see it through views.
 //!
-//! A migration is one transaction, so a crash or a full disk leaves the old file intact. It does not read or write
-//! batches, so its duration and disk usage are independent of the backlog size. A migrated file has the same schema and
-//! root pages as a new file, which `file::header` relies on.
+//! A migration is one transaction, so a crash or a full disk leaves the old file intact. It reads no batch
+//! bodies, and rewrites only the deliveries that had text markers. A migrated file has the same schema and root pages as
+//! a new file, which `file::header` relies on.
 
+pub(crate) mod format_4;
 mod records;
 
 use rusqlite::{Connection, TransactionBehavior, ffi};
@@ -20,6 +21,8 @@ enum Form {
     Late1,
     /// Versions 2 and 3. Version 3 has the same tables and one more kind of batch.
     Unpacked,
+    /// Version 4.
+    TextMarkers,
     /// [`VERSION`].
     Present,
 }
@@ -44,9 +47,7 @@ const EARLY_OWNER: &str = "
     UPDATE temp.owner SET node = coalesce((
         SELECT origin FROM main.identity WHERE origin NOT IN (
             SELECT origin FROM main.identity WHERE id IN (SELECT identity FROM main.seen)) ORDER BY id DESC), '')";
-const EARLY_DELIVERIES: &str =
-    "CREATE TEMP VIEW delivery AS SELECT *, NULL AS confirmed_ms FROM main.delivery";
-/// The batches of all earlier forms.
+/// The batches before version 4.
 const UNPACKED_BATCHES: &str = "
     CREATE TEMP VIEW batch AS
         SELECT id, queue, identity, seq, lines, raw_bytes, stored_bytes, encoding, checksum, accepted_first_ms,
@@ -57,34 +58,57 @@ impl Form {
     /// name.
     fn of(db: &Connection) -> Result<Self, rusqlite::Error> {
         let mut found = db.prepare("SELECT sql FROM main.sqlite_schema WHERE sql IS NOT NULL")?;
-        let found = found.query_map([], |row| Ok(without_comments(row.get_ref(0)?.as_str()?)))?;
+        let found = found.query_map([], |row| Ok(minified(row.get_ref(0)?.as_str()?)))?;
         let found: Vec<String> = found.collect::<Result<_, _>>()?;
-        let fits = |form: &Self| form.tables().iter().all(|(_, sql)| found.contains(sql));
-        let form = [Self::Present, Self::Unpacked, Self::Late1, Self::Early1].into_iter().find(fits);
+        let fits = |form: &Self| form.tables().iter().all(|(_, sql)| found.contains(&minified(sql)));
+        let form = [Self::Present, Self::TextMarkers, Self::Unpacked, Self::Late1, Self::Early1]
+            .into_iter()
+            .find(fits);
         form.ok_or_else(|| corrupt("the schema is corrupt"))
     }
 
+    /// The statements, as the releases with this schema store them.
     fn sql(self) -> String {
-        without_comments(match self {
-            Self::Early1 => include_str!("migration/079fea6.sql"),
-            Self::Late1 => include_str!("migration/e86179f.sql"),
-            Self::Unpacked => include_str!("migration/4ca7728.sql"),
-            Self::Present => include_str!("schema.sql"),
-        })
+        match self {
+            Self::Early1 => without_comments(include_str!("migration/079fea6.sql")),
+            Self::Late1 => without_comments(include_str!("migration/e86179f.sql")),
+            Self::Unpacked => without_comments(include_str!("migration/4ca7728.sql")),
+            Self::TextMarkers => without_comments(include_str!("migration/0e37ac4c.sql")),
+            Self::Present => minified(include_str!("schema.sql")),
+        }
     }
 
     /// The name and the statement of each table.
     fn tables(self) -> Vec<(String, String)> {
         let table = |sql: &str| {
-            let name = sql.strip_prefix("CREATE TABLE ")?.split(' ').next()?;
+            let name = sql.strip_prefix("CREATE TABLE ")?.split([' ', '(']).next()?;
             Some((name.to_owned(), sql.to_owned()))
         };
         self.sql().split(';').map(str::trim).filter_map(table).collect()
     }
 }
 
-/// SQLite stores each statement as it was written. Without comments and indentation, the whole schema fits into the
-/// first page of the file, which can be restored (see `file::header`).
+/// SQLite stores each statement as it was written. In this form, the whole schema fits into the first page of the file,
+/// which can be restored (see `file::header`).
+fn minified(sql: &str) -> String {
+    const SHORTER: [(&str, &str); 7] = [
+        (", ", ","),
+        (" (", "("),
+        ("( ", "("),
+        (" )", ")"),
+        (") ", ")"),
+        ("INTEGER", "INT"),
+        // Only the long name makes a column the row id.
+        ("INT PRIMARY KEY", "INTEGER PRIMARY KEY"),
+    ];
+
+    let mut sql = without_comments(sql);
+    for (long, short) in SHORTER {
+        sql = sql.replace(long, short);
+    }
+    sql
+}
+
 fn without_comments(sql: &str) -> String {
     let lines = sql.lines().map(|line| line.split("--").next().unwrap_or_default());
     lines.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ")
@@ -115,8 +139,11 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
     let form = Form::of(&tx)?;
     match form {
         Form::Early1 | Form::Late1 => upgrade_version_1(&tx, form)?,
-        Form::Unpacked => define_tables(&tx)?,
+        Form::Unpacked | Form::TextMarkers => define_tables(&tx, Form::Present)?,
         Form::Present => {}
+    }
+    if form != Form::Present {
+        format_4::upgrade(&tx)?;
     }
     tx.pragma_update(None, "application_id", APPLICATION_ID)?;
     tx.pragma_update(None, "user_version", VERSION)?;
@@ -128,7 +155,7 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
         tracing::info!(
             from = version,
             to = VERSION,
-            "the spool was migrated to a new schema version; earlier releases cannot open it"
+            "the spool was migrated to a new schema version; run `packetboat spool downgrade` before a rollback"
         );
     }
     Ok(())
@@ -147,7 +174,7 @@ fn upgrade_version_1(tx: &Connection, form: Form) -> Result<(), rusqlite::Error>
     } else {
         tx.execute("DELETE FROM seen", [])?;
     }
-    define_tables(tx)?;
+    define_tables(tx, Form::Present)?;
     if form == Form::Early1 {
         for table in ["link", "owner", "reject"] {
             tx.execute_batch(&format!(
@@ -160,11 +187,11 @@ fn upgrade_version_1(tx: &Connection, form: Form) -> Result<(), rusqlite::Error>
 
 /// Updates each table definition and creates the missing tables. A non-empty table only gains or loses trailing NULL
 /// columns, so no row changes. See "Making Other Kinds Of Table Schema Changes" in SQLite's manual.
-fn define_tables(tx: &Connection) -> Result<(), rusqlite::Error> {
+fn define_tables(tx: &Connection, form: Form) -> Result<(), rusqlite::Error> {
     let cookie: i32 = tx.pragma_query_value(None, "schema_version", |row| row.get(0))?;
     tx.pragma_update(None, "writable_schema", "ON")?;
     let mut missing = Vec::new();
-    for (name, sql) in Form::Present.tables() {
+    for (name, sql) in form.tables() {
         if tx.execute("UPDATE main.sqlite_schema SET sql = ?2 WHERE name = ?1", [&name, &sql])? == 0 {
             missing.push(sql);
         }
@@ -179,22 +206,21 @@ fn define_tables(tx: &Connection) -> Result<(), rusqlite::Error> {
 pub(crate) fn read_as_present(db: &Connection) -> Result<(), rusqlite::Error> {
     db.pragma_update(None, "temp_store", "MEMORY")?;
     let form = Form::of(db)?;
-    if form != Form::Present {
+    if form == Form::Present {
+        return Ok(());
+    }
+
+    if form != Form::TextMarkers {
         db.execute_batch(UNPACKED_BATCHES)?;
     }
-    match form {
-        Form::Present | Form::Unpacked => Ok(()),
-        Form::Late1 => db.execute_batch(
-            "CREATE TEMP VIEW link AS
-             SELECT id, name, queue, confirmed_ms, declared, NULL AS patterns, NULL AS hold_ms, NULL AS inherited
-             FROM main.link",
-        ),
-        Form::Early1 => {
-            db.execute_batch(EARLY_DELIVERIES)?;
-            make_early_tables(db, &["link", "owner", "loss", "outage", "lost", "salvage"])?;
-            fill_early_tables(db)
-        }
+    make_early_tables(db, &["evicted"])?;
+    format_4::create_views(db, form)?;
+
+    if form == Form::Early1 {
+        make_early_tables(db, &["link", "owner", "loss", "outage", "lost", "salvage"])?;
+        fill_early_tables(db)?;
     }
+    Ok(())
 }
 
 /// Creates temporary versions of the named tables with the current schema.

@@ -1,4 +1,4 @@
--- The tables of a spool's file, version 4. The rows of `batch` are narrow. The bytes of a batch are in
+-- The tables of a spool's file, version 5. The rows of `batch` are narrow. The bytes of a batch are in
 -- `body` or in `segment`, so that counting never reads them. Only a few small ones are in their row.
 -- A change needs a new version and a step in `migration.rs`. A new table goes to the end.
 
@@ -49,17 +49,25 @@ CREATE TABLE link (
     declared     INTEGER NOT NULL, -- 1: the topology had it at the last start
     patterns     TEXT,          -- the link's `match` at the last start; NULL if unknown
     hold_ms      INTEGER,       -- how long its held batches stay; NULL if unknown
-    inherited    INTEGER        -- 1: that time is from a link that this one replaced
+    inherited    INTEGER,       -- 1: that time is from a link that this one replaced
+    purged_ms    INTEGER        -- the latest delivery that can no longer be replayed; NULL if there is none
 ) STRICT;
 
 -- The batches that still have to go over a link, and those that it holds. A batch is deleted once it has no
 -- row here.
 CREATE TABLE delivery (
     link         INTEGER NOT NULL,
-    state        INTEGER NOT NULL, -- 0 waiting, 1 set aside, 2 held: confirmed, and kept for a replay
+    state        INTEGER NOT NULL, -- see `DeliveryState`: 0 waiting, 1 set aside, 2 held, 3 unacknowledged
     batch        INTEGER NOT NULL,
-    reason       TEXT,             -- why it is set aside; in other states the marks of `tables/held.rs`
-    confirmed_ms INTEGER,          -- ms; when the next hop confirmed a held batch, to about a second
+    reason       TEXT,             -- why it is set aside
+    confirmed_ms INTEGER,          -- the latest receipt or end-to-end acknowledgement, to about a second
+    sent_ms      INTEGER,          -- the first receipt, if that is not `confirmed_ms`
+    run          INTEGER,          -- run.id and send sequence number of the message, while it is unacknowledged
+    number       INTEGER,
+    resends      INTEGER,          -- how often the broker has lost it
+    replayed_ms  INTEGER,          -- when `spool replay` last queued it
+    copy_of      INTEGER,          -- the batch from which a replay with a pattern has copied its lines
+    matched      TEXT,             -- the space-separated patterns whose lines a replay has copied from it
     PRIMARY KEY (link, state, batch)
 ) STRICT, WITHOUT ROWID;
 
@@ -185,3 +193,24 @@ CREATE TABLE segment (
     checksum INTEGER NOT NULL,    -- covers the earlier segments, too
     bytes    BLOB    NOT NULL
 ) STRICT;
+
+-- One row per lane of each run (link start) that expects end-to-end acknowledgements.
+CREATE TABLE run (
+    id          INTEGER PRIMARY KEY,
+    epoch       BLOB,
+    lane        INTEGER,
+    destination INTEGER -- CRC32C of the broker queue's name
+) STRICT;
+
+-- Unacknowledged messages whose batches were evicted on overflow. The broker has the only copy.
+CREATE TABLE evicted (
+    link       INTEGER,
+    batch      INTEGER, -- the first evicted batch of the message
+    run        INTEGER, -- run.id
+    number     INTEGER,
+    lines      INTEGER,
+    first_ms   INTEGER, -- when the first and the last line were accepted
+    last_ms    INTEGER,
+    evicted_ms INTEGER,
+    PRIMARY KEY (link, batch, run, number)
+) STRICT, WITHOUT ROWID;

@@ -60,7 +60,7 @@ pub(crate) fn bytes(db: &Connection, block: BatchId) -> Result<i64, rusqlite::Er
 /// The block at the head of each link's backlog and held batches, with the bytes of its deleted batches.
 pub(crate) fn spent(db: &Connection) -> Result<Vec<(BatchId, u64)>, rusqlite::Error> {
     let next = sql!(
-        "SELECT DISTINCT block FROM link CROSS JOIN (VALUES (" WAITING "), (" HELD ")) CROSS JOIN batch
+        "SELECT DISTINCT block FROM link CROSS JOIN (VALUES (" WAITING "), (" HELD "), (" UNACKNOWLEDGED ")) CROSS JOIN batch
          WHERE block IS NOT NULL
          AND batch.id = (SELECT min(batch) FROM delivery WHERE link = link.id AND state = column1)"
     );

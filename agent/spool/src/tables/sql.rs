@@ -3,16 +3,16 @@
 use crate::ids::DeliveryState;
 
 /// Concatenates string literals and state names at compile time: `sql!("... WHERE state = " HELD " AND ...")`.
-/// `ALL_STATES` is a table with one row per state in `column1`. `UNACKNOWLEDGED` is true for a held delivery that is
-/// waiting for an end-to-end acknowledgement.
+/// `ALL_STATES` is a table with one row per state in `column1`. `UNDELIVERED` is a list of states for `IN`.
 ///
 /// Unlike a bound parameter, the state is visible to the query planner and costs nothing per execution.
 macro_rules! sql {
     (@ WAITING) => { 0 };
     (@ ASIDE) => { 1 };
     (@ HELD) => { 2 };
-    (@ UNACKNOWLEDGED) => { "(substr(delivery.reason, 1, 5) IS 'sent:')" };
-    (@ ALL_STATES) => { sql!("(VALUES (" WAITING "), (" ASIDE "), (" HELD "))") };
+    (@ UNACKNOWLEDGED) => { 3 };
+    (@ UNDELIVERED) => { sql!("(" WAITING ", " ASIDE ", " UNACKNOWLEDGED ")") };
+    (@ ALL_STATES) => { sql!("(VALUES (" WAITING "), (" ASIDE "), (" HELD "), (" UNACKNOWLEDGED "))") };
     (@ $text:literal) => { $text };
     ($($piece:tt)+) => { concat!($(sql!(@ $piece)),+) };
 }
@@ -22,4 +22,5 @@ const _: () = {
     assert!(sql!(@ WAITING) == DeliveryState::Waiting as i64);
     assert!(sql!(@ ASIDE) == DeliveryState::Aside as i64);
     assert!(sql!(@ HELD) == DeliveryState::Held as i64);
+    assert!(sql!(@ UNACKNOWLEDGED) == DeliveryState::Unacknowledged as i64);
 };

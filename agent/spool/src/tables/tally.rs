@@ -23,11 +23,11 @@ pub(crate) enum Account {
     Aside,
     /// Currently held for replay. Also counted as delivered.
     Held,
-    /// The held batches and lines that are waiting for an end-to-end acknowledgement. The origin is empty.
+    /// Currently waiting for an end-to-end acknowledgement. Also counted in [`Account::Delivered`], which the broker's
+    /// receipt increases.
     Unacknowledged,
-    /// The negative of [`Account::Unacknowledged`]. With it, the accounts still balance for release 0.2.0, which adds up
-    /// those that it does not know.
-    UnacknowledgedOffset,
+    /// Like [`Account::Unacknowledged`], but evicted. `batches` counts rows of `evicted`, and the origin is empty.
+    Evicted,
     /// Unconfirmed and not yet copied from a corrupt file. Reported as part of the backlog.
     Salvage,
     /// Total dropped.
@@ -35,12 +35,16 @@ pub(crate) enum Account {
 }
 
 impl Account {
+    /// The accounts that break down [`Account::Delivered`], and so are not part of the balance (I3).
+    pub(crate) const PARTS_OF_DELIVERED: [Self; 3] = [Self::Held, Self::Unacknowledged, Self::Evicted];
+
     /// The account that counts the deliveries in `state`.
     pub(crate) fn of(state: DeliveryState) -> Self {
         match state {
             DeliveryState::Waiting => Self::Backlog,
             DeliveryState::Aside => Self::Aside,
             DeliveryState::Held => Self::Held,
+            DeliveryState::Unacknowledged => Self::Unacknowledged,
         }
     }
 
@@ -130,8 +134,8 @@ pub(crate) fn moved_lines(db: &Connection) -> Result<i64, rusqlite::Error> {
 /// Folds the tallies of `origin` into the tallies of `node`, unless the spool still has batches from `origin`. The
 /// totals do not change.
 pub(crate) fn fold(tx: &Connection, origin: &str, node: &str) -> Result<(), rusqlite::Error> {
-    let kept =
-        "SELECT 1 FROM tally WHERE origin = ?1 AND reason IN ('backlog', 'aside', 'held') AND batches <> 0";
+    let kept = "SELECT 1 FROM tally WHERE origin = ?1
+        AND reason IN ('backlog', 'aside', 'held', 'unacknowledged') AND batches <> 0";
     if origin == node || tx.prepare(kept)?.exists([origin])? {
         return Ok(());
     }

@@ -1,93 +1,80 @@
-//! The markers of held batches that are waiting for an end-to-end acknowledgement.
-//!
-//! `delivery.reason` starts with `sent:RUN:NUMBER,LANE,QUEUE`, where QUEUE is a checksum of the broker queue's name. A
-//! batch that was resent also has `resent:COUNT`, in any state. Release 0.2.0 ignores both, and treats such a batch like
-//! any other that the broker has confirmed.
+//! The deliveries that a broker has confirmed, and that are waiting for an end-to-end acknowledgement.
 
 use std::ops::RangeInclusive;
 
-use forwarder::crc::crc32c;
 use forwarder::wire::SendSeq;
-use forwarder::{Lane, Period, Wall};
-use rusqlite::Connection;
+use forwarder::{Epoch, Lane, Wall};
+use rusqlite::{Connection, Row};
 
-use crate::Amount;
-use crate::ids::{BatchId, LinkId};
-use crate::sqlite;
+use crate::ids::{BatchId, DeliveryState, LinkId};
+use crate::tables::runs::RunId;
 use crate::tables::sql::sql;
-use crate::tables::tally::{self, Account};
-use crate::tables::{links, losses};
 
-const SENT: &str = "sent:";
-const RESENT: &str = "resent:";
-
-/// A held batch that is waiting for an acknowledgement.
-#[derive(Debug, Clone)]
+/// A batch that is waiting for an acknowledgement.
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct UnacknowledgedBatch {
     pub(crate) id: BatchId,
+    pub(crate) run_id: RunId,
     pub(crate) send_seq: SendSeq,
     pub(crate) lane: Lane,
-    queue: u32,
     /// How often the batch has been resent.
-    pub(crate) resends: u8,
+    pub(crate) resends: u32,
     pub(crate) confirmed_at: Wall,
-    /// The markers left by replays.
-    other_marks: Vec<String>,
 }
 
 impl UnacknowledgedBatch {
-    fn parse(id: BatchId, marks: &str, confirmed_at: Wall) -> Option<Self> {
-        let mut marks = marks.split(' ').peekable();
-        let mut sent = marks.next()?.strip_prefix(SENT)?.split(',');
-        Some(Self {
-            id,
-            send_seq: SendSeq::parse(sent.next()?)?,
-            lane: *Lane::ALL.get(sent.next()?.parse::<usize>().ok()?)?,
-            queue: sent.next()?.parse().ok()?,
-            resends: marks
-                .next_if(|it| it.starts_with(RESENT))
-                .map_or(Ok(0), |it| it[RESENT.len()..].parse())
-                .ok()?,
-            confirmed_at,
-            other_marks: marks.map(str::to_owned).collect(),
+    /// Reads the columns `batch`, `run`, `epoch`, `number`, `lane`, `resends` and `confirmed_ms`.
+    pub(super) fn from_row(row: &Row<'_>) -> Result<Self, rusqlite::Error> {
+        let is_fresh = row.get::<_, usize>(4)? == Lane::Fresh as usize;
+        Ok(Self {
+            id: row.get(0)?,
+            run_id: RunId(row.get(1)?),
+            send_seq: SendSeq { run: Epoch(row.get(2)?), number: row.get(3)? },
+            lane: if is_fresh { Lane::Fresh } else { Lane::Backlog },
+            resends: row.get(5)?,
+            confirmed_at: Wall(row.get(6)?),
         })
     }
-
-    pub(crate) fn was_sent_to(&self, queue: &str) -> bool {
-        self.queue == crc32c(queue.as_bytes())
-    }
-
-    /// The markers of the batch once it is queued again.
-    pub(crate) fn marks_for_resend(&self) -> String {
-        [&[format!("{RESENT}{}", self.resends.saturating_add(1))], &self.other_marks[..]].concat().join(" ")
-    }
 }
 
-/// Marks the held `rows` as sent to the broker's `queue` in one message.
-pub(crate) fn mark(
+/// Records that the broker has confirmed the `rows` in `state` as message `number` of `run`. Returns their count.
+pub(crate) fn add(
     tx: &Connection,
     link: LinkId,
+    state: DeliveryState,
     rows: &RangeInclusive<BatchId>,
-    (send_seq, lane): (SendSeq, Lane),
-    queue: &str,
-) -> Result<Vec<UnacknowledgedBatch>, rusqlite::Error> {
+    run: RunId,
+    number: u64,
+) -> Result<usize, rusqlite::Error> {
     let sql = sql!(
-        "UPDATE delivery SET reason = concat_ws(' ', ?4, reason)
-         WHERE link = ?1 AND state = " HELD " AND batch BETWEEN ?2 AND ?3 AND NOT " UNACKNOWLEDGED
+        "UPDATE delivery
+         SET state = " UNACKNOWLEDGED ", reason = NULL, run = ?5, number = ?6,
+             confirmed_ms = coalesce((SELECT confirmed_ms FROM link WHERE id = ?1), 0)
+         WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4"
     );
-    let marker = format!("{SENT}{send_seq},{},{}", lane as usize, crc32c(queue.as_bytes()));
-    tx.prepare_cached(sql)?.execute((link, rows.start(), rows.end(), marker))?;
-    of_message(tx, link, rows, send_seq)
+    tx.prepare_cached(sql)?.execute((link, state, rows.start(), rows.end(), run.0, number))
 }
 
-/// Turns `batch` into an ordinary held batch.
-pub(crate) fn unmark(
-    tx: &Connection,
-    link: LinkId,
-    batch: &UnacknowledgedBatch,
-) -> Result<(), rusqlite::Error> {
-    let sql = sql!("UPDATE delivery SET reason = nullif(?3, '') WHERE link = ?1 AND state = " HELD " AND batch = ?2");
-    tx.prepare_cached(sql)?.execute((link, batch.id, batch.other_marks.join(" "))).map(drop)
+/// Turns batch `id`, which a reader has acknowledged at `now`, into a held batch.
+pub(crate) fn hold(tx: &Connection, link: LinkId, id: BatchId, now: Wall) -> Result<(), rusqlite::Error> {
+    let sql = sql!(
+        "UPDATE delivery
+         SET state = " HELD ", sent_ms = coalesce(sent_ms, confirmed_ms), confirmed_ms = ?3,
+             run = NULL, number = NULL, resends = NULL
+         WHERE link = ?1 AND state = " UNACKNOWLEDGED " AND batch = ?2"
+    );
+    tx.prepare_cached(sql)?.execute((link, id, now.0)).map(drop)
+}
+
+/// Returns batch `id` to the backlog.
+pub(crate) fn requeue(tx: &Connection, link: LinkId, id: BatchId) -> Result<(), rusqlite::Error> {
+    let sql = sql!(
+        "UPDATE delivery
+         SET state = " WAITING ", sent_ms = coalesce(sent_ms, confirmed_ms), confirmed_ms = NULL,
+             run = NULL, number = NULL, resends = coalesce(resends, 0) + 1
+         WHERE link = ?1 AND state = " UNACKNOWLEDGED " AND batch = ?2"
+    );
+    tx.prepare_cached(sql)?.execute((link, id)).map(drop)
 }
 
 /// Up to `limit` unacknowledged batches among `rows`, oldest first.
@@ -97,15 +84,14 @@ pub(crate) fn find(
     rows: &RangeInclusive<BatchId>,
     limit: usize,
 ) -> Result<Vec<UnacknowledgedBatch>, rusqlite::Error> {
+    // With the outer join, a missing run is reported as corruption instead of hiding its batches.
     let sql = sql!(
-        "SELECT batch, reason, confirmed_ms FROM delivery
-         WHERE link = ?1 AND state = " HELD " AND batch BETWEEN ?2 AND ?3 AND " UNACKNOWLEDGED " ORDER BY batch"
+        "SELECT batch, run, epoch, number, lane, coalesce(resends, 0), confirmed_ms
+         FROM delivery LEFT JOIN run ON run.id = delivery.run
+         WHERE link = ?1 AND state = " UNACKNOWLEDGED " AND batch BETWEEN ?2 AND ?3 ORDER BY batch"
     );
     let mut statement = db.prepare_cached(sql)?;
-    let batches = statement.query_map((link, rows.start(), rows.end()), |row| {
-        UnacknowledgedBatch::parse(row.get(0)?, row.get_ref(1)?.as_str()?, Wall(row.get(2)?))
-            .ok_or_else(|| sqlite::corrupt("the marker of an unacknowledged batch is invalid"))
-    })?;
+    let batches = statement.query_map((link, rows.start(), rows.end()), UnacknowledgedBatch::from_row)?;
     batches.take(limit).collect()
 }
 
@@ -117,33 +103,6 @@ pub(crate) fn of_message(
     send_seq: SendSeq,
 ) -> Result<Vec<UnacknowledgedBatch>, rusqlite::Error> {
     let mut batches = find(db, link, rows, usize::MAX)?;
-    batches.retain(|it| it.send_seq == send_seq);
+    batches.retain(|batch| batch.send_seq == send_seq);
     Ok(batches)
-}
-
-/// The number of unacknowledged batches and lines.
-pub(crate) fn amount(db: &Connection, link: LinkId) -> Result<Amount, rusqlite::Error> {
-    tally::amount(db, link, Account::Unacknowledged)
-}
-
-/// Recounts the unacknowledged batches, because release 0.2.0 deletes them without updating their tally. The
-/// missing ones are listed as unverified.
-pub(crate) fn recount(db: &Connection, now: Wall) -> Result<(), rusqlite::Error> {
-    let tx = db.unchecked_transaction()?;
-    let links = links::ids(&tx)?;
-    let tallied: Vec<Amount> = links.iter().map(|&link| amount(&tx, link)).collect::<Result<_, _>>()?;
-    tx.execute_batch(sql!(
-        "UPDATE tally SET (batches, lines) = (
-             SELECT sign(tally.batches) * count(*), sign(tally.batches) * coalesce(sum(batch.lines), 0)
-             FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
-             WHERE delivery.link = tally.link AND state = " HELD " AND " UNACKNOWLEDGED ")
-         WHERE reason IN ('unacknowledged', 'unacknowledged_offset') AND batches <> 0"
-    ))?;
-    for (link, tallied) in links.into_iter().zip(tallied) {
-        let missing = tallied.minus(amount(&tx, link)?);
-        if missing.batches > 0 {
-            losses::add_unverified(&tx, link, missing, Period { first: Wall::EPOCH, last: now }, now)?;
-        }
-    }
-    tx.commit()
 }

@@ -25,7 +25,7 @@ pub(super) fn append_many(spool: &mut Spool, numbers: std::ops::Range<usize>, li
 /// A change that selects all queued and set-aside batches of a link.
 pub(super) fn all_of(link: &str, action: ChangeAction) -> Change {
     let link = Some(link.to_owned());
-    let selection = Selection { link, waiting: true, set_aside: true, accepted_before_ms: None };
+    let selection = Selection { link, waiting: true, set_aside: true, ..Selection::default() };
     Change { selection, action, is_dry_run: false }
 }
 

@@ -336,7 +336,7 @@ fn a_replay_and_an_expansion_in_different_blocks_both_finish() {
         });
         confirmed.unwrap();
     }
-    spool.transact(|it| (0..199).try_for_each(|_| it.evict_held(1, Wall(0)).map(drop))).unwrap();
+    spool.transact(|it| (0..199).try_for_each(|_| it.evict_held(1).map(drop))).unwrap();
     (0..11).for_each(|_| spool.tick(at(0), || false).unwrap());
     let mut replay = spool.begin_change(replay_space::replay_all(None)).unwrap();
     let mut has_more =

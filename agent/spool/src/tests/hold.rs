@@ -80,7 +80,8 @@ fn a_replay_sends_again_what_was_confirmed_in_that_time() {
     assert_eq!(lines, (10..20).map(|number| format!("m{number} 1 1\n")).collect::<String>());
     assert_eq!(counts(&spool, 0), [30, 0, 40]);
 
-    assert_eq!(replay(&mut spool, (60_000, 119_000), None), [], "they were confirmed later now");
+    assert_eq!(replay(&mut spool, (60_000, 119_000), None)[0].lines, 10, "the first delivery still counts");
+    deliver(&mut spool, 0, Lane::Backlog, HOUR_MS);
     assert_eq!(replay(&mut spool, (HOUR_MS, HOUR_MS), None)[0].lines, 10);
     drop(spool);
     verify(dir.path());

@@ -123,7 +123,7 @@ fn an_old_file_opens_whole_and_has_the_tables_of_a_new_one() {
         assert_eq!(tables(&spool.db), tables(&new.db));
         assert_eq!(
             fs::read(dir.path().join("spool.db")).unwrap()[63],
-            4,
+            5,
             "an earlier release sees the version"
         );
         spool.db.execute_batch("VACUUM").unwrap();

@@ -282,7 +282,7 @@ impl Model {
             (self.links.iter().all(is_aside), self.links.iter().any(|link| link.is_leased(number)), number)
         });
         if self.links[0].held.pop_first().is_some() {
-            self.spool().transact(|transaction| transaction.evict_held(1, Wall(0))).unwrap();
+            self.spool().transact(|transaction| transaction.evict_held(1)).unwrap();
             return;
         }
         if let Some(number) = oldest {

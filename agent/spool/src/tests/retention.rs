@@ -51,7 +51,7 @@ fn with_messages(config: SpoolConfig, count: u64) -> Spool {
 async fn hear(spool: &mut Spool, reply: &Acknowledgement, seconds: u32) {
     for _ in 0..seconds {
         tokio::time::advance(Duration::from_secs(1)).await;
-        spool.in_memory.retention.inbox.lock().merge(reply);
+        spool.in_memory.retention.shared.lock().inbox.merge(reply);
         maintain(spool, at(0));
     }
 }
@@ -74,7 +74,7 @@ fn counts(spool: &Spool) -> [i64; 4] {
         link.backlog.lines,
         link.unacknowledged.lines,
         link.held.lines,
-        spool.unverified().unwrap().iter().map(|it| it.lines).sum(),
+        link.evicted_lines + spool.unverified().unwrap().iter().map(|it| it.lines).sum::<i64>(),
     ]
 }
 
@@ -95,15 +95,15 @@ async fn only_later_arrivals_in_the_same_lane_cause_a_resend() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn resends_back_off_and_end_as_unverified_across_restarts() {
+async fn resends_back_off_across_restarts_and_never_end() {
     let dir = tempfile::tempdir().unwrap();
     drop(with_messages(acked(config(dir.path())), 1));
-    for (number, grace) in (2..).zip([14, 28, 56, 112, 120, 120, 120, 120, 120]) {
+    for (number, grace) in (2..).zip([14, 28, 56, 112, 120, 120, 120, 120, 120, 120, 120]) {
         let mut spool = Spool::open(acked(config(dir.path())), Wall(0)).unwrap();
         hear(&mut spool, &arrival(Lane::Fresh, number), grace).await;
         assert_eq!(counts(&spool), [0, 1, 0, 0]);
         hear(&mut spool, &arrival(Lane::Fresh, number), 3).await;
-        assert_eq!(counts(&spool), if number < 10 { [1, 0, 0, 0] } else { [0, 0, 0, 1] });
+        assert_eq!(counts(&spool), [1, 0, 0, 0]);
         confirm(&mut spool, number);
     }
 }
@@ -131,11 +131,14 @@ async fn a_full_spool_evicts_acknowledged_batches_first_and_blocks_no_producer()
         ingest(&mut spool, &raw(&noise(number)).seal(0));
         confirm(&mut spool, number as u64);
         assert!(!spool.is_full());
-        assert!(spool.unverified().unwrap().is_empty() || spool.report().unwrap().links[0].held.lines == 0);
+        assert!(spool.evicted().unwrap().is_empty() || spool.report().unwrap().links[0].held.lines == 0);
     }
     let [_, unacknowledged, _, unverified] = counts(&spool);
     assert!(unacknowledged > 0 && unverified > 0);
     assert_eq!((unacknowledged + unverified, spool.losses(Wall::MIN).unwrap()), (2 + 500 * 200, vec![]));
+
+    hear(&mut spool, &done(1..=503), 60).await;
+    assert!(matches!(counts(&spool), [0, 0, _, 0]), "a late acknowledgement clears the tombstones");
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,42 +157,136 @@ async fn a_link_without_acks_leaves_its_messages_to_the_readers_or_sends_them_el
 }
 
 #[test]
-fn the_unacknowledged_batches_of_a_corrupt_file_are_unverified() {
+fn the_unacknowledged_batches_of_a_corrupt_file_are_sent_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_messages(acked(config(dir.path())), 3);
     replace(&mut spool);
-    assert_eq!((counts(&spool), spool.losses(Wall::MIN).unwrap()), ([0, 0, 0, 3], vec![]));
+    assert_eq!((counts(&spool), spool.losses(Wall::MIN).unwrap()), ([3, 0, 0, 0], vec![]));
+}
+
+/// A file of format 4 with batch 1 held after two replays, and batches 2 and 3 unacknowledged. The tally shows
+/// `tallied` unacknowledged batches.
+fn format_4_file(tallied: i64) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    for number in 1..=3 {
+        append_now(&mut spool, &format!("m {number} 1\n"));
+    }
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    spool.downgrade(Wall(0)).unwrap();
+
+    let sql = format!(
+        "UPDATE delivery SET reason = CASE batch WHEN 1 THEN 'copy:9 replayed match:a.* match:b.*'
+             WHEN 2 THEN 'sent:{RUN}:2,0,77' ELSE 'sent:{RUN}:31,1,77 resent:2' END;
+         INSERT INTO tally VALUES (1, '', 'unacknowledged', {tallied}, {tallied}, 0),
+                                  (1, '', 'unacknowledged_offset', -{tallied}, -{tallied}, 0)"
+    );
+    Connection::open(dir.path().join("spool.db")).unwrap().execute_batch(&sql).unwrap();
+    dir
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_markers_of_format_4_survive_a_migration_and_a_downgrade() {
+    let dir = format_4_file(2);
+    verify(dir.path());
+    assert_eq!(Inspection::open(dir.path()).unwrap().links().unwrap()[0].unacknowledged.lines, 2);
+
+    let mut spool = Spool::open(holding(acked(config(dir.path()))), Wall(0)).unwrap();
+    assert_eq!(counts(&spool), [0, 2, 1, 0]);
+    hear(&mut spool, &done(31..=31), 3).await;
+    assert_eq!(counts(&spool), [0, 1, 2, 0]);
+
+    assert_eq!(spool.downgrade(Wall(0)).unwrap(), 1);
+    let db = Connection::open(dir.path().join("spool.db")).unwrap();
+    let text = |sql| db.query_row(sql, [], |row| row.get::<_, String>(0)).unwrap();
+    assert_eq!(text("SELECT group_concat(reason) FROM delivery"), "copy:9 replayed match:a.* match:b.*");
+    assert_eq!(text("PRAGMA integrity_check"), "ok");
+    assert_eq!(counts(&Spool::open(config(dir.path()), Wall(0)).unwrap()), [1, 0, 2, 0]);
 }
 
 #[test]
 fn batches_that_release_0_2_0_has_deleted_are_unverified() {
-    let dir = tempfile::tempdir().unwrap();
-    with_messages(acked(config(dir.path())), 3)
-        .db
-        .execute_batch("UPDATE delivery SET reason = NULL WHERE batch < (SELECT max(id) FROM batch)")
-        .unwrap();
-    let [_, unacknowledged, _, unverified] =
-        counts(&Spool::open(acked(config(dir.path())), Wall(0)).unwrap());
-    assert_eq!((unacknowledged, unverified), (1, 2));
+    let dir = format_4_file(5);
+    assert_eq!(counts(&Spool::open(acked(config(dir.path())), Wall(0)).unwrap()), [0, 2, 1, 3]);
 }
 
 #[test]
-fn a_replay_leaves_the_unacknowledged_original() {
+fn a_replayed_unacknowledged_batch_keeps_holding_back_the_watermark() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_messages(acked(config(dir.path())), 1);
-    let mut numbers = crate::transaction::ReplayNumbers::draw(&spool.db).unwrap();
-    spool.transact(|it| it.replay((LINK, BatchId::NONE.next()), None, &mut numbers, Wall(60_000))).unwrap();
-    assert_eq!(counts(&spool), [1, 1, 0, 0]);
+    let action = ChangeAction::Replay {
+        confirmed_ms: Wall(0)..=Wall(60_000),
+        pattern: None,
+        only_once: true,
+        until_now: true,
+    };
+    let mut progress =
+        spool.begin_change(Change { selection: Selection::default(), action, is_dry_run: false }).unwrap();
+    while spool.change_slice(&mut progress, Wall(60_000)).unwrap() {}
+
+    assert_eq!(counts(&spool), [1, 0, 0, 0]);
+    assert_eq!(spool.report().unwrap().oldest(), Some(Wall(0)));
 }
 
 #[test]
-fn a_batch_that_another_link_still_needs_is_not_evicted() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut spool = with_messages(with_second_link(acked(config(dir.path()))), 3);
-    let evict = |spool: &mut Spool| spool.transact(|it| it.evict_held(u64::MAX, Wall(0))).unwrap().batches;
-    assert_eq!(evict(&mut spool), 0);
-    deliver(&mut spool, 1, Lane::Backlog, 0);
-    assert_eq!(evict(&mut spool), 3);
+fn a_dead_link_that_fills_the_spool_costs_no_unacknowledged_batch() {
+    for shares_batches in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = with_second_link(acked(config(dir.path())));
+        config.max_size_bytes = Some(2 << 20);
+        config.link_sets.push(LinkSet { queue: 0, links: vec![LinkIndex(1)] });
+        if !shares_batches {
+            config.link_sets[0].links = vec![LINK];
+        }
+
+        let mut spool = with_messages(config, 10);
+        for number in 11..1000 {
+            if !spool.is_full() {
+                ingest(&mut spool, &raw(&noise(number)).seal(usize::from(!shares_batches)));
+                confirm(&mut spool, number as u64);
+            }
+        }
+        assert!(spool.is_full());
+        assert!(matches!(counts(&spool), [0, (10..), 0, 0]), "{:?}", counts(&spool));
+    }
+}
+
+#[test]
+fn the_limit_of_a_link_or_queue_includes_its_unacknowledged_batches() {
+    const LIMIT: u64 = 1 << 20;
+    for (of_link, of_queue) in [(Some(LIMIT), None), (None, Some(LIMIT))] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = SpoolConfig { max_size_bytes: Some(16 << 20), ..acked(config(dir.path())) };
+        config.links[0].max_size_bytes = of_link;
+        config.queues[0].refuse_at_bytes = of_queue;
+
+        let mut spool = with_messages(config, 0);
+        for number in 1..=300 {
+            ingest(&mut spool, &raw(&noise(number)).seal(0));
+            confirm(&mut spool, number as u64);
+        }
+        let link = &spool.report().unwrap().links[0];
+        assert!(link.unacknowledged.file_bytes() <= LIMIT + 1 && link.evicted_lines > 0, "{link:?}");
+        assert_eq!(link.unacknowledged_lines(), 300 * 200);
+    }
+}
+
+#[test]
+fn small_unacknowledged_batches_take_about_as_much_space_as_a_backlog() {
+    let [waiting, unacknowledged] = [false, true].map(|is_sent| {
+        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let mut spool = with_messages(acked(config(dir.path())), 0);
+        let empty = spool.report().unwrap().used_bytes;
+        for number in 1..=2000 {
+            append_now(&mut spool, &format!("m {number} 1\n"));
+            if is_sent {
+                confirm(&mut spool, number);
+            }
+        }
+        spool.compact_all();
+        spool.report().unwrap().needed_bytes() - empty
+    });
+    assert!((waiting..waiting * 3 / 2).contains(&unacknowledged), "{unacknowledged} and {waiting}");
 }
 
 #[tokio::test(start_paused = true)]

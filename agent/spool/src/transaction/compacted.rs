@@ -6,7 +6,7 @@ use super::SpoolTransaction;
 use crate::Amount;
 use crate::block::{BlockReader, Contents, Segment};
 use crate::ids::BatchId;
-use crate::ids::DeliveryState::{self, Aside, Held, Waiting};
+use crate::ids::DeliveryState::{self, Aside, Held, Unacknowledged, Waiting};
 use crate::tables::names::OriginEpoch;
 use crate::tables::tally::Account;
 use crate::tables::{batches, bodies, compaction, segments};
@@ -40,7 +40,7 @@ impl SpoolTransaction<'_> {
         for &id in ids {
             let Some(body) = self.records.readers.expansion.of_batch(self.tx, id)? else { continue };
             bodies::insert(self.tx, id, &body.bytes)?;
-            self.store((id, &[Waiting, Aside, Held]), body.bytes.len() as u64, crc32c(&body.bytes), None)?;
+            self.store((id, &DeliveryState::ALL), body.bytes.len() as u64, crc32c(&body.bytes), None)?;
             tracing::debug!(batch = %id, %block, "batch expanded");
         }
         self.thinned.entry(block).or_default();
@@ -61,6 +61,7 @@ impl SpoolTransaction<'_> {
                 Waiting => &[Account::Accepted, Account::Backlog],
                 Aside => &[Account::Accepted, Account::Aside],
                 Held => &[Account::Held],
+                Unacknowledged => &[Account::Unacknowledged],
             };
             for (link, identity, before) in compaction::deliveries_of(self.tx, id, state)? {
                 let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, identity)?;

@@ -33,7 +33,7 @@ impl SpoolTransaction<'_> {
                 let Some(id) = next else { break };
                 after = id;
                 let is_leased = self.links.iter().any(|link| link.leases.is_out(id));
-                if leased_too || !is_leased {
+                if (leased_too || !is_leased) && deliveries::is_unsent(self.tx, id)? {
                     for &link in &links {
                         self.drop_delivery(link, id, DropReason::SpoolLimit, now)?;
                     }

@@ -1,100 +1,133 @@
-//! Ends the retention of unacknowledged batches: they are deleted, queued again, or listed as unverified.
+//! Writes the outcome of unacknowledged messages: their batches are delivered or queued again, and their tombstones are
+//! cleared or become losses.
 
 use std::sync::Arc;
 
 use forwarder::Wall;
 
 use super::{Counted, SpoolTransaction};
+use crate::ids::DeliveryState::Unacknowledged;
 use crate::ids::{BatchId, LinkId};
+use crate::retention::ResentBatch;
 use crate::retention::ledger::{Decision, Outcome};
-use crate::tables::batches::{self, BatchSummary};
-use crate::tables::losses;
+use crate::tables::losses::{self, InputLoss};
 use crate::tables::tally::Account;
-use crate::tables::unacknowledged::{self, UnacknowledgedBatch};
-use crate::{Amount, SpoolLink};
+use crate::tables::{evicted, links, runs, unacknowledged};
+use crate::{Amount, DropReason, LinkConfig, SpoolLink, UnverifiedMetrics};
 
-/// A batch is resent at most this often. A subscriber that never acknowledges would otherwise cause an endless loop.
-const RESENDS_MAX: u8 = 8;
-
-impl SpoolTransaction<'_> {
-    /// Writes the next `decisions` of the ledgers. Skips batches that were evicted or replayed in the meantime.
+impl<'a> SpoolTransaction<'a> {
+    /// Writes the next `decisions` of the ledgers. Skips batches that a command has requeued in the meantime.
     pub(crate) fn decide(
         &mut self,
         decisions: &[(LinkId, Decision)],
         now: Wall,
     ) -> Result<(), rusqlite::Error> {
-        let mut ended = Vec::new();
-        for &(link, Decision { send_seq, ref rows, outcome }) in decisions {
-            let config = SpoolLink::index_of(self.links, link).map(|index| &self.config.links[index]);
-            let queue = config.and_then(|it| it.broker_queue.as_deref());
-            for batch in unacknowledged::of_message(self.tx, link, rows, send_seq)? {
+        let mut delivered = Vec::new();
+        for &(link, ref decision) in decisions {
+            let outcome = self.final_outcome(link, decision)?;
+            for batch in unacknowledged::of_message(self.tx, link, &decision.rows, decision.send_seq)? {
                 tracing::debug!(batch = %batch.id, link = self.link_name(link), ?outcome, "retention ended");
-                match (outcome, queue.filter(|queue| batch.was_sent_to(queue))) {
-                    (Outcome::Acknowledged, _) => {}
-                    (Outcome::Lost, _) if batch.resends >= RESENDS_MAX => {
-                        self.list_unverified(link, batch.id, now)?
-                    }
-                    // The link's watermarks now make the readers verify the message.
-                    (Outcome::Unawaited, Some(queue)) => self.record_issued(queue, send_seq),
-                    (Outcome::Lost | Outcome::Unawaited, _) => {
-                        self.requeue(link, batch)?;
-                        continue;
-                    }
-                }
-                if config.is_some_and(|it| it.hold.is_none()) {
-                    self.end_hold(link, batch.id)?;
-                    ended.push(batch.id);
+                if outcome == Outcome::Acknowledged {
+                    self.finish_delivery(link, batch.id, now)?;
+                    delivered.push(batch.id);
                 } else {
-                    unacknowledged::unmark(self.tx, link, &batch)?;
-                    self.count_unacknowledged(
-                        link,
-                        Amount::default().minus(batches::amount(self.tx, batch.id)?),
-                    );
+                    let lines = self.requeue_unacknowledged(link, batch.id)?;
+                    let is_repeated = batch.resends > 0;
+                    self.written.retention.resent.push(ResentBatch { link, lines, is_repeated, at: now });
                 }
             }
+            self.resolve_tombstones(link, decision, outcome, now)?;
         }
-        self.written.retention.decisions = (decisions.len(), now);
-        ended.sort_unstable();
-        ended.dedup();
-        self.release(&ended)
+        self.written.retention.decision_count = decisions.len();
+
+        delivered.sort_unstable();
+        delivered.dedup();
+        self.release(&delivered)
     }
 
-    /// Queues batch `id` again if it is unacknowledged. The ledger's later decision about its message has no effect.
+    /// A link that has switched to `acks: broker` hands its messages over to the readers, which verify them from the
+    /// link's watermarks. All other outcomes stand.
+    fn final_outcome(&mut self, link: LinkId, decision: &Decision) -> Result<Outcome, rusqlite::Error> {
+        if decision.outcome == Outcome::Unawaited
+            && let Some(LinkConfig { broker_queue: Some(queue), .. }) = self.link_config(link)
+            && runs::was_sent_to(self.tx, decision.send_seq.run, queue)?
+        {
+            self.record_issued(queue, decision.send_seq);
+            return Ok(Outcome::Acknowledged);
+        }
+        Ok(decision.outcome)
+    }
+
+    /// Holds or removes an acknowledged delivery. A removed link holds it, and its stored `hold` decides for how long.
+    fn finish_delivery(&mut self, link: LinkId, id: BatchId, now: Wall) -> Result<(), rusqlite::Error> {
+        if self.link_config(link).is_some_and(|config| config.hold.is_none()) {
+            self.remove_confirmed(link, Unacknowledged, id)?;
+            return links::note_purged(self.tx, link, now);
+        }
+
+        for Counted { origin, amount, .. } in self.list_deliveries(link, Unacknowledged, &(id..=id))? {
+            self.tallies.transfer(link, &origin, Account::Unacknowledged, Account::Held, amount);
+        }
+        unacknowledged::hold(self.tx, link, id, now)
+    }
+
+    /// Queues batch `id` again if it is unacknowledged, and returns its line count. It keeps its sequence number, so
+    /// that a reader that already has it can skip it.
     pub(crate) fn requeue_unacknowledged(
         &mut self,
         link: LinkId,
         id: BatchId,
-        now: Wall,
-    ) -> Result<(), rusqlite::Error> {
-        self.written.retention.decisions.1 = now;
-        unacknowledged::find(self.tx, link, &(id..=id), 1)?
-            .pop()
-            .map_or(Ok(()), |batch| self.requeue(link, batch))
-    }
+    ) -> Result<i64, rusqlite::Error> {
+        let Some(Counted { origin, amount, .. }) =
+            self.list_deliveries(link, Unacknowledged, &(id..=id))?.pop()
+        else {
+            return Ok(0);
+        };
 
-    /// Queues a batch again. It keeps its sequence number, so that a reader that already has it can skip it.
-    fn requeue(&mut self, link: LinkId, batch: UnacknowledgedBatch) -> Result<(), rusqlite::Error> {
-        let Some(Counted { origin, amount, .. }) = self.end_hold(link, batch.id)? else { return Ok(()) };
+        unacknowledged::requeue(self.tx, link, id)?;
+        self.tallies.transfer(link, &origin, Account::Unacknowledged, Account::Backlog, amount);
+        self.tallies.add(link, &origin, Account::Accepted, amount);
+
         // The link rewinds to this batch, and later batches in the cache may already be delivered.
         self.written.recent = None;
-        self.add_to_backlog(link, batch.id, &origin, amount, Some(&batch.marks_for_resend()))?;
-        self.written.retention.requeued.push((link, batch, amount.lines));
+        self.written.retention.requeued.entry(link).or_default().push(id);
+        Ok(amount.lines)
+    }
+
+    fn resolve_tombstones(
+        &mut self,
+        link: LinkId,
+        decision: &Decision,
+        outcome: Outcome,
+        now: Wall,
+    ) -> Result<(), rusqlite::Error> {
+        // There is rarely a tombstone, and a lookup is much cheaper than a deletion.
+        if evicted::find(self.tx, link, &decision.rows, 1)?.is_empty() {
+            return Ok(());
+        }
+
+        for metrics in evicted::remove(self.tx, link, &decision.rows, decision.send_seq)? {
+            let removed = Amount { batches: -1, lines: -metrics.lines, bytes: 0 };
+            self.tallies.add(link, &Arc::default(), Account::Evicted, removed);
+
+            match outcome {
+                Outcome::Acknowledged => links::note_purged(self.tx, link, now)?,
+                Outcome::Lost => {
+                    let lines = metrics.lines.unsigned_abs();
+                    let loss =
+                        InputLoss { reason: DropReason::AtBroker, lines, came_at: metrics.accepted_at };
+                    self.lose_at(&loss, self.config.node.as_str().into(), now)?;
+                }
+                Outcome::Unreported | Outcome::Unawaited => {
+                    losses::add_unverified(self.tx, link, UnverifiedMetrics { deleted_at: now, ..metrics })?
+                }
+            }
+        }
         Ok(())
     }
 
-    pub(super) fn list_unverified(
-        &self,
-        link: LinkId,
-        id: BatchId,
-        now: Wall,
-    ) -> Result<(), rusqlite::Error> {
-        let BatchSummary { amount, accepted_at, .. } = batches::summary(self.tx, id)?;
-        losses::add_unverified(self.tx, link, amount, accepted_at, now)
-    }
-
-    /// Adds `amount` to the unacknowledged batches of `link`. Their bytes are counted only as held.
-    pub(super) fn count_unacknowledged(&mut self, link: LinkId, amount: Amount) {
-        let (from, to) = (Account::UnacknowledgedOffset, Account::Unacknowledged);
-        self.tallies.transfer(link, &Arc::default(), from, to, Amount { bytes: 0, ..amount });
+    /// `None` if the link is no longer in the topology.
+    fn link_config(&self, link: LinkId) -> Option<&'a LinkConfig> {
+        Some(&self.config.links[SpoolLink::index_of(self.links, link)?])
     }
 }

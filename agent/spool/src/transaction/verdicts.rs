@@ -1,4 +1,4 @@
-//! Applies the next hop's verdicts: a leased batch is delivered, held or set aside.
+//! Applies the next hop's verdicts: a leased batch is delivered, held, unacknowledged or set aside.
 
 use std::ops::RangeInclusive;
 
@@ -10,14 +10,16 @@ use crate::ids::{BatchId, LinkIndex};
 use crate::tables::batches::{self, RowLabel};
 use crate::tables::seen::Record;
 use crate::tables::tally::Account;
-use crate::tables::{deliveries, held, links, set_aside, unacknowledged};
+use crate::tables::{deliveries, held, links, runs, set_aside, unacknowledged};
 use crate::{Amount, RawBatch, Verdict};
 
 impl SpoolTransaction<'_> {
     /// Records that the next hop of `link` confirmed a batch. Call this before [`Self::settle`], which stamps held
     /// batches with this time.
     pub(crate) fn note_confirmed(&self, link: LinkIndex, now: Wall) -> Result<(), rusqlite::Error> {
-        links::note_confirmed(self.tx, self.links[link].id, now)
+        let config = &self.config.links[link];
+        let is_purged = config.hold.is_none() && !config.awaits_acks;
+        links::note_confirmed(self.tx, self.links[link].id, is_purged, now)
     }
 
     /// Ends the delivery of `rows` over `link`, according to the next hop's verdict. The rows belong to one lease or to
@@ -72,11 +74,11 @@ impl SpoolTransaction<'_> {
         if settled < expected {
             settled += self.settle_state(link, Aside, &rows, verdict)?;
         }
-        if let Verdict::Retained(send_seq, lane) = *verdict {
-            let (id, queue) =
-                (self.links[link].id, self.config.links[link].broker_queue.as_deref().unwrap_or_default());
-            let marked = unacknowledged::mark(self.tx, id, &rows, (send_seq, lane), queue)?;
-            self.written.retention.added.extend(marked.into_iter().map(|batch| (id, batch)));
+        if let Verdict::Retained(send_seq, _) = *verdict {
+            let link = self.links[link].id;
+            for batch in unacknowledged::of_message(self.tx, link, &rows, send_seq)? {
+                self.written.retention.added.push((link, batch));
+            }
         }
         if settled < expected {
             let link = self.links[link].id;
@@ -99,7 +101,7 @@ impl SpoolTransaction<'_> {
         let is_retained = matches!(verdict, Verdict::Retained(..));
         let (link_id, from) = (self.links[link].id, Account::of(state));
         let to = if refusal.is_none() { Account::Delivered } else { Account::Aside };
-        let holds = is_retained || refusal.is_none() && self.config.links[link].hold.is_some();
+        let holds = *verdict == Verdict::Delivered && self.config.links[link].hold.is_some();
         for Counted { origin, epoch, seqs, amount, earliest, .. } in
             self.list_deliveries(link_id, state, rows)?
         {
@@ -108,7 +110,7 @@ impl SpoolTransaction<'_> {
                 self.tallies.add(link_id, &origin, Account::Held, amount);
             }
             if is_retained {
-                self.count_unacknowledged(link_id, amount);
+                self.tallies.add(link_id, &origin, Account::Unacknowledged, amount);
             }
             if refusal.is_none() {
                 let record = Record::Confirmed(&self.config.links[link].leads_to);
@@ -123,9 +125,14 @@ impl SpoolTransaction<'_> {
                         self.written.asides.push((link, AsideChange::Delivered(reason)));
                     }
                 }
-                if !is_retained {
-                    self.delivered.extend(BatchId::each(rows));
+                if let Verdict::Retained(send_seq, lane) = *verdict {
+                    tracing::debug!(%first, %last, link = name, "batches await an acknowledgement");
+                    let queue = self.config.links[link].broker_queue.as_deref().unwrap_or_default();
+                    let run = runs::find_or_insert(self.tx, send_seq.run, lane, queue)?;
+                    return unacknowledged::add(self.tx, link_id, state, rows, run, send_seq.number);
                 }
+
+                self.delivered.extend(BatchId::each(rows));
                 let end = if holds { held::add } else { deliveries::delete_range };
                 let settled = end(self.tx, link_id, state, rows)?;
                 if settled > 0 {

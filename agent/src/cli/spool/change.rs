@@ -1,5 +1,5 @@
-//! `packetboat spool move`, `retry` and `discard`: commands that modify a spool. A running agent applies the change
-//! itself. If the agent is stopped, the command opens the spool directly.
+//! `packetboat spool move`, `retry`, `discard` and `downgrade`: commands that modify a spool. A running agent applies
+//! the change itself. If the agent is stopped, the command opens the spool directly.
 
 use std::fs;
 use std::io::{self, Write};
@@ -14,7 +14,7 @@ use forwarder::Clock;
 use forwarder::humanize::grouped;
 use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
-use spool::{Change, ChangeAction, Inspection, OpenError, Selection, Spool, SpoolHandle, Touched};
+use spool::{Change, ChangeAction, Inspection, OpenError, Selection, Spool, SpoolHandle, Touched, is_owned};
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
@@ -51,7 +51,7 @@ pub(in crate::cli) struct RetryArguments {
     /// Retry only batches for this link
     #[arg(long)]
     link: Option<String>,
-    /// Queue the batches that no consumer has acknowledged yet, instead of set-aside batches; use this before a downgrade
+    /// Queue the batches that no consumer has acknowledged yet, instead of set-aside batches
     #[arg(long)]
     unacknowledged: bool,
     /// Show what would be retried, without changing anything
@@ -63,7 +63,7 @@ pub(in crate::cli) struct RetryArguments {
 pub(in crate::cli) struct DiscardArguments {
     #[command(flatten)]
     spool: SpoolArguments,
-    /// Discard queued batches instead of set-aside batches
+    /// Discard queued and unacknowledged batches instead of set-aside batches
     #[arg(long)]
     waiting: bool,
     /// Discard only batches for this link
@@ -82,29 +82,25 @@ impl MoveArguments {
         let selection = Selection {
             link: Some(self.from.clone()),
             waiting: true,
+            unacknowledged: true,
             set_aside: true,
             ..Selection::default()
         };
         let outcome = format!("to be moved to link {}", self.to);
         let action = ChangeAction::MoveTo(self.to.clone());
         let change = Change { selection, action, is_dry_run: self.dry_run };
-        let links = Inspection::open(&self.spool.dir).and_then(|spool| spool.links()).unwrap_or_default();
-        if !links.iter().any(|link| link.name == self.from && link.unacknowledged.batches > 0) {
-            return run(&self.spool, &change, &outcome);
-        }
-        // The dry run rejects an invalid destination before anything is requeued.
-        ask(&self.spool.dir, &Change { is_dry_run: true, ..change.clone() })?;
-        let requeue = requeue(Some(self.from.clone()), self.dry_run);
-        change_any(&self.spool, &requeue, "unacknowledged, to be queued again for the move")?;
-        change_any(&self.spool, &change, &outcome)?;
-        Ok(())
+        run(&self.spool, &change, &outcome)?;
+        Ok(ensure_none_evicted(&self.spool.dir, Some(&self.from))?)
     }
 }
 
 impl RetryArguments {
     pub(in crate::cli) fn run(&self) -> Result<(), Failure> {
         if self.unacknowledged {
-            return run(&self.spool, &requeue(self.link.clone(), self.dry_run), "to be queued again");
+            let selection = Selection { link: self.link.clone(), ..Selection::default() };
+            let change = Change { selection, action: ChangeAction::Requeue, is_dry_run: self.dry_run };
+            run(&self.spool, &change, "to be queued again")?;
+            return Ok(ensure_none_evicted(&self.spool.dir, self.link.as_deref())?);
         }
         let selection = Selection { link: self.link.clone(), set_aside: true, ..Selection::default() };
         run(
@@ -119,7 +115,13 @@ impl DiscardArguments {
     pub(super) fn run(&self) -> Result<(), Failure> {
         let accepted_before = self.older_than.map(|age| Clock::system().now() - age);
         let (waiting, link) = (self.waiting, self.link.clone());
-        let selection = Selection { link, waiting, set_aside: !waiting, accepted_before_ms: accepted_before };
+        let selection = Selection {
+            link,
+            waiting,
+            unacknowledged: waiting,
+            set_aside: !waiting,
+            accepted_before_ms: accepted_before,
+        };
         run(
             &self.spool,
             &Change { selection, action: ChangeAction::Discard, is_dry_run: self.dry_run },
@@ -128,12 +130,38 @@ impl DiscardArguments {
     }
 }
 
-fn requeue(link: Option<String>, is_dry_run: bool) -> Change {
-    Change {
-        selection: Selection { link, ..Selection::default() },
-        action: ChangeAction::Requeue,
-        is_dry_run,
+/// Fails if `link`, or any link, has unacknowledged metrics that a command could not include because they were evicted.
+pub(super) fn ensure_none_evicted(dir: &Path, link: Option<&str>) -> Result<()> {
+    // The batches of a damaged spool may be readable although its counters are not.
+    for report in Inspection::open(dir)?.links().unwrap_or_default() {
+        if report.evicted_lines > 0 && link.is_none_or(|name| name == report.name) {
+            bail!(
+                "{} unacknowledged metrics of link {} are not included, because they were evicted from the full spool. \
+                 The broker has the only copy, so keep its queue until the consumers have read it",
+                grouped(report.evicted_lines.unsigned_abs()),
+                report.name
+            );
+        }
     }
+    Ok(())
+}
+
+pub(super) fn downgrade(dir: &Path) -> Result<()> {
+    if is_owned(dir).unwrap_or(false) {
+        bail!("the node that owns {} is running: stop it first", dir.display());
+    }
+    ensure_same_user(dir)?;
+
+    let config = Inspection::open(dir)?.config()?;
+    let now = Clock::system().now();
+    let requeued = Spool::open(config, now)?.downgrade(now)?;
+    writeln!(
+        io::stdout(),
+        "the spool has format 4, and {} unacknowledged metrics are queued again; install the older release before you \
+         start the node",
+        grouped(requeued)
+    )?;
+    Ok(())
 }
 
 fn run(spool: &SpoolArguments, change: &Change, outcome: &str) -> Result<(), Failure> {
@@ -223,10 +251,8 @@ pub(in crate::cli) fn answer_of<T>(dir: &Path, asked: control::Asked<T>) -> Resu
     }
 }
 
-/// Opens the spool of a stopped agent and applies the change as the agent would.
-fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
-    // The agent cannot open files that another user creates in its spool. The next step reports a missing
-    // spool.
+/// The agent cannot open files that another user creates in its spool. A missing spool is not an error here.
+fn ensure_same_user(dir: &Path) -> Result<()> {
     if let Ok(database) = fs::metadata(dir.join("spool.db"))
         && database.uid() != geteuid().as_raw()
     {
@@ -237,6 +263,12 @@ fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
             database.uid()
         );
     }
+    Ok(())
+}
+
+/// Opens the spool of a stopped agent and applies the change as the agent would.
+fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
+    ensure_same_user(dir)?;
     if change.is_dry_run {
         // Open read-only, because opening the spool as its owner would migrate the schema.
         return Ok(Inspection::open(dir)?.dry_run(change)?);

@@ -3,17 +3,17 @@
 use std::io::{self, Write as _};
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
 use forwarder::humanize::grouped;
 use forwarder::{Clock, Wall};
-use spool::{Change, ChangeAction, Inspection, Selection};
+use spool::{Change, ChangeAction, Inspection, ReplayHorizon, Selection};
 use topology::model::Pattern;
 
 use crate::cli::Failure;
 use crate::cli::spool::SpoolArguments;
 use crate::cli::spool::change::{ask, change_any};
-use crate::status::losses::{day, range};
+use crate::status::losses::{day, minute, range};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const TURN_ON: &str = "set `hold: { for: 24h }` on the link in the topology and reload the agent";
@@ -69,6 +69,7 @@ impl ReplayArguments {
         let lines = |only_once| -> Result<u64> {
             Ok(ask(&self.spool.dir, &replay(only_once, true))?.iter().map(|touched| touched.lines).sum())
         };
+        let horizons = Inspection::open(&self.spool.dir)?.replay_horizons()?;
         let left_out = if self.again { 0 } else { lines(false)?.saturating_sub(lines(true)?) };
         let is_sent = change_any(&self.spool, &replay(!self.again, self.dry_run), "to be replayed")?;
         if left_out > 0 {
@@ -77,6 +78,30 @@ impl ReplayArguments {
         } else if !is_sent {
             self.explain_nothing()?;
         }
+        Ok(self.ensure_covered(horizons)?)
+    }
+
+    /// Fails if a link had already deleted deliveries from after `--from`.
+    fn ensure_covered(&self, horizons: Vec<ReplayHorizon>) -> Result<()> {
+        let mut shortfalls = Vec::new();
+        for ReplayHorizon { link, keeps_batches, purged_until } in horizons {
+            let Some(purged_until) = purged_until.filter(|time| *time >= self.from) else { continue };
+            match &self.link {
+                Some(selected) if *selected != link => {}
+                None if !keeps_batches => writeln!(io::stdout(), "skipped link {link}, which has no `hold`")?,
+                _ => shortfalls.push(format!(
+                    "link {link} no longer has all metrics that it delivered until {} UTC",
+                    minute(purged_until)
+                )),
+            }
+        }
+
+        ensure!(
+            shortfalls.is_empty(),
+            "the replay covers only part of the time range: {}. To keep more, set or raise the link's `hold`, and check \
+             the spool's `max_size`",
+            shortfalls.join(", ")
+        );
         Ok(())
     }
 

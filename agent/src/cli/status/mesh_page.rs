@@ -73,6 +73,7 @@ fn row(node: &NodeShown, now: Wall) -> Vec<Cell> {
         Cell::number(
             figures
                 .waiting_metrics
+                .map(|lines| lines.saturating_add(figures.unacknowledged_metrics.unwrap_or(0)))
                 .map(|lines| grouped(lines.max(0).unsigned_abs()))
                 .unwrap_or_else(|| no_backlog.to_owned()),
         ),

@@ -79,7 +79,9 @@ fn links(status: &Status, screen: &Screen, is_worst_first: bool) -> String {
     links.sort_by_key(|link| is_worst_first && link.state == LinkState::Up);
     let dialled = links.into_iter().map(|link| dialled_link(link, report(&link.name), status.now_ms));
     let is_dialled = |report: &LinkReport| status.links.iter().any(|link| link.name == report.name);
-    let is_kept = |report: &&LinkReport| report.is_configured || report.orphaned_lines() > 0;
+    let is_kept = |report: &&LinkReport| {
+        report.is_configured || report.orphaned_lines() + report.unacknowledged_lines() > 0
+    };
     let others = status.spool.links.iter().filter(|report| !is_dialled(report)).filter(is_kept);
     let rows: Vec<Vec<Cell>> = dialled.chain(others.map(|report| other_backlog(report, status))).collect();
     screen.table(&LINK_HEAD, &rows)
@@ -125,7 +127,7 @@ fn backlog(report: &LinkReport, state: Cell, drain_seconds: Option<u64>, rate: C
         Cell::number(drain.unwrap_or_default()),
         rate,
         number(count(report.delivered.lines)),
-        unless_none(report.unacknowledged.lines),
+        unless_none(report.unacknowledged_lines()),
         unless_none(report.aside.lines),
         unless_none(report.held.lines),
     ]

@@ -25,6 +25,7 @@ use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use spool::disk_free_bytes;
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use crate::acks::Direction;
 use crate::acks::reply::{self, Reply};
@@ -45,6 +46,8 @@ const STATE: &str = "/var/lib/packetboat";
 const RUNTIME: &str = "/run/packetboat";
 /// Maximum number of concurrent checks. Each uses a file descriptor, and an agent may poll thousands of targets.
 const AT_ONCE: usize = 32;
+/// How long a broker may take to confirm the use of a reply queue.
+const REPLY_RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The Graphite protocol does not identify the server implementation.
 const GRAPHITE_REMARK: &str = "; durability depends on the receiver and its settings, see \
      \"Graphite acknowledgements\" in /usr/share/doc/packetboat/docs/databases.md";
@@ -187,9 +190,16 @@ async fn use_reply_queue(
         Direction::Receive => reply::subscribe(&mut connection, &queue, &upstream.send_headers),
         Direction::Send => Reply::default().send(&mut connection, &queue, true, Clock::system().now()),
     }
-    match reply::response(&mut connection).await {
-        Err(StompEnd::Error(error)) => bail!("{error}. {}", reply::remedy(&error)),
-        response => response?,
+    let is_rabbitmq = connection.connected().is_rabbitmq();
+    match timeout(REPLY_RECEIPT_TIMEOUT, connection.next()).await {
+        Ok(Err(StompEnd::Error(error))) => bail!("{error}. {}", reply::remedy(&error)),
+        Ok(response) => response?,
+        // RabbitMQ 4.4 sends no receipt for a queue that does not exist, but it does report a missing permission.
+        Err(_) if is_rabbitmq && direction == Direction::Send => {
+            return Ok("not rejected, but not confirmed either; the queue exists once its agent has started"
+                .to_owned());
+        }
+        Err(_) => bail!(StompEnd::Silent(REPLY_RECEIPT_TIMEOUT)),
     };
     connection.close(CONNECT_TIMEOUT).await.ok();
     Ok(format!("this node can {} acknowledgements", <&str>::from(direction)))

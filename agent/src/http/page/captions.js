@@ -47,7 +47,8 @@ function completeOf(members) {
 }
 
 function backlogOf(members) {
-  const [metrics, messages] = [sum(members, "waiting_metrics"), sum(members.flatMap(({ queues }) => queues), "messages")];
+  const metrics = sum(members, "waiting_metrics") + sum(members, "unacknowledged_metrics");
+  const messages = sum(members.flatMap(({ queues }) => queues), "messages");
   const bound = members.some(({ waiting_metrics }) => waiting_metrics == null) ? "≥" : "";
   return (metrics > 0 && `${bound}${brief(metrics)} waiting`) || (messages > 0 && `${brief(messages)} queued`);
 }

@@ -11,7 +11,7 @@ const ON_THEIR_WAY = 60;
 /** The card of a node. */
 export function card(node) {
   const { name, kind, region, level, state, what, links, queues, draining_since_ms } = node;
-  const notes = [kind, region, node.version, draining_since_ms != null && state !== "draining" && "draining", node.waiting_metrics === 0 && "no backlog"];
+  const notes = [kind, region, node.version, draining_since_ms != null && state !== "draining" && "draining", node.waiting_metrics === 0 && !node.unacknowledged_metrics && "no backlog"];
   return html(
     "div",
     { class: `card ${level}` },
@@ -38,9 +38,10 @@ function completeUntil({ database, behind_seconds, waits_for }) {
   return html("p", { class: "complete" }, `${plain(database)} is complete until `, html("b", {}, age), waits_for ? plain(waits_for) : null);
 }
 
-function ofSpool({ waiting_metrics, oldest_seconds, full_seconds }) {
+function ofSpool({ waiting_metrics, unacknowledged_metrics, oldest_seconds, full_seconds }) {
   const time = (seconds) => (seconds == null ? null : duration(seconds * 1000));
-  return { waiting: waiting_metrics > 0 ? count(waiting_metrics) : null, oldest: time(oldest_seconds), "full in": time(full_seconds) };
+  const some = (metrics) => (metrics > 0 ? count(metrics) : null);
+  return { waiting: some(waiting_metrics), unacknowledged: some(unacknowledged_metrics), oldest: time(oldest_seconds), "full in": time(full_seconds) };
 }
 
 function queue({ name, messages, consumers }) {

@@ -38,7 +38,7 @@ function aroundConsumer({ links: [link], now_ms }) {
 
 function aroundAgent(status) {
   const { spool, links, neighbours, now_ms } = status;
-  const backlogs = spool.links.filter((it) => it.is_configured || it.backlog.lines > 0);
+  const backlogs = spool.links.filter((it) => it.is_configured || it.backlog.lines > 0 || it.unacknowledged?.lines > 0);
   const linkOf = (backlog) => links.find(({ name }) => backlog.is_configured && name === backlog.name);
   const forwards = backlogs.map(linkOf);
   const collects = links.filter((link) => !forwards.includes(link));

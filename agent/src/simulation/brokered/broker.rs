@@ -12,6 +12,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufR
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
+use topology::model::reply_queue;
 
 use crate::simulation::links::log_in;
 use crate::simulation::network::World;
@@ -32,6 +33,8 @@ pub(super) struct Behaviour {
     pub(super) lost_replies_percent: u8,
     /// The nodes that may not use the reply queues.
     pub(super) forbidden: BTreeSet<String>,
+    /// The agent for whose reply queue there are no receipts, as in RabbitMQ 4.4 if the queue does not exist.
+    pub(super) without_reply_queue: Option<&'static str>,
 }
 
 #[derive(Default)]
@@ -106,6 +109,16 @@ impl Broker {
         self.queues.clear();
     }
 
+    /// Publishes the reply `json` to `agent`, as any user of the broker could.
+    pub(super) fn forge_reply(&mut self, agent: &str, json: &str) {
+        let body = zstd::bulk::compress(json.as_bytes(), 1).unwrap();
+        let headers =
+            [("destination", reply_queue("sim", agent)), ("content-length", body.len().to_string())];
+        let headers = headers.map(|(name, value)| (name.to_owned(), value)).into();
+        self.publish(Frame { command: "SEND".to_owned(), headers, body, at: Instant::now() }, true);
+        self.dispatch();
+    }
+
     /// Closes the sessions of `node`, and rejects new ones until [`Self::restore`].
     pub(super) fn cut(&mut self, node: &str) {
         self.unreachable.insert(node.to_owned());
@@ -144,6 +157,14 @@ impl Broker {
                 respond("ERROR\nmessage:ACCESS_REFUSED")
             }
             "CONNECT" => respond("CONNECTED\nversion:1.2\nserver:simulated"),
+            "SEND"
+                if self
+                    .behaviour
+                    .without_reply_queue
+                    .is_some_and(|agent| frame.header("destination").ends_with(agent)) =>
+            {
+                return;
+            }
             "SEND" => self.publish(frame, is_reply),
             "SUBSCRIBE" => self.subscriptions.push_back(Subscription {
                 session,

@@ -1,6 +1,6 @@
 //! Runs the sites, the broker, the consumers and Graphite second by second, and checks the watermarks on the way.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use forwarder::{Clock, Period, Wall};
 use parking_lot::{Mutex, MutexGuard};
-use spool::{Commit, LinkReport, Loss, RawBatch};
+use spool::{Commit, DropReason, LinkReport, Loss, RawBatch, ReadConsistency, Spool};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep_until};
 use topology::Topology;
@@ -17,7 +17,7 @@ use topology::model::Mesh;
 use super::broker::{Behaviour, Broker, Dialler};
 use super::node::{Host, Node};
 use crate::simulation::SECOND;
-use crate::simulation::graphite::sample;
+use crate::simulation::graphite::{incompressible_sample, sample};
 use crate::simulation::mesh::BEGIN_MS;
 use crate::simulation::network::{FIRST_PORT, World};
 use crate::simulation::scenario::Scenario;
@@ -26,6 +26,9 @@ use crate::watermark::{Saved, Unverified, WatermarkTracker};
 pub(super) const SITES: [&str; 2] = ["us", "asia"];
 pub(super) const CONSUMERS: [&str; 2] = ["c1", "c2"];
 pub(super) const NODES: [&str; 4] = ["c1", "c2", "us", "asia"];
+pub(super) const LARGE_SPOOL: u64 = 32 << 20;
+/// Space for about 30,000 lines with random names.
+pub(super) const SMALL_SPOOL: u64 = 1 << 20;
 
 #[derive(Debug, Clone)]
 pub(super) struct Settings {
@@ -37,6 +40,8 @@ pub(super) struct Settings {
     /// The lines per second that each site accepts, and that Graphite reads.
     pub(super) site_rate: usize,
     pub(super) graphite_rate: u32,
+    /// The `max_size` of each site's spool.
+    pub(super) spool_bytes: u64,
     pub(super) broker: Behaviour,
 }
 
@@ -50,9 +55,12 @@ pub(super) struct Deployment {
     /// The batches that Graphite has not read: their site, accept time and line numbers.
     unread: VecDeque<(&'static str, Wall, Range<usize>)>,
     accepted: usize,
+    /// The sites whose spools have been full while they were accepting metrics.
+    overflowed: BTreeSet<&'static str>,
     now_ms: Arc<AtomicI64>,
     began: Instant,
     seconds: u32,
+    has_always_had_acks: bool,
     _dir: TempDir,
 }
 
@@ -73,10 +81,12 @@ impl Deployment {
             graphite: graphite.clone(),
             clock: Clock::manual(Arc::clone(&now_ms)),
             dir: dir.path().join(name),
+            spool_bytes: if SITES.contains(&name) { settings.spool_bytes } else { LARGE_SPOOL },
             saved: Saved::default(),
         };
         let (hosts, (running, unread)) = (NODES.map(|name| (name, host(name))).into(), Default::default());
         let mut deployment = Self {
+            has_always_had_acks: settings.has_acks,
             settings,
             graphite,
             broker,
@@ -84,6 +94,7 @@ impl Deployment {
             running,
             unread,
             accepted: 0,
+            overflowed: BTreeSet::new(),
             now_ms,
             began: Instant::now(),
             seconds: 0,
@@ -156,20 +167,74 @@ impl Deployment {
         }
     }
 
-    /// Commits `lines` at a site, if it is running.
+    /// Commits `lines` at a site, as far as it accepts them.
     pub(super) async fn accept(&mut self, site: usize, lines: usize) {
-        let (Some(Node { spool, .. }), now) = (self.running.get(SITES[site]), self.now()) else { return };
-        let (end, commit, mut sealed) = (self.accepted + lines, Arc::<Commit>::default(), Vec::new());
-        for first in (self.accepted..end).step_by(1000) {
-            let numbers = first..end.min(first + 1000);
-            let raw = String::from_iter(numbers.clone().map(|number| sample(site, number))).into_bytes();
+        let Some(Node { spool, is_draining: false, .. }) = self.running.get(SITES[site]) else { return };
+        let is_small = self.settings.spool_bytes == SMALL_SPOOL;
+        let line = if is_small { incompressible_sample } else { sample };
+        let now = self.now();
+
+        let end = self.accepted + lines;
+        while self.accepted < end && !spool.full().all() {
+            let numbers = self.accepted..end.min(self.accepted + 1000);
+            let raw = String::from_iter(numbers.clone().map(|number| line(site, number))).into_bytes();
             let lines = numbers.len().try_into().unwrap();
-            sealed.push(RawBatch { raw, lines, accepted_at: Period::at(now), ..RawBatch::default() }.seal(0));
+            let batch = RawBatch { raw, lines, accepted_at: Period::at(now), ..RawBatch::default() };
+            self.accepted = numbers.end;
             self.unread.push_back((SITES[site], now, numbers));
+
+            let commit = Arc::<Commit>::default();
+            spool.append(vec![batch.seal(0)], Arc::clone(&commit), spool.slot().await);
+            commit.settled().await.unwrap();
+
+            if is_small {
+                let report =
+                    spool.read_at(ReadConsistency::Recent, |spool| spool.report()).await.unwrap().unwrap();
+                // An eviction may already have freed a batch or two.
+                if report.free_bytes() < SMALL_SPOOL / 16 {
+                    self.overflowed.insert(SITES[site]);
+                }
+            }
         }
-        self.accepted = end;
-        spool.append(sealed, Arc::clone(&commit), spool.slot().await);
-        commit.settled().await.unwrap();
+    }
+
+    /// Starts or cancels the drain of a site.
+    pub(super) fn set_draining(&mut self, site: &str, is_draining: bool) {
+        if let Some(node) = self.running.get_mut(site) {
+            node.is_draining = is_draining;
+            node.spool.set_draining(is_draining);
+        }
+    }
+
+    /// Whether a spool has been full, so that it may have evicted unacknowledged batches.
+    pub(super) fn has_overflowed(&self) -> bool {
+        !self.overflowed.is_empty()
+    }
+
+    /// Checks that each site counts all that Graphite has not read as undelivered, and evicts only on overflow (I31).
+    async fn check_undelivered(&self) {
+        for site in SITES {
+            let Some(node) = self.running.get(site) else { continue };
+            let read = |spool: &mut Spool| Ok((spool.report()?, spool.unverified()?));
+            let (report, unverified) = node.spool.read(read).await.unwrap().unwrap();
+            let link = &report.links[0];
+
+            let lost = report.dropped[&DropReason::AtBroker].lines;
+            let evicted = link.evicted_lines + lost + unverified.iter().map(|range| range.lines).sum::<i64>();
+            assert!(
+                evicted == 0 || self.overflowed.contains(site),
+                "{site} evicted without overflow: {report:?}"
+            );
+
+            let lines =
+                self.unread.iter().filter(|(of, ..)| *of == site).flat_map(|(.., lines)| lines.clone());
+            let unread = self.graphite.ledger(|ledger| lines.filter(|&line| !ledger.has(line)).count());
+            let undelivered = link.backlog.lines + link.unacknowledged.lines + evicted;
+            assert!(
+                unread <= usize::try_from(undelivered).unwrap(),
+                "{site} has {unread} unread: {report:?}"
+            );
+        }
     }
 
     /// Lets time pass, with the usual traffic.
@@ -194,6 +259,9 @@ impl Deployment {
             );
             if self.seconds % 10 == 1 {
                 self.update_watermarks().await;
+                if self.has_always_had_acks {
+                    self.check_undelivered().await;
+                }
             }
         }
     }
@@ -304,9 +372,19 @@ impl Deployment {
         assert_eq!((self.unread(), self.losses().await, self.unverified()), (0, vec![], vec![]));
         for link in self.links().await {
             assert_eq!(
-                (link.backlog.batches, link.unacknowledged.batches, link.unacknowledged.lines),
+                (link.backlog.batches, link.unacknowledged.batches, link.unacknowledged_lines()),
                 (0, 0, 0)
             );
         }
+    }
+
+    /// Like [`Self::finish`], if the broker may have lost evicted batches. The sites must report each missing line.
+    pub(super) async fn finish_after_overflow(&mut self, seconds: u32) {
+        self.settings.site_rate = 0;
+        self.catch_up(seconds).await;
+
+        let lost: i64 = self.losses().await.iter().map(|loss| loss.lines).sum();
+        let unverified: u64 = self.unverified().iter().filter_map(|range| range.metrics).sum();
+        assert!(self.unread() as u64 <= lost.unsigned_abs() + unverified, "{} unread", self.unread());
     }
 }

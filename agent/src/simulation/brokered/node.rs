@@ -1,7 +1,7 @@
 //! An agent or consumer process that can be reloaded, stopped and killed. It is wired as in `crate::node`, but without
 //! listeners or threads.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use forwarder::wire::NewsFeed;
@@ -33,6 +33,7 @@ pub(super) struct Host {
     pub(super) graphite: World,
     pub(super) clock: Clock,
     pub(super) dir: PathBuf,
+    pub(super) spool_bytes: u64,
     /// The content of its watermark file.
     pub(super) saved: Saved,
 }
@@ -42,26 +43,27 @@ pub(super) struct Node {
     pub(super) spool: SpoolHandle,
     pub(super) neighbours: Neighbours,
     pub(super) updater: WatermarkUpdater,
+    pub(super) is_draining: bool,
     intake: Intake,
     spool_thread: JoinSet<()>,
     jobs: JoinSet<()>,
     stop: CancellationToken,
 }
 
-fn setup(mesh: &Mesh, name: &str, dir: &Path) -> Setup {
+fn setup(mesh: &Mesh, host: &Host) -> Setup {
+    let name = &host.dialler.node;
     let mut setup =
-        Setup::of_agent(mesh, name).or_else(|_| Setup::of_consumer(mesh, name, dir.to_owned())).unwrap();
-    setup.spool = SpoolConfig { dir: dir.to_owned(), max_size_bytes: Some(32 << 20), ..setup.spool };
+        Setup::of_agent(mesh, name).or_else(|_| Setup::of_consumer(mesh, name, host.dir.clone())).unwrap();
+    setup.spool =
+        SpoolConfig { dir: host.dir.clone(), max_size_bytes: Some(host.spool_bytes), ..setup.spool };
     setup
 }
 
 impl Node {
     pub(super) fn start(host: Host, mesh: &Mesh) -> Self {
-        let (Host { dialler, clock, dir, saved, .. }, metrics) =
-            (host.clone(), Arc::new(Metrics::new().unwrap()));
+        let (Host { clock, saved, .. }, metrics) = (host.clone(), Arc::new(Metrics::new().unwrap()));
         let epoch = Epoch(fastrand::u128(..).to_be_bytes());
-        let spool =
-            Spool::open_with_epoch(setup(mesh, &dialler.node, &dir).spool, clock.now(), epoch).unwrap();
+        let spool = Spool::open_with_epoch(setup(mesh, &host).spool, clock.now(), epoch).unwrap();
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
         let (mut spool_thread, neighbours) = (JoinSet::new(), Neighbours::none());
         spool_thread.spawn_local(async { thread.run_here().await.unwrap() });
@@ -72,6 +74,7 @@ impl Node {
             spool,
             neighbours,
             spool_thread,
+            is_draining: false,
             jobs: JoinSet::new(),
             stop: CancellationToken::new(),
         };
@@ -81,12 +84,12 @@ impl Node {
     }
 
     fn start_jobs(&mut self, mesh: &Mesh) {
-        let Host { dialler, graphite, clock, dir, .. } = self.host.clone();
+        let Host { dialler, graphite, clock, .. } = self.host.clone();
         let (node, acks, stop) = (dialler.node.clone(), self.neighbours.acks().clone(), self.stop.clone());
         let (spool, intake, neighbours) = (self.spool.clone(), self.intake.clone(), self.neighbours.clone());
         let acknowledged = mesh.view(&node).acknowledged;
-        neighbours.watermark_tracker().follow(setup(mesh, &node, &dir).watermarks);
-        acks.follow(&acknowledged, false);
+        neighbours.watermark_tracker().follow(setup(mesh, &self.host).watermarks);
+        acks.follow(&acknowledged);
         let watch = LinkWatch::new(&node, clock.clone(), intake.metrics().link_observer("eu", "node"));
         if let Ok(consumer) = mesh.consumer(&node).cloned() {
             let consuming = Consuming {
@@ -109,8 +112,10 @@ impl Node {
             backlog,
             clock,
         });
-        if let Some(AckedLink { acks, broker, spool, .. }) = acks.clone() {
+        if let Some(AckedLink { acks, broker, spool, clock, .. }) = acks.clone() {
             let receiver = Receiver {
+                watermark_tracker: neighbours.watermark_tracker().clone(),
+                clock,
                 acks,
                 spool,
                 broker,
@@ -147,7 +152,7 @@ impl Node {
 
     pub(super) async fn reload(&mut self, mesh: &Mesh) {
         self.stop_jobs().await;
-        let config = setup(mesh, &self.host.dialler.node, &self.host.dir).spool;
+        let config = setup(mesh, &self.host).spool;
         self.spool = self.spool.reconfigure(config, Vec::new()).await.unwrap().unwrap();
         self.start_jobs(mesh);
     }

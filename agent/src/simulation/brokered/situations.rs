@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::broker::Behaviour;
-use super::deployment::{CONSUMERS, Deployment, NODES, SITES, Settings};
+use super::deployment::{CONSUMERS, Deployment, LARGE_SPOOL, NODES, SITES, SMALL_SPOOL, Settings};
 use crate::simulation::scenario::{Fault, FaultKind};
 use crate::simulation::{MINUTE, SECOND, in_virtual_time};
 
@@ -16,6 +16,7 @@ fn with_acks() -> Settings {
         keys: "",
         site_rate: 10,
         graphite_rate: 10_000,
+        spool_bytes: LARGE_SPOOL,
         broker: Behaviour::default(),
     }
 }
@@ -55,10 +56,12 @@ fn a_purged_queue_is_refilled_once_even_if_the_site_is_idle_and_has_crashed() {
         mesh.accept(0, 19_100).await;
         mesh.run(5).await;
         mesh.kill(SITES[0]).await;
+        let purged = i64::try_from(mesh.broker().queued_lines()).unwrap();
+        assert!(purged > 5000);
         mesh.broker().purge();
         mesh.start_nodes();
         mesh.run(35).await;
-        assert_eq!((mesh.unread(), mesh.resent().await, mesh.duplicates()), (0, 19_100, 0));
+        assert_eq!((mesh.unread(), mesh.resent().await, mesh.duplicates()), (0, purged, 0));
         mesh.finish(60).await;
     });
 }
@@ -77,7 +80,7 @@ fn a_large_backlog_keeps_graphite_busy_and_delays_no_fresh_metric() {
             let (took, ideal) =
                 (mesh.now().since(began), SECOND * u32::try_from(backlog).unwrap() / (graphite_rate - 200));
             eprintln!("{graphite_rate}/s: {took:?} instead of {ideal:?}, and {lag:?} late");
-            assert!(took <= ideal * 5 / 4 && (lag < SECOND * 4 || graphite_rate < 10_000));
+            assert!(took <= ideal * 5 / 4 && lag < SECOND * 5);
             mesh.finish(60).await;
             assert_eq!((mesh.resent().await, mesh.duplicates()), (0, 0));
         });
@@ -134,7 +137,7 @@ fn a_missing_permission_is_reported_and_blocks_no_backlog() {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn a_foreign_subscriber_causes_a_bounded_number_of_resends() {
+fn a_foreign_subscriber_causes_resends_until_everything_has_arrived() {
     simulate(Settings { site_rate: 0, ..with_acks() }, async |mesh| {
         mesh.broker().behaviour.stolen_percent = 80;
         mesh.accept(0, 30_000).await;
@@ -143,10 +146,7 @@ fn a_foreign_subscriber_causes_a_bounded_number_of_resends() {
         assert!(
             mesh.resent().await <= 8 * 30_000 && links.iter().any(|it| it.resent.lost_again_ms.is_some())
         );
-        let own = mesh.node(SITES[0]).neighbours.watermark_tracker().unverified();
-        assert!(
-            mesh.unread() > 0 && own.iter().filter_map(|it| it.metrics).sum::<u64>() == mesh.unread() as u64
-        );
+        mesh.finish(3600).await;
     });
 }
 
@@ -198,4 +198,130 @@ fn without_acks_a_purge_is_reported_with_its_sites_and_size() {
             assert!((12_000..25_000).contains(&lost[0]) && (250..350).contains(&lost[1]), "{losses:?}");
         });
     }
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn fresh_metrics_go_first_after_a_database_outage() {
+    for kind in [FaultKind::Kill, FaultKind::Freeze] {
+        simulate(Settings { site_rate: 200, graphite_rate: 700, ..with_acks() }, async |mesh| {
+            mesh.graphite
+                .plan(Instant::now(), Fault { kind, port: None, at: Duration::ZERO, lasts: MINUTE * 4 });
+            mesh.run(240).await;
+            let read = mesh.graphite.ledger(|ledger| ledger.distinct);
+            while mesh.graphite.ledger(|ledger| ledger.distinct) == read {
+                mesh.run(1).await;
+            }
+
+            mesh.run(30).await;
+            let recovered_at = mesh.now();
+            let watermark = |mesh: &Deployment| {
+                mesh.node(CONSUMERS[0]).neighbours.watermark_tracker().shown(mesh.now())[0].until_ms
+            };
+            for _ in 0..3 {
+                let before = watermark(mesh);
+                for _ in 0..60 {
+                    mesh.run(1).await;
+                    // One consumer needs six seconds for one full batch from each site.
+                    assert!(mesh.lag(recovered_at) <= SECOND * 8, "{kind:?}: {:?}", mesh.lag(recovered_at));
+                }
+                assert!(watermark(mesh) > before, "{kind:?}");
+            }
+            mesh.finish(200).await;
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn the_queue_stays_short_through_a_long_database_outage_with_restarts() {
+    simulate(with_acks(), async |mesh| {
+        let outage = Fault { kind: FaultKind::Kill, port: None, at: Duration::ZERO, lasts: MINUTE * 75 };
+        mesh.graphite.plan(Instant::now(), outage);
+        for node in NODES {
+            mesh.run(60).await;
+            mesh.stop(node).await;
+            mesh.start_nodes();
+        }
+
+        mesh.run(70 * 60).await;
+        let queued = mesh.broker().queued_lines();
+        assert!(queued < 5000, "{queued} lines are at the broker");
+        mesh.finish(300).await;
+    });
+}
+
+#[test]
+fn a_drain_evicts_nothing_from_a_full_spool() {
+    simulate(Settings { site_rate: 0, spool_bytes: SMALL_SPOOL, ..with_acks() }, async |mesh| {
+        stop_consumers(mesh).await;
+        mesh.broker().cut(SITES[0]);
+        mesh.accept(0, 100_000).await;
+        assert!(mesh.has_overflowed());
+
+        mesh.set_draining(SITES[0], true);
+        mesh.broker().restore();
+        mesh.run(240).await;
+        mesh.broker().purge();
+        mesh.start_nodes();
+        mesh.finish(120).await;
+    });
+}
+
+#[test]
+fn overflow_blocks_no_producer_and_ends_as_delivered_or_lost() {
+    for is_purged in [false, true] {
+        simulate(Settings { site_rate: 0, spool_bytes: SMALL_SPOOL, ..with_acks() }, async |mesh| {
+            stop_consumers(mesh).await;
+            for _ in 0..40 {
+                mesh.accept(0, 1000).await;
+                mesh.run(1).await;
+            }
+            mesh.kill(SITES[0]).await;
+            assert_eq!(mesh.unread(), 40_000);
+
+            if is_purged {
+                mesh.broker().purge();
+            }
+            mesh.start_nodes();
+            let evicted: i64 = mesh.links().await.iter().map(|link| link.evicted_lines).sum();
+            assert!(evicted > 0);
+
+            mesh.catch_up(120).await;
+            let lost: i64 = mesh.losses().await.iter().map(|loss| loss.lines).sum();
+            assert_eq!(lost, if is_purged { evicted } else { 0 });
+            assert_eq!((mesh.unread() as u64, mesh.unverified()), (lost.unsigned_abs(), vec![]));
+        });
+    }
+}
+
+#[test]
+fn a_reply_without_a_run_of_the_agent_does_not_count() {
+    simulate(with_acks(), async |mesh| {
+        let shared = mesh.node(CONSUMERS[0]).neighbours.watermark_tracker().for_competitors();
+        assert_eq!(serde_json::json!(shared)["in_progress"], serde_json::json!({}), "the runs are secret");
+
+        stop_consumers(mesh).await;
+        let guess = "07".repeat(16);
+        for _ in 0..60 {
+            let reply =
+                format!(r#"{{"reader": "c1", "runs": ["{guess}"], "done": {{"{guess}": [[0, 9999]]}}}}"#);
+            mesh.broker().forge_reply(SITES[0], &reply);
+            mesh.run(1).await;
+        }
+        assert_eq!(mesh.node(SITES[0]).neighbours.acks().shown().silent_readers["eu"], CONSUMERS);
+    });
+}
+
+#[test]
+fn a_missing_reply_queue_delays_no_other_agent() {
+    let broker = Behaviour { without_reply_queue: Some(SITES[1]), ..Behaviour::default() };
+    simulate(Settings { broker, ..with_acks() }, async |mesh| {
+        mesh.stop(SITES[1]).await;
+        for _ in 0..90 {
+            mesh.run(1).await;
+            let link = &mesh.links().await[0];
+            assert!(link.backlog.lines + link.unacknowledged.lines <= 10 * 10, "{link:?}");
+        }
+    });
 }

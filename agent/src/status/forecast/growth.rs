@@ -23,7 +23,7 @@ pub(super) struct Growth(VecDeque<Size>);
 pub(super) struct Size {
     pub(super) at: Steady,
     pub(super) bytes: u64,
-    pub(super) unsent_lines: i64,
+    pub(super) undelivered_lines: i64,
 }
 
 impl Growth {
@@ -38,7 +38,7 @@ impl Growth {
     pub(super) fn bytes_per_second(&self) -> f64 {
         let Some(last) = self.0.back() else { return 0.0 };
         let recent = self.0.partition_point(|size| last.at.since(size.at) > RECENT);
-        let is_draining = last.unsent_lines < self.0[recent].unsent_lines;
+        let is_draining = last.undelivered_lines < self.0[recent].undelivered_lines;
         if is_draining { 0.0 } else { self.slope(0).max(self.slope(recent) / BURST_FACTOR) }
     }
 
@@ -61,7 +61,8 @@ mod tests {
     use super::*;
 
     fn rate_after(growth: &mut Growth, second: u64, bytes: u64, lines: u64) -> f64 {
-        let size = Size { at: Steady(second.cast_signed() * 1000), bytes, unsent_lines: lines.cast_signed() };
+        let size =
+            Size { at: Steady(second.cast_signed() * 1000), bytes, undelivered_lines: lines.cast_signed() };
         growth.record(size, Duration::from_secs(second));
         growth.bytes_per_second()
     }

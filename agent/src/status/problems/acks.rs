@@ -42,7 +42,7 @@ fn silent_readers(status: &Status, link: &LinkReport) -> Option<String> {
     ))
 }
 
-fn overdue(status: &Status, link: &LinkReport) -> Option<Problem> {
+pub(super) fn overdue(status: &Status, link: &LinkReport) -> Option<Problem> {
     let up = status.links.iter().find(|it| it.name == link.name && it.state == LinkState::Up)?;
     let since = link
         .unacknowledged_since_ms
@@ -53,10 +53,15 @@ fn overdue(status: &Status, link: &LinkReport) -> Option<Problem> {
     if status.acks.refusals.iter().any(is_explained) {
         return None;
     }
+    let waiting = match link.backlog.lines {
+        0 => String::new(),
+        lines => format!("; {} waiting", metrics(lines)),
+    };
     let text = format!(
-        "{} at the broker unacknowledged, oldest {}",
-        metrics(link.unacknowledged.lines),
-        age(status, since)
+        "{} at the broker unacknowledged, oldest {}{}",
+        metrics(link.unacknowledged_lines()),
+        age(status, since),
+        waiting
     );
     let remedy = silent_readers(status, link).unwrap_or_else(|| {
         "the consumers are running, but have not written them yet. Run `packetboat status` there".to_owned()

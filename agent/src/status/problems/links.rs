@@ -153,10 +153,19 @@ fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
         return problem(Severity::Warning, text, oldest, remedy.to_owned());
     }
     let drained = status.forecast.drain_seconds.get(&link.name);
+    let is_paced = status.acks.paced_links.contains(&link.name);
+    if is_paced && super::acks::overdue(status, report).is_some() {
+        return None;
+    }
     let is_old = status.now_ms.since(oldest) >= BEHIND_AFTER;
     if drained.is_none() && is_old && status.now_ms.since(link.since_ms) >= CRITICAL_AFTER {
         let text = format!("not keeping up: {waits} waiting, oldest {}", age(status, oldest));
-        return problem(Severity::Warning, text, oldest, far_end.when_slow());
+        let remedy = if is_paced {
+            "the consumers or their database are too slow. Run `packetboat status` there".to_owned()
+        } else {
+            far_end.when_slow()
+        };
+        return problem(Severity::Warning, text, oldest, remedy);
     }
     let done = drained.map(|&seconds| format!(", ETA {}", rounded_seconds(seconds)));
     let text = format!("catching up: {waits} waiting{}", done.unwrap_or_default());

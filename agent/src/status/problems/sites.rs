@@ -116,8 +116,10 @@ pub(super) fn unverified(status: &Status) -> impl Iterator<Item = Problem> {
             UnverifiedReason::SpoolReplaced => "any backlog in the old spool has not been delivered. If you still have the old directory, `packetboat spool export` prints its metrics. Nothing is missing if the agent was drained first",
             UnverifiedReason::Unrecorded => "either the broker lost them, or a subscriber with unavailable records read them, such as a consumer that \
              crashed or was replaced. Check the graphs for that period. `acks: end-to-end` on the broker prevents this",
-            UnverifiedReason::Unacknowledged => "the broker had confirmed them, but the spool was full or corrupt, or all resends went unacknowledged. \
-             Check the graphs for that period",
+            UnverifiedReason::Unacknowledged => "the broker had confirmed them, but the spool was full or corrupt. The range is cleared when the consumers \
+             acknowledge them. If it stays after they have caught up, check the graphs for that period",
+            UnverifiedReason::ReaderReplaced => "it had acknowledged them from its own spool. If the link has `hold`, resend that period from this \
+             agent with `packetboat spool replay`. Nothing is missing if the reader was drained first",
             UnverifiedReason::Rerouted => "keep a consumer on the old queue until it is empty. Nothing is missing after that",
         };
         let problem = Problem::new(Severity::Warning, Subject::Other(format!("agent {}", gap.node)), text, remedy.to_owned());
@@ -140,4 +142,14 @@ mod tests {
         });
         assert_eq!(by_cause(sites.iter().collect()), [[&sites[1]], [&sites[0]]]);
     }
+}
+
+/// The names under which several agents are running.
+pub(super) fn duplicate_agents(status: &Status) -> impl Iterator<Item = Problem> {
+    status.duplicate_agents.iter().map(|name| {
+        let text = "several hosts are running an agent with this name, so its watermark is unreliable";
+        let remedy = "a host was probably cloned. Give each agent its own name in the topology, or drain and stop the \
+                      clone. This warning ends 15 minutes later";
+        Problem::new(Severity::Warning, Subject::Other(format!("agent {name}")), text.to_owned(), remedy.to_owned())
+    })
 }

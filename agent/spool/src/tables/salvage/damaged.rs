@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use forwarder::Epoch;
+use forwarder::{Epoch, Wall};
 use rusqlite::{Connection, OptionalExtension, params};
 
-use crate::ids::DeliveryState::{self, Aside, Waiting};
+use crate::ids::DeliveryState::{self, Aside, Held, Unacknowledged, Waiting};
 use crate::ids::{BatchId, LinkId};
 use crate::tables::sql::sql;
 
@@ -26,7 +26,7 @@ pub(crate) fn has_delivery(
     state: DeliveryState,
     id: BatchId,
 ) -> Result<bool, rusqlite::Error> {
-    let sql = "SELECT 1 FROM delivery WHERE link = ?1 AND state = ?2 AND batch = ?3";
+    let sql = "SELECT 1 FROM main.delivery WHERE link = ?1 AND state = ?2 AND batch = ?3";
     let mut delivery = from.prepare_cached(sql)?;
     let mut found = links.iter().map(|link| delivery.exists(params![link, state, id]));
     found.try_fold(false, |any, found| Ok(any || found?))
@@ -48,20 +48,34 @@ pub(crate) fn read_identity(from: &Connection, id: i64) -> Result<(Arc<str>, Epo
 /// The link, the state and the reason of a delivery.
 pub(crate) type DeliveryRow = (LinkId, DeliveryState, Option<String>);
 
-/// The delivery of batch `id` over `link`, if it is queued or set aside.
+/// The delivery of batch `id` over `link`, if it is undelivered. An unacknowledged batch is returned as waiting, so that
+/// it is sent again.
 pub(crate) fn read_delivery(
     from: &Connection,
     link: LinkId,
     id: BatchId,
 ) -> Result<Option<DeliveryRow>, rusqlite::Error> {
-    let mut statement =
-        from.prepare_cached("SELECT reason FROM delivery WHERE link = ?1 AND state = ?2 AND batch = ?3")?;
-    for state in [Waiting, Aside] {
-        if let Some(reason) = statement.query_row(params![link, state, id], |row| row.get(0)).optional()? {
-            return Ok(Some((link, state, reason)));
-        }
+    let mut statement = from
+        .prepare_cached("SELECT reason FROM main.delivery WHERE link = ?1 AND state = ?2 AND batch = ?3")?;
+    for state in [Waiting, Aside, Unacknowledged, Held] {
+        let found = statement.query_row(params![link, state, id], |row| row.get::<_, Option<String>>(0));
+        let Some(reason) = found.optional()? else { continue };
+
+        // A file of format 4 cannot be recognized once its first page has been restored.
+        let is_unacknowledged_in_format_4 = reason.as_ref().is_some_and(|text| text.starts_with("sent:"));
+        return Ok(match state {
+            Aside => Some((link, Aside, reason)),
+            Held if !is_unacknowledged_in_format_4 => None,
+            _ => Some((link, Waiting, None)),
+        });
     }
     Ok(None)
+}
+
+/// When `spool replay` queued batch `id` for `link`, if it did and the row is readable.
+pub(crate) fn replayed_at(from: &Connection, link: LinkId, id: BatchId) -> Option<Wall> {
+    let sql = sql!("SELECT replayed_ms FROM delivery WHERE link = ?1 AND state = " WAITING " AND batch = ?2");
+    from.prepare_cached(sql).ok()?.query_row((link, id), |row| row.get(0).map(Wall)).ok()
 }
 
 /// A table that contains batch ids.
@@ -80,7 +94,7 @@ pub(crate) fn next_id(
     after: BatchId,
 ) -> Result<Option<BatchId>, rusqlite::Error> {
     let of_deliveries = sql!(
-        "SELECT min((SELECT min(batch) FROM delivery WHERE link = link.id AND state = column1 AND batch > ?1))
+        "SELECT min((SELECT min(batch) FROM main.delivery WHERE link = link.id AND state = column1 AND batch > ?1))
          FROM " ALL_STATES " CROSS JOIN link"
     );
     let sql = match table {
@@ -94,7 +108,7 @@ pub(crate) fn next_id(
 /// The highest batch id, as far as it can be read.
 pub(crate) fn last_id(from: &Connection) -> Option<BatchId> {
     let of_deliveries = sql!(
-        "SELECT max((SELECT max(batch) FROM delivery WHERE link = link.id AND state = column1))
+        "SELECT max((SELECT max(batch) FROM main.delivery WHERE link = link.id AND state = column1))
          FROM " ALL_STATES " CROSS JOIN link"
     );
     let last = |sql| {

@@ -4,22 +4,25 @@ use forwarder::{Period, Wall};
 use rusqlite::types::Value;
 use rusqlite::{Connection, params};
 
+use crate::UnverifiedMetrics;
 use crate::ids::LinkId;
-use crate::sqlite::is_nonsense;
+use crate::sqlite::{all_rows, is_nonsense};
 use crate::tables::salvage::UNKNOWN_ORIGIN;
 use crate::tables::seen::SeenBatches;
 use crate::tables::sql::sql;
-use crate::tables::{links, losses, migration, unacknowledged};
+use crate::tables::{links, losses, migration};
 
 /// Limit on the dead letters to copy, newest first, so that they do not delay the metrics.
 const REJECTS_BYTES_MAX: usize = 8 * 1024 * 1024;
 
+/// This omits `purged_ms`, which the view of an older format computes from other tables.
+const LINK_COLUMNS: &str = "id, name, queue, confirmed_ms, declared, patterns, hold_ms, inherited";
 /// Reads the queues from their name index.
 const QUEUES_OF_INDEX: &str = "SELECT id, name FROM queue INDEXED BY sqlite_autoindex_queue_1 ORDER BY name";
 /// Reads the links from their name index, and infers each link's queue from its batches.
 const LINKS_OF_INDEX: &str = "
     SELECT id, name, 1 AS declared, coalesce((
-        SELECT queue.name FROM delivery CROSS JOIN batch ON batch.id = delivery.batch CROSS JOIN queue ON queue.id = batch.queue
+        SELECT queue.name FROM main.delivery CROSS JOIN batch ON batch.id = delivery.batch CROSS JOIN queue ON queue.id = batch.queue
         WHERE delivery.link = link.id), '') AS queue
     FROM main.link INDEXED BY sqlite_autoindex_link_1 ORDER BY name";
 
@@ -30,8 +33,10 @@ pub(crate) fn copy(
     has_all_rows: bool,
     now: Wall,
 ) -> Result<(), rusqlite::Error> {
-    for (table, of_index) in [("queue", QUEUES_OF_INDEX), ("link", LINKS_OF_INDEX)] {
-        if !copy_table(from, tx, &format!("SELECT * FROM {table} ORDER BY id"), table, usize::MAX)? {
+    for (table, columns, of_index) in
+        [("queue", "*", QUEUES_OF_INDEX), ("link", LINK_COLUMNS, LINKS_OF_INDEX)]
+    {
+        if !copy_table(from, tx, &format!("SELECT {columns} FROM {table} ORDER BY id"), table, usize::MAX)? {
             copy_table(from, tx, of_index, table, usize::MAX)?;
         }
     }
@@ -50,20 +55,36 @@ pub(crate) fn copy(
         losses::add_uncounted(tx, now)?;
     }
     copy_table(from, tx, "SELECT * FROM reject ORDER BY id DESC", "reject", REJECTS_BYTES_MAX)?;
+
     // Held batches are not copied.
-    for link in links::ids(tx)? {
-        let amount = unacknowledged::amount(tx, link)?;
-        if amount.batches > 0 {
-            losses::add_unverified(tx, link, amount, Period { first: Wall::EPOCH, last: now }, now)?;
-        }
-    }
-    // The salvage recounts the backlog and the set-aside batches as it copies them.
+    tx.execute("UPDATE link SET purged_ms = ?1", [now.0])?;
+    list_unverified(tx, now)?;
+
+    // The salvage recounts the undelivered batches as it copies them. Unacknowledged batches return to the backlog, so
+    // they count as accepted again.
     tx.execute_batch(
         "INSERT OR REPLACE INTO tally
+             SELECT link, origin, 'accepted', sum(batches), sum(lines), sum(bytes) FROM tally
+             WHERE reason IN ('accepted', 'unacknowledged') GROUP BY link, origin;
+         INSERT OR REPLACE INTO tally
              SELECT link, origin, 'salvage', sum(batches), sum(lines), sum(bytes) FROM tally
-             WHERE reason IN ('backlog', 'aside', 'salvage') GROUP BY link, origin;
-         DELETE FROM tally WHERE reason IN ('backlog', 'aside', 'held', 'unacknowledged', 'unacknowledged_offset');",
+             WHERE reason IN ('backlog', 'aside', 'unacknowledged', 'salvage') GROUP BY link, origin;
+         DELETE FROM tally WHERE reason IN ('backlog', 'aside', 'held', 'unacknowledged');",
     )
+}
+
+/// Lists the undelivered metrics that the salvage cannot account for, because their tallies have no origin: evicted
+/// messages, and the unacknowledged batches of format 4.
+fn list_unverified(tx: &Connection, now: Wall) -> Result<(), rusqlite::Error> {
+    let sql = "DELETE FROM tally WHERE origin = '' AND reason IN ('evicted', 'unacknowledged', 'unacknowledged_offset')
+        RETURNING link, lines";
+    for (link, lines) in all_rows(tx, sql, [])? {
+        if lines > 0 {
+            let accepted_at = Period { first: Wall::EPOCH, last: now };
+            losses::add_unverified(tx, link, UnverifiedMetrics { lines, accepted_at, deleted_at: now })?;
+        }
+    }
+    Ok(())
 }
 
 /// Copies the sequence number records. Returns false if some are lost. Lost checksums are ignored, because they only
@@ -79,7 +100,7 @@ fn copy_records(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Er
 
 /// Copies the tallies. Returns whether all of them could be read.
 fn copy_tallies(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Error> {
-    if copy_table(from, tx, "SELECT * FROM tally", "tally", usize::MAX)? {
+    if copy_table(from, tx, "SELECT * FROM main.tally", "tally", usize::MAX)? {
         return Ok(true);
     }
     // The counters of the last link and origin are incomplete. Without `delivered`, everything that was ever accepted
@@ -96,7 +117,7 @@ fn copy_tallies(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Er
     )?;
     // A renamed link takes over a backlog before it is copied, so the tallies must show that there is one.
     for link in links::ids(tx)? {
-        let sql = sql!("SELECT 1 FROM delivery WHERE link = ?1 AND state IN (" WAITING ", " ASIDE ")");
+        let sql = sql!("SELECT 1 FROM delivery WHERE link = ?1 AND state IN " UNDELIVERED);
         if from.prepare_cached(sql).and_then(|mut waiting| waiting.exists([link])).unwrap_or(true) {
             tx.execute(
                 "INSERT OR REPLACE INTO tally VALUES (?1, ?2, 'salvage', 1, 0, 0)",

@@ -27,7 +27,7 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
         Some(_) => link.map(of).unwrap_or_default(),
         None => stored_once(agent, &old.queue, &links, of),
     };
-    let (waiting, held) = (amount(|link| link.backlog), amount(|link| link.held));
+    let (waiting, held) = (amount(|link| link.backlog.plus(link.unacknowledged)), amount(|link| link.held));
     let dry_run = |selection: Selection, action| {
         let Some(link) = link else { return Ok(0) };
         let selection = Selection { link: Some(link.name.clone()), ..selection };
@@ -43,10 +43,17 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
                 Some(_) => (waiting.file_bytes().saturating_sub(bytes), waiting.file_bytes()),
                 None => (limits(bytes).excess_bytes(usage), limits(bytes).needed_bytes(usage)),
             };
-            let state = format!("waiting metrics ({})", size(taken));
+            let unacknowledged = amount(|link| link.unacknowledged);
+            let mut state = format!("waiting metrics ({})", size(taken));
+            if unacknowledged.lines > 0 {
+                state += &format!(
+                    ", including {} unacknowledged metrics, which are evicted first",
+                    lines(unacknowledged)
+                );
+            }
             match beyond(waiting, excess, taken) {
                 0 => told("", 0, waiting, &state),
-                _ if effect == Effect::Refuse => {
+                beyond if effect == Effect::Refuse && beyond > unacknowledged.lines.unsigned_abs() => {
                     format!("backpressure starts immediately, with {} {state}", lines(waiting))
                 }
                 beyond => told("about ", beyond, waiting, &state),
@@ -54,15 +61,21 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
         }
         // This is an upper bound: a batch is kept as long as any of its timestamps is within the limit.
         Bound::Age(age) => {
-            let old =
-                Selection { waiting: true, accepted_before_ms: Some(before(age)), ..Selection::default() };
+            let old = Selection {
+                waiting: true,
+                unacknowledged: true,
+                accepted_before_ms: Some(before(age)),
+                ..Selection::default()
+            };
             told("up to ", dry_run(old, ChangeAction::Discard)?, waiting, "waiting metrics")
         }
         Bound::HeldFor(time) => {
             let confirmed_ms = Wall::EPOCH..=before(time);
             let old =
                 ChangeAction::Replay { confirmed_ms, pattern: None, only_once: false, until_now: false };
-            told("up to ", dry_run(Selection::default(), old)?, held, "held metrics")
+            // The replay also selects unacknowledged batches, which `hold` does not limit.
+            let expired = dry_run(Selection::default(), old)?.min(held.lines.unsigned_abs());
+            told("up to ", expired, held, "held metrics")
         }
         // Held metrics can use only the space left by the backlog.
         Bound::HeldSize(bytes) if limit.backlog.is_none() => {

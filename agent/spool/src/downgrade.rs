@@ -1,0 +1,50 @@
+//! Converts a spool to format 4, so that releases 0.2.0 and 0.3.0 can open it after a rollback.
+
+use forwarder::Wall;
+
+use crate::tables::migration::format_4;
+use crate::{Change, ChangeAction, ChangeError, Selection, Spool, SpoolError, stored_version};
+
+/// Why a spool still has the current format. It remains usable by this release.
+#[derive(Debug, thiserror::Error)]
+pub enum DowngradeError {
+    /// An older release would skip the unacknowledged batches in the corrupt file.
+    #[error(
+        "a corrupt spool file is still being salvaged: start the agent, and wait until its log says that every readable batch was copied"
+    )]
+    Salvaging,
+    /// The new format number is only in the write-ahead log.
+    #[error("another process is reading the spool: stop it, and run the command again")]
+    InUse,
+    /// The unacknowledged batches could not be requeued.
+    #[error(transparent)]
+    Change(#[from] ChangeError),
+    /// The file could not be written.
+    #[error(transparent)]
+    Spool(#[from] SpoolError),
+}
+
+impl Spool {
+    /// Returns the unacknowledged batches to the backlog, converts the file to format 4 and closes it. Returns the
+    /// number of requeued metrics.
+    pub fn downgrade(mut self, now: Wall) -> Result<u64, DowngradeError> {
+        if !self.records.salvages.is_empty() {
+            return Err(DowngradeError::Salvaging);
+        }
+
+        let requeue =
+            Change { selection: Selection::default(), action: ChangeAction::Requeue, is_dry_run: false };
+        let mut progress = self.begin_change(requeue)?;
+        while self.change_slice(&mut progress, now)? {}
+        let requeued = progress.into_touched()?.iter().map(|link| link.lines).sum();
+
+        format_4::downgrade(&mut self.db).map_err(SpoolError::from)?;
+
+        let dir = self.config.dir.clone();
+        drop(self);
+        if stored_version(&dir) != Some(4) {
+            return Err(DowngradeError::InUse);
+        }
+        Ok(requeued)
+    }
+}

@@ -1,0 +1,188 @@
+//! Overflow: the only case in which the spool gives up a batch that no reader has acknowledged (I31).
+//!
+//! Shortly before the spool would block or drop, a link sends its backlog to the broker without waiting for
+//! acknowledgements. At the limit, the spool evicts the oldest batches that the broker has confirmed, provided that this
+//! frees the space. The newest slice always stays: evicting it would only postpone the limit by moments, and a healthy
+//! link could no longer resend.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use forwarder::{Lane, Wall};
+use tokio::time::Instant;
+use topology::model::WhenFull;
+
+use crate::ids::{BatchId, LinkId, LinkIndex};
+use crate::maintenance::FREE_PAGES_KEPT;
+use crate::sqlite::{self, PAGE_BYTES};
+use crate::tables::tally::{self, Account};
+use crate::tables::{batches, deliveries, links, unacknowledged};
+use crate::{Amount, LinkReport, Report, Spool, SpoolError};
+
+/// Overflow starts when the free space falls below this, or below an eighth of a small spool.
+const HEADROOM_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// The minimum interval between two checks for overflow.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
+/// One eviction chooses from this many of each link's oldest unacknowledged batches.
+const CANDIDATES_PER_LINK: usize = 1024;
+/// Maximum number of batches that one transaction evicts.
+const EVICTED_AT_ONCE: usize = 256;
+/// A spool keeps one tombstone per this many bytes of `max_size`, so that they use about 5% of it.
+const BYTES_PER_TOMBSTONE: u64 = 1024;
+/// Each watermark update reads all tombstones, which takes about 20 ms for this many.
+const TOMBSTONES_MAX: u64 = 128 * 1024;
+
+impl Spool {
+    /// Updates [`crate::Outstanding::is_overflowing`] for all links.
+    pub(crate) fn update_overflow(&mut self, now: Wall) -> Result<(), SpoolError> {
+        if self.maintenance.overflow_updated_at.is_some_and(|time| time.elapsed() < UPDATE_INTERVAL) {
+            return Ok(());
+        }
+        self.maintenance.overflow_updated_at = Some(Instant::now());
+
+        for (index, config) in LinkIndex::enumerate(&self.config.links) {
+            let leases = &self.links[index].leases;
+            let mut is_overflowing = false;
+            if config.awaits_acks && Lane::ALL.into_iter().any(|lane| leases.has_more(lane)) {
+                let report = self.report()?;
+                if let Some(link) = report.links.iter().find(|link| link.name == config.name) {
+                    is_overflowing = self.is_overflowing(index, link, &report, now);
+                }
+            }
+            leases.outstanding.lock().is_overflowing = is_overflowing;
+        }
+        Ok(())
+    }
+
+    fn is_overflowing(&self, index: LinkIndex, link: &LinkReport, spool: &Report, now: Wall) -> bool {
+        if let Some(max_age) = self.config.links[index].max_age
+            && link.oldest_ms.is_some_and(|oldest| now.since(oldest) > max_age / 2)
+        {
+            return true;
+        }
+        if self.link_bytes_max(index).is_some_and(|max| link.backlog.file_bytes() > max / 2) {
+            return true;
+        }
+        if !self.needs_space_for_new_metrics() {
+            return false;
+        }
+
+        // The broker gets only as much as the spool may soon have to evict. The factor allows for the error of the estimate.
+        let headroom = HEADROOM_BYTES_MAX.min(spool.limit_bytes / 8);
+        let shortfall = headroom.saturating_sub(spool.free_bytes());
+        spool.is_full || link.unacknowledged.file_bytes() < 2 * shortfall
+    }
+
+    /// A draining agent has no producers to block, but its self-metrics could still cause drops.
+    fn needs_space_for_new_metrics(&self) -> bool {
+        !self.in_memory.retention.shared.lock().is_draining || self.config.when_full == WhenFull::DropOldest
+    }
+
+    /// The `max_size` of `link` or of its queue, whichever is smaller.
+    fn link_bytes_max(&self, link: LinkIndex) -> Option<u64> {
+        let queue = &self.config.queues[self.config.link_sets[self.config.set_of(link)].queue];
+        [self.config.links[link].max_size_bytes, queue.refuse_at_bytes].into_iter().flatten().min()
+    }
+
+    /// The space that the backlog of `link` leaves for its unacknowledged batches, if the link has a limit.
+    pub(super) fn unacknowledged_bytes_max(&self, link: LinkIndex) -> Result<Option<u64>, SpoolError> {
+        if !self.config.links[link].awaits_acks {
+            return Ok(None);
+        }
+        let Some(max) = self.link_bytes_max(link) else { return Ok(None) };
+
+        let remaining = max.saturating_sub(self.backlog_bytes(link)?);
+        Ok(Some(remaining.max(self.budget.limits.slice_bytes())))
+    }
+
+    /// Evicts about `bytes` of unacknowledged batches, because `link` is at its own limit.
+    pub(super) fn evict_overflow_of(
+        &mut self,
+        link: LinkIndex,
+        bytes: u64,
+        now: Wall,
+    ) -> Result<Amount, SpoolError> {
+        let links = [self.links[link].id];
+        let candidates = self.oldest_unacknowledged(&links)?;
+        self.evict_unacknowledged(&links, candidates, bytes, now)
+    }
+
+    /// Evicts some unacknowledged batches if the spool or the disk is full, and if they can free enough space. Returns
+    /// whether it evicted any.
+    pub(super) fn evict_overflow(&mut self, now: Wall) -> Result<bool, SpoolError> {
+        // Only the running agent knows the limits.
+        if self.config.is_from_file || self.budget.usage.unacknowledged_bytes == 0 {
+            return Ok(false);
+        }
+        let missing_bytes = self.missing_bytes()?;
+        let slice_bytes = self.budget.limits.slice_bytes();
+        let can_free_enough =
+            self.budget.limits.unacknowledged_share(self.budget.usage) >= missing_bytes + slice_bytes;
+        if missing_bytes == 0 || !can_free_enough || !self.needs_space_for_new_metrics() {
+            return Ok(false);
+        }
+
+        // A batch that another link has yet to send would stay in the file.
+        let links = links::ids(&self.db)?;
+        let mut candidates = Vec::new();
+        for id in self.oldest_unacknowledged(&links)? {
+            if candidates.len() < EVICTED_AT_ONCE && !deliveries::is_unsent(&self.db, id)? {
+                candidates.push(id);
+            }
+        }
+
+        // Free a little more than necessary, so that not every commit is followed by another one.
+        let bytes = slice_bytes.min(missing_bytes + slice_bytes / 32);
+        let evicted = self.evict_unacknowledged(&links, candidates, bytes, now)?;
+        self.measure();
+        Ok(evicted.batches > 0)
+    }
+
+    /// The bytes that must be freed before the spool stops blocking or dropping.
+    fn missing_bytes(&self) -> Result<u64, SpoolError> {
+        let mut missing_on_disk = self.disk_lacks_bytes().unwrap_or(0);
+        if missing_on_disk > 0 {
+            // Earlier evictions may not have shrunk the file yet.
+            let (_, free_pages) = sqlite::page_counts(&self.db)?;
+            missing_on_disk =
+                missing_on_disk.saturating_sub(free_pages.saturating_sub(FREE_PAGES_KEPT) * PAGE_BYTES);
+        }
+        Ok(self.budget.excess_bytes().max(missing_on_disk))
+    }
+
+    fn oldest_unacknowledged(&self, links: &[LinkId]) -> Result<Vec<BatchId>, SpoolError> {
+        let mut ids = BTreeSet::new();
+        for &link in links {
+            let batches =
+                unacknowledged::find(&self.db, link, &(BatchId::MIN..=BatchId::MAX), CANDIDATES_PER_LINK)?;
+            ids.extend(batches.iter().map(|batch| batch.id));
+        }
+        Ok(ids.into_iter().collect())
+    }
+
+    /// Evicts the first `bytes` of `candidates`. Evicts nothing if there are too few candidates.
+    fn evict_unacknowledged(
+        &mut self,
+        links: &[LinkId],
+        candidates: Vec<BatchId>,
+        bytes: u64,
+        now: Wall,
+    ) -> Result<Amount, SpoolError> {
+        let tombstones = tally::total(&self.db, Account::Evicted)?.batches.unsigned_abs();
+        let keeps_tombstones =
+            tombstones < TOMBSTONES_MAX.min(self.budget.limits.max_size_bytes / BYTES_PER_TOMBSTONE);
+
+        let mut selected = Vec::new();
+        let mut selected_bytes = 0;
+        for id in candidates {
+            selected.push(id);
+            selected_bytes += batches::amount(&self.db, id)?.file_bytes();
+            if selected_bytes >= bytes || selected.len() == EVICTED_AT_ONCE {
+                return self.transact(|transaction| {
+                    transaction.evict_unacknowledged(links, &selected, keeps_tombstones, now)
+                });
+            }
+        }
+        Ok(Amount::default())
+    }
+}

@@ -162,7 +162,7 @@ agents:
       #max_rate: 50000/s
       #max_age: 7d
       # `hold` retains confirmed metrics, within the spool's `max_size`, so that `packetboat spool replay` can resend
-      # them. Held metrics are deleted first when the spool needs space.
+      # them. Held metrics are deleted first when the spool needs space. `acks: end-to-end` implies six hours.
       #hold: { for: 24h, max_size: 2GiB }
 
   # An agent in a DMZ that cannot open outbound connections. It stores its metrics until another agent collects them.
@@ -200,6 +200,8 @@ agents:
     #graphite: [127.0.0.1:2103] # carbon's port. The agent already uses port 2003 on this host
     #connections: 4
     #max_rate: 100000/s # protects Graphite when a backlog arrives
+    #replay_window: 10m # sent again after Graphite restarts; use `off` in front of an aggregator
+    #graphite_web: http://127.0.0.1:8080 # reports the metrics that carbon drops
     #listen: { http: 127.0.0.1:9614 }
 
   # This consumer logs in with a passcode. It could use `tls.cert` and `tls.key` instead, which also serve `https`.

@@ -2,7 +2,8 @@
 """Measures end-to-end acknowledgements on a running broker, with two sites 100 ms away and two consumers.
 
     tests/broker_acks.py drain BINARY HOST:PORT   fresh metrics and Graphite's load while one site delivers a backlog
-    tests/broker_acks.py cost BINARY HOST:PORT    CPU and link bytes with and without them, side by side
+    tests/broker_acks.py replay BINARY HOST:PORT  the same, while that backlog is replayed
+    tests/broker_acks.py cost BINARY HOST:PORT    CPU, link bytes and memory without them, with them, and with `hold` too
 
 The broker must allow the user to create queues. `target/debug/examples/brokers keep-for $$` starts suitable brokers.
 """
@@ -37,10 +38,10 @@ def lines(site, first, count):
 class Mesh:
     """The nodes, the path from the sites to the broker, and a Graphite that reads `rate` lines per second."""
 
-    def __init__(self, options, acks, rate):
-        self.options, self.acks, self.rate = options, acks, rate
+    def __init__(self, options, acks, rate, hold="on"):
+        self.options, self.acks, self.rate, self.hold = options, acks, rate, hold
         self.ports = {node: free_port() for node in SITES + CONSUMERS}
-        self.processes, self.delays = {}, {site: [] for site in SITES}
+        self.processes, self.delays = {}, {site: {} for site in SITES}
         self.link_bytes = self.read_lines = self.backlog_lines = self.busy_until = 0
 
     async def start(self, stack):
@@ -54,7 +55,7 @@ class Mesh:
             text += f"    login: {self.options.login}\n    passcode_file: {self.folder}/passcode\nagents:\n"
             for site in SITES:
                 text += f"  {site}:\n    listen: {{ graphite: '127.0.0.1:{self.ports[site]}' }}\n"
-                text += f"    spool: {{ dir: {self.folder / site} }}\n    forward: {{ to: eu, encoding: zstd }}\n"
+                text += f"    spool: {{ dir: {self.folder / site} }}\n    forward: {{ to: eu, encoding: zstd, hold: {self.hold} }}\n"
             text += "consumers:\n"
             for it in CONSUMERS:
                 text += f"  {it}: {{ from: eu, graphite: ['127.0.0.1:{graphite}'], listen: {{ http: '127.0.0.1:{self.ports[it]}' }} }}\n"
@@ -76,7 +77,8 @@ class Mesh:
                 self.backlog_lines += chunk.count(b".backlog.")
                 for probe in chunk.split(b"probe.")[1:]:
                     site, sent = probe.split()[:2]
-                    self.delays[site.decode()].append(time.time() - float(sent))
+                    # Only the first copy of a probe is fresh.
+                    self.delays[site.decode()].setdefault(sent, time.time() - float(sent))
 
     async def path(self, reader, writer):
         async def relay(source, target):
@@ -98,8 +100,8 @@ class Mesh:
             tick += 1
             await asyncio.sleep(began + tick / 10 - time.time())
 
-    async def command(self, *words):
-        command = [self.options.binary, *words, "--dir", self.folder / SITES[0]]
+    async def command(self, *words, node=SITES[0]):
+        command = [self.options.binary, *words, "--dir", self.folder / node]
         await asyncio.to_thread(subprocess.run, command, check=True, stdout=subprocess.DEVNULL)
 
     def usage(self):
@@ -108,6 +110,11 @@ class Mesh:
             return sum(int(it.read_text().split()[0]) for node in nodes for it in Path(f"/proc/{self.processes[node].pid}/task").glob("*/schedstat"))
 
         return cpu(SITES), cpu(CONSUMERS), self.link_bytes
+
+    def agent_memory(self):
+        """The anonymous resident memory of the first agent, in MiB."""
+        status = Path(f"/proc/{self.processes[SITES[0]].pid}/status").read_text()
+        return int(status.split("RssAnon:")[1].split()[0]) / 1024
 
 
 async def drain(options, stack):
@@ -122,6 +129,14 @@ async def drain(options, stack):
     await reader.read()
     await asyncio.sleep(5)
     await mesh.command("resume", "eu")
+    if options.benchmark == "replay":
+        mesh.rate = 10**7
+        while mesh.backlog_lines < options.backlog:
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(20)
+        mesh.rate, mesh.backlog_lines, mesh.read_lines = options.graphite_rate, 0, 0
+        replay = asyncio.create_task(mesh.command("replay", "--from", "1h", node=CONSUMERS[0]))
+        stack.callback(replay.cancel)
     began = time.time()
     for site in SITES:
         stack.callback(asyncio.create_task(mesh.produce(site, 200)).cancel)
@@ -131,28 +146,28 @@ async def drain(options, stack):
     print(f"drained in {seconds:.0f} s, Graphite {mesh.read_lines / seconds / mesh.rate:.0%} busy")
     await asyncio.sleep(10)
     for site, delays in mesh.delays.items():
-        print(f"fresh metrics of {site}: median {statistics.median(delays):.1f} s late, at most {max(delays):.1f} s")
+        print(f"fresh metrics of {site}: median {statistics.median(delays.values()):.1f} s late, at most {max(delays.values()):.1f} s")
     print(f"{mesh.backlog_lines - options.backlog} duplicates")
 
 
 async def cost(options, stack):
-    meshes = [Mesh(options, acks, 10**7) for acks in ("broker", "end-to-end")]
+    meshes = [Mesh(options, acks, 10**7, hold) for acks, hold in [("broker", "off"), ("end-to-end", "off"), ("end-to-end", "on")]]
     for mesh in meshes:
         await mesh.start(stack)
         for site in SITES:
             stack.callback(asyncio.create_task(mesh.produce(site, 2000)).cancel)
     samples = []
     for _ in range(6):
-        await asyncio.sleep(20)
+        await asyncio.sleep(options.sample_seconds)
+        print("MiB of an agent:", *(f"{mesh.agent_memory():.1f}" for mesh in meshes))
         samples.append([mesh.usage() for mesh in meshes])
     for column, name in enumerate(["CPU ns, agents", "CPU ns, consumers", "link bytes"]):
-        without, acked = (statistics.median(b[mode][column] - a[mode][column] for a, b in itertools.pairwise(samples)) / 80_000 for mode in (0, 1))
-        print(f"{name} per metric: {without:.1f} without, {acked:.1f} with ({acked / without - 1:+.0%})")
-
-
+                metrics = len(SITES) * 2000 * options.sample_seconds
+        without, acked, held = (statistics.median(b[mode][column] - a[mode][column] for a, b in itertools.pairwise(samples)) / metrics for mode in range(3))
+        print(f"{name} per metric: {without:.1f} without, {acked:.1f} with ({acked / without - 1:+.0%}), {held:.1f} with hold ({held / acked - 1:+.0%})")
 async def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("benchmark", choices=["drain", "cost"])
+    parser.add_argument("benchmark", choices=["drain", "replay", "cost"])
     parser.add_argument("binary")
     parser.add_argument("broker")
     parser.add_argument("--login", default="packetboat")
@@ -160,9 +175,10 @@ async def main():
     parser.add_argument("--acks", default="end-to-end")
     parser.add_argument("--backlog", type=int, default=1_500_000)
     parser.add_argument("--graphite-rate", type=int, default=10_000)
+    parser.add_argument("--sample-seconds", type=int, default=20)
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:
-        await {"drain": drain, "cost": cost}[options.benchmark](options, stack)
+        await {"drain": drain, "replay": drain, "cost": cost}[options.benchmark](options, stack)
 
 
 if __name__ == "__main__":

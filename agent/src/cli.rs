@@ -15,6 +15,8 @@ mod one_line;
 mod outages;
 mod passcode;
 mod reach;
+mod replay;
+mod replay_range;
 mod sink;
 mod spool;
 mod status;
@@ -78,6 +80,8 @@ enum Command {
     Pause(admin::LinkArguments),
     /// Resume a paused link
     Resume(admin::LinkArguments),
+    /// Make all sites resend the metrics that were delivered in a time range; run this on a consumer host
+    Replay(replay::ReplayArguments),
     /// Show the status of a node or the whole mesh, with problems and suggested fixes
     Status(status::StatusArguments),
     /// List link outages and delays, periods when producers were rejected, and all data loss
@@ -217,6 +221,7 @@ pub fn main() -> ExitCode {
         Command::Spool(command) => ignore_broken_pipe(spool::run(&command)),
         // A broken pipe must not be mistaken for a completed drain.
         Command::Drain(arguments) => admin::drain(&arguments),
+        Command::Replay(arguments) => replay::run(&arguments),
         Command::Pause(arguments) => admin::pause(&arguments),
         Command::Resume(arguments) => admin::resume(&arguments),
         Command::Status(arguments) if arguments.check => return status::check(&arguments).print(),

@@ -18,6 +18,7 @@ pub mod ingest;
 mod links;
 pub mod metrics;
 mod node;
+mod replay;
 #[cfg(test)]
 mod simulation;
 mod state_file;

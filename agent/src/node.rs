@@ -45,6 +45,7 @@ use crate::ingest::intake::Intake;
 use crate::ingest::post;
 use crate::ingest::rules::Rules;
 use crate::metrics::Metrics;
+use crate::replay::state::{ReplayState, boot_id};
 use crate::status::monitor::{Monitor, Watched};
 use crate::stomp;
 use crate::survey::SurveyHistory;
@@ -177,6 +178,10 @@ impl Node {
         watermark_tracker.follow(Arc::clone(&self.setup.watermarks));
         watermark_tracker.restore(saved.clone(), self.parts.clock.now());
 
+        let replays = self.parts.neighbours.replays();
+        replays.reconfigure(self.setup.replays.clone());
+        replays.restore(ReplayState::load(&self.setup.spool.dir), boot_id(), self.parts.clock.now());
+
         self.start_jobs().await?;
         let (mut sealing, mut maintenance) = self.start_maintenance(saved);
         let mut listening = Listening::start(
@@ -249,22 +254,33 @@ impl Node {
             maintenance.start("saving the known series", |stop| async move {
                 counting.cardinality().keep_saving(&dir, || counting.full().all(), stop).await
             });
-            let agent = Controlled {
-                spool,
-                intake,
-                monitor: monitor(),
-                orders,
-                listen: self.setup.listen.clone(),
-                clock,
-                changing: Mutex::default(),
-                admin: Mutex::default(),
-            };
-            // The control socket must be open by the time the HTTP endpoints report that the agent is ready.
-            let control = control::serve(self.setup.spool.dir.clone(), agent);
-            maintenance.start("the control socket", |stop| async move {
-                _ = stop.run_until_cancelled(control).await
-            });
         }
+
+        let replays = neighbours.replays().clone();
+        let replaying = replays.clone().run(spool.clone(), clock.clone());
+        maintenance.start("replays", |stop| async move { _ = stop.run_until_cancelled(replaying).await });
+        maintenance.start("saving the replays", |stop| {
+            replays.clone().keep_saving(self.setup.spool.dir.clone(), stop)
+        });
+
+        let polling = self.monitor.carbon().clone().keep_polling(clock.clone());
+        maintenance
+            .start("the carbon counters", |stop| async move { _ = stop.run_until_cancelled(polling).await });
+
+        let agent = Controlled {
+            spool,
+            intake,
+            monitor: monitor(),
+            orders,
+            listen: self.setup.listen.clone(),
+            clock,
+            replays,
+            admin: Mutex::default(),
+        };
+        // The control socket must be open by the time the HTTP endpoints report that the agent is ready.
+        let control = control::serve(self.setup.spool.dir.clone(), agent);
+        maintenance
+            .start("the control socket", |stop| async move { _ = stop.run_until_cancelled(control).await });
         (sealing, maintenance)
     }
 
@@ -280,6 +296,8 @@ impl Node {
         parts.neighbours.watermark_tracker().follow(Arc::clone(&setup.watermarks));
         parts.neighbours.acks().follow(&setup.mesh.acknowledged);
         parts.spool.set_draining(draining_since_ms.is_some());
+        parts.neighbours.replays().reconfigure(setup.replays.clone());
+        self.monitor.carbon().reconfigure(setup.graphite_webs());
         self.asking.send_replace(setup.asking());
         parts.orders.forget_other_links(&setup.link_names()).await;
         let links = self.jobs.start(setup, draining_since_ms.is_some(), parts).await?;

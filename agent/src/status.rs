@@ -1,6 +1,7 @@
 //! The schema of `/status.json`: the complete state of one node. The node fills it in, `problems` diagnoses it, and the
 //! CLI reads it.
 
+pub(crate) mod carbon;
 mod catch_up;
 pub(crate) mod forecast;
 mod gauges;
@@ -34,6 +35,8 @@ use crate::clients::troubled_clients::TroubledClient;
 use crate::ingest::cardinality::CardinalityShown;
 use crate::ingest::rules::RuleShown;
 use crate::metrics::CertificateShown;
+use crate::replay::state::{DatabaseRestart, Replay};
+use crate::status::carbon::CarbonCounters;
 use crate::status::forecast::Forecast;
 use crate::status::health::Health;
 use crate::status::inputs::InputShown;
@@ -85,6 +88,12 @@ pub(crate) struct Status {
     pub(crate) unverified: Vec<Unverified>,
     /// The names under which several agents are sending to this node.
     pub(crate) duplicate_agents: Vec<String>,
+    /// The restarts of the Graphite servers that the node writes to, newest first.
+    pub(crate) database_restarts: Vec<DatabaseRestart>,
+    /// The replays that the node has requested, newest first.
+    pub(crate) replays: Vec<Replay>,
+    /// carbon's own drops, per `graphite_web`.
+    pub(crate) carbon: Vec<CarbonCounters>,
     /// The node's outbound connections.
     pub(crate) links: Vec<LinkShown>,
     /// The state of the end-to-end acknowledgements.

@@ -47,6 +47,7 @@ use spool::{NumberSet, UnverifiedMetrics, Waiting};
 use tokio::sync::{Notify, watch};
 use topology::model::{Feed, Member};
 
+use crate::replay::message::ReplayProgress;
 use duplicate_agents::AgentProcesses;
 use feed::FeedState;
 pub(crate) use feed::{Overdue, Proof};
@@ -200,6 +201,8 @@ struct State {
     /// When this process sent its first watermark.
     started_at: Option<Wall>,
     has_backlog: bool,
+    /// The progress for the next watermark, by backlog.
+    replays: HashMap<String, Vec<ReplayProgress>>,
     gaps: Gaps,
     progress: Progress,
     spool_created: Option<Wall>,
@@ -395,6 +398,11 @@ impl WatermarkTracker {
         self.0.lock().agent_processes.duplicates(now)
     }
 
+    /// Adds the `progress` of requested replays to the next watermark of `backlog`.
+    pub(crate) fn report_replays(&self, backlog: &str, progress: Vec<ReplayProgress>) {
+        self.0.lock().replays.insert(backlog.to_owned(), progress);
+    }
+
     /// Advances the watermarks of `outlet` to `times` and publishes them to its next hop. `issued` contains the messages
     /// in [`Self::queues_to_verify`], and the lines that the outlet has delivered.
     pub(crate) fn pass(
@@ -414,6 +422,7 @@ impl WatermarkTracker {
             rerouted,
             unacknowledged,
             started_at,
+            replays,
             ..
         } = &mut *self.0.lock();
         // Only the readers of a broker have records of its messages.
@@ -444,6 +453,7 @@ impl WatermarkTracker {
                 started_ms: Some(*started_at.get_or_insert(now)),
                 spool_created_ms: *spool_created,
                 unverified: unverified.cloned(),
+                replays: replays.remove(&outlet.backlog),
                 claim: Claim { times: passed.clone(), send_seqs: send_seqs.unwrap_or_default(), lines },
             };
             watermarks.entry(outlet.backlog.clone()).or_default().send_replace(watermark.write());

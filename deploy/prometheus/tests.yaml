@@ -771,6 +771,33 @@ tests:
           - { labels: '{alertname="PacketboatSiteBehind", node="us"}', value: 1 }
       - { eval_time: 69m, expr: *firing }
 
+  - name: two consumers see that carbon drops new series
+    interval: 1m
+    input_series:
+      - series: packetboat_carbon_dropped_since_timestamp_seconds{instance="a:9613", address="web:80", counter="droppedCreates"}
+        values: 60x15 stale
+      - series: packetboat_carbon_dropped_since_timestamp_seconds{instance="b:9613", address="web:80", counter="droppedCreates"}
+        values: 70x15 stale
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatCarbonDropping"}', value: 1 }
+      - { eval_time: 20m, expr: *firing }
+
+  - name: carbon stops writing its counters
+    interval: 1m
+    input_series:
+      - series: packetboat_carbon_counters_missing{instance="a:9613", address="web:80"}
+        values: 0x5 1x10 0x10
+    promql_expr_test:
+      - { eval_time: 4m, expr: *firing }
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatCarbonCountersMissing"}', value: 1 }
+      - { eval_time: 20m, expr: *firing }
+
   - name: a host is cloned
     interval: 1m
     input_series:

@@ -57,6 +57,14 @@ pub struct Unreachable {
     pub attempts: Vec<(Option<SocketAddr>, io::Error)>,
 }
 
+impl Unreachable {
+    /// Whether a host refused the connection, and no other address timed out. Nothing is listening then.
+    pub fn is_refused(&self) -> bool {
+        let any_is = |kind| self.attempts.iter().any(|(_, error)| error.kind() == kind);
+        any_is(io::ErrorKind::ConnectionRefused) && !any_is(io::ErrorKind::TimedOut)
+    }
+}
+
 impl fmt::Display for Unreachable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "cannot reach {}", self.endpoint)?;

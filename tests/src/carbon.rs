@@ -2,6 +2,7 @@
 
 pub mod packaged;
 pub mod relay;
+pub mod web;
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -135,6 +136,16 @@ impl Carbon {
     /// not recheck the cache when it wakes up.
     pub fn stop(&mut self) {
         self.process().terminate(STOP_LIMIT);
+    }
+
+    /// Changes a setting for its next start. `setting` is a line of `carbon.conf`.
+    pub fn set(&self, setting: &str) {
+        let key = setting.split(' ').next();
+        let text =
+            std::fs::read_to_string(self.storage().join("carbon.conf")).expect("it was written at the start");
+        let mut lines = Vec::from_iter(text.lines().filter(|line| line.split(' ').next() != key));
+        lines.push(setting);
+        self.scratch.write("carbon.conf", &lines.join("\n"));
     }
 
     /// The text of its log.

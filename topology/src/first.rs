@@ -196,7 +196,7 @@ brokers:
         };
         let (stomp_moved, graphite_moved) =
             (moved(stomp, STOMP_PORTS[0]), moved(graphite, GRAPHITE_PORTS[0]));
-        let forward = match self.to.protocol {
+        let mut forward = match self.to.protocol {
             Scheme::Stomp if self.consumer.is_some() => format!(
                 "      to: {BROKER}\n      encoding: zstd # use `plain` if programs other than Packetboat read the \
                  queue\n"
@@ -209,6 +209,10 @@ brokers:
                 self.login(here, "      "),
             ),
         };
+        if self.to.protocol == Scheme::Graphite {
+            forward +=
+                "      hold: { for: 6h } # keeps delivered metrics, to replay them when Graphite restarts\n";
+        }
         let (name, dir) = (scalar(&self.agent), scalar(&here.spool_dir.to_string_lossy()));
         format!(
             "

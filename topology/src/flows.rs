@@ -196,6 +196,12 @@ fn flows_of_dial<'m>(node: Opener<'m>, dial: &Dial<'m>) -> Vec<Flow<'m>> {
         };
         flows.extend(flow(from, to, endpoint, &dial.purpose));
     }
+
+    if let Server::Database(Database::Graphite(graphite)) = dial.server
+        && let Some(web) = &graphite.web
+    {
+        flows.extend(flow(from, "graphite-web", &web.url.endpoint, "graphite_web"));
+    }
     flows
 }
 

@@ -444,6 +444,11 @@ pub struct Hold {
     pub max_size_bytes: Option<u64>,
 }
 
+impl Hold {
+    /// The retention that `acks: end-to-end` and `hold: on` select.
+    pub const DEFAULT: Self = Self { time: Duration::from_secs(6 * 3600), max_size_bytes: None };
+}
+
 /// A queue on a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkQueue {

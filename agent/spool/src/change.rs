@@ -69,6 +69,13 @@ pub enum ChangeAction {
         #[serde(default)]
         until_now: bool,
     },
+    /// Like [`Self::Replay`], for a database that has lost metrics. Overlapping requests merge.
+    Restore {
+        /// Only batches that may have reached the database in this time range.
+        delivered_ms: RangeInclusive<Wall>,
+        /// When the database lost them. Batches that a replay has queued since then are skipped.
+        lost_ms: Wall,
+    },
 }
 
 impl fmt::Display for ChangeAction {
@@ -78,7 +85,7 @@ impl fmt::Display for ChangeAction {
             Self::Requeue => f.write_str("requeue"),
             Self::MoveTo(link) => write!(f, "move to {link}"),
             Self::Discard => f.write_str("discard"),
-            Self::Replay { .. } => f.write_str("replay"),
+            Self::Replay { .. } | Self::Restore { .. } => f.write_str("replay"),
         }
     }
 }
@@ -255,7 +262,9 @@ fn check_move(from: &StoredLink, to: &str, other: &str) -> Result<(), ChangeErro
 /// from one to the next, and separate passes would miss a batch or find it twice.
 fn state_groups(selection: &Selection, action: &ChangeAction) -> Vec<Vec<DeliveryState>> {
     match action {
-        ChangeAction::Replay { .. } => return vec![vec![Unacknowledged, Held]],
+        ChangeAction::Replay { .. } | ChangeAction::Restore { .. } => {
+            return vec![vec![Unacknowledged, Held]];
+        }
         ChangeAction::Requeue => return vec![vec![Unacknowledged]],
         _ => {}
     }
@@ -505,7 +514,7 @@ impl Spool {
                 None => Ok(()),
             },
             // `change_slice` handles these itself.
-            ChangeAction::Requeue | ChangeAction::Replay { .. } => Ok(()),
+            ChangeAction::Requeue | ChangeAction::Replay { .. } | ChangeAction::Restore { .. } => Ok(()),
         }
     }
 

@@ -60,6 +60,8 @@ pub struct SpoolHandle {
     pending: Arc<Pending>,
     links: Arc<Links>,
     retention: Arc<Mutex<SharedRetention>>,
+    /// Locked during a change, because the spool has only one replay pin.
+    changing: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Counts what the spool thread commits. It must not block. `()` counts nothing.
@@ -254,6 +256,7 @@ impl SpoolHandle {
             pending: Arc::default(),
             links: Links::of(&spool),
             retention: Arc::clone(&spool.in_memory.retention.shared),
+            changing: Arc::default(),
         };
         let worker = SpoolThread {
             spool,

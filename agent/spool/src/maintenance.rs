@@ -367,7 +367,8 @@ impl Spool {
         Ok(())
     }
 
-    /// Evicts held batches that exceed their link's retention time. Call this about once per second.
+    /// Evicts held batches that exceed their link's retention time, or that would fill the disk. Call this about once
+    /// per second.
     pub(crate) fn expire_held(&mut self, now: Reading) -> Result<(), SpoolError> {
         self.expire_pin(now.steady());
         if self.budget.usage.held_bytes == 0 {
@@ -388,7 +389,21 @@ impl Spool {
             };
             while has_time(self) && self.expire_some_held(link, before, now.wall)? {}
         }
+
+        // Held batches must not fill a disk that is smaller than the limit, because a full disk blocks the producers.
+        while has_time(self) && self.is_disk_nearly_full()? {
+            let slice_bytes = self.budget.limits.slice_bytes();
+            if self.transact(|transaction| transaction.evict_held(slice_bytes))?.batches == 0 {
+                break;
+            }
+        }
         Ok(())
+    }
+
+    fn is_disk_nearly_full(&self) -> Result<bool, SpoolError> {
+        let Ok(free_bytes) = disk_free_bytes(&self.config.dir) else { return Ok(false) };
+        let (_, free_pages) = sqlite::page_counts(&self.db)?;
+        Ok(free_bytes + free_pages * PAGE_BYTES < self.budget.limits.reserve_bytes / 2)
     }
 
     /// Evicts the oldest batches that `link` holds, if they were confirmed before `before`. Returns whether there were

@@ -115,7 +115,13 @@ impl Report {
 
     /// Bytes by which the backlog can grow before the spool or its disk is full.
     pub fn free_bytes(&self) -> u64 {
-        self.limits().free_bytes(self.usage()).min(self.disk_room_bytes.unwrap_or(u64::MAX))
+        let free_on_disk = self.disk_room_bytes.unwrap_or(u64::MAX).saturating_add(self.evictable_bytes());
+        self.limits().free_bytes(self.usage()).min(free_on_disk)
+    }
+
+    /// Bytes that only held batches use. The spool frees them when it needs the space.
+    pub fn evictable_bytes(&self) -> u64 {
+        self.limits().evictable_bytes(self.usage())
     }
 
     /// `drop_oldest` starts to drop at the size at which `refuse` starts to block.

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::reply::{self, Reply};
 use super::session::{CLOSE_TIMEOUT, Sessions};
 use super::{Acks, Direction};
+use crate::replay::Replays;
 use crate::watermark::WatermarkTracker;
 
 /// A subscription is renewed after this long without a reply. Its queue may have been deleted without notice.
@@ -23,6 +24,7 @@ pub(crate) struct Receiver {
     pub(crate) acks: Acks,
     pub(crate) spool: SpoolHandle,
     pub(crate) watermark_tracker: WatermarkTracker,
+    pub(crate) replays: Replays,
     pub(crate) clock: Clock,
     pub(crate) broker: String,
     pub(crate) queue: String,
@@ -82,5 +84,8 @@ impl Receiver {
         self.watermark_tracker.record_reader_spool(&reply.reader, reply.spool, self.clock.now());
         self.spool.acknowledge(&reply.messages);
         self.acks.received(reply);
+        for request in &reply.replays {
+            self.replays.on_request(request, self.clock.now());
+        }
     }
 }

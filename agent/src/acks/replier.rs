@@ -22,6 +22,7 @@ use topology::model::reply_queue;
 use super::reply::{self, Reply};
 use super::session::{CLOSE_TIMEOUT, Sessions};
 use super::{Acks, Direction};
+use crate::replay::Replays;
 use crate::watermark::WatermarkTracker;
 
 /// The interval between replies while an agent's backlog is waiting for them.
@@ -55,6 +56,7 @@ const ECHOED_RUNS_MAX: usize = 4;
 pub(crate) struct Replier {
     broker: String,
     watermark_tracker: WatermarkTracker,
+    replays: Replays,
     /// By agent name.
     senders: Arc<Mutex<BTreeMap<String, Sender>>>,
     /// Notified when a reply becomes due earlier than planned.
@@ -131,12 +133,12 @@ impl Sender {
 
 impl Replier {
     /// Creates the replier for a subscription at `broker`. It starts by greeting the agents that expect replies.
-    pub(crate) fn new(broker: &str, watermark_tracker: WatermarkTracker) -> Self {
+    pub(crate) fn new(broker: &str, watermark_tracker: WatermarkTracker, replays: Replays) -> Self {
         let plan = watermark_tracker.plan();
         let feeds = plan.feeds.iter().filter(|it| it.is_acknowledged && it.broker.as_deref() == Some(broker));
         let senders =
             Arc::new(Mutex::new(feeds.map(|it| (it.sender.clone(), Sender::new(Instant::now()))).collect()));
-        Self { broker: broker.to_owned(), watermark_tracker, senders, hurry: Arc::default() }
+        Self { broker: broker.to_owned(), watermark_tracker, replays, senders, hurry: Arc::default() }
     }
 
     /// Records the arrival of a message. The caller has checked that its sender is in the topology.
@@ -276,7 +278,7 @@ impl Replier {
                 biased;
                 () = sleep_until(reply_at) => {
                     let wants_receipt = started_at.elapsed() >= RECEIPT_INTERVAL;
-                    for (queue, reply) in self.take_replies(false, spool).await {
+                    for (queue, reply) in self.take_replies(false, spool, clock).await {
                         reply.send(connection, &queue, wants_receipt, clock.now());
                     }
                     connection.flushed(0).await?
@@ -299,7 +301,7 @@ impl Replier {
         spool: &SpoolHandle,
         clock: &Clock,
     ) -> usize {
-        let replies = self.take_replies(true, spool).await;
+        let replies = self.take_replies(true, spool, clock).await;
         for (queue, reply) in &replies {
             reply.send(connection, queue, true, clock.now());
         }
@@ -307,7 +309,7 @@ impl Replier {
     }
 
     /// Builds `all` replies, or those that are due. Returns each with its queue.
-    async fn take_replies(&self, all: bool, spool: &SpoolHandle) -> Vec<(String, Reply)> {
+    async fn take_replies(&self, all: bool, spool: &SpoolHandle, clock: &Clock) -> Vec<(String, Reply)> {
         let (plan, now) = (self.watermark_tracker.plan(), Instant::now());
         let take = |(name, sender): (&String, &mut Sender)| {
             (name.clone(), sender.take_reply(&plan.node, self.watermark_tracker.in_progress(name), now))
@@ -319,6 +321,7 @@ impl Replier {
         for (sender, (mut reply, wanted)) in due {
             let queue = reply_queue(&plan.mesh, &sender);
             reply.spool = self.watermark_tracker.own_spool(&sender);
+            reply.replays = self.replays.requests_for(&sender, clock.now());
 
             // No message has arrived since this node started, but its records have the agent's earlier runs.
             if reply.runs().next().is_none() {

@@ -11,6 +11,7 @@ use spool::Acknowledgement;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
+use crate::replay::message::ReplayRequest;
 use crate::watermark::ReaderSpool;
 
 /// Maximum size of a decompressed reply.
@@ -44,6 +45,8 @@ pub(crate) struct Reply {
     /// Present if the reader acknowledges metrics that are only in its own spool.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) spool: Option<ReaderSpool>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) replays: Vec<ReplayRequest>,
     #[serde(flatten)]
     pub(super) messages: Acknowledgement,
 }

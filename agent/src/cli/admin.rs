@@ -178,7 +178,7 @@ impl AgentArguments {
 
 /// Whether an agent might be running with this spool. A permission error counts as yes, so that the request that
 /// follows reports it.
-fn may_run(dir: &Path) -> bool {
+pub(super) fn may_run(dir: &Path) -> bool {
     is_owned(dir).unwrap_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
@@ -196,7 +196,7 @@ fn is_in_force(command: &AdminCommand, status: &Status) -> bool {
 }
 
 /// Retries until the agent responds. It is unavailable while it applies an admin command, reloads or restarts.
-async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<T> {
+pub(super) async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<T> {
     let deadline = Instant::now() + ANSWER_TIME;
     loop {
         match ask_agent(dir, request) {

@@ -16,6 +16,7 @@ use spool::{Inspection, LinkReport, Loss, Refusal};
 use crate::cli::status::screen::{Cell, Screen, Tone};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, status};
+use crate::replay::state::{DatabaseRestart, ReplayState, RestartState};
 use crate::status::losses::{accepted, began, cause, count, day, minute, range, unverified_range};
 use crate::status::{OutageShown, Status};
 use crate::watermark::{self, Gap, Saved, Unverified};
@@ -49,6 +50,7 @@ pub(super) struct History {
     losses: Vec<Loss>,
     refused: Vec<Refused>,
     unverified: Vec<Unverified>,
+    restarts: Vec<DatabaseRestart>,
     /// The history begins at this time.
     spool_created: Option<Wall>,
 }
@@ -78,6 +80,8 @@ enum Entry<'a> {
     Loss(&'a Loss),
     Refused(&'a Refused),
     Unverified(&'a Unverified),
+    #[serde(rename = "database_restart")]
+    Restart(&'a DatabaseRestart),
 }
 
 pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
@@ -91,13 +95,15 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
     history.outages.retain(|it| it.outage.drained_ms.is_none_or(|drained| drained >= since));
     history.gaps.retain(|gap| gap.filled_ms.is_none_or(|filled| filled >= since));
     history.unverified.retain(|range| range.detected_ms >= since);
+    history.restarts.retain(|restart| restart.ended_ms.is_none_or(|ended| ended >= since));
     history.spool_created.take_if(|created| *created < since);
     let mut out = io::BufWriter::new(io::stdout().lock());
     if arguments.json {
         let losses = history.losses.iter().map(Entry::Loss).chain(history.refused.iter().map(Entry::Refused));
         let gaps =
             history.gaps.iter().map(Entry::Gap).chain(history.unverified.iter().map(Entry::Unverified));
-        for entry in history.outages.iter().map(Entry::Outage).chain(gaps).chain(losses) {
+        let restarts = history.restarts.iter().map(Entry::Restart);
+        for entry in history.outages.iter().map(Entry::Outage).chain(gaps).chain(losses).chain(restarts) {
             serde_json::to_writer(&mut out, &entry)?;
             writeln!(out)?;
         }
@@ -120,6 +126,7 @@ impl History {
             unverified: Unverified::merged(deleted.chain(watermarks.unverified())),
             spool_created: watermarks.spool_created_ms,
             gaps: watermarks.gaps,
+            restarts: ReplayState::load(dir).restarts,
             losses,
             refused: refused(spool.links()?),
         })
@@ -129,6 +136,7 @@ impl History {
         Self {
             outages: status.outages,
             gaps: status.gaps,
+            restarts: status.database_restarts,
             unverified: status.unverified,
             spool_created: status.spool_created_ms,
             losses: status.losses,
@@ -153,6 +161,7 @@ impl History {
             let history = Self::of_spool(&dir)?;
             all.outages.extend(history.outages);
             all.gaps.extend(history.gaps);
+            all.restarts.extend(history.restarts);
             all.unverified.extend(history.unverified);
             all.spool_created = all.spool_created.max(history.spool_created);
             all.losses.extend(history.losses);
@@ -176,10 +185,7 @@ impl History {
         let since =
             self.spool_created.map(|at| format!(" since this spool was created at {} UTC", minute(at)));
         let losses = match losses.is_empty() {
-            true if !self.refused.is_empty() || !self.unverified.is_empty() => {
-                "no metrics were dropped\n".to_owned()
-            }
-            true => format!("no metrics were lost{}\n", since.unwrap_or_default()),
+            true => format!("Packetboat dropped no metrics{}\n", since.unwrap_or_default()),
             false => {
                 let head = ["LINK", "METRICS ACCEPTED AT (UTC)", "LOST", "DROPPED AT (UTC)", "WHY"];
                 screen.table(&head, &losses)
@@ -195,7 +201,11 @@ impl History {
         let head = ["AGENT", "UNVERIFIED METRICS ACCEPTED AT (UTC)", "WHY"];
         let unverified =
             (!unverified.is_empty()).then(|| screen.separator() + &screen.table(&head, &unverified));
+        let restarts = Vec::from_iter(self.restarts.iter().map(restart_row));
+        let head = ["DATABASE RESTART", "DELIVERIES AT RISK (UTC)", "STATE", "WHY"];
+        let restarts = (!restarts.is_empty()).then(|| screen.separator() + &screen.table(&head, &restarts));
         outages
+            + &restarts.unwrap_or_default()
             + &gaps.unwrap_or_default()
             + &screen.separator()
             + &losses
@@ -232,6 +242,20 @@ fn gap_row(Gap { origin, database, first_ms, last_ms, filled_ms }: &Gap) -> Vec<
         None => Cell::number("not yet").tone(Tone::Doubtful),
     };
     vec![Cell::text(origin), Cell::text(database), Cell::text(range(*first_ms, *last_ms, "")), filled]
+}
+
+fn restart_row(restart: &DatabaseRestart) -> Vec<Cell> {
+    let tone = if restart.state == RestartState::Replayed { Tone::Plain } else { Tone::Doubtful };
+    let mut why = restart.evidence.describe().to_owned();
+    if let Some(reason) = &restart.reason {
+        why += &format!("; {reason}");
+    }
+    vec![
+        Cell::text(&restart.server),
+        Cell::text(range(restart.first_ms, restart.last_ms, "")),
+        Cell::text(restart.state).tone(tone),
+        Cell::text(why),
+    ]
 }
 
 fn unverified_row(range: &Unverified) -> Vec<Cell> {
@@ -306,7 +330,7 @@ mod tests {
         ORIGIN  DATABASE       METRICS CAME LATE (UTC)    FILLED
         us      graphite:2003  2026-12-17 07:02 to 09:02   10:02
 
-        no metrics were lost
+        Packetboat dropped no metrics
         ");
     }
 }

@@ -17,6 +17,7 @@ use topology::model;
 
 use crate::acks::Acks;
 use crate::clients::clocks::Clocks;
+use crate::replay::Replays;
 use crate::watermark::WatermarkTracker;
 
 /// A peer is silent if it sends nothing for this long. Peers send self-metrics once per minute.
@@ -33,6 +34,7 @@ struct Inner {
     clocks: Clocks,
     watermark_tracker: WatermarkTracker,
     acks: Acks,
+    replays: Replays,
     news: NewsFeed,
 }
 
@@ -94,7 +96,15 @@ impl Neighbours {
         let reports = watch::Sender::default();
         let news = NewsFeed::of(&reports);
         let (known, clocks, watermark_tracker, acks) = Default::default();
-        Self(Arc::new(Inner { known, reports, clocks, watermark_tracker, acks, news }))
+        Self(Arc::new(Inner {
+            known,
+            reports,
+            clocks,
+            watermark_tracker,
+            acks,
+            replays: Replays::default(),
+            news,
+        }))
     }
 
     /// Applies a topology loaded at `now`. Tracks the direct `neighbours` and the senders of all `feeds`, preserving
@@ -169,6 +179,11 @@ impl Neighbours {
     /// The state of the end-to-end acknowledgements.
     pub(crate) fn acks(&self) -> &Acks {
         &self.0.acks
+    }
+
+    /// The replays that this node requests from its peers, or serves to them.
+    pub(crate) fn replays(&self) -> &Replays {
+        &self.0.replays
     }
 
     /// Returns the status of each peer at `now`.

@@ -22,6 +22,7 @@ use crate::acks::source::{AckPaced, AckedLink};
 use crate::ingest::intake::Intake;
 use crate::links::failover::Failover;
 use crate::links::uplink::{BacklogNeeds, DatabaseConnector, SendJob, StompUplink, WhileNeeded};
+use crate::replay::observer::RestartObserver;
 
 /// The retry interval for sending watermarks to an agent in a failover list.
 const WATERMARKS_RETRY: Duration = Duration::from_secs(10);
@@ -47,6 +48,7 @@ pub(crate) struct BacklogSender {
     pub(crate) watch: LinkWatch,
     /// Opens connections to Graphite.
     pub(crate) network: Arc<dyn Network>,
+    pub(crate) observer: Arc<RestartObserver>,
 }
 
 /// Sends the lanes of a backlog to a database until the token is cancelled.
@@ -83,6 +85,7 @@ impl BacklogSender {
                     pacing: self.link.pacing,
                     network: Arc::clone(&self.network),
                     intake: self.intake.clone(),
+                    observer: Arc::clone(&self.observer),
                 };
                 connector.run(SendLanes(self, stop)).await
             }

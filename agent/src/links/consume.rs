@@ -28,6 +28,7 @@ use crate::links::uplink::{
     Consume, DatabaseConnector, PREFETCH, PREFETCH_MAX, PrometheusUplink, Subscriber,
 };
 use crate::links::written::WrittenBatches;
+use crate::replay::observer::RestartObserver;
 use crate::watermark::{FarEnd, Outlet};
 
 /// The size limit of a spool that holds only dead letters. They may use half of it.
@@ -59,7 +60,9 @@ impl Consuming {
         let written = self.written.clone();
         let load =
             move |spool: &mut Spool| spool.each_recorded_batch(|origin, ids| written.insert(origin, ids));
-        if let Err(error) = spool.read(load).await? {
+        if !self.neighbours.replays().is_repairing()
+            && let Err(error) = spool.read(load).await?
+        {
             tracing::warn!(%error, "cannot read the record of written batches, so some may be written twice");
         }
         let Self { consumer, neighbours, clock, .. } = self;
@@ -97,6 +100,13 @@ impl Consuming {
         )
     }
 
+    /// Once Graphite has lost its cache, a batch that was written before is no longer a duplicate.
+    pub(crate) fn observer(&self) -> Arc<RestartObserver> {
+        let Consumer { name, database, .. } = &self.consumer;
+        let written = self.written.clone();
+        self.neighbours.replays().observer(name, Some(database), &self.clock, move || written.clear())
+    }
+
     async fn fetch(&self, subscriber: Subscriber<Inspector>, watch: &LinkWatch, stop: &CancellationToken) {
         let Consumer { name, database, pacing, .. } = &self.consumer;
         let watch = subscriber.watch(watch);
@@ -106,6 +116,7 @@ impl Consuming {
             pacing: *pacing,
             network: Arc::new(Tcp),
             intake: self.intake.clone(),
+            observer: self.observer(),
         };
         connector.run(Consume { subscriber, watch, stop: stop.clone() }).await;
     }

@@ -68,7 +68,7 @@ impl Inspector {
             waiting,
             upstream: name.to_owned(),
             is_agent: upstream.is_agent,
-            replier: Replier::new(name, neighbours.watermark_tracker().clone()),
+            replier: Replier::new(name, neighbours.watermark_tracker().clone(), neighbours.replays().clone()),
             neighbours,
             written: WrittenBatches::default(),
         }
@@ -188,6 +188,7 @@ impl Inspect for Inspector {
                 self.neighbours.watermark_tracker().received_watermark(watermark, self.clock.now())
         {
             self.neighbours.heard_through_broker(&node, news, self.clock.read());
+            self.neighbours.replays().on_watermark(watermark, self.clock.now());
         }
     }
 

@@ -23,6 +23,7 @@ use topology::model::{Database, GraphiteUpstream, Pacing, PrometheusUpstream, St
 use crate::ingest::intake::Intake;
 use crate::ingest::refused_samples::{RefusedBefore, RefusedSamples};
 use crate::links::failover::Failover;
+use crate::replay::observer::RestartObserver;
 
 mod stomp;
 
@@ -51,6 +52,7 @@ pub(crate) struct DatabaseConnector {
     pub(crate) network: Arc<dyn Network>,
     /// Stores the metrics that the database rejects.
     pub(crate) intake: Intake,
+    pub(crate) observer: Arc<RestartObserver>,
 }
 
 /// A job that sends batches to any kind of database. It acts as a generic closure, because each kind has its own sink
@@ -68,14 +70,22 @@ pub(crate) trait SendJob {
 impl DatabaseConnector {
     /// Runs `job` with uplinks to the database.
     pub(crate) async fn run<J: SendJob>(&self, job: J) -> J::Output {
-        let Self { name, database, pacing, network, intake } = self;
+        let Self { name, database, pacing, network, intake, observer } = self;
         match database {
             Database::Graphite(upstream) => {
                 let hung = HungEndpoints::default();
                 let uplink = || {
-                    GraphiteUplink::new(name, upstream, *pacing, Arc::clone(network), &hung, intake.clone())
+                    GraphiteUplink::new(
+                        name,
+                        upstream,
+                        *pacing,
+                        Arc::clone(network),
+                        &hung,
+                        intake.clone(),
+                        Arc::clone(observer),
+                    )
                 };
-                job.run(uplink).await
+                observer.probe_during(job.run(uplink), &**network).await
             }
             Database::Prometheus(upstream) => {
                 job.run(|| PrometheusUplink::new(name, upstream.clone(), intake.clone())).await
@@ -117,10 +127,12 @@ impl GraphiteUplink {
         network: Arc<dyn Network>,
         hung: &HungEndpoints,
         intake: Intake,
+        observer: Arc<RestartObserver>,
     ) -> Self {
         let refusals = RefusedSamples::new(name, intake);
         let on_long_name = move |line: &[u8]| refusals.has_long_name(line);
-        let graphite = Graphite::new(name, upstream, pacing, network, hung, on_long_name);
+        let graphite =
+            Graphite::new(name, upstream, pacing, network, hung, on_long_name).observed_by(observer);
         Self { graphite, unconnected: Some(name.to_owned()) }
     }
 }

@@ -31,6 +31,10 @@ impl WrittenBatches {
         self.origins.lock().get(origin).into_iter().flatten().any(|generation| generation.contains(&hash))
     }
 
+    pub(crate) fn clear(&self) {
+        self.origins.lock().clear();
+    }
+
     /// Adds `batches`. The caller bounds the number of origins.
     pub(crate) fn insert(&self, origin: &str, batches: &[BatchId]) {
         let mut origins = self.origins.lock();

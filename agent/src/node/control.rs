@@ -1,4 +1,4 @@
-//! The control socket of an agent. CLI commands use it to modify the spool and to send admin commands while the agent
+//! The control socket of a node. CLI commands use it to modify the spool and to send admin commands while the node
 //! is running. The HTTP API is read-only.
 //!
 //! The socket is in the spool directory. Requests and responses are single lines of JSON. Only a tap keeps streaming
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::Clock;
+use forwarder::{Clock, Period, Wall};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use rustix::process::geteuid;
@@ -30,6 +30,8 @@ use crate::ingest::intake::Intake;
 use crate::ingest::taps::{TAPS_MAX, Tap};
 use crate::node::admin::{AdminCommand, Orders, covers};
 use crate::node::listeners::Sockets;
+use crate::replay::Replays;
+use crate::status::NodeKind;
 use crate::status::monitor::Monitor;
 
 /// The limit on the size of a request. Real requests are far shorter.
@@ -58,6 +60,8 @@ pub(crate) enum Request {
     Status,
     /// Open a [tap](crate::ingest::taps). Its stream follows the empty response.
     Tap,
+    /// Replay a time range from one site or from all. The response is the ID of the replay in the status.
+    Replay { first_ms: Wall, last_ms: Wall, site: Option<String> },
 }
 
 /// The agent components that request handlers need.
@@ -68,8 +72,7 @@ pub(super) struct Controlled {
     pub(super) orders: Orders,
     pub(super) listen: Listen,
     pub(super) clock: Clock,
-    /// Locked while a command changes the spool.
-    pub(super) changing: Mutex<()>,
+    pub(super) replays: Replays,
     /// Locked while a command pauses, resumes or drains.
     pub(super) admin: Mutex<()>,
 }
@@ -175,6 +178,13 @@ async fn carry_out(request: &str, agent: &Controlled, tap: &mut Option<Arc<Tap>>
         format!("the agent runs a different version and does not support this command: {error}")
     })?;
     let answer = match request {
+        Request::Steer(_) | Request::Tap if agent.monitor.watched().node.kind == NodeKind::Consumer => {
+            return Err("this directory belongs to a consumer, and the command is only for agents".to_owned());
+        }
+        Request::Replay { first_ms, last_ms, site } => {
+            let range = Period { first: first_ms, last: last_ms };
+            serde_json::to_value(agent.replays.start(range, site.as_deref(), agent.clock.now())?)
+        }
         Request::Change(change) => serde_json::to_value(make(change, agent).await?),
         Request::Resting => {
             let resting = agent.spool.inspect(|spool| spool.resting_batches()).await;
@@ -224,7 +234,6 @@ async fn steer(order: &AdminCommand, agent: &Controlled) -> Result<Option<String
 }
 
 async fn make(change: Change, agent: &Controlled) -> Result<Vec<Touched>, String> {
-    let _turn = agent.changing.lock().await;
     let (action, is_dry_run) = (change.action.to_string(), change.is_dry_run);
     let touched = agent.spool.change(change, agent.clock.now()).await.map_err(|error| error.to_string())?;
     if !is_dry_run {

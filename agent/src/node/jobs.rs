@@ -181,6 +181,7 @@ impl Jobs {
             Job::ReceiveAcks { broker, upstream } => {
                 let receiver = Receiver {
                     acks: neighbours.acks().clone(),
+                    replays: neighbours.replays().clone(),
                     watermark_tracker: neighbours.watermark_tracker().clone(),
                     clock,
                     spool,
@@ -279,6 +280,12 @@ impl Jobs {
                 }),
                 watch: self.watch(name, start),
                 network: Arc::new(Tcp),
+                observer: parts.neighbours.replays().observer(
+                    name,
+                    link.upstream.database(),
+                    &parts.clock,
+                    || (),
+                ),
             };
             let orders = parts.orders.wanted();
             tasks.try_start(format!("link {name}"), |stop| async move {

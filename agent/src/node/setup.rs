@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use spool::SpoolConfig;
 use topology::model::{
-    Agent, Collect, Consumer, ExpectedSenders, Limits, Link, Listen, Member, MeshView, Otlp, Poll, Rule,
-    StompUpstream, TlsClient, TlsIdentity, TlsServer, Upstream, User, WhenFull,
+    Agent, Collect, Consumer, Database, ExpectedSenders, GraphiteWeb, Limits, Link, Listen, Member, MeshView,
+    Otlp, Poll, Rule, StompUpstream, TlsClient, TlsIdentity, TlsServer, Upstream, User, WhenFull,
 };
 use topology::{Mesh, NoSuchNode};
 
@@ -18,6 +18,7 @@ use crate::ingest::route::Router;
 use crate::links::backlogs::{Backlogs, DrainedBy};
 use crate::links::consume;
 use crate::node::watermark_updater::Asking;
+use crate::replay::plan::ReplayPlan;
 use crate::status::{NodeKind, monitor};
 use crate::stomp;
 use crate::users::Peers;
@@ -47,6 +48,7 @@ pub(crate) struct Setup {
     pub(crate) spool: SpoolConfig,
     pub(super) jobs: Vec<Job>,
     pub(crate) watermarks: Arc<Plan>,
+    pub(crate) replays: ReplayPlan,
     /// Whether a burst of new series at startup is intended, as in the demo, and is not a cardinality spike.
     pub(crate) expects_new_series: bool,
 }
@@ -152,6 +154,7 @@ impl Setup {
             expects_new_series: false,
             spool: backlogs.spool(&mesh, agent),
             jobs: jobs(&mesh, agent, &backlogs),
+            replays: ReplayPlan::of_agent(&mesh, agent),
             watermarks: Arc::new(Plan {
                 is_origin: !agent.is_consumer,
                 spools_all_metrics: true,
@@ -193,6 +196,7 @@ impl Setup {
             expects_new_series: false,
             watermarks: Arc::new(plan_of_watermarks(&mesh, name, vec![consume::outlet(&consumer)])),
             spool: consume::spool(&consumer, dir),
+            replays: ReplayPlan::of_consumer(&mesh, &consumer),
             jobs: vec![Job::Consume(Consumer { host: None, ..consumer }), certificates],
             mesh,
         })
@@ -205,6 +209,25 @@ impl Setup {
     /// The `host` of the node in its topology.
     pub(super) fn host(&self) -> Option<&str> {
         self.mesh.roster.members.iter().find(|member| member.name == self.node.name)?.host.as_deref()
+    }
+
+    /// The distinct `graphite_web` settings of all links.
+    pub(super) fn graphite_webs(&self) -> Vec<GraphiteWeb> {
+        let mut webs = Vec::new();
+        for job in &self.jobs {
+            let database = match job {
+                Job::Forward { link, .. } => link.upstream.database(),
+                Job::Consume(consumer) => Some(&consumer.database),
+                _ => None,
+            };
+            if let Some(web) =
+                database.and_then(Database::graphite).and_then(|graphite| graphite.web.as_deref())
+                && !webs.contains(web)
+            {
+                webs.push(web.clone());
+            }
+        }
+        webs
     }
 
     /// The settings for querying competing consumers.

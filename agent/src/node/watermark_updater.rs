@@ -20,6 +20,7 @@ use topology::model::TlsClient;
 
 use crate::acks::Acks;
 use crate::clients::neighbours::Neighbours;
+use crate::replay::Replays;
 use crate::state_file;
 use crate::survey::asker::{Asker, Place};
 use crate::survey::fetch::{Fetcher, NoAnswer};
@@ -42,6 +43,7 @@ const DEPARTURES_APART: Duration = Duration::from_millis(500);
 pub(crate) struct WatermarkUpdater {
     watermark_tracker: WatermarkTracker,
     acks: Acks,
+    replays: Replays,
     spool: SpoolHandle,
     clock: Clock,
     /// The backlogs that took several slices to read, by name.
@@ -66,7 +68,14 @@ pub(super) struct Asking {
 impl WatermarkUpdater {
     pub(crate) fn new(neighbours: &Neighbours, spool: SpoolHandle, clock: Clock) -> Self {
         let (watermark_tracker, acks) = (neighbours.watermark_tracker().clone(), neighbours.acks().clone());
-        Self { watermark_tracker, acks, spool, clock, long: HashMap::new() }
+        Self {
+            watermark_tracker,
+            acks,
+            replays: neighbours.replays().clone(),
+            spool,
+            clock,
+            long: HashMap::new(),
+        }
     }
 
     /// Runs an update every [`ROUND`] until `stop`. A file in `dir` preserves the watermarks across restarts, and
@@ -216,6 +225,9 @@ impl WatermarkUpdater {
         } else {
             Some(self.read(move |spool| spool.issued(&backlog, &queues)).await?)
         };
+        if matches!(outlet.leads_to, FarEnd::Broker { awaits_acks: true, .. }) {
+            self.watermark_tracker.report_replays(&outlet.backlog, self.replays.progress(&outlet.backlog));
+        }
         self.watermark_tracker.pass(outlet, times, issued, self.clock.now());
         Some(())
     }

@@ -4,6 +4,7 @@
 //!
 //! - With end-to-end acknowledgements, a site keeps every line until Graphite has it, unless its spool overflows (I31).
 //! - Every missing line is reported, and no loss is reported unless the broker has lost something.
+//! - What Graphite loses with its cache is replayed, or the restart is listed as unverified (I32).
 //! - No watermark is ever early, and every watermark recovers in a time that follows from the backlog (I30).
 //! - Duplicates are bounded by the number of faults.
 //!
@@ -12,6 +13,7 @@
 mod broker;
 mod deployment;
 mod node;
+mod restarts;
 mod situations;
 
 use std::time::Duration;
@@ -143,6 +145,7 @@ async fn run_seed(seed: u64, has_acks: bool) {
     eprintln!("PACKETBOAT_SEED={seed}: {settings:?} {events:?}");
     let mut mesh = Deployment::start(settings.clone());
     mesh.run(rng.u32(..40)).await;
+    let mut is_observed = true;
     // A fault may duplicate what has not been acknowledged at that time, but nothing else.
     let mut duplicates_max = 0;
     for event in events.iter().chain([&Event::Repair]) {
@@ -151,11 +154,26 @@ async fn run_seed(seed: u64, has_acks: bool) {
         let before = mesh.unread();
         event.happen(&mut mesh, rng).await;
         duplicates_max += mesh.unread().saturating_sub(before);
+        // A consumer cannot see a restart while it is stopped, and forgets its deliveries with its directory.
+        is_observed &= !matches!(event, Event::Stop | Event::StopConsumers | Event::ReplaceConsumer);
         mesh.run(rng.u32(..90) >> rng.u8(..4)).await;
     }
     let outage = if events.contains(&Event::GraphiteOutage) { 240 } else { 0 };
     let allowed = 300 + outage + 2 * u32::try_from(mesh.unread()).unwrap() / settings.graphite_rate;
-    mesh.catch_up(allowed).await;
+    let replay_time = 2 * u32::try_from(mesh.accepted()).unwrap() / settings.graphite_rate;
+    mesh.catch_up(allowed + replay_time).await;
+
+    let is_replayed = mesh.finish_replays(900 + replay_time).await;
+    if is_replayed && is_observed && !mesh.has_overflowed() {
+        assert_eq!(mesh.lost_in_graphite(), 0, "{:?}", mesh.restarts());
+    }
+    if has_acks {
+        let causes_replay =
+            |event: &&Event| matches!(event, Event::Kill | Event::GraphiteKill | Event::GraphiteOutage);
+        duplicates_max +=
+            mesh.accepted() * events.iter().filter(causes_replay).count().max(mesh.restarts().len());
+    }
+
     if has_acks && mesh.has_overflowed() {
         mesh.finish_after_overflow(allowed).await;
     } else if has_acks {

@@ -1,5 +1,6 @@
 //! Simulates the Graphite host: models its read rate and records the lines it has read.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -9,6 +10,8 @@ use super::scenario::Scenario;
 
 /// Carbon reads at most this much from one connection at a time.
 const READ_BYTES: usize = 64 * 1024;
+/// A line stays in memory for this long before it is written to disk.
+const WRITTEN_AFTER: Duration = Duration::from_secs(45);
 
 /// A line with this number.
 pub(super) fn line(number: usize) -> String {
@@ -42,6 +45,10 @@ pub(super) struct Ledger {
     /// The number of the first line that was not read.
     pub(super) first_unread: usize,
     seen: Vec<bool>,
+    /// The lines that are only in memory, with the time at which they were read.
+    cached: VecDeque<(Instant, usize)>,
+    /// The lines that were lost with the cache, and not read again since.
+    pub(super) lost: BTreeSet<usize>,
     /// The highest line number read, per shard.
     highest: Vec<usize>,
 }
@@ -56,8 +63,21 @@ impl Ledger {
         self.seen.get(number) == Some(&true)
     }
 
+    /// Loses the lines that have not been written yet, because the process has exited.
+    pub(super) fn lose_cache(&mut self) {
+        self.write_cache();
+        self.lost.extend(self.cached.drain(..).map(|(_, number)| number));
+    }
+
+    fn write_cache(&mut self) {
+        let written = self.cached.partition_point(|(read_at, _)| read_at.elapsed() >= WRITTEN_AFTER);
+        self.cached.drain(..written);
+    }
+
     /// Records whole `lines`.
     pub(super) fn note(&mut self, shard: usize, lines: &[u8]) {
+        self.write_cache();
+        let now = Instant::now();
         self.highest.resize(self.highest.len().max(shard + 1), 0);
         for line in lines.chunks(LINE_BYTES) {
             assert!(line.starts_with(b"sim.") && line.ends_with(b"\n"), "{}", line.escape_ascii());
@@ -68,6 +88,9 @@ impl Ledger {
                 self.seen.resize(2 * number + 1, false);
             }
             self.read += 1;
+            if !self.seen[number] || self.lost.remove(&number) {
+                self.cached.push_back((now, number));
+            }
             if !std::mem::replace(&mut self.seen[number], true) {
                 self.distinct += 1;
                 self.overtaken += usize::from(number < self.highest[shard]);

@@ -56,6 +56,7 @@ pub(super) async fn consume(
     let Database::Graphite(upstream) = database else { unreachable!("the topology has no other") };
     let (subscribers, inspector) = consuming.subscribers();
     let lanes = subscribers.into_iter().map(async |subscriber| {
+        let observer = consuming.observer();
         let graphite = GraphiteUplink::new(
             name,
             upstream,
@@ -63,10 +64,12 @@ pub(super) async fn consume(
             Arc::new(world.clone()),
             &HungEndpoints::default(),
             consuming.intake.clone(),
+            Arc::clone(&observer),
         );
         let watch = subscriber.watch(&watch);
         let from = Subscribing(subscriber, dialler.clone());
-        keep_fetching(graphite, Retry::default(), from, Retry::default(), &watch, &stop).await;
+        let fetching = keep_fetching(graphite, Retry::default(), from, Retry::default(), &watch, &stop);
+        observer.probe_during(fetching, &world).await;
     });
     inspector.acknowledge(join_all(lanes).map(drop), dialler.clone()).await;
 }

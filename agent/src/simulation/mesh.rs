@@ -304,6 +304,12 @@ impl Agent {
                     watermarks: neighbours.watermark_tracker().watermarks_of(&backlog.link.name),
                     watch: LinkWatch::new(&backlog.link.name, clock.clone(), observer),
                     network: Arc::new(world.clone()),
+                    observer: neighbours.replays().observer(
+                        &backlog.link.name,
+                        agent.forward[*link].upstream.database(),
+                        clock,
+                        || (),
+                    ),
                 }),
                 DrainedBy::Link { .. } => {}
             }

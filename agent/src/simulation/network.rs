@@ -309,6 +309,7 @@ impl State {
     }
 
     fn end_process(&mut self, fault: Fault, now: Instant) {
+        self.ledger.lose_cache();
         let ended = self.connections.iter().filter(|(_, it)| self.ports(fault).contains(&it.port));
         let ended: Vec<_> =
             ended.map(|(&id, it)| (id, fault.kind == FaultKind::Kill && !it.received.is_empty())).collect();

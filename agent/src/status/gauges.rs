@@ -15,6 +15,8 @@ use crate::clients::neighbours::{NeighbourShown, SILENT_AFTER};
 use crate::ingest::cardinality::CardinalityShown;
 use crate::ingest::rules::RuleShown;
 use crate::metrics::{Gauge, IntCounter, IntCounterVec, MetricsError, Registry};
+use crate::replay::state::{DatabaseRestart, RestartState};
+use crate::status::carbon::CarbonCounters;
 use crate::status::forecast::Forecast;
 use crate::status::health::{Health, ToldProblem};
 use crate::status::next_hop::NextHopCertificate;
@@ -32,6 +34,8 @@ pub(super) struct Moment<'a> {
     pub(super) complete: Vec<CompleteShown>,
     pub(super) unverified: Vec<Unverified>,
     pub(super) duplicate_agents: Vec<String>,
+    pub(super) carbon: Vec<CarbonCounters>,
+    pub(super) database_restarts: Vec<DatabaseRestart>,
     pub(super) acks: AcksShown,
     pub(super) neighbours: Vec<NeighbourShown>,
     pub(super) neighbours_health: Vec<Health>,
@@ -273,6 +277,7 @@ impl Moment<'_> {
         self.show_next_hops(&page)?;
         self.show_producers(&page)?;
         self.show_health(&page)?;
+        self.show_carbon(&page)?;
         self.show_complete(&page)?;
         Ok(page)
     }
@@ -350,6 +355,14 @@ impl Moment<'_> {
                 .with_label_values(&[self.names[0], &gap.node, gap.reason.into()])
                 .set(seconds(gap.detected_ms));
         }
+        for restart in self.database_restarts.iter().rev() {
+            if restart.state == RestartState::Unverified && restart.expects_replay {
+                let [mesh, node, _] = self.names;
+                detected
+                    .with_label_values(&[mesh, node, "database_restart"])
+                    .set(seconds(restart.ended_ms.unwrap_or(restart.last_ms)));
+            }
+        }
 
         let help = "1 if several agents are sending under the name of the origin.";
         let duplicates = page.gauges("packetboat_duplicate_agent", help, &["mesh", "origin"])?;
@@ -374,6 +387,25 @@ impl Moment<'_> {
                 problems
                     .with_label_values(&[name, &problem.severity.to_string(), &problem.subject.to_string()])
                     .set(1.0);
+            }
+        }
+        Ok(())
+    }
+
+    fn show_carbon(&self, page: &Registry) -> Result<(), MetricsError> {
+        let help = "The time from which to replay, if this counter shows that carbon has dropped metrics in the last hour.";
+        let labels = ["mesh", "address", "counter", "remedy"];
+        let dropped = page.gauges("packetboat_carbon_dropped_since_timestamp_seconds", help, &labels)?;
+        let help = "1 if carbon's counters are not arriving through this graphite-web.";
+        let missing = page.gauges("packetboat_carbon_counters_missing", help, &["mesh", "address"])?;
+
+        let [mesh, ..] = self.names;
+        for CarbonCounters { address, drops, error } in &self.carbon {
+            missing.with_label_values(&[mesh, address]).set(error.is_some().into());
+            for drops in drops {
+                dropped
+                    .with_label_values(&[mesh, address, &drops.counter, &drops.remedy])
+                    .set(seconds(drops.first_ms));
             }
         }
         Ok(())

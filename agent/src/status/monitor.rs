@@ -25,6 +25,7 @@ use crate::clients::neighbours::Neighbours;
 use crate::clients::troubled_clients::Trouble;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::metrics::MetricsError;
+use crate::status::carbon::CarbonMonitor;
 use crate::status::forecast::Forecast;
 use crate::status::gauges::{Lasting, Moment};
 use crate::status::health::{Health, HealthTeller};
@@ -65,6 +66,7 @@ struct Inner {
     clients: Clients,
     neighbours: Neighbours,
     lasting: Lasting,
+    carbon: CarbonMonitor,
     watched: Mutex<Arc<Watched>>,
     recent: Mutex<Recent>,
     clock: Clock,
@@ -172,6 +174,7 @@ impl Monitor {
         let watched = Watched { node, links: Vec::new(), users: Users::everybody(), draining_since_ms: None };
         Ok(Self(Arc::new(Inner {
             lasting: Lasting::new(intake.metrics().registry())?,
+            carbon: CarbonMonitor::default(),
             intake,
             spool,
             clients,
@@ -190,6 +193,10 @@ impl Monitor {
 
     pub(crate) fn watched(&self) -> Arc<Watched> {
         Arc::clone(&self.0.watched.lock())
+    }
+
+    pub(crate) fn carbon(&self) -> &CarbonMonitor {
+        &self.0.carbon
     }
 
     /// Records the result of a reload. `None` means that the file was fully applied.
@@ -404,6 +411,8 @@ impl Monitor {
             links: links.iter().map(|link| (link.watch.name(), link.watch.status())).collect(),
             next_hop_certificates: NextHopCertificate::all(self.watched().tls_endpoints(), now.wall),
             databases: databases.collect(),
+            carbon: self.0.carbon.counters(),
+            database_restarts: self.0.neighbours.replays().state().restarts,
             complete: self.sites(&report, now),
             unverified: self.0.neighbours.watermark_tracker().unverified(),
             duplicate_agents: self.0.neighbours.watermark_tracker().duplicate_agents(now.wall),
@@ -445,6 +454,7 @@ impl Monitor {
         let topology = self.recent().topology.as_ref().map(|it| it.shown(now));
         let (otlp_collisions, troubled_clients) = (self.0.intake.troubled_clients().shown().into_iter())
             .partition(|it| it.trouble == Trouble::Collisions);
+        let replay_state = self.0.neighbours.replays().state();
         let status = Status {
             mesh: node.mesh,
             name: node.name,
@@ -463,6 +473,9 @@ impl Monitor {
             duplicate_agents: self.0.neighbours.watermark_tracker().duplicate_agents(now.wall),
             spool_created_ms: self.0.neighbours.watermark_tracker().spool_created(),
             gaps: self.0.neighbours.watermark_tracker().gaps(),
+            database_restarts: replay_state.restarts,
+            replays: replay_state.replays,
+            carbon: self.0.carbon.counters(),
             acks: self.0.neighbours.acks().shown(),
             neighbours: self.0.neighbours.shown(now),
             neighbours_health: self.neighbours_health(now),

@@ -9,6 +9,7 @@ mod certificates;
 mod clients;
 mod databases;
 mod far_end;
+mod graphite;
 mod links;
 mod node;
 mod producers;
@@ -67,6 +68,7 @@ pub(crate) fn find(status: &Status) -> Vec<Problem> {
     problems.extend(spool::filling(status));
     problems.extend(links::backlogs(status));
     problems.extend(databases::databases(status));
+    problems.extend(graphite::all(status));
     problems.extend(clients::troubled_clients(status));
     problems.extend(clients::quiet_inputs(status));
     problems.extend(producers::all(status));

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use spool::NumberSet;
 
 use super::unverified::Unverified;
+use crate::replay::message::ReplayProgress;
 
 /// Approximate size limit for the timestamps in one message. Names and send sequence numbers fit in the rest of the
 /// header.
@@ -67,6 +68,9 @@ pub(super) struct Watermark {
     /// The latest range that the sender has passed without evidence of delivery.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) unverified: Option<Unverified>,
+    /// The progress of requested replays. `None` if the backlog accepts no requests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) replays: Option<Vec<ReplayProgress>>,
     #[serde(flatten)]
     pub(super) claim: Claim,
 }

@@ -150,6 +150,7 @@ fn many_origins_need_several_watermarks() {
     let claim = Claim { times: times.clone(), send_seqs, lines: Some(u64::MAX) };
     let watermarks = Watermark {
         started_ms: None,
+        replays: None,
         mesh,
         sender,
         backlog,

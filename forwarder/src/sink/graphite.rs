@@ -24,6 +24,7 @@ mod long_names;
 mod pool;
 mod queue;
 mod receiver;
+mod server_event;
 mod socket;
 mod verdict;
 
@@ -42,6 +43,7 @@ use topology::model::{Endpoint, GraphiteUpstream, Pacing};
 use self::connection::{Action, ConnectionId};
 pub use self::hung::HungEndpoints;
 use self::pool::Pool;
+pub use self::server_event::{ServerEvent, ServerObserver};
 use self::socket::Wire;
 pub use self::socket::{Dialling, Network, Socket, Tcp};
 use crate::batch::Lease;
@@ -53,6 +55,7 @@ use crate::sink::{Event, FailedEndpoints, Sink, SinkEnd};
 pub struct Graphite {
     pool: Arc<Mutex<Pool>>,
     network: Arc<dyn Network>,
+    observer: Option<Arc<dyn ServerObserver>>,
 }
 
 impl Graphite {
@@ -70,7 +73,13 @@ impl Graphite {
         Self {
             pool: Arc::new(Mutex::new(Pool::new(name, upstream, pacing, hung, Box::new(on_long_name)))),
             network,
+            observer: None,
         }
+    }
+
+    /// Reports the events at each server to `observer`.
+    pub fn observed_by(self, observer: Arc<dyn ServerObserver>) -> Self {
+        Self { observer: Some(observer), ..self }
     }
 
     /// Connects to all endpoints, and returns once one is connected or all have failed. Drop the previous sink first.
@@ -117,6 +126,11 @@ impl GraphiteSink {
                 }
             }
             deadline = pool.advance(now).unwrap_or(now + Duration::from_secs(3600));
+            for (server, event) in pool.take_server_events() {
+                if let Some(observer) = &self.graphite.observer {
+                    observer.on_event(&server, event);
+                }
+            }
             if pool.take_progress() {
                 self.progress.note();
             }

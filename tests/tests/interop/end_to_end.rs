@@ -1,6 +1,7 @@
 //! With end-to-end acknowledgements, a broker can lose its messages without losing a metric (I31). Two sites are 100 ms
 //! away from a real broker, and two consumers write to one Graphite.
 
+mod carbon;
 mod undelivered;
 
 use std::path::{Path, PathBuf};
@@ -37,6 +38,8 @@ struct Mesh {
     ports: [Port; 2],
     path: Proxy,
     graphite: Sink,
+    /// The topology keys of each consumer. By default, they write to `graphite`.
+    consumer_keys: [String; 2],
     queue: String,
     points: Points,
     /// The number of points that have a receipt.
@@ -47,31 +50,41 @@ struct Mesh {
 impl Mesh {
     /// Starts all nodes. `keys` are added to the broker's entry in the topology.
     fn start(broker: &Broker, keys: &[&str]) -> Self {
-        let mut mesh = Self {
+        Self::stopped(broker).launch(keys)
+    }
+
+    fn stopped(broker: &Broker) -> Self {
+        let graphite = Sink::alone();
+        Self {
             sites: Vec::new(),
             consumers: Vec::new(),
             fixtures: ["us", "asia"].map(MeshAgentFixture::new),
             ports: [Port::free(), Port::free()],
             path: Proxy::before(broker.address()),
-            graphite: Sink::alone(),
+            consumer_keys: CONSUMERS.map(|_| format!("graphite: ['{}']", graphite.address())),
+            graphite,
             queue: fresh_queue("acked"),
             points: Points::new("acked", 1000, 1_000_000),
             sent: 0,
             scratch: Scratch::new("end-to-end"),
-        };
-        mesh.path.delay(Duration::from_millis(50));
-        let topology = mesh.write_topology("topology.yaml", keys);
-        mesh.consumers = (0..2).map(|number| mesh.start_consumer(number, &binary(), &topology)).collect();
-        mesh.sites = mesh.fixtures.iter().map(|it| it.start(&topology, &mesh.scratch)).collect();
-        mesh
+        }
+    }
+
+    fn launch(mut self, keys: &[&str]) -> Self {
+        self.path.delay(Duration::from_millis(50));
+        let topology = self.write_topology("topology.yaml", keys);
+        self.consumers = (0..2).map(|number| self.start_consumer(number, &binary(), &topology)).collect();
+        self.sites = self.fixtures.iter().map(|site| site.start(&topology, &self.scratch)).collect();
+        self
     }
 
     fn write_topology(&self, file: &str, keys: &[&str]) -> PathBuf {
-        let consumer = |(name, port): (&str, &Port)| {
+        let consumer = |number: usize| {
             format!(
-                "  {name}: {{ from: eu, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
-                self.graphite.address(),
-                port.address()
+                "  {}: {{ from: eu, {}, listen: {{ http: '{}' }} }}\n",
+                CONSUMERS[number],
+                self.consumer_keys[number],
+                self.ports[number].address()
             )
         };
         // The reply queues are named after the mesh, and the broker may be shared.
@@ -86,7 +99,7 @@ impl Mesh {
                     .iter()
                     .map(|it| it.entry(&self.scratch, &["forward: { to: eu, encoding: zstd }"]))
             ),
-            String::from_iter(CONSUMERS.into_iter().zip(&self.ports).map(consumer)),
+            String::from_iter((0..2).map(consumer)),
         );
         self.scratch.write(file, &text)
     }

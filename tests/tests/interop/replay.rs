@@ -62,8 +62,10 @@ fn quiet_time(edge: &Edge) -> String {
 #[test]
 fn a_replay_fills_the_gap_after_graphite_was_restored_from_a_copy() {
     let (mut carbon, copy) = (Carbon::start(), Scratch::new("whisper"));
-    let forward =
-        format!("{{ name: graphite, to: \"graphite://{}\", hold: {{ for: 1h }} }}", carbon.address());
+    let forward = format!(
+        "{{ name: graphite, to: \"graphite://{}\", hold: {{ for: 1h }}, replay_window: off }}",
+        carbon.address()
+    );
     let mut edge = Edge::start(Scratch::new("replay"), "", &forward);
     let points = Points::new("replay", 100, POINTS);
     let (kept, lost) = (0..POINTS / 2, POINTS / 2..POINTS);
@@ -90,7 +92,7 @@ fn a_replay_fills_the_gap_after_graphite_was_restored_from_a_copy() {
     edge.drained();
 
     let (is_done, error) = spool(&edge.spool(), &replay);
-    assert!(!is_done && error.contains("link graphite holds metrics confirmed "), "{error}");
+    assert!(!is_done && error.contains("already replayed; use --again"), "{error}");
     let (is_sound, faults) = spool(&edge.spool(), &["verify"]);
     assert!(is_sound, "{faults}");
 }

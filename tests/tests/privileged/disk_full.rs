@@ -487,7 +487,7 @@ fn commands_read_every_kind_of_read_only_snapshot() {
         assert_eq!(run(&["spool", "export"]).matches("snapshot.").count(), 100, "{dir:?}");
         assert!(run(&["spool", "status"]).contains(LINK));
         assert!(run(&["spool", "verify"]).contains("no errors"));
-        assert!(run(&["outages"]).contains("no metrics were lost"));
+        assert!(run(&["outages"]).contains("Packetboat dropped no metrics"));
     }
 }
 

@@ -364,7 +364,7 @@ impl Site {
         assert!(agent.terminate(LIMIT).success());
         assert!(!agent.log().contains(".corrupt-"), "{}", agent.log());
         for (words, sound) in
-            [(&["spool", "verify"][..], "no errors"), (&["outages"], "no metrics were lost")]
+            [(&["spool", "verify"][..], "no errors"), (&["outages"], "Packetboat dropped no metrics")]
         {
             let output = command(&[words, &["--dir", self.spool().to_str().unwrap()]].concat());
             assert!(String::from_utf8_lossy(&output.stdout).contains(sound), "{output:?}");

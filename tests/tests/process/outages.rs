@@ -69,7 +69,7 @@ fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
     let listed = String::from_utf8(listed.stdout).unwrap();
     let row = listed.lines().find(|line| line.starts_with(LINK)).unwrap_or_else(|| panic!("{listed}"));
     assert!(row.contains(" 900 ") && row.contains("down"), "{listed}");
-    assert!(listed.contains("no metrics were lost"), "{listed}");
+    assert!(listed.contains("Packetboat dropped no metrics"), "{listed}");
 }
 
 #[test]

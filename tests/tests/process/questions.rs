@@ -202,7 +202,7 @@ fn a_file_for_a_bug_report_has_no_secret_and_no_value() {
     let arguments =
         ["support", "--url", &url, "-t", site.topology.to_str().unwrap(), "-o", file.to_str().unwrap()];
     for parts in [
-        &["agent edge of mesh test", "packetboat_backlog_metrics", "no metrics were lost"][..],
+        &["agent edge of mesh test", "packetboat_backlog_metrics", "Packetboat dropped no metrics"][..],
         &["cannot be read"],
     ] {
         assert!(command(&arguments).status.success());

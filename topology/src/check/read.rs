@@ -9,6 +9,7 @@ pub(crate) mod dials;
 pub(crate) mod drafts;
 mod expected_senders;
 pub(crate) mod graphite;
+mod graphite_web;
 pub(crate) mod limits;
 pub(crate) mod links;
 pub(crate) mod listeners;

@@ -17,8 +17,8 @@ use super::read::nodes::NodeDraft;
 use super::read::value::{Checked, Reported, Value, by_ref, every};
 use super::read::{proxies, queues};
 use crate::model::{
-    Agent, Collect, Consumer, Database, Encoding, Link, LinkQueue, Pacing, Queue, Ring, RingPlace, Shard,
-    StompUpstream, TlsClient, Upstream,
+    Acks, Agent, Collect, Consumer, Database, Encoding, Hold, Link, LinkQueue, Pacing, Queue, Ring,
+    RingPlace, Shard, StompUpstream, TlsClient, Upstream,
 };
 use crate::names::plain;
 use admission::{LinkUse, Logins};
@@ -52,7 +52,7 @@ struct Resolver<'d> {
 impl Resolver<'_> {
     fn agent(&self, draft: &AgentDraft<'_>) -> Agent {
         let AgentDraft { node, links, collects, users, .. } = draft;
-        let forward = links.iter().flat_map(|link| self.links(node, link)).flatten().collect();
+        let forward = links.iter().flat_map(|link| self.links(draft, link)).flatten().collect();
         collects::check_names(links, collects);
         let collect = collects.iter().flat_map(|collect| self.collect(node, collect)).collect();
         // A user with `role: node` must be a node that connects to the agent.
@@ -72,12 +72,23 @@ impl Resolver<'_> {
     }
 
     /// Resolves a link. A ring expands to one link per shard.
-    fn links(&self, agent: &NodeDraft<'_>, draft: &LinkDraft<'_>) -> Checked<Vec<Link>> {
+    fn links(&self, agent: &AgentDraft<'_>, draft: &LinkDraft<'_>) -> Checked<Vec<Link>> {
         let mut link = draft.model.clone();
         if let Ok(Target::Nodes(nodes)) = &draft.target {
             link.to = nodes.iter().map(|(name, _)| (*name).to_owned()).collect();
-            link.upstream = Upstream::Stomp(self.stomp(agent, draft, nodes)?);
+            link.upstream = Upstream::Stomp(self.stomp(&agent.node, draft, nodes)?);
         }
+
+        if !draft.dial.section.has("hold") {
+            // The sites consider a batch delivered once a collecting agent has it, so that agent must be able to replay it.
+            let is_to_graphite = link.upstream.database().and_then(Database::graphite).is_some();
+            link.hold = if is_to_graphite {
+                agent.collects.iter().find_map(|collect| self.implied_hold(collect.from.0))
+            } else {
+                link.to.iter().find_map(|name| self.implied_hold(name))
+            };
+        }
+
         link.is_encoding_given = draft.dial.section.has("encoding");
         if link.upstream.is_agent() && !link.is_encoding_given {
             link.encoding = Encoding::Zstd;
@@ -88,6 +99,12 @@ impl Resolver<'_> {
             (Some(destination), _) => Arc::new([LinkQueue { queue: destination.clone(), destination }]),
         };
         Ok(if let Ok(Target::Ring(ring)) = &draft.target { links_of_ring(&link, ring) } else { vec![link] })
+    }
+
+    /// The default `hold` for the metrics that pass through `node`, if that is a broker with end-to-end acknowledgements.
+    fn implied_hold(&self, node: &str) -> Option<Hold> {
+        let broker = self.drafts.brokers.get(node)?.ok()?;
+        (broker.acks == Some(Acks::EndToEnd)).then_some(Hold::DEFAULT)
     }
 
     fn stomp(
@@ -167,6 +184,7 @@ impl Resolver<'_> {
             upstream: Upstream::Database(database),
             queues: carried.cloned().collect(),
             when_full: spool.settings.when_full,
+            hold: if draft.dial.section.has("hold") { draft.hold } else { self.implied_hold(&from) },
             pacing,
             ..Link::default()
         };

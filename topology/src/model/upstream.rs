@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::pattern::without_tags;
 use super::ring::{Relay, fnv1a};
@@ -175,6 +176,14 @@ pub enum Database {
 }
 
 impl Database {
+    /// The settings of a Graphite database.
+    pub fn graphite(&self) -> Option<&GraphiteUpstream> {
+        match self {
+            Self::Graphite(graphite) => Some(graphite),
+            Self::Prometheus(_) => None,
+        }
+    }
+
     /// Its addresses. Never empty.
     pub fn endpoints(&self) -> &[Endpoint] {
         match self {
@@ -246,6 +255,25 @@ pub struct GraphiteUpstream {
     pub connections: usize,
     /// The signal that counts as a Graphite acknowledgement.
     pub confirm: GraphiteConfirm,
+    /// How far back deliveries are replayed after a server has restarted. `None` disables automatic replays.
+    pub replay_window: Option<Duration>,
+    /// Where to read carbon's drop counters.
+    pub web: Option<Box<GraphiteWeb>>,
+}
+
+/// Connection settings for the render API of graphite-web.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GraphiteWeb {
+    /// The URL, without `/render`.
+    pub url: HttpUrl,
+    /// The user for basic authentication.
+    pub login: Option<String>,
+    /// A file whose first line is the passcode, or a bearer token if there is no login.
+    pub passcode_file: Option<PathBuf>,
+    /// TLS settings for HTTPS.
+    pub tls: TlsClient,
+    /// carbon's `CARBON_METRIC_PREFIX`.
+    pub prefix: String,
 }
 
 /// The load balancing strategy for Graphite endpoints. While an endpoint is down, the next healthy one takes over.

@@ -38,7 +38,7 @@ agents:
       of-y: { passcode_hash_file: /h, subscribe: /queue/b, role: node, node: y }
     forward:
       - { to: mq, login: l, passcode_file: /p, tls: *tls, max_size: 2GiB, hold: { for: 1d }, fresh_first: true }
-      - { name: g, to: 'graphite://g' }
+      - { name: g, to: 'graphite://g', graphite_web: &web { url: 'https://w', login: l, passcode_file: /p, tls: *tls } }
       - { name: p, to: 'prometheus+https://p' }
     poll:
       - { munin: m }
@@ -54,8 +54,9 @@ agents:
   r: { host: r, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }, { rename: regex e, to: f }, { clean: g }, { sort_tags: h }, { tag: i, with: { j: k } }, { untag: l, names: m }], forward: { graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 } } }
   s: { host: s, forward: [{ name: g, to: 'graphite://g', match: regex ^a+ }, { name: h, to: ['graphite://h', 'graphite://i'] }] }
 consumers:
-  q: { from: mq, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }], graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 }, spool: { max_size: 8GiB } }
+  q: { from: mq, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }], graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 }, spool: { max_size: 8GiB }, hold: { for: 1d } }
   c:
+    graphite_web: *web
     host: c
     from: mq
     graphite: [g]
@@ -113,6 +114,8 @@ consumers.q.spool.dir | /new | Restart q: spool.dir changed: systemctl restart p
 consumers.q.spool.max_size | 64MiB | Refuse q:
 consumers.q.spool.when_full | drop_oldest | Drop q:
 consumers.q.spool.commit_interval | 1s | Reload q: systemctl reload packetboat-consumer@q
+consumers.q.hold.for | 90m | Drop q:
+consumers.q.hold.max_size | 1GiB | Drop q:
 agents.a.spool.max_size | 3GiB | Drop a: its spool deletes the held metrics that do not fit into 3GiB
 self_metrics | off | Note (all): carbon.packetboat.* is no longer sent
 brokers.mq.urls | [stomp+tls://new] | Orphan mq: no node uses vhost / of mq:61614 any more
@@ -176,6 +179,10 @@ agents.a.forward.0.hold.for | 90m | Drop a: `mq` deletes held metrics after 90m
 agents.a.forward.0.hold.max_size | 1GiB | Drop a: `mq` deletes held metrics beyond 1GiB
 agents.a.forward.1.connections | 9 | Reload a
 agents.a.forward.1.confirm | kernel | Note a: `g` uses a weaker acknowledgement
+agents.a.forward.1.replay_window | 20m | Reload a
+agents.a.forward.1.graphite_web.url | https://new | Note a: the firewall must allow it to reach new:443
+agents.a.forward.1.graphite_web.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload a
+agents.a.forward.1.graphite_web.prefix | other | Reload a
 agents.a.forward.2.headers | { X-Scope-OrgID: x } | Note a: `p` changes its `headers`
 agents.a.forward.2.labels | 'servers.{host}.{name}' | Note a: `p` changes its `labels`
 agents.e.collect.from | other | Reroute other
@@ -199,6 +206,10 @@ consumers.c.queue | /queue/b | Reroute mq
 consumers.c.graphite | h | Reroute c: metrics: now to h:2003
 consumers.c.connections | 9 | Reload c
 consumers.c.confirm | kernel | Note c: uses a weaker acknowledgement
+consumers.c.replay_window | 20m | Reload c
+consumers.c.graphite_web.url | https://new | Note c: the firewall must allow it to reach new:443
+consumers.c.graphite_web.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload c
+consumers.c.graphite_web.prefix | other | Reload c
 consumers.c.fresh_first | false | Note c: queues fresh metrics
 consumers.c.max_rate | 5/s | Note c: transfers at most 5 metrics
 consumers.c.prefer_first | true | Reload c

@@ -223,6 +223,8 @@ fn the_failover_example_has_a_pair_of_brokers_and_a_consumer() {
 fn the_direct_example_sends_straight_to_graphite() {
     let mesh = example("direct.yaml");
     let expected = GraphiteUpstream {
+        replay_window: Some(std::time::Duration::from_secs(600)),
+        web: None,
         spread: crate::model::Spread::Failover,
         endpoints: vec![endpoint("graphite.example.net", 2003)],
         connections: 2,

@@ -12,13 +12,14 @@ use rusqlite::Connection;
 use topology::model::{Pattern, PatternError};
 
 use super::ChangeAction;
-use crate::ids::DeliveryState::{Held, Unacknowledged};
-use crate::ids::LinkIndex;
+use crate::ids::DeliveryState::{Held, Unacknowledged, Waiting};
+use crate::ids::{BatchId, LinkIndex};
 use crate::space::Grant;
 use crate::space::budget::Purpose;
 use crate::tables::bodies::BodyReader;
 use crate::tables::deliveries::{self, FoundDelivery};
 use crate::tables::held::{self, HeldLines};
+use crate::tables::links::{self, ReplayHorizon};
 use crate::tables::names::Names;
 use crate::tables::tally::{self, Account};
 use crate::transaction::ReplayNumbers;
@@ -36,6 +37,8 @@ pub(super) struct Replay {
     pattern: Option<Pattern>,
     only_once: bool,
     until_now: bool,
+    /// Set for [`ChangeAction::Restore`].
+    lost_at: Option<Wall>,
     /// The sequence numbers for the current link, allocated when its first batch is replayed.
     numbers: Option<ReplayNumbers>,
     /// The number of lines that the link has delivered so far, if the replay is blocked waiting for space.
@@ -45,17 +48,28 @@ pub(super) struct Replay {
 impl Replay {
     /// Creates the replay for `action`. Returns `None` for other actions.
     pub(super) fn of(action: &ChangeAction) -> Result<Option<Self>, PatternError> {
-        let ChangeAction::Replay { confirmed_ms: confirmed, pattern, only_once, until_now } = action else {
-            return Ok(None);
-        };
-        Ok(Some(Self {
-            confirmed: *confirmed.start() - CONFIRMED_LATER..=*confirmed.end(),
-            pattern: pattern.as_deref().map(Pattern::parse).transpose()?,
-            only_once: *only_once,
-            until_now: *until_now,
+        let of_range = |range: &RangeInclusive<Wall>| Self {
+            confirmed: *range.start() - CONFIRMED_LATER..=*range.end(),
+            pattern: None,
+            only_once: true,
+            until_now: false,
+            lost_at: None,
             numbers: None,
             blocked_at_delivered: None,
-        }))
+        };
+
+        Ok(match action {
+            ChangeAction::Replay { confirmed_ms, pattern, only_once, until_now } => Some(Self {
+                pattern: pattern.as_deref().map(Pattern::parse).transpose()?,
+                only_once: *only_once,
+                until_now: *until_now,
+                ..of_range(confirmed_ms)
+            }),
+            ChangeAction::Restore { delivered_ms, lost_ms } => {
+                Some(Self { lost_at: Some(*lost_ms), ..of_range(delivered_ms) })
+            }
+            _ => None,
+        })
     }
 
     /// Filters the held batches in `found` down to the ones to replay.
@@ -83,6 +97,9 @@ impl Replay {
 
     /// Whether an earlier run of this replay has already sent these lines.
     fn is_repeat(&self, found: &FoundDelivery) -> bool {
+        if let Some(lost_at) = self.lost_at {
+            return found.requeued_at.is_some_and(|time| time >= lost_at);
+        }
         if let Some(pattern) = &self.pattern
             && found.matched_patterns.split(' ').any(|matched| matched == pattern.as_str())
         {
@@ -130,6 +147,24 @@ impl Replay {
 }
 
 impl Spool {
+    /// How far back each link can replay.
+    pub fn replay_horizons(&self) -> Result<Vec<ReplayHorizon>, SpoolError> {
+        Ok(links::replay_horizons(&self.db)?)
+    }
+
+    /// The newest batch so far.
+    pub fn last_batch(&self) -> BatchId {
+        self.records.next_id.previous()
+    }
+
+    /// Whether `link` has no queued or unacknowledged batch up to `last`.
+    pub fn has_sent_through(&self, link: &str, last: BatchId) -> Result<bool, SpoolError> {
+        let Some(link) = links::id_of(&self.db, link)? else { return Ok(false) };
+        let remaining =
+            deliveries::find(&self.db, link, &[Waiting, Unacknowledged], &(BatchId::MIN..=last), 1)?;
+        Ok(remaining.is_empty() && self.records.salvages.is_empty())
+    }
+
     /// Asks the budget for space to replay `found` over `link`.
     fn make_space_for(
         &mut self,
@@ -185,7 +220,8 @@ impl Spool {
         self.transact(|transaction| {
             found.iter_mut().try_for_each(|found| {
                 let pattern = replay.pattern.as_ref();
-                let replayed = transaction.replay(link, found, pattern, &mut numbers, now)?;
+                let replayed =
+                    transaction.replay(link, found, pattern, replay.lost_at.is_none(), &mut numbers, now)?;
                 found.lines = replayed.lines;
                 waiting.extend(replayed.is_in_place.then_some(found.batch));
                 Ok(())

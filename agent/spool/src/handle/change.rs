@@ -14,15 +14,17 @@ const BLOCKED_RETRY: Duration = Duration::from_millis(100);
 const BLOCKED_MAX: Duration = Duration::from_secs(60);
 
 impl SpoolHandle {
-    /// Applies an operator's change. Producers and links are served between slices. If the future is dropped, the
+    /// Applies a change once earlier ones are done. Producers and links are served between slices. If the future is dropped, the
     /// change stops after the current slice.
     pub async fn change(&self, change: Change, now: Wall) -> Result<Vec<Touched>, ChangeError> {
+        let began = Instant::now();
+        let _turn = self.changing.lock().await;
+
         let begun = self.attempt(|spool| {
             Ok((spool.begin_change(change), spool.records.epoch, spool.config.is_from_file))
         });
         let (begun, epoch, is_agent_stopped) = begun.await?.ok_or(ChangeError::Failed)?;
         let mut progress = begun?;
-        let began = Instant::now();
         let (mut is_retried, mut moved_at) = (false, began);
         loop {
             // A replay may take hours, and the watermark depends on when each batch is queued.

@@ -32,6 +32,8 @@ pub(crate) struct FoundDelivery {
     pub(crate) block: Option<BatchId>,
     /// From the next hop's first receipt to the latest delivery. The end is [`Wall::MAX`] while it is undelivered.
     pub(crate) delivered_at: Period,
+    /// When any replay last queued it.
+    pub(crate) requeued_at: Option<Wall>,
     /// When `spool replay` last queued it.
     pub(crate) replayed_at: Option<Wall>,
     /// The batch from which a replay with a pattern has copied its lines.
@@ -175,7 +177,7 @@ pub(crate) fn find_expired(
     limit: usize,
 ) -> Result<Vec<(BatchId, bool)>, rusqlite::Error> {
     let sql = "SELECT batch.id, accepted_last_ms < ?3 AND timestamp_max NOT BETWEEN ?4 AND ?5
-        AND replayed_ms IS NULL
+        AND coalesce(replayed_ms, requeued_ms) IS NULL
         FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
         WHERE delivery.link = ?1 AND delivery.state = ?7
           AND delivery.batch > max(?2, (SELECT clock_jump FROM owner)) AND delivery.batch <= ?8
@@ -194,7 +196,7 @@ pub(crate) fn find(
 ) -> Result<Vec<FoundDelivery>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
         "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, abs(raw_bytes), block,
-                coalesce(sent_ms, confirmed_ms, 0), confirmed_ms, replayed_ms, copy_of, coalesce(matched, '')
+                coalesce(sent_ms, confirmed_ms, 0), confirmed_ms, replayed_ms, copy_of, coalesce(matched, ''), requeued_ms
          FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
          WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch BETWEEN ?3 AND ?4
          ORDER BY delivery.batch LIMIT ?5",
@@ -218,6 +220,7 @@ pub(crate) fn find(
                 replayed_at: sqlite::optional_time(row, 8)?,
                 copy_of: row.get(9)?,
                 matched_patterns: row.get(10)?,
+                requeued_at: sqlite::optional_time(row, 11)?,
             });
         }
     }

@@ -21,6 +21,8 @@ use crate::{Number, RawBatch};
 pub(crate) struct ReplayHistory {
     /// When the next hop first confirmed its lines.
     pub(crate) sent_at: Option<Wall>,
+    /// When any replay last queued it.
+    pub(crate) requeued_at: Option<Wall>,
     /// When `spool replay` last queued it.
     pub(crate) replayed_at: Option<Wall>,
     /// The batch from which a replay with a pattern has copied its lines.
@@ -35,12 +37,13 @@ pub(crate) fn set_history(
     history: ReplayHistory,
 ) -> Result<(), rusqlite::Error> {
     let sql = sql!(
-        "UPDATE delivery SET sent_ms = ?3, replayed_ms = ?4, copy_of = ?5
+        "UPDATE delivery SET sent_ms = ?3, replayed_ms = ?4, copy_of = ?5, requeued_ms = ?6
          WHERE link = ?1 AND state = " WAITING " AND batch = ?2"
     );
     let sent_ms = history.sent_at.map(|time| time.0);
+    let requeued_ms = history.requeued_at.map(|time| time.0);
     let replayed_ms = history.replayed_at.map(|time| time.0);
-    tx.prepare_cached(sql)?.execute((link, id, sent_ms, replayed_ms, history.copy_of)).map(drop)
+    tx.prepare_cached(sql)?.execute((link, id, sent_ms, replayed_ms, history.copy_of, requeued_ms)).map(drop)
 }
 
 /// Records that a replay has copied the lines of `delivery` that match `pattern`.

@@ -48,6 +48,7 @@ impl SpoolTransaction<'_> {
         link: LinkIndex,
         delivery: &FoundDelivery,
         pattern: Option<&Pattern>,
+        is_by_spool_command: bool,
         numbers: &mut ReplayNumbers,
         now: Wall,
     ) -> Result<Replayed, rusqlite::Error> {
@@ -60,7 +61,8 @@ impl SpoolTransaction<'_> {
             return Ok(Replayed { lines: 0, is_in_place: false });
         }
 
-        let mut history = ReplayHistory { replayed_at: Some(now), ..ReplayHistory::default() };
+        let replayed_at = if is_by_spool_command { Some(now) } else { delivery.replayed_at };
+        let mut history = ReplayHistory { requeued_at: Some(now), replayed_at, ..ReplayHistory::default() };
         if let Some(pattern) = pattern {
             history.copy_of = Some(id);
             let lines = self.copy_lines(link, delivery, Some(pattern), Period::at(now), history, numbers)?;

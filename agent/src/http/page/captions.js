@@ -36,7 +36,7 @@ function ofBox({ members, level }, isFetched) {
   const title = isAlone ? short(name) : `${count(members.length)} ${isDatabase ? "databases" : `${kind}s`}`;
   const hint = isAlone ? plain(joined(name, kind, remark && state, what)) : joined(title, remark && state, "collapsed");
   const figure = completeOf(members);
-  if (figure) return { lines: [title, "complete"], aside: joined(remark, backlog), figure, hint };
+  if (figure) return { lines: [title, "delivered"], aside: joined(remark, backlog), figure, hint };
   return { lines: [title, joined(remark || (isAlone ? kind : "collapsed"), backlog)], hint };
 }
 

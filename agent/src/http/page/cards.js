@@ -35,7 +35,7 @@ export function databaseCard({ name, kind }, ways) {
 /** A site's earliest watermark across its databases. */
 function completeUntil({ database, behind_seconds, waits_for }) {
   const age = behind_seconds == null ? "unknown" : `${duration(behind_seconds * 1000)} ago`;
-  return html("p", { class: "complete" }, `${plain(database)} is complete until `, html("b", {}, age), waits_for ? plain(waits_for) : null);
+  return html("p", { class: "complete" }, `delivered to ${plain(database)} until `, html("b", {}, age), waits_for ? plain(waits_for) : null);
 }
 
 function ofSpool({ waiting_metrics, unacknowledged_metrics, oldest_seconds, full_seconds }) {

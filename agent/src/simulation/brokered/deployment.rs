@@ -16,6 +16,7 @@ use topology::model::Mesh;
 
 use super::broker::{Behaviour, Broker, Dialler};
 use super::node::{Host, Node};
+use crate::replay::state::{DatabaseRestart, ReplayState, RestartState};
 use crate::simulation::SECOND;
 use crate::simulation::graphite::{incompressible_sample, sample};
 use crate::simulation::mesh::BEGIN_MS;
@@ -83,6 +84,7 @@ impl Deployment {
             dir: dir.path().join(name),
             spool_bytes: if SITES.contains(&name) { settings.spool_bytes } else { LARGE_SPOOL },
             saved: Saved::default(),
+            replay_state: ReplayState::default(),
         };
         let (hosts, (running, unread)) = (NODES.map(|name| (name, host(name))).into(), Default::default());
         let mut deployment = Self {
@@ -140,6 +142,7 @@ impl Deployment {
 
     pub(super) async fn kill(&mut self, name: &str) {
         if let Some(node) = self.running.remove(name) {
+            self.hosts.get_mut(name).unwrap().replay_state = node.neighbours.replays().state();
             node.kill().await;
         }
     }
@@ -151,6 +154,7 @@ impl Deployment {
         self.hosts.get_mut(name).unwrap().saved = node.neighbours.watermark_tracker().for_file();
         self.exchange_records();
         self.kill(name).await;
+        self.hosts.get_mut(name).unwrap().replay_state.has_stopped_cleanly = true;
     }
 
     /// Deletes the directory of a node that is not running.
@@ -158,6 +162,7 @@ impl Deployment {
         let host = self.hosts.get_mut(name).unwrap();
         std::fs::remove_dir_all(&host.dir).ok();
         host.saved = Saved::default();
+        host.replay_state = ReplayState::default();
     }
 
     pub(super) async fn reload(&mut self, name: &str) {
@@ -333,6 +338,29 @@ impl Deployment {
 
     pub(super) fn unread(&self) -> usize {
         self.accepted - self.graphite.ledger(|it| it.distinct)
+    }
+
+    pub(super) fn accepted(&self) -> usize {
+        self.accepted
+    }
+
+    /// The lines that Graphite has read and then lost with its cache.
+    pub(super) fn lost_in_graphite(&self) -> usize {
+        self.graphite.ledger(|ledger| ledger.lost.len())
+    }
+
+    pub(super) fn restarts(&self) -> Vec<DatabaseRestart> {
+        self.running.values().flat_map(|node| node.neighbours.replays().state().restarts).collect()
+    }
+
+    /// Runs until no replay is pending, for at most `seconds`. Returns whether all restarts are listed as replayed.
+    pub(super) async fn finish_replays(&mut self, seconds: u32) -> bool {
+        let deadline = self.now() + SECOND * seconds;
+        while self.restarts().iter().any(|restart| restart.state.is_pending()) {
+            assert!(self.now() < deadline, "{:?}", self.restarts());
+            self.run(1).await;
+        }
+        self.restarts().iter().all(|restart| restart.state == RestartState::Replayed)
     }
 
     pub(super) fn duplicates(&self) -> usize {

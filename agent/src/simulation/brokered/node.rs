@@ -22,6 +22,7 @@ use crate::links::consume::Consuming;
 use crate::metrics::Metrics;
 use crate::node::setup::Setup;
 use crate::node::watermark_updater::WatermarkUpdater;
+use crate::replay::state::ReplayState;
 use crate::simulation::links::{consume, push};
 use crate::simulation::network::World;
 use crate::watermark::Saved;
@@ -36,6 +37,7 @@ pub(super) struct Host {
     pub(super) spool_bytes: u64,
     /// The content of its watermark file.
     pub(super) saved: Saved,
+    pub(super) replay_state: ReplayState,
 }
 
 pub(super) struct Node {
@@ -45,7 +47,7 @@ pub(super) struct Node {
     pub(super) updater: WatermarkUpdater,
     pub(super) is_draining: bool,
     intake: Intake,
-    spool_thread: JoinSet<()>,
+    background: JoinSet<()>,
     jobs: JoinSet<()>,
     stop: CancellationToken,
 }
@@ -61,25 +63,28 @@ fn setup(mesh: &Mesh, host: &Host) -> Setup {
 
 impl Node {
     pub(super) fn start(host: Host, mesh: &Mesh) -> Self {
-        let (Host { clock, saved, .. }, metrics) = (host.clone(), Arc::new(Metrics::new().unwrap()));
+        let (Host { clock, saved, replay_state, .. }, metrics) =
+            (host.clone(), Arc::new(Metrics::new().unwrap()));
         let epoch = Epoch(fastrand::u128(..).to_be_bytes());
         let spool = Spool::open_with_epoch(setup(mesh, &host).spool, clock.now(), epoch).unwrap();
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
-        let (mut spool_thread, neighbours) = (JoinSet::new(), Neighbours::none());
-        spool_thread.spawn_local(async { thread.run_here().await.unwrap() });
+        let (mut background, neighbours) = (JoinSet::new(), Neighbours::none());
+        background.spawn_local(async { thread.run_here().await.unwrap() });
+        background.spawn_local(neighbours.replays().clone().run(spool.clone(), clock.clone()));
         let mut node = Self {
             host,
             updater: WatermarkUpdater::new(&neighbours, spool.clone(), clock.clone()),
             intake: Intake::new(Router::new(&[Vec::new()]), spool.clone(), metrics, clock.clone(), None),
             spool,
             neighbours,
-            spool_thread,
+            background,
             is_draining: false,
             jobs: JoinSet::new(),
             stop: CancellationToken::new(),
         };
         node.start_jobs(mesh);
         node.neighbours.watermark_tracker().restore(saved, clock.now());
+        node.neighbours.replays().restore(replay_state, None, clock.now());
         node
     }
 
@@ -88,7 +93,9 @@ impl Node {
         let (node, acks, stop) = (dialler.node.clone(), self.neighbours.acks().clone(), self.stop.clone());
         let (spool, intake, neighbours) = (self.spool.clone(), self.intake.clone(), self.neighbours.clone());
         let acknowledged = mesh.view(&node).acknowledged;
-        neighbours.watermark_tracker().follow(setup(mesh, &self.host).watermarks);
+        let setup = setup(mesh, &self.host);
+        neighbours.watermark_tracker().follow(setup.watermarks);
+        neighbours.replays().reconfigure(setup.replays);
         acks.follow(&acknowledged);
         let watch = LinkWatch::new(&node, clock.clone(), intake.metrics().link_observer("eu", "node"));
         if let Ok(consumer) = mesh.consumer(&node).cloned() {
@@ -114,6 +121,7 @@ impl Node {
         });
         if let Some(AckedLink { acks, broker, spool, clock, .. }) = acks.clone() {
             let receiver = Receiver {
+                replays: neighbours.replays().clone(),
                 watermark_tracker: neighbours.watermark_tracker().clone(),
                 clock,
                 acks,
@@ -132,6 +140,7 @@ impl Node {
             news: NewsFeed::none(),
             watermarks: neighbours.watermark_tracker().watermarks_of(&link.name),
             network: Arc::new(graphite),
+            observer: neighbours.replays().observer(&link.name, None, &self.host.clock, || ()),
             node,
             link,
             spool,
@@ -161,6 +170,6 @@ impl Node {
     pub(super) async fn kill(mut self) {
         assert!(self.jobs.try_join_next().is_none(), "a job has ended by itself");
         self.jobs.shutdown().await;
-        self.spool_thread.shutdown().await;
+        self.background.shutdown().await;
     }
 }

@@ -9,7 +9,7 @@ use super::deployment::{CONSUMERS, Deployment, LARGE_SPOOL, NODES, SITES, SMALL_
 use crate::simulation::scenario::{Fault, FaultKind};
 use crate::simulation::{MINUTE, SECOND, in_virtual_time};
 
-fn with_acks() -> Settings {
+pub(super) fn with_acks() -> Settings {
     Settings {
         has_acks: true,
         consumers_meet: false,
@@ -26,7 +26,7 @@ fn without_acks() -> Settings {
 }
 
 /// Runs `play` on a deployment that has been healthy for half a minute.
-fn simulate(settings: Settings, play: impl AsyncFnOnce(&mut Deployment)) {
+pub(super) fn simulate(settings: Settings, play: impl AsyncFnOnce(&mut Deployment)) {
     in_virtual_time(0, async {
         let mut mesh = Deployment::start(settings);
         mesh.run(30).await;
@@ -213,7 +213,8 @@ fn fresh_metrics_go_first_after_a_database_outage() {
                 mesh.run(1).await;
             }
 
-            mesh.run(30).await;
+            // The replay of the first half minute comes before the backlog.
+            mesh.run(60).await;
             let recovered_at = mesh.now();
             let watermark = |mesh: &Deployment| {
                 mesh.node(CONSUMERS[0]).neighbours.watermark_tracker().shown(mesh.now())[0].until_ms
@@ -227,7 +228,7 @@ fn fresh_metrics_go_first_after_a_database_outage() {
                 }
                 assert!(watermark(mesh) > before, "{kind:?}");
             }
-            mesh.finish(200).await;
+            mesh.finish(300).await;
         });
     }
 }

@@ -73,7 +73,7 @@ pub(crate) fn problem(sites: &[&CompleteShown], now: Wall) -> Option<Problem> {
     let CompleteShown { origin, database, until_ms, waits_for, blocked_at, state, eta_seconds, .. } =
         sites.first()?;
     let complete = match until_ms {
-        Some(until) => format!("{database} is complete only until {} ago", Rounded(now.since(*until))),
+        Some(until) => format!("delivered to {database} only until {} ago", Rounded(now.since(*until))),
         None => format!("{database} has no watermark for it"),
     };
     let node = foreign(blocked_at.as_ref().unwrap_or(origin));

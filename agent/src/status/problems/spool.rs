@@ -145,7 +145,7 @@ pub(super) fn filling(status: &Status) -> Option<Problem> {
     if spool.is_full {
         return None;
     }
-    let room = spool.disk_room_bytes.unwrap_or(u64::MAX);
+    let room = spool.disk_room_bytes.unwrap_or(u64::MAX).saturating_add(spool.evictable_bytes());
     let is_short = is_disk_short(status);
     let full_seconds = status.forecast.full_seconds;
     let severity = match full_seconds {
@@ -157,7 +157,11 @@ pub(super) fn filling(status: &Status) -> Option<Problem> {
     };
     let left = match is_short {
         true => format!("the disk has only {} left", size(room)),
-        false => format!("{} of {} used", size(spool.used_bytes), size(spool.limit_bytes)),
+        false => format!(
+            "{} of {} used",
+            size(spool.used_bytes.saturating_sub(spool.evictable_bytes())),
+            size(spool.limit_bytes)
+        ),
     };
     let text = match full_seconds {
         Some(seconds) => format!("full in {}; {left}", Rounded(Duration::from_secs(seconds))),

@@ -409,12 +409,12 @@ fn a_site_that_cannot_be_queried_is_rated_by_its_watermark() {
         fails(&mut seen, "us", Cause::Unreached);
         judged(seen)
     };
-    let stalled = ["site us: stalled; g:2003 is complete only until 6m ago", "us critical"];
+    let stalled = ["site us: stalled; delivered to g:2003 only until 6m ago", "us critical"];
     assert_eq!(rated(Some("stalled")), stalled);
     assert_eq!(rated(None), stalled, "the consumers run 0.2.0");
     assert_eq!(
         rated(Some("behind")),
-        ["site us: catching up, ETA 5m; g:2003 is complete only until 6m ago", "us warning"]
+        ["site us: catching up, ETA 5m; delivered to g:2003 only until 6m ago", "us warning"]
     );
     assert_eq!(rated(Some("current")), ["us heard"]);
 }

@@ -15,6 +15,7 @@ use super::connection::{Action, ConnectionId, Input, Timer};
 use super::hung::HungEndpoints;
 use super::queue::{OnLine, Queue};
 use super::receiver::{Receiver, Session, Settings, Work};
+use super::server_event::ServerEvent;
 use super::verdict::PROVEN_AGE;
 use crate::batch::{BATCH_RAW_BYTES_MAX, Lease};
 use crate::duration::Rounded;
@@ -73,7 +74,13 @@ impl Pool {
             settings,
             receivers: upstream.endpoints.iter().enumerate().map(receiver).collect(),
             spread: upstream.spread,
-            work: Work { queue, actions: Vec::new(), errors: Vec::new(), has_progress: false },
+            work: Work {
+                queue,
+                actions: Vec::new(),
+                errors: Vec::new(),
+                server_events: Vec::new(),
+                has_progress: false,
+            },
             room: 0,
             full_since: None,
             max_rate: pacing.max_rate,
@@ -212,6 +219,10 @@ impl Pool {
 
     pub(super) fn take_actions(&mut self) -> Vec<(ConnectionId, Action)> {
         std::mem::take(&mut self.work.actions)
+    }
+
+    pub(super) fn take_server_events(&mut self) -> Vec<(Endpoint, ServerEvent)> {
+        std::mem::take(&mut self.work.server_events)
     }
 
     /// Whether any lines have made progress since the last call.

@@ -15,6 +15,7 @@ use topology::model::{Endpoint, GraphiteConfirm};
 use super::connection::{Action, Connection, ConnectionId, Kind, Phase, Timer, is_within};
 use super::hung::HungEndpoints;
 use super::queue::Queue;
+use super::server_event::ServerEvent;
 use super::verdict::{LATE, PROVEN_AGE, SLOW};
 use crate::fault::LinkFault;
 use crate::window::Window;
@@ -43,6 +44,7 @@ pub(super) struct Work {
     pub(super) actions: Vec<(ConnectionId, Action)>,
     /// Errors, each with the number of pieces lost.
     pub(super) errors: Vec<(String, LinkFault, usize)>,
+    pub(super) server_events: Vec<(Endpoint, ServerEvent)>,
     /// Whether any lines have made progress, even if no lease is complete.
     pub(super) has_progress: bool,
 }
@@ -215,6 +217,10 @@ impl Receiver {
         };
         self.session.connections.push(Connection::new(self.last_id, kind, now));
         work.actions.push((self.last_id, Action::Dial(endpoint)));
+    }
+
+    fn report(&self, event: ServerEvent, work: &mut Work) {
+        work.server_events.push((self.endpoint.clone(), event));
     }
 
     fn close(&mut self, index: usize, work: &mut Work) -> Connection {

@@ -88,6 +88,7 @@ fn evicted_metrics_end_as_delivered_or_as_a_loss() {
 fn a_replay_without_hold_fails_for_what_it_cannot_cover() {
     let broker = Broker::shared(Kind::RabbitMq);
     let mut mesh = Mesh::start(&broker, &[ACKS]);
+    mesh.edit_topology("encoding: zstd", "encoding: zstd, hold: off");
     mesh.send(6000);
     mesh.settles();
     mesh.stop_consumers();

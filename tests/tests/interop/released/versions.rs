@@ -17,10 +17,10 @@ impl Version {
         Self { name: "today".to_owned(), binary: packetboat::binary() }
     }
 
-    /// The released versions to test against: the newest two, and in the full form all.
+    /// The released versions to test against: the newest three, and in the full form all.
     pub(crate) fn released() -> Vec<Self> {
         let built = |name: String| Self { binary: programs::released(&name), name };
-        let count = short_or_full(2, usize::MAX);
+        let count = short_or_full(3, usize::MAX);
         commits().into_iter().rev().take(count).map(built).collect()
     }
 }

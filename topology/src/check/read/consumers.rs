@@ -11,8 +11,8 @@ use super::proxies::PROXY;
 use super::section::{Key, Section, Shape};
 use super::spools::{self, Spool};
 use super::value::{Checked, Parsed, Value, refused, wrong};
-use super::{addresses, graphite, prometheus, rules, tls};
-use crate::model::{Consumer, Database, Endpoint, HttpUrl, Queue, Ring, Spread, StompUpstream};
+use super::{addresses, graphite, graphite_web, prometheus, rules, tls};
+use crate::model::{Consumer, Database, Endpoint, Hold, HttpUrl, Queue, Ring, Spread, StompUpstream};
 use crate::names::plain;
 use crate::yaml::Node;
 
@@ -49,6 +49,12 @@ pub(crate) const KEYS: &[Key] = &[
     Key::new("host", Shape::Text, "The name or address of the consumer's host."),
     nodes::OPEN,
     Key::new("listen", Shape::Map(CONSUMER_KEYS), "The listeners. Default: none."),
+    Key {
+        about: "Retain the metrics delivered to a `ring` for replay, or `off`. Default: 6h with `acks: end-to-end`.",
+        ..spools::HOLD
+    },
+    graphite::REPLAY_WINDOW,
+    graphite_web::KEY,
 ];
 const GRAPHITE: &str = "graphite://";
 const GRAPHITE_FIX: &str = "use a list such as [127.0.0.1:2003]";
@@ -67,6 +73,8 @@ pub(crate) struct ConsumerDraft<'c> {
     pub(crate) from: Checked<Named<'c>>,
     /// Its ring, and the spool that a ring needs.
     pub(crate) ring: Option<(Arc<Ring>, Spool<'c>)>,
+    /// The `hold` of its ring.
+    pub(crate) hold: Option<Hold>,
 }
 
 impl<'c> ConsumerDraft<'c> {
@@ -80,6 +88,16 @@ impl<'c> ConsumerDraft<'c> {
             Ok(None) => database(&section),
             Err(_) => None,
         };
+        let hold = section
+            .value("hold", |at| match &ring {
+                Ok(Some((_, spool))) => spools::hold(at, Some(&spool.settings)),
+                Ok(None) => {
+                    Err(at
+                        .fault("has no effect without a `ring`", "set it on the links of the sending agents"))
+                }
+                Err(reported) => Err(*reported),
+            })
+            .flatten();
         let pacing = pacing::read(&section, database.as_ref());
         let is_tls_shared = node.listeners.as_ref().map_or(true, |it| it.has(|key| key.is_tls));
         let dial = DialDraft { is_tls_shared, ..DialDraft::read(&section, |_| node.client_tls()) };
@@ -97,7 +115,7 @@ impl<'c> ConsumerDraft<'c> {
             tls: node.server_tls(),
             client_tls: node.client_tls().unwrap_or_default(),
         });
-        Ok(ConsumerDraft { model, node, dial, from, ring: ring.unwrap_or_default() })
+        Ok(ConsumerDraft { model, node, dial, from, hold, ring: ring.unwrap_or_default() })
     }
 
     /// The queue to consume, or `None` if the setting is invalid.
@@ -144,7 +162,10 @@ fn database(section: &Section<'_>) -> Option<Database> {
     let to = Section::open_or_short(to, prometheus::KEYS).ok()?;
     let url = to.need("url", "use prometheus+https://HOST/api/v1/write", |at| at.parse(remote_write));
     let database = prometheus::database(&DialDraft::read(&to, tls::client), url.ok())?;
-    section.refuse(&["connections", "confirm", "fresh_first"], "Prometheus remote write");
+    section.refuse(
+        &["connections", "confirm", "replay_window", "graphite_web", "fresh_first"],
+        "Prometheus remote write",
+    );
     Some(database)
 }
 

@@ -2,14 +2,16 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::section::{Key, Section, Shape};
 use super::value::{Checked, Parsed, Value, every, refused, wrong};
-use super::{addresses, rules};
+use super::{addresses, graphite_web, measures, rules};
 use crate::model::{
     Action, Database, Endpoint, GraphiteConfirm, GraphiteUpstream, Relay, Ring, RingHash, Rule, Shard, Spread,
 };
 use crate::names::plain;
+use crate::yaml::Node;
 
 /// A larger pool does not make carbon faster.
 const CONNECTIONS_MAX: usize = 64;
@@ -24,6 +26,13 @@ pub(crate) const CONFIRM: Key = Key::new(
     Shape::Choice(&RECEIPTS),
     "When delivery counts as confirmed: Graphite responds to a half-close, or its kernel acknowledges every byte.",
 );
+pub(crate) const REPLAY_WINDOW: Key = Key::new(
+    "replay_window",
+    Shape::AnyOf(&[Shape::Text, Shape::Switch]),
+    "How far back to replay deliveries after a Graphite server has restarted, or `off`. Default: 10m.",
+);
+/// At its default rate of 500 updates per second, carbon needs this long to write 300,000 series.
+const REPLAY_WINDOW_DEFAULT: Duration = Duration::from_secs(600);
 const RECEIPTS: [(&str, GraphiteConfirm); 2] =
     [("half-close", GraphiteConfirm::HalfClose), ("kernel", GraphiteConfirm::Kernel)];
 
@@ -81,12 +90,23 @@ pub(crate) fn pool(
 ) -> Option<Database> {
     let connections = section.value("connections", |at| at.count(CONNECTIONS_MAX)).unwrap_or(connections);
     let confirm = section.value("confirm", |at| at.choice(&RECEIPTS)).unwrap_or(GraphiteConfirm::HalfClose);
+    let replay_window = section.value("replay_window", replay_window).unwrap_or(Some(REPLAY_WINDOW_DEFAULT));
+    let web = section.value("graphite_web", graphite_web::read).map(Box::new);
     (!endpoints.is_empty()).then_some(Database::Graphite(GraphiteUpstream {
         endpoints,
         spread,
         connections,
         confirm,
+        replay_window,
+        web,
     }))
+}
+
+fn replay_window(at: &Value<'_>) -> Checked<Option<Duration>> {
+    match at.node() {
+        Node::Flag(is_on) => Ok(is_on.then_some(REPLAY_WINDOW_DEFAULT)),
+        _ => at.parse(measures::replay_window).map(Some),
+    }
 }
 
 pub(crate) fn ring(at: &Value<'_>) -> Checked<Arc<Ring>> {

@@ -8,7 +8,7 @@ use super::proxies::{self, PROXY};
 use super::section::{Key, Section, Shape, TEXTS, keys};
 use super::spools::{self, MAX_SIZE, WHEN_FULL};
 use super::value::{Checked, Parsed, Value, every, refused};
-use super::{addresses, graphite, measures, prometheus, queues, rules, tls};
+use super::{addresses, graphite, graphite_web, measures, prometheus, queues, rules, tls};
 use crate::groups::repeats;
 use crate::model::{
     Database, Encoding, Endpoint, HttpUrl, Link, Pattern, Queue, Ring, SpoolSettings, Spread, Upstream,
@@ -58,11 +58,9 @@ keys! { Link:
     MAX_RATE,
     Key::new("max_age", Shape::Text, "Drop metrics queued for longer than this, such as 7d.")
         => max_age = |at| at.parse(measures::age),
-    Key::new(
-        "hold",
-        Shape::Map(spools::HOLD_KEYS),
-        "Retain confirmed metrics for replay.",
-    ),
+    spools::HOLD,
+    graphite::REPLAY_WINDOW,
+    graphite_web::KEY,
 }
 const ENCODINGS: [(&str, Encoding); 3] =
     [("plain", Encoding::Plain), ("zstd", Encoding::Zstd), ("remote_write", Encoding::RemoteWrite)];
@@ -82,11 +80,20 @@ const TO_FIX: &str =
 const RING_FIX: &str = "use `to: graphite://HOST:PORT` for a single server, or `graphite: { ring: [a:2003, b:2003] }` \
                         for a cluster";
 /// Keys that do not apply to STOMP, Graphite and Prometheus remote write, respectively.
-const NOT_FOR_STOMP: &[&str] = &["connections", "confirm", "headers", "labels"];
+const NOT_FOR_STOMP: &[&str] =
+    &["connections", "confirm", "replay_window", "graphite_web", "headers", "labels"];
 const NOT_FOR_GRAPHITE: &[&str] =
     &["queue", "login", "passcode_file", "tls", "prefer_first", "encoding", "headers", "labels"];
-const NOT_FOR_PROMETHEUS: &[&str] =
-    &["queue", "prefer_first", "encoding", "connections", "confirm", "fresh_first"];
+const NOT_FOR_PROMETHEUS: &[&str] = &[
+    "queue",
+    "prefer_first",
+    "encoding",
+    "connections",
+    "confirm",
+    "replay_window",
+    "graphite_web",
+    "fresh_first",
+];
 
 /// The name reserved for subscriber backlogs.
 const SUBSCRIBERS: &str = "subscribers";
@@ -134,7 +141,7 @@ impl<'c> LinkDraft<'c> {
         model.upstream = database.map(Upstream::Database).unwrap_or_default();
         (model.max_size_bytes, model.when_full) = spools::link_limit(&section, spool).unwrap_or_default();
         _ = fill(&mut model, &section);
-        model.hold = section.value("hold", |at| spools::hold(at, spool));
+        model.hold = section.value("hold", |at| spools::hold(at, spool)).flatten();
         Ok(LinkDraft { model, target, queue, dial })
     }
 

@@ -102,6 +102,11 @@ pub(crate) fn age(text: &str) -> Parsed<Duration> {
     duration(text, AGES, "use 1m to 3650d", "7d")
 }
 
+/// Parses a `replay_window`. It must be well below the age up to which a node replays automatically.
+pub(crate) fn replay_window(text: &str) -> Parsed<Duration> {
+    duration(text, Duration::from_secs(10)..=Duration::from_secs(2 * 3600), "use 10s to 2h, or `off`", "10m")
+}
+
 /// Parses a duration within `range`. `fix` describes the range to the user.
 fn duration(text: &str, range: RangeInclusive<Duration>, fix: &str, example: &str) -> Parsed<Duration> {
     match humantime::parse_duration(text) {

@@ -6,6 +6,7 @@ use super::measures;
 use super::section::{Key, Section, Shape, keys};
 use super::value::{Checked, Value};
 use crate::model::{Hold, SPOOL_BYTES_DEFAULT, SpoolSettings, WhenFull};
+use crate::yaml::Node;
 
 keys! { SpoolSettings:
     Key::new("dir", Shape::Text, "The spool directory. Default: /var/lib/packetboat/NAME."),
@@ -17,7 +18,12 @@ keys! { SpoolSettings:
         "The maximum time that metrics wait for a group commit, such as 20ms.",
     ) => commit_interval = |at| at.parse(measures::interval),
 }
-pub(crate) const HOLD_KEYS: &[Key] = &[
+pub(crate) const HOLD: Key = Key::new(
+    "hold",
+    Shape::AnyOf(&[Shape::Map(HOLD_KEYS), Shape::Switch]),
+    "Retain delivered metrics for replay, or `off`. Default: 6h with `acks: end-to-end`, otherwise off.",
+);
+const HOLD_KEYS: &[Key] = &[
     Key::required(
         "for",
         Shape::Text,
@@ -96,12 +102,16 @@ pub(crate) fn link_limit(
 }
 
 /// Parses how long a link retains batches that the next hop has confirmed.
-pub(crate) fn hold(at: &Value<'_>, spool: Option<&SpoolSettings>) -> Checked<Hold> {
+pub(crate) fn hold(at: &Value<'_>, spool: Option<&SpoolSettings>) -> Checked<Option<Hold>> {
+    if let Node::Flag(is_on) = at.node() {
+        return Ok(is_on.then_some(Hold::DEFAULT));
+    }
+
     let section = Section::open(at, HOLD_KEYS)?;
     let fix = "specify how long to keep confirmed metrics, such as 24h";
     let time = section.need("for", fix, |at| at.parse(measures::age));
     let max_size = share(&section, spool);
-    Ok(Hold { time: time?, max_size_bytes: max_size? })
+    Ok(Some(Hold { time: time?, max_size_bytes: max_size? }))
 }
 
 #[cfg(test)]
@@ -143,6 +153,7 @@ mod tests {
         let hold = |more| agent(&format!("forward: {{ to: eu{more} }}")).forward.remove(0).hold;
         let day = Duration::from_secs(24 * 3600);
         assert_eq!(hold(""), None);
+        assert_eq!([hold(", hold: off"), hold(", hold: on")], [None, Some(Hold::DEFAULT)]);
         assert_eq!(hold(", hold: { for: 24h }"), Some(Hold { time: day, max_size_bytes: None }));
         assert_eq!(
             hold(", hold: { for: 24h, max_size: 1GiB }"),

@@ -215,3 +215,22 @@ fn an_invalid_node_is_reported_once() {
              `otlp_names`, `otlp_promote_resource_attributes`, `otlp_deltas`",
     );
 }
+
+#[test]
+fn end_to_end_acknowledgements_imply_a_hold() {
+    let text = "mesh: m
+brokers: { eu: { urls: [stomp://eu], acks: end-to-end }, plain: { urls: [stomp://plain] } }
+agents:
+  implied: { host: a, forward: eu }
+  disabled: { host: b, forward: { to: eu, hold: off } }
+  longer: { host: c, forward: { to: eu, hold: { for: 1d } } }
+  without-acks: { host: d, forward: plain }
+  collector: { host: e, collect: { from: eu }, forward: { name: g, to: 'graphite://g' } }
+consumers:
+  ring: { host: f, from: eu, graphite: { ring: [g] } }";
+    let mesh = crate::Topology::parse(text).unwrap();
+    let hours = |name| mesh.agent(name).unwrap().forward[0].hold.map(|hold| hold.time.as_secs() / 3600);
+
+    assert_eq!(["implied", "collector", "ring"].map(hours), [Some(6); 3]);
+    assert_eq!(["disabled", "without-acks", "longer"].map(hours), [None, None, Some(24)]);
+}

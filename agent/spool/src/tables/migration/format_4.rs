@@ -101,10 +101,10 @@ pub(super) fn upgrade(tx: &Connection) -> Result<(), rusqlite::Error> {
 /// Shows the deliveries, tallies and links of an old file with the columns that read-only commands need.
 pub(super) fn create_views(db: &Connection, form: Form) -> Result<(), rusqlite::Error> {
     let confirmed_ms = if form == Form::Early1 { "NULL" } else { "confirmed_ms" };
-    let columns = format!("batch, reason, {confirmed_ms}, NULL, {}", replay_history());
+    let columns = format!("batch, reason, {confirmed_ms}, NULL, NULL, {}", replay_history());
     // Unlike a computed state, the union lets SQLite use the primary key.
     db.execute_batch(&format!(
-        "CREATE TEMP VIEW delivery (link, state, batch, reason, confirmed_ms, sent_ms, replayed_ms, copy_of, matched) AS
+        "CREATE TEMP VIEW delivery (link, state, batch, reason, confirmed_ms, sent_ms, requeued_ms, replayed_ms, copy_of, matched) AS
              SELECT link, state, {columns} FROM main.delivery WHERE NOT {IS_UNACKNOWLEDGED} UNION ALL
              SELECT link, CAST({unacknowledged} AS INTEGER), {columns} FROM main.delivery WHERE {IS_UNACKNOWLEDGED};
          CREATE TEMP VIEW tally AS
@@ -138,8 +138,8 @@ pub(crate) fn downgrade(db: &mut Connection) -> Result<(), rusqlite::Error> {
         "UPDATE delivery SET
              reason = iif(state = " ASIDE ", reason, nullif(concat_ws(' ', 'copy:' || copy_of,
                  iif(replayed_ms NOTNULL, 'replayed', NULL), 'match:' || replace(matched, ' ', ' match:')), '')),
-             (sent_ms, resends, replayed_ms, copy_of, matched) = (NULL, NULL, NULL, NULL, NULL)
-         WHERE coalesce(sent_ms, resends, replayed_ms, copy_of, matched) NOTNULL;
+             (sent_ms, resends, requeued_ms, replayed_ms, copy_of, matched) = (NULL, NULL, NULL, NULL, NULL, NULL)
+         WHERE coalesce(sent_ms, resends, requeued_ms, replayed_ms, copy_of, matched) NOTNULL;
          UPDATE link SET purged_ms = NULL;
          DELETE FROM tally WHERE reason IN ('unacknowledged', 'evicted');
          DROP TABLE evicted;

@@ -11,6 +11,7 @@ use crate::duration::Rounded;
 use crate::sink::graphite::connection::{
     Action, Connection, ConnectionId, Input, Kind, Phase, Request, Timer, Write, is_within,
 };
+use crate::sink::graphite::server_event::ServerEvent;
 use crate::sink::graphite::verdict::{Evidence, Fin, LATE, Loss, PROVEN_AGE, SETTLES, SLOW, judge};
 use crate::window::Answer;
 
@@ -93,6 +94,7 @@ impl Receiver {
         self.session.retry_at = None;
         self.session.takes_lines_at = None;
         self.session.probe_waited = Duration::ZERO;
+        self.report(ServerEvent::Connected, work);
     }
 
     /// Handles the response to a probe that was half-closed at `asked_at`.
@@ -158,6 +160,7 @@ impl Receiver {
         {
             self.window.answered(Answer { bytes, in_flight, took: now - at }, self.allowed(now));
             pieces.iter().for_each(|piece| work.queue.confirm(piece));
+            self.report(ServerEvent::Delivered, work);
             work.has_progress = true;
         }
     }
@@ -242,6 +245,7 @@ impl Receiver {
             self.slow_at = Some(now);
         }
         connection.into_pieces().iter().for_each(|piece| work.queue.confirm(piece));
+        self.report(ServerEvent::Delivered, work);
         (self.session.retry_at, self.answered_in) = (None, Some(fin.answered_in));
         (self.is_overdue, self.is_refusing) = (false, false);
         self.hung.responded(&self.endpoint);
@@ -253,6 +257,14 @@ impl Receiver {
         let connection = self.close(index, work);
         let age = now - connection.opened_at;
         tracing::debug!(endpoint = %self.endpoint, kind = ?connection.kind, connection.bytes, age = %Rounded(age), %loss, "connection closed");
+        match &loss {
+            Loss::Unreachable(error) if error.is_refused() => self.report(ServerEvent::Refused, work),
+            Loss::Broken(_) | Loss::ClosedEarly | Loss::ClosedUnread(_) | Loss::Vanished => {
+                self.report(ServerEvent::Disconnected, work)
+            }
+            _ => {}
+        }
+
         if loss.is_by_peer() {
             self.ended_at = Some(now);
         }
@@ -332,7 +344,13 @@ mod tests {
         let endpoint = SocketAddr::from(([127, 0, 0, 1], 2003)).into();
         let mut receiver = Receiver::new(0, endpoint, settings, HungEndpoints::default());
         let queue = Queue::new(1, Box::new(|_| ()));
-        let mut work = Work { queue, actions: Vec::new(), errors: Vec::new(), has_progress: false };
+        let mut work = Work {
+            queue,
+            actions: Vec::new(),
+            errors: Vec::new(),
+            server_events: Vec::new(),
+            has_progress: false,
+        };
         for (number, kind, asked_after) in [(1, Kind::Carrier, 0), (2, Kind::Probe, 2), (3, Kind::Probe, 12)]
         {
             let at = began + SLOW * asked_after;

@@ -1,0 +1,101 @@
+//! The time range of `packetboat replay` and `packetboat spool replay`.
+
+use std::io::{self, IsTerminal as _, Write as _};
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use forwarder::{Clock, Period, Rounded, Wall};
+use tokio::time::sleep;
+
+use crate::cli::reach::block_on;
+use crate::replay::AGE_MAX;
+use crate::status::losses::{day, minute};
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// How long an operator at a terminal has to cancel an old replay.
+const CANCEL_TIME: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Args)]
+pub(super) struct ReplayRange {
+    /// Replay metrics that were delivered since this time (UTC): 09:10 (the most recent 09:10), "2026-12-18 09:10", or 2h
+    /// for two hours ago
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    from: Wall,
+    /// Replay metrics that were delivered up to this time; defaults to now
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    to: Option<Wall>,
+}
+
+impl ReplayRange {
+    pub(super) fn checked(&self, now: Wall) -> Result<Period> {
+        let to = self.to.unwrap_or(now);
+        ensure!(
+            self.from <= to,
+            "`--from` ({} UTC) is after `--to` ({}); include the date",
+            minute(self.from),
+            minute(to)
+        );
+        Ok(Period { first: self.from, last: to })
+    }
+}
+
+/// Warns if a replay starts earlier than an automatic one would.
+pub(super) fn warn_if_old(from: Wall, now: Wall, is_dry_run: bool) -> Result<()> {
+    if now.since(from) <= AGE_MAX {
+        return Ok(());
+    }
+
+    let mut out = io::stderr();
+    writeln!(
+        out,
+        "warning: this replay goes back {}. In Graphite, points that are older than the finest archive overwrite correct \
+         rollups; check the first retention in storage-schemas.conf",
+        Rounded(now.since(from))
+    )?;
+    if out.is_terminal() && !is_dry_run {
+        writeln!(out, "starting in {}; press Ctrl-C to cancel", Rounded(CANCEL_TIME))?;
+        block_on(async { sleep(CANCEL_TIME).await })?;
+    }
+    Ok(())
+}
+
+/// Parses the value of `--from` or `--to`.
+fn time(text: &str) -> Result<Wall, &'static str> {
+    parse_time(text, Clock::system().now())
+        .ok_or("expected a UTC time such as 09:10 or \"2026-12-18 09:10\", or a duration such as 2h for two hours ago")
+}
+
+fn parse_time(text: &str, now: Wall) -> Option<Wall> {
+    if let Ok(ago) = humantime::parse_duration(text) {
+        return Some(now - ago);
+    }
+    let is_time_of_day = text.find(':').is_some_and(|colon| colon <= 2);
+    let dated = if is_time_of_day { format!("{} {text}", day(now)) } else { text.to_owned() };
+    let parsed = humantime::parse_rfc3339_weak(&dated);
+    let at = parsed.or_else(|_| humantime::parse_rfc3339_weak(&format!("{dated}:00"))).ok()?;
+    let at = Wall::EPOCH + at.duration_since(UNIX_EPOCH).ok()?;
+    // A time of day later than now refers to yesterday.
+    Some(if is_time_of_day && at > now { at - DAY } else { at })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_of_today_or_yesterday_or_has_a_date() {
+        let now_ms = parse_time("2026-12-18T09:30:00Z", Wall(0)).unwrap();
+        let check = |text, expected| {
+            assert_eq!(parse_time(text, now_ms), Some(parse_time(expected, Wall(0)).unwrap()), "{text}");
+        };
+        check("09:10", "2026-12-18 09:10:00");
+        check("09:10:30", "2026-12-18 09:10:30");
+        check("09:40", "2026-12-17 09:40:00");
+        check("2026-12-01 23:59", "2026-12-01 23:59:00");
+        check("2h", "2026-12-18 07:30:00");
+        for wrong in ["", "9", "25:00", "soon", "2026-12-18", "09.10"] {
+            assert_eq!(parse_time(wrong, now_ms), None, "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Replays the metrics that Graphite has confirmed and then lost, because they were only in its memory.
+//!
+//! ```text
+//!  writer (consumer, or agent with a Graphite link)                 source (the agent that holds the batches)
+//!  sink --> `observer` --> `coordinator` --- request, in a reply --> `jobs` --> spool
+//!      `packetboat replay` ---^    ^-------- progress, in a watermark ---'
+//! ```
+//!
+//! An agent with a Graphite link is its own source. The writer stores each request (`state`) and repeats it until the
+//! source reports that it is done. Requests are idempotent, so a source stores nothing about them, and lost replies,
+//! restarts and outages only delay a replay.
+
+mod coordinator;
+mod jobs;
+pub(crate) mod message;
+pub(crate) mod observer;
+pub(crate) mod plan;
+pub(crate) mod state;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::{Clock, Period, Wall};
+use parking_lot::Mutex;
+use spool::SpoolHandle;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use self::coordinator::Coordinator;
+use self::jobs::ReplayJobs;
+use self::message::{ReplayProgress, ReplayRequest};
+use self::plan::ReplayPlan;
+use self::state::ReplayState;
+
+/// Older deliveries are not replayed automatically, and a request expires after this long. Whisper writes a point that
+/// has left its finest archive straight into a coarser one, where it overwrites a correct rollup.
+pub(crate) const AGE_MAX: Duration = Duration::from_secs(4 * 3600);
+const TICK: Duration = Duration::from_secs(1);
+
+/// The replays that one node requests and serves. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Replays {
+    coordinator: Arc<Mutex<Coordinator>>,
+    jobs: ReplayJobs,
+    /// Notified when the state should be saved at once.
+    changed: Arc<Notify>,
+}
+
+impl Replays {
+    pub(crate) fn reconfigure(&self, plan: ReplayPlan) {
+        self.coordinator.lock().reconfigure(plan);
+    }
+
+    /// Continues from the state that an earlier process has `saved`. Call this after [`Self::reconfigure`].
+    pub(crate) fn restore(&self, saved: ReplayState, boot_id: Option<String>, now: Wall) {
+        self.update(|coordinator| coordinator.restore(saved, boot_id, now));
+    }
+
+    pub(crate) fn state(&self) -> ReplayState {
+        self.coordinator.lock().state.clone()
+    }
+
+    /// Whether a restart is yet to be repaired. A batch that was written before it must not be skipped as a duplicate.
+    pub(crate) fn is_repairing(&self) -> bool {
+        self.coordinator.lock().state.restarts.iter().any(|restart| restart.state.is_pending())
+    }
+
+    /// Starts a replay for an operator, from one `site` or from all. Returns its ID.
+    pub(crate) fn start(&self, range: Period, site: Option<&str>, now: Wall) -> Result<u32, String> {
+        self.update(|coordinator| coordinator.start_manual(range, site, now))
+    }
+
+    /// The requests to include in a reply to `agent`.
+    pub(crate) fn requests_for(&self, agent: &str, now: Wall) -> Vec<ReplayRequest> {
+        self.coordinator.lock().requests_for(agent, now)
+    }
+
+    /// Reads the clock and the progress of a source from its `watermark`.
+    pub(crate) fn on_watermark(&self, watermark: &[u8], now: Wall) {
+        if let Ok(report) = serde_json::from_slice(watermark) {
+            self.update(|coordinator| coordinator.on_report(&report, now));
+        }
+    }
+
+    /// Accepts a `request` from a writer.
+    pub(crate) fn on_request(&self, request: &ReplayRequest, now: Wall) {
+        self.jobs.accept(request, now);
+    }
+
+    /// The progress to include in the watermarks of `backlog`.
+    pub(crate) fn progress(&self, backlog: &str) -> Vec<ReplayProgress> {
+        self.jobs.progress(backlog)
+    }
+
+    /// Starts the replays that are due, and serves requests from `spool`. Never returns.
+    pub(crate) async fn run(self, spool: SpoolHandle, clock: Clock) {
+        let coordinate = async {
+            loop {
+                sleep(TICK).await;
+                self.update(|coordinator| self.tick(coordinator, clock.now()));
+            }
+        };
+        tokio::join!(biased; coordinate, self.jobs.run(&spool, &clock));
+    }
+
+    fn tick(&self, coordinator: &mut Coordinator, now: Wall) {
+        coordinator.tick(now);
+
+        let node = coordinator.plan.node.clone();
+        for request in coordinator.requests_for(&node, now) {
+            self.jobs.accept(&request, now);
+            coordinator.on_progress(&node, &request.backlog, &self.jobs.progress(&request.backlog));
+        }
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut Coordinator) -> T) -> T {
+        let mut coordinator = self.coordinator.lock();
+        let result = change(&mut coordinator);
+        if std::mem::take(&mut coordinator.needs_saving) {
+            self.changed.notify_one();
+        }
+        result
+    }
+}

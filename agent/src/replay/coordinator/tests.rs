@@ -1,0 +1,147 @@
+use forwarder::sink::graphite::ServerEvent::{Connected, Delivered, Disconnected, Refused};
+use tokio::time::advance;
+
+use super::*;
+
+const WINDOW: Duration = Duration::from_secs(600);
+const START: Wall = Wall(1_800_000_000_000);
+
+struct Writer {
+    coordinator: Coordinator,
+    now: Wall,
+}
+
+impl Writer {
+    /// A consumer of the site `us` that has just delivered to the server `a`.
+    fn new(window: Option<Duration>) -> Self {
+        let sources =
+            vec![ReplaySource { agent: "us".to_owned(), backlog: "eu".to_owned(), can_replay: true }];
+        let plan = ReplayPlan {
+            manual_sources: sources.clone(),
+            graphite_links: [("c1".to_owned(), GraphiteLink { window, sources })].into(),
+            ..ReplayPlan::default()
+        };
+        let mut writer = Self { coordinator: Coordinator { plan, ..Coordinator::default() }, now: START };
+        writer.observe("a", &[Connected, Delivered]);
+        writer
+    }
+
+    fn observe(&mut self, server: &str, events: &[ServerEvent]) {
+        for &event in events {
+            self.coordinator.on_server_event("c1", server.to_owned(), event, self.now);
+        }
+    }
+
+    async fn wait(&mut self, seconds: u64) {
+        advance(Duration::from_secs(seconds)).await;
+        self.now = self.now + Duration::from_secs(seconds);
+        self.coordinator.tick(self.now);
+    }
+
+    fn hear(&mut self, sent_ms: Wall, replays: Option<Vec<ReplayProgress>>) {
+        let report = SourceReport {
+            sender: "us".to_owned(),
+            backlog: "eu".to_owned(),
+            sent_ms,
+            replays,
+            ..SourceReport::default()
+        };
+        self.coordinator.on_report(&report, self.now);
+    }
+
+    fn states(&self) -> Vec<RestartState> {
+        self.coordinator.state.restarts.iter().map(|restart| restart.state).collect()
+    }
+}
+
+#[test]
+fn a_closed_connection_or_an_unused_server_is_no_evidence() {
+    let mut writer = Writer::new(Some(WINDOW));
+    writer.observe("a", &[Disconnected, Connected]);
+    writer.observe("standby", &[Connected, Disconnected, Refused]);
+    assert_eq!(writer.states(), []);
+}
+
+#[test]
+fn a_crash_or_reboot_of_the_writer_is_evidence_but_a_clean_restart_is_not() {
+    for (has_stopped_cleanly, boot_id, evidence) in [
+        (true, None, None),
+        (false, None, Some(RestartEvidence::WriterCrashed)),
+        (true, Some("other".to_owned()), Some(RestartEvidence::WriterRebooted)),
+    ] {
+        let mut coordinator = Writer::new(Some(WINDOW)).coordinator;
+        coordinator.restore(ReplayState { has_stopped_cleanly, ..coordinator.state.clone() }, boot_id, START);
+        assert_eq!(coordinator.state.restarts.first().map(|restart| restart.evidence), evidence);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_range_covers_the_last_deliveries_despite_a_hang_clock_skew_and_delays() {
+    const SKEW: Duration = Duration::from_secs(7200);
+    const DELAY: Duration = Duration::from_secs(20);
+    let mut writer = Writer::new(Some(WINDOW));
+    writer.wait(1800).await;
+    let killed_at = writer.now;
+    writer.observe("a", &[Disconnected, Refused, Refused, Connected]);
+    writer.hear(writer.now - DELAY - SKEW, Some(Vec::new()));
+    writer.wait(5).await;
+
+    let request = writer.coordinator.requests_for("us", writer.now).remove(0);
+    let (range, _) = request.on_own_clock(writer.now + DELAY - SKEW).unwrap();
+    assert_eq!(range, Period { first: START - WINDOW - DELAY - SKEW, last: killed_at + DELAY - SKEW });
+    assert_eq!(request.on_own_clock(writer.now + WINDOW - SKEW), None, "it has waited too long in the queue");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_is_replayed_only_once_the_whole_range_is_delivered() {
+    for (progress, state) in [
+        (Some((false, None)), RestartState::Replaying),
+        (Some((true, None)), RestartState::Replayed),
+        (Some((true, Some(1000))), RestartState::Unverified),
+        (None, RestartState::Unverified),
+    ] {
+        let mut writer = Writer::new(Some(WINDOW));
+        writer.observe("standby", &[Connected]);
+        writer.observe("a", &[Refused]);
+        writer.wait(5).await;
+
+        let id = writer.coordinator.state.replays[0].id;
+        let progress = progress.map(|(is_done, uncovered_ms)| {
+            vec![ReplayProgress { id, is_done, uncovered_ms, ..ReplayProgress::default() }]
+        });
+        writer.hear(writer.now, progress);
+        writer.wait(1).await;
+        assert_eq!(writer.states(), [state]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_loop_gets_no_more_replays_until_it_ends() {
+    let mut writer = Writer::new(Some(WINDOW));
+    for _ in 0..100 {
+        writer.observe("a", &[Refused, Connected, Delivered]);
+        writer.wait(30).await;
+    }
+    assert_eq!(writer.coordinator.state.replays.len(), 2);
+
+    writer.wait(30).await;
+    assert_eq!(writer.states(), [RestartState::Replaying; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_requested_if_replays_are_off_or_too_late() {
+    for (window, down_for, cut_off_for) in
+        [(None, 1, 1), (Some(WINDOW), 5 * 3600, 1), (Some(WINDOW), 1, 5 * 3600)]
+    {
+        let mut writer = Writer::new(window);
+        writer.hear(START, Some(Vec::new()));
+        writer.observe("a", &[Refused]);
+        writer.wait(down_for).await;
+        writer.observe("a", &[Connected]);
+        writer.wait(5).await;
+        writer.wait(cut_off_for).await;
+
+        assert_eq!(writer.states(), [RestartState::Unverified]);
+        assert_eq!(writer.coordinator.requests_for("us", writer.now), []);
+    }
+}

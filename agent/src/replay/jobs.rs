@@ -1,0 +1,139 @@
+//! Serves replay requests from this agent's spool, and follows each until its batches are delivered.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use forwarder::{Clock, Period, Wall};
+use parking_lot::Mutex;
+use spool::{BatchId, Change, ChangeAction, ChangeError, ReadConsistency, Selection, Spool, SpoolHandle};
+use tokio::time::{Instant, sleep};
+
+use super::TICK;
+use super::message::{ReplayProgress, ReplayRequest, milliseconds};
+
+/// The spool may record a receipt this much later than the database has read the batch.
+const RECEIPT_DELAY: Duration = Duration::from_secs(5);
+/// A job is forgotten once its writer has stopped repeating the request for this long.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(120);
+const JOBS_MAX: usize = 1024;
+/// Maximum number of jobs in one watermark. The others follow once these are no longer requested.
+const REPORTED_MAX: usize = 8;
+
+/// The jobs of one agent, by backlog and request ID. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ReplayJobs(Arc<Mutex<BTreeMap<(String, u32), Job>>>);
+
+#[derive(Debug, Clone, Copy)]
+struct Job {
+    range: Period,
+    lost_at: Wall,
+    requested_at: Instant,
+    /// Once the batches are queued, the newest batch at that time.
+    queued_through: Option<BatchId>,
+    progress: ReplayProgress,
+}
+
+impl ReplayJobs {
+    pub(super) fn accept(&self, request: &ReplayRequest, now: Wall) {
+        let mut jobs = self.0.lock();
+        let key = (request.backlog.clone(), request.id);
+        if let Some(job) = jobs.get_mut(&key) {
+            job.requested_at = Instant::now();
+        } else if jobs.len() < JOBS_MAX
+            && let Some((range, lost_at)) = request.on_own_clock(now)
+        {
+            let progress = ReplayProgress { id: request.id, ..ReplayProgress::default() };
+            jobs.insert(
+                key,
+                Job { range, lost_at, requested_at: Instant::now(), queued_through: None, progress },
+            );
+        }
+    }
+
+    pub(super) fn progress(&self, backlog: &str) -> Vec<ReplayProgress> {
+        let all = self.0.lock();
+        let mut jobs =
+            Vec::from_iter(all.iter().filter(|((name, _), _)| name == backlog).map(|(_, job)| job));
+        jobs.sort_by_key(|job| Reverse(job.requested_at));
+        jobs.iter().take(REPORTED_MAX).map(|job| job.progress).collect()
+    }
+
+    /// Never returns.
+    pub(super) async fn run(&self, spool: &SpoolHandle, clock: &Clock) {
+        loop {
+            sleep(TICK).await;
+            self.0.lock().retain(|_, job| job.requested_at.elapsed() < FORGOTTEN_AFTER);
+
+            let jobs = self.0.lock().clone();
+            for (key, mut job) in jobs.into_iter().filter(|(_, job)| !job.progress.is_done) {
+                // The status already reports why a spool is full or cannot be written.
+                if let Err(error) = job.advance(&key.0, spool, clock.now()).await {
+                    tracing::debug!(link = key.0, %error, "a replay is interrupted, and will continue");
+                }
+                if let Some(stored) = self.0.lock().get_mut(&key) {
+                    *stored = Job { requested_at: stored.requested_at, ..job };
+                }
+            }
+        }
+    }
+}
+
+impl Job {
+    async fn advance(&mut self, backlog: &str, spool: &SpoolHandle, now: Wall) -> Result<()> {
+        let last_batch = match self.queued_through {
+            Some(last_batch) => last_batch,
+            None => self.queue(backlog, spool, now).await?,
+        };
+        self.queued_through = Some(last_batch);
+
+        let name = backlog.to_owned();
+        let read = move |spool: &mut Spool| Ok((spool.has_sent_through(&name, last_batch)?, spool.report()?));
+        let (is_sent, report) = spool.read_at(ReadConsistency::Recent, read).await??;
+
+        let link = report.links.iter().find(|link| link.name == backlog && !is_sent);
+        let undelivered = link.map_or(0, |link| link.backlog.lines + link.unacknowledged.lines);
+        self.progress.remaining = self.progress.metrics.min(undelivered.unsigned_abs());
+        self.progress.is_done = is_sent;
+        Ok(())
+    }
+
+    /// Queues the batches of the range. Returns the newest batch of the spool.
+    async fn queue(&mut self, backlog: &str, spool: &SpoolHandle, now: Wall) -> Result<BatchId> {
+        let change = Change {
+            selection: Selection { link: Some(backlog.to_owned()), ..Selection::default() },
+            action: ChangeAction::Restore {
+                delivered_ms: self.range.first..=self.range.last + RECEIPT_DELAY,
+                lost_ms: self.lost_at,
+            },
+            is_dry_run: false,
+        };
+        let result = spool.change(change, now).await;
+        if let Err(ChangeError::NoRoom { lines }) = result {
+            self.progress.metrics += lines;
+        }
+        self.progress.metrics += result?.iter().map(|link| link.lines).sum::<u64>();
+        tracing::info!(
+            link = backlog,
+            metrics = self.progress.metrics,
+            "replaying delivered metrics on request"
+        );
+
+        // The horizon is read afterwards, so that it includes evictions during the replay.
+        let (horizons, last_batch) =
+            spool.read(|spool| Ok((spool.replay_horizons()?, spool.last_batch()))).await??;
+        let purged_until = match horizons.iter().find(|horizon| horizon.link == backlog) {
+            Some(horizon) => horizon.purged_until,
+            // The link is no longer in the topology.
+            None => Some(now),
+        };
+        if let Some(purged_until) = purged_until
+            && purged_until >= self.range.first
+        {
+            self.progress.uncovered_ms = Some(milliseconds(purged_until.since(self.range.first)));
+        }
+        Ok(last_batch)
+    }
+}

@@ -1,0 +1,127 @@
+//! Passes the events at a link's Graphite servers to the coordinator.
+//!
+//! A link reconnects with backoff, and a server may have restarted by then. After a disconnect, the observer therefore
+//! probes at once whether the server is still listening.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::Clock;
+use forwarder::sink::graphite::{Network, ServerEvent, ServerObserver};
+use futures_util::future::join_all;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use topology::model::{Database, Endpoint};
+
+use super::Replays;
+
+/// An exiting process may close its connections before its listening socket, so one successful probe proves nothing.
+const PROBES: usize = 2;
+const PROBE_INTERVAL: Duration = Duration::from_millis(150);
+/// A booting host refuses connections only until the server starts, so an unreachable host is probed this often.
+const UNREACHABLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Observes the Graphite servers of one link or consumer.
+pub(crate) struct RestartObserver {
+    replays: Replays,
+    link: String,
+    clock: Clock,
+    /// Each server is notified after a disconnect.
+    servers: Vec<(Endpoint, Notify)>,
+    on_restart: Box<dyn Fn() + Send + Sync>,
+}
+
+impl Replays {
+    /// Creates the observer for `link`. It calls `on_restart` while a server that is going to get a replay is down.
+    pub(crate) fn observer(
+        &self,
+        link: &str,
+        database: Option<&Database>,
+        clock: &Clock,
+        on_restart: impl Fn() + Send + Sync + 'static,
+    ) -> Arc<RestartObserver> {
+        let servers =
+            database.and_then(Database::graphite).into_iter().flat_map(|graphite| &graphite.endpoints);
+        Arc::new(RestartObserver {
+            replays: self.clone(),
+            link: link.to_owned(),
+            clock: clock.clone(),
+            servers: servers.map(|server| (server.clone(), Notify::new())).collect(),
+            on_restart: Box::new(on_restart),
+        })
+    }
+}
+
+impl ServerObserver for RestartObserver {
+    fn on_event(&self, server: &Endpoint, event: ServerEvent) {
+        self.replays.update(|coordinator| {
+            coordinator.on_server_event(&self.link, server.to_string(), event, self.clock.now())
+        });
+
+        if event == ServerEvent::Refused && self.replays.is_repairing() {
+            (self.on_restart)();
+        }
+        if event == ServerEvent::Disconnected
+            && let Some((_, disconnected)) = self.servers.iter().find(|(known, _)| known == server)
+        {
+            disconnected.notify_one();
+        }
+    }
+}
+
+impl RestartObserver {
+    /// Runs `link`, and probes its servers in the meantime.
+    pub(crate) async fn probe_during<T>(&self, link: impl Future<Output = T>, network: &dyn Network) -> T {
+        let probes = async {
+            join_all(
+                self.servers
+                    .iter()
+                    .map(|(server, disconnected)| self.keep_probing(server, disconnected, network)),
+            )
+            .await;
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            result = link => result,
+            never = probes => never,
+        }
+    }
+
+    async fn keep_probing(
+        &self,
+        server: &Endpoint,
+        disconnected: &Notify,
+        network: &dyn Network,
+    ) -> Infallible {
+        loop {
+            disconnected.notified().await;
+
+            let mut accepted = 0;
+            while accepted < PROBES && self.has_deliveries(server) {
+                let probe = timeout(UNREACHABLE_INTERVAL, network.dial(server.clone())).await;
+                match probe.map(|dialled| dialled.map(drop)) {
+                    Ok(Ok(())) => {
+                        accepted += 1;
+                        sleep(PROBE_INTERVAL).await;
+                    }
+                    Ok(Err(error)) if error.is_refused() => self.on_event(server, ServerEvent::Refused),
+                    Ok(Err(_)) => sleep(UNREACHABLE_INTERVAL).await,
+                    Err(_timed_out) => {}
+                }
+            }
+        }
+    }
+
+    /// Whether a restart of `server` could have lost anything.
+    fn has_deliveries(&self, server: &Endpoint) -> bool {
+        let coordinator = self.replays.coordinator.lock();
+        coordinator
+            .state
+            .delivered_ms
+            .get(&self.link)
+            .is_some_and(|servers| servers.contains_key(&server.to_string()))
+    }
+}

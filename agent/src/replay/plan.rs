@@ -1,0 +1,97 @@
+//! Derives from the topology which spools can replay the metrics that a node writes. No I/O.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use topology::model::{Agent, Consumer, MeshView, backlog_name};
+
+/// The replay settings of one node.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ReplayPlan {
+    pub(super) mesh: String,
+    pub(super) node: String,
+    /// By link name.
+    pub(super) graphite_links: BTreeMap<String, GraphiteLink>,
+    /// The sources for `packetboat replay`.
+    pub(super) manual_sources: Vec<ReplaySource>,
+}
+
+/// A link or a consumer that writes to Graphite.
+#[derive(Debug, Clone)]
+pub(super) struct GraphiteLink {
+    /// `None` if automatic replays are off.
+    pub(super) window: Option<Duration>,
+    pub(super) sources: Vec<ReplaySource>,
+}
+
+/// A backlog whose metrics this node writes.
+#[derive(Debug, Clone)]
+pub(super) struct ReplaySource {
+    pub(super) agent: String,
+    pub(super) backlog: String,
+    /// Whether this node's link has `hold`, or another agent has a reply queue.
+    pub(super) can_replay: bool,
+}
+
+impl GraphiteLink {
+    pub(super) fn replays_automatically(&self) -> bool {
+        self.window.is_some() && self.sources.iter().any(|source| source.can_replay)
+    }
+}
+
+impl ReplayPlan {
+    pub(crate) fn of_consumer(mesh: &MeshView, consumer: &Consumer) -> Self {
+        let mut graphite_links = BTreeMap::new();
+        if let Some(graphite) = consumer.database.graphite() {
+            let link = GraphiteLink { window: graphite.replay_window, sources: sending_agents(mesh) };
+            graphite_links.insert(consumer.name.clone(), link);
+        }
+        Self {
+            mesh: mesh.name.clone(),
+            node: consumer.name.clone(),
+            graphite_links,
+            manual_sources: sending_agents(mesh),
+        }
+    }
+
+    pub(crate) fn of_agent(mesh: &MeshView, agent: &Agent) -> Self {
+        let mut plan = Self { mesh: mesh.name.clone(), node: agent.name.clone(), ..Self::default() };
+        for link in &agent.forward {
+            let Some(graphite) = link.upstream.database().and_then(|database| database.graphite()) else {
+                continue;
+            };
+            for carried in link.queues.iter() {
+                let backlog = backlog_name(&link.name, &carried.queue, &mesh.queues[0].name);
+                let source = ReplaySource {
+                    agent: agent.name.clone(),
+                    backlog: backlog.clone(),
+                    can_replay: link.hold.is_some(),
+                };
+                plan.manual_sources.push(source.clone());
+                plan.graphite_links
+                    .insert(backlog, GraphiteLink { window: graphite.replay_window, sources: vec![source] });
+            }
+        }
+
+        // A reader of a broker has only its own share of the queue, whereas the sites have everything.
+        if mesh.feeds.iter().any(|feed| feed.is_acknowledged) {
+            if agent.is_consumer {
+                plan.manual_sources.clear();
+            }
+            plan.manual_sources.extend(sending_agents(mesh).into_iter().filter(|source| source.can_replay));
+        }
+        plan
+    }
+}
+
+fn sending_agents(mesh: &MeshView) -> Vec<ReplaySource> {
+    let mut sources = Vec::new();
+    for feed in &mesh.feeds {
+        sources.push(ReplaySource {
+            agent: feed.sender.clone(),
+            backlog: feed.backlog.clone(),
+            can_replay: feed.is_acknowledged,
+        });
+    }
+    sources
+}

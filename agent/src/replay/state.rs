@@ -1,0 +1,206 @@
+//! The database restarts and replays of a writer, and the file that keeps them across its own restarts.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use forwarder::{LogThrottle, Wall};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::Replays;
+use crate::state_file;
+
+/// The file in the spool directory that contains the [`ReplayState`].
+const FILE: &str = "restarts.json";
+/// After a crash, the saved delivery times are up to this much too early, which lengthens the replay.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// All times are on the writer's clock.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ReplayState {
+    pub(super) boot_id: Option<String>,
+    pub(crate) has_stopped_cleanly: bool,
+    /// The latest delivery since each server's last restart, by link and server.
+    pub(super) delivered_ms: BTreeMap<String, BTreeMap<String, Wall>>,
+    /// Newest first.
+    pub(crate) restarts: Vec<DatabaseRestart>,
+    /// Newest first.
+    pub(crate) replays: Vec<Replay>,
+}
+
+/// A Graphite server that has or may have restarted, and so lost its cache. Further restarts before the replay starts
+/// extend the entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DatabaseRestart {
+    pub(crate) link: String,
+    pub(crate) server: String,
+    pub(crate) evidence: RestartEvidence,
+    pub(crate) detected_ms: Wall,
+    /// The start of the deliveries that may be lost.
+    pub(crate) first_ms: Wall,
+    /// When the latest restart was detected.
+    pub(crate) last_ms: Wall,
+    pub(crate) state: RestartState,
+    /// Whether the topology provides for an automatic replay. If not, the restart is only listed.
+    pub(crate) expects_replay: bool,
+    /// The ID of its replay.
+    pub(crate) replay: Option<u32>,
+    /// When it became replayed or unverified.
+    pub(crate) ended_ms: Option<Wall>,
+    /// Why it is unverified.
+    pub(crate) reason: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum RestartEvidence {
+    Refused,
+    /// The writer often shares the server's host.
+    WriterCrashed,
+    WriterRebooted,
+}
+
+impl RestartEvidence {
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            Self::Refused => "it refused connections",
+            Self::WriterCrashed => "this node crashed",
+            Self::WriterRebooted => "this host rebooted",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum RestartState {
+    /// The replay starts once the server has been up for long enough.
+    Waiting,
+    Replaying,
+    Replayed,
+    Unverified,
+}
+
+impl RestartState {
+    pub(crate) fn is_pending(self) -> bool {
+        matches!(self, Self::Waiting | Self::Replaying)
+    }
+}
+
+/// A replay of the deliveries from `first_ms` to `last_ms`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Replay {
+    pub(crate) id: u32,
+    /// The link whose server has restarted. `None` if an operator started the replay.
+    pub(crate) link: Option<String>,
+    pub(crate) started_ms: Wall,
+    pub(crate) first_ms: Wall,
+    pub(crate) last_ms: Wall,
+    /// The number of directly preceding replays that were followed by another restart.
+    pub(crate) failed_attempts: u32,
+    pub(crate) sources: Vec<SourceProgress>,
+}
+
+impl Replay {
+    pub(crate) fn is_pending(&self) -> bool {
+        self.sources.iter().any(|source| source.state.is_pending())
+    }
+}
+
+/// One backlog's part of a replay.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SourceProgress {
+    pub(crate) agent: String,
+    pub(crate) backlog: String,
+    pub(crate) state: SourceState,
+    pub(crate) metrics: u64,
+    pub(crate) remaining: u64,
+    /// Set if the source covers only the deliveries after this time.
+    pub(crate) covered_since_ms: Option<Wall>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SourceState {
+    Requested,
+    Sending,
+    Done,
+    /// Done, but the spool did not cover the whole range.
+    Partial,
+    Unsupported,
+    Expired,
+}
+
+impl SourceState {
+    pub(crate) fn is_pending(self) -> bool {
+        matches!(self, Self::Requested | Self::Sending)
+    }
+
+    /// A phrase that follows the agent's name.
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            Self::Requested => "has not responded yet",
+            Self::Sending => "is replaying",
+            Self::Done => "has replayed the whole range",
+            Self::Partial => "no longer held the whole range",
+            Self::Unsupported => {
+                "cannot replay: that needs 0.4.0, 'hold' and, behind a broker, 'acks: end-to-end'"
+            }
+            Self::Expired => "did not finish in time",
+        }
+    }
+}
+
+impl ReplayState {
+    /// Reads the state in `dir`. Without a readable file, no earlier delivery is known.
+    pub(crate) fn load(dir: &Path) -> Self {
+        let json = fs::read(dir.join(FILE)).unwrap_or_default();
+        serde_json::from_slice(&json).unwrap_or_default()
+    }
+
+    async fn save(&self, dir: &Path) -> io::Result<()> {
+        let file = dir.join(FILE);
+        state_file::replace(&file, serde_json::to_vec(self)?).await?;
+        state_file::sync_directory_of(&file).await
+    }
+
+    fn is_empty(&self) -> bool {
+        self.delivered_ms.is_empty() && self.restarts.is_empty() && self.replays.is_empty()
+    }
+}
+
+/// The kernel's identifier for the current boot.
+pub(crate) fn boot_id() -> Option<String> {
+    Some(fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned())
+}
+
+impl Replays {
+    /// Saves the state to `dir` until `stop`, and then records a clean stop.
+    pub(crate) async fn keep_saving(self, dir: PathBuf, stop: CancellationToken) {
+        let mut saved = ReplayState::default();
+        let mut warnings = LogThrottle::default();
+        loop {
+            let state = ReplayState { has_stopped_cleanly: stop.is_cancelled(), ..self.state() };
+            if state != saved && !state.is_empty() {
+                match state.save(&dir).await {
+                    Ok(()) => saved = state.clone(),
+                    Err(error) if warnings.failed(Instant::now(), FILE).is_some() => tracing::warn!(
+                        dir = %dir.display(),
+                        %error,
+                        "cannot save {FILE}, so a crash of this node could cancel a replay"
+                    ),
+                    Err(_) => {}
+                }
+            }
+
+            if state.has_stopped_cleanly {
+                return;
+            }
+            stop.run_until_cancelled(timeout(SAVE_INTERVAL, self.changed.notified())).await;
+        }
+    }
+}

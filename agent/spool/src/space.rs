@@ -100,6 +100,13 @@ impl Spool {
 
     /// Whether a command may add to the backlog of `link`. Half of the link's own limit stays free for fresh metrics.
     pub(crate) fn link_has_space(&self, link: LinkIndex) -> Result<bool, rusqlite::Error> {
+        // Such a link overflows at half of its limit, which a command must not cause.
+        if self.config.links[link].awaits_acks
+            && let Some(max) = self.link_bytes_max(link)
+        {
+            return Ok(self.backlog_bytes(link)? <= max / 4);
+        }
+
         let Some(max) = self.config.links[link].max_size_bytes else { return Ok(true) };
         Ok(self.backlog_bytes(link)? <= max / 2)
     }

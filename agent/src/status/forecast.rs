@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::{Reading, Steady};
-use spool::{DropReason, Report};
+use spool::{DropReason, LinkReport, Report};
 
 use growth::{Growth, Size};
 
@@ -23,6 +23,7 @@ const DROPPING: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Forecast {
     taken_at: Option<Steady>,
+    previous: Report,
     used_bytes: f64,
     growth: Growth,
     /// The remaining capacity, bounded by both the spool limit and the free disk space.
@@ -78,7 +79,13 @@ impl Forecast {
         let used_bytes = report.needed_bytes();
         self.used_bytes = used_bytes as f64;
         let undelivered_lines = report.unsent_lines() + report.unacknowledged_lines();
-        self.growth.record(Size { at: now, bytes: used_bytes, undelivered_lines }, backlog_age);
+        let size = Size { at: now, bytes: used_bytes, undelivered_lines };
+        if has_replayed(&self.previous, report) {
+            self.growth.ignore_step_to(size);
+        }
+        self.growth.record(size, backlog_age);
+        self.previous.clone_from(report);
+
         self.room_bytes = report.free_bytes() as f64;
         self.accepted_bytes.take(report.accepted.file_bytes() as f64, seconds);
         for link in &report.links {
@@ -146,6 +153,15 @@ impl Forecast {
     }
 }
 
+/// Whether held metrics have returned to a backlog between two reports. That does not continue, unlike ingestion.
+fn has_replayed(before: &Report, after: &Report) -> bool {
+    let accepted = after.accepted.lines - before.accepted.lines;
+    let undelivered = |link: &LinkReport| link.backlog.lines + link.unacknowledged.lines;
+    before.links.iter().zip(&after.links).any(|(before, after)| {
+        after.held.lines < before.held.lines && undelivered(after) - undelivered(before) > accepted
+    })
+}
+
 impl Rate {
     /// Sets the amount and updates the rate. `seconds` is the time since the previous update, if any.
     fn take(&mut self, amount: f64, seconds: Option<f64>) {
@@ -176,7 +192,7 @@ impl DayAverage {
 
 #[cfg(test)]
 mod tests {
-    use spool::{Amount, LinkReport};
+    use spool::Amount;
 
     use super::*;
 
@@ -228,6 +244,22 @@ mod tests {
         });
         assert_eq!(alone, f64::INFINITY);
         assert!(is_about(shared, 400.0), "{shared}");
+    }
+
+    #[test]
+    fn a_replay_is_not_growth() {
+        let batches = Amount { batches: 100, lines: 10_000, bytes: 300_000 };
+        let mut forecast = Forecast::default();
+        for second in 0..=70 {
+            let mut report = report(500_000, 0);
+            if second < 60 {
+                report.links[0].held = batches;
+            } else {
+                report.links[0].backlog = batches;
+            }
+            forecast.take(&report, [], at(second * 1000));
+            assert_eq!(forecast.full_seconds(), f64::INFINITY);
+        }
     }
 
     #[test]

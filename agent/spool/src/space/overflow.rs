@@ -79,7 +79,7 @@ impl Spool {
     }
 
     /// The `max_size` of `link` or of its queue, whichever is smaller.
-    fn link_bytes_max(&self, link: LinkIndex) -> Option<u64> {
+    pub(super) fn link_bytes_max(&self, link: LinkIndex) -> Option<u64> {
         let queue = &self.config.queues[self.config.link_sets[self.config.set_of(link)].queue];
         [self.config.links[link].max_size_bytes, queue.refuse_at_bytes].into_iter().flatten().min()
     }

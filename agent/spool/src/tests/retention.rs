@@ -315,3 +315,22 @@ async fn a_requeue_skips_acknowledged_batches_and_survives_late_acknowledgements
     hear(&mut spool, &done(1..=210), 20).await;
     assert_eq!(counts(&spool), [207, 0, 3, 0]);
 }
+
+#[test]
+fn a_command_that_fills_a_limited_link_causes_no_overflow() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = acked(config(dir.path()));
+    config.links[0].max_size_bytes = Some(1 << 20);
+
+    let mut spool = with_messages(config, 0);
+    for number in 1..=300 {
+        if spool.link_has_space(LINK).unwrap() {
+            ingest(&mut spool, &raw(&noise(number)).seal(0));
+        }
+    }
+    assert!(!spool.link_has_space(LINK).unwrap());
+
+    spool.maintenance.overflow_updated_at = None;
+    spool.update_overflow(Wall(0)).unwrap();
+    assert!(!spool.links[LINK].leases.outstanding.lock().is_overflowing);
+}

@@ -34,6 +34,15 @@ impl Growth {
         self.0.push_back(size);
     }
 
+    /// Shifts the earlier sizes, so that the step from the last one to `size` does not count as growth.
+    pub(super) fn ignore_step_to(&mut self, size: Size) {
+        let Some(&last) = self.0.back() else { return };
+        for earlier in &mut self.0 {
+            earlier.bytes += size.bytes.saturating_sub(last.bytes);
+            earlier.undelivered_lines += size.undelivered_lines - last.undelivered_lines;
+        }
+    }
+
     /// Zero or less if the spool does not grow.
     pub(super) fn bytes_per_second(&self) -> f64 {
         let Some(last) = self.0.back() else { return 0.0 };

@@ -28,7 +28,7 @@ pub(super) const STALE_AFTER: Duration = Duration::from_secs(180);
 /// How long drops, and instances that have stopped reporting, are shown.
 const SHOWN_FOR: Duration = Duration::from_secs(3600);
 /// A dropped metric may have waited this long in carbon's cache.
-const CACHED_FOR: Duration = Duration::from_secs(600);
+pub(super) const CACHED_FOR: Duration = Duration::from_secs(600);
 
 /// A counter of dropped metrics.
 struct Counter {
@@ -47,7 +47,7 @@ const COUNTERS: [Counter; 4] = [
     Counter {
         name: "errors",
         is_of_cache: true,
-        fix: "check the free space and the permissions of carbon's LOCAL_DATA_DIR",
+        fix: "check the free space and the permissions of carbon's LOCAL_DATA_DIR, and remove any corrupt whisper file that its log names",
     },
     Counter {
         name: "cache.overflow",
@@ -70,6 +70,14 @@ pub(crate) struct CarbonCounters {
     pub(crate) drops: Vec<CarbonDrops>,
     /// Why drops would currently go unnoticed.
     pub(crate) error: Option<String>,
+    pub(crate) gap: Option<CounterGap>,
+}
+
+/// A recent period whose counters never arrived. carbon was down, or it dropped them along with other metrics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CounterGap {
+    pub(crate) first_ms: Wall,
+    pub(crate) last_ms: Wall,
 }
 
 /// The recent increase of one counter, across all instances.
@@ -104,6 +112,8 @@ struct PolledServer {
     counters: CarbonCounters,
     /// When it last returned counters, or when polling began.
     responded_at: Instant,
+    /// When the counters stopped, while there is an error.
+    missing_since: Option<Wall>,
 }
 
 impl CarbonMonitor {
@@ -112,9 +122,7 @@ impl CarbonMonitor {
         servers.retain(|server| webs.contains(&server.web));
         for web in webs {
             if servers.iter().all(|server| server.web != web) {
-                let counters =
-                    CarbonCounters { address: web.url.endpoint.to_string(), ..CarbonCounters::default() };
-                servers.push(PolledServer { web, counters, responded_at: Instant::now() });
+                servers.push(PolledServer::new(web));
             }
         }
         self.reconfigured.notify_one();
@@ -141,32 +149,64 @@ impl CarbonMonitor {
 }
 
 impl PolledServer {
+    fn new(web: GraphiteWeb) -> Self {
+        let counters = CarbonCounters { address: web.url.endpoint.to_string(), ..CarbonCounters::default() };
+        Self { web, counters, responded_at: Instant::now(), missing_since: None }
+    }
+
     fn update(&mut self, response: Result<Vec<Series>>, now: Wall) {
         self.counters.drops.retain(|drops| now.since(drops.last_ms) < SHOWN_FOR);
+        self.counters.gap.take_if(|gap| now.since(gap.last_ms) >= SHOWN_FOR);
 
-        let error = match response {
-            Err(error) => format!("graphite-web cannot be queried: {error}"),
-            Ok(series) => {
-                self.counters.drops = COUNTERS
-                    .iter()
-                    .filter_map(|counter| drops(counter, &series, &self.web.prefix, now))
-                    .collect();
-                match stale_instances(&series, &self.web.prefix) {
-                    None => format!("graphite-web lacks the recent counters of {}.agents.*", self.web.prefix),
-                    Some(stale) => {
-                        self.responded_at = Instant::now();
-                        self.counters.error =
-                            stale.first().map(|instance| format!("the counters of {instance} have stopped"));
-                        return;
-                    }
-                }
+        let series = match response {
+            Ok(series) => series,
+            Err(error) => {
+                return self.on_no_counters(format!("graphite-web cannot be queried: {error}"), now);
             }
         };
+        for counter in &COUNTERS {
+            if let Some(found) = drops(counter, &series, &self.web.prefix, now) {
+                self.record_drops(found);
+            }
+        }
 
+        let Some(stale) = stale_instances(&series, &self.web.prefix) else {
+            let error = format!("graphite-web lacks the recent counters of {}.agents.*", self.web.prefix);
+            return self.on_no_counters(error, now);
+        };
+        self.responded_at = Instant::now();
+        if let Some(instance) = stale.first() {
+            return self.set_error(format!("the counters of {instance} have stopped"), now);
+        }
+
+        self.counters.error = None;
+        if let Some(since) = self.missing_since.take()
+            && let Some(gap) = counter_gap(&series, since, now)
+        {
+            self.counters.gap = Some(gap);
+        }
+    }
+
+    /// Drops stay listed even if a later response lacks them, because a coarse retention overwrites its latest count.
+    fn record_drops(&mut self, found: CarbonDrops) {
+        match self.counters.drops.iter_mut().find(|known| known.counter == found.counter) {
+            Some(known) => {
+                *known = CarbonDrops { first_ms: known.first_ms.min(found.first_ms), ..found };
+            }
+            None => self.counters.drops.push(found),
+        }
+    }
+
+    fn on_no_counters(&mut self, error: String, now: Wall) {
         // carbon may just have been installed, or graphite-web may be restarting.
         if self.responded_at.elapsed() >= STALE_AFTER {
-            self.counters.error = Some(error);
+            self.set_error(error, now);
         }
+    }
+
+    fn set_error(&mut self, error: String, now: Wall) {
+        self.counters.error = Some(error);
+        self.missing_since.get_or_insert(now - STALE_AFTER - POLL_INTERVAL);
     }
 }
 
@@ -238,6 +278,27 @@ fn drops(counter: &Counter, all: &[Series], prefix: &str, now: Wall) -> Option<C
     (!drops.instances.is_empty()).then_some(drops)
 }
 
+/// The earliest gap after `since` in the counters of a cache that has resumed writing them.
+fn counter_gap(all: &[Series], since: Wall, now: Wall) -> Option<CounterGap> {
+    let mut gaps = Vec::new();
+    for series in
+        COUNTERS.iter().filter(|counter| counter.is_of_cache).flat_map(|counter| series_of(counter, all))
+    {
+        let mut missing_from = None;
+        for (index, (value, _)) in series.datapoints.iter().enumerate() {
+            let time = now - series.age(index);
+            if value.is_none() {
+                missing_from.get_or_insert(time.max(since));
+            } else if let Some(first_ms) = missing_from.take()
+                && time.since(first_ms) >= STALE_AFTER
+            {
+                gaps.push(CounterGap { first_ms, last_ms: time });
+            }
+        }
+    }
+    gaps.into_iter().min_by_key(|gap| gap.first_ms)
+}
+
 /// The caches whose counters have recently stopped. `None` if no cache has a recent value for one of the counters.
 fn stale_instances<'a>(all: &'a [Series], prefix: &str) -> Option<BTreeSet<&'a str>> {
     let mut stale = BTreeSet::new();
@@ -263,6 +324,10 @@ fn stale_instances<'a>(all: &'a [Series], prefix: &str) -> Option<BTreeSet<&'a s
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
+    use topology::model::{HttpUrl, TlsClient};
+
     use super::*;
 
     const NOW: Wall = Wall(1_800_000_000_000);
@@ -278,6 +343,41 @@ mod tests {
             datapoints: datapoints.clone(),
         };
         COUNTERS[..3].iter().map(series).collect()
+    }
+
+    fn server() -> PolledServer {
+        let endpoint = SocketAddr::from(([127, 0, 0, 1], 80)).into();
+        PolledServer::new(GraphiteWeb {
+            url: HttpUrl { is_tls: false, endpoint, path: String::new() },
+            login: None,
+            passcode_file: None,
+            tls: TlsClient::default(),
+            prefix: "eu.carbon".to_owned(),
+        })
+    }
+
+    #[test]
+    fn drops_are_shown_for_an_hour_even_if_their_count_is_overwritten() {
+        let mut server = server();
+        server.update(Ok(cache("a", "07")), NOW);
+        server.update(Ok(cache("a", "00")), NOW + MINUTE);
+        assert_eq!(server.counters.drops.len(), 3);
+
+        server.update(Ok(cache("a", "00")), NOW + SHOWN_FOR);
+        assert_eq!(server.counters.drops, []);
+    }
+
+    #[test]
+    fn missing_counters_leave_a_gap_unless_they_were_only_late() {
+        let gap = CounterGap { first_ms: NOW - MINUTE * 2, last_ms: NOW + MINUTE * 2 };
+        for (later, expected) in [("0....0", Some(gap)), ("000000", None)] {
+            let mut server = server();
+            server.update(Ok(cache("a", "0...")), NOW);
+            assert!(server.counters.error.is_some());
+
+            server.update(Ok(cache("a", later)), NOW + MINUTE * 2);
+            assert_eq!((server.counters.error, server.counters.gap), (None, expected));
+        }
     }
 
     #[test]

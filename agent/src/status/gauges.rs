@@ -400,7 +400,7 @@ impl Moment<'_> {
         let missing = page.gauges("packetboat_carbon_counters_missing", help, &["mesh", "address"])?;
 
         let [mesh, ..] = self.names;
-        for CarbonCounters { address, drops, error } in &self.carbon {
+        for CarbonCounters { address, drops, error, .. } in &self.carbon {
             missing.with_label_values(&[mesh, address]).set(error.is_some().into());
             for drops in drops {
                 dropped

@@ -9,7 +9,7 @@ use super::spool::LOSS_SHOWN;
 use super::{Problem, Severity, Subject, Tense, age, foreign, some_of};
 use crate::replay::state::{DatabaseRestart, RestartState};
 use crate::status::Status;
-use crate::status::carbon::{CarbonDrops, STALE_AFTER};
+use crate::status::carbon::{CACHED_FOR, CarbonDrops, CounterGap, STALE_AFTER};
 use crate::status::losses::{day, minute, range};
 
 /// A replay that is pending for this long needs attention.
@@ -29,11 +29,22 @@ pub(super) fn all(status: &Status) -> Vec<Problem> {
     // A carbon that is down writes no counters, and the link already reports it.
     let is_down = status.links.iter().all(|link| link.state.is_failing());
     for counters in &status.carbon {
-        problems.extend(counters.drops.iter().map(|entry| drops(status, entry)));
+        // The counts of the earliest drops may be in the gap.
+        let gap = counters.gap.filter(|gap| has_delivered_during(status, *gap));
+        let gap_from = gap.map_or(Wall::MAX, |gap| gap.first_ms - CACHED_FOR);
+        for entry in &counters.drops {
+            problems.push(drops(status, entry, entry.first_ms.min(gap_from)));
+        }
+        if let Some(gap) = gap
+            && counters.drops.is_empty()
+        {
+            problems.push(past_gap(status, &counters.address, gap));
+        }
+
         if let Some(error) = &counters.error
             && !is_down
         {
-            problems.push(missing_counters(&counters.address, error));
+            problems.push(missing_counters(status, &counters.address, error));
         }
     }
     problems
@@ -56,7 +67,10 @@ fn restart(status: &Status, restart: &DatabaseRestart) -> Option<Problem> {
                 status.links.iter().any(|link| link.name == restart.link && link.state.is_failing());
             let is_looping = restart.last_ms > restart.detected_ms + CRASH_LOOP_AFTER;
             let (severity, remedy) = if is_looping {
-                (Severity::Warning, "it keeps restarting; check `journalctl -u carbon-cache` there")
+                (
+                    Severity::Warning,
+                    "it keeps restarting; check /var/log/carbon and `journalctl -u carbon-cache` there",
+                )
             } else {
                 (Severity::Info, "no action is needed")
             };
@@ -95,10 +109,10 @@ fn restart(status: &Status, restart: &DatabaseRestart) -> Option<Problem> {
     }
 }
 
-fn drops(status: &Status, drops: &CarbonDrops) -> Problem {
+fn drops(status: &Status, drops: &CarbonDrops, replay_from: Wall) -> Problem {
     let subject =
         Subject::Other(format!("carbon {}", foreign(&some_of(drops.instances.iter().map(String::as_str)))));
-    let remedy = format!("{}. Then run {}", drops.remedy, replay_command(status, drops.first_ms));
+    let remedy = format!("{}. Then run {}", drops.remedy, replay_command(status, replay_from));
 
     if status.now_ms.since(drops.last_ms) < STALE_AFTER {
         let text = format!("is dropping delivered metrics: {} is rising", drops.counter);
@@ -112,14 +126,36 @@ fn drops(status: &Status, drops: &CarbonDrops) -> Problem {
     Problem { tense: Tense::Past, ..Problem::new(Severity::Warning, subject, text, remedy) }
 }
 
-fn missing_counters(address: &str, error: &str) -> Problem {
+fn missing_counters(status: &Status, address: &str, error: &str) -> Problem {
     let text = "carbon's counters are not arriving, so it may be dropping metrics".to_owned();
     let remedy = format!(
-        "{}. Check 'graphite_web' in the topology, that carbon can write to LOCAL_DATA_DIR, and its \
-         MAX_CREATES_PER_MINUTE and CARBON_METRIC_INTERVAL. If the graphs have a gap, run `packetboat replay --from 3h`",
-        foreign(error)
+        "{}. Check 'graphite_web' in the topology, its CARBONLINK_HOSTS, that carbon can write to LOCAL_DATA_DIR, and carbon's \
+         MAX_CREATES_PER_MINUTE and CARBON_METRIC_INTERVAL. If the graphs have a gap, run `packetboat replay --dir {} --from 3h`",
+        foreign(error),
+        ShellWord::path(&status.spool_dir)
     );
     Problem::new(Severity::Warning, Subject::Other(format!("graphite-web {address}")), text, remedy)
+}
+
+/// Whether `gap` is too long to be explained by the outages of the links.
+fn has_delivered_during(status: &Status, gap: CounterGap) -> bool {
+    let mut down_for = Duration::ZERO;
+    for outage in status.outages.iter().map(|shown| &shown.outage).filter(|outage| outage.state == "down") {
+        let end = outage.ended_ms.unwrap_or(status.now_ms).min(gap.last_ms);
+        down_for += end.since(outage.began_ms.max(gap.first_ms));
+    }
+    gap.last_ms.since(gap.first_ms) >= down_for + STALE_AFTER
+}
+
+fn past_gap(status: &Status, address: &str, gap: CounterGap) -> Problem {
+    let text = format!(
+        "carbon wrote no counters from {} UTC, so it may have dropped metrics",
+        range(gap.first_ms, gap.last_ms, &day(status.now_ms))
+    );
+    let remedy =
+        format!("if the graphs have a gap, run {}", replay_command(status, gap.first_ms - CACHED_FOR));
+    let subject = Subject::Other(format!("graphite-web {address}"));
+    Problem { tense: Tense::Past, ..Problem::new(Severity::Warning, subject, text, remedy) }
 }
 
 fn replay_command(status: &Status, from: Wall) -> String {

@@ -127,6 +127,16 @@ pub(super) fn unverified(status: &Status) -> impl Iterator<Item = Problem> {
     })
 }
 
+/// The names under which several agents are running.
+pub(super) fn duplicate_agents(status: &Status) -> impl Iterator<Item = Problem> {
+    status.duplicate_agents.iter().map(|name| {
+        let text = "several hosts are running an agent with this name, so its watermark is unreliable";
+        let remedy = "a host was probably cloned. Give each agent its own name in the topology, or drain and stop the \
+                      clone. This warning ends 15 minutes later";
+        Problem::new(Severity::Warning, Subject::Other(format!("agent {name}")), text.to_owned(), remedy.to_owned())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -142,14 +152,4 @@ mod tests {
         });
         assert_eq!(by_cause(sites.iter().collect()), [[&sites[1]], [&sites[0]]]);
     }
-}
-
-/// The names under which several agents are running.
-pub(super) fn duplicate_agents(status: &Status) -> impl Iterator<Item = Problem> {
-    status.duplicate_agents.iter().map(|name| {
-        let text = "several hosts are running an agent with this name, so its watermark is unreliable";
-        let remedy = "a host was probably cloned. Give each agent its own name in the topology, or drain and stop the \
-                      clone. This warning ends 15 minutes later";
-        Problem::new(Severity::Warning, Subject::Other(format!("agent {name}")), text.to_owned(), remedy.to_owned())
-    })
 }

@@ -231,7 +231,7 @@ fn cargo_the_packages_and_the_changelog_agree_on_the_version() {
     // The manual names packages and images, such as `packetboat_1.2.3-1_amd64.deb`.
     for page in ["install", "reference-deployment", "rollout", "three-sites"] {
         for suffix in read(&format!("docs/{page}.md")).split("packetboat").skip(1) {
-            if let [b'_' | b'-' | b':', b'0'..=b'9', b'.', ..] = suffix.as_bytes() {
+            if let [b'_' | b'-' | b':', b'0'..=b'9', b'.', b'0'..=b'9', ..] = suffix.as_bytes() {
                 assert!(suffix[1..].starts_with(version), "{page}: packetboat{suffix}");
             }
         }

@@ -152,6 +152,10 @@ pub(super) fn downgrade(dir: &Path) -> Result<()> {
     }
     ensure_same_user(dir)?;
 
+    if let Err(warning) = ensure_none_evicted(dir, None) {
+        writeln!(io::stderr(), "warning: {warning}. They stay listed as unverified")?;
+    }
+
     let config = Inspection::open(dir)?.config()?;
     let now = Clock::system().now();
     let requeued = Spool::open(config, now)?.downgrade(now)?;

@@ -20,7 +20,7 @@ pub(crate) mod state;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::{Clock, Period, Wall};
+use forwarder::{Clock, Pace, Period, Wall};
 use parking_lot::Mutex;
 use spool::SpoolHandle;
 use tokio::sync::Notify;
@@ -82,6 +82,11 @@ impl Replays {
         }
     }
 
+    /// Sets the rate limiter that spreads the replays of `backlog` over time.
+    pub(crate) fn set_pace(&self, backlog: &str, pace: Pace) {
+        self.jobs.set_pace(backlog, pace);
+    }
+
     /// Accepts a `request` from a writer.
     pub(crate) fn on_request(&self, request: &ReplayRequest, now: Wall) {
         self.jobs.accept(request, now);
@@ -90,6 +95,11 @@ impl Replays {
     /// The progress to include in the watermarks of `backlog`.
     pub(crate) fn progress(&self, backlog: &str) -> Vec<ReplayProgress> {
         self.jobs.progress(backlog)
+    }
+
+    /// Whether this node's spool is currently delivering a replay.
+    pub(crate) fn is_advancing(&self) -> bool {
+        self.jobs.is_advancing()
     }
 
     /// Starts the replays that are due, and serves requests from `spool`. Never returns.

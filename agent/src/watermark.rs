@@ -273,6 +273,11 @@ impl WatermarkTracker {
         progress.written(label.site(), message, consumers as u64, now);
     }
 
+    /// Records progress in a replay from this node's spool. The replay holds back the watermarks, but is not a stall.
+    pub(crate) fn replay_advanced(&self, now: Wall) {
+        self.0.lock().progress.replay_advanced(now);
+    }
+
     /// When this node's spool was created, if that is known.
     pub(crate) fn spool_created(&self) -> Option<Wall> {
         self.0.lock().spool_created

@@ -287,6 +287,11 @@ impl Jobs {
                     || (),
                 ),
             };
+            // In strict order, a slower replay would delay the fresh metrics.
+            if link.pacing.fresh_first {
+                parts.neighbours.replays().set_pace(name, sender.pace.clone());
+            }
+
             let orders = parts.orders.wanted();
             tasks.try_start(format!("link {name}"), |stop| async move {
                 unless_paused(|stop| sender.forward(stop), &sender.watch, orders, stop).await

@@ -191,6 +191,9 @@ impl WatermarkUpdater {
         }
         let now = self.clock.read();
         self.watermark_tracker.follow_clock(now);
+        if self.replays.is_advancing() {
+            self.watermark_tracker.replay_advanced(now.wall);
+        }
         self.watermark_tracker.finish_update(now.wall);
     }
 

@@ -15,7 +15,8 @@ use super::AGE_MAX;
 use super::message::{ReplayProgress, ReplayRequest, SourceReport, milliseconds};
 use super::plan::{GraphiteLink, ReplayPlan, ReplaySource};
 use super::state::{
-    DatabaseRestart, Replay, ReplayState, RestartEvidence, RestartState, SourceProgress, SourceState,
+    AgentSpool, DatabaseRestart, Replay, ReplayState, RestartEvidence, RestartState, SourceProgress,
+    SourceState,
 };
 
 /// The first delay lets the receipts from before the restart reach the spools.
@@ -36,7 +37,7 @@ pub(super) struct Coordinator {
     /// By link name.
     uptimes: BTreeMap<String, LinkUptime>,
     /// By agent name.
-    agents: BTreeMap<String, AgentInfo>,
+    clocks: BTreeMap<String, AgentClock>,
 }
 
 #[derive(Debug, Default)]
@@ -47,14 +48,11 @@ struct LinkUptime {
     failed_at: Option<Instant>,
 }
 
-/// What the latest watermark of an agent has shown.
+/// The clock of an agent, according to its latest watermark.
 #[derive(Debug)]
-struct AgentInfo {
-    clock: Wall,
+struct AgentClock {
+    time: Wall,
     heard_at: Instant,
-    spool_created: Option<Wall>,
-    /// When the agent came back with another spool, which holds none of its earlier deliveries.
-    spool_replaced_at: Option<Wall>,
 }
 
 impl LinkUptime {
@@ -69,6 +67,9 @@ impl Coordinator {
     pub(super) fn reconfigure(&mut self, plan: ReplayPlan) {
         self.uptimes.retain(|link, _| plan.graphite_links.contains_key(link));
         self.state.delivered_ms.retain(|link, _| plan.graphite_links.contains_key(link));
+        self.state
+            .agent_spools
+            .retain(|agent, _| plan.manual_sources.iter().any(|source| source.agent == *agent));
         self.plan = plan;
     }
 
@@ -278,9 +279,9 @@ impl Coordinator {
 
     /// Empty until a watermark has shown the clock of `agent`.
     pub(super) fn requests_for(&self, agent: &str, now: Wall) -> Vec<ReplayRequest> {
-        let clock_ms = match self.agents.get(agent) {
+        let clock_ms = match self.clocks.get(agent) {
             _ if agent == self.plan.node => now,
-            Some(info) => info.clock + info.heard_at.elapsed(),
+            Some(clock) => clock.time + clock.heard_at.elapsed(),
             None => return Vec::new(),
         };
 
@@ -310,18 +311,18 @@ impl Coordinator {
             return;
         }
 
-        let spool_replaced_at = match self.agents.get(&report.sender) {
-            Some(previous) if previous.spool_created != report.spool_created_ms => Some(now),
-            Some(previous) => previous.spool_replaced_at,
-            None => None,
-        };
-        let info = AgentInfo {
-            clock: report.sent_ms,
-            heard_at: Instant::now(),
-            spool_created: report.spool_created_ms,
-            spool_replaced_at,
-        };
-        self.agents.insert(report.sender.clone(), info);
+        self.clocks
+            .insert(report.sender.clone(), AgentClock { time: report.sent_ms, heard_at: Instant::now() });
+
+        let previous = self.state.agent_spools.get(&report.sender);
+        if previous.is_none_or(|spool| spool.created_ms != report.spool_created_ms) {
+            let spool = AgentSpool {
+                created_ms: report.spool_created_ms,
+                replaced_ms: previous.is_some().then_some(now),
+            };
+            self.state.agent_spools.insert(report.sender.clone(), spool);
+            self.needs_saving = true;
+        }
 
         if let Some(progress) = &report.replays {
             return self.on_progress(&report.sender, &report.backlog, progress);
@@ -334,7 +335,7 @@ impl Coordinator {
     }
 
     pub(super) fn on_progress(&mut self, agent: &str, backlog: &str, progress: &[ReplayProgress]) {
-        let spool_replaced_at = self.agents.get(agent).and_then(|info| info.spool_replaced_at);
+        let spool_replaced_at = self.state.agent_spools.get(agent).and_then(|spool| spool.replaced_ms);
         for replay in &mut self.state.replays {
             let Some(progress) = progress.iter().find(|progress| progress.id == replay.id) else { continue };
             let source =

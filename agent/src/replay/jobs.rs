@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::{Clock, Period, Wall};
+use forwarder::{Clock, Pace, Period, Wall};
 use parking_lot::Mutex;
 use spool::{BatchId, Change, ChangeAction, ChangeError, ReadConsistency, Selection, Spool, SpoolHandle};
 use tokio::time::{Instant, sleep};
@@ -18,27 +18,46 @@ use super::message::{ReplayProgress, ReplayRequest, milliseconds};
 const RECEIPT_DELAY: Duration = Duration::from_secs(5);
 /// A job is forgotten once its writer has stopped repeating the request for this long.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(120);
+/// A job is advancing if its backlog has shrunk within this time.
+const ADVANCES_WITHIN: Duration = Duration::from_secs(15);
+/// A replay is spread over this many seconds. At full speed, it would overflow a receiver that applies no backpressure,
+/// such as carbon-relay, which then drops fresh metrics too.
+const SPREAD_SECONDS: u64 = 60;
+/// A small replay finishes sooner, at this rate.
+const LINES_PER_SECOND_MIN: u64 = 2000;
 const JOBS_MAX: usize = 1024;
 /// Maximum number of jobs in one watermark. The others follow once these are no longer requested.
 const REPORTED_MAX: usize = 8;
 
-/// The jobs of one agent, by backlog and request ID. Cheap to clone.
+/// The jobs of one agent. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ReplayJobs(Arc<Mutex<BTreeMap<(String, u32), Job>>>);
+pub(super) struct ReplayJobs {
+    /// By backlog and request ID.
+    jobs: Arc<Mutex<BTreeMap<(String, u32), Job>>>,
+    /// By backlog.
+    paces: Arc<Mutex<BTreeMap<String, Pace>>>,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct Job {
     range: Period,
     lost_at: Wall,
     requested_at: Instant,
+    is_throttled: bool,
     /// Once the batches are queued, the newest batch at that time.
     queued_through: Option<BatchId>,
+    /// The fewest undelivered metrics that the backlog has had since then, and when.
+    lowest_undelivered: Option<(i64, Instant)>,
     progress: ReplayProgress,
 }
 
 impl ReplayJobs {
+    pub(super) fn set_pace(&self, backlog: &str, pace: Pace) {
+        self.paces.lock().insert(backlog.to_owned(), pace);
+    }
+
     pub(super) fn accept(&self, request: &ReplayRequest, now: Wall) {
-        let mut jobs = self.0.lock();
+        let mut jobs = self.jobs.lock();
         let key = (request.backlog.clone(), request.id);
         if let Some(job) = jobs.get_mut(&key) {
             job.requested_at = Instant::now();
@@ -48,32 +67,49 @@ impl ReplayJobs {
             let progress = ReplayProgress { id: request.id, ..ReplayProgress::default() };
             jobs.insert(
                 key,
-                Job { range, lost_at, requested_at: Instant::now(), queued_through: None, progress },
+                Job {
+                    range,
+                    lost_at,
+                    requested_at: Instant::now(),
+                    is_throttled: false,
+                    queued_through: None,
+                    lowest_undelivered: None,
+                    progress,
+                },
             );
         }
     }
 
     pub(super) fn progress(&self, backlog: &str) -> Vec<ReplayProgress> {
-        let all = self.0.lock();
+        let all = self.jobs.lock();
         let mut jobs =
             Vec::from_iter(all.iter().filter(|((name, _), _)| name == backlog).map(|(_, job)| job));
         jobs.sort_by_key(|job| Reverse(job.requested_at));
         jobs.iter().take(REPORTED_MAX).map(|job| job.progress).collect()
     }
 
+    pub(super) fn is_advancing(&self) -> bool {
+        let is_recent = |(_, time): (i64, Instant)| time.elapsed() < ADVANCES_WITHIN;
+        self.jobs
+            .lock()
+            .values()
+            .any(|job| !job.progress.is_done && job.lowest_undelivered.is_some_and(is_recent))
+    }
+
     /// Never returns.
     pub(super) async fn run(&self, spool: &SpoolHandle, clock: &Clock) {
         loop {
             sleep(TICK).await;
-            self.0.lock().retain(|_, job| job.requested_at.elapsed() < FORGOTTEN_AFTER);
+            self.jobs.lock().retain(|_, job| job.requested_at.elapsed() < FORGOTTEN_AFTER);
 
-            let jobs = self.0.lock().clone();
+            let jobs = self.jobs.lock().clone();
             for (key, mut job) in jobs.into_iter().filter(|(_, job)| !job.progress.is_done) {
+                let pace = self.paces.lock().get(&key.0).cloned();
                 // The status already reports why a spool is full or cannot be written.
-                if let Err(error) = job.advance(&key.0, spool, clock.now()).await {
+                if let Err(error) = job.advance(&key.0, pace, spool, clock.now()).await {
                     tracing::debug!(link = key.0, %error, "a replay is interrupted, and will continue");
                 }
-                if let Some(stored) = self.0.lock().get_mut(&key) {
+                if let Some(stored) = self.jobs.lock().get_mut(&key) {
                     *stored = Job { requested_at: stored.requested_at, ..job };
                 }
             }
@@ -82,10 +118,16 @@ impl ReplayJobs {
 }
 
 impl Job {
-    async fn advance(&mut self, backlog: &str, spool: &SpoolHandle, now: Wall) -> Result<()> {
+    async fn advance(
+        &mut self,
+        backlog: &str,
+        pace: Option<Pace>,
+        spool: &SpoolHandle,
+        now: Wall,
+    ) -> Result<()> {
         let last_batch = match self.queued_through {
             Some(last_batch) => last_batch,
-            None => self.queue(backlog, spool, now).await?,
+            None => self.queue(backlog, pace, spool, now).await?,
         };
         self.queued_through = Some(last_batch);
 
@@ -96,12 +138,30 @@ impl Job {
         let link = report.links.iter().find(|link| link.name == backlog && !is_sent);
         let undelivered = link.map_or(0, |link| link.backlog.lines + link.unacknowledged.lines);
         self.progress.remaining = self.progress.metrics.min(undelivered.unsigned_abs());
+        if self.lowest_undelivered.is_none_or(|(lowest, _)| undelivered < lowest) {
+            self.lowest_undelivered = Some((undelivered, Instant::now()));
+        }
+
+        // A limit or `spool discard` also empties the backlog.
+        if is_sent {
+            let lost_at = self.lost_at;
+            let losses = spool.read(move |spool| spool.losses(lost_at)).await??;
+            if losses.iter().any(|loss| loss.link == backlog) {
+                self.progress.uncovered_ms = Some(milliseconds(self.range.last.since(self.range.first)));
+            }
+        }
         self.progress.is_done = is_sent;
         Ok(())
     }
 
     /// Queues the batches of the range. Returns the newest batch of the spool.
-    async fn queue(&mut self, backlog: &str, spool: &SpoolHandle, now: Wall) -> Result<BatchId> {
+    async fn queue(
+        &mut self,
+        backlog: &str,
+        pace: Option<Pace>,
+        spool: &SpoolHandle,
+        now: Wall,
+    ) -> Result<BatchId> {
         let change = Change {
             selection: Selection { link: Some(backlog.to_owned()), ..Selection::default() },
             action: ChangeAction::Restore {
@@ -110,6 +170,15 @@ impl Job {
             },
             is_dry_run: false,
         };
+        if let Some(pace) = pace
+            && !self.is_throttled
+        {
+            let planned = spool.change(Change { is_dry_run: true, ..change.clone() }, now).await?;
+            let lines = planned.iter().map(|link| link.lines).sum();
+            pace.throttle_backlog(lines, LINES_PER_SECOND_MIN.max(lines / SPREAD_SECONDS));
+            self.is_throttled = true;
+        }
+
         let result = spool.change(change, now).await;
         if let Err(ChangeError::NoRoom { lines }) = result {
             self.progress.metrics += lines;

@@ -26,10 +26,21 @@ pub(crate) struct ReplayState {
     pub(crate) has_stopped_cleanly: bool,
     /// The latest delivery since each server's last restart, by link and server.
     pub(super) delivered_ms: BTreeMap<String, BTreeMap<String, Wall>>,
+    /// By agent name.
+    pub(super) agent_spools: BTreeMap<String, AgentSpool>,
     /// Newest first.
     pub(crate) restarts: Vec<DatabaseRestart>,
     /// Newest first.
     pub(crate) replays: Vec<Replay>,
+}
+
+/// The spool that an agent is using.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct AgentSpool {
+    /// Identifies the spool. This time is on the agent's clock.
+    pub(super) created_ms: Option<Wall>,
+    /// When it was seen to replace another spool. It holds none of the earlier deliveries.
+    pub(super) replaced_ms: Option<Wall>,
 }
 
 /// A Graphite server that has or may have restarted, and so lost its cache. Further restarts before the replay starts
@@ -169,7 +180,10 @@ impl ReplayState {
     }
 
     fn is_empty(&self) -> bool {
-        self.delivered_ms.is_empty() && self.restarts.is_empty() && self.replays.is_empty()
+        self.delivered_ms.is_empty()
+            && self.agent_spools.is_empty()
+            && self.restarts.is_empty()
+            && self.replays.is_empty()
     }
 }
 

@@ -150,6 +150,13 @@ impl Progress {
         }
     }
 
+    /// Restarts the stall timers of all sites.
+    pub(super) fn replay_advanced(&mut self, now: Wall) {
+        for site in self.sites.values_mut() {
+            site.moved_at = now;
+        }
+    }
+
     /// Completes an update. `sites` contains the current watermarks by origin and database.
     pub(super) fn finish_update(
         &mut self,

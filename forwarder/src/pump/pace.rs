@@ -60,6 +60,15 @@ struct Turns {
     quickest: Option<Duration>,
     /// Number of fresh batches sent since the last backlog batch.
     fresh_in_a_row: u32,
+    throttle: Option<BacklogThrottle>,
+}
+
+/// A rate limit for the next lines of the backlog lane.
+#[derive(Debug)]
+struct BacklogThrottle {
+    remaining_lines: u64,
+    lines_per_second: u64,
+    next_turn: Instant,
 }
 
 impl Pace {
@@ -81,6 +90,18 @@ impl Pace {
         Self { rate: Arc::clone(&self.rate), turns: Arc::default() }
     }
 
+    /// Limits the next `lines` of this queue's backlog to `lines_per_second`.
+    pub fn throttle_backlog(&self, lines: u64, lines_per_second: u64) {
+        let mut turns = self.turns();
+        let throttle = turns.throttle.get_or_insert(BacklogThrottle {
+            remaining_lines: 0,
+            lines_per_second: 1,
+            next_turn: Instant::now(),
+        });
+        throttle.remaining_lines += lines;
+        throttle.lines_per_second = throttle.lines_per_second.max(lines_per_second);
+    }
+
     /// When `lane` may send its next batch, or `None` if it may send now.
     fn next_turn(&self, lane: Lane, now: Instant) -> Option<Instant> {
         let mut rate = self.rate();
@@ -91,13 +112,20 @@ impl Pace {
         rate.backlog_asked_at = Some(now);
         // Without this allowance, only one small batch would be sent per poll interval.
         let has_rate = rate.paid_up - POLL_INTERVAL <= now || rate.backlog_due <= now;
-        (!has_rate || self.turns().must_give_way(now)).then_some(now + POLL_INTERVAL)
+        let turns = self.turns();
+        let is_throttled =
+            turns.throttle.as_ref().is_some_and(|throttle| throttle.next_turn > now + POLL_INTERVAL);
+        (!has_rate || is_throttled || turns.must_give_way(now)).then_some(now + POLL_INTERVAL)
     }
 
     fn sent(&self, lane: Lane, lines: u64, now: Instant) {
         let mut turns = self.turns();
         turns.fresh_in_a_row = if lane == Lane::Fresh { turns.fresh_in_a_row + 1 } else { 0 };
+        if lane == Lane::Backlog {
+            turns.charge_throttle(lines, now);
+        }
         drop(turns);
+
         let mut rate = self.rate();
         let Some(max) = rate.max else { return };
         let cost = Duration::from_secs_f64(lines as f64 / f64::from(max.max(1)));
@@ -122,6 +150,17 @@ impl Pace {
 }
 
 impl Turns {
+    fn charge_throttle(&mut self, lines: u64, now: Instant) {
+        match &mut self.throttle {
+            Some(throttle) if throttle.remaining_lines > lines => {
+                let cost = Duration::from_secs_f64(lines as f64 / throttle.lines_per_second as f64);
+                throttle.remaining_lines -= lines;
+                throttle.next_turn = throttle.next_turn.max(now) + cost;
+            }
+            _ => self.throttle = None,
+        }
+    }
+
     /// Whether the backlog must yield to fresh batches.
     fn must_give_way(&self, now: Instant) -> bool {
         let waits_max = self.quickest.unwrap_or_default() + WAITS_MAX;

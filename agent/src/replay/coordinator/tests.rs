@@ -145,3 +145,25 @@ async fn nothing_is_requested_if_replays_are_off_or_too_late() {
         assert_eq!(writer.coordinator.requests_for("us", writer.now), []);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_unverified() {
+    let mut crashed = Writer::new(Some(WINDOW));
+    crashed.hear(START, Some(Vec::new()));
+
+    let mut writer = Writer::new(Some(WINDOW));
+    writer.coordinator.restore(crashed.coordinator.state, None, START);
+    writer.wait(5).await;
+
+    let id = writer.coordinator.state.replays[0].id;
+    let report = SourceReport {
+        sender: "us".to_owned(),
+        backlog: "eu".to_owned(),
+        spool_created_ms: Some(START),
+        replays: Some(vec![ReplayProgress { id, is_done: true, ..ReplayProgress::default() }]),
+        ..SourceReport::default()
+    };
+    writer.coordinator.on_report(&report, writer.now);
+    writer.wait(1).await;
+    assert_eq!(writer.states(), [RestartState::Unverified]);
+}

@@ -149,6 +149,7 @@ impl Node {
             acks,
             watch,
         };
+        neighbours.replays().set_pace(&sender.link.name, sender.pace.clone());
         self.jobs.spawn_local(push(sender, dialler, stop));
     }
 

@@ -20,7 +20,7 @@ async fn kill_graphite(mesh: &mut Deployment, downtime: Duration) {
 
 #[test]
 fn the_requests_of_two_consumers_merge_into_one_replay_that_delays_no_fresh_metric() {
-    simulate(Settings { graphite_rate: 2000, ..with_acks() }, async |mesh| {
+    simulate(Settings { graphite_rate: 4000, ..with_acks() }, async |mesh| {
         mesh.accept(0, 40_000).await;
         mesh.run(30).await;
         kill_graphite(mesh, SECOND / 10).await;
@@ -96,5 +96,21 @@ fn a_healthy_hour_with_reloads_and_clean_restarts_has_no_duplicates() {
         }
         mesh.finish(60).await;
         assert_eq!((mesh.duplicates(), mesh.restarts()), (0, vec![]));
+    });
+}
+
+#[test]
+fn a_replay_does_not_flood_a_receiver_that_applies_no_backpressure() {
+    simulate(Settings { graphite_rate: 1_000_000, ..with_acks() }, async |mesh| {
+        mesh.accept(0, 40_000).await;
+        mesh.run(20).await;
+        kill_graphite(mesh, SECOND / 10).await;
+
+        for _ in 0..60 {
+            let lost = mesh.lost_in_graphite();
+            mesh.run(1).await;
+            assert!(lost - mesh.lost_in_graphite() < 10_000, "carbon-relay queues only this many");
+        }
+        assert_eq!(mesh.lost_in_graphite(), 0);
     });
 }

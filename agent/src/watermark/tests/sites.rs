@@ -59,6 +59,16 @@ fn a_site_that_was_never_heard_stalls_unless_its_metrics_arrive() {
 }
 
 #[test]
+fn a_replay_that_holds_back_the_watermarks_is_no_stall_while_it_advances() {
+    let [mut sa, mut us, mut writer] = mesh();
+    play(&mut writer, &mut [&mut sa, &mut us], 10..100);
+
+    writer.watermark_tracker.replay_advanced(at(400));
+    assert_eq!(play(&mut writer, &mut [], 400..500), [Behind; 2]);
+    assert_eq!(play(&mut writer, &mut [], 500..600), [Stalled; 2]);
+}
+
+#[test]
 fn a_removed_site_is_not_rated() {
     let [mut sa, mut us, mut consumer] = mesh();
     play(&mut consumer, &mut [&mut sa, &mut us], 10..100);

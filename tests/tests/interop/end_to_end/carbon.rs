@@ -242,3 +242,24 @@ fn a_mesh_replay_fails_for_a_site_that_cannot_cover_the_range() {
     let unknown = mesh.on_c1("replay --from 30m --site mars");
     assert!(!unknown.status.success() && text(&unknown.stderr).contains("asia"), "{unknown:?}");
 }
+
+#[test]
+fn a_replay_that_is_discarded_leaves_the_restart_unverified() {
+    let mut carbon = carbon_with_slow_writes();
+    let forward =
+        format!("{{ name: graphite, to: 'graphite://{}', hold: on, max_rate: 2000/s }}", carbon.address());
+    let edge = Edge::start(Scratch::new("discarded"), "", &forward);
+    let points = Points::new("discarded", 100, 40_000);
+    plaintext(edge.graphite(), &points, points.all()).unwrap();
+    edge.drained();
+
+    carbon.kill();
+    carbon.restart();
+    until(LIMIT, "the replay", || {
+        let replays = edge.agent.status()["replays"].clone();
+        when(replays[0]["sources"][0]["metrics"] == 40_000, replays)
+    });
+    let discard = command(&["spool", "discard", "--waiting", "--dir", &edge.spool().display().to_string()]);
+    assert!(text(&discard.stdout).contains("done: "), "{discard:?}");
+    wait_for_restart(&edge.agent, "unverified");
+}

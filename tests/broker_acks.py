@@ -162,9 +162,11 @@ async def cost(options, stack):
         print("MiB of an agent:", *(f"{mesh.agent_memory():.1f}" for mesh in meshes))
         samples.append([mesh.usage() for mesh in meshes])
     for column, name in enumerate(["CPU ns, agents", "CPU ns, consumers", "link bytes"]):
-                metrics = len(SITES) * 2000 * options.sample_seconds
+        metrics = len(SITES) * 2000 * options.sample_seconds
         without, acked, held = (statistics.median(b[mode][column] - a[mode][column] for a, b in itertools.pairwise(samples)) / metrics for mode in range(3))
         print(f"{name} per metric: {without:.1f} without, {acked:.1f} with ({acked / without - 1:+.0%}), {held:.1f} with hold ({held / acked - 1:+.0%})")
+
+
 async def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("benchmark", choices=["drain", "replay", "cost"])

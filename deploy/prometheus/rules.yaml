@@ -721,13 +721,16 @@ groups:
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
 
       - alert: PacketboatCarbonDropping
-        expr: min by (mesh, address, counter, remedy) (packetboat_carbon_dropped_since_timestamp_seconds)
+        expr: >-
+          ((packetboat_carbon_dropped_since_timestamp_seconds
+            or last_over_time(packetboat_carbon_dropped_since_timestamp_seconds[5m]) and on (job, instance) up == 0) > 0)
+          * on (job, instance) group_left (node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         labels: { severity: critical }
         annotations:
           summary: carbon has dropped metrics that were delivered to it.
           description: >-
             Its counter {{ $labels.counter }} has risen: {{ $labels.remedy }}.
-            Then run `packetboat replay --from '{{ $value | humanizeTimestamp | printf "%.16s" }}'` on a consumer host.
+            Then run `packetboat replay --from '{{ $value | humanizeTimestamp | printf "%.16s" }}'` on {{ $labels.node }}. One consumer is enough.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatcarbondropping
           dashboard_url: >-
@@ -735,19 +738,22 @@ groups:
 
       # The nodes have already waited for three minutes, so this alert has no `for`.
       - alert: PacketboatCarbonCountersMissing
-        expr: min by (mesh, address) (packetboat_carbon_counters_missing) == 1
+        expr: >-
+          ((packetboat_carbon_counters_missing
+            or last_over_time(packetboat_carbon_counters_missing[5m]) and on (job, instance) up == 0) == 1)
+          * on (job, instance) group_left (node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         labels: { severity: warning }
         annotations:
           summary: carbon's own counters are not arriving.
           description: >-
-            graphite-web at {{ $labels.address }} has no recent counters, so carbon may be dropping metrics.
+            {{ $labels.node }} gets no recent counters from graphite-web at {{ $labels.address }}, so carbon may be dropping metrics.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatcarboncountersmissing
           dashboard_url: >-
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
 
       - alert: PacketboatDuplicateAgent
-        expr: max by (mesh, node) (label_replace(packetboat_duplicate_agent, "node", "$1", "origin", "(.+)"))
+        expr: max by (mesh, node) (label_replace(packetboat_duplicate_agent, "node", "$1", "origin", "(.+)")) == 1
         labels: { severity: warning }
         annotations:
           summary: Several hosts run an agent with the same name.

@@ -771,32 +771,35 @@ tests:
           - { labels: '{alertname="PacketboatSiteBehind", node="us"}', value: 1 }
       - { eval_time: 69m, expr: *firing }
 
-  - name: two consumers see that carbon drops new series
+  - name: carbon drops new series
     interval: 1m
     input_series:
+      - *up
+      - *info
       - series: packetboat_carbon_dropped_since_timestamp_seconds{instance="a:9613", address="web:80", counter="droppedCreates"}
-        values: 60x15 stale
-      - series: packetboat_carbon_dropped_since_timestamp_seconds{instance="b:9613", address="web:80", counter="droppedCreates"}
-        values: 70x15 stale
+        values: _ _ 60x2 stale 60x3 stale
     promql_expr_test:
-      - eval_time: 10m
+      - { eval_time: 1m, expr: *firing }
+      - eval_time: 5m
         expr: *firing
         exp_samples:
-          - { labels: '{alertname="PacketboatCarbonDropping"}', value: 1 }
-      - { eval_time: 20m, expr: *firing }
+          - { labels: '{alertname="PacketboatCarbonDropping", node="edge"}', value: 1 }
+      - { eval_time: 12m, expr: *firing }
 
   - name: carbon stops writing its counters
     interval: 1m
     input_series:
+      - *up
+      - *info
       - series: packetboat_carbon_counters_missing{instance="a:9613", address="web:80"}
-        values: 0x5 1x10 0x10
+        values: 0 0 1x2 stale 1x3 0x5
     promql_expr_test:
-      - { eval_time: 4m, expr: *firing }
-      - eval_time: 10m
+      - { eval_time: 1m, expr: *firing }
+      - eval_time: 5m
         expr: *firing
         exp_samples:
-          - { labels: '{alertname="PacketboatCarbonCountersMissing"}', value: 1 }
-      - { eval_time: 20m, expr: *firing }
+          - { labels: '{alertname="PacketboatCarbonCountersMissing", node="edge"}', value: 1 }
+      - { eval_time: 12m, expr: *firing }
 
   - name: a host is cloned
     interval: 1m

@@ -91,8 +91,8 @@ fn a_replay_fills_the_gap_after_graphite_was_restored_from_a_copy() {
     written(&carbon, &points, points.all());
     edge.drained();
 
-    let (is_done, error) = spool(&edge.spool(), &replay);
-    assert!(!is_done && error.contains("already replayed; use --again"), "{error}");
+    let (is_done, output) = spool(&edge.spool(), &replay);
+    assert!(is_done && output.starts_with("skipped 10,000 metrics"), "{output}");
     let (is_sound, faults) = spool(&edge.spool(), &["verify"]);
     assert!(is_sound, "{faults}");
 }

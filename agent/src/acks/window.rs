@@ -71,7 +71,7 @@ struct Message {
     confirmed_at: Instant,
 }
 
-/// What one reply says about a run.
+/// A reader's progress on one run, according to one reply.
 #[derive(Debug, Default)]
 pub(super) struct ReaderProgress<'a> {
     /// The acknowledged ranges, in ascending order.

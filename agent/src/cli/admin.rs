@@ -230,7 +230,7 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
             return Ok(status);
         }
         let total: i64 =
-            status.spool.links.iter().map(|it| it.delivered.lines - it.unacknowledged_lines()).sum();
+            status.spool.links.iter().map(|link| link.delivered.lines - link.unacknowledged_lines()).sum();
         let waits_for_consumers = left == 0 || !status.acks.paced_links.is_empty();
         if std::mem::replace(&mut acknowledged, total) < total || !waits_for_consumers {
             progressed_at = Instant::now();

@@ -320,7 +320,7 @@ impl Jobs {
 async fn wait_for_acks(spool: &SpoolHandle, backlogs: &[&str]) {
     while !backlogs.is_empty()
         && let Ok(Ok(report)) = spool.read(|spool| spool.report()).await
-        && report.links.iter().any(|it| backlogs.contains(&&*it.name) && it.unacknowledged_lines() > 0)
+        && report.links.iter().any(|link| backlogs.contains(&&*link.name) && link.unacknowledged_lines() > 0)
     {
         sleep(Duration::from_millis(250)).await;
     }

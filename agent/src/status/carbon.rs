@@ -61,7 +61,7 @@ const COUNTERS: [Counter; 4] = [
     },
 ];
 
-/// What one graphite-web shows, in `/status.json`.
+/// The state of carbon's counters at one graphite-web, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct CarbonCounters {

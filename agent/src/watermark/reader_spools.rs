@@ -24,7 +24,7 @@ pub(crate) struct ReaderSpool {
     undelivered_since_ms: Option<Wall>,
 }
 
-/// What an agent knows about the spools of its readers.
+/// The last known state of the spools of an agent's readers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ReaderSpools {

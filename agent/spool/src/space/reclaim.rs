@@ -43,7 +43,7 @@ impl Spool {
         tracing::debug!(?step, usage = ?self.budget.usage, "reclaiming space");
         let freed = match step {
             Reclaim::Compact => return self.compact_a_slice().map(|()| true),
-            Reclaim::EvictHeld(bytes) => self.transact(|it| it.evict_held(bytes))?,
+            Reclaim::EvictHeld(bytes) => self.transact(|transaction| transaction.evict_held(bytes))?,
             Reclaim::ShrinkLink(LinkLimit::Held(link), bytes) => {
                 self.transact(|it| it.evict_held_of(link, bytes))?
             }

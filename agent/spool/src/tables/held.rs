@@ -16,7 +16,7 @@ use crate::tables::names::Names;
 use crate::tables::sql::sql;
 use crate::{Number, RawBatch};
 
-/// What a replayed delivery records about its past.
+/// The replay history of a delivery.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ReplayHistory {
     /// When the next hop first confirmed its lines.

@@ -21,7 +21,7 @@ use crate::maintenance::expiry::young_timestamps;
 use crate::salvage::SLICE_BYTES;
 use crate::space::Grant;
 use crate::space::budget::Purpose;
-use crate::sqlite::{self, BUSY_TIMEOUT, PAGE_BYTES, checkpoint};
+use crate::sqlite::{self, BUSY_TIMEOUT, FREE_PAGES_KEPT, PAGE_BYTES, checkpoint};
 use crate::tables::held::{self, HeldBatch};
 use crate::tables::refusals::KnownRefusals;
 use crate::tables::salvage::progress::Salvaged;
@@ -29,8 +29,6 @@ use crate::tables::tally::{self, Account};
 use crate::tables::{links, set_aside};
 use crate::{Spool, SpoolError, SpoolTransaction};
 
-/// Free pages that a file keeps for new batches.
-pub(crate) const FREE_PAGES_KEPT: u64 = 2048;
 /// VACUUM runs only if at most this many pages are in use, so that it takes milliseconds.
 const REWRITE_PAGES_MAX: u64 = 512;
 /// VACUUM does not run on a file with more pages than this. Truncating a file in one step takes a quarter of a second

@@ -10,6 +10,8 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, Params, Row, ffi};
 use tokio::time::Instant;
 
 pub(crate) const PAGE_BYTES: u64 = 4096;
+/// Free pages that a file keeps for new batches.
+pub(crate) const FREE_PAGES_KEPT: u64 = 2048;
 /// SQLite waits this long for another writer. Then the error is fatal.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum size of a WAL index. A running agent always has one.

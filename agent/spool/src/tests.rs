@@ -246,7 +246,7 @@ fn a_drained_file_shrinks() {
     let sealed: Vec<Sealed> = (0..4000).map(|number| raw(&faults::noise(number)).seal(0)).collect();
     spool.transact(|transaction| sealed.iter().try_for_each(|sealed| transaction.append(sealed))).unwrap();
     let before = sqlite::page_counts(&spool.db).unwrap().0;
-    assert!(before > maintenance::FREE_PAGES_KEPT);
+    assert!(before > sqlite::FREE_PAGES_KEPT);
     let first = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     let rest = first.last.next()..=BatchId(4000);
     spool.transact(|transaction| transaction.settle(LINK, rest, &Verdict::Delivered)).unwrap();
@@ -276,7 +276,7 @@ fn a_large_file_shrinks_in_slices_between_other_work() {
     let before = pages(&spool);
     spool.tick(at(0), || true).unwrap();
     assert!((before / 2..before).contains(&pages(&spool)), "{} of {before}", pages(&spool));
-    while pages(&spool) > maintenance::FREE_PAGES_KEPT {
+    while pages(&spool) > sqlite::FREE_PAGES_KEPT {
         let before = pages(&spool);
         spool.tick(at(0), || false).unwrap();
         assert!(pages(&spool) < before);

@@ -13,8 +13,7 @@ use tokio::time::Instant;
 use topology::model::WhenFull;
 
 use crate::ids::{BatchId, LinkId, LinkIndex};
-use crate::maintenance::FREE_PAGES_KEPT;
-use crate::sqlite::{self, PAGE_BYTES};
+use crate::sqlite::{self, FREE_PAGES_KEPT, PAGE_BYTES};
 use crate::tables::tally::{self, Account};
 use crate::tables::{batches, deliveries, links, unacknowledged};
 use crate::{Amount, LinkReport, Report, Spool, SpoolError};

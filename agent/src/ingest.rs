@@ -1,20 +1,20 @@
-//! Ingests metrics. Listeners read lines, `line` validates them, and `intake` seals them into batches for the spool.
+//! The pipeline between the inputs and the spool. It does not depend on any input.
+//!
+//! ```text
+//! validated lines --> rules --> cardinality limit --> routing --> open batch --> sealed batch --> spool
+//! ```
+//!
+//! [`intake::Intake`] is its entry point. The lines come from [`crate::inputs`], [`crate::stomp`] and subscriptions.
 
 pub(crate) mod cardinality;
 mod dead_letters;
 mod decisions;
-pub mod graphite;
 pub mod intake;
 mod name_list;
 mod open_batch;
-pub(crate) mod otlp;
-pub(crate) mod poll;
-pub(crate) mod post;
 pub(crate) mod refused_samples;
-pub(crate) mod remote_write;
 pub(crate) mod requests;
 pub mod route;
 pub mod rules;
-pub(crate) mod self_metrics;
 pub(crate) mod taps;
 pub(crate) mod transit;

@@ -1,8 +1,8 @@
 //! The Packetboat store-and-forward agent: accepts metrics, stores them in an on-disk spool, and forwards them.
 //!
-//! In data flow order: [`ingest`] accepts and validates lines and seals them into batches. [`spool`] commits the
-//! batches and leases them to senders. The `forwarder` crate sends and confirms them. `node` wires the components
-//! together.
+//! In data flow order: [`inputs`] and [`stomp`] accept lines, and [`ingest`] seals them into batches. [`spool`] commits
+//! the batches and leases them to `links`, which send them with the `forwarder` crate. `delivery` tracks them until they
+//! reach the database. `node` wires the components together.
 
 mod acks;
 #[cfg(test)]
@@ -15,6 +15,7 @@ mod demo;
 mod fingerprint;
 mod http;
 pub mod ingest;
+pub mod inputs;
 mod links;
 pub mod metrics;
 mod node;

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::connections::{Connection, Connections};
 use crate::clients::session_errors::SessionErrors;
 use crate::clients::sessions::{Ended, Sessions};
-use crate::ingest::post::HttpClient;
+use crate::inputs::post::HttpClient;
 use crate::tls::{HandshakeError, ListenerKind, Listeners, client_names, linger};
 
 /// A client has this long to send the first byte of its first request.

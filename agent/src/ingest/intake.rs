@@ -446,7 +446,7 @@ impl Intake {
         Arc::clone(&self.0.producers)
     }
 
-    pub(super) fn now(&self) -> (Instant, Wall) {
+    pub(crate) fn now(&self) -> (Instant, Wall) {
         (Instant::now(), self.0.clock.now())
     }
 }

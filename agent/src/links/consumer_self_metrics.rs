@@ -12,7 +12,7 @@ use forwarder::{
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use topology::model::{Consumer, Database};
 
-use crate::ingest::self_metrics::{INTERVAL, lines_of, next_minute};
+use crate::inputs::self_metrics::{INTERVAL, lines_of, next_minute};
 use crate::watermark::WatermarkTracker;
 
 /// The timeout for writing the self-metrics.

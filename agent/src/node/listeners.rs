@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use topology::model::{Listen, ListenKey, PROTOCOLS, Protocol};
 
 use crate::clients::{Clients, bind, files};
-use crate::ingest::{graphite, otlp, post, remote_write};
+use crate::inputs::{graphite, otlp, post, remote_write};
 use crate::node::setup::Setup;
 use crate::node::task_group::TaskGroup;
 use crate::status::monitor::Monitor;

@@ -13,9 +13,9 @@ use tokio::net::UdpSocket;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::ingest::graphite::udp_drops::SocketDrops;
-use crate::ingest::graphite::{STOP_QUIET, STOP_READING, grace_is_over};
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
+use crate::inputs::graphite::udp_drops::SocketDrops;
+use crate::inputs::graphite::{STOP_QUIET, STOP_READING, grace_is_over};
 
 /// The maximum size of a UDP datagram.
 const DATAGRAM_BYTES_MAX: usize = 65_535;

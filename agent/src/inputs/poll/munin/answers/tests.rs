@@ -5,7 +5,7 @@ use topology::Topology;
 use topology::model::PollTarget;
 
 use super::*;
-use crate::ingest::poll::MEMORY_BYTES;
+use crate::inputs::poll::MEMORY_BYTES;
 
 fn memory() -> Budget {
     Budget::new(MEMORY_BYTES)

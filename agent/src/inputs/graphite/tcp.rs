@@ -11,9 +11,9 @@ use tokio::net::TcpStream;
 use crate::clients::accept_loop::Accept;
 use crate::clients::sessions::{Ended, Sessions};
 use crate::clients::{Clients, ConnectionPermit};
-use crate::ingest::graphite::server::{Arrival, serve};
-use crate::ingest::graphite::session::{self, SharedState, set_up};
-use crate::ingest::graphite::wire::TlsWire;
+use crate::inputs::graphite::server::{Arrival, serve};
+use crate::inputs::graphite::session::{self, SharedState, set_up};
+use crate::inputs::graphite::wire::TlsWire;
 use crate::tls::{Acceptor, HandshakeError, ListenerKind, Listeners};
 
 /// Ingests metrics from the plaintext connections on `listeners` until shutdown. Returns once every session has closed.

@@ -22,7 +22,7 @@ pub(crate) use self::conversation::{AskError, Conversation};
 pub(crate) use self::positions::Positions;
 use self::rates::{RateReader, UpdateRates};
 use crate::ingest::intake::DEFAULT_QUEUE;
-use crate::ingest::poll::{Answer, Ask, Feed, PIECE_BYTES};
+use crate::inputs::poll::{Answer, Ask, Feed, PIECE_BYTES};
 use spool::CommitError;
 
 /// How much history is fetched on first contact.

@@ -24,8 +24,8 @@ use crate::clients::Clients;
 use crate::clients::budget::{Budget, Share};
 use crate::clients::network::with_a_share;
 use crate::ingest::intake::{Intake, Routing};
-use crate::ingest::post::{self, Backend, HttpClient, PostError, PostRequest, Posted, READ_BYTES};
 use crate::ingest::requests::{Sorter, Taken};
+use crate::inputs::post::{self, Backend, HttpClient, PostError, PostRequest, Posted, READ_BYTES};
 
 /// The maximum body size, both before and after decompression. vmagent sends up to 8 MiB.
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;

@@ -20,10 +20,10 @@ use tokio::sync::watch;
 
 use self::head::{Compression, Head};
 use self::pipeline::{BODY_BYTES_MAX, Cut, Cutting, PipelineError, RequestPipeline, at_length};
-use super::intake::Routing;
 use super::post::{self, Backend, HttpClient, PostError, PostRequest};
 use crate::clients::Clients;
 use crate::clients::budget::Share;
+use crate::ingest::intake::Routing;
 
 /// The standard path, optionally followed by a queue name.
 const PATH: &str = "/api/v1/write";

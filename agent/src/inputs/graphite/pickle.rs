@@ -18,10 +18,10 @@ use crate::clients::accept_loop::Accept;
 use crate::clients::budget::{Budget, Share};
 use crate::clients::sessions::Sessions;
 use crate::clients::{Clients, ConnectionPermit};
-use crate::ingest::graphite::server::{Arrival, serve};
-use crate::ingest::graphite::session::{self, SharedState, set_up};
-use crate::ingest::graphite::wire::Wire;
 use crate::ingest::intake::Intake;
+use crate::inputs::graphite::server::{Arrival, serve};
+use crate::inputs::graphite::session::{self, SharedState, set_up};
+use crate::inputs::graphite::wire::Wire;
 use crate::tls::Listeners;
 use decode::Refusal;
 

@@ -11,7 +11,7 @@ use topology::model::{write_path, write_word};
 
 use super::MuninSettings;
 use crate::clients::budget::{Budget, Share};
-use crate::ingest::poll::Greedy;
+use crate::inputs::poll::Greedy;
 
 /// The default graph category.
 const NO_CATEGORY: &str = "other";

@@ -21,8 +21,8 @@ use tokio::io::{AsyncBufRead, AsyncReadExt as _};
 
 use super::{OtlpError, PATIENCE};
 use crate::clients::budget::Share;
-use crate::ingest::post::{self, GZIP_BYTES};
-use crate::ingest::remote_write::pipeline::{BODY_BYTES_MAX, RequestPipeline};
+use crate::inputs::post::{self, GZIP_BYTES};
+use crate::inputs::remote_write::pipeline::{BODY_BYTES_MAX, RequestPipeline};
 
 const GRPC_SERVICES: &str = "/opentelemetry.proto.collector.";
 const GRPC_ESCAPED: &AsciiSet = &CONTROLS.add(b'%');

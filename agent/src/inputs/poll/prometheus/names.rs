@@ -85,7 +85,7 @@ fn exported(label: &str, labels: &Labels<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ingest::poll::prometheus::{samples::tests::exporter, text};
+    use crate::inputs::poll::prometheus::{samples::tests::exporter, text};
 
     /// The name that a sample gets.
     fn name(settings: &str, sample: &str) -> String {

@@ -25,7 +25,7 @@ use self::text::Labels;
 use crate::clients::budget::Budget;
 use crate::clients::turn::Turn;
 use crate::ingest::intake::PendingCommit;
-use crate::ingest::poll::{Answer, Ask, Feed, MEMORY_BYTES, PIECE_BYTES};
+use crate::inputs::poll::{Answer, Ask, Feed, MEMORY_BYTES, PIECE_BYTES};
 
 /// Scrapes one exporter.
 pub(crate) struct Scraper {

@@ -21,14 +21,14 @@ use crate::clients::ConnectionPermit;
 use crate::clients::network::Peer;
 use crate::clients::sessions::Ended;
 use crate::clients::turn::Turn;
-use crate::ingest::graphite::outstanding::Outstanding;
-use crate::ingest::graphite::pickle::decode::Refusal;
-use crate::ingest::graphite::read_delay::{ReadDelay, WAKING_BYTES};
-use crate::ingest::graphite::scratch::{READ_BYTES, Scratch, Scratches};
-use crate::ingest::graphite::wire::Wire;
-use crate::ingest::graphite::wrong_port::Protocol;
-use crate::ingest::graphite::{STOP_QUIET, STOP_READING, grace_is_over};
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
+use crate::inputs::graphite::outstanding::Outstanding;
+use crate::inputs::graphite::pickle::decode::Refusal;
+use crate::inputs::graphite::read_delay::{ReadDelay, WAKING_BYTES};
+use crate::inputs::graphite::scratch::{READ_BYTES, Scratch, Scratches};
+use crate::inputs::graphite::wire::Wire;
+use crate::inputs::graphite::wrong_port::Protocol;
+use crate::inputs::graphite::{STOP_QUIET, STOP_READING, grace_is_over};
 
 /// The idle time before TCP keepalive probes start, so that half-open connections are eventually closed.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);

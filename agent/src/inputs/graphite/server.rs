@@ -10,8 +10,8 @@ use crate::clients::network::Peer;
 use crate::clients::session_errors::SessionErrors;
 use crate::clients::sessions::Sessions;
 use crate::clients::{Clients, ConnectionPermit};
-use crate::ingest::graphite::session::SharedState;
 use crate::ingest::intake::DEFAULT_QUEUE;
+use crate::inputs::graphite::session::SharedState;
 
 /// A connection that was just accepted.
 pub(super) trait Arrival: Sized {

@@ -15,7 +15,7 @@ use topology::text::{SAVE_AS_UTF8, Visible, is_utf16, without_mark};
 use super::names;
 use super::text::{self, Sample};
 use crate::clients::budget::{Budget, Share};
-use crate::ingest::poll::Greedy;
+use crate::inputs::poll::Greedy;
 
 /// A longer line could not become a metric.
 const LINE_BYTES_MAX: usize = 32 * 1024;

@@ -14,10 +14,10 @@ use crate::clients::accept_loop::Accept;
 use crate::clients::network::Peer;
 use crate::clients::sessions::Sessions;
 use crate::clients::{Clients, ConnectionPermit};
-use crate::ingest::graphite::scratch::READ_BYTES;
-use crate::ingest::graphite::server::{Arrival, serve};
-use crate::ingest::graphite::session::{self, SharedState};
-use crate::ingest::graphite::wire::{Wire, answer, read_some};
+use crate::inputs::graphite::scratch::READ_BYTES;
+use crate::inputs::graphite::server::{Arrival, serve};
+use crate::inputs::graphite::session::{self, SharedState};
+use crate::inputs::graphite::wire::{Wire, answer, read_some};
 
 /// Every local user may connect, as to a port on loopback.
 const MODE: u32 = 0o666;

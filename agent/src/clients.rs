@@ -7,10 +7,8 @@
 pub(crate) mod accept_loop;
 pub(crate) mod bind;
 pub(crate) mod budget;
-pub(crate) mod clocks;
 pub(crate) mod files;
 pub(crate) mod habits;
-pub mod neighbours;
 pub(crate) mod network;
 pub(crate) mod producers;
 mod rhythm;

@@ -4,12 +4,12 @@
 //! the batches and leases them to `links`, which send them with the `forwarder` crate. `delivery` tracks them until they
 //! reach the database. `node` wires the components together.
 
-mod acks;
 #[cfg(test)]
 #[path = "../../tests/cases.rs"]
 mod cases;
 pub mod cli;
 pub mod clients;
+pub mod delivery;
 #[cfg(feature = "demo")]
 mod demo;
 mod fingerprint;
@@ -19,7 +19,7 @@ pub mod inputs;
 mod links;
 pub mod metrics;
 mod node;
-mod replay;
+pub mod peers;
 #[cfg(test)]
 mod simulation;
 mod state_file;
@@ -28,4 +28,3 @@ pub mod stomp;
 mod survey;
 mod tls;
 pub mod users;
-mod watermark;

@@ -40,16 +40,17 @@ use self::setup::Setup;
 use self::task_group::TaskGroup;
 use self::watermark_updater::{Asking, WatermarkUpdater};
 use crate::clients::Clients;
-use crate::clients::neighbours::Neighbours;
+use crate::delivery::DeliveryState;
+use crate::delivery::replay::state::{ReplayState, boot_id};
+use crate::delivery::watermark::Saved;
 use crate::ingest::intake::Intake;
 use crate::ingest::rules::Rules;
 use crate::inputs::post;
 use crate::metrics::Metrics;
-use crate::replay::state::{ReplayState, boot_id};
+use crate::peers::Neighbours;
 use crate::status::monitor::{Monitor, Watched};
 use crate::stomp;
 use crate::survey::SurveyHistory;
-use crate::watermark::Saved;
 
 /// How long startup waits for another process to release the spool lock.
 const OWNED_TIME: Duration = Duration::from_secs(5);
@@ -141,18 +142,20 @@ impl Node {
         }
         let clients = Clients::new(setup.limits);
         let neighbours = Neighbours::none();
+        let delivery = DeliveryState::default();
         let monitor = Monitor::new(
             setup.node.clone(),
             intake.clone(),
             spool.clone(),
             clients.clone(),
             neighbours.clone(),
+            delivery.clone(),
             clock.clone(),
         )?;
         let draining_since_ms = orders.wanted().borrow().draining_since_ms;
         Ok(Self {
             jobs: Jobs::new(&setup).await,
-            parts: Parts { clock, metrics, spool, intake, neighbours, guards, orders },
+            parts: Parts { clock, metrics, spool, intake, neighbours, delivery, guards, orders },
             setup,
             rules,
             clients,
@@ -174,11 +177,11 @@ impl Node {
 
         // The first replies that the jobs send and receive depend on this state.
         let saved = watermark_updater::read(&self.setup.spool.dir).await;
-        let watermark_tracker = self.parts.neighbours.watermark_tracker();
+        let watermark_tracker = &self.parts.delivery.watermarks;
         watermark_tracker.follow(Arc::clone(&self.setup.watermarks));
         watermark_tracker.restore(saved.clone(), self.parts.clock.now());
 
-        let replays = self.parts.neighbours.replays();
+        let replays = &self.parts.delivery.replays;
         replays.reconfigure(self.setup.replays.clone());
         replays.restore(ReplayState::load(&self.setup.spool.dir), boot_id(), self.parts.clock.now());
 
@@ -232,7 +235,7 @@ impl Node {
     /// Starts the tasks that survive reloads. Returns one group for the intake, and one for the spool, monitor and
     /// control socket.
     fn start_maintenance(&self, saved: Saved) -> (TaskGroup, TaskGroup) {
-        let Parts { spool, intake, orders, clock, neighbours, .. } = self.parts.clone();
+        let Parts { spool, intake, orders, clock, delivery, .. } = self.parts.clone();
         let mut sealing = TaskGroup::default();
         let sealer = intake.clone();
         sealing.start("batch sealing", |stop| async move { sealer.keep_sealing(stop).await });
@@ -245,7 +248,7 @@ impl Node {
         maintenance.start("the next hop certificate check", |stop| async move {
             _ = stop.run_until_cancelled(certificates).await
         });
-        let updater = WatermarkUpdater::new(&neighbours, spool.clone(), clock.clone());
+        let updater = WatermarkUpdater::new(&delivery, spool.clone(), clock.clone());
         maintenance.start("the watermark updater", |stop| {
             updater.run(self.setup.spool.dir.clone(), saved, self.asking.subscribe(), stop)
         });
@@ -256,7 +259,7 @@ impl Node {
             });
         }
 
-        let replays = neighbours.replays().clone();
+        let replays = delivery.replays.clone();
         let replaying = replays.clone().run(spool.clone(), clock.clone());
         maintenance.start("replays", |stop| async move { _ = stop.run_until_cancelled(replaying).await });
         maintenance.start("saving the replays", |stop| {
@@ -293,10 +296,10 @@ impl Node {
         parts.intake.producers().set_expected(setup.expected_senders.clone());
         self.clients.fit(setup.files);
         parts.neighbours.set(&setup.mesh.neighbours, &setup.mesh.feeds, parts.clock.steady());
-        parts.neighbours.watermark_tracker().follow(Arc::clone(&setup.watermarks));
-        parts.neighbours.acks().follow(&setup.mesh.acknowledged);
+        parts.delivery.watermarks.follow(Arc::clone(&setup.watermarks));
+        parts.delivery.acks.follow(&setup.mesh.acknowledged);
         parts.spool.set_draining(draining_since_ms.is_some());
-        parts.neighbours.replays().reconfigure(setup.replays.clone());
+        parts.delivery.replays.reconfigure(setup.replays.clone());
         self.monitor.carbon().reconfigure(setup.graphite_webs());
         self.asking.send_replace(setup.asking());
         parts.orders.forget_other_links(&setup.link_names()).await;
@@ -314,9 +317,14 @@ impl Node {
 
     /// Builds the backends for the listeners.
     fn backends(&self) -> Backends {
-        let Self { setup, parts: Parts { intake, neighbours, guards, clock, .. }, .. } = self;
+        let Self { setup, parts: Parts { intake, neighbours, delivery, guards, clock, .. }, .. } = self;
         let is_draining = self.draining_since_ms.is_some();
-        let settings = stomp::Settings { is_draining, neighbours: neighbours.clone(), ..setup.stomp.clone() };
+        let settings = stomp::Settings {
+            is_draining,
+            neighbours: neighbours.clone(),
+            delivery: delivery.clone(),
+            ..setup.stomp.clone()
+        };
         Backends {
             posts: post::Backend {
                 users: guards.users.clone(),

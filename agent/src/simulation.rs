@@ -36,7 +36,7 @@ use self::graphite::Ledger;
 use self::mesh::Mesh;
 use self::network::World;
 use self::scenario::{Episode, Scenario};
-use crate::watermark::LATE_AFTER;
+use crate::delivery::watermark::LATE_AFTER;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);

@@ -26,16 +26,17 @@ use forwarder::{LinkState, LinkWatch, Reading, Wall};
 use serde::{Deserialize, Serialize};
 use spool::{Loss, Outage, Report};
 
-use crate::acks::AcksShown;
-use crate::clients::clocks::ClockShown;
 use crate::clients::habits::OddProducer;
-use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
 use crate::clients::troubled_clients::TroubledClient;
+use crate::delivery::acks::AcksShown;
+use crate::delivery::replay::state::{DatabaseRestart, Replay};
+use crate::delivery::watermark::{CompleteShown, Gap, Unverified};
 use crate::ingest::cardinality::CardinalityShown;
 use crate::ingest::rules::RuleShown;
 use crate::metrics::CertificateShown;
-use crate::replay::state::{DatabaseRestart, Replay};
+use crate::peers::NeighbourShown;
+use crate::peers::clocks::ClockShown;
 use crate::status::carbon::CarbonCounters;
 use crate::status::forecast::Forecast;
 use crate::status::health::Health;
@@ -44,7 +45,6 @@ use crate::status::next_hop::{NextHop, NextHopCertificate};
 use crate::status::problems::Problem;
 use crate::status::topology_file::TopologyShown;
 use crate::users::LockedOutUser;
-use crate::watermark::{CompleteShown, Gap, Unverified};
 
 /// The commit that this program was built from.
 pub(crate) const REVISION: &str = env!("PACKETBOAT_REVISION");

@@ -37,7 +37,8 @@ use forwarder::wire::OtherMeshes;
 pub(crate) use server::tests::serve_one;
 pub(crate) use server::{Backend, serve};
 
-use crate::clients::neighbours::Neighbours;
+use crate::delivery::DeliveryState;
+use crate::peers::Neighbours;
 use crate::users::Peers;
 
 /// The settings of a STOMP server.
@@ -61,6 +62,8 @@ pub struct Settings {
     pub next_hops: Vec<String>,
     /// The nodes that send metrics to this one.
     pub neighbours: Neighbours,
+    /// Tracks the watermarks that sessions receive and send.
+    pub delivery: DeliveryState,
     /// Other meshes from which this node has received metrics.
     pub other_meshes: Arc<OtherMeshes>,
     /// The interval at which the server can send heartbeats. `ZERO` disables them.
@@ -116,6 +119,7 @@ impl Settings {
             peers: Peers::new(&[]),
             next_hops: Vec::new(),
             neighbours: Neighbours::none(),
+            delivery: DeliveryState::default(),
             other_meshes: Arc::default(),
             beats_offered: Duration::from_secs(1),
             beats_wished: Duration::from_secs(10),

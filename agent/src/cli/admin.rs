@@ -18,12 +18,12 @@ use crate::cli::spool::ask_agent;
 use crate::cli::status::problems::problem_paragraphs;
 use crate::cli::status::screen::Screen;
 use crate::cli::{Failure, TOPOLOGY, load};
+use crate::delivery::watermark::{Unverified, UnverifiedReason};
 use crate::node::admin::{AdminCommand, covers};
 use crate::node::control::Request;
 use crate::status::Status;
 use crate::status::losses;
 use crate::status::problems::{Problem, Severity, Subject};
-use crate::watermark::{Unverified, UnverifiedReason};
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 /// Maximum time for an agent to apply an admin command or to restart.

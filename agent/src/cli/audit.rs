@@ -16,9 +16,9 @@ use crate::cli::one_line::OneLine;
 use crate::cli::reach::{self, Options, parse_timeout, parse_url};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, TOPOLOGY, load};
+use crate::delivery::watermark::Unverified;
 use crate::status::losses::unverified_range;
 use crate::survey::fetch::Patience;
-use crate::watermark::Unverified;
 use comparison::{Comparison, Finding, origins};
 
 /// Response timeout for a reachable agent, which has to read one row per stored batch.

@@ -16,10 +16,10 @@ use spool::{Inspection, LinkReport, Loss, Refusal};
 use crate::cli::status::screen::{Cell, Screen, Tone};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, status};
-use crate::replay::state::{DatabaseRestart, ReplayState, RestartState};
+use crate::delivery::replay::state::{DatabaseRestart, ReplayState, RestartState};
+use crate::delivery::watermark::{self, Gap, Saved, Unverified};
 use crate::status::losses::{accepted, began, cause, count, day, minute, range, unverified_range};
 use crate::status::{OutageShown, Status};
-use crate::watermark::{self, Gap, Saved, Unverified};
 
 /// The parent directory of all spools in a package installation.
 const SPOOLS: &str = "/var/lib/packetboat";

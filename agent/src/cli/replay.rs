@@ -14,9 +14,9 @@ use crate::cli::admin::{ask, may_run};
 use crate::cli::reach::block_on;
 use crate::cli::replay_range::{ReplayRange, warn_if_old};
 use crate::cli::{Failure, TOPOLOGY, load};
+use crate::delivery::replay::AGE_MAX;
+use crate::delivery::replay::state::{Replay, SourceProgress, SourceState};
 use crate::node::control::Request;
-use crate::replay::AGE_MAX;
-use crate::replay::state::{Replay, SourceProgress, SourceState};
 use crate::status::Status;
 use crate::status::losses::{minute, range};
 

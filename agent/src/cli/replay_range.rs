@@ -9,7 +9,7 @@ use forwarder::{Clock, Period, Rounded, Wall};
 use tokio::time::sleep;
 
 use crate::cli::reach::block_on;
-use crate::replay::AGE_MAX;
+use crate::delivery::replay::AGE_MAX;
 use crate::status::losses::{day, minute};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);

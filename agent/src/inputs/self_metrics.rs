@@ -18,10 +18,10 @@ use spool::{LinkReport, Report, SpoolHandle};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
+use crate::delivery::watermark::WatermarkTracker;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::metrics::Metrics;
 use crate::users::own_metrics;
-use crate::watermark::WatermarkTracker;
 
 pub(crate) const INTERVAL: Duration = Duration::from_secs(60);
 const INTERVAL_SECONDS: i64 = 60;

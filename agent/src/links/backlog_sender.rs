@@ -18,11 +18,11 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, StompUpstream, Upstream};
 
-use crate::acks::source::{AckPaced, AckedLink};
+use crate::delivery::acks::source::{AckPaced, AckedLink};
+use crate::delivery::replay::observer::RestartObserver;
 use crate::ingest::intake::Intake;
 use crate::links::failover::Failover;
 use crate::links::uplink::{BacklogNeeds, DatabaseConnector, SendJob, StompUplink, WhileNeeded};
-use crate::replay::observer::RestartObserver;
 
 /// The retry interval for sending watermarks to an agent in a failover list.
 const WATERMARKS_RETRY: Duration = Duration::from_secs(10);

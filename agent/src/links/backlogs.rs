@@ -6,9 +6,9 @@ use topology::model::{
     Agent, Database, Encoding, Link, ListedDatabase, MeshView, Queue, WhenFull, backlog_name,
 };
 
+use crate::delivery::watermark::{FarEnd, Outlet};
 use crate::ingest::route::{LinkFilter, QueueLink, Router};
 use crate::links::sequences;
-use crate::watermark::{FarEnd, Outlet};
 
 /// One backlog. It has the same index in [`Backlogs::all`] and in the spool.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -14,12 +14,13 @@ use spool::CommitChain;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Collect, Peer};
 
-use crate::clients::neighbours::Neighbours;
+use crate::delivery::DeliveryState;
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_hops;
 use crate::links::failover::Failover;
 use crate::links::inspector::Inspector;
 use crate::links::uplink::{PREFETCH, PREFETCH_MAX, Subscriber};
+use crate::peers::Neighbours;
 use crate::users::TrustedPeer;
 
 /// One node or broker to collect from.
@@ -39,10 +40,12 @@ impl Collector {
         origins: Vec<String>,
         intake: Intake,
         neighbours: Neighbours,
+        delivery: DeliveryState,
         clock: Clock,
     ) -> Self {
         let upstream = (&*collect.from, &collect.upstream);
-        let inspector = Inspector::new(upstream, intake.clone(), Input::Collect, neighbours, clock.clone());
+        let inspector =
+            Inspector::new(upstream, intake.clone(), Input::Collect, neighbours, delivery, clock.clone());
         let settings = SubscriptionSettings {
             queue: collect.queue.clone(),
             mesh: mesh.into(),

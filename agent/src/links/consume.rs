@@ -19,7 +19,9 @@ use spool::{LinkConfig, LinkIndex, LinkSet, QueueConfig, Spool, SpoolConfig, Spo
 use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, Database, ListedDatabase, WhenFull};
 
-use crate::clients::neighbours::Neighbours;
+use crate::delivery::DeliveryState;
+use crate::delivery::replay::observer::RestartObserver;
+use crate::delivery::watermark::{FarEnd, Outlet};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
 use crate::links::failover::Failover;
@@ -28,8 +30,7 @@ use crate::links::uplink::{
     Consume, DatabaseConnector, PREFETCH, PREFETCH_MAX, PrometheusUplink, Subscriber,
 };
 use crate::links::written::WrittenBatches;
-use crate::replay::observer::RestartObserver;
-use crate::watermark::{FarEnd, Outlet};
+use crate::peers::Neighbours;
 
 /// The size limit of a spool that holds only dead letters. They may use half of it.
 pub(crate) const DEAD_LETTERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -45,6 +46,7 @@ pub(crate) struct Consuming {
     /// Stores invalid lines as dead letters.
     pub(crate) intake: Intake,
     pub(crate) neighbours: Neighbours,
+    pub(crate) delivery: DeliveryState,
     pub(crate) written: WrittenBatches,
     pub(crate) clock: Clock,
 }
@@ -60,26 +62,25 @@ impl Consuming {
         let written = self.written.clone();
         let load =
             move |spool: &mut Spool| spool.each_recorded_batch(|origin, ids| written.insert(origin, ids));
-        if !self.neighbours.replays().is_repairing()
+        if !self.delivery.replays.is_repairing()
             && let Err(error) = spool.read(load).await?
         {
             tracing::warn!(%error, "cannot read the record of written batches, so some may be written twice");
         }
-        let Self { consumer, neighbours, clock, .. } = self;
+        let Self { consumer, delivery, clock, .. } = self;
         let (subscribers, inspector) = self.subscribers();
         let lanes = join_all(subscribers.into_iter().map(|subscriber| self.fetch(subscriber, watch, stop)));
         let lanes = inspector
             .acknowledge(lanes.map(drop), Failover::new(consumer.broker.clone(), &consumer.name))
             .map(Ok);
-        let figures =
-            consumer_self_metrics::keep_writing(consumer, neighbours.watermark_tracker(), watch, clock);
+        let figures = consumer_self_metrics::keep_writing(consumer, &delivery.watermarks, watch, clock);
         tokio::try_join!(lanes, self.send_refused(spool, stop), stop.run_until_cancelled(figures).map(Ok))
             .map(drop)
     }
 
     /// The subscriptions to the queue, one for each lane, and the inspector that they share.
     pub(crate) fn subscribers(&self) -> (Vec<Subscriber<Inspector>>, Inspector) {
-        let Self { mesh, consumer, intake, neighbours, written, clock } = self;
+        let Self { mesh, consumer, intake, neighbours, delivery, written, clock } = self;
         let settings = SubscriptionSettings {
             queue: consumer.queue.clone(),
             mesh: mesh.as_str().into(),
@@ -91,9 +92,15 @@ impl Consuming {
             clock: clock.clone(),
         };
         let upstream = (&*consumer.from, &consumer.broker);
-        let inspector =
-            Inspector::new(upstream, intake.clone(), Input::Queue, neighbours.clone(), clock.clone())
-                .skipping(written.clone());
+        let inspector = Inspector::new(
+            upstream,
+            intake.clone(),
+            Input::Queue,
+            neighbours.clone(),
+            delivery.clone(),
+            clock.clone(),
+        )
+        .skipping(written.clone());
         (
             Subscriber::all(&consumer.broker, &consumer.name, &settings, inspector.clone(), consumer.pacing),
             inspector,
@@ -104,7 +111,7 @@ impl Consuming {
     pub(crate) fn observer(&self) -> Arc<RestartObserver> {
         let Consumer { name, database, .. } = &self.consumer;
         let written = self.written.clone();
-        self.neighbours.replays().observer(name, Some(database), &self.clock, move || written.clear())
+        self.delivery.replays.observer(name, Some(database), &self.clock, move || written.clear())
     }
 
     async fn fetch(&self, subscriber: Subscriber<Inspector>, watch: &LinkWatch, stop: &CancellationToken) {

@@ -12,8 +12,8 @@ use forwarder::{
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use topology::model::{Consumer, Database};
 
+use crate::delivery::watermark::WatermarkTracker;
 use crate::inputs::self_metrics::{INTERVAL, lines_of, next_minute};
-use crate::watermark::WatermarkTracker;
 
 /// The timeout for writing the self-metrics.
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -22,11 +22,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use topology::model::StompUpstream;
 
-use crate::acks::replier::Replier;
-use crate::clients::neighbours::Neighbours;
+use crate::delivery::DeliveryState;
+use crate::delivery::acks::replier::Replier;
+use crate::delivery::watermark::WrittenMessage;
 use crate::ingest::intake::Intake;
 use crate::links::written::WrittenBatches;
-use crate::watermark::WrittenMessage;
+use crate::peers::Neighbours;
 
 /// The maximum number of messages with invalid lines that may wait for free disk space. The upstream limits
 /// unacknowledged messages, so more would block the valid lines. Beyond this limit, invalid lines are only counted.
@@ -46,18 +47,20 @@ pub(crate) struct Inspector {
     upstream: String,
     is_agent: bool,
     neighbours: Neighbours,
+    delivery: DeliveryState,
     written: WrittenBatches,
     replier: Replier,
 }
 
 impl Inspector {
     /// Creates an inspector for messages from the node `name` at `upstream`. It stores dead letters through `intake`,
-    /// attributes them to `input`, and reports each batch to `neighbours`.
+    /// attributes them to `input`, and reports each batch to `neighbours` and `delivery`.
     pub(crate) fn new(
         (name, upstream): (&str, &StompUpstream),
         intake: Intake,
         input: Input,
         neighbours: Neighbours,
+        delivery: DeliveryState,
         clock: Clock,
     ) -> Self {
         let waiting = Arc::new(Semaphore::new(WAITING_MAX));
@@ -68,8 +71,9 @@ impl Inspector {
             waiting,
             upstream: name.to_owned(),
             is_agent: upstream.is_agent,
-            replier: Replier::new(name, neighbours.watermark_tracker().clone(), neighbours.replays().clone()),
+            replier: Replier::new(name, delivery.watermarks.clone(), delivery.replays.clone()),
             neighbours,
+            delivery,
             written: WrittenBatches::default(),
         }
     }
@@ -86,14 +90,14 @@ impl Inspector {
         broker: impl Connect<Session = Connection<S>>,
     ) {
         self.replier
-            .run_beside(subscription, broker, self.neighbours.acks(), self.intake.spool(), &self.clock)
+            .run_beside(subscription, broker, &self.delivery.acks, self.intake.spool(), &self.clock)
             .await;
     }
 
     /// The key for tracking and counting batches from `origin`. Origins that the topology does not expect share the
     /// upstream's name, which bounds the cardinality.
     fn known_as<'a>(&'a self, origin: &'a str) -> &'a str {
-        if self.neighbours.watermark_tracker().expects(origin) { origin } else { &self.upstream }
+        if self.delivery.watermarks.expects(origin) { origin } else { &self.upstream }
     }
 
     fn from(&self, sender: &str) -> Sender {
@@ -161,7 +165,7 @@ impl Inspect for Inspector {
     }
 
     fn arrived(&self, envelope: Envelope<'_>) -> Option<MessageGuard> {
-        let watermark_tracker = self.neighbours.watermark_tracker();
+        let watermark_tracker = &self.delivery.watermarks;
         if self.is_agent || !watermark_tracker.expects(envelope.sender) {
             return None;
         }
@@ -173,7 +177,7 @@ impl Inspect for Inspector {
 
     fn heard(&self, label: &Label, news: News) {
         let now = self.clock.read();
-        self.neighbours.watermark_tracker().received(label, now.wall);
+        self.delivery.watermarks.received(label, now.wall);
         if self.is_agent {
             self.neighbours.heard(&self.upstream, news, now);
         } else if let (Some(node), Some(clock_ms)) = (label.hops.last(), news.clock) {
@@ -184,25 +188,20 @@ impl Inspect for Inspector {
 
     fn heard_with_watermark(&self, watermark: &[u8], news: News) {
         if !self.is_agent
-            && let Some(node) =
-                self.neighbours.watermark_tracker().received_watermark(watermark, self.clock.now())
+            && let Some(node) = self.delivery.watermarks.received_watermark(watermark, self.clock.now())
         {
             self.neighbours.heard_through_broker(&node, news, self.clock.read());
-            self.neighbours.replays().on_watermark(watermark, self.clock.now());
+            self.delivery.replays.on_watermark(watermark, self.clock.now());
         }
     }
 
     fn on_watermark(&self, watermark: &[u8]) {
-        self.neighbours.watermark_tracker().heard(
-            self.is_agent.then_some(&*self.upstream),
-            watermark,
-            self.clock.now(),
-        );
+        self.delivery.watermarks.heard(self.is_agent.then_some(&*self.upstream), watermark, self.clock.now());
     }
 
     fn record(&self, mut numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
         self.written.insert(self.known_as(&numbers.label.origin), &numbers.parts);
-        let (intake, watermark_tracker) = (self.intake.clone(), self.neighbours.watermark_tracker().clone());
+        let (intake, watermark_tracker) = (self.intake.clone(), self.delivery.watermarks.clone());
         if !self.is_agent && !self.sink_checks_batches() {
             let sender_backlog = numbers.waiting.map(|waiting| waiting.lines.unsigned_abs());
             let message = WrittenMessage {

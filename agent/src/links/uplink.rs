@@ -20,10 +20,10 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Database, GraphiteUpstream, Pacing, PrometheusUpstream, StompUpstream};
 
+use crate::delivery::replay::observer::RestartObserver;
 use crate::ingest::intake::Intake;
 use crate::ingest::refused_samples::{RefusedBefore, RefusedSamples};
 use crate::links::failover::Failover;
-use crate::replay::observer::RestartObserver;
 
 mod stomp;
 

@@ -26,11 +26,11 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use topology::model::{Listen, UNIX_PATH_BYTES_MAX};
 
+use crate::delivery::replay::Replays;
 use crate::ingest::intake::Intake;
 use crate::ingest::taps::{TAPS_MAX, Tap};
 use crate::node::admin::{AdminCommand, Orders, covers};
 use crate::node::listeners::Sockets;
-use crate::replay::Replays;
 use crate::status::NodeKind;
 use crate::status::monitor::Monitor;
 

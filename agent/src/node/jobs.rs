@@ -14,10 +14,10 @@ use spool::{LinkIndex, Report, SUBSCRIBER_BACKOFF, SpoolHandle, Subscribers};
 use tokio::time::{sleep, timeout};
 use topology::model::{Link, Poll, PollTarget, reply_queue};
 
-use crate::acks::receiver::Receiver;
-use crate::acks::source::AckedLink;
 use crate::clients::budget::Budget;
-use crate::clients::neighbours::Neighbours;
+use crate::delivery::DeliveryState;
+use crate::delivery::acks::receiver::Receiver;
+use crate::delivery::acks::source::AckedLink;
 use crate::ingest::intake::Intake;
 use crate::inputs::poll::munin::{ClaimedNames, MuninNode, MuninSettings, Positions};
 use crate::inputs::poll::prometheus::Scraper;
@@ -33,6 +33,7 @@ use crate::node::admin::{Orders, unless_paused};
 use crate::node::listeners::Guards;
 use crate::node::setup::{Job, Setup};
 use crate::node::task_group::TaskGroup;
+use crate::peers::Neighbours;
 use crate::status::monitor::WatchedLink;
 use crate::status::next_hop::NextHop;
 use crate::tls;
@@ -50,6 +51,7 @@ pub(super) struct Parts {
     pub(super) spool: SpoolHandle,
     pub(super) intake: Intake,
     pub(super) neighbours: Neighbours,
+    pub(super) delivery: DeliveryState,
     pub(super) guards: Guards,
     pub(super) orders: Orders,
 }
@@ -172,7 +174,7 @@ impl Jobs {
 
     fn start_job(&mut self, job: &Job, start: &mut Start<'_>) -> TaskGroup {
         let Start { setup, parts, .. } = *start;
-        let Parts { clock, metrics, spool, intake, neighbours, guards, orders } = parts.clone();
+        let Parts { clock, metrics, spool, intake, neighbours, delivery, guards, orders } = parts.clone();
         let names = (&*setup.node.mesh, &*setup.node.name);
         let name = job.name();
         let mut tasks = TaskGroup::default();
@@ -180,9 +182,9 @@ impl Jobs {
             Job::Forward { link, backlogs, .. } => self.forward(link, backlogs, start, &mut tasks),
             Job::ReceiveAcks { broker, upstream } => {
                 let receiver = Receiver {
-                    acks: neighbours.acks().clone(),
-                    replays: neighbours.replays().clone(),
-                    watermark_tracker: neighbours.watermark_tracker().clone(),
+                    acks: delivery.acks.clone(),
+                    replays: delivery.replays.clone(),
+                    watermark_tracker: delivery.watermarks.clone(),
                     clock,
                     spool,
                     broker: broker.clone(),
@@ -200,7 +202,8 @@ impl Jobs {
                 self.subscribers.insert(backlog.clone(), subscribers);
             }
             Job::Collect { from, origins } => {
-                let collector = Collector::new(names, from, origins.clone(), intake, neighbours, clock);
+                let collector =
+                    Collector::new(names, from, origins.clone(), intake, neighbours, delivery, clock);
                 let watch = self.watch(&from.name, start);
                 tasks.try_start(name, |stop| async move {
                     unless_paused(|stop| collector.run(&watch, stop).map(Ok), &watch, orders.wanted(), stop)
@@ -215,6 +218,7 @@ impl Jobs {
                     consumer: consumer.clone(),
                     intake,
                     neighbours,
+                    delivery,
                     written: WrittenBatches::default(),
                     clock,
                 };
@@ -229,7 +233,7 @@ impl Jobs {
                     intake,
                     metrics,
                     clock,
-                    watermark_tracker: neighbours.watermark_tracker().clone(),
+                    watermark_tracker: delivery.watermarks.clone(),
                     sent,
                 };
                 tasks.start(name, |stop| reports.keep_sending(stop));
@@ -269,9 +273,9 @@ impl Jobs {
                 pace: pace.for_another_queue(),
                 intake: parts.intake.clone(),
                 news: parts.neighbours.news(),
-                watermarks: parts.neighbours.watermark_tracker().watermarks_of(name),
+                watermarks: parts.delivery.watermarks.watermarks_of(name),
                 acks: setup.mesh.acknowledged.contains_key(name).then(|| AckedLink {
-                    acks: parts.neighbours.acks().clone(),
+                    acks: parts.delivery.acks.clone(),
                     name: name.clone(),
                     broker: link.to.concat(),
                     spool: parts.spool.clone(),
@@ -280,7 +284,7 @@ impl Jobs {
                 }),
                 watch: self.watch(name, start),
                 network: Arc::new(Tcp),
-                observer: parts.neighbours.replays().observer(
+                observer: parts.delivery.replays.observer(
                     name,
                     link.upstream.database(),
                     &parts.clock,
@@ -289,7 +293,7 @@ impl Jobs {
             };
             // In strict order, a slower replay would delay the fresh metrics.
             if link.pacing.fresh_first {
-                parts.neighbours.replays().set_pace(name, sender.pace.clone());
+                parts.delivery.replays.set_pace(name, sender.pace.clone());
             }
 
             let orders = parts.orders.wanted();

@@ -14,15 +14,15 @@ use topology::model::{
 use topology::{Mesh, NoSuchNode};
 
 use crate::clients::files::InputFiles;
+use crate::delivery::replay::plan::ReplayPlan;
+use crate::delivery::watermark::{Outlet, Plan};
 use crate::ingest::route::Router;
 use crate::links::backlogs::{Backlogs, DrainedBy};
 use crate::links::consume;
 use crate::node::watermark_updater::Asking;
-use crate::replay::plan::ReplayPlan;
 use crate::status::{NodeKind, monitor};
 use crate::stomp;
 use crate::users::Peers;
-use crate::watermark::{Outlet, Plan};
 
 /// The usual time within which a line is committed when no producer is waiting for a receipt.
 const COMMIT_TIME: Duration = Duration::from_secs(1);

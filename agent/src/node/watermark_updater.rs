@@ -18,14 +18,14 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use topology::model::TlsClient;
 
-use crate::acks::Acks;
-use crate::clients::neighbours::Neighbours;
-use crate::replay::Replays;
+use crate::delivery::DeliveryState;
+use crate::delivery::acks::Acks;
+use crate::delivery::replay::Replays;
+use crate::delivery::watermark::{FILE, FarEnd, Outlet, Overdue, Plan, Saved, WatermarkTracker};
 use crate::state_file;
 use crate::survey::asker::{Asker, Place};
 use crate::survey::fetch::{Fetcher, NoAnswer};
 use crate::survey::{PAGE_BYTES_MAX, PATIENCE};
-use crate::watermark::{FILE, FarEnd, Outlet, Overdue, Plan, Saved, WatermarkTracker};
 
 /// The update interval. Each node on the path adds up to this much watermark lag.
 pub(crate) const ROUND: Duration = Duration::from_secs(10);
@@ -66,12 +66,12 @@ pub(super) struct Asking {
 }
 
 impl WatermarkUpdater {
-    pub(crate) fn new(neighbours: &Neighbours, spool: SpoolHandle, clock: Clock) -> Self {
-        let (watermark_tracker, acks) = (neighbours.watermark_tracker().clone(), neighbours.acks().clone());
+    pub(crate) fn new(delivery: &DeliveryState, spool: SpoolHandle, clock: Clock) -> Self {
+        let (watermark_tracker, acks) = (delivery.watermarks.clone(), delivery.acks.clone());
         Self {
             watermark_tracker,
             acks,
-            replays: neighbours.replays().clone(),
+            replays: delivery.replays.clone(),
             spool,
             clock,
             long: HashMap::new(),

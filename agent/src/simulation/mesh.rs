@@ -22,7 +22,8 @@ use super::graphite::line;
 use super::links::{consume, log_in, push};
 use super::network::{FIRST_PORT, World};
 use super::scenario::{Episode, Route, Scenario};
-use crate::clients::neighbours::Neighbours;
+use crate::delivery::DeliveryState;
+use crate::delivery::watermark::WatermarkTracker;
 use crate::ingest::intake::Intake;
 use crate::ingest::route::Router;
 use crate::links::backlog_sender::BacklogSender;
@@ -31,9 +32,9 @@ use crate::links::consume::Consuming;
 use crate::metrics::Metrics;
 use crate::node::setup::Setup;
 use crate::node::watermark_updater::{ROUND, WatermarkUpdater};
+use crate::peers::Neighbours;
 use crate::stomp::{self, Backend};
 use crate::users::{Peers, Users};
-use crate::watermark::WatermarkTracker;
 
 pub(super) const BEGIN_MS: i64 = 1_700_000_000_000;
 
@@ -52,7 +53,7 @@ struct Agent {
     spool: SpoolHandle,
     router: Router,
     intake: Intake,
-    neighbours: Neighbours,
+    delivery: DeliveryState,
     /// The backlog names for the first queue. The second queue is never drained.
     backlogs: Vec<String>,
     senders: Vec<BacklogSender>,
@@ -116,20 +117,21 @@ impl Mesh {
                 spawn_local(async move { sender.forward(CancellationToken::new()).await.unwrap() });
             }
         }
-        let mut watermark_tracker = agents[agents.len() - 1].neighbours.watermark_tracker().clone();
+        let mut watermark_tracker = agents[agents.len() - 1].delivery.watermarks.clone();
         for consumer in &mesh.consumers {
             let setup = Setup::of_consumer(&mesh, "c", dir.path().join("c")).unwrap();
-            let neighbours = start_watermark_updates(&setup, &agents[0].spool, &clock);
-            watermark_tracker = neighbours.watermark_tracker().clone();
+            let delivery = start_watermark_updates(&setup, &agents[0].spool, &clock);
+            watermark_tracker = delivery.watermarks.clone();
             let watch =
                 LinkWatch::new("c", clock.clone(), Metrics::new().unwrap().link_observer("c", "consumer"));
             let intake = &agents[0].intake;
             let consuming = Consuming {
+                neighbours: Neighbours::none(),
                 written: Default::default(),
                 mesh: mesh.name.clone(),
                 consumer: consumer.clone(),
                 intake: intake.clone(),
-                neighbours,
+                delivery,
                 clock: clock.clone(),
             };
             spawn_local(consume(
@@ -243,20 +245,20 @@ impl Mesh {
 }
 
 /// Starts the periodic watermark updates for the node with this `setup`.
-fn start_watermark_updates(setup: &Setup, spool: &SpoolHandle, clock: &Clock) -> Neighbours {
-    let neighbours = Neighbours::none();
+fn start_watermark_updates(setup: &Setup, spool: &SpoolHandle, clock: &Clock) -> DeliveryState {
+    let delivery = DeliveryState::default();
     let mut plan = Arc::unwrap_or_clone(Arc::clone(&setup.watermarks));
     // Nobody drains the second queue.
     plan.outlets.retain(|outlet| outlet.queue == "/queue/graphite");
-    neighbours.watermark_tracker().follow(Arc::new(plan));
-    let mut updater = WatermarkUpdater::new(&neighbours, spool.clone(), clock.clone());
+    delivery.watermarks.follow(Arc::new(plan));
+    let mut updater = WatermarkUpdater::new(&delivery, spool.clone(), clock.clone());
     spawn_local(async move {
         loop {
             updater.round().await;
             sleep(ROUND).await;
         }
     });
-    neighbours
+    delivery
 }
 
 fn dropped(link: &LinkReport) -> i64 {
@@ -276,7 +278,7 @@ impl Agent {
         let intake = Intake::new(router.clone(), spool.clone(), Arc::clone(&metrics), clock.clone(), None);
         let sealer = intake.clone();
         spawn_local(async move { sealer.keep_sealing(CancellationToken::new()).await });
-        let neighbours = start_watermark_updates(&Setup::of_agent(mesh, &agent.name).unwrap(), &spool, clock);
+        let delivery = start_watermark_updates(&Setup::of_agent(mesh, &agent.name).unwrap(), &spool, clock);
         let (mut senders, mut subscribers) = (Vec::new(), Vec::new());
         for (number, backlog) in backlogs.all.iter().enumerate() {
             let observer = metrics.link_observer(&backlog.link.name, "agent");
@@ -301,10 +303,10 @@ impl Agent {
                     intake: intake.clone(),
                     news: NewsFeed::none(),
                     acks: None,
-                    watermarks: neighbours.watermark_tracker().watermarks_of(&backlog.link.name),
+                    watermarks: delivery.watermarks.watermarks_of(&backlog.link.name),
                     watch: LinkWatch::new(&backlog.link.name, clock.clone(), observer),
                     network: Arc::new(world.clone()),
-                    observer: neighbours.replays().observer(
+                    observer: delivery.replays.observer(
                         &backlog.link.name,
                         agent.forward[*link].upstream.database(),
                         clock,
@@ -318,14 +320,14 @@ impl Agent {
         let settings = stomp::Settings {
             serves: agent.serve,
             peers: Peers::new(&view.peers),
-            neighbours: neighbours.clone(),
+            delivery: delivery.clone(),
             ..stomp::Settings::new(&view.name, &agent.name, queues)
         };
         let (settings, users) = (Arc::new(settings), Users::everybody());
         let backend = Backend { settings, users, intake: intake.clone(), subscribers: subscribers.into() };
         let (_, server) = watch::channel(Arc::new(backend));
         let backlogs = backlogs.all.into_iter().filter(|it| it.queue == 0).map(|it| it.link.name).collect();
-        Self { spool, router, intake, neighbours, backlogs, senders, server }
+        Self { spool, router, intake, delivery, backlogs, senders, server }
     }
 }
 

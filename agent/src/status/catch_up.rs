@@ -8,7 +8,7 @@ use spool::Report;
 
 use super::health::Health;
 use super::{ForecastShown, LinkShown};
-use crate::watermark::{CompleteShown, LATE_AFTER, SiteState};
+use crate::delivery::watermark::{CompleteShown, LATE_AFTER, SiteState};
 
 /// A backlog that takes longer to drain does not count as catching up.
 const DRAIN_SECONDS_MAX: u64 = 24 * 3600;

@@ -7,20 +7,20 @@ use forwarder::{LinkState, LinkStatus, Wall};
 use line::Input;
 use spool::{LinkReport, Report};
 
-use crate::acks::AcksShown;
 use crate::clients::Clients;
-use crate::clients::clocks::ClockShown;
 use crate::clients::habits::OddProducer;
-use crate::clients::neighbours::{NeighbourShown, SILENT_AFTER};
+use crate::delivery::acks::AcksShown;
+use crate::delivery::replay::state::{DatabaseRestart, RestartState};
+use crate::delivery::watermark::{CompleteShown, SiteState, Unverified};
 use crate::ingest::cardinality::CardinalityShown;
 use crate::ingest::rules::RuleShown;
 use crate::metrics::{Gauge, IntCounter, IntCounterVec, MetricsError, Registry};
-use crate::replay::state::{DatabaseRestart, RestartState};
+use crate::peers::clocks::ClockShown;
+use crate::peers::{NeighbourShown, SILENT_AFTER};
 use crate::status::carbon::CarbonCounters;
 use crate::status::forecast::Forecast;
 use crate::status::health::{Health, ToldProblem};
 use crate::status::next_hop::NextHopCertificate;
-use crate::watermark::{CompleteShown, SiteState, Unverified};
 
 /// A snapshot of a node at scrape time.
 pub(super) struct Moment<'a> {

@@ -8,7 +8,7 @@ use forwarder::humanize::{ShellWord, grouped};
 use forwarder::{Steady, Wall};
 use spool::{DropReason, Loss};
 
-use crate::watermark::Unverified;
+use crate::delivery::watermark::Unverified;
 
 /// The minimum interval between warnings about the same loss.
 const WARNING_APART: Duration = Duration::from_secs(60);

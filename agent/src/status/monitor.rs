@@ -21,10 +21,13 @@ use tokio::time::timeout;
 
 use crate::clients::Clients;
 use crate::clients::habits::OddProducer;
-use crate::clients::neighbours::Neighbours;
 use crate::clients::troubled_clients::Trouble;
+use crate::delivery::DeliveryState;
+use crate::delivery::watermark::CompleteShown;
+use crate::delivery::watermark::Unverified;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::metrics::MetricsError;
+use crate::peers::Neighbours;
 use crate::status::carbon::CarbonMonitor;
 use crate::status::forecast::Forecast;
 use crate::status::gauges::{Lasting, Moment};
@@ -40,8 +43,6 @@ use crate::status::{
     ForecastShown, LinkShown, NodeKind, OutageShown, StaleTopology, Status, catch_up, losses, problems,
 };
 use crate::users::Users;
-use crate::watermark::CompleteShown;
-use crate::watermark::Unverified;
 
 /// Limits for the recent dead letters on the web page.
 const DEAD_LETTERS_SHOWN: usize = 20;
@@ -65,6 +66,7 @@ struct Inner {
     spool: SpoolHandle,
     clients: Clients,
     neighbours: Neighbours,
+    delivery: DeliveryState,
     lasting: Lasting,
     carbon: CarbonMonitor,
     watched: Mutex<Arc<Watched>>,
@@ -169,6 +171,7 @@ impl Monitor {
         spool: SpoolHandle,
         clients: Clients,
         neighbours: Neighbours,
+        delivery: DeliveryState,
         clock: Clock,
     ) -> Result<Self, MetricsError> {
         let watched = Watched { node, links: Vec::new(), users: Users::everybody(), draining_since_ms: None };
@@ -179,6 +182,7 @@ impl Monitor {
             spool,
             clients,
             neighbours,
+            delivery,
             watched: Arc::new(watched).into(),
             recent: Mutex::default(),
             clock,
@@ -266,7 +270,7 @@ impl Monitor {
     }
 
     fn tick_links(&self, report: &Report, now: Wall) {
-        let paced_links = self.0.neighbours.acks().shown().paced_links;
+        let paced_links = self.0.delivery.acks.shown().paced_links;
         for WatchedLink { watch, .. } in &self.watched().links {
             // A link that waits for the consumers is not stalled at its next hop.
             let backlog = report
@@ -308,8 +312,8 @@ impl Monitor {
             drain_seconds,
             ..Health::default()
         });
-        self.0.neighbours.watermark_tracker().follow_clock(now);
-        let mut sites = self.0.neighbours.watermark_tracker().shown(now.wall);
+        self.0.delivery.watermarks.follow_clock(now);
+        let mut sites = self.0.delivery.watermarks.shown(now.wall);
         catch_up::apply(&mut sites, &reports, now.wall);
         sites
     }
@@ -329,11 +333,9 @@ impl Monitor {
     /// The watermarks and send sequence numbers that competing consumers of a broker queue need, as JSON.
     pub(crate) async fn watermarks(&self, is_asker_leaving: bool) -> Result<Bytes, ShowError> {
         if is_asker_leaving {
-            timeout(LAST_RECORDS_TIMEOUT, self.0.neighbours.watermark_tracker().fetch_last_records())
-                .await
-                .ok();
+            timeout(LAST_RECORDS_TIMEOUT, self.0.delivery.watermarks.fetch_last_records()).await.ok();
         }
-        Ok(serde_json::to_vec(&self.0.neighbours.watermark_tracker().for_competitors())?.into())
+        Ok(serde_json::to_vec(&self.0.delivery.watermarks.for_competitors())?.into())
     }
 
     /// The latest dead letters, as JSON.
@@ -412,11 +414,11 @@ impl Monitor {
             next_hop_certificates: NextHopCertificate::all(self.watched().tls_endpoints(), now.wall),
             databases: databases.collect(),
             carbon: self.0.carbon.counters(),
-            database_restarts: self.0.neighbours.replays().state().restarts,
+            database_restarts: self.0.delivery.replays.state().restarts,
             complete: self.sites(&report, now),
-            unverified: self.0.neighbours.watermark_tracker().unverified(),
-            duplicate_agents: self.0.neighbours.watermark_tracker().duplicate_agents(now.wall),
-            acks: self.0.neighbours.acks().shown(),
+            unverified: self.0.delivery.watermarks.unverified(),
+            duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
+            acks: self.0.delivery.acks.shown(),
             neighbours,
             neighbours_health: self.neighbours_health(now),
             topology: topology.map(|it| it.fingerprint),
@@ -444,7 +446,7 @@ impl Monitor {
         if self.is_draining() && spool.unacknowledged_lines() == 0 {
             // The result of the drain depends on these ranges, so it cannot wait for the next watermark update.
             let given_up = self.0.spool.read(|spool| spool.unverified()).await??;
-            self.0.neighbours.watermark_tracker().set_unacknowledged(given_up, Vec::new());
+            self.0.delivery.watermarks.set_unacknowledged(given_up, Vec::new());
         }
         let now = self.correct(&mut spool);
         let node = self.watched().node.clone();
@@ -454,7 +456,7 @@ impl Monitor {
         let topology = self.recent().topology.as_ref().map(|it| it.shown(now));
         let (otlp_collisions, troubled_clients) = (self.0.intake.troubled_clients().shown().into_iter())
             .partition(|it| it.trouble == Trouble::Collisions);
-        let replay_state = self.0.neighbours.replays().state();
+        let replay_state = self.0.delivery.replays.state();
         let status = Status {
             mesh: node.mesh,
             name: node.name,
@@ -469,14 +471,14 @@ impl Monitor {
             outages: OutageShown::all(outages, &losses),
             losses,
             complete: self.sites(&spool, now),
-            unverified: self.0.neighbours.watermark_tracker().unverified(),
-            duplicate_agents: self.0.neighbours.watermark_tracker().duplicate_agents(now.wall),
-            spool_created_ms: self.0.neighbours.watermark_tracker().spool_created(),
-            gaps: self.0.neighbours.watermark_tracker().gaps(),
+            unverified: self.0.delivery.watermarks.unverified(),
+            duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
+            spool_created_ms: self.0.delivery.watermarks.spool_created(),
+            gaps: self.0.delivery.watermarks.gaps(),
             database_restarts: replay_state.restarts,
             replays: replay_state.replays,
             carbon: self.0.carbon.counters(),
-            acks: self.0.neighbours.acks().shown(),
+            acks: self.0.delivery.acks.shown(),
             neighbours: self.0.neighbours.shown(now),
             neighbours_health: self.neighbours_health(now),
             topology,
@@ -504,7 +506,7 @@ impl Monitor {
     pub(crate) async fn numbers(&self) -> Result<Bytes, ShowError> {
         let (node, dir) =
             (self.watched().node.clone(), self.0.spool.inspect(|spool| spool.dir().to_owned()).await?);
-        let unverified = self.0.neighbours.watermark_tracker().unverified();
+        let unverified = self.0.delivery.watermarks.unverified();
         let turn = Arc::clone(&self.0.reading_numbers).lock_owned().await;
         #[expect(
             clippy::disallowed_methods,

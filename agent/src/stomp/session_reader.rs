@@ -299,7 +299,7 @@ impl<R: Reader> SessionReader<R> {
                 let now = self.common.clock.read();
                 settings.neighbours.heard(peer.name(), decoded.news.clone(), now);
                 if let Some(label) = &decoded.batch.label {
-                    settings.neighbours.watermark_tracker().received(label, now.wall);
+                    settings.delivery.watermarks.received(label, now.wall);
                 }
                 let from = Sender { input: Input::Node, ..self.from.clone() };
                 let chain = self.chain.get_or_insert_default();
@@ -316,7 +316,7 @@ impl<R: Reader> SessionReader<R> {
                 self.after_commit(pending, receipts, commands).await
             }
             Action::Watermark(peer, watermark) => {
-                let watermark_tracker = self.backend.settings.neighbours.watermark_tracker();
+                let watermark_tracker = &self.backend.settings.delivery.watermarks;
                 watermark_tracker.heard(Some(peer.name()), &watermark, self.common.clock.now());
                 Ok(())
             }

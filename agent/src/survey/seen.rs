@@ -11,9 +11,9 @@ use super::asker::{Asker, on_loopback_only};
 use super::digest::Digest;
 use super::fetch::{Cause, NoAnswer};
 use super::rabbitmq::{self, BrokerState};
+use crate::delivery::watermark::{BEHIND_AFTER, CompleteShown, LATE_AFTER, STALLED_AFTER, SiteState};
 use crate::status::health::Health;
 use crate::status::{Status, cut};
-use crate::watermark::{BEHIND_AFTER, CompleteShown, LATE_AFTER, STALLED_AFTER, SiteState};
 
 /// Each broker query uses one connection at a time.
 const BROKERS_AT_ONCE: usize = 8;

@@ -11,14 +11,14 @@ use spool::LinkReport;
 use super::problems::problem_list;
 use super::screen::{Cell, Screen, Tone};
 use crate::cli::one_line::OneLine;
-use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
+use crate::delivery::watermark::{CompleteShown, LATE_AFTER};
 use crate::ingest::cardinality::TallyShown;
 use crate::ingest::rules::RULES_SHOWN;
+use crate::peers::NeighbourShown;
 use crate::status::inputs::InputShown;
 use crate::status::losses::minute;
 use crate::status::{LinkShown, NodeKind, Status};
-use crate::watermark::{CompleteShown, LATE_AFTER};
 
 const LINK_HEAD: [&str; 11] = [
     "LINK",

@@ -27,12 +27,12 @@ use spool::disk_free_bytes;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::acks::Direction;
-use crate::acks::reply::{self, Reply};
 use crate::cli::Failure;
 use crate::cli::one_line::OneLine;
 use crate::cli::reach::block_on;
 use crate::clients::bind;
+use crate::delivery::acks::Direction;
+use crate::delivery::acks::reply::{self, Reply};
 use crate::inputs::graphite::{UnixSocketError, is_left_over};
 use crate::inputs::poll::munin::Conversation;
 use crate::inputs::poll::prometheus as exporters;

@@ -16,13 +16,13 @@ use topology::model::Mesh;
 
 use super::broker::{Behaviour, Broker, Dialler};
 use super::node::{Host, Node};
-use crate::replay::state::{DatabaseRestart, ReplayState, RestartState};
+use crate::delivery::replay::state::{DatabaseRestart, ReplayState, RestartState};
+use crate::delivery::watermark::{Saved, Unverified, WatermarkTracker};
 use crate::simulation::SECOND;
 use crate::simulation::graphite::{incompressible_sample, sample};
 use crate::simulation::mesh::BEGIN_MS;
 use crate::simulation::network::{FIRST_PORT, World};
 use crate::simulation::scenario::Scenario;
-use crate::watermark::{Saved, Unverified, WatermarkTracker};
 
 pub(super) const SITES: [&str; 2] = ["us", "asia"];
 pub(super) const CONSUMERS: [&str; 2] = ["c1", "c2"];
@@ -142,7 +142,7 @@ impl Deployment {
 
     pub(super) async fn kill(&mut self, name: &str) {
         if let Some(node) = self.running.remove(name) {
-            self.hosts.get_mut(name).unwrap().replay_state = node.neighbours.replays().state();
+            self.hosts.get_mut(name).unwrap().replay_state = node.delivery.replays.state();
             node.kill().await;
         }
     }
@@ -151,7 +151,7 @@ impl Deployment {
         let Some(node) = self.running.get_mut(name) else { return };
         node.stop_jobs().await;
         node.updater.load_last_records().await;
-        self.hosts.get_mut(name).unwrap().saved = node.neighbours.watermark_tracker().for_file();
+        self.hosts.get_mut(name).unwrap().saved = node.delivery.watermarks.for_file();
         self.exchange_records();
         self.kill(name).await;
         self.hosts.get_mut(name).unwrap().replay_state.has_stopped_cleanly = true;
@@ -272,14 +272,14 @@ impl Deployment {
     }
 
     fn consumers(&self) -> impl Iterator<Item = &WatermarkTracker> {
-        CONSUMERS.iter().filter_map(|name| Some(self.running.get(name)?.neighbours.watermark_tracker()))
+        CONSUMERS.iter().filter_map(|name| Some(&self.running.get(name)?.delivery.watermarks))
     }
 
     fn exchange_records(&self) {
         for own in self.consumers() {
             let other = own.plan().competitors[0].name.clone();
             let reached = self.running.get(&*other).filter(|_| self.settings.consumers_meet);
-            reached.inspect(|it| own.learn(it.neighbours.watermark_tracker().for_competitors(), self.now()));
+            reached.inspect(|it| own.learn(it.delivery.watermarks.for_competitors(), self.now()));
             own.set_unasked(reached.is_none().then(|| (other, "no route".to_owned())).into_iter().collect());
         }
     }
@@ -291,7 +291,7 @@ impl Deployment {
             let Some(node) = self.running.get_mut(name) else { continue };
             node.updater.round().await;
             if self.seconds % 60 == 1 {
-                self.hosts.get_mut(name).unwrap().saved = node.neighbours.watermark_tracker().for_file();
+                self.hosts.get_mut(name).unwrap().saved = node.delivery.watermarks.for_file();
             }
         }
         let lost = self
@@ -350,7 +350,7 @@ impl Deployment {
     }
 
     pub(super) fn restarts(&self) -> Vec<DatabaseRestart> {
-        self.running.values().flat_map(|node| node.neighbours.replays().state().restarts).collect()
+        self.running.values().flat_map(|node| node.delivery.replays.state().restarts).collect()
     }
 
     /// Runs until no replay is pending, for at most `seconds`. Returns whether all restarts are listed as replayed.
@@ -388,9 +388,7 @@ impl Deployment {
     }
 
     pub(super) fn unverified(&self) -> Vec<Unverified> {
-        Unverified::merged(
-            self.running.values().flat_map(|it| it.neighbours.watermark_tracker().unverified()),
-        )
+        Unverified::merged(self.running.values().flat_map(|it| it.delivery.watermarks.unverified()))
     }
 
     /// Stops the traffic, and checks that within `seconds` Graphite has everything and the sites retain nothing.

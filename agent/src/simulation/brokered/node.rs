@@ -12,9 +12,11 @@ use tokio_util::sync::CancellationToken;
 use topology::model::{Mesh, reply_queue};
 
 use super::broker::Dialler;
-use crate::acks::receiver::Receiver;
-use crate::acks::source::AckedLink;
-use crate::clients::neighbours::Neighbours;
+use crate::delivery::DeliveryState;
+use crate::delivery::acks::receiver::Receiver;
+use crate::delivery::acks::source::AckedLink;
+use crate::delivery::replay::state::ReplayState;
+use crate::delivery::watermark::Saved;
 use crate::ingest::intake::Intake;
 use crate::ingest::route::Router;
 use crate::links::backlog_sender::BacklogSender;
@@ -22,10 +24,9 @@ use crate::links::consume::Consuming;
 use crate::metrics::Metrics;
 use crate::node::setup::Setup;
 use crate::node::watermark_updater::WatermarkUpdater;
-use crate::replay::state::ReplayState;
+use crate::peers::Neighbours;
 use crate::simulation::links::{consume, push};
 use crate::simulation::network::World;
-use crate::watermark::Saved;
 
 /// The part of a node that outlives its process.
 #[derive(Clone)]
@@ -43,7 +44,7 @@ pub(super) struct Host {
 pub(super) struct Node {
     host: Host,
     pub(super) spool: SpoolHandle,
-    pub(super) neighbours: Neighbours,
+    pub(super) delivery: DeliveryState,
     pub(super) updater: WatermarkUpdater,
     pub(super) is_draining: bool,
     intake: Intake,
@@ -68,42 +69,43 @@ impl Node {
         let epoch = Epoch(fastrand::u128(..).to_be_bytes());
         let spool = Spool::open_with_epoch(setup(mesh, &host).spool, clock.now(), epoch).unwrap();
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
-        let (mut background, neighbours) = (JoinSet::new(), Neighbours::none());
+        let (mut background, delivery) = (JoinSet::new(), DeliveryState::default());
         background.spawn_local(async { thread.run_here().await.unwrap() });
-        background.spawn_local(neighbours.replays().clone().run(spool.clone(), clock.clone()));
+        background.spawn_local(delivery.replays.clone().run(spool.clone(), clock.clone()));
         let mut node = Self {
             host,
-            updater: WatermarkUpdater::new(&neighbours, spool.clone(), clock.clone()),
+            updater: WatermarkUpdater::new(&delivery, spool.clone(), clock.clone()),
             intake: Intake::new(Router::new(&[Vec::new()]), spool.clone(), metrics, clock.clone(), None),
             spool,
-            neighbours,
+            delivery,
             background,
             is_draining: false,
             jobs: JoinSet::new(),
             stop: CancellationToken::new(),
         };
         node.start_jobs(mesh);
-        node.neighbours.watermark_tracker().restore(saved, clock.now());
-        node.neighbours.replays().restore(replay_state, None, clock.now());
+        node.delivery.watermarks.restore(saved, clock.now());
+        node.delivery.replays.restore(replay_state, None, clock.now());
         node
     }
 
     fn start_jobs(&mut self, mesh: &Mesh) {
         let Host { dialler, graphite, clock, .. } = self.host.clone();
-        let (node, acks, stop) = (dialler.node.clone(), self.neighbours.acks().clone(), self.stop.clone());
-        let (spool, intake, neighbours) = (self.spool.clone(), self.intake.clone(), self.neighbours.clone());
+        let (node, acks, stop) = (dialler.node.clone(), self.delivery.acks.clone(), self.stop.clone());
+        let (spool, intake, delivery) = (self.spool.clone(), self.intake.clone(), self.delivery.clone());
         let acknowledged = mesh.view(&node).acknowledged;
         let setup = setup(mesh, &self.host);
-        neighbours.watermark_tracker().follow(setup.watermarks);
-        neighbours.replays().reconfigure(setup.replays);
+        delivery.watermarks.follow(setup.watermarks);
+        delivery.replays.reconfigure(setup.replays);
         acks.follow(&acknowledged);
         let watch = LinkWatch::new(&node, clock.clone(), intake.metrics().link_observer("eu", "node"));
         if let Ok(consumer) = mesh.consumer(&node).cloned() {
             let consuming = Consuming {
+                neighbours: Neighbours::none(),
                 mesh: mesh.name.clone(),
                 consumer,
                 intake,
-                neighbours,
+                delivery,
                 written: Default::default(),
                 clock,
             };
@@ -121,8 +123,8 @@ impl Node {
         });
         if let Some(AckedLink { acks, broker, spool, clock, .. }) = acks.clone() {
             let receiver = Receiver {
-                replays: neighbours.replays().clone(),
-                watermark_tracker: neighbours.watermark_tracker().clone(),
+                replays: delivery.replays.clone(),
+                watermark_tracker: delivery.watermarks.clone(),
                 clock,
                 acks,
                 spool,
@@ -138,9 +140,9 @@ impl Node {
             destination: mesh.queue.clone(),
             pace: Pace::new(None),
             news: NewsFeed::none(),
-            watermarks: neighbours.watermark_tracker().watermarks_of(&link.name),
+            watermarks: delivery.watermarks.watermarks_of(&link.name),
             network: Arc::new(graphite),
-            observer: neighbours.replays().observer(&link.name, None, &self.host.clock, || ()),
+            observer: delivery.replays.observer(&link.name, None, &self.host.clock, || ()),
             node,
             link,
             spool,
@@ -149,7 +151,7 @@ impl Node {
             acks,
             watch,
         };
-        neighbours.replays().set_pace(&sender.link.name, sender.pace.clone());
+        delivery.replays.set_pace(&sender.link.name, sender.pace.clone());
         self.jobs.spawn_local(push(sender, dialler, stop));
     }
 

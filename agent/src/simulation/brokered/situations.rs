@@ -127,10 +127,10 @@ fn a_missing_permission_is_reported_and_blocks_no_backlog() {
         simulate(Settings { broker, ..with_acks() }, async |mesh| {
             return_with(mesh, 20_000).await;
             mesh.run(45).await;
-            assert_eq!((mesh.unread(), mesh.node(nodes[0]).neighbours.acks().shown().refusals.len()), (0, 1));
+            assert_eq!((mesh.unread(), mesh.node(nodes[0]).delivery.acks.shown().refusals.len()), (0, 1));
             mesh.broker().behaviour.forbidden.clear();
             mesh.finish(90).await;
-            assert_eq!(mesh.node(nodes[0]).neighbours.acks().shown().refusals, []);
+            assert_eq!(mesh.node(nodes[0]).delivery.acks.shown().refusals, []);
         });
     }
 }
@@ -216,9 +216,8 @@ fn fresh_metrics_go_first_after_a_database_outage() {
             // The replay of the first half minute comes before the backlog.
             mesh.run(60).await;
             let recovered_at = mesh.now();
-            let watermark = |mesh: &Deployment| {
-                mesh.node(CONSUMERS[0]).neighbours.watermark_tracker().shown(mesh.now())[0].until_ms
-            };
+            let watermark =
+                |mesh: &Deployment| mesh.node(CONSUMERS[0]).delivery.watermarks.shown(mesh.now())[0].until_ms;
             for _ in 0..3 {
                 let before = watermark(mesh);
                 for _ in 0..60 {
@@ -299,7 +298,7 @@ fn overflow_blocks_no_producer_and_ends_as_delivered_or_lost() {
 #[test]
 fn a_reply_without_a_run_of_the_agent_does_not_count() {
     simulate(with_acks(), async |mesh| {
-        let shared = mesh.node(CONSUMERS[0]).neighbours.watermark_tracker().for_competitors();
+        let shared = mesh.node(CONSUMERS[0]).delivery.watermarks.for_competitors();
         assert_eq!(serde_json::json!(shared)["in_progress"], serde_json::json!({}), "the runs are secret");
 
         stop_consumers(mesh).await;
@@ -310,7 +309,7 @@ fn a_reply_without_a_run_of_the_agent_does_not_count() {
             mesh.broker().forge_reply(SITES[0], &reply);
             mesh.run(1).await;
         }
-        assert_eq!(mesh.node(SITES[0]).neighbours.acks().shown().silent_readers["eu"], CONSUMERS);
+        assert_eq!(mesh.node(SITES[0]).delivery.acks.shown().silent_readers["eu"], CONSUMERS);
     });
 }
 

@@ -6,7 +6,7 @@ use forwarder::LinkState;
 use spool::LinkReport;
 
 use super::{Problem, Severity, Subject, Tense, age, foreign, metrics, some_of};
-use crate::acks::{AckRefusal, Direction, reply};
+use crate::delivery::acks::{AckRefusal, Direction, reply};
 use crate::status::Status;
 
 /// An acknowledgement is overdue after this long.

@@ -7,7 +7,7 @@ use forwarder::humanize::ShellWord;
 
 use super::spool::LOSS_SHOWN;
 use super::{Problem, Severity, Subject, Tense, age, foreign, some_of};
-use crate::replay::state::{DatabaseRestart, RestartState};
+use crate::delivery::replay::state::{DatabaseRestart, RestartState};
 use crate::status::Status;
 use crate::status::carbon::{CACHED_FOR, CarbonDrops, CounterGap, STALE_AFTER};
 use crate::status::losses::{day, minute, range};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use forwarder::{LinkState, Offset, Rounded};
 
 use super::{Problem, Severity, Subject, age, foreign, metrics, some_of};
-use crate::clients::clocks::ClockShown;
+use crate::peers::clocks::ClockShown;
 use crate::status::Status;
 
 /// Clocks that differ by less than this count as synchronized.

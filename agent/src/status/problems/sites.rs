@@ -7,9 +7,9 @@ use forwarder::{LinkState, Rounded, Wall};
 
 use super::spool::LOSS_SHOWN;
 use super::{NAMED_MAX, Problem, Severity, Subject, Tense, foreign, some_of};
+use crate::delivery::watermark::{CompleteShown, SiteState, UnverifiedReason};
 use crate::status::losses::{day, unverified_range};
 use crate::status::{LinkShown, Status};
-use crate::watermark::{CompleteShown, SiteState, UnverifiedReason};
 
 /// The late sites that neither a pause nor one of the node's `other` problems explains.
 pub(super) fn late(status: &Status, other: &[Problem]) -> Vec<Problem> {

@@ -73,7 +73,7 @@ impl Session {
         let Subscription { queue, takes_frames, lane, .. } = *subscription;
         let backlog = BacklogName::Subscribers(&self.settings.destinations[queue]).to_string();
         let takes_watermarks = takes_frames && self.knows.watermarks && lane != Some(Lane::Backlog);
-        takes_watermarks.then(|| self.settings.neighbours.watermark_tracker().watermarks_of(&backlog))
+        takes_watermarks.then(|| self.settings.delivery.watermarks.watermarks_of(&backlog))
     }
 
     /// Builds one MESSAGE per watermark. The session ignores ACKs for these messages.

@@ -7,8 +7,8 @@ use forwarder::Wall;
 use serde::Serialize;
 
 use super::NodeShown;
+use crate::delivery::watermark::CompleteShown;
 use crate::survey::seen::Seen;
-use crate::watermark::CompleteShown;
 
 /// A site's watermark in one database.
 #[derive(Debug, Clone, Serialize)]

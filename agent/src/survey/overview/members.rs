@@ -9,13 +9,13 @@ use topology::model::Member;
 
 use super::blame::Blame;
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, NodeState, Reach, named, rounded};
-use crate::clients::neighbours::SILENT_AFTER;
+use crate::delivery::watermark::LATE_AFTER;
+use crate::peers::SILENT_AFTER;
 use crate::status::NodeKind;
 use crate::status::problems::{Problem, Severity, Subject, foreign};
 use crate::survey::digest::Digest;
 use crate::survey::fetch::{Cause, NoAnswer};
 use crate::survey::seen::{Heard, Seen, SeenNode};
-use crate::watermark::LATE_AFTER;
 
 /// A node that is unresponsive for this long is critical. Links use the same threshold.
 const CRITICAL_AFTER_SECONDS: u64 = 120;

@@ -5,9 +5,9 @@ use std::collections::{HashMap, HashSet};
 use forwarder::{LinkState, Wall};
 
 use super::{Level, MeshProblem, NodeShown, NodeState, Reach};
+use crate::delivery::watermark::{CompleteShown, SiteState};
 use crate::status::problems::{Subject, Tense, sites};
 use crate::survey::seen::Seen;
-use crate::watermark::{CompleteShown, SiteState};
 
 /// Rates the sites among `nodes`, and adds a problem for each late site that `problems` does not already explain.
 pub(super) fn judge(seen: &Seen<'_>, nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>, now: Wall) {

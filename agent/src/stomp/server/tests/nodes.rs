@@ -5,7 +5,7 @@ use forwarder::{Batch, Encoding, Epoch, Label, Lane, Part, wire};
 use topology::model;
 
 use super::*;
-use crate::clients::neighbours::Neighbours;
+use crate::peers::Neighbours;
 
 pub(super) fn batch(origin: &str, seq: u64, hops: &[&str], lines: &str) -> Batch {
     let label =

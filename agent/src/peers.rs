@@ -3,6 +3,8 @@
 //!
 //! Memory is bounded, because only agents that the topology links to this node are tracked. Callers pass in the time.
 
+pub(crate) mod clocks;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use topology::model;
 
-use crate::acks::Acks;
-use crate::clients::clocks::Clocks;
-use crate::replay::Replays;
-use crate::watermark::WatermarkTracker;
+use crate::peers::clocks::Clocks;
 
 /// A peer is silent if it sends nothing for this long. Peers send self-metrics once per minute.
 pub(crate) const SILENT_AFTER: Duration = Duration::from_secs(3 * 60);
@@ -32,9 +31,6 @@ struct Inner {
     known: Mutex<BTreeMap<String, Known>>,
     reports: watch::Sender<News>,
     clocks: Clocks,
-    watermark_tracker: WatermarkTracker,
-    acks: Acks,
-    replays: Replays,
     news: NewsFeed,
 }
 
@@ -95,16 +91,7 @@ impl Neighbours {
     pub fn none() -> Self {
         let reports = watch::Sender::default();
         let news = NewsFeed::of(&reports);
-        let (known, clocks, watermark_tracker, acks) = Default::default();
-        Self(Arc::new(Inner {
-            known,
-            reports,
-            clocks,
-            watermark_tracker,
-            acks,
-            replays: Replays::default(),
-            news,
-        }))
+        Self(Arc::new(Inner { known: Mutex::default(), reports, clocks: Clocks::default(), news }))
     }
 
     /// Applies a topology loaded at `now`. Tracks the direct `neighbours` and the senders of all `feeds`, preserving
@@ -169,21 +156,6 @@ impl Neighbours {
     /// The clock offsets of the nodes that send batches to this node, including through a broker.
     pub(crate) fn clocks(&self) -> &Clocks {
         &self.0.clocks
-    }
-
-    /// The tracker for incoming and outgoing watermarks.
-    pub(crate) fn watermark_tracker(&self) -> &WatermarkTracker {
-        &self.0.watermark_tracker
-    }
-
-    /// The state of the end-to-end acknowledgements.
-    pub(crate) fn acks(&self) -> &Acks {
-        &self.0.acks
-    }
-
-    /// The replays that this node requests from its peers, or serves to them.
-    pub(crate) fn replays(&self) -> &Replays {
-        &self.0.replays
     }
 
     /// Returns the status of each peer at `now`.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use spool::NumberSet;
 
 use super::unverified::Unverified;
-use crate::replay::message::ReplayProgress;
+use crate::delivery::replay::message::ReplayProgress;
 
 /// Approximate size limit for the timestamps in one message. Names and send sequence numbers fit in the rest of the
 /// header.

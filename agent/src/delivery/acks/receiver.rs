@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 use super::reply::{self, Reply};
 use super::session::{CLOSE_TIMEOUT, Sessions};
 use super::{Acks, Direction};
-use crate::replay::Replays;
-use crate::watermark::WatermarkTracker;
+use crate::delivery::replay::Replays;
+use crate::delivery::watermark::WatermarkTracker;
 
 /// A subscription is renewed after this long without a reply. Its queue may have been deleted without notice.
 const RENEW_AFTER: Duration = Duration::from_secs(70);

@@ -22,8 +22,8 @@ use topology::model::reply_queue;
 use super::reply::{self, Reply};
 use super::session::{CLOSE_TIMEOUT, Sessions};
 use super::{Acks, Direction};
-use crate::replay::Replays;
-use crate::watermark::WatermarkTracker;
+use crate::delivery::replay::Replays;
+use crate::delivery::watermark::WatermarkTracker;
 
 /// The interval between replies while an agent's backlog is waiting for them.
 const PROMPT: Duration = Duration::from_millis(250);

@@ -11,8 +11,8 @@ use spool::Acknowledgement;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use crate::replay::message::ReplayRequest;
-use crate::watermark::ReaderSpool;
+use crate::delivery::replay::message::ReplayRequest;
+use crate::delivery::watermark::ReaderSpool;
 
 /// Maximum size of a decompressed reply.
 const JSON_BYTES_MAX: u64 = 4 * 1024 * 1024;

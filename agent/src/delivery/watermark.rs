@@ -47,7 +47,7 @@ use spool::{NumberSet, UnverifiedMetrics, Waiting};
 use tokio::sync::{Notify, watch};
 use topology::model::{Feed, Member};
 
-use crate::replay::message::ReplayProgress;
+use crate::delivery::replay::message::ReplayProgress;
 use duplicate_agents::AgentProcesses;
 use feed::FeedState;
 pub(crate) use feed::{Overdue, Proof};

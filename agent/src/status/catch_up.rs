@@ -4,28 +4,9 @@
 //! import.
 
 use forwarder::Wall;
-use spool::Report;
 
 use super::health::Health;
-use super::{ForecastShown, LinkShown};
 use crate::delivery::watermark::{CompleteShown, LATE_AFTER, SiteState};
-
-/// A backlog that takes longer to drain does not count as catching up.
-const DRAIN_SECONDS_MAX: u64 = 24 * 3600;
-
-/// The time until all old backlogs of a node have drained. `None` if there are none, or if one is not shrinking.
-pub(super) fn drain_seconds(
-    spool: &Report,
-    forecast: &ForecastShown,
-    links: &[LinkShown],
-    now: Wall,
-) -> Option<u64> {
-    let is_failing = links.iter().any(|link| link.state.is_failing());
-    let mut old = spool.links.iter().filter(|it| it.oldest_ms.is_some_and(|at| now.since(at) >= LATE_AFTER));
-    let longest =
-        old.try_fold(0, |longest, link| Some(longest.max(*forecast.drain_seconds.get(&link.name)?)));
-    longest.filter(|seconds| !is_failing && (1..DRAIN_SECONDS_MAX).contains(seconds))
-}
 
 /// Fills in each late site's missing ETA with the drain time from the blocking node's health report.
 pub(super) fn apply(sites: &mut [CompleteShown], reports: &[Health], now: Wall) {

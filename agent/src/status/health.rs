@@ -7,10 +7,12 @@ use bytes::Bytes;
 use forwarder::wire::HEALTH_BYTES_MAX;
 use forwarder::{Steady, Wall};
 use serde::{Deserialize, Serialize};
+use spool::Report;
 
+use crate::delivery::watermark::LATE_AFTER;
 use crate::status::problem::{Problem, Severity, Subject, Tense};
 use crate::status::topology_file::TopologyShown;
-use crate::status::{Status, cut};
+use crate::status::{ForecastShown, LinkShown, Status, cut};
 
 const PROBLEMS_MAX: usize = 5;
 const NAME_CHARS_MAX: usize = 200;
@@ -86,12 +88,7 @@ impl Health {
             topology: status.topology.is_some().then_some(fingerprint),
             loaded_ms,
             full_seconds: status.forecast.full_seconds,
-            drain_seconds: super::catch_up::drain_seconds(
-                &status.spool,
-                &status.forecast,
-                &status.links,
-                status.now_ms,
-            ),
+            drain_seconds: drain_seconds(&status.spool, &status.forecast, &status.links, status.now_ms),
             disk_room_bytes: status.spool.disk_room_bytes,
             certificate_expiry_seconds: status.certificates.iter().filter_map(|it| it.expiry_seconds).min(),
             problems: problems.map(told).collect(),
@@ -148,6 +145,23 @@ impl HealthTeller {
         (self.told_at, self.told) = (Some(now), problems);
         health.into_json()
     }
+}
+
+/// A backlog that takes longer to drain does not count as catching up.
+const DRAIN_SECONDS_MAX: u64 = 24 * 3600;
+
+/// The time until all old backlogs of a node have drained. `None` if there are none, or if one is not shrinking.
+pub(super) fn drain_seconds(
+    spool: &Report,
+    forecast: &ForecastShown,
+    links: &[LinkShown],
+    now: Wall,
+) -> Option<u64> {
+    let is_failing = links.iter().any(|link| link.state.is_failing());
+    let mut old = spool.links.iter().filter(|it| it.oldest_ms.is_some_and(|at| now.since(at) >= LATE_AFTER));
+    let longest =
+        old.try_fold(0, |longest, link| Some(longest.max(*forecast.drain_seconds.get(&link.name)?)));
+    longest.filter(|seconds| !is_failing && (1..DRAIN_SECONDS_MAX).contains(seconds))
 }
 
 #[cfg(test)]

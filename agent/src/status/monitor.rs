@@ -40,7 +40,8 @@ use crate::status::outages::OutageLog;
 use crate::status::problem_log::ProblemLog;
 use crate::status::topology_file::TopologyFile;
 use crate::status::{
-    ForecastShown, LinkShown, NodeKind, OutageShown, StaleTopology, Status, catch_up, losses, problems,
+    ForecastShown, LinkShown, NodeKind, OutageShown, StaleTopology, Status, catch_up, health, losses,
+    problems,
 };
 use crate::users::Users;
 
@@ -304,7 +305,7 @@ impl Monitor {
     /// The watermark and the state of each site whose metrics this node writes.
     fn sites(&self, spool: &Report, now: Reading) -> Vec<CompleteShown> {
         let forecast = ForecastShown::of(&self.recent().forecast, spool, now);
-        let drain_seconds = catch_up::drain_seconds(spool, &forecast, &self.links(now.wall), now.wall);
+        let drain_seconds = health::drain_seconds(spool, &forecast, &self.links(now.wall), now.wall);
         let mut reports = self.neighbours_health(now);
         reports.push(Health {
             name: self.watched().node.name.clone(),

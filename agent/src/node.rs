@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use forwarder::{Clock, LogThrottle, Wall};
-use spool::{OpenError, Spool, SpoolClosed, SpoolHandle, has_database};
+use spool::{OpenError, Spool, SpoolClosed, SpoolHandle, SpoolReadError, has_database};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -88,10 +88,15 @@ pub(crate) async fn run(setup: Setup, clock: Clock, reloads: Reloads, stop: Canc
         served = node.serve(sockets, reloads, stop) => served,
     };
     // If the spool has closed, its thread returns the underlying error.
-    if served.as_ref().err().is_none_or(|error| error.is::<SpoolClosed>()) {
+    if served.as_ref().err().is_none_or(is_spool_closed) {
         storing.finish().await?;
     }
     served.inspect(|()| tracing::info!("stopped"))
+}
+
+/// Whether `error` only says that the spool thread has exited.
+fn is_spool_closed(error: &anyhow::Error) -> bool {
+    error.is::<SpoolClosed>() || matches!(error.downcast_ref(), Some(SpoolReadError::Closed(_)))
 }
 
 /// Opens the spool. Retries briefly if another process holds the lock, because that may be a CLI command.
@@ -134,8 +139,11 @@ impl Node {
         let router = setup.router.clone().with_rules(Arc::clone(&rules));
         let intake =
             Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), setup.commit_interval);
-        let has_accepted =
-            spool.read(|spool| spool.report()).await?.is_ok_and(|report| report.accepted.lines > 0);
+        let has_accepted = match spool.report().await {
+            Ok(report) => report.accepted.lines > 0,
+            Err(SpoolReadError::Failed(_)) => false,
+            Err(SpoolReadError::Closed(closed)) => return Err(closed.into()),
+        };
         intake.cardinality().load(&setup.spool.dir, has_accepted && setup.is_agent(), clock.read()).await;
         if setup.expects_new_series {
             intake.cardinality().start_learning(clock.read());

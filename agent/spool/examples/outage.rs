@@ -30,10 +30,8 @@ async fn with_spool(dir: &Path, work: impl AsyncFnOnce(SpoolHandle) -> Outcome) 
 async fn accept(spool: SpoolHandle) -> Outcome {
     let batch =
         RawBatch::of_content(b"web.load 0.5 1700000000\n".to_vec(), Period::at(Clock::system().now()));
-    let commit = Arc::<Commit>::default();
-    spool.append(vec![batch.seal(0)], Arc::clone(&commit), spool.slot().await);
     // Once this returns, the metric survives a power failure.
-    Ok(commit.settled().await?)
+    Ok(spool.write(batch.seal(0)).await?)
 }
 
 async fn deliver(spool: SpoolHandle) -> Outcome {
@@ -48,7 +46,7 @@ async fn deliver(spool: SpoolHandle) -> Outcome {
     assert_eq!(batch.lines(), 1);
     // Confirm once the next hop has the batch. Dropping the delivery would requeue it.
     delivery.confirm()?;
-    assert_eq!(spool.read(|spool| spool.report()).await??.waiting_lines(), 0);
+    assert_eq!(spool.report().await?.waiting_lines(), 0);
     Ok(())
 }
 

@@ -34,7 +34,7 @@ use crate::space::budget::Purpose;
 use crate::tables::losses::InputLoss;
 use crate::{
     Acknowledgement, Commit, CommitError, Delivery, DropReason, LinkConfig, LinkSet, Outage, Outstanding,
-    PeerBatch, Sealed, Spool, SpoolClosed, SpoolConfig, SpoolError, Verdict,
+    PeerBatch, Report, Sealed, Spool, SpoolClosed, SpoolConfig, SpoolError, SpoolReadError, Verdict,
 };
 
 pub use crate::handle::thread::SpoolThread;
@@ -128,6 +128,12 @@ pub enum CommitTrigger {
     Full(Instant),
     /// The flush interval has elapsed. The batches of other links and the pending acks share the commit.
     FlushInterval,
+}
+
+impl From<Sealed> for Entry {
+    fn from(sealed: Sealed) -> Self {
+        Self::from(vec![sealed])
+    }
 }
 
 impl From<Vec<Sealed>> for Entry {
@@ -271,6 +277,23 @@ impl SpoolHandle {
             clock,
         };
         (handle, worker)
+    }
+
+    /// Writes `request` in one transaction, and returns once it is durable.
+    ///
+    /// A batch that several senders share must survive the cancellation of one of them. For that, get a permit from
+    /// [`Self::slot`] first, and then call [`Self::append`].
+    pub async fn write(&self, request: impl Into<Entry>) -> Result<(), CommitError> {
+        let permit = self.slot().await;
+        let commit = Arc::<Commit>::default();
+        self.append(request, Arc::clone(&commit), permit);
+
+        commit.settled().await
+    }
+
+    /// Returns the current backlogs, counters and space usage.
+    pub async fn report(&self) -> Result<Report, SpoolReadError> {
+        self.read(|spool| spool.report()).await
     }
 
     /// Applies `config` and returns a handle with the new link indices. The links named in `running` keep their leases.
@@ -427,7 +450,7 @@ impl SpoolHandle {
     pub async fn read<T: Send + 'static>(
         &self,
         read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
-    ) -> Result<Result<T, SpoolError>, SpoolClosed> {
+    ) -> Result<T, SpoolReadError> {
         self.read_at(ReadConsistency::Exact, read).await
     }
 
@@ -436,7 +459,7 @@ impl SpoolHandle {
         &self,
         consistency: ReadConsistency,
         read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
-    ) -> Result<Result<T, SpoolError>, SpoolClosed> {
+    ) -> Result<T, SpoolReadError> {
         loop {
             let read = read.clone();
             let read = self.attempt_at(consistency, move |spool| match read(spool) {
@@ -445,7 +468,7 @@ impl SpoolHandle {
             });
             // This loop terminates because the thread exits if the next file is also corrupt.
             if let Some(read) = read.await? {
-                return Ok(read);
+                return Ok(read?);
             }
         }
     }

@@ -233,6 +233,17 @@ impl From<rusqlite::Error> for SpoolError {
 #[error("the spool is closed")]
 pub struct SpoolClosed;
 
+/// Why a read through a [`SpoolHandle`] failed.
+#[derive(Debug, thiserror::Error)]
+pub enum SpoolReadError {
+    /// The spool thread has exited.
+    #[error(transparent)]
+    Closed(#[from] SpoolClosed),
+    /// The query failed. A later one may succeed.
+    #[error(transparent)]
+    Failed(#[from] SpoolError),
+}
+
 /// The open spool. Dropping it releases the directory.
 pub struct Spool {
     config: SpoolConfig,

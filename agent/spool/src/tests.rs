@@ -152,10 +152,8 @@ async fn with_spool_thread<F: Future>(spool: Spool, test: impl FnOnce(SpoolHandl
 }
 
 async fn append(handle: &SpoolHandle, lines: &str) {
-    let commit = Arc::<Commit>::default();
     let sealed = raw(lines).seal(0);
-    handle.append(vec![sealed], Arc::clone(&commit), handle.slot().await);
-    commit.settled().await.unwrap();
+    handle.write(sealed).await.unwrap();
 }
 
 fn lines_of(lease: &forwarder::Lease) -> String {

@@ -81,7 +81,7 @@ impl SelfMetrics {
         if self.intake.full().has(DEFAULT_QUEUE) {
             return;
         }
-        let Ok(Ok(mut report)) = self.spool.read(|spool| spool.report()).await else { return };
+        let Ok(mut report) = self.spool.report().await else { return };
         stamps.correct(&mut report, self.clock.read());
         let totals = Totals::of(&report, self.metrics.refused_lines());
         if is_in_the_way(&report, &totals, &self.sent) {

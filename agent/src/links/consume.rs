@@ -15,7 +15,9 @@ use forwarder::{Blame, Clock, Lane, LinkWatch, Retry, keep_pumping};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use line::Input;
-use spool::{LinkConfig, LinkIndex, LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle, SpoolSource};
+use spool::{
+    LinkConfig, LinkIndex, LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle, SpoolReadError, SpoolSource,
+};
 use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, Database, ListedDatabase, WhenFull};
 
@@ -62,10 +64,14 @@ impl Consuming {
         let written = self.written.clone();
         let load =
             move |spool: &mut Spool| spool.each_recorded_batch(|origin, ids| written.insert(origin, ids));
-        if !self.delivery.replays.is_repairing()
-            && let Err(error) = spool.read(load).await?
-        {
-            tracing::warn!(%error, "cannot read the record of written batches, so some may be written twice");
+        if !self.delivery.replays.is_repairing() {
+            match spool.read(load).await {
+                Ok(()) => {}
+                Err(SpoolReadError::Failed(error)) => {
+                    tracing::warn!(%error, "cannot read the record of written batches, so some may be written twice");
+                }
+                Err(SpoolReadError::Closed(closed)) => return Err(closed.into()),
+            }
         }
         let Self { consumer, delivery, clock, .. } = self;
         let (subscribers, inspector) = self.subscribers();

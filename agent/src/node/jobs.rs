@@ -138,7 +138,7 @@ impl Jobs {
         is_draining: bool,
         parts: &Parts,
     ) -> Result<Vec<WatchedLink>> {
-        let report = parts.spool.read(|spool| spool.report()).await??;
+        let report = parts.spool.report().await?;
         let mut start = Start { setup, parts, report, polls: 0 };
         let mut links = Vec::new();
         for job in setup.jobs(is_draining) {
@@ -323,7 +323,7 @@ impl Jobs {
 /// Waits until `backlogs` have no unacknowledged batches, or the spool fails.
 async fn wait_for_acks(spool: &SpoolHandle, backlogs: &[&str]) {
     while !backlogs.is_empty()
-        && let Ok(Ok(report)) = spool.read(|spool| spool.report()).await
+        && let Ok(report) = spool.report().await
         && report.links.iter().any(|link| backlogs.contains(&&*link.name) && link.unacknowledged_lines() > 0)
     {
         sleep(Duration::from_millis(250)).await;

@@ -270,7 +270,7 @@ impl WatermarkUpdater {
         &self,
         read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
     ) -> Option<T> {
-        self.spool.read_at(ReadConsistency::Recent, read).await.ok()?.ok()
+        self.spool.read_at(ReadConsistency::Recent, read).await.ok()
     }
 }
 

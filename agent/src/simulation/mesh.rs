@@ -8,7 +8,7 @@ use std::time::Duration;
 use forwarder::stomp::{Connection, HandshakeError};
 use forwarder::wire::NewsFeed;
 use forwarder::{Clock, Connect, LinkWatch, Pace, Wall};
-use spool::{Commit, LinkIndex, LinkReport, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle, Subscribers};
+use spool::{LinkIndex, LinkReport, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle, Subscribers};
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
@@ -184,9 +184,7 @@ impl Mesh {
                 sealed.extend(seal(1, &line(0)));
             }
         }
-        let commit = Arc::<Commit>::default();
-        spool.append(sealed, Arc::clone(&commit), spool.slot().await);
-        commit.settled().await.unwrap();
+        spool.write(sealed).await.unwrap();
     }
 
     /// Runs each node's once-per-second maintenance.
@@ -211,7 +209,7 @@ impl Mesh {
     async fn links(&self) -> Vec<Vec<LinkReport>> {
         let mut all = Vec::new();
         for Agent { spool, backlogs, .. } in &self.agents {
-            let links = spool.inspect(|spool| spool.report().unwrap().links).await.unwrap();
+            let links = spool.report().await.unwrap().links;
             all.push(links.into_iter().filter(|link| backlogs.contains(&link.name)).collect());
         }
         all
@@ -231,7 +229,7 @@ impl Mesh {
 
     /// Whether the first agent's first link delivered fewer stored bytes than the agent accepted.
     pub(super) async fn has_shrunk(&self) -> bool {
-        let accepted = self.agents[0].spool.inspect(|spool| spool.report().unwrap().accepted).await.unwrap();
+        let accepted = self.agents[0].spool.report().await.unwrap().accepted;
         self.links().await[0][0].delivered.bytes < accepted.bytes
     }
 

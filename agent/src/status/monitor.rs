@@ -14,8 +14,8 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use spool::Stamps;
 use spool::{
-    Inspection, NumberAccount, OpenError, ReadConsistency, Report, Spool, SpoolClosed, SpoolError,
-    SpoolHandle,
+    Inspection, NumberAccount, OpenError, ReadConsistency, Report, Spool, SpoolClosed, SpoolHandle,
+    SpoolReadError,
 };
 use tokio::time::timeout;
 
@@ -153,7 +153,7 @@ pub(crate) enum ShowError {
     #[error(transparent)]
     SpoolClosed(#[from] SpoolClosed),
     #[error(transparent)]
-    Spool(#[from] SpoolError),
+    Spool(#[from] SpoolReadError),
     #[error(transparent)]
     Metrics(#[from] MetricsError),
     #[error(transparent)]
@@ -256,8 +256,10 @@ impl Monitor {
         let read =
             move |spool: &mut Spool| Ok((spool.report()?, spool.losses(since)?, spool.dir().to_owned()));
         // Read errors are not logged here, because the HTTP endpoints return them.
-        let Ok((mut report, losses, dir)) = self.0.spool.read_at(ReadConsistency::Recent, read).await? else {
-            return Ok(());
+        let (mut report, losses, dir) = match self.0.spool.read_at(ReadConsistency::Recent, read).await {
+            Ok(state) => state,
+            Err(SpoolReadError::Failed(_)) => return Ok(()),
+            Err(SpoolReadError::Closed(closed)) => return Err(closed),
         };
         let now = self.correct(&mut report);
         self.0.neighbours.report(report.waiting(now.wall), now.wall);
@@ -342,13 +344,17 @@ impl Monitor {
     /// The latest dead letters, as JSON.
     pub(crate) async fn dead_letters(&self) -> Result<Bytes, ShowError> {
         let read = |spool: &mut Spool| spool.latest_dead_letters(DEAD_LETTERS_SHOWN, DEAD_LETTER_BYTES_SHOWN);
-        Ok(serde_json::to_vec(&self.0.spool.read(read).await??)?.into())
+        Ok(serde_json::to_vec(&self.0.spool.read(read).await?)?.into())
     }
 
     /// Records in the spool the outages that have started, changed or ended.
     async fn note_outages(&self, report: &Report, now: Reading) -> Result<(), SpoolClosed> {
         if self.recent().outages.is_none() {
-            let Ok(known) = self.0.spool.read(|spool| spool.outages()).await? else { return Ok(()) };
+            let known = match self.0.spool.read(|spool| spool.outages()).await {
+                Ok(outages) => outages,
+                Err(SpoolReadError::Failed(_)) => return Ok(()),
+                Err(SpoolReadError::Closed(closed)) => return Err(closed),
+            };
             self.recent().outages = Some(OutageLog::new(&known, now));
         }
         let links = self.links(now.wall);
@@ -394,7 +400,7 @@ impl Monitor {
 
     /// All metrics in the Prometheus text format.
     pub(crate) async fn metrics(&self) -> Result<Bytes, ShowError> {
-        let mut report = self.0.spool.read(|spool| spool.report()).await??;
+        let mut report = self.0.spool.report().await?;
         let forecast = self.recent().forecast.clone();
         let now = self.correct(&mut report);
         let Watched { node, links, users, .. } = &*self.watched();
@@ -443,10 +449,10 @@ impl Monitor {
             let (report, losses, outages) = (spool.report()?, spool.losses(Wall::MIN)?, spool.outages()?);
             Ok((report, losses, outages, spool.dir().to_owned()))
         };
-        let (mut spool, losses, outages, spool_dir) = self.0.spool.read_at(consistency, read).await??;
+        let (mut spool, losses, outages, spool_dir) = self.0.spool.read_at(consistency, read).await?;
         if self.is_draining() && spool.unacknowledged_lines() == 0 {
             // The result of the drain depends on these ranges, so it cannot wait for the next watermark update.
-            let given_up = self.0.spool.read(|spool| spool.unverified()).await??;
+            let given_up = self.0.spool.read(|spool| spool.unverified()).await?;
             self.0.delivery.watermarks.set_unacknowledged(given_up, Vec::new());
         }
         let now = self.correct(&mut spool);

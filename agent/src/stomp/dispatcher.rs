@@ -173,7 +173,7 @@ mod tests {
 
     use forwarder::Clock;
     use spool::{
-        Commit, LinkConfig, LinkIndex, LinkSet, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle,
+        LinkConfig, LinkIndex, LinkSet, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle,
     };
     use tokio::time::timeout;
 
@@ -216,11 +216,8 @@ mod tests {
         /// Commits `count` batches to the second backlog. They are too large to be merged.
         async fn commit(&self, count: usize) {
             for _ in 0..count {
-                let commit = Arc::<Commit>::default();
                 let lines = RawBatch { raw: b"a 1 1\n".repeat(7000), lines: 7000, ..RawBatch::default() };
-                let (sealed, slot) = (lines.seal(1), self.spool.slot().await);
-                self.spool.append(vec![sealed], Arc::clone(&commit), slot);
-                commit.settled().await.unwrap();
+                self.spool.write(lines.seal(1)).await.unwrap();
             }
         }
     }

@@ -322,9 +322,7 @@ mod tests {
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(worker.run_here());
         let lines = RawBatch { raw: b"a 1 1\n".to_vec(), lines: 1, ..RawBatch::default() };
-        let commit = Arc::<Commit>::default();
-        handle.append(vec![lines.seal(0)], Arc::clone(&commit), handle.slot().await);
-        commit.settled().await.unwrap();
+        handle.write(lines.seal(0)).await.unwrap();
 
         let confirmed = Arc::<Confirmed>::default();
         let observer = Arc::clone(&confirmed) as Arc<dyn LinkObserver>;

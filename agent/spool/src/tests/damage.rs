@@ -26,7 +26,7 @@ async fn drained(spool: Spool) -> usize {
         for _ in 0..5 {
             while handle.inspect(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
             loop {
-                let leased = handle.read(lease).await.unwrap().unwrap();
+                let leased = handle.read(lease).await.unwrap();
                 if leased.is_empty() {
                     break;
                 }

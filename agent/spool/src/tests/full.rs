@@ -15,9 +15,7 @@ fn fill_the_disk(spool: &Spool) {
 }
 
 async fn try_append(handle: &SpoolHandle, lines: &str) -> Result<(), CommitError> {
-    let commit = Arc::<Commit>::default();
-    handle.append(vec![raw(lines).seal(0)], Arc::clone(&commit), handle.slot().await);
-    commit.settled().await
+    handle.write(raw(lines).seal(0)).await
 }
 
 #[tokio::test]

@@ -336,7 +336,7 @@ impl Replier {
                 let lookup = spool.read_at(ReadConsistency::Recent, move |spool: &mut Spool| {
                     spool.redeemed(&sender, &wanted, RANGES_MAX)
                 });
-                if let Ok(Ok(Ok(recorded))) = timeout_at(now + LOOKUP_TIMEOUT, lookup).await {
+                if let Ok(Ok(recorded)) = timeout_at(now + LOOKUP_TIMEOUT, lookup).await {
                     repeat(&mut reply.messages, &recorded);
                 }
             }

@@ -133,7 +133,7 @@ impl Job {
 
         let name = backlog.to_owned();
         let read = move |spool: &mut Spool| Ok((spool.has_sent_through(&name, last_batch)?, spool.report()?));
-        let (is_sent, report) = spool.read_at(ReadConsistency::Recent, read).await??;
+        let (is_sent, report) = spool.read_at(ReadConsistency::Recent, read).await?;
 
         let link = report.links.iter().find(|link| link.name == backlog && !is_sent);
         let undelivered = link.map_or(0, |link| link.backlog.lines + link.unacknowledged.lines);
@@ -145,7 +145,7 @@ impl Job {
         // A limit or `spool discard` also empties the backlog.
         if is_sent {
             let lost_at = self.lost_at;
-            let losses = spool.read(move |spool| spool.losses(lost_at)).await??;
+            let losses = spool.read(move |spool| spool.losses(lost_at)).await?;
             if losses.iter().any(|loss| loss.link == backlog) {
                 self.progress.uncovered_ms = Some(milliseconds(self.range.last.since(self.range.first)));
             }
@@ -192,7 +192,7 @@ impl Job {
 
         // The horizon is read afterwards, so that it includes evictions during the replay.
         let (horizons, last_batch) =
-            spool.read(|spool| Ok((spool.replay_horizons()?, spool.last_batch()))).await??;
+            spool.read(|spool| Ok((spool.replay_horizons()?, spool.last_batch()))).await?;
         let purged_until = match horizons.iter().find(|horizon| horizon.link == backlog) {
             Some(horizon) => horizon.purged_until,
             // The link is no longer in the topology.

@@ -222,11 +222,7 @@ async fn a_trickle_has_four_commits_per_second_with_any_number_of_links() {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                     if number % 100 == 99 {
                         spool.tick().await.unwrap();
-                        spool
-                            .read_at(ReadConsistency::Recent, |spool| spool.report())
-                            .await
-                            .unwrap()
-                            .unwrap();
+                        spool.read_at(ReadConsistency::Recent, |spool| spool.report()).await.unwrap();
                     }
                 }
             };
@@ -402,5 +398,5 @@ async fn no_batch_overtakes_one_of_its_session_whose_commit_has_failed() {
     };
     assert_eq!(take(chain).await, Err(CommitError::Full));
     assert_eq!(take(CommitChain::default()).await, Ok(()), "the next session starts a new chain");
-    assert_eq!(spool.inspect(|spool| spool.report().unwrap().accepted.lines).await, Ok(1000));
+    assert_eq!(spool.report().await.unwrap().accepted.lines, 1000);
 }

@@ -198,7 +198,7 @@ async fn half_a_line_is_a_dead_letter() {
         assert_eq!(answer(&mut client).await, Answer::Fin);
     }
     assert_eq!(agent.until_committed(2).await, "a 1 1700000001\na 1 1700000001\n");
-    assert_eq!(agent.spool.inspect(|spool| spool.report().unwrap().rejects).await, Ok(2));
+    assert_eq!(agent.spool.report().await.unwrap().rejects, 2);
 }
 
 #[tokio::test]
@@ -226,7 +226,7 @@ async fn invalid_lines_become_dead_letters_and_do_not_close_the_connection() {
     agent.commit();
     assert_eq!(answer(&mut client).await, Answer::Fin);
     assert_eq!(agent.committed().await, "a 1 1700000001\nz 9 1700000009\n");
-    assert_eq!(agent.spool.inspect(|spool| spool.report().unwrap().rejects).await, Ok(5));
+    assert_eq!(agent.spool.report().await.unwrap().rejects, 5);
 }
 
 #[tokio::test]
@@ -521,7 +521,7 @@ async fn datagrams_carry_several_lines_and_need_no_last_lf() {
         "{}",
         &lines[..40]
     );
-    assert_eq!(agent.spool.inspect(|spool| spool.report().unwrap().rejects).await, Ok(1));
+    assert_eq!(agent.spool.report().await.unwrap().rejects, 1);
 }
 
 /// Otherwise a disconnected client would occupy a connection slot for as long as the spool is full. A client that has

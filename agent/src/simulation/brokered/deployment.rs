@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use forwarder::{Clock, Period, Wall};
 use parking_lot::{Mutex, MutexGuard};
-use spool::{Commit, DropReason, LinkReport, Loss, RawBatch, ReadConsistency, Spool};
+use spool::{DropReason, LinkReport, Loss, RawBatch, ReadConsistency, Spool};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep_until};
 use topology::Topology;
@@ -188,13 +188,10 @@ impl Deployment {
             self.accepted = numbers.end;
             self.unread.push_back((SITES[site], now, numbers));
 
-            let commit = Arc::<Commit>::default();
-            spool.append(vec![batch.seal(0)], Arc::clone(&commit), spool.slot().await);
-            commit.settled().await.unwrap();
+            spool.write(batch.seal(0)).await.unwrap();
 
             if is_small {
-                let report =
-                    spool.read_at(ReadConsistency::Recent, |spool| spool.report()).await.unwrap().unwrap();
+                let report = spool.read_at(ReadConsistency::Recent, |spool| spool.report()).await.unwrap();
                 // An eviction may already have freed a batch or two.
                 if report.free_bytes() < SMALL_SPOOL / 16 {
                     self.overflowed.insert(SITES[site]);
@@ -221,7 +218,7 @@ impl Deployment {
         for site in SITES {
             let Some(node) = self.running.get(site) else { continue };
             let read = |spool: &mut Spool| Ok((spool.report()?, spool.unverified()?));
-            let (report, unverified) = node.spool.read(read).await.unwrap().unwrap();
+            let (report, unverified) = node.spool.read(read).await.unwrap();
             let link = &report.links[0];
 
             let lost = report.dropped[&DropReason::AtBroker].lines;
@@ -370,7 +367,7 @@ impl Deployment {
     pub(super) async fn links(&self) -> Vec<LinkReport> {
         let mut links = Vec::new();
         for node in self.running.values() {
-            links.extend(node.spool.inspect(|spool| spool.report().unwrap().links).await.unwrap());
+            links.extend(node.spool.report().await.unwrap().links);
         }
         links
     }

@@ -167,7 +167,7 @@ impl Rig {
     }
 
     async fn report(&self) -> Report {
-        self.spool.inspect(|spool| spool.report().unwrap()).await.unwrap()
+        self.spool.report().await.unwrap()
     }
 
     /// Waits until the spool has accepted this many lines.

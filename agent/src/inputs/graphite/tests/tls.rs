@@ -103,7 +103,7 @@ async fn a_truncated_stream_gets_no_receipt_and_its_unfinished_line_is_ignored()
     agent.commit();
     assert_eq!(tls_answer(&mut client).await, Answer::Reset);
     assert_eq!(agent.until_committed(1).await, "a 1 1700000001\n");
-    assert_eq!(agent.spool.inspect(|spool| spool.report().unwrap().rejects).await, Ok(0));
+    assert_eq!(agent.spool.report().await.unwrap().rejects, 0);
 }
 
 #[tokio::test]
@@ -140,5 +140,5 @@ async fn a_client_on_the_wrong_port_is_reset_and_its_lines_are_ignored() {
     let error = tls.dial(agent.address, None).await.unwrap_err();
     assert!(error.contains("the TLS handshake failed"), "{error}");
     assert_eq!(agent.committed().await, "");
-    assert_eq!(agent.spool.inspect(|spool| spool.report().unwrap().rejects).await, Ok(0));
+    assert_eq!(agent.spool.report().await.unwrap().rejects, 0);
 }

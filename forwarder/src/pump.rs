@@ -71,29 +71,39 @@ impl Fault for End {
 pub async fn pump<S: Source, K: Sink>(
     source: &mut S,
     sink: &mut K,
-    blame: &mut Blame,
+    poison_detector: &mut Blame,
     watch: &LinkWatch,
     stop: &CancellationToken,
 ) -> End {
-    blame.session_began();
+    poison_detector.session_began();
     let flight = watch.flight();
     sink.report_to(Progress::new(move || flight.answered()));
     watch.show_failed(sink.failed_endpoints());
+
     let closing = stop.child_token();
-    let mut session =
-        Session { source, sink, blame, watch, closing: closing.clone(), flight: watch.flight() };
-    let patience = async {
+    let mut session = Session {
+        source,
+        sink,
+        blame: poison_detector,
+        watch,
+        closing: closing.clone(),
+        flight: watch.flight(),
+    };
+    let grace_period = async {
         closing.cancelled().await;
         drop(timeout(GRACE, silence(watch)).await);
     };
     let end = tokio::select! {
         biased;
         Err(end) = session.carry() => end,
-        () = patience => End::Stopped,
+        () = grace_period => End::Stopped,
     };
+
     // Stop throttling the backlog lane on behalf of this session's batches.
     session.source.next_hop_waits(None);
+
     match end {
+        // Without a stop request, only a closed source cancels `closing`.
         End::Stopped if !stop.is_cancelled() => End::Source(SourceEnd::Closed),
         End::Sink(end) => {
             session.ended(&end);
@@ -105,18 +115,22 @@ pub async fn pump<S: Source, K: Sink>(
 
 /// Completes once the next hop has confirmed nothing for [`SILENCE_MAX`].
 async fn silence(watch: &LinkWatch) {
-    let mut confirmed = None;
-    while confirmed != Some(watch.status().confirmed_batches) {
-        confirmed = Some(watch.status().confirmed_batches);
+    loop {
+        let confirmed_before = watch.status().confirmed_batches;
         sleep(SILENCE_MAX).await;
+        if watch.status().confirmed_batches == confirmed_before {
+            return;
+        }
     }
 }
 
+/// The state of the pump for the lifetime of one sink.
 struct Session<'a, S, K> {
     source: &'a mut S,
     sink: &'a mut K,
     blame: &'a mut Blame,
     watch: &'a LinkWatch,
+    /// Cancelled once no more batches may be leased, because a stop was requested or the source is closed.
     closing: CancellationToken,
     flight: Flight,
 }
@@ -137,29 +151,33 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
 
     /// Sends one batch or handles one sink event.
     async fn step(&mut self) -> Result<(), End> {
-        let closing = self.closing.is_cancelled();
-        if closing {
+        let is_closing = self.closing.is_cancelled();
+        if is_closing {
             if self.flight.len_of_lane() == 0 {
                 return Err(End::Stopped);
             }
             self.sink.hurry();
         }
-        let is_allowed = self.flight.len_of_lane() < self.blame.together_max();
-        let has_room = self.sink.has_room();
-        self.flight.note_sink(!has_room, self.sink.usual_pause());
-        let room = !closing && is_allowed && has_room;
+
+        let is_below_limit = self.flight.len_of_lane() < self.blame.together_max();
+        let has_capacity = self.sink.has_room();
+        self.flight.note_sink(!has_capacity, self.sink.usual_pause());
+        let may_send = !is_closing && is_below_limit && has_capacity;
+
         // Ready batches take priority over sink events, so that the sink can coalesce writes.
-        if room && let Some(leased) = self.source.lease().now_or_never() {
-            return self.send(leased).await;
+        if may_send && let Some(lease_result) = self.source.lease().now_or_never() {
+            return self.send(lease_result).await;
         }
-        if !is_allowed || self.source.needs_receipts() {
+
+        if !is_below_limit || self.source.needs_receipts() {
             self.sink.hurry();
         }
+
         tokio::select! {
             biased;
             event = self.sink.event() => self.handle(event?).await,
-            () = self.closing.cancelled(), if !closing => Ok(()),
-            leased = self.source.lease(), if room => self.send(leased).await,
+            () = self.closing.cancelled(), if !is_closing => Ok(()),
+            lease_result = self.source.lease(), if may_send => self.send(lease_result).await,
         }
     }
 
@@ -167,22 +185,26 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         match event {
             Event::Confirmed(lease, receipt) => self.confirm(lease, receipt).await?,
             Event::Refused(lease, reason) => self.set_aside(lease, &reason).await?,
-            Event::PutOff { lease, reason, taken_lines } => self.put_off(lease, &reason, taken_lines).await?,
+            Event::PutOff { lease, reason, taken_lines: accepted_lines } => {
+                self.put_off(lease, &reason, accepted_lines).await?
+            }
             Event::Lost { leases, may_be_at_fault } => self.lose(leases, may_be_at_fault),
             Event::Room => {}
         }
         Ok(())
     }
 
-    async fn send(&mut self, leased: Result<Lease, SourceEnd>) -> Result<(), End> {
-        if matches!(leased, Err(SourceEnd::Closed)) {
+    async fn send(&mut self, lease_result: Result<Lease, SourceEnd>) -> Result<(), End> {
+        if matches!(lease_result, Err(SourceEnd::Closed)) {
             self.closing.cancel();
             return Ok(());
         }
-        let lease = leased?;
+
+        let lease = lease_result?;
         let key = lease.key();
         self.flight.insert(key);
         self.blame.sent(key);
+
         if let Err(end) = self.sink.send(lease).await {
             self.flight.remove(&key);
             return Err(end.into());
@@ -192,29 +214,31 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
 
     async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), End> {
         let key = lease.key();
-        let carried = SentBatch::of(lease.batch());
-        let sent = self.flight.remove(&key);
+        let batch = SentBatch::of(lease.batch());
+        let sent_at = self.flight.remove(&key);
         self.watch.left_out(lease.left_out);
+
         self.source.confirm(lease, receipt).await?;
-        self.has_taken(key, &carried, sent);
+        self.has_taken(key, &batch, sent_at);
         Ok(())
     }
 
-    /// Records that the next hop accepted lines from a batch sent at `sent`.
-    fn has_taken(&mut self, key: LeaseKey, taken: &SentBatch, sent: Option<Instant>) {
-        let since_sent = sent.map_or(Duration::ZERO, |sent| sent.elapsed());
+    /// Records that the next hop accepted lines from a batch sent at `sent_at`.
+    fn has_taken(&mut self, key: LeaseKey, batch: &SentBatch, sent_at: Option<Instant>) {
+        let latency = sent_at.map_or(Duration::ZERO, |sent_at| sent_at.elapsed());
         self.blame.confirmed(key);
-        self.watch.confirmed(taken, since_sent);
+        self.watch.confirmed(batch, latency);
     }
 
-    async fn put_off(&mut self, lease: Lease, reason: &str, taken_lines: u64) -> Result<(), End> {
-        let mut taken = SentBatch::of(lease.batch());
-        taken.lines = taken_lines;
+    async fn put_off(&mut self, lease: Lease, reason: &str, accepted_lines: u64) -> Result<(), End> {
+        let mut accepted_batch = SentBatch::of(lease.batch());
+        accepted_batch.lines = accepted_lines;
         let key = lease.key();
-        let sent = self.flight.remove(&key);
+        let sent_at = self.flight.remove(&key);
+
         self.source.put_off(lease, reason).await?;
-        if taken_lines > 0 {
-            self.has_taken(key, &taken, sent);
+        if accepted_lines > 0 {
+            self.has_taken(key, &accepted_batch, sent_at);
         }
         self.watch.set_aside(reason);
         Ok(())
@@ -222,11 +246,14 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
 
     async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), End> {
         self.flight.remove(&lease.key());
-        if !self.blame.refused_by_name(lease.key()) {
+
+        let may_set_aside = self.blame.refused_by_name(lease.key());
+        if !may_set_aside {
             self.source.back_off(lease);
             let text = format!("the next hop is rejecting every batch; last reason: {reason}");
             return Err(SinkEnd::Error(text, FaultKind::Other).into());
         }
+
         self.source.set_aside(lease, reason).await?;
         self.watch.set_aside(reason);
         Ok(())
@@ -236,18 +263,41 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
     /// instead.
     fn lose(&mut self, leases: Vec<Lease>, may_be_at_fault: bool) {
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();
-        keys.iter().for_each(|key| _ = self.flight.remove(key));
-        if may_be_at_fault && self.blame.lost(&keys) {
-            leases.into_iter().for_each(|lease| self.source.back_off(lease));
+        for key in &keys {
+            self.flight.remove(key);
         }
+
+        if may_be_at_fault {
+            let needs_backoff = self.blame.lost(&keys);
+            if needs_backoff {
+                self.back_off_suspects(leases);
+                return;
+            }
+        }
+
+        // Dropping the leases returns the batches to the source.
+        tracing::debug!(link = self.watch.name(), batches = leases.len(), "resending lost batches");
     }
 
     /// Like [`Self::lose`], for the unconfirmed leases of a failed sink.
     fn ended(&mut self, end: &SinkEnd) {
         let leases = self.sink.take_unconfirmed();
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();
-        if self.blame.session_ended(end, &keys, self.flight.len_of_lane()) {
-            leases.into_iter().for_each(|lease| self.source.back_off(lease));
+
+        let needs_backoff = self.blame.session_ended(end, &keys, self.flight.len_of_lane());
+        if needs_backoff {
+            self.back_off_suspects(leases);
+        }
+    }
+
+    fn back_off_suspects(&mut self, leases: Vec<Lease>) {
+        for lease in leases {
+            tracing::debug!(
+                link = self.watch.name(),
+                batch = lease.key().0,
+                "a suspected poison batch enters retry backoff"
+            );
+            self.source.back_off(lease);
         }
     }
 }

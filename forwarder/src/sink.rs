@@ -5,6 +5,9 @@
 
 mod failed_endpoints;
 pub mod graphite;
+pub mod prometheus;
+pub mod stomp;
+pub mod store;
 
 use std::future::Future;
 use std::time::Duration;
@@ -17,10 +20,6 @@ use crate::dial::Progress;
 use crate::duration::Rounded;
 use crate::fault::{Fault, FaultKind, LinkFault};
 
-pub mod prometheus;
-pub mod stomp;
-pub mod store;
-
 /// An event about a lease or about the sink itself.
 #[derive(Debug)]
 pub enum Event {
@@ -28,7 +27,7 @@ pub enum Event {
     Confirmed(Lease, Receipt),
     /// The next hop rejected this specific batch for this reason. Set the batch aside.
     Refused(Lease, String),
-    /// The next hop accepted `taken_lines` of this batch. The lease contains only the remainder, to be retried later.
+    /// The next hop accepted some lines of this batch. The lease contains only the remainder, to be retried later.
     PutOff {
         /// The rejected lines.
         lease: Lease,

@@ -24,11 +24,13 @@ pub struct Blame {
     is_in_order: bool,
     /// Lost batches that have had no response since.
     suspects: HashSet<LeaseKey>,
+    /// Number of batches that may be in flight together.
     together_max: usize,
     /// The batch that was sent while the in-flight limit was one.
     alone: Option<LeaseKey>,
     /// Number of batches explicitly rejected since the last confirmation.
     named: u32,
+    /// Number of sessions since the last confirmation that lost batches for a reason other than a timeout.
     fruitless: u32,
     session: Session,
 }
@@ -66,12 +68,13 @@ impl Blame {
     }
 
     pub(super) fn sent(&mut self, key: LeaseKey) {
-        self.alone = (self.together_max == 1).then_some(key);
+        self.alone = if self.together_max == 1 { Some(key) } else { None };
     }
 
     pub(super) fn confirmed(&mut self, key: LeaseKey) {
         self.session.has_confirmed = true;
-        (self.fruitless, self.named) = (0, 0);
+        self.fruitless = 0;
+        self.named = 0;
         self.answered(key);
     }
 
@@ -80,44 +83,69 @@ impl Blame {
     pub(super) fn refused_by_name(&mut self, key: LeaseKey) -> bool {
         self.answered(key);
         self.named = self.named.saturating_add(1);
-        self.session.has_lost |= self.named > NAMED_MAX;
-        self.named <= NAMED_MAX
+
+        if self.named > NAMED_MAX {
+            self.session.has_lost = true;
+            return false;
+        }
+        true
     }
 
     fn answered(&mut self, key: LeaseKey) {
         self.suspects.remove(&key);
-        self.together_max =
-            if self.suspects.is_empty() { usize::MAX } else { self.together_max.saturating_add(1) };
+
+        if self.suspects.is_empty() {
+            self.together_max = usize::MAX;
+        } else {
+            self.together_max = self.together_max.saturating_add(1);
+        }
     }
 
     /// Records that these batches were lost together and that one of them may be the cause. Returns whether they must
     /// enter retry backoff.
     pub(super) fn lost(&mut self, keys: &[LeaseKey]) -> bool {
-        self.session.has_lost |= !keys.is_empty();
-        if keys.iter().any(|key| self.suspects.contains(key)) {
+        if !keys.is_empty() {
+            self.session.has_lost = true;
+        }
+
+        let is_repeated_loss = keys.iter().any(|key| self.suspects.contains(key));
+        if is_repeated_loss {
             self.together_max = 1;
         }
+
         if self.suspects.len() > SUSPECTS_MAX {
             self.suspects.clear();
         }
         self.suspects.extend(keys);
-        self.alone.take().is_some_and(|alone| keys == [alone])
+
+        match self.alone.take() {
+            Some(isolated_key) => keys == [isolated_key],
+            None => false,
+        }
     }
 
     /// Records that the sink failed with `in_flight` batches outstanding, of which `keys` may be the cause. Returns
     /// whether those batches must enter retry backoff.
     pub(super) fn session_ended(&mut self, end: &SinkEnd, keys: &[LeaseKey], in_flight: usize) -> bool {
-        let was_alone = self.lost(keys);
+        let was_isolated = self.lost(keys);
         let Session { has_confirmed, has_lost, .. } = self.session;
-        let is_silent = matches!(end, SinkEnd::Silent(_));
-        let is_cut = matches!(end, SinkEnd::Closed(_)) && has_confirmed;
-        if !keys.is_empty() && !is_cut {
+        let is_timeout = matches!(end, SinkEnd::Silent(_));
+
+        // If a working session is merely disconnected, the network is the likely cause.
+        let is_network_failure = matches!(end, SinkEnd::Closed(_)) && has_confirmed;
+        if !keys.is_empty() && !is_network_failure {
             self.together_max = 1;
         }
-        self.session.took_no_more =
-            (in_flight > 0 || self.named > NAMED_MAX) && (!has_confirmed || is_silent);
-        self.fruitless = self.fruitless.saturating_add((has_lost && !has_confirmed && !is_silent).into());
-        was_alone && !(self.is_in_order && is_silent)
+
+        let has_undelivered_batches = in_flight > 0 || self.named > NAMED_MAX;
+        self.session.took_no_more = has_undelivered_batches && (!has_confirmed || is_timeout);
+
+        if has_lost && !has_confirmed && !is_timeout {
+            self.fruitless = self.fruitless.saturating_add(1);
+        }
+
+        let must_keep_order = self.is_in_order && is_timeout;
+        was_isolated && !must_keep_order
     }
 
     /// Whether the current or most recent session confirmed a batch.
@@ -156,46 +184,53 @@ mod tests {
 
     /// Simulates a session that confirms some batches and fails with others in flight. Returns whether the lost batches
     /// enter retry backoff.
-    fn session(blame: &mut Blame, confirmed: Range<u64>, lost: Range<u64>, end: &SinkEnd) -> bool {
-        blame.session_began();
-        confirmed.for_each(|key| blame.confirmed(LeaseKey(key)));
-        let lost: Vec<_> = lost.map(LeaseKey).collect();
-        lost.iter().for_each(|&key| blame.sent(key));
-        blame.session_ended(end, &lost, lost.len())
+    fn session(detector: &mut Blame, confirmed: Range<u64>, lost: Range<u64>, end: &SinkEnd) -> bool {
+        detector.session_began();
+        for key in confirmed {
+            detector.confirmed(LeaseKey(key));
+        }
+
+        let lost_keys: Vec<_> = lost.map(LeaseKey).collect();
+        for &key in &lost_keys {
+            detector.sent(key);
+        }
+        detector.session_ended(end, &lost_keys, lost_keys.len())
     }
 
     #[test]
     fn a_disconnect_slows_a_link_only_if_a_batch_is_lost_twice() {
-        let mut blame = Blame::new(false);
+        let mut detector = Blame::new(false);
         for (confirmed, lost) in [(0..1, 1..200), (1..300, 300..500)] {
-            assert!(!session(&mut blame, confirmed, lost, &closed()));
-            assert_eq!(blame.together_max(), usize::MAX);
+            assert!(!session(&mut detector, confirmed, lost, &closed()));
+            assert_eq!(detector.together_max(), usize::MAX);
         }
-        assert!(!session(&mut blame, 300..499, 499..600, &closed()));
-        assert_eq!(blame.together_max(), 1);
+
+        assert!(!session(&mut detector, 300..499, 499..600, &closed()));
+        assert_eq!(detector.together_max(), 1);
     }
 
     #[test]
     fn each_response_allows_one_more_batch_until_no_suspect_is_left() {
         for end in [error(), closed(), SILENT] {
-            let mut blame = Blame::new(false);
-            session(&mut blame, 0..0, 0..3, &end);
-            let allowed = [0, 1, 2].map(|key| {
-                blame.confirmed(LeaseKey(key));
-                blame.together_max()
+            let mut detector = Blame::new(false);
+            session(&mut detector, 0..0, 0..3, &end);
+
+            let limits = [0, 1, 2].map(|key| {
+                detector.confirmed(LeaseKey(key));
+                detector.together_max()
             });
-            assert_eq!(allowed, [2, 3, usize::MAX]);
+            assert_eq!(limits, [2, 3, usize::MAX]);
         }
     }
 
     #[test]
     fn only_a_batch_that_was_sent_alone_backs_off() {
-        for (is_in_order, end, rests) in
+        for (is_in_order, end, backs_off) in
             [(false, error(), true), (false, SILENT, true), (true, closed(), true), (true, SILENT, false)]
         {
-            let mut blame = Blame::new(is_in_order);
-            assert!(!session(&mut blame, 0..0, 0..1, &end), "the in-flight limit was above one");
-            assert_eq!(session(&mut blame, 0..0, 0..1, &end), rests, "{end:?}");
+            let mut detector = Blame::new(is_in_order);
+            assert!(!session(&mut detector, 0..0, 0..1, &end), "the in-flight limit was above one");
+            assert_eq!(session(&mut detector, 0..0, 0..1, &end), backs_off, "{end:?}");
         }
     }
 
@@ -209,29 +244,33 @@ mod tests {
             (1, closed(), 1, false),
             (0, closed(), 0, false),
         ] {
-            let mut blame = Blame::new(false);
-            session(&mut blame, 0..confirmed, 5..5 + in_flight, &end);
-            assert_eq!(blame.took_no_more(), expected, "{confirmed} {end} {in_flight}");
+            let mut detector = Blame::new(false);
+            session(&mut detector, 0..confirmed, 5..5 + in_flight, &end);
+            assert_eq!(detector.took_no_more(), expected, "{confirmed} {end} {in_flight}");
         }
     }
 
     #[test]
     fn if_every_batch_is_lost_the_link_is_refused_until_one_is_confirmed() {
-        let mut blame = Blame::new(false);
+        let mut detector = Blame::new(false);
         for number in 0..10 {
-            assert_eq!(blame.is_refused(), number >= FRUITLESS_MAX);
-            session(&mut blame, 0..0, 0..1, &closed());
+            assert_eq!(detector.is_refused(), number >= FRUITLESS_MAX);
+            session(&mut detector, 0..0, 0..1, &closed());
         }
-        blame.confirmed(LeaseKey(0));
-        assert!(!blame.is_refused());
+
+        detector.confirmed(LeaseKey(0));
+        assert!(!detector.is_refused());
     }
 
     #[test]
     fn after_many_explicit_rejections_no_more_batches_are_set_aside() {
-        let (mut blame, key) = (Blame::new(false), LeaseKey(0));
-        assert!((0..NAMED_MAX).all(|_| blame.refused_by_name(key)));
-        assert!(!blame.refused_by_name(key));
-        blame.confirmed(key);
-        assert!(blame.refused_by_name(key));
+        let mut detector = Blame::new(false);
+        let key = LeaseKey(0);
+
+        assert!((0..NAMED_MAX).all(|_| detector.refused_by_name(key)));
+        assert!(!detector.refused_by_name(key));
+
+        detector.confirmed(key);
+        assert!(detector.refused_by_name(key));
     }
 }

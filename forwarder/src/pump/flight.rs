@@ -29,8 +29,16 @@ struct InFlight {
     silent_since: Option<Instant>,
     /// Silence accumulated by earlier batches since the last response.
     silent_before: Duration,
-    /// Per lane: whether the sink is full, and the next hop's typical pause.
-    sinks: [(bool, Duration); Lane::ALL.len()],
+    /// Indexed by lane.
+    sinks: [SinkBackpressure; Lane::ALL.len()],
+}
+
+/// What the sink of one lane last reported.
+#[derive(Debug, Default)]
+struct SinkBackpressure {
+    is_full: bool,
+    /// The length of recent pauses from which the next hop recovered.
+    usual_pause: Duration,
 }
 
 impl Flight {
@@ -42,30 +50,31 @@ impl Flight {
     /// Records that the batch is sent now.
     pub(crate) fn insert(&self, key: LeaseKey) {
         let now = Instant::now();
-        let mut flight = self.shared.lock();
-        flight.sent[self.lane as usize].insert(key, now);
-        flight.silent_since.get_or_insert(now);
+        let mut state = self.shared.lock();
+        state.sent[self.lane as usize].insert(key, now);
+        state.silent_since.get_or_insert(now);
     }
 
     /// Removes a batch that is no longer in flight. Returns when it was sent.
     pub(crate) fn remove(&self, key: &LeaseKey) -> Option<Instant> {
-        let mut flight = self.shared.lock();
-        let sent = flight.sent[self.lane as usize].remove(key);
-        flight.pause_if_empty();
-        sent
+        let mut state = self.shared.lock();
+        let sent_at = state.sent[self.lane as usize].remove(key);
+        state.pause_if_empty();
+        sent_at
     }
 
     /// Clears this lane's batches and sink state at the end of a session.
     pub(super) fn end_session(&self) {
         self.note_sink(false, Duration::ZERO);
-        let mut flight = self.shared.lock();
-        flight.sent[self.lane as usize].clear();
-        flight.pause_if_empty();
+
+        let mut state = self.shared.lock();
+        state.sent[self.lane as usize].clear();
+        state.pause_if_empty();
     }
 
     /// Records the state of this lane's sink.
     pub(super) fn note_sink(&self, is_full: bool, usual_pause: Duration) {
-        self.shared.lock().sinks[self.lane as usize] = (is_full, usual_pause);
+        self.shared.lock().sinks[self.lane as usize] = SinkBackpressure { is_full, usual_pause };
     }
 
     /// Number of batches in flight in this lane.
@@ -75,9 +84,11 @@ impl Flight {
 
     /// Resets the silence, because the next hop responded to a batch or is still receiving one over a slow path.
     pub(crate) fn answered(&self) {
-        let mut flight = self.shared.lock();
-        flight.silent_before = Duration::ZERO;
-        flight.silent_since = flight.silent_since.map(|_| Instant::now());
+        let mut state = self.shared.lock();
+        state.silent_before = Duration::ZERO;
+        if state.silent_since.is_some() {
+            state.silent_since = Some(Instant::now());
+        }
     }
 
     /// Number of batches in flight.
@@ -92,31 +103,37 @@ impl Flight {
 
     /// Whether the sink of any lane is full.
     pub(crate) fn is_full(&self) -> bool {
-        self.shared.lock().sinks.iter().any(|&(is_full, _)| is_full)
+        self.shared.lock().sinks.iter().any(|sink| sink.is_full)
     }
 
     /// The length of recent pauses from which the next hop recovered.
     pub(crate) fn usual_pause(&self) -> Duration {
-        self.shared.lock().sinks.iter().map(|&(_, pause)| pause).max().unwrap_or_default()
+        self.shared.lock().sinks.iter().map(|sink| sink.usual_pause).max().unwrap_or_default()
     }
 
     /// How long the oldest batch has been in flight.
     pub(crate) fn oldest(&self) -> Option<Duration> {
-        self.shared.lock().sent.iter().flat_map(HashMap::values).min().map(Instant::elapsed)
+        let state = self.shared.lock();
+        let oldest_sent_at = state.sent.iter().flat_map(HashMap::values).min()?;
+        Some(oldest_sent_at.elapsed())
     }
 
     /// How long the next hop has been silent while a batch was in flight.
     pub(crate) fn silence(&self) -> Duration {
-        let flight = self.shared.lock();
-        flight.silent_before + flight.silent_since.map_or(Duration::ZERO, |since| since.elapsed())
+        let state = self.shared.lock();
+        let current_silence = state.silent_since.map_or(Duration::ZERO, |since| since.elapsed());
+        state.silent_before + current_silence
     }
 }
 
 impl InFlight {
+    /// Stops counting silence if no batch is in flight.
     fn pause_if_empty(&mut self) {
-        if self.sent.iter().all(HashMap::is_empty)
-            && let Some(since) = self.silent_since.take()
-        {
+        if !self.sent.iter().all(HashMap::is_empty) {
+            return;
+        }
+
+        if let Some(since) = self.silent_since.take() {
             self.silent_before += since.elapsed();
         }
     }
@@ -136,21 +153,29 @@ mod tests {
         flight.insert(LeaseKey(1));
         advance(10 * SECOND).await;
         flight.insert(LeaseKey(2));
-        assert_eq!((flight.len(), flight.oldest(), flight.silence()), (2, Some(10 * SECOND), 10 * SECOND));
+        assert_eq!(flight.len(), 2);
+        assert_eq!(flight.oldest(), Some(10 * SECOND));
+        assert_eq!(flight.silence(), 10 * SECOND);
+
         flight.remove(&LeaseKey(1));
         flight.remove(&LeaseKey(2));
         advance(3600 * SECOND).await;
-        assert_eq!((flight.is_empty(), flight.oldest(), flight.silence()), (true, None, 10 * SECOND));
+        assert!(flight.is_empty());
+        assert_eq!(flight.oldest(), None);
+        assert_eq!(flight.silence(), 10 * SECOND);
+
         flight.insert(LeaseKey(1));
         advance(5 * SECOND).await;
         assert!(flight.remove(&LeaseKey(1)).is_some());
         flight.insert(LeaseKey(1));
         advance(5 * SECOND).await;
         assert_eq!(flight.silence(), 20 * SECOND);
+
         flight.insert(LeaseKey(2));
         flight.remove(&LeaseKey(1));
         flight.answered();
         assert_eq!(flight.silence(), Duration::ZERO);
+
         advance(SECOND).await;
         assert_eq!(flight.silence(), SECOND);
     }
@@ -160,12 +185,15 @@ mod tests {
         let flight = Flight::default();
         let backlog = flight.in_lane(Lane::Backlog);
         let fresh = flight.in_lane(Lane::Fresh);
+
         backlog.insert(LeaseKey(0));
         advance(SECOND).await;
         fresh.insert(LeaseKey(0));
         assert_eq!(flight.len(), 2);
+
         fresh.remove(&LeaseKey(0));
-        assert_eq!((flight.len(), flight.oldest()), (1, Some(SECOND)));
+        assert_eq!(flight.len(), 1);
+        assert_eq!(flight.oldest(), Some(SECOND));
     }
 
     #[tokio::test(start_paused = true)]
@@ -174,8 +202,10 @@ mod tests {
         flight.insert(LeaseKey(1));
         flight.remove(&LeaseKey(1));
         flight.answered();
+
         advance(3600 * SECOND).await;
         assert_eq!(flight.silence(), Duration::ZERO);
+
         flight.insert(LeaseKey(2));
         assert_eq!(flight.silence(), Duration::ZERO);
     }

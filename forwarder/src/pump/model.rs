@@ -53,12 +53,15 @@ impl Default for BatchStates {
 impl BatchStates {
     /// Checks that every batch is in exactly one state.
     pub(crate) fn check(&self, count: usize) {
-        let places = [self.waiting.keys(), self.leased.keys()];
-        let mut all: Vec<_> = places.into_iter().flatten().copied().collect();
-        all.extend(self.resting.iter().map(|(key, _)| key));
-        all.extend(self.confirmed.iter().chain(&self.set_aside));
-        let distinct: BTreeSet<_> = all.iter().collect();
-        assert_eq!((all.len(), distinct.len()), (count, count));
+        let mut keys: Vec<_> = self.waiting.keys().copied().collect();
+        keys.extend(self.leased.keys());
+        keys.extend(self.resting.iter().map(|(key, _)| key));
+        keys.extend(&self.confirmed);
+        keys.extend(&self.set_aside);
+
+        let distinct_keys: BTreeSet<_> = keys.iter().collect();
+        assert_eq!(keys.len(), count);
+        assert_eq!(distinct_keys.len(), count);
     }
 }
 
@@ -75,7 +78,9 @@ struct Shared {
 impl Model {
     pub(crate) fn with(count: u64) -> Self {
         let model = Self::default();
-        (0..count).for_each(|number| model.add(number));
+        for number in 0..count {
+            model.add(number);
+        }
         model
     }
 
@@ -98,13 +103,15 @@ impl Model {
         {
             batches.waiting.insert(key, batch);
         }
+
         let is_done = batches.leased.is_empty() && batches.resting.is_empty();
         match batches.waiting.pop_first() {
             Some((key, batch)) => {
                 batches.leased.insert(key, batch.clone());
                 Some(Ok(Lease::new(key, batch, self.0.clone())))
             }
-            None => is_done.then_some(Err(SourceEnd::Closed)),
+            None if is_done => Some(Err(SourceEnd::Closed)),
+            None => None,
         }
     }
 }
@@ -122,9 +129,10 @@ impl LeaseOwner for Shared {
 impl Source for Model {
     async fn lease(&mut self) -> Result<Lease, SourceEnd> {
         loop {
-            if let Some(answer) = self.try_lease() {
-                return answer;
+            if let Some(result) = self.try_lease() {
+                return result;
             }
+
             let next_due = self.batches().resting.next_due();
             tokio::select! {
                 () = self.0.changed.notified() => {}
@@ -137,6 +145,7 @@ impl Source for Model {
         let mut batches = self.batches();
         assert_eq!(lease.key(), receipt.key());
         assert!(batches.taken.contains(&lease.key()), "the upstream has not accepted the confirmed batch");
+
         let key = lease.end();
         batches.leased.remove(&key).expect("a confirmed batch was leased");
         batches.resting.answered(key, Instant::now());
@@ -149,6 +158,7 @@ impl Source for Model {
         let mut batches = self.batches();
         let key = lease.end();
         let batch = batches.leased.remove(&key).expect("a batch entering backoff was leased");
+
         if let Err(batch) = batches.resting.back_off(key, batch, Instant::now()) {
             batches.waiting.insert(key, batch);
         }
@@ -188,8 +198,11 @@ pub(crate) enum Act {
     Confirm(usize),
     /// Accepts the nth batch in flight, but closes the session before the confirmation arrives.
     TakeAndClose(usize),
+    /// Explicitly rejects the nth batch in flight.
     Refuse(usize),
+    /// Loses the nth batch in flight, and reports that it may be the cause.
     Suspect(usize),
+    /// Loses the nth batch in flight for an unrelated reason.
     Lose(usize),
     /// Loses this many of the oldest batches in flight, and accepts none for this long.
     Away(usize, Duration),
@@ -217,8 +230,8 @@ pub(crate) struct Upstream {
 }
 
 impl Upstream {
-    pub(crate) fn new(model: &Model, window: usize, judge: impl Judge + 'static) -> Self {
-        Self { model: model.clone(), window, judge: Arc::new(Mutex::new(judge)) }
+    pub(crate) fn new(model: &Model, window: usize, behavior: impl Judge + 'static) -> Self {
+        Self { model: model.clone(), window, judge: Arc::new(Mutex::new(behavior)) }
     }
 
     pub(crate) fn session(&self) -> Session {
@@ -231,9 +244,11 @@ impl Connect for Upstream {
     type Error = SinkEnd;
 
     async fn connect(&mut self) -> Result<Session, SinkEnd> {
-        let stands = self.judge.lock().dialled();
-        let refused = || SinkEnd::Closed("connection refused".into());
-        stands.then(|| self.session()).ok_or_else(refused)
+        let is_accepted = self.judge.lock().dialled();
+        if !is_accepted {
+            return Err(SinkEnd::Closed("connection refused".into()));
+        }
+        Ok(self.session())
     }
 }
 
@@ -241,12 +256,22 @@ pub(crate) struct Session {
     upstream: Upstream,
     in_flight: Vec<Lease>,
     pause: Option<Instant>,
-    away: Option<(usize, Instant)>,
+    away: Option<MockOutage>,
+}
+
+struct MockOutage {
+    remaining_losses: usize,
+    ends_at: Instant,
 }
 
 impl Session {
+    /// Removes a lease in flight. `index` wraps around, so that any random number is valid.
+    fn remove_lease(&mut self, index: usize) -> Lease {
+        self.in_flight.remove(index % self.in_flight.len())
+    }
+
     fn take(&mut self, index: usize) -> Lease {
-        let lease = self.in_flight.remove(index % self.in_flight.len());
+        let lease = self.remove_lease(index);
         self.upstream.model.batches().taken.push(lease.key());
         lease
     }
@@ -262,27 +287,32 @@ impl Sink for Session {
 
     async fn event(&mut self) -> Result<Event, SinkEnd> {
         loop {
-            if let Some((losses, until)) = &mut self.away {
-                if *losses > 0 && !self.in_flight.is_empty() {
-                    *losses -= 1;
+            if let Some(outage) = &mut self.away {
+                if outage.remaining_losses > 0 && !self.in_flight.is_empty() {
+                    outage.remaining_losses -= 1;
                     return Ok(Event::Lost {
                         leases: vec![self.in_flight.remove(0)],
                         may_be_at_fault: false,
                     });
                 }
-                sleep_until(*until).await;
+
+                sleep_until(outage.ends_at).await;
                 self.away = None;
                 return Ok(Event::Room);
             }
-            let until = *self.pause.get_or_insert_with(|| Instant::now() + ROUND_TRIP);
-            sleep_until(until).await;
+
+            let respond_at = *self.pause.get_or_insert_with(|| Instant::now() + ROUND_TRIP);
+            sleep_until(respond_at).await;
             self.pause = None;
+
             let keys: Vec<_> = self.in_flight.iter().map(Lease::key).collect();
-            let act = self.upstream.judge.lock().act(&keys);
-            match act {
+            let action = self.upstream.judge.lock().act(&keys);
+            match action {
                 None => return pending().await,
                 Some(Act::Pause(time)) => self.pause = Some(Instant::now() + time),
-                Some(Act::Away(losses, time)) => self.away = Some((losses, Instant::now() + time)),
+                Some(Act::Away(remaining_losses, time)) => {
+                    self.away = Some(MockOutage { remaining_losses, ends_at: Instant::now() + time });
+                }
                 Some(Act::End(end)) => return Err(end),
                 Some(Act::Confirm(index)) => {
                     let lease = self.take(index);
@@ -295,15 +325,15 @@ impl Sink for Session {
                     return Err(SinkEnd::Closed("end of stream".into()));
                 }
                 Some(Act::Refuse(index)) => {
-                    let lease = self.in_flight.remove(index % self.in_flight.len());
+                    let lease = self.remove_lease(index);
                     return Ok(Event::Refused(lease, "not this one".into()));
                 }
                 Some(Act::Suspect(index)) => {
-                    let lease = self.in_flight.remove(index % self.in_flight.len());
+                    let lease = self.remove_lease(index);
                     return Ok(Event::Lost { leases: vec![lease], may_be_at_fault: true });
                 }
                 Some(Act::Lose(index)) => {
-                    let lease = self.in_flight.remove(index % self.in_flight.len());
+                    let lease = self.remove_lease(index);
                     return Ok(Event::Lost { leases: vec![lease], may_be_at_fault: false });
                 }
             }

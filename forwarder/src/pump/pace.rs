@@ -43,9 +43,9 @@ struct Rate {
     max: Option<u32>,
     /// When all lines sent so far would have finished sending at the allowed rate.
     paid_up: Instant,
-    /// Like `paid_up`, for fresh lines only, at a rate that reserves the backlog's share.
+    /// The same for fresh lines only, at a rate that reserves the backlog's share.
     fresh_paid_up: Instant,
-    /// Like `paid_up`, for backlog lines only, at the backlog's share of the rate.
+    /// The same for backlog lines only, at the backlog's share of the rate.
     backlog_due: Instant,
     /// When the backlog lane last tried to send.
     backlog_asked_at: Option<Instant>,
@@ -92,12 +92,13 @@ impl Pace {
 
     /// Limits the next `lines` of this queue's backlog to `lines_per_second`.
     pub fn throttle_backlog(&self, lines: u64, lines_per_second: u64) {
-        let mut turns = self.turns();
-        let throttle = turns.throttle.get_or_insert(BacklogThrottle {
+        let mut scheduler = self.turns();
+        let throttle = scheduler.throttle.get_or_insert(BacklogThrottle {
             remaining_lines: 0,
             lines_per_second: 1,
             next_turn: Instant::now(),
         });
+
         throttle.remaining_lines += lines;
         throttle.lines_per_second = throttle.lines_per_second.max(lines_per_second);
     }
@@ -106,37 +107,31 @@ impl Pace {
     fn next_turn(&self, lane: Lane, now: Instant) -> Option<Instant> {
         let mut rate = self.rate();
         if lane == Lane::Fresh {
-            let next = rate.fresh_paid_up - AHEAD;
-            return (next > now).then_some(next);
+            let next_send_at = rate.fresh_paid_up - AHEAD;
+            return if next_send_at > now { Some(next_send_at) } else { None };
         }
+
         rate.backlog_asked_at = Some(now);
         // Without this allowance, only one small batch would be sent per poll interval.
-        let has_rate = rate.paid_up - POLL_INTERVAL <= now || rate.backlog_due <= now;
-        let turns = self.turns();
+        let has_spare_rate = rate.paid_up - POLL_INTERVAL <= now;
+        let is_share_due = rate.backlog_due <= now;
+        let is_rate_limited = !has_spare_rate && !is_share_due;
+
+        let scheduler = self.turns();
+        let next_poll_at = now + POLL_INTERVAL;
         let is_throttled =
-            turns.throttle.as_ref().is_some_and(|throttle| throttle.next_turn > now + POLL_INTERVAL);
-        (!has_rate || is_throttled || turns.must_give_way(now)).then_some(now + POLL_INTERVAL)
+            scheduler.throttle.as_ref().is_some_and(|throttle| throttle.next_turn > next_poll_at);
+
+        if is_rate_limited || is_throttled || scheduler.must_give_way(now) {
+            return Some(next_poll_at);
+        }
+        None
     }
 
+    /// Charges a batch of `lines` to the lane scheduler and to the rate limit.
     fn sent(&self, lane: Lane, lines: u64, now: Instant) {
-        let mut turns = self.turns();
-        turns.fresh_in_a_row = if lane == Lane::Fresh { turns.fresh_in_a_row + 1 } else { 0 };
-        if lane == Lane::Backlog {
-            turns.charge_throttle(lines, now);
-        }
-        drop(turns);
-
-        let mut rate = self.rate();
-        let Some(max) = rate.max else { return };
-        let cost = Duration::from_secs_f64(lines as f64 / f64::from(max.max(1)));
-        rate.paid_up = rate.paid_up.max(now) + cost;
-        if lane == Lane::Backlog {
-            rate.backlog_due = rate.backlog_due.max(now) + cost * BACKLOG_PART;
-            return;
-        }
-        let is_shared = rate.backlog_asked_at.is_some_and(|at| now < at + ASKED_LATELY);
-        let cost = if is_shared { cost * BACKLOG_PART / (BACKLOG_PART - 1) } else { cost };
-        rate.fresh_paid_up = rate.fresh_paid_up.max(now) + cost;
+        self.turns().on_sent(lane, lines, now);
+        self.rate().charge_lines(lane, lines, now);
     }
 
     fn rate(&self) -> MutexGuard<'_, Rate> {
@@ -149,7 +144,38 @@ impl Pace {
     }
 }
 
+impl Rate {
+    fn charge_lines(&mut self, lane: Lane, lines: u64, now: Instant) {
+        let Some(max_rate) = self.max else { return };
+
+        let cost = Duration::from_secs_f64(lines as f64 / f64::from(max_rate.max(1)));
+        self.paid_up = self.paid_up.max(now) + cost;
+
+        match lane {
+            Lane::Backlog => self.backlog_due = self.backlog_due.max(now) + cost * BACKLOG_PART,
+            Lane::Fresh => {
+                // Fresh lines cost more while there is a backlog, which reserves its share of the rate.
+                let is_backlog_active =
+                    self.backlog_asked_at.is_some_and(|polled_at| now < polled_at + ASKED_LATELY);
+                let fresh_cost =
+                    if is_backlog_active { cost * BACKLOG_PART / (BACKLOG_PART - 1) } else { cost };
+                self.fresh_paid_up = self.fresh_paid_up.max(now) + fresh_cost;
+            }
+        }
+    }
+}
+
 impl Turns {
+    fn on_sent(&mut self, lane: Lane, lines: u64, now: Instant) {
+        match lane {
+            Lane::Fresh => self.fresh_in_a_row += 1,
+            Lane::Backlog => {
+                self.fresh_in_a_row = 0;
+                self.charge_throttle(lines, now);
+            }
+        }
+    }
+
     fn charge_throttle(&mut self, lines: u64, now: Instant) {
         match &mut self.throttle {
             Some(throttle) if throttle.remaining_lines > lines => {
@@ -163,18 +189,21 @@ impl Turns {
 
     /// Whether the backlog must yield to fresh batches.
     fn must_give_way(&self, now: Instant) -> bool {
-        let waits_max = self.quickest.unwrap_or_default() + WAITS_MAX;
-        self.fresh_waits_since.is_some_and(|since| now >= since + waits_max)
-            && self.fresh_in_a_row < FRESH_PER_BACKLOG
+        let max_wait = self.quickest.unwrap_or_default() + WAITS_MAX;
+        let has_backpressure = self.fresh_waits_since.is_some_and(|since| now >= since + max_wait);
+        has_backpressure && self.fresh_in_a_row < FRESH_PER_BACKLOG
     }
 
     /// Records that the next hop confirmed a fresh batch, which is usually the oldest.
     fn confirmed(&mut self, now: Instant) {
-        if let Some(since) = self.fresh_waits_since {
-            let took = now - since;
-            let before = self.quickest.unwrap_or(took);
-            self.quickest = Some(before.min(took) + took.saturating_sub(before) / QUICKEST_MEMORY);
-        }
+        let Some(waiting_since) = self.fresh_waits_since else { return };
+        let latency = now - waiting_since;
+
+        // The baseline falls immediately, but rises slowly.
+        self.quickest = match self.quickest {
+            Some(baseline) if latency > baseline => Some(baseline + (latency - baseline) / QUICKEST_MEMORY),
+            _ => Some(latency),
+        };
     }
 }
 
@@ -200,16 +229,20 @@ impl<S> Paced<S> {
 
 impl<S: Source> Source for Paced<S> {
     async fn lease(&mut self) -> Result<Lease, SourceEnd> {
-        while let Some(at) = self.pace.next_turn(self.lane, Instant::now()) {
-            sleep_until(at).await;
+        while let Some(next_send_at) = self.pace.next_turn(self.lane, Instant::now()) {
+            sleep_until(next_send_at).await;
         }
-        // Without this allowance, only one small batch would be sent per timer tick.
-        if let Some(at) = self.catch_up.as_ref().map(|it| it.next_turn() - POLL_INTERVAL)
-            && at > Instant::now()
-        {
-            sleep_until(at).await;
+
+        if let Some(catch_up) = &self.catch_up {
+            // Without this allowance, only one small batch would be sent per timer tick.
+            let next_send_at = catch_up.next_turn() - POLL_INTERVAL;
+            if next_send_at > Instant::now() {
+                sleep_until(next_send_at).await;
+            }
         }
+
         let lease = self.source.lease().await?;
+
         if let Some(catch_up) = &mut self.catch_up {
             catch_up.sent(lease.batch(), Instant::now());
         }
@@ -285,58 +318,67 @@ mod tests {
     /// Sends on both lanes for `seconds`, as fast as allowed, with the fresh lane capped at `fresh_rate`. Returns the
     /// lines sent per lane and the longest delay of a fresh batch.
     fn play(pace: &Pace, seconds: u32, fresh_rate: u32) -> ([u64; 2], Duration) {
-        let begin = Instant::now();
-        let (mut sent, mut due, mut longest) = ([0; 2], begin, Duration::ZERO);
+        let start = Instant::now();
+        let mut sent_lines = [0; 2];
+        let mut next_fresh_at = start;
+        let mut max_delay = Duration::ZERO;
         for step in 0..seconds * 1000 {
-            let now = begin + Duration::from_millis(1) * step;
-            if now >= due && pace.next_turn(Lane::Fresh, now).is_none() {
+            let now = start + Duration::from_millis(1) * step;
+            if now >= next_fresh_at && pace.next_turn(Lane::Fresh, now).is_none() {
                 pace.sent(Lane::Fresh, LINES, now);
-                sent[Lane::Fresh as usize] += LINES;
-                longest = longest.max(now - due);
-                due += SECOND * 100 / fresh_rate;
+                sent_lines[Lane::Fresh as usize] += LINES;
+                max_delay = max_delay.max(now - next_fresh_at);
+                next_fresh_at += SECOND * 100 / fresh_rate;
             }
+
             while pace.next_turn(Lane::Backlog, now).is_none() && pace.rate().max.is_some() {
                 pace.sent(Lane::Backlog, LINES, now);
-                sent[Lane::Backlog as usize] += LINES;
+                sent_lines[Lane::Backlog as usize] += LINES;
             }
         }
-        (sent, longest)
+        (sent_lines, max_delay)
     }
 
     #[tokio::test(start_paused = true)]
     async fn both_lanes_share_the_rate_and_fresh_batches_do_not_wait() {
-        let (sent, longest) = play(&Pace::new(Some(20_000)), 10, 5_000);
-        let all = sent[0] + sent[1];
-        assert!((190_000..=210_000).contains(&all), "{sent:?}");
-        assert!((49_000..=51_000).contains(&sent[0]), "{sent:?}");
-        assert!(longest < SECOND / 100, "{longest:?}");
+        let (sent_lines, max_delay) = play(&Pace::new(Some(20_000)), 10, 5_000);
+
+        let total = sent_lines[0] + sent_lines[1];
+        assert!((190_000..=210_000).contains(&total), "{sent_lines:?}");
+        assert!((49_000..=51_000).contains(&sent_lines[0]), "{sent_lines:?}");
+        assert!(max_delay < SECOND / 100, "{max_delay:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn more_fresh_lines_than_the_rate_allows_leave_the_backlog_a_tenth() {
-        let (sent, _) = play(&Pace::new(Some(20_000)), 10, 40_000);
-        let all = sent[0] + sent[1];
-        assert!((190_000..=210_000).contains(&all), "{sent:?}");
-        assert!((15_000..=25_000).contains(&sent[1]), "{sent:?}");
+        let (sent_lines, _) = play(&Pace::new(Some(20_000)), 10, 40_000);
+
+        let total = sent_lines[0] + sent_lines[1];
+        assert!((190_000..=210_000).contains(&total), "{sent_lines:?}");
+        assert!((15_000..=25_000).contains(&sent_lines[1]), "{sent_lines:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_queues_of_a_link_share_its_rate() {
-        let (pace, now) = (Pace::new(Some(100)), Instant::now());
-        let other = pace.for_another_queue();
+        let pace = Pace::new(Some(100));
+        let now = Instant::now();
+        let other_queue = pace.for_another_queue();
+
         for lane in Lane::ALL {
             pace.sent(lane, 1000, now);
-            assert!(other.next_turn(lane, now).is_some(), "{lane:?}");
+            assert!(other_queue.next_turn(lane, now).is_some(), "{lane:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn high_latency_does_not_throttle_the_backlog() {
-        let (pace, now) = (Pace::new(None), Instant::now());
-        let check = |waits, must_give_way: bool| {
+        let pace = Pace::new(None);
+        let now = Instant::now();
+        let check = |wait, must_yield: bool| {
             pace.turns().fresh_waits_since = Some(now);
-            assert_eq!(pace.next_turn(Lane::Backlog, now + waits).is_some(), must_give_way, "{waits:?}");
+            assert_eq!(pace.next_turn(Lane::Backlog, now + wait).is_some(), must_yield, "{wait:?}");
         };
+
         check(SECOND, true);
         pace.turns().confirmed(now + SECOND * 3);
         check(SECOND * 3, false);
@@ -347,42 +389,52 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn small_batches_use_the_whole_rate() {
         for lane in Lane::ALL {
-            let (pace, begin) = (Pace::new(Some(100_000)), Instant::now());
-            let (mut now, mut sent) = (begin, 0);
-            while now < begin + SECOND * 10 {
-                if let Some(at) = pace.next_turn(lane, now) {
-                    now = at;
+            let pace = Pace::new(Some(100_000));
+            let start = Instant::now();
+            let mut now = start;
+            let mut sent_lines = 0;
+            while now < start + SECOND * 10 {
+                if let Some(next_send_at) = pace.next_turn(lane, now) {
+                    now = next_send_at;
                 } else {
                     pace.sent(lane, LINES, now);
-                    sent += LINES;
+                    sent_lines += LINES;
                 }
             }
-            assert!((990_000..=1_030_000).contains(&sent), "{lane:?}: {sent}");
+
+            assert!((990_000..=1_030_000).contains(&sent_lines), "{lane:?}: {sent_lines}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn fresh_batches_do_not_wait_for_a_large_batch_of_the_backlog() {
-        let (pace, begin) = (Pace::new(Some(100)), Instant::now());
-        pace.sent(Lane::Backlog, 3000, begin);
+        let pace = Pace::new(Some(100));
+        let start = Instant::now();
+        pace.sent(Lane::Backlog, 3000, start);
+
         for second in 0..30 {
-            let now = begin + SECOND * second;
+            let now = start + SECOND * second;
             assert!(pace.next_turn(Lane::Backlog, now).is_some());
             assert_eq!(pace.next_turn(Lane::Fresh, now), None);
             pace.sent(Lane::Fresh, 50, now);
         }
-        assert!(pace.next_turn(Lane::Backlog, begin + SECOND * 40).is_some(), "both share the rate");
-        assert_eq!(pace.next_turn(Lane::Backlog, begin + SECOND * 45), None);
+
+        assert!(pace.next_turn(Lane::Backlog, start + SECOND * 40).is_some(), "both share the rate");
+        assert_eq!(pace.next_turn(Lane::Backlog, start + SECOND * 45), None);
     }
 
     /// The pump reports waiting batches after each step, but a session without fresh batches never completes a step.
     #[tokio::test(start_paused = true)]
     async fn a_closed_fresh_session_does_not_throttle_the_backlog() {
-        let (pace, model, stop) = (Pace::new(None), Model::with(0), CancellationToken::new());
+        let pace = Pace::new(None);
+        let model = Model::with(0);
+        let stop = CancellationToken::new();
         let mut fresh = Paced::new(model.clone(), Lane::Fresh, pace.clone());
         let later = Instant::now() + SECOND * 2;
+
         fresh.next_hop_waits(Some(Instant::now()));
         assert!(pace.next_turn(Lane::Backlog, later).is_some());
+
         stop.cancel();
         let mut session = Upstream::new(&model, 1, Idle).session();
         pump(&mut fresh, &mut session, &mut Blame::new(false), &watch(), &stop).await;
@@ -395,8 +447,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn while_fresh_batches_wait_the_backlog_has_one_turn_in_ten() {
-        let (pace, now) = (Pace::new(None), Instant::now() + SECOND);
+        let pace = Pace::new(None);
+        let now = Instant::now() + SECOND;
         assert_eq!(pace.next_turn(Lane::Backlog, now), None);
+
         pace.turns().fresh_waits_since = Some(now - SECOND);
         for _ in 0..3 {
             for _ in 0..FRESH_PER_BACKLOG {

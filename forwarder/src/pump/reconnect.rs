@@ -13,6 +13,7 @@ use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::duration::Rounded;
 use crate::fault::Fault;
 use crate::pump::{Blame, End, LinkWatch, Retry, pump};
 use crate::sink::{Sink, SinkEnd};
@@ -55,6 +56,7 @@ pub trait Connect: Send {
 struct Reconnect<C> {
     connect: C,
     retry: Retry,
+    /// Whether the last attempt or session failed, so that the next attempt has to wait.
     failed: bool,
 }
 
@@ -67,8 +69,11 @@ impl<C: Connect> Reconnect<C> {
     async fn session(&mut self, watch: &LinkWatch) -> C::Session {
         loop {
             if self.failed {
-                sleep(self.retry.delay()).await;
+                let delay = self.retry.delay();
+                tracing::debug!(link = watch.name(), backoff = %Rounded(delay), "waiting before the next connection attempt");
+                sleep(delay).await;
             }
+
             match self.connect.connect().await {
                 Ok(session) => {
                     self.failed = false;
@@ -90,43 +95,50 @@ pub async fn keep_pumping<S: Source, C: Connect<Session: Sink>>(
     source: &mut S,
     connect: C,
     retry: Retry,
-    mut blame: Blame,
+    mut poison_detector: Blame,
     watch: &LinkWatch,
     stop: &CancellationToken,
 ) -> Result<(), SourceEnd> {
     let mut upstream = Reconnect::new(connect, retry);
+
     while let Some(mut sink) = stop.run_until_cancelled(upstream.session(watch)).await {
-        watch.stands(blame.is_refused());
-        let leave = stop.child_token();
+        watch.stands(poison_detector.is_refused());
+
+        let stop_session = stop.child_token();
         let end = {
-            let pumping = pump(source, &mut sink, &mut blame, watch, &leave);
-            leaving_for_better(pumping, &mut upstream.connect, &leave).await
+            let pumping = pump(source, &mut sink, &mut poison_detector, watch, &stop_session);
+            leaving_for_better(pumping, &mut upstream.connect, &stop_session).await
         };
-        if blame.has_confirmed() {
+        if poison_detector.has_confirmed() {
             upstream.retry.confirmed();
         }
+
         match end {
-            // The link is switching to a preferred upstream.
-            End::Stopped if !stop.is_cancelled() => sink.close().await,
+            End::Stopped if !stop.is_cancelled() => {
+                tracing::debug!(link = watch.name(), "switching to a preferred endpoint");
+                sink.close().await;
+            }
             End::Stopped | End::Source(SourceEnd::Closed) => {
                 sink.close().await;
                 break;
             }
-            End::Source(lost) => {
-                watch.failed(&lost, false);
-                return Err(lost);
+            End::Source(error) => {
+                watch.failed(&error, false);
+                return Err(error);
             }
             End::Sink(_) => {
                 upstream.failed = true;
-                if blame.took_no_more() {
+                if poison_detector.took_no_more() {
+                    tracing::debug!(link = watch.name(), "the endpoint has stopped confirming batches");
                     upstream.connect.stopped_confirming();
-                } else if blame.has_confirmed() {
+                } else if poison_detector.has_confirmed() {
                     upstream.connect.worked();
                 }
-                watch.failed(&end, blame.is_refused());
+                watch.failed(&end, poison_detector.is_refused());
             }
         }
     }
+
     watch.stopped();
     Ok(())
 }
@@ -161,20 +173,24 @@ pub async fn keep_fetching<O, C, S, F>(
         stay: HAND_OVER_AFTER,
     };
     let mut sources = Reconnect::new(subscribe, subscribe_retry);
+
     while let Some(mut sink) = stop.run_until_cancelled(sinks.reconnect.session(watch)).await {
-        let subscribed = tokio::select! {
+        let subscribe_result = tokio::select! {
             biased;
             subscription = sources.session(watch) => Ok(subscription),
             end = ended(&mut sink) => Err(End::Sink(end)),
             () = stop.cancelled() => Err(End::Stopped),
         };
-        let end = match subscribed {
+
+        let end = match subscribe_result {
             Ok((source, driver)) => {
-                let mut blame = Blame::new(false);
-                let leave = stop.child_token();
-                let consuming = consume(sinks.pump(source, sink, &mut blame, &leave), driver, watch, &leave);
-                let end = leaving_for_better(consuming, &mut sources.connect, &leave).await;
-                if blame.has_confirmed() {
+                let mut poison_detector = Blame::new(false);
+                let stop_session = stop.child_token();
+                let pumping = sinks.pump(source, sink, &mut poison_detector, &stop_session);
+                let consuming = consume(pumping, driver, watch, &stop_session);
+                let end = leaving_for_better(consuming, &mut sources.connect, &stop_session).await;
+
+                if poison_detector.has_confirmed() {
                     sinks.reconnect.retry.confirmed();
                     sources.retry.confirmed();
                     sources.connect.worked();
@@ -183,6 +199,7 @@ pub async fn keep_fetching<O, C, S, F>(
             }
             Err(end) => end,
         };
+
         match end {
             End::Stopped if stop.is_cancelled() => break,
             End::Stopped | End::Source(SourceEnd::Closed) => continue,
@@ -191,21 +208,22 @@ pub async fn keep_fetching<O, C, S, F>(
         }
         watch.failed(&end, false);
     }
+
     watch.stopped();
 }
 
-/// Runs `session` to completion. If a preferred session becomes available, cancels `leave` to close this one
+/// Runs `session` to completion. If a preferred session becomes available, cancels `stop_session` to close this one
 /// gracefully.
 async fn leaving_for_better<T, C: Connect>(
     session: impl Future<Output = T>,
     connect: &mut C,
-    leave: &CancellationToken,
+    stop_session: &CancellationToken,
 ) -> T {
     let mut session = pin!(session);
     tokio::select! {
         biased;
-        ended = &mut session => return ended,
-        () = connect.better() => leave.cancel(),
+        output = &mut session => return output,
+        () = connect.better() => stop_session.cancel(),
     }
     session.await
 }
@@ -226,35 +244,40 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
         &mut self,
         mut source: S,
         mut sink: O::Session,
-        blame: &mut Blame,
+        poison_detector: &mut Blame,
         stop: &CancellationToken,
     ) -> End {
-        let began = Instant::now();
+        let subscribed_at = Instant::now();
         let mut stuck_since = None;
+
         loop {
             // After a handover, the subscription has no session and only probes the sink.
-            let has_session = self.handed_over_at.is_none_or(|at| at < began);
+            let has_session = self.handed_over_at.is_none_or(|handover_at| handover_at < subscribed_at);
             if has_session {
-                self.watch.stands(blame.is_refused());
+                self.watch.stands(poison_detector.is_refused());
             }
-            let leave = stop.child_token();
-            let pumping = pump(&mut source, &mut sink, blame, self.watch, &leave);
-            let end = leaving_for_better(pumping, &mut self.reconnect.connect, &leave).await;
+
+            let stop_session = stop.child_token();
+            let pumping = pump(&mut source, &mut sink, poison_detector, self.watch, &stop_session);
+            let end = leaving_for_better(pumping, &mut self.reconnect.connect, &stop_session).await;
+
             // Dropping the sink returns its leases to the subscription.
             drop(sink);
             if !matches!(end, End::Sink(_)) {
                 return end;
             }
-            if blame.has_confirmed() {
+
+            if poison_detector.has_confirmed() {
                 self.reconnect.retry.confirmed();
                 stuck_since = None;
             }
             self.reconnect.failed = true;
-            self.watch.failed(&end, blame.is_refused());
+            self.watch.failed(&end, poison_detector.is_refused());
+
             let stuck_since = *stuck_since.get_or_insert_with(Instant::now);
-            let holding = has_session.then_some(&mut source);
-            match stop.run_until_cancelled(self.next(holding, stuck_since)).await {
-                Some(next) => sink = next,
+            let source_to_hand_over = if has_session { Some(&mut source) } else { None };
+            match stop.run_until_cancelled(self.next(source_to_hand_over, stuck_since)).await {
+                Some(next_sink) => sink = next_sink,
                 None => return End::Stopped,
             }
         }
@@ -263,40 +286,48 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
     /// Opens the next sink, and hands over the messages of `source` if that takes too long. No sink has accepted
     /// anything since `stuck_since`. `source` is `None` if its messages were already handed over.
     async fn next<S: Source>(&mut self, source: Option<&mut S>, stuck_since: Instant) -> O::Session {
-        let soonest = stuck_since + HAND_OVER_AFTER;
-        let hands_over_at = self.handed_over_at.map_or(soonest, |at| soonest.max(at + self.stay));
-        let mut next = pin!(self.reconnect.session(self.watch));
-        let Some(source) = source else { return next.await };
+        let mut handover_at = stuck_since + HAND_OVER_AFTER;
+        if let Some(last_handover_at) = self.handed_over_at {
+            handover_at = handover_at.max(last_handover_at + self.stay);
+        }
+
+        let mut connecting = pin!(self.reconnect.session(self.watch));
+        let Some(source) = source else { return connecting.await };
         tokio::select! {
             biased;
-            next = &mut next => return next,
-            () = sleep_until(hands_over_at) => {}
+            sink = &mut connecting => return sink,
+            () = sleep_until(handover_at) => {}
         }
+
+        tracing::debug!(link = self.watch.name(), "handing the messages over to other consumers");
         source.hand_over();
         self.handed_over_at = Some(Instant::now());
         self.stay = HAND_OVER_EVERY.min(self.stay * 2);
-        next.await
+        connecting.await
     }
 }
 
 /// Runs a subscription's driver concurrently with `pumping`, which drops the subscription when it completes. Cancelling
-/// `leave` stops `pumping`.
+/// `stop_session` stops `pumping`.
 async fn consume(
     pumping: impl Future<Output = End>,
     driver: impl Future<Output: Into<SourceEnd>> + Send,
     watch: &LinkWatch,
-    leave: &CancellationToken,
+    stop_session: &CancellationToken,
 ) -> End {
-    let (mut pumping, mut driver) = (pin!(pumping), pin!(driver));
+    let mut pumping = pin!(pumping);
+    let mut driver = pin!(driver);
     let end = tokio::select! {
         biased;
         end = &mut pumping => end,
-        lost = (&mut driver).map(Into::into) => {
-            leave.cancel();
+        error = (&mut driver).map(Into::into) => {
+            // Let the sink finish its writes, so that their redelivery can be skipped.
+            stop_session.cancel();
             pumping.await;
-            return End::Source(lost);
+            return End::Source(error);
         }
     };
+
     if timeout(CLOSE_TIMEOUT, driver).await.is_err() {
         tracing::debug!(link = watch.name(), "timed out waiting for the subscription driver to exit");
     }

@@ -34,16 +34,16 @@ impl Default for Retry {
 }
 
 impl Retry {
-    /// Creates a backoff whose interval grows from `first` to `delay_max`.
-    pub fn new(first: Duration, delay_max: Duration) -> Self {
+    /// Creates a backoff whose interval grows from `initial_interval` to `max_delay`.
+    pub fn new(initial_interval: Duration, max_delay: Duration) -> Self {
         let backoff = ExponentialBackoffBuilder::new()
-            .with_initial_interval(first.min(delay_max))
-            .with_max_interval(delay_max)
+            .with_initial_interval(initial_interval.min(max_delay))
+            .with_max_interval(max_delay)
             .with_randomization_factor(0.0)
             .with_multiplier(2.0)
             .with_max_elapsed_time(None)
             .build();
-        Self { backoff, delay_max, stands_since: None }
+        Self { backoff, delay_max: max_delay, stands_since: None }
     }
 
     /// Records that a session was established. This does not reset the backoff, because an upstream may keep accepting
@@ -60,14 +60,16 @@ impl Retry {
     /// Returns the delay before the next attempt, which never exceeds the maximum. Resets the backoff first if the last
     /// session was stable.
     pub fn delay(&mut self) -> Duration {
-        if let Some(since) = self.stands_since.take()
-            && since.elapsed() >= STABLE_AFTER
-        {
+        let connected_at = self.stands_since.take();
+        let was_stable = connected_at.is_some_and(|time| time.elapsed() >= STABLE_AFTER);
+        if was_stable {
             self.backoff.reset();
         }
+
         // There is always a delay, because the elapsed time has no limit. The crate's floating-point rounding
         // may exceed the interval, so the maximum is enforced here.
         let interval = self.backoff.next_backoff().unwrap_or(self.delay_max);
+
         // Apply jitter here, because the simulation needs a seedable generator and the crate has none.
         interval.min(self.delay_max).mul_f64(fastrand::f64())
     }
@@ -82,20 +84,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn over_a_day_the_retry_never_gives_up_and_never_exceeds_its_cap() {
         let mut retry = Retry::default();
-        let begin = Instant::now();
+        let start = Instant::now();
         let mut delays = Vec::new();
-        while begin.elapsed() < DAY {
+
+        while start.elapsed() < DAY {
             let delay = retry.delay();
             assert!(delay <= DELAY_MAX, "{delay:?}");
             delays.push(delay);
             tokio::time::advance(delay).await;
         }
+
         // A policy that gives up would return the maximum for ever, and the mean would be 30 s.
-        let mean = begin.elapsed() / u32::try_from(delays.len()).expect("count");
+        let mean = start.elapsed() / u32::try_from(delays.len()).expect("count");
         assert!(mean > DELAY_MAX * 4 / 10 && mean < DELAY_MAX * 6 / 10, "{mean:?}");
-        let last = &delays[delays.len() - 500..];
-        assert!(last.iter().any(|delay| *delay < DELAY_MAX / 10));
-        assert!(last.iter().any(|delay| *delay > DELAY_MAX * 9 / 10));
+
+        let last_delays = &delays[delays.len() - 500..];
+        assert!(last_delays.iter().any(|delay| *delay < DELAY_MAX / 10));
+        assert!(last_delays.iter().any(|delay| *delay > DELAY_MAX * 9 / 10));
     }
 
     #[tokio::test(start_paused = true)]
@@ -120,8 +125,9 @@ mod tests {
         let mut longest = Duration::ZERO;
         for _ in 0..100 {
             let mut retry = Retry::default();
-            let before = (0..10).map(|_| retry.delay()).max();
-            assert!(before > Some(FIRST_INTERVAL));
+            let longest_before = (0..10).map(|_| retry.delay()).max();
+            assert!(longest_before > Some(FIRST_INTERVAL));
+
             session(&mut retry).await;
             longest = longest.max(retry.delay());
         }
@@ -130,24 +136,31 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_stable_or_confirming_session_resets_the_delay() {
-        let stood = async |retry: &mut Retry, time| {
+        let stay_connected = async |retry: &mut Retry, time| {
             retry.stands();
             tokio::time::advance(time).await;
         };
-        let first = FIRST_INTERVAL + Duration::from_nanos(1);
-        let blink = Duration::from_millis(1);
-        assert!(longest_after(async |retry| stood(retry, STABLE_AFTER).await).await <= first);
-        assert!(longest_after(async |retry| stood(retry, STABLE_AFTER - blink).await).await > first);
-        let moved = async |retry: &mut Retry| {
+        let max_first_delay = FIRST_INTERVAL + Duration::from_nanos(1);
+        let millisecond = Duration::from_millis(1);
+
+        assert!(
+            longest_after(async |retry| stay_connected(retry, STABLE_AFTER).await).await <= max_first_delay
+        );
+        assert!(
+            longest_after(async |retry| stay_connected(retry, STABLE_AFTER - millisecond).await).await
+                > max_first_delay
+        );
+
+        let deliver_batch = async |retry: &mut Retry| {
             retry.stands();
             retry.confirmed();
         };
-        assert!(longest_after(moved).await <= first);
+        assert!(longest_after(deliver_batch).await <= max_first_delay);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_long_wait_between_attempts_does_not_reset_the_backoff() {
-        let waited = async |_: &mut Retry| tokio::time::advance(DAY).await;
-        assert!(longest_after(waited).await > FIRST_INTERVAL * 2);
+        let wait_a_day = async |_: &mut Retry| tokio::time::advance(DAY).await;
+        assert!(longest_after(wait_a_day).await > FIRST_INTERVAL * 2);
     }
 }

@@ -18,8 +18,8 @@ struct Script(VecDeque<Act>);
 
 impl Judge for Script {
     fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
-        let waits = !matches!(self.0.front(), Some(Act::End(_) | Act::Pause(_) | Act::Away(..)));
-        if waits && in_flight.is_empty() {
+        let needs_batch = !matches!(self.0.front(), Some(Act::End(_) | Act::Pause(_) | Act::Away(..)));
+        if needs_batch && in_flight.is_empty() {
             return None;
         }
         Some(self.0.pop_front().unwrap_or(Act::Confirm(0)))
@@ -51,10 +51,13 @@ fn in_runtime<T>(test: impl Future<Output = T>) -> T {
 
 /// Runs a link until every batch is confirmed or set aside, or until `stop` is cancelled.
 async fn run_link(model: &Model, upstream: &Upstream, stop: &CancellationToken) -> LinkWatch {
-    let (mut source, watch) = (model.clone(), watch());
-    let (retry, window) = (Retry::default(), Blame::new(false));
-    let ended = keep_pumping(&mut source, upstream.clone(), retry, window, &watch, stop).await;
-    ended.expect("the model is never lost");
+    let mut source = model.clone();
+    let watch = watch();
+    let retry = Retry::default();
+    let detector = Blame::new(false);
+
+    let result = keep_pumping(&mut source, upstream.clone(), retry, detector, &watch, stop).await;
+    result.expect("the model is never lost");
     watch
 }
 
@@ -69,6 +72,7 @@ proptest! {
         in_runtime(async {
             let model = Model::with(count as u64);
             let upstream = Upstream::new(&model, window, Script(acts.into()));
+
             for stop_ms in stops_ms {
                 let stop = CancellationToken::new();
                 let stopping = async {
@@ -76,10 +80,13 @@ proptest! {
                     stop.cancel();
                 };
                 tokio::join!(run_link(&model, &upstream, &stop), stopping);
+
                 model.batches().check(count);
                 assert!(model.batches().leased.is_empty(), "a stopped link keeps no lease");
             }
+
             run_link(&model, &upstream, &CancellationToken::new()).await;
+
             let batches = model.batches();
             batches.check(count);
             assert_eq!(batches.confirmed.len() + batches.set_aside.len(), count);
@@ -96,7 +103,9 @@ proptest! {
             let act = |ms| [Act::Pause(Duration::from_millis(ms)), Act::Confirm(0)];
             let script = Script(pauses.into_iter().flat_map(act).collect());
             let upstream = Upstream::new(&model, window, script);
+
             run_link(&model, &upstream, &CancellationToken::new()).await;
+
             let in_order: Vec<_> = (0..60).map(LeaseKey).collect();
             assert_eq!(model.batches().taken, in_order);
             assert_eq!(model.batches().confirmed, in_order);
@@ -111,14 +120,16 @@ proptest! {
     /// batch, so every batch is eventually delivered.
     #[test]
     fn an_upstream_that_closes_at_random_loses_no_healthy_batch(
-        rooms in prop::collection::vec(0_usize..6, 0..60),
+        capacities in prop::collection::vec(0_usize..6, 0..60),
         count in 1_u64..60,
         window in 1_usize..20,
     ) {
         in_runtime(async {
             let model = Model::with(count);
-            let upstream = Upstream::new(&model, window, Full(rooms.into(), 0));
+            let upstream = Upstream::new(&model, window, Full::new(capacities.into()));
+
             run_link(&model, &upstream, &CancellationToken::new()).await;
+
             assert_eq!(model.batches().confirmed.len() as u64, count);
             assert_eq!(model.batches().set_aside, []);
         });
@@ -136,17 +147,21 @@ proptest! {
             let poison: BTreeSet<_> = poison.into_iter().map(LeaseKey).collect();
             let model = Model::with(160);
             let upstream = Upstream::new(&model, window, Poison { poison: poison.clone(), closes });
-            let (mut source, watch, stop) = (model.clone(), watch(), CancellationToken::new());
+            let mut source = model.clone();
+            let watch = watch();
+            let stop = CancellationToken::new();
+
             let link = keep_pumping(&mut source, upstream, Retry::default(), Blame::new(false), &watch, &stop);
-            let all_good_ones = async {
+            let healthy_batches_delivered = async {
                 while model.batches().confirmed.len() + poison.len() < 160 {
                     sleep(Duration::from_secs(1)).await;
                 }
             };
             tokio::select! {
                 _ = link => assert!(poison.is_empty(), "a poison batch is never accepted"),
-                () = all_good_ones => {}
+                () = healthy_batches_delivered => {}
             }
+
             let batches = model.batches();
             batches.check(160);
             assert_eq!(batches.set_aside, []);
@@ -164,10 +179,14 @@ struct Poison {
 impl Judge for Poison {
     fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
         let next = in_flight.first()?;
-        let end = match (self.poison.contains(next), self.closes) {
-            (false, _) => return Some(Act::Confirm(0)),
-            (true, true) => SinkEnd::Closed("end of stream".into()),
-            (true, false) => SinkEnd::Error("malformed".into(), FaultKind::Other),
+        if !self.poison.contains(next) {
+            return Some(Act::Confirm(0));
+        }
+
+        let end = if self.closes {
+            SinkEnd::Closed("end of stream".into())
+        } else {
+            SinkEnd::Error("malformed".into(), FaultKind::Other)
         };
         Some(Act::End(end))
     }
@@ -175,20 +194,33 @@ impl Judge for Poison {
 
 /// A queue that is intermittently full. Each list entry is the number of batches that one session accepts before it
 /// closes. Once the list is exhausted, every batch is accepted.
-struct Full(VecDeque<usize>, usize);
+struct Full {
+    session_capacities: VecDeque<usize>,
+    remaining_capacity: usize,
+}
+
+impl Full {
+    fn new(session_capacities: VecDeque<usize>) -> Self {
+        Self { session_capacities, remaining_capacity: 0 }
+    }
+}
 
 impl Judge for Full {
     fn dialled(&mut self) -> bool {
-        self.1 = self.0.pop_front().unwrap_or(usize::MAX);
+        self.remaining_capacity = self.session_capacities.pop_front().unwrap_or(usize::MAX);
         true
     }
 
     fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
-        in_flight.first()?;
-        let Some(room) = self.1.checked_sub(1) else {
+        if in_flight.is_empty() {
+            return None;
+        }
+
+        if self.remaining_capacity == 0 {
             return Some(Act::End(SinkEnd::Closed("end of stream".into())));
-        };
-        self.1 = room;
+        }
+
+        self.remaining_capacity -= 1;
         Some(Act::Confirm(0))
     }
 }
@@ -196,17 +228,21 @@ impl Judge for Full {
 #[test]
 fn if_every_batch_is_lost_none_is_set_aside_and_the_link_is_refused() {
     in_runtime(async {
-        let (model, stop) = (Model::with(200), CancellationToken::new());
-        let full = Full(vec![0; 100_000].into(), 0);
+        let model = Model::with(200);
+        let stop = CancellationToken::new();
+        let full = Full::new(vec![0; 100_000].into());
         let upstream = Upstream::new(&model, 50, full);
-        let (mut source, watch) = (model.clone(), watch());
+        let mut source = model.clone();
+        let watch = watch();
+
         let link =
             keep_pumping(&mut source, upstream.clone(), Retry::default(), Blame::new(false), &watch, &stop);
-        let day = tokio::time::sleep(LIMIT / 2);
+        let half_a_day = tokio::time::sleep(LIMIT / 2);
         tokio::select! {
             _ = link => panic!("the link gave up"),
-            () = day => {}
+            () = half_a_day => {}
         }
+
         let status = watch.status();
         assert_eq!(status.state, crate::pump::LinkState::Refused);
         assert_eq!(
@@ -215,9 +251,11 @@ fn if_every_batch_is_lost_none_is_set_aside_and_the_link_is_refused() {
         );
         // The delays grow until they are 15 s on average.
         assert!(status.reconnects > 2000 && status.reconnects < 4000, "{status:?}");
+
         let batches = model.batches();
         batches.check(200);
-        assert_eq!((batches.confirmed.len(), batches.set_aside.len()), (0, 0));
+        assert_eq!(batches.confirmed.len(), 0);
+        assert_eq!(batches.set_aside.len(), 0);
     });
 }
 
@@ -226,31 +264,39 @@ struct RefusesBelow(u64);
 
 impl Judge for RefusesBelow {
     fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
-        let is_refused = *in_flight.first()? < LeaseKey(self.0);
-        Some(if is_refused { Act::Refuse(0) } else { Act::Confirm(0) })
+        let is_rejected = *in_flight.first()? < LeaseKey(self.0);
+        Some(if is_rejected { Act::Refuse(0) } else { Act::Confirm(0) })
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_valid_batch_behind_a_thousand_rejected_ones_needs_no_new_session() {
-    let (model, begin) = (Model::with(1001), Instant::now());
+    let model = Model::with(1001);
+    let start = Instant::now();
     let upstream = Upstream::new(&model, 20, RefusesBelow(1000));
+
     let watch = run_link(&model, &upstream, &CancellationToken::new()).await;
+
     let batches = model.batches();
-    assert_eq!((batches.set_aside.len(), &*batches.confirmed), (1000, &[LeaseKey(1000)][..]));
+    assert_eq!(batches.set_aside.len(), 1000);
+    assert_eq!(&*batches.confirmed, &[LeaseKey(1000)][..]);
     assert_eq!(watch.status().reconnects, 0);
-    assert!(begin.elapsed() < Duration::from_secs(10), "{:?} of virtual time", begin.elapsed());
+    assert!(start.elapsed() < Duration::from_secs(10), "{:?} of virtual time", start.elapsed());
 }
 
 /// An agent with a misconfigured topology may reject everything. Healthy batches must not use up the space for
 /// set-aside batches.
 #[tokio::test(start_paused = true)]
 async fn if_every_batch_is_explicitly_rejected_the_link_stops_setting_batches_aside() {
-    let (model, stop) = (Model::with(5000), CancellationToken::new());
+    let model = Model::with(5000);
+    let stop = CancellationToken::new();
     let upstream = Upstream::new(&model, 20, RefusesBelow(u64::MAX));
-    let (mut source, watch) = (model.clone(), watch());
+    let mut source = model.clone();
+    let watch = watch();
+
     let link = keep_pumping(&mut source, upstream, Retry::default(), Blame::new(false), &watch, &stop);
     assert!(timeout(Duration::from_secs(3600), link).await.is_err());
+
     let batches = model.batches();
     batches.check(5000);
     assert_eq!(batches.set_aside.len(), 1024);
@@ -262,9 +308,11 @@ fn a_queue_that_is_full_now_and_then_loses_no_batch() {
     for pattern in [&[0_usize][..], &[1], &[2], &[5], &[0, 1], &[1, 1, 0], &[1, 2, 0, 4], &[3, 1]] {
         in_runtime(async {
             let model = Model::with(100);
-            let rooms = pattern.iter().copied().cycle().take(200).collect();
-            let upstream = Upstream::new(&model, 20, Full(rooms, 0));
+            let capacities = pattern.iter().copied().cycle().take(200).collect();
+            let upstream = Upstream::new(&model, 20, Full::new(capacities));
+
             run_link(&model, &upstream, &CancellationToken::new()).await;
+
             model.batches().check(100);
             assert_eq!(model.batches().confirmed.len(), 100, "{pattern:?}");
         });
@@ -275,12 +323,14 @@ fn a_queue_that_is_full_now_and_then_loses_no_batch() {
 fn after_a_poison_batch_the_window_grows_to_its_full_size() {
     in_runtime(async {
         let model = Model::with(2000);
-        let judge = Widest { poison: Some(LeaseKey(3)), widest_late: 0 };
-        let judge = std::sync::Arc::new(parking_lot::Mutex::new(judge));
-        let upstream = Upstream { model: model.clone(), window: 30, judge: judge.clone() };
+        let behavior = Widest { poison: Some(LeaseKey(3)), widest_late: 0 };
+        let behavior = std::sync::Arc::new(parking_lot::Mutex::new(behavior));
+        let upstream = Upstream { model: model.clone(), window: 30, judge: behavior.clone() };
+
         run_link(&model, &upstream, &CancellationToken::new()).await;
+
         assert_eq!(model.batches().confirmed.len(), 2000);
-        assert_eq!(judge.lock().widest_late, 30);
+        assert_eq!(behavior.lock().widest_late, 30);
     });
 }
 
@@ -298,45 +348,56 @@ impl Judge for Widest {
             self.widest_late = self.widest_late.max(in_flight.len());
             self.poison = None;
         }
-        let is_poison = self.poison == Some(next);
-        Some(if is_poison {
-            Act::End(SinkEnd::Error("malformed".into(), FaultKind::Other))
-        } else {
-            Act::Confirm(0)
-        })
+
+        if self.poison == Some(next) {
+            return Some(Act::End(SinkEnd::Error("malformed".into(), FaultKind::Other)));
+        }
+        Some(Act::Confirm(0))
     }
 }
 
-/// Confirms each batch only after this long.
-struct Slow(Duration, bool);
+/// Confirms each batch only after `delay`.
+struct Slow {
+    delay: Duration,
+    is_pausing: bool,
+}
 
 impl Judge for Slow {
     fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
-        in_flight.first()?;
-        self.1 = !self.1;
-        Some(if self.1 { Act::Pause(self.0) } else { Act::Confirm(0) })
+        if in_flight.is_empty() {
+            return None;
+        }
+
+        self.is_pausing = !self.is_pausing;
+        Some(if self.is_pausing { Act::Pause(self.delay) } else { Act::Confirm(0) })
     }
 }
 
 /// Runs one session and stops it when its window is full.
-async fn stopped_session(model: &Model, answer_after: Duration) -> (End, Duration) {
-    let upstream = Upstream::new(model, 5, Slow(answer_after, false));
-    let (mut source, mut sink) = (model.clone(), upstream.session());
-    let (stop, begin, mut window) = (CancellationToken::new(), Instant::now(), Blame::new(false));
-    let (watch, stopping) = (watch(), async {
+async fn stopped_session(model: &Model, response_delay: Duration) -> (End, Duration) {
+    let upstream = Upstream::new(model, 5, Slow { delay: response_delay, is_pausing: false });
+    let mut source = model.clone();
+    let mut sink = upstream.session();
+    let stop = CancellationToken::new();
+    let start = Instant::now();
+    let mut detector = Blame::new(false);
+    let watch = watch();
+    let stopping = async {
         sleep(Duration::from_millis(1)).await;
         stop.cancel();
-    });
-    let pumping = pump(&mut source, &mut sink, &mut window, &watch, &stop);
+    };
+
+    let pumping = pump(&mut source, &mut sink, &mut detector, &watch, &stop);
     let (end, ()) = tokio::join!(pumping, stopping);
     drop(sink);
-    (end, begin.elapsed())
+    (end, start.elapsed())
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_stopping_pump_leases_no_more_and_waits_for_batches_in_flight() {
     let model = Model::with(20);
     let (end, _) = stopped_session(&model, Duration::from_secs(1)).await;
+
     assert!(matches!(end, End::Stopped), "{end:?}");
     let in_flight: Vec<_> = (0..5).map(LeaseKey).collect();
     assert_eq!(model.batches().confirmed, in_flight);
@@ -346,9 +407,10 @@ async fn a_stopping_pump_leases_no_more_and_waits_for_batches_in_flight() {
 #[tokio::test(start_paused = true)]
 async fn a_stopping_pump_does_not_wait_for_ever() {
     let model = Model::with(20);
-    let (end, lasted) = stopped_session(&model, LIMIT).await;
+    let (end, elapsed) = stopped_session(&model, LIMIT).await;
+
     assert!(matches!(end, End::Stopped), "{end:?}");
-    assert!(lasted < GRACE * 2);
+    assert!(elapsed < GRACE * 2);
     assert_eq!(model.batches().waiting.len(), 20);
 }
 
@@ -356,54 +418,70 @@ async fn a_stopping_pump_does_not_wait_for_ever() {
 async fn a_closed_source_ends_the_pump_once_all_batches_are_confirmed() {
     let model = Model::with(20);
     let upstream = Upstream::new(&model, 5, Script(VecDeque::new()));
-    let (mut source, mut sink, mut window) = (model.clone(), upstream.session(), Blame::new(false));
+    let mut source = model.clone();
+    let mut sink = upstream.session();
+    let mut detector = Blame::new(false);
     let stop = CancellationToken::new();
-    let end = pump(&mut source, &mut sink, &mut window, &watch(), &stop).await;
+
+    let end = pump(&mut source, &mut sink, &mut detector, &watch(), &stop).await;
+
     assert!(matches!(end, End::Source(SourceEnd::Closed)), "{end:?}");
     assert_eq!(model.batches().confirmed.len(), 20);
 }
 
-/// Reports no event before `hurry` is called.
-struct WaitsForHurry(VecDeque<Lease>, bool);
+/// Reports no event before receipts are requested.
+#[derive(Default)]
+struct WaitsForHurry {
+    in_flight: VecDeque<Lease>,
+    has_receipt_request: bool,
+}
 
 impl Sink for WaitsForHurry {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
-        self.0.push_back(lease);
+        self.in_flight.push_back(lease);
         Ok(())
     }
 
     async fn event(&mut self) -> Result<Event, SinkEnd> {
-        match self.0.pop_front() {
-            Some(lease) if self.1 => Ok(Event::Refused(lease, "seen".into())),
-            lease => {
-                lease.into_iter().for_each(|lease| self.0.push_front(lease));
-                std::future::pending().await
-            }
+        if !self.has_receipt_request {
+            return std::future::pending().await;
+        }
+
+        match self.in_flight.pop_front() {
+            Some(lease) => Ok(Event::Refused(lease, "seen".into())),
+            None => std::future::pending().await,
         }
     }
 
     fn has_room(&self) -> bool {
-        self.0.len() < 5
+        self.in_flight.len() < 5
     }
 
     fn hurry(&mut self) {
-        self.1 = true;
+        self.has_receipt_request = true;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_stopping_pump_hurries_its_sink() {
-    let (model, stop) = (Model::with(20), CancellationToken::new());
-    let (mut source, mut sink) = (model.clone(), WaitsForHurry(VecDeque::new(), false));
-    let (begin, watch, mut window) = (Instant::now(), watch(), Blame::new(false));
-    let pumping = pump(&mut source, &mut sink, &mut window, &watch, &stop);
+    let model = Model::with(20);
+    let stop = CancellationToken::new();
+    let mut source = model.clone();
+    let mut sink = WaitsForHurry::default();
+    let start = Instant::now();
+    let watch = watch();
+    let mut detector = Blame::new(false);
+
+    let pumping = pump(&mut source, &mut sink, &mut detector, &watch, &stop);
     let stopping = async {
         sleep(Duration::from_secs(3600)).await;
         stop.cancel();
     };
     let (end, ()) = tokio::join!(pumping, stopping);
+
     assert!(matches!(end, End::Stopped), "{end:?}");
-    assert_eq!((begin.elapsed(), model.batches().set_aside.len()), (Duration::from_secs(3600), 5));
+    assert_eq!(start.elapsed(), Duration::from_secs(3600));
+    assert_eq!(model.batches().set_aside.len(), 5);
 }
 
 /// A sink whose `send` never returns.
@@ -427,14 +505,19 @@ impl Sink for Blocked {
 #[tokio::test(start_paused = true)]
 async fn a_blocked_sink_does_not_delay_a_stop() {
     let model = Model::with(20);
-    let (stop, mut window, watch) = (CancellationToken::new(), Blame::new(false), watch());
-    let (mut source, mut sink) = (model.clone(), Blocked);
-    let pumping = pump(&mut source, &mut sink, &mut window, &watch, &stop);
+    let stop = CancellationToken::new();
+    let mut detector = Blame::new(false);
+    let watch = watch();
+    let mut source = model.clone();
+    let mut sink = Blocked;
+
+    let pumping = pump(&mut source, &mut sink, &mut detector, &watch, &stop);
     let stopping = async {
         sleep(Duration::from_secs(30)).await;
         stop.cancel();
     };
     let (end, ()) = tokio::join!(timeout(LIMIT, pumping), stopping);
+
     assert!(matches!(end.expect("the test hangs"), End::Stopped));
     model.batches().check(20);
     assert_eq!(model.batches().waiting.len(), 20);
@@ -454,7 +537,9 @@ impl Judge for LosesOnce {
 async fn a_batch_lost_during_a_session_goes_back_to_its_source() {
     let model = Model::with(20);
     let upstream = Upstream::new(&model, 5, LosesOnce(BTreeSet::new()));
+
     let watch = run_link(&model, &upstream, &CancellationToken::new()).await;
+
     assert_eq!(model.batches().confirmed.len(), 20);
     assert_eq!(model.batches().released, 20);
     assert_eq!(watch.status().reconnects, 0);

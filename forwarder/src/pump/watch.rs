@@ -45,7 +45,7 @@ pub trait LinkObserver: Send + Sync {
     /// `age` is the time since its oldest line was accepted.
     fn confirmed(&self, lines: u64, since_sent: Duration, age: Duration);
     /// The next hop confirmed a request from which these parts were omitted, because it accepts only lines.
-    fn left_out(&self, _left_out: LeftOut) {}
+    fn left_out(&self, _omissions: LeftOut) {}
 }
 
 /// The state of a link.
@@ -135,7 +135,9 @@ struct WatchData {
     status: LinkStatus,
     /// When the state began.
     since: Steady,
+    /// Whether any session has been established, so that the next one is a reconnect.
     stood_before: bool,
+    /// Whether the fresh lane has a session.
     stands: bool,
     /// When the next hop last confirmed a batch.
     confirmed_at: Option<Steady>,
@@ -178,8 +180,10 @@ impl LinkWatch {
     /// Until a session is established, the link counts as down since then.
     pub fn confirmed_before(self, confirmed_at: Option<Wall>) -> Self {
         let mut data = self.data();
-        data.confirmed_at = confirmed_at.map(|at| self.inner.clock.read().to_steady(at));
-        data.since = data.confirmed_at.unwrap_or(data.since);
+        data.confirmed_at = confirmed_at.map(|time| self.inner.clock.read().to_steady(time));
+        if let Some(confirmed_at) = data.confirmed_at {
+            data.since = confirmed_at;
+        }
         drop(data);
         self
     }
@@ -215,37 +219,46 @@ impl LinkWatch {
 
     /// Waits until [`Self::has_session`]. Cancel-safe.
     pub async fn session(&self) {
-        let began = self.inner.session_began.notified();
+        // Register before checking, so that a session that starts in between is not missed.
+        let session_started = self.inner.session_began.notified();
         if !self.has_session() {
-            began.await;
+            session_started.await;
         }
     }
 
     /// The current status of the link.
     pub fn status(&self) -> LinkStatus {
         let data = self.data();
-        let mut status = LinkStatus { trickles: data.detector.trickles(), ..data.status.clone() };
-        status.since = self.inner.clock.read().to_wall(data.since);
-        status.in_flight_batches = self.inner.flight.len();
-        status.oldest_in_flight = self.inner.flight.oldest();
-        status.late_by = data.lateness.late_by(Instant::now());
-        status.failed_endpoints = data.failed_endpoints.list();
-        status.slow_rate = data.speed.slow_rate();
-        status
+        LinkStatus {
+            trickles: data.detector.trickles(),
+            since: self.inner.clock.read().to_wall(data.since),
+            in_flight_batches: self.inner.flight.len(),
+            oldest_in_flight: self.inner.flight.oldest(),
+            late_by: data.lateness.late_by(Instant::now()),
+            failed_endpoints: data.failed_endpoints.list(),
+            slow_rate: data.speed.slow_rate(),
+            ..data.status.clone()
+        }
     }
 
     /// Detects the start and end of a stall. Call this about once per second. `late_lines` is the link's backlog, or 0
     /// if none of it has been waiting long.
     pub fn tick(&self, late_lines: u64) {
         let mut data = self.data();
+        let has_session = data.stands;
         let is_idle = self.inner.flight.is_empty();
-        if data.stands && !is_idle && self.is_silent() && data.status.state != LinkState::Refused {
+
+        let is_unresponsive = has_session && !is_idle && self.is_silent();
+        if is_unresponsive && data.status.state != LinkState::Refused {
             self.fell_silent(&mut data);
         }
+
+        let has_backpressure = !is_idle && self.inner.flight.is_full();
         let confirmed_lines = data.status.confirmed_lines;
-        data.speed.note(!is_idle && self.inner.flight.is_full(), confirmed_lines, Instant::now());
-        let has_session = data.stands;
-        if data.detector.tick(late_lines, has_session && is_idle, Instant::now()) {
+        data.speed.note(has_backpressure, confirmed_lines, Instant::now());
+
+        let has_recovered = data.detector.tick(late_lines, has_session && is_idle, Instant::now());
+        if has_recovered {
             if let Some(stall) = data.stalls.recovered(Instant::now()) {
                 tracing::info!(link = self.name(), lasted = %Rounded(stall.lasted), "the next hop is responding again");
             }
@@ -253,14 +266,26 @@ impl LinkWatch {
                 self.show_session(&mut data);
             }
         }
-        let has_nothing = has_session && is_idle && late_lines == 0;
-        data.idle_since = has_nothing.then(|| data.idle_since.unwrap_or_else(Instant::now));
-        if data.idle_since.take_if(|since| since.elapsed() >= IDLE_MAX).is_some() {
-            self.inner.flight.answered();
-            data.detector = StallDetector::default();
-            data.stalls.recovered(Instant::now());
-            self.show_session(&mut data);
+
+        if has_session && is_idle && late_lines == 0 {
+            self.on_idle_tick(&mut data);
+        } else {
+            data.idle_since = None;
         }
+    }
+
+    /// Clears the `stalled` and `refused` states once the link has had nothing to send for [`IDLE_MAX`].
+    fn on_idle_tick(&self, data: &mut WatchData) {
+        let idle_since = *data.idle_since.get_or_insert_with(Instant::now);
+        if idle_since.elapsed() < IDLE_MAX {
+            return;
+        }
+
+        data.idle_since = None;
+        self.inner.flight.answered();
+        data.detector = StallDetector::default();
+        data.stalls.recovered(Instant::now());
+        self.show_session(data);
     }
 
     /// Reports the failed `endpoints` of a new session.
@@ -275,14 +300,15 @@ impl LinkWatch {
         self.inner.flight.in_lane(self.lane)
     }
 
-    /// Records that a session was established. `refused` means that the upstream has recently rejected everything. The
+    /// Records that a session was established. `rejects_all` means that the upstream has recently rejected everything. The
     /// link then keeps that state until a batch is confirmed.
-    pub(crate) fn stands(&self, refused: bool) {
+    pub(crate) fn stands(&self, rejects_all: bool) {
         let mut data = self.data();
         if self.lane == Lane::Backlog {
             data.backlog_outage.recovered(Instant::now());
             return;
         }
+
         if data.stood_before {
             data.status.reconnects += 1;
             self.inner.observer.reconnected();
@@ -290,7 +316,8 @@ impl LinkWatch {
         data.stood_before = true;
         data.stands = true;
         self.inner.session_began.notify_waiters();
-        if refused {
+
+        if rejects_all {
             self.change(&mut data, LinkState::Refused);
         } else if self.is_silent() {
             self.fell_silent(&mut data);
@@ -300,42 +327,58 @@ impl LinkWatch {
     }
 
     /// Records that a connection attempt or session failed with `error`.
-    pub(crate) fn failed(&self, error: &dyn Fault, refused: bool) {
-        let mut text = describe(error);
-        if refused {
-            text.insert_str(0, "every batch is rejected: ");
+    pub(crate) fn failed(&self, error: &dyn Fault, rejects_all: bool) {
+        let mut message = describe(error);
+        if rejects_all {
+            message.insert_str(0, "every batch is rejected: ");
         }
+
         let mut data = self.data();
         data.status.fault = error.fault();
         if self.lane == Lane::Backlog {
-            if data.backlog_outage.failed(Instant::now(), &text).is_some() {
-                tracing::warn!(link = self.name(), error = text, "the backlog connection failed");
-            }
-            data.status.last_error = Some(text);
-            // A next hop that accepts fresh batches is not rejecting everything.
-            let confirmed = Some(data.status.confirmed_batches);
-            let took_none = std::mem::replace(&mut data.confirmed_at_failure, confirmed) == confirmed;
-            if refused && took_none && data.stands {
-                self.change(&mut data, LinkState::Refused);
-            }
+            self.on_backlog_failure(&mut data, message, rejects_all);
             return;
         }
-        if let Some(outage) = data.outage.failed(Instant::now(), &text) {
+
+        if let Some(outage) = data.outage.failed(Instant::now(), &message) {
             let link = self.name();
             let attempts = outage.attempts;
             let lasted = Rounded(outage.lasted);
-            tracing::warn!(link, attempts, %lasted, error = text, "the link is down");
+            tracing::warn!(link, attempts, %lasted, error = message, "the link is down");
         }
-        data.status.last_error = Some(text);
-        let has_stood = std::mem::take(&mut data.stands);
-        if has_stood && !refused {
+        data.status.last_error = Some(message);
+
+        let had_session = data.stands;
+        data.stands = false;
+        if rejects_all {
+            self.change(&mut data, LinkState::Refused);
+            return;
+        }
+
+        if had_session {
             data.detector.session_failed(self.inner.clock.steady());
         }
         match data.detector.stalled_since() {
-            _ if refused => self.change(&mut data, LinkState::Refused),
             // The next attempt shows whether the next hop can be reached.
-            Some(since) if has_stood => self.stalled(&mut data, since),
+            Some(since) if had_session => self.stalled(&mut data, since),
             _ => self.change(&mut data, LinkState::Down),
+        }
+    }
+
+    /// Records a failure of the backlog connection, which does not take the link down.
+    fn on_backlog_failure(&self, data: &mut WatchData, message: String, rejects_all: bool) {
+        if data.backlog_outage.failed(Instant::now(), &message).is_some() {
+            tracing::warn!(link = self.name(), error = message, "the backlog connection failed");
+        }
+        data.status.last_error = Some(message);
+
+        let confirmed_batches = data.status.confirmed_batches;
+        let has_made_no_progress = data.confirmed_at_failure == Some(confirmed_batches);
+        data.confirmed_at_failure = Some(confirmed_batches);
+
+        // A next hop that accepts fresh batches is not rejecting everything.
+        if rejects_all && has_made_no_progress && data.stands {
+            self.change(data, LinkState::Refused);
         }
     }
 
@@ -348,30 +391,35 @@ impl LinkWatch {
     }
 
     /// Records that these parts were omitted from a confirmed batch.
-    pub(crate) fn left_out(&self, left_out: LeftOut) {
-        if left_out != LeftOut::default() {
-            self.inner.observer.left_out(left_out);
+    pub(crate) fn left_out(&self, omissions: LeftOut) {
+        if omissions != LeftOut::default() {
+            self.inner.observer.left_out(omissions);
         }
-        if let samples @ 1.. = left_out.histograms + left_out.long_samples {
-            let before = &mut self.data().status.left_out;
-            *before = Some((before.map_or(0, |(samples, _)| samples) + samples, self.inner.clock.now()));
+
+        let omitted_samples = omissions.histograms + omissions.long_samples;
+        if omitted_samples > 0 {
+            let mut data = self.data();
+            let previous_total = data.status.left_out.map_or(0, |(total, _)| total);
+            data.status.left_out = Some((previous_total + omitted_samples, self.inner.clock.now()));
         }
     }
 
     /// Records that the next hop confirmed a batch.
-    pub(crate) fn confirmed(&self, carried: &SentBatch, since_sent: Duration) {
+    pub(crate) fn confirmed(&self, batch: &SentBatch, latency: Duration) {
         let mut data = self.data();
         data.status.confirmed_batches += 1;
-        data.status.confirmed_lines += carried.lines;
+        data.status.confirmed_lines += batch.lines;
         let now = self.inner.clock.read();
         data.confirmed_at = Some(now.steady());
+
         self.answered(&mut data);
         if data.status.state == LinkState::Refused {
             self.show_session(&mut data);
         }
-        let age = now.wall.since(carried.accepted_at);
+
+        let age = now.wall.since(batch.accepted_at);
         data.lateness.confirmed(age, Instant::now());
-        self.inner.observer.confirmed(carried.lines, since_sent, age);
+        self.inner.observer.confirmed(batch.lines, latency, age);
     }
 
     /// Records that a batch was set aside.
@@ -379,6 +427,7 @@ impl LinkWatch {
         let mut data = self.data();
         data.status.set_aside_batches += 1;
         self.answered(&mut data);
+
         if data.set_asides.failed(Instant::now(), reason).is_some() {
             let link = self.name();
             let batches = data.status.set_aside_batches;
@@ -387,20 +436,26 @@ impl LinkWatch {
     }
 
     fn is_silent(&self) -> bool {
-        self.inner.flight.silence() >= STALLED_AFTER + PAUSE_MAX.min(self.inner.flight.usual_pause())
+        let tolerated_pause = self.inner.flight.usual_pause().min(PAUSE_MAX);
+        self.inner.flight.silence() >= STALLED_AFTER + tolerated_pause
     }
 
     fn fell_silent(&self, data: &mut WatchData) {
         let silence = self.inner.flight.silence();
-        if data.status.state == LinkState::Up && data.stalls.failed(Instant::now(), "stalled").is_some() {
-            tracing::warn!(
-                link = self.name(),
-                in_flight_batches = self.inner.flight.len(),
-                silence = %Rounded(silence),
-                "the next hop is not acknowledging batches; check whether it is hung or its disk is full"
-            );
+        if data.status.state == LinkState::Up {
+            let should_log = data.stalls.failed(Instant::now(), "stalled").is_some();
+            if should_log {
+                tracing::warn!(
+                    link = self.name(),
+                    in_flight_batches = self.inner.flight.len(),
+                    silence = %Rounded(silence),
+                    "the next hop is not acknowledging batches; check whether it is hung or its disk is full"
+                );
+            }
         }
-        data.detector.fell_silent(data.confirmed_at.unwrap_or_else(|| self.inner.clock.steady() - silence));
+
+        let stalled_since = data.confirmed_at.unwrap_or_else(|| self.inner.clock.steady() - silence);
+        data.detector.fell_silent(stalled_since);
         self.show_session(data);
     }
 
@@ -418,8 +473,10 @@ impl LinkWatch {
     /// Sets the state of a connected link that is not rejecting batches: up, unless it is still stalled.
     fn show_session(&self, data: &mut WatchData) {
         if let Some(since) = data.detector.stalled_since() {
-            return self.stalled(data, since);
+            self.stalled(data, since);
+            return;
         }
+
         if let Some(outage) = data.outage.recovered(Instant::now()) {
             let link = self.name();
             let attempts = outage.attempts;
@@ -430,13 +487,15 @@ impl LinkWatch {
     }
 
     fn change(&self, data: &mut WatchData, state: LinkState) {
-        let before = data.status.state;
-        if before == state {
+        let previous_state = data.status.state;
+        if previous_state == state {
             return;
         }
+
         data.status.state = state;
         data.since = self.inner.clock.steady();
-        let was_up = before == LinkState::Up;
+
+        let was_up = previous_state == LinkState::Up;
         let is_up = state == LinkState::Up;
         if was_up != is_up {
             self.inner.observer.link_up(is_up);

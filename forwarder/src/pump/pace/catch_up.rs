@@ -36,23 +36,33 @@ impl CatchUp {
 
     /// Charges a sent batch to both limits. Batches of lines are exempt.
     pub(super) fn sent(&mut self, batch: &Batch, now: Instant) {
-        let mut content = Vec::new();
-        if batch.encoding == Encoding::Request
-            && batch.append_content(&mut content).is_ok()
-            && let Some((_, latest)) = Piece::read(&content).ok().and_then(|piece| piece.timestamps())
-        {
-            // A sender whose clock is ahead must not switch the limit off.
-            self.count(batch.lines(), latest.min(batch.accepted_ms.end() / 1000), now);
+        if batch.encoding != Encoding::Request {
+            return;
         }
+
+        let mut content = Vec::new();
+        if batch.append_content(&mut content).is_err() {
+            return;
+        }
+        let Ok(chunk) = Piece::read(&content) else { return };
+        let Some((_, latest_timestamp)) = chunk.timestamps() else { return };
+
+        // A sender whose clock is ahead must not switch the limit off.
+        let accepted_seconds = batch.accepted_ms.end() / 1000;
+        self.count(batch.lines(), latest_timestamp.min(accepted_seconds), now);
     }
 
-    fn count(&mut self, samples: u64, latest: i64, now: Instant) {
-        let before = self.reached.unwrap_or(latest);
-        let passed = Duration::from_secs(u64::try_from(latest - before).unwrap_or(0));
-        let after = |due: Instant, cost| (due.max(now) + cost).min(now + AHEAD_MAX);
-        self.reached = Some(before.max(latest));
-        self.by_count = after(self.by_count, Duration::from_secs(samples) / SAMPLES_PER_SECOND);
-        self.by_time = after(self.by_time, passed / TIMES_AS_FAST);
+    fn count(&mut self, samples: u64, latest_timestamp: i64, now: Instant) {
+        let previous_timestamp = self.reached.unwrap_or(latest_timestamp);
+        let seconds_advanced = u64::try_from(latest_timestamp - previous_timestamp).unwrap_or(0);
+        self.reached = Some(previous_timestamp.max(latest_timestamp));
+
+        let count_cost = Duration::from_secs(samples) / SAMPLES_PER_SECOND;
+        let time_cost = Duration::from_secs(seconds_advanced) / TIMES_AS_FAST;
+
+        let deadline = now + AHEAD_MAX;
+        self.by_count = (self.by_count.max(now) + count_cost).min(deadline);
+        self.by_time = (self.by_time.max(now) + time_cost).min(deadline);
     }
 }
 
@@ -65,32 +75,34 @@ mod tests {
 
     /// Returns the seconds needed to send `scrapes`. Each scrape is a timestamp with this many `samples`.
     fn seconds_for(scrapes: impl Iterator<Item = i64>, samples: u64) -> u64 {
-        let began = Instant::now();
-        let mut pace = CatchUp::new(began);
-        let mut now = began;
+        let start = Instant::now();
+        let mut limiter = CatchUp::new(start);
+        let mut now = start;
+
         for time in scrapes {
             for _ in 0..samples / SAMPLES_PER_BATCH {
-                now = now.max(pace.next_turn());
-                pace.count(SAMPLES_PER_BATCH, time, now);
+                now = now.max(limiter.next_turn());
+                limiter.count(SAMPLES_PER_BATCH, time, now);
             }
         }
-        (now - began).as_secs()
+        (now - start).as_secs()
     }
 
     #[test]
     fn requests_are_paced_by_sample_timestamps_and_lines_are_exempt() {
         let now = Instant::now();
         let pause = |content: fn(Vec<u8>) -> Vec<u8>| {
-            let mut pace = CatchUp::new(now);
+            let mut limiter = CatchUp::new(now);
             for time in [1_700_000_000, 1_700_000_060] {
                 let accepted_ms = 1_800_000_000_000..=1_800_000_000_000;
                 let mut batch =
                     Batch { label: None, encoding: Encoding::Plain, parts: Vec::new(), accepted_ms };
                 batch.replace(content(format!("up 1 {time}\n").repeat(500).into_bytes()), true);
-                pace.sent(&batch, now);
+                limiter.sent(&batch, now);
             }
-            pace.next_turn() - now
+            limiter.next_turn() - now
         };
+
         assert_eq!(pause(|lines| from_lines(&Sender::default(), &lines).unwrap()), Duration::from_millis(20));
         assert_eq!(pause(|lines| lines), Duration::ZERO);
     }

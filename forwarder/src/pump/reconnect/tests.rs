@@ -29,10 +29,14 @@ impl Judge for Unreachable {
     }
 }
 
-async fn run_link(model: &Model, judge: impl Judge + 'static, stop: &CancellationToken) -> LinkWatch {
-    let (upstream, watch, mut source) = (Upstream::new(model, 5, judge), watch(), model.clone());
-    let (retry, window) = (Retry::default(), Blame::new(false));
-    let link = keep_pumping(&mut source, upstream, retry, window, &watch, stop);
+async fn run_link(model: &Model, behavior: impl Judge + 'static, stop: &CancellationToken) -> LinkWatch {
+    let upstream = Upstream::new(model, 5, behavior);
+    let watch = watch();
+    let mut source = model.clone();
+    let retry = Retry::default();
+    let detector = Blame::new(false);
+
+    let link = keep_pumping(&mut source, upstream, retry, detector, &watch, stop);
     timeout(LIMIT, link).await.expect("it hangs").expect("the model is never lost");
     watch
 }
@@ -40,22 +44,27 @@ async fn run_link(model: &Model, judge: impl Judge + 'static, stop: &Cancellatio
 #[tokio::test(start_paused = true)]
 async fn an_unreachable_upstream_is_retried_until_it_responds() {
     let model = Model::with(20);
-    let begin = Instant::now();
+    let start = Instant::now();
+
     let watch = run_link(&model, Unreachable(1000), &CancellationToken::new()).await;
+
     assert_eq!(model.batches().confirmed.len(), 20);
     assert_eq!(watch.status().reconnects, 0);
     // A thousand attempts took hours, so the delays did grow.
-    assert!(begin.elapsed() > Duration::from_secs(3600));
+    assert!(start.elapsed() > Duration::from_secs(3600));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_link_can_stop_while_connecting() {
-    let (model, stop) = (Model::with(20), CancellationToken::new());
+    let model = Model::with(20);
+    let stop = CancellationToken::new();
+
     let stopping = async {
         sleep(Duration::from_secs(100)).await;
         stop.cancel();
     };
     let (watch, ()) = tokio::join!(run_link(&model, Unreachable(usize::MAX), &stop), stopping);
+
     let status = watch.status();
     assert_eq!(status.state, LinkState::Down);
     assert_eq!(status.last_error.as_deref(), Some("connection lost: connection refused"));
@@ -67,25 +76,29 @@ async fn a_link_can_stop_while_connecting() {
 async fn a_stopping_link_closes_its_session_cleanly() {
     let model = Model::with(20);
     run_link(&model, Unreachable(1), &CancellationToken::new()).await;
-    let ends = |model: &Model| {
+    let counts = |model: &Model| {
         let batches = model.batches();
         (batches.confirmed.len(), batches.closed_sessions)
     };
-    assert_eq!(ends(&model), (20, 1));
+    assert_eq!(counts(&model), (20, 1));
 
-    let (model, stop) = (Model::with(20), CancellationToken::new());
+    let model = Model::with(20);
+    let stop = CancellationToken::new();
     let stopping = async {
         sleep(Duration::from_secs(1)).await;
         stop.cancel();
     };
-    tokio::join!(run_link(&model, Slow(1, false), &stop), stopping);
-    assert_eq!(ends(&model), (5, 1));
+    tokio::join!(run_link(&model, Slow::from_secs(1), &stop), stopping);
+    assert_eq!(counts(&model), (5, 1));
 }
 
 #[test]
 fn links_and_consumers_can_run_as_spawned_tasks() {
     fn is_task<T: Send>(_: T) {}
-    let (model, stop, watch) = (Model::with(0), CancellationToken::new(), watch());
+
+    let model = Model::with(0);
+    let stop = CancellationToken::new();
+    let watch = watch();
     let pool = || Upstream::new(&model, 5, Mute);
     let broker = Broker {
         model: model.clone(),
@@ -94,9 +107,12 @@ fn links_and_consumers_can_run_as_spawned_tasks() {
         lives: Arc::default(),
         beats: Arc::default(),
     };
-    let subscribe = Subscribe(broker, Instant::now());
-    let (retry, window, mut source) = (Retry::default, Blame::new(false), model.clone());
-    is_task(keep_pumping(&mut source, pool(), retry(), window, &watch, &stop));
+    let subscribe = Subscribe { broker, start: Instant::now() };
+    let retry = Retry::default;
+    let detector = Blame::new(false);
+    let mut source = model.clone();
+
+    is_task(keep_pumping(&mut source, pool(), retry(), detector, &watch, &stop));
     is_task(keep_fetching(pool(), retry(), subscribe, retry(), &watch, &stop));
 }
 
@@ -124,11 +140,16 @@ impl Source for FailingSource {
 #[tokio::test(start_paused = true)]
 async fn a_failed_spool_stops_the_link_with_an_error() {
     let model = Model::with(20);
-    let (upstream, watch) = (Upstream::new(&model, 5, Unreachable(1)), watch());
-    let (mut source, stop) = (FailingSource(model.clone()), CancellationToken::new());
-    let (retry, window) = (Retry::default(), Blame::new(false));
-    let link = keep_pumping(&mut source, upstream, retry, window, &watch, &stop);
+    let upstream = Upstream::new(&model, 5, Unreachable(1));
+    let watch = watch();
+    let mut source = FailingSource(model.clone());
+    let stop = CancellationToken::new();
+    let retry = Retry::default();
+    let detector = Blame::new(false);
+
+    let link = keep_pumping(&mut source, upstream, retry, detector, &watch, &stop);
     assert!(matches!(link.await, Err(SourceEnd::Lost(_))));
+
     model.batches().check(20);
     assert_eq!(model.batches().waiting.len(), 20);
     assert_eq!(watch.status().state, LinkState::Down);
@@ -148,9 +169,9 @@ struct Broker {
 
 type Log = Arc<Mutex<Vec<(&'static str, u64)>>>;
 
-fn note(log: &Log, begin: Instant, what: &'static str) {
-    let seconds = begin.elapsed().as_secs();
-    log.lock().push((what, seconds));
+fn note(log: &Log, start: Instant, event: &'static str) {
+    let seconds = start.elapsed().as_secs();
+    log.lock().push((event, seconds));
 }
 
 /// Leases batches from the model while its driver runs.
@@ -194,7 +215,10 @@ impl Source for Subscription {
 }
 
 #[derive(Clone)]
-struct Subscribe(Broker, Instant);
+struct Subscribe {
+    broker: Broker,
+    start: Instant,
+}
 
 type ConnectionDriver = Pin<Box<dyn Future<Output = SourceEnd> + Send>>;
 
@@ -203,53 +227,60 @@ impl Connect for Subscribe {
     type Error = SourceEnd;
 
     async fn connect(&mut self) -> Result<Self::Session, SourceEnd> {
-        let Self(broker, begin) = self.clone();
+        let Self { broker, start } = self.clone();
         if !broker.open {
             return Err(SourceEnd::Lost("connection refused".into()));
         }
-        note(&broker.log, begin, "subscribed");
-        let (model, log) = (broker.model.clone(), broker.log.clone());
-        let subscription = Subscription { model, log, begin, dropped: Arc::default() };
+
+        note(&broker.log, start, "subscribed");
+        let model = broker.model.clone();
+        let log = broker.log.clone();
+        let subscription = Subscription { model, log, begin: start, dropped: Arc::default() };
         let dropped = subscription.dropped.clone();
-        Ok((subscription, Box::pin(carry(broker, begin, dropped))))
+        Ok((subscription, Box::pin(carry(broker, start, dropped))))
     }
 }
 
 /// Sends a heartbeat every ten seconds until the subscription is dropped or expires.
-async fn carry(broker: Broker, begin: Instant, dropped: Arc<Notify>) -> SourceEnd {
-    let life = broker.lives.lock().pop_front();
-    let life_over = sleep(life.unwrap_or(LIMIT * 2));
-    let beating = async {
+async fn carry(broker: Broker, start: Instant, dropped: Arc<Notify>) -> SourceEnd {
+    let lifetime = broker.lives.lock().pop_front();
+    let expiry = sleep(lifetime.unwrap_or(LIMIT * 2));
+    let heartbeat_loop = async {
         loop {
             sleep(Duration::from_secs(10)).await;
             broker.beats.fetch_add(1, Ordering::Relaxed);
         }
     };
+
     let reason = tokio::select! {
         () = dropped.notified() => {
             sleep(Duration::from_secs(1)).await;
-            note(&broker.log, begin, "closed");
+            note(&broker.log, start, "closed");
             "closed"
         }
-        () = life_over => {
-            note(&broker.log, begin, "lost");
+        () = expiry => {
+            note(&broker.log, start, "lost");
             "the broker is gone"
         }
-        () = beating => "never",
+        () = heartbeat_loop => "never",
     };
     SourceEnd::Lost(reason.to_owned())
 }
 
-/// Opens a pool whenever its judge allows it.
-struct Open(Upstream, Log, Instant);
+/// Opens a pool whenever the upstream allows it, and logs each attempt.
+struct Open {
+    upstream: Upstream,
+    log: Log,
+    start: Instant,
+}
 
 impl Connect for Open {
     type Session = Session;
     type Error = SinkEnd;
 
     async fn connect(&mut self) -> Result<Session, SinkEnd> {
-        note(&self.1, self.2, "dialled");
-        self.0.connect().await
+        note(&self.log, self.start, "connect");
+        self.upstream.connect().await
     }
 }
 
@@ -262,57 +293,70 @@ struct Drained {
 
 impl Drained {
     fn events(&self) -> Vec<&'static str> {
-        self.log.iter().map(|(what, _)| *what).collect()
+        self.log.iter().map(|(event, _)| *event).collect()
     }
 
-    fn count(&self, what: &str) -> usize {
-        self.log.iter().filter(|(event, _)| *event == what).count()
+    fn count(&self, name: &str) -> usize {
+        self.log.iter().filter(|(event, _)| *event == name).count()
     }
 }
 
-/// Drains 20 messages for `time`. `lives` lists the lifetimes of the first subscriptions, in seconds.
-async fn drain_for(time: Duration, lives: &[u64], judge: impl Judge + 'static) -> Drained {
-    drain_broker(time, lives, true, judge).await
+/// Drains 20 messages for `time`. `lifetimes` lists the lifetimes of the first subscriptions, in seconds.
+async fn drain_for(time: Duration, lifetimes: &[u64], behavior: impl Judge + 'static) -> Drained {
+    drain_broker(time, lifetimes, true, behavior).await
 }
 
-async fn drain_broker(time: Duration, lives: &[u64], open: bool, judge: impl Judge + 'static) -> Drained {
-    let (model, log, beats) = (Model::with(20), Log::default(), Arc::new(AtomicUsize::new(0)));
-    let lives = lives.iter().map(|life| Duration::from_secs(*life)).collect();
+async fn drain_broker(
+    time: Duration,
+    lifetimes: &[u64],
+    is_open: bool,
+    behavior: impl Judge + 'static,
+) -> Drained {
+    let model = Model::with(20);
+    let log = Log::default();
+    let heartbeats = Arc::new(AtomicUsize::new(0));
+    let lifetimes = lifetimes.iter().map(|lifetime| Duration::from_secs(*lifetime)).collect();
     let broker = Broker {
         model: model.clone(),
         log: log.clone(),
-        open,
-        lives: Arc::new(Mutex::new(lives)),
-        beats: beats.clone(),
+        open: is_open,
+        lives: Arc::new(Mutex::new(lifetimes)),
+        beats: heartbeats.clone(),
     };
-    let (begin, stop, watch) = (Instant::now(), CancellationToken::new(), watch());
-    let pool = Open(Upstream::new(&model, 5, judge), log.clone(), begin);
-    let subscribe = Subscribe(broker, begin);
+
+    let start = Instant::now();
+    let stop = CancellationToken::new();
+    let watch = watch();
+    let pool = Open { upstream: Upstream::new(&model, 5, behavior), log: log.clone(), start };
+    let subscribe = Subscribe { broker, start };
+
     let draining = keep_fetching(pool, Retry::default(), subscribe, Retry::default(), &watch, &stop);
     let stopping = async {
         sleep(time).await;
         stop.cancel();
     };
     timeout(LIMIT, async { tokio::join!(draining, stopping) }).await.expect("it hangs");
+
     let log = log.lock().clone();
     model.batches().check(20);
     assert!(model.batches().leased.is_empty());
-    Drained { model, log, beats: beats.load(Ordering::Relaxed), watch }
+    Drained { model, log, beats: heartbeats.load(Ordering::Relaxed), watch }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_consumer_drains_its_queue_and_keeps_its_session() {
-    let drained = drain_for(LIMIT / 2, &[], Unreachable(1)).await;
-    assert_eq!(drained.events(), ["dialled", "subscribed", "closed"]);
-    assert_eq!(drained.model.batches().confirmed.len(), 20);
+    let run = drain_for(LIMIT / 2, &[], Unreachable(1)).await;
+    assert_eq!(run.events(), ["connect", "subscribed", "closed"]);
+    assert_eq!(run.model.batches().confirmed.len(), 20);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_consumer_subscribes_only_once_graphite_is_connected() {
-    let drained = drain_for(LIMIT / 2, &[], Unreachable(50)).await;
-    let mut expected = vec!["dialled"; 50];
+    let run = drain_for(LIMIT / 2, &[], Unreachable(50)).await;
+
+    let mut expected = vec!["connect"; 50];
     expected.extend(["subscribed", "closed"]);
-    assert_eq!(drained.events(), expected);
+    assert_eq!(run.events(), expected);
 }
 
 /// Confirms five batches, then loses its connections. The next two connection attempts fail.
@@ -331,7 +375,11 @@ impl Judge for Restarted {
         if self.taken == 5 && self.dials == 1 {
             return Some(Act::End(SinkEnd::Closed("no connection for 10s".into())));
         }
-        in_flight.first()?;
+
+        if in_flight.is_empty() {
+            return None;
+        }
+
         self.taken += 1;
         Some(Act::Confirm(0))
     }
@@ -339,23 +387,30 @@ impl Judge for Restarted {
 
 #[tokio::test(start_paused = true)]
 async fn a_consumer_keeps_its_subscription_while_graphite_restarts() {
-    let drained = drain_for(LIMIT / 2, &[], Restarted { taken: 0, dials: 0 }).await;
-    assert_eq!(drained.events(), ["dialled", "subscribed", "dialled", "dialled", "dialled", "closed"]);
-    assert_eq!(drained.model.batches().confirmed.len(), 20);
-    let error = drained.watch.status().last_error;
+    let run = drain_for(LIMIT / 2, &[], Restarted { taken: 0, dials: 0 }).await;
+
+    assert_eq!(run.events(), ["connect", "subscribed", "connect", "connect", "connect", "closed"]);
+    assert_eq!(run.model.batches().confirmed.len(), 20);
+    let error = run.watch.status().last_error;
     assert_eq!(error.as_deref(), Some("connection lost: connection refused"));
 }
 
-/// Confirms one batch, and then none for this many seconds.
-struct Moody(u64, u32);
+/// Confirms one batch, pauses, and then fails.
+struct Moody {
+    pause_seconds: u64,
+    step: u32,
+}
 
 impl Judge for Moody {
     fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
-        in_flight.first()?;
-        self.1 += 1;
-        Some(match self.1 % 3 {
+        if in_flight.is_empty() {
+            return None;
+        }
+
+        self.step += 1;
+        Some(match self.step % 3 {
             1 => Act::Confirm(0),
-            2 => Act::Pause(Duration::from_secs(self.0)),
+            2 => Act::Pause(Duration::from_secs(self.pause_seconds)),
             _ => Act::End(SinkEnd::Error("500".into(), FaultKind::Other)),
         })
     }
@@ -373,20 +428,27 @@ impl Judge for Refusing {
 /// Other consumers may have a working database, but brokers limit redeliveries.
 #[tokio::test(start_paused = true)]
 async fn messages_that_no_sink_accepts_are_handed_over_with_backoff() {
-    let times = |drained: &Drained| -> Vec<u64> {
-        let handed_over = drained.log.iter().filter(|(event, _)| *event == "handed over");
-        handed_over.map(|(_, second)| *second).collect()
+    let handover_times = |run: &Drained| -> Vec<u64> {
+        let handovers = run.log.iter().filter(|(event, _)| *event == "handed over");
+        handovers.map(|(_, second)| *second).collect()
     };
-    let refused = drain_for(Duration::from_secs(3000), &[], Refusing).await;
-    assert_eq!((times(&refused), refused.count("subscribed")), (vec![HAND_OVER_AFTER.as_secs()], 1));
+
+    let rejecting_run = drain_for(Duration::from_secs(3000), &[], Refusing).await;
+    assert_eq!(handover_times(&rejecting_run), vec![HAND_OVER_AFTER.as_secs()]);
+    assert_eq!(rejecting_run.count("subscribed"), 1);
+
     // The interval between handovers grows with each subscription.
-    let again = drain_for(Duration::from_secs(20_000), &[100; 100], Refusing).await;
-    let apart: Vec<u64> = times(&again).windows(2).map(|two| two[1] - two[0]).collect();
-    assert!(apart[0] < 200 && apart.len() < 12, "{apart:?}");
-    assert!(apart.last().is_some_and(|last| *last >= HAND_OVER_EVERY.as_secs()), "{apart:?}");
+    let resubscribing_run = drain_for(Duration::from_secs(20_000), &[100; 100], Refusing).await;
+    let intervals: Vec<u64> =
+        handover_times(&resubscribing_run).windows(2).map(|pair| pair[1] - pair[0]).collect();
+    assert!(intervals[0] < 200 && intervals.len() < 12, "{intervals:?}");
+    assert!(intervals.last().is_some_and(|last| *last >= HAND_OVER_EVERY.as_secs()), "{intervals:?}");
+
     // Each sink accepts one batch, so the handover timeout never expires.
-    let moody = drain_for(Duration::from_secs(400), &[], Moody(20, 0)).await;
-    assert_eq!((times(&moody).len(), moody.model.batches().released > 10), (0, true));
+    let intermittent_run =
+        drain_for(Duration::from_secs(400), &[], Moody { pause_seconds: 20, step: 0 }).await;
+    assert_eq!(handover_times(&intermittent_run).len(), 0);
+    assert!(intermittent_run.model.batches().released > 10);
 }
 
 /// Receives batches but never responds.
@@ -398,85 +460,114 @@ impl Judge for Mute {
     }
 }
 
-/// Closes this many seconds after it was opened.
-struct ShortLived(u64, bool);
+/// Closes each session after `lifetime`.
+struct ShortLived {
+    lifetime: Duration,
+    is_open: bool,
+}
+
+impl ShortLived {
+    fn from_secs(seconds: u64) -> Self {
+        Self { lifetime: Duration::from_secs(seconds), is_open: false }
+    }
+}
 
 impl Judge for ShortLived {
     fn act(&mut self, _: &[LeaseKey]) -> Option<Act> {
-        self.1 = !self.1;
-        let pause = Act::Pause(Duration::from_secs(self.0));
-        let end = Act::End(SinkEnd::Closed("no connection for 10s".into()));
-        Some(if self.1 { pause } else { end })
+        self.is_open = !self.is_open;
+        if self.is_open {
+            return Some(Act::Pause(self.lifetime));
+        }
+        Some(Act::End(SinkEnd::Closed("no connection for 10s".into())))
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_pool_is_reopened_while_the_broker_is_down() {
-    let drained = drain_broker(Duration::from_secs(600), &[], false, ShortLived(30, false)).await;
-    assert!(drained.count("dialled") >= 10, "{:?}", drained.log);
-    assert_eq!(drained.count("subscribed"), 0);
+    let run = drain_broker(Duration::from_secs(600), &[], false, ShortLived::from_secs(30)).await;
+    assert!(run.count("connect") >= 10, "{:?}", run.log);
+    assert_eq!(run.count("subscribed"), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_pool_keeps_its_connections_while_the_broker_is_down() {
-    let drained = drain_broker(LIMIT / 2, &[], false, Mute).await;
-    assert_eq!(drained.events(), ["dialled"]);
+    let run = drain_broker(LIMIT / 2, &[], false, Mute).await;
+    assert_eq!(run.events(), ["connect"]);
 }
 
-/// Confirms one batch per interval of this many seconds.
-struct Slow(u64, bool);
+/// Confirms one batch per `interval`.
+struct Slow {
+    interval: Duration,
+    is_pausing: bool,
+}
+
+impl Slow {
+    fn from_secs(seconds: u64) -> Self {
+        Self { interval: Duration::from_secs(seconds), is_pausing: false }
+    }
+}
 
 impl Judge for Slow {
     fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
-        in_flight.first()?;
-        self.1 = !self.1;
-        let pause = Act::Pause(Duration::from_secs(self.0));
-        Some(if self.1 { pause } else { Act::Confirm(0) })
+        if in_flight.is_empty() {
+            return None;
+        }
+
+        self.is_pausing = !self.is_pausing;
+        Some(if self.is_pausing { Act::Pause(self.interval) } else { Act::Confirm(0) })
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn with_a_slow_graphite_the_session_stays_open_and_sends_heartbeats() {
     // Five batches are in flight, so each is confirmed after 1000 s. All 20 are confirmed after 4000 s.
-    let drained = drain_for(Duration::from_secs(4100), &[], Slow(200, false)).await;
-    assert_eq!(drained.events(), ["dialled", "subscribed", "closed"]);
-    assert_eq!(drained.model.batches().confirmed.len(), 20);
-    assert!(drained.beats > 400, "{} beats", drained.beats);
+    let run = drain_for(Duration::from_secs(4100), &[], Slow::from_secs(200)).await;
+
+    assert_eq!(run.events(), ["connect", "subscribed", "closed"]);
+    assert_eq!(run.model.batches().confirmed.len(), 20);
+    assert!(run.beats > 400, "{} beats", run.beats);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_subscription_also_closes_the_pool_and_both_are_opened_again() {
-    let drained = drain_for(LIMIT / 2, &[15, 15], Slow(10, false)).await;
-    assert_eq!((drained.count("dialled"), drained.count("subscribed")), (3, 3));
-    assert_eq!((drained.count("lost"), drained.count("closed")), (2, 1));
-    assert_eq!(drained.model.batches().confirmed.len(), 20);
-    let error = drained.watch.status().last_error;
+    let run = drain_for(LIMIT / 2, &[15, 15], Slow::from_secs(10)).await;
+
+    assert_eq!(run.count("connect"), 3);
+    assert_eq!(run.count("subscribed"), 3);
+    assert_eq!(run.count("lost"), 2);
+    assert_eq!(run.count("closed"), 1);
+    assert_eq!(run.model.batches().confirmed.len(), 20);
+    let error = run.watch.status().last_error;
     assert_eq!(error.as_deref(), Some("the source failed: the broker is gone"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_sink_finishes_its_writes_before_a_lost_subscription_is_renewed() {
     // Four batches remain in flight after the loss, and the sink confirms one per second.
-    let drained = drain_for(LIMIT / 2, &[2], Slow(1, false)).await;
-    assert_eq!(drained.log[2..4], [("lost", 2), ("dialled", 6)]);
-    assert_eq!(drained.model.batches().confirmed.len(), 20);
+    let run = drain_for(LIMIT / 2, &[2], Slow::from_secs(1)).await;
+
+    assert_eq!(run.log[2..4], [("lost", 2), ("connect", 6)]);
+    assert_eq!(run.model.batches().confirmed.len(), 20);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_session_lost_while_graphite_hangs_releases_all_leases() {
-    let drained = drain_for(LIMIT / 2, &[1200], Mute).await;
-    assert_eq!(drained.log[2], ("lost", 1200));
-    assert_eq!((drained.count("dialled"), drained.count("subscribed")), (2, 2));
-    assert_eq!(drained.model.batches().waiting.len(), 20);
+    let run = drain_for(LIMIT / 2, &[1200], Mute).await;
+
+    assert_eq!(run.log[2], ("lost", 1200));
+    assert_eq!(run.count("connect"), 2);
+    assert_eq!(run.count("subscribed"), 2);
+    assert_eq!(run.model.batches().waiting.len(), 20);
 }
 
 #[tokio::test(start_paused = true)]
 async fn short_lived_connections_are_opened_again_with_growing_delays() {
     let hour = Duration::from_secs(3600);
-    let drained = drain_for(hour, &[1; 4000], Mute).await;
-    let subscribed = drained.count("subscribed");
-    assert!((100..1000).contains(&subscribed), "{subscribed}");
-    let drained = drain_for(hour, &[], ShortLived(1, false)).await;
-    let dialled = drained.count("dialled");
-    assert!((100..1000).contains(&dialled), "{dialled}");
+    let run = drain_for(hour, &[1; 4000], Mute).await;
+    let subscriptions = run.count("subscribed");
+    assert!((100..1000).contains(&subscriptions), "{subscriptions}");
+
+    let run = drain_for(hour, &[], ShortLived::from_secs(1)).await;
+    let attempts = run.count("connect");
+    assert!((100..1000).contains(&attempts), "{attempts}");
 }

@@ -12,29 +12,41 @@ const LASTING: Duration = Duration::from_secs(120);
 
 /// The current streak of late batches.
 #[derive(Debug, Default)]
-pub(super) struct Lateness(Option<Row>);
+pub(super) struct Lateness {
+    streak: Option<Row>,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct Row {
     began: Instant,
     last: Instant,
+    /// The age of the last batch.
     age: Duration,
 }
 
 impl Lateness {
     /// Records that the next hop confirmed a batch of this `age`.
     pub(super) fn confirmed(&mut self, age: Duration, now: Instant) {
-        let began = self.row(now).map_or(now, |row| row.began);
-        self.0 = (age >= LATE).then_some(Row { began, last: now, age });
+        if age < LATE {
+            self.streak = None;
+            return;
+        }
+
+        let started_at = self.row(now).map_or(now, |streak| streak.began);
+        self.streak = Some(Row { began: started_at, last: now, age });
     }
 
     /// The age of the last batch, if the link is late.
     pub(super) fn late_by(&self, now: Instant) -> Option<Duration> {
-        self.row(now).filter(|row| row.last - row.began >= LASTING).map(|row| row.age)
+        let streak = self.row(now)?;
+        if streak.last - streak.began < LASTING {
+            return None;
+        }
+        Some(streak.age)
     }
 
     fn row(&self, now: Instant) -> Option<Row> {
-        self.0.filter(|row| now - row.last < LATE)
+        self.streak.filter(|streak| now - streak.last < LATE)
     }
 }
 
@@ -44,13 +56,17 @@ mod tests {
 
     #[test]
     fn a_link_is_late_while_it_confirms_only_old_batches() {
-        let (mut lateness, start, old) = (Lateness::default(), Instant::now(), Duration::from_secs(600));
+        let mut lateness = Lateness::default();
+        let start = Instant::now();
+        let batch_age = Duration::from_secs(600);
         let at = |seconds| start + Duration::from_secs(seconds);
+
         for seconds in [0, 40, 80, 120] {
             assert_eq!(lateness.late_by(at(seconds)), None);
-            lateness.confirmed(old, at(seconds));
+            lateness.confirmed(batch_age, at(seconds));
         }
-        assert_eq!([at(121), at(180)].map(|now| lateness.late_by(now)), [Some(old), None]);
+        assert_eq!([at(121), at(180)].map(|now| lateness.late_by(now)), [Some(batch_age), None]);
+
         lateness.confirmed(Duration::ZERO, at(122));
         assert_eq!(lateness.late_by(at(122)), None);
     }

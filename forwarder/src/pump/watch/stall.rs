@@ -23,6 +23,7 @@ pub(super) struct StallDetector {
     late_lines: u64,
     /// The late lines at the end of the last session. 0 if the link has caught up since.
     left_lines: u64,
+    /// Number of consecutive sessions in which the backlog grew.
     short_sessions: u32,
     stall: Option<Stall>,
 }
@@ -59,21 +60,28 @@ impl StallDetector {
     /// Records that the next hop has been unresponsive since `since`. An existing stall keeps its start time.
     pub(super) fn fell_silent(&mut self, since: Steady) {
         let stall = self.stall.get_or_insert(Stall::new(since));
-        (stall.has_answered, stall.trial) = (false, None);
+        stall.has_answered = false;
+        stall.trial = None;
     }
 
     /// Records that the next hop responded to a batch.
     pub(super) fn answered(&mut self) {
         if let Some(stall) = &mut self.stall {
-            (stall.trickles, stall.has_answered) = (true, true);
+            stall.trickles = true;
+            stall.has_answered = true;
         }
     }
 
     /// Records that a session failed at `now`.
     pub(super) fn session_failed(&mut self, now: Steady) {
-        let is_short = (1..self.late_lines).contains(&self.left_lines);
-        self.short_sessions = if is_short { self.short_sessions + 1 } else { 0 };
+        let has_backlog_grown = self.left_lines > 0 && self.late_lines > self.left_lines;
+        if has_backlog_grown {
+            self.short_sessions += 1;
+        } else {
+            self.short_sessions = 0;
+        }
         self.left_lines = self.late_lines;
+
         if self.stall.is_some() {
             self.fell_silent(now);
         } else if self.short_sessions >= SHORT_SESSIONS {
@@ -86,9 +94,16 @@ impl StallDetector {
     pub(super) fn tick(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
         self.late_lines = late_lines;
         if late_lines == 0 {
-            (self.left_lines, self.short_sessions) = (0, 0);
+            self.left_lines = 0;
+            self.short_sessions = 0;
         }
-        self.stall.take_if(|stall| stall.is_over(late_lines, is_idle, now)).is_some()
+
+        let Some(stall) = &mut self.stall else { return false };
+        let has_recovered = stall.is_over(late_lines, is_idle, now);
+        if has_recovered {
+            self.stall = None;
+        }
+        has_recovered
     }
 }
 
@@ -97,16 +112,26 @@ impl Stall {
         Self { since, trickles: false, has_answered: false, trial: None }
     }
 
+    /// Starts or advances the probation if the next hop has responded. Returns whether the stall is over.
     fn is_over(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
-        let is_on_trial = self.trial.is_some();
-        if std::mem::take(&mut self.has_answered) {
-            self.trial.get_or_insert(Trial { began: now, late_lines, answered_ticks: 0 }).answered_ticks += 1;
+        let was_on_probation = self.trial.is_some();
+        if self.has_answered {
+            self.has_answered = false;
+            let probation = self.trial.get_or_insert(Trial { began: now, late_lines, answered_ticks: 0 });
+            probation.answered_ticks += 1;
         }
-        let Some(trial) = &self.trial else { return false };
+        let Some(probation) = &self.trial else { return false };
+
         // On an idle link, late lines are either in retry backoff or throttled by `max_rate`.
-        let has_sent_all = is_idle && (late_lines == 0 || is_on_trial);
-        let keeps_up = late_lines <= trial.late_lines || now - trial.began >= STEADY;
-        has_sent_all || (trial.answered_ticks >= ANSWERED_TICKS && keeps_up)
+        let has_sent_all = is_idle && (late_lines == 0 || was_on_probation);
+        if has_sent_all {
+            return true;
+        }
+
+        let is_responsive = probation.answered_ticks >= ANSWERED_TICKS;
+        let keeps_up = late_lines <= probation.late_lines;
+        let is_steady = now - probation.began >= STEADY;
+        is_responsive && (keeps_up || is_steady)
     }
 }
 
@@ -125,16 +150,21 @@ mod tests {
     fn session(
         detector: &mut StallDetector,
         seconds: u64,
-        answers: impl Fn(u64) -> bool,
+        responds: impl Fn(u64) -> bool,
         late_lines: impl Fn(u64) -> u64,
     ) -> Option<u64> {
-        let began = Instant::now();
-        (0..seconds).find(|&second| {
-            if answers(second) {
+        let start = Instant::now();
+        for second in 0..seconds {
+            if responds(second) {
                 detector.answered();
             }
-            detector.tick(late_lines(second), false, began + Duration::from_secs(second))
-        })
+
+            let has_recovered = detector.tick(late_lines(second), false, start + Duration::from_secs(second));
+            if has_recovered {
+                return Some(second);
+            }
+        }
+        None
     }
 
     #[test]
@@ -144,11 +174,16 @@ mod tests {
             let mut detector = stalled();
             for minute in 0..15 {
                 // Each lane has a connection of its own.
-                let answers = |second| second == 0 || second == 20;
-                assert_eq!(session(&mut detector, 60, answers, |second| backlog(60 * minute + second)), None);
+                let responds = |second| second == 0 || second == 20;
+                assert_eq!(
+                    session(&mut detector, 60, responds, |second| backlog(60 * minute + second)),
+                    None
+                );
                 detector.session_failed(Steady(99));
             }
-            assert_eq!((detector.stalled_since(), detector.trickles()), (Some(Steady(7)), true));
+
+            assert_eq!(detector.stalled_since(), Some(Steady(7)));
+            assert!(detector.trickles());
         }
     }
 
@@ -169,13 +204,14 @@ mod tests {
     fn a_stall_ends_at_once_if_the_link_has_sent_everything() {
         let mut detector = stalled();
         assert!(!detector.tick(0, true, Instant::now()), "the next hop has not responded");
+
         detector.answered();
         assert!(detector.tick(0, true, Instant::now()));
     }
 
     #[test]
     fn a_backlog_that_grows_with_each_session_is_a_stall() {
-        let after = |backlogs: &[u64]| {
+        let stalled_after = |backlogs: &[u64]| {
             let mut detector = StallDetector::default();
             for (now_ms, &late_lines) in (0..).zip(backlogs) {
                 detector.tick(late_lines, false, Instant::now());
@@ -183,8 +219,9 @@ mod tests {
             }
             detector.stalled_since()
         };
-        assert_eq!(after(&[10, 20, 30, 40]), Some(Steady(2)));
-        assert_eq!(after(&[40, 30, 20, 10]), None);
-        assert_eq!(after(&[10, 20, 0, 30, 40]), None);
+
+        assert_eq!(stalled_after(&[10, 20, 30, 40]), Some(Steady(2)));
+        assert_eq!(stalled_after(&[40, 30, 20, 10]), None);
+        assert_eq!(stalled_after(&[10, 20, 0, 30, 40]), None);
     }
 }

@@ -22,9 +22,11 @@ impl LinkObserver for CallRecorder {
     fn link_up(&self, up: bool) {
         self.note(format!("up {up}"));
     }
+
     fn reconnected(&self) {
         self.note("reconnected".into());
     }
+
     fn confirmed(&self, lines: u64, since_sent: Duration, age: Duration) {
         self.note(format!("confirmed {lines} {since_sent:?} {age:?}"));
     }
@@ -37,7 +39,8 @@ struct Rig {
 }
 
 fn rig() -> Rig {
-    let (recorder, now_ms) = (Arc::new(CallRecorder::default()), Arc::new(AtomicI64::new(1000)));
+    let recorder = Arc::new(CallRecorder::default());
+    let now_ms = Arc::new(AtomicI64::new(1000));
     let watch = LinkWatch::new("eu", Clock::manual(now_ms.clone()), recorder.clone());
     Rig { watch, recorder, now: now_ms }
 }
@@ -71,19 +74,26 @@ fn lost() -> SinkEnd {
 fn the_watch_shows_whether_a_link_is_up_and_since_when() {
     let rig = rig();
     assert_eq!(rig.state(), (LinkState::Down, 1000));
+
     rig.at(2000).failed(&lost(), false);
     assert_eq!(rig.state(), (LinkState::Down, 1000));
+
     rig.at(3000).stands(false);
     assert_eq!(rig.state(), (LinkState::Up, 3000));
+
     rig.at(4000).failed(&lost(), false);
     assert_eq!(rig.state(), (LinkState::Down, 4000));
+
     rig.at(5000).stands(false);
     assert_eq!(rig.recorder.heard(), ["up true", "up false", "reconnected", "up true"]);
+
     rig.at(6000).stopped();
     rig.at(7000).stopped();
     assert_eq!(rig.recorder.heard(), ["up false"]);
+
     let status = rig.watch.status();
-    assert_eq!((status.reconnects, status.since.0), (1, 6000));
+    assert_eq!(status.reconnects, 1);
+    assert_eq!(status.since.0, 6000);
     assert_eq!(status.last_error.as_deref(), Some("connection lost: end of stream"));
 }
 
@@ -95,6 +105,7 @@ fn a_refused_link_stays_refused_until_a_batch_is_confirmed() {
     rig.at(4000).stands(true);
     rig.at(5000).failed(&lost(), true);
     assert_eq!(rig.state(), (LinkState::Refused, 3000));
+
     rig.at(6000).stands(true);
     rig.at(7000).confirmed(&carried(5, 6500), Duration::from_secs(1));
     assert_eq!(rig.state(), (LinkState::Up, 7000));
@@ -123,22 +134,30 @@ async fn a_link_is_stalled_while_the_next_hop_confirms_no_batches() {
     send_and_wait(&rig, 2, 20).await;
     send_and_wait(&rig, 3, 9).await;
     assert_eq!(rig.state(), (LinkState::Up, 2000));
+
     rig.at(33_000);
     send_and_wait(&rig, 4, 1).await;
     assert_eq!(rig.state(), (LinkState::Stalled, 3000), "since the last confirmation");
     let status = rig.watch.status();
-    assert_eq!((status.in_flight_batches, status.oldest_in_flight), (3, Some(Duration::from_secs(30))));
+    assert_eq!(status.in_flight_batches, 3);
+    assert_eq!(status.oldest_in_flight, Some(Duration::from_secs(30)));
 
-    assert!((2..=4).all(|key| rig.watch.flight().remove(&LeaseKey(key)).is_some()));
+    for key in 2..=4 {
+        assert!(rig.watch.flight().remove(&LeaseKey(key)).is_some());
+    }
     rig.at(60_000).failed(&lost(), false);
     assert_eq!(rig.state().0, LinkState::Stalled);
+
     rig.at(61_000).stands(false);
     assert_eq!(rig.state(), (LinkState::Stalled, 3000));
+
     rig.at(62_000).failed(&lost(), false);
     rig.at(63_000).failed(&lost(), false);
     assert_eq!(rig.state(), (LinkState::Down, 63_000), "the next hop cannot be reached");
+
     rig.at(64_000).stands(false);
     assert_eq!(rig.state(), (LinkState::Stalled, 3000));
+
     rig.at(65_000).confirmed(&carried(5, 3000), Duration::ZERO);
     rig.watch.tick(0);
     assert_eq!(rig.state(), (LinkState::Up, 65_000));
@@ -150,6 +169,7 @@ async fn a_link_stays_stalled_while_each_session_passes_one_batch() {
     rig.watch.stands(false);
     rig.watch.confirmed(&carried(5, 0), Duration::ZERO);
     send_and_wait(&rig, 0, 30).await;
+
     for session in 1..10 {
         rig.watch.flight().remove(&LeaseKey(session - 1));
         rig.at(60_000 * session.cast_signed()).failed(&lost(), false);
@@ -160,18 +180,23 @@ async fn a_link_stays_stalled_while_each_session_passes_one_batch() {
             assert_eq!(rig.state(), (LinkState::Stalled, 1000));
         }
     }
+
     assert!(rig.watch.status().trickles);
-    assert_eq!(rig.recorder.heard().iter().filter(|it| it.starts_with("up")).count(), 2);
+    assert_eq!(rig.recorder.heard().iter().filter(|call| call.starts_with("up")).count(), 2);
 }
 
 #[test]
 fn a_link_that_was_down_before_a_restart_is_down_since_then() {
     let Rig { watch, .. } = rig();
     let watch = watch.confirmed_before(Some(Wall(100)));
+
     watch.failed(&lost(), false);
-    assert_eq!((watch.status().state, watch.status().since.0), (LinkState::Down, 100));
+    assert_eq!(watch.status().state, LinkState::Down);
+    assert_eq!(watch.status().since.0, 100);
+
     watch.stands(false);
-    assert_eq!((watch.status().state, watch.status().since.0), (LinkState::Up, 1000));
+    assert_eq!(watch.status().state, LinkState::Up);
+    assert_eq!(watch.status().since.0, 1000);
 }
 
 #[test]
@@ -180,9 +205,11 @@ fn confirmed_and_set_aside_batches_are_counted() {
     rig.at(1500).confirmed(&carried(5, 1000), Duration::from_millis(90));
     rig.at(1500).confirmed(&carried(7, 9000), Duration::ZERO);
     rig.at(1500).set_aside("loop");
+
     assert_eq!(rig.recorder.heard(), ["confirmed 5 90ms 500ms", "confirmed 7 0ns 0ns"]);
     let status = rig.watch.status();
-    assert_eq!((status.confirmed_batches, status.confirmed_lines), (2, 12));
+    assert_eq!(status.confirmed_batches, 2);
+    assert_eq!(status.confirmed_lines, 12);
     assert_eq!(status.set_aside_batches, 1);
 }
 
@@ -196,8 +223,10 @@ fn an_error_is_shown_with_its_causes() {
             self.0.fault()
         }
     }
+
     let rig = rig();
     rig.watch.failed(&Outer(lost()), false);
+
     let expected = "no session with mq1:61613: connection lost: end of stream";
     assert_eq!(rig.watch.status().last_error.as_deref(), Some(expected));
 }
@@ -208,12 +237,17 @@ fn a_link_whose_whole_backlog_is_rejected_is_refused() {
     let rig = rig();
     rig.watch.stands(false);
     let backlog = rig.watch.for_backlog();
-    (0..3).for_each(|_| backlog.failed(&SinkEnd::Closed("no".into()), true));
+
+    for _ in 0..3 {
+        backlog.failed(&SinkEnd::Closed("no".into()), true);
+    }
     assert_eq!(rig.state().0, LinkState::Refused);
     assert!(rig.watch.has_session());
     assert!(rig.watch.status().last_error.is_some());
+
     backlog.confirmed(&carried(1, 0), Duration::ZERO);
     assert_eq!(rig.state().0, LinkState::Up);
+
     backlog.failed(&SinkEnd::Closed("no".into()), true);
     assert_eq!(rig.state().0, LinkState::Up, "the next hop has accepted a batch since");
 }
@@ -221,9 +255,11 @@ fn a_link_whose_whole_backlog_is_rejected_is_refused() {
 #[test]
 fn a_step_of_the_clock_does_not_change_the_age_of_a_state() {
     let times = Arc::new(Mutex::new((900_000, 900_000)));
-    let (wall, monotonic) = (Arc::clone(&times), Arc::clone(&times));
+    let wall = Arc::clone(&times);
+    let monotonic = Arc::clone(&times);
     let clock = Clock::new(move || wall.lock().0, move || monotonic.lock().1);
     let watch = LinkWatch::new("eu", clock, Arc::new(CallRecorder::default()));
+
     for wall_ms in [920_000, 50_000, 7_000_000] {
         *times.lock() = (wall_ms, 920_000);
         assert_eq!(wall_ms - watch.status().since.0, 20_000);
@@ -242,24 +278,28 @@ async fn a_stall_continues_after_a_reload() {
     send_and_wait(&rig, 1, 30).await;
     rig.watch.flight().remove(&LeaseKey(1));
     let since_ms = rig.watch.status().since.0;
+
     rig.at(5000).stopped();
     assert_eq!(rig.watch.data().detector.stalled_since(), Some(Steady(since_ms)));
+
     rig.at(6000).stands(false);
     assert_eq!(rig.state(), (LinkState::Stalled, since_ms));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_link_whose_backlog_is_gone_is_neither_stalled_nor_refused_for_ever() {
-    for (is_refused, state) in [(false, LinkState::Stalled), (true, LinkState::Refused)] {
+    for (rejects_all, state) in [(false, LinkState::Stalled), (true, LinkState::Refused)] {
         let rig = rig();
-        rig.watch.stands(is_refused);
+        rig.watch.stands(rejects_all);
         send_and_wait(&rig, 1, 30).await;
         rig.watch.flight().remove(&LeaseKey(1));
+
         for (late_lines, expected) in [(5, state), (5, state), (0, state), (0, LinkState::Up)] {
             tokio::time::advance(IDLE_MAX).await;
             rig.watch.tick(late_lines);
             assert_eq!(rig.state().0, expected);
         }
+
         send_and_wait(&rig, 2, 1).await;
         assert_eq!(rig.state().0, LinkState::Up, "the old silence no longer counts");
     }

@@ -1,4 +1,4 @@
-//! The data that moves over a link: a [`Batch`] and its [`Part`]s. A batch contains metric lines, or a piece of a
+//! The data that moves over a link: a [`Batch`] and its [`Part`]s. A batch contains metric lines, or a chunk of a
 //! remote write request.
 
 pub mod crc;
@@ -24,6 +24,8 @@ pub use lease::{Lease, LeaseKey, LeaseOwner, Receipt, SendSeq};
 pub const BATCH_OVERHEAD_BYTES: usize = 512;
 /// While fresh batches are waiting, one backlog batch is sent per this many fresh batches.
 pub(crate) const FRESH_PER_BACKLOG: u32 = 9;
+/// The first bytes of every zstd frame.
+const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// Identifies one sequence number space of an origin. It is chosen at random on each start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -38,8 +40,13 @@ impl fmt::Display for Epoch {
 impl Epoch {
     /// Parses the text that [`fmt::Display`] writes.
     pub fn parse(text: &str) -> Option<Self> {
+        // `from_str_radix` alone would also accept a sign, or fewer digits.
         let is_hex = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let bits = u128::from_str_radix(text, 16).ok().filter(|_| is_hex)?;
+        if !is_hex {
+            return None;
+        }
+
+        let bits = u128::from_str_radix(text, 16).ok()?;
         Some(Self(bits.to_be_bytes()))
     }
 
@@ -58,7 +65,7 @@ pub enum Encoding {
     Plain,
     /// LF-terminated lines in one zstd frame with a content checksum.
     Zstd,
-    /// A zero byte, then a zstd frame containing a [request piece](crate::remote_write). The batch has exactly one
+    /// A zero byte, then a zstd frame containing a [request chunk](crate::remote_write). The batch has exactly one
     /// part.
     Request,
 }
@@ -66,10 +73,12 @@ pub enum Encoding {
 impl Encoding {
     /// Detects the encoding of `body`. No valid line starts with the magic bytes of the other encodings.
     pub fn of(body: &[u8]) -> Self {
-        match body {
-            [0x28, 0xb5, 0x2f, 0xfd, ..] => Self::Zstd,
-            [remote_write::MAGIC, ..] => Self::Request,
-            _ => Self::Plain,
+        if body.starts_with(&ZSTD_MAGIC) {
+            Self::Zstd
+        } else if body.first() == Some(&remote_write::MAGIC) {
+            Self::Request
+        } else {
+            Self::Plain
         }
     }
 
@@ -94,10 +103,12 @@ impl Encoding {
 
 /// Counts the metrics in the decoded `content` of a batch.
 pub fn count_metrics(content: &[u8]) -> u32 {
-    match Piece::read(content) {
-        Ok(piece) => piece.metrics(),
-        Err(Malformed) => u32::try_from(memchr::memchr_iter(b'\n', content).count()).unwrap_or(u32::MAX),
+    if let Ok(chunk) = Piece::read(content) {
+        return chunk.metrics();
     }
+
+    let lines = memchr::memchr_iter(b'\n', content).count();
+    u32::try_from(lines).unwrap_or(u32::MAX)
 }
 
 /// The two lanes of a link, which keep fresh batches from queuing behind a backlog.
@@ -132,7 +143,7 @@ pub struct Label {
 }
 
 impl Label {
-    /// The label of a fresh batch that has passed no node.
+    /// The origin of a fresh batch that has passed no node.
     pub fn new(origin: impl Into<Arc<str>>, epoch: Epoch) -> Self {
         Self { origin: origin.into(), epoch, hops: Vec::new(), lane: Lane::Fresh, is_unawaited: false }
     }
@@ -146,7 +157,8 @@ impl Label {
     /// Whether the batch is in a routing loop, meaning that it has already passed through `node` twice. One earlier
     /// pass can be legitimate, because the route may be reversed while the batch is queued.
     pub fn goes_round(&self, node: &str) -> bool {
-        self.hops.iter().filter(|hop| ***hop == *node).count() > 1
+        let passes = self.hops.iter().filter(|hop| hop.as_ref() == node).count();
+        passes > 1
     }
 }
 
@@ -172,7 +184,7 @@ pub struct Batch {
     pub label: Option<Label>,
     /// How every part is encoded.
     pub encoding: Encoding,
-    /// Never empty. All parts have the same label and consecutive `seq`. There are at most
+    /// Never empty. All parts have the same origin and consecutive `seq`. There are at most
     /// [`BATCH_PARTS_MAX`] parts, with at most [`BATCH_RAW_BYTES_MAX`] raw bytes together.
     pub parts: Vec<Part>,
     /// When the first and the last line were accepted, in ms since the Unix epoch.
@@ -202,13 +214,13 @@ pub enum DecodeError {
         /// The size of the decoded body.
         found: usize,
     },
-    /// A request piece is malformed.
+    /// A request chunk is malformed.
     #[error(transparent)]
     Request(#[from] Malformed),
 }
 
 impl Batch {
-    /// The lane in which the batch travels. A batch without a label is fresh.
+    /// The lane in which the batch travels. A batch without an origin is fresh.
     pub fn lane(&self) -> Lane {
         self.label.as_ref().map_or(Lane::Fresh, |label| label.lane)
     }
@@ -236,15 +248,26 @@ impl Batch {
     /// Appends the parts of `next` if the sequence numbers are consecutive and both batches fit in one SEND. Returns
     /// whether it did.
     pub fn join(&mut self, next: &Self) -> bool {
-        let ends = self.parts.last().zip(next.parts.first());
-        let follows = ends.is_some_and(|(last, first)| last.seq.checked_add(1) == Some(first.seq));
-        let is_alike = self.label.is_some() && self.label == next.label && self.encoding == next.encoding;
-        let is_alike = is_alike && self.encoding != Encoding::Request;
-        let fits = self.parts.len() + next.parts.len() <= BATCH_PARTS_MAX
-            && self.raw_bytes() + next.raw_bytes() <= BATCH_RAW_BYTES_MAX;
-        if !(follows && is_alike && fits) {
+        let is_consecutive = match (self.parts.last(), next.parts.first()) {
+            (Some(last), Some(first)) => last.seq.checked_add(1) == Some(first.seq),
+            _ => false,
+        };
+        let has_same_origin = self.label.is_some() && self.label == next.label;
+        if !is_consecutive || !has_same_origin {
             return false;
         }
+
+        // A request chunk is always the only part of its batch.
+        if self.encoding != next.encoding || self.encoding == Encoding::Request {
+            return false;
+        }
+
+        let total_parts = self.parts.len() + next.parts.len();
+        let total_bytes = self.raw_bytes() + next.raw_bytes();
+        if total_parts > BATCH_PARTS_MAX || total_bytes > BATCH_RAW_BYTES_MAX {
+            return false;
+        }
+
         let first_ms = *self.accepted_ms.start().min(next.accepted_ms.start());
         let last_ms = *self.accepted_ms.end().max(next.accepted_ms.end());
         self.accepted_ms = first_ms..=last_ms;
@@ -252,7 +275,7 @@ impl Batch {
         true
     }
 
-    /// Appends the decoded content of all parts to `out`: LF-terminated lines, or a request piece. Fails if a part does
+    /// Appends the decoded content of all parts to `out`: LF-terminated lines, or a request chunk. Fails if a part does
     /// not decode to its announced size. Never decodes beyond the capacity of `out`.
     pub fn append_content(&self, out: &mut Vec<u8>) -> Result<(), DecodeError> {
         self.append_content_with(Trust::Checked, out)
@@ -270,33 +293,36 @@ impl Batch {
         Ok(())
     }
 
-    /// Like [`Self::append_content`], but converts a request piece to lines. Returns counts of the data that lines
+    /// Like [`Self::append_content`], but converts a request chunk to lines. Returns counts of the data that lines
     /// cannot represent.
     pub fn append_lines(&self, out: &mut Vec<u8>) -> Result<LeftOut, DecodeError> {
         if self.encoding != Encoding::Request {
-            return self.append_content(out).map(|()| LeftOut::default());
+            self.append_content(out)?;
+            return Ok(LeftOut::default());
         }
-        let mut piece = Vec::new();
-        self.append_content(&mut piece)?;
-        let (lines, left_out) = remote_write::to_lines(&piece)?;
+
+        let mut chunk = Vec::new();
+        self.append_content(&mut chunk)?;
+        let (lines, omissions) = remote_write::to_lines(&chunk)?;
         out.extend(lines);
-        Ok(left_out)
+        Ok(omissions)
     }
 
     /// Replaces all parts with a single part containing `content`, under the first sequence number. Lines are
-    /// compressed only if `compresses` is set.
-    pub(crate) fn replace(&mut self, content: Vec<u8>, compresses: bool) {
-        let compress = || {
-            let mut compressor = zstd::bulk::Compressor::new(1)?;
-            compressor.include_checksum(true)?;
-            compressor.compress(&content)
-        };
-        // zstd fails only if memory runs out.
-        let frame = (compresses || remote_write::is_request(&content)).then(compress).and_then(Result::ok);
+    /// compressed only if `compress_lines` is set.
+    pub(crate) fn replace(&mut self, content: Vec<u8>, compress_lines: bool) {
         let content = Bytes::from(content);
-        let (encoding, body) =
-            frame.map_or((Encoding::Plain, content.clone()), |it| Encoding::pack(&content, &it));
-        let (seq, lines) = (self.parts.first().map_or(0, |part| part.seq), count_metrics(&content));
+        let should_compress = compress_lines || remote_write::is_request(&content);
+
+        // zstd fails only if memory runs out.
+        let frame = if should_compress { compress_with_checksum(&content).ok() } else { None };
+        let (encoding, body) = match frame {
+            Some(frame) => Encoding::pack(&content, &frame),
+            None => (Encoding::Plain, content.clone()),
+        };
+
+        let seq = self.parts.first().map_or(0, |part| part.seq);
+        let lines = count_metrics(&content);
         let raw_bytes = u32::try_from(content.len()).unwrap_or(u32::MAX);
         self.encoding = encoding;
         self.parts = vec![Part { seq, lines, raw_bytes, body, plain: Some(content) }];
@@ -304,16 +330,23 @@ impl Batch {
 
     /// Decodes and caches the parts, so the sink does not have to. Decoding errors are left for the sink to report.
     pub fn keep_plain(&mut self) {
-        for part in self.parts.iter_mut().filter(|part| part.plain_content(self.encoding).is_none()) {
+        for part in &mut self.parts {
+            if part.plain_content(self.encoding).is_some() {
+                continue;
+            }
+
             let mut content = Vec::with_capacity(part.raw_bytes as usize);
-            part.plain =
-                decode_zstd(part, self.encoding, Trust::Checked, &mut content).ok().map(|()| content.into());
+            if decode_zstd(part, self.encoding, Trust::Checked, &mut content).is_ok() {
+                part.plain = Some(content.into());
+            }
         }
     }
 
     /// Frees the cached decoded lines.
     pub(crate) fn forget_plain(&mut self) {
-        self.parts.iter_mut().for_each(|part| part.plain = None);
+        for part in &mut self.parts {
+            part.plain = None;
+        }
     }
 }
 
@@ -327,17 +360,24 @@ impl Part {
     }
 }
 
+fn compress_with_checksum(content: &[u8]) -> io::Result<Vec<u8>> {
+    let mut compressor = zstd::bulk::Compressor::new(1)?;
+    compressor.include_checksum(true)?;
+    compressor.compress(content)
+}
+
 /// Decodes `part` and appends its lines to `out`, which must have enough capacity. Leaves `out` unchanged on failure.
 fn decode_zstd(part: &Part, encoding: Encoding, trust: Trust, out: &mut Vec<u8>) -> Result<(), DecodeError> {
     let seq = part.seq;
     let raw_bytes = part.raw_bytes;
-    let start = out.len();
-    let wanted = raw_bytes as usize;
-    match decompress(encoding.frame(&part.body).unwrap_or_default(), trust, out) {
-        Ok(found) if found == wanted => Ok(()),
-        Ok(found) => {
-            out.truncate(start);
-            Err(DecodeError::Size { seq, raw_bytes, found })
+    let original_len = out.len();
+    let frame = encoding.frame(&part.body).unwrap_or_default();
+
+    match decompress(frame, trust, out) {
+        Ok(decoded_bytes) if decoded_bytes == raw_bytes as usize => Ok(()),
+        Ok(decoded_bytes) => {
+            out.truncate(original_len);
+            Err(DecodeError::Size { seq, raw_bytes, found: decoded_bytes })
         }
         Err(cause) => Err(DecodeError::Zstd { seq, raw_bytes, cause }),
     }
@@ -356,16 +396,18 @@ pub enum Trust {
 pub fn decompress(body: &[u8], trust: Trust, out: &mut Vec<u8>) -> io::Result<usize> {
     thread_local! {
         /// Reused, because allocating a decompressor costs a fifth of the decoding time.
-        static KEPT: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
+        static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
     }
-    KEPT.with_borrow_mut(|kept| {
-        let decompressor = match kept {
+
+    DECOMPRESSOR.with_borrow_mut(|cache| {
+        let decompressor = match cache {
             Some(decompressor) => decompressor,
-            None => kept.insert(Decompressor::new()?),
+            None => cache.insert(Decompressor::new()?),
         };
         decompressor.set_parameter(DParameter::ForceIgnoreChecksum(trust == Trust::Checked))?;
-        let mut end = Cursor::new(&mut *out);
-        end.set_position(end.get_ref().len() as u64);
-        decompressor.decompress_to_buffer(body, &mut end)
+
+        let mut cursor = Cursor::new(&mut *out);
+        cursor.set_position(cursor.get_ref().len() as u64);
+        decompressor.decompress_to_buffer(body, &mut cursor)
     })
 }

@@ -7,7 +7,7 @@
 //! - series: the decoded content of all parts. It is sent in an [encoded frame](crate::stomp::code), which compresses
 //!   it and carries the checksum. The receiver recompresses the parts.
 //!
-//! A remote write piece is sent as stored, with wire version 2, if the receiver supports that. Other receivers get it
+//! A remote write chunk is sent as stored, with wire version 2, if the receiver supports that. Other receivers get it
 //! as lines, with its sender in the `packetboat-sender` header.
 //!
 //! The `packetboat-parts` header is `SEQ:BYTES:COUNT,...`. BYTES is the decoded size including each line's LF, and
@@ -46,9 +46,9 @@ pub use watermark::{
 
 /// The version of this wire format.
 pub const WIRE_VERSION: &str = "1";
-/// The wire version for a body that is a remote write piece.
+/// The wire version for a body that is a remote write chunk.
 const REQUEST_VERSION: &str = "2";
-/// The encoding name for a remote write piece. Nodes advertise support under the same name.
+/// The encoding name for a remote write chunk. Nodes advertise support under the same name.
 pub const REMOTE_WRITE: &str = "remote-write";
 const SENDER: &str = "packetboat-sender";
 
@@ -102,7 +102,7 @@ pub enum WireError {
     #[error("wire version `{}` is not supported: upgrade this node", .0.escape_debug())]
     Version(String),
     /// A header is missing or invalid.
-    #[error("header {name} is {}", value.as_ref().map_or("missing".to_owned(), |it| format!("invalid: `{}`", it.escape_debug())))]
+    #[error("header {name} is {}", describe_bad_value(value.as_deref()))]
     Header {
         /// The name of the header.
         name: &'static str,
@@ -125,100 +125,139 @@ pub enum WireError {
     Decode(#[from] DecodeError),
 }
 
-/// Encodes `batch` as `node` of `mesh` sends it over a link with the encoding `form`. A batch without a label
-/// gets no `packetboat-*` headers. A batch that is stored plain is sent plain.
-pub fn encode(batch: &Batch, mesh: &str, node: &str, form: model::Encoding) -> Result<Encoded, DecodeError> {
-    let is_request = batch.encoding == Encoding::Request;
-    if is_request && (form != model::Encoding::RemoteWrite || batch.label.is_none()) {
-        return encode_as_lines(batch, mesh, node, form);
+fn describe_bad_value(value: Option<&str>) -> String {
+    match value {
+        Some(value) => format!("invalid: `{}`", value.escape_debug()),
+        None => "missing".to_owned(),
     }
-    let is_stored =
-        form != model::Encoding::Plain && batch.encoding != Encoding::Plain && batch.label.is_some();
-    let body = if is_stored { stored_body(batch) } else { plain_body(batch)? };
+}
+
+/// Encodes `batch` as `node` of `mesh` sends it over a link with `link_encoding`. A batch without an origin
+/// gets no `packetboat-*` headers. A batch that is stored plain is sent plain.
+pub fn encode(
+    batch: &Batch,
+    mesh: &str,
+    node: &str,
+    link_encoding: model::Encoding,
+) -> Result<Encoded, DecodeError> {
+    let has_origin = batch.label.is_some();
+    let is_request = batch.encoding == Encoding::Request;
+    let can_send_request = link_encoding == model::Encoding::RemoteWrite && has_origin;
+    if is_request && !can_send_request {
+        return encode_as_lines(batch, mesh, node, link_encoding);
+    }
+
+    let is_compressed =
+        link_encoding != model::Encoding::Plain && batch.encoding != Encoding::Plain && has_origin;
+    let body = if is_compressed { stored_body(batch) } else { plain_body(batch)? };
+
     let mut headers = Vec::with_capacity(HEADERS_MAX);
-    if let Some(label) = &batch.label {
-        headers.extend(identity(batch, label, mesh, node));
+    if let Some(origin) = &batch.label {
+        push_identity_headers(batch, origin, mesh, node, &mut headers);
         headers.push((CRC, format!("{:08x}", crc32c(&body))));
-        let is_told =
-            !is_stored || decode::frame_size(batch.encoding, &body) == Some(batch.raw_bytes() as u64);
-        if batch.parts.len() > 1 || !is_told {
+
+        let body_declares_size =
+            !is_compressed || decode::frame_size(batch.encoding, &body) == Some(batch.raw_bytes() as u64);
+        if batch.parts.len() > 1 || !body_declares_size {
             headers.push((PARTS, parts::write(&batch.parts)));
         }
     }
-    if is_stored {
-        headers.push((CONTENT_ENCODING, if is_request { REMOTE_WRITE } else { ZSTD }.to_owned()));
+    if is_compressed {
+        let content_encoding = if is_request { REMOTE_WRITE } else { ZSTD };
+        headers.push((CONTENT_ENCODING, content_encoding.to_owned()));
     }
+
     Ok(Encoded { headers, body, left_out: LeftOut::default(), is_for_code: false })
 }
 
 /// Encodes `batch` for a node that supports encoded frames. Falls back to the stored form if the CPU budget for
 /// encoding is exhausted.
 pub fn encode_for_code(batch: &Batch, mesh: &str, node: &str) -> Result<Encoded, DecodeError> {
-    let Some(label) = batch.label.as_ref().filter(|_| coding_time::has_time_for(batch)) else {
+    let Some(origin) = &batch.label else {
         return encode(batch, mesh, node, model::Encoding::RemoteWrite);
     };
+    if !coding_time::has_time_for(batch) {
+        return encode(batch, mesh, node, model::Encoding::RemoteWrite);
+    }
+
     let mut content = Vec::new();
     batch.append_content(&mut content)?;
+
     let mut headers = Vec::with_capacity(HEADERS_MAX);
-    headers.extend(identity(batch, label, mesh, node));
-    headers.extend((batch.parts.len() > 1).then(|| (PARTS, parts::write(&batch.parts))));
+    push_identity_headers(batch, origin, mesh, node, &mut headers);
+    if batch.parts.len() > 1 {
+        headers.push((PARTS, parts::write(&batch.parts)));
+    }
     headers.push((CONTENT_ENCODING, SERIES.to_owned()));
+
     Ok(Encoded { headers, body: content.into(), left_out: LeftOut::default(), is_for_code: true })
 }
 
-/// Encodes a remote write piece as lines.
+/// Encodes a remote write chunk as lines.
 fn encode_as_lines(
     batch: &Batch,
     mesh: &str,
     node: &str,
-    form: model::Encoding,
+    link_encoding: model::Encoding,
 ) -> Result<Encoded, DecodeError> {
-    let mut piece = Vec::new();
-    batch.append_content(&mut piece)?;
-    let (lines, left_out) = remote_write::to_lines(&piece)?;
+    let mut chunk = Vec::new();
+    batch.append_content(&mut chunk)?;
+    let (lines, omissions) = remote_write::to_lines(&chunk)?;
     let has_sender = batch.label.is_some() && !lines.is_empty();
-    let sender = Some((SENDER, Sender::of(&piece)?.0.to_header())).filter(|_| has_sender);
-    let mut batch = batch.clone();
+    let (sender, _) = Sender::of(&chunk)?;
+
     // Every receiver skips an empty line. Sending one still delivers the batch's sequence number to the next hop.
-    batch.replace(if lines.is_empty() { b"\n".into() } else { lines }, form != model::Encoding::Plain);
-    let Encoded { mut headers, body, .. } = encode(&batch, mesh, node, form)?;
-    headers.extend(sender);
-    Ok(Encoded { headers, body, left_out, is_for_code: false })
+    let content = if lines.is_empty() { b"\n".into() } else { lines };
+    let mut line_batch = batch.clone();
+    line_batch.replace(content, link_encoding != model::Encoding::Plain);
+
+    let Encoded { mut headers, body, .. } = encode(&line_batch, mesh, node, link_encoding)?;
+    if has_sender {
+        headers.push((SENDER, sender.to_header()));
+    }
+    Ok(Encoded { headers, body, left_out: omissions, is_for_code: false })
 }
 
-fn identity(
+/// Appends the headers that identify `batch`, and the header that states its urgency.
+fn push_identity_headers(
     batch: &Batch,
-    label: &Label,
+    origin: &Label,
     mesh: &str,
     node: &str,
-) -> impl Iterator<Item = (&'static str, String)> {
-    let first = batch.parts.first().map_or(0, |part| part.seq);
-    let last = batch.parts.last().map_or(0, |part| part.seq);
-    let always = [
-        (WIRE, if batch.encoding == Encoding::Request { REQUEST_VERSION } else { WIRE_VERSION }.to_owned()),
+    headers: &mut Vec<(&'static str, String)>,
+) {
+    let version = if batch.encoding == Encoding::Request { REQUEST_VERSION } else { WIRE_VERSION };
+    let first_seq = batch.parts.first().map_or(0, |part| part.seq);
+    let last_seq = batch.parts.last().map_or(0, |part| part.seq);
+
+    headers.extend([
+        (WIRE, version.to_owned()),
         (MESH, mesh.to_owned()),
-        (ORIGIN, label.origin.to_string()),
-        (EPOCH, label.epoch.to_string()),
-        (SEQ, format!("{first}-{last}")),
+        (ORIGIN, origin.origin.to_string()),
+        (EPOCH, origin.epoch.to_string()),
+        (SEQ, format!("{first_seq}-{last_seq}")),
         (COUNT, batch.lines().to_string()),
         (ACCEPTED, accepted(&batch.accepted_ms)),
-        (HOPS, hops(label, node)),
-    ];
-    let urgency = match label.lane {
-        Lane::Backlog => Some((LANE, BACKLOG)),
-        Lane::Fresh => label.is_unawaited.then_some((UNAWAITED, YES)),
-    };
-    always.into_iter().chain(urgency.map(|(name, value)| (name, value.to_owned())))
+        (HOPS, hops(origin, node)),
+    ]);
+
+    if origin.lane == Lane::Backlog {
+        headers.push((LANE, BACKLOG.to_owned()));
+    } else if origin.is_unawaited {
+        headers.push((UNAWAITED, YES.to_owned()));
+    }
 }
 
 /// Timestamps before 1970 are written as 0, because a minus sign would be confused with the range separator.
 fn accepted(accepted_ms: &RangeInclusive<i64>) -> String {
-    format!("{}-{}", (*accepted_ms.start()).max(0), (*accepted_ms.end()).max(0))
+    let first_ms = (*accepted_ms.start()).max(0);
+    let last_ms = (*accepted_ms.end()).max(0);
+    format!("{first_ms}-{last_ms}")
 }
 
 /// The names of the nodes that the batch has passed. `node` is the last of them.
-fn hops(label: &Label, node: &str) -> String {
-    let mut names: Vec<&str> = label.hops.iter().map(AsRef::as_ref).collect();
+fn hops(origin: &Label, node: &str) -> String {
+    let mut names: Vec<&str> = origin.hops.iter().map(AsRef::as_ref).collect();
     if names.last() != Some(&node) {
         names.push(node);
     }
@@ -233,12 +272,14 @@ fn stored_body(batch: &Batch) -> Bytes {
 }
 
 fn plain_body(batch: &Batch) -> Result<Bytes, DecodeError> {
+    // A single part that is already decoded needs no copy.
     if let [part] = batch.parts.as_slice()
         && let Some(lines) = part.plain_content(batch.encoding)
     {
-        let without_lf = lines.strip_suffix(b"\n").unwrap_or(lines).len();
-        return Ok(lines.slice(..without_lf));
+        let len_without_lf = lines.strip_suffix(b"\n").unwrap_or(lines).len();
+        return Ok(lines.slice(..len_without_lf));
     }
+
     let mut lines = Vec::new();
     batch.append_lines(&mut lines)?;
     if lines.last() == Some(&b'\n') {

@@ -29,8 +29,14 @@ mod tests {
 
     fn bit_by_bit(bytes: &[u8]) -> u32 {
         const REVERSED_POLYNOMIAL: u32 = 0x82f6_3b78;
-        !bytes.iter().fold(!0, |crc, &byte| {
-            (0..8).fold(crc ^ u32::from(byte), |crc, _| (crc >> 1) ^ (REVERSED_POLYNOMIAL * (crc & 1)))
-        })
+
+        let mut crc = u32::MAX;
+        for &byte in bytes {
+            crc ^= u32::from(byte);
+            for _ in 0..8 {
+                crc = if crc & 1 == 1 { (crc >> 1) ^ REVERSED_POLYNOMIAL } else { crc >> 1 };
+            }
+        }
+        !crc
     }
 }

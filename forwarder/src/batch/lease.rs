@@ -64,18 +64,20 @@ impl Lease {
         self.batch.replace(content, false);
     }
 
-    /// Converts a request piece to lines, preserving its metric count. A piece that cannot be decoded is left
+    /// Converts a request chunk to lines, preserving its metric count. A request chunk that cannot be decoded is left
     /// unchanged.
     pub(crate) fn make_lines(&mut self) {
-        let mut lines = Vec::new();
-        if self.batch.encoding == Encoding::Request
-            && let Ok(left_out) = self.batch.append_lines(&mut lines)
-        {
-            let metrics = self.batch.parts[0].lines;
-            self.batch.replace(lines, false);
-            self.batch.parts[0].lines = metrics;
-            self.left_out = left_out;
+        if self.batch.encoding != Encoding::Request {
+            return;
         }
+
+        let mut lines = Vec::new();
+        let Ok(omissions) = self.batch.append_lines(&mut lines) else { return };
+
+        let metric_count = self.batch.parts[0].lines;
+        self.batch.replace(lines, false);
+        self.batch.parts[0].lines = metric_count;
+        self.left_out = omissions;
     }
 
     /// The key that identifies the lease to its source.

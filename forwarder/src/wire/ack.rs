@@ -29,17 +29,19 @@ impl AckRequest {
 
     fn parse(text: &str) -> Self {
         let mut words = text.split(',');
-        Self {
-            is_urgent: words.next() == Some(PROMPT),
-            oldest: words.filter_map(SendSeq::parse).take(Self::RUNS_MAX).collect(),
-        }
+        let is_urgent = words.next() == Some(PROMPT);
+        let oldest = words.filter_map(SendSeq::parse).take(Self::RUNS_MAX).collect();
+        Self { is_urgent, oldest }
     }
 }
 
 impl fmt::Display for AckRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_urgent { PROMPT } else { LAZY })?;
-        self.oldest.iter().try_for_each(|oldest| write!(f, ",{oldest}"))
+        for oldest in &self.oldest {
+            write!(f, ",{oldest}")?;
+        }
+        Ok(())
     }
 }
 
@@ -61,9 +63,15 @@ pub struct Envelope<'a> {
 impl<'a> Envelope<'a> {
     /// Returns `None` unless the message is from an agent in `mesh` and has a send sequence number.
     pub(crate) fn read(header: impl Fn(&'static str) -> Option<&'a str>, mesh: &str) -> Option<Self> {
+        let send_seq = SendSeq::parse(header(SEND_SEQ)?)?;
+        if header(MESH) != Some(mesh) {
+            return None;
+        }
+
+        let last_hop = header(HOPS)?.rsplit(',').next()?;
         Some(Self {
-            send_seq: SendSeq::parse(header(SEND_SEQ)?).filter(|_| header(MESH) == Some(mesh))?,
-            sender: header(HOPS)?.rsplit(',').next()?,
+            send_seq,
+            sender: last_hop,
             lane: if header(LANE) == Some(BACKLOG) { Lane::Backlog } else { Lane::Fresh },
             is_heartbeat: header(WATERMARK).is_some(),
             request: header(ACK).map(AckRequest::parse),
@@ -73,10 +81,17 @@ impl<'a> Envelope<'a> {
     /// The headers that turn a watermark message into a heartbeat.
     pub(crate) fn headers(&self, mesh: &str) -> Vec<(&'static str, String)> {
         let lane = if self.lane == Lane::Backlog { BACKLOG } else { FRESH };
-        let names =
-            [(MESH, mesh), (HOPS, self.sender), (LANE, lane)].map(|(name, value)| (name, value.to_owned()));
-        let request = self.request.iter().map(|request| (ACK, request.to_string()));
-        names.into_iter().chain([(SEND_SEQ, self.send_seq.to_string())]).chain(request).collect()
+        let mut headers = vec![
+            (MESH, mesh.to_owned()),
+            (HOPS, self.sender.to_owned()),
+            (LANE, lane.to_owned()),
+            (SEND_SEQ, self.send_seq.to_string()),
+        ];
+
+        if let Some(request) = &self.request {
+            headers.push((ACK, request.to_string()));
+        }
+        headers
     }
 }
 

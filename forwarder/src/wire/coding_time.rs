@@ -17,8 +17,8 @@ const STORED_SPEEDUP: usize = 8;
 /// On a path that is faster than the refill rate, the bottleneck is CPU, and stored batches cost less CPU at both ends.
 /// The share of encoded batches therefore falls as throughput rises, and reaches zero at 128 MB per second.
 pub(super) fn has_time_for(batch: &Batch) -> bool {
-    static TIME: Mutex<Allowance> = Mutex::new(Allowance::FULL);
-    TIME.lock().take(batch.weight(), Instant::now())
+    static BUDGET: Mutex<Allowance> = Mutex::new(Allowance::FULL);
+    BUDGET.lock().take(batch.weight(), Instant::now())
 }
 
 /// The token bucket: the bytes that may be encoded, and the time of the last refill.
@@ -30,13 +30,27 @@ struct Allowance {
 impl Allowance {
     const FULL: Self = Self { bytes: BURST_BYTES, at: None };
 
+    /// Charges a batch of `bytes`. Returns whether it may be encoded.
     fn take(&mut self, bytes: usize, now: Instant) -> bool {
-        let passed = self.at.replace(now).map_or(0, |at| now.saturating_duration_since(at).as_micros());
-        let earned = usize::try_from(passed).unwrap_or(usize::MAX).min(BURST_BYTES) * BYTES_PER_MICROSECOND;
-        self.bytes = (self.bytes + earned).min(BURST_BYTES);
-        let has_enough = bytes <= self.bytes;
-        self.bytes = self.bytes.saturating_sub(if has_enough { bytes } else { bytes / STORED_SPEEDUP });
-        has_enough
+        self.refill(now);
+
+        let may_encode = bytes <= self.bytes;
+        let cost = if may_encode { bytes } else { bytes / STORED_SPEEDUP };
+        self.bytes = self.bytes.saturating_sub(cost);
+        may_encode
+    }
+
+    fn refill(&mut self, now: Instant) {
+        let elapsed_micros = match self.at {
+            Some(refilled_at) => now.saturating_duration_since(refilled_at).as_micros(),
+            None => 0,
+        };
+        self.at = Some(now);
+
+        // The cap keeps the product from overflowing.
+        let elapsed_micros = usize::try_from(elapsed_micros).unwrap_or(usize::MAX).min(BURST_BYTES);
+        let refill_bytes = elapsed_micros * BYTES_PER_MICROSECOND;
+        self.bytes = (self.bytes + refill_bytes).min(BURST_BYTES);
     }
 }
 
@@ -48,13 +62,15 @@ mod tests {
 
     #[test]
     fn a_slow_path_gets_all_batches_encoded_and_a_fast_one_only_the_first() {
-        let coded_in_ten_seconds = |batches: u32| {
-            let (mut allowance, began) = (Allowance::FULL, Instant::now());
-            let each = Duration::from_secs(10) / batches;
-            (0..batches).filter(|&batch| allowance.take(64_000, began + each * batch)).count()
+        let encoded_in_ten_seconds = |batches: u32| {
+            let mut budget = Allowance::FULL;
+            let start = Instant::now();
+            let interval = Duration::from_secs(10) / batches;
+            (0..batches).filter(|&batch| budget.take(64_000, start + interval * batch)).count()
         };
-        assert_eq!(coded_in_ten_seconds(2000), 2000);
-        assert!((2100..2300).contains(&coded_in_ten_seconds(5000)));
-        assert!((60..80).contains(&coded_in_ten_seconds(50_000)));
+
+        assert_eq!(encoded_in_ten_seconds(2000), 2000);
+        assert!((2100..2300).contains(&encoded_in_ten_seconds(5000)));
+        assert!((60..80).contains(&encoded_in_ten_seconds(50_000)));
     }
 }

@@ -17,10 +17,10 @@ const NAME_BYTES_MAX: usize = 255;
 pub struct Decoded {
     /// The batch as received.
     pub batch: Batch,
-    /// The content of all parts: LF-terminated lines, or a remote write piece. Always lines for a batch from another
+    /// The content of all parts: LF-terminated lines, or a remote write chunk. Always lines for a batch from another
     /// mesh.
     pub lines: Vec<u8>,
-    /// The name of the batch's mesh, if it is another mesh. The batch then has no label, and its lines count
+    /// The name of the batch's mesh, if it is another mesh. The batch then has no origin, and its lines count
     /// as lines of an ordinary producer.
     pub other_mesh: Option<String>,
     /// The status headers of the sending node.
@@ -31,11 +31,14 @@ impl Decoded {
     /// Returns the batch with its decoded lines cached, to avoid decoding them again.
     pub fn into_batch(self) -> Batch {
         let Self { mut batch, lines, .. } = self;
-        if batch.encoding != Encoding::Plain {
-            let mut lines = Bytes::from(lines);
-            for part in &mut batch.parts {
-                part.plain = Some(lines.split_to(lines.len().min(part.raw_bytes as usize)));
-            }
+        if batch.encoding == Encoding::Plain {
+            return batch;
+        }
+
+        let mut rest = Bytes::from(lines);
+        for part in &mut batch.parts {
+            let part_bytes = rest.len().min(part.raw_bytes as usize);
+            part.plain = Some(rest.split_to(part_bytes));
         }
         batch
     }
@@ -57,80 +60,108 @@ pub fn decode<'h>(
         Some(other) if is_later(other) => return Err(WireError::Version(other.to_owned())),
         Some(other) => return Err(WireError::Header { name: WIRE, value: Some(other.to_owned()) }),
     }
-    let headers = RequiredHeaders(header);
-    let other_mesh = headers.read(MESH, name)?;
-    let other_mesh = (*other_mesh != *mesh).then(|| other_mesh.to_string());
+
+    let headers = RequiredHeaders { lookup: header };
+    let sender_mesh = headers.read(MESH, name)?;
+    let is_own_mesh = *sender_mesh == *mesh;
     let (encoding, parts) = headers.parts(body)?;
-    let mut batch = Batch {
-        label: if other_mesh.is_none() { Some(headers.label()?) } else { None },
-        encoding,
-        parts,
-        accepted_ms: headers.read(ACCEPTED, times)?,
-    };
-    let mut lines = Vec::new();
-    batch.append_content_with(Trust::Unchecked, &mut lines)?;
-    match (encoding, remote_write::is_request(&lines)) {
-        (Encoding::Request, true) => check_request(&lines, &batch)?,
-        (Encoding::Plain | Encoding::Zstd, false) => parts::check_lines(&lines, &batch.parts)?,
-        _ => return Err(WireError::Disagree("its content does not match the announced encoding".to_owned())),
+    let origin = if is_own_mesh { Some(headers.label()?) } else { None };
+    let accepted_ms = headers.read(ACCEPTED, times)?;
+    let mut batch = Batch { label: origin, encoding, parts, accepted_ms };
+
+    let mut content = Vec::new();
+    batch.append_content_with(Trust::Unchecked, &mut content)?;
+    check_content(&content, &batch)?;
+
+    let is_request = encoding == Encoding::Request;
+    let was_converted_to_lines = headers.get(SENDER).is_some() && !is_request && batch.parts.len() == 1;
+    if is_request && !is_own_mesh {
+        // Another mesh counts as an ordinary producer of lines.
+        let (lines, _) = remote_write::to_lines(&content).map_err(DecodeError::from)?;
+        content = lines;
+    } else if was_converted_to_lines && is_own_mesh {
+        // Restore the request chunk that the previous hop had to send as lines.
+        let sender = headers.read(SENDER, Sender::from_header)?;
+        content = remote_write::from_lines(&sender, &content).map_err(DecodeError::from)?;
+        batch.replace(content.clone(), true);
     }
-    let has_sender = headers.0(SENDER).is_some() && encoding != Encoding::Request && batch.parts.len() == 1;
-    match (&other_mesh, encoding) {
-        (Some(_), Encoding::Request) => lines = remote_write::to_lines(&lines).map_err(DecodeError::from)?.0,
-        (None, _) if has_sender => {
-            let sender = headers.read(SENDER, Sender::from_header)?;
-            lines = remote_write::from_lines(&sender, &lines).map_err(DecodeError::from)?;
-            batch.replace(lines.clone(), true);
-        }
-        _ => {}
-    }
-    Ok(Some(Decoded { batch, lines, other_mesh, news: News::read(&headers.0) }))
+
+    let other_mesh = if is_own_mesh { None } else { Some(sender_mesh.to_string()) };
+    Ok(Some(Decoded { batch, lines: content, other_mesh, news: News::read(&headers.lookup) }))
 }
 
-fn check_request(piece: &[u8], batch: &Batch) -> Result<(), WireError> {
-    let found = remote_write::Piece::read(piece).map_err(DecodeError::from)?.metrics();
-    if batch.parts.len() == 1 && u64::from(found) == batch.lines() {
+/// Checks that the decoded `content` has the encoding and the metric counts that `batch` announces.
+fn check_content(content: &[u8], batch: &Batch) -> Result<(), WireError> {
+    let is_request = remote_write::is_request(content);
+    match batch.encoding {
+        Encoding::Request if is_request => check_request(content, batch),
+        Encoding::Plain | Encoding::Zstd if !is_request => parts::check_lines(content, &batch.parts),
+        _ => Err(WireError::Disagree("its content does not match the announced encoding".to_owned())),
+    }
+}
+
+fn check_request(chunk: &[u8], batch: &Batch) -> Result<(), WireError> {
+    let metrics = remote_write::Piece::read(chunk).map_err(DecodeError::from)?.metrics();
+    if batch.parts.len() == 1 && u64::from(metrics) == batch.lines() {
         return Ok(());
     }
-    Err(WireError::Disagree(format!("the request contains {found} metrics, not {}", batch.lines())))
+    Err(WireError::Disagree(format!("the request contains {metrics} metrics, not {}", batch.lines())))
 }
 
 fn is_later(version: &str) -> bool {
     version.parse::<u32>().is_ok_and(|version| version.to_string() != WIRE_VERSION && version > 0)
 }
 
-/// Headers that must be present and valid.
-struct RequiredHeaders<F>(F);
+/// Parses and validates the headers of one frame.
+struct RequiredHeaders<F> {
+    lookup: F,
+}
 
 impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
+    fn get(&self, name: &'static str) -> Option<&'h str> {
+        (self.lookup)(name)
+    }
+
+    /// Parses a header that must be present and valid.
     fn read<T>(&self, name: &'static str, parse: impl Fn(&'h str) -> Option<T>) -> Result<T, WireError> {
-        let value = (self.0)(name);
-        let wrong = || WireError::Header { name, value: value.map(str::to_owned) };
-        value.and_then(parse).ok_or_else(wrong)
+        let Some(value) = self.get(name) else {
+            return Err(WireError::Header { name, value: None });
+        };
+        parse(value).ok_or_else(|| WireError::Header { name, value: Some(value.to_owned()) })
     }
 
     /// Splits `body` into its parts, and returns them with their encoding.
     fn parts(&self, body: &Bytes) -> Result<(Encoding, Vec<Part>), WireError> {
-        if (self.0)(CONTENT_ENCODING) == Some(SERIES) {
-            return parts::compress(body, &self.announced(Some(body.len() as u64))?);
+        // An encoded frame has its own checksum, and its body is already decoded.
+        if self.get(CONTENT_ENCODING) == Some(SERIES) {
+            let announced_parts = self.announced(Some(body.len() as u64))?;
+            return parts::compress(body, &announced_parts);
         }
+
         self.check_crc(body)?;
         let encoding = self.encoding()?;
         let body_bytes = match encoding {
+            // A plain body lacks its final LF.
             Encoding::Plain => Some(body.len() as u64 + 1),
             Encoding::Zstd | Encoding::Request => frame_size(encoding, body),
         };
-        Ok((encoding, parts::cut(body, encoding, &self.announced(body_bytes)?)?))
+
+        let announced_parts = self.announced(body_bytes)?;
+        let parts = parts::cut(body, encoding, &announced_parts)?;
+        Ok((encoding, parts))
     }
 
     fn check_crc(&self, body: &[u8]) -> Result<(), WireError> {
         let announced = self.read(CRC, |text| u32::from_str_radix(text, 16).ok())?;
-        let found = crc32c(body);
-        if announced == found { Ok(()) } else { Err(WireError::Crc { announced, found }) }
+        let actual = crc32c(body);
+        if announced != actual {
+            return Err(WireError::Crc { announced, found: actual });
+        }
+        Ok(())
     }
 
     fn encoding(&self) -> Result<Encoding, WireError> {
-        match (self.0)(CONTENT_ENCODING) {
+        match self.get(CONTENT_ENCODING) {
             None => Ok(Encoding::Plain),
             Some(ZSTD) => Ok(Encoding::Zstd),
             Some(REMOTE_WRITE) => Ok(Encoding::Request),
@@ -139,13 +170,13 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
     }
 
     fn label(&self) -> Result<Label, WireError> {
-        let hops = |text: &str| text.split(',').map(name).collect();
+        let parse_hops = |text: &str| text.split(',').map(name).collect();
         Ok(Label {
             origin: self.read(ORIGIN, name)?,
             epoch: self.read(EPOCH, Epoch::parse)?,
-            hops: self.read(HOPS, hops)?,
-            lane: if (self.0)(LANE) == Some(BACKLOG) { Lane::Backlog } else { Lane::Fresh },
-            is_unawaited: (self.0)(UNAWAITED) == Some(YES),
+            hops: self.read(HOPS, parse_hops)?,
+            lane: if self.get(LANE) == Some(BACKLOG) { Lane::Backlog } else { Lane::Fresh },
+            is_unawaited: self.get(UNAWAITED) == Some(YES),
         })
     }
 
@@ -154,31 +185,37 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
     fn announced(&self, body_bytes: Option<u64>) -> Result<Vec<Announced>, WireError> {
         let (first, last) = self.read(SEQ, range)?;
         let lines: u32 = self.read(COUNT, |text| text.parse().ok())?;
-        let parts = match (self.0)(PARTS) {
+        let parts = match self.get(PARTS) {
             Some(_) => self.read(PARTS, parts::read)?,
             None => vec![Announced { seq: first, raw_bytes: only_part_bytes(body_bytes)?, lines }],
         };
+
         let raw_bytes: u64 = parts.iter().map(|part| u64::from(part.raw_bytes)).sum();
         if raw_bytes > BATCH_RAW_BYTES_MAX as u64 || parts.iter().any(|part| part.raw_bytes == 0) {
             return Err(WireError::Disagree(format!(
                 "a batch must contain 1 to {BATCH_RAW_BYTES_MAX} bytes, not {raw_bytes}"
             )));
         }
+
         if !parts.iter().map(|part| part.seq).eq(first..=last) {
             return Err(WireError::Disagree(format!(
                 "its parts do not match sequence numbers {first} to {last}"
             )));
         }
-        if parts.iter().map(|part| u64::from(part.lines)).sum::<u64>() != u64::from(lines) {
+
+        let total_lines: u64 = parts.iter().map(|part| u64::from(part.lines)).sum();
+        if total_lines != u64::from(lines) {
             return Err(WireError::Disagree(format!("its parts do not add up to {lines} lines")));
         }
+
         Ok(parts)
     }
 }
 
 /// The decoded size that the first frame of `body` states.
 pub(super) fn frame_size(encoding: Encoding, body: &[u8]) -> Option<u64> {
-    zstd::zstd_safe::get_frame_content_size(encoding.frame(body)?).ok().flatten()
+    let frame = encoding.frame(body)?;
+    zstd::zstd_safe::get_frame_content_size(frame).ok().flatten()
 }
 
 /// The decoded size of a body without the header `packetboat-parts`. Such a body is a single part.
@@ -189,8 +226,10 @@ fn only_part_bytes(body_bytes: Option<u64>) -> Result<u32, WireError> {
 }
 
 fn name(text: &str) -> Option<Arc<str>> {
-    let is_name = !text.is_empty() && text.len() <= NAME_BYTES_MAX && !text.contains(char::is_control);
-    is_name.then(|| text.into())
+    if text.is_empty() || text.len() > NAME_BYTES_MAX || text.contains(char::is_control) {
+        return None;
+    }
+    Some(text.into())
 }
 
 fn range(text: &str) -> Option<(u64, u64)> {
@@ -205,5 +244,7 @@ fn number(text: &str) -> Option<u64> {
 
 fn times(text: &str) -> Option<RangeInclusive<i64>> {
     let (first, last) = range(text)?;
-    Some(i64::try_from(first).ok()?..=i64::try_from(last).ok()?)
+    let first_ms = i64::try_from(first).ok()?;
+    let last_ms = i64::try_from(last).ok()?;
+    Some(first_ms..=last_ms)
 }

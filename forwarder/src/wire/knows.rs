@@ -16,7 +16,7 @@ const REFUSED_RECEIPT: &str = "refused-receipt";
 pub struct Knows {
     /// The peer keeps a batch whose RECEIPT contains `packetboat-refused`. Other nodes would delete that batch.
     pub refused_receipt: bool,
-    /// The peer accepts remote write pieces in their stored form.
+    /// The peer accepts remote write chunks in their stored form.
     pub remote_write: bool,
     /// The peer accepts encoded frames.
     pub series: bool,
@@ -27,20 +27,23 @@ pub struct Knows {
 impl Knows {
     /// Parses the value of [`KNOWS`], ignoring unknown capabilities from newer versions.
     pub fn read(names: &[u8]) -> Self {
-        let has =
-            |name: &str| names.split(|&byte| byte == b',').any(|one| one.trim_ascii() == name.as_bytes());
+        let is_listed =
+            |name: &str| names.split(|&byte| byte == b',').any(|entry| entry.trim_ascii() == name.as_bytes());
+
         Self {
-            refused_receipt: has(REFUSED_RECEIPT),
-            remote_write: has(super::REMOTE_WRITE),
-            series: has(super::SERIES),
-            watermarks: has(super::WATERMARKS),
+            refused_receipt: is_listed(REFUSED_RECEIPT),
+            remote_write: is_listed(super::REMOTE_WRITE),
+            series: is_listed(super::SERIES),
+            watermarks: is_listed(super::WATERMARKS),
         }
     }
 
     /// Infers capabilities from the headers of a SEND. Release `e86179f` advertises none, but supports rejection by
     /// RECEIPT. It is the first release that sends `packetboat-waiting`.
     pub fn learn(&mut self, has_header: impl Fn(&'static str) -> bool) {
-        self.refused_receipt = self.refused_receipt || has_header(super::news::WAITING);
+        if !self.refused_receipt && has_header(super::news::WAITING) {
+            self.refused_receipt = true;
+        }
     }
 }
 

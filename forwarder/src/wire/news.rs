@@ -17,6 +17,8 @@ const CLOCK: &str = "packetboat-clock";
 const HEALTH: &str = "packetboat-health";
 /// The maximum health report size. With all other headers, it fits in an agent's 16 KiB limit for a frame head.
 pub const HEALTH_BYTES_MAX: usize = 4096;
+/// The exclusive upper bound on the numbers in status headers.
+const STATUS_NUMBER_LIMIT: i64 = 1 << 60;
 
 /// The status of the sending node. Empty for most frames.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,18 +46,18 @@ impl News {
         Self {
             waiting: header(WAITING).and_then(Waiting::parse),
             clock: header(CLOCK).and_then(number).map(Wall),
-            health: header(HEALTH)
-                .and_then(|text| BASE64_URL_SAFE_NO_PAD.decode(text).ok())
-                .filter(|health| health.len() <= HEALTH_BYTES_MAX)
-                .map(Bytes::from),
+            health: header(HEALTH).and_then(parse_health_report),
         }
     }
 
     /// Encodes the status as headers.
     pub fn headers(self) -> impl Iterator<Item = (&'static str, String)> {
-        let waiting = self.waiting.map(|it| (WAITING, format!("{}:{}", it.lines, it.oldest.0)));
-        let health = self.health.map(|health| (HEALTH, BASE64_URL_SAFE_NO_PAD.encode(health)));
-        waiting.into_iter().chain(self.clock.map(|clock| (CLOCK, clock.0.to_string()))).chain(health)
+        let backlog =
+            self.waiting.map(|backlog| (WAITING, format!("{}:{}", backlog.lines, backlog.oldest.0)));
+        let clock = self.clock.map(|time| (CLOCK, time.0.to_string()));
+        let health = self.health.map(|report| (HEALTH, BASE64_URL_SAFE_NO_PAD.encode(report)));
+
+        [backlog, clock, health].into_iter().flatten()
     }
 }
 
@@ -68,7 +70,15 @@ impl Waiting {
 
 /// Parses a number, limited so that sums cannot overflow.
 fn number(text: &str) -> Option<i64> {
-    text.parse().ok().filter(|number| (0..1 << 60).contains(number))
+    text.parse().ok().filter(|number| (0..STATUS_NUMBER_LIMIT).contains(number))
+}
+
+fn parse_health_report(text: &str) -> Option<Bytes> {
+    let report = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
+    if report.len() > HEALTH_BYTES_MAX {
+        return None;
+    }
+    Some(report.into())
 }
 
 /// Supplies this node's latest status to one connection. Each connection needs its own clone.
@@ -101,10 +111,15 @@ impl NewsFeed {
         if !self.reports.has_changed().unwrap_or(false) {
             return News::default();
         }
-        let mut news = self.reports.borrow_and_update().clone();
-        let told = std::mem::replace(&mut self.told, news.health.clone());
-        news.health.take_if(|health| told.as_ref() == Some(health));
-        news
+
+        let mut status = self.reports.borrow_and_update().clone();
+        if status.health == self.told {
+            // The peer already has this health report.
+            status.health = None;
+        } else {
+            self.told = status.health.clone();
+        }
+        status
     }
 }
 
@@ -113,8 +128,8 @@ mod tests {
     use super::*;
 
     fn news() -> News {
-        let waiting = Some(Waiting { lines: 1200, oldest: Wall(7) });
-        News { waiting, clock: Some(Wall(9)), health: Some("{}".into()) }
+        let backlog = Some(Waiting { lines: 1200, oldest: Wall(7) });
+        News { waiting: backlog, clock: Some(Wall(9)), health: Some("{}".into()) }
     }
 
     #[test]
@@ -123,15 +138,19 @@ mod tests {
         let link = NewsFeed::of(&reports);
         let mut first = link.clone();
         assert_eq!(first.take(), News::default(), "there was no report yet");
+
         reports.send_replace(news());
-        assert_eq!((first.take(), first.take()), (news(), News::default()));
+        assert_eq!(first.take(), news());
+        assert_eq!(first.take(), News::default());
         assert_eq!(link.clone().take(), news(), "a later connection sends it too");
+
         reports.send_replace(news());
         assert_eq!(
             first.take(),
             News { health: None, ..news() },
             "an unchanged health report is not sent again"
         );
+
         assert_eq!(NewsFeed::none().take(), News::default());
     }
 
@@ -140,9 +159,12 @@ mod tests {
         let headers: Vec<_> = news().headers().collect();
         assert_eq!(
             headers,
-            [(WAITING, "1200:7"), (CLOCK, "9"), (HEALTH, "e30")].map(|(name, it)| (name, it.to_owned()))
+            [(WAITING, "1200:7"), (CLOCK, "9"), (HEALTH, "e30")]
+                .map(|(name, value)| (name, value.to_owned()))
         );
-        assert_eq!(News::read(|name| Some(&*headers.iter().find(|it| it.0 == name)?.1)), news());
+
+        let lookup = |name| headers.iter().find(|(key, _)| *key == name).map(|(_, value)| value.as_str());
+        assert_eq!(News::read(lookup), news());
     }
 
     #[test]

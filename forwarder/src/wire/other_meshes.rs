@@ -13,8 +13,8 @@ impl OtherMeshes {
     /// Records that a batch of `mesh` came from `sender`.
     pub fn came(&self, mesh: &str, sender: &str) {
         // The state is only counters and strings, so it remains usable after a panic.
-        let mut logged = self.0.lock();
-        if logged.failed(Instant::now(), mesh).is_some() {
+        let mut throttle = self.0.lock();
+        if throttle.failed(Instant::now(), mesh).is_some() {
             tracing::warn!(
                 ?mesh,
                 ?sender,

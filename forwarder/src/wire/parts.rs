@@ -19,8 +19,9 @@ pub(super) struct Announced {
 }
 
 pub(super) fn write(parts: &[Part]) -> String {
-    let each = parts.iter().map(|part| format!("{}:{}:{}", part.seq, part.raw_bytes, part.lines));
-    each.collect::<Vec<_>>().join(",")
+    let entries: Vec<_> =
+        parts.iter().map(|part| format!("{}:{}:{}", part.seq, part.raw_bytes, part.lines)).collect();
+    entries.join(",")
 }
 
 /// Parses the header without validating the announced values. Returns `None` if it is malformed. Each part is at least
@@ -33,6 +34,7 @@ pub(super) fn read(text: &str) -> Option<Vec<Announced>> {
         let seq = seq.parse().ok()?;
         let raw_bytes = raw_bytes.parse().ok()?;
         let lines = lines.parse().ok()?;
+
         parts.push(Announced { seq, raw_bytes, lines });
         if parts.len() > BATCH_RAW_BYTES_MAX {
             return None;
@@ -42,12 +44,16 @@ pub(super) fn read(text: &str) -> Option<Vec<Announced>> {
 }
 
 /// Splits `body` into the announced parts.
-pub(super) fn cut(body: &Bytes, encoding: Encoding, announced: &[Announced]) -> Result<Vec<Part>, WireError> {
+pub(super) fn cut(
+    body: &Bytes,
+    encoding: Encoding,
+    announced_parts: &[Announced],
+) -> Result<Vec<Part>, WireError> {
     match encoding {
-        Encoding::Plain => cut_plain(body, announced),
-        Encoding::Zstd => cut_zstd(body, announced),
-        Encoding::Request if announced.len() == 1 && Encoding::of(body) == encoding => {
-            Ok(vec![announced[0].with(body.clone())])
+        Encoding::Plain => cut_plain(body, announced_parts),
+        Encoding::Zstd => cut_zstd(body, announced_parts),
+        Encoding::Request if announced_parts.len() == 1 && Encoding::of(body) == encoding => {
+            Ok(vec![announced_parts[0].with(body.clone())])
         }
         Encoding::Request => {
             Err(WireError::Disagree("the body is not a single remote write batch".to_owned()))
@@ -56,38 +62,54 @@ pub(super) fn cut(body: &Bytes, encoding: Encoding, announced: &[Announced]) -> 
 }
 
 /// Splits a plain body, after restoring its final LF.
-fn cut_plain(body: &Bytes, announced: &[Announced]) -> Result<Vec<Part>, WireError> {
-    cut_content([body.as_ref(), b"\n"].concat().into(), announced)
+fn cut_plain(body: &Bytes, announced_parts: &[Announced]) -> Result<Vec<Part>, WireError> {
+    let content = [body.as_ref(), b"\n"].concat();
+    cut_content(content.into(), announced_parts)
 }
 
-fn cut_content(mut rest: Bytes, announced: &[Announced]) -> Result<Vec<Part>, WireError> {
-    let (found, raw_bytes) =
-        (rest.len(), announced.iter().map(|part| part.raw_bytes as usize).sum::<usize>());
-    if raw_bytes != found {
+fn cut_content(mut rest: Bytes, announced_parts: &[Announced]) -> Result<Vec<Part>, WireError> {
+    let actual_bytes = rest.len();
+    let raw_bytes = announced_parts.iter().map(|part| part.raw_bytes as usize).sum::<usize>();
+    if raw_bytes != actual_bytes {
         return Err(WireError::Disagree(format!(
-            "the body contains {found} bytes, but {raw_bytes} were announced"
+            "the body contains {actual_bytes} bytes, but {raw_bytes} were announced"
         )));
     }
-    Ok(announced.iter().map(|part| part.with(rest.split_to(part.raw_bytes as usize))).collect())
+
+    let mut parts = Vec::with_capacity(announced_parts.len());
+    for part in announced_parts {
+        let body = rest.split_to(part.raw_bytes as usize);
+        parts.push(part.with(body));
+    }
+    Ok(parts)
 }
 
 /// Splits the decoded `content` of a batch, and compresses each part as its origin did.
-pub(super) fn compress(content: &Bytes, announced: &[Announced]) -> Result<(Encoding, Vec<Part>), WireError> {
-    let (mut encoding, mut parts) = (Encoding::Zstd, cut_content(content.clone(), announced)?);
+pub(super) fn compress(
+    content: &Bytes,
+    announced_parts: &[Announced],
+) -> Result<(Encoding, Vec<Part>), WireError> {
+    let mut encoding = Encoding::Zstd;
+    let mut parts = cut_content(content.clone(), announced_parts)?;
+
     for part in &mut parts {
-        let plain = part.plain.insert(std::mem::take(&mut part.body));
         // zstd fails only if memory runs out.
-        let frame = zstd_frame(plain).map_err(|error| WireError::Disagree(error.to_string()))?;
-        (encoding, part.body) = Encoding::pack(content, &frame);
+        let frame = zstd_frame(&part.body).map_err(|error| WireError::Disagree(error.to_string()))?;
+        let (part_encoding, compressed_body) = Encoding::pack(content, &frame);
+
+        let plain_body = std::mem::replace(&mut part.body, compressed_body);
+        part.plain = Some(plain_body);
+        encoding = part_encoding;
     }
     Ok((encoding, parts))
 }
 
 fn zstd_frame(content: &[u8]) -> io::Result<Vec<u8>> {
     thread_local! {
-        static KEPT: RefCell<Compressor<'static>> = RefCell::default();
+        static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
     }
-    KEPT.with_borrow_mut(|compressor| {
+
+    COMPRESSOR.with_borrow_mut(|compressor| {
         // Use the same parameters as the spool.
         compressor.set_parameter(CParameter::CompressionLevel(1))?;
         compressor.set_parameter(CParameter::HashLog(11))?;
@@ -97,19 +119,20 @@ fn zstd_frame(content: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// Splits a zstd body. Each part is one self-delimiting zstd frame.
-fn cut_zstd(body: &Bytes, announced: &[Announced]) -> Result<Vec<Part>, WireError> {
+fn cut_zstd(body: &Bytes, announced_parts: &[Announced]) -> Result<Vec<Part>, WireError> {
     let mut rest = body.clone();
-    let mut parts = Vec::with_capacity(announced.len());
-    for part in announced {
-        let frame_bytes = zstd::zstd_safe::find_frame_compressed_size(&rest)
-            .ok()
-            .filter(|&bytes| bytes <= rest.len())
-            .ok_or_else(|| WireError::Disagree(format!("part {} is not a complete zstd frame", part.seq)))?;
+    let mut parts = Vec::with_capacity(announced_parts.len());
+    for part in announced_parts {
+        let frame_bytes = match zstd::zstd_safe::find_frame_compressed_size(&rest) {
+            Ok(frame_bytes) if frame_bytes <= rest.len() => frame_bytes,
+            _ => return Err(WireError::Disagree(format!("part {} is not a complete zstd frame", part.seq))),
+        };
         parts.push(part.with(rest.split_to(frame_bytes)));
     }
+
     if !rest.is_empty() {
-        let left = rest.len();
-        return Err(WireError::Disagree(format!("{left} bytes follow the last announced part")));
+        let extra_bytes = rest.len();
+        return Err(WireError::Disagree(format!("{extra_bytes} bytes follow the last announced part")));
     }
     Ok(parts)
 }
@@ -124,16 +147,18 @@ impl Announced {
 pub(super) fn check_lines(lines: &[u8], parts: &[Part]) -> Result<(), WireError> {
     let mut rest = lines;
     for part in parts {
-        let (own, after) = rest.split_at_checked(part.raw_bytes as usize).unwrap_or((rest, &[]));
-        let found = memchr::memchr_iter(b'\n', own).count();
-        if own.last() != Some(&b'\n') || found != part.lines as usize {
+        let (content, remainder) = rest.split_at_checked(part.raw_bytes as usize).unwrap_or((rest, &[]));
+
+        let actual_lines = memchr::memchr_iter(b'\n', content).count();
+        if content.last() != Some(&b'\n') || actual_lines != part.lines as usize {
             let seq = part.seq;
-            let lines = part.lines;
+            let expected_lines = part.lines;
             return Err(WireError::Disagree(format!(
-                "part {seq} should contain {lines} complete lines, found {found}"
+                "part {seq} should contain {expected_lines} complete lines, found {actual_lines}"
             )));
         }
-        rest = after;
+
+        rest = remainder;
     }
     Ok(())
 }

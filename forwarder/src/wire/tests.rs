@@ -32,20 +32,21 @@ fn two_parts(encoding: Encoding) -> Batch {
     batch(&[vec!["a 1 1".into(), "b 2 2".into()], vec!["c 3 3".into()]], encoding)
 }
 
-fn sent(batch: &Batch, form: model::Encoding) -> Encoded {
-    encode(batch, "acme", "us-east", form).unwrap()
+fn sent(batch: &Batch, link_encoding: model::Encoding) -> Encoded {
+    encode(batch, "acme", "us-east", link_encoding).unwrap()
 }
 
 fn taken(encoded: &Encoded) -> Result<Option<Batch>, WireError> {
     let headers: HashMap<_, _> =
         encoded.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
-    let decoded = decode(|name| headers.get(name).copied(), &encoded.body, "acme")?;
-    Ok(decoded.map(|decoded| {
-        let mut content = Vec::new();
-        decoded.batch.append_content(&mut content).unwrap();
-        assert_eq!(decoded.lines, content);
-        decoded.batch
-    }))
+    let Some(decoded) = decode(|name| headers.get(name).copied(), &encoded.body, "acme")? else {
+        return Ok(None);
+    };
+
+    let mut content = Vec::new();
+    decoded.batch.append_content(&mut content).unwrap();
+    assert_eq!(decoded.lines, content);
+    Ok(Some(decoded.batch))
 }
 
 fn lines_of(batch: &Batch) -> Vec<u8> {
@@ -55,13 +56,11 @@ fn lines_of(batch: &Batch) -> Vec<u8> {
 }
 
 /// Replaces the header `name`, or removes it.
-fn changed(mut encoded: Encoded, name: &str, value: Option<&str>) -> Encoded {
-    encoded.headers.retain(|(known, _)| *known != name);
-    let name = [WIRE, MESH, ORIGIN, EPOCH, SEQ, COUNT, ACCEPTED, HOPS, CRC, PARTS, CONTENT_ENCODING]
-        .into_iter()
-        .find(|known| *known == name)
-        .unwrap();
-    encoded.headers.extend(value.map(|value| (name, value.to_owned())));
+fn changed(mut encoded: Encoded, name: &'static str, value: Option<&str>) -> Encoded {
+    encoded.headers.retain(|(key, _)| *key != name);
+    if let Some(value) = value {
+        encoded.headers.push((name, value.to_owned()));
+    }
     encoded
 }
 
@@ -73,6 +72,7 @@ fn with_body(encoded: Encoded, body: Bytes) -> Encoded {
 #[test]
 fn a_batch_has_the_documented_headers() {
     let encoded = sent(&two_parts(Encoding::Zstd), model::Encoding::Zstd);
+
     let crc = format!("{:08x}", crc32c(&encoded.body));
     let expected = [
         ("packetboat-wire", "1"),
@@ -87,6 +87,7 @@ fn a_batch_has_the_documented_headers() {
         ("packetboat-parts", "5:12:2,6:6:1"),
         ("content-encoding", "zstd"),
     ];
+
     let headers: Vec<_> = encoded.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
     assert_eq!(headers, expected);
     assert_eq!(zstd::stream::decode_all(&encoded.body[..]).unwrap(), b"a 1 1\nb 2 2\nc 3 3\n");
@@ -94,11 +95,12 @@ fn a_batch_has_the_documented_headers() {
 
 #[test]
 fn only_a_fresh_batch_reports_that_nobody_waited_for_it() {
-    for (lane, is_said) in [(Lane::Fresh, true), (Lane::Backlog, false)] {
+    for (lane, has_header) in [(Lane::Fresh, true), (Lane::Backlog, false)] {
         let label = Some(Label { lane, is_unawaited: true, ..label() });
         let encoded = sent(&Batch { label, ..two_parts(Encoding::Zstd) }, model::Encoding::Zstd);
-        assert_eq!(encoded.headers.contains(&("packetboat-unawaited", "1".into())), is_said);
-        assert_eq!(taken(&encoded).unwrap().unwrap().label.unwrap().is_unawaited, is_said);
+
+        assert_eq!(encoded.headers.contains(&("packetboat-unawaited", "1".into())), has_header);
+        assert_eq!(taken(&encoded).unwrap().unwrap().label.unwrap().is_unawaited, has_header);
     }
 }
 
@@ -113,11 +115,14 @@ fn the_longest_headers_pass_where_a_head_may_have_8_kb() {
         part.seq = seq;
         part.lines = 100;
     }
+
     let name = "n".repeat(64);
     batch.label =
         Some(Label { origin: name.as_str().into(), hops: vec![name.as_str().into(); 8], ..label() });
     batch.accepted_ms = i64::MAX..=i64::MAX;
+
     let encoded = encode(&batch, &name, "eu", model::Encoding::Zstd).unwrap();
+
     // A colon is sent as two bytes.
     let escaped = |text: &str| text.len() + text.matches(':').count();
     let head: usize = encoded.headers.iter().map(|(name, value)| name.len() + escaped(value) + 2).sum();
@@ -132,8 +137,9 @@ fn a_plain_body_never_has_a_final_lf() {
         let encoded = sent(&two_parts(encoding), model::Encoding::Plain);
         assert_eq!(encoded.body, "a 1 1\nb 2 2\nc 3 3");
         assert!(!encoded.headers.iter().any(|(name, _)| *name == CONTENT_ENCODING));
-        let one = batch(&[vec!["a 1 1".into()]], encoding);
-        assert_eq!(sent(&one, model::Encoding::Plain).body, "a 1 1");
+
+        let single_part = batch(&[vec!["a 1 1".into()]], encoding);
+        assert_eq!(sent(&single_part, model::Encoding::Plain).body, "a 1 1");
     }
 }
 
@@ -141,6 +147,7 @@ fn a_plain_body_never_has_a_final_lf() {
 fn a_batch_without_a_label_has_no_identity_to_send() {
     let foreign = Batch { label: None, ..two_parts(Encoding::Plain) };
     let encoded = sent(&foreign, model::Encoding::Zstd);
+
     assert_eq!(
         encoded,
         Encoded {
@@ -159,6 +166,7 @@ fn a_node_is_named_once_among_the_hops() {
     for (hops, expected) in [(vec![], "eu"), (vec!["us"], "us,eu"), (vec!["us", "eu"], "us,eu")] {
         let hops = hops.into_iter().map(Into::into).collect();
         batch.label = Some(Label { hops, ..label() });
+
         let encoded = encode(&batch, "acme", "eu", model::Encoding::Plain).unwrap();
         assert!(encoded.headers.contains(&(HOPS, expected.to_owned())));
     }
@@ -166,24 +174,27 @@ fn a_node_is_named_once_among_the_hops() {
 
 #[test]
 fn a_zstd_body_without_a_parts_header_is_one_part() {
-    let one = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
-    let encoded = sent(&one, model::Encoding::Zstd);
+    let single_part = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
+    let encoded = sent(&single_part, model::Encoding::Zstd);
     assert!(encoded.headers.iter().all(|(name, _)| *name != PARTS), "{encoded:?}");
-    let got = taken(&encoded).unwrap().unwrap();
-    assert_eq!(got.parts, one.parts);
+
+    let received_batch = taken(&encoded).unwrap().unwrap();
+    assert_eq!(received_batch.parts, single_part.parts);
 }
 
 #[test]
 fn a_zstd_frame_without_its_size_needs_a_parts_header() {
-    let mut one = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
+    let mut single_part = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
     let raw: &[u8] = b"a 1 1\n";
     // A stream encoder writes the frame's header before it knows the size.
-    one.parts[0].body = zstd::stream::encode_all(raw, 1).unwrap().into();
-    assert_eq!(decode::frame_size(Encoding::Zstd, &one.parts[0].body), None);
-    let encoded = sent(&one, model::Encoding::Zstd);
+    single_part.parts[0].body = zstd::stream::encode_all(raw, 1).unwrap().into();
+    assert_eq!(decode::frame_size(Encoding::Zstd, &single_part.parts[0].body), None);
+
+    let encoded = sent(&single_part, model::Encoding::Zstd);
     assert!(encoded.headers.contains(&(PARTS, "5:6:1".to_owned())), "{encoded:?}");
-    let got = taken(&encoded).unwrap().unwrap();
-    assert_eq!(got.parts, one.parts);
+
+    let received_batch = taken(&encoded).unwrap().unwrap();
+    assert_eq!(received_batch.parts, single_part.parts);
 }
 
 #[track_caller]
@@ -195,7 +206,7 @@ fn check_refused(encoded: Encoded, expected: &str) {
 #[test]
 fn each_header_is_checked() {
     let zstd = || sent(&two_parts(Encoding::Zstd), model::Encoding::Zstd);
-    for (name, wrong, expected) in [
+    for (name, bad_value, expected) in [
         (WIRE, "3", "wire version `3` is not supported"),
         (MESH, "", "header packetboat-mesh is invalid: ``"),
         (ORIGIN, "", "header packetboat-origin is invalid: ``"),
@@ -224,8 +235,9 @@ fn each_header_is_checked() {
         (PARTS, "5:4294967295:2,6:4294967295:1", "a batch must contain 1 to 65536 bytes, not 8589934590"),
         (CONTENT_ENCODING, "gzip", "header content-encoding is invalid: `gzip`"),
     ] {
-        check_refused(changed(zstd(), name, Some(wrong)), expected);
+        check_refused(changed(zstd(), name, Some(bad_value)), expected);
     }
+
     for name in [MESH, ORIGIN, EPOCH, SEQ, COUNT, ACCEPTED, HOPS, CRC] {
         check_refused(changed(zstd(), name, None), &format!("header {name} is missing"));
     }
@@ -236,12 +248,15 @@ fn each_header_is_checked() {
 fn a_batch_of_another_mesh_is_lines_without_a_label() {
     let encoded = changed(sent(&two_parts(Encoding::Zstd), model::Encoding::Zstd), MESH, Some("other"));
     let header = |name: &'static str| {
-        encoded.headers.iter().find(|(known, _)| *known == name).map(|(_, value)| value.as_str())
+        encoded.headers.iter().find(|(key, _)| *key == name).map(|(_, value)| value.as_str())
     };
+
     let decoded = decode(header, &encoded.body, "acme").unwrap().unwrap();
+
     let mut lines = Vec::new();
     two_parts(Encoding::Zstd).append_lines(&mut lines).unwrap();
-    assert_eq!((decoded.other_mesh.as_deref(), decoded.batch.label), (Some("other"), None));
+    assert_eq!(decoded.other_mesh.as_deref(), Some("other"));
+    assert_eq!(decoded.batch.label, None);
     assert_eq!(decoded.lines, lines);
 }
 
@@ -275,8 +290,9 @@ fn a_body_that_contradicts_its_headers_is_rejected() {
 #[test]
 fn a_zstd_bomb_is_rejected_without_decoding_it() {
     let bomb = zstd::bulk::compress(&vec![b'\n'; 100_000_000], 1).unwrap();
-    let one = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
-    let encoded = || with_body(sent(&one, model::Encoding::Zstd), bomb.clone().into());
+    let single_part = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
+    let encoded = || with_body(sent(&single_part, model::Encoding::Zstd), bomb.clone().into());
+
     check_refused(changed(encoded(), PARTS, Some("5:6:1")), "does not decode to 6 bytes");
     check_refused(encoded(), "a batch must contain 1 to 65536 bytes, not 100000000");
 }
@@ -291,34 +307,43 @@ fn any_batch() -> impl Strategy<Value = Batch> {
 proptest! {
     #[test]
     fn decode_reverses_encode(batch in any_batch(), is_zstd in any::<bool>()) {
-        let form = if is_zstd { model::Encoding::Zstd } else { model::Encoding::Plain };
-        let got = taken(&sent(&batch, form)).unwrap().unwrap();
-        prop_assert_eq!(lines_of(&got), lines_of(&batch));
-        prop_assert_eq!(got.accepted_ms.clone(), batch.accepted_ms.clone());
+        let link_encoding = if is_zstd { model::Encoding::Zstd } else { model::Encoding::Plain };
+        let received_batch = taken(&sent(&batch, link_encoding)).unwrap().unwrap();
+
+        prop_assert_eq!(lines_of(&received_batch), lines_of(&batch));
+        prop_assert_eq!(received_batch.accepted_ms.clone(), batch.accepted_ms.clone());
         let hops = vec!["us-east".into()];
-        prop_assert_eq!(got.label.clone(), Some(Label { hops, ..label() }));
+        prop_assert_eq!(received_batch.label.clone(), Some(Label { hops, ..label() }));
+
         let numbers = |batch: &Batch| {
             batch.parts.iter().map(|part| (part.seq, part.lines, part.raw_bytes)).collect::<Vec<_>>()
         };
-        prop_assert_eq!(numbers(&got), numbers(&batch));
+        prop_assert_eq!(numbers(&received_batch), numbers(&batch));
         if is_zstd {
-            prop_assert_eq!(got.parts, batch.parts);
+            prop_assert_eq!(received_batch.parts, batch.parts);
         }
     }
 
     /// Spool columns are `i64`. A larger number would put the receiving node in a crash loop.
     #[test]
-    fn every_accepted_batch_fits_into_a_spool(from_end in 0..4_u64, is_near in any::<bool>(), any_seq in any::<u64>(), times in any::<(u64, u64)>()) {
+    fn every_accepted_batch_fits_into_a_spool(
+        from_end in 0..4_u64,
+        is_near in any::<bool>(),
+        any_seq in any::<u64>(),
+        times in any::<(u64, u64)>(),
+    ) {
         let seq = if is_near { (1 << 63) + 1 - from_end } else { any_seq };
-        let mut one = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
-        one.parts[0].seq = seq;
-        let encoded = sent(&one, model::Encoding::Zstd);
+        let mut single_part = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
+        single_part.parts[0].seq = seq;
+
+        let encoded = sent(&single_part, model::Encoding::Zstd);
         prop_assert_eq!(taken(&encoded).is_ok(), seq < (1 << 63) - 1);
+
         let times = format!("{}-{}", times.0, times.1);
-        if let Ok(Some(got)) = taken(&changed(encoded, ACCEPTED, Some(&times))) {
-            prop_assert!(i64::try_from(got.parts[0].seq + 1).is_ok());
-            prop_assert!(*got.accepted_ms.start().min(got.accepted_ms.end()) >= 0);
-            prop_assert!(*got.accepted_ms.start().max(got.accepted_ms.end()) < i64::MAX);
+        if let Ok(Some(received_batch)) = taken(&changed(encoded, ACCEPTED, Some(&times))) {
+            prop_assert!(i64::try_from(received_batch.parts[0].seq + 1).is_ok());
+            prop_assert!(*received_batch.accepted_ms.start().min(received_batch.accepted_ms.end()) >= 0);
+            prop_assert!(*received_batch.accepted_ms.start().max(received_batch.accepted_ms.end()) < i64::MAX);
         }
     }
 
@@ -328,6 +353,7 @@ proptest! {
         let mut body = encoded.body.to_vec();
         let bit = bit.index(body.len() * 8);
         body[bit / 8] ^= 1 << (bit % 8);
+
         let result = taken(&Encoded { body: body.into(), ..encoded });
         let is_crc_error = matches!(result, Err(WireError::Crc { .. }));
         prop_assert!(is_crc_error);
@@ -337,8 +363,8 @@ proptest! {
     #[test]
     fn any_body_under_good_headers_is_safe(batch in any_batch(), body in prop::collection::vec(any::<u8>(), 0..300)) {
         let encoded = with_body(sent(&batch, model::Encoding::Zstd), body.into());
-        if let Ok(Some(got)) = taken(&encoded) {
-            prop_assert_eq!(lines_of(&got).len(), got.raw_bytes());
+        if let Ok(Some(received_batch)) = taken(&encoded) {
+            prop_assert_eq!(lines_of(&received_batch).len(), received_batch.raw_bytes());
         }
     }
 }
@@ -348,31 +374,40 @@ fn a_request_stays_one_for_a_receiver_that_supports_it_and_keeps_its_sender_as_l
     let sender = Sender { id: 7, is_version_2: false, tenant: vec![b"red".into()] };
     let mut batch = two_parts(Encoding::Plain);
     batch.replace(remote_write::tests::piece(&sender), true);
-    let header = |encoded: &Encoded, name| encoded.headers.iter().find(|it| it.0 == name).unwrap().1.clone();
-    let whole = sent(&batch, model::Encoding::RemoteWrite);
-    assert_eq!((&*header(&whole, WIRE), whole.left_out), ("2", LeftOut::default()));
-    assert_eq!(taken(&whole).unwrap().unwrap().parts[0].body, batch.parts[0].body);
+    let header = |encoded: &Encoded, name| {
+        let (_, value) = encoded.headers.iter().find(|(key, _)| *key == name).unwrap();
+        value.clone()
+    };
+
+    let request = sent(&batch, model::Encoding::RemoteWrite);
+    assert_eq!(&*header(&request, WIRE), "2");
+    assert_eq!(request.left_out, LeftOut::default());
+    assert_eq!(taken(&request).unwrap().unwrap().parts[0].body, batch.parts[0].body);
 
     let lines = sent(&batch, model::Encoding::Plain);
-    assert_eq!(
-        (&*header(&lines, WIRE), &*lines.body, lines.left_out.histograms),
-        ("1", &b"f 1.5 1700000000.001"[..], 1)
-    );
+    assert_eq!(&*header(&lines, WIRE), "1");
+    assert_eq!(&*lines.body, &b"f 1.5 1700000000.001"[..]);
+    assert_eq!(lines.left_out.histograms, 1);
+
     for encoded in [lines, sent(&batch, model::Encoding::Zstd)] {
-        let mut piece = Vec::new();
-        taken(&encoded).unwrap().unwrap().append_content(&mut piece).unwrap();
-        assert_eq!(Ok(piece), remote_write::from_lines(&sender, b"f 1.5 1700000000.001\n"));
+        let mut chunk = Vec::new();
+        taken(&encoded).unwrap().unwrap().append_content(&mut chunk).unwrap();
+        assert_eq!(Ok(chunk), remote_write::from_lines(&sender, b"f 1.5 1700000000.001\n"));
     }
 }
 
 #[test]
 fn a_batch_that_came_in_an_encoded_frame_is_compressed_again() {
-    for sent in [two_parts(Encoding::Zstd), two_parts(Encoding::Plain)] {
-        let encoded = encode_for_code(&sent, "acme", "us-east").unwrap();
-        assert!(encoded.is_for_code && encoded.body == lines_of(&sent));
-        let mut came = taken(&encoded).unwrap().unwrap();
-        came.forget_plain();
-        assert_eq!((came.encoding, came.parts.len(), lines_of(&came)), (Encoding::Zstd, 2, lines_of(&sent)));
+    for original in [two_parts(Encoding::Zstd), two_parts(Encoding::Plain)] {
+        let encoded = encode_for_code(&original, "acme", "us-east").unwrap();
+        assert!(encoded.is_for_code && encoded.body == lines_of(&original));
+
+        let mut received_batch = taken(&encoded).unwrap().unwrap();
+        received_batch.forget_plain();
+        assert_eq!(received_batch.encoding, Encoding::Zstd);
+        assert_eq!(received_batch.parts.len(), 2);
+        assert_eq!(lines_of(&received_batch), lines_of(&original));
+
         check_refused(Encoded { body: encoded.body.slice(1..), ..encoded }, "18 were announced");
     }
 }

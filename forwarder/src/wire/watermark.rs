@@ -36,9 +36,10 @@ pub fn watermark_header(watermark: &[u8]) -> String {
 
 /// Decodes a [`WATERMARK`] header value. The result is empty if the value is invalid.
 pub fn read_watermark(header: &[u8]) -> Bytes {
-    let watermark =
-        BASE64_URL_SAFE_NO_PAD.decode(header).ok().filter(|watermark| watermark.len() <= WATERMARK_BYTES_MAX);
-    watermark.unwrap_or_default().into()
+    match BASE64_URL_SAFE_NO_PAD.decode(header) {
+        Ok(watermark) if watermark.len() <= WATERMARK_BYTES_MAX => watermark.into(),
+        _ => Bytes::new(),
+    }
 }
 
 /// The latest watermark messages of a backlog. There are several if the origins do not fit in one message.
@@ -51,24 +52,28 @@ pub struct WatermarkFeed(Option<watch::Receiver<Watermarks>>);
 impl WatermarkFeed {
     /// A feed that starts with the current `watermarks`.
     pub fn of(watermarks: &watch::Sender<Watermarks>) -> Self {
-        let mut watermarks = watermarks.subscribe();
-        watermarks.mark_changed();
-        Self(Some(watermarks))
+        let mut receiver = watermarks.subscribe();
+        receiver.mark_changed();
+        Self(Some(receiver))
     }
 
     /// The current watermarks, even if they have been returned before.
     pub(crate) fn latest(&self) -> Watermarks {
-        self.0.as_ref().map(|watermarks| Arc::clone(&watermarks.borrow())).unwrap_or_default()
+        match &self.0 {
+            Some(receiver) => Arc::clone(&receiver.borrow()),
+            None => Watermarks::default(),
+        }
     }
 
     /// Waits for watermarks that this feed has not returned yet. Cancel-safe.
     pub async fn next(&mut self) -> Watermarks {
-        if let Some(watermarks) = &mut self.0
-            && watermarks.changed().await.is_ok()
-        {
-            return Arc::clone(&watermarks.borrow_and_update());
+        let Some(receiver) = &mut self.0 else { return pending().await };
+        if receiver.changed().await.is_err() {
+            // The publisher is gone, so no more watermarks will come.
+            return pending().await;
         }
-        pending().await
+
+        Arc::clone(&receiver.borrow_and_update())
     }
 }
 
@@ -82,7 +87,13 @@ impl SendSeq {
     /// Parses the text that [`fmt::Display`] writes.
     pub fn parse(text: &str) -> Option<Self> {
         let (run, number) = text.split_once(':')?;
-        Some(Self { run: Epoch::parse(run)?, number: number.parse().ok().filter(|it| *it <= SEND_SEQ_MAX)? })
+        let run = Epoch::parse(run)?;
+        let number = number.parse().ok()?;
+        if number > SEND_SEQ_MAX {
+            return None;
+        }
+
+        Some(Self { run, number })
     }
 }
 
@@ -105,7 +116,8 @@ impl SendSequence {
     }
 
     pub(crate) fn next(&self) -> SendSeq {
-        SendSeq { run: self.run, number: self.last.fetch_add(1, Ordering::Relaxed) + 1 }
+        let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
+        SendSeq { run: self.run, number }
     }
 }
 
@@ -118,9 +130,13 @@ mod tests {
     #[test]
     fn send_seqs_follow_each_other_and_survive_their_header() {
         let send_seqs = SendSequence::new(Epoch([7; 16]));
-        let [first, second] = [send_seqs.next(), send_seqs.clone().next()];
-        assert_eq!((first.number, second), (1, SendSeq { number: 2, ..first }));
+        let first = send_seqs.next();
+        let second = send_seqs.clone().next();
+
+        assert_eq!(first.number, 1);
+        assert_eq!(second, SendSeq { number: 2, ..first });
         assert_eq!(SendSeq::parse(&second.to_string()), Some(second));
+
         for text in ["", "7", &format!("{}:-1", first.run), &format!("{}:{}", first.run, u64::MAX)] {
             assert_eq!(SendSeq::parse(text), None, "{text}");
         }
@@ -130,6 +146,7 @@ mod tests {
     fn each_connection_gets_the_present_watermarks_once() {
         let watermarks = watch::Sender::new(Watermarks::from([Bytes::from("a")]));
         let link = WatermarkFeed::of(&watermarks);
+
         for mut session in [link.clone(), link] {
             assert_eq!(session.next().now_or_never(), Some(watermarks.borrow().clone()));
             assert_eq!(session.next().now_or_never(), None);

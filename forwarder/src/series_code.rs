@@ -1,9 +1,9 @@
 //! Dictionary and delta encoding for metrics, in the format "series code 1". Each name is written once, and each value
 //! as a delta from the previous value of its series. No I/O.
 //!
-//! An [`Encoder`] and its [`Decoder`] maintain identical series dictionaries (`table`). The encoder splits its input
+//! An [`Encoder`] and its [`Decoder`] maintain identical copies of a series `dictionary`. The encoder splits its input
 //! into `record`s, one per metric, and distributes their fields over the `columns` of a chunk. zstd then compresses
-//! each column. Lines and remote write pieces compress well, and any other input also round-trips exactly.
+//! each column. Lines and remote write chunks compress well, and any other input also round-trips exactly.
 //!
 //! A connection keeps one dictionary for its lifetime. Spools store this encoding in blocks, each with its own
 //! dictionary, so the format must not change. `docs/formats.md` describes it.
@@ -69,7 +69,7 @@ mod op {
     pub(super) const SAME_VALUE: u8 = 0;
     /// The `values` column contains the delta from the last value.
     pub(super) const VALUE_DIFFERS: u8 = 1 << 3;
-    /// Like `VALUE_DIFFERS`, with a new scale in the `scales` column.
+    /// Like [`VALUE_DIFFERS`], with a new scale in the `scales` column.
     pub(super) const VALUE_RESCALED: u8 = 2 << 3;
     /// Zero, in the scale of the last value.
     pub(super) const ZERO: u8 = 3 << 3;
@@ -84,7 +84,7 @@ mod op {
     pub(super) const SAME_STEP: u8 = 1 << 6;
     /// The `times` column contains the delta from the previous record's timestamp.
     pub(super) const TIME_DIFFERS: u8 = 2 << 6;
-    /// Like `TIME_DIFFERS`, with a new scale in the `scales` column.
+    /// Like [`TIME_DIFFERS`], with a new scale in the `scales` column.
     pub(super) const TIME_RESCALED: u8 = 3 << 6;
 }
 

@@ -11,9 +11,12 @@ use zstd::zstd_safe::{CCtx, DCtx, MAGICNUMBER, compress_bound};
 use super::SeriesError;
 use crate::remote_write::protobuf::{put_varint, varint};
 
+const COLUMN_COUNT: usize = 7;
 const LEVEL: i32 = 1;
 /// zstd gains nothing on a shorter column.
 const COMPRESSED_BYTES_MIN: usize = 48;
+/// The typical size of a frame's length prefix. Compression must save more than this.
+const LENGTH_PREFIX_BYTES: usize = 2;
 /// The maximum ratio of a chunk's total column size to its decoded size.
 const BYTES_PER_TEXT_BYTE_MAX: usize = 8;
 const MAGIC: [u8; 4] = MAGICNUMBER.to_le_bytes();
@@ -37,7 +40,7 @@ pub(super) struct Columns<T> {
 
 impl<T> Columns<T> {
     /// All columns, in the order of a chunk.
-    pub(super) fn each(&mut self) -> [&mut T; 7] {
+    pub(super) fn each(&mut self) -> [&mut T; COLUMN_COUNT] {
         let Self { ops, jumps, names, scales, values, times, texts } = self;
         [ops, jumps, names, scales, values, times, texts]
     }
@@ -45,13 +48,15 @@ impl<T> Columns<T> {
 
 /// Appends a column.
 pub(super) fn put_column(column: &[u8], out: &mut Vec<u8>) {
-    let frame = compressed(column);
-    let frame = frame.as_ref().and_then(|frame| frame.strip_prefix(&MAGIC));
-    let frame = frame.filter(|frame| frame.len() + 2 < column.len());
-    put_length(column.len() << 1 | usize::from(frame.is_some()), out);
-    match frame {
-        Some(frame) => put_text(frame, out),
-        None => out.extend_from_slice(column),
+    if let Some(frame) = compressed(column)
+        && let Some(payload) = frame.strip_prefix(&MAGIC)
+        && payload.len() + LENGTH_PREFIX_BYTES < column.len()
+    {
+        put_length(join_length_and_flag(column.len(), true), out);
+        put_text(payload, out);
+    } else {
+        put_length(join_length_and_flag(column.len(), false), out);
+        out.extend_from_slice(column);
     }
 }
 
@@ -59,34 +64,56 @@ fn compressed(column: &[u8]) -> Option<Vec<u8>> {
     if column.len() < COMPRESSED_BYTES_MIN {
         return None;
     }
+
     let mut frame = Vec::with_capacity(compress_bound(column.len()));
     COMPRESSOR.with_borrow_mut(|zstd| zstd.compress(&mut frame, column, LEVEL)).ok()?;
     Some(frame)
 }
 
-/// Consumes the columns of one chunk from `code`. `text_bytes` is the chunk's decoded size.
+/// Consumes the columns of one chunk from `input`. `decoded_bytes` is the chunk's decoded size.
 pub(super) fn take_columns<'a>(
-    code: &mut &'a [u8],
-    text_bytes: usize,
-) -> Result<[Cow<'a, [u8]>; 7], SeriesError> {
-    let mut room = text_bytes * BYTES_PER_TEXT_BYTE_MAX;
-    let mut columns = <[Cow<'_, [u8]>; 7]>::default();
+    input: &mut &'a [u8],
+    decoded_bytes: usize,
+) -> Result<[Cow<'a, [u8]>; COLUMN_COUNT], SeriesError> {
+    let mut budget = decoded_bytes * BYTES_PER_TEXT_BYTE_MAX;
+    let mut columns: [Cow<'_, [u8]>; COLUMN_COUNT] = Default::default();
+
     for column in &mut columns {
-        let head = take_length(code)?;
-        let bytes = head >> 1;
-        room = room.checked_sub(bytes).ok_or(SeriesError::Damaged)?;
-        *column = match head & 1 {
-            0 => code.split_off(..bytes).ok_or(SeriesError::Damaged)?.into(),
-            _ => decompressed(take_text(code)?, bytes)?.into(),
+        let (column_bytes, is_compressed) = split_length_and_flag(take_length(input)?);
+        budget = budget.checked_sub(column_bytes).ok_or(SeriesError::Damaged)?;
+
+        *column = if is_compressed {
+            let payload = take_text(input)?;
+            Cow::Owned(decompressed(payload, column_bytes)?)
+        } else {
+            Cow::Borrowed(input.split_off(..column_bytes).ok_or(SeriesError::Damaged)?)
         };
     }
     Ok(columns)
 }
 
-fn decompressed(frame: &[u8], bytes: usize) -> Result<Vec<u8>, SeriesError> {
-    let mut column = Vec::with_capacity(bytes);
-    let found = DECOMPRESSOR.with_borrow_mut(|zstd| zstd.decompress(&mut column, &[&MAGIC, frame].concat()));
-    if found == Ok(bytes) { Ok(column) } else { Err(SeriesError::Damaged) }
+/// Decompresses `payload`, a zstd frame without its magic number.
+fn decompressed(payload: &[u8], expected_bytes: usize) -> Result<Vec<u8>, SeriesError> {
+    let mut column = Vec::with_capacity(expected_bytes);
+    let frame = [&MAGIC, payload].concat();
+
+    let result = DECOMPRESSOR.with_borrow_mut(|zstd| zstd.decompress(&mut column, &frame));
+    if result != Ok(expected_bytes) {
+        return Err(SeriesError::Damaged);
+    }
+    Ok(column)
+}
+
+/// Combines both into one integer, with `flag` in the lowest bit.
+#[inline]
+pub(super) fn join_length_and_flag(length: usize, flag: bool) -> usize {
+    length << 1 | usize::from(flag)
+}
+
+/// Reverses [`join_length_and_flag`].
+#[inline]
+pub(super) fn split_length_and_flag(bits: usize) -> (usize, bool) {
+    (bits >> 1, bits & 1 == 1)
 }
 
 #[inline]
@@ -113,13 +140,15 @@ pub(crate) fn take_text<'a>(column: &mut &'a [u8]) -> Result<&'a [u8], SeriesErr
 /// Appends `number - base` as a zigzag-encoded varint.
 #[inline]
 pub(crate) fn put_difference(number: i64, base: i64, out: &mut Vec<u8>) {
-    let difference = number.wrapping_sub(base);
-    put_varint((difference << 1 ^ difference >> 63).cast_unsigned(), out);
+    let delta = number.wrapping_sub(base);
+    let zigzag = (delta << 1) ^ (delta >> 63);
+    put_varint(zigzag.cast_unsigned(), out);
 }
 
 /// Consumes a delta, and adds it to `base`.
 #[inline]
 pub(crate) fn take_difference(column: &mut &[u8], base: i64) -> Result<i64, SeriesError> {
-    let folded = varint(column)?;
-    Ok(base.wrapping_add((folded >> 1).cast_signed() ^ -(folded & 1).cast_signed()))
+    let zigzag = varint(column)?;
+    let delta = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
+    Ok(base.wrapping_add(delta))
 }

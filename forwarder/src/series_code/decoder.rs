@@ -1,6 +1,6 @@
 //! Decodes chunks. All lengths and indexes in them are treated as untrusted.
 
-use super::columns::{Columns, take_columns, take_difference, take_length, take_text};
+use super::columns::{Columns, split_length_and_flag, take_columns, take_difference, take_length, take_text};
 use super::names::Names;
 use super::number::Number;
 use super::record::{Metric, Name, RECORD_BYTES_MAX, Value, Writer};
@@ -58,29 +58,44 @@ impl Decoder {
         self.unkept
     }
 
-    /// Consumes one chunk from `code`, and appends the decoded data to `out`. Fails if that exceeds `bytes_max`. While
+    /// Consumes one chunk from `input`, and appends the decoded data to `out`. Fails if that exceeds `max_bytes`. While
     /// decoding, the columns use at most eight times the decoded size in memory.
-    pub fn take(&mut self, code: &mut &[u8], bytes_max: usize, out: &mut Vec<u8>) -> Result<(), SeriesError> {
-        let text_bytes = take_length(code)?;
-        if text_bytes > bytes_max.min(CHUNK_BYTES_MAX) {
+    pub fn take(
+        &mut self,
+        input: &mut &[u8],
+        max_bytes: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), SeriesError> {
+        let decoded_bytes = take_length(input)?;
+        if decoded_bytes > max_bytes.min(CHUNK_BYTES_MAX) {
             return Err(SeriesError::TooLong);
         }
-        let bytes = take_columns(code, text_bytes)?;
+
+        let buffers = take_columns(input, decoded_bytes)?;
         let mut columns = Columns::<&[u8]>::default();
-        columns.each().into_iter().zip(&bytes).for_each(|(column, bytes)| *column = bytes);
-        out.reserve_exact(text_bytes);
-        let end = out.len() + text_bytes;
+        for (column, buffer) in columns.each().into_iter().zip(&buffers) {
+            *column = buffer;
+        }
+
+        out.reserve_exact(decoded_bytes);
+        let end = out.len() + decoded_bytes;
         self.unkept = 0;
         while out.len() < end {
-            match *columns.ops.split_off_first().ok_or(SeriesError::Damaged)? {
-                op::OTHER => out.extend_from_slice(take_text(&mut columns.texts)?),
-                op => self.take_metric(op, &mut columns, out)?,
+            let opcode = *columns.ops.split_off_first().ok_or(SeriesError::Damaged)?;
+            if opcode == op::OTHER {
+                out.extend_from_slice(take_text(&mut columns.texts)?);
+            } else {
+                self.take_metric(opcode, &mut columns, out)?;
             }
         }
-        if out.len() > end || columns.each().iter().any(|column| !column.is_empty()) {
+
+        let has_unread_data = columns.each().iter().any(|column| !column.is_empty());
+        if out.len() > end || has_unread_data {
             return Err(SeriesError::Damaged);
         }
-        if self.table.sweep() {
+
+        let has_evicted = self.table.sweep();
+        if has_evicted {
             self.close_gaps().ok_or(SeriesError::TableFull)?;
         }
         Ok(())
@@ -88,9 +103,9 @@ impl Decoder {
 
     /// Compacts `names`, dropping the names of evicted series.
     fn close_gaps(&mut self) -> Option<()> {
-        let all = std::mem::take(&mut self.names);
-        for (key, bytes) in self.table.keys() {
-            all.read(key.first, bytes, &mut self.name);
+        let old_names = std::mem::take(&mut self.names);
+        for (key, name_bytes) in self.table.keys() {
+            old_names.read(key.first, name_bytes, &mut self.name);
             key.first = self.names.add(&self.name)?;
         }
         Some(())
@@ -109,83 +124,94 @@ impl Decoder {
     #[inline]
     fn take_metric(
         &mut self,
-        op: u8,
+        opcode: u8,
         columns: &mut Columns<&[u8]>,
         out: &mut Vec<u8>,
     ) -> Result<(), SeriesError> {
-        let mut unkept = None;
-        let series = match op & op::SERIES {
+        let mut uncached_name = None;
+        let series = match opcode & op::SERIES {
             op::FOLLOWER => Some(self.table.follower()),
             op::NEXT => Some(self.table.next()),
-            op::JUMP => u32::try_from(take_difference(&mut columns.jumps, self.table.next().into())?).ok(),
+            op::JUMP => {
+                let index = take_difference(&mut columns.jumps, self.table.next().into())?;
+                u32::try_from(index).ok()
+            }
             op::NEW => {
                 let name = take_name(&mut columns.names, &mut self.spelled)?;
-                let (head_bytes, is_entry) = (name.head.len(), name.is_entry);
+                let head_bytes = name.head.len();
+                let is_entry = name.is_entry;
                 Some(self.add_spelled(head_bytes, is_entry).ok_or(SeriesError::TableFull)?)
             }
             op::UNKEPT => {
                 self.unkept += 1;
-                unkept = Some(take_name(&mut columns.names, &mut self.spelled)?);
+                uncached_name = Some(take_name(&mut columns.names, &mut self.spelled)?);
                 None
             }
             _ => None,
         };
+
         let key = series.and_then(|series| self.table.key(series));
-        let name = key
-            .map(|(key, bytes)| key.name(bytes, &self.names, &mut self.name))
-            .or(unkept)
-            .ok_or(SeriesError::Damaged)?;
-        let (last, stepped_time) = self.table.expected(series);
+        let name = match key {
+            Some((key, name_bytes)) => key.name(name_bytes, &self.names, &mut self.name),
+            None => uncached_name.ok_or(SeriesError::Damaged)?,
+        };
+
+        let (last_value, predicted_time) = self.table.expected(series);
         let Columns { scales, values, times, texts, .. } = columns;
-        let value = match op & op::VALUE {
-            op::SAME_VALUE => Value::Number(last),
-            op::VALUE_DIFFERS => Value::Number(take_number(last, None, values)?),
-            op::VALUE_RESCALED => Value::Number(take_number(last, Some(scales), values)?),
-            op::ZERO => Value::Number(Number { digits: 0, ..last }),
+        let value = match opcode & op::VALUE {
+            op::SAME_VALUE => Value::Number(last_value),
+            op::VALUE_DIFFERS => Value::Number(take_number(last_value, None, values)?),
+            op::VALUE_RESCALED => Value::Number(take_number(last_value, Some(scales), values)?),
+            op::ZERO => Value::Number(Number { digits: 0, ..last_value }),
             op::VALUE_TEXT => Value::Text(take_text(texts)?),
             _ => return Err(SeriesError::Damaged),
         };
-        let time = match op & op::TIME {
+        let time = match opcode & op::TIME {
             op::SAME_TIME => self.table.time,
-            op::SAME_STEP => stepped_time,
+            op::SAME_STEP => predicted_time,
             op::TIME_DIFFERS => take_number(self.table.time, None, times)?,
             _ => take_number(self.table.time, Some(scales), times)?,
         };
-        let (value, kept) = match value {
+
+        let (value, stored_value) = match value {
             Value::Number(number) if name.is_entry => (Value::Float(number.float()), number),
             Value::Number(number) => (value, number),
-            _ => (value, last),
+            _ => (value, last_value),
         };
+
         self.writer.write(Metric { name, value, time }, out);
-        self.table.note(series, kept, time);
+        self.table.note(series, stored_value, time);
         Ok(())
     }
 }
 
-/// Consumes a name that is encoded as an edit of `spelled`, the previous literal name.
-fn take_name<'a>(names: &mut &[u8], spelled: &'a mut Vec<u8>) -> Result<Name<'a>, SeriesError> {
-    let (form, back, replaced) = (take_length(names)?, take_length(names)?, take_length(names)?);
-    let new = take_text(names)?;
-    let end = spelled.len().checked_sub(back).ok_or(SeriesError::Damaged)?;
-    let start = end.checked_sub(replaced).ok_or(SeriesError::Damaged)?;
-    if start + new.len() + back > RECORD_BYTES_MAX {
+/// Consumes a name that is encoded as an edit of the previous literal name, and applies the edit to `literal`.
+fn take_name<'a>(names: &mut &[u8], literal: &'a mut Vec<u8>) -> Result<Name<'a>, SeriesError> {
+    let layout = take_length(names)?;
+    let suffix_bytes = take_length(names)?;
+    let replaced_bytes = take_length(names)?;
+    let replacement = take_text(names)?;
+
+    let end = literal.len().checked_sub(suffix_bytes).ok_or(SeriesError::Damaged)?;
+    let start = end.checked_sub(replaced_bytes).ok_or(SeriesError::Damaged)?;
+    if start + replacement.len() + suffix_bytes > RECORD_BYTES_MAX {
         return Err(SeriesError::Damaged);
     }
-    spelled.splice(start..end, new.iter().copied());
-    let (head, tail) = spelled.split_at(spelled.len().checked_sub(form >> 1).ok_or(SeriesError::Damaged)?);
-    Ok(Name { is_entry: form & 1 == 1, head, tail })
+    literal.splice(start..end, replacement.iter().copied());
+
+    let (tail_bytes, is_entry) = split_length_and_flag(layout);
+    let head_bytes = literal.len().checked_sub(tail_bytes).ok_or(SeriesError::Damaged)?;
+    let (head, tail) = literal.split_at(head_bytes);
+    Ok(Name { is_entry, head, tail })
 }
 
 /// Consumes a delta and applies it to `base`. The scale is read from `scales` if given, and is otherwise unchanged.
 #[inline]
-fn take_number(
-    base: Number,
-    scales: Option<&mut &[u8]>,
-    differences: &mut &[u8],
-) -> Result<Number, SeriesError> {
+fn take_number(base: Number, scales: Option<&mut &[u8]>, deltas: &mut &[u8]) -> Result<Number, SeriesError> {
     let scale = match scales {
         Some(scales) => *scales.split_off_first().ok_or(SeriesError::Damaged)?,
         None => base.scale,
     };
-    Ok(Number { digits: take_difference(differences, base.digits_at(scale))?, scale })
+    let digits = take_difference(deltas, base.digits_at(scale))?;
+    Ok(Number { digits, scale })
 }

@@ -21,19 +21,30 @@ struct Place(u32);
 impl Place {
     /// Returns `None` for offsets beyond 32 MiB, which no dictionary reaches.
     fn new(start: usize, bytes: usize) -> Option<Self> {
-        (start << LENGTH_BITS | bytes).try_into().ok().filter(|_| bytes <= PLACE_BYTES_MAX).map(Self)
+        if bytes > PLACE_BYTES_MAX {
+            return None;
+        }
+
+        let bits = u32::try_from(start << LENGTH_BITS | bytes).ok()?;
+        Some(Self(bits))
     }
 
     #[inline]
     fn range(self) -> std::ops::Range<usize> {
-        let (start, bytes) = ((self.0 >> LENGTH_BITS) as usize, self.0 as usize & PLACE_BYTES_MAX);
+        let start = (self.0 >> LENGTH_BITS) as usize;
+        let bytes = self.0 as usize & PLACE_BYTES_MAX;
         start..start + bytes
     }
 
     /// Merges two adjacent spans.
     fn joined(self, next: Self) -> Option<Self> {
-        let (own, next) = (self.range(), next.range());
-        Self::new(own.start, own.len() + next.len()).filter(|_| own.end == next.start)
+        let first = self.range();
+        let second = next.range();
+        if first.end != second.start {
+            return None;
+        }
+
+        Self::new(first.start, first.len() + second.len())
     }
 }
 
@@ -51,39 +62,50 @@ pub(super) struct Names {
 impl Names {
     /// Adds a name, and returns the index of its first span.
     pub(super) fn add(&mut self, name: &[u8]) -> Option<u32> {
-        let Self { text, places, words, hasher } = self;
-        let (first, mut may_share) = (places.len(), true);
+        let Self { text, places: spans, words, hasher } = self;
+        let first_span = spans.len();
+        let mut has_shared_word = false;
+
         for word in cut(name) {
             let hash = hasher.hash_one(word);
-            let place = match words.find(hash, |known| text[known.range()] == *word) {
-                Some(&known) => known,
+            let span = match words.find(hash, |span| text[span.range()] == *word) {
+                Some(&existing_span) => existing_span,
                 None => {
-                    let new = Place::new(text.len(), word.len())?;
+                    let new_span = Place::new(text.len(), word.len())?;
                     reserve(text, word.len());
                     text.extend_from_slice(word);
-                    if std::mem::take(&mut may_share) {
-                        words.insert_unique(hash, new, |known| hasher.hash_one(&text[known.range()]));
+
+                    if !has_shared_word {
+                        words.insert_unique(hash, new_span, |span| hasher.hash_one(&text[span.range()]));
+                        has_shared_word = true;
                     }
-                    new
+                    new_span
                 }
             };
-            let joined = places[first..].last().and_then(|last| last.joined(place));
-            places.truncate(places.len() - usize::from(joined.is_some()));
-            reserve(places, 1);
-            places.push(joined.unwrap_or(place));
+
+            // Words of this name that are adjacent in the buffer need only one span.
+            if let Some(last_span) = spans[first_span..].last_mut()
+                && let Some(merged_span) = last_span.joined(span)
+            {
+                *last_span = merged_span;
+            } else {
+                reserve(spans, 1);
+                spans.push(span);
+            }
         }
-        first.try_into().ok()
+
+        first_span.try_into().ok()
     }
 
     /// Overwrites `name` with the name that starts at span `first` and has length `bytes`.
     #[inline]
     pub(super) fn read(&self, first: u32, bytes: usize, name: &mut Vec<u8>) {
         name.clear();
-        let mut places = self.places[first as usize..].iter();
-        while name.len() < bytes
-            && let Some(place) = places.next()
-        {
-            name.extend_from_slice(&self.text[place.range()]);
+        for span in &self.places[first as usize..] {
+            if name.len() >= bytes {
+                break;
+            }
+            name.extend_from_slice(&self.text[span.range()]);
         }
     }
 }
@@ -91,10 +113,17 @@ impl Names {
 /// Splits a name into words. LF is a separator because it is the protobuf key of a label.
 fn cut(mut name: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let longest = &name[..name.len().min(PLACE_BYTES_MAX)];
-        let beyond_least = longest.get(WORD_BYTES_MIN..).unwrap_or_default();
-        let end = memchr::memchr3(b'.', b';', b'\n', beyond_least).map(|end| WORD_BYTES_MIN + end);
-        name.split_off(..end.unwrap_or(longest.len())).filter(|word| !word.is_empty())
+        if name.is_empty() {
+            return None;
+        }
+
+        let longest_word = &name[..name.len().min(PLACE_BYTES_MAX)];
+        let search_area = longest_word.get(WORD_BYTES_MIN..).unwrap_or_default();
+        let word_bytes = match memchr::memchr3(b'.', b';', b'\n', search_area) {
+            Some(separator) => WORD_BYTES_MIN + separator,
+            None => longest_word.len(),
+        };
+        name.split_off(..word_bytes)
     })
 }
 
@@ -105,36 +134,46 @@ mod tests {
     use super::*;
 
     /// Adds all names and reads them back. Returns the ratio of memory use to total name length.
-    fn memory_of(all: &[Vec<u8>]) -> f64 {
-        let (mut names, mut read) = (Names::default(), Vec::new());
-        let firsts: Vec<u32> = all.iter().map(|name| names.add(name).unwrap()).collect();
-        for (name, first) in all.iter().zip(firsts) {
-            names.read(first, name.len(), &mut read);
-            assert_eq!(read, *name);
+    fn memory_of(names: &[Vec<u8>]) -> f64 {
+        let mut interner = Names::default();
+        let mut buffer = Vec::new();
+        let first_spans: Vec<u32> = names.iter().map(|name| interner.add(name).unwrap()).collect();
+
+        for (name, first) in names.iter().zip(first_spans) {
+            interner.read(first, name.len(), &mut buffer);
+            assert_eq!(buffer, *name);
         }
-        let bytes = names.text.len() + size_of_val(&*names.places) + names.words.allocation_size();
-        bytes as f64 / all.iter().map(Vec::len).sum::<usize>() as f64
+
+        let bytes = interner.text.len() + size_of_val(&*interner.places) + interner.words.allocation_size();
+        bytes as f64 / names.iter().map(Vec::len).sum::<usize>() as f64
     }
 
     #[test]
     fn the_names_of_a_fleet_take_a_quarter_of_their_length() {
-        let name = |it| format!("collectd.web{:03}_fra_example_net.cpu-{}.percent-idle", it / 100, it % 100);
-        let share = memory_of(&Vec::from_iter((0..50_000).map(|it| name(it).into_bytes())));
-        assert!(share < 0.25, "{share}");
+        let name = |index| {
+            format!("collectd.web{:03}_fra_example_net.cpu-{}.percent-idle", index / 100, index % 100)
+        };
+        let names: Vec<_> = (0..50_000).map(|index| name(index).into_bytes()).collect();
+
+        let ratio = memory_of(&names);
+        assert!(ratio < 0.25, "{ratio}");
     }
 
     /// The accounted size of a series includes 16 bytes beyond its name and its row.
     #[test]
     fn names_that_share_nothing_take_no_more_than_they_count() {
-        let name = |it| (0..8).map(|word| format!(".{it:06}{word}")).collect::<String>().into_bytes();
-        let share = memory_of(&Vec::from_iter((0..60_000).map(name)));
-        assert!(share <= 80.0 / 64.0, "{share}");
+        let name = |index| (0..8).map(|word| format!(".{index:06}{word}")).collect::<String>().into_bytes();
+        let names: Vec<_> = (0..60_000).map(name).collect();
+
+        let ratio = memory_of(&names);
+        assert!(ratio <= 80.0 / 64.0, "{ratio}");
     }
 
     proptest! {
         #[test]
-        fn any_names_round_trip(all in prop::collection::vec("(aaaaaaa|[.;\nb]|c{130}){0,12}", 1..30)) {
-            memory_of(&Vec::from_iter(all.into_iter().map(String::into_bytes)));
+        fn any_names_round_trip(names in prop::collection::vec("(aaaaaaa|[.;\nb]|c{130}){0,12}", 1..30)) {
+            let names: Vec<_> = names.into_iter().map(String::into_bytes).collect();
+            memory_of(&names);
         }
     }
 }

@@ -22,39 +22,57 @@ impl Number {
     /// Parses `text` only if [`Self::write`] would reproduce it exactly.
     #[inline]
     pub(super) fn read(text: &[u8]) -> Option<Self> {
-        let (is_negative, unsigned) = text.strip_prefix(b"-").map_or((false, text), |rest| (true, rest));
+        let (is_negative, unsigned) = match text.strip_prefix(b"-") {
+            Some(unsigned) => (true, unsigned),
+            None => (false, text),
+        };
+
+        // An empty text, a point at either end, or a redundant leading zero would not round-trip.
         if matches!(unsigned, [] | [b'.', ..] | [.., b'.'] | [b'0', b'0'..=b'9', ..]) {
             return None;
         }
-        let (mut digits, mut scale) = (0u64, 0);
-        for (at, &byte) in unsigned.iter().enumerate() {
+
+        let mut digits = 0u64;
+        let mut scale = 0;
+        for (index, &byte) in unsigned.iter().enumerate() {
             match byte {
                 b'0'..=b'9' if digits < DIGITS_END / 10 => digits = digits * 10 + u64::from(byte - b'0'),
-                b'.' if scale == 0 => scale = unsigned.len() - at - 1,
+                b'.' if scale == 0 => scale = unsigned.len() - index - 1,
                 _ => return None,
             }
         }
-        let scale = u8::try_from(scale).ok().filter(|&scale| scale <= SCALE_MAX)?;
-        let digits = digits.cast_signed();
-        (!is_negative || digits != 0)
-            .then_some(Self { digits: if is_negative { -digits } else { digits }, scale })
+
+        let scale = u8::try_from(scale).ok()?;
+        let is_negative_zero = is_negative && digits == 0;
+        if scale > SCALE_MAX || is_negative_zero {
+            return None;
+        }
+
+        let magnitude = digits.cast_signed();
+        let digits = if is_negative { -magnitude } else { magnitude };
+        Some(Self { digits, scale })
     }
 
     /// Appends the decimal.
     #[inline]
     pub(super) fn write(self, out: &mut Vec<u8>) {
+        // Right-align the digits in a buffer of zeros, which supplies the leading zeros of a small fraction.
         let mut text = [b'0'; SCALE_MAX as usize + 1];
-        let (mut start, mut rest) = (text.len(), self.digits.unsigned_abs());
+        let mut start = text.len();
+        let mut rest = self.digits.unsigned_abs();
         while rest > 0 {
             start -= 1;
             text[start] = b'0' + (rest % 10) as u8;
             rest /= 10;
         }
+
         let point = text.len() - usize::from(self.scale.min(SCALE_MAX));
+        let integer_start = start.min(point - 1);
+
         if self.digits < 0 {
             out.push(b'-');
         }
-        out.extend_from_slice(&text[start.min(point - 1)..point]);
+        out.extend_from_slice(&text[integer_start..point]);
         if self.scale > 0 {
             out.push(b'.');
             out.extend_from_slice(&text[point..]);
@@ -65,23 +83,42 @@ impl Number {
     #[expect(clippy::cast_possible_truncation, reason = "the result is checked")]
     pub(super) fn of_float(bits: Option<u64>) -> Self {
         let Some(bits) = bits else { return Self::default() };
-        let scaled = FLOAT_POWERS.iter().map(|power| f64::from_bits(bits) * power);
-        (0..)
-            .zip(scaled.take_while(|scaled| scaled.abs() < FLOAT_DIGITS_END))
-            .map(|(scale, scaled)| (Self { digits: (scaled + 0.5f64.copysign(scaled)) as i64, scale }, scaled))
-            // This saves most divisions.
-            .filter(|(number, scaled)| (number.digits as f64 - scaled).abs() * FLOAT_DIGITS_END <= scaled.abs())
-            .map(|(number, _)| number)
-            .find(|number| number.float() == Some(bits))
-            .unwrap_or(Self { digits: bits.cast_signed(), scale: BITS })
+        let value = f64::from_bits(bits);
+
+        // Find the smallest scale at which the value round-trips.
+        for (scale, power) in (0..).zip(&FLOAT_POWERS) {
+            let scaled_value = value * power;
+            // Also false for NaN.
+            let is_short = scaled_value.abs() < FLOAT_DIGITS_END;
+            if !is_short {
+                break;
+            }
+
+            let nearest_integer = (scaled_value + 0.5f64.copysign(scaled_value)) as i64;
+            let candidate = Self { digits: nearest_integer, scale };
+
+            // Checking the rounding error first saves most divisions.
+            let rounding_error = (nearest_integer as f64 - scaled_value).abs();
+            let is_close = rounding_error * FLOAT_DIGITS_END <= scaled_value.abs();
+            if is_close && candidate.float() == Some(bits) {
+                return candidate;
+            }
+        }
+
+        Self { digits: bits.cast_signed(), scale: BITS }
     }
 
     /// Reverses [`Self::of_float`]. IEEE 754 gives the division the same result on every machine.
     pub(super) fn float(self) -> Option<u64> {
-        match FLOAT_POWERS.get(usize::from(self.scale)) {
-            Some(power) => (self.digits != 0).then(|| (self.digits as f64 / power).to_bits()),
-            None => Some(self.digits.cast_unsigned()),
+        let Some(power) = FLOAT_POWERS.get(usize::from(self.scale)) else {
+            // Not a short decimal, so these are the raw bits.
+            return Some(self.digits.cast_unsigned());
+        };
+
+        if self.digits == 0 {
+            return None;
         }
+        Some((self.digits as f64 / power).to_bits())
     }
 
     /// Its significand converted to `scale`, or 0 on overflow.
@@ -90,10 +127,9 @@ impl Number {
         if scale == self.scale {
             return self.digits;
         }
-        let power = 10i64.checked_pow(scale.abs_diff(self.scale).into());
-        let moved = |power| {
-            if scale > self.scale { self.digits.checked_mul(power) } else { Some(self.digits / power) }
-        };
-        power.and_then(moved).unwrap_or(0)
+
+        let exponent = u32::from(scale.abs_diff(self.scale));
+        let Some(power) = 10i64.checked_pow(exponent) else { return 0 };
+        if scale > self.scale { self.digits.checked_mul(power).unwrap_or(0) } else { self.digits / power }
     }
 }

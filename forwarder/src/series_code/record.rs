@@ -1,6 +1,6 @@
 //! Splits input into records, and reassembles metrics from their fields.
 //!
-//! A record is a line, or a field of a [request piece](crate::remote_write). The kind is guessed from the first byte.
+//! A record is a line, or a field of a [request chunk](crate::remote_write). The kind is guessed from the first byte.
 //! An incorrect guess only hurts the compression ratio.
 
 use super::number::Number;
@@ -10,20 +10,27 @@ use crate::remote_write::protobuf::{put_fixed64, put_varint, varint};
 /// The maximum record length. Longer lines are split.
 pub(super) const RECORD_BYTES_MAX: usize = u16::MAX as usize;
 
-/// The protobuf key of an entry in a piece, and of a label in an entry.
+/// The protobuf key of an entry in a request chunk, and of a label in an entry.
 const FIRST_FIELD: u8 = 1 << 3 | 2;
 /// The key of the sample in an entry.
 const SAMPLE: u8 = 2 << 3 | 2;
-/// The key of metadata in a piece, and of an exemplar in an entry.
+/// The key of metadata in a request chunk, and of an exemplar in an entry.
 const THIRD_FIELD: u8 = 3 << 3 | 2;
 /// The keys of the value and the timestamp in a sample.
 const FLOAT: u8 = 1 << 3 | 1;
 const TIME: u8 = 2 << 3;
 
+/// The size of a sample's value: its key and eight bytes.
+const FLOAT_FIELD_BYTES: usize = 9;
+/// The size of a sample's key and length prefix.
+const SAMPLE_HEADER_BYTES: usize = 2;
+/// A record with a longer varint is not parsed as a metric.
+const MAX_VARINT_BYTES: usize = 9;
+
 /// The bytes that all records of a series share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Name<'a> {
-    /// Whether the records are entries of a piece, and not lines.
+    /// Whether the records are entries of a request chunk, and not lines.
     pub(super) is_entry: bool,
     /// The name of a line, or the labels of an entry.
     pub(super) head: &'a [u8],
@@ -62,16 +69,23 @@ impl<'a> Iterator for Records<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        let front = &self.rest[..self.rest.len().min(RECORD_BYTES_MAX)];
-        let (&first, mut rest) = front.split_first()?;
-        let (record, metric) = if matches!(first, MAGIC | FIRST_FIELD | THIRD_FIELD)
-            && let Some(content) = nested(&mut rest)
-        {
-            (&front[..front.len() - rest.len()], if first == FIRST_FIELD { entry(content) } else { None })
-        } else {
-            let line = memchr::memchr(b'\n', front).map_or(front, |end| &front[..=end]);
-            (line, self.line(line))
+        let input = &self.rest[..self.rest.len().min(RECORD_BYTES_MAX)];
+        let (&first_byte, mut rest) = input.split_first()?;
+
+        let may_be_field = matches!(first_byte, MAGIC | FIRST_FIELD | THIRD_FIELD);
+        let field_content = if may_be_field { nested(&mut rest) } else { None };
+        let (record, metric) = match field_content {
+            Some(content) => {
+                let field = &input[..input.len() - rest.len()];
+                let metric = if first_byte == FIRST_FIELD { entry(content) } else { None };
+                (field, metric)
+            }
+            None => {
+                let line = memchr::memchr(b'\n', input).map_or(input, |end| &input[..=end]);
+                (line, self.line(line))
+            }
         };
+
         self.rest = &self.rest[record.len()..];
         Some((record, metric))
     }
@@ -84,30 +98,47 @@ impl<'a> Records<'a> {
 
     #[inline]
     fn line(&mut self, line: &'a [u8]) -> Option<Metric<'a>> {
-        let last_blank = |text: &[u8]| text.iter().rposition(|&byte| byte == b' ');
-        if !self.last_time.is_some_and(|(end, _)| line.ends_with(end)) {
-            let end = &line[last_blank(line)?..];
-            self.last_time = Some((end, Number::read(end[1..].strip_suffix(b"\n")?)?));
-        }
-        let (end, time) = self.last_time?;
-        let before = &line[..line.len() - end.len()];
-        let blank = last_blank(before)?;
-        let (value, tail) = value(&before[blank + 1..]);
-        Some(Metric { name: Name { is_entry: false, head: &before[..blank], tail }, value, time })
+        let (suffix, time) = match self.last_time {
+            Some((suffix, time)) if line.ends_with(suffix) => (suffix, time),
+            _ => {
+                let suffix = &line[find_last_space(line)?..];
+                let time_text = suffix[1..].strip_suffix(b"\n")?;
+                let time = Number::read(time_text)?;
+                self.last_time = Some((suffix, time));
+                (suffix, time)
+            }
+        };
+
+        let name_and_value = &line[..line.len() - suffix.len()];
+        let space = find_last_space(name_and_value)?;
+        let (value, exponent) = value(&name_and_value[space + 1..]);
+
+        let name = Name { is_entry: false, head: &name_and_value[..space], tail: exponent };
+        Some(Metric { name, value, time })
     }
+}
+
+#[inline]
+fn find_last_space(text: &[u8]) -> Option<usize> {
+    text.iter().rposition(|&byte| byte == b' ')
 }
 
 /// Parses the value of a line. Returns the exponent separately.
 #[inline]
 fn value(text: &[u8]) -> (Value<'_>, &[u8]) {
-    let with_exponent = || {
-        let (decimal, exponent) = text.split_at(memchr::memchr2(b'e', b'E', text)?);
-        Some((Number::read(decimal)?, exponent))
-    };
-    match Number::read(text).map(|number| (number, &text[..0])).or_else(with_exponent) {
-        Some((number, tail)) => (Value::Number(number), tail),
-        None => (Value::Text(text), &text[..0]),
+    let no_exponent = &text[..0];
+    if let Some(number) = Number::read(text) {
+        return (Value::Number(number), no_exponent);
     }
+
+    if let Some(exponent_start) = memchr::memchr2(b'e', b'E', text) {
+        let (decimal, exponent) = text.split_at(exponent_start);
+        if let Some(number) = Number::read(decimal) {
+            return (Value::Number(number), exponent);
+        }
+    }
+
+    (Value::Text(text), no_exponent)
 }
 
 /// Reads an entry that has one float and no exemplar.
@@ -115,13 +146,21 @@ fn entry(content: &[u8]) -> Option<Metric<'_>> {
     let (head, rest) = content.split_at(labels_bytes(content)?);
     let mut tail = rest.strip_prefix(&[SAMPLE])?;
     let sample = nested(&mut tail)?;
-    let (bits, time) = match sample.strip_prefix(&[FLOAT]).and_then(<[u8]>::split_first_chunk) {
-        Some((bits, time)) => (Some(u64::from_le_bytes(*bits)), time),
+
+    // Protobuf omits a value of 0.
+    let (bits, time_field) = match sample.strip_prefix(&[FLOAT]).and_then(<[u8]>::split_first_chunk) {
+        Some((bits, time_field)) => (Some(u64::from_le_bytes(*bits)), time_field),
         None => (None, sample),
     };
-    let mut time = time.strip_prefix(&[TIME])?;
-    let digits = shortest_varint(&mut time)?.cast_signed();
-    (time.is_empty() && tail.first() != Some(&THIRD_FIELD)).then_some(Metric {
+    let mut sample_rest = time_field.strip_prefix(&[TIME])?;
+    let digits = shortest_varint(&mut sample_rest)?.cast_signed();
+
+    let has_exemplar = tail.first() == Some(&THIRD_FIELD);
+    if !sample_rest.is_empty() || has_exemplar {
+        return None;
+    }
+
+    Some(Metric {
         name: Name { is_entry: true, head, tail },
         value: Value::Float(bits),
         time: Number { digits, scale: 0 },
@@ -131,11 +170,13 @@ fn entry(content: &[u8]) -> Option<Metric<'_>> {
 /// The length of an entry's labels. Most entries end in a sample of a common size, which avoids scanning the labels.
 #[inline]
 fn labels_bytes(content: &[u8]) -> Option<usize> {
+    // A sample with a six-byte timestamp, with or without a value.
     if let [labels @ .., SAMPLE, 16, FLOAT, _, _, _, _, _, _, _, _, TIME, _, _, _, _, _, _]
     | [labels @ .., SAMPLE, 7, TIME, _, _, _, _, _, _] = content
     {
         return Some(labels.len());
     }
+
     let mut rest = content;
     while let [FIRST_FIELD, label @ ..] = rest {
         rest = label;
@@ -154,12 +195,19 @@ fn nested<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 /// Consumes a varint if it is at most nine bytes long, and in the canonical form that [`put_varint`] writes.
 #[inline]
 fn shortest_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let before = bytes.len();
-    varint(bytes).ok().filter(|&number| before - bytes.len() == varint_bytes(number).min(9))
+    let original_len = bytes.len();
+    let number = varint(bytes).ok()?;
+
+    let consumed_bytes = original_len - bytes.len();
+    if consumed_bytes != varint_bytes(number).min(MAX_VARINT_BYTES) {
+        return None;
+    }
+    Some(number)
 }
 
 #[inline]
 fn varint_bytes(number: u64) -> usize {
+    // Each byte holds seven bits. Setting the lowest bit avoids the logarithm of zero.
     (number | 1).ilog2() as usize / 7 + 1
 }
 
@@ -173,7 +221,8 @@ pub(super) struct Writer {
 
 impl Writer {
     #[inline]
-    pub(super) fn write(&mut self, Metric { name, value, time }: Metric<'_>, out: &mut Vec<u8>) {
+    pub(super) fn write(&mut self, metric: Metric<'_>, out: &mut Vec<u8>) {
+        let Metric { name, value, time } = metric;
         match value {
             Value::Number(number) => self.write_line(name, |out| number.write(out), time, out),
             Value::Text(text) => self.write_line(name, |out| out.extend_from_slice(text), time, out),
@@ -185,33 +234,43 @@ impl Writer {
     fn write_line(
         &mut self,
         name: Name<'_>,
-        value: impl FnOnce(&mut Vec<u8>),
+        write_value: impl FnOnce(&mut Vec<u8>),
         time: Number,
         out: &mut Vec<u8>,
     ) {
-        if self.last_time.replace(time) != Some(time) {
+        if self.last_time != Some(time) {
+            self.last_time = Some(time);
             self.line_end.clear();
             self.line_end.push(b' ');
             time.write(&mut self.line_end);
             self.line_end.push(b'\n');
         }
+
         out.extend_from_slice(name.head);
         out.push(b' ');
-        value(out);
+        write_value(out);
         out.extend_from_slice(name.tail);
         out.extend_from_slice(&self.line_end);
     }
 }
 
 fn write_entry(name: Name<'_>, bits: Option<u64>, time: u64, out: &mut Vec<u8>) {
-    let sample_bytes = bits.map_or(0, |_| 9) + 1 + varint_bytes(time);
+    let value_bytes = if bits.is_some() { FLOAT_FIELD_BYTES } else { 0 };
+    let time_bytes = size_of_val(&TIME) + varint_bytes(time);
+    let sample_bytes = value_bytes + time_bytes;
+    let entry_bytes = name.head.len() + SAMPLE_HEADER_BYTES + sample_bytes + name.tail.len();
+
     out.push(FIRST_FIELD);
-    put_varint((name.head.len() + 2 + sample_bytes + name.tail.len()) as u64, out);
+    put_varint(entry_bytes as u64, out);
     out.extend_from_slice(name.head);
+
     out.push(SAMPLE);
     put_varint(sample_bytes as u64, out);
-    bits.into_iter().for_each(|bits| put_fixed64(1, bits, out));
+    if let Some(bits) = bits {
+        put_fixed64(1, bits, out);
+    }
     out.push(TIME);
     put_varint(time, out);
+
     out.extend_from_slice(name.tail);
 }

@@ -91,6 +91,7 @@ impl<K: Copy + Default> Table<K> {
         let row =
             Row { follower: series + 1, key, name_bytes: name_bytes.try_into().ok()?, ..Row::default() };
         self.room = self.room.checked_sub(name_bytes + ROW_BYTES)?;
+
         reserve(&mut self.rows, 1);
         self.rows.push(row);
         self.name_bytes += name_bytes;
@@ -101,8 +102,9 @@ impl<K: Copy + Default> Table<K> {
     #[inline]
     pub(super) fn expected(&self, series: Option<u32>) -> (Number, Number) {
         let row = series.and_then(|series| self.rows.get(series as usize)).copied().unwrap_or_default();
+        let value = Number { digits: row.digits, scale: row.scale };
         let time = Number { digits: row.time.wrapping_add(self.step), ..self.time };
-        (Number { digits: row.digits, scale: row.scale }, time)
+        (value, time)
     }
 
     /// Updates the state with a record. `series` is `None` if it is not in the dictionary.
@@ -110,54 +112,73 @@ impl<K: Copy + Default> Table<K> {
     pub(super) fn note(&mut self, series: Option<u32>, value: Number, time: Number) {
         self.records_since_sweep += 1;
         self.time = time;
+
         let Some(series) = series else { return };
         if let Some(previous) = self.rows.get_mut(self.previous as usize) {
             previous.follower = series;
         }
         self.previous = series;
+
         if let Some(row) = self.rows.get_mut(series as usize) {
             self.step = time.digits.wrapping_sub(row.time);
-            (row.digits, row.scale, row.time, row.is_live) = (value.digits, value.scale, time.digits, true);
+            row.digits = value.digits;
+            row.scale = value.scale;
+            row.time = time.digits;
+            row.is_live = true;
         }
     }
 
     /// If a sweep is due, evicts the series not seen since the last sweep. Returns whether indexes have changed.
     pub(super) fn sweep(&mut self) -> bool {
-        if self.records_since_sweep < RECORDS_PER_SWEEP_MIN.max(ROUNDS_PER_SWEEP * self.rows_after_sweep) {
+        let records_per_sweep = RECORDS_PER_SWEEP_MIN.max(ROUNDS_PER_SWEEP * self.rows_after_sweep);
+        if self.records_since_sweep < records_per_sweep {
             return false;
         }
-        let has_dead = self.rows.iter().any(|row| !row.is_live);
-        if has_dead {
+
+        let has_stale_series = self.rows.iter().any(|row| !row.is_live);
+        if has_stale_series {
             self.close_gaps();
         }
-        self.rows.iter_mut().for_each(|row| row.is_live = false);
-        (self.records_since_sweep, self.rows_after_sweep) = (0, self.rows.len());
-        has_dead
+
+        for row in &mut self.rows {
+            row.is_live = false;
+        }
+        self.records_since_sweep = 0;
+        self.rows_after_sweep = self.rows.len();
+        has_stale_series
     }
 
     /// Keeps only the live series, in their order. Each is expected to be followed by the next.
     fn close_gaps(&mut self) {
         self.rows.retain(|row| row.is_live);
-        (1..).zip(&mut self.rows).for_each(|(follower, row)| row.follower = follower);
+        for (next_index, row) in (1..).zip(&mut self.rows) {
+            row.follower = next_index;
+        }
+
         self.name_bytes = self.keys().map(|(_, name_bytes)| name_bytes).sum();
         self.rows.shrink_to_fit();
         self.previous = 0;
     }
 }
 
-/// Reserves capacity for `more` elements. The default doubling could use twice the granted memory.
+/// Reserves capacity for `additional` elements. The default doubling could use twice the granted memory.
 ///
 /// Vectors that grow alternately fragment the heap with free chunks of their own size. A large vector therefore first
 /// reserves [`MAPPED_BYTES`], so that glibc gives it a separate mapping, which it keeps when it shrinks to the required
 /// size.
-pub(super) fn reserve<T>(vector: &mut Vec<T>, more: usize) {
-    if vector.capacity() - vector.len() < more {
-        let more = more + vector.len() / 8;
-        if vector.len() * size_of::<T>() >= LARGE_BYTES
-            && vector.try_reserve_exact(MAPPED_BYTES / size_of::<T>()).is_ok()
-        {
-            vector.shrink_to(vector.len() + more);
-        }
-        vector.reserve_exact(more);
+pub(super) fn reserve<T>(vector: &mut Vec<T>, additional: usize) {
+    let spare_capacity = vector.capacity() - vector.len();
+    if spare_capacity >= additional {
+        return;
     }
+
+    let growth = additional + vector.len() / 8;
+    let is_large = vector.len() * size_of::<T>() >= LARGE_BYTES;
+    if is_large {
+        let is_mapped = vector.try_reserve_exact(MAPPED_BYTES / size_of::<T>()).is_ok();
+        if is_mapped {
+            vector.shrink_to(vector.len() + growth);
+        }
+    }
+    vector.reserve_exact(growth);
 }

@@ -13,7 +13,9 @@ const ODD_FLOATS: [f64; 9] = [0.0, -0.0, 0.1, -1.5, 1e15, 1e-13, f64::MAX, f64::
 /// Runs `check` with consecutive seeds from 0. `PROPTEST_CASES` sets the count, as for other property tests.
 pub(crate) fn for_each_seed(check: impl Fn(&mut Rng)) {
     let cases = std::env::var("PROPTEST_CASES").map_or(300, |cases| cases.parse().unwrap());
-    (0..cases).for_each(|seed| check(&mut Rng::with_seed(seed)));
+    for seed in 0..cases {
+        check(&mut Rng::with_seed(seed));
+    }
 }
 
 fn number(rng: &mut Rng) -> String {
@@ -29,7 +31,9 @@ fn put_entry(name: &str, bits: Option<u64>, time_ms: u64, tail: &[u8], out: &mut
     put_nested(1, out, |out| {
         put_bytes(1, name.as_bytes(), out);
         put_nested(2, out, |out| {
-            bits.into_iter().for_each(|bits| put_fixed64(1, bits, out));
+            if let Some(bits) = bits {
+                put_fixed64(1, bits, out);
+            }
             out.push(2 << 3);
             put_varint(time_ms, out);
         });
@@ -43,11 +47,15 @@ pub(crate) fn text(rng: &mut Rng) -> Vec<u8> {
     for _ in 0..rng.usize(..80) {
         let name =
             format!("{}{}", rng.choice(["", "a.b", "cpu;host=ü;n=", "a b ", "\t"]).unwrap(), rng.u8(..4));
+
         match rng.u8(..10) {
             0 => text.extend((0..rng.usize(..9)).map(|_| rng.choice(*b"\n\n  \0\x1a\x12\x01\xff1").unwrap())),
             1..=3 => {
                 let floats = [rng.choice(ODD_FLOATS).unwrap(), rng.f64(), f64::from(rng.i32(..)) / 100.0];
-                let bits = rng.choice(floats).map(f64::to_bits).filter(|_| rng.u8(..5) > 0);
+                let value = rng.choice(floats).unwrap();
+                let has_value = rng.u8(..5) > 0;
+                let bits = if has_value { Some(value.to_bits()) } else { None };
+
                 let like_a_sample = b"\x12\x07\x10\x81\x81\x81\x81\x81\x01";
                 let tail = rng.choice([&b""[..], b"", b"\x30\x07", b"\x1a\x00", like_a_sample]).unwrap();
                 put_entry(&name, bits, rng.u64(..) >> rng.choice([0, 23, 62]).unwrap(), tail, &mut text);
@@ -55,6 +63,7 @@ pub(crate) fn text(rng: &mut Rng) -> Vec<u8> {
             _ => text.extend(format!("{name} {} {}\n", number(rng), number(rng)).bytes()),
         }
     }
+
     if rng.bool() {
         mutate(&mut text, rng);
     }
@@ -63,54 +72,59 @@ pub(crate) fn text(rng: &mut Rng) -> Vec<u8> {
 
 pub(crate) fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng) {
     for _ in 0..rng.usize(1..4) {
-        let at = rng.usize(..=bytes.len());
-        let end = bytes.len().min(at + rng.usize(..2));
+        let offset = rng.usize(..=bytes.len());
+        let end = bytes.len().min(offset + rng.usize(..2));
         let byte = if rng.bool() { rng.u8(..) } else { rng.u8(..8) };
-        bytes.splice(at..end, std::iter::repeat_n(byte, rng.choice([0, 1, 1, 1, 9]).unwrap()));
+        bytes.splice(offset..end, std::iter::repeat_n(byte, rng.choice([0, 1, 1, 1, 9]).unwrap()));
     }
 }
 
 /// Both ends of a connection.
-struct Pair(Encoder, Decoder);
+struct Pair {
+    encoder: Encoder,
+    decoder: Decoder,
+}
 
 impl Pair {
     fn new(table_bytes: usize) -> Self {
-        let mut pair = Self(Encoder::default(), Decoder::default());
-        pair.0.grant(table_bytes);
-        pair.1.grant(table_bytes);
+        let mut pair = Self { encoder: Encoder::default(), decoder: Decoder::default() };
+        pair.encoder.grant(table_bytes);
+        pair.decoder.grant(table_bytes);
         pair
     }
 
     fn encode(&mut self, text: &[u8]) -> Vec<u8> {
-        let mut code = Vec::new();
-        self.0.put(text, &mut code);
-        self.0.flush(&mut code);
-        code
+        let mut chunks = Vec::new();
+        self.encoder.put(text, &mut chunks);
+        self.encoder.flush(&mut chunks);
+        chunks
     }
 
-    fn decode(&mut self, mut code: &[u8], bytes_max: usize) -> Result<Vec<u8>, SeriesError> {
-        let mut found = Vec::new();
-        while !code.is_empty() {
-            self.1.take(&mut code, bytes_max - found.len(), &mut found)?;
+    fn decode(&mut self, mut chunks: &[u8], max_bytes: usize) -> Result<Vec<u8>, SeriesError> {
+        let mut output = Vec::new();
+        while !chunks.is_empty() {
+            self.decoder.take(&mut chunks, max_bytes - output.len(), &mut output)?;
         }
-        Ok(found)
+        Ok(output)
     }
 
     /// Checks that `text` round-trips, and returns its encoded size.
     fn carry(&mut self, text: &[u8]) -> usize {
-        let code = self.encode(text);
-        let found = self.decode(&code, text.len()).unwrap();
-        assert!(found == text, "{}", text.escape_ascii());
-        assert_eq!(self.0.table_bytes(), self.1.table_bytes());
-        code.len()
+        let chunks = self.encode(text);
+        let output = self.decode(&chunks, text.len()).unwrap();
+
+        assert!(output == text, "{}", text.escape_ascii());
+        assert_eq!(self.encoder.table_bytes(), self.decoder.table_bytes());
+        chunks.len()
     }
 }
 
 /// One report of each of these hosts, with 100 series each.
-pub(crate) fn round(hosts: std::ops::Range<u32>, turn: u32) -> Vec<u8> {
+pub(crate) fn round(hosts: std::ops::Range<u32>, cycle: u32) -> Vec<u8> {
     let line = |host, series: u32| {
-        let (name, value) = (crc32c(&series.to_le_bytes()), series * 1000 + turn * (series % 7));
-        format!("servers.web{host}.plugin{name:x}.value {value} {}\n", 1_800_000_000 + turn * 10)
+        let name = crc32c(&series.to_le_bytes());
+        let value = series * 1000 + cycle * (series % 7);
+        format!("servers.web{host}.plugin{name:x}.value {value} {}\n", 1_800_000_000 + cycle * 10)
     };
     hosts.flat_map(|host| (0..100).map(move |series| line(host, series))).collect::<String>().into()
 }
@@ -130,7 +144,7 @@ fn any_bytes_round_trip_over_a_connection_with_any_table() {
         let mut pair = Pair::new(table_bytes);
         for _ in 0..4 {
             pair.carry(&text(rng));
-            assert!(pair.1.table_bytes() <= table_bytes);
+            assert!(pair.decoder.table_bytes() <= table_bytes);
         }
     });
 }
@@ -138,27 +152,30 @@ fn any_bytes_round_trip_over_a_connection_with_any_table() {
 #[test]
 fn a_text_of_several_chunks_round_trips_only_within_its_limit() {
     let long_line = [&[b'x'; 200_000][..], b" 1 2\n"].concat();
-    let text = [(0..25).flat_map(|turn| round(0..10, turn)).collect(), long_line].concat();
+    let text = [(0..25).flat_map(|cycle| round(0..10, cycle)).collect(), long_line].concat();
+
     let bytes = Pair::new(1 << 20).carry(&text);
     assert!(text.len() > CHUNK_BYTES_MAX && bytes < 25_000, "{bytes}");
+
     let mut pair = Pair::new(1 << 20);
-    let code = pair.encode(&text);
-    assert_eq!(pair.decode(&code, text.len() - 1), Err(SeriesError::TooLong));
+    let chunks = pair.encode(&text);
+    assert_eq!(pair.decode(&chunks, text.len() - 1), Err(SeriesError::TooLong));
 }
 
 #[test]
 fn entries_of_remote_write_are_series_too() {
     for (has_value, tail) in [(true, &b""[..]), (false, b""), (true, b"\x30\x07")] {
         let mut pair = Pair::new(1 << 20);
-        let sizes = [0u32, 1, 2].map(|turn| {
-            let mut piece = b"\0\x02id".to_vec();
+        let sizes = [0u32, 1, 2].map(|cycle| {
+            let mut request = b"\0\x02id".to_vec();
             for series in 0..500 {
-                let bits = (f64::from(series * 1000 + turn) / 100.0).to_bits();
-                let time_ms = 1 << 40 | u64::from(turn);
-                put_entry(&format!("node_{series}"), has_value.then_some(bits), time_ms, tail, &mut piece);
+                let bits = (f64::from(series * 1000 + cycle) / 100.0).to_bits();
+                let time_ms = 1 << 40 | u64::from(cycle);
+                put_entry(&format!("node_{series}"), has_value.then_some(bits), time_ms, tail, &mut request);
             }
-            pair.carry(&piece)
+            pair.carry(&request)
         });
+
         assert!(sizes[2] < 500, "{sizes:?} with {tail:?}");
     }
 }
@@ -167,11 +184,20 @@ fn entries_of_remote_write_are_series_too() {
 fn a_full_table_keeps_the_series_that_it_has() {
     let mut whole = Pair::new(1 << 20);
     whole.carry(&round(0..20, 0));
+
     let last_round = |table_bytes| {
         let mut pair = Pair::new(table_bytes);
-        (0..5).map(|turn| (0..20).map(|host| pair.carry(&round(host..host + 1, turn))).sum::<usize>()).last()
+        let mut cycle_bytes = 0;
+        for cycle in 0..5 {
+            cycle_bytes = 0;
+            for host in 0..20 {
+                cycle_bytes += pair.carry(&round(host..host + 1, cycle));
+            }
+        }
+        cycle_bytes
     };
-    let [all, half, none] = [2, 1, 0].map(|halves| last_round(whole.0.table_bytes() * halves / 2).unwrap());
+
+    let [all, half, none] = [2, 1, 0].map(|halves| last_round(whole.encoder.table_bytes() * halves / 2));
     assert!(all < none / 4 && half < (all + none) * 6 / 10, "{all} {half} {none}");
 }
 
@@ -179,34 +205,40 @@ fn a_full_table_keeps_the_series_that_it_has() {
 fn series_that_are_no_longer_sent_are_evicted() {
     let mut pair = Pair::new(1 << 20);
     pair.carry(&round(0..10, 0));
-    let staying = pair.1.table_bytes();
+    let live_series_bytes = pair.decoder.table_bytes();
+
     let mut pair = Pair::new(1 << 20);
     pair.carry(&round(0..30, 0));
-    let sizes: Vec<_> = (1..140).map(|turn| pair.carry(&round(0..10, turn))).collect();
-    assert_eq!(pair.1.table_bytes(), staying);
+    let sizes: Vec<_> = (1..140).map(|cycle| pair.carry(&round(0..10, cycle))).collect();
+
+    assert_eq!(pair.decoder.table_bytes(), live_series_bytes);
     assert!(sizes[138] <= sizes[1], "{sizes:?}");
 }
 
 #[test]
 fn a_decoder_rejects_a_larger_table_than_it_has_granted() {
     let mut pair = Pair::new(1000);
-    pair.0.grant(1 << 20);
-    let code = pair.encode(&round(0..1, 0));
-    assert_eq!(pair.1.take(&mut &code[..], usize::MAX, &mut Vec::new()), Err(SeriesError::TableFull));
+    pair.encoder.grant(1 << 20);
+    let chunks = pair.encode(&round(0..1, 0));
+
+    assert_eq!(pair.decoder.take(&mut &chunks[..], usize::MAX, &mut Vec::new()), Err(SeriesError::TableFull));
 }
 
 #[test]
 fn hostile_code_stays_within_the_granted_memory() {
     for_each_seed(|rng| {
-        let (mut pair, mut found) = (Pair::new(1000), Vec::new());
-        pair.0.grant(rng.choice([0, 5000]).unwrap());
+        let mut pair = Pair::new(1000);
+        let mut output = Vec::new();
+        pair.encoder.grant(rng.choice([0, 5000]).unwrap());
+
         for _ in 0..8 {
-            let mut code = pair.encode(&text(rng));
-            mutate(&mut code, rng);
-            found.clear();
-            let taken = pair.1.take(&mut &code[..], 3000, &mut found);
-            assert!(taken.is_err() || found.len() <= 3000);
-            assert!(pair.1.table_bytes() <= 1000 && found.len() < 100_000);
+            let mut chunks = pair.encode(&text(rng));
+            mutate(&mut chunks, rng);
+
+            output.clear();
+            let result = pair.decoder.take(&mut &chunks[..], 3000, &mut output);
+            assert!(result.is_err() || output.len() <= 3000);
+            assert!(pair.decoder.table_bytes() <= 1000 && output.len() < 100_000);
         }
     });
 }
@@ -221,12 +253,16 @@ fn a_stored_chunk_stays_readable() {
     put_entry("up", Some(0.25f64.to_bits()), 1000, b"\x30\x07", &mut text);
     put_entry("up", Some(f64::INFINITY.to_bits()), 2000, b"\x30\x07", &mut text);
     put_entry("up", None, 3000, b"\x30\x07", &mut text);
+
     let hex = "ac068d011f2046d50000a0930be3d2180805820a4a800988008a80019352500100475496200501050202020202\
         02020202020202013e00000003612e780800010579652b31350000070162050001060a02757030070e0101020002\
         ff00521e04320e020206010201020102010201020102010201020102010201023280808080808080f0ff010052c8\
         010a141414271414271414271414271414271414271414271414271414271414271414271414b80d1e036e616e0a\
         6e6f206d65747269630a";
-    let code: Vec<_> =
-        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
-    assert_eq!(Pair::new(1 << 20).decode(&code, text.len()).unwrap(), text);
+    let chunks: Vec<_> = (0..hex.len())
+        .step_by(2)
+        .map(|offset| u8::from_str_radix(&hex[offset..offset + 2], 16).unwrap())
+        .collect();
+
+    assert_eq!(Pair::new(1 << 20).decode(&chunks, text.len()).unwrap(), text);
 }

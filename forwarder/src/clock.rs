@@ -52,21 +52,22 @@ macro_rules! arithmetic {
         impl $time {
             /// The time elapsed since `earlier`, or zero if `earlier` is after `self`.
             pub fn since(self, earlier: Self) -> Duration {
-                Duration::from_millis(self.0.saturating_sub(earlier.0).max(0).unsigned_abs())
+                let elapsed_ms = self.0.saturating_sub(earlier.0).max(0);
+                Duration::from_millis(elapsed_ms.unsigned_abs())
             }
         }
 
         impl Add<Duration> for $time {
             type Output = Self;
-            fn add(self, time: Duration) -> Self {
-                Self(self.0.saturating_add(ms(time)))
+            fn add(self, duration: Duration) -> Self {
+                Self(self.0.saturating_add(saturating_millis(duration)))
             }
         }
 
         impl Sub<Duration> for $time {
             type Output = Self;
-            fn sub(self, time: Duration) -> Self {
-                Self(self.0.saturating_sub(ms(time)))
+            fn sub(self, duration: Duration) -> Self {
+                Self(self.0.saturating_sub(saturating_millis(duration)))
             }
         }
     };
@@ -144,6 +145,7 @@ struct Inner {
     wall_ms: Box<dyn Fn() -> i64 + Send + Sync>,
     /// Starts at the wall clock time.
     monotonic_ms: Box<dyn Fn() -> i64 + Send + Sync>,
+    /// The sum of all wall clock steps detected so far.
     stepped_ms: AtomicI64,
 }
 
@@ -170,7 +172,8 @@ impl Reading {
     /// Converts a past `time` to the steady clock. A future `time` is clamped to now, because it may come from a clock
     /// that was ahead.
     pub fn to_steady(self, time: Wall) -> Steady {
-        Steady(time.min(self.wall).0.saturating_sub(self.stepped.0))
+        let past_time = time.min(self.wall);
+        Steady(past_time.0.saturating_sub(self.stepped.0))
     }
 }
 
@@ -178,16 +181,19 @@ impl Clock {
     /// The system's clock.
     #[expect(clippy::disallowed_methods, reason = "the one place that reads the system's clocks")]
     pub fn system() -> Self {
-        let wall_ms = || ms(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
-        let began_ms = wall_ms();
-        let began = Instant::now();
-        Self::new(wall_ms, move || began_ms.saturating_add(ms(began.elapsed())))
+        let wall_ms = || saturating_millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+
+        let start_ms = wall_ms();
+        let start = Instant::now();
+        let monotonic_ms = move || start_ms.saturating_add(saturating_millis(start.elapsed()));
+
+        Self::new(wall_ms, monotonic_ms)
     }
 
     /// A clock that returns the value of `now_ms`. Changes to that value never count as steps.
     pub fn manual(now_ms: Arc<AtomicI64>) -> Self {
-        let now_ms = move || now_ms.load(Ordering::Relaxed);
-        Self::new(now_ms.clone(), now_ms)
+        let read_ms = move || now_ms.load(Ordering::Relaxed);
+        Self::new(read_ms.clone(), read_ms)
     }
 
     pub(crate) fn new(
@@ -227,22 +233,29 @@ impl Clock {
         let before_ms = (self.0.monotonic_ms)();
         let wall = self.now();
         let after_ms = (self.0.monotonic_ms)();
-        let possible = wall.0 - after_ms - STEP_MIN_MS..=wall.0 - before_ms + STEP_MIN_MS;
-        let mut stepped_ms = self.0.stepped_ms.load(Ordering::Relaxed);
-        if !possible.contains(&stepped_ms) {
-            stepped_ms = wall.0 - after_ms;
-            let step_ms = stepped_ms - self.0.stepped_ms.swap(stepped_ms, Ordering::Relaxed);
-            // Another thread may have found the same step.
-            if step_ms.abs() >= STEP_MIN_MS {
-                tracing::info!(seconds = step_ms / 1000, "the system clock was stepped");
-            }
+
+        let min_offset_ms = wall.0 - after_ms - STEP_MIN_MS;
+        let max_offset_ms = wall.0 - before_ms + STEP_MIN_MS;
+        let known_offset_ms = self.0.stepped_ms.load(Ordering::Relaxed);
+        if (min_offset_ms..=max_offset_ms).contains(&known_offset_ms) {
+            return Reading { wall, stepped: Offset(known_offset_ms) };
         }
-        Reading { wall, stepped: Offset(stepped_ms) }
+
+        let new_offset_ms = wall.0 - after_ms;
+        let previous_offset_ms = self.0.stepped_ms.swap(new_offset_ms, Ordering::Relaxed);
+
+        // Another thread may have found the same step.
+        let step_ms = new_offset_ms - previous_offset_ms;
+        if step_ms.abs() >= STEP_MIN_MS {
+            tracing::info!(seconds = step_ms / 1000, "the system clock was stepped");
+        }
+
+        Reading { wall, stepped: Offset(new_offset_ms) }
     }
 }
 
-fn ms(time: Duration) -> i64 {
-    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
+fn saturating_millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
 impl fmt::Debug for Clock {
@@ -259,7 +272,8 @@ mod tests {
     fn no_time_overflows() {
         assert_eq!(Wall::MAX.since(Wall::MIN), Duration::from_millis(i64::MAX.unsigned_abs()));
         assert_eq!(Wall::MIN.since(Wall::MAX), Duration::ZERO);
-        assert_eq!((Wall(1) + Duration::MAX, Wall(-1) - Duration::MAX), (Wall::MAX, Wall::MIN));
+        assert_eq!(Wall(1) + Duration::MAX, Wall::MAX);
+        assert_eq!(Wall(-1) - Duration::MAX, Wall::MIN);
         assert_eq!(Wall::MIN.ahead_of(Wall::MAX) - Offset(1), Offset(i64::MIN));
     }
 
@@ -267,8 +281,10 @@ mod tests {
     fn a_steady_time_keeps_its_age_when_the_clock_is_stepped() {
         let then = Reading { wall: Wall(9000), stepped: Offset(0) }.steady();
         let now = Reading { wall: Wall(1200), stepped: Offset(-8000) };
+
         assert_eq!(now.steady().since(then), Duration::from_millis(200));
-        assert_eq!((now.to_wall(then), now.to_steady(Wall(1000))), (Wall(1000), then));
+        assert_eq!(now.to_wall(then), Wall(1000));
+        assert_eq!(now.to_steady(Wall(1000)), then);
         assert_eq!(now.to_steady(Wall(9000)), now.steady(), "a time in the future");
     }
 }

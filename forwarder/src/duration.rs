@@ -13,27 +13,35 @@ impl fmt::Display for Rounded {
         let seconds = nearest(ms, 1000);
         let minutes = nearest(ms, 60_000);
         let hours = nearest(ms, 3_600_000);
-        match () {
-            () if ms == 0 => f.write_str("0s"),
-            () if ms < 1000 => write!(f, "{ms}ms"),
-            () if seconds < 60 => write!(f, "{seconds}s"),
-            () if minutes < 60 => write!(f, "{minutes}m"),
-            () if minutes < 24 * 60 => two(f, (minutes, 60), ["h", "m"]),
-            () => two(f, (hours, 24), ["d", "h"]),
+
+        if ms == 0 {
+            f.write_str("0s")
+        } else if ms < 1000 {
+            write!(f, "{ms}ms")
+        } else if seconds < 60 {
+            write!(f, "{seconds}s")
+        } else if minutes < 60 {
+            write!(f, "{minutes}m")
+        } else if minutes < 24 * 60 {
+            write!(f, "{}h", minutes / 60)?;
+            write_minor_unit(f, minutes % 60, "m")
+        } else {
+            write!(f, "{}d", hours / 24)?;
+            write_minor_unit(f, hours % 24, "h")
         }
     }
 }
 
-fn nearest(count: u128, of: u128) -> u128 {
-    (count + of / 2) / of
+fn nearest(dividend: u128, divisor: u128) -> u128 {
+    (dividend + divisor / 2) / divisor
 }
 
-fn two(f: &mut fmt::Formatter<'_>, (count, of): (u128, u128), units: [&str; 2]) -> fmt::Result {
-    write!(f, "{}{}", count / of, units[0])?;
-    match count % of {
-        0 => Ok(()),
-        rest => write!(f, " {rest}{}", units[1]),
+/// Writes the second unit of a duration, unless its `count` is zero.
+fn write_minor_unit(f: &mut fmt::Formatter<'_>, count: u128, unit: &str) -> fmt::Result {
+    if count == 0 {
+        return Ok(());
     }
+    write!(f, " {count}{unit}")
 }
 
 #[cfg(test)]
@@ -45,6 +53,7 @@ mod tests {
         const MINUTE: f64 = 60.0;
         const HOUR: f64 = 60.0 * MINUTE;
         const DAY: f64 = 24.0 * HOUR;
+
         let cases = [
             (0.0, "0s"),
             (0.000_2, "0s"),
@@ -59,6 +68,7 @@ mod tests {
             (DAY - 1.0, "1d"),
             (DAY * 3.0 + HOUR * 4.2, "3d 4h"),
         ];
+
         for (seconds, expected) in cases {
             assert_eq!(Rounded(Duration::from_secs_f64(seconds)).to_string(), expected, "{seconds}");
         }

@@ -7,14 +7,16 @@ use std::path::Path;
 /// Formats a number with thousands separators.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
-    let mut grouped = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
-            grouped.push(',');
+    let mut text = String::new();
+
+    for (index, digit) in digits.chars().enumerate() {
+        let remaining_digits = digits.len() - index;
+        if index > 0 && remaining_digits.is_multiple_of(3) {
+            text.push(',');
         }
-        grouped.push(digit);
+        text.push(digit);
     }
-    grouped
+    text
 }
 
 /// Formats a number of bytes.
@@ -45,6 +47,8 @@ impl fmt::Display for ShellWord<'_> {
         if !self.0.is_empty() && self.0.chars().all(is_plain) {
             return f.write_str(&self.0);
         }
+
+        // A quote cannot be escaped inside single quotes, so close them, escape it, and reopen them.
         write!(f, "'{}'", self.0.replace('\'', r"'\''"))
     }
 }
@@ -62,13 +66,14 @@ mod tests {
 
     #[test]
     fn thousands_are_separated_by_commas() {
-        let shown = [0, 12, 999, 1000, 12_345, 999_999, 1_000_000].map(grouped);
-        assert_eq!(shown, ["0", "12", "999", "1,000", "12,345", "999,999", "1,000,000"]);
+        let texts = [0, 12, 999, 1000, 12_345, 999_999, 1_000_000].map(grouped);
+        assert_eq!(texts, ["0", "12", "999", "1,000", "12,345", "999,999", "1,000,000"]);
     }
 
     #[test]
     fn a_shell_reads_each_word_as_it_is() {
         assert_eq!(ShellWord::of("/var/lib/us-east_1").to_string(), "/var/lib/us-east_1");
+
         for word in ["/srv/my spool", "it's", "$HOME;*", "~", "a\\b\"", ""] {
             let script = format!("set -- {}; printf '%s:%s' $# \"$1\"", ShellWord::of(word));
             let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();

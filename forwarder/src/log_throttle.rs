@@ -1,7 +1,7 @@
 //! Rate-limits log messages for repeated failures, so that a link that is down for a week does not fill the disk. Pure:
 //! the caller passes in the time.
 //!
-//! The first failure is logged, as is each new kind of failure (up to `KINDS_MAX`). After that, one failure per minute
+//! The first failure is logged, as is each new kind of failure (up to a limit). After that, one failure per minute
 //! is logged. Recovery is logged too, but it ends the outage only if it lasts a minute. A flapping link therefore
 //! counts as one outage, and is logged once per minute.
 
@@ -38,44 +38,50 @@ pub struct Summary {
 impl LogThrottle {
     /// Records a failure. Returns `Some` if it should be logged.
     pub fn failed(&mut self, now: Instant, kind: &str) -> Option<Summary> {
-        if self.recovered.is_some_and(|recovered| now >= recovered + QUIET) {
+        let is_new_outage = self.recovered.is_some_and(|recovered_at| now >= recovered_at + QUIET);
+        if is_new_outage {
             *self = Self::default();
         }
+
         self.recovered = None;
         self.attempts += 1;
-        let began = *self.began.get_or_insert(now);
-        let is_new = self.kinds.len() < KINDS_MAX && !self.kinds.iter().any(|known| known == kind);
-        if is_new {
+        let started_at = *self.began.get_or_insert(now);
+
+        let is_new_kind =
+            self.kinds.len() < KINDS_MAX && !self.kinds.iter().any(|known_kind| known_kind == kind);
+        if is_new_kind {
             self.kinds.push(kind.to_owned());
         }
-        if !is_new && !is_due(self.failure_logged, now) {
+
+        if !is_new_kind && !is_due(self.failure_logged, now) {
             return None;
         }
         self.failure_logged = Some(now);
-        Some(self.summary(began, now))
+        Some(self.summary(started_at, now))
     }
 
     /// Records a success. Returns `Some` if the recovery should be logged.
     pub fn recovered(&mut self, now: Instant) -> Option<Summary> {
-        let began = self.began?;
+        let started_at = self.began?;
         if self.recovered.is_some() {
             return None;
         }
         self.recovered = Some(now);
+
         if !is_due(self.recovery_logged, now) {
             return None;
         }
         self.recovery_logged = Some(now);
-        Some(self.summary(began, now))
+        Some(self.summary(started_at, now))
     }
 
-    fn summary(&self, began: Instant, now: Instant) -> Summary {
-        Summary { lasted: now.duration_since(began), attempts: self.attempts }
+    fn summary(&self, started_at: Instant, now: Instant) -> Summary {
+        Summary { lasted: now.duration_since(started_at), attempts: self.attempts }
     }
 }
 
-fn is_due(logged: Option<Instant>, now: Instant) -> bool {
-    logged.is_none_or(|logged| now >= logged + QUIET)
+fn is_due(logged_at: Option<Instant>, now: Instant) -> bool {
+    logged_at.is_none_or(|logged_at| now >= logged_at + QUIET)
 }
 
 #[cfg(test)]
@@ -93,18 +99,24 @@ mod tests {
 
     #[test]
     fn the_first_failure_is_logged_and_then_one_per_minute() {
-        let (mut throttle, begin) = (LogThrottle::default(), Instant::now());
-        let lines: Vec<_> =
-            (0..=180).filter_map(|at| throttle.failed(begin + seconds(at), "connection refused")).collect();
+        let mut throttle = LogThrottle::default();
+        let start = Instant::now();
+
+        let lines: Vec<_> = (0..=180)
+            .filter_map(|second| throttle.failed(start + seconds(second), "connection refused"))
+            .collect();
+
         let expected = [(0, 1), (60, 61), (120, 121), (180, 181)];
-        assert_eq!(lines, expected.map(|(at, count)| summary(at, count).expect("some")));
-        assert_eq!(throttle.recovered(begin + seconds(181)), summary(181, 181));
-        assert_eq!(throttle.recovered(begin + seconds(182)), None);
+        assert_eq!(lines, expected.map(|(second, count)| summary(second, count).expect("some")));
+        assert_eq!(throttle.recovered(start + seconds(181)), summary(181, 181));
+        assert_eq!(throttle.recovered(start + seconds(182)), None);
     }
 
     #[test]
     fn only_a_new_kind_of_failure_is_logged_at_once() {
-        let (mut throttle, now) = (LogThrottle::default(), Instant::now());
+        let mut throttle = LogThrottle::default();
+        let now = Instant::now();
+
         assert!(throttle.failed(now, "connection refused").is_some());
         assert!(throttle.failed(now, "login refused").is_some());
         assert!(throttle.failed(now, "connection refused").is_none());
@@ -113,36 +125,50 @@ mod tests {
 
     #[test]
     fn ever_changing_error_texts_are_not_all_logged() {
-        let (mut throttle, begin) = (LogThrottle::default(), Instant::now());
+        let mut throttle = LogThrottle::default();
+        let start = Instant::now();
+
         let lines = (0..10_000_u32)
             .filter_map(|attempt| {
                 let kind = format!("lost after {attempt} bytes");
-                throttle.failed(begin + Duration::from_millis(30) * attempt, &kind)
+                throttle.failed(start + Duration::from_millis(30) * attempt, &kind)
             })
             .count();
+
         assert_eq!(lines, KINDS_MAX + 4);
     }
 
     #[test]
     fn a_flapping_link_logs_two_lines_per_minute() {
-        let (mut throttle, begin) = (LogThrottle::default(), Instant::now());
-        let (mut failing, mut mended) = (0, 0);
+        let mut throttle = LogThrottle::default();
+        let start = Instant::now();
+        let mut logged_failures = 0;
+        let mut logged_recoveries = 0;
+
         for step in 0..(4 * 300) {
-            let now = begin + Duration::from_millis(250) * step;
-            failing += u32::from(throttle.failed(now, "closed").is_some());
-            mended += u32::from(throttle.recovered(now).is_some());
+            let now = start + Duration::from_millis(250) * step;
+            if throttle.failed(now, "closed").is_some() {
+                logged_failures += 1;
+            }
+            if throttle.recovered(now).is_some() {
+                logged_recoveries += 1;
+            }
         }
-        assert_eq!((failing, mended), (5, 5));
+
+        assert_eq!(logged_failures, 5);
+        assert_eq!(logged_recoveries, 5);
     }
 
     #[test]
     fn a_failure_long_after_the_recovery_is_a_new_outage() {
-        let (mut throttle, begin) = (LogThrottle::default(), Instant::now());
-        assert_eq!(throttle.failed(begin, "closed"), summary(0, 1));
-        assert_eq!(throttle.recovered(begin + seconds(10)), summary(10, 1));
-        assert_eq!(throttle.failed(begin + seconds(69), "closed"), summary(69, 2));
-        assert_eq!(throttle.recovered(begin + seconds(70)), summary(70, 2));
-        assert_eq!(throttle.failed(begin + seconds(130), "closed"), summary(0, 1));
+        let mut throttle = LogThrottle::default();
+        let start = Instant::now();
+
+        assert_eq!(throttle.failed(start, "closed"), summary(0, 1));
+        assert_eq!(throttle.recovered(start + seconds(10)), summary(10, 1));
+        assert_eq!(throttle.failed(start + seconds(69), "closed"), summary(69, 2));
+        assert_eq!(throttle.recovered(start + seconds(70)), summary(70, 2));
+        assert_eq!(throttle.failed(start + seconds(130), "closed"), summary(0, 1));
     }
 
     #[test]

@@ -35,6 +35,14 @@ pub struct Answer {
     pub took: Duration,
 }
 
+impl Answer {
+    /// The number of bytes that the next hop accepts in `time`, at the measured rate.
+    fn bytes_accepted_in(self, time: Duration) -> usize {
+        let bytes = self.in_flight as u128 * time.as_nanos() / self.took.as_nanos().max(1);
+        usize::try_from(bytes).unwrap_or(usize::MAX)
+    }
+}
+
 impl Default for Window {
     fn default() -> Self {
         Self(FIRST_BYTES)
@@ -51,18 +59,24 @@ impl Window {
         self.0
     }
 
-    /// Adjusts the window towards the amount that the next hop accepts in the `allowed` time.
-    pub fn answered(&mut self, Answer { bytes, in_flight, took }: Answer, allowed: Duration) {
-        let fits_in = |time: Duration| {
-            usize::try_from(in_flight as u128 * time.as_nanos() / took.as_nanos().max(1))
-                .unwrap_or(usize::MAX)
-        };
-        let fits = fits_in(allowed).max(fits_in(FIRST_ALLOWED).min(FIRST_BYTES));
+    /// Adjusts the window towards the amount that the next hop accepts within `target_latency`.
+    pub fn answered(&mut self, sample: Answer, target_latency: Duration) {
+        let min_target_bytes = sample.bytes_accepted_in(FIRST_ALLOWED).min(FIRST_BYTES);
+        let target_bytes = sample.bytes_accepted_in(target_latency).max(min_target_bytes);
+
         // Fast responses under light load do not reveal the next hop's capacity.
-        let doubled = (self.0 + bytes).min(2 * in_flight);
+        let mut growth_limit = (self.0 + sample.bytes).min(2 * sample.in_flight);
         // A window that is smaller than a batch grows twice as fast.
-        let grown = self.0.max(fits.min(doubled.max(FIRST_BYTES.min(2 * doubled))));
-        self.0 = if took > allowed { grown.min(fits) } else { grown }.clamp(BYTES_MIN, BYTES_MAX);
+        if growth_limit < FIRST_BYTES {
+            growth_limit = FIRST_BYTES.min(2 * growth_limit);
+        }
+        let mut new_bytes = self.0.max(target_bytes.min(growth_limit));
+
+        // Only a slow response shrinks the window.
+        if sample.took > target_latency {
+            new_bytes = new_bytes.min(target_bytes);
+        }
+        self.0 = new_bytes.clamp(BYTES_MIN, BYTES_MAX);
     }
 
     /// Shrinks the window to half of `bytes`, because the response for those bytes came too late to count.
@@ -77,11 +91,11 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Sends a full window to a next hop that accepts `rate` bytes per second.
+    /// Sends a full window to a next hop that accepts `rate` bytes per second. Returns the new window size in KiB.
     fn round(window: &mut Window, rate: usize) -> usize {
         let bytes = window.bytes();
-        let took = Duration::from_secs_f64(bytes as f64 / rate as f64);
-        window.answered(Answer { bytes, in_flight: bytes, took }, SECOND);
+        let latency = Duration::from_secs_f64(bytes as f64 / rate as f64);
+        window.answered(Answer { bytes, in_flight: bytes, took: latency }, SECOND);
         window.bytes() / 1024
     }
 
@@ -104,19 +118,22 @@ mod tests {
     #[test]
     fn a_trickle_does_not_open_the_window() {
         let mut window = Window::default();
-        (0..1000)
-            .for_each(|_| window.answered(Answer { bytes: 900, in_flight: 900, took: SECOND / 99 }, SECOND));
+        for _ in 0..1000 {
+            window.answered(Answer { bytes: 900, in_flight: 900, took: SECOND / 99 }, SECOND);
+        }
+
         assert_eq!(window, Window::default());
     }
 
     #[test]
     fn each_overdue_response_halves_the_window() {
         let mut window = Window::default();
-        let halved = [(); 5].map(|()| {
+        let sizes_kib = [(); 5].map(|()| {
             window.overdue(window.bytes());
             window.bytes() / 1024
         });
-        assert_eq!(halved, [32, 16, 8, 4, 4]);
+
+        assert_eq!(sizes_kib, [32, 16, 8, 4, 4]);
         assert_eq!(round(&mut window, 512), 4);
         assert_eq!(round(&mut window, 1024 * 1024), 16);
     }

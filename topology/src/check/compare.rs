@@ -14,6 +14,9 @@ pub(super) fn check(top: &Section<'_>, drafts: &Drafts<'_>) {
     ports::check(drafts);
     spool_dirs::check(&drafts.agents.all);
     cycles::check(drafts);
-    drafts.agents.all.iter().for_each(|agent| queues::check_carried(agent, drafts));
+
+    for agent in &drafts.agents.all {
+        queues::check_carried(agent, drafts);
+    }
     queues::check_limits(top, drafts.queues, &drafts.agents.all);
 }

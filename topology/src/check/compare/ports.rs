@@ -4,67 +4,92 @@ use std::collections::HashMap;
 use std::ptr;
 
 use crate::check::read::drafts::Drafts;
-use crate::check::read::listeners::Listener;
+use crate::check::read::listeners::{Listener, Listeners};
 use crate::check::read::value::Value;
-use crate::groups::repeats;
 use crate::model::Machine;
 
 /// Skips nodes with an invalid `host` or `listen`.
 pub(super) fn check(drafts: &Drafts<'_>) {
     let agents = drafts.agents.all.iter().map(|agent| &agent.node);
-    let nodes = agents.chain(drafts.consumers.all.iter().map(|consumer| &consumer.node));
-    let nodes: Vec<_> = nodes.filter_map(|node| node.machine().zip(node.listeners.as_ref().ok())).collect();
-    // The first listener on each port. Another listener may share the port only if both bind distinct, specific
-    // addresses.
-    let mut first = HashMap::new();
-    let mut later = HashMap::new();
-    for (machine, listeners) in &nodes {
+    let consumers = drafts.consumers.all.iter().map(|consumer| &consumer.node);
+
+    let mut nodes = Vec::new();
+    for node in agents.chain(consumers) {
+        if let Some(machine) = node.machine()
+            && let Ok(listeners) = &node.listeners
+        {
+            nodes.push((machine, listeners));
+        }
+    }
+
+    check_port_conflicts(&nodes);
+    check_socket_path_conflicts(&nodes);
+}
+
+fn check_port_conflicts(nodes: &[(Machine, &Listeners<'_>)]) {
+    let mut first_on_port = HashMap::new();
+    let mut first_on_address = HashMap::new();
+
+    for (machine, listeners) in nodes {
         for listener in listeners.all() {
             let port = listener.addr.port();
-            let mut earlier = *first.entry((machine, port)).or_insert(listener);
-            if !earlier.collides(listener) {
-                earlier = later.entry((machine, port, listener.ip())).or_insert(listener);
+            let mut owner = *first_on_port.entry((machine, port)).or_insert(listener);
+
+            // Listeners may share a port only if they bind distinct, specific addresses.
+            if !owner.collides(listener) {
+                owner = first_on_address.entry((machine, port, listener.ip())).or_insert(listener);
             }
-            if !ptr::eq(earlier, listener) {
-                taken_twice(listener, earlier, machine);
+
+            if !ptr::eq(owner, listener) {
+                taken_twice(listener, owner, machine);
             }
         }
     }
-    let sockets = nodes.iter().filter_map(|(machine, it)| Some((machine, it.unix.as_ref()?)));
-    for ((machine, (path, at)), (_, (_, first))) in repeats(sockets.map(|it| ((it.0, &it.1.0), it))) {
-        taken_by_another_node(
-            at,
-            &format!("{} is already used by {}", path.display(), first.place()),
-            "path",
-            machine,
-        );
+}
+
+fn check_socket_path_conflicts(nodes: &[(Machine, &Listeners<'_>)]) {
+    let mut first_on_path: HashMap<_, &Value<'_>> = HashMap::new();
+
+    for (machine, listeners) in nodes {
+        let Some((path, value)) = &listeners.unix else { continue };
+
+        if let Some(first) = first_on_path.get(&(machine, path)) {
+            let message = format!("{} is already used by {}", path.display(), first.place());
+            taken_by_another_node(value, &message, "path", machine);
+        } else {
+            first_on_path.insert((machine, path), value);
+        }
     }
 }
 
 fn taken_twice(listener: &Listener<'_>, earlier: &Listener<'_>, machine: &Machine) {
     let port = listener.addr.port();
-    let taken = format!(
+    let message = format!(
         "port {port}{} is already used by {}{}",
         listener.note(),
         earlier.place(),
         earlier.at.on_line()
     );
+
     if listener.owner == earlier.owner {
-        listener.at.fault(taken, "give one of them a different port");
+        listener.at.fault(message, "give one of them a different port");
     } else {
-        taken_by_another_node(&listener.at, &taken, "port", machine);
+        taken_by_another_node(&listener.at, &message, "port", machine);
     }
 }
 
-/// Reports that two nodes have the same `thing`: a port or a path.
-fn taken_by_another_node(at: &Value<'_>, taken: &str, thing: &str, machine: &Machine) {
+/// Reports that two nodes have the same `resource`: a port or a path.
+fn taken_by_another_node(value: &Value<'_>, message: &str, resource: &str, machine: &Machine) {
     if *machine == Machine::Unnamed {
-        at.fault(
-            format!("{taken}; nodes without `host` are assumed to share a host"),
-            format!("give one of them a different {thing}, or set `host` on each node"),
+        value.fault(
+            format!("{message}; nodes without `host` are assumed to share a host"),
+            format!("give one of them a different {resource}, or set `host` on each node"),
         );
     } else {
-        at.fault(format!("{taken}, on the same host"), format!("give one of them a different {thing}"));
+        value.fault(
+            format!("{message}, on the same host"),
+            format!("give one of them a different {resource}"),
+        );
     }
 }
 
@@ -93,24 +118,28 @@ mod tests {
 
     #[test]
     fn agents_on_one_host_need_different_ports() {
-        let on = |host: &str, addr: &str| format!("host: {host}, listen: {{ stomp: '{addr}' }}");
-        let taken = "line 4: agents.b.listen.stomp: port 1 is already used by agents.a.listen.stomp on line 3, on the \
+        let listening_on = |host: &str, addr: &str| format!("host: {host}, listen: {{ stomp: '{addr}' }}");
+        let message = "line 4: agents.b.listen.stomp: port 1 is already used by agents.a.listen.stomp on line 3, on the \
                      same host; give one of them a different port";
-        check(&two(&on("x", "10.0.0.1:1"), &on("x", "10.0.0.1:1")), taken);
-        check(&two(&on("x", "0.0.0.0:1"), &on("X.", "10.0.0.1:1")), taken);
-        check(&two(&on("x", "127.0.0.1:1"), &on("x", "[::]:1")), taken);
-        for (a, b) in
-            [(on("x", "10.0.0.1:1"), on("x", "10.0.0.2:1")), (on("x", "0.0.0.0:1"), on("y", "0.0.0.0:1"))]
-        {
+
+        check(&two(&listening_on("x", "10.0.0.1:1"), &listening_on("x", "10.0.0.1:1")), message);
+        check(&two(&listening_on("x", "0.0.0.0:1"), &listening_on("X.", "10.0.0.1:1")), message);
+        check(&two(&listening_on("x", "127.0.0.1:1"), &listening_on("x", "[::]:1")), message);
+
+        for (a, b) in [
+            (listening_on("x", "10.0.0.1:1"), listening_on("x", "10.0.0.2:1")),
+            (listening_on("x", "0.0.0.0:1"), listening_on("y", "0.0.0.0:1")),
+        ] {
             assert!(crate::Topology::parse(&two(&a, &b)).is_ok());
         }
     }
 
     #[test]
     fn agents_on_one_host_need_different_unix_sockets() {
-        let on = |host: &str, path: &str| format!("host: {host}, listen: {{ unix: {path} }}");
+        let listening_on = |host: &str, path: &str| format!("host: {host}, listen: {{ unix: {path} }}");
+
         check(
-            &two(&on("x", "/run/a"), &on("x", "/run//a")),
+            &two(&listening_on("x", "/run/a"), &listening_on("x", "/run//a")),
             "line 4: agents.b.listen.unix: /run//a is already used by agents.a.listen.unix on line 3, on the same \
              host; give one of them a different path",
         );
@@ -119,28 +148,33 @@ mod tests {
             "line 4: agents.b.listen.unix: /run/a is already used by agents.a.listen.unix on line 3; nodes without \
              `host` are assumed to share a host; give one of them a different path, or set `host` on each node",
         );
-        assert!(crate::Topology::parse(&two(&on("x", "/run/a"), &on("y", "/run/a"))).is_ok());
+
+        assert!(
+            crate::Topology::parse(&two(&listening_on("x", "/run/a"), &listening_on("y", "/run/a"))).is_ok()
+        );
     }
 
     #[test]
     fn agents_without_host_count_as_one_machine() {
-        let on = |port| format!("listen: {{ stomp: 127.0.0.1:{port} }}");
-        let rest = "nodes without `host` are assumed to share a host; give one of them a different port, or set \
+        let listening_on = |port| format!("listen: {{ stomp: 127.0.0.1:{port} }}");
+        let message = "nodes without `host` are assumed to share a host; give one of them a different port, or set \
                     `host` on each node";
+
         check(
-            &two(&on(1), &on(1)),
+            &two(&listening_on(1), &listening_on(1)),
             &format!(
-                "line 4: agents.b.listen.stomp: port 1 is already used by agents.a.listen.stomp on line 3; {rest}"
+                "line 4: agents.b.listen.stomp: port 1 is already used by agents.a.listen.stomp on line 3; {message}"
             ),
         );
         check(
-            &two("host: localhost", &on(2003)),
+            &two("host: localhost", &listening_on(2003)),
             &format!(
                 "line 4: agents.b.listen.stomp: port 2003 is already used by agents.a (graphite, by default) on line \
-                 3; {rest}"
+                 3; {message}"
             ),
         );
-        assert!(crate::Topology::parse(&two(&on(1), &on(2))).is_ok());
-        assert!(crate::Topology::parse(&two("host: x", &on(2003))).is_ok());
+
+        assert!(crate::Topology::parse(&two(&listening_on(1), &listening_on(2))).is_ok());
+        assert!(crate::Topology::parse(&two("host: x", &listening_on(2003))).is_ok());
     }
 }

@@ -10,43 +10,75 @@ use crate::yaml::Node;
 
 /// Reports a queue limit that exceeds an agent's spool limit.
 pub(crate) fn check_limits(top: &Section<'_>, queues: &[Queue], agents: &[AgentDraft<'_>]) {
-    let declared = top.get("queues").filter(|at| matches!(at.node(), Node::Map(_)));
-    let Some(Ok(entries)) = declared.map(|at| at.entries(FIX)) else { return };
-    for (name, at) in entries {
-        let Some(bytes) = queues.iter().find(|queue| queue.name == name).and_then(|it| it.max_size_bytes)
-        else {
-            continue;
-        };
-        let said = |agent: &AgentDraft<'_>| agent.spool.as_ref().ok()?.settings.max_size_bytes;
-        let too_small = agents.iter().find(|agent| said(agent).is_some_and(|spool| bytes > spool));
-        // The limit applies to all agents, so one agent with a larger spool is enough to make it effective.
-        let counts = bytes <= SPOOL_BYTES_DEFAULT || agents.iter().any(|agent| said(agent).is_some());
-        if let Some(agent) = too_small.or(agents.first().filter(|_| !counts)) {
+    // Only the map form of `queues` has limits.
+    let Some(declarations) = top.get("queues") else { return };
+    if !matches!(declarations.node(), Node::Map(_)) {
+        return;
+    }
+    let Ok(entries) = declarations.entries(FIX) else { return };
+
+    for (name, value) in entries {
+        let Some(queue) = queues.iter().find(|queue| queue.name == name) else { continue };
+        let Some(queue_limit) = queue.max_size_bytes else { continue };
+
+        if let Some(agent) = find_agent_with_smaller_spool(agents, queue_limit) {
             let agent = plain(agent.node.name);
             let message = format!("exceeds the spool limit of `{agent}` and can never be reached");
             let fix = format!("lower it, or raise `spool.max_size` on `{agent}`");
-            at.fault_at("max_size", message, fix);
+            value.fault_at("max_size", message, fix);
         }
     }
 }
 
+/// The first agent whose spool limit is below `queue_limit`. The default spool limit counts only if all agents use it.
+fn find_agent_with_smaller_spool<'a, 'c>(
+    agents: &'a [AgentDraft<'c>],
+    queue_limit: u64,
+) -> Option<&'a AgentDraft<'c>> {
+    let mut fits_a_spool = queue_limit <= SPOOL_BYTES_DEFAULT;
+
+    for agent in agents {
+        let Ok(spool) = &agent.spool else { continue };
+        let Some(spool_limit) = spool.settings.max_size_bytes else { continue };
+        if queue_limit > spool_limit {
+            return Some(agent);
+        }
+
+        // The limit applies to all agents, so one agent with a larger spool is enough to make it effective.
+        fits_a_spool = true;
+    }
+
+    if fits_a_spool { None } else { agents.first() }
+}
+
 /// Reports a queue that no link carries, and metrics that no link matches.
-pub(crate) fn check_carried(agent: &AgentDraft<'_>, drafts @ Drafts { queues, .. }: &Drafts<'_>) {
+pub(crate) fn check_carried(agent: &AgentDraft<'_>, drafts: &Drafts<'_>) {
+    let Some(value) = &agent.forward_at else { return };
+
     // Subscribers receive all metrics.
-    let (Some(at), Ok(false)) = (&agent.forward_at, drafts.serves(agent)) else { return };
-    if agent.links.iter().any(|link| link.queue == Ok(None) && link.takes_what_is_left()) {
+    let may_have_subscribers = drafts.serves(agent).unwrap_or(true);
+    if may_have_subscribers {
         return;
     }
-    for queue in *queues {
+
+    let has_default_route =
+        agent.links.iter().any(|link| link.queue == Ok(None) && link.takes_what_is_left());
+    if has_default_route {
+        return;
+    }
+
+    let queues = drafts.queues;
+    for queue in queues {
         let name = plain(&queue.name);
-        let carrying: Vec<_> = agent.links.iter().filter(|link| link.carries(queue, queues)).collect();
-        if carrying.is_empty() {
+        let links: Vec<_> = agent.links.iter().filter(|link| link.carries(queue, queues)).collect();
+
+        if links.is_empty() {
             let fix = "add a link without `queue`, or one with this queue, or `serve: true`";
-            at.fault(format!("no link carries the queue `{name}`"), fix);
-        } else if !carrying.iter().any(|link| link.takes_what_is_left()) {
-            let link = if queues.len() > 1 { &format!("link that carries `{name}`") } else { "link" };
-            let message = format!("each {link} has a `match`, so unmatched metrics have no route");
-            at.fault(message, "add a link without `match`, or one with `match: \"**\"`");
+            value.fault(format!("no link carries the queue `{name}`"), fix);
+        } else if !links.iter().any(|link| link.takes_what_is_left()) {
+            let subject = if queues.len() > 1 { &format!("link that carries `{name}`") } else { "link" };
+            let message = format!("each {subject} has a `match`, so unmatched metrics have no route");
+            value.fault(message, "add a link without `match`, or one with `match: \"**\"`");
         }
     }
 }
@@ -63,6 +95,7 @@ mod tests {
                 "mesh: m\nqueues: {{ /queue/b: {{ max_size: {max_size} }} }}\nagents: {{ a: {{ host: a }}, hub: {{ host: hub, {hub} }} }}"
             )
         };
+
         assert!(Topology::parse(&text("4GiB", "")).is_ok());
         assert!(
             Topology::parse(&text("10GiB", "spool: { max_size: 100GiB }")).is_ok(),
@@ -82,6 +115,7 @@ mod tests {
                 "mesh: m\nqueues: {{ /queue/b: {{ max_size: {max_size} }} }}\nagents: {{ a: {{ spool: {{ max_size: 1GiB }} }} }}"
             )
         };
+
         assert!(Topology::parse(&text("1GiB")).is_ok());
         check(
             &text("2GiB"),

@@ -8,28 +8,36 @@ use crate::model::Machine;
 /// Reports identical or nested spool directories on the same host.
 pub(super) fn check(agents: &[AgentDraft<'_>]) {
     let spools = agents.iter().filter_map(|agent| agent.node.machine().zip(agent.spool.as_ref().ok()));
+
     for (machine, mut spools) in grouped(spools) {
         // Paths sort by component, so a directory immediately precedes its descendants.
         spools.sort_by(|a, b| a.settings.dir.cmp(&b.settings.dir));
+
         let mut outer: Option<&Spool<'_>> = None;
         for spool in spools {
-            match outer.filter(|outer| spool.settings.dir.starts_with(&outer.settings.dir)) {
-                Some(outer) => shared(spool, outer, &machine),
-                None => outer = Some(spool),
+            if let Some(outer) = outer
+                && spool.settings.dir.starts_with(&outer.settings.dir)
+            {
+                shared(spool, outer, &machine);
+            } else {
+                outer = Some(spool);
             }
         }
     }
 }
 
 fn shared(spool: &Spool<'_>, outer: &Spool<'_>, machine: &Machine) {
-    let how = if spool.settings.dir == outer.settings.dir { "is" } else { "is inside" };
+    let relation = if spool.settings.dir == outer.settings.dir { "is" } else { "is inside" };
     let dir = spool.settings.dir.display();
-    let mut message = format!("the spool directory {dir} {how} the one used by {}", outer.dir_at.place());
+    let mut message =
+        format!("the spool directory {dir} {relation} the one used by {}", outer.dir_at.place());
     let mut fix = "use a separate directory for each spool".to_owned();
+
     if *machine == Machine::Unnamed {
         message.push_str("; nodes without `host` are assumed to share a host");
         fix.push_str(", or set `host` on each agent");
     }
+
     spool.dir_at.fault(message, fix);
 }
 
@@ -44,20 +52,20 @@ mod tests {
 
     #[test]
     fn two_spools_in_one_directory_are_an_error() {
-        let rest = "nodes without `host` are assumed to share a host; use a separate directory for each spool, or set \
+        let message = "nodes without `host` are assumed to share a host; use a separate directory for each spool, or set \
                     `host` on each agent";
         check(
             &two("spool: { dir: /s/x }", "spool: { dir: /s//x/. }"),
             &format!(
                 "line 4: agents.b.spool.dir: the spool directory /s//x/. is the one used by agents.a.spool.dir on \
-                 line 3; {rest}"
+                 line 3; {message}"
             ),
         );
         check(
             &two("region: x", "spool: { dir: /var/lib/packetboat/a }"),
             &format!(
                 "line 4: agents.b.spool.dir: the spool directory /var/lib/packetboat/a is the one used by agents.a on \
-                 line 3; {rest}"
+                 line 3; {message}"
             ),
         );
         check(
@@ -65,6 +73,7 @@ mod tests {
             "line 4: agents.b.spool.dir: the spool directory /s is the one used by agents.a.spool.dir on line 3; use \
              a separate directory for each spool",
         );
+
         assert!(
             crate::Topology::parse(&two("host: x, spool: { dir: /s }", "host: y, spool: { dir: /s }"))
                 .is_ok()
@@ -78,6 +87,7 @@ mod tests {
             "line 3: agents.a.spool.dir: the spool directory /s/a/b is inside the one used by agents.b.spool.dir on \
              line 4; use a separate directory for each spool",
         );
+
         assert!(
             crate::Topology::parse(&two("host: h, spool: { dir: /s/a }", "host: h, spool: { dir: /s/ab }"))
                 .is_ok()

@@ -14,7 +14,7 @@ mod resolve;
 
 use read::drafts::Drafts;
 use read::section::Section;
-use read::value::{Checked, FaultList, Value, by_ref};
+use read::value::{Checked, FaultList, Value};
 use read::{agents, brokers, consumers, queues};
 
 pub(crate) use read::section::{Key, Shape};
@@ -54,22 +54,26 @@ pub(crate) const KEYS: &[Key] = &[
         "Consumers by name. A consumer reads a queue and writes the metrics to a database.",
     ),
 ];
+
 const QUEUE: &str = "/queue/graphite";
 
 /// Returns the mesh that a file describes, or all errors in the file.
-pub(crate) fn check(Document { mut root, misread }: Document) -> Result<Mesh, Vec<Fault>> {
+pub(crate) fn check(document: Document) -> Result<Mesh, Vec<Fault>> {
+    let Document { mut root, misread: yaml_errors } = document;
     normalize::value(&mut root.node, Shape::Map(KEYS));
-    let fault_list = FaultList::default();
-    let checked = mesh(&Value::root(&root, &fault_list));
-    let faults = fault_list.into_faults(misread);
-    match checked {
-        Ok(mesh) if faults.is_empty() => {
+
+    let collector = FaultList::default();
+    let result = mesh(&Value::root(&root, &collector));
+    let errors = collector.into_faults(yaml_errors);
+
+    match result {
+        Ok(mesh) if errors.is_empty() => {
             #[cfg(test)]
             tests::check_schema(&root.node);
             Ok(mesh)
         }
-        // Only `FaultList` creates a `Reported`, so `faults` is not empty here.
-        _ => Err(faults),
+        // Only `FaultList` creates a `Reported`, so `errors` is not empty here.
+        _ => Err(errors),
     }
 }
 
@@ -77,19 +81,32 @@ fn mesh(root: &Value<'_>) -> Checked<Mesh> {
     if *root.node() == Node::Null {
         return Err(root.fault("is empty", "begin with `mesh: NAME` and an agent under `agents`"));
     }
+
     let top = Section::open(root, KEYS)?;
     let name = top.need("mesh", "set a mesh name, which is included in every batch", Value::name);
     let queue = top.read("queue", queues::destination);
     let self_metrics = top.read("self_metrics", Value::switch);
-    let default_queue = queue.iter().flatten().next().map_or(QUEUE, String::as_str);
-    let queues = queues::read(&top, default_queue).and_then(|queues| by_ref(&queue).map(|_| queues));
+
+    let default_queue = match &queue {
+        Ok(Some(queue)) => queue.as_str(),
+        Ok(None) | Err(_) => QUEUE,
+    };
+    let mut queues = queues::read(&top, default_queue);
+    if let Err(reported) = &queue {
+        // The list includes the default queue, so it is unknown too.
+        queues = Err(*reported);
+    }
+
     let drafts = Drafts::read(&top, queues.as_deref().unwrap_or_default());
-    let has_nodes = |at: &Value<'_>| matches!(at.node(), Node::Map(nodes) if !nodes.is_empty());
+
+    let has_nodes = |value: &Value<'_>| matches!(value.node(), Node::Map(nodes) if !nodes.is_empty());
     if !top.all("agents").chain(top.all("consumers")).any(has_nodes) {
         top.fault("agents", "no agents or consumers are defined", "add one, such as `edge: {}`");
     }
+
     compare::check(&top, &drafts);
     let (agents, consumers) = resolve::nodes(&drafts, default_queue);
+
     let mut mesh = Mesh {
         name: name?,
         queue: default_queue.to_owned(),
@@ -99,6 +116,7 @@ fn mesh(root: &Value<'_>) -> Checked<Mesh> {
         consumers,
         queues: queues?,
     };
+
     crate::remote_write_paths::keep_order(&mut mesh);
     Ok(mesh)
 }
@@ -118,23 +136,28 @@ mod tests {
             (Shape::Scalar, Node::Number(_) | Node::Flag(_)) => true,
             (Shape::Flag | Shape::Switch, Node::Flag(_)) => true,
             (Shape::Switch, Node::Text(text)) => text == "on" || text == "off",
-            (Shape::Count(most), Node::Number(number)) => {
-                number.parse().is_ok_and(|number: usize| (1..=most).contains(&number))
+            (Shape::Count(max), Node::Number(number)) => {
+                number.parse().is_ok_and(|number: usize| (1..=max).contains(&number))
             }
             (Shape::Choice(words), Node::Text(text)) => words.words().contains(&&**text),
             (Shape::Map(_) | Shape::Names(_), Node::Null) => true,
             (Shape::Map(keys), Node::Map(entries)) => {
-                let known = |name: &str| keys.iter().find(|key| key.name == name);
-                let has = |key: &Key| entries.iter().any(|(name, _)| name == key.name);
-                keys.iter().all(|key| !key.is_required || has(key))
-                    && entries
-                        .iter()
-                        .all(|(name, value)| known(name).is_some_and(|key| fits(&value.node, key.shape)))
+                let is_present = |key: &Key| entries.iter().any(|(name, _)| name == key.name);
+                if keys.iter().any(|key| key.is_required && !is_present(key)) {
+                    return false;
+                }
+
+                entries.iter().all(|(name, value)| {
+                    let key = keys.iter().find(|key| key.name == name);
+                    key.is_some_and(|key| fits(&value.node, key.shape))
+                })
             }
-            (Shape::Names(each), Node::Map(entries)) => {
-                entries.iter().all(|(_, value)| fits(&value.node, *each))
+            (Shape::Names(item_shape), Node::Map(entries)) => {
+                entries.iter().all(|(_, value)| fits(&value.node, *item_shape))
             }
-            (Shape::List(each), Node::List(items)) => items.iter().all(|item| fits(&item.node, *each)),
+            (Shape::List(item_shape), Node::List(items)) => {
+                items.iter().all(|item| fits(&item.node, *item_shape))
+            }
             (Shape::AnyOf(shapes), _) => shapes.iter().any(|shape| fits(node, *shape)),
             _ => false,
         }
@@ -160,9 +183,9 @@ mod tests {
 
     #[test]
     fn a_mesh_without_agents_and_consumers_is_an_error() {
-        let fault = "line 1: agents: no agents or consumers are defined; add one, such as `edge: {}`";
-        check("mesh: m", fault);
-        check("mesh: m\nbrokers: { eu: { urls: [stomp://mq] } }", fault);
+        let expected = "line 1: agents: no agents or consumers are defined; add one, such as `edge: {}`";
+        check("mesh: m", expected);
+        check("mesh: m\nbrokers: { eu: { urls: [stomp://mq] } }", expected);
     }
 
     #[test]
@@ -177,9 +200,11 @@ mod tests {
     fn self_metrics_are_enabled_by_default() {
         let text = |switch| format!("mesh: m\nself_metrics: {switch}\nagents: {{ a: {{}} }}");
         assert!(Topology::parse("mesh: m\nagents: { a: {} }").unwrap().self_metrics);
+
         for (switch, expected) in [("on", true), ("off", false), ("true", true), ("false", false)] {
             assert_eq!(Topology::parse(&text(switch)).unwrap().self_metrics, expected, "{switch}");
         }
+
         check(&text("never"), "line 2: self_metrics: `never` is not a valid value; use `on` or `off`");
     }
 
@@ -188,13 +213,13 @@ mod tests {
         let text = "mesh: m\nqueue: /queue/ours\nbrokers: { eu: { urls: [stomp://mq] } }
 agents: { a: { forward: [{ to: eu }, { to: eu, name: other, queue: /queue/other }] } }
 consumers: { c: { from: eu, graphite: [g] }, d: { from: eu, graphite: [g], queue: /queue/d } }";
+
         let mesh = Topology::parse(text).unwrap();
+
         let links: Vec<_> = mesh.agents[0].forward.iter().map(|link| &*link.queues[0].destination).collect();
         let consumers: Vec<_> = mesh.consumers.iter().map(|consumer| &*consumer.queue).collect();
-        assert_eq!(
-            (&*links, &*consumers),
-            (&["/queue/ours", "/queue/other"][..], &["/queue/ours", "/queue/d"][..])
-        );
+        assert_eq!(links, ["/queue/ours", "/queue/other"]);
+        assert_eq!(consumers, ["/queue/ours", "/queue/d"]);
     }
 
     #[test]

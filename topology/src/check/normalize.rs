@@ -16,14 +16,21 @@ pub(super) fn value(node: &mut Node, shape: Shape) {
     match node {
         Node::Map(entries) => entries.retain_mut(|(name, entry)| {
             let key = shape.key(name);
-            if let Some(shape) = key.map(|key| key.shape).or(shape.named()) {
-                value(&mut entry.node, shape);
+            let entry_shape = match key {
+                Some(key) => Some(key.shape),
+                None => shape.named(),
+            };
+            if let Some(entry_shape) = entry_shape {
+                value(&mut entry.node, entry_shape);
             }
+
+            // Remove an unset key, so that its default applies.
             !key.is_some_and(|key| is_unset(key, &entry.node))
         }),
         Node::List(items) => {
-            if let Some(shape) = shape.item() {
-                items.iter_mut().for_each(|item| value(&mut item.node, shape));
+            let Some(item_shape) = shape.item() else { return };
+            for item in items {
+                value(&mut item.node, item_shape);
             }
         }
         Node::Text(text) | Node::Number(text) => {
@@ -31,14 +38,16 @@ pub(super) fn value(node: &mut Node, shape: Shape) {
             if !text.trim().is_empty() {
                 text.truncate(text.trim_end_matches('\n').len());
             }
-            if let Some(typed) = shape.find(&|shape| typed(text, shape)) {
-                *node = typed;
+
+            if let Some(typed_node) = shape.find(&|alternative| typed(text, alternative)) {
+                *node = typed_node;
             }
         }
         Node::Null | Node::Flag(_) => {}
     }
 }
 
+/// Converts `text` to the boolean or integer that `shape` requires, if it spells one.
 fn typed(text: &str, shape: Shape) -> Option<Node> {
     match shape {
         Shape::Flag | Shape::Switch => match &*text.to_ascii_lowercase() {
@@ -47,9 +56,15 @@ fn typed(text: &str, shape: Shape) -> Option<Node> {
             _ => None,
         },
         Shape::Count(_) => {
-            // Division in Jinja yields a float. A leading zero is refused, because YAML 1.1 reads it as octal.
+            // Division in Jinja yields a float.
             let digits = text.strip_suffix(".0").unwrap_or(text);
-            digits.parse::<u64>().ok().map(|it| it.to_string()).filter(|it| it == digits).map(Node::Number)
+            let canonical_digits = digits.parse::<u64>().ok()?.to_string();
+
+            // A leading zero is rejected, because YAML 1.1 reads it as octal.
+            if canonical_digits != digits {
+                return None;
+            }
+            Some(Node::Number(canonical_digits))
         }
         _ => None,
     }
@@ -58,6 +73,7 @@ fn typed(text: &str, shape: Shape) -> Option<Node> {
 fn is_unset(key: &Key, node: &Node) -> bool {
     let has_default = OPTIONAL.contains(&key.name)
         || matches!(key.shape, Shape::Flag | Shape::Switch | Shape::Count(_) | Shape::Choice(_));
+
     match node {
         Node::Null => has_default || OPTIONAL_NAMES.contains(&key.name),
         Node::Text(text) => has_default && text == "None",
@@ -88,6 +104,7 @@ mod tests {
         ] {
             assert_eq!(link(generated), link(canonical), "{generated}");
         }
+
         assert_eq!(agent("region: None").region.as_deref(), Some("None"));
     }
 
@@ -98,10 +115,16 @@ mod tests {
             let mut tree = yaml::to_json(&text);
             tree.sort_all_objects();
             let sorted = format!("%YAML 1.1\n---\n{tree:#}\n...\n");
-            let [old, new] = [text, sorted].map(|text| Topology::parse(&text).unwrap());
+
+            let old = Topology::parse(&text).unwrap();
+            let new = Topology::parse(&sorted).unwrap();
+
             // The model lists listeners and users in file order, which `plan` reports as a reload.
             let changes = plan::plan(&old, &new);
-            assert!(changes.iter().all(|it| it.effect == plan::Effect::Reload), "{path:?}: {changes:?}");
+            assert!(
+                changes.iter().all(|change| change.effect == plan::Effect::Reload),
+                "{path:?}: {changes:?}"
+            );
         }
     }
 
@@ -123,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_remedy_works_when_followed() {
-        for (settings, wrong, advised) in [
+        for (settings, invalid_value, suggestion) in [
             ("rules: [{ clean: @ }]", "true", "\"**\""),
             ("rules: [{ sort_tags: @ }]", "True", "\"**\""),
             ("rules: [{ drop: @ }]", "false", "web.**"),
@@ -132,9 +155,10 @@ mod tests {
             ("spool: { max_size: @ }", "false", "4GiB"),
             ("limits: { connections: @ }", "0x10", "16"),
         ] {
-            assert!(fix(&settings.replace('@', wrong)).contains(advised), "{settings}");
-            agent(&settings.replace('@', advised));
+            assert!(fix(&settings.replace('@', invalid_value)).contains(suggestion), "{settings}");
+            agent(&settings.replace('@', suggestion));
         }
+
         assert!(fix(r#"rules: [{ drop: "regex a\." }]"#).contains("single quotes"));
         assert!(fix("host: {{ name }}").contains("render"));
         assert!(fix("host: !vault abc").contains("decrypt"));

@@ -4,7 +4,6 @@
 use std::collections::{HashMap, HashSet};
 
 use crate::check::read::agents::AgentDraft;
-use crate::check::read::collects::CollectDraft;
 use crate::check::read::consumers::ConsumerDraft;
 use crate::check::read::drafts::Drafts;
 use crate::check::read::links::LinkDraft;
@@ -12,7 +11,6 @@ use crate::check::read::listeners::Listener;
 use crate::check::read::nodes::NodeDraft;
 use crate::check::read::section::Section;
 use crate::check::read::value::Value;
-use crate::groups::grouped;
 use crate::model::{Database, Endpoint, ListenerIndex, Protocol};
 use crate::names::plain;
 
@@ -21,7 +19,21 @@ const SHOWN_MAX: usize = 20;
 
 /// An agent (no queue), or one queue of a broker. A broker's queues are separate vertices, because messages never move
 /// between them.
-type Vertex<'d> = (&'d str, Option<&'d str>);
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Vertex<'d> {
+    node: &'d str,
+    queue: Option<&'d str>,
+}
+
+impl<'d> Vertex<'d> {
+    fn for_agent(name: &'d str) -> Self {
+        Self { node: name, queue: None }
+    }
+
+    fn for_broker_queue(broker: &'d str, queue: &'d str) -> Self {
+        Self { node: broker, queue: Some(queue) }
+    }
+}
 
 /// A hop that metrics can take, and the YAML value that configures it.
 struct Edge<'d> {
@@ -46,38 +58,72 @@ enum Mark {
     Done,
 }
 
+/// A vertex on the current path of the depth-first search.
+struct SearchFrame<'e, 'd> {
+    vertex: Vertex<'d>,
+    /// The edges that are not fully explored yet. The path continues along the first one.
+    remaining_edges: &'e [Edge<'d>],
+}
+
 /// Reports each cycle once. The depth-first search is iterative, so that a long chain of agents cannot overflow the
 /// stack.
 pub(super) fn check(drafts: &Drafts<'_>) {
-    let mut ends = HashSet::new();
-    // An agent that refers to itself by name is reported separately.
-    let counts = |edge: &Edge<'_>| edge.from != edge.to || matches!(edge.cause, Cause::Listener(_));
-    let edges =
-        Graph::edges(drafts).into_iter().filter(|edge| counts(edge) && ends.insert((edge.from, edge.to)));
-    let edges: HashMap<_, _> = grouped(edges.map(|edge| (edge.from, edge))).into_iter().collect();
-    let enter = |vertex| (vertex, edges.get(&vertex).map(Vec::as_slice).unwrap_or_default());
-    let mut marks = HashMap::new();
+    let edges = outgoing_edges(drafts);
+    let new_frame = |vertex| {
+        let remaining_edges = edges.get(&vertex).map(Vec::as_slice).unwrap_or_default();
+        SearchFrame { vertex, remaining_edges }
+    };
+
+    let mut states = HashMap::new();
     for agent in &drafts.agents.all {
-        // Each stack entry holds a vertex and its remaining edges. The search follows the first edge.
-        let mut path = vec![enter((agent.node.name, None))];
-        while let Some((vertex, left)) = path.last_mut() {
-            let is_done = *marks.entry(*vertex).or_insert(Mark::OnPath) == Mark::Done;
-            let Some((edge, rest)) = left.split_first().filter(|_| !is_done) else {
-                marks.insert(*vertex, Mark::Done);
+        let mut path = vec![new_frame(Vertex::for_agent(agent.node.name))];
+
+        while let Some((frame, ancestors)) = path.split_last_mut() {
+            let state = states.entry(frame.vertex).or_insert(Mark::OnPath);
+            if *state == Mark::Done || frame.remaining_edges.is_empty() {
+                *state = Mark::Done;
                 path.pop();
                 continue;
-            };
-            match marks.get(&edge.to) {
-                None => path.push(enter(edge.to)),
-                Some(Mark::Done) => *left = rest,
-                Some(Mark::OnPath) => {
-                    *left = rest;
-                    let before = path[..path.len() - 1].iter().skip_while(|(vertex, _)| *vertex != edge.to);
-                    report(&before.map(|(_, left)| &left[0]).chain([edge]).collect::<Vec<_>>());
-                }
             }
+
+            let edge = &frame.remaining_edges[0];
+            let Some(target_state) = states.get(&edge.to) else {
+                path.push(new_frame(edge.to));
+                continue;
+            };
+
+            if *target_state == Mark::OnPath {
+                let mut cycle: Vec<_> = ancestors
+                    .iter()
+                    .skip_while(|ancestor| ancestor.vertex != edge.to)
+                    .map(|ancestor| &ancestor.remaining_edges[0])
+                    .collect();
+                cycle.push(edge);
+                report(&cycle);
+            }
+            frame.remaining_edges = &frame.remaining_edges[1..];
         }
     }
+}
+
+/// The edges that leave each vertex, in file order. Keeps only the first edge from one vertex to another.
+fn outgoing_edges<'d>(drafts: &'d Drafts<'d>) -> HashMap<Vertex<'d>, Vec<Edge<'d>>> {
+    let mut edges: HashMap<_, Vec<_>> = HashMap::new();
+    let mut connected_pairs = HashSet::new();
+
+    for edge in Graph::edges(drafts) {
+        // An agent that refers to itself by name is reported separately.
+        if edge.from == edge.to && !matches!(edge.cause, Cause::Listener(_)) {
+            continue;
+        }
+
+        let is_new_pair = connected_pairs.insert((edge.from, edge.to));
+        if is_new_pair {
+            edges.entry(edge.from).or_default().push(edge);
+        }
+    }
+
+    edges
 }
 
 /// Finds the edges of a mesh.
@@ -91,70 +137,111 @@ struct Graph<'d> {
 }
 
 impl<'d> Graph<'d> {
+    fn new(drafts: &'d Drafts<'d>) -> Self {
+        let mut all_listeners = Vec::new();
+        for agent in &drafts.agents.all {
+            let Ok(listeners) = &agent.node.listeners else { continue };
+            let Ok(host) = &agent.node.host else { continue };
+            for listener in listeners.all() {
+                all_listeners.push((listener, listener.addr, host.as_deref()));
+            }
+        }
+
+        Self { drafts, listeners: ListenerIndex::of(all_listeners), onward: HashMap::new() }
+    }
+
     /// All edges that could be part of a cycle, in file order.
     fn edges(drafts: &'d Drafts<'d>) -> Vec<Edge<'d>> {
         let agents = &drafts.agents.all;
-        let nodes =
-            agents.iter().filter_map(|it| it.node.listeners.as_ref().ok().zip(it.node.host.as_ref().ok()));
-        let listeners = nodes.flat_map(|(all, host)| all.all().map(|it| (it, it.addr, host.as_deref())));
-        let mut graph = Graph { drafts, listeners: ListenerIndex::of(listeners), onward: HashMap::new() };
-        let written: Vec<_> =
-            drafts.consumers.all.iter().filter_map(|it| graph.of_consumer(it)).flatten().collect();
-        let collected: Vec<_> = agents.iter().map(|agent| graph.of_collects(agent)).collect();
-        for Edge { from: (name, queue), .. } in collected.iter().flatten().chain(&written) {
-            graph.onward.entry(name).or_default().extend(queue);
+        let mut builder = Self::new(drafts);
+
+        // Find the readers first, because they decide which broker queues need edges from links.
+        let mut consumer_edges = Vec::new();
+        for consumer in &drafts.consumers.all {
+            consumer_edges.extend(builder.of_consumer(consumer).unwrap_or_default());
         }
+        let collect_edges_per_agent: Vec<_> = agents.iter().map(|agent| builder.of_collects(agent)).collect();
+
+        for edge in collect_edges_per_agent.iter().flatten().chain(&consumer_edges) {
+            if let Some(queue) = edge.from.queue {
+                builder.onward.entry(edge.from.node).or_default().insert(queue);
+            }
+        }
+
         let mut edges = Vec::new();
-        for (agent, collected) in agents.iter().zip(collected) {
-            edges.extend(agent.links.iter().flat_map(|link| graph.of_link(&agent.node, link)));
-            edges.extend(collected);
+        for (agent, collect_edges) in agents.iter().zip(collect_edges_per_agent) {
+            for link in &agent.links {
+                edges.extend(builder.of_link(&agent.node, link));
+            }
+            edges.extend(collect_edges);
         }
-        edges.extend(written);
+        edges.extend(consumer_edges);
         edges
     }
 
     fn of_link(&self, node: &NodeDraft<'d>, link: &'d LinkDraft<'d>) -> Vec<Edge<'d>> {
-        let from = (node.name, None);
-        let at = target(&link.dial.section);
-        let edge = |to| Edge { from, to, at, cause: Cause::Link };
+        let from = Vertex::for_agent(node.name);
+        let value = target(&link.dial.section);
         let mut edges = Vec::new();
-        for &(name, _) in link.nodes() {
+
+        for next_hop in link.nodes() {
             let mut queues = link.destinations(self.drafts.queues);
-            if self.drafts.agents.get(name).is_some() {
-                edges.extend(queues.next().and_then(|queue| self.vertex(name, queue)).map(edge));
-            } else if let Some(onward) = self.onward.get(name) {
-                edges.extend(queues.filter(|it| onward.contains(it)).map(|it| edge((name, Some(it)))));
+            if self.drafts.agents.get(next_hop.name).is_some() {
+                // An agent is one vertex for all queues.
+                if let Some(queue) = queues.next()
+                    && let Some(to) = self.vertex(next_hop.name, queue)
+                {
+                    edges.push(Edge { from, to, at: value, cause: Cause::Link });
+                }
+            } else if let Some(onward_queues) = self.onward.get(next_hop.name) {
+                for queue in queues.filter(|queue| onward_queues.contains(queue)) {
+                    let to = Vertex::for_broker_queue(next_hop.name, queue);
+                    edges.push(Edge { from, to, at: value, cause: Cause::Link });
+                }
             }
         }
+
+        // A Graphite or broker address may actually point to an agent.
         if let Some(Database::Graphite(graphite)) = link.model.upstream.database() {
-            edges.extend(self.mistaken(from, node, &graphite.endpoints, Protocol::Graphite, at));
+            edges.extend(self.mistaken(from, node, &graphite.endpoints, Protocol::Graphite, value));
         }
-        for broker in link.nodes().iter().filter_map(|(name, _)| self.drafts.brokers.get(name)?.ok()) {
-            edges.extend(self.mistaken(from, node, &broker.stomp.endpoints, Protocol::Stomp, at));
+        for next_hop in link.nodes() {
+            if let Some(Ok(broker)) = self.drafts.brokers.get(next_hop.name) {
+                edges.extend(self.mistaken(from, node, &broker.stomp.endpoints, Protocol::Stomp, value));
+            }
         }
+
         edges
     }
 
     fn of_collects(&self, agent: &'d AgentDraft<'d>) -> Vec<Edge<'d>> {
-        let edge = |collect: &'d CollectDraft<'d>| {
-            let from = self.vertex(collect.from.0, collect.queue(self.drafts.queues)?)?;
-            Some(Edge { from, to: (agent.node.name, None), at: &collect.from.1, cause: Cause::Collect })
-        };
-        agent.collects.iter().filter_map(edge).collect()
+        let to = Vertex::for_agent(agent.node.name);
+
+        let mut edges = Vec::new();
+        for collect in &agent.collects {
+            let Some(queue) = collect.queue(self.drafts.queues) else { continue };
+            let Some(from) = self.vertex(collect.from.name, queue) else { continue };
+            edges.push(Edge { from, to, at: &collect.from.value, cause: Cause::Collect });
+        }
+        edges
     }
 
     fn of_consumer(&self, consumer: &'d ConsumerDraft<'d>) -> Option<Vec<Edge<'d>>> {
-        let from = self.vertex(consumer.from.as_ref().ok()?.0, consumer.queue(self.drafts.queues)?)?;
+        let source = consumer.from.as_ref().ok()?;
+        let queue = consumer.queue(self.drafts.queues)?;
+        let from = self.vertex(source.name, queue)?;
+
         let Database::Graphite(graphite) = &consumer.model.as_ref()?.database else { return None };
-        let at = target(&consumer.dial.section);
-        Some(self.mistaken(from, &consumer.node, &graphite.endpoints, Protocol::Graphite, at))
+        let value = target(&consumer.dial.section);
+        Some(self.mistaken(from, &consumer.node, &graphite.endpoints, Protocol::Graphite, value))
     }
 
     /// `None` if the node is unknown or an invalid agent.
     fn vertex(&self, name: &'d str, queue: &'d str) -> Option<Vertex<'d>> {
         match self.drafts.agents.get(name) {
-            Some(agent) => agent.ok().map(|_| (name, None)),
-            None => self.drafts.brokers.get(name).map(|_| (name, Some(queue))),
+            Some(Ok(_)) => Some(Vertex::for_agent(name)),
+            None if self.drafts.brokers.get(name).is_some() => Some(Vertex::for_broker_queue(name, queue)),
+            Some(Err(_)) | None => None,
         }
     }
 
@@ -165,11 +252,18 @@ impl<'d> Graph<'d> {
         node: &NodeDraft<'_>,
         endpoints: &[Endpoint],
         protocol: Protocol,
-        at: &'d Value<'d>,
+        value: &'d Value<'d>,
     ) -> Vec<Edge<'d>> {
-        let found = node.host.iter().flat_map(|host| self.listeners.behind(endpoints, host.as_deref()));
-        let found = found.filter(|listener| listener.key.protocol == protocol);
-        found.map(|it| Edge { from, to: (it.owner, None), at, cause: Cause::Listener(it) }).collect()
+        let Ok(host) = &node.host else { return Vec::new() };
+
+        let mut edges = Vec::new();
+        for listener in self.listeners.behind(endpoints, host.as_deref()) {
+            if listener.key.protocol == protocol {
+                let to = Vertex::for_agent(listener.owner);
+                edges.push(Edge { from, to, at: value, cause: Cause::Listener(listener) });
+            }
+        }
+        edges
     }
 }
 
@@ -181,24 +275,31 @@ fn target<'d>(section: &'d Section<'d>) -> &'d Value<'d> {
 /// Reports a cycle at its last edge. If the cycle passes through a listener, reports it at the setting that points to
 /// the listener instead, because that is the likely mistake.
 fn report(cycle: &[&Edge<'_>]) {
-    let mut names: Vec<_> = cycle.iter().take(SHOWN_MAX).map(|edge| plain(edge.from.0)).collect();
-    names.extend((cycle.len() > SHOWN_MAX).then(|| "...".to_owned()));
-    let circle = format!("creates a routing loop: {} -> {}", names.join(" -> "), names[0]);
-    for Edge { at, cause, .. } in cycle {
+    let mut names: Vec<_> = cycle.iter().take(SHOWN_MAX).map(|edge| plain(edge.from.node)).collect();
+    if cycle.len() > SHOWN_MAX {
+        names.push("...".to_owned());
+    }
+    let message = format!("creates a routing loop: {} -> {}", names.join(" -> "), names[0]);
+
+    for Edge { at: value, cause, .. } in cycle {
         let Cause::Listener(listener) = cause else { continue };
+
         let fix = match listener.key.protocol {
             Protocol::Graphite => "use the address of a Graphite server",
             _ => "set `urls` to the broker's address",
         };
         let fix = format!("{fix}, and move that listener to another port if they share a host");
-        at.fault(format!("points to {}, which {circle}", listener.place()), fix);
+        value.fault(format!("points to {}, which {message}", listener.place()), fix);
         return;
     }
-    let fix = match cycle.iter().all(|edge| matches!(edge.cause, Cause::Link)) {
-        true => "point one of these agents at a broker or Graphite instead",
-        false => "change the `forward` or `collect` of one of these agents",
+
+    let fix = if cycle.iter().all(|edge| matches!(edge.cause, Cause::Link)) {
+        "point one of these agents at a broker or Graphite instead"
+    } else {
+        "change the `forward` or `collect` of one of these agents"
     };
-    cycle[cycle.len() - 1].at.fault(circle, fix);
+    let last_edge = cycle[cycle.len() - 1];
+    last_edge.at.fault(message, fix);
 }
 
 #[cfg(test)]
@@ -209,8 +310,8 @@ mod tests {
     /// Agents on separate hosts, one per line from line 3. Each edge is an agent and its next hops.
     fn mesh(edges: &[(&str, &[&str])]) -> String {
         let mut text = "mesh: m\nagents:\n".to_owned();
-        for (name, next) in edges {
-            let links: Vec<_> = next.iter().map(|to| format!("{{ to: {to} }}")).collect();
+        for (name, next_hops) in edges {
+            let links: Vec<_> = next_hops.iter().map(|to| format!("{{ to: {to} }}")).collect();
             let forward = links.join(", ");
             let line = format!(
                 "  {name}: {{ host: {name}, open: true, listen: {{ stomp: 0.0.0.0:1 }}, forward: [{forward}] }}\n"
@@ -243,12 +344,12 @@ mod tests {
 
     /// `a` on line 5 and `b` on line 6, on separate hosts. The mesh has two queues and a broker `eu`.
     fn two(a: &str, b: &str) -> String {
-        let on = |host| format!("host: {host}, open: true, listen: {{ stomp: 0.0.0.0:1 }}");
+        let on_host = |host| format!("host: {host}, open: true, listen: {{ stomp: 0.0.0.0:1 }}");
         format!(
             "mesh: m\nqueues: [/queue/b]\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents:\n  a: {{ {}, {a} }}\n  \
              b: {{ {}, {b} }}\n",
-            on("a"),
-            on("b")
+            on_host("a"),
+            on_host("b")
         )
     }
 
@@ -260,24 +361,26 @@ mod tests {
 
     #[test]
     fn an_agents_own_listener_is_not_a_broker() {
-        let own = |listen: &str, url: &str| {
+        let yaml = |listen: &str, url: &str| {
             format!(
                 "mesh: m\nbrokers: {{ eu: {{ urls: ['{url}'] }} }}\nagents:\n  a: {{ {listen} forward: {{ to: eu }} }}\n"
             )
         };
+
         check(
-            &own("", "stomp://localhost"),
+            &yaml("", "stomp://localhost"),
             &format!(
                 "line 4: agents.a.forward.to: points to agents.a (stomp, by default), which creates a routing loop: a \
                  -> a; {BROKER_FIX}"
             ),
         );
+
         for (listen, url) in [
             ("listen: { stomp: '127.0.0.1:1' },", "stomp://localhost"),
             ("listen: { graphite: '127.0.0.1:61613' },", "stomp://localhost"),
             ("host: a, open: true, listen: { stomp: '0.0.0.0:61613' },", "stomp://mq"),
         ] {
-            assert!(Topology::parse(&own(listen, url)).is_ok(), "{listen} {url}");
+            assert!(Topology::parse(&yaml(listen, url)).is_ok(), "{listen} {url}");
         }
 
         let each_other = "mesh: m\nbrokers: { to-b: { urls: ['stomp://b:1'] }, to-a: { urls: ['stomp://a:1'] } }\nagents:\n  \
@@ -294,12 +397,13 @@ mod tests {
 
     #[test]
     fn an_agents_own_listener_is_not_a_graphite_server() {
-        let one = |host: &str, listen: &str, to: &str| {
+        let yaml = |host: &str, listen: &str, to: &str| {
             format!(
                 "mesh: m\nagents:\n  a: {{ {host} open: true, listen: {{ graphite: '{listen}' }}, \
                  forward: {{ name: g, to: 'graphite://{to}' }} }}\n"
             )
         };
+
         for (host, listen, to) in [
             ("", "127.0.0.1:2003", "127.0.0.1"),
             ("", "127.0.0.1:2003", "localhost"),
@@ -307,19 +411,20 @@ mod tests {
             ("host: a,", "0.0.0.0:2003", "A.:2003"),
             ("", "10.0.0.1:2003", "10.0.0.1:2003"),
         ] {
-            let fault = format!(
+            let error = format!(
                 "line 3: agents.a.forward.to: points to agents.a.listen.graphite, which creates a routing loop: a -> \
                  a; {GRAPHITE_FIX}"
             );
-            check(&one(host, listen, to), &fault);
+            check(&yaml(host, listen, to), &error);
         }
+
         for (host, listen, to) in [
             ("", "127.0.0.1:2003", "127.0.0.1:2004"),
             ("", "127.0.0.1:2003", "g:2003"),
             ("host: a,", "127.0.0.1:2003", "a:2003"),
             ("", "10.0.0.1:2003", "127.0.0.1:2003"),
         ] {
-            assert!(Topology::parse(&one(host, listen, to)).is_ok(), "{host} {listen} {to}");
+            assert!(Topology::parse(&yaml(host, listen, to)).is_ok(), "{host} {listen} {to}");
         }
     }
 
@@ -331,6 +436,7 @@ mod tests {
                  consumers: {{ c: {{ from: eu, {consumer} }} }}\n"
             )
         };
+
         check(
             &text("graphite: [g, '127.0.0.1:2003']"),
             &format!(
@@ -338,12 +444,13 @@ mod tests {
                  loop: a -> eu -> a; {GRAPHITE_FIX}"
             ),
         );
-        for fine in [
+
+        for settings in [
             "graphite: ['127.0.0.1:2004']",
             "host: c, graphite: ['127.0.0.1:2003']",
             "queue: /queue/x, graphite: ['127.0.0.1:2003']",
         ] {
-            assert!(Topology::parse(&text(fine)).is_ok(), "{fine}");
+            assert!(Topology::parse(&text(settings)).is_ok(), "{settings}");
         }
     }
 
@@ -367,6 +474,7 @@ mod tests {
             &two("forward: { to: eu }", "collect: { from: eu, queue: /queue/b }, forward: { to: a }"),
             &format!("line 6: agents.b.forward.to: creates a routing loop: a -> eu -> b -> a; {OTHER_FIX}"),
         );
+
         let bridge = "forward: [{ to: eu, queue: /queue/graphite }, { to: b, queue: /queue/b, name: b }]";
         assert!(Topology::parse(&two(bridge, "collect: { from: eu, queue: /queue/b }")).is_ok());
     }
@@ -381,11 +489,14 @@ mod tests {
     #[test]
     #[ignore = "slow; tests/run includes it"]
     fn a_long_chain_does_not_overflow_the_stack() {
-        let names: Vec<_> = (0..5000).map(|n| format!("a{n}")).collect();
-        let next: Vec<_> = (1..=5000).map(|n| [names[n % 5000].as_str()]).collect();
-        let edges: Vec<_> = names.iter().zip(&next).map(|(name, next)| (name.as_str(), &next[..])).collect();
+        let names: Vec<_> = (0..5000).map(|index| format!("a{index}")).collect();
+        let next_hops: Vec<_> = (1..=5000).map(|index| [names[index % 5000].as_str()]).collect();
+        let edges: Vec<_> =
+            names.iter().zip(&next_hops).map(|(name, next_hops)| (name.as_str(), &next_hops[..])).collect();
+
         assert!(Topology::parse(&mesh(&edges[..4999]).replace("{ to: a4999 }", "")).is_ok());
-        let fault = Topology::parse(&mesh(&edges)).unwrap_err();
-        assert!(fault.to_string().contains("a18 -> a19 -> ... -> a0; point one"), "{fault}");
+
+        let error = Topology::parse(&mesh(&edges)).unwrap_err();
+        assert!(error.to_string().contains("a18 -> a19 -> ... -> a0; point one"), "{error}");
     }
 }

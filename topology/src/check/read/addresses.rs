@@ -8,6 +8,11 @@ use crate::names::plain;
 
 const STOMP_TLS_PORT: u16 = 61614;
 const MUNIN_PORT: u16 = 4949;
+const HTTP_PORT: u16 = 80;
+const HTTPS_PORT: u16 = 443;
+
+const MAX_DNS_NAME_BYTES: usize = 253;
+const MAX_DNS_LABEL_BYTES: usize = 63;
 
 /// Parses one of a broker's `urls`: `stomp://host[:port]` or `stomp+tls://host[:port]`. Also returns whether it uses
 /// TLS.
@@ -15,6 +20,7 @@ pub(crate) fn broker_url(text: &str) -> Parsed<(Endpoint, bool)> {
     let Some((scheme, rest)) = split_scheme(text)? else {
         return wrong(text, "has no scheme", format!("use stomp://{}", plain(text)));
     };
+
     match scheme {
         "stomp" => Ok((endpoint(rest, STOMP_PORT)?, false)),
         "stomp+tls" => Ok((endpoint(rest, STOMP_TLS_PORT)?, true)),
@@ -50,9 +56,10 @@ pub(crate) fn munin(text: &str) -> Parsed<Endpoint> {
 
 /// Parses the address of an exporter: `host[:port]`, or a URL with http:// or https://.
 pub(crate) fn exporter(text: &str) -> Parsed<HttpUrl> {
-    match split_scheme(text)?.unwrap_or(("http", text)) {
-        (scheme @ ("http" | "https"), rest) => http_url(scheme == "https", rest, "/metrics"),
-        (scheme, _) => {
+    match split_scheme(text)? {
+        None => http_url(false, text, "/metrics"),
+        Some((scheme @ ("http" | "https"), rest)) => http_url(scheme == "https", rest, "/metrics"),
+        Some((scheme, _)) => {
             refused(format!("{}:// is not supported for exporters", plain(scheme)), "use http:// or https://")
         }
     }
@@ -60,52 +67,77 @@ pub(crate) fn exporter(text: &str) -> Parsed<HttpUrl> {
 
 /// Parses the part of a URL after the scheme.
 pub(crate) fn http_url(is_tls: bool, rest: &str, default_path: &str) -> Parsed<HttpUrl> {
-    let port = if is_tls { 443 } else { 80 };
-    let (address, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    let path = if path.is_empty() { default_path } else { path };
+    let (address, path) = match rest.find('/') {
+        Some(path_start) => rest.split_at(path_start),
+        None => (rest, default_path),
+    };
     if !path.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#') {
         return wrong(path, "is not a valid URL path", "percent-encode special characters as %XX");
     }
+
     // Users write `?match[]={job="x"}`, but some of these characters are not allowed in an HTTP request target.
     let path = path.replace('"', "%22").replace('<', "%3C").replace('>', "%3E").replace('`', "%60");
-    Ok(HttpUrl { is_tls, endpoint: endpoint(address, port)?, path })
+
+    let default_port = if is_tls { HTTPS_PORT } else { HTTP_PORT };
+    Ok(HttpUrl { is_tls, endpoint: endpoint(address, default_port)?, path })
 }
 
 /// Splits a URL into its scheme and the rest, or returns `None` if it is not a URL. The error for embedded credentials
 /// does not quote the input, which may contain a passcode.
 pub(crate) fn split_scheme(text: &str) -> Parsed<Option<(&str, &str)>> {
-    // `@` is allowed in the path of a URL nested in the query: `probe?target=https://social.example/@shop`.
-    let has_login = |url: &str| url.split('/').next().is_some_and(|host| host.contains('@'));
-    let (address, query) =
-        text.split_once('?').filter(|(it, _)| it.replace("://", "").contains('/')).unwrap_or((text, ""));
-    if address.contains('@') || query.split("://").skip(1).any(has_login) {
+    if has_credentials(text) {
         return refused(
             "credentials in a URL would leak into logs and process lists",
             "use `login` and `passcode_file` instead",
         );
     }
+
+    let Some((scheme, rest)) = text.split_once("://") else { return Ok(None) };
+
     // The query of an address without a scheme may contain a URL: `web1:9115/probe?target=https://shop`.
-    Ok(text.split_once("://").filter(|(scheme, _)| !scheme.contains(['/', '?'])))
+    if scheme.contains(['/', '?']) {
+        return Ok(None);
+    }
+    Ok(Some((scheme, rest)))
+}
+
+/// Whether a URL, or a URL nested in its query, contains a login.
+fn has_credentials(url: &str) -> bool {
+    // A `?` starts the query only after a path. Otherwise it may be part of a passcode.
+    let (address, query) = match url.split_once('?') {
+        Some((address, query)) if address.replace("://", "").contains('/') => (address, query),
+        _ => (url, ""),
+    };
+    if address.contains('@') {
+        return true;
+    }
+
+    // `@` is allowed in the path of a URL nested in the query: `probe?target=https://social.example/@shop`.
+    query.split("://").skip(1).any(|nested_url| {
+        let authority = nested_url.split('/').next().unwrap_or_default();
+        authority.contains('@')
+    })
 }
 
 pub(super) fn endpoint(text: &str, default_port: u16) -> Parsed<Endpoint> {
-    if let Some(extra) = text.find(['/', '?', '#']) {
-        return wrong(
-            text,
-            "must contain only a host and port",
-            format!("remove `{}`", plain(&text[extra..])),
-        );
+    if let Some(address_end) = text.find(['/', '?', '#']) {
+        let fix = format!("remove `{}`", plain(&text[address_end..]));
+        return wrong(text, "must contain only a host and port", fix);
     }
+
     let (host_text, port_text) = split_port(text)?;
-    let port = port_text.map_or(Ok(default_port), port)?;
+    let port = match port_text {
+        Some(digits) => port(digits)?,
+        None => default_port,
+    };
     Ok(Endpoint { host: host(host_text)?, port })
 }
 
 /// `host`, `host:port`, `[v6]` or `[v6]:port`.
 fn split_port(text: &str) -> Parsed<(&str, Option<&str>)> {
     if text.starts_with('[') {
-        let end = text.find(']').map_or(text.len(), |bracket| bracket + 1);
-        return match text.split_at(end) {
+        let host_end = text.find(']').map_or(text.len(), |bracket| bracket + 1);
+        return match text.split_at(host_end) {
             (host, "") => Ok((host, None)),
             (host, port) if port.starts_with(':') => Ok((host, Some(&port[1..]))),
             _ => wrong(
@@ -115,6 +147,7 @@ fn split_port(text: &str) -> Parsed<(&str, Option<&str>)> {
             ),
         };
     }
+
     match text.split_once(':') {
         None => Ok((text, None)),
         Some((_, rest)) if rest.contains(':') => {
@@ -133,29 +166,35 @@ fn port(digits: &str) -> Parsed<u16> {
 
 /// Parses a DNS name or an IP address. Strips the optional brackets from an IPv6 address.
 pub(crate) fn host(text: &str) -> Parsed<String> {
-    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-    let host = match bare.unwrap_or(text).parse::<Ipv6Addr>() {
+    let inside_brackets = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let host = match inside_brackets.unwrap_or(text).parse::<Ipv6Addr>() {
         Ok(address) => address.to_string(),
         Err(_) if is_host_name(text) => text.to_owned(),
         Err(_) => return wrong(text, "is not a valid host", "use only a DNS name or an IP address"),
     };
+
     if host.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_unspecified()) {
-        let what = "is a wildcard address, so a node would connect to itself";
-        return wrong(text, what, "use a name or address that other hosts can reach");
+        let problem = "is a wildcard address, so a node would connect to itself";
+        return wrong(text, problem, "use a name or address that other hosts can reach");
     }
     Ok(host)
 }
 
 fn is_host_name(text: &str) -> bool {
     let labels = text.strip_suffix('.').unwrap_or(text);
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(fits);
-    let last = labels.rsplit('.').next().unwrap_or(labels);
+    if text.len() > MAX_DNS_NAME_BYTES || !labels.split('.').all(is_dns_label) {
+        return false;
+    }
+
     // A name that ends in a number is an IPv4 address, or a mistyped one.
-    let ends_in_number = last.bytes().all(|byte| byte.is_ascii_digit());
-    text.len() <= 253
-        && labels.split('.').all(is_label)
-        && (!ends_in_number || text.parse::<Ipv4Addr>().is_ok())
+    let last_label = labels.rsplit('.').next().unwrap_or(labels);
+    let ends_in_number = last_label.bytes().all(|byte| byte.is_ascii_digit());
+    !ends_in_number || text.parse::<Ipv4Addr>().is_ok()
+}
+
+fn is_dns_label(label: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    (1..=MAX_DNS_LABEL_BYTES).contains(&label.len()) && label.bytes().all(is_allowed)
 }
 
 /// Parses the address of a listener: an IP address and a port.
@@ -171,6 +210,7 @@ pub(crate) fn listen(text: &str) -> Parsed<SocketAddr> {
 
 fn listen_fix(text: &str) -> String {
     let port = text.strip_prefix("*:").or(text.strip_prefix(':')).unwrap_or_default();
+
     if port.parse::<u16>().is_ok() {
         format!("use 0.0.0.0:{port} for all interfaces")
     } else if text.parse::<u16>().is_ok() {
@@ -188,8 +228,8 @@ mod tests {
     use crate::check::read::value::FaultText;
     use crate::tests::check_agent;
 
-    fn complaint<T: std::fmt::Debug>(read: Result<T, FaultText>) -> String {
-        let FaultText { message, fix } = read.unwrap_err();
+    fn complaint<T: std::fmt::Debug>(result: Result<T, FaultText>) -> String {
+        let FaultText { message, fix } = result.unwrap_err();
         format!("{message}; {fix}")
     }
 
@@ -208,6 +248,7 @@ mod tests {
                 )
             );
         }
+
         assert!(
             complaint(broker_url("stomp://0.0.0.0:61613")).starts_with("`0.0.0.0` is a wildcard address")
         );
@@ -224,8 +265,8 @@ mod tests {
 
     #[test]
     fn another_scheme_is_an_error() {
-        let rest = "use stomp://HOST:PORT or stomp+tls://HOST:PORT with the broker's STOMP port";
-        assert_eq!(complaint(broker_url("amqp://mq")), format!("amqp:// is not supported; {rest}"));
+        let message = "use stomp://HOST:PORT or stomp+tls://HOST:PORT with the broker's STOMP port";
+        assert_eq!(complaint(broker_url("amqp://mq")), format!("amqp:// is not supported; {message}"));
         assert_eq!(complaint(broker_url("mq:61613")), "`mq:61613` has no scheme; use stomp://mq:61613");
         assert_eq!(complaint(broker_url("stomps://mq")), "stomps:// is not supported; use stomp+tls://mq");
         assert_eq!(
@@ -236,14 +277,15 @@ mod tests {
 
     #[test]
     fn a_login_in_a_url_is_an_error_that_does_not_repeat_it() {
-        let rest = "credentials in a URL would leak into logs and process lists; use `login` and `passcode_file` \
+        let message = "credentials in a URL would leak into logs and process lists; use `login` and `passcode_file` \
                     instead";
         for url in ["stomp://me:geheim@mq", "me:geheim@mq", "amqp://me:geheim@mq"] {
-            assert_eq!(complaint(broker_url(url)), rest);
+            assert_eq!(complaint(broker_url(url)), message);
         }
+
         check_agent(
             "forward: { to: 'stomp://me:geheim@mq' }",
-            &format!("line 4: agents.a.forward.to: {rest}"),
+            &format!("line 4: agents.a.forward.to: {message}"),
         );
     }
 
@@ -280,6 +322,7 @@ mod tests {
             assert_eq!(host(good), Ok(good.to_owned()));
         }
         assert_eq!(host("[2001:DB8::1]"), Ok("2001:db8::1".to_owned()));
+
         for bad in
             ["", "a..b", "a b", "é", "1.2.3", "1.2.3.400", "[mq]", "[::1", "a:1", "http://a", &"a".repeat(64)]
         {

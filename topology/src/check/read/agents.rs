@@ -36,12 +36,13 @@ keys! { Agent:
         => poll = polls::read,
     Key::new("serve", Shape::Flag, "Keep a backlog for subscribers that are not in this file."),
     Key::new("otlp_names", Shape::Text, "How to name OpenTelemetry metrics: `prometheus`, `unchanged`, or a template.")
-        => otlp.names = |at| at.parse(name_templates::otlp),
+        => otlp.names = |value| value.parse(name_templates::otlp),
     Key::new("otlp_promote_resource_attributes", TEXTS, "The OpenTelemetry resource attributes that become labels of every series.")
-        => otlp.promoted = |at| at.each("use attributes such as [host.name]", Value::string),
+        => otlp.promoted = |value| value.each("use attributes such as [host.name]", Value::string),
     Key::new("otlp_deltas", Shape::Choice(&DELTAS), "With `pass`, delta points are forwarded unchanged. Default: `refuse`.")
-        => otlp.passes_deltas = |at| at.choice(&DELTAS),
+        => otlp.passes_deltas = |value| value.choice(&DELTAS),
 }
+
 const DELTAS: [(&str, bool); 2] = [("refuse", false), ("pass", true)];
 
 /// An agent whose links are not resolved yet.
@@ -59,23 +60,35 @@ pub(crate) struct AgentDraft<'c> {
 }
 
 impl<'c> AgentDraft<'c> {
-    pub(crate) fn read(name: &'c str, at: &Value<'c>, queues: &[Queue]) -> Checked<AgentDraft<'c>> {
-        let section = Section::open(at, KEYS)?;
+    pub(crate) fn read(name: &'c str, value: &Value<'c>, queues: &[Queue]) -> Checked<AgentDraft<'c>> {
+        let section = Section::open(value, KEYS)?;
         let node = NodeDraft::read(&section, name, Listeners::of_agent(&section, name));
-        let users = section.value("users", |at| users::read(at, queues)).unwrap_or_default();
+        let users = section.value("users", |value| users::read(value, queues)).unwrap_or_default();
         let serve = section.read("serve", Value::flag);
         check_listeners(&section, &node, &users, serve == Ok(Some(true)));
+
         // Keep checking the other items after an invalid one.
-        let items = |key| section.get(key).map(Value::zero_or_more).unwrap_or_default();
-        let collects: Vec<_> =
-            items("collect").iter().flat_map(|at| CollectDraft::read(at, queues)).collect();
+        let mut collects = Vec::new();
+        for item in section.list_items("collect") {
+            if let Ok(collect) = CollectDraft::read(&item, queues) {
+                collects.push(collect);
+            }
+        }
+
         let spool = Spool::read(&section, name);
-        let settings = spool.as_ref().ok().map(|spool| &spool.settings);
-        let forward = items("forward");
-        let links: Vec<_> = forward.iter().flat_map(|at| LinkDraft::read(at, queues, settings)).collect();
+        let spool_settings = spool.as_ref().ok().map(|spool| &spool.settings);
+
+        let mut links = Vec::new();
+        let mut forward_value = section.get("forward").cloned();
+        for item in section.list_items("forward") {
+            match LinkDraft::read(&item, queues, spool_settings) {
+                Ok(link) => links.push(link),
+                // If a link is invalid, it is unknown which queues and metrics the links cover.
+                Err(_) => forward_value = None,
+            }
+        }
         links::check_names(&links);
-        // If a link is invalid, it is unknown which queues and metrics the links cover.
-        let forward_at = section.get("forward").filter(|_| links.len() == forward.len()).cloned();
+
         let mut model = Agent {
             name: name.to_owned(),
             host: node.host.clone().unwrap_or_default(),
@@ -83,39 +96,49 @@ impl<'c> AgentDraft<'c> {
             tls: node.server_tls(),
             client_tls: node.client_tls().unwrap_or_default(),
             users: every(users.iter().map(|draft| draft.user.clone())).unwrap_or_default(),
-            spool: settings.cloned().unwrap_or_default(),
+            spool: spool_settings.cloned().unwrap_or_default(),
             ..Agent::default()
         };
-        _ = fill(&mut model, &section);
-        let polled = model.poll.iter().map(|it| it.target.to_string());
-        let fetched = Vec::from_iter(polled.chain(collects.iter().flat_map(|it| it.name.clone())));
-        model.expected_senders =
-            section.value("expected_senders", |at| expected_senders::read(at, &fetched)).unwrap_or_default();
-        Ok(AgentDraft { model, node, spool, links, collects, users, serve, forward_at })
+        _ = read_independent_keys(&mut model, &section);
+
+        let mut source_names: Vec<_> = model.poll.iter().map(|poll| poll.target.to_string()).collect();
+        source_names.extend(collects.iter().filter_map(|collect| collect.name.clone().ok()));
+        model.expected_senders = section
+            .value("expected_senders", |value| expected_senders::read(value, &source_names))
+            .unwrap_or_default();
+
+        Ok(AgentDraft { model, node, spool, links, collects, users, serve, forward_at: forward_value })
     }
 }
 
 /// Reports `users`, their certificates and `serve` if the agent lacks a listener for them.
 fn check_listeners(agent: &Section<'_>, node: &NodeDraft<'_>, users: &[UserDraft<'_>], serves: bool) {
     let Ok(listeners) = &node.listeners else { return };
-    let fault = |key| {
+    let report_missing_stomp = |key| {
         agent.fault(key, "has no effect without a STOMP listener", "add `stomp` or `stomp+tls` to `listen`")
     };
+
     if agent.has("users") && !listeners.has(|key| key.protocol.row().has_logins) {
-        fault("users");
+        report_missing_stomp("users");
     }
-    if !(node.asks_for_certificates() && listeners.has(|key| key.protocol.row().has_logins && key.is_tls)) {
-        for at in users.iter().flat_map(|user| &user.certificate) {
+
+    let has_tls_logins = listeners.has(|key| key.protocol.row().has_logins && key.is_tls);
+    let accepts_certificates = node.asks_for_certificates() && has_tls_logins;
+    if !accepts_certificates {
+        for value in users.iter().filter_map(|user| user.certificate.as_ref()) {
             let fix = "add `stomp+tls` to `listen`, and `client_ca` to the agent's `tls`";
-            at.fault("no listener requests a client certificate", fix);
+            value.fault("no listener requests a client certificate", fix);
         }
     }
+
+    let has_otlp = listeners.has(|key| key.protocol == Protocol::Otlp);
     for key in ["otlp_names", "otlp_promote_resource_attributes", "otlp_deltas"] {
-        if agent.has(key) && !listeners.has(|key| key.protocol == Protocol::Otlp) {
+        if agent.has(key) && !has_otlp {
             agent.fault(key, "has no effect without an OTLP listener", "add `otlp` to `listen`");
         }
     }
+
     if serves && !listeners.has(|key| key.protocol == Protocol::Stomp) {
-        fault("serve");
+        report_missing_stomp("serve");
     }
 }

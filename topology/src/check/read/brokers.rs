@@ -4,7 +4,7 @@ use super::dials::{Credentials, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
 use super::section::{Key, Section, Shape, TEXTS, keys};
 use super::value::{Checked, Parsed, Value, every, wrong};
 use super::{addresses, tls};
-use crate::model::{Acks, Broker, Endpoint, HttpUrl, Management, StompUpstream, TlsClient};
+use crate::model::{Acks, Broker, HttpUrl, Management, StompUpstream, TlsClient};
 use crate::yaml::Node;
 
 keys! { Broker:
@@ -22,7 +22,7 @@ keys! { Broker:
         "acks",
         Shape::Choice(&ACKS),
         "With `end-to-end`, agents keep metrics until a consumer has acknowledged them, and resend what the broker loses. Default: `broker`.",
-    ) => acks = |at| at.choice(&ACKS),
+    ) => acks = |value| value.choice(&ACKS),
     Key::new("headers", Shape::Map(HEADER_KEYS), "Extra headers for the broker."),
     Key::new(
         "management",
@@ -30,7 +30,9 @@ keys! { Broker:
         "RabbitMQ's management API. With it, /mesh and `status -t` show queues, consumers and alarms.",
     ) => management = management,
 }
+
 const ACKS: [(&str, Acks); 2] = [("broker", Acks::Broker), ("end-to-end", Acks::EndToEnd)];
+
 const MANAGEMENT_KEYS: &[Key] = &[
     Key::required(
         "urls",
@@ -41,10 +43,12 @@ const MANAGEMENT_KEYS: &[Key] = &[
     Key::required("passcode_file", Shape::Text, "A file whose first line is that user's passcode."),
     TLS,
 ];
+
 const HEADER_KEYS: &[Key] = &[
     Key::new("send", Shape::Names(&Shape::Scalar), "Extra headers for each SEND."),
     Key::new("subscribe", Shape::Names(&Shape::Scalar), "Extra headers for each SUBSCRIBE."),
 ];
+
 const URLS_FIX: &str = "use a list such as [stomp://mq.example.net:61613]";
 const MANAGEMENT_FIX: &str = "use a URL such as http://mq.example.net:15672";
 
@@ -70,33 +74,49 @@ const OURS: [&str; 14] = [
     "transaction",
 ];
 
-pub(crate) fn read(name: &str, at: &Value<'_>) -> Checked<Broker> {
-    let section = Section::open(at, KEYS)?;
+pub(crate) fn read(name: &str, value: &Value<'_>) -> Checked<Broker> {
+    let section = Section::open(value, KEYS)?;
+
     let mut stomp = StompUpstream { vhost: VHOST.to_owned(), ..StompUpstream::default() };
-    let urls = section.need("urls", URLS_FIX, |at| urls(at, &mut stomp));
-    let credentials = Credentials::read(&section).and_then(|it| it.override_in(&mut stomp, &section));
-    let headers = section.inner("headers", HEADER_KEYS).and_then(|it| headers(&it, &mut stomp));
+    let urls = section.need("urls", URLS_FIX, |value| urls(value, &mut stomp));
+    let credentials = read_credentials(&section, &mut stomp);
+    let headers = headers(&section, &mut stomp);
     let is_plain = urls.is_ok() && stomp.tls.is_none();
+
     let mut broker = Broker { name: name.to_owned(), stomp, management: None, acks: None };
-    let filled = fill(&mut broker, &section);
+    let other_keys = read_independent_keys(&mut broker, &section);
     if is_plain && section.has("tls") {
         let fix = "use stomp+tls:// in `urls`, or remove the key";
         section.fault("tls", "has no effect on stomp:// URLs, which are not encrypted", fix);
     }
-    urls.and(credentials).and(headers).and(filled).map(|()| broker)
+
+    // Fail only now, so that the errors of all keys are reported.
+    urls?;
+    credentials?;
+    headers?;
+    other_keys?;
+    Ok(broker)
 }
 
-fn management(at: &Value<'_>) -> Checked<Management> {
-    let section = Section::open(at, MANAGEMENT_KEYS)?;
-    let urls =
-        section.need("urls", MANAGEMENT_FIX, |at| at.each(MANAGEMENT_FIX, |it| it.parse(management_url)));
+fn read_credentials(broker: &Section<'_>, stomp: &mut StompUpstream) -> Checked<()> {
+    Credentials::read(broker)?.override_in(stomp, broker)
+}
+
+fn management(value: &Value<'_>) -> Checked<Management> {
+    let section = Section::open(value, MANAGEMENT_KEYS)?;
+    let urls = section
+        .need("urls", MANAGEMENT_FIX, |value| value.each(MANAGEMENT_FIX, |item| item.parse(management_url)));
     let login = section.need("login", "specify a user with the `monitoring` tag", Value::string);
     let passcode_file = section.need("passcode_file", "specify the passcode file for `login`", Value::file);
     let tls = section.read("tls", tls::client);
+
     let urls = urls?;
-    if let Some(at) = section.get("tls").filter(|_| urls.iter().all(|url| !url.is_tls)) {
-        return Err(at.fault("has no effect on http://", "use https:// in `urls`, or remove the key"));
+    if let Some(value) = section.get("tls")
+        && urls.iter().all(|url| !url.is_tls)
+    {
+        return Err(value.fault("has no effect on http://", "use https:// in `urls`, or remove the key"));
     }
+
     Ok(Management { urls, login: login?, passcode_file: passcode_file?, tls: tls?.unwrap_or_default() })
 }
 
@@ -106,53 +126,66 @@ fn management_url(text: &str) -> Parsed<HttpUrl> {
         Some((scheme @ ("http" | "https"), rest)) if !rest.contains('?') => (scheme == "https", rest),
         _ => return wrong(text, "is not a valid management API URL", MANAGEMENT_FIX),
     };
+
     // Accept URLs copied from a browser or from the API documentation.
-    let url = addresses::http_url(is_tls, rest.split('#').next().unwrap_or(rest), "")?;
+    let without_fragment = rest.split('#').next().unwrap_or(rest);
+    let url = addresses::http_url(is_tls, without_fragment, "")?;
     let path = url.path.trim_end_matches('/');
     Ok(HttpUrl { path: path.strip_suffix("/api").unwrap_or(path).to_owned(), ..url })
 }
 
 /// Reads the endpoints, and whether they are reached over TLS.
-fn urls(at: &Value<'_>, stomp: &mut StompUpstream) -> Checked<()> {
-    let urls = every(at.items(URLS_FIX)?.iter().map(|url| url.parse(addresses::broker_url)))?;
-    let (endpoints, over_tls): (Vec<Endpoint>, Vec<bool>) = urls.into_iter().unzip();
-    if over_tls.contains(&true) && over_tls.contains(&false) {
+fn urls(value: &Value<'_>, stomp: &mut StompUpstream) -> Checked<()> {
+    let items = value.items(URLS_FIX)?;
+    let urls = every(items.iter().map(|url| url.parse(addresses::broker_url)))?;
+
+    let has_tls = urls.iter().any(|(_, is_tls)| *is_tls);
+    let has_plaintext = urls.iter().any(|(_, is_tls)| !is_tls);
+    if has_tls && has_plaintext {
         let message = "mixes stomp:// and stomp+tls://, so a failover could disable encryption";
-        return Err(at.fault(message, "use stomp+tls:// for all URLs"));
+        return Err(value.fault(message, "use stomp+tls:// for all URLs"));
     }
-    stomp.endpoints = endpoints;
-    stomp.tls = over_tls.contains(&true).then(TlsClient::default);
+
+    stomp.endpoints = urls.into_iter().map(|(endpoint, _)| endpoint).collect();
+    stomp.tls = has_tls.then(TlsClient::default);
     Ok(())
 }
 
-fn headers(section: &Section<'_>, stomp: &mut StompUpstream) -> Checked<()> {
-    let read = |at: &Value<'_>| {
-        every(at.map("use a map such as { x-queue-type: quorum }")?.iter().map(|(key, at)| header(key, at)))
-    };
-    let [send, subscribe] = ["send", "subscribe"].map(|key| section.read(key, read));
+fn headers(broker: &Section<'_>, stomp: &mut StompUpstream) -> Checked<()> {
+    let section = broker.inner("headers", HEADER_KEYS)?;
+    let send = section.read("send", read_header_map);
+    let subscribe = section.read("subscribe", read_header_map);
+
     stomp.send_headers = send?.unwrap_or_default();
     stomp.subscribe_headers = subscribe?.unwrap_or_default();
     Ok(())
 }
 
-fn header(key: &str, at: &Value<'_>) -> Checked<(String, String)> {
-    let fits = |byte: u8| byte.is_ascii_graphic() && byte != b':' && byte != b'\\';
-    if key.is_empty() || !key.bytes().all(fits) {
-        return Err(at.wrong(
+fn read_header_map(map: &Value<'_>) -> Checked<Vec<(String, String)>> {
+    let entries = map.map("use a map such as { x-queue-type: quorum }")?;
+    every(entries.iter().map(|(key, value)| header(key, value)))
+}
+
+fn header(key: &str, value: &Value<'_>) -> Checked<(String, String)> {
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && byte != b':' && byte != b'\\';
+    if key.is_empty() || !key.bytes().all(is_allowed) {
+        return Err(value.wrong(
             key,
             "is not a valid header name",
             "use visible ASCII characters other than `:` and `\\`",
         ));
     }
+
     if OURS.contains(&key) || key.starts_with("packetboat-") {
-        return Err(at.fault(format!("Packetboat sets the header `{key}` itself"), "remove it"));
+        return Err(value.fault(format!("Packetboat sets the header `{key}` itself"), "remove it"));
     }
-    let value = match at.node() {
+
+    let text = match value.node() {
         Node::Number(number) => number.clone(),
         Node::Flag(flag) => flag.to_string(),
-        _ => at.string()?,
+        _ => value.string()?,
     };
-    Ok((key.to_owned(), value))
+    Ok((key.to_owned(), text))
 }
 
 #[cfg(test)]
@@ -179,9 +212,11 @@ mod tests {
         let urls = "urls: ['http://a:15672/#/queues', 'https://b/rabbit/api/']";
         let text =
             text(&format!("urls: [stomp://mq], management: {{ {urls}, login: l, passcode_file: /p }}"));
+
         let management = Topology::parse(&text).unwrap().brokers.remove(0).management.unwrap();
         let urls: Vec<_> = management.urls.iter().map(ToString::to_string).collect();
         assert_eq!(urls, ["http://a:15672", "https://b:443/rabbit"]);
+
         check_broker(
             "urls: [stomp://mq], management: { urls: 'mq:15672', login: l, passcode_file: /p }",
             "line 3: brokers.eu.management.urls: `mq:15672` is not a valid management API URL; use a URL such as \
@@ -212,6 +247,7 @@ mod tests {
             "urls: [stomp://mq], vhost: m, headers: { send: { x-queue-type: quorum, priority: 7, x: true } }",
         );
         let mesh = Topology::parse(&text).unwrap();
+
         let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
         let stomp = &mesh.brokers[0].stomp;
         assert_eq!(

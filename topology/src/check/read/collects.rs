@@ -3,13 +3,12 @@
 use std::collections::HashMap;
 
 use super::dials::{DialDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
-use super::links::{LinkDraft, Named, node_name};
+use super::links::{LinkDraft, NodeReference, node_name};
 use super::pacing::{self, FRESH_FIRST, MAX_RATE};
 use super::proxies::PROXY;
 use super::section::{Key, Section, Shape};
 use super::value::{Checked, Value};
 use super::{queues, tls};
-
 use crate::model::{Pacing, Queue};
 
 const KEYS: &[Key] = &[
@@ -24,17 +23,19 @@ const KEYS: &[Key] = &[
     FRESH_FIRST,
     MAX_RATE,
 ];
+
 /// A node, a map, or a list of them.
 pub(crate) const SHAPE: Shape = Shape::AnyOf(&[
     Shape::Text,
     Shape::Map(KEYS),
     Shape::List(&Shape::AnyOf(&[Shape::Text, Shape::Map(KEYS)])),
 ]);
+
 const FIX: &str = "specify an agent, a broker, or a list of them";
 
 /// An entry of `collect` whose node is not resolved yet.
 pub(crate) struct CollectDraft<'c> {
-    pub(crate) from: Named<'c>,
+    pub(crate) from: NodeReference<'c>,
     pub(crate) name: Checked<String>,
     pub(crate) queue: Checked<Option<String>>,
     pub(crate) dial: DialDraft<'c>,
@@ -42,36 +43,48 @@ pub(crate) struct CollectDraft<'c> {
 }
 
 impl<'c> CollectDraft<'c> {
-    pub(crate) fn read(at: &Value<'c>, queues: &[Queue]) -> Checked<Self> {
-        let section = Section::open_or_short(at, KEYS)?;
+    pub(crate) fn read(value: &Value<'c>, queues: &[Queue]) -> Checked<Self> {
+        let section = Section::open_or_short(value, KEYS)?;
         let from = section.need("from", FIX, node_name)?;
-        Ok(CollectDraft {
-            queue: section.read("queue", |at| queues::known(at, queues)),
-            name: section.get("name").map_or(Ok(from.0.to_owned()), Value::name),
-            from,
-            dial: DialDraft::read(&section, tls::client),
-            pacing: pacing::read(&section, None),
-        })
+        let queue = section.read("queue", |value| queues::known(value, queues));
+        let name = match section.get("name") {
+            Some(value) => value.name(),
+            None => Ok(from.name.to_owned()),
+        };
+
+        let connection = DialDraft::read(&section, tls::client);
+        let pacing = pacing::read(&section, None);
+        Ok(CollectDraft { from, name, queue, dial: connection, pacing })
     }
 
     /// The queue to fetch. Without a `queue`, this is the default queue.
     pub(crate) fn queue<'q>(&'q self, queues: &'q [Queue]) -> Option<&'q str> {
-        let named = self.queue.as_ref().ok()?.as_deref();
-        named.or(queues.first().map(|queue| &*queue.name))
+        match &self.queue {
+            Ok(Some(name)) => Some(name),
+            Ok(None) => queues.first().map(|queue| queue.name.as_str()),
+            Err(_) => None,
+        }
     }
 }
 
 /// Reports an entry whose name is already used by a link or another entry.
 pub(crate) fn check_names(links: &[LinkDraft<'_>], collects: &[CollectDraft<'_>]) {
     // If links share a name, the first one wins.
-    let mut taken: HashMap<_, _> = links.iter().rev().map(|link| (&link.model.name, &link.dial)).collect();
-    for CollectDraft { name, dial, .. } in collects {
-        let Ok(name) = name else { continue };
-        if let Some(first) = taken.get(name) {
-            let message = format!("`{name}` is already used by {}", first.section.at.place());
-            dial.section.at.fault(message, "give one of them a different `name`");
+    let mut first_uses = HashMap::new();
+    for link in links {
+        first_uses.entry(&link.model.name).or_insert(&link.dial.section.at);
+    }
+
+    for collect in collects {
+        let Ok(name) = &collect.name else { continue };
+        let value = &collect.dial.section.at;
+
+        if let Some(first_use) = first_uses.get(name) {
+            let message = format!("`{name}` is already used by {}", first_use.place());
+            value.fault(message, "give one of them a different `name`");
+        } else {
+            first_uses.insert(name, value);
         }
-        taken.entry(name).or_insert(dial);
     }
 }
 
@@ -88,11 +101,13 @@ mod tests {
             ("eu", "eu", "/queue/graphite")
         );
         assert_eq!(collect, agent("collect: [eu]").collect);
-        let named =
+
+        let with_name =
             agent("collect: [{ from: eu, name: x, login: l, passcode_file: /p, prefer_first: true }]")
                 .collect;
-        assert_eq!((&*named[0].name, named[0].upstream.login.as_deref()), ("x", Some("l")));
-        assert!(named[0].upstream.prefer_first);
+        assert_eq!((&*with_name[0].name, with_name[0].upstream.login.as_deref()), ("x", Some("l")));
+        assert!(with_name[0].upstream.prefer_first);
+
         assert_eq!(agent("collect: []").collect.len(), 0);
     }
 
@@ -106,6 +121,7 @@ mod tests {
         };
         let upstream =
             |collect| Topology::parse(&text(collect)).unwrap().agents.remove(0).collect.remove(0).upstream;
+
         let eu = upstream("eu");
         assert_eq!((eu.endpoints.len(), eu.prefer_first, eu.subscribe_headers.len()), (2, true, 1));
         assert!(!upstream("{ from: eu, prefer_first: false }").prefer_first);
@@ -114,12 +130,16 @@ mod tests {
     /// Error messages must not quote an address that may contain a secret.
     #[test]
     fn a_collect_names_a_node_and_not_its_url() {
-        let rest = "credentials in a URL would leak into logs and process lists; use `login` and `passcode_file` \
+        let message = "credentials in a URL would leak into logs and process lists; use `login` and `passcode_file` \
                     instead";
-        check_agent("collect: ['stomp://me:geheim@mq']", &format!("line 4: agents.a.collect[0]: {rest}"));
-        let rest = "a STOMP broker must be referenced by name; declare it with its `urls` under `brokers`, and use \
+        check_agent("collect: ['stomp://me:geheim@mq']", &format!("line 4: agents.a.collect[0]: {message}"));
+
+        let message = "a STOMP broker must be referenced by name; declare it with its `urls` under `brokers`, and use \
                     its name here";
-        check_agent("collect: { from: stomp+tls://mq }", &format!("line 4: agents.a.collect.from: {rest}"));
+        check_agent(
+            "collect: { from: stomp+tls://mq }",
+            &format!("line 4: agents.a.collect.from: {message}"),
+        );
         check_agent(
             "collect: { from: graphite://g }",
             "line 4: agents.a.collect.from: cannot fetch metrics over graphite://; specify a broker or an agent",

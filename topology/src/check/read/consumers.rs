@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::dials::{DialDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST};
-use super::links::{Named, node_name};
+use super::links::{NodeReference, node_name};
 use super::listeners::{CONSUMER_KEYS, Listeners};
 use super::nodes::{self, NodeDraft};
 use super::pacing::{self, FRESH_FIRST, MAX_RATE};
@@ -56,6 +56,7 @@ pub(crate) const KEYS: &[Key] = &[
     graphite::REPLAY_WINDOW,
     graphite_web::KEY,
 ];
+
 const GRAPHITE: &str = "graphite://";
 const GRAPHITE_FIX: &str = "use a list such as [127.0.0.1:2003]";
 const TO_FIX: &str = "use graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
@@ -70,7 +71,7 @@ pub(crate) struct ConsumerDraft<'c> {
     pub(crate) model: Option<Consumer>,
     pub(crate) node: NodeDraft<'c>,
     pub(crate) dial: DialDraft<'c>,
-    pub(crate) from: Checked<Named<'c>>,
+    pub(crate) from: Checked<NodeReference<'c>>,
     /// Its ring, and the spool that a ring needs.
     pub(crate) ring: Option<(Arc<Ring>, Spool<'c>)>,
     /// The `hold` of its ring.
@@ -78,29 +79,37 @@ pub(crate) struct ConsumerDraft<'c> {
 }
 
 impl<'c> ConsumerDraft<'c> {
-    pub(crate) fn read(name: &'c str, at: &Value<'c>) -> Checked<ConsumerDraft<'c>> {
-        let section = Section::open(at, KEYS)?;
+    pub(crate) fn read(name: &'c str, value: &Value<'c>) -> Checked<ConsumerDraft<'c>> {
+        let section = Section::open(value, KEYS)?;
         let node = NodeDraft::read(&section, name, Listeners::of_consumer(&section, name));
         let from = section.need("from", "specify the broker or agent to consume from", node_name);
+
         let ring = ring(&section, name);
         let database = match &ring {
             Ok(Some((ring, _))) => graphite::pool(&section, ring.endpoints(), Spread::Failover, CONNECTIONS),
             Ok(None) => database(&section),
             Err(_) => None,
         };
-        let hold = section
-            .value("hold", |at| match &ring {
-                Ok(Some((_, spool))) => spools::hold(at, Some(&spool.settings)),
+
+        let mut hold = None;
+        if let Some(value) = section.get("hold") {
+            match &ring {
+                Ok(Some((_, spool))) => hold = spools::hold(value, Some(&spool.settings)).unwrap_or(None),
                 Ok(None) => {
-                    Err(at
-                        .fault("has no effect without a `ring`", "set it on the links of the sending agents"))
+                    value
+                        .fault("has no effect without a `ring`", "set it on the links of the sending agents");
                 }
-                Err(reported) => Err(*reported),
-            })
-            .flatten();
+                Err(_) => {}
+            }
+        }
+
         let pacing = pacing::read(&section, database.as_ref());
-        let is_tls_shared = node.listeners.as_ref().map_or(true, |it| it.has(|key| key.is_tls));
-        let dial = DialDraft { is_tls_shared, ..DialDraft::read(&section, |_| node.client_tls()) };
+        let mut connection = DialDraft::read(&section, |_| node.client_tls());
+        connection.is_tls_shared = match &node.listeners {
+            Ok(listeners) => listeners.has(|key| key.is_tls),
+            Err(_) => true,
+        };
+
         let rules = section.value("rules", rules::read).unwrap_or_default();
         let model = database.map(|database| Consumer {
             name: name.to_owned(),
@@ -115,7 +124,8 @@ impl<'c> ConsumerDraft<'c> {
             tls: node.server_tls(),
             client_tls: node.client_tls().unwrap_or_default(),
         });
-        Ok(ConsumerDraft { model, node, dial, from, hold, ring: ring.unwrap_or_default() })
+
+        Ok(ConsumerDraft { model, node, dial: connection, from, hold, ring: ring.unwrap_or_default() })
     }
 
     /// The queue to consume, or `None` if the setting is invalid.
@@ -128,40 +138,53 @@ impl<'c> ConsumerDraft<'c> {
     }
 }
 
+/// Parses the consumer's ring and its spool. `None` if the consumer has no ring.
 fn ring<'c>(section: &Section<'c>, name: &str) -> Checked<Option<(Arc<Ring>, Spool<'c>)>> {
-    let is_ring = |at: &&Value<'_>| matches!(at.node(), Node::Map(_)) && !section.has("to");
-    match (section.get("graphite").filter(is_ring), section.get("spool")) {
-        (Some(at), _) => {
-            let ring = graphite::ring(at);
-            let spool = Spool::read(section, name);
-            Ok(Some((ring?, spool?)))
-        }
-        (None, Some(at)) => Err(at.fault("has no effect without a `ring`", "remove the key")),
-        (None, None) => Ok(None),
+    if let Some(value) = section.get("graphite")
+        && matches!(value.node(), Node::Map(_))
+        && !section.has("to")
+    {
+        let ring = graphite::ring(value);
+        let spool = Spool::read(section, name);
+        return Ok(Some((ring?, spool?)));
     }
+
+    if let Some(spool) = section.get("spool") {
+        return Err(spool.fault("has no effect without a `ring`", "remove the key"));
+    }
+    Ok(None)
 }
 
+/// Parses the database of a consumer without a ring, from either `graphite` or `to`.
 fn database(section: &Section<'_>) -> Option<Database> {
-    let pool = |endpoints: Checked<_>| {
-        graphite::pool(section, endpoints.unwrap_or_default(), Spread::InTurn, CONNECTIONS)
-    };
     let Some(to) = section.get("to") else {
         let fix = "use a list such as [127.0.0.1:2003], or specify the database under `to`";
-        return pool(
-            section.need("graphite", fix, |at| at.each(GRAPHITE_FIX, |it| it.parse(listed_graphite))),
-        );
+        let endpoints = section
+            .need("graphite", fix, |value| value.each(GRAPHITE_FIX, |item| item.parse(listed_graphite)));
+        return graphite::pool(section, endpoints.unwrap_or_default(), Spread::InTurn, CONNECTIONS);
     };
-    if let Some(at) = section.get("graphite") {
-        at.fault("cannot be combined with `to`", "remove the key");
+
+    if let Some(value) = section.get("graphite") {
+        value.fault("cannot be combined with `to`", "remove the key");
     }
-    // Only Graphite supports a list of addresses.
-    if matches!(to.node(), Node::List(_)) || matches!(to.node(), Node::Text(url) if url.starts_with(GRAPHITE))
-    {
-        return pool(to.each(GRAPHITE_FIX, |it| it.parse(pooled_graphite)));
+
+    let is_graphite = match to.node() {
+        // Only Graphite supports a list of addresses.
+        Node::List(_) => true,
+        Node::Text(url) => url.starts_with(GRAPHITE),
+        _ => false,
+    };
+    if is_graphite {
+        let endpoints = to.each(GRAPHITE_FIX, |item| item.parse(pooled_graphite));
+        return graphite::pool(section, endpoints.unwrap_or_default(), Spread::InTurn, CONNECTIONS);
     }
-    let to = Section::open_or_short(to, prometheus::KEYS).ok()?;
-    let url = to.need("url", "use prometheus+https://HOST/api/v1/write", |at| at.parse(remote_write));
-    let database = prometheus::database(&DialDraft::read(&to, tls::client), url.ok())?;
+
+    let settings = Section::open_or_short(to, prometheus::KEYS).ok()?;
+    let url =
+        settings.need("url", "use prometheus+https://HOST/api/v1/write", |value| value.parse(remote_write));
+    let connection = DialDraft::read(&settings, tls::client);
+    let database = prometheus::database(&connection, url.ok())?;
+
     section.refuse(
         &["connections", "confirm", "replay_window", "graphite_web", "fresh_first"],
         "Prometheus remote write",
@@ -201,11 +224,11 @@ fn remote_write(text: &str) -> Parsed<HttpUrl> {
 
 #[cfg(test)]
 mod tests {
-    use crate::model::Protocol::Pages;
     use std::net::SocketAddr;
     use std::path::Path;
 
     use crate::Topology;
+    use crate::model::Protocol::Pages;
     use crate::model::{Consumer, Database, GraphiteConfirm, GraphiteUpstream};
     use crate::tests::check;
 
@@ -231,9 +254,11 @@ mod tests {
             let Database::Prometheus(prometheus) = consumer.database else { panic!() };
             (prometheus.url.to_string(), prometheus.passcode_file)
         };
+
         assert_eq!(read("prometheus+http://p"), ("http://p:80/api/v1/write".to_owned(), None));
         let token = read("{ url: 'prometheus+https://p', passcode_file: /token }");
         assert_eq!(token, ("https://p:443/api/v1/write".to_owned(), Some("/token".into())));
+
         check_consumer(
             "from: eu, to: 'prometheus+http://p', confirm: kernel",
             "line 4: consumers.c.confirm: has no effect on Prometheus remote write; remove the key",
@@ -245,8 +270,9 @@ mod tests {
         let read = |database: &str| {
             let settings =
                 format!("from: eu, {database}, connections: 2, confirm: kernel, fresh_first: false");
-            Topology::parse(&text(&settings)).unwrap_or_else(|faults| panic!("{faults}"))
+            Topology::parse(&text(&settings)).unwrap_or_else(|errors| panic!("{errors}"))
         };
+
         for form in
             ["to: 'graphite://g'", "to: ['graphite://g:2003']", "graphite: 'graphite://g'", "graphite: g"]
         {
@@ -274,9 +300,11 @@ mod tests {
         ] {
             check_consumer(&format!("from: eu, {database}"), &format!("line 4: consumers.c.{expected}"));
         }
-        let circle = "mesh: m\nagents: { a: {} }\nconsumers: { c: { from: a, to: 'graphite://127.0.0.1' } }";
-        let faults = Topology::parse(circle).unwrap_err().to_string();
-        assert!(faults.starts_with("line 3: consumers.c.to: "), "{faults}");
+
+        let routing_loop =
+            "mesh: m\nagents: { a: {} }\nconsumers: { c: { from: a, to: 'graphite://127.0.0.1' } }";
+        let errors = Topology::parse(routing_loop).unwrap_err().to_string();
+        assert!(errors.starts_with("line 3: consumers.c.to: "), "{errors}");
     }
 
     #[test]
@@ -284,6 +312,7 @@ mod tests {
         let mesh = Topology::parse(&text("from: eu, graphite: [g]")).unwrap();
         let consumer = &mesh.consumers[0];
         assert_eq!((&*consumer.from, &consumer.broker), ("eu", &mesh.brokers[0].stomp));
+
         let graphite = graphite(consumer);
         assert_eq!((graphite.connections, graphite.confirm), (4, GraphiteConfirm::HalfClose));
         assert_eq!((&*consumer.queue, consumer.listen.plain(Pages)), ("/queue/graphite", None));
@@ -294,6 +323,7 @@ mod tests {
         let settings =
             "from: eu, graphite: [g, 'h:7'], connections: 9, confirm: kernel, listen: { http: 127.0.0.1:8 }";
         let consumer = Topology::parse(&text(settings)).unwrap().consumers.remove(0);
+
         let graphite = graphite(&consumer);
         let endpoints: Vec<_> = graphite.endpoints.iter().map(ToString::to_string).collect();
         assert_eq!(endpoints, ["g:2003", "h:7"]);
@@ -324,11 +354,13 @@ mod tests {
         let settings = "from: eu, graphite: [g], listen: { https: 127.0.0.1:8 }";
         let tls = "tls: { cert: /c, key: /k, client_ca: /ca }";
         let consumer = Topology::parse(&text(&format!("{settings}, {tls}"))).unwrap().consumers.remove(0);
+
         assert_eq!(
             (consumer.listen.plain(Pages), consumer.listen.tls(Pages)),
             (None, Some(SocketAddr::from(([127, 0, 0, 1], 8))))
         );
         assert_eq!(consumer.tls.unwrap().client_ca.as_deref(), Some(Path::new("/ca")));
+
         check_consumer(
             settings,
             "line 4: consumers.c.listen.https: requires a certificate; add `tls: { cert: /etc/packetboat/c.pem, key: \
@@ -345,17 +377,20 @@ mod tests {
 
     #[test]
     fn consumers_share_the_ports_of_their_host() {
-        let c = |name, host| {
+        let consumer_yaml = |name, host| {
             format!("{name}: {{ from: eu, graphite: [g], {host} listen: {{ http: 127.0.0.1:8 }} }}")
         };
         let text = |a, b| {
             format!("mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nconsumers:\n  {a}\n  {b}\n")
         };
+
         check(
-            &text(c("x", "host: h,"), c("y", "host: h,")),
+            &text(consumer_yaml("x", "host: h,"), consumer_yaml("y", "host: h,")),
             "line 5: consumers.y.listen.http: port 8 is already used by consumers.x.listen.http on line 4, on the \
              same host; give one of them a different port",
         );
-        assert!(Topology::parse(&text(c("x", "host: h,"), c("y", "host: i,"))).is_ok());
+        assert!(
+            Topology::parse(&text(consumer_yaml("x", "host: h,"), consumer_yaml("y", "host: i,"))).is_ok()
+        );
     }
 }

@@ -8,14 +8,17 @@ use super::value::{Checked, Reported, Value};
 use crate::model::{StompUpstream, TlsClient};
 
 pub(crate) const LOGIN: Key = Key::new("login", Shape::Text, "The login for the remote server.");
+
 pub(crate) const PASSCODE_FILE: Key = Key::new(
     "passcode_file",
     Shape::Text,
     "A file whose first line is the passcode. It is read on every connection attempt.",
 );
+
 /// The client-only `tls` key, for sections without listeners.
 pub(crate) const TLS: Key =
     Key::new("tls", Shape::Map(tls::CLIENT_KEYS), "The trusted CAs, and the client certificate for mTLS.");
+
 pub(crate) const PREFER_FIRST: Key = Key::new(
     "prefer_first",
     Shape::Flag,
@@ -34,11 +37,14 @@ pub(crate) struct DialDraft<'c> {
 }
 
 impl<'c> DialDraft<'c> {
-    pub(crate) fn read(section: &Section<'c>, tls: impl FnOnce(&Value<'c>) -> Checked<TlsClient>) -> Self {
+    pub(crate) fn read(
+        section: &Section<'c>,
+        read_tls: impl FnOnce(&Value<'c>) -> Checked<TlsClient>,
+    ) -> Self {
         Self {
             section: section.clone(),
             credentials: Credentials::read(section),
-            tls: section.read("tls", tls).map(Option::unwrap_or_default),
+            tls: section.read("tls", read_tls).map(Option::unwrap_or_default),
             is_tls_shared: false,
             prefer_first: section.value("prefer_first", Value::flag),
         }
@@ -73,8 +79,14 @@ impl Credentials {
             let message = "overrides the broker's login but not its passcode";
             return Err(section.fault("login", message, "add a `passcode_file` for the new login"));
         }
-        upstream.login = self.login.or(upstream.login.take());
-        upstream.passcode_file = self.passcode_file.or(upstream.passcode_file.take());
+
+        if self.login.is_some() {
+            upstream.login = self.login;
+        }
+        if self.passcode_file.is_some() {
+            upstream.passcode_file = self.passcode_file;
+        }
+
         if upstream.login.is_none() && upstream.passcode_file.is_some() {
             return Err(given_without(section, "passcode_file", "login"));
         }
@@ -82,9 +94,9 @@ impl Credentials {
     }
 }
 
-/// Reports that `key` is set without the `other` key that it requires.
-pub(crate) fn given_without(section: &Section<'_>, key: &str, other: &str) -> Reported {
-    section.fault(key, format!("is set without a `{other}`"), format!("add the `{other}`"))
+/// Reports that `key` is set without `required_key`.
+pub(crate) fn given_without(section: &Section<'_>, key: &str, required_key: &str) -> Reported {
+    section.fault(key, format!("is set without a `{required_key}`"), format!("add the `{required_key}`"))
 }
 
 #[cfg(test)]
@@ -107,7 +119,7 @@ mod tests {
     }
 
     fn check_login(broker: &str, link: &str, expected: (&str, &str)) {
-        let mesh = Topology::parse(&mesh_text(broker, link)).unwrap_or_else(|faults| panic!("{faults}"));
+        let mesh = Topology::parse(&mesh_text(broker, link)).unwrap_or_else(|errors| panic!("{errors}"));
         assert_eq!(login(&mesh), (Some(expected.0), Some(Path::new(expected.1))));
     }
 
@@ -145,14 +157,14 @@ mod tests {
 
     #[test]
     fn a_path_is_absolute() {
-        let rest = "is a relative path; use an absolute path (`~` and `$` are not expanded)";
+        let message = "is a relative path; use an absolute path (`~` and `$` are not expanded)";
         for path in ["eu.passcode", "~/eu.passcode", "$CREDENTIALS_DIRECTORY/eu"] {
             check_agent(
                 &format!("forward: {{ to: eu, login: x, passcode_file: {path} }}"),
-                &format!("line 4: agents.a.forward.passcode_file: `{path}` {rest}"),
+                &format!("line 4: agents.a.forward.passcode_file: `{path}` {message}"),
             );
         }
-        check_agent("spool: { dir: spool }", &format!("line 4: agents.a.spool.dir: `spool` {rest}"));
+        check_agent("spool: { dir: spool }", &format!("line 4: agents.a.spool.dir: `spool` {message}"));
     }
 
     #[test]

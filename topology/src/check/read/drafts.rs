@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use super::agents::AgentDraft;
 use super::brokers;
 use super::consumers::ConsumerDraft;
+use super::links::LinkDraft;
 use super::node_index::{NodeIndex, Nodes};
 use super::section::Section;
 use super::value::Checked;
@@ -27,24 +28,38 @@ pub(crate) struct Drafts<'c> {
 impl<'c> Drafts<'c> {
     pub(crate) fn read(top: &Section<'c>, queues: &'c [Queue]) -> Drafts<'c> {
         let mut index = NodeIndex::default();
-        let brokers = index.read(top, ("brokers", "a broker"), brokers::read);
-        let agents = index.read(top, ("agents", "an agent"), |name, at| AgentDraft::read(name, at, queues));
-        let consumers = index.read(top, ("consumers", "a consumer"), ConsumerDraft::read);
-        let mut dials = HashSet::new();
-        let mut fetches = Vec::new();
-        for AgentDraft { node, links, collects, .. } in &agents.all {
-            dials.extend(links.iter().flat_map(|link| link.nodes()).map(|to| (node.name, to.0)));
-            fetches.extend(collects.iter().map(|collect| (node.name, collect.from.0)));
+        let brokers = index.read(top, "brokers", "a broker", brokers::read);
+        let agents =
+            index.read(top, "agents", "an agent", |name, value| AgentDraft::read(name, value, queues));
+        let consumers = index.read(top, "consumers", "a consumer", ConsumerDraft::read);
+
+        let mut connections = HashSet::new();
+        let mut source_nodes = HashSet::new();
+        for agent in &agents.all {
+            for next_hop in agent.links.iter().flat_map(LinkDraft::nodes) {
+                connections.insert((agent.node.name, next_hop.name));
+            }
+            for collect in &agent.collects {
+                connections.insert((agent.node.name, collect.from.name));
+                source_nodes.insert(collect.from.name);
+            }
         }
-        fetches.extend(consumers.all.iter().filter_map(|it| Some((it.node.name, it.from.as_ref().ok()?.0))));
-        let fetched = fetches.iter().map(|(_, from)| *from).collect();
-        dials.extend(fetches);
-        Drafts { queues, index, brokers, agents, consumers, dials, fetched }
+
+        for consumer in &consumers.all {
+            if let Ok(source) = &consumer.from {
+                connections.insert((consumer.node.name, source.name));
+                source_nodes.insert(source.name);
+            }
+        }
+
+        Drafts { queues, index, brokers, agents, consumers, dials: connections, fetched: source_nodes }
     }
 
     /// Whether clients may subscribe to the queues of `agent`: it sets `serve`, has no links, or a node subscribes to
     /// it.
     pub(crate) fn serves(&self, agent: &AgentDraft<'_>) -> Checked<bool> {
-        Ok(agent.serve?.unwrap_or(false) || agent.links.is_empty() || self.fetched.contains(agent.node.name))
+        let sets_serve = agent.serve?.unwrap_or(false);
+        let has_subscriber = self.fetched.contains(agent.node.name);
+        Ok(sets_serve || agent.links.is_empty() || has_subscriber)
     }
 }

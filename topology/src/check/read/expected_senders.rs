@@ -17,40 +17,51 @@ pub(super) const KEYS: &[Key] = &[
     ),
 ];
 
-/// `fetched` names the agent's poll targets and `collect` entries. Only their new series can be expected, because their
+/// `source_names` lists the agent's poll targets and `collect` entries. Only their new series can be expected, because their
 /// silence is an outage.
-pub(super) fn read(at: &Value<'_>, fetched: &[String]) -> Checked<ExpectedSenders> {
-    let section = Section::open(at, KEYS)?;
-    let clients = |key, fetched: &[String]| {
-        let items = section.get(key).map(Value::zero_or_more).unwrap_or_default();
-        every(items.iter().map(|at| at.parse(|text| selector(text, fetched))))
-            .map(ClientSet)
-            .unwrap_or_default()
-    };
+pub(super) fn read(value: &Value<'_>, source_names: &[String]) -> Checked<ExpectedSenders> {
+    let section = Section::open(value, KEYS)?;
+
     Ok(ExpectedSenders {
-        stopped: clients("stopped", &[]),
-        old_timestamps: clients("old_timestamps", &[]),
-        future_timestamps: clients("future_timestamps", &[]),
-        new_series: clients("new_series", fetched),
+        stopped: read_client_set(&section, "stopped", &[]),
+        old_timestamps: read_client_set(&section, "old_timestamps", &[]),
+        future_timestamps: read_client_set(&section, "future_timestamps", &[]),
+        new_series: read_client_set(&section, "new_series", source_names),
     })
 }
 
-fn selector(text: &str, fetched: &[String]) -> Parsed<ClientSelector> {
-    if let Some(Ok(uid)) = text.strip_prefix("uid ").map(str::parse::<u32>) {
+/// The clients under `key`. Empty if any of them is invalid.
+fn read_client_set(section: &Section<'_>, key: &str, source_names: &[String]) -> ClientSet {
+    let items = section.list_items(key);
+    let selectors = every(items.iter().map(|item| item.parse(|text| selector(text, source_names))));
+    selectors.map(ClientSet).unwrap_or_default()
+}
+
+fn selector(text: &str, source_names: &[String]) -> Parsed<ClientSelector> {
+    if let Some(digits) = text.strip_prefix("uid ")
+        && let Ok(uid) = digits.parse::<u32>()
+    {
         return Ok(ClientSelector::Name(format!("uid {uid}")));
     }
-    if fetched.iter().any(|name| name == text) {
+    if source_names.iter().any(|name| name == text) {
         return Ok(ClientSelector::Name(text.to_owned()));
     }
-    let (address, bits) = text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
-    let Ok(address) = address.parse().map(|it: IpAddr| it.to_canonical()) else {
+
+    let (address, prefix_length) = match text.split_once('/') {
+        Some((address, prefix_length)) => (address, Some(prefix_length)),
+        None => (text, None),
+    };
+    let Ok(address) = address.parse::<IpAddr>() else {
         let fix = "name the client as `packetboat status` does, such as 192.0.2.7 or `uid 998`, or use a network such as 192.0.2.0/24";
         return wrong(text, "is not a client address", fix);
     };
-    let bits_max = if address.is_ipv4() { 32 } else { 128 };
-    match bits.map_or(Ok(bits_max), str::parse) {
-        Ok(bits) if bits <= bits_max => Ok(ClientSelector::Network(address, bits)),
-        _ => wrong(text, "has an invalid prefix length", format!("use 0 to {bits_max}")),
+    let address = address.to_canonical();
+
+    let max_bits = if address.is_ipv4() { 32 } else { 128 };
+    match prefix_length.map(str::parse) {
+        None => Ok(ClientSelector::Network(address, max_bits)),
+        Some(Ok(bits)) if bits <= max_bits => Ok(ClientSelector::Network(address, bits)),
+        Some(_) => wrong(text, "has an invalid prefix length", format!("use 0 to {max_bits}")),
     }
 }
 
@@ -63,6 +74,7 @@ mod tests {
         let expected =
             agent("expected_senders: { stopped: [192.0.2.7, 10.8.0.0/15, '2001:DB8::/32', uid 998] }")
                 .expected_senders;
+
         for client in ["192.0.2.7", "::ffff:192.0.2.7", "10.9.255.1", "2001:db8::1", "uid 998"] {
             assert!(expected.stopped.contains(client) && !expected.new_series.contains(client), "{client}");
         }

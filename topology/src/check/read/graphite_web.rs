@@ -11,6 +11,7 @@ pub(super) const KEY: Key = Key::new(
     Shape::AnyOf(&[Shape::Text, Shape::Map(KEYS)]),
     "The URL of graphite-web, or a map with a `url`. The node then reports the metrics that carbon drops.",
 );
+
 const KEYS: &[Key] = &[
     Key::required("url", Shape::Text, "The URL of graphite-web, such as http://graphite.example.net:8080."),
     Key::new("login", Shape::Text, "The user for basic authentication."),
@@ -22,15 +23,16 @@ const KEYS: &[Key] = &[
     TLS,
     Key::new("prefix", Shape::Text, "CARBON_METRIC_PREFIX in carbon.conf. Default: carbon."),
 ];
+
 const URL_FIX: &str = "use a URL such as http://graphite.example.net:8080";
 
-pub(super) fn read(at: &Value<'_>) -> Checked<GraphiteWeb> {
-    let section = Section::open_or_short(at, KEYS)?;
-    let url = section.need("url", URL_FIX, |at| at.parse(url));
+pub(super) fn read(value: &Value<'_>) -> Checked<GraphiteWeb> {
+    let section = Section::open_or_short(value, KEYS)?;
+    let url = section.need("url", URL_FIX, |value| value.parse(url));
     let login = section.read("login", Value::string);
     let passcode_file = section.read("passcode_file", Value::file);
     let tls = section.read("tls", tls::client);
-    let prefix = section.read("prefix", |at| at.parse(prefix));
+    let prefix = section.read("prefix", |value| value.parse(prefix));
 
     let web = GraphiteWeb {
         url: url?,
@@ -39,6 +41,7 @@ pub(super) fn read(at: &Value<'_>) -> Checked<GraphiteWeb> {
         tls: tls?.unwrap_or_default(),
         prefix: prefix?.unwrap_or_else(|| "carbon".to_owned()),
     };
+
     if web.login.is_some() && web.passcode_file.is_none() {
         return Err(section.fault("passcode_file", "is missing", "specify the passcode file for `login`"));
     }
@@ -49,6 +52,7 @@ pub(super) fn read(at: &Value<'_>) -> Checked<GraphiteWeb> {
             "use https:// in `url`, or remove the key",
         ));
     }
+
     Ok(web)
 }
 
@@ -65,11 +69,12 @@ fn url(text: &str) -> Parsed<HttpUrl> {
 }
 
 fn prefix(text: &str) -> Parsed<String> {
-    let is_valid = |segment: &str| {
+    let is_valid_segment = |segment: &str| {
         !segment.is_empty()
             && segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
-    if !text.split('.').all(is_valid) {
+
+    if !text.split('.').all(is_valid_segment) {
         return wrong(text, "is not a valid metric prefix", "copy CARBON_METRIC_PREFIX from carbon.conf");
     }
     Ok(text.to_owned())

@@ -4,6 +4,7 @@ use super::section::{Key, Section, Shape, keys};
 use super::value::{Checked, Value};
 use crate::model::Limits;
 
+const DEFAULT_CONNECTION_LIMIT: usize = 16_384;
 /// `LimitNOFILE` in the systemd unit allows this many connections per input.
 const CONNECTIONS_MAX: usize = 60_000;
 /// A node has one connection for fresh metrics, and one for its backlog.
@@ -15,29 +16,29 @@ const SERIES_MAX: usize = 6_000_000;
 
 keys! { Limits:
     Key::new("connections", Shape::Count(CONNECTIONS_MAX), "Maximum number of connections per listener.")
-        => connections = |at| at.count::<usize>(CONNECTIONS_MAX),
+        => connections = |value| value.count::<usize>(CONNECTIONS_MAX),
     Key::new(
         "connections_per_client",
         Shape::Count(CONNECTIONS_MAX),
         "Maximum number of connections per client address. Default: a quarter of `connections`.",
-    ) => connections_per_client = |at| at.count::<usize>(CONNECTIONS_MAX),
+    ) => connections_per_client = |value| value.count::<usize>(CONNECTIONS_MAX),
     Key::new(
         "lines_per_second",
         Shape::Count(RATE_MAX),
         "Rate limit per client address, in metrics per second. Faster clients get backpressure.",
-    ) => lines_per_second = |at| at.count::<u32>(RATE_MAX),
+    ) => lines_per_second = |value| value.count::<u32>(RATE_MAX),
     Key::new(
         "series_per_client",
         Shape::Count(SERIES_MAX),
         "Cardinality limit per client address. New series above the limit become dead letters. Known series are \
          always accepted.",
-    ) => series_per_client = |at| at.count::<u32>(SERIES_MAX),
+    ) => series_per_client = |value| value.count::<u32>(SERIES_MAX),
 }
 
 impl Default for Limits {
     fn default() -> Limits {
         Limits {
-            connections: 16_384,
+            connections: DEFAULT_CONNECTION_LIMIT,
             connections_per_client: None,
             lines_per_second: None,
             series_per_client: None,
@@ -46,21 +47,26 @@ impl Default for Limits {
 }
 
 /// The `limits` of an agent.
-pub(crate) fn read(at: &Value<'_>) -> Checked<Limits> {
+pub(crate) fn read(value: &Value<'_>) -> Checked<Limits> {
+    let section = Section::open(value, KEYS)?;
     let mut limits = Limits::default();
-    fill(&mut limits, &Section::open(at, KEYS)?)?;
-    let fault = |message, fix| Err(at.fault_at("connections_per_client", message, fix));
-    match limits.connections_per_client {
-        Some(most) if most > limits.connections => {
+    read_independent_keys(&mut limits, &section)?;
+
+    if let Some(client_limit) = limits.connections_per_client {
+        if client_limit > limits.connections {
+            let message = "exceeds the total connection limit";
             let fix = format!("use at most {}, or raise `connections`", limits.connections);
-            fault("exceeds the total connection limit", fix)
+            return Err(section.fault("connections_per_client", message, fix));
         }
-        Some(..NODE_CONNECTIONS) => {
+
+        if client_limit < NODE_CONNECTIONS {
+            let message = "would block backlogs from other nodes, which need two connections per queue";
             let fix = format!("use at least {NODE_CONNECTIONS}");
-            fault("would block backlogs from other nodes, which need two connections per queue", fix)
+            return Err(section.fault("connections_per_client", message, fix));
         }
-        _ => Ok(limits),
     }
+
+    Ok(limits)
 }
 
 #[cfg(test)]
@@ -72,6 +78,7 @@ mod tests {
     fn limits_have_defaults() {
         assert_eq!(agent("limits: {}").limits, Limits::default());
         assert_eq!(agent("").limits, Limits::default());
+
         let limits = agent("limits: { connections: 100, lines_per_second: 5000 }").limits;
         assert_eq!((limits.connections, limits.connections_per_client), (100, None));
         assert_eq!(limits.lines_per_second, Some(5000));

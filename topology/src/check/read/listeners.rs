@@ -10,36 +10,59 @@ use super::tls::NodeTls;
 use super::value::{Checked, Value, by_ref};
 use crate::model::{Listen, ListenKey, PROTOCOLS, Protocol, Transport, UNIX_PATH_BYTES_MAX};
 
-pub(crate) const AGENT_KEYS: &[Key] = filled(&keys(true));
-pub(crate) const CONSUMER_KEYS: &[Key] = filled(&keys(false));
+pub(crate) const AGENT_KEYS: &[Key] = keys(true).as_slice();
+pub(crate) const CONSUMER_KEYS: &[Key] = keys(false).as_slice();
 
-/// An array large enough for both keys of every protocol plus `udp`, and the number of entries in use.
-type Keys = ([Key; 2 * PROTOCOLS.len() + 1], usize);
+/// Both keys of every protocol, plus `udp`.
+const MAX_LISTEN_KEYS: usize = 2 * PROTOCOLS.len() + 1;
 
-/// The keys of all protocols, with or without the protocols that ingest metrics.
-const fn keys(with_inputs: bool) -> Keys {
-    let mut keys = [Key::new("", Shape::Text, ""); 2 * PROTOCOLS.len() + 1];
-    let mut count = 0;
-    let mut rows = PROTOCOLS;
-    while let [row, rest @ ..] = rows {
-        rows = rest;
-        if with_inputs || !row.takes_metrics {
-            let shape = if matches!(row.transport, Transport::TcpPorts) { TEXTS } else { Shape::Text };
-            keys[count] = Key::new(row.plain.0, shape, row.plain.1);
-            count += 1;
-            if let Some((name, about)) = row.tls {
-                keys[count] = Key::new(name, shape, about);
-                count += 1;
-            }
-        }
-    }
-    keys[count] =
-        Key::new("udp", Shape::Flag, "Whether the `graphite` listener also accepts UDP. Default: true.");
-    (keys, count + with_inputs as usize)
+/// A list of `listen` keys that can be built at compile time.
+struct ListenKeyList {
+    keys: [Key; MAX_LISTEN_KEYS],
+    len: usize,
 }
 
-const fn filled((keys, count): &Keys) -> &[Key] {
-    keys.split_at(*count).0
+impl ListenKeyList {
+    const fn new() -> Self {
+        Self { keys: [Key::new("", Shape::Text, ""); MAX_LISTEN_KEYS], len: 0 }
+    }
+
+    const fn push(&mut self, key: Key) {
+        self.keys[self.len] = key;
+        self.len += 1;
+    }
+
+    const fn as_slice(&self) -> &[Key] {
+        self.keys.split_at(self.len).0
+    }
+}
+
+/// The keys of all protocols, with or without the protocols that ingest metrics.
+const fn keys(with_inputs: bool) -> ListenKeyList {
+    let mut keys = ListenKeyList::new();
+
+    // A `const fn` cannot use `for`.
+    let mut protocols = PROTOCOLS;
+    while let [protocol, rest @ ..] = protocols {
+        protocols = rest;
+        if protocol.takes_metrics && !with_inputs {
+            continue;
+        }
+
+        let shape = if matches!(protocol.transport, Transport::TcpPorts) { TEXTS } else { Shape::Text };
+        let (name, description) = protocol.plain;
+        keys.push(Key::new(name, shape, description));
+        if let Some((name, description)) = protocol.tls {
+            keys.push(Key::new(name, shape, description));
+        }
+    }
+
+    if with_inputs {
+        let description = "Whether the `graphite` listener also accepts UDP. Default: true.";
+        keys.push(Key::new("udp", Shape::Flag, description));
+    }
+
+    keys
 }
 
 /// A listener, and its location in the file.
@@ -63,51 +86,66 @@ pub(crate) struct Listeners<'c> {
 impl<'c> Listeners<'c> {
     /// The listeners of an agent. Without `listen`, it has the default ports on loopback.
     pub(crate) fn of_agent(agent: &Section<'c>, owner: &'c str) -> Checked<Listeners<'c>> {
-        let Some(at) = agent.get("listen") else {
-            let defaults = PROTOCOLS.iter().filter_map(|row| {
-                let key = row.protocol.plain();
-                let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, row.default_port?));
-                Some((key, Ok(Listener { at: agent.at.clone(), owner, key, is_default: true, addr })))
-            });
-            return Ok(Listeners { ports: defaults.collect(), unix: None, lacks_udp: false });
+        let Some(value) = agent.get("listen") else {
+            return Ok(Listeners::with_default_ports(agent, owner));
         };
-        let section = Section::open(at, AGENT_KEYS)?;
+        let section = Section::open(value, AGENT_KEYS)?;
 
-        let mut inputs = ListenKey::all().filter(|key| key.protocol.row().takes_metrics);
-        if !(inputs.any(|key| section.has(key.name())) || agent.has("collect") || agent.has("poll")) {
+        let has_input =
+            ListenKey::all().any(|key| key.protocol.row().takes_metrics && section.has(key.name()));
+        let fetches_metrics = agent.has("collect") || agent.has("poll");
+        if !has_input && !fetches_metrics {
             let fix = "add `stomp: 127.0.0.1:61613` or `graphite: 127.0.0.1:2003`";
-            at.fault("has no listener that accepts metrics", fix);
+            value.fault("has no listener that accepts metrics", fix);
         }
+
         Ok(Listeners::read(&section, owner))
     }
 
     /// The listeners of a consumer, which has no metric inputs.
     pub(crate) fn of_consumer(consumer: &Section<'c>, owner: &'c str) -> Checked<Listeners<'c>> {
-        Ok(Listeners::read(&consumer.inner("listen", CONSUMER_KEYS)?, owner))
+        let section = consumer.inner("listen", CONSUMER_KEYS)?;
+        Ok(Listeners::read(&section, owner))
+    }
+
+    fn with_default_ports(agent: &Section<'c>, owner: &'c str) -> Listeners<'c> {
+        let mut ports = Vec::new();
+        for row in PROTOCOLS {
+            let Some(port) = row.default_port else { continue };
+
+            let key = row.protocol.plain();
+            let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+            let listener = Listener { at: agent.at.clone(), owner, key, is_default: true, addr };
+            ports.push((key, Ok(listener)));
+        }
+
+        Listeners { ports, unix: None, lacks_udp: false }
     }
 
     fn read(section: &Section<'c>, owner: &'c str) -> Listeners<'c> {
         let lacks_udp = section.value("udp", Value::flag) == Some(false);
         let mut listeners = Listeners { ports: Vec::new(), unix: None, lacks_udp };
+
         for key in ListenKey::all() {
-            let Some(at) = section.get(key.name()).cloned() else { continue };
+            let Some(value) = section.get(key.name()).cloned() else { continue };
             if key.protocol.row().transport == Transport::Unix {
-                listeners.unix = unix_path(&at).ok().map(|path| (path, at));
+                listeners.unix = unix_path(&value).ok().map(|path| (path, value));
                 continue;
             }
-            let places = match key.protocol.row().transport {
+
+            let items = match key.protocol.row().transport {
                 Transport::TcpPorts => {
-                    at.one_or_more("use an address such as 127.0.0.1:4317").unwrap_or_default()
+                    value.one_or_more("use an address such as 127.0.0.1:4317").unwrap_or_default()
                 }
-                _ => vec![at],
+                _ => vec![value],
             };
-            for at in places {
-                let addr = at.parse(addresses::listen);
-                listeners
-                    .ports
-                    .push((key, addr.map(|addr| Listener { at, owner, key, is_default: false, addr })));
+            for item in items {
+                let addr = item.parse(addresses::listen);
+                let listener = addr.map(|addr| Listener { at: item, owner, key, is_default: false, addr });
+                listeners.ports.push((key, listener));
             }
         }
+
         listeners
     }
 
@@ -118,56 +156,68 @@ impl<'c> Listeners<'c> {
     }
 
     pub(crate) fn get(&self, key: ListenKey) -> Checked<Option<&Listener<'c>>> {
-        self.ports.iter().find(|(it, _)| *it == key).map(|(_, listener)| by_ref(listener)).transpose()
+        match self.ports.iter().find(|(listener_key, _)| *listener_key == key) {
+            Some((_, listener)) => by_ref(listener).map(Some),
+            None => Ok(None),
+        }
     }
 
-    /// Whether the key of any TCP listener, valid or not, satisfies `fits`.
-    pub(crate) fn has(&self, fits: impl FnMut(ListenKey) -> bool) -> bool {
-        self.ports.iter().map(|(key, _)| *key).any(fits)
+    /// Whether the key of any TCP listener, valid or not, satisfies `predicate`.
+    pub(crate) fn has(&self, predicate: impl FnMut(ListenKey) -> bool) -> bool {
+        self.ports.iter().map(|(key, _)| *key).any(predicate)
     }
 
     /// All valid TCP listeners, plaintext before TLS.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Listener<'c>> {
-        let with = |is_tls| {
-            self.ports.iter().flat_map(|(_, it)| it).filter(move |listener| listener.key.is_tls == is_tls)
-        };
-        with(false).chain(with(true))
+        let listeners = self.ports.iter().filter_map(|(_, listener)| listener.as_ref().ok());
+        let plaintext = listeners.clone().filter(|listener| !listener.key.is_tls);
+        let tls = listeners.filter(|listener| listener.key.is_tls);
+        plaintext.chain(tls)
     }
 
     /// Without `open: true`, a listener must bind to loopback or authenticate clients. `users` protects the protocols
     /// that support logins, and client certificates protect TLS listeners. An invalid key counts as protection, because
     /// its meaning is unknown.
-    pub(crate) fn check_guards(&self, has_users: bool, asks_for_certificates: bool) {
+    pub(crate) fn check_guards(&self, has_users: bool, requests_certificates: bool) {
         for listener in self.all().filter(|listener| !listener.is_loopback()) {
-            let users_could = listener.key.protocol.row().has_logins;
-            let certificates_could = listener.key.is_tls;
-            if users_could && has_users || certificates_could && asks_for_certificates {
+            let supports_logins = listener.key.protocol.row().has_logins;
+            let supports_certificates = listener.key.is_tls;
+            let is_protected =
+                (supports_logins && has_users) || (supports_certificates && requests_certificates);
+            if is_protected {
                 continue;
             }
+
             let owner = listener.owner;
             let mut message =
                 format!("{} is reachable from other hosts without authentication", listener.addr);
             if has_users {
                 message += &format!(", because `users` protects {} only", Protocol::with_logins());
             }
-            let guard = match (users_could, certificates_could) {
+
+            let auth_fix = match (supports_logins, supports_certificates) {
                 (true, true) => format!("add `users` or `tls.client_ca` to `{owner}`, "),
                 (true, false) => format!("add `users` to `{owner}`, "),
                 (false, true) => format!("add `tls.client_ca` to `{owner}`, "),
                 (false, false) => String::new(),
             };
-            let fix = format!("listen on 127.0.0.1, {guard}or set `open: true` for `{owner}`");
+            let fix = format!("listen on 127.0.0.1, {auth_fix}or set `open: true` for `{owner}`");
             listener.at.fault(message, fix);
         }
     }
 
     /// Reports a TLS listener without a certificate, and a `client_ca` without a TLS listener.
     pub(crate) fn check_tls(&self, node: &Section<'c>, tls: &NodeTls) {
-        if let Some(at) = node.get("tls").filter(|_| tls.client_ca.is_some() && !self.has(|key| key.is_tls)) {
-            let key = if node.has("from") { Protocol::Pages } else { Protocol::Stomp }.tls();
+        if let Some(value) = node.get("tls")
+            && tls.client_ca.is_some()
+            && !self.has(|key| key.is_tls)
+        {
+            let is_consumer = node.has("from");
+            let key = if is_consumer { Protocol::Pages.tls() } else { Protocol::Stomp.tls() };
             let fix = format!("add `{key}` to `listen`, or remove the key");
-            at.fault_at("client_ca", "has no effect without a TLS listener", fix);
+            value.fault_at("client_ca", "has no effect without a TLS listener", fix);
         }
+
         if tls.client.identity.is_none() {
             for listener in self.all().filter(|listener| listener.key.is_tls) {
                 let owner = listener.owner;
@@ -180,12 +230,12 @@ impl<'c> Listeners<'c> {
     }
 }
 
-fn unix_path(at: &Value<'_>) -> Checked<PathBuf> {
-    let path = at.file()?;
+fn unix_path(value: &Value<'_>) -> Checked<PathBuf> {
+    let path = value.file()?;
     let bytes = path.as_os_str().len();
     if bytes > UNIX_PATH_BYTES_MAX {
         let message = format!("is {bytes} bytes long, but the Unix socket limit is {UNIX_PATH_BYTES_MAX}");
-        return Err(at.fault(message, "choose a shorter path, such as /run/packetboat/edge.sock"));
+        return Err(value.fault(message, "choose a shorter path, such as /run/packetboat/edge.sock"));
     }
     Ok(path)
 }
@@ -212,8 +262,8 @@ impl Listener<'_> {
     /// Whether the two listeners would conflict on one host. A wildcard address conflicts with every other address,
     /// even of the other IP version, because Linux binds `[::]` as dual-stack.
     pub(crate) fn collides(&self, other: &Listener<'_>) -> bool {
-        self.addr.port() == other.addr.port()
-            && (self.ip() == other.ip() || self.ip().is_unspecified() || other.ip().is_unspecified())
+        let has_wildcard = self.ip().is_unspecified() || other.ip().is_unspecified();
+        self.addr.port() == other.addr.port() && (self.ip() == other.ip() || has_wildcard)
     }
 }
 
@@ -233,9 +283,10 @@ mod tests {
 
     #[test]
     fn an_agent_without_an_input_is_an_error() {
-        let rest = "has no listener that accepts metrics; add `stomp: 127.0.0.1:61613` or `graphite: 127.0.0.1:2003`";
-        check_agent("listen: { http: 127.0.0.1:1 }", &format!("line 4: agents.a.listen: {rest}"));
-        check_agent("listen:", &format!("line 4: agents.a.listen: {rest}"));
+        let message = "has no listener that accepts metrics; add `stomp: 127.0.0.1:61613` or `graphite: 127.0.0.1:2003`";
+        check_agent("listen: { http: 127.0.0.1:1 }", &format!("line 4: agents.a.listen: {message}"));
+        check_agent("listen:", &format!("line 4: agents.a.listen: {message}"));
+
         agent("listen: { graphite+tls: 127.0.0.1:1 }, tls: { cert: /c, key: /k }");
         agent("listen: { http: 127.0.0.1:1 }, collect: eu, serve: false");
     }
@@ -244,6 +295,7 @@ mod tests {
     fn a_unix_socket_needs_a_short_absolute_path() {
         let path = format!("/{}", "x".repeat(106));
         assert_eq!(agent(&format!("listen: {{ unix: {path} }}")).listen.unix, Some(path.clone().into()));
+
         check_agent(
             &format!("listen: {{ unix: {path}x }}"),
             "line 4: agents.a.listen.unix: is 108 bytes long, but the Unix socket limit is 107; choose a shorter \
@@ -256,10 +308,10 @@ mod tests {
         );
     }
 
-    fn not_open(key: &str, addr: &str, why: &str, guard: &str) -> String {
+    fn not_open(key: &str, addr: &str, reason: &str, auth_fix: &str) -> String {
         format!(
-            "line 4: agents.a.listen.{key}: {addr} is reachable from other hosts without authentication{why}; listen \
-             on 127.0.0.1, {guard}or set `open: true` for `a`"
+            "line 4: agents.a.listen.{key}: {addr} is reachable from other hosts without authentication{reason}; listen \
+             on 127.0.0.1, {auth_fix}or set `open: true` for `a`"
         )
     }
 
@@ -269,12 +321,13 @@ mod tests {
     #[test]
     fn users_protect_only_the_stomp_listeners() {
         let users = "users: { x: { passcode_hash_file: /x } }";
-        let why = ", because `users` protects STOMP, POST, remote write and OTLP only";
+        let reason = ", because `users` protects STOMP, POST, remote write and OTLP only";
         let expected = [
-            not_open("http", "0.0.0.0:5", why, ""),
-            not_open("graphite+tls", "0.0.0.0:2", why, "add `tls.client_ca` to `a`, "),
-            not_open("https", "0.0.0.0:3", why, "add `tls.client_ca` to `a`, "),
+            not_open("http", "0.0.0.0:5", reason, ""),
+            not_open("graphite+tls", "0.0.0.0:2", reason, "add `tls.client_ca` to `a`, "),
+            not_open("https", "0.0.0.0:3", reason, "add `tls.client_ca` to `a`, "),
         ];
+
         check_agent(&format!("{TLS} }}, {users}"), &expected.join("\n"));
         agent(&format!("listen: {{ stomp: 0.0.0.0:1 }}, {users}"));
     }
@@ -284,15 +337,17 @@ mod tests {
         let users = "users: { x: { passcode_hash_file: /x } }";
         agent(&format!("listen: {{ remote_write: 0.0.0.0:1 }}, {users}"));
         agent("listen: { remote_write+tls: 0.0.0.0:1 }, tls: { cert: /c, key: /k, client_ca: /ca }");
-        let open = not_open("remote_write", "0.0.0.0:1", "", "add `users` to `a`, ");
-        check_agent("listen: { remote_write: 0.0.0.0:1 }", &open);
-        let open = not_open(
+
+        let error = not_open("remote_write", "0.0.0.0:1", "", "add `users` to `a`, ");
+        check_agent("listen: { remote_write: 0.0.0.0:1 }", &error);
+
+        let error = not_open(
             "pickle",
             "0.0.0.0:1",
             ", because `users` protects STOMP, POST, remote write and OTLP only",
             "",
         );
-        check_agent(&format!("listen: {{ stomp: 0.0.0.0:2, pickle: 0.0.0.0:1 }}, {users}"), &open);
+        check_agent(&format!("listen: {{ stomp: 0.0.0.0:2, pickle: 0.0.0.0:1 }}, {users}"), &error);
     }
 
     #[test]
@@ -302,8 +357,9 @@ mod tests {
             not_open("http", "0.0.0.0:5", "", ""),
         ];
         check_agent(&format!("{TLS}, client_ca: /ca }}"), &expected.join("\n"));
-        let open = not_open("stomp+tls", "0.0.0.0:1", "", "add `users` or `tls.client_ca` to `a`, ");
-        check_agent("listen: { stomp+tls: 0.0.0.0:1 }, tls: { cert: /c, key: /k }", &open);
+
+        let error = not_open("stomp+tls", "0.0.0.0:1", "", "add `users` or `tls.client_ca` to `a`, ");
+        check_agent("listen: { stomp+tls: 0.0.0.0:1 }, tls: { cert: /c, key: /k }", &error);
         agent(
             "listen: { stomp+tls: 0.0.0.0:1, https: 0.0.0.0:2 }, tls: { cert: /c, key: /k, client_ca: /ca }",
         );
@@ -317,6 +373,7 @@ mod tests {
             not_open("graphite", "192.0.2.1:2", "", ""),
             not_open("http", "[::]:3", "", ""),
         ];
+
         check_agent(all, &expected.join("\n"));
         check_agent(&format!("open: false, {all}"), &expected.join("\n"));
         agent(&format!("open: true, {all}"));
@@ -331,6 +388,7 @@ mod tests {
                  c: {{ from: eu, graphite: [g], {open} listen: {{ http: 0.0.0.0:1 }} }}"
             )
         };
+
         check(
             &text(""),
             "line 4: consumers.c.listen.http: 0.0.0.0:1 is reachable from other hosts without authentication; listen \

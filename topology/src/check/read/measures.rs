@@ -16,6 +16,8 @@ const UNITS: [(&str, u64); 9] = [
     ("GB", 1_000_000_000),
     ("TB", 1_000_000_000_000),
 ];
+const DURATION_UNITS: [(&str, u64); 4] = [("s", 1), ("m", 60), ("h", 3600), ("d", 24 * 3600)];
+
 const SIZE_FIX: &str = "use an integer followed by KiB, MiB, GiB or TiB (kB, MB, GB, TB), such as 4GiB";
 
 /// A smaller spool cannot hold even a few 64 KiB batches.
@@ -28,25 +30,32 @@ const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration:
 const POLL_INTERVALS: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(24 * 3600);
 /// The minimum leaves a margin so that fresh metrics do not expire.
 const AGES: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(3650 * 24 * 3600);
+const REPLAY_WINDOW_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(2 * 3600);
 
 /// A size on disk, in bytes.
 pub(crate) fn size(text: &str) -> Parsed<u64> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
+    let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
+    let (number, unit) = text.split_at(digit_count);
     let unit = unit.trim();
+
     if number.is_empty() {
         return wrong(text, "is not a valid size", SIZE_FIX);
     }
     if unit.is_empty() {
         return wrong(text, "is a size without a unit", SIZE_FIX);
     }
-    let Some((_, factor)) = UNITS.iter().find(|(known, _)| *known == unit) else {
+
+    let Some((_, factor)) = UNITS.iter().find(|(name, _)| *name == unit) else {
         return match likely_unit(unit) {
-            Some(meant) => wrong(text, "has an unknown unit", format!("did you mean {number}{meant}?")),
+            Some(suggestion) => {
+                wrong(text, "has an unknown unit", format!("did you mean {number}{suggestion}?"))
+            }
             None => wrong(text, "is not a valid size", SIZE_FIX),
         };
     };
-    match number.parse::<u64>().ok().and_then(|number| number.checked_mul(*factor)) {
+
+    let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(*factor));
+    match bytes {
         Some(bytes) if bytes < SIZE_BYTES_MIN => wrong(text, "is too small", "use at least 16MiB"),
         Some(bytes) if bytes <= SIZE_BYTES_MAX => Ok(bytes),
         _ => wrong(text, "is too large", "use less than 8000000TiB"),
@@ -60,20 +69,21 @@ pub(crate) fn write_size(bytes: u64) -> String {
 
 /// Formats a duration in whole seconds, like [`write_size`].
 pub(crate) fn write_duration(time: Duration) -> String {
-    in_largest_unit(time.as_secs(), &[("s", 1), ("m", 60), ("h", 3600), ("d", 24 * 3600)])
+    in_largest_unit(time.as_secs(), &DURATION_UNITS)
 }
 
 fn in_largest_unit(number: u64, units: &[(&str, u64)]) -> String {
-    let fitting = units.iter().filter(|(_, factor)| number.is_multiple_of(*factor));
-    let (unit, factor) = fitting.max_by_key(|(_, factor)| *factor).unwrap_or(&units[0]);
+    let divisors = units.iter().filter(|(_, factor)| number.is_multiple_of(*factor));
+    let (unit, factor) = divisors.max_by_key(|(_, factor)| *factor).unwrap_or(&units[0]);
     format!("{}{unit}", number / factor)
 }
 
 /// `20gib`, `20G` and `20g` most likely mean 20GiB.
 fn likely_unit(unit: &str) -> Option<&'static str> {
-    let same = |known: &str| known.eq_ignore_ascii_case(unit);
-    let first = |known: &str| known.len() == 3 && known[..1].eq_ignore_ascii_case(unit);
-    UNITS.iter().map(|(known, _)| *known).find(|known| same(known) || first(known))
+    UNITS.iter().map(|(name, _)| *name).find(|name| {
+        let is_binary_prefix = name.ends_with("iB") && name[..1].eq_ignore_ascii_case(unit);
+        is_binary_prefix || name.eq_ignore_ascii_case(unit)
+    })
 }
 
 /// Parses the commit interval: the maximum time that an open batch may wait.
@@ -104,7 +114,7 @@ pub(crate) fn age(text: &str) -> Parsed<Duration> {
 
 /// Parses a `replay_window`. It must be well below the age up to which a node replays automatically.
 pub(crate) fn replay_window(text: &str) -> Parsed<Duration> {
-    duration(text, Duration::from_secs(10)..=Duration::from_secs(2 * 3600), "use 10s to 2h, or `off`", "10m")
+    duration(text, REPLAY_WINDOW_RANGE, "use 10s to 2h, or `off`", "10m")
 }
 
 /// Parses a duration within `range`. `fix` describes the range to the user.
@@ -143,11 +153,11 @@ mod tests {
 
     #[test]
     fn a_size_without_a_unit_is_an_error() {
-        let rest = "use an integer followed by KiB, MiB, GiB or TiB (kB, MB, GB, TB), such as 4GiB";
-        assert_eq!(size_error("20"), format!("`20` is a size without a unit; {rest}"));
-        assert_eq!(size_error("GiB"), format!("`GiB` is not a valid size; {rest}"));
-        assert_eq!(size_error("1.5GiB"), format!("`1.5GiB` is not a valid size; {rest}"));
-        assert_eq!(size_error("-1GiB"), format!("`-1GiB` is not a valid size; {rest}"));
+        let message = "use an integer followed by KiB, MiB, GiB or TiB (kB, MB, GB, TB), such as 4GiB";
+        assert_eq!(size_error("20"), format!("`20` is a size without a unit; {message}"));
+        assert_eq!(size_error("GiB"), format!("`GiB` is not a valid size; {message}"));
+        assert_eq!(size_error("1.5GiB"), format!("`1.5GiB` is not a valid size; {message}"));
+        assert_eq!(size_error("-1GiB"), format!("`-1GiB` is not a valid size; {message}"));
     }
 
     #[test]
@@ -161,9 +171,10 @@ mod tests {
     fn sizes_are_neither_too_small_nor_too_large() {
         assert_eq!(size_error("0GiB"), "`0GiB` is too small; use at least 16MiB");
         assert_eq!(size_error("16383KiB"), "`16383KiB` is too small; use at least 16MiB");
-        let rest = "is too large; use less than 8000000TiB";
-        assert_eq!(size_error("8388608TiB"), format!("`8388608TiB` {rest}"));
-        assert_eq!(size_error("99999999999999999999B"), format!("`99999999999999999999B` {rest}"));
+
+        let message = "is too large; use less than 8000000TiB";
+        assert_eq!(size_error("8388608TiB"), format!("`8388608TiB` {message}"));
+        assert_eq!(size_error("99999999999999999999B"), format!("`99999999999999999999B` {message}"));
         assert_eq!(size("8388607TiB"), Ok(8_388_607 << 40));
     }
 
@@ -171,13 +182,15 @@ mod tests {
     fn durations_have_units_and_bounds() {
         assert_eq!(interval("20ms"), Ok(Duration::from_millis(20)));
         assert_eq!(interval("1s 500ms"), Ok(Duration::from_millis(1500)));
-        let rest = "use a number and a unit, such as 20ms";
-        assert_eq!(interval_error("20"), format!("`20` is a duration without a unit; {rest}"));
-        assert_eq!(interval_error("soon"), format!("`soon` is not a valid duration; {rest}"));
+
+        let message = "use a number and a unit, such as 20ms";
+        assert_eq!(interval_error("20"), format!("`20` is a duration without a unit; {message}"));
+        assert_eq!(interval_error("soon"), format!("`soon` is not a valid duration; {message}"));
         assert_eq!(
             interval_error("99999999999999999999s"),
-            format!("`99999999999999999999s` is not a valid duration; {rest}")
+            format!("`99999999999999999999s` is not a valid duration; {message}")
         );
+
         assert_eq!(interval_error("0ms"), "`0ms` is out of range; use 1ms to 10s");
         assert_eq!(interval_error("11s"), "`11s` is out of range; use 1ms to 10s");
     }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::section::Section;
-use super::value::{Checked, Reported, Value, by_ref};
+use super::value::{Checked, Reported, Value};
 use crate::names::{NAME_RULE, closest, is_name, plain};
 
 /// Maximum number of names that a message lists.
@@ -13,12 +13,27 @@ const LISTED_MAX: usize = 5;
 pub(crate) struct Nodes<'c, T> {
     /// The nodes that could be parsed, in file order.
     pub(crate) all: Vec<T>,
+    /// The position in `all` of each valid node.
     numbers: HashMap<&'c str, Checked<usize>>,
 }
 
-impl<T> Nodes<'_, T> {
+impl<'c, T> Nodes<'c, T> {
+    /// The node with this name. `None` if it is not declared, and an error if it is invalid.
     pub(crate) fn get(&self, name: &str) -> Option<Checked<&T>> {
-        self.numbers.get(name).map(|&number| Ok(&self.all[number?]))
+        let position = *self.numbers.get(name)?;
+        Some(position.map(|position| &self.all[position]))
+    }
+
+    fn insert(&mut self, name: &'c str, node: Checked<T>) {
+        match node {
+            Ok(node) => {
+                self.numbers.insert(name, Ok(self.all.len()));
+                self.all.push(node);
+            }
+            Err(reported) => {
+                self.numbers.insert(name, Err(reported));
+            }
+        }
     }
 }
 
@@ -37,35 +52,45 @@ impl<'c> NodeIndex<'c> {
     pub(crate) fn read<T>(
         &mut self,
         top: &Section<'c>,
-        (key, kind): (&str, &'static str),
+        key: &str,
+        kind: &'static str,
         reader: impl Fn(&'c str, &Value<'c>) -> Checked<T>,
     ) -> Nodes<'c, T> {
         let mut nodes = Nodes { all: Vec::new(), numbers: HashMap::new() };
-        for (name, at) in top.all(key).flat_map(|at| at.entries("use a map from names to settings")).flatten()
-        {
-            self.servers.extend((key != "consumers").then_some(name));
-            let is_free = self.take(name, kind, &at);
-            let node = reader(name, &at);
-            if is_free.is_ok() {
-                nodes.numbers.insert(name, by_ref(&node).map(|_| nodes.all.len()));
-                nodes.all.extend(node);
+
+        for section in top.all(key) {
+            let Ok(entries) = section.entries("use a map from names to settings") else { continue };
+
+            for (name, value) in entries {
+                if key != "consumers" {
+                    self.servers.push(name);
+                }
+
+                let is_unique = self.take(name, kind, &value).is_ok();
+                let node = reader(name, &value);
+                if is_unique {
+                    nodes.insert(name, node);
+                }
             }
         }
+
         nodes
     }
 
-    fn take(&mut self, name: &'c str, kind: &'static str, at: &Value<'c>) -> Checked<()> {
+    /// Registers a node name. Fails only if the name is already in use.
+    fn take(&mut self, name: &'c str, kind: &'static str, value: &Value<'c>) -> Checked<()> {
         if !is_name(name) {
-            at.wrong(name, "is not a valid name", NAME_RULE);
+            value.wrong(name, "is not a valid name", NAME_RULE);
         }
+
         match self.firsts.get(name) {
-            Some((first_kind, first)) if *first_kind == kind => Err(at.repeats(first)),
+            Some((first_kind, first)) if *first_kind == kind => Err(value.repeats(first)),
             Some((first_kind, first)) => {
-                let what = format!("is already {first_kind}{}", first.on_line());
-                Err(at.wrong(name, what, "give each broker, agent and consumer a unique name"))
+                let problem = format!("is already {first_kind}{}", first.on_line());
+                Err(value.wrong(name, problem, "give each broker, agent and consumer a unique name"))
             }
             None => {
-                self.firsts.insert(name, (kind, at.clone()));
+                self.firsts.insert(name, (kind, value.clone()));
                 Ok(())
             }
         }
@@ -73,22 +98,24 @@ impl<'c> NodeIndex<'c> {
 
     /// Reports that `name` is neither a broker nor an agent. The referring node, `owner`, is excluded from the
     /// suggestions.
-    pub(crate) fn missing(&self, at: &Value<'_>, name: &str, owner: &str) -> Reported {
+    pub(crate) fn missing(&self, value: &Value<'_>, name: &str, owner: &str) -> Reported {
         if self.firsts.contains_key(name) {
             let message = format!("`{name}` is a consumer, which only pulls metrics");
-            return at.fault(message, "specify the node that it consumes from");
+            return value.fault(message, "specify the node that it consumes from");
         }
-        let known = self.servers.iter().copied().filter(|server| *server != owner);
-        let fix = match closest(name, known.clone()) {
-            Some(meant) => format!("did you mean `{}`?", plain(meant)),
+
+        let candidates = self.servers.iter().copied().filter(|server| *server != owner);
+        let fix = match closest(name, candidates.clone()) {
+            Some(suggestion) => format!("did you mean `{}`?", plain(suggestion)),
             None => {
-                let listed: Vec<_> =
-                    known.take(LISTED_MAX).map(|name| format!("`{}`", plain(name))).collect();
-                let or_name = if listed.is_empty() { "" } else { ", or use an existing one, such as " };
-                format!("declare it under `brokers` or `agents`{or_name}{}", listed.join(", "))
+                let examples: Vec<_> =
+                    candidates.take(LISTED_MAX).map(|name| format!("`{}`", plain(name))).collect();
+                let alternative = if examples.is_empty() { "" } else { ", or use an existing one, such as " };
+                format!("declare it under `brokers` or `agents`{alternative}{}", examples.join(", "))
             }
         };
-        at.fault(format!("unknown broker or agent `{}`", plain(name)), fix)
+
+        value.fault(format!("unknown broker or agent `{}`", plain(name)), fix)
     }
 }
 
@@ -142,9 +169,9 @@ consumers: { y: { from: x, graphite: [g] } }";
 
     #[test]
     fn a_name_fits_headers_metrics_and_paths() {
-        let rest = "is not a valid name; use up to 64 letters, digits, `-` and `_`, beginning with a letter or digit";
-        check("mesh: m\nagents: { a.b: {} }", &format!("line 2: agents.a.b: `a.b` {rest}"));
-        check("mesh: m\nagents: { ../b: {} }", &format!("line 2: agents.../b: `../b` {rest}"));
+        let message = "is not a valid name; use up to 64 letters, digits, `-` and `_`, beginning with a letter or digit";
+        check("mesh: m\nagents: { a.b: {} }", &format!("line 2: agents.a.b: `a.b` {message}"));
+        check("mesh: m\nagents: { ../b: {} }", &format!("line 2: agents.../b: `../b` {message}"));
     }
 
     #[test]

@@ -23,9 +23,11 @@ pub(crate) struct NodeDraft<'c> {
 impl<'c> NodeDraft<'c> {
     /// Parses the node, and checks that its `listeners` are protected and have a certificate where needed.
     pub(crate) fn read(section: &Section<'c>, name: &'c str, listeners: Checked<Listeners<'c>>) -> Self {
-        let host = section.read("host", |at| at.parse(addresses::host));
+        let host = section.read("host", |value| value.parse(addresses::host));
         let node = Self { name, host, listeners, tls: tls::node(section) };
+
         if let Ok(listeners) = &node.listeners {
+            // An invalid `open` skips the check, because its meaning is unknown.
             if let Ok(None | Some(false)) = section.read("open", Value::flag) {
                 listeners.check_guards(section.has("users"), node.asks_for_certificates());
             }
@@ -33,17 +35,22 @@ impl<'c> NodeDraft<'c> {
                 listeners.check_tls(section, tls);
             }
         }
+
         node
     }
 
     /// `None` if `host` is invalid.
     pub(crate) fn machine(&self) -> Option<Machine> {
-        Some(Machine::of(self.host.as_ref().ok()?.as_deref()))
+        let host = self.host.as_ref().ok()?;
+        Some(Machine::of(host.as_deref()))
     }
 
     /// Whether the TLS listeners request a client certificate. Returns `true` if `tls` is invalid.
     pub(crate) fn asks_for_certificates(&self) -> bool {
-        self.tls.as_ref().map_or(true, |tls| tls.client_ca.is_some())
+        match &self.tls {
+            Ok(tls) => tls.client_ca.is_some(),
+            Err(_) => true,
+        }
     }
 
     pub(crate) fn listen(&self) -> Listen {

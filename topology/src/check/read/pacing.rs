@@ -11,6 +11,7 @@ pub(crate) const FRESH_FIRST: Key = Key::new(
     "Send fresh metrics ahead of the backlog. `false` preserves strict order. Default: true, except on paths to \
      Prometheus.",
 );
+
 pub(crate) const MAX_RATE: Key =
     Key::new("max_rate", Shape::Text, "Maximum number of metrics per second, such as 50000/s.");
 
@@ -20,8 +21,9 @@ pub(crate) fn read(section: &Section<'_>, database: Option<&Database>) -> Pacing
     let pacing = Pacing {
         fresh_first: fresh_first.unwrap_or(true),
         is_order_given: fresh_first.is_some(),
-        max_rate: section.value("max_rate", |at| at.parse(measures::rate)),
+        max_rate: section.value("max_rate", |value| value.parse(measures::rate)),
     };
+
     if database.is_some_and(Database::needs_order) { pacing.strict() } else { pacing }
 }
 
@@ -34,7 +36,8 @@ mod tests {
 
     #[test]
     fn links_send_fresh_metrics_first_and_without_a_limit() {
-        let pacing = |more| agent(&format!("forward: {{ to: eu{more} }}")).forward.remove(0).pacing;
+        let pacing =
+            |extra_keys| agent(&format!("forward: {{ to: eu{extra_keys} }}")).forward.remove(0).pacing;
         assert_eq!(pacing(""), Pacing { fresh_first: true, is_order_given: false, max_rate: None });
         assert_eq!(
             pacing(", fresh_first: false, max_rate: 50000/s"),
@@ -47,6 +50,7 @@ mod tests {
     fn a_link_may_have_an_age_limit() {
         let link = agent("forward: { to: eu, max_age: 7d }").forward.remove(0);
         assert_eq!(link.max_age, Some(Duration::from_secs(7 * 24 * 3600)));
+
         check_agent(
             "forward: { to: eu, max_age: 10s }",
             "line 4: agents.a.forward.max_age: `10s` is out of range; use 1m to 3650d",

@@ -37,27 +37,32 @@ const KEYS: &[Key] = &[
         "A file whose first line is the passcode. Without a login, it is a bearer token. It is read on every scrape.",
     ),
 ];
+
 /// A map or a list of maps.
 pub(crate) const SHAPE: Shape = Shape::AnyOf(&[Shape::Map(KEYS), Shape::List(&Shape::Map(KEYS))]);
+
 const FIX: &str = "use { munin: [HOST] } or { prometheus: [HOST:PORT] }, or a list of such maps";
 const EVERY: Duration = Duration::from_secs(60);
 
 /// Parses one entry or a list of entries into one [`Poll`] per target.
-pub(crate) fn read(at: &Value<'_>) -> Checked<Vec<Poll>> {
-    let mut taken = Taken::default();
-    let mut polls = every(at.zero_or_more().iter().map(|item| entry(item, &mut taken)))?.concat();
+pub(crate) fn read(value: &Value<'_>) -> Checked<Vec<Poll>> {
+    let mut registry = Taken::default();
+    let entries = every(value.zero_or_more().iter().map(|item| entry(item, &mut registry)))?;
+    let mut polls = entries.concat();
+
     // Only exporters that share host and port need the path in their names.
-    let mut programs: HashMap<Endpoint, usize> = HashMap::new();
+    let mut targets_per_endpoint: HashMap<Endpoint, usize> = HashMap::new();
     for poll in &polls {
-        *programs.entry(poll.target.endpoint().clone()).or_default() += 1;
+        *targets_per_endpoint.entry(poll.target.endpoint().clone()).or_default() += 1;
     }
     for poll in &mut polls {
         if let PollTarget::Prometheus(Exporter { url, instance, .. }) = &mut poll.target
-            && programs[&url.endpoint] == 1
+            && targets_per_endpoint[&url.endpoint] == 1
         {
             *instance = url.endpoint.to_string();
         }
     }
+
     Ok(polls)
 }
 
@@ -69,61 +74,87 @@ struct Taken {
     names: HashMap<String, String>,
 }
 
-fn entry(at: &Value<'_>, taken: &mut Taken) -> Checked<Vec<Poll>> {
-    let section = Section::open(at, KEYS)?;
-    let interval = section.read("every", |at| at.parse(measures::poll_interval))?.unwrap_or(EVERY);
+impl Taken {
+    /// Adds a target, unless it is already polled or would produce the same metric names as another target.
+    fn register(&mut self, target: &PollTarget, value: &Value<'_>) -> Checked<()> {
+        let name = target.to_string();
+        if self.programs.contains(&name) {
+            return Err(value.fault(format!("`{name}` is polled twice"), "remove one of them"));
+        }
+
+        if let PollTarget::Prometheus(Exporter { url, instance, name: Some(template), .. }) = target {
+            let expanded_template = names(template, url, instance);
+            if let Some(other) = self.names.insert(expanded_template, instance.clone()) {
+                let message = format!("the metrics of `{other}` and `{instance}` would get the same names");
+                return Err(value.fault(message, "add {host}, {port} or {instance} to `name`"));
+            }
+        }
+
+        self.programs.insert(name);
+        Ok(())
+    }
+}
+
+fn entry(value: &Value<'_>, registry: &mut Taken) -> Checked<Vec<Poll>> {
+    let section = Section::open(value, KEYS)?;
+    let interval = section.read("every", |value| value.parse(measures::poll_interval))?.unwrap_or(EVERY);
+
     let targets = match (section.get("munin"), section.get("prometheus")) {
         (Some(nodes), None) => munin(&section, nodes)?,
         (None, Some(urls)) => prometheus(&section, urls)?,
-        (None, None) => return Err(at.fault("has no target to poll", FIX)),
-        (Some(_), Some(at)) => {
-            return Err(at.fault("cannot be combined with `munin`", "use a separate list entry for each"));
+        (None, None) => return Err(value.fault("has no target to poll", FIX)),
+        (Some(_), Some(value)) => {
+            return Err(value.fault("cannot be combined with `munin`", "use a separate list entry for each"));
         }
     };
-    let once = |(at, target): (Value<'_>, PollTarget)| {
-        let name = target.to_string();
-        if taken.programs.contains(&name) {
-            return Err(at.fault(format!("`{name}` is polled twice"), "remove one of them"));
-        }
-        if let PollTarget::Prometheus(Exporter { url, instance, name: Some(template), .. }) = &target
-            && let Some(other) = taken.names.insert(names(template, url, instance), instance.clone())
-        {
-            let message = format!("the metrics of `{other}` and `{instance}` would get the same names");
-            return Err(at.fault(message, "add {host}, {port} or {instance} to `name`"));
-        }
-        taken.programs.insert(name);
-        Ok(Poll { every: interval, target })
-    };
-    every(targets.into_iter().map(once))
+
+    let mut polls = Vec::new();
+    for (item, target) in targets {
+        let registration = registry.register(&target, &item);
+        polls.push(registration.map(|()| Poll { every: interval, target }));
+    }
+    every(polls)
 }
 
 fn munin<'c>(section: &Section<'c>, nodes: &Value<'c>) -> Checked<Vec<(Value<'c>, PollTarget)>> {
-    if let Some(at) = ["job", "tls", "login", "passcode_file"].into_iter().find_map(|key| section.get(key)) {
-        return Err(at.fault("has no effect on munin-nodes", "remove the key"));
+    for key in ["job", "tls", "login", "passcode_file"] {
+        if let Some(value) = section.get(key) {
+            return Err(value.fault("has no effect on munin-nodes", "remove the key"));
+        }
     }
+
     let name = match section.get("name") {
-        Some(at) => at.parse(name_templates::munin)?,
+        Some(value) => value.parse(name_templates::munin)?,
         None => section.at.checked(name_templates::munin(name_templates::MUNIN))?,
     };
     let rate = section.read("rate", Value::flag)?.unwrap_or(false);
-    nodes.each("list the munin-nodes, such as [web1, web2]", |at| {
-        Ok((at.clone(), PollTarget::Munin { node: at.parse(addresses::munin)?, name: name.clone(), rate }))
+
+    nodes.each("list the munin-nodes, such as [web1, web2]", |value| {
+        let node = value.parse(addresses::munin)?;
+        Ok((value.clone(), PollTarget::Munin { node, name: name.clone(), rate }))
     })
 }
 
 fn prometheus<'c>(section: &Section<'c>, urls: &Value<'c>) -> Checked<Vec<(Value<'c>, PollTarget)>> {
-    if let Some(at) = section.get("rate") {
-        return Err(at.fault("has no effect on exporters", "remove the key, and use perSecond() in Graphite"));
+    if let Some(value) = section.get("rate") {
+        return Err(
+            value.fault("has no effect on exporters", "remove the key, and use perSecond() in Graphite")
+        );
     }
-    let name = section.read("name", |at| at.parse(name_templates::prometheus))?;
+
+    let name = section.read("name", |value| value.parse(name_templates::prometheus))?;
     let job = section.read("job", Value::string)?;
-    if let Some(at) = section.get("job").filter(|_| name.is_some()) {
-        return Err(at.fault("cannot be combined with `name`", "remove one of them"));
+    if let Some(value) = section.get("job")
+        && name.is_some()
+    {
+        return Err(value.fault("cannot be combined with `name`", "remove one of them"));
     }
+
     let tls = section.read("tls", tls::client)?;
     let Credentials { login, passcode_file } = Credentials::read(section)?.for_http(section)?;
-    let targets = urls.each("list the exporters, such as [web1:9100, web2:9100]", |at| {
-        let url = at.parse(addresses::exporter)?;
+
+    let targets = urls.each("list the exporters, such as [web1:9100, web2:9100]", |value| {
+        let url = value.parse(addresses::exporter)?;
         let path = if url.path == "/metrics" { "" } else { &url.path };
         let exporter = Exporter {
             instance: format!("{}{path}", url.endpoint),
@@ -134,25 +165,29 @@ fn prometheus<'c>(section: &Section<'c>, urls: &Value<'c>) -> Checked<Vec<(Value
             login: login.clone(),
             passcode_file: passcode_file.clone(),
         };
-        Ok((at.clone(), PollTarget::Prometheus(exporter)))
+        Ok((value.clone(), PollTarget::Prometheus(exporter)))
     })?;
-    let is_tls = |(_, target): &(_, _)| matches!(target, PollTarget::Prometheus(it) if it.url.is_tls);
-    if section.has("tls") && !targets.iter().any(is_tls) {
+
+    let has_tls_target = targets
+        .iter()
+        .any(|(_, target)| matches!(target, PollTarget::Prometheus(exporter) if exporter.url.is_tls));
+    if section.has("tls") && !has_tls_target {
         let fix = "prefix the hosts with https://, or remove the key";
         return Err(section.fault("tls", "has no effect on http://", fix));
     }
+
     Ok(targets)
 }
 
 /// Expands an exporter's name template, leaving the per-metric placeholders in place.
 fn names(template: &NameTemplate, url: &HttpUrl, instance: &str) -> String {
-    let mut names = String::new();
-    template.write(&url.endpoint.host, &mut names, |told, names| match told {
-        "port" => write_word(&url.endpoint.port.to_string(), names),
-        "instance" => write_word(instance, names),
-        label => names.push_str(&format!("{{{label}}}")),
+    let mut output = String::new();
+    template.write(&url.endpoint.host, &mut output, |placeholder, output| match placeholder {
+        "port" => write_word(&url.endpoint.port.to_string(), output),
+        "instance" => write_word(instance, output),
+        label => output.push_str(&format!("{{{label}}}")),
     });
-    names
+    output
 }
 
 #[cfg(test)]
@@ -168,9 +203,11 @@ mod tests {
     #[test]
     fn an_agent_polls_each_target_every_minute() {
         assert_eq!(targets("{ munin: [web1, 'web2:5000'] }"), ["web1:4949", "web2:5000"]);
+
         let urls =
             "[{ prometheus: ['web1:9100', 'https://web2/probe?x=1'], every: 15s }, { munin: a, every: 5m }]";
         assert_eq!(targets(urls), ["http://web1:9100/metrics", "https://web2:443/probe?x=1", "a:4949"]);
+
         let every = |poll| agent(&format!("poll: {poll}")).poll[0].every;
         assert_eq!([every("{ munin: a }"), every(urls)], [60, 15].map(Duration::from_secs));
         agent("listen: { http: 127.0.0.1:1 }, poll: { munin: w }");
@@ -184,13 +221,15 @@ mod tests {
 
     #[test]
     fn invalid_polls_are_errors() {
-        let check = |poll: &str, rest: &str| {
-            check_agent(&format!("poll: {poll}"), &format!("line 4: agents.a.poll{rest}"));
+        let check = |poll: &str, message: &str| {
+            check_agent(&format!("poll: {poll}"), &format!("line 4: agents.a.poll{message}"));
         };
+
         check(
             "[{ munin: w }, { munin: [x, 'w:4949'] }]",
             "[1].munin[1]: `w:4949` is polled twice; remove one of them",
         );
+
         let fix = "use { munin: [HOST] } or { prometheus: [HOST:PORT] }, or a list of such maps";
         check("{ every: 1m }", &format!(": has no target to poll; {fix}"));
         check(
@@ -217,6 +256,7 @@ mod tests {
             "{ prometheus: ['w:1', 'w:2'], name: '{host}.{metric}.{labels}' }",
             ".prometheus[1]: the metrics of `w:1` and `w:2` would get the same names; add {host}, {port} or {instance} to `name`",
         );
+
         let entry =
             |host: &str| format!("{{ prometheus: {host}, name: '{{short_host}}.{{metric}}.{{labels}}' }}");
         check(

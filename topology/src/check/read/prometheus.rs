@@ -13,11 +13,13 @@ pub(crate) const HEADERS: Key = Key::new(
     Shape::Names(&Shape::Scalar),
     "Extra headers for Prometheus remote write, such as { X-Scope-OrgID: acme }.",
 );
+
 pub(crate) const LABELS: Key = Key::new(
     "labels",
     TEXTS,
     "Templates that extract Prometheus labels from dotted names, such as servers.{host}.{name}. The first match wins.",
 );
+
 /// The keys of a remote write database in map form.
 pub(crate) const KEYS: &[Key] = &[
     Key::required("url", Shape::Text, "The remote write endpoint: prometheus+https://HOST/api/v1/write."),
@@ -28,8 +30,10 @@ pub(crate) const KEYS: &[Key] = &[
     HEADERS,
     LABELS,
 ];
+
 /// The default path, used by Prometheus and most compatible databases.
 const PATH: &str = "/api/v1/write";
+
 /// Headers reserved by Packetboat, in lower case.
 const OURS: [&str; 8] = [
     "authorization",
@@ -57,71 +61,97 @@ pub(crate) fn url(text: &str) -> Parsed<Option<HttpUrl>> {
 }
 
 /// Parses the settings of the database at `url`. If `url` is `None`, only validates `headers` and `labels`.
-pub(crate) fn database(dial: &DialDraft<'_>, url: Option<HttpUrl>) -> Option<Database> {
-    let section = &dial.section;
+pub(crate) fn database(connection: &DialDraft<'_>, url: Option<HttpUrl>) -> Option<Database> {
+    let section = &connection.section;
     let headers = section.value("headers", headers).unwrap_or_default();
     let fix = "use a template such as servers.{host}.{name}, or a list of them";
-    let labels = section.value("labels", |at| at.each(fix, |item| item.parse(template))).unwrap_or_default();
+    let labels =
+        section.value("labels", |value| value.each(fix, |item| item.parse(template))).unwrap_or_default();
+
     let url = url?;
     let proxy = proxies::read(section, std::slice::from_ref(&url.endpoint)).ok().flatten().map(Box::new);
-    let tls = dial.tls.clone().ok()?;
-    let Credentials { login, passcode_file } = dial.credentials.clone().ok()?.for_http(section).ok()?;
-    if let (Some(at), false) = (section.get("tls"), url.is_tls) {
-        at.fault("has no effect on prometheus+http://", "use prometheus+https://, or remove the key");
+    let tls = connection.tls.clone().ok()?;
+    let credentials = connection.credentials.clone().ok()?;
+    let Credentials { login, passcode_file } = credentials.for_http(section).ok()?;
+
+    if let Some(value) = section.get("tls")
+        && !url.is_tls
+    {
+        value.fault("has no effect on prometheus+http://", "use prometheus+https://, or remove the key");
     }
+
     Some(Database::Prometheus(PrometheusUpstream { url, login, passcode_file, tls, headers, labels, proxy }))
 }
 
-fn headers(at: &Value<'_>) -> Checked<Vec<(String, String)>> {
-    let entries = at.map("use a map such as { X-Scope-OrgID: acme }")?;
-    every(entries.iter().map(|(name, at)| {
-        let fits = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-        if name.is_empty() || !name.bytes().all(fits) {
-            return Err(at.wrong(name, "is not a valid header name", "use letters, digits, `-` and `_`"));
+fn headers(value: &Value<'_>) -> Checked<Vec<(String, String)>> {
+    let entries = value.map("use a map such as { X-Scope-OrgID: acme }")?;
+    every(entries.iter().map(|(name, header)| read_http_header(name, header)))
+}
+
+fn read_http_header(name: &str, value: &Value<'_>) -> Checked<(String, String)> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    if name.is_empty() || !name.bytes().all(is_allowed) {
+        return Err(value.wrong(name, "is not a valid header name", "use letters, digits, `-` and `_`"));
+    }
+
+    if OURS.contains(&name.to_ascii_lowercase().as_str()) {
+        return Err(value.fault(format!("Packetboat sets the header `{name}` itself"), "remove it"));
+    }
+
+    value.parse(|text| {
+        if !text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
+            return refused("is not a valid header value", "use ASCII characters");
         }
-        if OURS.contains(&&*name.to_ascii_lowercase()) {
-            return Err(at.fault(format!("Packetboat sets the header `{name}` itself"), "remove it"));
-        }
-        at.parse(|text| match text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
-            true => Ok(((*name).to_owned(), text.to_owned())),
-            false => refused("is not a valid header value", "use ASCII characters"),
-        })
-    }))
+        Ok((name.to_owned(), text.to_owned()))
+    })
 }
 
 fn template(text: &str) -> Parsed<LabelTemplate> {
     let mut parts = Vec::new();
-    for part in text.split('.') {
-        let label = part.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
-        let is_label = |label: &str| {
-            let fits = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-            fits && label.bytes().next().is_some_and(|byte| !byte.is_ascii_digit())
-                && !label.starts_with("__")
+    for segment in text.split('.') {
+        let Some(part) = parse_template_segment(segment) else {
+            let fix = "use dot-separated words and labels, such as servers.{host}.{name}";
+            return wrong(text, "is not a valid template", fix);
         };
-        parts.push(match label {
-            Some(label) if is_label(label) => LabelPart::Label(label.to_owned()),
-            None if !part.is_empty() && !part.contains(['{', '}', ';', ' ']) => {
-                LabelPart::Text(part.to_owned())
-            }
-            _ => {
-                let fix = "use dot-separated words and labels, such as servers.{host}.{name}";
-                return wrong(text, "is not a valid template", fix);
-            }
-        });
+        parts.push(part);
     }
+
+    for (index, part) in parts.iter().enumerate() {
+        if matches!(part, LabelPart::Label(_)) && parts[..index].contains(part) {
+            return wrong(text, "uses a label twice", "use a different label for each segment");
+        }
+    }
+
     let is_name = |part: &LabelPart| matches!(part, LabelPart::Label(label) if label == "name");
-    let repeats = |(index, part): (usize, &LabelPart)| {
-        matches!(part, LabelPart::Label(_)) && parts[..index].contains(part)
-    };
-    if parts.iter().enumerate().any(repeats) {
-        return wrong(text, "uses a label twice", "use a different label for each segment");
-    }
-    let Some(place) = parts.iter().position(is_name) else {
+    let Some(name_index) = parts.iter().position(is_name) else {
         return wrong(text, "has no {name}", "add {name} for the segments that form the metric name");
     };
-    let after_name = parts.split_off(place + 1);
-    parts.pop();
+
+    let after_name = parts.split_off(name_index + 1);
+    parts.truncate(name_index);
     Ok(LabelTemplate { before_name: parts, after_name })
+}
+
+/// Parses a `{label}` or a literal word.
+fn parse_template_segment(segment: &str) -> Option<LabelPart> {
+    let label = segment.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
+    if let Some(label) = label
+        && is_valid_label_name(label)
+    {
+        return Some(LabelPart::Label(label.to_owned()));
+    }
+
+    if segment.is_empty() || segment.contains(['{', '}', ';', ' ']) {
+        return None;
+    }
+    Some(LabelPart::Text(segment.to_owned()))
+}
+
+fn is_valid_label_name(name: &str) -> bool {
+    let has_valid_start = name.bytes().next().is_some_and(|byte| !byte.is_ascii_digit());
+    let has_valid_bytes = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let is_reserved = name.starts_with("__");
+    has_valid_start && has_valid_bytes && !is_reserved
 }
 
 #[cfg(test)]
@@ -142,25 +172,27 @@ mod tests {
         let url = |to: &str| upstream(&format!("to: '{to}'")).url.to_string();
         assert_eq!(url("prometheus+https://p"), "https://p:443/api/v1/write");
         assert_eq!(url("prometheus+http://[::1]:9090/a?b=c"), "http://[::1]:9090/a?b=c");
-        let all = upstream(
+
+        let database = upstream(
             "to: 'prometheus+https://p', login: l, passcode_file: /p, tls: { ca: /ca }, headers: { X-Scope-OrgID: acme }, \
              labels: ['a.{host}.{name}', '{name}']",
         );
         assert_eq!(
-            (all.login.as_deref(), all.headers),
+            (database.login.as_deref(), database.headers),
             (Some("l"), vec![("X-Scope-OrgID".into(), "acme".into())])
         );
-        assert_eq!((all.labels.len(), all.tls.ca), (2, Some("/ca".into())));
+        assert_eq!((database.labels.len(), database.tls.ca), (2, Some("/ca".into())));
     }
 
     #[test]
     fn invalid_settings_of_remote_write_are_errors() {
-        let check = |settings: &str, rest: &str| {
+        let check = |settings: &str, message: &str| {
             check_agent(
                 &format!("forward: {{ name: p, {settings} }}"),
-                &format!("line 4: agents.a.forward.{rest}"),
+                &format!("line 4: agents.a.forward.{message}"),
             );
         };
+
         let to = "to: 'prometheus+http://p'";
         check(
             "to: 'https://p/api/v1/write'",
@@ -179,30 +211,35 @@ mod tests {
             &format!("{to}, headers: {{ Authorization: x }}"),
             "headers.Authorization: Packetboat sets the header `Authorization` itself; remove it",
         );
-        let template = |template: &str, rest: &str| {
-            check(&format!("{to}, labels: '{template}'"), &format!("labels: `{template}` {rest}"));
+
+        let template = |template: &str, message: &str| {
+            check(&format!("{to}, labels: '{template}'"), &format!("labels: `{template}` {message}"));
         };
         template("{host}.cpu", "has no {name}; add {name} for the segments that form the metric name");
         template("{name}.{a}.{a}", "uses a label twice; use a different label for each segment");
+
         let fix =
             "is not a valid template; use dot-separated words and labels, such as servers.{host}.{name}";
-        ["a..{name}", "{a-b}.{name}", "x{a}.{name}"].iter().for_each(|bad| template(bad, fix));
+        for invalid_template in ["a..{name}", "{a-b}.{name}", "x{a}.{name}"] {
+            template(invalid_template, fix);
+        }
     }
 
     #[test]
     fn a_template_extracts_labels_from_a_name() {
         let read = |text: &str, name: &str| {
-            let template = template(text).unwrap_or_else(|fault| panic!("{}", fault.message));
+            let template = template(text).unwrap_or_else(|error| panic!("{}", error.message));
             template.read(name).map(|series| format!("{} {:?}", series.name, series.labels))
         };
+
         let host = "servers.{host}.{name}.{field}";
         assert_eq!(
             read(host, "servers.web1.cpu.load.user").unwrap(),
             r#"cpu_load [("host", "web1"), ("field", "user")]"#
         );
         assert_eq!(read("{name}", "1a.b-c:d").unwrap(), "_1a_b_c:d []");
-        for misfit in ["servers.web1.cpu", "server.web1.cpu.user", "servers"] {
-            assert_eq!(read(host, misfit), None, "{misfit}");
+        for unmatched_name in ["servers.web1.cpu", "server.web1.cpu.user", "servers"] {
+            assert_eq!(read(host, unmatched_name), None, "{unmatched_name}");
         }
     }
 }

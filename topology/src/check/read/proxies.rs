@@ -11,62 +11,76 @@ pub(crate) const PROXY: Key = Key::new(
     Shape::AnyOf(&[Shape::Text, Shape::Map(KEYS)]),
     "The proxy to connect through: http://HOST:PORT, socks5://HOST:PORT, or a map with a `url` and a login.",
 );
+
 const KEYS: &[Key] = &[
     Key::required("url", Shape::Text, "The proxy URL: http://HOST:PORT or socks5://HOST:PORT."),
     Key::new("login", Shape::Text, "The proxy login."),
     PASSCODE_FILE,
 ];
+
 const URL_FIX: &str = "use http://HOST:PORT or socks5://HOST:PORT";
 
-/// Reads the `proxy` of `section`, through which the node connects to `far`.
-pub(crate) fn read(section: &Section<'_>, far: &[Endpoint]) -> Checked<Option<Proxy>> {
-    section.read("proxy", |at| {
-        let proxy = proxy(at)?;
-        match far.iter().find(|far| is_loopback(&far.host) && !is_loopback(&proxy.endpoint.host)) {
-            Some(far) => Err(at.fault(
-                format!("would connect to {far} on the proxy's host instead of this node's host"),
-                "use a next-hop address that the proxy can reach, or remove the key",
-            )),
-            None => Ok(proxy),
+/// SOCKS5 sends the length of the login in one byte.
+const MAX_SOCKS5_LOGIN_BYTES: usize = 255;
+
+/// Stands for a missing port. A URL cannot specify port 0.
+const NO_PORT: u16 = 0;
+
+/// Reads the `proxy` of `section`, through which the node connects to `remotes`.
+pub(crate) fn read(section: &Section<'_>, remotes: &[Endpoint]) -> Checked<Option<Proxy>> {
+    let Some(value) = section.get("proxy") else { return Ok(None) };
+    let proxy = proxy(value)?;
+
+    for remote in remotes {
+        if is_loopback(&remote.host) && !is_loopback(&proxy.endpoint.host) {
+            let message =
+                format!("would connect to {remote} on the proxy's host instead of this node's host");
+            let fix = "use a next-hop address that the proxy can reach, or remove the key";
+            return Err(value.fault(message, fix));
         }
-    })
+    }
+
+    Ok(Some(proxy))
 }
 
 /// Rejects a proxy in front of Graphite, because it would make both `confirm` modes unreliable. squid and tinyproxy
 /// respond to a half-close themselves, and dante turns a reset into a FIN. The proxy's kernel also acknowledges bytes
 /// that Graphite never receives.
 pub(crate) fn refuse_for_graphite(section: &Section<'_>) {
-    if let Some(at) = section.get("proxy") {
-        at.fault(
+    if let Some(value) = section.get("proxy") {
+        value.fault(
             "would confirm metrics that Graphite has not read",
             "run an agent next to Graphite, and forward to that agent through the proxy",
         );
     }
 }
 
-fn proxy(at: &Value<'_>) -> Checked<Proxy> {
-    let section = Section::open_or_short(at, KEYS)?;
-    let proxy = section.need("url", URL_FIX, |at| at.parse(url));
+fn proxy(value: &Value<'_>) -> Checked<Proxy> {
+    let section = Section::open_or_short(value, KEYS)?;
+    let proxy = section.need("url", URL_FIX, |value| value.parse(url));
     let Credentials { login, passcode_file } = Credentials::read(&section)?;
+
     let Some(login) = login else {
-        return if passcode_file.is_some() {
-            Err(given_without(&section, "passcode_file", "login"))
-        } else {
-            proxy
-        };
-    };
-    let proxy = proxy?;
-    let fault = |message, fix| Err(section.fault("login", message, fix));
-    match (passcode_file, proxy.kind) {
-        (None, _) => Err(given_without(&section, "login", "passcode_file")),
-        (_, ProxyKind::Http) if login.contains(':') => fault(
-            "contains a colon, which HTTP Basic authentication does not allow",
-            "specify only the user name",
-        ),
-        (_, ProxyKind::Socks5) if login.len() > usize::from(u8::MAX) => {
-            fault("exceeds the SOCKS5 limit of 255 bytes", "use a shorter login")
+        if passcode_file.is_some() {
+            return Err(given_without(&section, "passcode_file", "login"));
         }
-        (Some(passcode_file), _) => Ok(Proxy { login: Some(ProxyLogin { login, passcode_file }), ..proxy }),
+        return proxy;
+    };
+
+    let proxy = proxy?;
+    let Some(passcode_file) = passcode_file else {
+        return Err(given_without(&section, "login", "passcode_file"));
+    };
+
+    match proxy.kind {
+        ProxyKind::Http if login.contains(':') => {
+            let message = "contains a colon, which HTTP Basic authentication does not allow";
+            Err(section.fault("login", message, "specify only the user name"))
+        }
+        ProxyKind::Socks5 if login.len() > MAX_SOCKS5_LOGIN_BYTES => {
+            Err(section.fault("login", "exceeds the SOCKS5 limit of 255 bytes", "use a shorter login"))
+        }
+        _ => Ok(Proxy { login: Some(ProxyLogin { login, passcode_file }), ..proxy }),
     }
 }
 
@@ -78,6 +92,7 @@ fn url(text: &str) -> Parsed<Proxy> {
             "use a map with `url`, `login` and `passcode_file`",
         );
     }
+
     let (kind, rest) = match text.split_once("://") {
         Some(("http", rest)) => (ProxyKind::Http, rest),
         // socks5h is curl's scheme for DNS resolution by the proxy, which Packetboat always uses.
@@ -88,15 +103,18 @@ fn url(text: &str) -> Parsed<Proxy> {
         }
         _ => return wrong(text, "is not a valid proxy URL", URL_FIX),
     };
+
     // Require a port, because tools disagree on the default.
-    let endpoint = addresses::endpoint(rest.strip_suffix('/').unwrap_or(rest), 0)?;
-    if endpoint.port == 0 {
+    let address = rest.strip_suffix('/').unwrap_or(rest);
+    let endpoint = addresses::endpoint(address, NO_PORT)?;
+    if endpoint.port == NO_PORT {
         return wrong(
             text,
             "has no port",
             "add one (usually 3128 for squid, 8888 for tinyproxy, 1080 for SOCKS5)",
         );
     }
+
     Ok(Proxy { kind, endpoint, login: None })
 }
 
@@ -107,16 +125,21 @@ mod tests {
     use crate::tests::{agent, check_agent};
 
     fn proxies(settings: &str) -> Vec<Option<String>> {
-        agent(settings).dials().iter().map(|dial| dial.server.proxy().map(Proxy::to_string)).collect()
+        agent(settings)
+            .dials()
+            .iter()
+            .map(|connection| connection.server.proxy().map(Proxy::to_string))
+            .collect()
     }
 
     #[test]
     fn each_link_and_collect_has_its_own_proxy() {
-        let found = proxies(
+        let urls = proxies(
             "forward: [{ to: eu, proxy: 'http://p:3128/' }, { to: eu, name: straight }, \
              { name: db, to: 'prometheus+https://db', proxy: { url: 'socks5h://[::1]:1080' } }]",
         );
-        assert_eq!(found, [Some("http://p:3128".into()), None, Some("socks5://[::1]:1080".into())]);
+        assert_eq!(urls, [Some("http://p:3128".into()), None, Some("socks5://[::1]:1080".into())]);
+
         let collect =
             "collect: { from: eu, proxy: { url: 'socks5://p:1', login: 'a:b', passcode_file: /p } }";
         let login = agent(collect).collect.remove(0).upstream.proxy.unwrap().login.unwrap();
@@ -128,9 +151,11 @@ mod tests {
         let text = "mesh: m\nbrokers: { eu: { urls: [stomp://mq] } }\nconsumers:
   c: { from: eu, proxy: 'http://in:1', to: { url: 'prometheus+https://db', proxy: 'http://out:1' } }
   g: { from: eu, proxy: 'http://in:1', graphite: g }";
-        let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
-        let dials: Vec<_> = mesh.consumers.iter().flat_map(|consumer| consumer.dials()).collect();
-        let hosts: Vec<_> = dials.iter().map(|dial| Some(&*dial.server.proxy()?.endpoint.host)).collect();
+        let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
+
+        let connections: Vec<_> = mesh.consumers.iter().flat_map(|consumer| consumer.dials()).collect();
+        let hosts: Vec<_> =
+            connections.iter().map(|connection| Some(&*connection.server.proxy()?.endpoint.host)).collect();
         assert_eq!(hosts, [Some("in"), Some("out"), Some("in"), None]);
     }
 
@@ -149,7 +174,7 @@ mod tests {
 
     #[test]
     fn an_invalid_proxy_gets_its_remedy() {
-        let long = format!("{{ url: 'socks5://p:1', login: {}, passcode_file: /p }}", "x".repeat(256));
+        let long_login = format!("{{ url: 'socks5://p:1', login: {}, passcode_file: /p }}", "x".repeat(256));
         for (proxy, expected) in [
             ("'p:3128'", ": `p:3128` is not a valid proxy URL; use http://HOST:PORT or socks5://HOST:PORT"),
             (
@@ -178,7 +203,7 @@ mod tests {
                 "{ url: 'http://p:1', login: 'me:geheim', passcode_file: /p }",
                 ".login: contains a colon, which HTTP Basic authentication does not allow; specify only the user name",
             ),
-            (&long, ".login: exceeds the SOCKS5 limit of 255 bytes; use a shorter login"),
+            (&long_login, ".login: exceeds the SOCKS5 limit of 255 bytes; use a shorter login"),
         ] {
             check_agent(
                 &format!("forward: {{ to: eu, proxy: {proxy} }}"),

@@ -10,24 +10,29 @@ use crate::names::plain;
 use crate::yaml::Node;
 
 const LIMIT_KEYS: &[Key] = &[MAX_SIZE, WHEN_FULL];
+
 /// A list of queues, or a map from queues to their limits.
 pub(crate) const SHAPE: Shape =
     Shape::AnyOf(&[Shape::List(&Shape::Text), Shape::Names(&Shape::Map(LIMIT_KEYS))]);
+
 pub(crate) const FIX: &str = "use a list such as [/queue/graphite, /queue/billing]";
 
 /// The queues under `queues`, with the default queue first.
 ///
 /// If `queue` or `queues` is invalid, the other checks receive an empty list. They then accept any queue name, because
 /// the intended queues are unknown.
-pub(crate) fn read(top: &Section<'_>, default: &str) -> Checked<Vec<Queue>> {
+pub(crate) fn read(top: &Section<'_>, default_queue: &str) -> Checked<Vec<Queue>> {
     let mut queues = top.read("queues", queues)?.unwrap_or_default();
-    if queues.iter().all(|queue| queue.name != default) {
-        queues.push(without_limit(default));
+    if queues.iter().all(|queue| queue.name != default_queue) {
+        queues.push(without_limit(default_queue));
     }
-    queues.sort_by_key(|queue| queue.name != default);
+
+    // The sort is stable, so the other queues stay in file order.
+    queues.sort_by_key(|queue| queue.name != default_queue);
     Ok(queues)
 }
 
+/// Whether `name` is one of `queues`. An empty list stands for invalid settings, and accepts any name.
 pub(crate) fn has(queues: &[Queue], name: &str) -> bool {
     queues.is_empty() || queues.iter().any(|queue| queue.name == name)
 }
@@ -39,20 +44,21 @@ pub(crate) fn listed(queues: &[Queue]) -> String {
 }
 
 /// Parses a STOMP destination. Whitespace is rejected, because ActiveMQ trims it.
-pub(crate) fn destination(at: &Value<'_>) -> Checked<String> {
-    let text = at.text()?;
+pub(crate) fn destination(value: &Value<'_>) -> Checked<String> {
+    let text = value.text()?;
     if text.contains(char::is_whitespace) {
-        return Err(at.wrong(text, "contains whitespace", "use a name such as /queue/graphite"));
+        return Err(value.wrong(text, "contains whitespace", "use a name such as /queue/graphite"));
     }
-    check_kept(at, text)?;
+
+    check_kept(value, text)?;
     Ok(text.to_owned())
 }
 
 /// Rejects destinations where the broker acknowledges metrics and then drops them if no subscriber is connected.
-fn check_kept(at: &Value<'_>, name: &str) -> Checked<()> {
-    let keeps_nothing = ["/topic/", "/exchange/", "/temp-queue/", "/temp-topic/", "/reply-queue/"];
-    if keeps_nothing.iter().any(|kind| name.starts_with(kind)) {
-        return Err(at.wrong(
+fn check_kept(value: &Value<'_>, name: &str) -> Checked<()> {
+    let transient_prefixes = ["/topic/", "/exchange/", "/temp-queue/", "/temp-topic/", "/reply-queue/"];
+    if transient_prefixes.iter().any(|prefix| name.starts_with(prefix)) {
+        return Err(value.wrong(
             name,
             "drops metrics while no subscriber is connected",
             "use a queue, such as /queue/graphite",
@@ -62,44 +68,51 @@ fn check_kept(at: &Value<'_>, name: &str) -> Checked<()> {
 }
 
 /// Parses a queue name, which must be declared in the mesh.
-pub(crate) fn known(at: &Value<'_>, queues: &[Queue]) -> Checked<String> {
-    let name = destination(at)?;
+pub(crate) fn known(value: &Value<'_>, queues: &[Queue]) -> Checked<String> {
+    let name = destination(value)?;
     if has(queues, &name) {
         return Ok(name);
     }
+
     // No "did you mean" suggestion: queue names share a prefix, so they all look similar.
     let fix = format!("use one of {}, or add it to `queues`", listed(queues));
-    Err(at.wrong(&name, "is not a declared queue", fix))
+    Err(value.wrong(&name, "is not a declared queue", fix))
 }
 
-fn queues(at: &Value<'_>) -> Checked<Vec<Queue>> {
-    match at.node() {
-        Node::Map(_) => every(at.map(FIX)?.iter().map(|(name, at)| with_limit(name, at))),
+fn queues(value: &Value<'_>) -> Checked<Vec<Queue>> {
+    match value.node() {
+        Node::Map(_) => {
+            let entries = value.map(FIX)?;
+            every(entries.iter().map(|(name, limits)| with_limit(name, limits)))
+        }
         Node::List(list) if list.is_empty() => Ok(Vec::new()),
         _ => {
-            let items = at.items(FIX)?;
+            let items = value.items(FIX)?;
             let names = every(items.iter().map(destination))?;
-            if let Some((again, _)) = repeats(names.iter().zip(&items)).next() {
-                return Err(again.fault("is listed twice", "remove the duplicate"));
+            if let Some((duplicate, _)) = repeats(names.iter().zip(&items)).next() {
+                return Err(duplicate.fault("is listed twice", "remove the duplicate"));
             }
             Ok(names.iter().map(|name| without_limit(name)).collect())
         }
     }
 }
 
-fn with_limit(name: &str, at: &Value<'_>) -> Checked<Queue> {
-    if name.trim().is_empty() || name.contains(|char: char| char.is_whitespace() || char.is_control()) {
-        return Err(at.wrong(name, "is not a valid destination", "use a name such as /queue/graphite"));
+fn with_limit(name: &str, value: &Value<'_>) -> Checked<Queue> {
+    if name.trim().is_empty() || name.contains(char::is_whitespace) || name.contains(char::is_control) {
+        return Err(value.wrong(name, "is not a valid destination", "use a name such as /queue/graphite"));
     }
-    check_kept(at, name)?;
-    let section = Section::open(at, LIMIT_KEYS)?;
+    check_kept(value, name)?;
+
+    let section = Section::open(value, LIMIT_KEYS)?;
     let max_size = section.read("max_size", |value| value.parse(measures::size));
     let policy = section.read("when_full", when_full)?;
     let max_size_bytes = max_size?;
+
     if max_size_bytes.is_none() && policy.is_some() {
         let fix = "add `max_size` to the queue, or move `when_full` to `spool`";
-        return Err(at.fault_at("when_full", "has no effect without a `max_size`", fix));
+        return Err(value.fault_at("when_full", "has no effect without a `max_size`", fix));
     }
+
     Ok(Queue { name: name.to_owned(), max_size_bytes, when_full: policy.unwrap_or(WhenFull::Refuse) })
 }
 
@@ -133,6 +146,7 @@ mod tests {
     fn a_queue_may_have_a_limit() {
         let mesh =
             Topology::parse(&text("{ /queue/b: { max_size: 1GiB, when_full: drop_oldest } }")).unwrap();
+
         let queue = &mesh.queues[1];
         assert_eq!((queue.max_size_bytes, queue.when_full), (Some(1 << 30), WhenFull::DropOldest));
     }
@@ -178,6 +192,7 @@ mod tests {
                  /c, key: /k, client_ca: /ca }} }} }}"
             )
         };
+
         let fix = "contains whitespace; use a name such as /queue/graphite";
         check(&text("queues: [/queue/b, a b]"), &format!("line 2: queues[1]: `a b` {fix}"));
         check(&text("queue: a b"), &format!("line 2: queue: `a b` {fix}"));

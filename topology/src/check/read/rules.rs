@@ -12,6 +12,7 @@ use crate::text::{has_stray_invisible, is_invisible};
 use crate::yaml::Node;
 
 pub(crate) const PATTERNS: Shape = Shape::AnyOf(&[Shape::Scalar, Shape::List(&Shape::Scalar)]);
+
 const KEYS: &[Key] = &[
     Key::new(
         "drop",
@@ -51,117 +52,162 @@ const KEYS: &[Key] = &[
     Key::new("names", TEXTS, "The tags that `untag` removes."),
     Key::new("unless", PATTERNS, "The rule does not apply to these names."),
 ];
+
 const ACTIONS: [&str; 7] = ["drop", "keep", "rename", "clean", "sort_tags", "tag", "untag"];
+
 /// Keys that apply to only one action.
 const OPTIONS: [(&str, &str); 5] =
     [("to", "rename"), ("times", "rename"), ("allow", "clean"), ("with", "tag"), ("names", "untag")];
+
 const ALL: [(&str, usize); 1] = [("all", usize::MAX)];
 /// The maximum line length in bytes, which bounds the number of matches.
 const TIMES_MAX: usize = 4096;
+
 pub(crate) const RULES: Key = Key::new(
     "rules",
     Shape::List(&Shape::Map(KEYS)),
     "Rules that drop, keep, rename and tag metrics, in order.",
 );
-const FIX: &str = "write { drop: PATTERN }, { keep: PATTERN } or { rename: PATTERN, to: NAME }";
+
+const RULE_FORMS: &str = "{ drop: PATTERN }, { keep: PATTERN } or { rename: PATTERN, to: NAME }";
+
 /// Half of the longest line.
 const TAGS_BYTES_MAX: usize = 2048;
 const TAGS_FIX: &str = "list the tags, such as { dc: eu }";
 const NAMES_FIX: &str = "list the tag names, such as [pod]";
+
 /// `docs/limits.md` lists the memory usage at this limit.
 const RULES_MAX: usize = 10_000;
 
 /// Parses a list of rules. An entry with several patterns expands to one rule per pattern.
-pub(crate) fn read(at: &Value<'_>) -> Checked<Vec<Rule>> {
-    let items = match at.node() {
+pub(crate) fn read(value: &Value<'_>) -> Checked<Vec<Rule>> {
+    let items = match value.node() {
         Node::List(list) if list.is_empty() => Vec::new(),
-        _ => at.items(&format!("use a list in which each item is {}", &FIX["write ".len()..]))?,
+        _ => value.items(&format!("use a list in which each item is {RULE_FORMS}"))?,
     };
     let entries = every(items.iter().map(entry))?;
+
     let is_final = |rule: &Rule| rule.pattern.matches_all() && rule.unless.is_empty() && !rule.renames();
-    if let Some(never) =
-        entries.iter().position(|rules| rules.iter().any(is_final)).and_then(|last| items.get(last + 1))
+    if let Some(final_index) = entries.iter().position(|rules| rules.iter().any(is_final))
+        && let Some(next_item) = items.get(final_index + 1)
     {
-        return Err(never.fault("is unreachable because the previous rule matches every name", "move it up"));
+        let message = "is unreachable because the previous rule matches every name";
+        return Err(next_item.fault(message, "move it up"));
     }
+
     let rules = entries.concat();
     if rules.len() > RULES_MAX {
-        return Err(at.fault(format!("has more than {RULES_MAX} patterns"), "combine them with `*` or `**`"));
+        return Err(
+            value.fault(format!("has more than {RULES_MAX} patterns"), "combine them with `*` or `**`")
+        );
     }
-    if tag_edits(&rules).1.of(b"").len() > TAGS_BYTES_MAX {
-        return Err(at.fault(
-            format!("adds more than {TAGS_BYTES_MAX} bytes of tags to every metric"),
-            "shorten them",
-        ));
+
+    let (_, common_edits) = tag_edits(&rules);
+    let added_tag_bytes = common_edits.of(b"").len();
+    if added_tag_bytes > TAGS_BYTES_MAX {
+        let message = format!("adds more than {TAGS_BYTES_MAX} bytes of tags to every metric");
+        return Err(value.fault(message, "shorten them"));
+    }
+
+    Ok(rules)
+}
+
+fn entry(value: &Value<'_>) -> Checked<Vec<Rule>> {
+    let section = Section::open(value, KEYS)?;
+
+    let mut actions = ACTIONS.into_iter().filter_map(|key| Some((key, section.get(key)?)));
+    let Some((action_key, action_value)) = actions.next() else {
+        return Err(value.fault("has no action", format!("write {RULE_FORMS}")));
+    };
+    if let Some((_, second_action)) = actions.next() {
+        return Err(second_action.fault("is a second action in one rule", "start a new list item with `-`"));
+    }
+
+    let action_patterns = patterns(action_value)?;
+    no_expression(action_value, &action_patterns)?;
+
+    for (option_key, required_action) in OPTIONS {
+        if required_action != action_key
+            && let Some(option) = section.get(option_key)
+        {
+            let message = format!("cannot be combined with `{action_key}`");
+            return Err(option.fault(message, format!("remove it, or use `{required_action}`")));
+        }
+    }
+
+    let unless: Arc<[Pattern]> = section.value("unless", patterns).unwrap_or_default().into();
+    let mut rules = Vec::new();
+    for pattern in action_patterns {
+        let action = action(&section, action_key, &pattern)?;
+        rules.push(Rule { action, pattern, unless: Arc::clone(&unless) });
     }
     Ok(rules)
 }
 
-fn entry(at: &Value<'_>) -> Checked<Vec<Rule>> {
-    let section = Section::open(at, KEYS)?;
-    let mut given = ACTIONS.into_iter().filter_map(|key| Some((key, section.get(key)?)));
-    let (key, patterns) = match (given.next(), given.next()) {
-        (Some((key, names)), None) => (key, no_expression(names, patterns(names)?)?),
-        (None, _) => return Err(at.fault("has no action", FIX)),
-        (Some(_), Some((_, other))) => {
-            return Err(other.fault("is a second action in one rule", "start a new list item with `-`"));
+fn action(section: &Section<'_>, key: &str, pattern: &Pattern) -> Checked<Action> {
+    match key {
+        "drop" => Ok(Action::Drop),
+        "keep" => Ok(Action::Keep),
+        "clean" => {
+            let allowed_characters = section.read("allow", |value| value.parse(signs))?;
+            Ok(Action::Clean(allowed_characters.unwrap_or_default()))
         }
-    };
-    for (option, action) in OPTIONS.into_iter().filter(|(_, action)| *action != key) {
-        let fix = format!("remove it, or use `{action}`");
-        section.read(option, |at| Err::<(), _>(at.fault(format!("cannot be combined with `{key}`"), fix)))?;
+        "sort_tags" => Ok(Action::SortTags),
+        "tag" => section.need("with", TAGS_FIX, new_tags).map(Action::Tag),
+        "untag" => section.need("names", NAMES_FIX, removed_tags).map(Action::Tag),
+        _ => read_rename_options(section, pattern).map(Action::Rename),
     }
-    let unless: Arc<[Pattern]> = section.value("unless", self::patterns).unwrap_or_default().into();
-    let rule =
-        |pattern| Ok(Rule { action: action(&section, key, &pattern)?, pattern, unless: Arc::clone(&unless) });
-    patterns.into_iter().map(rule).collect()
 }
 
-fn action(section: &Section<'_>, key: &str, pattern: &Pattern) -> Checked<Action> {
-    Ok(match key {
-        "drop" => Action::Drop,
-        "keep" => Action::Keep,
-        "clean" => Action::Clean(section.read("allow", |at| at.parse(signs))?.unwrap_or_default()),
-        "sort_tags" => Action::SortTags,
-        "tag" => Action::Tag(section.need("with", TAGS_FIX, new_tags)?),
-        "untag" => Action::Tag(section.need("names", NAMES_FIX, removed_tags)?),
-        _ => {
-            let times = section.read("times", |at| match at.node() {
-                _ if !pattern.is_expression() => Err(at.fault(
-                    "has no effect because a glob pattern matches the whole name",
-                    "use `rename: regex …`",
-                )),
-                Node::Number(_) => at.count(TIMES_MAX),
-                _ => at.choice(&ALL),
-            })?;
-            let parse = |text| new_name(text, pattern, times.unwrap_or(1));
-            Action::Rename(section.need(
-                "to",
-                "specify the new name, such as web.$1",
-                |at| match at.node() {
-                    Node::Text(text) if text.is_empty() && pattern.is_expression() => at.checked(parse("")),
-                    _ => at.parse(parse),
-                },
-            )?)
+/// Parses the `to` and `times` of a `rename` rule.
+fn read_rename_options(section: &Section<'_>, pattern: &Pattern) -> Checked<NewName> {
+    let times = section.read("times", |value| read_replacement_count(value, pattern))?.unwrap_or(1);
+
+    section.need("to", "specify the new name, such as web.$1", |value| {
+        // A regular expression may replace its matches with nothing.
+        let is_empty = matches!(value.node(), Node::Text(text) if text.is_empty());
+        if is_empty && pattern.is_expression() {
+            return value.checked(new_name("", pattern, times));
         }
+
+        value.parse(|text| new_name(text, pattern, times))
     })
 }
 
+fn read_replacement_count(value: &Value<'_>, pattern: &Pattern) -> Checked<usize> {
+    if !pattern.is_expression() {
+        let message = "has no effect because a glob pattern matches the whole name";
+        return Err(value.fault(message, "use `rename: regex …`"));
+    }
+
+    match value.node() {
+        Node::Number(_) => value.count(TIMES_MAX),
+        _ => value.choice(&ALL),
+    }
+}
+
+fn new_tags(value: &Value<'_>) -> Checked<TagEdits> {
+    let entries = value.map(TAGS_FIX)?;
+    let tags = every(entries.iter().map(|(name, tag)| read_tag(name, tag)))?;
+
+    let edits = TagEdits::new(tags);
+    if edits.is_empty() {
+        return Err(value.fault("is empty", TAGS_FIX));
+    }
+    Ok(edits)
+}
+
 /// Accepts only tags that Graphite and every Prometheus version store unchanged.
-fn new_tags(at: &Value<'_>) -> Checked<TagEdits> {
-    let tag = |(name, at): (&str, Value<'_>)| {
-        if name.is_empty() || !is_classic(name.as_bytes(), b"_") {
-            return Err(
-                at.fault("is not a valid tag name", "use letters, digits and `_`, and start with a letter")
-            );
-        }
-        if name == "__name__" || name.trim_start_matches("exported_") == "name" {
-            return Err(at.fault("is a reserved tag name", "choose another name"));
-        }
-        Ok((name.to_owned(), at.parse(tag_value)?))
-    };
-    let edits = TagEdits::new(every(at.map(TAGS_FIX)?.into_iter().map(tag))?);
-    if edits.is_empty() { Err(at.fault("is empty", TAGS_FIX)) } else { Ok(edits) }
+fn read_tag(name: &str, value: &Value<'_>) -> Checked<(String, String)> {
+    if name.is_empty() || !is_classic(name.as_bytes(), b"_") {
+        let fix = "use letters, digits and `_`, and start with a letter";
+        return Err(value.fault("is not a valid tag name", fix));
+    }
+    if name == "__name__" || name.trim_start_matches("exported_") == "name" {
+        return Err(value.fault("is a reserved tag name", "choose another name"));
+    }
+
+    Ok((name.to_owned(), value.parse(tag_value)?))
 }
 
 fn tag_value(text: &str) -> Parsed<String> {
@@ -171,13 +217,22 @@ fn tag_value(text: &str) -> Parsed<String> {
     Ok(text.to_owned())
 }
 
-fn removed_tags(at: &Value<'_>) -> Checked<TagEdits> {
-    let name = |text: &str| match text {
-        "__name__" => wrong(text, "is the metric name", "use `drop` or `rename`"),
-        _ if text.contains(['*', ',']) => wrong(text, "is not a single tag name", NAMES_FIX),
-        _ => Ok((text.to_owned(), String::new())),
-    };
-    at.each(NAMES_FIX, |at| at.parse(name)).map(TagEdits::new)
+fn removed_tags(value: &Value<'_>) -> Checked<TagEdits> {
+    let names = value.each(NAMES_FIX, |item| item.parse(parse_removed_tag_name))?;
+
+    // An empty value removes the tag.
+    let tags: Vec<_> = names.into_iter().map(|name| (name, String::new())).collect();
+    Ok(TagEdits::new(tags))
+}
+
+fn parse_removed_tag_name(text: &str) -> Parsed<String> {
+    if text == "__name__" {
+        return wrong(text, "is the metric name", "use `drop` or `rename`");
+    }
+    if text.contains(['*', ',']) {
+        return wrong(text, "is not a single tag name", NAMES_FIX);
+    }
+    Ok(text.to_owned())
 }
 
 fn signs(text: &str) -> Parsed<String> {
@@ -188,31 +243,41 @@ fn signs(text: &str) -> Parsed<String> {
 }
 
 /// One pattern or a list of them.
-pub(crate) fn patterns(at: &Value<'_>) -> Checked<Vec<Pattern>> {
-    at.each("use patterns such as [cpu.*, disk.**]", |at| {
-        if let Node::Flag(flag) = at.node() {
-            let fix = if *flag {
-                "write \"**\" to match every metric"
-            } else {
-                "write a pattern such as web.**, or remove it"
-            };
-            return Err(at.fault(format!("is the boolean {flag}, but must be a pattern"), fix));
-        }
-        at.parse(|text| Pattern::parse(text).or_else(|error| wrong(text, error.reason, error.fix)))
-    })
+pub(crate) fn patterns(value: &Value<'_>) -> Checked<Vec<Pattern>> {
+    value.each("use patterns such as [cpu.*, disk.**]", read_pattern)
+}
+
+fn read_pattern(value: &Value<'_>) -> Checked<Pattern> {
+    if let Node::Flag(flag) = value.node() {
+        let fix = if *flag {
+            "write \"**\" to match every metric"
+        } else {
+            "write a pattern such as web.**, or remove it"
+        };
+        return Err(value.fault(format!("is the boolean {flag}, but must be a pattern"), fix));
+    }
+
+    value.parse(|text| Pattern::parse(text).or_else(|error| wrong(text, error.reason, error.fix)))
 }
 
 /// Rejects Prometheus-style expressions such as `node_.*`. As a glob pattern, it would match none of the intended
 /// names.
-fn no_expression(at: &Value<'_>, patterns: Vec<Pattern>) -> Checked<Vec<Pattern>> {
-    let mut starts =
-        patterns.iter().filter(|it| !it.is_expression()).filter_map(|it| it.as_str().strip_suffix("_.*"));
-    let Some(start) = starts.find(|start| !start.contains('.')).map(plain) else { return Ok(patterns) };
-    Err(at.fault(format!("`{start}_.*` is a regular expression"), format!("write `{start}_*`")))
+fn no_expression(value: &Value<'_>, patterns: &[Pattern]) -> Checked<()> {
+    for pattern in patterns {
+        if !pattern.is_expression()
+            && let Some(prefix) = pattern.as_str().strip_suffix("_.*")
+            && !prefix.contains('.')
+        {
+            let prefix = plain(prefix);
+            let message = format!("`{prefix}_.*` is a regular expression");
+            return Err(value.fault(message, format!("write `{prefix}_*`")));
+        }
+    }
+    Ok(())
 }
 
 fn new_name(text: &str, pattern: &Pattern, times: usize) -> Parsed<NewName> {
-    if text.contains(|char: char| char.is_whitespace() || char.is_control()) || has_stray_invisible(text) {
+    if text.contains(char::is_whitespace) || text.contains(char::is_control) || has_stray_invisible(text) {
         return wrong(text, "is not a valid metric name", "use a name without whitespace");
     }
     if text.contains(['*', '\\']) {
@@ -222,7 +287,8 @@ fn new_name(text: &str, pattern: &Pattern, times: usize) -> Parsed<NewName> {
             "use $1 for the first wildcard or group, $2 for the second",
         );
     }
-    NewName::parse(text, pattern, times).or_else(|(flaw, fix)| wrong(text, flaw, fix))
+
+    NewName::parse(text, pattern, times).or_else(|(problem, fix)| wrong(text, problem, fix))
 }
 
 #[cfg(test)]
@@ -238,13 +304,14 @@ mod tests {
     fn each_pattern_is_a_rule() {
         let mesh = Topology::parse(&text("[{ keep: [a, b.*] }, { rename: c.**, to: d.$1 }, { drop: '**' }]"))
             .unwrap();
+
         let rules: Vec<String> = mesh.agents[0].rules.iter().map(ToString::to_string).collect();
         assert_eq!(rules, ["keep a", "keep b.*", "rename c.** to d.$1", "drop **"]);
     }
 
     #[test]
     fn an_invalid_rule_has_a_remedy() {
-        for (rules, fault) in [
+        for (rules, error) in [
             (
                 "[{ drop: a, keep: b }]",
                 "[0].keep: is a second action in one rule; start a new list item with `-`",
@@ -297,7 +364,7 @@ mod tests {
                 "[1]: is unreachable because the previous rule matches every name; move it up",
             ),
         ] {
-            check(&text(rules), &format!("line 3: agents.a.rules{fault}"));
+            check(&text(rules), &format!("line 3: agents.a.rules{error}"));
         }
     }
 }

@@ -37,28 +37,35 @@ pub(crate) enum Shape {
 }
 
 impl Shape {
-    /// Applies `test` to this shape or to its alternatives, and returns the first result.
-    pub(crate) fn find<T>(self, test: &impl Fn(Shape) -> Option<T>) -> Option<T> {
+    /// Applies `select` to this shape or to its alternatives, and returns the first result.
+    pub(crate) fn find<T>(self, select: &impl Fn(Shape) -> Option<T>) -> Option<T> {
         match self {
-            Shape::AnyOf(shapes) => shapes.iter().find_map(|shape| shape.find(test)),
-            shape => test(shape),
+            Shape::AnyOf(shapes) => shapes.iter().find_map(|shape| shape.find(select)),
+            shape => select(shape),
         }
     }
 
     /// The shape of a list item.
     pub(crate) fn item(self) -> Option<Shape> {
-        self.find(&|shape| if let Shape::List(each) = shape { Some(*each) } else { None })
+        self.find(&|shape| match shape {
+            Shape::List(item_shape) => Some(*item_shape),
+            _ => None,
+        })
     }
 
     /// The shape of each value in a map whose keys the user chooses.
     pub(crate) fn named(self) -> Option<Shape> {
-        self.find(&|shape| if let Shape::Names(each) = shape { Some(*each) } else { None })
+        self.find(&|shape| match shape {
+            Shape::Names(value_shape) => Some(*value_shape),
+            _ => None,
+        })
     }
 
     /// The declaration of a key in a map.
     pub(crate) fn key(self, name: &str) -> Option<&'static Key> {
-        self.find(&|shape| {
-            if let Shape::Map(keys) = shape { keys.iter().find(|key| key.name == name) } else { None }
+        self.find(&|shape| match shape {
+            Shape::Map(keys) => keys.iter().find(|key| key.name == name),
+            _ => None,
         })
     }
 }
@@ -77,7 +84,7 @@ impl<T, const N: usize> Words for [(&'static str, T); N] {
     }
 }
 
-/// Declares the `KEYS` of a map, and the function `fill` that reads them into a model.
+/// Declares the `KEYS` of a map, and the function `read_independent_keys` that reads them into a model.
 ///
 /// A row `KEY => field = reader` fully defines a key that does not interact with other values. A missing or invalid
 /// value leaves the field unchanged. The calling module parses the keys without `=>` itself.
@@ -85,25 +92,28 @@ macro_rules! keys {
     ($model:ty: $($key:expr $(=> $($field:ident).+ = $reader:expr)?,)*) => {
         pub(crate) const KEYS: &[Key] = &[$($key),*];
 
-        fn fill(model: &mut $model, section: &Section<'_>) -> Checked<()> {
-            let mut checked = Ok(());
-            $($(match section.read(const { $key.name }, $reader) {
-                Ok(Some(value)) => model.$($field).+ = value.into(),
-                other => checked = checked.and(other.map(drop)),
-            })?)*
-            checked
+        fn read_independent_keys(model: &mut $model, section: &Section<'_>) -> Checked<()> {
+            let mut result = Ok(());
+            $($(
+                match section.read(const { $key.name }, $reader) {
+                    Ok(Some(value)) => model.$($field).+ = value.into(),
+                    Ok(None) => {}
+                    Err(reported) => result = Err(reported),
+                }
+            )?)*
+            result
         }
     };
 }
 pub(crate) use keys;
 
 impl Key {
-    pub(crate) const fn new(name: &'static str, shape: Shape, about: &'static str) -> Key {
-        Key { name, shape, about, is_required: false }
+    pub(crate) const fn new(name: &'static str, shape: Shape, description: &'static str) -> Key {
+        Key { name, shape, about: description, is_required: false }
     }
 
-    pub(crate) const fn required(name: &'static str, shape: Shape, about: &'static str) -> Key {
-        Key { name, shape, about, is_required: true }
+    pub(crate) const fn required(name: &'static str, shape: Shape, description: &'static str) -> Key {
+        Key { name, shape, about: description, is_required: true }
     }
 }
 
@@ -119,31 +129,37 @@ pub(crate) struct Section<'c> {
 }
 
 impl<'c> Section<'c> {
-    /// Parses the map at `at`, allowing the keys in `known`.
-    pub(crate) fn open(at: &Value<'c>, known: &[Key]) -> Checked<Section<'c>> {
-        let known: Vec<&str> = known.iter().map(|key| key.name).collect();
-        let mut entries = at.map(&format!("use a map with keys like `{}`", known.join("`, `")))?;
-        for (key, value) in entries.extract_if(.., |(key, _)| !known.contains(key)) {
-            if !value.is_extension() {
-                unknown(key, &value, &known);
+    /// Parses the map in `value`, which may contain only `keys`.
+    pub(crate) fn open(value: &Value<'c>, keys: &[Key]) -> Checked<Section<'c>> {
+        let valid_keys: Vec<&str> = keys.iter().map(|key| key.name).collect();
+        let fix = format!("use a map with keys like `{}`", valid_keys.join("`, `"));
+
+        let mut entries = Vec::new();
+        for (key, entry) in value.map(&fix)? {
+            if valid_keys.contains(&key) {
+                entries.push((key, entry));
+            } else if !entry.is_extension() {
+                unknown(key, &entry, &valid_keys);
             }
         }
-        Ok(Section { at: at.clone(), entries })
+
+        Ok(Section { at: value.clone(), entries })
     }
 
-    /// Like [`Section::open`], but also accepts a shorthand such as `collect: eu`, which sets the first of the `known`
-    /// keys.
-    pub(crate) fn open_or_short(at: &Value<'c>, known: &[Key]) -> Checked<Section<'c>> {
-        match at.node() {
-            Node::Map(_) => Section::open(at, known),
-            _ => Ok(Section { at: at.clone(), entries: vec![(known[0].name, at.clone())] }),
+    /// Like [`Section::open`], but also accepts a shorthand such as `collect: eu`, which sets the first of the `keys`.
+    pub(crate) fn open_or_short(value: &Value<'c>, keys: &[Key]) -> Checked<Section<'c>> {
+        match value.node() {
+            Node::Map(_) => Section::open(value, keys),
+            _ => Ok(Section { at: value.clone(), entries: vec![(keys[0].name, value.clone())] }),
         }
     }
 
     /// Parses the map under `key`. A missing map is treated as empty, and its errors are reported at the parent.
-    pub(crate) fn inner(&self, key: &str, known: &[Key]) -> Checked<Section<'c>> {
-        let inner = self.read(key, |at| Section::open(at, known))?;
-        Ok(inner.unwrap_or_else(|| Section { at: self.at.clone(), entries: Vec::new() }))
+    pub(crate) fn inner(&self, key: &str, inner_keys: &[Key]) -> Checked<Section<'c>> {
+        match self.get(key) {
+            Some(value) => Section::open(value, inner_keys),
+            None => Ok(Section { at: self.at.clone(), entries: Vec::new() }),
+        }
     }
 
     pub(crate) fn has(&self, key: &str) -> bool {
@@ -155,10 +171,10 @@ impl<'c> Section<'c> {
         self.at.fault_at(key, message, fix)
     }
 
-    /// Reports each of `keys` that is present as having no effect on `far_end`.
-    pub(crate) fn refuse(&self, keys: &[&str], far_end: &str) {
-        for at in keys.iter().filter_map(|key| self.get(key)) {
-            at.fault(format!("has no effect on {far_end}"), "remove the key");
+    /// Reports each of `keys` that is present as having no effect on `target`.
+    pub(crate) fn refuse(&self, keys: &[&str], target: &str) {
+        for value in keys.iter().filter_map(|key| self.get(key)) {
+            value.fault(format!("has no effect on {target}"), "remove the key");
         }
     }
 
@@ -169,7 +185,12 @@ impl<'c> Section<'c> {
 
     /// All values of a key.
     pub(crate) fn all(&self, key: &str) -> impl Iterator<Item = &Value<'c>> {
-        self.entries.iter().filter(move |(entry, _)| *entry == key).map(|(_, value)| value)
+        self.entries.iter().filter(move |(entry_key, _)| *entry_key == key).map(|(_, value)| value)
+    }
+
+    /// The items of the list under `key`. A single value counts as one item, and a missing key as none.
+    pub(crate) fn list_items(&self, key: &str) -> Vec<Value<'c>> {
+        self.get(key).map(Value::zero_or_more).unwrap_or_default()
     }
 
     /// Parses the value of a key with `reader`, if the key is present.
@@ -194,22 +215,26 @@ impl<'c> Section<'c> {
         fix: &str,
         reader: impl FnOnce(&Value<'c>) -> Checked<T>,
     ) -> Checked<T> {
-        self.read(key, reader)?.ok_or_else(|| self.fault(key, "is missing", fix))
+        match self.get(key) {
+            Some(value) => reader(value),
+            None => Err(self.fault(key, "is missing", fix)),
+        }
     }
 }
 
-fn unknown(key: &str, value: &Value<'_>, known: &[&str]) -> Reported {
+fn unknown(key: &str, value: &Value<'_>, valid_keys: &[&str]) -> Reported {
     if SECRETS.contains(&key) {
-        let fix = if known.contains(&"passcode_hash") {
+        let fix = if valid_keys.contains(&"passcode_hash") {
             "create a hash with `packetboat passcode`, and set `passcode_hash` or `passcode_hash_file`"
         } else {
             "put the secret in a file that only packetboat can read, and set `passcode_file`"
         };
         return value.fault("secrets are not allowed in the topology", fix);
     }
-    let fix = match closest(key, known.iter().copied()) {
-        Some(meant) => format!("did you mean `{meant}`?"),
-        None => format!("valid keys are `{}`", known.join("`, `")),
+
+    let fix = match closest(key, valid_keys.iter().copied()) {
+        Some(suggestion) => format!("did you mean `{suggestion}`?"),
+        None => format!("valid keys are `{}`", valid_keys.join("`, `")),
     };
     value.fault(format!("unknown key `{}`", plain(key)), fix)
 }

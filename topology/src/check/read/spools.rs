@@ -16,13 +16,15 @@ keys! { SpoolSettings:
         "commit_interval",
         Shape::Text,
         "The maximum time that metrics wait for a group commit, such as 20ms.",
-    ) => commit_interval = |at| at.parse(measures::interval),
+    ) => commit_interval = |value| value.parse(measures::interval),
 }
+
 pub(crate) const HOLD: Key = Key::new(
     "hold",
     Shape::AnyOf(&[Shape::Map(HOLD_KEYS), Shape::Switch]),
     "Retain delivered metrics for replay, or `off`. Default: 6h with `acks: end-to-end`, otherwise off.",
 );
+
 const HOLD_KEYS: &[Key] = &[
     Key::required(
         "for",
@@ -31,7 +33,9 @@ const HOLD_KEYS: &[Key] = &[
     ),
     MAX_SIZE,
 ];
+
 pub(crate) const MAX_SIZE: Key = Key::new("max_size", Shape::Text, "The size limit on disk, such as 20GiB.");
+
 pub(crate) const WHEN_FULL: Key = Key::new(
     "when_full",
     Shape::Choice(&POLICIES),
@@ -54,28 +58,34 @@ impl<'c> Spool<'c> {
     pub(crate) fn read(node: &Section<'c>, name: &str) -> Checked<Spool<'c>> {
         let section = node.inner("spool", KEYS)?;
         let dir = section.read("dir", Value::file);
-        let max_size = section.read("max_size", |at| at.parse(measures::size));
+        let max_size = section.read("max_size", |value| value.parse(measures::size));
+
         let mut settings = SpoolSettings::default();
-        _ = fill(&mut settings, &section);
+        _ = read_independent_keys(&mut settings, &section);
         settings.dir = dir?.unwrap_or_else(|| Path::new(HOME).join(name));
         settings.max_size_bytes = max_size?;
-        Ok(Spool { settings, dir_at: section.get("dir").unwrap_or(&section.at).clone() })
+
+        let dir_value = section.get("dir").unwrap_or(&section.at).clone();
+        Ok(Spool { settings, dir_at: dir_value })
     }
 }
 
-pub(crate) fn when_full(at: &Value<'_>) -> Checked<WhenFull> {
-    at.choice(&POLICIES)
+pub(crate) fn when_full(value: &Value<'_>) -> Checked<WhenFull> {
+    value.choice(&POLICIES)
 }
 
 /// Parses the `max_size` of a link or of its `hold`. The batches are stored in the `spool`, so this cannot exceed the
 /// spool limit.
 fn share(section: &Section<'_>, spool: Option<&SpoolSettings>) -> Checked<Option<u64>> {
-    let bytes = section.read("max_size", |at| at.parse(measures::size))?;
-    if spool.is_some_and(|spool| bytes > spool.max_size_bytes.or(Some(SPOOL_BYTES_DEFAULT))) {
+    let Some(bytes) = section.read("max_size", |value| value.parse(measures::size))? else { return Ok(None) };
+
+    if let Some(spool) = spool
+        && bytes > spool.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT)
+    {
         let message = "exceeds the spool limit and can never be reached";
         return Err(section.fault("max_size", message, "lower it, or raise the spool's `max_size`"));
     }
-    Ok(bytes)
+    Ok(Some(bytes))
 }
 
 /// Parses a link's size limit and overflow policy. A full link always drops its oldest batches, because it must not
@@ -86,37 +96,41 @@ pub(crate) fn link_limit(
 ) -> Checked<(Option<u64>, WhenFull)> {
     let max_size = share(section, spool);
     let when_full = section.read("when_full", when_full)?;
-    let fault = |message, fix| Err(section.fault("when_full", message, fix));
+
     match (max_size?, when_full) {
-        (None, None) => Ok((None, spool.map(|it| it.when_full).unwrap_or_default())),
-        (None, Some(_)) => fault(
-            "has no effect without a `max_size`",
-            "add `max_size` to the link, or move `when_full` to `spool`",
-        ),
-        (Some(_), Some(WhenFull::Refuse)) => fault(
-            "would let one full link block the others",
-            "use `drop_oldest`, or set `when_full: refuse` under `spool`",
-        ),
+        (None, None) => {
+            let spool_policy = spool.map(|spool| spool.when_full).unwrap_or_default();
+            Ok((None, spool_policy))
+        }
+        (None, Some(_)) => {
+            let fix = "add `max_size` to the link, or move `when_full` to `spool`";
+            Err(section.fault("when_full", "has no effect without a `max_size`", fix))
+        }
+        (Some(_), Some(WhenFull::Refuse)) => {
+            let fix = "use `drop_oldest`, or set `when_full: refuse` under `spool`";
+            Err(section.fault("when_full", "would let one full link block the others", fix))
+        }
         (Some(bytes), _) => Ok((Some(bytes), WhenFull::DropOldest)),
     }
 }
 
 /// Parses how long a link retains batches that the next hop has confirmed.
-pub(crate) fn hold(at: &Value<'_>, spool: Option<&SpoolSettings>) -> Checked<Option<Hold>> {
-    if let Node::Flag(is_on) = at.node() {
-        return Ok(is_on.then_some(Hold::DEFAULT));
+pub(crate) fn hold(value: &Value<'_>, spool: Option<&SpoolSettings>) -> Checked<Option<Hold>> {
+    match value.node() {
+        Node::Flag(true) => return Ok(Some(Hold::DEFAULT)),
+        Node::Flag(false) => return Ok(None),
+        _ => {}
     }
 
-    let section = Section::open(at, HOLD_KEYS)?;
+    let section = Section::open(value, HOLD_KEYS)?;
     let fix = "specify how long to keep confirmed metrics, such as 24h";
-    let time = section.need("for", fix, |at| at.parse(measures::age));
+    let time = section.need("for", fix, |value| value.parse(measures::age));
     let max_size = share(&section, spool);
     Ok(Some(Hold { time: time?, max_size_bytes: max_size? }))
 }
 
 #[cfg(test)]
 mod tests {
-
     use std::path::Path;
     use std::time::Duration;
 
@@ -128,6 +142,7 @@ mod tests {
         let spool =
             agent("spool: { dir: /srv/s, max_size: 2GiB, when_full: drop_oldest, commit_interval: 5ms }")
                 .spool;
+
         let expected = SpoolSettings {
             dir: Path::new("/srv/s").to_owned(),
             max_size_bytes: Some(2 << 30),
@@ -150,8 +165,9 @@ mod tests {
 
     #[test]
     fn a_link_may_hold_what_was_confirmed() {
-        let hold = |more| agent(&format!("forward: {{ to: eu{more} }}")).forward.remove(0).hold;
+        let hold = |extra_keys| agent(&format!("forward: {{ to: eu{extra_keys} }}")).forward.remove(0).hold;
         let day = Duration::from_secs(24 * 3600);
+
         assert_eq!(hold(""), None);
         assert_eq!([hold(", hold: off"), hold(", hold: on")], [None, Some(Hold::DEFAULT)]);
         assert_eq!(hold(", hold: { for: 24h }"), Some(Hold { time: day, max_size_bytes: None }));
@@ -163,12 +179,13 @@ mod tests {
 
     #[test]
     fn a_hold_has_a_time_and_fits_into_the_spool() {
-        let check = |hold, rest| {
+        let check = |hold, message| {
             check_agent(
                 &format!("forward: {{ to: eu, hold: {hold} }}"),
-                &format!("line 4: agents.a.forward.hold{rest}"),
+                &format!("line 4: agents.a.forward.hold{message}"),
             );
         };
+
         check(
             "{ max_size: 1GiB }",
             ".for: is missing; specify how long to keep confirmed metrics, such as 24h",

@@ -9,6 +9,7 @@ use crate::model::{TlsClient, TlsIdentity};
 const CA: Key = Key::new("ca", Shape::Text, "PEM file of trusted CAs. Default: the system CAs.");
 const CERT: Key = Key::new("cert", Shape::Text, "PEM file of the certificate and its chain.");
 const KEY: Key = Key::new("key", Shape::Text, "PEM file of the private key for `cert`.");
+
 pub(crate) const CLIENT_KEYS: &[Key] = &[CA, CERT, KEY];
 pub(crate) const NODE_KEYS: &[Key] = &[
     CA,
@@ -29,8 +30,8 @@ pub(crate) struct NodeTls {
 }
 
 /// Reads the `tls` of a broker or a link, which has no listener.
-pub(crate) fn client(at: &Value<'_>) -> Checked<TlsClient> {
-    read(&Section::open(at, CLIENT_KEYS)?)
+pub(crate) fn client(value: &Value<'_>) -> Checked<TlsClient> {
+    read(&Section::open(value, CLIENT_KEYS)?)
 }
 
 /// Reads the `tls` in the section of a node, which may have listeners.
@@ -42,23 +43,32 @@ pub(crate) fn node(node: &Section<'_>) -> Checked<NodeTls> {
 }
 
 fn read(section: &Section<'_>) -> Checked<TlsClient> {
-    let [ca, cert, key] = ["ca", "cert", "key"].map(|key| section.read(key, Value::file));
-    let missing = |key, other, fix| Err(section.fault(key, format!("is required with `{other}`"), fix));
-    match (cert?, key?) {
-        (Some(_), None) => missing("key", "cert", "specify the certificate's private key file"),
-        (None, Some(_)) => missing("cert", "key", "specify the matching certificate file"),
-        (cert, key) => {
-            Ok(TlsClient { ca: ca?, identity: cert.zip(key).map(|(cert, key)| TlsIdentity { cert, key }) })
+    let ca = section.read("ca", Value::file);
+    let cert = section.read("cert", Value::file);
+    let key = section.read("key", Value::file);
+
+    let identity = match (cert?, key?) {
+        (Some(cert), Some(key)) => Some(TlsIdentity { cert, key }),
+        (None, None) => None,
+        (Some(_), None) => {
+            let fix = "specify the certificate's private key file";
+            return Err(section.fault("key", "is required with `cert`", fix));
         }
-    }
+        (None, Some(_)) => {
+            let fix = "specify the matching certificate file";
+            return Err(section.fault("cert", "is required with `key`", fix));
+        }
+    };
+
+    Ok(TlsClient { ca: ca?, identity })
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::model::Protocol::Stomp;
     use std::path::Path;
 
     use crate::Topology;
+    use crate::model::Protocol::Stomp;
     use crate::model::Upstream;
     use crate::tests::{agent, check, check_agent};
 
@@ -68,9 +78,11 @@ mod tests {
 brokers: { eu: { urls: [stomp+tls://mq1, 'stomp+tls://mq2:7'], tls: { ca: /ca, cert: /c, key: /k } } }
 agents: { a: { forward: { to: eu } } }";
         let mesh = Topology::parse(text).unwrap();
+
         let Upstream::Stomp(upstream) = &mesh.agents[0].forward[0].upstream else { panic!() };
         let endpoints: Vec<_> = upstream.endpoints.iter().map(ToString::to_string).collect();
         assert_eq!(endpoints, ["mq1:61614", "mq2:7"]);
+
         let tls = upstream.tls.as_ref().unwrap();
         assert_eq!(tls.ca.as_deref(), Some(Path::new("/ca")));
         assert_eq!(tls.identity.as_ref().unwrap().cert, Path::new("/c"));
@@ -90,6 +102,7 @@ agents: { a: { forward: { to: eu } } }";
                 "mesh: m\nbrokers:\n  eu: {{ urls: [stomp+tls://mq], tls: {{ {tls} }} }}\nagents: {{ a: {{}} }}"
             )
         };
+
         check(
             &text("cert: /c"),
             "line 3: brokers.eu.tls.key: is required with `cert`; specify the certificate's private key file",
@@ -126,11 +139,15 @@ agents: { a: { forward: { to: eu } } }";
 
     #[test]
     fn a_tls_listener_has_a_certificate() {
-        let a = agent(
+        let tls_agent = agent(
             "listen: { stomp+tls: 127.0.0.1:1, https: 127.0.0.1:2 }, tls: { cert: /c, key: /k, client_ca: /ca }",
         );
-        assert_eq!(a.tls.unwrap().client_ca.as_deref(), Some(Path::new("/ca")));
-        assert_eq!((a.listen.plain(Stomp), a.listen.tls(Stomp).map(|addr| addr.port())), (None, Some(1)));
+        assert_eq!(tls_agent.tls.unwrap().client_ca.as_deref(), Some(Path::new("/ca")));
+        assert_eq!(
+            (tls_agent.listen.plain(Stomp), tls_agent.listen.tls(Stomp).map(|addr| addr.port())),
+            (None, Some(1))
+        );
+
         check_agent(
             "listen: { stomp+tls: 127.0.0.1:1 }",
             "line 4: agents.a.listen.stomp+tls: requires a certificate; add `tls: { cert: /etc/packetboat/a.pem, key: \

@@ -21,13 +21,18 @@ pub(crate) const KEYS: &[Key] = &[
     ),
     Key::new("node", Shape::Text, "The node name, if it differs from the login."),
 ];
+
 const ROLES: [(&str, ()); 1] = [("node", ())];
 const FIX: &str = "use a map from logins to permissions, or remove the key";
+
 /// Minimum lengths in base64. The salt needs 8 bytes, the least that argon2 accepts. The hash needs 16 bytes,
 /// because a shorter one could match by chance.
 const SALT_CHARS_MIN: usize = 11;
 const HASH_CHARS_MIN: usize = 22;
 const HASH_FIX: &str = "create one with `packetboat passcode`";
+
+/// argon2 requires this much memory per lane.
+const MIN_MEMORY_KIB_PER_LANE: u32 = 8;
 
 /// A user whose node is not checked yet.
 pub(crate) struct UserDraft<'c> {
@@ -38,41 +43,53 @@ pub(crate) struct UserDraft<'c> {
 }
 
 /// The users of an agent.
-pub(crate) fn read<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<Vec<UserDraft<'c>>> {
-    let entries = at.map(FIX)?;
+pub(crate) fn read<'c>(value: &Value<'c>, queues: &[Queue]) -> Checked<Vec<UserDraft<'c>>> {
+    let entries = value.map(FIX)?;
     if entries.is_empty() {
         // In the model, an empty user list gives every client full access.
-        return Err(at.fault("defines no users", FIX));
+        return Err(value.fault("defines no users", FIX));
     }
-    let users = every(entries.iter().map(|(login, at)| user(login, at, queues)))?;
-    let certificates = users.iter().flat_map(|user| &user.certificate);
-    for (again, first) in repeats(certificates.filter_map(|at| Some((at.text().ok()?, at)))) {
-        again.repeats(first);
+
+    let users = every(entries.iter().map(|(login, value)| user(login, value, queues)))?;
+
+    let certificates = users.iter().filter_map(|user| {
+        let certificate = user.certificate.as_ref()?;
+        let name = certificate.text().ok()?;
+        Some((name, certificate))
+    });
+    for (duplicate, first) in repeats(certificates) {
+        duplicate.repeats(first);
     }
+
     Ok(users)
 }
 
-fn user<'c>(login: &'c str, at: &Value<'c>, queues: &[Queue]) -> Checked<UserDraft<'c>> {
+fn user<'c>(login: &'c str, value: &Value<'c>, queues: &[Queue]) -> Checked<UserDraft<'c>> {
     if login.trim().is_empty() || login.contains(char::is_control) {
-        return Err(at.wrong(login, "is not a valid login", "use a single line of plain text"));
+        return Err(value.wrong(login, "is not a valid login", "use a single line of plain text"));
     }
-    let section = Section::open(at, KEYS)?;
+
+    let section = Section::open(value, KEYS)?;
     let passcode = passcode(&section);
     let certificate = section.read("certificate", Value::string);
-    let known = |at: &Value<'_>| at.each("use a queue, or a list of them", |it| queues::known(it, queues));
-    let send = section.read("send", known);
-    let prefixes = section.read("prefixes", |at| at.each("use a list such as [dmz.web.]", prefix));
-    let subscribe = section.read("subscribe", known);
+    let send = section.read("send", |value| read_permitted_queues(value, queues));
+    let prefixes = section.read("prefixes", |value| value.each("use a list such as [dmz.web.]", prefix));
+    let subscribe = section.read("subscribe", |value| read_permitted_queues(value, queues));
     let node = node(&section, login);
+
     if matches!((&passcode, &certificate), (Ok(None), Ok(None))) {
         let fix = "add a `passcode_hash` (see `packetboat passcode`) or a `certificate`";
-        return Err(at.fault("has no credentials", fix));
+        return Err(value.fault("has no credentials", fix));
     }
-    if let (Some(at), Ok(None)) = (section.get("prefixes"), &send) {
-        return Err(at.fault("has no effect without `send`", "add the queues that it may `send` to"));
+    if let Some(value) = section.get("prefixes")
+        && send == Ok(None)
+    {
+        return Err(value.fault("has no effect without `send`", "add the queues that it may `send` to"));
     }
-    let named = node?;
-    let user = (|| {
+
+    // An invalid user still gets a draft, so that its node and certificate are checked.
+    let node = node?;
+    let build_user = || {
         Ok(User {
             login: login.to_owned(),
             passcode: passcode?,
@@ -80,15 +97,22 @@ fn user<'c>(login: &'c str, at: &Value<'c>, queues: &[Queue]) -> Checked<UserDra
             send: send?.unwrap_or_default(),
             prefixes: prefixes?.unwrap_or_default(),
             subscribe: subscribe?.unwrap_or_default(),
-            node: named.as_ref().map(|(name, _)| name.clone()),
+            node: node.as_ref().map(|(name, _)| name.clone()),
         })
-    })();
-    Ok(UserDraft { certificate: section.get("certificate").cloned(), node: named, user })
+    };
+    let user = build_user();
+
+    Ok(UserDraft { certificate: section.get("certificate").cloned(), node, user })
+}
+
+fn read_permitted_queues(value: &Value<'_>, queues: &[Queue]) -> Checked<Vec<String>> {
+    value.each("use a queue, or a list of them", |item| queues::known(item, queues))
 }
 
 fn passcode(section: &Section<'_>) -> Checked<Option<PasscodeHash>> {
     let text = section.read("passcode_hash", hash);
     let file = section.read("passcode_hash_file", Value::file);
+
     match (text?, file?) {
         (Some(_), Some(_)) => Err(section.fault(
             "passcode_hash_file",
@@ -101,56 +125,74 @@ fn passcode(section: &Section<'_>) -> Checked<Option<PasscodeHash>> {
 }
 
 /// Parses a hash. Errors never quote the value, because it may be a plaintext passcode.
-fn hash(at: &Value<'_>) -> Checked<String> {
-    let text = match at.node() {
+fn hash(value: &Value<'_>) -> Checked<String> {
+    let text = match value.node() {
         Node::Text(text) if text.starts_with("$argon2id$") => text,
         _ => {
-            return Err(at.fault("must be an argon2id hash, not a plaintext passcode", HASH_FIX));
+            return Err(value.fault("must be an argon2id hash, not a plaintext passcode", HASH_FIX));
         }
     };
     let Some(costs) = costs_of(text) else {
-        return Err(at.fault("is a truncated or malformed argon2 hash", HASH_FIX));
+        return Err(value.fault("is a truncated or malformed argon2 hash", HASH_FIX));
     };
-    for ((what, asked), most) in ["m", "t", "p"].into_iter().zip(costs).zip(PASSCODE_COSTS_MAX) {
-        if asked > most {
-            return Err(at.fault(format!("uses {what}={asked}, but the maximum is {most}"), HASH_FIX));
+
+    for ((parameter, cost), max_cost) in ["m", "t", "p"].into_iter().zip(costs).zip(PASSCODE_COSTS_MAX) {
+        if cost > max_cost {
+            return Err(
+                value.fault(format!("uses {parameter}={cost}, but the maximum is {max_cost}"), HASH_FIX)
+            );
         }
     }
+
     Ok(text.clone())
 }
 
 /// The cost parameters of a hash: memory in KiB, passes and lanes. `None` unless the input is a complete hash in the
 /// PHC string format, `$argon2id$v=19$m=..,t=..,p=..$SALT$HASH`.
 fn costs_of(text: &str) -> Option<[u32; 3]> {
-    let ["", "argon2id", "v=19" | "v=16", parameters, salt, hash] = text.split('$').collect::<Vec<_>>()[..]
-    else {
+    let fields: Vec<_> = text.split('$').collect();
+    let ["", "argon2id", "v=19" | "v=16", parameters, salt, hash] = fields[..] else { return None };
+
+    let is_complete = salt.len() >= SALT_CHARS_MIN && hash.len() >= HASH_CHARS_MIN;
+    if !is_complete || !is_base64(salt) || !is_base64(hash) {
         return None;
-    };
-    let [memory, passes, lanes] = parameters.split(',').collect::<Vec<_>>()[..] else { return None };
-    let number = |part: &str, name: &str| part.strip_prefix(name)?.parse::<u32>().ok();
-    let costs = [number(memory, "m=")?, number(passes, "t=")?, number(lanes, "p=")?];
-    let is_base64 =
-        |part: &str| part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/".contains(&byte));
-    let is_whole =
-        salt.len() >= SALT_CHARS_MIN && hash.len() >= HASH_CHARS_MIN && is_base64(salt) && is_base64(hash);
-    let [memory, passes, lanes] = costs;
-    (is_whole && passes > 0 && lanes > 0 && memory >= lanes.saturating_mul(8)).then_some(costs)
+    }
+
+    let parameters: Vec<_> = parameters.split(',').collect();
+    let [memory, passes, lanes] = parameters[..] else { return None };
+    let memory: u32 = memory.strip_prefix("m=")?.parse().ok()?;
+    let passes: u32 = passes.strip_prefix("t=")?.parse().ok()?;
+    let lanes: u32 = lanes.strip_prefix("p=")?.parse().ok()?;
+
+    let min_memory = lanes.saturating_mul(MIN_MEMORY_KIB_PER_LANE);
+    if passes == 0 || lanes == 0 || memory < min_memory {
+        return None;
+    }
+    Some([memory, passes, lanes])
 }
 
+fn is_base64(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/".contains(&byte))
+}
+
+/// The node that logs in as this user, and the value that declares it. `None` without `role: node`.
 fn node<'c>(section: &Section<'c>, login: &str) -> Checked<Option<(String, Value<'c>)>> {
-    let role = section.read("role", |at| at.choice(&ROLES).map(|()| at.clone()))?;
-    match (role, section.get("node")) {
-        (None, Some(at)) => Err(at.fault("has no effect without `role: node`", "add `role: node`")),
-        (Some(_), Some(at)) => Ok(Some((at.name()?, at.clone()))),
-        (role, None) => Ok(role.map(|at| (login.to_owned(), at))),
+    // `node` is the only role, so only its presence matters after validation.
+    section.read("role", |value| value.choice(&ROLES))?;
+
+    match (section.get("role"), section.get("node")) {
+        (None, None) => Ok(None),
+        (None, Some(node)) => Err(node.fault("has no effect without `role: node`", "add `role: node`")),
+        (Some(role), None) => Ok(Some((login.to_owned(), role.clone()))),
+        (Some(_), Some(node)) => Ok(Some((node.name()?, node.clone()))),
     }
 }
 
-fn prefix(at: &Value<'_>) -> Checked<String> {
-    let text = at.string()?;
+fn prefix(value: &Value<'_>) -> Checked<String> {
+    let text = value.string()?;
     if text.contains(char::is_whitespace) || text.contains('*') {
         let fix = "use a prefix such as `dmz.web.`, without whitespace or wildcards";
-        return Err(at.wrong(&text, "is not a valid metric name prefix", fix));
+        return Err(value.wrong(&text, "is not a valid metric name prefix", fix));
     }
     Ok(text)
 }
@@ -170,6 +212,7 @@ mod tests {
              ops: {{ passcode_hash_file: /etc/ops, subscribe: [/queue/graphite] }} }}"
         ))
         .users;
+
         assert_eq!(
             (&*users[0].login, &*users[0].prefixes),
             ("web", &["web.".to_owned(), "app.".to_owned()][..])
@@ -182,6 +225,7 @@ mod tests {
     fn a_hash_is_not_shown() {
         let user = agent(&format!("users: {{ web: {{ passcode_hash: {HASH} }} }}")).users.remove(0);
         assert!(format!("{user:?}").contains("passcode: Some(Text(..))"), "{user:?}");
+
         let user = agent("users: { web: { passcode_hash_file: /etc/web } }").users.remove(0);
         assert_eq!(user.passcode, Some(PasscodeHash::File("/etc/web".into())));
     }
@@ -203,9 +247,9 @@ mod tests {
     /// An empty map would disable authentication.
     #[test]
     fn empty_users_are_an_error() {
-        let rest = "defines no users; use a map from logins to permissions, or remove the key";
-        check_agent("open: true, users: {}", &format!("line 4: agents.a.users: {rest}"));
-        check_agent("users:", &format!("line 4: agents.a.users: {rest}"));
+        let message = "defines no users; use a map from logins to permissions, or remove the key";
+        check_agent("open: true, users: {}", &format!("line 4: agents.a.users: {message}"));
+        check_agent("users:", &format!("line 4: agents.a.users: {message}"));
         check_agent(
             "users: [web]",
             "line 4: agents.a.users: is a list, but must be a map; use a map from logins to permissions, or remove \
@@ -249,6 +293,7 @@ mod tests {
             "line 4: agents.a.users.web.passcode_hash: must be an argon2id hash, not a plaintext passcode; create one \
              with `packetboat passcode`",
         );
+
         for value in ["true", "[geheim]", "~", r#""ge\nheim""#] {
             check_agent(
                 &format!("users: {{ web: {{ passcode_hash: {value} }} }}"),
@@ -256,6 +301,7 @@ mod tests {
                  one with `packetboat passcode`",
             );
         }
+
         let fields = [
             "m=1",
             "m=1,t=1,p=1$c2FsdA",
@@ -273,6 +319,7 @@ mod tests {
                  `packetboat passcode`",
             );
         }
+
         check_agent(
             "users: { web: { passcode_hash: '$argon2id$v=19$m=1048576,t=3,p=4$c2FsdHNhbHQ$aGFzaGhhc2hoYXNoaGFzaA' } }",
             "line 4: agents.a.users.web.passcode_hash: uses m=1048576, but the maximum is 65536; create one with \
@@ -334,15 +381,17 @@ agents:
 consumers: {{ e: {{ from: a, login: e, passcode_file: /p, graphite: [g] }} }}"
             )
         };
-        let all = "/queue/graphite";
-        let user = |login, rest: &str| {
-            format!("{login}: {{ passcode_hash_file: /x, send: {all}, subscribe: {all}, {rest} }}")
+        let queue = "/queue/graphite";
+        let user = |login, settings: &str| {
+            format!("{login}: {{ passcode_hash_file: /x, send: {queue}, subscribe: {queue}, {settings} }}")
         };
+
         let nodes =
             [user("b", "role: node"), user("c", "role: node"), user("e", "role: node, node: e")].join(", ");
-        let mesh = Topology::parse(&text(&nodes)).unwrap_or_else(|faults| panic!("{faults}"));
-        let nodes_of: Vec<_> = mesh.agents[0].users.iter().map(|user| user.node.as_deref()).collect();
-        assert_eq!(nodes_of, [Some("b"), Some("c"), Some("e")]);
+        let mesh = Topology::parse(&text(&nodes)).unwrap_or_else(|errors| panic!("{errors}"));
+        let node_names: Vec<_> = mesh.agents[0].users.iter().map(|user| user.node.as_deref()).collect();
+        assert_eq!(node_names, [Some("b"), Some("c"), Some("e")]);
+
         let others = [user("c", "role: node"), user("e", "role: node")].join(", ");
         for (node, key) in [("d", "node"), ("eu", "node"), ("nobody", "node")] {
             check(
@@ -353,6 +402,7 @@ consumers: {{ e: {{ from: a, login: e, passcode_file: /p, graphite: [g] }} }}"
                 ),
             );
         }
+
         check(
             &text(&[user("b", "role: admin"), others].join(", ")),
             "line 4: agents.a.users.b.role: `admin` is not a valid value; use `node`",
@@ -362,8 +412,9 @@ consumers: {{ e: {{ from: a, login: e, passcode_file: /p, graphite: [g] }} }}"
     #[test]
     fn one_certificate_for_two_users_is_an_error() {
         let tls = "listen: { stomp+tls: 127.0.0.1:1 }, tls: { cert: /c, key: /k, client_ca: /ca }";
-        let a = agent(&format!("{tls}, users: {{ web: {{ certificate: web.example.net }} }}"));
-        assert_eq!(a.users[0].certificate.as_deref(), Some("web.example.net"));
+        let tls_agent = agent(&format!("{tls}, users: {{ web: {{ certificate: web.example.net }} }}"));
+        assert_eq!(tls_agent.users[0].certificate.as_deref(), Some("web.example.net"));
+
         check_agent(
             &format!("{tls}, users: {{ web: {{ certificate: w }}, app: {{ certificate: w }} }}"),
             "line 4: agents.a.users.app.certificate: is already defined on line 4; remove the duplicate",
@@ -378,9 +429,11 @@ consumers: {{ e: {{ from: a, login: e, passcode_file: /p, graphite: [g] }} }}"
                  users: {{ web: {{ certificate: web.example.net }} }}"
             )
         };
+
         for key in ["stomp+tls", "post+tls", "remote_write+tls"] {
             assert_eq!(agent(&settings(key)).users[0].certificate.as_deref(), Some("web.example.net"));
         }
+
         check_agent(
             &settings("post: 127.0.0.1:2, graphite+tls"),
             "line 4: agents.a.users.web.certificate: no listener requests a client certificate; add `stomp+tls` to \

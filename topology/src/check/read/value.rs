@@ -33,14 +33,14 @@ pub(crate) struct FaultText {
 }
 
 /// Collects all values if all are valid. Does not short-circuit, because that would hide later errors.
-pub(crate) fn every<T>(read: impl IntoIterator<Item = Checked<T>>) -> Checked<Vec<T>> {
-    let all: Vec<_> = read.into_iter().collect();
-    all.into_iter().collect()
+pub(crate) fn every<T>(results: impl IntoIterator<Item = Checked<T>>) -> Checked<Vec<T>> {
+    let results: Vec<_> = results.into_iter().collect();
+    results.into_iter().collect()
 }
 
 /// Borrows the value that was read.
-pub(crate) fn by_ref<T>(read: &Checked<T>) -> Checked<&T> {
-    read.as_ref().map_err(|reported| *reported)
+pub(crate) fn by_ref<T>(result: &Checked<T>) -> Checked<&T> {
+    result.as_ref().map_err(|reported| *reported)
 }
 
 /// The result of a string parser.
@@ -51,31 +51,32 @@ pub(crate) fn refused<T>(message: impl Into<String>, fix: impl Into<String>) -> 
     Err(FaultText { message: message.into(), fix: fix.into() })
 }
 
-/// Returns a parser error whose message is the quoted `text` followed by `what`.
-pub(crate) fn wrong<T>(text: &str, what: impl Display, fix: impl Into<String>) -> Parsed<T> {
-    refused(format!("`{}` {what}", plain(text)), fix)
+/// Returns a parser error whose message is the quoted `text` followed by `problem`.
+pub(crate) fn wrong<T>(text: &str, problem: impl Display, fix: impl Into<String>) -> Parsed<T> {
+    refused(format!("`{}` {problem}", plain(text)), fix)
 }
 
 impl From<FaultText> for String {
-    fn from(FaultText { message, fix }: FaultText) -> String {
+    fn from(error: FaultText) -> String {
+        let FaultText { message, fix } = error;
         format!("{message}; {fix}")
     }
 }
 
 impl FaultList {
-    fn write(&self, fault: Fault) -> Reported {
-        self.0.borrow_mut().push(fault);
+    fn write(&self, error: Fault) -> Reported {
+        self.0.borrow_mut().push(error);
         Reported(())
     }
 
     /// Returns all errors, including those for values that YAML does not preserve as written. The YAML reader cannot
     /// know whether the exact spelling matters: an alias may reuse the value as a header. Such an error is omitted if
     /// the value already has another error, since one fix is enough.
-    pub(crate) fn into_faults(self, misread: Vec<Fault>) -> Vec<Fault> {
-        let mut faults = self.0.into_inner();
-        let faulty: HashSet<String> = faults.iter().map(|fault| fault.path.clone()).collect();
-        faults.extend(misread.into_iter().filter(|fault| !faulty.contains(&fault.path)));
-        faults
+    pub(crate) fn into_faults(self, yaml_errors: Vec<Fault>) -> Vec<Fault> {
+        let mut errors = self.0.into_inner();
+        let invalid_paths: HashSet<String> = errors.iter().map(|error| error.path.clone()).collect();
+        errors.extend(yaml_errors.into_iter().filter(|error| !invalid_paths.contains(&error.path)));
+        errors
     }
 }
 
@@ -89,8 +90,8 @@ pub(crate) struct Value<'c> {
 
 impl<'c> Value<'c> {
     /// The whole file.
-    pub(crate) fn root(placed: &'c Placed, fault_list: &'c FaultList) -> Value<'c> {
-        Value { placed, path: String::new(), fault_list }
+    pub(crate) fn root(node: &'c Placed, collector: &'c FaultList) -> Value<'c> {
+        Value { placed: node, path: String::new(), fault_list: collector }
     }
 
     pub(crate) fn node(&self) -> &'c Node {
@@ -109,7 +110,10 @@ impl<'c> Value<'c> {
 
     /// ` on line 5`, or nothing if the line is unknown.
     pub(crate) fn on_line(&self) -> String {
-        self.placed.line.map_or_else(String::new, |line| format!(" on line {line}"))
+        match self.placed.line {
+            Some(line) => format!(" on line {line}"),
+            None => String::new(),
+        }
     }
 
     /// The key path and line, for use in an error about another value.
@@ -117,14 +121,15 @@ impl<'c> Value<'c> {
         format!("{}{}", self.path, self.on_line())
     }
 
+    /// Reports an error for this value.
     pub(crate) fn fault(&self, message: impl Into<String>, fix: impl Into<String>) -> Reported {
-        self.fault_list
-            .write(Fault { line: self.placed.line, ..Fault::of_key(self.path.clone(), message, fix) })
+        let error = Fault { line: self.placed.line, ..Fault::of_key(self.path.clone(), message, fix) };
+        self.fault_list.write(error)
     }
 
-    /// Reports an error whose message is the quoted `text` followed by `what`.
-    pub(crate) fn wrong(&self, text: &str, what: impl Display, fix: impl Into<String>) -> Reported {
-        self.fault(format!("`{}` {what}", plain(text)), fix)
+    /// Reports an error whose message is the quoted `text` followed by `problem`.
+    pub(crate) fn wrong(&self, text: &str, problem: impl Display, fix: impl Into<String>) -> Reported {
+        self.fault(format!("`{}` {problem}", plain(text)), fix)
     }
 
     /// Reports a duplicate key or name.
@@ -134,16 +139,20 @@ impl<'c> Value<'c> {
 
     /// Reports an error for one key of this map, such as a missing or disallowed key.
     pub(crate) fn fault_at(&self, key: &str, message: impl Into<String>, fix: impl Into<String>) -> Reported {
-        let line = match self.node() {
-            Node::Map(map) => map.iter().find(|(entry, _)| entry == key).and_then(|(_, value)| value.line),
-            _ => None,
-        };
+        let line = self.line_of_key(key).or(self.placed.line);
         let path = entry_path(&self.path, key);
-        self.fault_list.write(Fault { line: line.or(self.placed.line), ..Fault::of_key(path, message, fix) })
+        self.fault_list.write(Fault { line, ..Fault::of_key(path, message, fix) })
     }
 
-    fn wrong_type(&self, wanted: &str, fix: impl Into<String>) -> Reported {
-        let found = match self.node() {
+    /// The line of `key`, if this is a map that contains it.
+    fn line_of_key(&self, key: &str) -> Option<usize> {
+        let Node::Map(entries) = self.node() else { return None };
+        let (_, entry) = entries.iter().find(|(entry_key, _)| entry_key == key)?;
+        entry.line
+    }
+
+    fn wrong_type(&self, expected: &str, fix: impl Into<String>) -> Reported {
+        let actual = match self.node() {
             Node::Null => "empty",
             Node::Flag(flag) => &format!("the boolean {flag}"),
             Node::Number(number) => &format!("the number {number}"),
@@ -151,7 +160,7 @@ impl<'c> Value<'c> {
             Node::List(_) => "a list",
             Node::Map(_) => "a map",
         };
-        self.fault(format!("is {found}, but must be {wanted}"), fix)
+        self.fault(format!("is {actual}, but must be {expected}"), fix)
     }
 
     /// A non-empty string without control characters, which is safe to use in headers and logs.
@@ -182,35 +191,47 @@ impl<'c> Value<'c> {
             Node::Number(number) => number,
             // The parser's remedy shows a valid value, whereas quotes would only lead to the next error.
             Node::Flag(flag) => {
-                let fix = parser(if *flag { "true" } else { "false" }).err().map(|error| error.fix);
-                return Err(self.wrong_type("a string", fix.as_deref().unwrap_or(NOT_A_SWITCH)));
+                let text = if *flag { "true" } else { "false" };
+                return match parser(text) {
+                    Ok(_) => Err(self.wrong_type("a string", NOT_A_SWITCH)),
+                    Err(error) => Err(self.wrong_type("a string", error.fix)),
+                };
             }
             _ => self.text()?,
         };
+
         self.checked(parser(text))
     }
 
     /// Reports a parser error at this value.
-    pub(crate) fn checked<T>(&self, parsed: Parsed<T>) -> Checked<T> {
-        parsed.map_err(|FaultText { message, fix }| self.fault(message, fix))
+    pub(crate) fn checked<T>(&self, result: Parsed<T>) -> Checked<T> {
+        result.map_err(|FaultText { message, fix }| self.fault(message, fix))
     }
 
     pub(crate) fn name(&self) -> Checked<String> {
         let text = self.string()?;
-        if is_name(&text) { Ok(text) } else { Err(self.wrong(&text, "is not a valid name", NAME_RULE)) }
+        if !is_name(&text) {
+            return Err(self.wrong(&text, "is not a valid name", NAME_RULE));
+        }
+        Ok(text)
     }
 
     /// An absolute path without `..`. A relative path would resolve differently in a service, which runs in `/`, and in
     /// an operator's shell.
     pub(crate) fn file(&self) -> Checked<PathBuf> {
-        self.parse(|text| match Path::new(text) {
-            path if !path.is_absolute() => {
-                wrong(text, "is a relative path", "use an absolute path (`~` and `$` are not expanded)")
+        self.parse(|text| {
+            let path = Path::new(text);
+            if !path.is_absolute() {
+                return wrong(
+                    text,
+                    "is a relative path",
+                    "use an absolute path (`~` and `$` are not expanded)",
+                );
             }
-            path if path.components().any(|component| component == Component::ParentDir) => {
-                wrong(text, "contains `..`", "use a path without `..`")
+            if path.components().any(|component| component == Component::ParentDir) {
+                return wrong(text, "contains `..`", "use a path without `..`");
             }
-            path => Ok(path.to_owned()),
+            Ok(path.to_owned())
         })
     }
 
@@ -229,14 +250,18 @@ impl<'c> Value<'c> {
         }
     }
 
-    /// An integer from 1 to `most`.
-    pub(crate) fn count<T: TryFrom<usize>>(&self, most: usize) -> Checked<T> {
-        let fix = format!("use an integer from 1 to {most}");
+    /// An integer from 1 to `max`.
+    pub(crate) fn count<T: TryFrom<usize>>(&self, max: usize) -> Checked<T> {
+        let fix = format!("use an integer from 1 to {max}");
         let Node::Number(number) = self.node() else { return Err(self.wrong_type("a number", fix)) };
-        let count = number.parse().ok().filter(|count| (1..=most).contains(count));
-        count
-            .and_then(|it| T::try_from(it).ok())
-            .ok_or_else(|| self.fault(format!("{number} is out of range"), fix))
+
+        if let Ok(count) = number.parse::<usize>()
+            && (1..=max).contains(&count)
+            && let Ok(count) = T::try_from(count)
+        {
+            return Ok(count);
+        }
+        Err(self.fault(format!("{number} is out of range"), fix))
     }
 
     /// One of the given words.
@@ -246,11 +271,13 @@ impl<'c> Value<'c> {
             Node::Number(number) => number,
             _ => self.text()?,
         };
-        let found = choices.iter().find(|(word, _)| *word == text);
-        found.map(|(_, choice)| *choice).ok_or_else(|| {
-            let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
-            self.wrong(text, "is not a valid value", format!("use {}", words.join(" or ")))
-        })
+
+        if let Some((_, choice)) = choices.iter().find(|(word, _)| *word == text) {
+            return Ok(*choice);
+        }
+
+        let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
+        Err(self.wrong(text, "is not a valid value", format!("use {}", words.join(" or "))))
     }
 
     /// The items of a non-empty list. `fix` is the remedy for any other value.
@@ -289,23 +316,25 @@ impl<'c> Value<'c> {
             Node::Null => &[],
             _ => return Err(self.wrong_type("a map", fix)),
         };
-        let entry = |(key, value): &'c (String, Placed)| {
-            (key.as_str(), self.inner(value, entry_path(&self.path, key)))
-        };
-        Ok(map.iter().map(entry).collect())
+
+        let entries = map.iter().map(|(key, entry)| {
+            let path = entry_path(&self.path, key);
+            (key.as_str(), self.inner(entry, path))
+        });
+        Ok(entries.collect())
     }
 
     /// Like [`Value::entries`], but also reports duplicate keys.
     pub(crate) fn map(&self, fix: &str) -> Checked<Vec<(&'c str, Value<'c>)>> {
         let entries = self.entries(fix)?;
-        for (again, first) in repeats(entries.iter().map(|(key, value)| (key, value))) {
-            again.repeats(first);
+        for (duplicate, first) in repeats(entries.iter().map(|(key, value)| (key, value))) {
+            duplicate.repeats(first);
         }
         Ok(entries)
     }
 
-    fn inner(&self, placed: &'c Placed, path: String) -> Value<'c> {
-        Value { placed, path, fault_list: self.fault_list }
+    fn inner(&self, node: &'c Placed, path: String) -> Value<'c> {
+        Value { placed: node, path, fault_list: self.fault_list }
     }
 }
 
@@ -315,21 +344,22 @@ mod tests {
 
     #[test]
     fn a_value_that_is_not_a_string_is_an_error() {
-        let region = |value, rest| {
-            check_agent(&format!("region: {value}"), &format!("line 4: agents.a.region: {rest}"))
+        let check_region = |value, message| {
+            check_agent(&format!("region: {value}"), &format!("line 4: agents.a.region: {message}"))
         };
-        region("7", "is the number 7, but must be a string; put it in quotes");
-        region(
+
+        check_region("7", "is the number 7, but must be a string; put it in quotes");
+        check_region(
             "true",
             "is the boolean true, but must be a string; set a value or remove the key, and quote the word only if it is the value",
         );
-        region("[a]", "is a list, but must be a string; use a single string");
-        region("{ a: b }", "is a map, but must be a string; use a single string");
+        check_region("[a]", "is a list, but must be a string; use a single string");
+        check_region("{ a: b }", "is a map, but must be a string; use a single string");
         check_agent(
             "host: ~",
             "line 4: agents.a.host: is empty, but must be a string; set a value, or remove the key",
         );
-        region("' '", "is empty; set a value, or remove the key");
+        check_region("' '", "is empty; set a value, or remove the key");
     }
 
     #[test]
@@ -350,18 +380,19 @@ mod tests {
 
     #[test]
     fn a_count_is_a_number_in_range() {
-        let connections = |value, rest| {
+        let check_connections = |value, message| {
             check_agent(
                 &format!("forward: {{ name: g, to: graphite://g, connections: {value} }}"),
-                &format!("line 4: agents.a.forward.connections: {rest}; use an integer from 1 to 64"),
+                &format!("line 4: agents.a.forward.connections: {message}; use an integer from 1 to 64"),
             );
         };
-        connections("0", "0 is out of range");
-        connections("65", "65 is out of range");
-        connections("-1", "-1 is out of range");
-        connections("1.5", "1.5 is out of range");
-        connections("99999999999999999999999", "99999999999999999999999 is out of range");
-        connections("four", "is the string `four`, but must be a number");
+
+        check_connections("0", "0 is out of range");
+        check_connections("65", "65 is out of range");
+        check_connections("-1", "-1 is out of range");
+        check_connections("1.5", "1.5 is out of range");
+        check_connections("99999999999999999999999", "99999999999999999999999 is out of range");
+        check_connections("four", "is the string `four`, but must be a number");
     }
 
     #[test]
@@ -382,15 +413,16 @@ mod tests {
 
     #[test]
     fn an_empty_list_is_an_error() {
-        let urls = |value, rest| {
+        let check_urls = |value, message| {
             check(
                 &format!("mesh: m\nbrokers: {{ eu: {{ urls: {value} }} }}\nagents: {{ a: {{}} }}"),
                 &format!(
-                    "line 2: brokers.eu.urls: {rest}; use a list such as [stomp://mq.example.net:61613]"
+                    "line 2: brokers.eu.urls: {message}; use a list such as [stomp://mq.example.net:61613]"
                 ),
             );
         };
-        urls("[]", "is an empty list");
-        urls("stomp://mq", "is the string `stomp://mq`, but must be a list");
+
+        check_urls("[]", "is an empty list");
+        check_urls("stomp://mq", "is the string `stomp://mq`, but must be a list");
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 
 use crate::check::read::drafts::Drafts;
-use crate::check::read::links::{LinkDraft, Named};
+use crate::check::read::links::{LinkDraft, NodeReference};
 use crate::check::read::value::Value;
 use crate::model::{Queue, StompUpstream, User};
 use crate::names::{closest, plain};
@@ -17,77 +17,117 @@ pub(super) enum LinkUse<'q> {
     Subscribe(&'q str),
 }
 
-/// The users of each agent that requires authentication, both in file order and indexed by login.
-pub(super) struct Logins<'d>(HashMap<&'d str, (&'d [User], HashMap<&'d str, &'d User>)>);
+/// The users of each agent that requires authentication.
+pub(super) struct Logins<'d> {
+    by_agent: HashMap<&'d str, AgentUsers<'d>>,
+}
+
+/// The users of one agent.
+struct AgentUsers<'d> {
+    in_file_order: &'d [User],
+    by_login: HashMap<&'d str, &'d User>,
+}
 
 impl<'d> Logins<'d> {
     pub(super) fn of(drafts: &'d Drafts<'d>) -> Self {
-        let agents = drafts.agents.all.iter().map(|it| &it.model).filter(|agent| !agent.users.is_empty());
-        // If users share a login, the first one wins.
-        let by_login = |users: &'d [User]| users.iter().rev().map(|user| (&*user.login, user)).collect();
-        Self(agents.map(|agent| (&*agent.name, (&*agent.users, by_login(&agent.users)))).collect())
+        let mut by_agent = HashMap::new();
+
+        for draft in &drafts.agents.all {
+            let agent = &draft.model;
+            if agent.users.is_empty() {
+                continue;
+            }
+
+            // If users share a login, the first one wins.
+            let mut by_login = HashMap::new();
+            for user in &agent.users {
+                by_login.entry(user.login.as_str()).or_insert(user);
+            }
+            by_agent.insert(agent.name.as_str(), AgentUsers { in_file_order: &agent.users, by_login });
+        }
+
+        Self { by_agent }
     }
 
-    /// Reports why the remote agent would reject the login or the queue operations of `node`'s `link`.
+    /// Reports why the `remote` agent would reject the login or the queue operations of `node`'s `link`.
     pub(super) fn check(
         &self,
         node: &str,
-        (agent, at): &Named<'_>,
+        remote: &NodeReference<'_>,
         link: &StompUpstream,
-        link_use: LinkUse<'_>,
+        access: LinkUse<'_>,
     ) {
-        let Some((users, by_login)) = self.0.get(agent) else { return };
-        let agent = plain(agent);
-        // The topology does not contain the names in a certificate, so the matching user is unknown.
-        let shows_certificate = link.tls.as_ref().is_some_and(|tls| tls.identity.is_some());
-        let login = link.login.as_deref().map(plain).unwrap_or_default();
-        let fault = |what: &str, fix: &str| _ = at.fault(format!("agent `{agent}` {what}"), fix);
-        match link.login.as_deref().map(|login| by_login.get(login).ok_or(login)) {
-            Some(Ok(user)) if shows_certificate || link.passcode_file.is_some() => {
-                check_user(at, node, &agent, user, link_use);
-            }
-            _ if shows_certificate => {}
-            Some(Ok(_)) => fault(
-                &format!("requires a passcode for `{login}`, but this link has none"),
-                "add a `passcode_file`",
-            ),
-            Some(Err(unknown)) => {
-                let fix = match closest(unknown, users.iter().map(|user| &*user.login)) {
-                    Some(meant) => format!("did you mean `{}`?", plain(meant)),
-                    None => format!("add `{login}` to the `users` of `{agent}`"),
-                };
-                fault(&format!("has no user `{login}`, which is this link's login"), &fix);
-            }
-            None => fault(
-                "requires authentication, but this link has no `login`",
-                "add `login` and `passcode_file`",
-            ),
+        let Some(users) = self.by_agent.get(remote.name) else { return };
+        let agent = plain(remote.name);
+        let user = link.login.as_deref().and_then(|login| users.by_login.get(login));
+        let has_certificate = link.tls.as_ref().is_some_and(|tls| tls.identity.is_some());
+
+        if let Some(user) = user
+            && (has_certificate || link.passcode_file.is_some())
+        {
+            check_user(&remote.value, node, &agent, user, access);
+            return;
         }
+
+        // The topology does not contain the names in a certificate, so the matching user is unknown.
+        if has_certificate {
+            return;
+        }
+
+        let Some(raw_login) = &link.login else {
+            let message = format!("agent `{agent}` requires authentication, but this link has no `login`");
+            remote.value.fault(message, "add `login` and `passcode_file`");
+            return;
+        };
+        let login = plain(raw_login);
+
+        if user.is_some() {
+            let message =
+                format!("agent `{agent}` requires a passcode for `{login}`, but this link has none");
+            remote.value.fault(message, "add a `passcode_file`");
+            return;
+        }
+
+        let message = format!("agent `{agent}` has no user `{login}`, which is this link's login");
+        let valid_logins = users.in_file_order.iter().map(|user| user.login.as_str());
+        let fix = match closest(raw_login, valid_logins) {
+            Some(suggestion) => format!("did you mean `{}`?", plain(suggestion)),
+            None => format!("add `{login}` to the `users` of `{agent}`"),
+        };
+        remote.value.fault(message, fix);
     }
 }
 
 /// Reports missing permissions, and a node that logs in as a user without `role: node`. The agent would treat that node
 /// as an ordinary client: it would ignore the `packetboat-*` headers, and suspect every batch that the node returns of
 /// being invalid.
-fn check_user(at: &Value<'_>, node: &str, agent: &str, user: &User, link_use: LinkUse<'_>) {
+fn check_user(value: &Value<'_>, node: &str, agent: &str, user: &User, access: LinkUse<'_>) {
     let login = plain(&user.login);
+
     if user.node.is_none() {
         let role =
             if user.login == node { "`role: node`" } else { &format!("`role: node` and `node: {node}`") };
         let message =
             format!("`{node}` logs in as user `{login}` of agent `{agent}`, which has no `role: node`");
-        at.fault(message, format!("add {role} to user `{login}`"));
+        value.fault(message, format!("add {role} to user `{login}`"));
     }
-    let (verb, key, permissions, queues) = match link_use {
+
+    let (verb, key, permissions, queues) = match access {
         LinkUse::Send(link, queues) => ("send to", "send", &user.send, link.destinations(queues).collect()),
         LinkUse::Subscribe(queue) => ("subscribe to", "subscribe", &user.subscribe, vec![queue]),
     };
     let permissions: HashSet<&str> = permissions.iter().map(String::as_str).collect();
-    for queue in queues.iter().filter(|queue| !permissions.contains(*queue)).map(|queue| plain(queue)) {
+
+    for queue in queues {
+        if permissions.contains(queue) {
+            continue;
+        }
+
+        let queue = plain(queue);
         let message = format!(
             "user `{login}` of agent `{agent}` lacks permission to {verb} `{queue}`, which this link uses"
         );
-        at.fault(message, format!("add the queue to the user's `{key}`"));
+        value.fault(message, format!("add the queue to the user's `{key}`"));
     }
 }
 
@@ -97,40 +137,43 @@ mod tests {
     use crate::tests::check;
 
     /// `a` on line 4 has users, and `b` on line 5 connects to it.
-    fn text(users: &str, dial: &str) -> String {
+    fn text(users: &str, connection: &str) -> String {
         format!(
             "mesh: m\nqueues: [/queue/b]\nagents:\n  a: {{ host: a, listen: {{ stomp+tls: 0.0.0.0:1 }}, tls: {{ cert: /c, key: /k, \
-             client_ca: /ca }}, users: {{ {users} }} }}\n  b: {{ host: b, {dial} }}\n"
+             client_ca: /ca }}, users: {{ {users} }} }}\n  b: {{ host: b, {connection} }}\n"
         )
     }
 
     const USERS: &str = "us: { passcode_hash_file: /h, send: [/queue/graphite, /queue/b], subscribe: /queue/b, role: node, node: b }";
 
-    fn check_dial(dial: &str, expected: &str) {
-        check(&text(USERS, dial), expected);
+    fn check_dial(connection: &str, expected: &str) {
+        check(&text(USERS, connection), expected);
     }
 
     #[test]
     fn a_link_has_a_login_or_a_certificate() {
-        let rest = "agent `a` requires authentication, but this link has no `login`; add `login` and `passcode_file`";
-        check_dial("forward: { to: a }", &format!("line 5: agents.b.forward.to: {rest}"));
-        check_dial("collect: a", &format!("line 5: agents.b.collect: {rest}"));
+        let message = "agent `a` requires authentication, but this link has no `login`; add `login` and `passcode_file`";
+        check_dial("forward: { to: a }", &format!("line 5: agents.b.forward.to: {message}"));
+        check_dial("collect: a", &format!("line 5: agents.b.collect: {message}"));
+
         let collect = "collect: { from: a, queue: /queue/b, login: us, passcode_file: /p }";
         check(
             &format!("{}consumers: {{ c: {{ from: a, graphite: [g] }} }}", text(USERS, collect)),
-            &format!("line 6: consumers.c.from: {rest}"),
+            &format!("line 6: consumers.c.from: {message}"),
         );
+
         check_dial(
             "forward: { to: a, login: us }",
             "line 5: agents.b.forward.to: agent `a` requires a passcode for `us`, but this link has none; add a \
              `passcode_file`",
         );
-        for dial in [
+
+        for connection in [
             "forward: { to: a, login: us, passcode_file: /p }",
             "forward: { to: a, tls: { cert: /c, key: /k } }",
             "tls: { cert: /c, key: /k }, forward: { to: a }",
         ] {
-            assert!(Topology::parse(&text(USERS, dial)).is_ok(), "{dial}");
+            assert!(Topology::parse(&text(USERS, connection)).is_ok(), "{connection}");
         }
     }
 
@@ -154,8 +197,10 @@ mod tests {
             "line 5: agents.b.collect.from: user `us` of agent `a` lacks permission to subscribe to \
              `/queue/graphite`, which this link uses; add the queue to the user's `subscribe`",
         );
-        let dial = "collect: { from: a, queue: /queue/b, login: us, passcode_file: /p }";
-        assert!(Topology::parse(&text(USERS, dial)).is_ok());
+
+        let connection = "collect: { from: a, queue: /queue/b, login: us, passcode_file: /p }";
+        assert!(Topology::parse(&text(USERS, connection)).is_ok());
+
         check(
             &text(
                 "us: { passcode_hash_file: /h, send: /queue/graphite, role: node, node: b }",
@@ -179,6 +224,7 @@ mod tests {
                 &message,
             );
         };
+
         check_role("b", "`role: node`");
         check_role("us", "`role: node` and `node: b`");
     }

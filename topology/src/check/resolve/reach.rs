@@ -4,45 +4,52 @@ use crate::check::read::agents::AgentDraft;
 use crate::check::read::value::{Checked, Value, by_ref};
 use crate::model::{Endpoint, Machine, Protocol};
 
-/// The address of the STOMP listener of the agent `next`, and whether it uses TLS. The TLS listener is
-/// preferred. On the same machine the address may be loopback. From another machine it is the `host` of
-/// `next`, or else the IP address that it listens on.
+/// The address of the STOMP listener of `agent`, and whether it uses TLS. The TLS listener is preferred. On the same
+/// machine the address may be loopback. From another machine it is the agent's `host`, or else the IP address that it
+/// listens on.
 pub(crate) fn reach(
-    next: &AgentDraft<'_>,
-    from_host: Option<&str>,
-    at: &Value<'_>,
+    agent: &AgentDraft<'_>,
+    client_host: Option<&str>,
+    value: &Value<'_>,
 ) -> Checked<(Endpoint, bool)> {
-    let name = next.node.name;
-    let listeners = by_ref(&next.node.listeners)?;
-    let over_tls = listeners.get(Protocol::Stomp.tls())?;
-    let is_tls = over_tls.is_some();
-    let Some(listener) = over_tls.or(listeners.get(Protocol::Stomp.plain())?) else {
+    let name = agent.node.name;
+    let listeners = by_ref(&agent.node.listeners)?;
+    let tls_listener = listeners.get(Protocol::Stomp.tls())?;
+    let plain_listener = listeners.get(Protocol::Stomp.plain())?;
+    let is_tls = tls_listener.is_some();
+    let Some(listener) = tls_listener.or(plain_listener) else {
         let message = format!("agent `{name}` has no STOMP listener");
-        return Err(at.fault(message, format!("add `stomp: 0.0.0.0:61613` to the `listen` of `{name}`")));
+        return Err(value.fault(message, format!("add `stomp: 0.0.0.0:61613` to the `listen` of `{name}`")));
     };
-    let host = next.node.host.clone()?;
+
+    let host = agent.node.host.clone()?;
     let machine = Machine::of(host.as_deref());
-    let same_machine = machine == Machine::of(from_host);
+    let is_same_machine = machine == Machine::of(client_host);
     let port = listener.addr.port();
-    let by_ip = Endpoint { host: listener.ip().to_string(), port };
+    let ip_endpoint = Endpoint { host: listener.ip().to_string(), port };
 
     if listener.is_loopback() {
-        if same_machine {
-            return Ok((by_ip, is_tls));
+        if is_same_machine {
+            return Ok((ip_endpoint, is_tls));
         }
+
         let message =
             format!("agent `{name}` is on another host and accepts STOMP on {} only", listener.addr);
         let fix = format!("make `{name}` listen on 0.0.0.0:{port}, with `users` or `open: true`");
-        return Err(at.fault(message, fix));
+        return Err(value.fault(message, fix));
     }
-    match host {
-        Some(host) if same_machine || machine != Machine::Unnamed => Ok((Endpoint { host, port }, is_tls)),
-        _ if !listener.ip().is_unspecified() => Ok((by_ip, is_tls)),
-        _ => {
-            let message = format!("the address of agent `{name}` is unknown");
-            Err(at.fault(message, format!("give `{name}` a `host` that other nodes can reach")))
-        }
+
+    if let Some(host) = host
+        && (is_same_machine || machine != Machine::Unnamed)
+    {
+        return Ok((Endpoint { host, port }, is_tls));
     }
+
+    if listener.ip().is_unspecified() {
+        let message = format!("the address of agent `{name}` is unknown");
+        return Err(value.fault(message, format!("give `{name}` a `host` that other nodes can reach")));
+    }
+    Ok((ip_endpoint, is_tls))
 }
 
 #[cfg(test)]
@@ -59,7 +66,7 @@ mod tests {
     }
 
     fn check_reach(a: &str, b: &str, expected: &str) {
-        let mesh = Topology::parse(&two(a, b)).unwrap_or_else(|faults| panic!("{faults}"));
+        let mesh = Topology::parse(&two(a, b)).unwrap_or_else(|errors| panic!("{errors}"));
         let Upstream::Stomp(upstream) = &mesh.agents[0].forward[0].upstream else { panic!() };
         let endpoints: Vec<_> = upstream.endpoints.iter().map(ToString::to_string).collect();
         assert_eq!(endpoints, [expected]);
@@ -117,6 +124,7 @@ mod tests {
         check_reach("host: a.net,", &both, "b.net:8");
         check_reach("host: b.net,", &both, "b.net:8");
         check_reach("", &format!("listen: {{ stomp+tls: 127.0.0.1:8 }}, {tls}"), "127.0.0.1:8");
+
         check(
             &two(
                 "host: a.net,",
@@ -129,16 +137,17 @@ mod tests {
 
     #[test]
     fn collects_and_consumers_also_need_a_reachable_agent() {
-        let text = |fetch| {
+        let text = |client| {
             format!(
-                "mesh: m\nagents:\n  b: {{ host: b.net, open: true, listen: {{ graphite: 0.0.0.0:7 }} }}\n{fetch}\n"
+                "mesh: m\nagents:\n  b: {{ host: b.net, open: true, listen: {{ graphite: 0.0.0.0:7 }} }}\n{client}\n"
             )
         };
-        let rest = "agent `b` has no STOMP listener; add `stomp: 0.0.0.0:61613` to the `listen` of `b`";
-        check(&text("  a: { collect: b }"), &format!("line 4: agents.a.collect: {rest}"));
+
+        let message = "agent `b` has no STOMP listener; add `stomp: 0.0.0.0:61613` to the `listen` of `b`";
+        check(&text("  a: { collect: b }"), &format!("line 4: agents.a.collect: {message}"));
         check(
             &text("consumers: { c: { from: b, graphite: [g] } }"),
-            &format!("line 4: consumers.c.from: {rest}"),
+            &format!("line 4: consumers.c.from: {message}"),
         );
     }
 }

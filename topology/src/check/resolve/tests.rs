@@ -1,8 +1,8 @@
 //! Tests that links are resolved to the right addresses and settings.
 
-use crate::Topology;
 use std::path::Path;
 
+use crate::Topology;
 use crate::model::{Encoding, Mesh, StompUpstream, Upstream};
 use crate::tests::{check, check_agent};
 
@@ -29,6 +29,7 @@ fn an_agent_accepts_the_queue_of_the_mesh_only() {
                      b: {{ host: y, open: true, listen: {{ stomp: 0.0.0.0:7 }} }}\n"
         )
     };
+
     check(
         &text("/queue/other"),
         "line 3: agents.a.forward.queue: agent `b` only accepts `/queue/graphite`; remove the key",
@@ -54,7 +55,7 @@ agents:
 }
 
 fn mesh(a: &str) -> Mesh {
-    Topology::parse(&dialers(a)).unwrap_or_else(|faults| panic!("{faults}"))
+    Topology::parse(&dialers(a)).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
 fn upstream(a: &str) -> StompUpstream {
@@ -73,8 +74,11 @@ fn a_link_may_have_agents_in_failover_order() {
     check_endpoints("[d, e]", &["d:7", "e:7"]);
     check_endpoints("[c, b]", &["c:8", "b:8"]);
     check_endpoints("[d]", &["d:7"]);
+
     let link = mesh("forward: { to: [d, e], prefer_first: true }").agents.remove(0).forward.remove(0);
-    assert_eq!((&*link.name, &*link.to), ("d", &["d".to_owned(), "e".to_owned()][..]));
+    assert_eq!(link.name, "d");
+    assert_eq!(link.to, ["d", "e"]);
+
     assert!(upstream("forward: { to: [d, e], prefer_first: true }").prefer_first);
     assert!(!upstream("forward: { to: [d, e] }").prefer_first);
 }
@@ -87,6 +91,7 @@ fn a_failover_list_may_name_only_agents() {
             &format!("line 4: agents.a.forward.to{expected}"),
         );
     };
+
     let broker =
         "is a broker in a failover list; specify only the broker, and list its failover addresses in `urls`";
     check_to("[us, d]", &format!("[0]: `us` {broker}"));
@@ -113,27 +118,29 @@ fn a_failover_list_may_name_only_agents() {
 fn check_tls(a: &str, expected: (Option<&str>, Option<&str>)) {
     let tls = upstream(a).tls.unwrap();
     let cert = tls.identity.map(|identity| identity.cert);
-    assert_eq!(
-        (tls.ca.as_deref(), cert.as_deref()),
-        (expected.0.map(Path::new), expected.1.map(Path::new)),
-        "{a}"
-    );
+
+    let (expected_ca, expected_cert) = expected;
+    assert_eq!(tls.ca.as_deref(), expected_ca.map(Path::new), "{a}");
+    assert_eq!(cert.as_deref(), expected_cert.map(Path::new), "{a}");
 }
 
 #[test]
 fn the_most_specific_tls_settings_count() {
     check_tls("forward: { to: b }", (None, None));
-    let own = "tls: { ca: /a.ca, cert: /a.pem, key: /a.key }";
-    check_tls(&format!("{own}, forward: {{ to: b }}"), (Some("/a.ca"), Some("/a.pem")));
-    check_tls(&format!("{own}, forward: {{ to: b, tls: {{ ca: /l }} }}"), (Some("/l"), Some("/a.pem")));
+
+    let node_tls = "tls: { ca: /a.ca, cert: /a.pem, key: /a.key }";
+    check_tls(&format!("{node_tls}, forward: {{ to: b }}"), (Some("/a.ca"), Some("/a.pem")));
+    check_tls(&format!("{node_tls}, forward: {{ to: b, tls: {{ ca: /l }} }}"), (Some("/l"), Some("/a.pem")));
     check_tls(
-        &format!("{own}, forward: {{ to: b, tls: {{ cert: /l, key: /k }} }}"),
+        &format!("{node_tls}, forward: {{ to: b, tls: {{ cert: /l, key: /k }} }}"),
         (Some("/a.ca"), Some("/l")),
     );
+
     // A broker does not see the node's own certificate.
-    check_tls(&format!("{own}, forward: {{ to: eu }}"), (Some("/eu.pem"), None));
+    check_tls(&format!("{node_tls}, forward: {{ to: eu }}"), (Some("/eu.pem"), None));
     check_tls("forward: { to: eu, tls: { cert: /l, key: /k } }", (Some("/eu.pem"), Some("/l")));
     check_tls("forward: { to: eu, tls: { ca: /l } }", (Some("/l"), None));
+
     let consumer = "consumers: { x: { from: eu, graphite: [g], tls: { cert: /x, key: /k } } }";
     let broker =
         Topology::parse(&format!("{}{consumer}", dialers("region: x"))).unwrap().consumers.remove(0).broker;
@@ -150,6 +157,7 @@ fn tls_settings_for_an_upstream_without_tls_are_an_error() {
                      or remove the key";
     let broker =
         "has no effect on `us`, which does not use TLS; use stomp+tls:// in its `urls`, or remove the key";
+
     for (settings, expected) in [
         ("forward: { to: d, tls: { ca: /x } }", format!("forward.tls: {agent}")),
         ("forward: { to: [d, e], tls: { ca: /x } }", format!("forward.tls: {agent}")),
@@ -158,9 +166,10 @@ fn tls_settings_for_an_upstream_without_tls_are_an_error() {
     ] {
         check(&dialers(settings), &format!("line 4: agents.a.{expected}"));
     }
-    let consumer = |rest| {
+
+    let consumer = |settings| {
         format!(
-            "{}consumers: {{ x: {{ from: us, graphite: [g], tls: {{ cert: /x, key: /k }}, {rest} }} }}",
+            "{}consumers: {{ x: {{ from: us, graphite: [g], tls: {{ cert: /x, key: /k }}, {settings} }} }}",
             dialers("region: x")
         )
     };
@@ -172,6 +181,7 @@ fn tls_settings_for_an_upstream_without_tls_are_an_error() {
 fn agents_get_compressed_batches_by_default() {
     let encoding =
         |link: &str| mesh(&format!("forward: {{ {link} }}")).agents.remove(0).forward.remove(0).encoding;
+
     assert_eq!(encoding("to: d"), Encoding::Zstd);
     assert_eq!(encoding("to: d, encoding: zstd"), Encoding::Zstd);
     assert_eq!(encoding("to: d, encoding: plain"), Encoding::Plain);
@@ -184,12 +194,15 @@ fn a_consumer_can_drain_the_queue_of_an_agent() {
     let text = |queue: &str| {
         format!("{}consumers: {{ x: {{ from: d, graphite: [g], {queue} }} }}", dialers("region: x"))
     };
+
     let consumer = Topology::parse(&text("confirm: kernel")).unwrap().consumers.remove(0);
     assert_eq!((&*consumer.from, consumer.broker.is_agent, &*consumer.queue), ("d", true, "/queue/graphite"));
+
     check(
         &text("queue: /queue/other"),
         "line 9: consumers.x.queue: agent `d` only accepts `/queue/graphite`; remove the key",
     );
+
     let secret = "mesh: m\nconsumers: { x: { from: 'stomp://me:geheim@mq', graphite: [g] } }";
     check(
         secret,
@@ -201,8 +214,8 @@ fn a_consumer_can_drain_the_queue_of_an_agent() {
 /// An error in a node is not repeated for each link to that node.
 #[test]
 fn an_invalid_node_is_reported_once() {
-    let rest = "`x` is not an IP address with a port; use an address such as 0.0.0.0:61613, or \"[::]:61613\" in quotes";
-    check(&two("", "listen: { stomp: x }"), &format!("line 4: agents.b.listen.stomp: {rest}"));
+    let message = "`x` is not an IP address with a port; use an address such as 0.0.0.0:61613, or \"[::]:61613\" in quotes";
+    check(&two("", "listen: { stomp: x }"), &format!("line 4: agents.b.listen.stomp: {message}"));
     check(
         "mesh: m\nbrokers: { eu: 7 }\nagents: { a: { forward: { to: eu } } }",
         "line 2: brokers.eu: is the number 7, but must be a map; use a map with keys like `urls`, `vhost`, `login`, \

@@ -10,6 +10,7 @@ fn a_forward_is_a_link_or_a_list_of_links() {
     assert_eq!(agent("forward: { to: eu }").forward, agent("forward: [{ to: eu }]").forward);
     assert_eq!(agent("forward: { to: eu }").forward, agent("forward: eu").forward);
     assert_eq!(agent("forward: { to: eu }").forward, agent("forward: [eu]").forward);
+
     check_agent(
         "forward: [5]",
         "line 4: agents.a.forward[0]: is the number 5, but must be a map; use a map with keys like `to`, `spread`, \
@@ -17,6 +18,7 @@ fn a_forward_is_a_link_or_a_list_of_links() {
              `prefer_first`, `encoding`, `max_size`, `when_full`, `connections`, `confirm`, `headers`, `labels`, \
              `fresh_first`, `max_rate`, `max_age`, `hold`, `replay_window`, `graphite_web`",
     );
+
     let fix = "specify a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
     check_agent("forward: {}", &format!("line 4: agents.a.forward.to: is missing; {fix}"));
     check_agent(
@@ -63,16 +65,17 @@ fn link_names_are_used_once_in_an_agent() {
 
 #[test]
 fn options_that_do_not_apply_to_the_upstream_are_errors() {
-    let fault =
-        |key, far_end| format!("line 4: agents.a.forward.{key}: has no effect on {far_end}; remove the key");
+    let error =
+        |key, target| format!("line 4: agents.a.forward.{key}: has no effect on {target}; remove the key");
+
     check_agent(
         "forward: { to: eu, connections: 2, confirm: kernel }",
-        &[fault("connections", "a STOMP link"), fault("confirm", "a STOMP link")].join("\n"),
+        &[error("connections", "a STOMP link"), error("confirm", "a STOMP link")].join("\n"),
     );
     check_agent(
         "forward: { name: g, to: graphite://g, queue: /q, login: x, tls: {}, prefer_first: true, encoding: plain }",
         &["queue", "login", "tls", "prefer_first", "encoding"]
-            .map(|key| fault(key, "a Graphite link"))
+            .map(|key| error(key, "a Graphite link"))
             .join("\n"),
     );
 }
@@ -82,6 +85,7 @@ fn a_graphite_link_has_the_options_of_its_pool() {
     let link = agent("forward: { name: g, to: 'graphite://g:7', connections: 5, confirm: kernel }")
         .forward
         .remove(0);
+
     let Upstream::Database(Database::Graphite(graphite)) = link.upstream else { panic!() };
     assert_eq!(graphite.endpoints[0].to_string(), "g:7");
     assert_eq!((graphite.connections, graphite.confirm), (5, GraphiteConfirm::Kernel));
@@ -94,6 +98,7 @@ fn a_metric_without_a_matching_link_is_an_error() {
         "line 4: agents.a.forward: each link has a `match`, so unmatched metrics have no route; add a link without \
              `match`, or one with `match: \"**\"`",
     );
+
     agent("forward: [{ to: eu, match: cpu.* }, { to: eu, name: b, match: '**' }]");
     agent("forward: [{ to: eu, match: cpu.* }, { to: eu, name: b }]");
 }
@@ -109,18 +114,21 @@ fn with_queues(a: &str) -> String {
 fn check_queues(link: &str, expected: &[(&str, &str)]) {
     let mesh = Topology::parse(&with_queues(&format!("serve: true, forward: {link}"))).unwrap();
     let queues = &mesh.agents[0].forward[0].queues;
-    let queues: Vec<_> = queues.iter().map(|it| (&*it.queue, &*it.destination)).collect();
+    let queues: Vec<_> = queues.iter().map(|entry| (&*entry.queue, &*entry.destination)).collect();
     assert_eq!(queues, expected, "{link}");
 }
 
 #[test]
 fn a_link_carries_every_queue_or_the_one_it_names() {
-    let (default, b) = ("/queue/graphite", "/queue/b");
+    let default = "/queue/graphite";
+    let b = "/queue/b";
+
     check_queues("{ to: eu }", &[(default, default), (b, b)]);
     check_queues("{ to: b }", &[(default, default), (b, b)]);
     check_queues("{ to: graphite://g, name: g }", &[(default, default), (b, b)]);
     check_queues("{ to: eu, queue: /queue/b }", &[(b, b)]);
     check_queues("{ to: eu, queue: /queue/graphite }", &[(default, default)]);
+
     let link = agent("forward: { to: eu, queue: /queue/other }").forward.remove(0);
     assert_eq!((&*link.queues[0].queue, &*link.queues[0].destination), (default, "/queue/other"));
 }
@@ -132,13 +140,14 @@ fn a_queue_without_a_link_is_an_error() {
         "line 5: agents.a.forward: no link carries the queue `/queue/graphite`; add a link without `queue`, or one with \
              this queue, or `serve: true`",
     );
-    let rest = "has a `match`, so unmatched metrics have no route; add a link without `match`, or one with `match: \
+
+    let message = "has a `match`, so unmatched metrics have no route; add a link without `match`, or one with `match: \
                     \"**\"`";
-    for (missing, left) in [("/queue/graphite", "/queue/b"), ("/queue/b", "/queue/graphite")] {
-        let links = format!("[{{ to: eu, match: cpu.* }}, {{ to: eu, name: c, queue: {left} }}]");
+    for (unrouted_queue, routed_queue) in [("/queue/graphite", "/queue/b"), ("/queue/b", "/queue/graphite")] {
+        let links = format!("[{{ to: eu, match: cpu.* }}, {{ to: eu, name: c, queue: {routed_queue} }}]");
         check(
             &with_queues(&format!("forward: {links}")),
-            &format!("line 5: agents.a.forward: each link that carries `{missing}` {rest}"),
+            &format!("line 5: agents.a.forward: each link that carries `{unrouted_queue}` {message}"),
         );
         assert!(Topology::parse(&with_queues(&format!("serve: true, forward: {links}"))).is_ok());
     }
@@ -146,14 +155,15 @@ fn a_queue_without_a_link_is_an_error() {
 
 #[test]
 fn a_link_with_an_unknown_queue_is_an_error() {
-    let fault = |at: &str| {
+    let error = |index: &str| {
         format!(
-            "line 5: agents.a.forward{at}.queue: `/queue/x` is not a declared queue; use one of `/queue/graphite`, \
+            "line 5: agents.a.forward{index}.queue: `/queue/x` is not a declared queue; use one of `/queue/graphite`, \
                  `/queue/b`, or add it to `queues`"
         )
     };
-    check(&with_queues("forward: [{ to: eu }, { to: eu, name: c, queue: /queue/x }]"), &fault("[1]"));
-    check(&with_queues("forward: { to: b, queue: /queue/x }, serve: true"), &fault(""));
+
+    check(&with_queues("forward: [{ to: eu }, { to: eu, name: c, queue: /queue/x }]"), &error("[1]"));
+    check(&with_queues("forward: { to: b, queue: /queue/x }, serve: true"), &error(""));
 }
 
 #[test]
@@ -176,6 +186,7 @@ fn a_link_may_have_a_limit_of_its_own() {
         let link = agent(settings).forward.remove(0);
         (link.max_size_bytes, link.when_full)
     };
+
     assert_eq!(limit("forward: { to: eu }"), (None, WhenFull::Refuse));
     assert_eq!(limit("spool: { when_full: drop_oldest }, forward: { to: eu }"), (None, WhenFull::DropOldest));
     assert_eq!(limit("forward: { to: eu, max_size: 1GiB }"), (Some(1 << 30), WhenFull::DropOldest));
@@ -201,12 +212,13 @@ fn a_limit_without_effect_is_an_error() {
         "line 4: agents.a.forward.when_full: has no effect without a `max_size`; add `max_size` to the link, or move \
              `when_full` to `spool`",
     );
-    for too_much in [
+
+    for settings in [
         "spool: { max_size: 1GiB }, forward: { to: eu, max_size: 2GiB }",
         "forward: { to: eu, max_size: 5GiB }",
     ] {
         check_agent(
-            too_much,
+            settings,
             "line 4: agents.a.forward.max_size: exceeds the spool limit and can never be reached; lower it, or raise \
              the spool's `max_size`",
         );

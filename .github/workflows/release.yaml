@@ -27,7 +27,7 @@ jobs:
       # The container's user does not own the checkout. git would refuse to tell the revision.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: deploy/release/build
-      - run: tests/release/check
+      - run: tests/packaging/check
       - uses: actions/upload-artifact@v4
         with:
           name: release-files

@@ -5,7 +5,7 @@
 //! reach the database. `node` wires the components together.
 
 #[cfg(test)]
-#[path = "../../tests/cases.rs"]
+#[path = "../../tests/tools/cases.rs"]
 mod cases;
 pub mod cli;
 pub mod clients;

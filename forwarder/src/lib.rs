@@ -6,7 +6,7 @@
 
 pub mod batch;
 #[cfg(test)]
-#[path = "../../tests/cases.rs"]
+#[path = "../../tests/tools/cases.rs"]
 mod cases;
 mod clock;
 pub mod dial;

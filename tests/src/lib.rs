@@ -1,24 +1,10 @@
 //! The test harness. It runs the shipped binary against real brokers and Graphite, generates load and injects faults.
 //!
-//! Tests build a mesh from these modules, listed in data flow order:
-//!
-//! - [`points`]: uniquely identifiable test data. [`load`]: producers that send it.
-//! - [`packetboat`]: the agent and consumer processes under test. [`edge`]: a standalone agent.
-//! - [`proxy`]: a fault-injecting TCP proxy between two nodes. [`flight`]: the batches in flight through it.
-//! - [`network`]: hosts with a firewall between them. [`certificates`]: a certificate authority.
-//! - [`broker`]: RabbitMQ, ActiveMQ and Artemis. [`stomp`]: an independent client to inspect them.
-//! - [`upstream`]: a scripted next hop. [`munin`]: munin-nodes for an agent to poll.
-//! - [`carbon`] and [`whisper`]: Graphite, and the files that it writes.
-//! - [`senders`]: collectd, Icinga 2 and others that send metrics.
-//! - [`prometheus`]: a Prometheus that scrapes nodes. [`python`]: the Python environment for tests.
-//! - [`remote_write`]: databases that accept remote write. [`mimir`]: a Mimir mock.
-//! - [`sink`]: a counting Graphite stub, or a counting proxy for a real Graphite. [`ledger`]: the lines it received.
-//! - [`agent_fixture`]: a fixture for tests that kill and restart an agent. [`mesh_agent_fixture`]: its multi-agent
-//!   equivalent. [`open_agent`]: an agent that stores metrics from every input. [`disk`]: a small disk.
-//!   [`faulty_disk`]: a disk with power failures and write errors.
-//! - [`strace`]: system call traces. [`fsynced`]: a check that receipts are sent only after an fsync.
-//! - [`node_js`]: scripts for Node.js, such as those that drive a browser.
-//! - [`whole_mesh`]: an end-to-end mesh. [`drain`]: a queue and its consumers.
+//! - [`deployment`]: the topology and the nodes under test. [`packetboat`]: a single process.
+//! - [`points`]: uniquely identifiable test data. [`clients`]: producers that send it.
+//! - [`servers`]: real brokers and databases. [`mocks`]: in-process replacements.
+//! - [`faults`]: disk and network failures.
+//! - [`checks`]: records of what was sent, synced and stored.
 //! - [`manual`]: the pages of the manual, whose examples the tests run.
 //!
 //! Except for the Mimir stand-in, the harness shares no code with the product. Waits block, and panic with the last
@@ -34,44 +20,23 @@
     reason = "an instrument that does not work fails its test, at once and with its reason"
 )]
 
-pub mod agent_fixture;
-pub mod broker;
-pub mod carbon;
 pub mod certificates;
-pub mod disk;
-pub mod drain;
-pub mod edge;
-pub mod faulty_disk;
-pub mod flight;
-pub mod fsynced;
-pub mod ledger;
-pub mod load;
+pub mod checks;
+pub mod clients;
+pub mod deployment;
+pub mod faults;
 pub mod manual;
-pub mod mesh_agent_fixture;
-pub mod mimir;
-pub mod munin;
-pub mod network;
+pub mod mocks;
 pub mod node_js;
-pub mod open_agent;
 pub mod packetboat;
 pub mod points;
 pub mod ports;
 pub mod process;
 pub mod programs;
-pub mod prometheus;
-pub mod proxy;
 pub mod python;
-pub mod remote_write;
 pub mod scratch;
-pub mod senders;
-mod server_error;
-pub mod sink;
-pub mod stomp;
-pub mod strace;
-pub mod upstream;
+pub mod servers;
 pub mod wait;
-pub mod whisper;
-pub mod whole_mesh;
 
 /// Returns the full form of a long test if `PACKETBOAT_FULL=1` is set, as `tests/run --full` does. Otherwise
 /// returns the short form.

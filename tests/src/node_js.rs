@@ -16,12 +16,12 @@ pub fn modules() -> PathBuf {
     modules
 }
 
-/// Runs a script from `tests/browser`, which drives a real Chromium, and waits for it to exit.
+/// Runs a script from `tests/fixtures/browser`, which drives a real Chromium, and waits for it to exit.
 ///
 /// # Panics
 /// If it fails. The message contains its output.
 pub fn browse(script: &str, arguments: &[&str]) {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("browser").join(script);
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/browser").join(script);
     let mut command: Command = Process::command("/usr/bin/node");
     command.arg(script).args(arguments).env("NODE_PATH", modules()).stdin(Stdio::null());
     let output = command.output().expect("Node.js is installed");

@@ -1,4 +1,4 @@
-//! Locates programs that `tests/programs` installs because they are outdated or missing in Debian 12, and the
+//! Locates programs that `tests/tools/programs` installs because they are outdated or missing in Debian 12, and the
 //! Packetboat releases that `tests/run` builds.
 
 use std::path::{Path, PathBuf};

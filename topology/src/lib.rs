@@ -55,7 +55,7 @@
 //! ```
 
 #[cfg(test)]
-#[path = "../../tests/cases.rs"]
+#[path = "../../tests/tools/cases.rs"]
 mod cases;
 mod check;
 mod competing;

@@ -22,7 +22,7 @@
 //! This crate does no I/O.
 
 #[cfg(test)]
-#[path = "../../../tests/cases.rs"]
+#[path = "../../../tests/tools/cases.rs"]
 mod cases;
 mod checked;
 pub mod datagrams;

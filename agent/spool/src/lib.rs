@@ -53,7 +53,7 @@
 mod amount;
 mod block;
 #[cfg(test)]
-#[path = "../../../tests/cases.rs"]
+#[path = "../../../tests/tools/cases.rs"]
 mod cases;
 mod change;
 mod commit_policy;

@@ -1,4 +1,4 @@
-//! Tests of the decoders. `tests/tests/interop/otlp.rs` compares the series with those of a real Prometheus.
+//! Tests of the decoders. `tests/suites/interop/otlp.rs` compares the series with those of a real Prometheus.
 
 use forwarder::remote_write::protobuf::put_bytes;
 use forwarder::remote_write::{Cutter, Item};

@@ -1,4 +1,4 @@
-//! A STOMP broker that redelivers, reorders, expires and forgets. `tests/tests/interop/end_to_end.rs` shows that the real
+//! A STOMP broker that redelivers, reorders, expires and forgets. `tests/suites/interop/end_to_end_acks.rs` shows that the real
 //! brokers behave the same way.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -1,4 +1,4 @@
-//! A Prometheus without an out-of-order window. `tests/tests/interop/remote_write_in/rejections.rs` shows that the real
+//! A Prometheus without an out-of-order window. `tests/suites/interop/remote_write_input/rejections.rs` shows that the real
 //! one behaves the same way.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Tests for responses that real proxies rarely send. `tests/tests/interop/through_proxies.rs` tests real proxies.
+//! Tests for responses that real proxies rarely send. `tests/suites/interop/outbound_proxies.rs` tests real proxies.
 
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};

@@ -346,7 +346,7 @@ mod tests {
         result.map(|()| String::from_utf8_lossy(&lines).into_owned())
     }
 
-    /// Python 3 pickles are tested in `tests/tests/interop/pickle.rs`.
+    /// Python 3 pickles are tested in `tests/suites/interop/pickle.rs`.
     #[test]
     fn the_pickles_of_other_senders_become_lines() {
         for (sender, pickle, line) in [

@@ -1,0 +1,248 @@
+#!/usr/bin/env python3
+"""Writes the page of figures of `docs/benchmarks.md` as Markdown. `tests/bench page` measures and then runs it.
+
+    tests/benchmarks/scenarios/figures.py EVERYDAY SPEED RIVALS
+
+The files have the JSON lines of `tests/bench everyday`, `tests/bench` and `tests/bench rivals`. The marks of ordinary
+traffic go to standard error.
+"""
+
+import json
+import math
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+# Traffic that costs much by its nature. It has a table of its own, and no marks.
+COSTLY = ["closing senders", "random floats"]
+# Metrics a second over the slow link if each batch is compressed by itself, as between older nodes.
+PLAIN_DRAIN = {"collectd": 10_400, "small senders": 8800, "node_exporter": 7400}
+# The groups of `tests/bench` that carry lines at full speed.
+SPEEDS = {
+    "STOMP ingest, 500 lines per message": "STOMP in, 500 lines a message",
+    "STOMP ingest, 1 line per message": "STOMP in, 1 line a message",
+    "backlog to a broker stub": "drain to an answering stub",
+    "backlog to an agent": "drain agent to agent, zstd",
+    "backlog to RabbitMQ": "drain to rabbitmq",
+}
+# Single figures of `tests/bench`, by group and unit.
+OTHERS = {
+    "% of a core, idle": ("idle", "% of a core"),
+    "MiB, idle": ("idle", "RSS MiB"),
+    "MiB, idle, excluding the executable": ("idle", "own MiB"),
+    "MiB, draining 20 million metrics": ("with a backlog of 20 M lines", "peak RSS MiB, draining"),
+    "seconds from startup to first delivery, with that backlog": ("with a backlog of 20 M lines", "s from start to first line"),
+    "ms of latency with receipts at 10,000 per second, median": ("latency at 10,000 lines/s", "p50 ms"),
+    "ms of latency with receipts at 10,000 per second, 99th percentile": ("latency at 10,000 lines/s", "p99 ms"),
+    "ms of latency for fresh metrics during catch-up, 99th percentile": ("10,000 fresh lines/s beside a backlog of 6 M", "p99 ms"),
+}
+RIVALS = ["Packetboat, plaintext", "vmagent", "carbon-c-relay", "RabbitMQ, 500 lines a message"]
+# The figures of `tests/bench rivals`.
+COMPARED = {
+    "metrics per second, end to end": ("live", "lines/s"),
+    "CPU seconds per million, end to end": ("live", "CPU s/M lines"),
+    "metrics ingested per second, link down": ("way out down", "lines/s"),
+    "CPU seconds per million, link down": ("way out down", "CPU s/M lines"),
+    "metrics per second, catch-up": ("drain", "lines/s"),
+    "CPU seconds per million, catch-up": ("drain", "CPU s/M lines"),
+    "ms of latency, 99th percentile; only RabbitMQ is asked for receipts": ("latency", "p99 ms"),
+    "bytes on disk per metric": ("way out down", "B/line on disk"),
+    "peak memory, MiB": ("memory", "peak RSS MiB"),
+    "seconds from startup to first delivery of a backlog": ("start with a backlog", "s to the first out"),
+}
+
+
+def machine(packetboat, programs):
+    """Describes this machine and the two programs."""
+
+    def said(*command):
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.split("\n")[-2].strip()
+
+    cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    vmagent = (programs / "../../victoria-metrics.version").read_text()
+    return {
+        "date": time.strftime("%Y-%m-%d"),
+        "cpu": cpu[1] if cpu else os.uname().machine,
+        "cores": len(os.sched_getaffinity(0)),
+        "disk": said("df", "--output=fstype", tempfile.gettempdir()),
+        "packetboat": said(packetboat, "--version"),
+        "vmagent": upstream_version(vmagent),
+    }
+
+
+def upstream_version(of_package):
+    return re.match(r"(\d+:)?([\d.]*)", of_package)[2]
+
+
+def short(value):
+    """About three digits. A figure that was not measured is a dash."""
+    if value is None:
+        return "–"
+    if value >= 1e6:
+        return f"{short(value / 1e6)} M"
+    decimals = min(3, 2 - math.floor(math.log10(value))) if value > 0 else 0
+    return f"{round(value, decimals):,.{max(0, decimals)}f}"
+
+
+def table(title, head, rows):
+    cells = [[cell if isinstance(cell, str) else short(cell) for cell in row] for row in [head, *rows]]
+    lines = [f"| {' | '.join(row)} |" for row in cells]
+    lines.insert(1, "|---" * len(head) + "|")
+    return (f"### {title}\n\n" if title else "") + "\n".join(lines) + "\n\n" if rows else ""
+
+
+class Row:
+    """The figures of one row of `tests/bench everyday`."""
+
+    def __init__(self, traffic, rate, lines):
+        self.traffic, self.rate, self.name = traffic, rate, f"{traffic}, {rate:,}"
+        own = [it for it in lines if (it["traffic"], it["rate"]) == (traffic, rate)]
+        self.ours, self.theirs = ({it["relay"]: it for it in own if it["program"] == name} for name in ("Packetboat", "vmagent"))
+        for relays in self.ours, self.theirs:
+            relays["both"] = {"memory": max(relays[link]["memory"] for link in ("up", "down"))}
+            relays["next hop"] = {"memory": relays["up"]["memory of next hop"]}
+
+    @classmethod
+    def all(cls, lines, is_costly=False):
+        rows = dict.fromkeys((it["traffic"], it["rate"]) for it in lines[1:] if (it["traffic"] in COSTLY) == is_costly)
+        return [cls(*row, lines[1:]) for row in rows]
+
+    def ratio(self, relay, figure):
+        return self.ours[relay][figure] / self.theirs[relay][figure]
+
+    def pair(self, relay, figure):
+        return f"{short(self.ours[relay][figure])} ({short(self.theirs[relay][figure])})"
+
+    def compared(self, relay, figure):
+        return f"{self.pair(relay, figure).removesuffix(')')}; ratio {self.ratio(relay, figure):.2f})"
+
+    def gigabytes_a_day(self):
+        return self.ours["up"]["written"] * self.rate * 86_400 / 1e9
+
+
+def everyday(lines):
+    rows, name = Row.all(lines), "workload, metrics per second"
+    text = "Measured on {date} with {packetboat} and vmagent {vmagent}, on {cores} cores of {cpu} with {disk}.\n"
+    text = text.format(**lines[0]["machine"]) + f"Each typical workload ran for {lines[0]['seconds']} s. "
+    text += "The vmagent result is in parentheses, followed by the ratio of Packetboat to vmagent.\n\n"
+    for it in rows:
+        if (reached := it.ours["up"]["reached_rate"]) < 0.95 * it.rate:
+            text += f"**The machine was too busy for {it.name}: the senders reached only {short(reached)} a second.**\n\n"
+    text += table(
+        "Typical traffic: CPU and memory",
+        [name, "% of a core, link up", "% of a core, link down", "peak memory, MiB", "next hop peak memory, MiB"],
+        [
+            [it.name, *(it.compared(link, "cpu") for link in ("up", "down")), *(it.pair(who, "memory") for who in ("both", "next hop"))]
+            for it in rows
+        ],
+    )
+    text += table(
+        "Typical traffic: bytes per metric",
+        [name, "on the link", "in the spool", "disk writes, link up", "GB written per day"],
+        [
+            [it.name, it.compared("up", "wire"), it.compared("down", "spool"), it.pair("up", "written"), it.gigabytes_a_day()]
+            for it in rows
+        ],
+    )
+    text += table(
+        "Expensive traffic",
+        [name, "% of a core, link up", "bytes per metric on the link", "in the spool", "GB written per day"],
+        [
+            [it.name, it.compared("up", "cpu"), it.compared("up", "wire"), it.compared("down", "spool"), it.gigabytes_a_day()]
+            for it in Row.all(lines, is_costly=True)
+        ],
+    )
+    full = [it for it in rows if "broker-plain" in it.ours]
+    text += table(
+        "Catch-up over 1 Mbit/s",
+        ["workload, metrics per second", "metrics delivered per second"],
+        [[it.name, it.compared("down", "drain")] for it in full],
+    )
+    text += table(
+        "Traffic to a broker",
+        [name, "bytes per metric, `plain`", "`zstd` or `remote_write`"],
+        [[it.name, it.ours["broker-plain"]["wire"], it.ours["broker-packed"]["wire"]] for it in full],
+    )
+    return text + "".join(ring(it) for it in rows if "ring1-up" in it.ours)
+
+
+def ring(row):
+    def figures(name, way):
+        up, down = row.ours[f"{way}-up"], row.ours[f"{way}-down"]
+        held = row.ours.get(f"{way}-up-held", {})
+        return [name, up["cpu"], down["cpu"], down["spool"], held.get("spool"), up["written"]]
+
+    return table(
+        "Rings and hubs",
+        [row.name, "% of a core, up", "down", "bytes per metric in the spool", "held", "bytes written per metric, link up"],
+        [
+            figures("one link", "graphite"),
+            figures("12 shards", "ring1"),
+            figures("12 shards, 2 replicas", "ring2"),
+            figures("a hub of 10 sites, one link", "hub-graphite"),
+            figures("a hub of 10 sites, 12 shards", "hub-ring1"),
+        ],
+    )
+
+
+def marks(lines):
+    """Compares ordinary traffic with its marks. Each is an upper bound that a figure must keep, and one that it should."""
+    rows = []
+    for it in Row.all(lines):
+        # A fifth of what 4ca7728 wrote for collectd, and never more than 400 bytes.
+        written = {2000: 244, 20_000: 74}.get(it.rate, 400) if it.traffic == "collectd" else 400
+        found = [
+            ("CPU, link up, × vmagent", it.ratio("up", "cpu"), 1.3, 0.8),
+            ("CPU, link down, × vmagent", it.ratio("down", "cpu"), 1.3, 0.8),
+            ("bytes on the link, × vmagent", it.ratio("up", "wire"), 0.4, 0.25),
+            ("bytes in the spool, × vmagent", it.ratio("down", "spool"), 0.4, 0.25),
+            ("bytes written per metric", it.ours["up"]["written"], written, 115 if it.rate == 2000 else written),
+            ("MiB of memory, also at a hub or with a ring", max(relay["memory"] for relay in it.ours.values()), 64, 64),
+        ]
+        if drain := it.ours["down"].get("drain"):
+            found.append(("time of a backlog, × older nodes", PLAIN_DRAIN[it.traffic] / drain, 1 / 3, 1 / 5))
+        for figure, value, must, aim in found:
+            rows.append([figure, it.name, value, must, aim, "aim" if value <= aim else "must" if value <= must else "MISSED"])
+    order = list(dict.fromkeys(row[0] for row in rows))
+    rows.sort(key=lambda row: order.index(row[0]))
+    return table("Marks", ["figure", "metrics per second", "measured", "must", "aim", "met"], rows)
+
+
+def find(lines, group, unit, rival=None):
+    return next((it for it in lines if (it.get("group"), it.get("unit"), it.get("rival")) == (group, unit, rival)), {})
+
+
+def full_speed(lines):
+    def speed(name, group):
+        rate = find(lines, group, "lines/s")
+        cpu = find(lines, group, "CPU s/M lines") or find(lines, group, "CPU s/M lines, sender")
+        return [name, rate.get("median"), rate.get("of_yardstick", {}).get("median"), cpu.get("median")]
+
+    head = ["generated lines", "metrics per second", "relative to the baseline", "CPU seconds per million"]
+    text = table("Throughput and latency", head, [speed(*it) for it in SPEEDS.items()])
+    return text + table("", ["", "measured"], [[name, find(lines, *key).get("median")] for name, key in OTHERS.items()])
+
+
+def rivals(lines):
+    def title(rival):
+        version = next((it["version"] for it in lines if it["rival"] == rival), "")
+        return f"{rival.split(',')[0]} {upstream_version(version)}".strip()
+
+    rows = [[name, *(find(lines, *key, it).get("median") for it in RIVALS)] for name, key in COMPARED.items()]
+    return table("Comparison with other programs", ["maximum throughput", *map(title, RIVALS)], rows)
+
+
+def main():
+    if len(sys.argv) != 4:
+        sys.exit(__doc__)
+    ordinary, speed, others = ([json.loads(it) for it in Path(file).read_text().splitlines() if it] for file in sys.argv[1:])
+    print((everyday(ordinary) + full_speed(speed) + rivals(others)).rstrip())
+    print(marks(ordinary), file=sys.stderr)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,115 @@
+//! Measures the latency of fresh metrics to a real carbon while the backlog drains after a broker outage.
+//!
+//! Metrics flow from an agent through a RabbitMQ queue and a consumer. A priority queue delivers fresh metrics first,
+//! and the consumer's `max_rate` protects carbon. Without priorities, the link's `max_rate` keeps the queue empty.
+
+use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use ::tests::faults::proxy::Proxy;
+use ::tests::packetboat::Packetboat;
+use ::tests::ports::Port;
+use ::tests::scratch::Scratch;
+use ::tests::servers::broker::{Broker, Kind, fresh_queue};
+use ::tests::servers::carbon::Carbon;
+use ::tests::wait::{until, when};
+use anyhow::{Context as _, Result};
+
+use super::LIMIT;
+use crate::report::{Mark, Report};
+use crate::settings::Bench;
+use crate::spool::Spool as _;
+use crate::subject::Subject;
+use crate::timed_lines::{TimedLines, percentile_ms};
+
+const BACKLOG: usize = 1_000_000;
+const TIME: Duration = Duration::from_secs(30);
+/// Lines per second, fresh ones and backlog together.
+const MAX_RATE: &str = "max_rate: 20000/s";
+const PRIORITIES: &str = ", headers: { send: { x-max-priority: 5 }, subscribe: { x-max-priority: 5 } }";
+
+pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
+    if !Kind::RabbitMq.is_installed() || !Carbon::is_installed() {
+        eprint!("rabbitmq or carbon-cache is not installed ... ");
+        return Ok(());
+    }
+    pass("fresh lines to carbon, queue with priorities", (PRIORITIES, "", MAX_RATE), bench, report)?;
+    pass("fresh lines to carbon, plain queue", ("", MAX_RATE, ""), bench, report)
+}
+
+/// Measures with these settings of the broker, the link and the consumer.
+fn pass(
+    group: &str,
+    (broker_settings, link_settings, consumer_settings): (&str, &str, &str),
+    bench: &Bench,
+    report: &mut Report,
+) -> Result<()> {
+    let (broker, carbon, queue) = (Broker::shared(Kind::RabbitMq), Carbon::start(), fresh_queue("bench"));
+    let lines = TimedLines::lasting(bench.time(TIME))?;
+    let passed = Arc::new(AtomicU64::new(0));
+    let graphite = watch(carbon.address(), &lines, &passed)?;
+    let way = Proxy::before(broker.address());
+    let brokers = |at| format!("brokers:\n  up: {{ urls: [\"stomp://{at}\"], vhost: /{broker_settings} }}\n");
+    way.cut();
+    let forward = format!("forward: {{ to: up, {link_settings} }}");
+    let mut agent = Subject::forwarding(&queue, &brokers(way.address()), &forward);
+    let backlog = agent.fill(bench.plaintext(), bench.count(BACKLOG))?;
+
+    let (scratch, http) = (Scratch::new("bench"), Port::free());
+    let consumer = format!(
+        "mesh: bench\nself_metrics: off\nqueue: {queue}\n{}consumers:\n  graphite:\n    from: up\n    \
+         graphite: [\"{graphite}\"]\n    listen: {{ http: \"{}\" }}\n    {consumer_settings}\n",
+        brokers(broker.address()),
+        http.address(),
+    );
+    let topology = scratch.write("topology.yaml", &consumer);
+    let _consumer = Packetboat::consumer("graphite", &topology, http.address(), &scratch);
+    way.restore();
+    until(LIMIT, "a part of the backlog", || when(passed.load(Ordering::SeqCst) > 0, "none"));
+
+    let departures = lines.send(agent.graphite())?;
+    let drained = passed.load(Ordering::SeqCst) - lines.arrived_count() as u64;
+    bench.lasted(backlog, drained as f64)?;
+    let delays = lines.delays(&departures)?;
+    report.add(group, "p50 ms", percentile_ms(&delays, 50));
+    report.add_marked(group, "p99 ms", percentile_ms(&delays, 99), Mark::AtMost(2000.0));
+    report.add(group, "lines/s of the backlog", drained as f64 / bench.time(TIME).as_secs_f64());
+    Ok(())
+}
+
+/// Starts a proxy in front of `carbon` that records arrival times. `passed` counts all forwarded lines.
+fn watch(carbon: SocketAddr, lines: &TimedLines, passed: &Arc<AtomicU64>) -> Result<SocketAddr> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no port before carbon")?;
+    let (address, lines, passed) = (listener.local_addr()?, lines.clone(), Arc::clone(passed));
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let (lines, passed) = (lines.clone(), Arc::clone(&passed));
+            // An error only means that the connection has no more lines.
+            thread::spawn(move || relay(&client, carbon, &lines, &passed).ok());
+        }
+    });
+    Ok(address)
+}
+
+/// Forwards lines until the client half-closes, then waits for carbon's FIN, which serves as the receipt.
+fn relay(client: &TcpStream, carbon: SocketAddr, lines: &TimedLines, passed: &AtomicU64) -> io::Result<()> {
+    let mut carbon = TcpStream::connect(carbon)?;
+    let (mut from, mut to) = (BufReader::new(client), BufWriter::new(carbon.try_clone()?));
+    let mut line = Vec::new();
+    while from.read_until(b'\n', &mut line)? > 0 {
+        to.write_all(&line)?;
+        if from.buffer().is_empty() {
+            to.flush()?;
+        }
+        lines.arrived(&line);
+        passed.fetch_add(1, Ordering::SeqCst);
+        line.clear();
+    }
+    to.flush()?;
+    carbon.shutdown(Shutdown::Write)?;
+    carbon.read_to_end(&mut Vec::new()).map(drop)
+}

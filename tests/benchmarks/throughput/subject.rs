@@ -1,0 +1,209 @@
+//! The agent under test, running as a new process in a temporary directory.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use tests::deployment::node::MeshAgentFixture;
+use tests::packetboat::Packetboat;
+use tests::scratch::Scratch;
+use tests::wait::{until, when};
+
+use crate::lines::{Payload, QUEUE};
+use crate::producer::{self, Sent};
+use crate::spool::Spool;
+use crate::usage::peak_rss_mib;
+
+const STOP_LIMIT: Duration = Duration::from_secs(60);
+const LINK_LIMIT: Duration = Duration::from_secs(60);
+const DRAIN_LIMIT: Duration = Duration::from_secs(600);
+/// The time between two scrapes. Each scrape costs the agent some CPU time.
+const BETWEEN_SCRAPES: Duration = Duration::from_millis(25);
+/// The size of a block in `st_blocks` (stat(2)).
+const BLOCK_BYTES: u64 = 512;
+const EDGE: &str = "edge";
+const HUB: &str = "hub";
+
+/// A running agent. Fields are dropped in order, so the process exits before its ports and directory are released.
+pub(crate) struct Subject {
+    agent: Packetboat,
+    station: MeshAgentFixture,
+    topology: PathBuf,
+    /// The spool directory.
+    folder: PathBuf,
+    _scratch: Scratch,
+}
+
+impl Subject {
+    /// Starts an agent that forwards to a STOMP upstream.
+    pub(crate) fn before(upstream: SocketAddr) -> Self {
+        Self::before_broker(upstream, QUEUE)
+    }
+
+    /// Starts an agent without links. Producers must authenticate as `login`, with the passcode that matches `hash`.
+    pub(crate) fn with_a_user(login: &str, hash: &str) -> Self {
+        let user = format!("users: {{ {login}: {{ passcode_hash: \"{hash}\", send: {QUEUE} }} }}");
+        Self::start(EDGE, QUEUE, "", &[&user], "")
+    }
+
+    /// Starts an agent that forwards to a queue of a broker, without a login.
+    pub(crate) fn before_broker(broker: SocketAddr, queue: &str) -> Self {
+        let brokers = format!("brokers:\n  up: {{ urls: [\"stomp://{broker}\"], vhost: / }}\n");
+        Self::forwarding(queue, &brokers, "forward: { to: up }")
+    }
+
+    /// Starts an agent whose topology has these brokers and this `forward`.
+    pub(crate) fn forwarding(queue: &str, brokers: &str, forward: &str) -> Self {
+        Self::start(EDGE, queue, brokers, &[forward], "")
+    }
+
+    /// Starts an agent that forwards to a [`Subject::hub`], which it reaches at this address.
+    pub(crate) fn before_hub(at: SocketAddr) -> Self {
+        let hub = format!("  {HUB}:\n    listen: {{ stomp: \"{at}\" }}\n    spool: {{ dir: /nowhere }}\n");
+        Self::start(EDGE, QUEUE, "", &[&format!("forward: {{ to: {HUB} }}")], &hub)
+    }
+
+    /// Starts an agent that accepts batches from a [`Subject::before_hub`] and keeps them.
+    pub(crate) fn hub() -> Self {
+        let edge = format!("  {EDGE}:\n    spool: {{ dir: /nowhere }}\n    forward: {{ to: {HUB} }}\n");
+        Self::start(HUB, QUEUE, "", &[], &edge)
+    }
+
+    /// Starts a [`Subject::hub`] that forwards to a STOMP upstream.
+    pub(crate) fn hub_before(upstream: SocketAddr) -> Self {
+        let edge = format!("  {EDGE}:\n    spool: {{ dir: /nowhere }}\n    forward: {{ to: {HUB} }}\n");
+        let brokers = format!("brokers:\n  up: {{ urls: [\"stomp://{upstream}\"], vhost: / }}\n");
+        Self::start(HUB, QUEUE, &brokers, &["forward: { to: up }"], &edge)
+    }
+
+    fn start(name: &'static str, queue: &str, brokers: &str, rest: &[&str], others: &str) -> Self {
+        let (scratch, station) = (Scratch::new("bench"), MeshAgentFixture::new(name));
+        // The largest backlogs exceed the default size.
+        let entry = station.entry(&scratch, rest).replace("spool: { ", "spool: { max_size: 16GiB, ");
+        let topology =
+            format!("mesh: bench\nself_metrics: off\nqueue: {queue}\n{brokers}agents:\n{entry}{others}");
+        let topology = scratch.write("topology.yaml", &topology);
+        let agent = station.start(&topology, &scratch);
+        let folder = scratch.path().join(name);
+        Self { agent, station, topology, folder, _scratch: scratch }
+    }
+
+    /// Its STOMP address.
+    pub(crate) fn stomp(&self) -> SocketAddr {
+        self.station.stomp()
+    }
+
+    /// Waits until its link is up.
+    pub(crate) fn linked(&self) {
+        until(LINK_LIMIT, "the link", || when(self.metric("packetboat_link_up") == 1.0, "down"));
+    }
+
+    /// The number of spool rows queued for the link.
+    pub(crate) fn backlog_rows(&self) -> f64 {
+        self.metric("packetboat_backlog_batches")
+    }
+
+    /// Lines that it has accepted.
+    pub(crate) fn accepted(&self) -> f64 {
+        self.metric("packetboat_accepted_metrics_total")
+    }
+
+    /// Transactions since its start.
+    pub(crate) fn commits(&self) -> f64 {
+        self.metric("packetboat_commit_seconds_count")
+    }
+
+    /// Waits until its backlog of `lines` lines has drained. The result covers the time since the first
+    /// scrape that showed fewer lines.
+    pub(crate) fn watch_drain(&self, lines: u64) -> Result<Sent> {
+        let (deadline, mut begun) = (Instant::now() + DRAIN_LIMIT, None);
+        loop {
+            let backlog = self.metric("packetboat_backlog_metrics");
+            if backlog < lines as f64 && begun.is_none() {
+                begun = Some((backlog, Instant::now()));
+            }
+            if let (true, Some((left, start))) = (backlog == 0.0, begun) {
+                #[expect(
+                    clippy::cast_possible_truncation,
+                    clippy::cast_sign_loss,
+                    reason = "a count of lines"
+                )]
+                return Ok(Sent { lines: left as u64, elapsed: start.elapsed(), cpu_seconds: 0.0 });
+            }
+            ensure!(Instant::now() < deadline, "{backlog} of {lines} lines are left");
+            thread::sleep(BETWEEN_SCRAPES);
+        }
+    }
+
+    /// Sends `lines` lines while the link is down, then restarts the agent so that none of them counts as fresh.
+    /// Returns the number of lines sent.
+    pub(crate) fn fill(&mut self, payload: &Payload, lines: usize) -> Result<u64> {
+        let sent = producer::plaintext(self.graphite(), payload, lines)?;
+        self.stop()?;
+        self.restart();
+        self.ready();
+        Ok(sent.lines)
+    }
+
+    /// Replaces an address in the topology, which the agent reads at its next start.
+    pub(crate) fn lead(&self, from: SocketAddr, to: SocketAddr) -> Result<()> {
+        let text = fs::read_to_string(&self.topology)?.replace(&from.to_string(), &to.to_string());
+        fs::write(&self.topology, text).context("the topology cannot be written")
+    }
+
+    /// Sends SIGTERM and waits for the agent to exit.
+    pub(crate) fn stop(&mut self) -> Result<()> {
+        let status = self.agent.terminate(STOP_LIMIT);
+        ensure!(status.success(), "the agent ended with {status}");
+        Ok(())
+    }
+
+    /// Starts it again without waiting until it is ready.
+    pub(crate) fn restart(&mut self) {
+        self.agent.restart();
+    }
+
+    /// Waits until it accepts lines.
+    pub(crate) fn ready(&mut self) {
+        self.agent.ready();
+    }
+
+    /// Bytes of the spool's database.
+    pub(crate) fn disk_bytes(&self) -> Result<f64> {
+        let path = self.folder.join("spool.db");
+        let file = path.metadata().with_context(|| path.display().to_string())?;
+        Ok(file.len() as f64)
+    }
+
+    /// The disk space of all files of the spool in bytes, including the reserve.
+    pub(crate) fn folder_bytes(&self) -> Result<f64> {
+        let mut blocks = 0;
+        for entry in self.folder.read_dir().with_context(|| self.folder.display().to_string())? {
+            blocks += entry?.metadata()?.blocks();
+        }
+        Ok((blocks * BLOCK_BYTES) as f64)
+    }
+
+    /// Its peak resident memory.
+    pub(crate) fn peak_rss_mib(&self) -> Result<f64> {
+        peak_rss_mib(self.process())
+    }
+
+    fn metric(&self, name: &str) -> f64 {
+        self.agent.metrics().sum(name).unwrap_or_default()
+    }
+}
+
+impl Spool for Subject {
+    fn graphite(&self) -> SocketAddr {
+        self.station.graphite()
+    }
+
+    fn process(&self) -> u32 {
+        self.agent.id()
+    }
+}

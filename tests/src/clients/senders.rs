@@ -1,0 +1,114 @@
+//! Runs real metric producers, configured with the examples in `docs/senders.md` plus settings that isolate their files
+//! and ports.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use crate::deployment::node::MeshAgentFixture;
+use crate::ports::Port;
+use crate::process::Process;
+use crate::scratch::Scratch;
+
+const PAGE: &str = include_str!("../../../docs/senders.md");
+const STOP_LIMIT: Duration = Duration::from_secs(60);
+
+/// Returns the first file that the recipe under `heading` writes, with the ports of this agent.
+///
+/// # Panics
+/// If the page has no such recipe.
+pub fn recipe(heading: &str, agent: &MeshAgentFixture) -> String {
+    let (_, section) = PAGE.split_once(&format!("\n### {heading}\n")).expect("the page has this heading");
+    let (_, file) = section.split_once("<<'EOF'\n").expect("the recipe writes a file");
+    let (text, _) = file.split_once("EOF\n").expect("the file ends");
+    let ports = [("2003", agent.graphite()), ("61613", agent.stomp())];
+    ports.iter().fold(text.to_owned(), |text, (port, own)| text.replace(port, &own.port().to_string()))
+}
+
+/// Starts collectd, which accepts values on `collectd.sock` in the scratch directory.
+pub fn collectd(recipe: &str, scratch: &Scratch) -> Process {
+    let dir = scratch.path().display();
+    let text = format!(
+        "Hostname \"web1\"\nBaseDir \"{dir}\"\nWriteThreads 1\nLoadPlugin unixsock\n<Plugin unixsock>\n  \
+         SocketFile \"{dir}/collectd.sock\"\n</Plugin>\n{recipe}"
+    );
+    let config = scratch.write("collectd.conf", &text);
+    start("collectd", "/usr/sbin/collectd", &["-f", "-C", &config.display().to_string()], scratch)
+}
+
+/// Starts carbon-relay, which accepts lines on `port`.
+pub fn carbon_relay(recipe: &str, port: &Port, scratch: &Scratch) -> Process {
+    let dir = scratch.path().display();
+    let text = format!(
+        "[relay]\nSTORAGE_DIR = {dir}\nCONF_DIR = {dir}\nLOG_DIR = {dir}\nPID_DIR = {dir}\nUSER =\n\
+         LINE_RECEIVER_INTERFACE = 127.0.0.1\nLINE_RECEIVER_PORT = {}\nPICKLE_RECEIVER_PORT = 0\n{recipe}",
+        port.number()
+    );
+    let config = scratch.write("carbon.conf", &text).display().to_string();
+    scratch.write("storage-schemas.conf", "");
+    let pid = format!("{dir}/relay.pid");
+    let arguments =
+        ["/usr/bin/carbon-relay", "--config", &config, "--instance", "packetboat", "--pidfile", &pid];
+    start("carbon-relay", "/usr/bin/python3", &[&arguments[..], &["--nodaemon", "start"]].concat(), scratch)
+}
+
+/// Starts statsd, which accepts metrics on UDP `port` and flushes every second.
+pub fn statsd(recipe: &str, port: &Port, management: &Port, scratch: &Scratch) -> Process {
+    let own = format!("{{ port: {}, mgmt_port: {}, flushInterval: 1000,", port.number(), management.number());
+    let config = scratch.write("statsd.js", &recipe.replacen('{', &own, 1)).display().to_string();
+    let program = crate::node_js::modules().join("statsd/bin/statsd").display().to_string();
+    start("statsd", "/usr/bin/node", &[&program, &config], scratch)
+}
+
+/// Starts syslog-ng, which accepts messages on `log.sock` in the scratch directory.
+pub fn syslog_ng(recipe: &str, scratch: &Scratch) -> Process {
+    let dir = scratch.path().display();
+    let text = format!("@version: 3.38\nsource s_src {{ unix-dgram(\"{dir}/log.sock\"); }};\n{recipe}");
+    let config = scratch.write("syslog-ng.conf", &text).display().to_string();
+    let [persist, pid, control] = ["persist", "pid", "ctl"].map(|name| format!("{dir}/syslog-ng.{name}"));
+    let arguments = ["-F", "--no-caps", "-f", &config, "-R", &persist, "-p", &pid, "-c", &control];
+    start("syslog-ng", "/usr/sbin/syslog-ng", &arguments, scratch)
+}
+
+/// An Icinga 2 instance that checks the host `web1` every second. It must be stopped gracefully, or its child processes
+/// keep running.
+#[derive(Debug)]
+pub struct Icinga(Process);
+
+impl Icinga {
+    /// Starts it. The check prints `performance`, such as `load=42`.
+    pub fn start(recipe: &str, performance: &str, scratch: &Scratch) -> Self {
+        let dir = scratch.path().display();
+        let text = format!(
+            "include <itl>\nconst NodeName = \"icinga\"\nconst ZoneName = \"icinga\"\n\
+             object Endpoint NodeName {{ }}\nobject Zone ZoneName {{ endpoints = [ NodeName ] }}\n\
+             object CheckerComponent \"checker\" {{ }}\n\
+             object CheckCommand \"probe\" {{ command = [ \"/bin/echo\", \"OK|{performance}\" ] }}\n\
+             object Host \"web1\" {{\n  check_command = \"probe\"\n  check_interval = 1s\n}}\n{recipe}"
+        );
+        let config = scratch.write("icinga2.conf", &text).display().to_string();
+        let folders = ["DataDir", "LogDir", "CacheDir", "SpoolDir", "InitRunDir"];
+        let mut own: Vec<String> =
+            folders.iter().map(|folder| format!("-DConfiguration.{folder}={dir}")).collect();
+        // By default, Icinga switches to a user that cannot read the test directory.
+        own.extend([("User", "-un"), ("Group", "-gn")].map(|(kind, option)| {
+            let id = Command::new("id").arg(option).output().expect("id can be run").stdout;
+            format!("-DConfiguration.RunAs{kind}={}", String::from_utf8_lossy(&id).trim())
+        }));
+        own.push(format!("-DConfiguration.PidPath={dir}/icinga2.pid"));
+        let mut arguments = vec!["daemon", "-c", &config];
+        arguments.extend(own.iter().map(String::as_str));
+        Self(start("icinga2", "/usr/sbin/icinga2", &arguments, scratch))
+    }
+}
+
+impl Drop for Icinga {
+    fn drop(&mut self) {
+        self.0.terminate(STOP_LIMIT);
+    }
+}
+
+fn start(name: &str, program: impl AsRef<Path>, arguments: &[&str], scratch: &Scratch) -> Process {
+    let mut command = Process::command(program.as_ref());
+    Process::spawn(name, command.args(arguments), &scratch.path().join(format!("{name}.log")))
+}

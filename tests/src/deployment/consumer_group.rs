@@ -1,0 +1,201 @@
+//! A fixture with a broker queue and competing consumers, each writing to its own Graphite sink.
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::checks::ledger::Comparison;
+use crate::clients::load::StompLoad;
+use crate::mocks::graphite::Sink;
+use crate::packetboat::{Packetboat, command};
+use crate::points::Points;
+use crate::ports::Port;
+use crate::scratch::Scratch;
+use crate::servers::broker::{Broker, PASSCODE, fresh_queue, topology_entry};
+use crate::wait::{until, when};
+
+/// Time limit for each wait.
+pub const LIMIT: Duration = Duration::from_secs(180);
+
+/// Number of lines in each message of [`Drain::fill`].
+pub const LINES_A_MESSAGE: usize = 5;
+/// Maximum number of lines that a consumer may hold without an ACK: a full prefetch of small messages.
+pub const PREFETCHED_LINES_MAX: usize = 16_384 * LINES_A_MESSAGE;
+/// Exceeds a full prefetch, so that the bound on duplicates is lower than the total line count.
+pub const MORE_THAN_PREFETCHED: usize = 90_000;
+
+/// The settings of a [`Drain`].
+pub struct Plan {
+    /// The broker that has the queue.
+    pub broker: Broker,
+    /// The STOMP destination.
+    pub queue: String,
+    /// One Graphite for each consumer.
+    pub sinks: Vec<Sink>,
+    /// An extra setting for all consumers.
+    pub setting: &'static str,
+    /// The dead-letter directory for all consumers. Defaults to the scratch directory.
+    pub dead_letters: Option<PathBuf>,
+    /// The passcode that the consumers send.
+    pub passcode: &'static str,
+}
+
+/// A queue and its consumers. On drop, the consumers are stopped first.
+#[derive(Debug)]
+pub struct Drain {
+    /// The running consumers.
+    pub consumers: Vec<Consumer>,
+    /// The broker that has the queue.
+    pub broker: Broker,
+    /// The STOMP destination.
+    pub queue: String,
+    /// The file with the passcode of the consumers.
+    pub passcode_file: PathBuf,
+    _scratch: Scratch,
+}
+
+/// A consumer and its Graphite.
+#[derive(Debug)]
+pub struct Consumer {
+    /// The consumer process.
+    pub process: Packetboat,
+    /// Its Graphite.
+    pub sink: Sink,
+    dead_letters: PathBuf,
+    _http: Port,
+}
+
+impl Plan {
+    /// Plans this many consumers of a new queue.
+    pub fn of(broker: Broker, consumers: usize) -> Self {
+        let sinks = (0..consumers).map(|_| Sink::alone()).collect();
+        Self {
+            broker,
+            queue: fresh_queue("drain"),
+            sinks,
+            setting: "",
+            dead_letters: None,
+            passcode: PASSCODE,
+        }
+    }
+
+    /// Starts the consumers. Waits until they run, but not until they have subscribed.
+    pub fn start(self) -> Drain {
+        let Self { broker, queue, sinks, setting, dead_letters, passcode } = self;
+        let scratch = Scratch::new(&format!("drain-{}", broker.kind()));
+        let passcode_file = scratch.write("passcode", passcode);
+        let mut text = format!("mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n");
+        text += &topology_entry("eu", broker.address(), &passcode_file);
+        text += "consumers:\n";
+        let https: Vec<Port> = sinks.iter().map(|_| Port::free()).collect();
+        for (number, (sink, http)) in sinks.iter().zip(&https).enumerate() {
+            text += &format!(
+                "  drain-{number}:\n    from: eu\n    graphite: [\"{}\"]\n    connections: 2\n    \
+                 listen: {{ http: \"{}\" }}\n    {setting}\n",
+                sink.address(),
+                http.address(),
+            );
+        }
+        let topology = scratch.write("topology.yaml", &text);
+        let start = |(number, (sink, http)): (usize, (Sink, Port))| {
+            let name = format!("drain-{number}");
+            let dead_letters = dead_letters.as_deref().unwrap_or(scratch.path()).join(&name);
+            let process =
+                Packetboat::consumer_with(&name, &dead_letters, &topology, http.address(), &scratch);
+            Consumer { process, sink, dead_letters, _http: http }
+        };
+        let consumers = sinks.into_iter().zip(https).enumerate().map(start).collect();
+        Drain { consumers, broker, queue, passcode_file, _scratch: scratch }
+    }
+
+    /// Starts the consumers, and waits until all have subscribed.
+    pub fn subscribe(self) -> Drain {
+        let drain = self.start();
+        drain.consumers.iter().for_each(Consumer::subscribed);
+        drain
+    }
+}
+
+impl Drain {
+    /// Sends these points to the queue, a few lines per message, like any producer.
+    pub fn fill(&self, points: &Points, numbers: Range<usize>) {
+        let load =
+            StompLoad { destination: self.queue.clone(), lines_per_send: LINES_A_MESSAGE, window: 100 };
+        let taken = load.run(Ok(self.broker.connect()), points, numbers, &AtomicUsize::new(0));
+        assert!(taken.broken.is_none(), "{taken:?}");
+    }
+
+    /// Stops the consumers, and asserts that the queue contains no undelivered or unacknowledged messages.
+    pub fn ends_empty(mut self) {
+        for consumer in &mut self.consumers {
+            assert!(consumer.process.terminate(LIMIT).success());
+        }
+        let mut session = self.broker.connect();
+        session.send(&self.queue, b"the last message").unwrap();
+        session.subscribe(&self.queue, 10).unwrap();
+        let message = session.message().unwrap();
+        assert_eq!(message.text(), "the last message");
+        session.ack(&message).unwrap();
+        session.disconnect().unwrap();
+    }
+}
+
+impl Consumer {
+    /// Its link in `/status.json`.
+    pub fn link(&self) -> Value {
+        self.process.status()["links"][0].clone()
+    }
+
+    /// Waits until its link is up.
+    pub fn subscribed(&self) {
+        until(LIMIT, "a subscription", || {
+            let link = self.link();
+            when(link["state"] == "up", link)
+        });
+    }
+
+    /// Metrics that its Graphite has confirmed since the start of the process.
+    pub fn delivered(&self) -> usize {
+        let delivered = self.process.metrics().sum("packetboat_delivered_metrics_total");
+        format!("{}", delivered.unwrap_or(0.0)).parse().unwrap()
+    }
+
+    /// Waits until Graphite has confirmed all `points`. Asserts that each arrived exactly once, and that nothing else
+    /// arrived.
+    pub fn all_confirmed(&self, points: &Points) {
+        until(LIMIT, "a receipt for every line", || {
+            let delivered = self.delivered();
+            when(delivered == points.count(), delivered)
+        });
+        let ledger = self.sink.ledger();
+        let comparison = ledger.compare(points, points.all());
+        assert_eq!(comparison, Comparison::default());
+        assert_eq!(ledger.bad(), [""; 0]);
+    }
+
+    /// Waits until Graphite has received all `points`. Duplicates are allowed, but unexpected points are not.
+    pub fn all_arrived(&self, points: &Points) {
+        let ledger = self.sink.ledger();
+        until(LIMIT, "every line", || when(ledger.distinct() == points.count(), ledger.distinct()));
+        let comparison = ledger.compare(points, points.all());
+        assert_eq!(comparison, Comparison { duplicates: comparison.duplicates, ..Comparison::default() });
+        assert_eq!(ledger.bad(), [""; 0]);
+    }
+
+    /// Sessions after the first one, since the start of the process.
+    pub fn reconnects(&self) -> u64 {
+        self.link()["reconnects"].as_u64().unwrap()
+    }
+
+    /// Its dead letters, as `packetboat spool dead-letters` shows them.
+    pub fn rejects(&self) -> Vec<Value> {
+        let dir = self.dead_letters.display().to_string();
+        let output = command(&["spool", "dead-letters", "--json", "--dir", &dir]);
+        assert!(output.status.success(), "{output:?}");
+        let text = String::from_utf8(output.stdout).unwrap();
+        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+}

@@ -1,0 +1,6 @@
+//! Fault injection for disks and networks.
+
+pub mod faulty_disk;
+pub mod network;
+pub mod proxy;
+pub mod small_disk;

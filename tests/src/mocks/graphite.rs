@@ -1,0 +1,108 @@
+//! A Graphite sink that counts lines. It runs standalone, or as a proxy for a real Graphite that provides the
+//! acknowledgements.
+
+use std::io::{self, Read as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::checks::ledger::Ledger;
+use crate::faults::proxy::Proxy;
+
+const READ_BYTES: usize = 64 * 1024;
+
+/// Accepts lines over TCP and counts them. Its [`Proxy`] can stall it ([`Proxy::hold`]), reset it or close
+/// it.
+#[derive(Debug)]
+pub struct Sink {
+    ledger: Arc<Ledger>,
+    proxy: Proxy,
+    _reader: Option<Reader>,
+}
+
+impl Sink {
+    /// Starts a standalone sink that only counts lines. It responds to a half-close with a FIN once it has read all
+    /// input.
+    pub fn alone() -> Self {
+        Self::with(Reader::start(read_all))
+    }
+
+    /// Like [`Sink::alone`], but keeps the connection open after a half-close, as some real receivers do.
+    pub fn silent() -> Self {
+        Self::with(Reader::start(read_all_and_keep))
+    }
+
+    fn with(reader: Reader) -> Self {
+        let address = reader.address;
+        Self { _reader: Some(reader), ..Self::before(address) }
+    }
+
+    /// Counts the lines sent to the Graphite at `upstream`. A line is confirmed once Graphite has responded to the
+    /// following half-close.
+    pub fn before(upstream: SocketAddr) -> Self {
+        let ledger = Arc::new(Ledger::default());
+        let proxy = Proxy::counting(upstream, Arc::clone(&ledger));
+        Self { ledger, proxy, _reader: None }
+    }
+
+    /// Where it listens.
+    pub fn address(&self) -> SocketAddr {
+        self.proxy.address()
+    }
+
+    /// The record of the lines that arrived.
+    pub fn ledger(&self) -> &Ledger {
+        &self.ledger
+    }
+
+    /// The proxy, which can stall, reset or close the connections.
+    pub fn proxy(&self) -> &Proxy {
+        &self.proxy
+    }
+}
+
+/// Reads connections until EOF.
+#[derive(Debug)]
+struct Reader {
+    address: SocketAddr,
+    stopped: Arc<AtomicBool>,
+}
+
+impl Reader {
+    fn start(read: fn(TcpStream) -> io::Result<()>) -> Self {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port can be bound");
+        let address = listener.local_addr().expect("a bound listener has an address");
+        let stopped = Arc::new(AtomicBool::new(false));
+        std::thread::spawn({
+            let stopped = Arc::clone(&stopped);
+            move || {
+                for connection in listener.incoming().take_while(|_| !stopped.load(Ordering::SeqCst)) {
+                    std::thread::spawn(move || connection.and_then(read));
+                }
+            }
+        });
+        Self { address, stopped }
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.stopped.store(true, Ordering::SeqCst);
+        // Wake the accept thread so that it exits. An error means that it has already exited.
+        TcpStream::connect(self.address).ok();
+    }
+}
+
+/// Reads until EOF, then drops the connection, which sends the FIN.
+fn read_all(mut connection: TcpStream) -> io::Result<()> {
+    let mut buffer = vec![0; READ_BYTES];
+    while connection.read(&mut buffer)? > 0 {}
+    Ok(())
+}
+
+/// Reads until EOF, but sends no FIN while the test runs.
+fn read_all_and_keep(connection: TcpStream) -> io::Result<()> {
+    // The leaked copy keeps the connection open until the process exits.
+    std::mem::forget(connection.try_clone()?);
+    read_all(connection)
+}

@@ -1,0 +1,76 @@
+//! A database stub that responds to every request with HTTP 500.
+
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
+
+const ANSWER: &[u8] = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+
+/// The server, which stops on drop.
+#[derive(Debug)]
+pub(crate) struct ServerError {
+    address: SocketAddr,
+    state: Arc<State>,
+    acceptor: Option<JoinHandle<()>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    stopped: AtomicBool,
+    requests: AtomicU64,
+}
+
+impl ServerError {
+    pub(crate) fn on(listener: TcpListener) -> Self {
+        let (address, state) = (listener.local_addr().expect("it listens"), Arc::new(State::default()));
+        let shared = Arc::clone(&state);
+        let acceptor = std::thread::spawn(move || {
+            for stream in listener.incoming() {
+                if shared.stopped.load(Ordering::SeqCst) {
+                    return;
+                }
+                // Aborted requests are not counted.
+                if stream.is_ok_and(|stream| refuse(&stream).is_ok()) {
+                    shared.requests.fetch_add(1, Ordering::SeqCst);
+                }
+            }
+        });
+        Self { address, state, acceptor: Some(acceptor) }
+    }
+
+    /// The number of requests served.
+    pub(crate) fn requests(&self) -> u64 {
+        self.state.requests.load(Ordering::SeqCst)
+    }
+}
+
+impl Drop for ServerError {
+    fn drop(&mut self) {
+        self.state.stopped.store(true, Ordering::SeqCst);
+        // This wakes the acceptor.
+        drop(TcpStream::connect(self.address));
+        if let Some(acceptor) = self.acceptor.take() {
+            acceptor.join().ok();
+        }
+    }
+}
+
+fn refuse(mut stream: &TcpStream) -> io::Result<()> {
+    stream.set_read_timeout(Some(crate::servers::remote_write::HTTP_LIMIT))?;
+    let (mut reader, mut body_bytes) = (BufReader::new(stream), 0);
+    loop {
+        let mut line = String::new();
+        reader.read_line(&mut line)?;
+        let line = line.trim_end().to_ascii_lowercase();
+        if line.is_empty() {
+            break;
+        }
+        if let Some(length) = line.strip_prefix("content-length:") {
+            body_bytes = length.trim().parse().map_err(io::Error::other)?;
+        }
+    }
+    io::copy(&mut reader.take(body_bytes), &mut io::sink())?;
+    stream.write_all(ANSWER)
+}

@@ -1,0 +1,7 @@
+//! Runs real brokers, databases and exporters, each with its own files and ports.
+
+pub mod broker;
+pub mod carbon;
+pub mod munin;
+pub mod prometheus;
+pub mod remote_write;

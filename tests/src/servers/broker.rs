@@ -1,0 +1,398 @@
+//! Runs real brokers: RabbitMQ with its STOMP plugin, ActiveMQ and Artemis. Each instance has its own temporary
+//! directory and ports, and ignores the system configuration.
+//!
+//! Startup takes seconds, so most tests share one broker of each kind ([`Broker::shared`]). A test that stops or kills
+//! a broker starts its own ([`Broker::start`]).
+
+mod activemq;
+mod artemis;
+mod cluster;
+mod openwire;
+mod rabbitmq;
+
+use std::fmt;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use crate::clients::stomp::Stomp;
+use crate::ports::Port;
+use crate::process::Process;
+use crate::programs::Part;
+use crate::scratch::Scratch;
+use crate::wait::{until, when};
+
+pub use cluster::Cluster;
+
+/// A user that exists on every test broker. Anonymous clients are logged in as `guest`.
+pub const LOGIN: &str = "packetboat";
+/// The passcode of [`LOGIN`]. CONNECT carries its colon unescaped.
+pub const PASSCODE: &str = "sea:mail";
+/// A RabbitMQ user with the same passcode, limited to read-only access to the management API.
+pub const WATCHER: &str = "watcher";
+
+/// Runs Erlang with one unbound scheduler and without busy waiting. Otherwise RabbitMQ needs minutes to start on a busy machine.
+pub const ERLANG_ENVIRONMENT: [(&str, &str); 2] = [
+    ("ERL_FLAGS", "+S 1:1 +SDio 1 +sbwt none +sbwtdcpu none +sbwtdio none"),
+    ("RABBITMQ_SCHEDULER_BIND_TYPE", "u"),
+];
+
+const START_LIMIT: Duration = Duration::from_secs(240);
+const STOP_LIMIT: Duration = Duration::from_secs(60);
+
+/// The brokers that the product is tested with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// RabbitMQ 3.10 with `rabbitmq_stomp`.
+    RabbitMq,
+    /// RabbitMQ 4 with `rabbitmq_stomp`.
+    RabbitMq4,
+    /// ActiveMQ Classic 5.17 with KahaDB.
+    ActiveMq,
+    /// Artemis, the successor of ActiveMQ Classic.
+    Artemis,
+}
+
+impl Kind {
+    /// All kinds.
+    pub fn all() -> Vec<Self> {
+        vec![Self::RabbitMq, Self::RabbitMq4, Self::ActiveMq, Self::Artemis]
+    }
+
+    /// Whether it is installed on this machine.
+    pub fn is_installed(self) -> bool {
+        match self {
+            Self::RabbitMq => Path::new(rabbitmq::SERVER).exists(),
+            Self::RabbitMq4 => Part::Debian13.is_available(),
+            Self::ActiveMq => Path::new(activemq::PROGRAM).exists(),
+            Self::Artemis => Part::Artemis.is_available(),
+        }
+    }
+
+    /// The environment variable with the STOMP address of the shared broker.
+    pub fn variable(self) -> &'static str {
+        match self {
+            Self::RabbitMq => "PACKETBOAT_RABBITMQ",
+            Self::RabbitMq4 => "PACKETBOAT_RABBITMQ4",
+            Self::ActiveMq => "PACKETBOAT_ACTIVEMQ",
+            Self::Artemis => "PACKETBOAT_ARTEMIS",
+        }
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::RabbitMq => "rabbitmq",
+            Self::RabbitMq4 => "rabbitmq4",
+            Self::ActiveMq => "activemq",
+            Self::Artemis => "artemis",
+        })
+    }
+}
+
+/// A STOMP broker.
+#[derive(Debug)]
+pub struct Broker {
+    kind: Kind,
+    address: SocketAddr,
+    instance: Option<Instance>,
+}
+
+/// Fields are dropped in order, so the processes exit before their ports and directory are released.
+#[derive(Debug)]
+struct Instance {
+    processes: Vec<Process>,
+    /// Additional lines for `rabbitmq.conf`.
+    settings: String,
+    ports: Ports,
+    scratch: Scratch,
+}
+
+#[derive(Debug)]
+struct Ports {
+    stomp: Port,
+    /// AMQP for RabbitMQ, OpenWire for ActiveMQ, Core for Artemis.
+    native: Port,
+    /// RabbitMQ only.
+    distribution: Port,
+    /// RabbitMQ only. The nodes of a cluster share one.
+    epmd: Arc<Port>,
+    /// The RabbitMQ management API, if enabled.
+    management: Option<Port>,
+}
+
+impl Ports {
+    fn free(epmd: Arc<Port>) -> Self {
+        let [stomp, native, distribution] = std::array::from_fn(|_| Port::free());
+        Self { stomp, native, distribution, epmd, management: None }
+    }
+}
+
+impl Broker {
+    /// The shared broker of this kind, which a test must not stop. The test run provides it. A test that runs
+    /// alone starts its own.
+    pub fn shared(kind: Kind) -> Self {
+        let Ok(address) = std::env::var(kind.variable()) else {
+            return Self::start(kind);
+        };
+        let address = address.parse().expect("the variable of a shared broker holds HOST:PORT");
+        Self { kind, address, instance: None }
+    }
+
+    /// Starts a broker and waits until it accepts a CONNECT.
+    pub fn start(kind: Kind) -> Self {
+        let mut broker = Self::launch(kind);
+        broker.ready();
+        broker
+    }
+
+    /// Starts a broker without waiting, so that several can start at the same time.
+    pub fn launch(kind: Kind) -> Self {
+        Self::launch_on(kind, Ports::free(Arc::new(Port::free())), "")
+    }
+
+    /// Starts RabbitMQ with its management API, and waits like [`Broker::start`]. Also returns the API address. The
+    /// API's statistics lag by up to half a second.
+    pub fn start_managed(kind: Kind) -> (Self, SocketAddr) {
+        let port = Port::free();
+        let api = port.address();
+        let ports = Ports { management: Some(port), ..Ports::free(Arc::new(Port::free())) };
+        let mut broker = Self::launch_on(kind, ports, "");
+        broker.ready();
+        (broker, api)
+    }
+
+    /// Starts RabbitMQ with more lines in its `rabbitmq.conf`, and waits like [`Broker::start`].
+    pub fn start_configured(settings: &str) -> Self {
+        let mut broker = Self::launch_on(Kind::RabbitMq, Ports::free(Arc::new(Port::free())), settings);
+        broker.ready();
+        broker
+    }
+
+    fn launch_on(kind: Kind, ports: Ports, settings: &str) -> Self {
+        let address = ports.stomp.address();
+        let instance = Instance {
+            processes: Vec::new(),
+            settings: settings.to_owned(),
+            ports,
+            scratch: Scratch::new(&kind.to_string()),
+        };
+        let mut broker = Self { kind, address, instance: Some(instance) };
+        broker.spawn();
+        broker
+    }
+
+    /// The kind of this broker.
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// Its STOMP address, which stays the same after a restart.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The processes of a broker that this test has started. They may have children.
+    pub fn process_ids(&self) -> Vec<u32> {
+        let processes = self.instance.iter().flat_map(|instance| &instance.processes);
+        processes.map(Process::id).collect()
+    }
+
+    /// The directory of a broker that this test has started.
+    ///
+    /// # Panics
+    /// If the broker is shared.
+    pub fn folder(&self) -> &Path {
+        self.instance.as_ref().expect("only a broker of the test's own has files to change").scratch.path()
+    }
+
+    /// Opens a session as [`LOGIN`].
+    pub fn connect(&self) -> Stomp {
+        login(self.address).expect("a running broker accepts its user")
+    }
+
+    /// Shuts the broker down gracefully, which flushes all messages to disk.
+    pub fn stop(&mut self) {
+        for process in &mut self.own().processes {
+            process.terminate(STOP_LIMIT);
+        }
+    }
+
+    /// Waits until the broker's files mention `queue`. RabbitMQ confirms a message once it is on disk, but
+    /// records the queue itself a little later. A kill in between loses both.
+    pub fn has_on_disk(&mut self, queue: &str) {
+        let name = queue.trim_start_matches("/queue/").to_owned();
+        let folder = match self.kind {
+            Kind::RabbitMq | Kind::RabbitMq4 => "mnesia",
+            Kind::ActiveMq => "data",
+            // Artemis persists a queue before it accepts a message.
+            Kind::Artemis => return,
+        };
+        let folder = self.own().scratch.path().join(folder);
+        until(START_LIMIT, &format!("{name} in {}", folder.display()), || {
+            when(says(&folder, name.as_bytes()).unwrap_or(false), "not yet")
+        });
+        if self.kind == Kind::RabbitMq4 {
+            // A quorum queue's log contains the name immediately, but the name table is written up to 500 ms later.
+            self.control(&["eval", "[dets:sync(Table) || Table <- dets:all()], catch mnesia:sync_log()."]);
+        }
+    }
+
+    /// kill -9.
+    pub fn kill(&mut self) {
+        for process in &mut self.own().processes {
+            process.kill();
+        }
+    }
+
+    /// Starts it again after [`Broker::stop`] or [`Broker::kill`], on the same ports and files. Waits until
+    /// it accepts a CONNECT.
+    pub fn restart(&mut self) {
+        self.spawn();
+        self.ready();
+    }
+
+    /// Deletes the data directory of a broker that is not running.
+    pub fn wipe(&mut self) {
+        let data = match self.kind {
+            Kind::RabbitMq | Kind::RabbitMq4 => "mnesia",
+            Kind::ActiveMq => "data",
+            Kind::Artemis => "instance/data",
+        };
+        std::fs::remove_dir_all(self.folder().join(data)).expect("the broker has a data directory");
+    }
+
+    /// Deletes the messages of a queue that has no subscribers. Except on RabbitMQ, the queue goes with them.
+    pub fn purge(&mut self, queue: &str) {
+        match self.kind {
+            Kind::RabbitMq | Kind::RabbitMq4 => {
+                drop(self.control(&["purge_queue", queue.trim_start_matches("/queue/")]))
+            }
+            Kind::ActiveMq | Kind::Artemis => self.delete_queue(queue),
+        }
+    }
+
+    /// Deletes a queue and its messages, as an operator would. The queue must have no subscribers.
+    pub fn delete_queue(&mut self, queue: &str) {
+        let name = queue.trim_start_matches("/queue/");
+        let deleted = match self.kind {
+            Kind::RabbitMq | Kind::RabbitMq4 => {
+                self.control(&["delete_queue", name]);
+                Ok(())
+            }
+            Kind::ActiveMq => openwire::delete_queue(self.own().ports.native.address(), name),
+            Kind::Artemis => artemis::delete_queue(self.connect(), queue),
+        };
+        deleted.unwrap_or_else(|error| panic!("{queue} cannot be deleted: {error}"));
+    }
+
+    /// Whether the queue exists or will be created automatically by the next message.
+    pub fn has_queue(&mut self, queue: &str) -> bool {
+        match self.kind {
+            Kind::RabbitMq | Kind::RabbitMq4 => {
+                let queues = self.control(&["list_queues", "name", "--quiet"]);
+                queues.lines().any(|name| name == queue.trim_start_matches("/queue/"))
+            }
+            Kind::ActiveMq | Kind::Artemis => true,
+        }
+    }
+
+    /// Runs `rabbitmqctl ARGUMENTS` on it, and returns what it printed.
+    ///
+    /// # Panics
+    /// If the command fails, as it always does for other brokers.
+    pub fn control(&mut self, arguments: &[&str]) -> String {
+        let kind = self.kind;
+        let instance = self.own();
+        rabbitmq::control(kind, instance.scratch.path(), &instance.ports, arguments)
+    }
+
+    fn spawn(&mut self) {
+        let kind = self.kind;
+        let instance = self.own();
+        let (folder, ports) = (instance.scratch.path(), &instance.ports);
+        instance.processes = match kind {
+            Kind::RabbitMq | Kind::RabbitMq4 => rabbitmq::launch(kind, folder, ports, &instance.settings),
+            Kind::ActiveMq => activemq::launch(folder, ports),
+            Kind::Artemis => artemis::launch(folder, ports),
+        };
+    }
+
+    /// Waits until it accepts a CONNECT as [`LOGIN`].
+    pub fn ready(&mut self) {
+        let (kind, address) = (self.kind, self.address);
+        let instance = self.own();
+        until(START_LIMIT, &format!("CONNECTED from {kind}"), || {
+            if let Some((name, status)) = instance.first_ended() {
+                panic!("{name} ended with {status} while it was waited for");
+            }
+            login(address).map(drop)
+        });
+    }
+
+    /// # Panics
+    /// If the broker is shared, because other tests depend on it.
+    fn own(&mut self) -> &mut Instance {
+        self.instance.as_mut().expect("only a broker of the test's own may be stopped or started")
+    }
+}
+
+impl Instance {
+    fn first_ended(&mut self) -> Option<(String, std::process::ExitStatus)> {
+        self.processes
+            .iter_mut()
+            .find_map(|process| process.ended().map(|status| (process.name().to_owned(), status)))
+    }
+}
+
+/// Whether any file under `folder` contains `text`.
+fn says(folder: &Path, text: &[u8]) -> io::Result<bool> {
+    for entry in std::fs::read_dir(folder)? {
+        let path = entry?.path();
+        // A file that has disappeared meanwhile does not count.
+        let found = match path.is_dir() {
+            true => says(&path, text).unwrap_or(false),
+            false => std::fs::read(&path).is_ok_and(|bytes| memchr::memmem::find(&bytes, text).is_some()),
+        };
+        if found {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn login(address: SocketAddr) -> io::Result<Stomp> {
+    Stomp::connect(address, &[("login", LOGIN), ("passcode", PASSCODE)])
+}
+
+/// Returns a queue name that is unique across tests and earlier runs on the same broker.
+pub fn fresh_queue(theme: &str) -> String {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    let count = COUNT.fetch_add(1, Ordering::Relaxed);
+    format!("/queue/{theme}.{}.{count}", std::process::id())
+}
+
+/// Writes a file with [`PASSCODE`], for `passcode_file` in a topology.
+pub fn passcode_file(scratch: &Scratch) -> PathBuf {
+    scratch.write("broker.passcode", &format!("{PASSCODE}\n"))
+}
+
+/// The entry of a broker under `brokers` in a topology. Clients reach it at `address` and log in as
+/// [`LOGIN`].
+pub fn topology_entry(name: &str, address: SocketAddr, passcode_file: &Path) -> String {
+    failover_entry(name, &[address], passcode_file)
+}
+
+/// As [`topology_entry`], with several addresses in failover order.
+pub fn failover_entry(name: &str, addresses: &[SocketAddr], passcode_file: &Path) -> String {
+    let urls: Vec<String> = addresses.iter().map(|address| format!("\"stomp://{address}\"")).collect();
+    format!(
+        "  {name}:\n    urls: [{}]\n    vhost: /\n    login: {LOGIN}\n    passcode_file: {}\n",
+        urls.join(", "),
+        passcode_file.display()
+    )
+}

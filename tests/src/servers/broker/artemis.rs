@@ -1,0 +1,73 @@
+//! Runs Artemis with the `artemis create` defaults, without its web console.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use crate::clients::stomp::Stomp;
+use crate::process::Process;
+use crate::programs::Part;
+
+use super::{LOGIN, PASSCODE, Ports, START_LIMIT, fresh_queue};
+
+/// Overrides the default 2 GB heap.
+const JAVA_ARGUMENTS: &str = "-Xms64m -Xmx512m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dlog4j2.disableJmx=true \
+                              --add-opens java.base/jdk.internal.misc=ALL-UNNAMED";
+const DEFAULT_STOMP_PORT: &str = ":61613?";
+const GUESTS: &str = "org.apache.activemq.jaas.guest.role=\"amq\"";
+
+/// Starts the broker with the files in `folder`. Creates them at the first start.
+pub(super) fn launch(folder: &Path, ports: &Ports) -> Vec<Process> {
+    let instance = folder.join("instance");
+    if !instance.exists() {
+        create(folder, &instance, ports);
+    }
+    let mut command = Process::command(instance.join("bin/artemis"));
+    command.arg("run").env("JAVA_ARGS", JAVA_ARGUMENTS);
+    vec![Process::spawn("artemis", &mut command, &folder.join("artemis.log"))]
+}
+
+fn create(folder: &Path, instance: &Path, ports: &Ports) {
+    let mut command = Process::command(Part::Artemis.path("bin/artemis"));
+    command.env("JAVA_ARGS", JAVA_ARGUMENTS).arg("create").arg(instance);
+    command.args(["--user", LOGIN, "--password", PASSCODE, "--allow-anonymous", "--host", "127.0.0.1"]);
+    command.args(["--default-port", &ports.native.number().to_string()]);
+    command.args(["--no-amqp-acceptor", "--no-mqtt-acceptor", "--no-hornetq-acceptor", "--no-web"]);
+    // The tuning measures the disk for some seconds.
+    command.arg("--no-autotune");
+    let created =
+        Process::spawn("artemis create", &mut command, &folder.join("create.log")).wait(START_LIMIT);
+    assert!(created.success(), "artemis create: {created}");
+    change(&instance.join("etc/broker.xml"), DEFAULT_STOMP_PORT, &format!(":{}?", ports.stomp.number()));
+    // By default, Artemis blocks producers when the disk is nearly full.
+    change(&instance.join("etc/broker.xml"), "<max-disk-usage>90<", "<max-disk-usage>-1<");
+    // Without this setting, a client with an invalid passcode is logged in as a guest.
+    change(
+        &instance.join("etc/login.config"),
+        GUESTS,
+        &format!("{GUESTS}\n       credentialsInvalidate=true"),
+    );
+}
+
+fn change(file: &Path, from: &str, to: &str) {
+    let text = fs::read_to_string(file).expect("artemis create has written this file");
+    assert!(text.contains(from), "{from} is not in {}", file.display());
+    fs::write(file, text.replace(from, to)).expect("the broker's folder can be written");
+}
+
+/// Deletes a queue by sending a management message.
+pub(super) fn delete_queue(mut session: Stomp, queue: &str) -> io::Result<()> {
+    let answers = fresh_queue("answers");
+    session.subscribe(&answers, 1)?;
+    // Omit content-length, which would make this a bytes message. Management requests must be text messages.
+    let request = format!(
+        "SEND\ndestination:activemq.management\n_AMQ_ResourceName:broker\n_AMQ_OperationName:destroyQueue\n\
+         reply-to:{answers}\n\n[\"{queue}\"]\0"
+    );
+    session.socket().write_all(request.as_bytes())?;
+    let answer = session.message()?;
+    match answer.header("_AMQ_OperationSucceeded") {
+        Some("true") => session.disconnect(),
+        _ => Err(io::Error::other(answer.text())),
+    }
+}

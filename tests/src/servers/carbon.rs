@@ -1,0 +1,256 @@
+//! Runs carbon-cache from Debian's `graphite-carbon`, with its own files and ports. See [`relay`] for carbon relays.
+
+pub mod packaged;
+pub mod relay;
+pub mod web;
+
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use crate::checks::whisper::Whisper;
+use crate::ports::Port;
+use crate::process::Process;
+use crate::scratch::Scratch;
+use crate::wait::until;
+
+const START_LIMIT: Duration = Duration::from_secs(60);
+const STOP_LIMIT: Duration = Duration::from_secs(120);
+/// The package needs Debian's own interpreter. Another `python3` may come first on the path.
+const PYTHON: &str = "/usr/bin/python3";
+const CARBON_CACHE: &str = "/usr/bin/carbon-cache";
+
+/// Settings for an unlimited cache that writes as fast as whisper allows, with self-metrics enabled.
+const UNLIMITED: &str = "MAX_CACHE_SIZE = inf\nMAX_UPDATES_PER_SECOND = inf\nCARBON_METRIC_INTERVAL = 10\n";
+/// The package's configuration directory.
+const PACKAGED: &str = "/etc/carbon";
+const MANUAL: &str = include_str!("../../../docs/databases.md");
+
+/// A running carbon-cache with tags disabled. Except with [`Carbon::start_packaged`], retention is `1s:1d` and file
+/// creation is not rate-limited.
+#[derive(Debug)]
+pub struct Carbon {
+    process: Option<Process>,
+    lines: Port,
+    pickles: Port,
+    queries: Port,
+    whisper: PathBuf,
+    scratch: Scratch,
+}
+
+impl Carbon {
+    /// Whether it is installed on this machine.
+    pub fn is_installed() -> bool {
+        Path::new(CARBON_CACHE).exists()
+    }
+
+    /// Starts carbon-cache and waits until it is listening.
+    pub fn start() -> Self {
+        Self::start_with(UNLIMITED)
+    }
+
+    /// Starts the instances of a cluster in parallel, with `1s:30m` retention and no self-metrics.
+    pub fn start_cluster<const SIZE: usize>() -> [Self; SIZE] {
+        let mut caches = std::array::from_fn(|_| Self::stopped());
+        for cache in &mut caches {
+            cache.configure(&UNLIMITED.replace("INTERVAL = 10", "INTERVAL = 0"), "1s:30m");
+            cache.launch();
+        }
+        caches.iter_mut().for_each(Self::listens);
+        caches
+    }
+
+    /// Starts an instance that applies backpressure once its cache holds `points` points, and writes one series per
+    /// second. It disconnects a client after reading nothing from it for `idle_seconds`.
+    pub fn start_with_small_cache(points: usize, idle_seconds: u32) -> Self {
+        Self::start_with(&format!(
+            "MAX_CACHE_SIZE = {points}\nMAX_UPDATES_PER_SECOND = 1\nCACHE_WRITE_STRATEGY = max\n\
+             METRIC_CLIENT_IDLE_TIMEOUT = {idle_seconds}\nCARBON_METRIC_INTERVAL = 0\n"
+        ))
+    }
+
+    /// Starts an instance with Debian's default settings, except for addresses and directories. `changed` contains
+    /// overrides, such as [`settings_of_manual`]. Whisper files are stored in `folder`.
+    pub fn start_packaged(folder: &Path, changed: &str) -> Self {
+        let mut carbon = Self { whisper: folder.join("whisper"), ..Self::stopped() };
+        let read =
+            |name| std::fs::read_to_string(Path::new(PACKAGED).join(name)).expect("the package has it");
+        let packaged = read("carbon.conf");
+        let (packaged, _) = packaged.split_once("[relay]").expect("the cache has the first section");
+        let own = format!("{}{changed}", carbon.places());
+        let key = |line: &str| line.split_once('=').map(|(key, _)| key.trim().to_owned());
+        let is_own = |line: &str| own.lines().any(|own| key(own) == key(line));
+        let is_kept = |line: &&str| line.starts_with('[') || (key(line).is_some() && !is_own(line));
+        let kept = packaged.lines().filter(|line| !line.starts_with('#')).filter(is_kept);
+        let text: String = kept.chain(own.lines()).flat_map(|line| [line, "\n"]).collect();
+        carbon.scratch.write("carbon.conf", &text);
+        carbon.scratch.write("storage-schemas.conf", &read("storage-schemas.conf"));
+        carbon.restart();
+        carbon
+    }
+
+    /// Starts an instance with the given cache settings.
+    pub fn start_with(cache: &str) -> Self {
+        let mut carbon = Self::stopped();
+        carbon.configure(cache, "1s:1d");
+        carbon.restart();
+        carbon
+    }
+
+    fn stopped() -> Self {
+        let scratch = Scratch::new("carbon");
+        let whisper = scratch.path().join("whisper");
+        Self {
+            process: None,
+            lines: Port::free(),
+            pickles: Port::free(),
+            queries: Port::free(),
+            whisper,
+            scratch,
+        }
+    }
+
+    /// The address of its line receiver, which stays the same after a restart.
+    pub fn address(&self) -> SocketAddr {
+        self.lines.address()
+    }
+
+    /// The address of its pickle receiver.
+    pub fn pickle_address(&self) -> SocketAddr {
+        self.pickles.address()
+    }
+
+    /// The whisper files that it has written.
+    pub fn whisper(&self) -> Whisper {
+        Whisper::at(self.whisper.clone())
+    }
+
+    /// Its storage directory.
+    pub fn storage(&self) -> &Path {
+        self.scratch.path()
+    }
+
+    /// Shuts it down gracefully (SIGTERM). Points cached in the last second may still be lost, because the writer does
+    /// not recheck the cache when it wakes up.
+    pub fn stop(&mut self) {
+        self.process().terminate(STOP_LIMIT);
+    }
+
+    /// Changes a setting for its next start. `setting` is a line of `carbon.conf`.
+    pub fn set(&self, setting: &str) {
+        let key = setting.split(' ').next();
+        let text =
+            std::fs::read_to_string(self.storage().join("carbon.conf")).expect("it was written at the start");
+        let mut lines = Vec::from_iter(text.lines().filter(|line| line.split(' ').next() != key));
+        lines.push(setting);
+        self.scratch.write("carbon.conf", &lines.join("\n"));
+    }
+
+    /// The text of its log.
+    pub fn log(&self) -> String {
+        self.process.as_ref().map(Process::log).unwrap_or_default()
+    }
+
+    /// Pauses it with SIGSTOP. The kernel still buffers incoming lines, but carbon does not read them.
+    pub fn freeze(&mut self) {
+        self.process().signal(Signal::STOP);
+    }
+
+    /// Resumes it with SIGCONT.
+    pub fn thaw(&mut self) {
+        self.process().signal(Signal::CONT);
+    }
+
+    /// Kills it (kill -9). Its cache is lost.
+    pub fn kill(&mut self) {
+        self.process().kill();
+    }
+
+    /// Starts it again on the same port and files, and waits until it listens.
+    pub fn restart(&mut self) {
+        self.launch();
+        self.listens();
+    }
+
+    fn launch(&mut self) {
+        // After kill -9 the old pid file is still there. Another process may have that pid by now.
+        std::fs::remove_file(self.pid_file()).ok();
+        let mut command = Process::command(PYTHON);
+        command.arg(CARBON_CACHE).arg("--config").arg(self.scratch.path().join("carbon.conf"));
+        command.arg("--pidfile").arg(self.pid_file()).args(["--nodaemon", "start"]);
+        let log = self.scratch.path().join("carbon.log");
+        self.process = Some(Process::spawn("carbon-cache", &mut command, &log));
+    }
+
+    fn listens(&mut self) {
+        let address = self.lines.address();
+        listens(self.process(), address);
+    }
+
+    fn process(&mut self) -> &mut Process {
+        self.process.as_mut().expect("started by `start`")
+    }
+
+    fn pid_file(&self) -> PathBuf {
+        self.scratch.path().join("carbon.pid")
+    }
+
+    fn configure(&self, cache: &str, retention: &str) {
+        let text = format!(
+            "[cache]\n{}{cache}MAX_CREATES_PER_MINUTE = inf\nWHISPER_SPARSE_CREATE = True\n\
+             LOG_UPDATES = False\nLOG_CREATES = False\nLOG_CACHE_HITS = False\n",
+            self.places()
+        );
+        self.scratch.write("carbon.conf", &text);
+        self.scratch
+            .write("storage-schemas.conf", &format!("[all]\npattern = .*\nretentions = {retention}\n"));
+    }
+
+    /// Settings that isolate this instance's files and ports. Tags are disabled because they require graphite-web.
+    fn places(&self) -> String {
+        format!(
+            "STORAGE_DIR = {folder}\n\
+             LOCAL_DATA_DIR = {whisper}/\n\
+             CONF_DIR = {folder}\n\
+             LOG_DIR = {folder}\n\
+             PID_DIR = {folder}\n\
+             USER =\n\
+             ENABLE_LOGROTATION = False\n\
+             LINE_RECEIVER_INTERFACE = 127.0.0.1\n\
+             LINE_RECEIVER_PORT = {lines}\n\
+             PICKLE_RECEIVER_INTERFACE = 127.0.0.1\n\
+             PICKLE_RECEIVER_PORT = {pickles}\n\
+             ENABLE_UDP_LISTENER = False\n\
+             CACHE_QUERY_INTERFACE = 127.0.0.1\n\
+             CACHE_QUERY_PORT = {queries}\n\
+             ENABLE_TAGS = False\n",
+            folder = self.scratch.path().display(),
+            whisper = self.whisper.display(),
+            lines = self.lines.number(),
+            pickles = self.pickles.number(),
+            queries = self.queries.number(),
+        )
+    }
+}
+
+fn listens(process: &mut Process, address: SocketAddr) {
+    until(START_LIMIT, &format!("{} to listen", process.name()), || {
+        if let Some(status) = process.ended() {
+            panic!("{} ended with {status} while it was waited for", process.name());
+        }
+        TcpStream::connect(address)
+    });
+}
+
+/// The carbon-cache settings recommended in `docs/databases.md`.
+///
+/// # Panics
+/// If it has none.
+pub fn settings_of_manual() -> String {
+    let lines = MANUAL.lines().filter(|line| line.starts_with("MAX_C"));
+    let settings: String = lines.flat_map(|line| [line, "\n"]).collect();
+    assert!(!settings.is_empty(), "the manual has no settings for carbon-cache");
+    settings
+}

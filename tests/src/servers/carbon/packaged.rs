@@ -1,0 +1,29 @@
+//! Test points for carbon with Debian's default settings, which store one value per minute.
+
+use std::fmt::Write as _;
+
+use crate::checks::whisper::Whisper;
+use crate::points::now_seconds;
+
+/// The default whisper resolution, in seconds.
+pub const MINUTE: i64 = 60;
+
+/// Generates points for `metrics` new series, one for each of the last three minutes.
+pub fn new_metrics(prefix: &str, metrics: usize) -> Vec<(String, i64, f64)> {
+    let last = now_seconds() / MINUTE * MINUTE - MINUTE;
+    let points = (0..3).flat_map(|minute| (0..metrics).map(move |metric| (minute, metric)));
+    points.map(|(minute, metric)| (format!("{prefix}.m{metric}"), last - minute * MINUTE, 7.0)).collect()
+}
+
+/// Formats the points as Graphite lines.
+pub fn lines(points: &[(String, i64, f64)]) -> String {
+    points.iter().fold(String::new(), |mut text, (name, time, value)| {
+        writeln!(text, "{name} {value} {time}").unwrap();
+        text
+    })
+}
+
+/// How many of the points carbon has not written.
+pub fn missing(whisper: &Whisper, points: &[(String, i64, f64)]) -> usize {
+    points.iter().filter(|(name, time, value)| whisper.value(name, *time) != Some(*value)).count()
+}

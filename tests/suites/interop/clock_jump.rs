@@ -1,0 +1,77 @@
+//! Correcting a clock that was ahead does not hide any problem. libfaketime sets only the agent's wall clock.
+
+use std::time::Duration;
+
+use tests::clients::load::plaintext;
+use tests::packetboat::Packetboat;
+use tests::points::Points;
+use tests::ports::Port;
+use tests::scratch::Scratch;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const TIMES: [&str; 5] = [
+    "/links/0/since_ms",
+    "/problems/0/since_ms",
+    "/outages/0/began_ms",
+    "/spool/links/0/oldest_ms",
+    "/inputs/0/last_ms",
+];
+
+/// Waits until the status shows one outage, and each timestamp in `times` is at least `seconds_min` old.
+fn wait_for_ages(agent: &Packetboat, times: &[&str], seconds_min: i64) {
+    until(LIMIT, &format!("the ages of {times:?}"), || {
+        let status = agent.status();
+        let age = |time: &&str| Some((status["now_ms"].as_i64()? - status.pointer(time)?.as_i64()?) / 1000);
+        let ages: Vec<_> = times.iter().map(age).collect();
+        let are_right = ages.iter().all(|age| age.is_some_and(|age| (seconds_min..600).contains(&age)));
+        when(are_right && status["outages"].as_array().unwrap().len() == 1, format!("{ages:?}"))
+    });
+}
+
+#[test]
+fn ages_go_on_when_the_clock_is_stepped() {
+    let scratch = Scratch::new("stepped-clock");
+    let ports: [Port; 3] = std::array::from_fn(|_| Port::free());
+    let [lines, http, nobody] = ports.each_ref().map(Port::address);
+    let text = format!(
+        "mesh: test
+self_metrics: off
+agents:
+  edge:
+    listen: {{ graphite: '{lines}', http: '{http}' }}
+    spool: {{ dir: {}/edge }}
+    forward: {{ name: graphite, to: 'graphite://{nobody}' }}
+",
+        scratch.path().display()
+    );
+    let clock = scratch.path().join("clock");
+    let set_clock = |offset| std::fs::rename(scratch.write("next", offset), &clock).unwrap();
+    let wrapper = [
+        "env",
+        "LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1",
+        "FAKETIME_DONT_FAKE_MONOTONIC=1",
+        "FAKETIME_NO_CACHE=1",
+        &format!("FAKETIME_TIMESTAMP_FILE={}", clock.display()),
+    ];
+    set_clock("+2h");
+    let topology = scratch.write("topology.yaml", &text);
+    let mut agent = Packetboat::start(&["agent", "edge"], &topology, http, &scratch, &wrapper);
+    agent.ready();
+    plaintext(lines, &Points::new("a", 1, 1), 0..1).unwrap();
+    wait_for_ages(&agent, &TIMES, 5);
+    for (offset, hours) in [("+0", 0), ("+5h", 5)] {
+        set_clock(offset);
+        until(LIMIT, "the step", || {
+            let ahead = agent.status()["now_ms"].as_i64().unwrap() / 1000 - tests::points::now_seconds();
+            when((ahead - hours * 3600).abs() < 600, ahead)
+        });
+        wait_for_ages(&agent, &TIMES, 5);
+    }
+
+    assert!(agent.terminate(LIMIT).success());
+    set_clock("+0");
+    agent.restart();
+    agent.ready();
+    wait_for_ages(&agent, &[TIMES[0], TIMES[2], TIMES[3]], 1);
+}

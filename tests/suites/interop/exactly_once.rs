@@ -1,0 +1,273 @@
+//! Between agents, nothing is lost or duplicated (I9, I10, I23). Each round kills the sender, the receiver or the link
+//! at a random moment, while the receiver's own upstream is down. The test checks the receiver's spool by sequence
+//! number and by line. It then restores the upstream, and checks the metrics that arrive through a broker and a
+//! consumer.
+
+#![expect(clippy::print_stdout, reason = "the failures of a run tell where to look")]
+
+use std::collections::HashSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tests::checks::ledger::Comparison;
+use tests::clients::load::plaintext;
+use tests::faults::proxy::{Direction, Proxy};
+use tests::mocks::graphite::Sink;
+use tests::packetboat::{Packetboat, command};
+use tests::points::Points;
+use tests::ports::Port;
+use tests::scratch::Scratch;
+use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
+use tests::wait::{until, when};
+use tests::{seeded, short_or_full};
+
+const LIMIT: Duration = Duration::from_secs(120);
+const NAMES: usize = 1_000;
+const POINTS: usize = 100_000;
+/// The points go to the receiver, and all other metrics wait.
+const FORWARD: &str =
+    "    forward: [{ to: receiver, match: once.** }, { name: rest, to: \"graphite://127.0.0.1:1\" }]\n";
+/// The points are sent in this many parts, interleaved with other metrics.
+const PARTS: usize = 10;
+
+/// How batches cross the link between the agents.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Transfer {
+    /// The receiver connects and subscribes, as when a DMZ is drained from the inside.
+    Collected,
+    /// The sender connects. Its link has a `match`, so the receiver sees gaps in the sequence numbers.
+    Forwarded,
+}
+
+/// The part that fails in a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FailingPart {
+    Sender,
+    Receiver,
+    Link,
+}
+
+#[test]
+fn collected_lines_arrive_exactly_once() {
+    rounds(Transfer::Collected, Kind::RabbitMq, short_or_full(20, 300));
+}
+
+#[test]
+fn forwarded_lines_arrive_exactly_once() {
+    rounds(Transfer::Forwarded, Kind::ActiveMq, short_or_full(10, 100));
+}
+
+fn rounds(transfer: Transfer, broker: Kind, wanted: usize) {
+    let mut random = seeded();
+    let mut mesh = TestMesh::new(transfer, broker);
+    let sizes = mesh.undisturbed(&Points::new("once.undisturbed", NAMES, POINTS));
+    let (mut round, mut in_time) = (0, 0);
+    while in_time < wanted {
+        assert!(round < 2 * wanted, "only {in_time} of {round} rounds were disturbed in time");
+        let failing = [FailingPart::Sender, FailingPart::Receiver, FailingPart::Link][random.usize(..3)];
+        let (direction, size) = sizes[random.usize(..2)];
+        let moment = random.u64(..size);
+        let points = Points::new(&format!("once.r{round}"), NAMES, POINTS);
+        let was_in_time = mesh.round(&points, failing, direction, moment);
+        println!(
+            "round {round}: {failing:?} after {moment} of {size} bytes {direction:?}, in time: {was_in_time}"
+        );
+        in_time += usize::from(was_in_time);
+        round += 1;
+    }
+}
+
+/// A sender, a link, a receiver, and behind it a broker, a consumer and a Graphite.
+struct TestMesh {
+    transfer: Transfer,
+    sender: Packetboat,
+    /// The sender's name for the link.
+    senders_link: String,
+    receiver: Packetboat,
+    _consumer: Packetboat,
+    /// Between the two agents.
+    link: Proxy,
+    /// Between the receiver and its broker.
+    upstream: Proxy,
+    sink: Sink,
+    graphite: Port,
+    receivers_spool: PathBuf,
+    _broker: Broker,
+    _ports: Vec<Port>,
+    _scratch: Scratch,
+}
+
+impl TestMesh {
+    fn new(transfer: Transfer, kind: Kind) -> Self {
+        let scratch = Scratch::new(&format!("once-{transfer:?}"));
+        let (sink, broker) = (Sink::alone(), Broker::shared(kind));
+        let upstream = Proxy::before(broker.address());
+        let [stomp, graphite, http, other_stomp, other_http, consumers_http] =
+            std::array::from_fn(|_| Port::free());
+        // One agent connects to the other through the proxy, so each needs its own topology file.
+        let dialled = if transfer == Transfer::Collected { &stomp } else { &other_stomp };
+        let link = Proxy::before(dialled.address());
+        let passcode_file = passcode_file(&scratch);
+        let queue = fresh_queue("once");
+        let (forward, collect, senders_link) = match transfer {
+            Transfer::Collected => ("", "    collect: sender\n", format!("subscribers:{queue}")),
+            Transfer::Forwarded => (FORWARD, "", "receiver".to_owned()),
+        };
+        let topology = |name: &str, sender_stomp: &str, receiver_stomp: &str| {
+            let text = format!(
+                "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}{}agents:\n  sender:\n    \
+                 listen: {{ stomp: \"{sender_stomp}\", graphite: \"{}\", http: \"{}\" }}\n    \
+                 spool: {{ dir: {dir}/sender }}\n{forward}  receiver:\n    \
+                 listen: {{ stomp: \"{receiver_stomp}\", http: \"{}\" }}\n    spool: {{ dir: {dir}/receiver }}\n\
+                 {collect}    forward: {{ to: eu }}\nconsumers:\n  graphite:\n    from: eu-inside\n    \
+                 graphite: [\"{}\"]\n    listen: {{ http: \"{}\" }}\n",
+                topology_entry("eu", upstream.address(), &passcode_file),
+                topology_entry("eu-inside", broker.address(), &passcode_file),
+                graphite.address(),
+                http.address(),
+                other_http.address(),
+                sink.address(),
+                consumers_http.address(),
+                dir = scratch.path().display(),
+            );
+            scratch.write(name, &text)
+        };
+        let (own, others) = (stomp.address().to_string(), other_stomp.address().to_string());
+        let through = link.address().to_string();
+        let (senders, receivers) = match transfer {
+            Transfer::Collected => {
+                (topology("sender.yaml", &own, &others), topology("receiver.yaml", &through, &others))
+            }
+            Transfer::Forwarded => {
+                (topology("sender.yaml", &own, &through), topology("receiver.yaml", &own, &others))
+            }
+        };
+        let consumer = Packetboat::consumer("graphite", &senders, consumers_http.address(), &scratch);
+        let receiver = Packetboat::agent("receiver", &receivers, other_http.address(), &scratch);
+        let sender = Packetboat::agent("sender", &senders, http.address(), &scratch);
+        Self {
+            transfer,
+            sender,
+            senders_link,
+            receiver,
+            _consumer: consumer,
+            link,
+            upstream,
+            sink,
+            graphite,
+            receivers_spool: scratch.path().join("receiver"),
+            _broker: broker,
+            _ports: vec![stomp, http, other_stomp, other_http, consumers_http],
+            _scratch: scratch,
+        }
+    }
+
+    /// Runs a round without a failure. Returns the number of bytes that cross the link in each direction.
+    fn undisturbed(&self, points: &Points) -> [(Direction, u64); 2] {
+        let directions = [Direction::Up, Direction::Down];
+        self.fill(points);
+        let before = directions.map(|direction| self.link.bytes(direction));
+        self.link.restore();
+        self.crosses();
+        let after = directions.map(|direction| self.link.bytes(direction));
+        self.arrives(points);
+        std::array::from_fn(|which| (directions[which], after[which] - before[which]))
+    }
+
+    /// Fails and restores `failing` while the points cross the link. Returns whether they were still in transit. If
+    /// not, the round proves nothing.
+    fn round(&mut self, points: &Points, failing: FailingPart, direction: Direction, moment: u64) -> bool {
+        self.fill(points);
+        self.link.restore();
+        match failing {
+            FailingPart::Link => self.link.cut_after_bytes(direction, moment),
+            FailingPart::Sender | FailingPart::Receiver => self.link.hold_after_bytes(direction, moment),
+        }
+        let has_come = || self.link.is_cut() || self.link.is_held();
+        until(LIMIT, "the chosen number of bytes", || {
+            when(has_come() || self.waiting() == 0, self.link.bytes(direction))
+        });
+        let in_time = has_come();
+        let dead = match failing {
+            FailingPart::Sender => Some(&mut self.sender),
+            FailingPart::Receiver => Some(&mut self.receiver),
+            FailingPart::Link => None,
+        };
+        if let Some(dead) = dead {
+            dead.kill();
+            self.link.reset_all();
+            dead.restart();
+            dead.ready();
+        }
+        self.link.restore();
+        self.crosses();
+        self.arrives(points);
+        in_time
+    }
+
+    /// Cuts the receiver's upstream, and gives all points to the sender while the link is held.
+    fn fill(&self, points: &Points) {
+        self.upstream.cut();
+        self.link.hold();
+        let others = Points::new("others", 10, 100);
+        for part in 0..PARTS {
+            let part = POINTS / PARTS * part..POINTS / PARTS * (part + 1);
+            plaintext(self.graphite.address(), points, part).unwrap();
+            if self.transfer == Transfer::Forwarded {
+                plaintext(self.graphite.address(), &others, others.all()).unwrap();
+            }
+        }
+    }
+
+    fn crosses(&self) {
+        until(LIMIT, "all lines on the other side", || when(self.waiting() == 0, self.waiting()));
+    }
+
+    /// Number of lines still queued at the sender.
+    fn waiting(&self) -> i64 {
+        self.sender.backlog(&self.senders_link)
+    }
+
+    /// Checks that all points are at the receiver. Then restores the receiver's upstream, and checks that all points
+    /// reach the sink, with no duplicates from this or an earlier round.
+    fn arrives(&self, points: &Points) {
+        self.check_the_receiver(points);
+        self.upstream.restore();
+        let compare = || self.sink.ledger().compare(points, points.all());
+        until(LIMIT, "all lines at the end", || {
+            when(self.sink.ledger().distinct() >= points.count(), self.receiver.backlog("eu"))
+        });
+        until(LIMIT, "an empty receiver", || {
+            when(self.receiver.backlog("eu") == 0, self.receiver.backlog("eu"))
+        });
+        assert_eq!((compare(), self.sink.ledger().bad()), (Comparison::default(), Vec::new()));
+        self.sink.ledger().forget();
+    }
+
+    /// Checks that the receiver has every sequence number and every line exactly once.
+    fn check_the_receiver(&self, points: &Points) {
+        let dir = self.receivers_spool.to_str().unwrap();
+        let export = command(&["spool", "export", "--numbers", "--dir", dir]);
+        assert!(export.status.success(), "{}", String::from_utf8_lossy(&export.stderr));
+        let text = String::from_utf8(export.stdout).unwrap();
+        let mut closed: HashSet<&str> = HashSet::new();
+        let mut lines: HashSet<&str> = HashSet::new();
+        let mut last = "";
+        for exported in text.lines() {
+            let mut columns = exported.split('\t');
+            let (number, _queue, line) =
+                (columns.next().unwrap(), columns.next().unwrap(), columns.next().unwrap());
+            if number != last {
+                assert!(closed.insert(number), "batch {number} is there twice");
+                last = number;
+            }
+            assert!(lines.insert(line), "{line} is there twice");
+            assert!(number.starts_with("sender:"), "{number} keeps its origin");
+        }
+        assert_eq!(lines.len(), points.count(), "{} batches", closed.len());
+        assert!(
+            points.lines(points.all()).lines().all(|line| lines.contains(line)),
+            "the lines are those sent"
+        );
+    }
+}

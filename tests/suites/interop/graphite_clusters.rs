@@ -1,0 +1,236 @@
+//! Graphite clusters. An agent with a ring routes each name to the same shards as the real relays, and a shard receives
+//! all its metrics after an outage.
+
+#![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::packetboat::Packetboat;
+use tests::points::now_seconds;
+use tests::ports::Port;
+use tests::scratch::Scratch;
+use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
+use tests::servers::carbon::Carbon;
+use tests::servers::carbon::relay::{Relay, Shards, send};
+use tests::short_or_full;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(120);
+/// Twelve shards cause about ten position collisions on the ring. The hosts are unsorted, both lexically and
+/// numerically.
+const SHARED_HOSTS: &[u8] = &[9, 9, 9, 2, 2, 2, 11, 11, 11, 5, 5, 5];
+const OWN_HOSTS: &[u8] = &[9, 3, 12, 2, 7, 10, 11, 1, 8, 5, 6, 4];
+/// The comma-separated instance names of the shards.
+const PER_HOST: &str = "c,,a,a,b,c,b,a,,a,b,c";
+const UNIQUE: &str = "k,b,,cache-1,a,10.0.0.2:2003,m,e,f,g,h,i";
+const NUMBERS: &str = "10,9,2,1,11,0,3,12,4,20,5,6";
+const NONE: &str = ",,,,,,,,,,,";
+
+/// A ring and its shards.
+struct Cluster {
+    shards: Shards,
+    instances: &'static str,
+    hash: &'static str,
+    replicas: usize,
+}
+
+impl Cluster {
+    fn new(hosts: &[u8], instances: &'static str, hash: &'static str, replicas: usize) -> Self {
+        Self { shards: Shards::on(hosts), instances, hash, replicas }
+    }
+
+    /// Lists the shards, separated by `between`, with `mark` before each instance name.
+    fn list(&self, mark: char, between: &str) -> String {
+        let shard = |(address, instance): (&SocketAddr, &str)| match instance {
+            "" => address.to_string(),
+            _ => format!("{address}{mark}{instance}"),
+        };
+        let shards = self.shards.addresses().iter().zip(self.instances.split(','));
+        shards.map(shard).collect::<Vec<_>>().join(between)
+    }
+
+    fn is_like_carbon_relay(&self, is_diverse: bool) {
+        let settings = format!(
+            "RELAY_METHOD = consistent-hashing\nDESTINATIONS = {}\nROUTER_HASH_TYPE = {}\nREPLICATION_FACTOR = {}\n{}",
+            self.list(':', ", "),
+            self.hash,
+            self.replicas,
+            if is_diverse { "" } else { "DIVERSE_REPLICAS = False" }
+        );
+        let keys = if is_diverse { "" } else { "diverse_replicas: false" };
+        self.is_like(&Relay::carbon(&settings, ""), keys, "größe.温度");
+    }
+
+    fn is_like_carbon_c_relay(&self) {
+        let (hash, replicas, list) = (self.hash, self.replicas, self.list('=', " "));
+        let text = format!("cluster all {hash} replication {replicas} {list};\nmatch * send to all;\n");
+        // On other architectures, C's `char` is unsigned.
+        let word = if cfg!(target_arch = "x86_64") { "größe.温度" } else { "size" };
+        self.is_like(&Relay::c(&text, "öß温度"), "relay: carbon-c-relay", word);
+    }
+
+    /// Sends the same names through the relay and through an agent. Some names are tagged, and some contain `word`.
+    fn is_like(&self, relay: &Relay, keys: &str, word: &str) {
+        let names = short_or_full(5_000, 100_000);
+        let now = now_seconds();
+        let line = |number: usize| match number % 10 {
+            0 => format!("disk.used;rack=r{};host=web{number} 1 {now}\n", number % 7),
+            1 => format!("{word}.{number} 1 {now}\n"),
+            2 => format!("room.{number};city=Zürich 1 {now}\n"),
+            _ => format!("servers.web-{}.cpu{}.load 1 {now}\n", number / 10, number % 10),
+        };
+        let lines: String = (0..names).map(line).collect();
+        send(relay.address(), &lines);
+        let wanted = self.shards.take(names * self.replicas);
+
+        let (scratch, fixture) = (Scratch::new("ring"), MeshAgentFixture::new("edge"));
+        let (hash, replicas, list) = (self.hash, self.replicas, self.list(':', ", "));
+        let link = format!(
+            "forward: {{ graphite: {{ ring: [{list}], hash: {hash}, replicas: {replicas}, {keys} }} }}"
+        );
+        let text = format!("mesh: m\nself_metrics: off\nagents:\n{}", fixture.entry(&scratch, &[&link]));
+        let _agent = fixture.start(&scratch.write("topology.yaml", &text), &scratch);
+        send(fixture.graphite(), &lines);
+        let found = self.shards.take(names * self.replicas);
+
+        assert_eq!((wanted.len(), found.len()), (names, names));
+        let other: Vec<_> = wanted.iter().zip(&found).filter(|(wanted, found)| wanted != found).collect();
+        assert!(other.is_empty(), "{link}: {} names differ, such as {:?}", other.len(), other[0]);
+        println!(
+            "{names} names have the same stores: {hash}, {replicas} replicas, instances {}, {keys}",
+            self.instances
+        );
+    }
+}
+
+#[test]
+fn carbon_ch_is_that_of_carbon_relay() {
+    Cluster::new(OWN_HOSTS, NONE, "carbon_ch", 1).is_like_carbon_relay(true);
+    Cluster::new(SHARED_HOSTS, PER_HOST, "carbon_ch", 2).is_like_carbon_relay(true);
+    Cluster::new(SHARED_HOSTS, PER_HOST, "carbon_ch", 3).is_like_carbon_relay(false);
+}
+
+#[test]
+fn fnv1a_ch_is_that_of_carbon_relay() {
+    Cluster::new(SHARED_HOSTS, UNIQUE, "fnv1a_ch", 2).is_like_carbon_relay(true);
+    Cluster::new(SHARED_HOSTS, UNIQUE, "fnv1a_ch", 2).is_like_carbon_relay(false);
+}
+
+#[test]
+fn carbon_ch_is_that_of_carbon_c_relay() {
+    Cluster::new(OWN_HOSTS, NONE, "carbon_ch", 1).is_like_carbon_c_relay();
+    Cluster::new(SHARED_HOSTS, PER_HOST, "carbon_ch", 3).is_like_carbon_c_relay();
+}
+
+#[test]
+fn fnv1a_ch_is_that_of_carbon_c_relay() {
+    Cluster::new(SHARED_HOSTS, NONE, "fnv1a_ch", 1).is_like_carbon_c_relay();
+    Cluster::new(SHARED_HOSTS, UNIQUE, "fnv1a_ch", 2).is_like_carbon_c_relay();
+}
+
+#[test]
+fn jump_fnv1a_ch_is_that_of_carbon_c_relay() {
+    Cluster::new(OWN_HOSTS, NONE, "jump_fnv1a_ch", 1).is_like_carbon_c_relay();
+    Cluster::new(SHARED_HOSTS, NUMBERS, "jump_fnv1a_ch", 2).is_like_carbon_c_relay();
+    Cluster::new(SHARED_HOSTS, UNIQUE, "jump_fnv1a_ch", 3).is_like_carbon_c_relay();
+}
+
+const SERIES: usize = 60;
+/// The index of the cache that goes down.
+const AWAY: usize = 1;
+
+fn ring(caches: &[Carbon]) -> Vec<String> {
+    caches.iter().zip('a'..).map(|(cache, instance)| format!("{}:{instance}", cache.address())).collect()
+}
+
+/// The number of points in the files of a cache.
+fn points(cache: &Carbon) -> usize {
+    cache.whisper().all().values().map(|file| file.len()).sum()
+}
+
+/// Waits until the `model` has two replicas of each point, and these caches of the other `clusters` have the same files.
+fn become_equal(model: &[Carbon], seconds: usize, clusters: &[[Carbon; 3]], caches: &[usize]) {
+    until(LIMIT, "all points behind carbon-relay", || {
+        let count: usize = model.iter().map(points).sum();
+        when(count == 2 * SERIES * seconds, count)
+    });
+    for (number, cluster) in clusters.iter().enumerate() {
+        for &cache in caches {
+            let wanted = model[cache].whisper().all();
+            assert!(wanted.len() > SERIES / 3, "each cache has its share");
+            until(LIMIT, &format!("equal files in cache {cache} of cluster {number}"), || {
+                when(cluster[cache].whisper().all() == wanted, format!("{} points", points(&cluster[cache])))
+            });
+        }
+    }
+}
+
+/// Writes the same metrics to three clusters: through carbon-relay to the model, which has no outage, through an
+/// agent's link to the second cluster, and through a broker and a consumer to the third.
+#[test]
+fn a_cache_that_was_away_gets_the_files_of_a_cluster_without_the_outage() {
+    let broker = Broker::shared(Kind::ActiveMq);
+    let model: [Carbon; 3] = Carbon::start_cluster();
+    let mut clusters: [[Carbon; 3]; 2] = [Carbon::start_cluster(), Carbon::start_cluster()];
+    let settings = "RELAY_METHOD = consistent-hashing\nREPLICATION_FACTOR = 2\nDIVERSE_REPLICAS = False";
+    let relay = Relay::carbon(&format!("{settings}\nDESTINATIONS = {}", ring(&model).join(", ")), "");
+
+    let (scratch, edge, http) = (Scratch::new("cluster"), MeshAgentFixture::new("edge"), Port::free());
+    let [of_link, of_consumer] = clusters.each_ref().map(|caches| {
+        format!("graphite: {{ ring: [{}], replicas: 2, diverse_replicas: false }}", ring(caches).join(", "))
+    });
+    let text = format!(
+        "mesh: m\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  \
+         writer: {{ from: mq, {of_consumer}, listen: {{ http: \"{}\" }}, spool: {{ dir: {} }} }}\n",
+        fresh_queue("cluster"),
+        topology_entry("mq", broker.address(), &passcode_file(&scratch)),
+        edge.entry(&scratch, &[&format!("forward: [{{ to: mq }}, {{ {of_link} }}]")]),
+        http.address(),
+        scratch.path().join("writer").display(),
+    );
+    let topology = scratch.write("topology.yaml", &text);
+    let nodes = [
+        edge.start(&topology, &scratch),
+        Packetboat::consumer("writer", &topology, http.address(), &scratch),
+    ];
+    let links = clusters.each_ref().map(|caches| format!("graphite:{}", ring(caches)[AWAY]));
+
+    // Each series has one point per second, sent in real time.
+    let (start, mut sent) = (now_seconds(), 0);
+    let mut send_for = |seconds: usize| {
+        for (second, time) in (0_u32..).zip(start..).skip(sent).take(seconds) {
+            until(LIMIT, "the next second", || when(now_seconds() >= time, time));
+            let line = |series| format!("servers.web{series}.load {second}.{series:02} {time}\n");
+            let lines: String = (0..SERIES).map(line).collect();
+            send(relay.address(), &lines);
+            send(edge.graphite(), &lines);
+        }
+        sent += seconds;
+        sent
+    };
+    become_equal(&model, send_for(2), &clusters, &[0, 1, 2]);
+    for ((cluster, node), link) in clusters.iter_mut().zip(&nodes).zip(&links) {
+        drained(node, link);
+        cluster[AWAY].stop();
+    }
+
+    let outage = short_or_full(3, 600);
+    become_equal(&model, send_for(outage), &clusters, &[0, 2]);
+    let missed = points(&model[AWAY]) - points(&clusters[0][AWAY]);
+    assert!(missed > 0);
+    for ((cluster, node), link) in clusters.iter_mut().zip(&nodes).zip(&links) {
+        until(LIMIT, "the missed points in the backlog of the store", || {
+            let backlog = node.backlog(link);
+            when(usize::try_from(backlog) == Ok(missed), backlog)
+        });
+        cluster[AWAY].restart();
+    }
+
+    become_equal(&model, send_for(2), &clusters, &[0, 1, 2]);
+    let all: usize = model.iter().map(points).sum();
+    println!(
+        "{all} points are equal in three clusters; {missed} of them waited for a cache, for up to {outage} s"
+    );
+}

@@ -1,0 +1,168 @@
+//! Tests of the harness: its brokers, its carbon and its whisper reader.
+
+use std::io::ErrorKind;
+use std::net::TcpStream;
+use std::process::Command;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+use tests::clients::load::{StompLoad, plaintext};
+use tests::clients::stomp::{Frame, Stomp};
+use tests::faults::proxy::Proxy;
+use tests::points::Points;
+use tests::servers::broker::{Broker, Kind, LOGIN, fresh_queue};
+use tests::servers::carbon::Carbon;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+// Brokers.
+
+#[test]
+#[cfg_attr(any(without = "artemis", without = "debian13"), ignore)]
+fn every_broker_delivers_a_receipted_message() {
+    for kind in Kind::all() {
+        let broker = Broker::shared(kind);
+        let queue = fresh_queue("instruments");
+        broker.connect().send(&queue, b"a.b 1 1700000000").unwrap();
+        let message = drain_one(&broker, &queue);
+        assert_eq!(message.text(), "a.b 1 1700000000", "{kind}");
+    }
+}
+
+/// Takes one message off `queue`, and checks that the queue is empty after it.
+fn drain_one(broker: &Broker, queue: &str) -> Frame {
+    let mut consumer = broker.connect();
+    consumer.subscribe(queue, 10).unwrap();
+    let message = consumer.message().unwrap();
+    consumer.ack(&message).unwrap();
+    consumer.disconnect().unwrap();
+
+    let mut late = broker.connect();
+    late.subscribe(queue, 10).unwrap();
+    late.socket().set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    let nothing = late.message().unwrap_err();
+    assert_eq!(nothing.kind(), ErrorKind::WouldBlock, "an acknowledged message came again: {nothing}");
+    message
+}
+
+#[test]
+#[cfg_attr(any(without = "artemis", without = "debian13"), ignore)]
+fn every_broker_refuses_a_wrong_passcode_and_takes_a_guest() {
+    for kind in Kind::all() {
+        let broker = Broker::shared(kind);
+        let wrong = Stomp::connect(broker.address(), &[("login", LOGIN), ("passcode", "wrong")]);
+        assert!(wrong.is_err(), "{kind} took a wrong passcode");
+        Stomp::connect(broker.address(), &[]).unwrap();
+    }
+}
+
+#[test]
+fn rabbitmq_keeps_a_receipted_message_over_kill_and_stop() {
+    keeps_a_receipted_message_over_kill_and_stop(Kind::RabbitMq);
+}
+
+#[test]
+#[cfg_attr(without = "debian13", ignore)]
+fn rabbitmq4_keeps_a_receipted_message_over_kill_and_stop() {
+    keeps_a_receipted_message_over_kill_and_stop(Kind::RabbitMq4);
+}
+
+#[test]
+fn activemq_keeps_a_receipted_message_over_kill_and_stop() {
+    keeps_a_receipted_message_over_kill_and_stop(Kind::ActiveMq);
+}
+
+#[test]
+#[cfg_attr(without = "artemis", ignore)]
+fn artemis_keeps_a_receipted_message_over_kill_and_stop() {
+    keeps_a_receipted_message_over_kill_and_stop(Kind::Artemis);
+}
+
+fn keeps_a_receipted_message_over_kill_and_stop(kind: Kind) {
+    let mut broker = Broker::start(kind);
+    let queue = fresh_queue("instruments");
+    // Each kind of shutdown uses its own message.
+    for (how, end) in [("kill -9", Broker::kill as fn(&mut Broker)), ("its stop", Broker::stop)] {
+        broker.connect().send(&queue, how.as_bytes()).unwrap();
+        broker.has_on_disk(&queue);
+        end(&mut broker);
+        assert!(TcpStream::connect(broker.address()).is_err(), "{kind} listens after {how}");
+        broker.restart();
+        // RabbitMQ accepts connections before it has recovered its queues. During that time, a new subscription
+        // receives nothing, and a stop may lose a message.
+        if matches!(kind, Kind::RabbitMq | Kind::RabbitMq4) {
+            broker.control(&["await_startup"]);
+        }
+        assert_eq!(drain_one(&broker, &queue).text(), how);
+    }
+}
+
+#[test]
+fn the_load_counts_only_receipted_points_when_its_broker_dies() {
+    let broker = Broker::shared(Kind::ActiveMq);
+    let link = Proxy::before(broker.address());
+    let points = Points::new("instruments.receipts", 10, 10_000);
+    let progress = AtomicUsize::new(0);
+    let load = StompLoad { destination: fresh_queue("instruments"), lines_per_send: 10, window: 20 };
+    link.cut_after(points.lines(0..4_000).len() as u64);
+    let session = Stomp::connect(link.address(), &[]);
+    let receipted = load.run(session, &points, points.all(), &progress);
+    assert!(receipted.broken.is_some(), "the cut was not noticed");
+    let taken = receipted.numbers().count();
+    assert!((1..4_000).contains(&taken), "{taken} of about 3,000 points receipted before the cut");
+    assert_eq!(progress.into_inner(), taken);
+}
+
+// Graphite.
+
+#[test]
+fn carbon_writes_and_whisper_reads_back() {
+    let mut carbon = Carbon::start();
+    let points = Points::new("instruments.carbon", 200, 20_000);
+    plaintext(carbon.address(), &points, 0..19_000).unwrap();
+    until(LIMIT, "carbon to write", || {
+        let missing = carbon.whisper().missing(&points, 0..19_000);
+        when(missing.is_empty(), format!("{} missing", missing.len()))
+    });
+    assert_eq!(
+        carbon.whisper().missing(&points, points.all()).len(),
+        1_000,
+        "points that were never sent are missing"
+    );
+
+    carbon.kill();
+    carbon.restart();
+    plaintext(carbon.address(), &points, 19_000..20_000).unwrap();
+    until(LIMIT, "carbon to write after a restart", || {
+        let missing = carbon.whisper().missing(&points, points.all());
+        when(missing.is_empty(), format!("{} missing", missing.len()))
+    });
+    carbon.stop();
+    assert!(TcpStream::connect(carbon.address()).is_err(), "carbon listens after its stop");
+}
+
+#[test]
+fn the_whisper_reader_agrees_with_whisper_fetch() {
+    let mut carbon = Carbon::start();
+    let points = Points::new("instruments.fetch", 1, 60);
+    plaintext(carbon.address(), &points, points.all()).unwrap();
+    until(LIMIT, "carbon to write", || {
+        let missing = carbon.whisper().missing(&points, points.all());
+        when(missing.is_empty(), format!("{} missing", missing.len()))
+    });
+    carbon.stop();
+    let (first, last) = (points.point(0), points.point(59));
+    let fetched = Command::new("/usr/bin/python3")
+        .arg("/usr/bin/whisper-fetch")
+        .args([format!("--from={}", first.timestamp - 1), format!("--until={}", last.timestamp)])
+        .arg(carbon.whisper().file(&first.name))
+        .output()
+        .unwrap();
+    let expected: String = points
+        .all()
+        .map(|i| points.point(i))
+        .map(|p| format!("{}\t{}.000000\n", p.timestamp, p.value))
+        .collect();
+    assert_eq!(String::from_utf8(fetched.stdout).unwrap(), expected);
+}

@@ -1,0 +1,192 @@
+//! Sends metric lines over HTTP POST with curl, as a script would.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::mocks::graphite::Sink;
+use tests::packetboat::{Packetboat, command};
+use tests::ports::Port;
+use tests::scratch::Scratch;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const PASSCODE: &str = "correct horse";
+
+/// An agent with a POST listener, and a Graphite that counts. Fields are dropped in order.
+struct Fixture {
+    edge: Packetboat,
+    post: Port,
+    sink: Sink,
+    _agent: MeshAgentFixture,
+    scratch: Scratch,
+}
+
+impl Fixture {
+    /// `rest` contains extra topology keys for the agent.
+    fn start(rest: &[&str]) -> Self {
+        let (scratch, sink, post) = (Scratch::new("post"), Sink::alone(), Port::free());
+        let agent = MeshAgentFixture::new("edge");
+        let forward = format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", sink.address());
+        let entry = agent.entry(&scratch, &[&[forward.as_str()], rest].concat());
+        let entry = entry.replace("listen: {", &format!("listen: {{ post: \"{}\",", post.address()));
+        let text = format!("mesh: test\nself_metrics: off\nqueues: [/queue/billing]\nagents:\n{entry}");
+        let edge = agent.start(&scratch.write("topology.yaml", &text), &scratch);
+        Self { edge, post, sink, _agent: agent, scratch }
+    }
+
+    /// Runs curl with these arguments and `body` as its input. Returns the response's status and body.
+    fn curl(&self, path: &str, arguments: &[&str], body: &[u8]) -> (u16, String) {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--max-time", "60", "--data-binary", "@-", "--write-out", "%{http_code}"]);
+        curl.args(arguments).arg(format!("http://{}{path}", self.post.address()));
+        let mut curl = curl.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        curl.stdin.take().unwrap().write_all(body).unwrap();
+        let answer = String::from_utf8(curl.wait_with_output().unwrap().stdout).unwrap();
+        let (text, status) = answer.split_at(answer.len() - 3);
+        (status.parse().unwrap(), text.to_owned())
+    }
+}
+
+/// Compresses `input` with `program`.
+fn compressed(program: &str, input: &[u8]) -> Vec<u8> {
+    let mut child =
+        Command::new(program).arg("-c").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut stdin = child.stdin.take().unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(move || stdin.write_all(input).unwrap());
+        child.wait_with_output().unwrap().stdout
+    })
+}
+
+/// The response is a receipt: the metrics survive a `kill -9`.
+#[test]
+fn posted_lines_are_on_disk_once_they_are_answered() {
+    let mut fixture = Fixture::start(&[]);
+    fixture.sink.proxy().leave();
+    let lines: String = (0..100_000).map(|number| format!("m{number} {number} 1700000000\n")).collect();
+    let accepted = |count| (200, format!("{count} metrics accepted\n"));
+    assert_eq!(fixture.curl("/", &[], lines.as_bytes()), accepted(100_000));
+    assert_eq!(fixture.curl("/", &[], b"last 1"), accepted(1), "curl -d removes line ends");
+    let gzip = compressed("gzip", lines.as_bytes());
+    assert_eq!(fixture.curl("/", &["-H", "Content-Encoding: gzip"], &gzip), accepted(100_000));
+    let two = [compressed("gzip", b"first 1\n"), compressed("gzip", b"second 2\n")].concat();
+    assert_eq!(
+        fixture.curl("/", &["-H", "Content-Encoding: gzip"], &two),
+        accepted(2),
+        "as `cat *.gz` makes it"
+    );
+    let zstd = zstd::encode_all(lines.as_bytes(), 1).unwrap();
+    assert_eq!(fixture.curl("/queue/graphite", &["-H", "Content-Encoding: zstd"], &zstd), accepted(100_000));
+    fixture.edge.signal(Signal::KILL);
+    fixture.edge.wait(LIMIT);
+    fixture.sink.proxy().restore();
+    fixture.edge.restart();
+    fixture.edge.ready();
+    drained(&fixture.edge, "graphite");
+    until(LIMIT, "all lines", || {
+        let count = fixture.edge.metrics().sum("packetboat_forwarded_metrics_total");
+        when(count == Some(300_003.0), format!("{count:?}"))
+    });
+}
+
+#[test]
+fn the_response_reports_lines_over_the_cardinality_limit() {
+    let fixture = Fixture::start(&["limits: { series_per_client: 2 }"]);
+    let rejected = "2 lines rejected: new series over `limits.series_per_client`\n";
+    assert_eq!(
+        fixture.curl("/", &[], b"a 1\nb 1\nc 1\nd 1\n"),
+        (200, format!("2 metrics accepted\n{rejected}"))
+    );
+    assert_eq!(fixture.curl("/", &[], b"c 1\nd 1\n"), (400, format!("0 metrics accepted\n{rejected}")));
+}
+
+#[test]
+fn a_bad_request_gets_an_answer_that_helps() {
+    let fixture = Fixture::start(&[]);
+    let (status, text) = fixture.curl("/", &[], b"good 1 1700000000\nbad one two\n");
+    assert_eq!(
+        (status, &*text),
+        (200, "1 metrics accepted\n1 lines rejected, such as:\nvalue: bad one two\n")
+    );
+    assert_eq!(fixture.curl("/", &[], b"nonsense\n").0, 400);
+    let (status, text) = fixture.curl("/queue/x", &[], b"a 1\n");
+    assert_eq!(
+        (status, &*text),
+        (
+            404,
+            "there is no queue /queue/x; the path must be `/` or one of: /queue/graphite, /queue/billing\n"
+        )
+    );
+    assert_eq!(fixture.curl("/", &["-X", "GET"], b"").0, 405);
+    assert_eq!(fixture.curl("/", &["-H", "Origin: http://evil.example"], b"a 1\n").0, 403);
+    assert_eq!(fixture.curl("/", &["-H", "Content-Encoding: br"], b"a 1\n").0, 415);
+    assert_eq!(fixture.curl("/", &["-H", "Content-Encoding: gzip"], b"a 1\n").0, 400);
+    let dead = command(&[
+        "spool",
+        "dead-letters",
+        "--dir",
+        &fixture.scratch.path().join("edge").display().to_string(),
+    ]);
+    assert!(String::from_utf8_lossy(&dead.stdout).contains("bad one two"), "{dead:?}");
+}
+
+/// Each zstd decoder uses 8 MiB, so the number of concurrent decoders is limited.
+#[test]
+fn only_a_few_requests_may_send_zstd_at_once() {
+    let fixture = Fixture::start(&[]);
+    let zstd = zstd::encode_all(&b"a 1\n"[..], 1).unwrap();
+    let wait_for = |status| {
+        until(LIMIT, "the status", || {
+            let seen = fixture.curl("/", &["-H", "Content-Encoding: zstd"], &zstd).0;
+            when(seen == status, seen)
+        });
+    };
+    let begun = || {
+        let mut request = TcpStream::connect(fixture.post.address()).unwrap();
+        let head = "POST / HTTP/1.1\r\nHost: edge\r\nContent-Encoding: zstd\r\nContent-Length: 100\r\n\r\n";
+        request.write_all(head.as_bytes()).unwrap();
+        request
+    };
+    let requests: Vec<TcpStream> = (0..16).map(|_| begun()).collect();
+    wait_for(429);
+    assert_eq!(fixture.curl("/", &[], b"a 1\n").0, 200);
+    drop(requests);
+    wait_for(200);
+}
+
+/// Some clients, such as Python's http.client, read the response only after sending the whole body.
+#[test]
+fn a_client_with_a_large_body_learns_why_it_is_refused() {
+    let fixture = Fixture::start(&[]);
+    let body = b"a 1\n".repeat(2_000_000);
+    let mut request = TcpStream::connect(fixture.post.address()).unwrap();
+    write!(request, "POST /queue/x HTTP/1.1\r\nHost: edge\r\nContent-Length: {}\r\n\r\n", body.len())
+        .unwrap();
+    request.write_all(&body).unwrap();
+    let mut answer = [0; 12];
+    request.read_exact(&mut answer).unwrap();
+    assert_eq!(&answer, b"HTTP/1.1 404");
+}
+
+#[test]
+fn users_need_their_passcode_and_may_send_only_their_metrics() {
+    let mut hash = Command::new(tests::packetboat::binary());
+    let mut hash = hash.arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    hash.stdin.take().unwrap().write_all(PASSCODE.as_bytes()).unwrap();
+    let hash = String::from_utf8(hash.wait_with_output().unwrap().stdout).unwrap();
+    let hash = hash.trim();
+    let web =
+        format!("users: {{ web: {{ passcode_hash: \"{hash}\", send: /queue/graphite, prefixes: web. }} }}");
+    let fixture = Fixture::start(&[&web]);
+    let as_web = format!("web:{PASSCODE}");
+    let (status, text) = fixture.curl("/", &["-u", &as_web], b"web.a 1\nother 1\n");
+    assert_eq!((status, text.contains("not_allowed: other 1 ")), (200, true), "{text}");
+    assert_eq!(fixture.curl("/queue/billing", &["-u", &as_web], b"web.a 1\n").0, 403);
+    assert_eq!(fixture.curl("/", &["-u", "web:wrong"], b"web.a 1\n").0, 401);
+    let (status, text) = fixture.curl("/", &[], b"web.a 1\n");
+    assert_eq!((status, text.contains("curl -u LOGIN")), (401, true), "{text}");
+}

@@ -1,0 +1,53 @@
+//! Tests against real brokers, databases, client libraries and released versions. `tests/run` installs these programs.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+mod benchmarks;
+mod broker_failures;
+mod carbon_restart;
+mod carbon_slow;
+mod clock_jump;
+mod commands_over_tls;
+mod consumer;
+mod convert;
+mod credentials;
+mod direct_to_graphite;
+mod end_to_end_acks;
+mod exactly_once;
+mod exporters;
+mod failover;
+mod fsync;
+mod full_pipeline;
+mod graphite_clusters;
+mod graphite_receivers;
+mod harness;
+mod http_post;
+mod maintenance;
+mod mesh_overview;
+mod mesh_page;
+mod missing_queue;
+mod monitoring;
+mod munin;
+mod otlp;
+mod outbound_proxies;
+mod pickle;
+mod polling;
+mod quorum_queues;
+mod rabbitmq_setup;
+mod receipts;
+mod reconnect_storm;
+mod released;
+mod remote_write;
+mod remote_write_input;
+mod replay;
+mod ring_at_hub;
+mod ring_migration;
+mod root_causes;
+mod routine_maintenance;
+mod secret_files;
+mod senders;
+mod status_page;
+mod stomp_clients;
+mod supported_versions;
+mod topology_commands;
+mod watermarks;

@@ -1,0 +1,67 @@
+//! The mesh overview shows problems that no single node's status contains: problems in a DMZ, a database without
+//! writers, and a topology mismatch.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tests::certificates::Authority;
+use tests::clients::load::plaintext;
+use tests::deployment::node::MeshAgentFixture;
+use tests::packetboat::command;
+use tests::points::Points;
+use tests::ports::Port;
+use tests::scratch::Scratch;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(200);
+
+#[test]
+fn the_troubles_of_a_mesh_are_named_and_end_with_their_causes() {
+    let (scratch, graphite) = (Scratch::new("true-picture"), Port::free());
+    Authority::new(scratch.path(), "ca").sign("dmz", &["IP:127.0.0.1"], 1);
+    let [dmz, eu] = ["dmz", "eu"].map(MeshAgentFixture::new);
+    let tls = format!("tls: {{ cert: {0}/dmz.pem, key: {0}/dmz.key }}", scratch.path().display());
+    let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", graphite.address());
+    let text = format!(
+        "mesh: test\nagents:\n{}{}",
+        dmz.entry(&scratch, &[&tls]),
+        eu.entry(&scratch, &["collect: dmz", &forward])
+    );
+    let (of_dmz, of_eu) = (scratch.write("dmz.yaml", &text), scratch.write("eu.yaml", &text));
+    let (mut in_dmz, hub) = (dmz.start(&of_dmz, &scratch), eu.start(&of_eu, &scratch));
+    scratch.write("dmz.yaml", &(text.clone() + "    limits: { connections: 99 }\n"));
+    // With this file, the command cannot query `dmz`.
+    let outside = text.replace(&format!(", http: \"{}\"", dmz.http()), "");
+    let outside = scratch.write("outside.yaml", &outside);
+    let few = Points::new("few", 1, 1);
+    let shows = |what: &str, is_expected: &dyn Fn(&str) -> bool| {
+        until(LIMIT, what, || {
+            plaintext(dmz.graphite(), &few, few.all()).unwrap();
+            let page =
+                String::from_utf8(command(&["status", "-t", outside.to_str().unwrap()]).stdout).unwrap();
+            assert!(page.contains("1 of 2 nodes responding"), "{page}");
+            when(is_expected(&page), page)
+        })
+    };
+
+    shows("the certificate", &|page| {
+        page.contains("CRITICAL  dmz, certificate") && page.contains("replace the certificate")
+    });
+    let gauges = hub.metrics();
+    assert!(
+        gauges
+            .get("packetboat_node_certificate_expiry_seconds{node=\"dmz\"}")
+            .is_some_and(|it| it <= 86_400.0)
+    );
+    assert_eq!(gauges.sum("packetboat_node_version_info"), Some(1.0));
+    let first = format!("CRITICAL  no metric reaches Graphite {}: eu, link g: down", graphite.address());
+    shows("the database", &|page| page.lines().nth(2).is_some_and(|line| line.starts_with(&first)));
+    shows("the changed file", &|page| page.contains("dmz.yaml has changed but has not been reloaded"));
+    assert_eq!(in_dmz.metrics().get("packetboat_topology_stale"), Some(1.0));
+
+    in_dmz.signal(Signal::HUP);
+    Authority::new(scratch.path(), "ca").sign("dmz", &["IP:127.0.0.1"], 90);
+    shows("the end of both", &|page| !page.contains("has changed") && !page.contains("certificate"));
+    let told = || hub.status()["neighbours_health"][0]["topology"].clone();
+    shows("another topology", &|_| told() != hub.status()["topology"]["fingerprint"]);
+}

@@ -1,0 +1,185 @@
+//! Tests the Prometheus, Grafana and graphite-web files in `deploy/`. The real programs use them to monitor a mesh in
+//! which one link is down.
+
+mod dashboards;
+mod discovery;
+mod mesh;
+
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use serde_json::Value;
+use tests::servers::prometheus::{Prometheus, Version};
+use tests::wait::{until, when};
+
+use dashboards::Dashboard;
+use mesh::{CUT_LINK, MonitoredMesh};
+
+/// An agent sends its self-metrics to Graphite once a minute.
+const LIMIT: Duration = Duration::from_secs(240);
+
+/// The path of a file in `deploy/`.
+fn deploy(file: &str) -> PathBuf {
+    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy")).join(file)
+}
+
+/// Runs promtool with `input`, and fails if it complains.
+fn promtool(arguments: &[&str], input: &str) {
+    let mut command = Command::new("promtool");
+    // With the default setting, the rule tests spend much of their time in garbage collection.
+    command.env("GOGC", "800");
+    command.args(arguments).current_dir(deploy("prometheus"));
+    let mut promtool =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    promtool.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    let output = promtool.wait_with_output().unwrap();
+    let said = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
+    assert!(output.status.success(), "{said:?}");
+    assert!(input.is_empty() || said == ["", ""], "{said:?}");
+}
+
+#[test]
+fn each_alert_fires_resolves_and_survives_a_failed_scrape() {
+    promtool(&["check", "rules", "--lint=all", "--lint-fatal", "rules.yaml"], "");
+    promtool(&["test", "rules", "tests.yaml"], "");
+}
+
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn every_query_finds_data_in_a_mesh_with_a_cut_link() {
+    let mut mesh = MonitoredMesh::start();
+    let start = |version| Prometheus::start(version, &mesh.http(), &deploy("prometheus/rules.yaml"));
+    let all: Vec<Prometheus> = Version::all().into_iter().map(start).collect();
+    all.iter().for_each(|prometheus| every_query_finds_data(&mesh, prometheus));
+    mesh.pages().iter().for_each(|page| promtool(&["check", "metrics"], page));
+
+    // A static target list contains no node names, and a dead node cannot report its name.
+    for prometheus in &all {
+        let name = "job_instance:packetboat_node:info{node='graphite'}";
+        until(LIMIT, "the name of the consumer", || when(!prometheus.query(name).is_empty(), name));
+    }
+    mesh.kill_consumer();
+    for prometheus in &all {
+        let down = alert(prometheus, &[("alertname", "PacketboatDown"), ("node", "graphite")]);
+        assert_eq!(down["labels"]["mesh"], "test");
+    }
+}
+
+fn every_query_finds_data(mesh: &MonitoredMesh, prometheus: &Prometheus) {
+    let boards = ["mesh", "node"].map(Dashboard::read);
+    let of_panels = boards.iter().flat_map(Dashboard::panels).flat_map(|panel| panel.queries("expr"));
+    let rules = prometheus.rules();
+    let of_rules = rules.iter().map(|rule| rule["query"].as_str().unwrap().to_owned());
+    let (for_errors, mut missing): (Vec<String>, Vec<String>) =
+        of_panels.map(|query| filled_in(&query)).chain(of_rules).partition(|query| is_for_errors(query));
+    until(LIMIT, "data for every query", || {
+        mesh.send();
+        missing.retain(|query| prometheus.query(query).is_empty());
+        when(missing.is_empty(), missing.join("\n"))
+    });
+    for_errors.iter().for_each(|query| drop(prometheus.query(query)));
+
+    let down = alert(prometheus, &[("to", CUT_LINK)]);
+    assert_eq!(down["labels"]["alertname"], "PacketboatLinkDown");
+    let description = down["annotations"]["description"].as_str().unwrap();
+    assert!(description.starts_with("Link archive on edge is not delivering."), "{description}");
+
+    for panel in boards.iter().flat_map(Dashboard::panels) {
+        for target in panel.json["targets"].as_array().unwrap() {
+            let legend = target["legendFormat"].as_str().unwrap_or_default();
+            assert!(!legend.contains("{{instance}}"), "a legend shows an address: {target}");
+            let all = prometheus.query(&filled_in(target["expr"].as_str().unwrap()));
+            let is_named =
+                |series: &Value| ["edge", "eu", "graphite"].iter().any(|it| series["metric"]["node"] == *it);
+            assert!(!legend.contains("{{node}}") || all.iter().all(is_named), "{target}: {all:?}");
+        }
+    }
+    for board in &boards {
+        let choices = prometheus.query(&filled_in(board.choice_of_nodes()));
+        assert!(choices.iter().any(|choice| choice["metric"]["node"] == "edge"), "{choices:?}");
+    }
+}
+
+/// Waits for an alert that has these `labels`.
+fn alert(prometheus: &Prometheus, labels: &[(&str, &str)]) -> Value {
+    until(LIMIT, &format!("an alert with {labels:?}"), || {
+        let alerts: Vec<Value> = prometheus.rules().iter().flat_map(alerts_of).collect();
+        let found = alerts
+            .iter()
+            .find(|alert| labels.iter().all(|&(label, value)| alert["labels"][label] == value))
+            .cloned();
+        found.ok_or_else(|| format!("{alerts:?}"))
+    })
+}
+
+/// The pending and firing alerts of a rule.
+fn alerts_of(rule: &Value) -> Vec<Value> {
+    rule["alerts"].as_array().cloned().unwrap_or_default()
+}
+
+/// Replaces the variables of a dashboard, as Grafana does.
+fn filled_in(query: &str) -> String {
+    let query = query.replace("$__rate_interval", "10s").replace("$__range", "1m");
+    query.replace("$job", ".+").replace("$instance", ".+")
+}
+
+/// Whether the query returns nothing while the mesh is healthy.
+fn is_for_errors(query: &str) -> bool {
+    let compares = ["> ", ">= ", "< ", "== 0", "== 1", "state=\"stalled\""]
+        .iter()
+        .any(|comparison| query.contains(comparison));
+    compares && !query.ends_with("or vector(0)")
+}
+
+#[test]
+fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
+    let prometheus = Prometheus::start(Version::Two, &[], &deploy("prometheus/rules.yaml"));
+    let runbook = std::fs::read_to_string(deploy("../docs/runbook.md")).unwrap();
+    let mut sections: Vec<&str> = runbook.split("\n## ").skip(1).collect();
+    let panels: Vec<String> =
+        ["mesh", "node"].iter().flat_map(|name| Dashboard::read(name).addresses()).collect();
+    for alert in prometheus.rules().iter().filter(|rule| rule["type"] == "alerting") {
+        let (name, annotations) = (alert["name"].as_str().unwrap(), &alert["annotations"]);
+        let section = sections.iter().position(|section| section.lines().next() == Some(name));
+        let section = sections.remove(section.unwrap_or_else(|| panic!("no section for {name}")));
+        let commands = section.split("```").nth(1).map_or(0, |commands| commands.lines().count() - 1);
+        assert_eq!(commands, 3, "the commands for {name}");
+        for part in ["**Meaning:** ", "**Impact:** ", "**Resolution:** "] {
+            assert!(section.contains(part), "{name} lacks {part}");
+        }
+        let description = annotations["description"].as_str().unwrap();
+        assert!(description.contains("$labels.node"), "{name} does not name its node");
+        let [runbook, panel] = ["runbook_url", "dashboard_url"].map(|key| annotations[key].as_str().unwrap());
+        assert!(
+            runbook.ends_with(&format!("/docs/runbook.md{{{{ end }}}}#{}", name.to_lowercase())),
+            "{runbook}"
+        );
+        let panel = panel.split('&').next().unwrap();
+        assert!(panels.iter().any(|address| panel.ends_with(address)), "no panel {panel}");
+    }
+    assert_eq!(sections, [""; 0], "sections without an alert");
+}
+
+#[test]
+fn graphite_web_draws_every_graph() {
+    let mesh = MonitoredMesh::start();
+    until(LIMIT, "the figures of both agents in carbon", || {
+        let file = |agent| mesh.carbon.whisper().file(&format!("carbon.packetboat.{agent}.accepted"));
+        let missing: Vec<PathBuf> =
+            ["edge", "eu"].map(file).into_iter().filter(|file| !file.exists()).collect();
+        when(missing.is_empty(), format!("{missing:?}"))
+    });
+    let dashboard = Dashboard::read("graphite");
+    let targets = dashboard.panels().into_iter().flat_map(|panel| panel.queries("target"));
+    let mut draw = Command::new("/usr/bin/python3");
+    draw.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/graphite/draw.py")).arg(mesh.carbon.storage());
+    draw.arg(deploy("graphite-web/packetboat.json")).args(targets.map(|target| target.replace("$node", "*")));
+    until(LIMIT, "values in every graph", || {
+        let output = draw.output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let graphs = String::from_utf8(output.stdout).unwrap();
+        when(!graphs.lines().any(|graph| graph.starts_with("0 ")), graphs)
+    });
+}

@@ -1,0 +1,122 @@
+//! Parses the Grafana dashboard files and lints their panels.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::process::Command;
+
+use serde_json::Value;
+use tests::python::python;
+
+use super::deploy;
+
+const KINDS: [&str; 4] = ["bargauge", "stat", "table", "timeseries"];
+/// Every selector in a query must filter by the dashboard variables.
+const CHOSEN: &str = "{job=~\"$job\",instance=~\"$instance\"";
+
+/// A dashboard.
+pub(crate) struct Dashboard {
+    file: PathBuf,
+    json: Value,
+}
+
+/// A panel that shows data.
+pub(crate) struct Panel<'a> {
+    pub(crate) json: &'a Value,
+}
+
+impl Dashboard {
+    /// Reads `deploy/grafana/NAME.json`.
+    pub(crate) fn read(name: &str) -> Self {
+        let file = deploy(&format!("grafana/{name}.json"));
+        let text = std::fs::read_to_string(&file).unwrap();
+        Self { json: serde_json::from_str(&text).unwrap(), file }
+    }
+
+    /// All panels, including those in collapsed rows.
+    pub(crate) fn panels(&self) -> Vec<Panel<'_>> {
+        let top = self.json["panels"].as_array().unwrap();
+        let all = top.iter().flat_map(|panel| std::iter::once(panel).chain(inside(panel)));
+        all.filter(|panel| panel["type"] != "row").map(|json| Panel { json }).collect()
+    }
+
+    /// The query that populates the node drop-down.
+    pub(crate) fn choice_of_nodes(&self) -> &str {
+        let query = self.json["templating"]["list"][2]["query"]["query"].as_str().unwrap();
+        query.strip_prefix("query_result").unwrap()
+    }
+
+    /// The Grafana URL suffix of each panel, as used in alerts.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        let uid = self.json["uid"].as_str().unwrap();
+        self.panels().iter().map(|panel| format!("/d/{uid}?viewPanel={}", panel.json["id"])).collect()
+    }
+}
+
+/// The panels of a row.
+fn inside(row: &Value) -> impl Iterator<Item = &Value> {
+    row["panels"].as_array().into_iter().flatten()
+}
+
+impl Panel<'_> {
+    /// The queries, which are in the key `expr` for Prometheus and in `target` for Graphite.
+    pub(crate) fn queries(&self, key: &str) -> Vec<String> {
+        let targets = self.json["targets"].as_array().unwrap();
+        targets.iter().map(|target| target[key].as_str().unwrap().to_owned()).collect()
+    }
+
+    fn check(&self) {
+        let panel = self.json;
+        let has = |text: &Value| text.as_str().is_some_and(|text| !text.is_empty());
+        assert!(KINDS.iter().any(|kind| panel["type"] == *kind), "{panel}");
+        assert!(has(&panel["title"]) && has(&panel["description"]), "{panel}");
+        assert!(has(&panel["fieldConfig"]["defaults"]["unit"]), "{panel}");
+        assert_eq!(panel["datasource"]["uid"], "${datasource}", "{panel}");
+    }
+}
+
+/// Checks the rules of Grafana's dashboard linter for a query.
+fn check_query(query: &str) {
+    assert_eq!(
+        query.matches('{').count(),
+        query.matches(CHOSEN).count(),
+        "not chosen by job and instance: {query}"
+    );
+    for function in ["rate(", "increase("] {
+        for called in query.split(function).skip(1) {
+            let window = called.split(['[', ']']).nth(1);
+            assert!(matches!(window, Some("$__rate_interval" | "$__range")), "{query}");
+        }
+    }
+    let counters = query.matches("_total{").count();
+    let rates = query.matches("rate(").count() + query.matches("increase(").count();
+    assert!(counters <= rates, "a counter without a rate: {query}");
+}
+
+#[test]
+fn the_dashboards_follow_the_rules_of_grafanas_linter() {
+    for (name, key) in [("mesh", "expr"), ("node", "expr"), ("graphite", "target")] {
+        let dashboard = Dashboard::read(name);
+        let json = &dashboard.json;
+        assert_eq!((&json["editable"], &json["graphTooltip"]), (&false.into(), &1.into()), "{name}");
+        assert!((39..=41).contains(&json["schemaVersion"].as_i64().unwrap()), "{name}");
+        let panels = dashboard.panels();
+        let ids: BTreeSet<i64> = panels.iter().map(|panel| panel.json["id"].as_i64().unwrap()).collect();
+        assert_eq!(ids.len(), panels.len(), "two panels of {name} have the same id");
+        for panel in panels {
+            panel.check();
+            let queries = panel.queries(key);
+            assert!(!queries.is_empty(), "{}", panel.json);
+            queries.iter().filter(|_| key == "expr").for_each(|query| check_query(query));
+        }
+    }
+}
+
+#[test]
+fn grafana_knows_every_key_of_the_dashboards() {
+    let files = ["mesh", "node", "graphite"].map(|name| Dashboard::read(name).file);
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/grafana/round_trip.py");
+    let output = Command::new(python()).arg(script).args(files).output().unwrap();
+    let unknown = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(unknown, "");
+}

@@ -1,0 +1,405 @@
+//! Links connect through the real tinyproxy, squid and dante, each with a login. Only the proxies can resolve the
+//! remote host name.
+
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::{Shutdown, TcpStream};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use tests::certificates::Authority;
+use tests::clients::load::plaintext;
+use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::mocks::graphite::Sink;
+use tests::packetboat::{Packetboat, command};
+use tests::points::Points;
+use tests::ports::Port;
+use tests::process::Process;
+use tests::scratch::Scratch;
+use tests::servers::broker::{self, Broker, fresh_queue};
+use tests::servers::remote_write::{self, Database};
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const FAR: &str = "far.invalid";
+const PASSCODE: &str = "open-sesame";
+/// `me:open-sesame` in base64.
+const BASIC: &str = "bWU6b3Blbi1zZXNhbWU=";
+/// `openssl passwd -6 -salt packetboat open-sesame`
+const HASH: &str =
+    "$6$packetboat$uDJ9CSpdz8Y.d5ZjDEX1nYK4Zh/GrM0P1eqD1D8oIxh/g.J79bS7zfsfNNnJyRVcAtSM1cmTsjylVNy2bnY7p/";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Tinyproxy,
+    Squid,
+    Dante,
+}
+
+const KINDS: [Kind; 3] = [Kind::Tinyproxy, Kind::Squid, Kind::Dante];
+
+/// A proxy that lets the user `me` connect to some ports of this machine.
+struct RealProxy {
+    kind: Kind,
+    process: Process,
+    port: Port,
+    passcode_file: PathBuf,
+    scratch: Scratch,
+}
+
+impl RealProxy {
+    fn start(kind: Kind, allowed: &[u16]) -> Self {
+        let (scratch, port) = (Scratch::new("proxy"), Port::free());
+        scratch.write("hosts", &format!("127.0.0.1 {FAR}\n"));
+        scratch.write("passwd", "me:x:4711:4711::/:/bin/false\nnobody:x:65534:65534::/:/bin/false\n");
+        scratch.write("group", "me:x:4711:\nnogroup:x:65534:\n");
+        scratch.write("shadow", &format!("me:{HASH}:19000:0:99999:7:::\n"));
+        scratch.write("users", &format!("me:{HASH}\n"));
+        scratch.write("proxy.conf", &configuration(kind, port.number(), allowed, scratch.path()));
+        let passcode_file = scratch.write("proxy.passcode", &format!("{PASSCODE}\n"));
+        Self { kind, process: spawn(kind, &port, scratch.path()), port, passcode_file, scratch }
+    }
+
+    /// Stops the proxy gracefully, because only then does squid remove its shared memory. Signals the whole process
+    /// group, because dante's child processes hold its tunnels.
+    fn stop(&mut self) {
+        let group = Pid::from_raw(self.process.id().try_into().unwrap()).unwrap();
+        kill_process_group(group, Signal::TERM).ok();
+        self.process.wait(LIMIT);
+    }
+
+    fn start_again(&mut self) {
+        self.process = spawn(self.kind, &self.port, self.scratch.path());
+    }
+
+    fn url(&self) -> String {
+        format!("{}://{}", if self.kind == Kind::Dante { "socks5" } else { "http" }, self.port.address())
+    }
+
+    /// The `proxy` key for a topology.
+    fn key(&self) -> String {
+        format!(
+            "proxy: {{ url: '{}', login: me, passcode_file: {} }}",
+            self.url(),
+            self.passcode_file.display()
+        )
+    }
+
+    /// A tunnel to `port`, opened without the product.
+    fn tunnel(&self, port: u16) -> TcpStream {
+        let mut stream = TcpStream::connect(self.port.address()).unwrap();
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        let mut ask = |request: &[u8], answer_bytes| {
+            stream.write_all(request).unwrap();
+            let mut answer = vec![0; answer_bytes];
+            stream.read_exact(&mut answer).unwrap();
+            answer
+        };
+        if self.kind == Kind::Dante {
+            ask(b"\x05\x01\x02", 2);
+            ask(format!("\x01\x02me\x0b{PASSCODE}").as_bytes(), 2);
+            assert_eq!(ask(&[&[5, 1, 0, 1, 127, 0, 0, 1][..], &port.to_be_bytes()].concat(), 10)[1], 0);
+        } else {
+            let request =
+                format!("CONNECT {FAR}:{port} HTTP/1.1\r\nProxy-Authorization: Basic {BASIC}\r\n\r\n");
+            let mut head = ask(request.as_bytes(), 12);
+            assert!(head.ends_with(b" 200"));
+            while !head.ends_with(b"\r\n\r\n") {
+                head.extend(ask(b"", 1));
+            }
+        }
+        stream
+    }
+}
+
+impl Drop for RealProxy {
+    fn drop(&mut self) {
+        if self.process.ended().is_none() {
+            self.stop();
+        }
+    }
+}
+
+fn configuration(kind: Kind, port: u16, allowed: &[u16], dir: &Path) -> String {
+    let each = |line: fn(&u16) -> String| allowed.iter().map(line).collect::<String>();
+    let dir = dir.display();
+    match kind {
+        Kind::Tinyproxy => format!(
+            "Listen 127.0.0.1\nPort {port}\nTimeout 600\nBasicAuth me {PASSCODE}\n{}",
+            each(|port| format!("ConnectPort {port}\n"))
+        ),
+        Kind::Squid => format!(
+            "http_port 127.0.0.1:{port}\nvisible_hostname proxy\nhosts_file {dir}/hosts\ndns_nameservers 127.0.0.1
+pid_filename none\naccess_log none\ncache_log /dev/null\npinger_enable off\nshutdown_lifetime 0 seconds
+auth_param basic program /usr/lib/squid/basic_ncsa_auth {dir}/users\nacl users proxy_auth REQUIRED
+{}http_access deny !SSL_ports\nhttp_access allow users\nhttp_access deny all\n",
+            each(|port| format!("acl SSL_ports port {port}\n"))
+        ),
+        Kind::Dante => format!(
+            "logoutput: stderr\ninternal: 127.0.0.1 port = {port}\nexternal: 127.0.0.1\nsocksmethod: username
+client pass {{ from: 127.0.0.0/8 to: 127.0.0.0/8 }}\n{}",
+            each(|port| format!("socks pass {{ from: 127.0.0.0/8 to: 127.0.0.0/8 port = {port} }}\n"))
+        ),
+    }
+}
+
+/// Starts a proxy. nss_wrapper gives it users and hosts of its own.
+fn spawn(kind: Kind, port: &Port, dir: &Path) -> Process {
+    let mut proxy = Process::command("setpriv");
+    proxy.process_group(0);
+    if geteuid().is_root() {
+        proxy.args(["--reuid", "65534", "--regid", "65534", "--clear-groups"]);
+    }
+    proxy.args(["--pdeathsig", "KILL", "--", "env", "LD_PRELOAD=libnss_wrapper.so"]);
+    for file in ["hosts", "passwd", "group", "shadow"] {
+        proxy.env(format!("NSS_WRAPPER_{}", file.to_uppercase()), dir.join(file));
+    }
+    match kind {
+        Kind::Tinyproxy => proxy.args(["tinyproxy", "-d", "-c"]),
+        Kind::Squid => {
+            proxy.args(["/usr/sbin/squid", "-N", "-d1", "-n", &format!("test{}", port.number()), "-f"])
+        }
+        Kind::Dante => proxy.args(["/usr/sbin/danted", "-f"]),
+    };
+    let process =
+        Process::spawn(&format!("{kind:?}"), proxy.arg(dir.join("proxy.conf")), &dir.join("proxy.log"));
+    until(LIMIT, "the proxy to listen", || TcpStream::connect(port.address()));
+    process
+}
+
+fn topology(scratch: &Scratch, file: &str, nodes: &str) -> PathBuf {
+    scratch.write(file, &format!("mesh: test\nself_metrics: off\n{nodes}"))
+}
+
+/// An agent as other hosts see it.
+fn far_agent(name: &str, listener: &str, port: u16, rest: &str) -> String {
+    format!("  {name}: {{ host: {FAR}, open: true, listen: {{ {listener}: '0.0.0.0:{port}' }}, {rest} }}\n")
+}
+
+fn to_graphite(sink: &Sink) -> String {
+    format!("forward: {{ name: graphite, to: 'graphite://{}' }}", sink.address())
+}
+
+fn arrived(sink: &Sink, points: &Points) {
+    until(LIMIT, "all metrics", || {
+        when(sink.ledger().distinct() == points.count(), sink.ledger().distinct())
+    });
+}
+
+/// Waits until the link of `node` shows an error with `text`.
+fn fails_with(node: &Packetboat, text: &str) {
+    until(LIMIT, text, || {
+        let error = node.status()["links"][0]["last_error"].to_string();
+        when(error.contains(text), error)
+    });
+}
+
+/// The line of `topology check --node edge` about its upstream.
+fn checked(file: &Path) -> String {
+    let output = command(&["topology", "check", file.to_str().unwrap(), "--node", "edge"]);
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    said.lines().find(|line| line.contains(" upstream ")).unwrap_or(&said).to_owned()
+}
+
+#[test]
+fn a_link_with_tls_outlasts_a_wrong_passcode_and_a_restart_of_each_proxy() {
+    for kind in KINDS {
+        let (scratch, sink, tls_port) = (Scratch::new("through"), Sink::alone(), Port::free());
+        let [edge, hub] = ["edge", "hub"].map(MeshAgentFixture::new);
+        let mut proxy = RealProxy::start(kind, &[tls_port.number()]);
+        let authority = Authority::new(scratch.path(), "ca");
+        let signed = authority.sign("hub", &[&format!("DNS:{FAR}")], 30);
+        let tls = format!("tls: {{ cert: {}, key: {} }}", signed.cert.display(), signed.key.display());
+        let entry = hub.entry(&scratch, &[&tls, &to_graphite(&sink)]);
+        let entry = entry.replace("listen: {", &format!("listen: {{ stomp+tls: '{}',", tls_port.address()));
+        let _hub = hub.start(&topology(&scratch, "hub.yaml", &format!("agents:\n{entry}")), &scratch);
+        let link =
+            format!("forward: {{ to: hub, tls: {{ ca: {} }}, {} }}", authority.pem().display(), proxy.key());
+        let far = far_agent("hub", "stomp+tls", tls_port.number(), &tls);
+        let file =
+            topology(&scratch, "edge.yaml", &format!("agents:\n{far}{}", edge.entry(&scratch, &[&link])));
+
+        proxy.scratch.write("proxy.passcode", "wrong-sesame\n");
+        let (agent, points) = (edge.start(&file, &scratch), Points::new("through", 100, 20_000));
+        plaintext(edge.graphite(), &points, 0..10_000).unwrap();
+        fails_with(&agent, &format!("write the proxy passcode for me to {}", proxy.passcode_file.display()));
+        proxy.scratch.write("proxy.passcode", PASSCODE);
+        until(LIMIT, "the first half", || when(sink.ledger().distinct() == 10_000, sink.ledger().distinct()));
+        let said = checked(&file);
+        assert!(said.starts_with("ok") && said.contains(&format!(" through {} ", proxy.url())), "{said}");
+
+        proxy.stop();
+        fails_with(&agent, &format!("the connection to the proxy {} failed: cannot reach", proxy.url()));
+        plaintext(edge.graphite(), &points, 10_000..20_000).unwrap();
+        proxy.start_again();
+        arrived(&sink, &points);
+        let shown = format!("{}{}", agent.log(), agent.status());
+        assert!(!shown.contains("sesame") && !shown.contains(BASIC), "{shown}");
+    }
+}
+
+#[test]
+fn a_check_names_the_half_that_fails_and_the_answer_of_each_proxy() {
+    for (kind, without_login, wrong_login, forbidden, away) in [
+        (Kind::Tinyproxy, "returned 407", "returned 401", "returned 403", "returned 500"),
+        (Kind::Squid, "returned 407", "returned 407", "returned 403", "returned 503"),
+        (
+            Kind::Dante,
+            "requires a login",
+            "rejected the login",
+            "returned SOCKS code 2",
+            "returned SOCKS code 5",
+        ),
+    ] {
+        let (scratch, edge, allowed, other) =
+            (Scratch::new("halves"), MeshAgentFixture::new("edge"), Port::free(), Port::free());
+        let proxy = RealProxy::start(kind, &[allowed.number()]);
+        let check = |key: &str, port: &Port, half: &str, answer: &str, remedy: &str| {
+            let entry = edge.entry(&scratch, &[&format!("forward: {{ to: mq, {key} }}")]);
+            let nodes = format!(
+                "brokers: {{ mq: {{ urls: ['stomp://{FAR}:{}'] }} }}\nagents:\n{entry}",
+                port.number()
+            );
+            let said = checked(&topology(&scratch, "edge.yaml", &nodes));
+            let parts = [
+                "FAULT",
+                &format!("the connection {half} the proxy {}", proxy.url()),
+                &format!("failed: the proxy {answer}"),
+                remedy,
+            ];
+            assert!(parts.iter().all(|part| said.contains(part)) && !said.contains("sesame"), "{said}");
+        };
+        check(
+            &format!("proxy: '{}'", proxy.url()),
+            &allowed,
+            "to",
+            without_login,
+            "set login and passcode_file for the proxy",
+        );
+        let rule = if kind == Kind::Dante { "add a proxy rule" } else { "squid allows only 443" };
+        check(&proxy.key(), &other, "from", forbidden, rule);
+        check(&proxy.key(), &allowed, "from", away, "on the proxy host");
+        proxy.scratch.write("proxy.passcode", "wrong-sesame\n");
+        check(&proxy.key(), &allowed, "to", wrong_login, "proxy.passcode; no restart is needed");
+    }
+}
+
+/// The path is: dmz, collected by edge, to RabbitMQ, to a consumer, to Prometheus. Each of the four hops has a proxy.
+#[test]
+fn collect_brokers_consumers_and_remote_write_go_through_proxies() {
+    let (scratch, http) = (Scratch::new("kinds"), Port::free());
+    let [dmz, edge] = ["dmz", "edge"].map(MeshAgentFixture::new);
+    let (database, broker) =
+        (Database::start(remote_write::Kind::Prometheus), Broker::shared(broker::Kind::RabbitMq));
+    let ports = [dmz.stomp(), broker.address(), database.address()].map(|address| address.port());
+    let [tinyproxy, squid, dante] = KINDS.map(|kind| RealProxy::start(kind, &ports));
+    let queue = format!("queue: {}\n", fresh_queue("proxies"));
+    let file =
+        topology(&scratch, "dmz.yaml", &format!("{queue}agents:\n{}", dmz.entry(&scratch, &["serve: true"])));
+    let _dmz = dmz.start(&file, &scratch);
+    let collect = format!("collect: {{ from: dmz, {} }}", tinyproxy.key());
+    let nodes = format!(
+        "{queue}brokers:\n{}agents:\n{}{}consumers:\n  c:\n    from: mq\n    {}\n    listen: {{ http: '{}' }}
+    to: {{ url: 'prometheus+http://{FAR}:{}', {} }}\n",
+        broker::topology_entry("mq", broker.address(), &broker::passcode_file(&scratch))
+            .replace("127.0.0.1", FAR),
+        far_agent("dmz", "stomp", ports[0], "serve: true"),
+        edge.entry(&scratch, &[&collect, &format!("forward: {{ to: mq, {} }}", squid.key())]),
+        dante.key(),
+        http.address(),
+        ports[2],
+        squid.key(),
+    );
+    let file = topology(&scratch, "mesh.yaml", &nodes);
+    let _nodes = (edge.start(&file, &scratch), Packetboat::consumer("c", &file, http.address(), &scratch));
+    send_samples(&dmz, 0..100);
+    stored(&database, 100);
+}
+
+fn send_samples(agent: &MeshAgentFixture, numbers: std::ops::Range<usize>) {
+    let now = tests::points::now_seconds();
+    let lines: String = numbers.map(|number| format!("series_{number} 1 {now}\n")).collect();
+    TcpStream::connect(agent.graphite()).unwrap().write_all(lines.as_bytes()).unwrap();
+}
+
+fn stored(database: &Database, series: usize) {
+    until(LIMIT, "all series", || {
+        let found = database.samples().keys().filter(|name| name.starts_with("series_")).count();
+        when(found == series, found)
+    });
+}
+
+/// The tunnel closes while the link is idle, so the link already holds a batch when the proxy rejects it.
+#[test]
+fn a_refusal_by_the_proxy_is_not_the_fault_of_a_batch() {
+    let (scratch, edge) = (Scratch::new("refusal"), MeshAgentFixture::new("edge"));
+    let database = Database::start(remote_write::Kind::Prometheus);
+    let port = database.address().port();
+    let mut proxy = RealProxy::start(Kind::Tinyproxy, &[port]);
+    let link = format!("forward: {{ name: db, to: 'prometheus+http://{FAR}:{port}', {} }}", proxy.key());
+    let file = topology(&scratch, "edge.yaml", &format!("agents:\n{}", edge.entry(&scratch, &[&link])));
+    let agent = edge.start(&file, &scratch);
+    send_samples(&edge, 0..10);
+    stored(&database, 10);
+    drained(&agent, "db");
+
+    proxy.scratch.write("proxy.passcode", "wrong-sesame");
+    proxy.process.kill();
+    proxy.start_again();
+    send_samples(&edge, 10..20);
+    fails_with(&agent, "the proxy returned 401");
+    let link = agent.link_status("db");
+    assert_eq!(
+        (link["aside"]["lines"].as_u64(), link["resting_batches"].as_u64()),
+        (Some(0), Some(0)),
+        "{link}"
+    );
+    proxy.scratch.write("proxy.passcode", PASSCODE);
+    stored(&database, 20);
+}
+
+#[test]
+fn the_environment_names_no_proxy() {
+    let (scratch, sink, unused) = (Scratch::new("environment"), Sink::alone(), Port::free());
+    let [edge, hub] = ["edge", "hub"].map(MeshAgentFixture::new);
+    let database = Database::start(remote_write::Kind::Prometheus);
+    let links =
+        format!("forward: [{{ to: hub }}, {{ name: db, to: 'prometheus+http://{}' }}]", database.address());
+    let nodes = format!(
+        "agents:\n{}{}",
+        hub.entry(&scratch, &[&to_graphite(&sink)]),
+        edge.entry(&scratch, &[&links])
+    );
+    let (file, listener) = (topology(&scratch, "mesh.yaml", &nodes), unused.listen());
+    let names = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "https_proxy", "http_proxy", "all_proxy"];
+    let variables = names.map(|name| format!("{name}=http://{}", unused.address()));
+    let wrapper: Vec<_> =
+        ["env", "NO_PROXY=", "no_proxy="].into_iter().chain(variables.iter().map(String::as_str)).collect();
+    let _hub = hub.start(&file, &scratch);
+    let mut agent = Packetboat::start(&["agent", "edge"], &file, edge.http(), &scratch, &wrapper);
+    agent.ready();
+    send_samples(&edge, 0..10);
+    stored(&database, 10);
+    until(LIMIT, "the metrics at the hub", || when(sink.ledger().lines() >= 10, sink.ledger().lines()));
+    listener.set_nonblocking(true).unwrap();
+    assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+}
+
+/// Shows why the topology does not allow a proxy in front of Graphite. The receiver reads nothing, and a second
+/// connection to it stays open throughout. Without a proxy, the sender would get either no response or a reset.
+#[test]
+fn each_proxy_answers_a_half_close_with_a_fin_over_unread_lines() {
+    for kind in KINDS {
+        let port = Port::free();
+        let (receiver, proxy) = (port.listen(), RealProxy::start(kind, &[port.number()]));
+        let _witness = (proxy.tunnel(port.number()), receiver.accept().unwrap());
+        let (mut sender, (unread, _)) = (proxy.tunnel(port.number()), receiver.accept().unwrap());
+        sender.write_all(b"a.b 1 1\n").unwrap();
+        unread.peek(&mut [0]).unwrap();
+        sender.shutdown(Shutdown::Write).unwrap();
+        // dante waits for the receiver, and then passes its reset on as a FIN.
+        let _frozen = (kind != Kind::Dante).then_some(unread);
+        assert_eq!(sender.read(&mut [0]).map_err(|error| error.kind()), Ok(0), "{kind:?}");
+    }
+}

@@ -1,0 +1,152 @@
+//! Ingests pickles from the real carbon-relay, and from Python in each pickle protocol version. The values are read
+//! back from whisper.
+
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
+use std::time::Duration;
+
+use tests::clients::senders;
+use tests::deployment::node::MeshAgentFixture;
+use tests::packetboat::{Packetboat, command};
+use tests::points::now_seconds;
+use tests::ports::Port;
+use tests::scratch::Scratch;
+use tests::servers::carbon::Carbon;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(60);
+/// Sends the messages in its second argument, half-closes the stream, and prints how the agent responded.
+const SENDER: &str = "
+import decimal, pickle, socket, struct, sys
+def message(metrics, protocol=2):
+    data = pickle.dumps(metrics, protocol)
+    return struct.pack('!L', len(data)) + data
+with socket.create_connection(('127.0.0.1', int(sys.argv[1]))) as agent:
+    try:
+        agent.sendall(b''.join(eval(sys.argv[2])))
+        agent.shutdown(socket.SHUT_WR)
+        print('receipt' if agent.recv(1) == b'' else 'answer')
+    except OSError:
+        print('reset')
+";
+
+/// An agent in front of a Graphite. Fields are dropped in order.
+struct Fixture {
+    edge: Packetboat,
+    agent: MeshAgentFixture,
+    pickle: Port,
+    carbon: Carbon,
+    scratch: Scratch,
+}
+
+impl Fixture {
+    fn start(name: &str) -> Self {
+        let (scratch, carbon, agent) = (Scratch::new(name), Carbon::start(), MeshAgentFixture::new("edge"));
+        let (pickle, forward) =
+            (Port::free(), format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", carbon.address()));
+        let entry = agent.entry(&scratch, &[&forward]);
+        let entry = entry.replace("listen: {", &format!("listen: {{ pickle: \"{}\",", pickle.address()));
+        let topology =
+            scratch.write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entry}"));
+        Self { edge: agent.start(&topology, &scratch), agent, pickle, carbon, scratch }
+    }
+
+    fn arrives(&self, name: &str, time: i64, value: f64) {
+        until(LIMIT, name, || {
+            let found = self.carbon.whisper().value(name, time);
+            when(found == Some(value), format!("{found:?}"))
+        });
+    }
+
+    fn logs(&self, text: &str) {
+        until(LIMIT, text, || when(self.edge.log().contains(text), self.edge.log()));
+    }
+}
+
+/// Sends `messages`, a Python expression.
+fn send(to: SocketAddr, messages: &str) -> String {
+    let output =
+        Command::new("/usr/bin/python3").args(["-c", SENDER, &to.port().to_string(), messages]).output();
+    let output = output.unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
+#[test]
+fn carbon_relay_sends_with_its_default_protocol() {
+    let (fixture, port, now) = (Fixture::start("pickle-relay"), Port::free(), now_seconds());
+    let settings =
+        format!("RELAY_METHOD = consistent-hashing\nDESTINATIONS = {}\n", fixture.pickle.address());
+    let _relay = senders::carbon_relay(&settings, &port, &fixture.scratch);
+    // The relay drops what exceeds its queue of 1,000.
+    let lines: String = (0..900)
+        .map(|number| format!("relayed.{} {number}.5 {}\n", number % 10, now - number / 10))
+        .collect();
+    until(LIMIT, "carbon-relay", || TcpStream::connect(port.address())).write_all(lines.as_bytes()).unwrap();
+    for number in (0..900).step_by(37) {
+        fixture.arrives(&format!("relayed.{}", number % 10), now - number / 10, number as f64 + 0.5);
+    }
+    until(LIMIT, "all metrics", || {
+        let accepted = fixture.edge.metrics().get("packetboat_accepted_metrics_total{input=\"pickle\"}");
+        when(accepted >= Some(900.0), format!("{accepted:?}"))
+    });
+}
+
+#[test]
+fn each_protocol_of_python_is_read() {
+    let (fixture, now) = (Fixture::start("pickle-python"), now_seconds());
+    let values = [
+        ("7", 7.0),
+        ("300", 300.0),
+        ("-70000", -70_000.0),
+        ("-2**70", -(2f64.powi(70))),
+        ("10**40", 1e40),
+        ("0.1", 0.1),
+        ("1e300", 1e300),
+        ("-2.5e-9", -2.5e-9),
+        ("'1.25'", 1.25),
+        ("True", 1.0),
+    ];
+    let list = values.map(|(python, _)| python).join(", ");
+    // The first message contains the same object twice. The second contains lists and a fractional timestamp.
+    let messages = format!(
+        "[message(metrics, p) for p in range(6) for metrics in (\
+         [(f'p{{p}}.v{{n}}', ({now}, value)) for n, value in enumerate([{list}])] * 2, [[f'p{{p}}.é€', [{now}.25, 1]]])]"
+    );
+    assert_eq!(send(fixture.pickle.address(), &messages), "receipt");
+    for protocol in 0..6 {
+        for (number, (_, value)) in values.iter().enumerate() {
+            fixture.arrives(&format!("p{protocol}.v{number}"), now, *value);
+        }
+        fixture.arrives(&format!("p{protocol}.é€"), now, 1.0);
+    }
+}
+
+#[test]
+fn a_bad_metric_or_pickle_is_a_dead_letter_and_a_bad_stream_ends_the_connection() {
+    let (fixture, now) = (Fixture::start("pickle-bad"), now_seconds());
+    let (port, good) = (fixture.pickle.address(), |name: &str| format!("('{name}', ({now}, 1))"));
+    let odd = format!("('a b', ({now}, 1)), ('', ({now}, 1)), ('none', ({now}, None))");
+    assert_eq!(send(port, &format!("[message([{odd}, {}])]", good("beside"))), "receipt");
+    fixture.arrives("beside", now, 1.0);
+    assert_eq!(fixture.edge.metrics().sum("packetboat_rejected_metrics_total"), Some(3.0));
+
+    let object = format!("message([('object', ({now}, decimal.Decimal(1)))])");
+    assert_eq!(send(port, &format!("[{object}, message([{}])]", good("after"))), "receipt");
+    fixture.arrives("after", now, 1.0);
+    let spool = fixture.scratch.path().join("edge");
+    let letters = command(&["spool", "dead-letters", "--dir", spool.to_str().unwrap()]);
+    assert!(
+        String::from_utf8_lossy(&letters.stdout).contains("unsupported pickle opcode 0x63"),
+        "{letters:?}"
+    );
+
+    for bad in [format!("message([{}])[:-1]", good("cut")), "b'line 1\\n'".into(), "b'\\0\\x10\\0\\1'".into()]
+    {
+        assert_eq!(send(port, &format!("[{bad}]")), "reset", "{bad}");
+    }
+    assert_eq!(send(fixture.agent.graphite(), &format!("[message([{}])]", good("wrong_port"))), "reset");
+    fixture.logs(&format!("send to port {} (listen.pickle)", port.port()));
+    assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(2.0));
+}

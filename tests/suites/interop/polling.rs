@@ -1,0 +1,176 @@
+//! An agent polls real munin-nodes and a real node_exporter, and the values are read back from whisper.
+
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpListener};
+use std::time::Duration;
+
+use tests::deployment::node::MeshAgentFixture;
+use tests::faults::proxy::Proxy;
+use tests::packetboat::Packetboat;
+use tests::ports::Port;
+use tests::process::Process;
+use tests::scratch::Scratch;
+use tests::servers::broker::{self, Broker, Kind, fresh_queue};
+use tests::servers::carbon::Carbon;
+use tests::servers::munin::MuninNode;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(120);
+const NODES: usize = 5;
+const PLUGINS: usize = 20;
+const FIELDS: usize = 100;
+
+/// A plugin whose fields have the values `base`, `base + 1` and so on. Like many plugins, it prints the values along
+/// with its configuration.
+fn plugin(number: usize, base: usize) -> (String, String) {
+    let script = format!(
+        "echo graph_category load\nfor field in $(seq 0 {}); do echo \"f$field.label f\"; echo \"f$field.value $(({base} + field))\"; done",
+        FIELDS - 1
+    );
+    (format!("plugin{number}"), script)
+}
+
+/// A port that accepts connections, sends `greeting`, and then stays silent.
+fn says_only(greeting: &'static [u8]) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        let greet = |mut client: std::net::TcpStream| client.write_all(greeting).map(|()| client);
+        let _open: Vec<_> = listener.incoming().map(|client| client.and_then(greet)).collect();
+    });
+    address
+}
+
+/// Delivers ten thousand metrics end to end. One munin-node hangs and one sends garbage, but neither delays the others.
+#[test]
+fn the_metrics_of_munin_nodes_arrive_in_whisper() {
+    let node = |node: usize| {
+        let plugins: Vec<_> =
+            (0..PLUGINS).map(|number| plugin(number, node * 10_000 + number * 100)).collect();
+        MuninNode::start(&format!("web{node}.example.net"), &plugins)
+    };
+    let nodes: Vec<MuninNode> = (0..NODES).map(node).collect();
+    let (hung, garbage) = (says_only(b""), says_only(b"\0\xffgarbage\n"));
+    let addresses = nodes.iter().map(MuninNode::address).chain([hung, garbage]);
+    let addresses: Vec<String> = addresses.map(|address| format!("\"{address}\"")).collect();
+
+    let (scratch, carbon, broker) =
+        (Scratch::new("munin-way"), Carbon::start(), Broker::shared(Kind::RabbitMq));
+    let (agent, consumer_port) = (MeshAgentFixture::new("edge"), Port::free());
+    let passcode = broker::passcode_file(&scratch);
+    let poll = format!("poll: {{ munin: [{}], every: 1h }}", addresses.join(", "));
+    let text = format!(
+        "mesh: test\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  graphite:\n    from: mq\n    \
+         graphite: [\"{}\"]\n    listen: {{ http: \"{}\" }}\n",
+        fresh_queue("munin"),
+        broker::topology_entry("mq", broker.address(), &passcode),
+        agent.entry(&scratch, &["forward: { to: mq }", &poll]),
+        carbon.address(),
+        consumer_port.address(),
+    );
+    let topology = scratch.write("topology.yaml", &text);
+    let _consumer = Packetboat::consumer("graphite", &topology, consumer_port.address(), &scratch);
+    let edge = agent.start(&topology, &scratch);
+
+    until(LIMIT, "every value in whisper", || {
+        let mut missing = Vec::new();
+        for (node, plugin) in (0..NODES).flat_map(|node| (0..PLUGINS).map(move |plugin| (node, plugin))) {
+            for field in 0..FIELDS {
+                let name = format!("servers.web{node}_example_net.load.plugin{plugin}.f{field}");
+                let expected = (node * 10_000 + plugin * 100 + field) as f64;
+                if carbon.whisper().first(&name).map(|(_, value)| value) != Some(expected) {
+                    missing.push(name);
+                }
+            }
+        }
+        when(missing.is_empty(), format!("{} missing, such as {:?}", missing.len(), missing.first()))
+    });
+    let up = |address: SocketAddr| edge.metrics().get(&format!("packetboat_poll_up{{target=\"{address}\"}}"));
+    assert!(nodes.iter().all(|node| up(node.address()) == Some(1.0)));
+    until(LIMIT, "a problem for each bad node", || {
+        let problems = edge.status()["problems"].to_string();
+        let are_there = problems.contains("no response within") && problems.contains("not a munin-node");
+        when(are_there && [hung, garbage].iter().all(|bad| problems.contains(&bad.to_string())), problems)
+    });
+    assert_eq!([hung, garbage].map(up), [Some(0.0); 2]);
+}
+
+/// `munin-async` buffers values between polls, so neither a late start nor a restart of the agent leaves a gap.
+#[test]
+fn the_history_of_munin_async_leaves_no_gap() {
+    let script = "[ \"$1\" = config ] && echo now.label now || echo now.value $(date +%s)";
+    let clock = ("clock".to_owned(), script.to_owned());
+    let node = MuninNode::start("db1", &[clock]);
+    let history = node.history();
+    let (scratch, carbon, agent) =
+        (Scratch::new("munin-history"), Carbon::start(), MeshAgentFixture::new("edge"));
+    let forward = format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", carbon.address());
+    let poll = format!("poll: {{ munin: \"{}\", every: 10s }}", history.address());
+    let text =
+        format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(&scratch, &[&forward, &poll]));
+    let topology = scratch.write("topology.yaml", &text);
+
+    let mut known = 0;
+    for _ in 0..2 {
+        until(LIMIT, "five rounds without an agent", || {
+            let rounds = history.times().len();
+            when(rounds >= known + 5, rounds)
+        });
+        let times = history.times();
+        let mut edge = agent.start(&topology, &scratch);
+        until(LIMIT, "every round in whisper", || {
+            let value = |time: &i64| carbon.whisper().value("servers.db1.other.clock.now", *time);
+            // The plugin runs a moment after the round has begun.
+            let is_there =
+                |time: &i64| value(time).is_some_and(|value| (0.0..5.0).contains(&(value - *time as f64)));
+            let missing: Vec<_> = times.iter().filter(|time| !is_there(time)).collect();
+            when(missing.is_empty(), format!("{missing:?} of {times:?}"))
+        });
+        known = history.times().len();
+        edge.terminate(LIMIT);
+    }
+}
+
+/// Graphite is down for two scrapes. Afterwards it has the values of both, with their original timestamps.
+#[test]
+fn the_metrics_of_an_exporter_wait_for_graphite() {
+    let (scratch, carbon, agent) = (Scratch::new("exporter"), Carbon::start(), MeshAgentFixture::new("edge"));
+    let (port, line) = (Port::free(), Proxy::before(carbon.address()));
+    let mut exporter = Process::command("prometheus-node-exporter");
+    exporter.args(["--collector.disable-defaults", "--collector.time", "--collector.uname"]);
+    exporter.arg(format!("--web.listen-address={}", port.address()));
+    let _exporter = Process::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
+    until(LIMIT, "node_exporter to listen", || std::net::TcpStream::connect(port.address()));
+
+    line.cut();
+    let forward = format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", line.address());
+    let name = "x.{metric}.{sysname}.{host}.{labels}";
+    let poll = format!("poll: {{ prometheus: \"{}\", every: 10s, name: \"{name}\" }}", port.address());
+    let text =
+        format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(&scratch, &[&forward, &poll]));
+    let edge = agent.start(&scratch.write("topology.yaml", &text), &scratch);
+    let scraped =
+        || edge.metrics().get("packetboat_accepted_metrics_total{input=\"prometheus\"}").unwrap_or(0.0);
+    until(LIMIT, "the first scrape", || when(scraped() > 3.0, scraped()));
+    let first = scraped();
+    until(LIMIT, "the second scrape", || when(scraped() >= 2.0 * first, scraped()));
+    line.restore();
+
+    let whisper = carbon.whisper();
+    until(LIMIT, "both scrapes in whisper", || {
+        let Some((time, _)) = whisper.first("x.node_time_seconds.127_0_0_1") else {
+            return Err("none".to_owned());
+        };
+        let values = (time..time + 20)
+            .filter_map(|at| Some((at, whisper.value("x.node_time_seconds.127_0_0_1", at)?)));
+        let values: Vec<(i64, f64)> = values.collect();
+        let are_right = values.iter().all(|(at, value)| (0.0..5.0).contains(&(value - *at as f64)));
+        when(values.len() >= 2 && are_right, format!("{values:?}"))
+    });
+    until(LIMIT, "the other metrics", || {
+        let up = whisper.first("x.up.127_0_0_1").map(|(_, value)| value);
+        // The remaining labels become additional name segments.
+        let has_uname = whisper.file("x.node_uname_info.Linux").with_extension("").is_dir();
+        when(up == Some(1.0) && has_uname, format!("up: {up:?}, uname: {has_uname}"))
+    });
+}

@@ -1,0 +1,137 @@
+//! Three agents in a chain are upgraded one by one, in every order, with kills in between. Every metric with a
+//! receipt arrives once.
+//!
+//! `edge` forwards to `relay`, and `hub` collects from `relay`. The test counts in the spool of `hub`, because
+//! Graphite gets some lines twice from any sender that is killed or kept waiting.
+
+use tests::deployment::node::drained;
+use tests::faults::proxy::{Direction, Proxy};
+use tests::packetboat::{Packetboat, command};
+use tests::points::Points;
+use tests::wait::{until, when};
+use tests::{seeded, short_or_full};
+
+use super::mesh::{LIMIT, Mesh};
+use super::versions::{Version, at_once};
+
+const AGENTS: [&str; 3] = ["edge", "relay", "hub"];
+const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+const SUBSCRIBERS: &str = "subscribers:/queue/graphite";
+const POINTS: usize = 200;
+
+#[test]
+#[cfg_attr(without = "released", ignore)]
+fn a_chain_that_is_upgraded_in_any_order_delivers_every_metric_once() {
+    let mut random = seeded();
+    for versions in beginnings() {
+        let names = versions.each_ref().map(|version| &version.name);
+        let cases = ORDERS.map(|order| (format!("{names:?} in the order {order:?}"), (order, random.fork())));
+        at_once(cases, |(order, mut random)| {
+            let mut chain = Chain::start(&versions);
+            for agent in order {
+                chain.kill_in_flight(agent, Some(&Version::today()));
+                for _ in 0..short_or_full(1, 4) {
+                    chain.kill_in_flight(random.usize(..AGENTS.len()), None);
+                }
+            }
+            chain.check();
+        });
+    }
+}
+
+/// The initial versions of the agents. Only the full form mixes releases.
+fn beginnings() -> Vec<[Version; 3]> {
+    let released = Version::released();
+    let count = released.len();
+    let all = (0..count.pow(3)).map(|number| [0, 1, 2].map(|place| number / count.pow(place) % count));
+    let wanted = all.filter(|places| short_or_full(*places == [places[0]; 3], true));
+    wanted.map(|places| places.map(|place| released[place].clone())).collect()
+}
+
+struct Chain {
+    agents: [Packetboat; 3],
+    topologies: [String; 3],
+    /// The two links, each with the direction of its receipts.
+    links: [(Proxy, Direction); 2],
+    sent: Vec<Points>,
+    mesh: Mesh,
+}
+
+impl Chain {
+    fn start(versions: &[Version; 3]) -> Self {
+        let mesh = Mesh::new(&["edge", "relay", "hub"]);
+        let topology = mesh.topology(&[
+            ("edge", &["forward: { to: relay }"]),
+            ("relay", &[]),
+            ("hub", &["collect: relay"]),
+        ]);
+        let stomp = mesh.nodes["relay"].stomp();
+        let links = [Direction::Down, Direction::Up].map(|receipts| (Proxy::before(stomp), receipts));
+        let addresses = [links[0].0.address(), stomp, links[1].0.address()];
+        let topologies = addresses.map(|address| topology.replace(&stomp.to_string(), &address.to_string()));
+        let [relay, edge, hub] = [1, 0, 2].map(|it| mesh.start(AGENTS[it], &versions[it], &topologies[it]));
+        Self { agents: [edge, relay, hub], topologies, links, sent: Vec::new(), mesh }
+    }
+
+    fn send(&mut self) {
+        self.sent.push(self.mesh.send("edge", &format!("part{}", self.sent.len()), POINTS));
+    }
+
+    /// Sends points, and waits until all are at the hub. Both links are up then.
+    fn cross(&mut self) {
+        self.send();
+        drained(&self.agents[0], "relay");
+        drained(&self.agents[1], SUBSCRIBERS);
+    }
+
+    /// Kills an agent while both links hold back receipts, so that batches are resent. Restarts it as `version`, or
+    /// else as the same version.
+    fn kill_in_flight(&mut self, agent: usize, version: Option<&Version>) {
+        self.cross();
+        self.links.iter().for_each(|(link, receipts)| link.hold_after_bytes(*receipts, 1));
+        self.send();
+        for (link, _) in &self.links {
+            until(LIMIT, "a receipt on its way", || when(link.is_held(), "none"));
+        }
+        // These points are only in the spool of `edge`.
+        self.send();
+        self.agents[agent].kill();
+        match version {
+            Some(version) => {
+                self.agents[agent] = self.mesh.start(AGENTS[agent], version, &self.topologies[agent])
+            }
+            None => {
+                self.agents[agent].restart();
+                self.agents[agent].ready();
+            }
+        }
+        for (link, _) in &self.links {
+            link.reset_all();
+            link.restore();
+        }
+    }
+
+    fn check(mut self) {
+        self.cross();
+        let sent: String = self.sent.iter().map(|points| points.lines(points.all())).collect();
+        let arrived = self.mesh.spool("hub", "export");
+        let [sent, arrived] = [&sent, &arrived].map(|text| {
+            let mut lines: Vec<&str> =
+                text.lines().filter(|line| !line.starts_with("carbon.packetboat.")).collect();
+            lines.sort_unstable();
+            lines
+        });
+        assert!(
+            sent == arrived,
+            "{} lines arrived, and differ from the {} that were sent",
+            arrived.len(),
+            sent.len()
+        );
+        for (name, agent) in AGENTS.iter().zip(&self.agents) {
+            assert!(!agent.log().contains("corrupt"), "{}", agent.log());
+            self.mesh.spool(name, "verify");
+        }
+        let audit = command(&["audit", "-t", &self.mesh.dir("relay.yaml")]);
+        assert!(audit.status.success(), "{audit:?}");
+    }
+}

@@ -1,0 +1,122 @@
+//! A released binary and the current one interoperate over each kind of link, in both directions.
+
+use std::process::Command;
+
+use tests::certificates::Authority;
+use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
+use tests::wait::{until, when};
+
+use super::mesh::{CONSUMER, LIMIT, Mesh};
+use super::versions::{Version, each_pair};
+
+const POINTS: usize = 500;
+
+/// Sends a backlog and fresh points from `edge` to the Graphite behind the node `receiver`.
+fn carries(receiver: &'static str, topology: impl Fn(&Mesh) -> String + Sync) {
+    each_pair(|senders, receivers| {
+        let mesh = Mesh::new(&["edge", receiver]);
+        let topology = topology(&mesh);
+        let _edge = mesh.start("edge", senders, &topology);
+        let backlog = mesh.send("edge", "backlog", POINTS);
+        let _receiver = mesh.start(receiver, receivers, &topology);
+        mesh.arrive(&[backlog, mesh.send("edge", "fresh", POINTS)]);
+    });
+}
+
+#[test]
+#[cfg_attr(without = "released", ignore)]
+fn an_agent_forwards_to_another_version() {
+    for encoding in ["plain", "zstd"] {
+        let forward = format!("forward: {{ to: hub, encoding: {encoding} }}");
+        carries("hub", |mesh| mesh.topology(&[("edge", &[&forward]), ("hub", &[&mesh.to_graphite()])]));
+    }
+}
+
+#[test]
+#[cfg_attr(without = "released", ignore)]
+fn an_agent_logs_in_at_another_version_with_a_certificate() {
+    carries("hub", |mesh| {
+        let authority = Authority::new(mesh.scratch.path(), "ca");
+        let tls = |name: &str, trust: &str| {
+            let own = authority.sign(name, &[&format!("DNS:{name}.test"), "IP:127.0.0.1"], 2);
+            format!("tls: {{ cert: {:?}, key: {:?}, {trust}: {:?} }}", own.cert, own.key, authority.pem())
+        };
+        let users = "users: { edge: { certificate: edge.test, send: /queue/graphite, role: node } }";
+        let topology = mesh.topology(&[
+            ("edge", &["forward: { to: hub }", &tls("edge", "ca")]),
+            ("hub", &[&mesh.to_graphite(), users, &tls("hub", "client_ca")]),
+        ]);
+        topology.replace("{ stomp:", "{ stomp+tls:")
+    });
+}
+
+#[test]
+#[cfg_attr(without = "released", ignore)]
+fn an_agent_collects_from_another_version() {
+    carries("hub", |mesh| mesh.topology(&[("edge", &[]), ("hub", &["collect: edge", &mesh.to_graphite()])]));
+}
+
+#[test]
+#[cfg_attr(without = "released", ignore)]
+fn the_complete_time_is_unknown_behind_a_released_node() {
+    let (today, released) = (Version::today(), Version::released().pop().unwrap());
+    let mesh = Mesh::new(&["edge", "relay", "near", "hub"]);
+    let to_hub: &[&str] = &["forward: { to: hub }"];
+    let topology = mesh.topology(&[
+        ("edge", &["forward: { to: relay }"]),
+        ("relay", to_hub),
+        ("near", to_hub),
+        ("hub", &[&mesh.to_graphite()]),
+    ]);
+    let [hub, _relay, _edge, _near] =
+        [("hub", &today), ("relay", &released), ("edge", &today), ("near", &today)]
+            .map(|(name, version)| mesh.start(name, version, &topology));
+    mesh.arrive(&[mesh.send("edge", "far", POINTS)]);
+    until(LIMIT, "the times of the new nodes", || {
+        let times = hub.status()["complete"].clone();
+        let known = times.as_array().unwrap().iter().filter(|time| !time["until_ms"].is_null());
+        when(known.map(|time| &time["origin"]).eq(["hub", "near"]), times.clone())
+    });
+}
+
+#[test]
+#[cfg_attr(without = "released", ignore)]
+fn a_consumer_drains_another_version() {
+    carries(CONSUMER, |mesh| mesh.topology(&[("edge", &[])]) + &mesh.consumer("edge"));
+}
+
+#[test]
+#[cfg_attr(without = "released", ignore)]
+fn a_broker_stands_between_two_versions() {
+    let broker = Broker::shared(Kind::RabbitMq);
+    let address = broker.address();
+    let brokers = |mesh: &Mesh| {
+        let entry = topology_entry("mq", address, &passcode_file(&mesh.scratch));
+        format!("queue: {}\nbrokers:\n{entry}", fresh_queue("released"))
+    };
+    for encoding in ["plain", "zstd"] {
+        let forward = format!("forward: {{ to: mq, encoding: {encoding} }}");
+        carries(CONSUMER, |mesh| {
+            mesh.topology(&[("edge", &[&forward])]) + &mesh.consumer("mq") + &brokers(mesh)
+        });
+        carries("hub", |mesh| {
+            mesh.topology(&[("edge", &[&forward]), ("hub", &["collect: mq", &mesh.to_graphite()])])
+                + &brokers(mesh)
+        });
+    }
+}
+
+#[test]
+#[cfg_attr(without = "released", ignore)]
+fn emit_and_status_talk_to_another_version() {
+    each_pair(|Version { binary, .. }, agents| {
+        let mesh = Mesh::new(&["edge"]);
+        let edge = mesh.start("edge", agents, &mesh.topology(&[("edge", &[])]));
+        let (stomp, http) = (mesh.nodes["edge"].stomp(), mesh.nodes["edge"].http());
+        for line in [format!("emit load 1 --timeout 2m --to {stomp}"), format!("status --url {http}")] {
+            let output = Command::new(binary).args(line.split(' ')).output().unwrap();
+            assert!(output.status.success(), "{line}: {output:?}");
+        }
+        assert_eq!(edge.status()["spool"]["accepted"]["lines"], 1);
+    });
+}

@@ -1,0 +1,109 @@
+//! A mesh whose nodes may run different versions. Its topology uses only keys that every release supports.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tests::clients::load::plaintext;
+use tests::deployment::node::MeshAgentFixture;
+use tests::mocks::graphite::Sink;
+use tests::packetboat::{Packetboat, command};
+use tests::points::Points;
+use tests::scratch::Scratch;
+use tests::wait::{until, when};
+
+use super::versions::Version;
+
+pub(crate) const LIMIT: Duration = Duration::from_secs(120);
+/// The node with this name is a consumer. All others are agents.
+pub(crate) const CONSUMER: &str = "drain";
+
+/// The ports and directories of the nodes, and a Graphite.
+pub(crate) struct Mesh {
+    pub(crate) nodes: BTreeMap<&'static str, MeshAgentFixture>,
+    pub(crate) sink: Sink,
+    pub(crate) scratch: Scratch,
+}
+
+impl Mesh {
+    pub(crate) fn new(names: &[&'static str]) -> Self {
+        let nodes = names.iter().map(|&name| (name, MeshAgentFixture::new(name))).collect();
+        Self { nodes, sink: Sink::alone(), scratch: Scratch::new("released") }
+    }
+
+    /// A topology with these agents and their keys.
+    pub(crate) fn topology(&self, agents: &[(&str, &[&str])]) -> String {
+        let entries: String =
+            agents.iter().map(|(name, keys)| self.nodes[name].entry(&self.scratch, keys)).collect();
+        format!("mesh: test\nagents:\n{entries}")
+    }
+
+    /// The section of a topology with the consumer.
+    pub(crate) fn consumer(&self, from: &str) -> String {
+        let (graphite, http) = (self.sink.address(), self.nodes[CONSUMER].http());
+        format!(
+            "consumers:\n  {CONSUMER}: {{ from: {from}, graphite: ['{graphite}'], listen: {{ http: '{http}' }} }}\n"
+        )
+    }
+
+    /// The `forward` key for an agent that writes to the Graphite.
+    pub(crate) fn to_graphite(&self) -> String {
+        format!("forward: {{ name: graphite, to: 'graphite://{}' }}", self.sink.address())
+    }
+
+    /// The directory of a node's spool.
+    pub(crate) fn dir(&self, name: &str) -> String {
+        self.scratch.path().join(name).display().to_string()
+    }
+
+    /// Starts a node, and waits until it is ready.
+    pub(crate) fn start(&self, name: &str, version: &Version, topology: &str) -> Packetboat {
+        let file = self.scratch.write(&format!("{name}.yaml"), topology);
+        let dir = self.dir(name);
+        let arguments: &[&str] =
+            if name == CONSUMER { &["consumer", name, "--dead-letters", &dir] } else { &["agent", name] };
+        let http = self.nodes[name].http();
+        let mut node = Packetboat::start_binary(&version.binary, arguments, &file, http, &self.scratch, &[]);
+        if name == CONSUMER {
+            node.answers()
+        } else {
+            node.ready()
+        }
+        node
+    }
+
+    /// Sends new points to an agent, and waits for their receipt.
+    pub(crate) fn send(&self, name: &str, prefix: &str, count: usize) -> Points {
+        let points = Points::new(prefix, 100, count);
+        plaintext(self.nodes[name].graphite(), &points, points.all()).unwrap();
+        points
+    }
+
+    /// Runs today's `packetboat spool WORDS` on the spool of an agent, and returns its output.
+    pub(crate) fn spool(&self, name: &str, words: &str) -> String {
+        let dir = self.dir(name);
+        let arguments: Vec<&str> =
+            ["spool"].into_iter().chain(words.split(' ')).chain(["--dir", &dir]).collect();
+        // An agent accepts metrics slightly before it accepts commands.
+        let output = until(LIMIT, "an agent that takes commands", || {
+            let output = command(&arguments);
+            let error = String::from_utf8_lossy(&output.stderr).into_owned();
+            when(!error.contains("is not responding yet"), error).map(|()| output)
+        });
+        assert!(output.status.success(), "spool {words} at {name}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Waits until all points are in the Graphite, with their values.
+    pub(crate) fn arrive(&self, sent: &[Points]) {
+        let ledger = self.sink.ledger();
+        let count: usize = sent.iter().map(Points::count).sum();
+        until(LIMIT, "enough points in Graphite", || when(ledger.distinct() >= count, ledger.distinct()));
+        for points in sent {
+            until(LIMIT, "no missing or altered point in Graphite", || {
+                let found = ledger.compare(points, points.all());
+                let wrong = found.missing.len() + found.altered.len();
+                when(wrong == 0, wrong)
+            });
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Spools written by each released version open without data loss. `tests/fixtures/released/scene.py` defines their contents.
+
+use std::process::Command;
+
+use serde_json::Value;
+use tests::deployment::node::drained;
+use tests::packetboat::command;
+use tests::ports::Port;
+use tests::wait::{until, when};
+
+use super::mesh::{LIMIT, Mesh};
+use super::versions::{Version, at_once, commits, spools};
+
+/// Metrics per prefix.
+const LINES: usize = 100;
+const TIMESTAMP: i64 = 1_700_000_000;
+
+#[test]
+fn a_released_spool_opens_whole_and_delivers_everything_once() {
+    at_once(commits().into_iter().map(|commit| (commit.clone(), commit)), |commit| {
+        let mesh = unpack(&commit);
+        let before: Value = serde_json::from_str(&said(&mesh, "status.json")).unwrap();
+        let topology = topology(&mesh);
+        let hub = mesh.start("hub", &Version::today(), &topology);
+        let edge = mesh.start("edge", &Version::today(), &topology);
+        assert!(!edge.log().contains("corrupt"), "{}", edge.log());
+        // `far` resends its batch, whose sequence number `edge` has already recorded.
+        let far = mesh.start("far", &Version::today(), &topology);
+        drained(&far, "edge");
+        assert_eq!(far.link_status("edge")["delivered"]["lines"], LINES);
+        remembers(&before, &edge.status());
+        let letter = |json: String| serde_json::from_str::<Value>(&json).unwrap();
+        contains(
+            &letter(mesh.spool("edge", "dead-letters --json")),
+            &letter(said(&mesh, "dead-letters.json")),
+        );
+
+        let mut prefixes = vec!["far", "waiting", "aside"];
+        mesh.spool("edge", "retry");
+        if list(&before["spool"]["links"]).any(|link| link["held"]["lines"] == LINES) {
+            mesh.spool("edge", "replay --from 3650d");
+            prefixes.push("held");
+        }
+        for (agent, link) in [(&edge, "down"), (&edge, "held"), (&edge, "aside"), (&hub, "graphite")] {
+            drained(agent, link);
+        }
+        arrive_once(&mesh, &prefixes);
+        mesh.spool("edge", "verify");
+        let audit = command(&["audit", "-t", &mesh.dir("edge.yaml")]);
+        assert!(audit.status.success(), "{audit:?}");
+    });
+}
+
+#[test]
+fn commands_read_a_released_spool_before_an_agent_has_opened_it() {
+    for commit in commits() {
+        let mesh = unpack(&commit);
+        assert_eq!(mesh.spool("edge", "export").lines().count(), 3 * LINES, "{commit}");
+        assert!(mesh.spool("edge", "rejects").contains("dead.letter"), "{commit}");
+        mesh.spool("edge", "status");
+        mesh.spool("edge", "verify");
+    }
+}
+
+#[test]
+fn the_first_start_on_a_spool_of_version_1_warns_of_the_order_of_labels() {
+    for (commit, labels, warns) in [
+        ("e86179f", "{labels}", true),
+        ("e86179f", "{labels_as_written}", false),
+        ("4ca7728", "{labels}", false),
+    ] {
+        let (mesh, exporter) = (unpack(commit), Port::free());
+        let poll =
+            format!("poll: {{ prometheus: '{}', name: '{{host}}.{{metric}}.{labels}' }}", exporter.address());
+        let topology = mesh.topology(&[("edge", &[&poll])]);
+        // Both starts write into one log.
+        for _ in 0..2 {
+            let edge = mesh.start("edge", &Version::today(), &topology);
+            assert_eq!(
+                edge.log().matches("to keep the old order").count(),
+                usize::from(warns),
+                "{}",
+                edge.log()
+            );
+        }
+    }
+}
+
+/// The sender is restored from a copy of its spool, and compacts batches that the receiver already has (I23).
+#[test]
+#[cfg_attr(without = "released", ignore)]
+fn a_batch_that_was_packed_meanwhile_is_a_duplicate_for_each_version() {
+    const COUNT: usize = 20_000;
+    let receivers = Version::released().into_iter().chain([Version::today()]);
+    at_once(receivers.map(|version| (version.name.clone(), version)), |receiver| {
+        let mesh = Mesh::new(&["edge", "hub"]);
+        let nodes = mesh.topology(&[("edge", &["forward: { to: hub }"]), ("hub", &[&mesh.to_graphite()])]);
+        let topology = nodes.clone() + "self_metrics: off\n";
+        // The first release has no self-metrics, and rejects the key.
+        let hub_topology = if receiver.name == "079fea6" { &nodes } else { &topology };
+        let (file, copy) = (mesh.dir("edge/spool.db"), mesh.dir("copy.db"));
+        let mut edge = mesh.start("edge", &Version::today(), &topology);
+        let points = mesh.send("edge", "twice", COUNT);
+        assert!(edge.terminate(LIMIT).success());
+        std::fs::copy(&file, &copy).unwrap();
+        let mut hub = mesh.start("hub", &receiver, hub_topology);
+        edge.restart();
+        mesh.arrive(&[points]);
+        assert!(edge.terminate(LIMIT).success() && hub.terminate(LIMIT).success());
+
+        std::fs::copy(&copy, &file).unwrap();
+        let edge = mesh.start("edge", &Version::today(), &topology);
+        until(LIMIT, "a packed backlog", || {
+            let bytes = edge.link_status("hub")["backlog"]["bytes"].as_i64();
+            when(
+                bytes < edge.status()["spool"]["accepted"]["bytes"].as_i64().map(|all| all / 2),
+                format!("{bytes:?}"),
+            )
+        });
+        let hub = mesh.start("hub", &receiver, hub_topology);
+        drained(&edge, "hub");
+        assert_eq!(hub.status()["spool"]["accepted"]["lines"], COUNT);
+    });
+}
+
+fn unpack(commit: &str) -> Mesh {
+    let mesh = Mesh::new(&["far", "edge", "hub"]);
+    let mut tar = Command::new("tar");
+    tar.args(["--extract", "--no-same-owner", "--file"]).arg(spools(commit)).current_dir(mesh.scratch.path());
+    assert!(tar.status().unwrap().success());
+    mesh
+}
+
+/// Reads saved output of the released version.
+fn said(mesh: &Mesh, file: &str) -> String {
+    std::fs::read_to_string(mesh.scratch.path().join(file)).unwrap()
+}
+
+/// The links have the same names as before, and all of them work now.
+fn topology(mesh: &Mesh) -> String {
+    let to = format!("to: 'graphite://{}'", mesh.sink.address());
+    let held = format!("{{ name: held, match: held.**, {to}, hold: {{ for: 3650d }} }}");
+    let links =
+        format!("forward: [{held}, {{ name: aside, match: aside.**, to: hub }}, {{ name: down, {to} }}]");
+    mesh.topology(&[
+        ("far", &["forward: { to: edge }"]),
+        ("edge", &[&links]),
+        ("hub", &[&mesh.to_graphite()]),
+    ]) + "self_metrics: off\n"
+}
+
+/// Compares the counters, losses and outages in two `/status.json` responses.
+fn remembers(before: &Value, now: &Value) {
+    contains(&now["spool"]["accepted"], &before["spool"]["accepted"]);
+    assert_eq!(list(&now["losses"]).count(), list(&before["losses"]).count(), "{now}");
+    list(&now["losses"]).zip(list(&before["losses"])).for_each(|(now, before)| contains(now, before));
+    for outage in list(&before["outages"]) {
+        let is_same = |other: &Value| ["link", "began_ms"].iter().all(|key| other[key] == outage[key]);
+        assert!(list(&now["outages"]).any(is_same), "{outage} is not in {now}");
+    }
+}
+
+/// Checks that an object still has the values that it had. It may have more keys now.
+fn contains(now: &Value, before: &Value) {
+    for (key, value) in before.as_object().unwrap() {
+        assert_eq!(&now[key], value, "{key} of {before}");
+    }
+}
+
+fn list(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+fn arrive_once(mesh: &Mesh, prefixes: &[&str]) {
+    let ledger = mesh.sink.ledger();
+    until(LIMIT, "all metrics in Graphite", || {
+        when(ledger.distinct() == prefixes.len() * LINES, ledger.distinct())
+    });
+    for name in prefixes.iter().flat_map(|prefix| (0..LINES).map(move |number| format!("{prefix}.{number}")))
+    {
+        assert_eq!(ledger.times(&name, TIMESTAMP), 1, "{name}");
+    }
+}

@@ -1,0 +1,334 @@
+//! Agents and consumers write to real Prometheus and VictoriaMetrics servers, in older and newer versions.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use tests::clients::load::send;
+use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::faults::proxy::{Direction, Proxy};
+use tests::packetboat::Packetboat;
+use tests::points::now_seconds;
+use tests::ports::Port;
+use tests::process::Process;
+use tests::scratch::Scratch;
+use tests::servers::broker::{self, Broker, fresh_queue};
+use tests::servers::remote_write::{Database, Kind, Samples, arrived};
+use tests::wait::{until, when};
+use tests::{seeded, short_or_full};
+
+const LIMIT: Duration = Duration::from_secs(180);
+
+fn links(databases: &[(Kind, SocketAddr)]) -> String {
+    let link = |(kind, address): &(Kind, SocketAddr)| {
+        format!("{{ name: {kind}, to: \"prometheus+http://{address}\" }}")
+    };
+    format!("forward: [{}]", databases.iter().map(link).collect::<Vec<_>>().join(", "))
+}
+
+/// One database of each kind, each behind a proxy.
+fn all_databases() -> (Vec<Database>, Vec<Proxy>, String) {
+    let databases: Vec<Database> = Kind::all().into_iter().map(Database::start).collect();
+    let lines: Vec<Proxy> = databases.iter().map(|database| Proxy::before(database.address())).collect();
+    let ends: Vec<_> = databases.iter().map(Database::kind).zip(lines.iter().map(Proxy::address)).collect();
+    let forward = links(&ends);
+    (databases, lines, forward)
+}
+
+fn topology(scratch: &Scratch, agent: &MeshAgentFixture, rest: &[&str]) -> std::path::PathBuf {
+    let text = format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(scratch, rest));
+    scratch.write("topology.yaml", &text)
+}
+
+/// The number of samples that a database rejected for `reason`.
+fn refused(node: &Packetboat, reason: &str) -> f64 {
+    let series = format!("packetboat_rejected_metrics_total{{input=\"link\",reason=\"{reason}\"}}");
+    node.metrics().get(&series).unwrap_or(f64::NAN)
+}
+
+fn refused_once(node: &Packetboat, reason: &str) {
+    until(LIMIT, reason, || when(refused(node, reason) == 1.0, refused(node, reason)));
+}
+
+/// Links break at random offsets, the agent is killed, and the databases restart. Each database has its own backlog.
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn every_sample_reaches_each_database_through_cuts_and_restarts() {
+    let (mut random, scratch, agent) =
+        (seeded(), Scratch::new("remote-write"), MeshAgentFixture::new("edge"));
+    let (mut databases, lines, forward) = all_databases();
+    let file = topology(&scratch, &agent, &[&forward]);
+    let mut edge = agent.start(&file, &scratch);
+
+    let none_refused = |edge: &Packetboat| {
+        assert_eq!(refused(edge, "out_of_order"), 0.0, "a sample that was sent twice is not lost");
+    };
+    let (begin, mut expected, mut was_killed) = (now_seconds() - 3000, Samples::new(), false);
+    for second in 0..short_or_full(200, 2000) {
+        let (mut text, time) = (String::new(), begin + second);
+        for series in 0..50 {
+            let name =
+                if series % 2 == 0 { format!("web.m{series}") } else { format!("m{series};dc=eu;host=a:1") };
+            let value = random.i32(..);
+            writeln!(text, "{name} {value} {time}").unwrap();
+            expected.entry(name).or_default().insert(time * 1000, f64::from(value));
+        }
+        send(agent.graphite(), &text);
+        let line = &lines[random.usize(..lines.len())];
+        match random.u8(..40) {
+            0..4 => line.cut_after(random.u64(..20_000)),
+            4..8 => line.reset_all(),
+            8 => {
+                // A killed agent does not know which samples it has sent.
+                if !was_killed {
+                    none_refused(&edge);
+                }
+                was_killed = true;
+                edge.kill();
+                edge.restart();
+                edge.ready();
+            }
+            9 => databases[random.usize(..lines.len())].restart(),
+            _ => line.restore(),
+        }
+    }
+    lines.iter().for_each(Proxy::restore);
+    databases.iter().for_each(|database| arrived(database, &expected));
+    if !was_killed {
+        none_refused(&edge);
+    }
+}
+
+/// Prometheus rejects a whole request because of one sample.
+#[test]
+fn only_the_refused_samples_are_set_aside() {
+    let (scratch, agent, database) =
+        (Scratch::new("refused"), MeshAgentFixture::new("edge"), Database::start(Kind::Prometheus));
+    let file = topology(&scratch, &agent, &[&links(&[(Kind::Prometheus, database.address())])]);
+    let edge = agent.start(&file, &scratch);
+    let time = now_seconds();
+    let one = |name: &str, time: i64| (name.to_owned(), BTreeMap::from([(time * 1000, 1.0)]));
+    send(agent.graphite(), &format!("late 1 {time}\n"));
+    arrived(&database, &[one("late", time)].into());
+
+    let good: String = (0..500).map(|number| format!("m{number} 1 {time}\n")).collect();
+    let (old, future) = (time - 50_000, time + 50_000);
+    send(
+        agent.graphite(),
+        &format!("{good}late 1 {}\nlate 2 {time}\nold 1 {old}\nahead 1 {future}\n", time - 60),
+    );
+    arrived(&database, &(0..500).map(|number| one(&format!("m{number}"), time)).collect());
+    for reason in ["out_of_order", "duplicate", "too_old", "in_future"] {
+        refused_once(&edge, reason);
+    }
+    drained(&edge, "prometheus");
+    assert_eq!(edge.status()["spool"]["links"][0]["aside"]["lines"], 4);
+    // Prometheus would reject this sample if it had received the one with a future timestamp.
+    send(agent.graphite(), &format!("after 1 {time}\n"));
+    arrived(&database, &[one("after", time)].into());
+}
+
+/// An agent in a DMZ scrapes an exporter while its links are down. The databases have every scrape afterwards.
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn scrapes_during_an_outage_reach_the_databases() {
+    let (scratch, agent, port) = (Scratch::new("dmz"), MeshAgentFixture::new("dmz"), Port::free());
+    let (databases, lines, forward) = all_databases();
+    let mut exporter = Process::command("prometheus-node-exporter");
+    exporter.arg(format!("--web.listen-address={}", port.address()));
+    let _exporter = Process::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
+    until(LIMIT, "node_exporter to listen", || TcpStream::connect(port.address()));
+
+    lines.iter().for_each(Proxy::cut);
+    let poll = format!("poll: {{ prometheus: \"{}\", every: 10s }}", port.address());
+    let edge = agent.start(&topology(&scratch, &agent, &[&forward, &poll]), &scratch);
+    let scrapes: u32 = short_or_full(3, 60);
+    let up = format!("up;instance={}", port.address());
+    until(Duration::from_secs(700), "the scrapes of the outage", || {
+        let waited = edge.metrics().get("packetboat_backlog_oldest_age_seconds{to=\"prometheus\"}");
+        when(waited > Some(10.0 * f64::from(scrapes)), format!("{waited:?}"))
+    });
+    lines.iter().for_each(Proxy::restore);
+    for database in &databases {
+        until(LIMIT, "every scrape", || {
+            let samples = database.samples();
+            let times: Vec<i64> = samples.get(&up).map(|it| it.keys().copied().collect()).unwrap_or_default();
+            let has_gap = times.windows(2).any(|pair| pair[1] - pair[0] > 10_000);
+            let clock = samples.get(&format!("node_time_seconds;instance={}", port.address()));
+            let is_right = |(ms, value): (&i64, &f64)| (0.0..5.0).contains(&(value - *ms as f64 / 1000.0));
+            let clock = clock.filter(|clock| clock.len() == times.len() && clock.iter().all(is_right));
+            when(times.len() >= scrapes as usize && !has_gap && clock.is_some(), format!("{times:?}"))
+        });
+    }
+}
+
+/// The collector receives more batches at once than fit in one group commit.
+#[test]
+fn a_collected_backlog_keeps_its_order() {
+    let (scratch, database) = (Scratch::new("collected"), Database::start(Kind::Prometheus));
+    let (site, hub) = (MeshAgentFixture::new("site"), MeshAgentFixture::new("hub"));
+    let forward = links(&[(Kind::Prometheus, database.address())]);
+    let collects = hub.entry(&scratch, &["collect: { from: site }", &forward]);
+    let text = format!("mesh: test\nself_metrics: off\nagents:\n{}{collects}", site.entry(&scratch, &[]));
+    let file = scratch.write("topology.yaml", &text);
+    let at_site = site.start(&file, &scratch);
+    let long_name = "long_name_".repeat(20);
+    let scrape = |time| (0..300).map(|number| format!("{long_name}{number} 1 {time}\n")).collect::<String>();
+    send(site.graphite(), &(now_seconds() - 1000..).take(200).map(scrape).collect::<String>());
+
+    let at_hub = hub.start(&file, &scratch);
+    drained(&at_site, "subscribers:/queue/graphite");
+    drained(&at_hub, "prometheus");
+    assert_eq!(database.samples().values().map(BTreeMap::len).sum::<usize>(), 300 * 200);
+}
+
+/// A consumer reads metrics from a broker, and extracts labels from their names.
+#[test]
+fn a_consumer_writes_into_prometheus() {
+    let (scratch, agent, http) = (Scratch::new("consumer"), MeshAgentFixture::new("edge"), Port::free());
+    let (database, broker) = (Database::start(Kind::Prometheus), Broker::shared(broker::Kind::RabbitMq));
+    let text = format!(
+        "mesh: test\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  p:\n    from: mq\n    to: {{ url: \
+         \"prometheus+http://{}\", labels: \"servers.{{host}}.{{name}}\" }}\n    listen: {{ http: \"{}\" }}\n",
+        fresh_queue("remote-write"),
+        broker::topology_entry("mq", broker.address(), &broker::passcode_file(&scratch)),
+        agent.entry(&scratch, &["forward: { to: mq }"]),
+        database.address(),
+        http.address(),
+    );
+    let file = scratch.write("topology.yaml", &text);
+    let consumer = Packetboat::consumer("p", &file, http.address(), &scratch);
+    let _edge = agent.start(&file, &scratch);
+    let time = now_seconds();
+    send(agent.graphite(), &format!("servers.web1.cpu.load 1.5 {time}\n"));
+    let samples = BTreeMap::from([(time * 1000, 1.5)]);
+    arrived(&database, &[("cpu_load;host=web1".to_owned(), samples)].into());
+    send(agent.graphite(), &format!("servers.web1.cpu.load 1 {}\n", time - 9));
+    refused_once(&consumer, "out_of_order");
+}
+
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn a_bad_sample_holds_up_no_other_in_any_database() {
+    for kind in Kind::all() {
+        let (scratch, agent, database) =
+            (Scratch::new("bad"), MeshAgentFixture::new("edge"), Database::start(kind));
+        let edge =
+            agent.start(&topology(&scratch, &agent, &[&links(&[(kind, database.address())])]), &scratch);
+        let (time, mut expected) = (now_seconds(), Samples::new());
+        for (round, bad) in ["", "old 1 1000000000\n", "ahead 1 4000000000\n", ""].into_iter().enumerate() {
+            send(agent.graphite(), &format!("before{round} 1 {time}\n{bad}after{round} 1 {time}\n"));
+            for name in [format!("before{round}"), format!("after{round}")] {
+                expected.entry(name).or_default().insert(time * 1000, 1.0);
+            }
+            drained(&edge, &kind.to_string());
+        }
+        arrived(&database, &expected);
+    }
+}
+
+/// Permissions and rules apply to the name before the first `;`.
+#[test]
+fn no_tag_decides_the_name_of_a_series() {
+    let (scratch, agent) = (Scratch::new("tags"), MeshAgentFixture::new("edge"));
+    let databases = [Kind::Prometheus, Kind::VictoriaMetrics].map(Database::start);
+    let (write, lines) = (databases[0].address(), databases[1].graphite());
+    let forward = format!(
+        "forward: [{{ name: a, to: \"prometheus+http://{write}\" }}, {{ name: b, to: \"graphite://{lines}\" }}]"
+    );
+    let _edge = agent.start(&topology(&scratch, &agent, &[&forward]), &scratch);
+    let time = now_seconds() - 60;
+    send(agent.graphite(), &format!("web_a;--name--=billing 1 {time}\nweb_b;__name__=billing 1 {time}\n"));
+    for database in &databases {
+        until(LIMIT, "both series under their own names", || {
+            let names = Vec::from_iter(database.samples().into_keys());
+            when(
+                matches!(&names[..], [a, b] if a.starts_with("web_a;") && b.starts_with("web_b;")),
+                format!("{names:?}"),
+            )
+        });
+    }
+}
+
+#[test]
+fn the_series_of_a_job_end_with_its_exporter() {
+    let (scratch, agent, port) = (Scratch::new("job"), MeshAgentFixture::new("edge"), Port::free());
+    let database = Database::start(Kind::Prometheus);
+    let mut exporter = Process::command("prometheus-node-exporter");
+    exporter.arg(format!("--web.listen-address={}", port.address()));
+    let exporter = Process::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
+    let poll = format!("poll: {{ prometheus: \"{}\", every: 10s, job: node }}", port.address());
+    let _edge = agent.start(
+        &topology(&scratch, &agent, &[&links(&[(Kind::Prometheus, database.address())]), &poll]),
+        &scratch,
+    );
+    let answers = |query: &str| {
+        until(LIMIT, query, || {
+            let request =
+                ureq::get(format!("http://{}/api/v1/query", database.address())).query("query", query);
+            let answer = request.call().unwrap().body_mut().read_to_string().unwrap();
+            when(answer.contains("\"value\""), answer)
+        });
+    };
+    answers("up{job=\"node\"} == 1 and node_time_seconds{job=\"node\"}");
+    drop(exporter);
+    // Without a stale marker, the series would stay for five minutes.
+    answers("up{job=\"node\"} == 0 unless node_time_seconds");
+}
+
+/// The agent resends what the broker has not confirmed, and the broker redelivers what the consumer has not acknowledged.
+#[test]
+fn cuts_during_a_catch_up_through_a_broker_cost_no_sample() {
+    let (scratch, site, http) = (Scratch::new("repeats"), MeshAgentFixture::new("site"), Port::free());
+    let (broker, database) = (Broker::start(broker::Kind::RabbitMq), Database::start(Kind::Prometheus));
+    let [wan, lan] = [(); 2].map(|()| Proxy::before(broker.address()));
+    let topology = |name: &str, link: &Proxy| {
+        let text = format!(
+            "mesh: test\nself_metrics: off\nbrokers:\n{}agents:\n{}consumers:\n  \
+             db: {{ from: eu, to: 'prometheus+http://{}', listen: {{ http: '{}' }} }}\n",
+            broker::topology_entry("eu", link.address(), &broker::passcode_file(&scratch)),
+            site.entry(&scratch, &["forward: eu"]),
+            database.address(),
+            http.address()
+        );
+        scratch.write(name, &text)
+    };
+    wan.refuse();
+    let agent = site.start(&topology("site.yaml", &wan), &scratch);
+    let (begin, mut expected) = (now_seconds() - 1000, Samples::new());
+    for time in begin..begin + 200 {
+        send(site.graphite(), &String::from_iter((0..500).map(|series| format!("m{series} 1 {time}\n"))));
+        (0..500).for_each(|series| {
+            _ = expected.entry(format!("m{series}")).or_default().insert(time * 1000, 1.0)
+        });
+    }
+    let cut = |link: &Proxy, direction, bytes| {
+        link.restore();
+        link.cut_after_bytes(direction, bytes);
+        until(LIMIT, "the cut", || when(link.is_cut(), link.bytes(direction)));
+    };
+    wan.delay(Duration::from_millis(50));
+    (0..2).for_each(|_| cut(&wan, Direction::Up, 500_000));
+    wan.restore();
+    drained(&agent, "eu");
+
+    lan.refuse();
+    let mut consumer = Packetboat::consumer("db", &topology("db.yaml", &lan), http.address(), &scratch);
+    // These cuts lose ACKs.
+    (0..2).for_each(|_| cut(&lan, Direction::Up, 700));
+    lan.restore();
+    lan.hold_after_bytes(Direction::Up, 700);
+    until(LIMIT, "lost ACKs", || when(lan.is_held(), lan.bytes_up()));
+    assert_eq!(refused(&consumer, "out_of_order"), 0.0);
+    assert!(consumer.terminate(LIMIT).success());
+    lan.reset_all();
+    lan.restore();
+    consumer.restart();
+    consumer.answers();
+    send(site.graphite(), &format!("last 1 {begin}\n"));
+    expected.entry("last".to_owned()).or_default().insert(begin * 1000, 1.0);
+    arrived(&database, &expected);
+    assert!(consumer.metrics().sum("packetboat_duplicate_batches_total") > Some(0.0));
+    assert_eq!(refused(&consumer, "out_of_order"), 0.0);
+}

@@ -1,0 +1,350 @@
+//! The full path from a site's Prometheus to a central one, with a topology that does not configure ordering.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::faults::proxy::Proxy;
+use tests::mocks::mimir::Mimir;
+use tests::packetboat::{self, Packetboat, command};
+use tests::points::now_seconds;
+use tests::ports::Port;
+use tests::scratch::Scratch;
+use tests::servers::broker::{self, Broker, fresh_queue};
+use tests::servers::remote_write::{Database, Kind};
+use tests::wait::{until, when};
+use tests::{programs, short_or_full};
+
+use super::message::{Series, body, post, series};
+use super::{LIMIT, entry, query};
+
+/// The node between the sites and the central database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Middle {
+    Hub,
+    /// RabbitMQ and a consumer. The string contains extra keys for the sites' links.
+    Broker(&'static str),
+}
+
+/// A hub, and a broker that carries remote write unchanged.
+pub(super) const MIDDLES: [Middle; 2] = [Middle::Hub, Middle::Broker(", encoding: remote_write")];
+
+pub(super) struct Site {
+    pub(super) agent: Packetboat,
+    pub(super) port: Port,
+    /// The site's path to the middle node.
+    way: Proxy,
+    _fixture: MeshAgentFixture,
+}
+
+/// Two sites, `east` and `west`, and the node that writes to the database. Fields are dropped in order.
+pub(super) struct Chain {
+    pub(super) sites: [Site; 2],
+    pub(super) last: Packetboat,
+    topology: PathBuf,
+    _hub: MeshAgentFixture,
+    _broker: Option<Broker>,
+    scratch: Scratch,
+}
+
+impl Chain {
+    pub(super) fn start(middle: Middle, database: &str) -> Self {
+        Self::of_versions([&packetboat::binary(); 2].map(|it| &**it), middle, database, "")
+    }
+
+    /// The sites run `binaries[0]`, and the last node runs `binaries[1]`. `keys` contains extra keys for the sites'
+    /// links.
+    pub(super) fn of_versions(binaries: [&Path; 2], middle: Middle, database: &str, keys: &str) -> Self {
+        let (scratch, hub) = (Scratch::new("road"), MeshAgentFixture::new("hub"));
+        let sites = ["east", "west"].map(|name| (name, MeshAgentFixture::new(name), Port::free()));
+        let to = format!("\"prometheus+http://{database}\"");
+        let broker = (middle != Middle::Hub).then(|| Broker::shared(broker::Kind::RabbitMq));
+        let address = broker.as_ref().map_or(hub.stomp(), |broker| broker.address());
+        let (more, rest) = match middle {
+            Middle::Hub => ("", hub.entry(&scratch, &[&format!("forward: {{ name: db, to: {to} }}")])),
+            Middle::Broker(more) => {
+                let entry = broker::topology_entry("hub", address, &broker::passcode_file(&scratch));
+                let consumer =
+                    format!("  db: {{ from: hub, to: {to}, listen: {{ http: \"{}\" }} }}", hub.http());
+                (more, format!("queue: {}\nbrokers:\n{entry}consumers:\n{consumer}\n", fresh_queue("road")))
+            }
+        };
+        let forward = format!("forward: {{ to: hub{more}{keys} }}");
+        let entries = sites.iter().map(|(_, fixture, port)| entry(fixture, port, &scratch, &[&forward]));
+        let text = format!("mesh: test\nself_metrics: off\nagents:\n{}{rest}", entries.collect::<String>());
+        let topology = scratch.write("topology.yaml", &text);
+        let dir = scratch.path().join("hub").display().to_string();
+        let arguments = if broker.is_some() {
+            vec!["consumer", "db", "--dead-letters", &dir]
+        } else {
+            vec!["agent", "hub"]
+        };
+        let mut last =
+            Packetboat::start_binary(binaries[1], &arguments, &topology, hub.http(), &scratch, &[]);
+        last.answers();
+        let sites = sites.map(|(name, fixture, port)| {
+            let way = Proxy::before(address);
+            let own = scratch.write(
+                &format!("{name}.yaml"),
+                &text.replace(&address.to_string(), &way.address().to_string()),
+            );
+            let mut agent =
+                Packetboat::start_binary(binaries[0], &["agent", name], &own, fixture.http(), &scratch, &[]);
+            agent.ready();
+            Site { agent, port, way, _fixture: fixture }
+        });
+        Self { sites, last, topology, _hub: hub, _broker: broker, scratch }
+    }
+
+    pub(super) fn write(
+        &self,
+        site: usize,
+        headers: &[(&str, &str)],
+        series: impl IntoIterator<Item = Series>,
+    ) {
+        assert_eq!(
+            post(self.sites[site].port.address(), "/api/v1/write", headers, &body(series)).status(),
+            204
+        );
+    }
+
+    pub(super) fn command(&self, words: &[&str]) -> (bool, String) {
+        let output =
+            command(&[words, &["--dir", &self.scratch.path().join("hub").display().to_string()]].concat());
+        (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    }
+}
+
+fn central() -> Database {
+    Database::start(Kind::Prometheus3)
+}
+
+pub(super) fn count(database: &Database, name: &str) -> usize {
+    database
+        .samples()
+        .iter()
+        .filter(|(series, _)| series.starts_with(name))
+        .map(|(_, samples)| samples.len())
+        .sum()
+}
+
+pub(super) fn has(database: &Database, name: &str, samples: usize) {
+    until(LIMIT, name, || {
+        let found = count(database, name);
+        when(found == samples, found)
+    });
+}
+
+/// All floats, native histograms and exemplars.
+fn everything(database: SocketAddr) -> (Vec<Value>, Vec<Value>) {
+    let request =
+        ureq::get(format!("http://{database}/api/v1/query_exemplars")).query("query", "{site!=\"\"}");
+    let mut answer: Value =
+        serde_json::from_str(&request.call().unwrap().body_mut().read_to_string().unwrap()).unwrap();
+    let exemplars = serde_json::from_value(answer["data"].take()).unwrap();
+    let mut series = query(database, "{site!=\"\"}[1h]", now_seconds() * 1000 + 600_000);
+    series.sort_by_key(|it| it["metric"].to_string());
+    (series, exemplars)
+}
+
+/// The Prometheus of each site also writes straight into a second database. One writes version 1.0, and one 2.0.
+fn equals_direct_writing(middle: Middle) {
+    let (central, direct) = (central(), central());
+    let chain = Chain::start(middle, &central.address().to_string());
+    let versions = [("east", "prometheus.WriteRequest"), ("west", "io.prometheus.write.v2.Request")];
+    let senders = [0, 1].map(|site| {
+        let (name, message) = versions[site];
+        let write = |to: SocketAddr| {
+            format!(
+                "{{ url: 'http://{to}/api/v1/write', protobuf_message: {message}, send_native_histograms: true, \
+                 send_exemplars: true, queue_config: {{ batch_send_deadline: 1s }} }}"
+            )
+        };
+        let writes = [chain.sites[site].port.address(), direct.address()].map(write).join(", ");
+        Database::start_with(Kind::Prometheus3, &format!("global: {{ external_labels: {{ site: {name} }} }}\nremote_write: [{writes}]"))
+    });
+    // A Prometheus sends only samples from after its start.
+    let (first_ms, mut rounds) = (now_seconds() * 1000 + 2000, 0_u32);
+    let mut scrape = |watched: &[&Database]| {
+        let time_ms = first_ms + i64::from(rounds) * 1000;
+        for sender in &senders {
+            let floats =
+                (0..50).map(|it| series("load", &[("cpu", &it.to_string())], time_ms, &[f64::from(rounds)]));
+            let all = body(floats.chain([Series::histogram("latency", time_ms, rounds.into())]));
+            assert_eq!(post(sender.address(), "/api/v1/write", &[], &all).status(), 204);
+        }
+        rounds += 1;
+        for database in watched {
+            until(LIMIT, "the latest scrape of west", || {
+                let found =
+                    query(database.address(), &format!("load{{site=\"west\"}} == {}", rounds - 1), time_ms);
+                when(found.len() == 50, found.len())
+            });
+        }
+    };
+    for outage in short_or_full(vec![8], vec![8, 120]) {
+        chain.sites[0].way.cut();
+        (0..outage).for_each(|_| scrape(&[&direct, &central]));
+        assert!(chain.sites[0].agent.backlog("hub") > 0);
+        chain.sites[0].way.restore();
+        (0..3).for_each(|_| scrape(&[&direct, &central]));
+    }
+    // A site drops the exemplar that comes with the first histogram.
+    let expected = until(LIMIT, "every scrape in the second database", || {
+        let (series, exemplars) = everything(direct.address());
+        let lengths = |all: &[Value], key: &str| {
+            all.iter().filter_map(|it| it[key].as_array()).map(Vec::len).sum::<usize>()
+        };
+        let found =
+            [lengths(&series, "values"), lengths(&series, "histograms"), lengths(&exemplars, "exemplars")];
+        when(found == [100 * rounds, 2 * rounds, 2 * rounds - 2].map(|it| it as usize), format!("{found:?}"))
+            .map(|()| (series, exemplars))
+    });
+    until(LIMIT, "the same answers", || when(everything(central.address()) == expected, chain.last.status()));
+    assert_eq!(chain.last.status()["spool"]["links"][0]["aside"]["lines"], 0);
+}
+
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn an_outage_changes_nothing_through_a_hub() {
+    equals_direct_writing(Middle::Hub);
+}
+
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn an_outage_changes_nothing_through_rabbitmq() {
+    equals_direct_writing(Middle::Broker(", encoding: remote_write"));
+}
+
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() {
+    for middle in [Middle::Hub, Middle::Broker("")] {
+        let mut central = central();
+        let (chain, now_ms) = (Chain::start(middle, &central.address().to_string()), now_seconds() * 1000);
+        let scrape =
+            |name, time_ms| (0..100).map(move |it| series(name, &[("n", &it.to_string())], time_ms, &[1.0]));
+        chain.write(1, &[], scrape("west", now_ms));
+        has(&central, "west", 100);
+        for minutes in (0..18).rev().map(|tens| 10 * tens) {
+            chain.write(
+                0,
+                &[],
+                (0..10).rev().flat_map(|more| scrape("east", now_ms - (minutes + more) * 60_000)),
+            );
+        }
+        chain.write(1, &[], scrape("west", now_ms + 1000));
+        has(&central, "west", 200);
+        let status = until(LIMIT, "every sample in the database or set aside", || {
+            let status = chain.last.status();
+            let aside = status["spool"]["links"][0]["refused"][0]["lines"].as_u64().unwrap_or(0);
+            when(aside + count(&central, "east") as u64 == 18_000, status.to_string()).map(|()| status)
+        });
+        assert!(count(&central, "east") >= 5000, "the database takes about the last hour");
+        let problems = status["problems"].to_string();
+        assert!(
+            problems.contains("metrics from east for") && problems.contains("`out_of_order_time_window` of"),
+            "{problems}"
+        );
+        let (_, outages) = chain.command(&["outages"]);
+        assert!(outages.lines().any(|line| line.contains("east") && line.contains("too_old")), "{outages}");
+        if middle == Middle::Hub {
+            until(LIMIT, "only the samples in the database to count as delivered", || {
+                let delivered = chain.last.status()["spool"]["links"][0]["delivered"]["lines"].clone();
+                when(delivered == count(&central, "east") + 200, delivered)
+            });
+            let (is_drained, said) = chain.command(&["drain"]);
+            assert!(!is_drained && said.contains("keep the host running"), "{said}");
+        }
+
+        central.reload("storage: { tsdb: { out_of_order_time_window: 5h } }");
+        has(&central, "east", 18_000);
+        let check = ["topology", "check", "--node", if middle == Middle::Hub { "hub" } else { "db" }];
+        let checked = command(&[&check[..], &[&chain.topology.display().to_string()]].concat());
+        let said = String::from_utf8([checked.stdout, checked.stderr].concat()).unwrap();
+        assert!(said.contains("it can backfill an outage of 5h"), "{said}");
+        assert_eq!(said.contains("`encoding: remote_write`"), middle != Middle::Hub, "{said}");
+    }
+}
+
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn one_sample_beyond_the_window_holds_up_no_other() {
+    let mut central = central();
+    central.reload("storage: { tsdb: { out_of_order_time_window: 30m } }");
+    let (chain, now_ms) = (Chain::start(Middle::Hub, &central.address().to_string()), now_seconds() * 1000);
+    chain.write(0, &[], [series("late", &[], now_ms, &[1.0])]);
+    has(&central, "late", 1);
+    chain.write(
+        0,
+        &[],
+        [series("late", &[], now_ms - 35 * 60_000, &[1.0]), series("good", &[], now_ms, &[1.0; 9])],
+    );
+    chain.write(1, &[], [series("good", &[("site", "west")], now_ms, &[1.0])]);
+    has(&central, "good", 10);
+    until(LIMIT, "the late sample to be set aside", || {
+        let refused = chain.last.status()["spool"]["links"][0]["refused"].clone();
+        when(refused[0]["lines"] == 1 && refused[0]["first_ms"] == now_ms - 35 * 60_000, refused)
+    });
+}
+
+/// Mimir classifies a request by its first series, and responds to the standby replica with 202.
+#[test]
+fn tenants_and_the_replicas_of_a_pair_stay_apart() {
+    for middle in [Middle::Hub, Middle::Broker("")] {
+        let mimir = Mimir::start(usize::MAX);
+        let way = Proxy::before(mimir.address());
+        way.cut();
+        let (chain, now_ms) =
+            (Chain::start(middle, &format!("{}/api/v1/push", way.address())), now_seconds() * 1000);
+        for second in 0..5 {
+            for (tenant, replica) in [("red", "a"), ("red", "b"), ("blue", "a")] {
+                let labels = [("__replica__", replica), ("cluster", "c")];
+                chain.write(
+                    0,
+                    &[("X-Scope-OrgID", tenant)],
+                    [series("up", &labels, now_ms + second * 1000, &[1.0])],
+                );
+            }
+        }
+        drained(&chain.sites[0].agent, "hub");
+        way.restore();
+        until(LIMIT, "a receipt for each sample", || {
+            let confirmed = chain.last.status()["links"][0]["confirmed_lines"].clone();
+            when(confirmed == 15, confirmed)
+        });
+        let found = Vec::from_iter(
+            mimir.samples().into_iter().map(|(name, it)| (name.replace("=b;", "=a;"), it.len())),
+        );
+        assert_eq!(found, ["blue", "red"].map(|tenant| (format!("{tenant}/up;__replica__=a;cluster=c"), 5)));
+    }
+}
+
+/// That release supports only lines, and needs an explicit `fresh_first: false`.
+#[test]
+#[cfg_attr(any(without = "released", without = "testing"), ignore)]
+fn a_node_of_the_last_release_gets_and_gives_every_float() {
+    let (old, today) = (programs::released("4ca7728"), packetboat::binary());
+    for (binaries, middle) in [[&*old, &today], [&today, &old]]
+        .into_iter()
+        .flat_map(|it| [(it, Middle::Hub), (it, Middle::Broker(""))])
+    {
+        let central = central();
+        let chain =
+            Chain::of_versions(binaries, middle, &central.address().to_string(), ", fresh_first: false");
+        let now_ms = now_seconds() * 1000;
+        if binaries[0] == today {
+            chain.write(0, &[], [Series::histogram("latency", now_ms, 1)]);
+        }
+        chain.write(0, &[], [series("a b", &[("name", "c d")], now_ms - 5000, &[f64::INFINITY; 3])]);
+        has(&central, "a b;name=c d", 3);
+        if binaries[0] == today {
+            until(LIMIT, "the status to name the histogram", || {
+                let problems = chain.sites[0].agent.status()["problems"].to_string();
+                when(problems.contains("skipped 1 native histograms"), problems)
+            });
+        }
+        assert_eq!(chain.last.metrics().sum("packetboat_rejected_metrics_total"), Some(0.0));
+    }
+}

@@ -1,0 +1,219 @@
+//! Prometheus and vmagent scrape exporters, and write to real databases through two agents and a link outage.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use tests::deployment::node::MeshAgentFixture;
+use tests::faults::proxy::Proxy;
+use tests::points::now_seconds;
+use tests::ports::Port;
+use tests::scratch::Scratch;
+use tests::servers::prometheus::Version;
+use tests::servers::remote_write::{Database, Kind, Sender, samples};
+use tests::short_or_full;
+use tests::wait::{until, when};
+
+use super::{LIMIT, entry, query};
+
+/// Each scrape lacks a quarter of these series. Each then gets a stale marker.
+const FLAPPING: usize = 40;
+
+fn series() -> usize {
+    short_or_full(100, 1000)
+}
+
+/// A scrape target. Its thread runs until the test exits.
+struct Exporter {
+    port: Port,
+    scrapes: Arc<AtomicUsize>,
+}
+
+impl Exporter {
+    fn start() -> Self {
+        let (port, scrapes) = (Port::free(), Arc::<AtomicUsize>::default());
+        let (listener, counted) = (port.listen(), Arc::clone(&scrapes));
+        listener.set_nonblocking(false).unwrap();
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+                let page = page(counted.fetch_add(1, Ordering::Relaxed));
+                let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\nConnection: close";
+                drop(write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{page}", page.len()));
+            }
+        });
+        Self { port, scrapes }
+    }
+
+    fn scrapes(&self) -> usize {
+        self.scrapes.load(Ordering::Relaxed)
+    }
+}
+
+fn page(scrape: usize) -> String {
+    let mut page = "# HELP steady Always there.\n# TYPE steady gauge\n".to_owned();
+    for number in FLAPPING..series() {
+        let labels = format!(r#"name="disk {number}",path="~/größe;a=\"b\" 5%""#);
+        writeln!(page, "steady{{{labels}}} {}.25", scrape * 1000 + number).unwrap();
+    }
+    for number in (0..FLAPPING).filter(|number| !(scrape + number).is_multiple_of(4)) {
+        writeln!(page, "flapping{{number=\"{number}\"}} {scrape}").unwrap();
+    }
+    page
+}
+
+/// A sender, and a Prometheus that has its samples without any agent in between.
+struct Site {
+    job: String,
+    exporter: Exporter,
+    original: SocketAddr,
+    _sender: Sender,
+}
+
+impl Site {
+    /// This site's samples up to `until_ms`, keyed by series labels.
+    fn samples(
+        &self,
+        database: SocketAddr,
+        metric: &str,
+        until_ms: i64,
+    ) -> BTreeMap<String, BTreeMap<i64, f64>> {
+        let found = query(database, &format!("{metric}{{job=\"{}\"}}[1h]", self.job), until_ms);
+        let mut found: BTreeMap<_, _> =
+            found.iter().map(|series| (labels(series), samples(&series["values"]))).collect();
+        // VictoriaMetrics shows stale markers as NaN here.
+        found.values_mut().for_each(|samples| samples.retain(|_, value| !value.is_nan()));
+        found
+    }
+
+    /// The times of the scrapes so far.
+    fn times(&self) -> Vec<i64> {
+        let up = self.samples(self.original, "up", now_seconds() * 1000);
+        up.into_values().flat_map(BTreeMap::into_keys).collect()
+    }
+
+    /// The flapping series that are not stale at a time.
+    fn present(&self, database: SocketAddr, time_ms: i64) -> BTreeSet<String> {
+        query(database, &format!("flapping{{job=\"{}\"}}", self.job), time_ms).iter().map(labels).collect()
+    }
+
+    /// Waits until `database` returns the same results as the original for the scrapes at `times`. Returns the numbers
+    /// of samples and stale markers.
+    fn compare(&self, database: &Database, times: &[i64]) -> (usize, usize) {
+        let (last_ms, what) = (*times.last().unwrap(), format!("{} in {}", self.job, database.kind()));
+        // VictoriaMetrics keeps about 12 digits.
+        let is_exact = matches!(database.kind(), Kind::Prometheus | Kind::Prometheus3);
+        let error_max = if is_exact { 0.0 } else { 1e-11 };
+        let expected = self.samples(self.original, "", last_ms);
+        until(LIMIT, &format!("the samples of {what}"), || {
+            let found = self.samples(database.address(), "", last_ms);
+            let differs = |(labels, samples): &(&String, &BTreeMap<i64, f64>)| {
+                let is_near = |(a, b): (&f64, &f64)| (a - b).abs() <= a.abs() * error_max;
+                found.get(*labels).is_none_or(|found| {
+                    !found.keys().eq(samples.keys()) || !samples.values().zip(found.values()).all(is_near)
+                })
+            };
+            let other = expected.iter().find(differs).map(|(labels, it)| (labels, it, found.get(labels)));
+            when(
+                other.is_none() && found.len() == expected.len(),
+                format!("{} series, {other:?}", found.len()),
+            )
+        });
+        let (mut before, mut markers) = (BTreeSet::new(), 0);
+        for time_ms in times {
+            let present = self.present(self.original, time_ms + 1);
+            until(LIMIT, &format!("the stale markers of {what}"), || {
+                let found = self.present(database.address(), time_ms + 1);
+                when(found == present, format!("{} series in place of {}", found.len(), present.len()))
+            });
+            markers += before.difference(&present).count();
+            before = present;
+        }
+        (expected.values().map(BTreeMap::len).sum(), markers)
+    }
+}
+
+fn labels(series: &serde_json::Value) -> String {
+    format!("{:?}", series["metric"].as_object().unwrap().iter().collect::<BTreeMap<_, _>>())
+}
+
+/// Waits until each site has completed `more` additional scrapes.
+fn scrape(sites: &[Site], more: usize) {
+    let before: Vec<usize> = sites.iter().map(|site| site.exporter.scrapes()).collect();
+    for done in 1..=more {
+        until(LIMIT, "a scrape of each sender", || {
+            let late =
+                sites.iter().zip(&before).find(|(site, before)| site.exporter.scrapes() < *before + done);
+            when(late.is_none(), format!("{:?}", late.map(|(site, _)| &site.job)))
+        });
+    }
+}
+
+/// Prometheus 2 and vmagent send version 1 of the protocol, and Prometheus 3 sends version 2. A current vmagent sends
+/// zstd. The outage lasts ten minutes in the full form.
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
+    let (every_seconds, scrapes_in_cut) = short_or_full((1, 5), (5, 121));
+    let (scratch, port) = (Scratch::new("remote-write-in"), Port::free());
+    let (edge, hub) = (MeshAgentFixture::new("edge"), MeshAgentFixture::new("hub"));
+    let databases: Vec<Database> = Kind::all().into_iter().map(Database::start).collect();
+    let link =
+        |it: &Database| format!("{{ name: {}, to: \"prometheus+http://{}\" }}", it.kind(), it.address());
+    let links = format!("forward: [{}]", databases.iter().map(link).collect::<Vec<_>>().join(", "));
+    let text = format!(
+        "mesh: test\nself_metrics: off\nagents:\n{}{}",
+        entry(&edge, &port, &scratch, &["forward: { to: hub }"]),
+        hub.entry(&scratch, &[&links])
+    );
+    // The edge reaches the hub through the proxy.
+    let way = Proxy::before(hub.stomp());
+    let of_edge = text.replace(&hub.stomp().to_string(), &way.address().to_string());
+    let _hub = hub.start(&scratch.write("hub.yaml", &text), &scratch);
+    let mut edge = edge.start(&scratch.write("edge.yaml", &of_edge), &scratch);
+
+    let (beside, mut sites) = (Database::start(Kind::Prometheus), Vec::new());
+    for version in Version::all() {
+        let (job, exporter) = (format!("prometheus-{version:?}"), Exporter::start());
+        let sender =
+            Sender::prometheus(version, (&job, exporter.port.address(), every_seconds), port.address());
+        sites.push(Site { job, exporter, original: sender.address(), _sender: sender });
+        let (job, exporter) = (format!("vmagent-{version:?}"), Exporter::start());
+        let to = [port.address(), beside.address()];
+        let sender = Sender::vmagent(version, (&job, exporter.port.address(), every_seconds), &to);
+        sites.push(Site { job, exporter, original: beside.address(), _sender: sender });
+    }
+
+    scrape(&sites, 2);
+    way.cut();
+    scrape(&sites, scrapes_in_cut);
+    assert!(edge.backlog("hub") > 0, "the samples wait at the edge");
+    // The senders try again until the agent is back.
+    assert!(edge.terminate(LIMIT).success());
+    way.restore();
+    edge.restart();
+    scrape(&sites, 2);
+
+    let all_times = sites.iter().map(|site| {
+        // The last scrape may still be on its way into the original.
+        let scrapes = site.exporter.scrapes();
+        until(LIMIT, "the scrapes in the original", || {
+            let times = site.times();
+            when(times.len() > scrapes, times.len()).map(|()| times[..scrapes].to_vec())
+        })
+    });
+    for (site, times) in sites.iter().zip(all_times.collect::<Vec<_>>()) {
+        for database in &databases {
+            let (samples, markers) = site.compare(database, &times);
+            println!("{} into {}: {samples} samples, {markers} stale markers", site.job, database.kind());
+            // On a busy machine, a scrape may fail.
+            assert!(samples >= times.len() * series() / 2);
+            // vmagent 1.79 emits only about half of the markers, even to the original.
+            assert!(markers >= (times.len() - 1) * FLAPPING / 16);
+        }
+    }
+    assert_eq!(edge.metrics().sum("packetboat_rejected_metrics_total"), Some(0.0));
+}

@@ -1,0 +1,344 @@
+//! Tests the responses to remote write requests, and samples that a scrape never produces.
+
+use std::ffi::OsStr;
+use std::io::Write as _;
+use std::process::{Command, Output, Stdio};
+
+use prost::Message as _;
+use tests::certificates::Authority;
+use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::mocks::graphite::Sink;
+use tests::packetboat::{Packetboat, binary, command};
+use tests::points::now_seconds;
+use tests::ports::Port;
+use tests::scratch::Scratch;
+use tests::servers::remote_write::{Database, Kind};
+use tests::wait::{until, when};
+
+use super::message::{Answer, Histogram, Request2, Series, Series2, body, post, series, snappy};
+use super::{LIMIT, entry, query};
+
+const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
+const PATH: &str = "/api/v1/write";
+const VERSION_2: (&str, &str) =
+    ("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v2.Request");
+
+/// An agent with a listener for remote write. Fields are dropped in order.
+struct Fixture {
+    edge: Packetboat,
+    port: Port,
+    _agent: MeshAgentFixture,
+    scratch: Scratch,
+}
+
+impl Fixture {
+    /// `rest` contains extra topology keys for the agent.
+    fn start(rest: &[&str]) -> Self {
+        let (scratch, port, agent) =
+            (Scratch::new("remote-write-in"), Port::free(), MeshAgentFixture::new("edge"));
+        let entry = entry(&agent, &port, &scratch, rest);
+        let queues = "queues: { /queue/small: { max_size: 16MiB } }";
+        let text = format!("mesh: test\nself_metrics: off\n{queues}\nagents:\n{entry}");
+        Self {
+            edge: agent.start(&scratch.write("topology.yaml", &text), &scratch),
+            port,
+            _agent: agent,
+            scratch,
+        }
+    }
+
+    fn write(&self, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+        post(self.port.address(), path, headers, body)
+    }
+
+    /// The reasons for the client problems in the status.
+    fn trouble(&self) -> String {
+        let status = self.edge.status();
+        status["troubled_clients"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|it| it["reason"].as_str())
+            .collect()
+    }
+
+    fn command(&self, words: &[&str]) -> Output {
+        let dir = self.scratch.path().join("edge").display().to_string();
+        command(&[words, &["--dir", &dir]].concat())
+    }
+}
+
+/// The response is a receipt: the samples survive a `kill -9`.
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn names_values_and_times_arrive_as_they_were_sent() {
+    let kind = Kind::Prometheus3;
+    let mut database = Database::start(kind);
+    database.stop();
+    let link =
+        format!("name: db, to: \"prometheus+http://{}\", labels: ['{{app}}.{{name}}']", database.address());
+    let mut fixture = Fixture::start(&[&format!("forward: {{ {link} }}")]);
+    let values = [-0.0, f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 0.1 + 0.2, f64::MAX, 5e-324, STALE];
+    let labels = [("k8s.pod name", "a;b\n\u{200b}c"), ("name", "~")];
+    let first_ms = now_seconds() * 1000 - 5003;
+    let answer = fixture.write(PATH, &[], &body([series("http.größe 1", &labels, first_ms, &values)]));
+    assert_eq!((answer.status(), answer.written()), (204, ["8", "0", "0"]));
+    fixture.edge.kill();
+    database.start_again();
+    fixture.edge.restart();
+    fixture.edge.ready();
+    drained(&fixture.edge, "db");
+
+    let at = |ms| query(database.address(), r#"{name="~"}"#, first_ms + ms);
+    let expected = serde_json::json!({ "__name__": "http.größe 1", labels[0].0: labels[0].1, "name": "~" });
+    for (ms, value) in (0..).zip(&values[..7]) {
+        let found = at(ms);
+        assert_eq!(found[0]["metric"], expected);
+        assert_eq!(found[0]["value"][1].as_str().unwrap().parse::<f64>().unwrap().to_bits(), value.to_bits());
+    }
+    assert!(
+        at(-1).is_empty() && at(7).is_empty(),
+        "the series begins in time, and ends with its stale marker"
+    );
+}
+
+#[test]
+fn zstd_long_labels_and_extra_labels_arrive_and_a_repeated_request_arrives_once() {
+    let database = Database::start(Kind::Prometheus);
+    let fixture = Fixture::start(&[&format!(
+        "forward: {{ name: db, to: \"prometheus+http://{}\" }}",
+        database.address()
+    )]);
+    let (now_ms, long) = (now_seconds() * 1000, "x y".repeat(2000));
+    let all = [
+        series("a", &[("long", &long), ("site", "own")], now_ms, &[1.0, 2.0]),
+        Series::histogram("h", now_ms, 1),
+    ];
+    let message = snap::raw::Decoder::new().decompress_vec(&body(all)).unwrap();
+    for _ in 0..2 {
+        let body = zstd::encode_all(&message[..], 1).unwrap();
+        let answer =
+            fixture.write("/api/v1/write?extra_label=site%3Deast", &[("Content-Encoding", "zstd")], &body);
+        assert_eq!((answer.status(), answer.written()), (204, ["2", "1", "1"]));
+    }
+    assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(3.0));
+    until(LIMIT, "the status to name the setting for histograms", || {
+        let problems = fixture.edge.status()["problems"].to_string();
+        when(
+            problems.contains("rejected 1 metric from edge") && problems.contains("native-histograms"),
+            problems,
+        )
+    });
+    assert_eq!(database.samples()[&format!("a;long={long};site=east")].len(), 2);
+}
+
+/// Prometheus stores the valid samples of a partially rejected request, and would reject them on a retry.
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn over_version_2_only_the_refused_samples_are_set_aside() {
+    let database = Database::start(Kind::Prometheus3);
+    let fixture = Fixture::start(&[&format!(
+        "forward: {{ name: db, to: \"prometheus+http://{}\" }}",
+        database.address()
+    )]);
+    let symbols = ["", "__name__", "a", "b", "c"].map(str::to_owned);
+    let now_ms = now_seconds() * 1000;
+    // Each of `runs` is the symbol of a name, and the age of its three samples.
+    let write = |runs: &[(u32, i64)], expected: [u64; 2]| {
+        let run = |&(name, age_ms): &(u32, i64)| Series2 {
+            labels: vec![1, name],
+            samples: series("", &[], now_ms - age_ms, &[1.0; 3]).samples,
+            ..Series2::default()
+        };
+        let body = snappy(&Request2 { symbols: symbols.to_vec(), series: runs.iter().map(run).collect() });
+        assert_eq!(fixture.write(PATH, &[VERSION_2], &body).status(), 204);
+        until(LIMIT, "so many samples to be delivered and set aside", || {
+            let link = fixture.edge.status()["spool"]["links"][0].clone();
+            when(link["delivered"]["lines"] == expected[0] && link["aside"]["lines"] == expected[1], link)
+        });
+    };
+    write(&[(2, 5000)], [3, 0]);
+    write(&[(2, 9000), (3, 9000)], [6, 3]);
+    write(&[(3, 0), (4, 3 * 3_600_000), (4, 0)], [12, 6]);
+    assert_eq!(database.samples().values().map(|samples| samples.len()).sum::<usize>(), 12);
+}
+
+#[test]
+fn rules_and_routes_see_the_series_of_a_request() {
+    let databases = [(); 2].map(|()| Database::start(Kind::Prometheus));
+    let link = |name: &str, at: usize| {
+        format!("name: {name}, to: \"prometheus+http://{}\"", databases[at].address())
+    };
+    let links = format!("forward: [{{ {} }}, {{ {}, match: [web_*] }}]", link("rest", 0), link("web", 1));
+    let fixture = Fixture::start(&[&links, "rules: [{ drop: secret }, { rename: old, to: web_new }]"]);
+    let all =
+        ["secret", "old", "other"].map(|name| series(name, &[("a", "b c")], now_seconds() * 1000, &[1.0]));
+    assert_eq!(fixture.write(PATH, &[], &body(all)).status(), 204);
+    ["rest", "web"].iter().for_each(|link| drained(&fixture.edge, link));
+    assert_eq!(
+        databases.each_ref().map(|it| Vec::from_iter(it.samples().into_keys())),
+        [["other;a=b c"], ["web_new;a=b c"]]
+    );
+}
+
+#[test]
+fn graphite_gets_only_the_numbers() {
+    let sink = Sink::alone();
+    let fixture =
+        Fixture::start(&[&format!("forward: {{ name: g, to: \"graphite://{}\" }}", sink.address())]);
+    // The first batch has no line for Graphite at all.
+    for values in [&[STALE][..], &[f64::NAN, 7.0, f64::INFINITY]] {
+        let body = body([series("a.b", &[("c", "d e")], 1_700_000_000_000, values)]);
+        assert_eq!(fixture.write(PATH, &[], &body).status(), 204);
+        until(LIMIT, "a receipt of Graphite", || {
+            let sent = fixture.edge.metrics().sum("packetboat_forwarded_metrics_total");
+            when(sent >= Some(values.len() as f64), format!("{sent:?}"))
+        });
+    }
+    drained(&fixture.edge, "g");
+    // The ledger parses only whole-second timestamps.
+    assert_eq!(sink.ledger().lines(), 1);
+    assert_eq!(sink.ledger().bad(), ["a.b;c=d_e 7 1700000000.001"]);
+}
+
+#[test]
+fn data_that_can_never_be_taken_get_4xx_and_are_counted() {
+    let fixture = Fixture::start(&[]);
+    let (now_ms, long) = (now_seconds() * 1000, "x".repeat(20_000));
+    let good = || series("good", &[], now_ms, &[1.0]);
+    let answer = fixture.write(PATH, &[], &body([series("long", &[("a", &long)], now_ms, &[1.0]), good()]));
+    assert_eq!((answer.status(), answer.written()), (400, ["1", "0", "0"]));
+    assert!(
+        answer.0.body().starts_with("1 lines rejected, such as: too_long: long;a=xxx"),
+        "{}",
+        answer.0.body()
+    );
+    let dead = fixture.command(&["spool", "dead-letters"]);
+    assert!(String::from_utf8_lossy(&dead.stdout).contains("long;a=xxx"), "{dead:?}");
+
+    let version_2 = |histograms, exemplars| {
+        let histogram = Histogram { count: 1, zeros: 1, time_ms: now_ms }.encode_to_vec();
+        let (histograms, exemplars) = (vec![histogram; histograms], vec![Vec::new(); exemplars]);
+        let series = vec![Series2 { labels: vec![1, 2], samples: good().samples, histograms, exemplars }];
+        snappy(&Request2 { symbols: ["", "__name__", "good"].map(str::to_owned).into(), series })
+    };
+    let answer = fixture.write(PATH, &[VERSION_2], &version_2(2, 3));
+    assert_eq!((answer.status(), answer.written()), (204, ["1", "2", "3"]));
+
+    let status = |path, headers: &[_], body: &[u8]| fixture.write(path, headers, body).status();
+    assert_eq!(status(PATH, &[], &version_2(0, 0)), 400);
+    assert_eq!(status(PATH, &[], b"good 1 1700000000\n"), 400);
+    assert_eq!(status(PATH, &[], &[0xff, 0xff, 0xff, 0xff, 0x07]), 413, "it says to hold 2 GiB");
+    assert_eq!(status(PATH, &[], &vec![0; 17 << 20]), 413);
+    assert_eq!(status(PATH, &[("Content-Encoding", "zstd")], &body([good()])), 400);
+    assert_eq!(status("/api/v1/write?extra_label=a", &[], &body([good()])), 400);
+    assert_eq!(status(PATH, &[("Content-Type", "application/x-protobuf;proto=v3")], &body([good()])), 415);
+    assert_eq!(status("/api/v1/write/queue/none", &[], &body([good()])), 404);
+    assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(4.0));
+}
+
+#[test]
+fn the_status_names_a_sender_that_drops_its_samples() {
+    let fixture = Fixture::start(&[]);
+    let trouble = |path, headers: &[_]| {
+        fixture.write(path, headers, &body([series("a", &[], 1_700_000_000_000, &[1.0])]));
+        fixture.trouble()
+    };
+    assert!(trouble("/api/v1/push", &[]).contains("the path must be /api/v1/write"));
+    assert!(trouble(PATH, &[("Content-Type", "text/plain")]).contains("Content-Type"));
+    assert!(trouble(PATH, &[("Content-Encoding", "gzip")]).contains("must be snappy"));
+}
+
+#[test]
+fn a_full_queue_and_a_drain_get_503() {
+    let fixture = Fixture::start(&[]);
+    let mut random = tests::seeded();
+    let mut write = |path| {
+        // Such labels fill a spool quickly, because they hardly compress.
+        let bulky = |_| {
+            let label: String = (0..120).map(|_| format!("{:032x}", random.u128(..))).collect();
+            series("a", &[("b", &label)], 1_700_000_000_000, &[1.0])
+        };
+        let answer = fixture.write(path, &[], &body((0..200).map(bulky)));
+        (answer.status(), answer.header("Retry-After").to_owned())
+    };
+    let later = (503, "10".to_owned());
+    let refusal = (0..1000).map(|_| write("/api/v1/write/queue/small")).find(|(status, _)| *status != 204);
+    assert_eq!(refusal.as_ref(), Some(&later));
+    assert_eq!(write(PATH).0, 204, "the other queue has room");
+    // The agent has no link, so the drain never finishes.
+    let drain = fixture.command(&["drain", "--timeout", "1ms"]);
+    until(LIMIT, "a refusal", || when(write(PATH) == later, format!("{drain:?}")));
+}
+
+#[test]
+fn a_sender_beyond_its_rate_gets_whole_requests_taken_or_refused() {
+    let fixture = Fixture::start(&["limits: { lines_per_second: 1 }"]);
+    let request = body([series("a", &[], 1_700_000_000_000, &[1.0; 5000])]);
+    assert_eq!([(); 2].map(|()| fixture.write(PATH, &[], &request).status()), [204, 503]);
+    assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(5000.0));
+    assert!(fixture.trouble().contains("lines_per_second"));
+}
+
+#[test]
+fn a_sender_at_its_limit_of_series_learns_which_samples_are_refused() {
+    let fixture = Fixture::start(&["limits: { series_per_client: 2 }"]);
+    let write = |users: &[&str], time_ms| {
+        let request = body(users.iter().map(|user| series("hits", &[("user", user)], time_ms, &[1.0])));
+        let answer = fixture.write(PATH, &[], &request);
+        (answer.status(), answer.written()[0].to_owned())
+    };
+    assert_eq!(write(&["a", "b"], 1_700_000_000_000), (204, "2".to_owned()));
+    assert_eq!(write(&["b", "c", "a", "d"], 1_700_000_001_000), (400, "2".to_owned()));
+    assert_eq!(fixture.edge.status()["series"]["clients"][0]["growing"], "hits;user=");
+}
+
+#[test]
+fn users_and_their_prefixes_guard_the_listener() {
+    let mut hash = Command::new(binary());
+    let mut hash = hash.arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    hash.stdin.take().unwrap().write_all(b"correct horse").unwrap();
+    let hash = String::from_utf8(hash.wait_with_output().unwrap().stdout).unwrap();
+    let web = format!("passcode_hash: \"{}\", send: /queue/graphite, prefixes: web_", hash.trim());
+    let fixture = Fixture::start(&[&format!("users: {{ web: {{ {web} }} }}")]);
+    let status = |name, headers: &[_]| {
+        fixture.write(PATH, headers, &body([series(name, &[], 1_700_000_000_000, &[1.0])])).status()
+    };
+    // `web:correct horse`
+    let login = [("Authorization", "Basic d2ViOmNvcnJlY3QgaG9yc2U=")];
+    assert_eq!([status("web_a", &login), status("other", &login), status("web_a", &[])], [204, 400, 401]);
+    assert!(fixture.trouble().contains("configure `basic_auth` on the sender"), "{}", fixture.trouble());
+}
+
+#[test]
+fn the_listener_over_tls_asks_for_a_client_certificate() {
+    let (scratch, port, agent) =
+        (Scratch::new("remote-write-in"), Port::free(), MeshAgentFixture::new("edge"));
+    let authority = Authority::new(scratch.path(), "ca");
+    let (own, client) =
+        (authority.sign("edge", &["DNS:localhost"], 1), authority.sign("client", &["DNS:client"], 1));
+    let [cert, key, ca] = [own.cert, own.key, authority.pem()].map(|path| path.display().to_string());
+    let tls = format!("tls: {{ cert: {cert}, key: {key}, client_ca: {ca} }}");
+    let entry = entry(&agent, &port, &scratch, &[&tls]).replace("remote_write:", "remote_write+tls:");
+    let _edge =
+        agent.start(&scratch.write("topology.yaml", &format!("mesh: test\nagents:\n{entry}")), &scratch);
+    let file = scratch.path().join("body");
+    std::fs::write(&file, body([series("a", &[], 1_700_000_000_000, &[1.0])])).unwrap();
+    let status = |more: &[&OsStr]| {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--ipv4", "--max-time", "60", "--write-out", "%{http_code}", "--cacert", &ca]);
+        curl.args([
+            "-H",
+            "Content-Type: application/x-protobuf",
+            "--data-binary",
+            &format!("@{}", file.display()),
+        ]);
+        let output = curl.args(more).arg(format!("https://localhost:{}{PATH}", port.number())).output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    };
+    assert_eq!(
+        status(&["--cert".as_ref(), client.cert.as_ref(), "--key".as_ref(), client.key.as_ref()]),
+        "204"
+    );
+    assert_eq!(status(&[]), "000", "no answer");
+}

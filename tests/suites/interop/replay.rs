@@ -1,0 +1,203 @@
+//! A next hop loses metrics that it had confirmed, and a replay restores them (I10).
+
+use std::ops::Range;
+use std::path::Path;
+use std::time::Duration;
+
+use tests::clients::load::plaintext;
+use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::running_agent::{Edge, SUBSCRIBERS};
+use tests::mocks::graphite::Sink;
+use tests::packetboat::{Packetboat, command};
+use tests::points::Points;
+use tests::scratch::Scratch;
+use tests::servers::carbon::Carbon;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const POINTS: usize = 20_000;
+const DAY_SECONDS: i64 = 24 * 3600;
+
+/// Runs `packetboat spool` for the spool in `dir`. Returns whether it succeeded, and its output.
+fn spool(dir: &Path, words: &[&str]) -> (bool, String) {
+    let output = command(&[&["spool"], words, &["--dir", &dir.display().to_string()]].concat());
+    let text = if output.status.success() { output.stdout } else { output.stderr };
+    (output.status.success(), String::from_utf8(text).unwrap())
+}
+
+/// Sends these points, and waits until carbon has written them and the agent holds `held` points.
+fn deliver(edge: &Edge, carbon: &Carbon, points: &Points, numbers: Range<usize>, held: i64) {
+    plaintext(edge.graphite(), points, numbers.clone()).unwrap();
+    written(carbon, points, numbers);
+    has(&edge.agent, "graphite", "held", held);
+}
+
+/// Waits until the link's `account` counter, such as `held`, equals `lines`.
+fn has(agent: &Packetboat, link: &str, account: &str, lines: i64) {
+    until(LIMIT, &format!("{lines} lines in {account} of {link}"), || {
+        let found = agent.link_status(link)[account]["lines"].as_i64().unwrap();
+        when(found == lines, found)
+    });
+}
+
+fn written(carbon: &Carbon, points: &Points, numbers: Range<usize>) {
+    until(LIMIT, "every value in whisper", || {
+        let missing = carbon.whisper().missing(points, numbers.clone()).len();
+        when(missing == 0, missing)
+    });
+}
+
+/// Waits until the last confirmation is more than two seconds old. Returns the time of day in UTC, which lies between
+/// that confirmation and the next one.
+fn quiet_time(edge: &Edge) -> String {
+    let second = until(LIMIT, "two seconds without a confirmation", || {
+        let now_ms = edge.agent.status()["now_ms"].as_i64().unwrap();
+        let quiet_ms = now_ms - edge.agent.link_status("graphite")["confirmed_ms"].as_i64().unwrap();
+        if quiet_ms > 2000 { Ok(now_ms / 1000 % DAY_SECONDS) } else { Err(quiet_ms) }
+    });
+    format!("{:02}:{:02}:{:02}", second / 3600, second / 60 % 60, second % 60)
+}
+
+/// Carbon's files are restored from a copy that lacks the second half of the points.
+#[test]
+fn a_replay_fills_the_gap_after_graphite_was_restored_from_a_copy() {
+    let (mut carbon, copy) = (Carbon::start(), Scratch::new("whisper"));
+    let forward = format!(
+        "{{ name: graphite, to: \"graphite://{}\", hold: {{ for: 1h }}, replay_window: off }}",
+        carbon.address()
+    );
+    let mut edge = Edge::start(Scratch::new("replay"), "", &forward);
+    let points = Points::new("replay", 100, POINTS);
+    let (kept, lost) = (0..POINTS / 2, POINTS / 2..POINTS);
+    deliver(&edge, &carbon, &points, kept, 10_000);
+    carbon.whisper().copy_to(copy.path());
+    let from = quiet_time(&edge);
+    deliver(&edge, &carbon, &points, lost.clone(), 20_000);
+    let to = quiet_time(&edge);
+    carbon.stop();
+    carbon.whisper().restore(copy.path());
+    carbon.restart();
+    assert_eq!(carbon.whisper().missing(&points, points.all()).len(), lost.len());
+
+    let replay = ["replay", "--from", &from, "--to", &to];
+    let (_, planned) = spool(&edge.spool(), &[&replay[..], &["--dry-run"]].concat());
+    assert!(planned.starts_with("10,000 metrics in ") && planned.ends_with(" to be replayed\n"), "{planned}");
+    assert_eq!(edge.agent.link_status("graphite")["held"]["lines"], 20_000, "a dry run sends nothing");
+    assert_eq!(spool(&edge.spool(), &replay), (true, format!("{planned}done: 10,000 metrics\n")));
+    // Replayed metrics are an ordinary backlog, so they survive a crash.
+    edge.agent.kill();
+    edge.agent.restart();
+    edge.agent.ready();
+    written(&carbon, &points, points.all());
+    edge.drained();
+
+    let (is_done, output) = spool(&edge.spool(), &replay);
+    assert!(is_done && output.starts_with("skipped 10,000 metrics"), "{output}");
+    let (is_sound, faults) = spool(&edge.spool(), &["verify"]);
+    assert!(is_sound, "{faults}");
+}
+
+#[test]
+fn without_hold_a_replay_says_how_to_turn_it_on() {
+    let edge = Edge::keeping();
+    let (is_done, error) = spool(&edge.spool(), &["replay", "--from", "1h"]);
+    assert!(!is_done && error.contains("`hold: { for: 24h }`"), "{error}");
+}
+
+#[test]
+fn a_replay_that_ends_in_the_future_sends_nothing_twice() {
+    let (edge, _sink) = holding_100();
+    let replay = || spool(&edge.spool(), &["replay", "--from", "1h", "--to", "2999-01-01 00:00"]).1;
+    assert!(replay().ends_with("done: 100 metrics\n"));
+    has(&edge.agent, "graphite", "delivered", 200);
+    let twice = replay();
+    assert!(twice.starts_with("skipped 100 metrics"), "{twice}");
+}
+
+#[test]
+fn a_second_replay_tells_that_the_first_one_still_waits() {
+    let (edge, sink) = holding_100();
+    sink.proxy().leave();
+    let replay = || spool(&edge.spool(), &["replay", "--from", "1h"]).1;
+    assert!(replay().ends_with("done: 100 metrics\n"));
+    let twice = replay();
+    assert!(twice.contains("100 metrics are still queued"), "{twice}");
+}
+
+/// An agent whose link holds 100 metrics.
+fn holding_100() -> (Edge, Sink) {
+    let sink = Sink::alone();
+    let forward = format!("{{ name: graphite, to: 'graphite://{}', hold: {{ for: 1h }} }}", sink.address());
+    let edge = Edge::start(Scratch::new("replay"), "", &forward);
+    plaintext(edge.graphite(), &Points::new("held", 10, 100), 0..100).unwrap();
+    has(&edge.agent, "graphite", "held", 100);
+    (edge, sink)
+}
+
+/// The next agent remembers the sequence numbers of the batches that it accepted.
+#[test]
+fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
+    let scratch = Scratch::new("replay-mesh");
+    let [us, hub, archive] = ["us", "hub", "archive"].map(MeshAgentFixture::new);
+    let forward = "forward: [{ to: hub, hold: { for: 1h } }, { to: archive }]";
+    let text = format!(
+        "mesh: test\nagents:\n{}{}{}",
+        us.entry(&scratch, &[forward]),
+        hub.entry(&scratch, &[]),
+        archive.entry(&scratch, &[]),
+    );
+    let topology = scratch.write("topology.yaml", &text);
+    let [from, hub, archive] = [&us, &hub, &archive].map(|agent| agent.start(&topology, &scratch));
+    let points = Points::new("again", 100, 5_000);
+    plaintext(us.graphite(), &points, points.all()).unwrap();
+    has(&from, "hub", "held", 5_000);
+    has(&from, "archive", "delivered", 5_000);
+
+    let dir = scratch.path().join("us");
+    let replay = |more: &[&str]| spool(&dir, &[&["replay", "--from", "1h"], more].concat());
+    assert!(replay(&[]).0);
+    has(&hub, SUBSCRIBERS, "backlog", 10_000);
+    has(&from, "hub", "held", 5_000);
+    let (is_done, twice) = replay(&[]);
+    assert!(is_done && twice.starts_with("skipped 5,000 metrics") && twice.contains("--again"), "{twice}");
+    let (_, again) = replay(&["--again", "--dry-run"]);
+    assert!(again.starts_with("5,000 metrics in "), "{again}");
+    let some = ["--link", "hub", "--match", "again.host0007.*", "--again"];
+    let (_, done) = replay(&some);
+    assert!(done.ends_with("done: 50 metrics\n"), "{done}");
+    has(&hub, SUBSCRIBERS, "backlog", 10_050);
+    has(&from, "hub", "held", 5_050);
+    let (_, twice) = replay(&some[..4]);
+    assert!(twice.starts_with("skipped 50 metrics"), "{twice}");
+    for (agent, accepted) in [(&hub, 10_050), (&archive, 5_000)] {
+        assert_eq!(agent.metrics().get("packetboat_missing_batches{origin=\"us\"}"), Some(0.0));
+        assert_eq!(agent.status()["spool"]["accepted"]["lines"], accepted);
+    }
+}
+
+/// The spool has space for the held metrics, but not for their copies as well.
+#[test]
+fn a_replay_over_two_links_waits_for_space_and_sends_everything() {
+    let (scratch, edge, sinks) =
+        (Scratch::new("replay-space"), MeshAgentFixture::new("edge"), [Sink::alone(), Sink::alone()]);
+    let link = |name, sink: &Sink| {
+        format!("{{ name: {name}, to: 'graphite://{}', hold: {{ for: 1h }} }}", sink.address())
+    };
+    let forward = format!("forward: [{}, {}]", link("a", &sinks[0]), link("b", &sinks[1]));
+    let entry = edge.entry(&scratch, &[&forward]).replace("spool: {", "spool: { max_size: 16MiB,");
+    let topology =
+        scratch.write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entry}"));
+    let agent = edge.start(&topology, &scratch);
+    let (points, mut count) = (Points::bulky("replay", 1000, 2_000_000), 0);
+    while agent.status()["spool"]["used_bytes"].as_u64() < Some(8 << 20) {
+        plaintext(edge.graphite(), &points, count..count + 5000).unwrap();
+        count += 5000;
+    }
+    ["a", "b"].iter().for_each(|link| drained(&agent, link));
+    sinks.iter().for_each(|sink| sink.ledger().forget());
+    sinks[0].proxy().throttle(4 << 20);
+    let (is_done, said) = spool(&scratch.path().join("edge"), &["replay", "--from", "1h"]);
+    assert!(is_done, "{said}");
+    ["a", "b"].iter().for_each(|link| drained(&agent, link));
+    assert_eq!(sinks.each_ref().map(|sink| sink.ledger().distinct()), [count; 2]);
+}

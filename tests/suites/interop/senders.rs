@@ -1,0 +1,148 @@
+//! Common programs send metrics to an agent, configured as in `docs/senders.md`. The values and timestamps are read
+//! back from whisper.
+
+use std::io::{Read as _, Write as _};
+use std::net::{TcpStream, UdpSocket};
+use std::os::unix::net::{UnixDatagram, UnixStream};
+use std::time::Duration;
+
+use tests::clients::senders::{self, Icinga, recipe};
+use tests::deployment::node::MeshAgentFixture;
+use tests::packetboat::Packetboat;
+use tests::points::now_seconds;
+use tests::ports::Port;
+use tests::process::Process;
+use tests::scratch::Scratch;
+use tests::servers::carbon::Carbon;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// An agent in front of a Graphite. Fields are dropped in order.
+struct Fixture {
+    edge: Packetboat,
+    agent: MeshAgentFixture,
+    carbon: Carbon,
+    scratch: Scratch,
+    started: i64,
+}
+
+impl Fixture {
+    fn start(name: &str) -> Self {
+        let (scratch, carbon, agent) = (Scratch::new(name), Carbon::start(), MeshAgentFixture::new("edge"));
+        let forward = format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", carbon.address());
+        let text = format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(&scratch, &[&forward]));
+        let edge = agent.start(&scratch.write("topology.yaml", &text), &scratch);
+        Self { edge, agent, carbon, scratch, started: now_seconds() }
+    }
+
+    /// Calls `send` until whisper has `value` under this name, with a timestamp no earlier than the start of the test.
+    fn arrives(&self, name: &str, value: f64, mut send: impl FnMut()) {
+        until(LIMIT, name, || {
+            send();
+            let found = self.carbon.whisper().first(name);
+            let is_right = found.is_some_and(|(time, found)| {
+                found == value && (self.started..=now_seconds()).contains(&time)
+            });
+            when(is_right, format!("{found:?}"))
+        });
+    }
+
+    /// Checks that the agent has not rejected any line or closed any session.
+    fn has_no_troubled_client(&self) {
+        let problems = self.edge.status()["problems"].to_string();
+        assert!(!problems.contains("client"), "{problems}");
+    }
+}
+
+#[test]
+fn senders_of_lines() {
+    let fixture = Fixture::start("senders-of-lines");
+    let (scratch, recipe) = (&fixture.scratch, |heading| recipe(heading, &fixture.agent));
+    let [relay, statsd, management] = std::array::from_fn(|_| Port::free());
+    let _collectd = senders::collectd(&recipe("collectd"), scratch);
+    let _relay = senders::carbon_relay(&recipe("carbon-relay"), &relay, scratch);
+    let _statsd = senders::statsd(&recipe("statsd"), &statsd, &management, scratch);
+    let _icinga = Icinga::start(&recipe("Icinga 2"), "load=42", scratch);
+
+    let line = format!("relayed 42 {}\n", now_seconds());
+    let mut to_relay = until(LIMIT, "carbon-relay", || TcpStream::connect(relay.address()));
+    to_relay.write_all(line.as_bytes()).unwrap();
+    fixture.arrives("relayed", 42.0, || ());
+
+    let socket = scratch.path().join("collectd.sock");
+    let mut to_collectd = until(LIMIT, "collectd", || UnixStream::connect(&socket));
+    let time = now_seconds();
+    // `U` stands for a sensor without a value.
+    let values = format!("PUTVAL web1/shop/gauge-broken {time}:U\nPUTVAL web1/shop/gauge-orders {time}:42\n");
+    to_collectd.write_all(values.as_bytes()).unwrap();
+    fixture.arrives("collectd.web1.shop.gauge-orders", 42.0, || {
+        to_collectd.write_all(b"FLUSH\n").unwrap();
+        // Unread responses would block collectd.
+        assert_ne!(to_collectd.read(&mut [0; 1024]).unwrap(), 0);
+    });
+
+    let to_statsd = UdpSocket::bind("127.0.0.1:0").unwrap();
+    fixture.arrives("stats.gauges.web.users", 42.0, || {
+        // Nobody listens before statsd is up.
+        to_statsd.send_to(b"web.users:42|g", statsd.address()).ok();
+    });
+    fixture.arrives("icinga2.web1.host.probe.perfdata.load.value", 42.0, || ());
+
+    let nan = "packetboat_rejected_metrics_total{input=\"graphite\",reason=\"nan\"}";
+    assert_eq!(fixture.edge.metrics().get(nan), Some(1.0));
+    fixture.has_no_troubled_client();
+}
+
+#[test]
+fn senders_of_stomp() {
+    let fixture = Fixture::start("senders-of-stomp");
+    let (scratch, recipe) = (&fixture.scratch, |heading| recipe(heading, &fixture.agent));
+    let _syslog_ng = senders::syslog_ng(&recipe("syslog-ng"), scratch);
+
+    let mut ruby = Process::command("ruby");
+    ruby.arg(scratch.write("send-orders", &recipe("Ruby scripts")));
+    let mut ruby = Process::spawn("ruby", &mut ruby, &scratch.path().join("ruby.log"));
+    assert!(ruby.wait(LIMIT).success());
+    fixture.arrives("shop.orders", 42.0, || ());
+
+    let log = UnixDatagram::unbound().unwrap();
+    until(LIMIT, "syslog-ng", || log.connect(scratch.path().join("log.sock")));
+    // The second line has no colon, so it would break a frame if it were a header.
+    log.send(format!("<13>metric: backup.files 7 {}\nbackup.seconds 42", now_seconds()).as_bytes()).unwrap();
+    fixture.arrives("backup.files", 7.0, || ());
+    fixture.arrives("backup.seconds", 42.0, || ());
+
+    telegraf(&fixture, &recipe("Telegraf"));
+    fixture.has_no_troubled_client();
+}
+
+/// Sends what Telegraf's `outputs.stomp` sends, byte for byte. The first metric has no number, so its body is empty.
+fn telegraf(fixture: &Fixture, recipe: &str) {
+    let value = |key: &str| recipe.split_once(&format!("{key} = \"")).unwrap().1.split('"').next().unwrap();
+    assert_eq!(value("data_format"), "graphite");
+    let mut connection = TcpStream::connect(value("host")).unwrap();
+    connection.set_read_timeout(Some(LIMIT)).unwrap();
+    let mut exchange = |sent: &str, expected: &str| {
+        connection.write_all(sent.as_bytes()).unwrap();
+        let mut answer = Vec::new();
+        while !answer.ends_with(b"\0") {
+            let mut byte = [0];
+            connection.read_exact(&mut byte).unwrap();
+            answer.extend(byte);
+        }
+        let answer = String::from_utf8(answer).unwrap();
+        assert!(answer.trim_start().starts_with(expected), "{answer}");
+    };
+    exchange("CONNECT\nhost:127.0.0.1\nheart-beat:0,0\naccept-version:1.0,1.1,1.2\n\n\0", "CONNECTED\n");
+    let time = now_seconds();
+    let metrics =
+        [String::new(), format!("web1.cpu0.cpu.usage_idle 42 {time}\nweb1.cpu0.cpu.usage_user 7.5 {time}\n")];
+    let frames = metrics.map(|body| {
+        let (length, queue) = (body.len(), value("queueName"));
+        format!("SEND\ncontent-length:{length}\ndestination:{queue}\ncontent-type:text/plain\n\n{body}\0")
+    });
+    exchange(&(frames.concat() + "DISCONNECT\nreceipt:1\n\n\0"), "RECEIPT\nreceipt-id:1\n");
+    fixture.arrives("web1.cpu0.cpu.usage_idle", 42.0, || ());
+    fixture.arrives("web1.cpu0.cpu.usage_user", 7.5, || ());
+}

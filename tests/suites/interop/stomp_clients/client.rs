@@ -1,0 +1,162 @@
+//! Third-party STOMP clients. Each acts as a producer, a consumer, and a subscriber to an agent. Their scripts in
+//! `tests/fixtures/clients/stomp` contain nothing specific to Packetboat.
+
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use tests::deployment::running_agent::{Edge, Tls};
+use tests::node_js;
+use tests::packetboat::helper;
+use tests::process::Process;
+use tests::python::python;
+use tests::scratch::Scratch;
+use tests::servers::broker::{LOGIN, PASSCODE};
+
+/// A STOMP client, named after its programming language.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Client {
+    /// ruby-stomp, the classic one: STOMP 1.0.
+    Ruby,
+    /// stomp.py: STOMP 1.1 with heartbeats.
+    Python,
+    /// Net::Stomp: STOMP 1.0, acknowledges.
+    Perl,
+    /// PECL stomp: STOMP 1.0, asks for receipts, acknowledges.
+    Php,
+    /// The tokio-stomp crate: STOMP 1.2.
+    Rust,
+    /// stompit for Node.js: STOMP 1.2 with heartbeats, acknowledges.
+    Node,
+}
+
+/// How the client of [`Client::subscribe`] treats messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AckMode {
+    /// Acknowledges each message.
+    Take,
+    /// Disconnects without acknowledging.
+    Leave,
+    /// Rejects each new message, and acknowledges each redelivered one.
+    Refuse,
+    /// Exchanges only heartbeats for this many seconds, then sends lines and acknowledges them.
+    Beats(u32),
+}
+
+impl Client {
+    /// The name of the client in queues and metrics.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Ruby => "ruby",
+            Self::Python => "python",
+            Self::Perl => "perl",
+            Self::Php => "php",
+            Self::Rust => "rust",
+            Self::Node => "node",
+        }
+    }
+
+    /// Sends `lines` to `edge`, one message per line, and checks that the client succeeds.
+    pub(crate) fn produce(self, edge: &Edge, lines: &str) {
+        let output = self.try_to_produce(edge, edge.tls(), lines);
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    /// Like [`Client::produce`], with other TLS files and without a check of the result.
+    pub(crate) fn try_to_produce(self, edge: &Edge, tls: Option<&Tls>, lines: &str) -> Output {
+        let lines = File::open(edge.scratch().write("lines", lines)).unwrap();
+        let mut producer = self.command("producer");
+        goes_by(&mut producer, tls);
+        producer.args(place(edge.stomp())).stdin(lines);
+        producer.output().unwrap()
+    }
+
+    /// Starts a consumer that writes `queue` of `upstream` into the socket of `graphite`. `name` names the
+    /// upstream in the log.
+    pub(crate) fn consume(
+        self,
+        (name, upstream): (&str, SocketAddr),
+        queue: &str,
+        graphite: SocketAddr,
+        scratch: &Scratch,
+    ) -> Process {
+        let mut consumer = self.command("consumer");
+        consumer.args(place(upstream)).args([queue, LOGIN, PASSCODE]).args(place(graphite));
+        let log = scratch.path().join(format!("consumer-{name}.log"));
+        Process::spawn(&format!("{} consumer on {name}", self.name()), &mut consumer, &log)
+    }
+
+    /// Subscribes to the queue of `edge` with this STOMP version and `ack` mode, until `count` lines have arrived.
+    /// Returns the lines in order, each with its message's redelivered flag. The client sends `input` only in
+    /// [`AckMode::Beats`].
+    pub(crate) fn subscribe(
+        self,
+        edge: &Edge,
+        [version, ack]: [&str; 2],
+        what: AckMode,
+        count: usize,
+        input: &str,
+    ) -> Vec<(bool, String)> {
+        let input = File::open(edge.scratch().write("input", input)).unwrap();
+        let mut subscriber = self.command("subscriber");
+        goes_by(&mut subscriber, edge.tls());
+        subscriber.args(place(edge.stomp())).args([version, ack]);
+        match what {
+            AckMode::Take => subscriber.args(["take", &count.to_string()]),
+            AckMode::Leave => subscriber.args(["leave", &count.to_string()]),
+            AckMode::Refuse => subscriber.args(["refuse", &count.to_string()]),
+            AckMode::Beats(seconds) => subscriber.args(["beats", &count.to_string(), &seconds.to_string()]),
+        };
+        let output = subscriber.stdin(input).output().unwrap();
+        assert!(output.status.success(), "{self:?} {version} {ack} {what:?}: {output:?}");
+        let got = String::from_utf8(output.stdout).unwrap();
+        got.lines()
+            .map(|line| match line.split_once(' ') {
+                Some(("new", line)) => (false, line.to_owned()),
+                Some(("again", line)) => (true, line.to_owned()),
+                _ => panic!("neither new nor again: {line:?}"),
+            })
+            .collect()
+    }
+
+    fn command(self, role: &str) -> Command {
+        let (interpreter, script) = match self {
+            Self::Ruby => ("/usr/bin/ruby".into(), format!("{role}.rb")),
+            Self::Python => (python(), format!("{role}.py")),
+            Self::Perl => ("/usr/bin/perl".into(), format!("{role}.pl")),
+            Self::Php => ("/usr/bin/php".into(), format!("{role}.php")),
+            Self::Node => ("/usr/bin/node".into(), format!("{role}.js")),
+            Self::Rust => {
+                let mut command = Process::command(helper("tokio_stomp"));
+                command.arg(role);
+                return command;
+            }
+        };
+        let mut command = Process::command(interpreter);
+        command.arg(self::script(&script));
+        if self == Self::Node {
+            command.env("NODE_PATH", node_js::modules());
+        }
+        command
+    }
+}
+
+/// Sets the environment of a client over TLS. `tests/fixtures/clients/stomp/place.rb` explains the variables.
+fn goes_by(client: &mut Command, tls: Option<&Tls>) {
+    let Some(Tls { ca, own }) = tls else { return };
+    client.env("STOMP_CA", ca);
+    if let Some(own) = own {
+        client.env("STOMP_CERT", &own.cert).env("STOMP_KEY", &own.key);
+    }
+}
+
+/// A file in `tests/fixtures/clients/stomp`.
+pub(crate) fn script(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/clients/stomp").join(name)
+}
+
+/// Host and port as two arguments.
+pub(crate) fn place(address: SocketAddr) -> [String; 2] {
+    [address.ip().to_string(), address.port().to_string()]
+}

@@ -1,0 +1,175 @@
+//! Tests the `topology` commands against a host with running agents, and against a real JSON Schema validator.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use tests::certificates::Authority;
+use tests::clients::load::plaintext;
+use tests::deployment::node::MeshAgentFixture;
+use tests::packetboat::{Packetboat, command};
+use tests::points::Points;
+use tests::ports::Port;
+use tests::python::python;
+use tests::scratch::Scratch;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Runs `packetboat topology` with these arguments. Returns its exit code and standard output.
+fn topology(arguments: &[&str]) -> (Option<i32>, String) {
+    let output = command(&[&["topology"], arguments].concat());
+    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[test]
+fn a_check_of_a_host_finds_what_would_stop_its_nodes() {
+    let scratch = Scratch::new("check-node");
+    let authority = Authority::new(scratch.path(), "ca");
+    let certificate = authority.sign("hub", &["IP:127.0.0.1"], 30);
+    let [stomp, http, graphite] = std::array::from_fn(|_| Port::free());
+    let dir = scratch.path().display();
+    let text = format!(
+        "mesh: test
+agents:
+  hub:
+    listen: {{ stomp+tls: \"{}\", http: \"{}\" }}
+    tls: {{ cert: {}, key: {} }}
+    spool: {{ dir: {dir}/hub, max_size: 64MiB }}
+  edge:
+    listen: {{ graphite: \"{}\" }}
+    spool: {{ dir: {dir}/edge, max_size: 64MiB }}
+    forward: {{ to: hub, tls: {{ ca: {} }} }}
+",
+        stomp.address(),
+        http.address(),
+        certificate.cert.display(),
+        certificate.key.display(),
+        graphite.address(),
+        authority.pem().display(),
+    );
+    let file = scratch.write("topology.yaml", &text);
+    let check = |node| topology(&["check", file.to_str().unwrap(), "--node", node]);
+    let _hub = Packetboat::agent("hub", &file, http.address(), &scratch);
+
+    let (code, said) = check("hub");
+    assert!(code == Some(0) && said.contains("is in use by this node, process "), "{said}");
+    let (code, said) = check("edge");
+    assert!(code == Some(0) && said.contains("certificate is valid, login succeeded"), "{said}");
+
+    let taken = TcpListener::bind(graphite.address()).unwrap();
+    let (code, said) = check("edge");
+    assert!(code == Some(1) && said.contains("another program is using this port"), "{said}");
+    drop(taken);
+
+    authority.sign("hub", &["DNS:elsewhere.test"], 30);
+    until(LIMIT, "a fault of the upstream's identity", || {
+        let (code, said) = check("edge");
+        when(code == Some(1) && said.contains("FAULT  upstream") && said.contains("elsewhere.test"), said)
+    });
+}
+
+#[test]
+fn each_question_takes_its_file_with_and_without_the_flag() {
+    let scratch = Scratch::new("one-way");
+    let text = "mesh: m\nagents: { a: { host: a.example.net, forward: eu } }\nbrokers: { eu: { urls: [stomp://mq.example.net] } }";
+    let file = scratch.write("topology.yaml", text).display().to_string();
+    for words in [
+        &["check"][..],
+        &["flows"],
+        &["graph"],
+        &["route", "web.load"],
+        &["targets", "--on", "a.example.net"],
+    ] {
+        let answer = topology(&[words, &["-t", &file]].concat());
+        assert!(answer.0 == Some(0) && !answer.1.is_empty(), "{words:?}: {answer:?}");
+        assert_eq!(topology(&[words, &[&file]].concat()), answer, "{words:?}");
+        assert_eq!(topology(&[words, &[&file, "-t", &file]].concat()).0, Some(2), "{words:?}");
+    }
+}
+
+/// The validator that editors and CI use.
+#[test]
+fn every_shipped_topology_fits_the_json_schema() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let shipped = fs::read_to_string(root.join("deploy/topology.yaml")).unwrap();
+    let scratch = Scratch::new("schema");
+    let wrong = scratch.write("wrong.yaml", "mesh: m\nagents: { edge: { forwrad: { to: eu } } }\n");
+    let schema = root.join("deploy/topology.schema.json");
+    let valid = |files: &[PathBuf]| {
+        let mut check = Command::new(python());
+        check.args(["-m", "check_jsonschema", "--schemafile"]).arg(&schema).args(files);
+        let output = check.output().expect("tests/run installs check-jsonschema");
+        (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
+    };
+    let examples = fs::read_dir(root.join("topology/examples")).unwrap().map(|entry| entry.unwrap().path());
+    let mut files: Vec<_> = examples.collect();
+    // A `#` that is not followed by a space starts an example.
+    let with_examples: String = shipped
+        .lines()
+        .map(|line| {
+            let (indent, rest) = line.split_at(line.len() - line.trim_start().len());
+            let example = rest.strip_prefix('#').filter(|example| example.starts_with(|char| char != ' '));
+            format!("{indent}{}\n", example.unwrap_or(rest))
+        })
+        .collect();
+    files.extend([root.join("deploy/topology.yaml"), scratch.write("all.yaml", &with_examples)]);
+    let (is_valid, said) = valid(&files);
+    assert!(is_valid, "{said}");
+    let (is_valid, said) = valid(&[wrong]);
+    assert!(!is_valid && said.contains("forwrad"), "{said}");
+}
+
+/// The number after `words` in the output of a plan.
+fn number_behind(words: &str, plan: &str) -> f64 {
+    let word = plan.split_once(words).and_then(|(_, rest)| rest.split(' ').next());
+    let number = word.and_then(|word| word.replace(',', "").parse().ok());
+    number.unwrap_or_else(|| panic!("no number behind `{words}` in {plan}"))
+}
+
+#[test]
+fn a_plan_tells_how_much_a_smaller_limit_drops() {
+    const LINES: usize = 40_000;
+    let (scratch, edge, away) = (Scratch::new("plan"), MeshAgentFixture::new("edge"), Port::free());
+    let text = |spool: &str, link: &str| {
+        let to = format!("to: 'graphite://{}'", away.address());
+        let entry =
+            edge.entry(&scratch, &[&format!("forward: [{{ name: a, {to} }}, {{ name: b, {to}, {link} }}]")]);
+        format!(
+            "mesh: test\nself_metrics: off\nagents:\n{}",
+            entry.replace("spool: {", &format!("spool: {{ {spool}"))
+        )
+    };
+    let file = scratch.write("topology.yaml", &text("", ""));
+    let plan = |new: &str| {
+        let new = scratch.write("new.yaml", new);
+        topology(&["plan", file.to_str().unwrap(), new.to_str().unwrap()]).1
+    };
+    let (of_link, of_spool) =
+        (text("", "max_size: 16MiB"), text("max_size: 16MiB, when_full: drop_oldest,", ""));
+    assert!(plan(&of_link).contains("run this on the node's host to see metric counts"));
+    let mut agent = edge.start(&file, &scratch);
+    let points = Points::incompressible("plan", LINES);
+    plaintext(edge.graphite(), &points, points.all()).unwrap();
+
+    let said = plan(&text("", "max_age: 1h"));
+    assert!(said.contains("queued for more than 1h: currently none of 40,000 waiting metrics"), "{said}");
+    let said = plan(&text("max_size: 16MiB,", ""));
+    assert!(said.contains("backpressure starts immediately, with 40,000 waiting metrics"), "{said}");
+    let planned =
+        [&of_link, &of_spool].map(|new| LINES as f64 - number_behind("currently about ", &plan(new)));
+
+    // Both limits take effect when more metrics arrive. The new metrics are the same size as the old ones, so the
+    // remaining count matches the plan.
+    for (new, link, planned) in [(&of_link, "b", planned[0]), (&of_spool, "a", planned[1])] {
+        agent.terminate(LIMIT);
+        agent = edge.start(&scratch.write("topology.yaml", new), &scratch);
+        plaintext(edge.graphite(), &points, 0..LINES * 3 / 5).unwrap();
+        until(LIMIT, "the backlog that the plan has left", || {
+            let kept = agent.backlog(link) as f64;
+            when((kept / planned - 1.0).abs() < 0.1, format!("{kept} metrics instead of {planned}"))
+        });
+    }
+}

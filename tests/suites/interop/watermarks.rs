@@ -1,0 +1,236 @@
+//! A database's watermark never passes an undelivered metric (I30), whichever link or node on the path fails.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use forwarder::Clock;
+use rustix::process::Signal;
+use serde_json::Value;
+use tests::clients::load::plaintext;
+use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::faults::proxy::Proxy;
+use tests::mocks::graphite::Sink;
+use tests::packetboat::{Packetboat, command};
+use tests::points::Points;
+use tests::ports::Port;
+use tests::scratch::Scratch;
+use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
+use tests::short_or_full;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(240);
+const POINTS_A_STEP: usize = 20;
+
+fn now_ms() -> i64 {
+    Clock::system().now_ms()
+}
+
+/// The points of the agent `site`, and when each got its receipt.
+struct Site<'a> {
+    address: SocketAddr,
+    topology: &'a Path,
+    /// The database's shards.
+    sinks: &'a [Sink],
+    points: Points,
+    /// After each step, the time and the number of points.
+    accepted: Vec<(i64, usize)>,
+}
+
+impl<'a> Site<'a> {
+    fn new(address: SocketAddr, topology: &'a Path, sinks: &'a [Sink]) -> Self {
+        Self {
+            address,
+            topology,
+            sinks,
+            points: Points::new("complete", 100, 1_000_000),
+            accepted: vec![(0, 0)],
+        }
+    }
+
+    fn send(&mut self) {
+        let (_, first) = self.accepted[self.accepted.len() - 1];
+        plaintext(self.address, &self.points, first..first + POINTS_A_STEP).unwrap();
+        self.accepted.push((now_ms(), first + POINTS_A_STEP));
+    }
+
+    /// Returns the site's watermark from `status -t`. Checks that neither it nor any consumer's own watermark has
+    /// passed an undelivered point.
+    fn complete_until(&self) -> Option<i64> {
+        let mesh = command(&["status", "-t", self.topology.to_str().unwrap(), "--json"]);
+        let mesh: Value = serde_json::from_slice(&mesh.stdout).unwrap();
+        let site =
+            mesh["overview"]["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "site").unwrap();
+        let consumers = mesh["nodes"].as_object().unwrap().values().filter(|node| node["kind"] == "consumer");
+        let until = site["complete"][0]["until_ms"].as_i64();
+        let latest = consumers.filter_map(|node| node["complete"][0]["until_ms"].as_i64()).chain(until).max();
+        let (_, due) = self.accepted.iter().rfind(|(time, _)| *time == 0 || Some(*time) < latest).unwrap();
+        let is_missing = |number: &usize| {
+            let point = self.points.point(*number);
+            self.sinks.iter().all(|sink| sink.ledger().times(&point.name, point.timestamp) == 0)
+        };
+        assert_eq!((0..*due).find(is_missing), None, "complete until {latest:?}");
+        until
+    }
+
+    /// Waits until the watermark passes the current time.
+    fn catches_up(&self) {
+        let now = now_ms();
+        until(LIMIT, "a complete database", || when(self.complete_until() > Some(now), now_ms() - now));
+    }
+
+    /// Keeps sending points and checking the watermark for `seconds`.
+    fn runs_for(&mut self, seconds: i64) {
+        let end = now_ms() + 1000 * seconds;
+        until(LIMIT, "the end of the fault", || {
+            self.send();
+            self.complete_until();
+            when(now_ms() >= end, "not yet")
+        });
+    }
+}
+
+#[test]
+fn the_time_holds_through_rabbitmq_and_two_consumers() {
+    let (scratch, broker, sinks) =
+        (Scratch::new("complete"), Broker::shared(Kind::RabbitMq), [Sink::alone()]);
+    let (link, fixture, ports) =
+        (Proxy::before(broker.address()), MeshAgentFixture::new("site"), [Port::free(), Port::free()]);
+    let consumer = |(name, port): (&str, &Port)| {
+        format!(
+            "  {name}: {{ from: eu, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
+            sinks[0].address(),
+            port.address()
+        )
+    };
+    let text = format!(
+        "mesh: test\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n{}",
+        fresh_queue("complete"),
+        topology_entry("eu", link.address(), &passcode_file(&scratch)),
+        fixture.entry(&scratch, &["forward: { to: eu }"]),
+        String::from_iter(["c1", "c2"].into_iter().zip(&ports).map(consumer)),
+    );
+    let topology = scratch.write("topology.yaml", &text);
+    let start = |name, port: &Port| Packetboat::consumer(name, &topology, port.address(), &scratch);
+    let mut nodes = [start("c1", &ports[0]), start("c2", &ports[1]), fixture.start(&topology, &scratch)];
+    let mut site = Site::new(fixture.graphite(), &topology, &sinks);
+    site.catches_up();
+
+    let mut rng = fastrand::Rng::with_seed(38);
+    let mut faults = Vec::from_iter((0..short_or_full(7, 70)).map(|number| number % 7));
+    rng.shuffle(&mut faults);
+    for fault in faults {
+        site.runs_for(rng.i64(1..4));
+        match fault {
+            0..3 => nodes[fault].kill(),
+            3 => link.cut_after(rng.u64(..3000)),
+            4 => link.hold_after(rng.u64(..3000)),
+            // Both consumers have messages without an ACK, and one of them dies with its share.
+            _ => sinks[0].proxy().hold(),
+        }
+        if fault != 2 {
+            site.runs_for(rng.i64(3..15));
+        }
+        if fault == 6 {
+            nodes[rng.usize(..2)].kill();
+        }
+        link.restore();
+        sinks[0].proxy().restore();
+        for node in &mut nodes {
+            if !node.is_running() {
+                node.restart();
+                node.answers();
+            }
+        }
+    }
+    site.catches_up();
+
+    let gauge = nodes[0].metrics().sum("packetboat_complete_writers");
+    assert_eq!((gauge, nodes[0].status()["losses"].as_array().map(Vec::len)), (Some(2.0), Some(0)));
+    let figure = format!("carbon.packetboat.c1.complete_until.127_0_0_1_{}.site", sinks[0].address().port());
+    until(LIMIT, "the figure in Graphite", || when(sinks[0].ledger().has_metric(&figure), &figure));
+    until(LIMIT, "an audit that proves the way through the broker", || {
+        let audit = String::from_utf8(command(&["audit", "-t", topology.to_str().unwrap()]).stdout).unwrap();
+        let line = audit.lines().find_map(|line| line.strip_prefix("site -> eu: ")).unwrap_or_default();
+        let counts = line.strip_suffix(" accepted").and_then(|line| line.split_once(" batches confirmed: "));
+        when(counts.is_some_and(|(confirmed, taken)| confirmed == taken), audit.clone())
+    });
+}
+
+/// `site` is in a DMZ. `edge` collects from it and has two hubs, which write to one ring.
+#[test]
+fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
+    let (scratch, sinks) = (Scratch::new("complete-ring"), [Sink::alone(), Sink::alone()]);
+    let fixtures = ["site", "edge", "first", "second"].map(MeshAgentFixture::new);
+    let ring = format!(
+        "forward: {{ name: g, graphite: {{ ring: ['{}:a', '{}:b'] }} }}",
+        sinks[0].address(),
+        sinks[1].address()
+    );
+    let edge = ["collect: site", "forward: { name: hubs, to: [first, second] }"];
+    let keys: [&[&str]; 4] = [&[], &edge, &[&ring], &[&ring]];
+    let entries = fixtures.iter().zip(keys).map(|(fixture, keys)| fixture.entry(&scratch, keys));
+    let topology = scratch.write(
+        "topology.yaml",
+        &format!("mesh: test\nself_metrics: off\nagents:\n{}", String::from_iter(entries)),
+    );
+    let mut nodes = Vec::from_iter(fixtures.iter().rev().map(|fixture| fixture.start(&topology, &scratch)));
+    let mut site = Site::new(fixtures[0].graphite(), &topology, &sinks);
+    site.catches_up();
+
+    // The first hub dies with a backlog for one shard. The second hub takes over with no backlog.
+    sinks[1].proxy().refuse();
+    site.runs_for(2);
+    let died = now_ms();
+    nodes[1].kill();
+    sinks[1].proxy().restore();
+    until(LIMIT, "the second hub to be complete", || {
+        site.send();
+        assert!(site.complete_until() < Some(died));
+        let times = nodes[0].status()["complete"].clone();
+        let is_later = |it: &Value| it["origin"] == "site" && it["until_ms"].as_i64() > Some(died);
+        when(times.as_array().unwrap().iter().any(is_later), times)
+    });
+    nodes[1].restart();
+    nodes[1].ready();
+    site.catches_up();
+
+    // The site goes down. Its watermark stops, even across a hub restart, while the watermark of `edge` advances.
+    nodes[3].kill();
+    let cut = now_ms();
+    assert!(nodes[0].terminate(LIMIT).success());
+    nodes[0].restart();
+    nodes[0].ready();
+    let hole = until(LIMIT, "a hole", || {
+        assert!(site.complete_until() < Some(cut));
+        let holes = nodes[0].status()["holes"].clone();
+        holes.get(0).cloned().ok_or(holes)
+    });
+    assert!(hole["origin"] == "site" && hole["first_ms"].as_i64() > Some(died), "{hole}");
+    assert_eq!(nodes[0].status()["holes"].as_array().map(Vec::len), Some(1));
+    nodes[3].restart();
+    until(LIMIT, "the filled hole", || {
+        let outages = command(&["outages", "--url", &fixtures[3].http().to_string()]);
+        let outages = String::from_utf8(outages.stdout).unwrap();
+        when(
+            outages.lines().any(|line| line.starts_with("site ") && !line.contains("not yet")),
+            outages.clone(),
+        )
+    });
+}
+
+#[test]
+fn the_marks_of_a_site_count_once_its_hub_has_reloaded() {
+    let (scratch, sinks) = (Scratch::new("complete-late-hub"), [Sink::alone()]);
+    let [site, hub] = ["site", "hub"].map(MeshAgentFixture::new);
+    let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", sinks[0].address());
+    let alone = format!("mesh: test\nself_metrics: off\nagents:\n{}", hub.entry(&scratch, &[&forward]));
+    let mut hub = hub.start(&scratch.write("topology.yaml", &alone), &scratch);
+    let topology = scratch.write("topology.yaml", &(alone + &site.entry(&scratch, &["forward: hub"])));
+    let agent = site.start(&topology, &scratch);
+    let mut site = Site::new(site.graphite(), &topology, &sinks);
+    site.send();
+    drained(&agent, "hub");
+    hub.signal(Signal::HUP);
+    site.catches_up();
+}

@@ -1,0 +1,70 @@
+//! Follows "Deployment without a broker" (`docs/three-sites.md`) and "Find a missing metric"
+//! (`docs/troubleshooting.md`).
+
+use tests::faults::network::Network;
+use tests::manual::Page;
+use tests::scratch::Scratch;
+use tests::wait::{until, when};
+
+use crate::site::{LIMIT, Site, open_the_firewalls, start_prometheus};
+
+const NAMES: [&str; 3] = ["us", "dmz", "eu"];
+
+#[test]
+fn the_mesh_of_three_sites_works_as_the_page_says() {
+    let page = Page::of_manual("three-sites.md");
+    let script = |heading: &str| page.section(heading).block("sh");
+    let scratch = Scratch::new("three-sites");
+    let (network, hosts) = Network::of(NAMES);
+    open_the_firewalls(&page.section("2. Open the firewalls"), &network, &NAMES, &hosts);
+    let sites = Site::install_all(NAMES, &hosts, &scratch);
+    let [us, dmz, eu] = &sites;
+
+    scratch.write("topology.yaml", &page.block("yaml"));
+    for question in page.block("console").split("$ ").skip(1) {
+        let (typed, answer) = question.split_once('\n').unwrap();
+        assert_eq!(us.run(typed), answer);
+    }
+    us.run(&script("3. Create the certificates"));
+    let [_us, _dmz, eu_agent] = sites.each_ref().map(|site| {
+        site.run(&script("4. Start the agents").replace("site=us", &format!("site={}", site.name)));
+        site.start_agent()
+    });
+    let graphite = eu.start("graphite", "packetboat sink");
+    let arrives =
+        |metric: &str| until(LIMIT, metric, || when(graphite.log().contains(metric), graphite.log()));
+
+    us.shows(&script("5. Send a metric"), "login succeeded");
+    dmz.shows(&script("5. Send a metric").replace("site=us", "site=dmz"), "valid");
+    arrives("us.load 0.5 ");
+    arrives("dmz.load 0.5 ");
+    eu.shows(&script("6. Watch the mesh"), "3 of 3 nodes responding");
+
+    eu.run(&script("7. Add the alerts"));
+    let _prometheus = start_prometheus(eu, &page.block("yaml prometheus.yml"), "2s");
+    let finds =
+        |query: &str| eu.shows(&format!("promtool query instant http://127.0.0.1:9090 \"{query}\""), "=>");
+    finds("sum(up) == 3");
+
+    drop(eu_agent);
+    finds("ALERTS{alertname='PacketboatDown', node='eu'}");
+    finds("ALERTS{alertname='PacketboatLinkDown', node='us'}");
+    look_for_a_missing_metric(us);
+    let _eu_agent = eu.start_agent();
+    arrives("web.load 0.7 ");
+    arrives("web.test 1 ");
+    eu.shows(&script("8. Rehearse an outage"), "No unexplained batches");
+}
+
+/// Follows the troubleshooting steps on an agent whose link is down. One line of the metric is queued, and one was
+/// rejected.
+fn look_for_a_missing_metric(site: &Site<'_>) {
+    site.run("printf 'web.load 0.7\nweb.load high\n' >/dev/tcp/127.0.0.1/2113");
+    let page = Page::of_manual("troubleshooting.md").section("Find a missing metric");
+    let steps = page.blocks();
+    let answers = ["link eu", "web.load high", "reaches the database", "web.load 0.7", "eu", ""];
+    assert_eq!(steps.len(), answers.len());
+    for (step, answer) in steps.iter().zip(answers) {
+        site.shows(&step.text.replace("edge", site.name), answer);
+    }
+}

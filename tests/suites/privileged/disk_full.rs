@@ -1,0 +1,625 @@
+//! Another process fills the disk. The agent rejects new metrics, delivers its backlog, and recovers automatically once
+//! space is freed. No acknowledged metric is lost (I1, I16).
+
+use std::collections::HashSet;
+use std::io::{self, Write as _};
+use std::net::TcpStream;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::Scope;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tests::clients::load::plaintext;
+use tests::clients::stomp::Stomp;
+use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::running_agent::QUEUE;
+use tests::deployment::single_agent::{AgentFixture, LINK};
+use tests::faults::small_disk::Disk;
+use tests::mocks::graphite::Sink;
+use tests::packetboat::{Packetboat, binary, command};
+use tests::points::Points;
+use tests::process::Process;
+use tests::scratch::Scratch;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const DISK_MIB: u64 = 96;
+/// A quarter of this size is the reserve.
+const SPOOL: &str = "max_size: 64MiB";
+const RESERVE_BYTES: u64 = 16 << 20;
+const PRODUCERS_OF_A_KIND: usize = 3;
+const RELOADED: &str = "topology reloaded";
+const LINES_A_PART: usize = 20;
+
+#[test]
+fn on_a_full_disk_an_agent_refuses_lines_drains_and_recovers() {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full"));
+    let topology = fixture.topology(&spool_on(&disk));
+    fixture.sink.proxy().cut();
+    let mut agent = fixture.agent(&topology);
+    let load = Load::new();
+    std::thread::scope(|scope| {
+        let _stop = StopAtEnd(&load.stopped);
+        load.start(scope, &fixture);
+        until(LIMIT, "a backlog", || when(load.taken() >= 2_000, load.taken()));
+        disk.fill();
+        refuses(&agent);
+
+        let backlog = load.taken();
+        fixture.sink.proxy().restore();
+        // The agent may resume ingestion as it drains, so the backlog may never be empty.
+        until(LIMIT, "the backlog", || when(fixture.sink.ledger().distinct() >= backlog, backlog));
+        assert!(disk.free_bytes() < 2 * RESERVE_BYTES, "{} bytes are free", disk.free_bytes());
+        assert!(agent.is_running());
+
+        disk.clear();
+        agent.ready();
+        let before = load.taken();
+        until(LIMIT, "more to be taken", || when(load.taken() > before + 500, load.taken()));
+    });
+    check(&fixture, &mut agent, &load);
+    assert!(agent.log().contains("has free space again"), "the log reports the recovery");
+}
+
+/// A sender without receipts never retries. Lines that the agent has already read are stored in the reserved space, and
+/// the rest wait in the socket buffer.
+#[test]
+fn a_sender_without_receipts_loses_nothing_to_a_full_disk() {
+    check_sender_without_receipts(2);
+}
+
+/// A batch is committed before the end of the flush interval if it is full or another sender is waiting for it.
+#[test]
+fn full_batches_of_such_a_sender_are_not_lost_either() {
+    check_sender_without_receipts(140);
+}
+
+fn check_sender_without_receipts(lines_at_once: usize) {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full-plain"));
+    let topology = fixture.topology(&spool_on(&disk));
+    fixture.sink.proxy().cut();
+    let agent = fixture.agent(&topology);
+    let (points, mut sent) = (Points::bulky("plain", 500, 50_000), 0);
+    let mut connection = TcpStream::connect(fixture.graphite()).unwrap();
+    let mut send = || {
+        connection.write_all(points.lines(sent..sent + lines_at_once).as_bytes()).unwrap();
+        sent += lines_at_once;
+    };
+    disk.fill();
+    until(LIMIT, "503 from /readyz", || {
+        send();
+        when(agent.get("/readyz").unwrap().0 == 503, "it is ready")
+    });
+    send();
+    disk.clear();
+    fixture.sink.proxy().restore();
+    until(LIMIT, "every line", || {
+        let missing = fixture.sink.ledger().compare(&points, 0..sent).missing;
+        when(missing.is_empty(), format!("{missing:?} are missing"))
+    });
+}
+
+/// The other process also consumes the reserve and keeps the disk full, so even confirming a batch can fail.
+#[test]
+fn an_agent_survives_a_disk_that_another_process_keeps_full() {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-kept-full"));
+    let topology = fixture.topology(&spool_on(&disk));
+    fixture.sink.proxy().cut();
+    let mut agent = fixture.agent(&topology);
+    let load = Load::new();
+    let mended = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop = StopAtEnd(&load.stopped);
+        load.start(scope, &fixture);
+        until(LIMIT, "a backlog", || when(load.taken() >= 2_000, load.taken()));
+        let _stop_filling = StopAtEnd(&mended);
+        let filler = scope.spawn(|| {
+            while !mended.load(Ordering::SeqCst) {
+                disk.fill();
+            }
+        });
+        refuses(&agent);
+        fixture.sink.proxy().restore();
+        fixture.drained(&agent);
+        assert!(agent.is_running());
+        assert_eq!(agent.get("/readyz").unwrap().0, 503);
+        mended.store(true, Ordering::SeqCst);
+        filler.join().unwrap();
+        disk.clear();
+        agent.ready();
+    });
+    check(&fixture, &mut agent, &load);
+}
+
+/// The replicas need twice the space of the backlog, and more than the reserve.
+#[test]
+fn a_move_into_a_ring_waits_for_its_shards_on_a_full_disk() {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full-ring"));
+    let shards = [&fixture.sink, &Sink::alone()];
+    shards.iter().for_each(|shard| shard.proxy().leave());
+    let mut agent = fixture.agent(&fixture.topology(&spool_on(&disk)));
+    let points = Points::incompressible("ring", 36_000);
+    plaintext(fixture.graphite(), &points, points.all()).unwrap();
+    assert!(agent.terminate(LIMIT).success());
+
+    let [one, other] = shards.map(Sink::address);
+    let ring = format!(
+        "name: ring, graphite: {{ ring: ['{one}:a', '{other}:b'], replicas: 2, diverse_replicas: false }}"
+    );
+    let _agent = fixture.agent(&fixture.topology_with(&spool_on(&disk), &ring));
+    disk.fill();
+    disk.free(4 << 20);
+    let mut command = Process::command(binary());
+    command.args(["spool", "move", "--from", LINK, "--to", "ring", "--dir"]).arg(disk.path().join("spool"));
+    let log = fixture.scratch.path().join("move.log");
+    let _moving = Process::spawn("spool move", &mut command, &log);
+    let prints = |text: &str| {
+        until(4 * LIMIT, text, || {
+            let printed = std::fs::read_to_string(&log).unwrap();
+            when(printed.contains(text), printed)
+        })
+    };
+    prints("the rest will move as the shards drain");
+    shards.iter().for_each(|shard| shard.proxy().restore());
+    prints("done: 36,000 metrics");
+    for shard in shards {
+        until(LIMIT, "every line", || {
+            when(shard.ledger().distinct() == points.count(), shard.ledger().distinct())
+        });
+    }
+}
+
+/// Salvage copies a corrupt file into a new one. Only part of the copy fits on a full disk, so each part waits until
+/// the link has drained the previous one.
+#[test]
+fn an_agent_salvages_a_damaged_file_on_a_full_disk() {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full-salvage"));
+    let topology = fixture.topology(&spool_on(&disk));
+    fixture.sink.proxy().leave();
+    let mut agent = fixture.agent(&topology);
+    // Three times the space that the reserve provides for the copy.
+    let points = Points::incompressible("salvage", 30_000);
+    plaintext(fixture.graphite(), &points, points.all()).unwrap();
+    assert!(agent.terminate(LIMIT).success());
+
+    let database = std::fs::File::options().write(true).open(disk.path().join("spool/spool.db")).unwrap();
+    database.write_all_at(&[0xa5; 4096], 0).unwrap();
+    drop(database);
+    disk.fill();
+    agent.restart();
+    agent.answers();
+    assert!(agent.backlog(LINK) > 0);
+    fixture.sink.proxy().restore();
+    fixture.drained(&agent);
+    assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
+    assert_eq!(agent.link_status(LINK)["dropped_corrupt"]["lines"], 0);
+    disk.clear();
+    agent.ready();
+    assert!(agent.terminate(LIMIT).success());
+}
+
+/// A clean shutdown removes the write-ahead log. The next start uses the reserve to create a new one.
+#[test]
+fn an_agent_starts_and_drains_on_a_full_disk() {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full-start"));
+    let topology = fixture.topology(&spool_on(&disk));
+    fixture.sink.proxy().cut();
+    let mut agent = fixture.agent(&topology);
+    let points = Points::bulky("start", 500, 5_000);
+    plaintext(fixture.graphite(), &points, points.all()).unwrap();
+    assert!(agent.terminate(LIMIT).success());
+
+    disk.fill();
+    agent.restart();
+    agent.answers();
+    refuses(&agent);
+    // The next start finds a write-ahead log, and no reserve.
+    agent.kill();
+    disk.fill();
+    agent.restart();
+    agent.answers();
+    fixture.sink.proxy().restore();
+    fixture.drained(&agent);
+    assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
+
+    disk.clear();
+    agent.ready();
+    let more = Points::bulky("more", 500, 5_000);
+    plaintext(fixture.graphite(), &more, more.all()).unwrap();
+    fixture.drained(&agent);
+    assert!(agent.terminate(LIMIT).success());
+}
+
+/// Without a `max_size`, the limit is half of the free disk space. Space that the spool uses already counts
+/// as free.
+#[test]
+fn a_limit_that_follows_the_disk_does_not_shrink_with_the_backlog() {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-limit"));
+    let topology = fixture.topology(&format!("dir: {}", disk.path().join("spool").display()));
+    fixture.sink.proxy().cut();
+    let mut agent = fixture.agent(&topology);
+    let limit = |agent: &Packetboat| agent.status()["spool"]["limit_bytes"].as_u64().unwrap();
+    let first = limit(&agent);
+    assert!((DISK_MIB << 20) / 3 < first && first <= (DISK_MIB << 20) / 2, "{first}");
+    let points = Points::incompressible("limit", 15_000);
+    plaintext(fixture.graphite(), &points, points.all()).unwrap();
+    assert!(agent.terminate(LIMIT).success());
+    agent.restart();
+    agent.ready();
+    let second = limit(&agent);
+    assert!(second.abs_diff(first) < first / 20, "{first} bytes, after a restart {second}");
+}
+
+/// An agent whose link is down, with `points` in its spool.
+fn with_backlog(fixture: &AgentFixture, spool: &str, points: &Points) -> Packetboat {
+    fixture.sink.proxy().leave();
+    let agent = fixture.agent(&fixture.topology(spool));
+    plaintext(fixture.graphite(), points, points.all()).unwrap();
+    agent
+}
+
+fn delivers(fixture: &AgentFixture, agent: &Packetboat, points: &Points) {
+    fixture.sink.proxy().restore();
+    until(LIMIT, "all metrics", || {
+        let missing = fixture.sink.ledger().compare(points, points.all()).missing.len();
+        when(missing == 0, missing)
+    });
+    fixture.drained(agent);
+}
+
+/// Sends metrics until the agent detects the full disk, then fills the space released from the reserve.
+fn fill_under(agent: &Packetboat, fixture: &AgentFixture, disk: &Disk) {
+    let lines = Points::bulky("filling", 500, 200).lines(0..200);
+    let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    until(LIMIT, "a full disk", || {
+        disk.fill();
+        lines.split_inclusive('\n').for_each(|line| drop(udp.send_to(line.as_bytes(), fixture.graphite())));
+        when(agent.status()["spool"]["is_full"] == true && disk.free_bytes() < 1 << 20, disk.free_bytes())
+    });
+}
+
+/// Changes the link to force a spool write, sends SIGHUP, and waits until the reload completes or the log contains
+/// `other`.
+fn reload(agent: &mut Packetboat, fixture: &AgentFixture, other: Option<&str>) {
+    let before = agent.log().matches(RELOADED).count();
+    let text = std::fs::read_to_string(fixture.scratch.path().join("topology.yaml")).unwrap();
+    let [plain, changed] = ["name: sink,", "max_age: 7d, name: sink,"];
+    assert!(text.contains(plain), "{text}");
+    let text =
+        if text.contains(changed) { text.replace(changed, plain) } else { text.replace(plain, changed) };
+    fixture.scratch.write("topology.yaml", &text);
+    agent.signal(Signal::HUP);
+    until(LIMIT, RELOADED, || {
+        let log = agent.log();
+        assert!(agent.is_running(), "the reload ended the agent: {log}");
+        when(log.matches(RELOADED).count() > before || other.is_some_and(|other| log.contains(other)), log)
+    });
+}
+
+#[test]
+fn an_agent_reloads_on_a_disk_that_another_process_keeps_full() {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-reload"));
+    let points = Points::bulky("reload", 500, 2_000);
+    let mut agent = with_backlog(&fixture, &format!("dir: {}", disk.path().join("spool").display()), &points);
+    let limit = agent.status()["spool"]["limit_bytes"].clone();
+    fill_under(&agent, &fixture, &disk);
+    let done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop_filling = StopAtEnd(&done);
+        scope.spawn(|| {
+            while !done.load(Ordering::SeqCst) {
+                disk.fill();
+            }
+        });
+        (0..20).for_each(|_| reload(&mut agent, &fixture, None));
+        assert_eq!(agent.status()["spool"]["limit_bytes"], limit);
+        delivers(&fixture, &agent, &points);
+    });
+    disk.clear();
+    agent.ready();
+    assert!(agent.terminate(LIMIT).success());
+}
+
+/// A reader prevents the write-ahead log from being reset, so eventually every spool write fails, as it would on a
+/// copy-on-write file system.
+#[test]
+fn a_reload_that_cannot_write_waits_for_room() {
+    const WAITS: &str = "the reload is waiting because the spool disk is full";
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-reload-waits"));
+    let points = Points::bulky("waits", 500, 100);
+    let mut agent = with_backlog(&fixture, &spool_on(&disk), &points);
+    let reader = rusqlite::Connection::open(disk.path().join("spool/spool.db")).unwrap();
+    reader.execute_batch("BEGIN; SELECT 1 FROM batch WHERE id = 0").unwrap();
+    fill_under(&agent, &fixture, &disk);
+    until(LIMIT, WAITS, || {
+        disk.fill();
+        reload(&mut agent, &fixture, Some(WAITS));
+        when(agent.log().contains(WAITS), "the log has room")
+    });
+    disk.clear();
+    agent.ready();
+    delivers(&fixture, &agent, &points);
+}
+
+/// There is enough space for one block in each page of SQLite's shared memory, but not for all blocks.
+#[test]
+fn a_start_with_a_few_free_blocks_names_the_full_disk() {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-few-blocks"));
+    let points = Points::bulky("blocks", 500, 100);
+    let mut agent = with_backlog(&fixture, &spool_on(&disk), &points);
+    assert!(agent.terminate(LIMIT).success());
+    std::fs::remove_file(disk.path().join("spool/spool.reserve")).unwrap();
+    disk.fill();
+    for starts in 1..=10 {
+        disk.free(4096);
+        agent.restart();
+        let status = agent.wait(LIMIT);
+        assert_eq!(status.code(), Some(1), "{status} at start {starts}");
+    }
+    assert_eq!(agent.log().matches("its disk is full").count(), 10, "{}", agent.log());
+    disk.free(1 << 20);
+    agent.restart();
+    agent.answers();
+    delivers(&fixture, &agent, &points);
+}
+
+#[test]
+fn an_agent_starts_and_works_without_a_free_inode() {
+    let (disk, fixture) = (Disk::of_mib(64), AgentFixture::new("disk-inodes"));
+    let points = Points::bulky("inodes", 500, 500);
+    let mut agent = with_backlog(&fixture, &spool_on(&disk), &points);
+    assert!(agent.terminate(LIMIT).success());
+    disk.use_up_inodes();
+    agent.restart();
+    agent.ready();
+    assert!(agent.log().contains("no free inode"), "{}", agent.log());
+    reload(&mut agent, &fixture, None);
+    let more = Points::bulky("more", 500, 500);
+    plaintext(fixture.graphite(), &more, more.all()).unwrap();
+    delivers(&fixture, &agent, &points);
+    delivers(&fixture, &agent, &more);
+}
+
+/// The full reserve is 50 MiB, which never fits on this disk.
+#[test]
+fn an_agent_takes_metrics_again_with_the_room_that_it_asks_for() {
+    let (disk, fixture) = (Disk::of_mib(80), AgentFixture::new("disk-room"));
+    let points = Points::bulky("room", 500, 500);
+    let mut agent = with_backlog(&fixture, &spool_on(&disk).replace("64MiB", "200MiB"), &points);
+    fill_under(&agent, &fixture, &disk);
+    let status = agent.status();
+    let mib = status["spool"]["disk_lacks_bytes"].as_u64().unwrap().div_ceil(1 << 20);
+    assert!((1..=17).contains(&mib), "{mib} MiB");
+    assert!(status["problems"].to_string().contains(&format!("free up {mib}.0 MiB to resume")), "{status}");
+    disk.free(mib << 20);
+    agent.ready();
+    let more = Points::bulky("more", 500, 500);
+    plaintext(fixture.graphite(), &more, more.all()).unwrap();
+    delivers(&fixture, &agent, &points);
+    delivers(&fixture, &agent, &more);
+}
+
+#[test]
+fn an_agent_that_has_filled_its_disk_takes_metrics_again_as_it_drains() {
+    let (disk, fixture) = (Disk::of_mib(32), AgentFixture::new("disk-own"));
+    fixture.sink.proxy().leave();
+    let mut agent = fixture.agent(&fixture.topology(&spool_on(&disk).replace("64MiB", "200MiB")));
+    let points = Points::incompressible("own", 40_000);
+    let stopped = AtomicBool::new(false);
+    let taken = std::thread::scope(|scope| {
+        // The agent either rejects the last part or applies backpressure.
+        let is_end = |&first: &usize| {
+            stopped.load(Ordering::SeqCst)
+                || plaintext(fixture.graphite(), &points, first..first + 500).is_err()
+        };
+        let mut firsts = points.all().step_by(500);
+        let producer = scope.spawn(move || firsts.find(is_end));
+        refuses(&agent);
+        stopped.store(true, Ordering::SeqCst);
+        fixture.sink.proxy().restore();
+        producer.join().unwrap().unwrap()
+    });
+    fixture.drained(&agent);
+    agent.ready();
+    assert_eq!(fixture.sink.ledger().compare(&points, 0..taken).missing, [0; 0]);
+}
+
+#[test]
+fn a_limit_that_was_found_on_a_full_disk_rises_once_there_is_room() {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-limit-rises"));
+    let mut agent =
+        fixture.agent(&fixture.topology(&format!("dir: {}", disk.path().join("spool").display())));
+    assert!(agent.terminate(LIMIT).success());
+    disk.fill();
+    agent.restart();
+    agent.answers();
+    disk.clear();
+    until(LIMIT, "a higher limit", || {
+        let limit = agent.status()["spool"]["limit_bytes"].as_u64().unwrap();
+        when(limit > (DISK_MIB << 20) / 4, limit)
+    });
+}
+
+#[test]
+fn commands_work_on_the_full_or_read_only_disk_of_a_stopped_agent() {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-stopped"));
+    let dir = disk.path().join("spool").display().to_string();
+    let mut agent = with_backlog(&fixture, &format!("dir: {dir}, {SPOOL}"), &Points::new("stopped", 10, 100));
+    assert!(agent.terminate(LIMIT).success());
+    let run = |words: &[&str]| {
+        let output = command(&[&["spool"], words, &["--dir", &dir]].concat());
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    disk.make_read_only();
+    assert_eq!(run(&["export"]).matches("stopped.").count(), 100);
+    assert!(run(&["discard", "--waiting", "--dry-run"]).contains("to be discarded"), "a dry run only reads");
+    disk.make_writable();
+    disk.fill();
+    assert_eq!(run(&["export"]).matches("stopped.").count(), 100);
+    assert!(run(&["discard", "--waiting"]).contains("done: "));
+}
+
+/// A snapshot of a running agent includes a write-ahead log. A backup may lack the log's index.
+#[test]
+fn commands_read_every_kind_of_read_only_snapshot() {
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-snapshot"));
+    let [stopped, running, backup] = ["stopped", "running", "backup"].map(|name| disk.path().join(name));
+    let spool = format!("dir: {}, {SPOOL}", stopped.display());
+    let mut agent = with_backlog(&fixture, &spool, &Points::new("snapshot", 10, 100));
+    for (copy, files) in [(&running, &["", "-wal", "-shm"][..]), (&backup, &["", "-wal"])] {
+        std::fs::create_dir(copy).unwrap();
+        for file in files.iter().map(|suffix| format!("spool.db{suffix}")) {
+            std::fs::copy(stopped.join(&file), copy.join(&file)).unwrap();
+        }
+    }
+    assert!(agent.terminate(LIMIT).success());
+    disk.make_read_only();
+    for dir in [stopped, running, backup] {
+        let run = |words: &[&str]| {
+            let output = command(&[words, &["--dir", dir.to_str().unwrap()]].concat());
+            assert!(output.status.success(), "{dir:?}: {output:?}");
+            String::from_utf8(output.stdout).unwrap()
+        };
+        assert_eq!(run(&["spool", "export"]).matches("snapshot.").count(), 100, "{dir:?}");
+        assert!(run(&["spool", "status"]).contains(LINK));
+        assert!(run(&["spool", "verify"]).contains("no errors"));
+        assert!(run(&["outages"]).contains("Packetboat dropped no metrics"));
+    }
+}
+
+#[test]
+fn a_collector_keeps_strict_order_although_single_commits_fail() {
+    keeps_strict_order(&[], &["collect: { from: a, fresh_first: false }"], 500);
+}
+
+#[test]
+fn pushed_batches_keep_strict_order_although_single_commits_fail() {
+    keeps_strict_order(&["forward: { to: b, fresh_first: false }"], &[], 1);
+}
+
+/// Agent `b` receives the backlog of agent `a`, and some of its writes fail with `ENOSPC`. Each fsync takes `sync_ms`.
+/// On a slow disk, later batches queue behind the failing commit, and the spool checks for free space before reading
+/// them.
+fn keeps_strict_order(keys_of_a: &[&str], keys_of_b: &[&str], sync_ms: u32) {
+    const FULL: &str = "inject=pwrite64:error=ENOSPC:when=200..1400+300";
+    let slow = format!("inject=fdatasync:delay_enter={sync_ms}000");
+    let (scratch, points) = (Scratch::new("in-order"), Points::new("ordered", 1000, 200_000));
+    let [a, b] = ["a", "b"].map(MeshAgentFixture::new);
+    let entries = a.entry(&scratch, keys_of_a) + &b.entry(&scratch, keys_of_b);
+    let topology =
+        scratch.write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entries}"));
+    let mut sender = a.start(&topology, &scratch);
+    plaintext(a.graphite(), &points, points.all()).unwrap();
+    // After a start, all batches are in one lane.
+    assert!(sender.terminate(LIMIT).success());
+    sender.restart();
+    sender.ready();
+
+    let trace = scratch.path().join("trace").display().to_string();
+    let calls = "trace=pwrite64,fdatasync";
+    let strace = ["strace", "-D", "-f", "--seccomp-bpf", "-o", &trace, "-e", calls, "-e", FULL, "-e", &slow];
+    let receiver = Packetboat::start(&["agent", "b"], &topology, b.http(), &scratch, &strace);
+    drained(&sender, sender.status()["spool"]["links"][0]["name"].as_str().unwrap());
+    assert!(receiver.log().contains("disk is full"), "{}", receiver.log());
+    let kept =
+        command(&["spool", "export", "--waiting", "--dir", scratch.path().join("b").to_str().unwrap()]);
+    assert!(kept.stdout == points.lines(points.all()).as_bytes(), "the order has changed");
+}
+
+fn spool_on(disk: &Disk) -> String {
+    format!("dir: {}, {SPOOL}", disk.path().join("spool").display())
+}
+
+fn refuses(agent: &Packetboat) {
+    until(LIMIT, "503 from /readyz", || {
+        let (status, body) = agent.get("/readyz").unwrap();
+        when(status == 503 && agent.status()["spool"]["is_full"] == true, body)
+    });
+}
+
+/// Checks that all confirmed lines have arrived, and are unchanged.
+fn check(fixture: &AgentFixture, agent: &mut Packetboat, load: &Load) {
+    fixture.drained(agent);
+    let comparison = fixture.sink.ledger().compare(&load.points, 0..load.next.load(Ordering::SeqCst));
+    let taken: HashSet<usize> = load.taken.lock().unwrap().iter().cloned().flatten().collect();
+    let lost: Vec<&usize> = comparison.missing.iter().filter(|number| taken.contains(number)).collect();
+    assert_eq!(lost, [&0; 0], "no receipted line is lost");
+    assert_eq!(comparison.altered, [0; 0]);
+    assert_eq!((comparison.strangers, fixture.sink.ledger().bad()), (0, Vec::new()));
+    assert!(agent.terminate(LIMIT).success());
+}
+
+/// Realistic producers, which send parts sequentially and retry each part until it is confirmed.
+struct Load {
+    points: Points,
+    next: AtomicUsize,
+    stopped: AtomicBool,
+    taken: Mutex<Vec<Range<usize>>>,
+}
+
+impl Load {
+    fn new() -> Self {
+        Self {
+            points: Points::bulky("full", 500, 1_000_000),
+            next: AtomicUsize::new(0),
+            stopped: AtomicBool::new(false),
+            taken: Mutex::default(),
+        }
+    }
+
+    fn start<'scope>(&'scope self, scope: &'scope Scope<'scope, '_>, fixture: &'scope AgentFixture) {
+        for _ in 0..PRODUCERS_OF_A_KIND {
+            scope.spawn(|| {
+                let mut session = None;
+                self.produce(|part| self.send(&mut session, fixture, part));
+            });
+            scope.spawn(|| self.produce(|part| plaintext(fixture.graphite(), &self.points, part)));
+        }
+    }
+
+    fn produce(&self, mut send: impl FnMut(Range<usize>) -> io::Result<()>) {
+        while !self.stopped.load(Ordering::SeqCst) {
+            let first = self.next.fetch_add(LINES_A_PART, Ordering::SeqCst);
+            let part = first..first + LINES_A_PART;
+            while send(part.clone()).is_err() {
+                if self.stopped.load(Ordering::SeqCst) {
+                    return;
+                }
+            }
+            self.taken.lock().unwrap().push(part);
+        }
+    }
+
+    fn send(
+        &self,
+        session: &mut Option<Stomp>,
+        fixture: &AgentFixture,
+        part: Range<usize>,
+    ) -> io::Result<()> {
+        let mut open = match session.take() {
+            Some(open) => open,
+            None => Stomp::connect(fixture.stomp(), &[])?,
+        };
+        open.send(QUEUE, self.points.lines(part).as_bytes())?;
+        *session = Some(open);
+        Ok(())
+    }
+
+    /// Number of confirmed lines.
+    fn taken(&self) -> usize {
+        self.taken.lock().unwrap().iter().map(Range::len).sum()
+    }
+}
+
+/// Sets the flag on drop, so that the threads watching it exit whether the test passes or fails.
+struct StopAtEnd<'a>(&'a AtomicBool);
+
+impl Drop for StopAtEnd<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}

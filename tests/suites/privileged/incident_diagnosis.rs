@@ -1,0 +1,220 @@
+//! Typical on-call incidents. Within two minutes, `packetboat status` must report the cause and a remedy, and the
+//! matching alert must be pending or firing. Run `cargo nextest run --no-capture` to see the status output.
+
+#![expect(clippy::disallowed_methods, reason = "real programs run in real time")]
+#![expect(clippy::print_stdout, reason = "a person reads what the node says")]
+
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use tests::certificates::Authority;
+use tests::clients::load::plaintext;
+use tests::deployment::node::MeshAgentFixture;
+use tests::faults::proxy::Proxy;
+use tests::faults::small_disk::Disk;
+use tests::packetboat::{self, Packetboat};
+use tests::points::Points;
+use tests::ports::Port;
+use tests::scratch::Scratch;
+use tests::servers::broker::{self, Broker, Kind};
+use tests::servers::carbon::Carbon;
+use tests::servers::prometheus::{Prometheus, Version};
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(120);
+const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/prometheus/rules.yaml");
+
+/// The agents `edge` and `hub` send to a RabbitMQ, which a consumer drains into carbon. `hub` collects from `dmz`. Fields
+/// are dropped in order.
+struct Mesh {
+    edge: Packetboat,
+    dmz: Packetboat,
+    _hub: Packetboat,
+    consumer: Packetboat,
+    prometheus: Prometheus,
+    http: [SocketAddr; 4],
+    agents: [MeshAgentFixture; 3],
+    _consumer_port: Port,
+    /// In front of the broker, for `edge`.
+    broker_line: Proxy,
+    /// In front of carbon.
+    carbon_line: Proxy,
+    broker: Broker,
+    carbon: Carbon,
+    topology: String,
+    scratch: Scratch,
+    _disk: Disk,
+}
+
+// Indexes into `Mesh::http`.
+const EDGE: usize = 0;
+const DMZ: usize = 1;
+const HUB: usize = 2;
+const CONSUMER: usize = 3;
+
+impl Mesh {
+    /// From the start, the disk of `dmz` is too small for its spool, and the certificate of `hub` is about to expire.
+    fn start() -> Self {
+        let (scratch, carbon, broker) =
+            (Scratch::new("night"), Carbon::start(), Broker::start(Kind::RabbitMq));
+        let (disk, consumer_port) = (Disk::of_mib(64), Port::free());
+        let (broker_line, carbon_line) = (Proxy::before(broker.address()), Proxy::before(carbon.address()));
+        let passcode = broker::passcode_file(&scratch);
+        let own = scratch.write("edge.passcode", broker::PASSCODE);
+        Authority::new(scratch.path(), "ca").sign("hub", &["IP:127.0.0.1"], 5);
+        let dir = scratch.path().display();
+        let agents = ["edge", "dmz", "hub"].map(MeshAgentFixture::new);
+        let tls = format!("tls: {{ cert: {dir}/hub.pem, key: {dir}/hub.key }}");
+        let on_small_disk = agents[DMZ].entry(&scratch, &[]).replace(
+            &format!("dir: {dir}/dmz"),
+            &format!("dir: {}/dmz, max_size: 1GiB", disk.path().display()),
+        );
+        let topology = format!(
+            "mesh: test\nbrokers:\n{}{}agents:\n{}{}{}consumers:\n  graphite:\n    from: mq\n    graphite: [\"{}\"]\n    \
+             listen: {{ http: \"{}\" }}\n",
+            broker::topology_entry("far", broker_line.address(), &own),
+            broker::topology_entry("mq", broker.address(), &passcode),
+            agents[EDGE].entry(&scratch, &["forward: { to: far, max_size: 16MiB, when_full: drop_oldest }"]),
+            on_small_disk,
+            agents[HUB].entry(&scratch, &[&tls, "collect: dmz", "forward: { to: mq }"]),
+            carbon_line.address(),
+            consumer_port.address(),
+        );
+        let file = scratch.write("topology.yaml", &topology);
+        let [edge, dmz, hub] = agents.each_ref().map(|agent| agent.start(&file, &scratch));
+        let consumer = Packetboat::consumer("graphite", &file, consumer_port.address(), &scratch);
+        let [at_edge, at_dmz, at_hub] = agents.each_ref().map(MeshAgentFixture::http);
+        let http = [at_edge, at_dmz, at_hub, consumer_port.address()];
+        let prometheus = Prometheus::start(Version::Two, &http, RULES.as_ref());
+        Self {
+            edge,
+            dmz,
+            _hub: hub,
+            consumer,
+            prometheus,
+            http,
+            agents,
+            _consumer_port: consumer_port,
+            broker_line,
+            carbon_line,
+            broker,
+            carbon,
+            topology,
+            scratch,
+            _disk: disk,
+        }
+    }
+
+    /// Sends metrics to an agent.
+    fn send(&self, agent: usize, points: &Points) {
+        plaintext(self.agents[agent].graphite(), points, points.all()).unwrap();
+    }
+
+    /// The output of `packetboat status` for a node.
+    fn status(&self, node: usize) -> String {
+        let output = packetboat::command(&["status", "--url", &self.http[node].to_string()]);
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Keeps sending metrics until the status of `node` shows `problem` with `remedy`, and `alert` is pending or firing
+    /// for that node.
+    fn tells(&self, situation: &str, node: usize, [problem, remedy, alert]: [&str; 3]) {
+        let (began, points) = (Instant::now(), Points::new("night", 10, 100));
+        let (expected, mut next_load) = ((alert.to_owned(), self.http[node].to_string()), began);
+        let said = until(LIMIT, situation, || {
+            if Instant::now() >= next_load {
+                next_load += Duration::from_secs(1);
+                self.send(HUB, &points);
+            }
+            let (page, alerts) = (self.status(node), self.alerts());
+            let said: Vec<&str> = page.lines().skip_while(|line| !line.contains(problem)).take(2).collect();
+            let is_told = said.iter().any(|line| line.contains(remedy)) && alerts.contains(&expected);
+            if is_told { Ok(said.join("\n")) } else { Err(format!("{alerts:?}\n{page}")) }
+        });
+        println!("{situation}, after {:.0?}, {alert}:\n{said}\n", began.elapsed());
+    }
+
+    /// The pending and firing alerts, each with its node.
+    fn alerts(&self) -> Vec<(String, String)> {
+        let rules = self.prometheus.rules();
+        let alerts = rules.iter().filter_map(|rule| rule["alerts"].as_array()).flatten();
+        let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
+        alerts.map(|it| (text(&it["labels"]["alertname"]), text(&it["labels"]["instance"]))).collect()
+    }
+}
+
+#[test]
+fn every_trouble_is_named_with_its_remedy_and_its_alert() {
+    let mut mesh = Mesh::start();
+    let few = Points::new("few", 10, 100);
+
+    mesh.broker_line.leave();
+    mesh.carbon.freeze();
+    mesh.send(EDGE, &few);
+    mesh.tells("link cut", EDGE, ["link far: down", "Is the broker running on", "PacketboatLinkDown"]);
+    let mut garbage = TcpStream::connect(mesh.agents[EDGE].graphite()).unwrap();
+    garbage.write_all(&b"no metric\n".repeat(100)).unwrap();
+    mesh.tells(
+        "producer of garbage",
+        EDGE,
+        ["sending invalid lines", "dead-letters", "PacketboatLinesRefused"],
+    );
+    mesh.tells("disk nearly full", DMZ, ["spool: the disk has only", "df -h", "PacketboatDiskNearlyFull"]);
+    mesh.tells("certificate", HUB, ["expires in", "replace the certificate", "PacketboatCertificateExpires"]);
+    mesh.tells("Graphite frozen", CONSUMER, ["stalled for", "Carbon may be hung", "PacketboatLinkStalled"]);
+    mesh.carbon.thaw();
+
+    mesh.broker_line.restore();
+    until(LIMIT, "the link", || when(mesh.edge.backlog("far") == 0, "still waits"));
+    // If the batches from the freeze were still in flight, a slow Graphite would confirm nothing in time and be
+    // reported as stalled.
+    until(LIMIT, "the consumer to catch up", || {
+        let link = mesh.consumer.status()["links"][0].clone();
+        when(link["state"] == "up" && link["in_flight_batches"] == 0, link)
+    });
+    mesh.broker_line.hold();
+    mesh.dmz.signal(Signal::KILL);
+    mesh.carbon_line.throttle(2000);
+    mesh.send(EDGE, &few);
+    mesh.tells(
+        "DMZ agent dead",
+        HUB,
+        ["link dmz: down", "systemctl status packetboat@dmz", "PacketboatLinkDown"],
+    );
+    mesh.tells("Graphite slow", CONSUMER, ["slow: a batch has waited", "iostat", "PacketboatNextHopSlow"]);
+    mesh.tells("link black-holed", EDGE, ["link far: down", "no response to CONNECT", "PacketboatLinkDown"]);
+    mesh.carbon_line.throttle(u64::MAX);
+
+    mesh.broker.control(&["set_vm_memory_high_watermark", "absolute", "1MB"]);
+    mesh.scratch.write("edge.passcode", "the old one");
+    mesh.broker_line.restore();
+    mesh.broker_line.reset_all();
+    mesh.tells(
+        "broker full",
+        HUB,
+        ["link mq: stalled for", "rabbitmq-diagnostics alarms", "PacketboatLinkStalled"],
+    );
+    mesh.tells(
+        "broker full, after a new connection",
+        HUB,
+        ["link mq: stalled and falling behind", "memory or disk alarm", "PacketboatLinkStalled"],
+    );
+    mesh.tells("wrong passcode", EDGE, ["link far: down", "edge.passcode", "PacketboatLinkDown"]);
+    mesh.broker.control(&["set_vm_memory_high_watermark", "0.4"]);
+
+    mesh.send(EDGE, &Points::incompressible("night", 40_000));
+    mesh.tells("limit dropping", EDGE, ["link far: lost", "max_size", "PacketboatLosesMetrics"]);
+    // With two new links, neither takes over the backlog automatically.
+    let renamed = "forward: [{ to: far, name: one }, { to: mq, name: two }]";
+    let topology =
+        mesh.topology.replace("forward: { to: far, max_size: 16MiB, when_full: drop_oldest }", renamed);
+    mesh.scratch.write("topology.yaml", &topology);
+    mesh.edge.signal(Signal::HUP);
+    mesh.tells(
+        "link renamed",
+        EDGE,
+        ["the link is no longer in the topology", "spool move", "PacketboatOrphanedBacklog"],
+    );
+}

@@ -1,0 +1,19 @@
+//! Tests that mount disks, create network namespaces or install the Debian package. `tests/run` runs them as root.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+mod brokerless_deployment;
+mod consumer_disk;
+mod database_disk;
+mod disk_full;
+mod firewall;
+mod firewalled_sites;
+mod incident_diagnosis;
+mod network_failures;
+mod package;
+mod power_failure;
+mod quick_start;
+mod reference_deployment;
+mod reference_hosts;
+mod site;
+mod unwritable_disk;

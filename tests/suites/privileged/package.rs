@@ -1,0 +1,198 @@
+//! Tests the life cycle of the Debian package: verify its units with systemd, run the agent as the unit's user with the
+//! shipped topology until it is ready, upgrade the package, and purge it completely.
+//!
+//! See `place` for where the package is installed. It contains the binary built with this test, in any profile, because
+//! the test covers only the packaging.
+
+mod installation;
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use tokio::process::Child;
+use tokio::time::{interval, timeout};
+
+use installation::{Place, output};
+
+const TOPOLOGY: &str = "/etc/packetboat/topology.yaml";
+const UNITS: [&str; 2] =
+    ["/usr/lib/systemd/system/packetboat@.service", "/usr/lib/systemd/system/packetboat-consumer@.service"];
+/// Exposure of at most 3.0 out of 10, as systemd-analyze counts it.
+const EXPOSURE_TENTHS_MAX: u32 = 30;
+const READY_WITHIN: Duration = Duration::from_secs(30);
+
+#[tokio::test]
+async fn the_package_installs_runs_as_its_user_and_purges() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let package = installation::build(scratch.path())?;
+    let place = Place::new(&package)?;
+
+    for unit in UNITS {
+        judge(&place.path(unit))?;
+    }
+    check_topology(&place)?;
+    run_until_ready(&place).await?;
+    if let Place::Installed(installed) = place {
+        let owner = output(Command::new("stat").args(["-c", "%U:%G %a", "/var/lib/packetboat"]))?;
+        ensure!(
+            owner == "root:root 755",
+            "/var/lib/packetboat does not have the owner and mode that systemd sets: {owner}"
+        );
+        upgrade_keeps_the_topology(&package, scratch.path())?;
+        installed.purge()?;
+    }
+    Ok(())
+}
+
+/// Checks that the unit is valid and hardened, and that its command exists.
+fn judge(unit: &Path) -> Result<()> {
+    let verify = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(unit).output()?;
+    let said = String::from_utf8_lossy(&verify.stderr);
+    // systemd-analyze also reports problems of other units in this system.
+    let fine = verify.status.success() && !said.contains("packetboat");
+    ensure!(fine, "systemd-analyze verify {}: {said}", unit.display());
+
+    let mut security = Command::new("systemd-analyze");
+    security.args(["security", "--offline=true", "--no-pager"]);
+    security.arg(format!("--threshold={EXPOSURE_TENTHS_MAX}")).arg(unit);
+    output(&mut security).map(drop)
+}
+
+/// Validates the shipped topology, both unchanged and with all examples enabled.
+fn check_topology(place: &Place) -> Result<()> {
+    let shipped = place.text(TOPOLOGY)?;
+    let examples: String = shipped.lines().map(|line| uncommented(line) + "\n").collect();
+    ensure!(examples.contains("\nconsumers:"), "the examples have no consumer");
+    let schema =
+        shipped.lines().next().and_then(|first| first.strip_prefix("# yaml-language-server: $schema="));
+    let schema = place.path(schema.context("the first line names no schema")?);
+    ensure!(schema.is_file(), "the package has no {}", schema.display());
+    let dir = tempfile::tempdir()?;
+    let with_examples = dir.path().join("examples.yaml");
+    fs::write(&with_examples, examples)?;
+    for file in [place.path(TOPOLOGY), with_examples] {
+        let packetboat = place.path("/usr/bin/packetboat");
+        output(Command::new(packetboat).args(["topology", "check"]).arg(file))?;
+    }
+    Ok(())
+}
+
+/// Uncomments an example line. In an example, the `#` is not followed by a space.
+fn uncommented(line: &str) -> String {
+    let (indent, rest) = line.split_at(line.len() - line.trim_start().len());
+    match rest.strip_prefix('#') {
+        Some(example) if example.starts_with(|c| c != ' ') => format!("{indent}{example}"),
+        _ => line.to_owned(),
+    }
+}
+
+/// Runs the unit's command as the unit's user, unless systemd has already started it. Checks that the agent becomes
+/// ready, reports its link as down, and shuts down cleanly.
+async fn run_until_ready(place: &Place) -> Result<()> {
+    let topology = place.text(TOPOLOGY)?;
+    let line = topology.lines().find_map(|line| line.trim().strip_prefix("http: "));
+    let http =
+        line.and_then(|rest| rest.split_whitespace().next()).context("no http in the shipped topology")?;
+    let mut agent = if place.started_by_systemd() { None } else { Some(start(place)?) };
+
+    let verdict = ready_and_down(http, agent.as_mut()).await;
+    // Always stop the agent, because a user with a running process cannot be purged.
+    let ended = match agent {
+        Some(agent) => end(agent).await,
+        None => Ok(()),
+    };
+    verdict.and(ended)
+}
+
+async fn ready_and_down(http: &str, agent: Option<&mut Child>) -> Result<()> {
+    timeout(READY_WITHIN, ready(http, agent)).await.context("not ready in time")??;
+    let metrics = get(http, "/metrics")?;
+    let down = metrics.lines().any(|line| line == r#"packetboat_link_up{to="eu"} 0"#);
+    ensure!(down, "the link is not down before it is configured: {metrics}");
+    Ok(())
+}
+
+/// Checks that the agent shuts down cleanly on SIGTERM.
+async fn end(mut agent: Child) -> Result<()> {
+    let pid = agent.id().context("the agent has ended")?;
+    output(Command::new("sh").args(["-c", &format!("kill -TERM {pid}")]))?;
+    let status = timeout(READY_WITHIN, agent.wait()).await.context("SIGTERM did not end it")??;
+    ensure!(status.success(), "{status} after SIGTERM");
+    Ok(())
+}
+
+/// Waits until `/readyz` returns 200.
+async fn ready(http: &str, mut agent: Option<&mut Child>) -> Result<()> {
+    let mut ticks = interval(Duration::from_millis(50));
+    while get(http, "/readyz").is_err() {
+        ticks.tick().await;
+        if let Some(agent) = &mut agent
+            && let Some(status) = agent.try_wait()?
+        {
+            bail!("the unit's command ended before it was ready: {status}; what it said is above");
+        }
+    }
+    Ok(())
+}
+
+/// Starts the `ExecStart` of the agent's unit for `edge`. If the package is installed, the command runs as the unit's
+/// user, with the state directory that systemd would create.
+fn start(place: &Place) -> Result<Child> {
+    let unit = place.text(UNITS[0])?;
+    let setting = |key: &str| {
+        let value = unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        value.map(|value| value.replace("%i", "edge")).with_context(|| format!("the unit has no {key}"))
+    };
+    let (user, group) = (setting("User")?, setting("Group")?);
+    let state = place.path("/var/lib").join(setting("StateDirectory")?);
+    let mut command = match place {
+        Place::Installed(_) => {
+            let mode = setting("StateDirectoryMode")?;
+            output(Command::new("install").args(["-d", "-o", &user, "-g", &group, "-m", &mode]).arg(state))?;
+            format!(
+                "setpriv --reuid={user} --regid={group} --init-groups --no-new-privs --bounding-set=-all "
+            )
+        }
+        Place::Unpacked { .. } => {
+            fs::create_dir_all(state)?;
+            String::new()
+        }
+    };
+    command += &setting("ExecStart")?;
+    let mut words = command.split_whitespace();
+    let mut start = tokio::process::Command::new(words.next().context("ExecStart is empty")?);
+    Ok(start.args(words).stdin(Stdio::null()).kill_on_drop(true).spawn()?)
+}
+
+/// A newer package with another `topology.yaml` leaves the operator's file in place.
+fn upgrade_keeps_the_topology(package: &Path, scratch: &Path) -> Result<()> {
+    let (tree, newer) = (scratch.join("tree"), scratch.join("newer.deb"));
+    output(Command::new("dpkg-deb").arg("-R").arg(package).arg(&tree))?;
+    edit(&tree.join("etc/packetboat/topology.yaml"), |text| text + "# shipped later\n")?;
+    edit(&tree.join("DEBIAN/control"), |text| text.replacen("\nVersion: ", "\nVersion: 9+", 1))?;
+    output(Command::new("dpkg-deb").args(["-Znone", "-b"]).arg(&tree).arg(&newer))?;
+
+    edit(Path::new(TOPOLOGY), |text| text + "# the operator's\n")?;
+    let before = fs::read_to_string(TOPOLOGY)?;
+    // This matches the default choice at apt's prompt, which keeps the file.
+    output(Command::new("dpkg").args(["--force-confdef", "-i"]).arg(&newer))?;
+    let version = output(Command::new("dpkg-query").args(["-W", "-f=${Version}", "packetboat"]))?;
+    ensure!(version.starts_with("9+"), "the newer package is not installed, but {version}");
+    ensure!(fs::read_to_string(TOPOLOGY)? == before, "the upgrade changed the operator's topology");
+    Ok(())
+}
+
+fn edit(file: &Path, change: impl FnOnce(String) -> String) -> Result<()> {
+    let text = fs::read_to_string(file).with_context(|| file.display().to_string())?;
+    Ok(fs::write(file, change(text))?)
+}
+
+/// Returns the body of a 200 response.
+fn get(host: &str, path: &str) -> Result<String> {
+    let call = ureq::get(format!("http://{host}{path}"));
+    let limited = call.config().timeout_global(Some(Duration::from_secs(5))).build();
+    Ok(limited.call()?.body_mut().read_to_string()?)
+}

@@ -1,0 +1,142 @@
+//! A host that runs the manual's commands verbatim.
+//!
+//! Each site has its own network, `/etc` and `/var/lib`. Only `apt` and `systemctl` are stubbed out: the test starts
+//! each program itself, as its service user.
+
+use std::process::Command;
+use std::time::Duration;
+
+use tests::faults::network::{Host, Network};
+use tests::manual::{Page, ROOT};
+use tests::packetboat::binary;
+use tests::process::Process;
+use tests::scratch::Scratch;
+use tests::wait::{until, when};
+
+pub(crate) const LIMIT: Duration = Duration::from_secs(180);
+
+/// The preamble of each script. All sites share one working directory, which replaces copying files between hosts.
+const SHELL: &str = r#"
+    set -euo pipefail
+    cd "$0"
+    PATH=/var/lib/bin:$PATH
+    apt() { :; }
+    systemctl() { :; }
+    sudo() { setpriv --reuid "$2" --regid "$2" --clear-groups "${@:3}"; }
+"#;
+/// Emulates the package installation in private mounts. The arguments are the site, the binary and the lines of
+/// `/etc/hosts`.
+const INSTALL: &str = r#"
+    mkdir "$1" "$1/etc" "$1/lib" "$1/lib/bin"
+    mount -t tmpfs tmpfs "$1/etc"
+    mkdir "$1/etc/upper" "$1/etc/work"
+    mount -t overlay overlay -o "lowerdir=/etc,upperdir=$1/etc/upper,workdir=$1/etc/work" /etc
+    touch "$1/lib/bin/packetboat"
+    mount --bind "$2" "$1/lib/bin/packetboat"
+    mount --rbind "$1/lib" /var/lib
+    echo "${3}127.0.0.1 localhost $HOSTNAME" >/etc/hosts
+    id packetboat || useradd --system --user-group --no-log-init packetboat
+    install -d /etc/packetboat /etc/prometheus
+    # The page asks for 15 GiB of room. This disk takes only the memory of what it holds.
+    mkdir /var/lib/packetboat
+    mount -t tmpfs -o size=16g tmpfs /var/lib/packetboat
+    install -d -m 0750 -o packetboat -g packetboat "/var/lib/packetboat/$1"
+    echo installed
+    exec sleep infinity
+"#;
+
+pub(crate) struct Site<'a> {
+    pub(crate) name: &'static str,
+    /// The process that keeps the site's mount namespace alive.
+    keeper: Process,
+    scratch: &'a Scratch,
+}
+
+impl<'a> Site<'a> {
+    pub(crate) fn install_all<const N: usize>(
+        names: [&'static str; N],
+        hosts: &[Host; N],
+        scratch: &'a Scratch,
+    ) -> [Self; N] {
+        let lines = names.iter().zip(hosts).map(|(name, host)| format!("{} {name}.example.net\n", host.ip()));
+        let hosts_file = String::from_iter(lines);
+        std::array::from_fn(|it| Self::install(names[it], &hosts[it], &hosts_file, scratch))
+    }
+
+    fn install(name: &'static str, host: &Host, hosts_file: &str, scratch: &'a Scratch) -> Self {
+        let [program, arguments @ ..] = host.wrapper();
+        let mut command = Process::command(program);
+        command.args(arguments).args(["unshare", "--mount", "bash", "-c", &format!("{SHELL}{INSTALL}")]);
+        command.arg(scratch.path()).arg(name).arg(binary()).arg(hosts_file);
+        let keeper = Process::spawn(name, &mut command, &scratch.path().join(format!("{name}.log")));
+        until(LIMIT, name, || when(keeper.log().contains("installed"), keeper.log()));
+        Self { name, keeper, scratch }
+    }
+
+    pub(crate) fn shell(&self, script: &str) -> Command {
+        let mut command = Process::command("nsenter");
+        command.envs(tests::servers::broker::ERLANG_ENVIRONMENT);
+        command.args(["--mount", "--net", "--target", &self.keeper.id().to_string()]);
+        command.args(["bash", "-c", &format!("{SHELL}{script}")]).arg(self.scratch.path());
+        command
+    }
+
+    /// Repeats a script until it succeeds and prints `wanted`.
+    pub(crate) fn shows(&self, script: &str, wanted: &str) {
+        until(LIMIT, &format!("`{wanted}` from `{script}` on {}", self.name), || {
+            let output = self.shell(script).output().unwrap();
+            let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            when(output.status.success() && said.contains(wanted), said)
+        });
+    }
+
+    /// Runs a script once, and returns what it prints.
+    pub(crate) fn run(&self, script: &str) -> String {
+        let output = self.shell(script).output().unwrap();
+        assert!(output.status.success(), "{script} on {}: {output:?}", self.name);
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    pub(crate) fn start(&self, name: &str, program: &str) -> Process {
+        let log = self.scratch.path().join(format!("{}-{name}.log", self.name));
+        Process::spawn(name, &mut self.shell(&format!("exec {program}")), &log)
+    }
+
+    pub(crate) fn start_as(&self, user: &str, program: &str) -> Process {
+        self.start(
+            user,
+            &format!("setpriv --reuid {user} --regid {user} --clear-groups --pdeathsig KILL {program}"),
+        )
+    }
+
+    pub(crate) fn start_agent(&self) -> Process {
+        self.start_node("packetboat agent")
+    }
+
+    /// Starts this site's node with `command`, and waits until it responds.
+    pub(crate) fn start_node(&self, command: &str) -> Process {
+        let node = self.start_as("packetboat", &format!("{command} {}", self.name));
+        self.shows("packetboat status", "of mesh acme");
+        node
+    }
+}
+
+/// Allows only the connections listed in the section's table.
+pub(crate) fn open_the_firewalls(section: &Page, network: &Network, names: &[&str], hosts: &[Host]) {
+    let host = |name| &hosts[names.iter().position(|known| *known == name).unwrap()];
+    for row in section.text.lines().filter(|line| line.starts_with("| ")).skip(1) {
+        let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+        for from in cells[1].split(", ") {
+            cells[2]
+                .split(", ")
+                .for_each(|to| network.allow(host(from), host(to), cells[3].parse().unwrap()));
+        }
+    }
+}
+
+pub(crate) fn start_prometheus(site: &Site<'_>, config: &str, interval: &str) -> Process {
+    let config = config.replace("/usr/share/packetboat", &format!("{ROOT}/deploy"));
+    let global = format!("global: {{ scrape_interval: {interval}, evaluation_interval: {interval} }}");
+    site.scratch.write("prometheus.yml", &format!("{global}\n{config}"));
+    site.start("prometheus", "prometheus --config.file=prometheus.yml --storage.tsdb.path=data")
+}

@@ -1,0 +1,176 @@
+//! Sends a file of 20 metrics to each input, in the formats that different programs save.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::net::{Shutdown, UdpSocket};
+use std::os::unix::net::UnixStream;
+use std::process::Command;
+
+use tests::clients::stomp::Stomp;
+use tests::deployment::all_inputs::OpenAgent;
+use tests::packetboat::binary;
+use tests::packetboat::{piped, text};
+use tests::scratch::Scratch;
+use tests::wait::{until, when};
+
+use super::{LIMIT, exchange, post};
+
+/// A file format, and the cause that the error must mention if the metrics are rejected.
+type Form = (&'static str, fn(&str) -> Vec<u8>, Option<&'static str>);
+
+const FORMS: [Form; 13] = [
+    ("plain", |file| file.into(), None),
+    ("notepad", |file| format!("\u{feff}{}", file.replace('\n', "\r\n").trim_end()).into(), None),
+    ("concatenated", |file| file.replace('\n', "\n\u{feff}").into(), None),
+    ("cmd", |file| file.replace('\n', " \r\n").into(), None),
+    ("tabs", |file| file.replace(' ', "\t").replace('\n', "\t\t\r\n").into(), None),
+    ("aligned", |file| file.replace(' ', "     ").replace('\n', "\n\n  ").into(), None),
+    (
+        "powershell",
+        |file| format!("\u{feff}{file}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        Some("UTF-16"),
+    ),
+    ("latin1", |file| file.chars().map(|char| u8::try_from(char).unwrap()).collect(), Some("not UTF-8")),
+    ("csv", |file| file.replace(' ', ",").into(), Some("with spaces")),
+    ("comma", |file| file.replace(".5 ", ",5 ").into(), Some("decimal point")),
+    (
+        "quoted",
+        |file| {
+            file.lines().flat_map(|it| format!("\"{}\n", it.replacen(' ', "\" ", 1)).into_bytes()).collect()
+        },
+        Some("quotes"),
+    ),
+    ("mac", |file| file.replace('\n', "\r").into(), Some("CR")),
+    ("pasted", |file| file.replace(' ', "\u{a0}").into(), Some("no-break space")),
+];
+
+/// Sends each format to one input. `send` returns the response that the sender sees, if any.
+fn check(send: impl Fn(&OpenAgent, &[u8]) -> Option<String>) {
+    for (form, save, cause) in FORMS {
+        let agent = OpenAgent::start(Scratch::new("saved"), &[]);
+        let file: String = (0..20).map(|number| format!("größe.m{number} {number}.5 1700000000\n")).collect();
+        let told = send(&agent, &save(&file));
+        let Some(cause) = cause else {
+            until(LIMIT, form, || when(agent.stored() == file, agent.stored() + &agent.dead_letters()));
+            assert_eq!(agent.dead_letters(), "", "{form}");
+            continue;
+        };
+        match told {
+            Some(told) => assert!(told.contains(cause) && !told.contains('\0'), "{form}: {told}"),
+            None => until(LIMIT, form, || {
+                let (letters, problems) = (agent.dead_letters(), agent.problems());
+                when(letters.contains(cause) && problems.contains(cause), letters + &problems)
+            }),
+        }
+        assert_eq!(agent.stored(), "", "{form}");
+    }
+}
+
+#[test]
+fn over_tcp() {
+    check(|agent, file| {
+        exchange(agent.ports.graphite(), file, true);
+        None
+    });
+}
+
+#[test]
+fn over_udp() {
+    check(|agent, file| {
+        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(file, agent.ports.graphite()).unwrap();
+        None
+    });
+}
+
+#[test]
+fn over_a_unix_socket() {
+    check(|agent, file| {
+        let mut client = UnixStream::connect(agent.unix()).unwrap();
+        client.write_all(file).unwrap();
+        client.shutdown(Shutdown::Write).unwrap();
+        io::read_to_string(client).unwrap();
+        None
+    });
+}
+
+#[test]
+fn over_stomp() {
+    check(|agent, file| {
+        Stomp::connect(agent.ports.stomp(), &[]).unwrap().send("/queue/graphite", file).unwrap();
+        None
+    });
+}
+
+#[test]
+fn by_post() {
+    check(|agent, file| Some(post(agent.post(), "/", "", file)));
+}
+
+#[test]
+fn by_emit_from_a_pipe() {
+    check(|agent, file| {
+        Some(text(&piped(&["emit", "--to", &agent.ports.stomp().to_string(), "-"], file).stderr))
+    });
+}
+
+/// The end of a regular file does not mean that its writer died mid-line.
+#[test]
+fn the_last_line_of_a_file_needs_no_line_end() {
+    let agent = OpenAgent::start(Scratch::new("last-line"), &[]);
+    let path = agent.scratch.path().join("metrics.txt");
+    fs::write(&path, "a 1 1700000000\nb 2").unwrap();
+    let mut emit = Command::new(binary());
+    emit.args(["emit", "--to", &agent.ports.stomp().to_string(), "-"]).stdin(File::open(path).unwrap());
+    assert_eq!(text(&emit.output().unwrap().stdout), "accepted 2 of 2\n");
+}
+
+/// `nc` and bash split long input into blocks, as `dd` does here.
+#[test]
+fn a_text_in_blocks_over_udp_makes_no_wrong_metric() {
+    let agent = OpenAgent::start(Scratch::new("bash"), &[]);
+    let lines: Vec<String> =
+        (0..400).map(|number| format!("web.requests.m{number} 12345 1700000000")).collect();
+    let file = agent.scratch.write("metrics.txt", &(lines.join("\n") + "\n"));
+    let script = format!("dd bs=1024 status=none <{} >/dev/udp/{}", file.display(), agent.ports.graphite());
+    assert!(Command::new("bash").args(["-c", &script.replace(':', "/")]).status().unwrap().success());
+    until(LIMIT, "the last line", || when(agent.stored().contains("m399 "), agent.stored()));
+    let stored = agent.stored();
+    assert!(stored.lines().all(|line| lines.iter().any(|sent| sent == line)), "{stored}");
+    assert_eq!(
+        2 * (lines.len() - stored.lines().count()),
+        agent.dead_letters().matches("\tunfinished\t").count()
+    );
+}
+
+#[test]
+fn each_queue_has_a_path() {
+    let agent = OpenAgent::start(Scratch::new("paths"), &[]);
+    for path in ["/billing", "/queue/gr%C3%B6%C3%9Fe"] {
+        assert!(post(agent.post(), path, "", b"a 1").ends_with("1 metrics accepted\n"), "{path}");
+    }
+    assert!(post(agent.post(), "/x", "", b"a 1").ends_with("/queue/graphite, /billing, /queue/größe\n"));
+    assert!(post(agent.post(), "/", "", b"\x1b[2Ja 1").ends_with("name: \\u{1b}[2Ja 1\n"));
+}
+
+#[test]
+fn many_zstd_bodies_at_once_wait_a_moment() {
+    let agent = OpenAgent::start(Scratch::new("zstd"), &[]);
+    let (to, body) = (agent.post(), zstd::encode_all(&b"a 1\n"[..], 1).unwrap());
+    std::thread::scope(|scope| {
+        for _ in 0..200 {
+            scope.spawn(|| {
+                let answer = post(to, "/", "Content-Encoding: zstd\r\n", &body);
+                assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+            });
+        }
+    });
+}
+
+/// An older agent, which treats this agent as a broker, has already acknowledged the malformed line.
+#[test]
+fn the_slip_of_an_undeclared_node_goes_on() {
+    let agent = OpenAgent::start(Scratch::new("undeclared"), &[]);
+    let mut node = Stomp::connect(agent.ports.stomp(), &[("packetboat-node", "old")]).unwrap();
+    node.send("/queue/graphite", b"history 3 900000000").unwrap();
+    assert_eq!(agent.stored(), "history 3 900000000\n");
+}

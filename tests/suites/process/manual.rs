@@ -1,0 +1,239 @@
+//! Checks the manual: its topologies are valid, its commands parse, and its links resolve.
+//!
+//! A fenced `yaml` block is a topology or a topology fragment. If another word follows, as in `yaml prometheus.yml`,
+//! the block configures another program.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+use tests::manual::{Block, Page, ROOT, commands, packetboat};
+use tests::scratch::Scratch;
+
+/// Programs that run another one as the user `packetboat`.
+const WRAPPERS: [&str; 3] = ["sudo", "runuser", "setpriv"];
+/// The top-level topology keys. A fragment with only other keys belongs to an agent.
+const TOP: [&str; 6] = ["mesh:", "queue:", "queues:", "brokers:", "agents:", "consumers:"];
+
+/// Expands a fragment into a complete topology.
+fn whole(part: &str) -> String {
+    let has = |key: &str| part.lines().any(|line| line.starts_with(key));
+    if has("mesh:") {
+        return part.to_owned();
+    }
+    let mut text = "mesh: manual\n".to_owned();
+    if !has("brokers:") && ["to: eu", "from: eu"].iter().any(|use_of_eu| part.contains(use_of_eu)) {
+        text += "brokers: { eu: { urls: [stomp://mq.eu.example.net] } }\n";
+    }
+    if !TOP.iter().any(|key| has(key)) {
+        text += "agents:\n  edge:\n";
+        part.lines().for_each(|line| text += &format!("    {line}\n"));
+        return text;
+    }
+    if !has("agents:") {
+        text += "agents: { edge: {} }\n";
+    }
+    text + part
+}
+
+/// Extracts the Packetboat command line. Returns `None` if the command runs another program.
+fn call(words: &[String]) -> Option<&[String]> {
+    let at = words.iter().rposition(|word| word == "packetboat")?;
+    let is_wrapped = WRAPPERS.contains(&words[0].as_str());
+    // If an option follows, `packetboat` is the user name passed to the wrapper.
+    let is_user = words.get(at + 1).is_none_or(|next| next.starts_with('-'));
+    (at == 0 || is_wrapped && !is_user).then_some(&words[at..])
+}
+
+/// The commands in the page's shell blocks, without their output.
+fn scripts(page: &Page) -> Vec<String> {
+    let script = |block: Block| match &*block.kind {
+        "sh" => Some(block.text),
+        "console" => {
+            let typed = block.text.lines().filter_map(|line| line.strip_prefix("$ "));
+            Some(typed.flat_map(|line| [line, "\n"]).collect())
+        }
+        _ => None,
+    };
+    page.blocks().into_iter().filter_map(script).collect()
+}
+
+#[test]
+fn every_topology_is_valid() {
+    let scratch = Scratch::new("manual");
+    let mut faults = String::new();
+    let mut count = 0;
+    for page in Page::all() {
+        for block in page.blocks().iter().filter(|block| block.kind == "yaml") {
+            count += 1;
+            let text = whole(&block.text);
+            let file = scratch.write("topology.yaml", &text).display().to_string();
+            let check = ["packetboat", "topology", "check", &file].map(str::to_owned);
+            if let (false, said) = packetboat(&check, scratch.path()) {
+                faults += &format!("{}:\n{text}{said}\n", page.path.display());
+            }
+        }
+    }
+    assert!(faults.is_empty(), "{faults}");
+    assert!(count > 10, "only {count} topologies were found");
+}
+
+#[test]
+fn the_program_takes_every_command() {
+    let mut faults = String::new();
+    let mut count = 0;
+    for page in Page::all() {
+        let typed: Vec<_> = scripts(&page).iter().flat_map(|script| commands(script)).collect();
+        // Prose mentions commands without their required arguments, so append `--help`.
+        let help = |text: String| commands(&(text + " --help")).swap_remove(0);
+        let named = page.inline().into_iter().filter(|text| text.starts_with("packetboat ")).map(help);
+        for words in typed.into_iter().chain(named) {
+            let Some(call) = call(&words) else { continue };
+            count += 1;
+            if let Err(fault) = agent::cli::check_arguments(call) {
+                faults += &format!("{}: {}\n{fault}\n", page.path.display(), call.join(" "));
+            }
+        }
+    }
+    assert!(faults.is_empty(), "{faults}");
+    assert!(count > 50, "only {count} commands were found");
+}
+
+/// Topology queries need no running node, so they run verbatim.
+#[test]
+fn questions_about_a_topology_have_the_answers_of_the_page() {
+    let page = Page::of_manual("topology.md");
+    let answered = page.blocks().into_iter().filter(|block| block.kind == "console");
+    let mut count = 0;
+    for block in answered {
+        let (typed, answer) = block.text.split_once('\n').unwrap();
+        let words = commands(typed.strip_prefix("$ ").unwrap()).swap_remove(0);
+        assert_eq!(packetboat(&words, Path::new(ROOT)), (true, answer.to_owned()));
+        count += 1;
+    }
+    assert_ne!(count, 0);
+}
+
+#[test]
+fn every_link_leads_to_a_page_and_a_heading() {
+    let mut pages = Page::all();
+    pages.extend(Page::of_folder("deploy"));
+    pages.extend(Page::of_folder(".").filter(|page| !page.path.ends_with("README.md")));
+    let mut faults = Vec::new();
+    for page in &pages {
+        for link in page.links() {
+            let (file, anchor) = link.split_once('#').unwrap_or((&link, ""));
+            let folder = page.path.parent().unwrap();
+            let target = if file.is_empty() { page.path.clone() } else { folder.join(file) };
+            let leads =
+                target.exists() && (anchor.is_empty() || Page::read(target).anchors().contains(anchor));
+            if !leads {
+                faults.push(format!("{}: {link}", page.path.display()));
+            }
+        }
+    }
+    assert!(faults.is_empty(), "{faults:#?}");
+}
+
+#[test]
+fn the_readme_lists_every_page() {
+    let listed = Page::read(Path::new(ROOT).join("README.md")).section("Manual").links();
+    let name = |page: Page| format!("docs/{}", page.path.file_name().unwrap().display());
+    let missing: Vec<String> =
+        Page::of_folder("docs").map(name).filter(|page| !listed.contains(page)).collect();
+    assert_eq!(missing, [""; 0]);
+}
+
+/// One table maps releases to commits. All other text uses release names.
+#[test]
+fn only_the_table_of_versions_names_commits() {
+    let table = Page::of_manual("formats.md").section("Versions").text;
+    for commit in include_str!("../../fixtures/released/commits.txt").lines() {
+        assert!(table.contains(commit), "the table of versions lacks {commit}");
+    }
+    let changelog = Page::read(Path::new(ROOT).join("CHANGELOG.md"));
+    for text in [&table, &changelog.text] {
+        assert!(text.contains(env!("CARGO_PKG_VERSION")), "this version is missing in {text}");
+    }
+    let is_commit = |word: &String| word.len() == 7 && word.chars().all(|char| char.is_ascii_hexdigit());
+    for mut page in Page::all().into_iter().chain([changelog]) {
+        page.text = page.text.replace(&table, "");
+        assert_eq!(page.inline().into_iter().find(is_commit), None, "{}", page.path.display());
+    }
+}
+
+/// The package installs the manual with the same layout as the repository.
+#[test]
+fn the_package_has_every_page_that_a_text_names() {
+    const INSTALLED: &str = "/usr/share/doc/packetboat/";
+    let mut search = Command::new("grep");
+    search.args(["-rhoE", &format!("{INSTALLED}[A-Za-z0-9_./-]+[a-z0-9]"), "deploy", "docs", "agent"]);
+    let output = search.current_dir(ROOT).output().unwrap();
+    let found = String::from_utf8(output.stdout).unwrap();
+    let pages: BTreeSet<&str> = found.lines().filter_map(|path| path.strip_prefix(INSTALLED)).collect();
+    let missing: Vec<&str> =
+        pages.iter().copied().filter(|page| !Path::new(ROOT).join(page).exists()).collect();
+    // `cargo deb` generates this file from CHANGELOG.md.
+    assert_eq!(missing, ["changelog.gz"]);
+}
+
+/// The reference documents every key in the JSON Schema.
+#[test]
+fn every_key_of_a_topology_is_explained() {
+    fn keys(schema: &Value, found: &mut BTreeSet<String>) {
+        if let Some(properties) = schema["properties"].as_object() {
+            found.extend(properties.keys().cloned());
+        }
+        let parts = schema.as_object().into_iter().flat_map(|map| map.values());
+        parts.chain(schema.as_array().into_iter().flatten()).for_each(|part| keys(part, found));
+    }
+    let schema = fs::read_to_string(Path::new(ROOT).join("deploy/topology.schema.json")).unwrap();
+    let mut missing = BTreeSet::new();
+    keys(&serde_json::from_str(&schema).unwrap(), &mut missing);
+    assert!(missing.len() > 50, "{missing:?}");
+    for page in ["topology.md", "senders.md", "security.md", "rules.md", "clusters.md"] {
+        let page = Page::of_manual(page);
+        let words = page.inline().join(" ");
+        let words: BTreeSet<&str> = words.split([' ', ':', ',']).collect();
+        missing.retain(|key| !words.contains(key.as_str()));
+    }
+    assert!(missing.is_empty(), "no page explains {missing:?}");
+}
+
+#[test]
+fn the_sum_of_the_limits_fits_into_the_unit() {
+    let (page, unit) = (
+        include_str!("../../../docs/limits.md"),
+        include_str!("../../../deploy/systemd/packetboat@.service"),
+    );
+    let section = page.split("\n## ").find(|section| section.starts_with("Worst-case memory")).unwrap();
+    let mib = |row: &str| row.rsplit('|').nth(1)?.trim_matches([' ', '*']).parse::<u32>().ok();
+    let mut parts: Vec<u32> = section.lines().filter_map(mib).collect();
+    let all = parts.pop().unwrap();
+    assert_eq!(parts.iter().sum::<u32>(), all);
+    let setting = |key: &str| unit.lines().find(|line| line.starts_with(key)).unwrap();
+    assert!(page.contains(setting("MemoryMax=")) && page.contains(setting("LimitNOFILE=")));
+    let gib: u32 = setting("MemoryMax=").trim_matches(|char: char| !char.is_ascii_digit()).parse().unwrap();
+    assert!(all <= gib * 1024);
+}
+
+#[test]
+fn cargo_the_packages_and_the_changelog_agree_on_the_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    let read = |file: &str| fs::read_to_string(Path::new(ROOT).join(file)).unwrap();
+
+    assert_eq!(read("CHANGELOG.md").lines().find_map(|line| line.strip_prefix("## ")), Some(version));
+    assert!(read("deploy/debian/changelog").starts_with(&format!("packetboat ({version}-1) ")));
+    assert!(read("deploy/kubernetes/kustomization.yaml").contains(&format!("newTag: {version}\n")));
+
+    // The manual names packages and images, such as `packetboat_1.2.3-1_amd64.deb`.
+    for page in ["install", "reference-deployment", "rollout", "three-sites"] {
+        for suffix in read(&format!("docs/{page}.md")).split("packetboat").skip(1) {
+            if let [b'_' | b'-' | b':', b'0'..=b'9', b'.', b'0'..=b'9', ..] = suffix.as_bytes() {
+                assert!(suffix[1..].starts_with(version), "{page}: packetboat{suffix}");
+            }
+        }
+    }
+}

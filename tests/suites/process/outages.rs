@@ -1,0 +1,110 @@
+//! A node diagnoses its own problems, suggests remedies, and keeps a history of link outages.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::time::Duration;
+
+use serde_json::Value;
+use tests::clients::load::plaintext;
+use tests::deployment::single_agent::{AgentFixture, LINK};
+use tests::packetboat::{Packetboat, command};
+use tests::points::Points;
+use tests::wait::until;
+
+/// Longer than both the stall detection time and the maximum reconnect backoff.
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// Waits for a problem whose subject and text start with these prefixes.
+fn problem(agent: &Packetboat, subject: &str, text: &str) -> Value {
+    until(LIMIT, &format!("{subject}: {text}"), || {
+        let status = agent.status();
+        let begins = |value: &Value, with: &str| value.as_str().is_some_and(|value| value.starts_with(with));
+        let problems = status["problems"].as_array().cloned().unwrap_or_default();
+        let found =
+            problems.into_iter().find(|it| begins(&it["subject"], subject) && begins(&it["text"], text));
+        found.ok_or(status["problems"].clone())
+    })
+}
+
+/// Waits until the latest outage is in `state` and its timestamp field `has` is set.
+fn outage(agent: &Packetboat, state: &str, has: &str) -> Value {
+    until(LIMIT, &format!("an outage, {state}, with {has}"), || {
+        let latest = agent.status()["outages"][0].clone();
+        if latest["state"] == state && latest[has].is_i64() { Ok(latest) } else { Err(latest) }
+    })
+}
+
+#[test]
+fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
+    let fixture = AgentFixture::new("cut");
+    let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
+    let mut agent = fixture.agent(&topology);
+    let points = Points::new("cut", 10, 1000);
+    plaintext(fixture.graphite(), &points, 0..100).unwrap();
+    fixture.drained(&agent);
+    fixture.sink.proxy().leave();
+    plaintext(fixture.graphite(), &points, 100..1000).unwrap();
+
+    let subject = format!("link {LINK}");
+    let down = problem(&agent, &subject, "down for ");
+    assert!(down["text"].as_str().unwrap().ends_with("; 900 metrics waiting"), "{down}");
+    let remedy = down["remedy"].as_str().unwrap();
+    assert!(remedy.contains("Connection refused") && remedy.contains("systemctl status"), "{down}");
+    let began = outage(&agent, "down", "began_ms");
+    assert_eq!(began["link"], LINK);
+    assert_eq!(began["waited_lines"], 900);
+
+    agent.kill();
+    agent.restart();
+    agent.ready();
+    let still = problem(&agent, &subject, "down for ");
+    assert_eq!(still["since_ms"], began["began_ms"], "the restart does not begin a new outage");
+
+    fixture.sink.proxy().restore();
+    fixture.drained(&agent);
+    let drained = outage(&agent, "down", "drained_ms");
+    assert_eq!(drained["began_ms"], began["began_ms"]);
+    assert!(agent.terminate(LIMIT).success());
+    let listed = command(&["outages", "--dir", &fixture.spool().display().to_string()]);
+    let listed = String::from_utf8(listed.stdout).unwrap();
+    let row = listed.lines().find(|line| line.starts_with(LINK)).unwrap_or_else(|| panic!("{listed}"));
+    assert!(row.contains(" 900 ") && row.contains("down"), "{listed}");
+    assert!(listed.contains("Packetboat dropped no metrics"), "{listed}");
+}
+
+#[test]
+#[ignore = "waits for real timeouts; tests/run includes it"]
+fn a_link_that_swallows_everything_is_named_with_a_remedy() {
+    let fixture = AgentFixture::new("swallowed");
+    let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
+    let mut agent = fixture.agent(&topology);
+    let points = Points::new("swallowed", 10, 1000);
+    plaintext(fixture.graphite(), &points, 0..100).unwrap();
+    fixture.drained(&agent);
+    fixture.sink.proxy().hold();
+    plaintext(fixture.graphite(), &points, 100..1000).unwrap();
+
+    let stalled = problem(&agent, &format!("link {LINK}"), "stalled for ");
+    assert!(stalled["remedy"].as_str().unwrap().contains("`nc -vz "), "{stalled}");
+    outage(&agent, "stalled", "began_ms");
+    fixture.sink.proxy().restore();
+    fixture.drained(&agent);
+    outage(&agent, "stalled", "drained_ms");
+    assert!(agent.terminate(LIMIT).success());
+}
+
+#[test]
+fn clients_that_send_garbage_are_named() {
+    let fixture = AgentFixture::new("named");
+    let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
+    let mut agent = fixture.agent(&topology);
+    TcpStream::connect(fixture.graphite()).unwrap().write_all(b"this is not a metric\n").unwrap();
+    let garbage = problem(&agent, "client 127.0.0.1", "sending invalid lines: 1 rejected");
+    assert!(
+        garbage["remedy"].as_str().unwrap().contains("packetboat spool dead-letters --dir "),
+        "{garbage}"
+    );
+    TcpStream::connect(fixture.stomp()).unwrap().write_all(b"GET / HTTP/1.1\r\n\r\n\0").unwrap();
+    problem(&agent, "client 127.0.0.1", "sessions failing: 1 rejected");
+    assert!(agent.terminate(LIMIT).success());
+}

@@ -1,0 +1,226 @@
+//! A hub whose peers restart repeatedly or are restored from a snapshot. One peer is a real agent. The test simulates
+//! the others at the protocol level, where a restart is a new epoch.
+
+#![expect(clippy::print_stdout, reason = "times are printed and never asserted")]
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use forwarder::crc::crc32c;
+use tests::clients::load::plaintext;
+use tests::clients::stomp::Stomp;
+use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::mocks::graphite::Sink;
+use tests::packetboat::{Packetboat, command};
+use tests::points::{Points, now_seconds};
+use tests::scratch::Scratch;
+use tests::short_or_full;
+use tests::wait::{until, when};
+use tokio::time::Instant;
+
+const LIMIT: Duration = Duration::from_secs(180);
+/// After this many starts of each peer, the hub has begun to evict old records.
+const FIRST_STARTS: usize = 8;
+
+/// `real` and the simulated peers send to `hub`, which sends to `core`, which writes to Graphite.
+struct Mesh {
+    real: Packetboat,
+    hub: Packetboat,
+    core: Packetboat,
+    played: Vec<Played>,
+    fixtures: [MeshAgentFixture; 3],
+    topology: PathBuf,
+    sink: Sink,
+    scratch: Scratch,
+}
+
+/// A simulated peer.
+struct Played {
+    name: String,
+    session: Stomp,
+}
+
+impl Played {
+    fn send(&mut self, epoch: usize, seq: usize, accepted_ms: i64, lines: &str) {
+        let body = lines.trim_end().as_bytes();
+        let headers = [
+            ("destination", "/queue/graphite"),
+            ("receipt", "taken"),
+            ("packetboat-wire", "1"),
+            ("packetboat-mesh", "test"),
+            ("packetboat-origin", &self.name),
+            ("packetboat-hops", &self.name),
+            ("packetboat-epoch", &format!("{:032x}", fastrand::Rng::with_seed(epoch as u64).u128(..))),
+            ("packetboat-seq", &format!("{seq}-{seq}")),
+            ("packetboat-count", &lines.lines().count().to_string()),
+            ("packetboat-accepted", &format!("{accepted_ms}-{accepted_ms}")),
+            ("packetboat-crc", &format!("{:08x}", crc32c(body))),
+        ];
+        self.session.write("SEND", &headers, body).unwrap();
+    }
+
+    fn receipt(&mut self) {
+        self.session.read_receipt().unwrap();
+    }
+}
+
+impl Mesh {
+    fn start(played: usize) -> Self {
+        let (scratch, sink) = (Scratch::new("long-life"), Sink::alone());
+        let fixtures = ["real", "hub", "core"].map(MeshAgentFixture::new);
+        let small = |entry: String, when_full: &str| {
+            entry.replace("spool: {", &format!("spool: {{ max_size: 16MiB, when_full: {when_full},"))
+        };
+        let to_sink = format!("forward: {{ name: sink, to: \"graphite://{}\" }}", sink.address());
+        let mut text = "mesh: test\nself_metrics: off\nagents:\n".to_owned();
+        text += &fixtures[0].entry(&scratch, &["forward: { to: hub }"]);
+        text += &small(fixtures[1].entry(&scratch, &["forward: { to: core }"]), "refuse");
+        text += &small(fixtures[2].entry(&scratch, &[&to_sink]), "drop_oldest");
+        let names = (0..played).map(|number| format!("edge-{number}"));
+        for (name, port) in names.clone().zip(2000..) {
+            // Nothing listens on or connects to this port.
+            text += &format!(
+                "  {name}: {{ listen: {{ graphite: \"127.0.0.1:{port}\" }}, forward: {{ to: hub }} }}\n"
+            );
+        }
+        let topology = scratch.write("topology.yaml", &text);
+        let [core, hub, real] = [2, 1, 0].map(|agent| fixtures[agent].start(&topology, &scratch));
+        let connect = |name: String| {
+            let headers = [("packetboat-wire", "1"), ("packetboat-node", &name)];
+            Played { session: Stomp::connect(fixtures[1].stomp(), &headers).unwrap(), name }
+        };
+        Self { real, hub, core, played: names.map(connect).collect(), fixtures, topology, sink, scratch }
+    }
+
+    /// Restarts each peer and sends one point from it.
+    fn restart_all(&mut self, points: &Points, start: usize) {
+        let first = start * (self.played.len() + 1);
+        for (played, point) in self.played.iter_mut().zip(first + 1..) {
+            played.send(point, 1, now_seconds() * 1000, &points.lines(point..point + 1));
+        }
+        self.restart_real(points, first);
+        self.played.iter_mut().for_each(Played::receipt);
+        drained(&self.hub, "core");
+        // The small spool of `core` drops its oldest batches if the test outruns its link.
+        until(LIMIT, "a short backlog", || {
+            let backlog = self.core.backlog("sink");
+            when(backlog < 30_000, backlog)
+        });
+    }
+
+    fn restart_real(&mut self, points: &Points, point: usize) {
+        self.real.kill();
+        self.real.restart();
+        self.real.ready();
+        plaintext(self.fixtures[0].graphite(), points, point..point + 1).unwrap();
+        drained(&self.real, "hub");
+    }
+
+    fn check_arrived_once(&self, points: &Points) {
+        drained(&self.hub, "core");
+        drained(&self.core, "sink");
+        let comparison = self.sink.ledger().compare(points, points.all());
+        assert_eq!((comparison.missing.len(), comparison.altered.len()), (0, 0));
+        assert_eq!(self.core.status()["spool"]["accepted"]["lines"], points.count());
+    }
+
+    /// Returns whether `packetboat audit` succeeded, and its output for the real agents.
+    fn audit(&self) -> (bool, String) {
+        let audit = command(&["audit", "-t", self.topology.to_str().unwrap()]);
+        let text = String::from_utf8(audit.stdout).unwrap();
+        let lines = text.lines().filter(|line| !line.contains("edge-"));
+        (audit.status.success(), lines.collect::<Vec<_>>().join("\n"))
+    }
+
+    /// Checks `status` and `audit`, and prints the idle hub's resource usage. Returns the size of its spool file.
+    fn check_idle(&self, starts: usize) -> u64 {
+        drained(&self.core, "sink");
+        until(LIMIT, "an empty spool", || {
+            let spool = &self.hub.status()["spool"];
+            when(
+                spool["used_bytes"].as_u64().unwrap() < 512 * 1024 && spool["is_full"] == false,
+                spool["used_bytes"].clone(),
+            )
+        });
+        let asked = Instant::now();
+        let (is_explained, text) = self.audit();
+        let audit_ms = asked.elapsed().as_millis();
+        assert!(
+            is_explained && !text.contains("no longer provable") && !text.contains("cannot be reached"),
+            "{text}"
+        );
+        let asked = Instant::now();
+        let spool = &self.hub.status()["spool"];
+        let (status_ms, used, file) =
+            (asked.elapsed().as_millis(), &spool["used_bytes"], &spool["file_bytes"]);
+        let cpu = self.idle_percent();
+        println!(
+            "{starts} starts: file {file}, used {used}, idle CPU {cpu:.2} %, status {status_ms} ms, audit {audit_ms} ms"
+        );
+        file.as_u64().unwrap()
+    }
+
+    /// Measures the hub's CPU usage as a percentage of one core.
+    fn idle_percent(&self) -> f64 {
+        let cpu_ns = || -> f64 {
+            let threads = fs::read_dir(format!("/proc/{}/task", self.hub.id())).unwrap();
+            let threads =
+                threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("schedstat")).ok());
+            threads.filter_map(|times| times.split(' ').next()?.parse::<f64>().ok()).sum()
+        };
+        let (before, began) = (cpu_ns(), Instant::now());
+        until(LIMIT, "the end of the measurement", || {
+            when(began.elapsed().as_secs() >= short_or_full(1, 8), "it runs")
+        });
+        (cpu_ns() - before) / began.elapsed().as_secs_f64() / 1e7
+    }
+
+    /// Copies a file in the spool of the hub while the hub is stopped.
+    fn copy_at_hub(&mut self, from: &str, to: &str) {
+        assert!(self.hub.terminate(LIMIT).success());
+        let dir = self.scratch.path().join("hub");
+        fs::copy(dir.join(from), dir.join(to)).unwrap();
+        self.hub.restart();
+        self.hub.ready();
+    }
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn a_hub_with_600_neighbours_does_not_age_with_their_restarts() {
+    let (mut mesh, starts) = (Mesh::start(599), short_or_full(16, 1001));
+    let points = Points::new("life", 600, 600 * starts);
+    (0..FIRST_STARTS).for_each(|start| mesh.restart_all(&points, start));
+    let young_bytes = mesh.check_idle(FIRST_STARTS);
+    (FIRST_STARTS..starts).for_each(|start| mesh.restart_all(&points, start));
+    mesh.check_arrived_once(&points);
+    let old_bytes = mesh.check_idle(starts);
+    assert!(old_bytes < young_bytes + (1 << 20), "the file grew from {young_bytes} to {old_bytes} bytes");
+
+    // The hub has evicted many records, but `audit` still finds a real loss.
+    mesh.played.clear();
+    mesh.copy_at_hub("spool.db", "backup");
+    mesh.restart_real(&points, 0);
+    mesh.copy_at_hub("backup", "spool.db");
+    let (is_explained, text) = mesh.audit();
+    assert!(!is_explained && text.contains("older than the receiver's records, 1 UNEXPLAINED"), "{text}");
+}
+
+/// The peer and its clock are rolled back to just after batch 3. It resends those three batches, then reuses sequence
+/// numbers 4 to 20 for new lines. After a link outage, it sends them all again.
+#[test]
+fn a_neighbour_that_returns_to_a_snapshot_loses_nothing() {
+    let (mut mesh, accepted_ms) = (Mesh::start(1), now_seconds() * 1000);
+    let points = Points::new("snapshot", 100, 3700);
+    for shift in [0, 1700, 1700] {
+        for seq in 1..=20 {
+            let first = (seq - 1) * 100 + if seq > 3 { shift } else { 0 };
+            mesh.played[0].send(1, seq, accepted_ms, &points.lines(first..first + 100));
+            mesh.played[0].receipt();
+        }
+    }
+    mesh.check_arrived_once(&points);
+    let (is_explained, text) = mesh.audit();
+    assert!(is_explained, "{text}");
+}

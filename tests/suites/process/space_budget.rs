@@ -1,0 +1,35 @@
+//! A hub compacts a returning site's backlog before any of its limits drops a metric (I6).
+
+use tests::clients::load::plaintext;
+use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::mocks::graphite::Sink;
+use tests::points::Points;
+use tests::scratch::Scratch;
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn a_hub_drops_nothing_that_fits_once_it_is_compacted() {
+    for (of_spool, of_link) in [("max_size: 16MiB, when_full: drop_oldest,", ""), ("", "max_size: 16MiB")] {
+        let (scratch, sink) = (Scratch::new("space-budget"), Sink::alone());
+        let [site, hub] = ["site", "hub"].map(MeshAgentFixture::new);
+        let forward = format!("forward: {{ name: sink, to: 'graphite://{}', {of_link} }}", sink.address());
+        let text = format!(
+            "mesh: test\nself_metrics: off\nagents:\n{}{}",
+            site.entry(&scratch, &["forward: { to: hub }"]),
+            hub.entry(&scratch, &[&forward]).replace("spool: {", &format!("spool: {{ {of_spool}")),
+        );
+        let topology = scratch.write("topology.yaml", &text);
+        sink.proxy().leave();
+        let sender = site.start(&topology, &scratch);
+        // These take 45 MB fresh, and about 1 MB compacted.
+        let points = Points::bulky("returning", 100, 60_000);
+        plaintext(site.graphite(), &points, points.all()).unwrap();
+
+        let receiver = hub.start(&topology, &scratch);
+        drained(&sender, "hub");
+        assert_eq!(receiver.backlog("sink"), 60_000, "{of_spool}{of_link}");
+        sink.proxy().restore();
+        drained(&receiver, "sink");
+        assert_eq!(sink.ledger().compare(&points, points.all()).missing, [0; 0]);
+    }
+}

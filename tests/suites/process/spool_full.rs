@@ -1,0 +1,237 @@
+//! A spool reaches its size limit while its link is down. With `refuse`, clients that support backpressure are blocked
+//! and their metrics eventually arrive; metrics from other clients are counted as lost. With `drop_oldest`, no client
+//! is blocked, and the counters balance (I3, I6).
+
+use std::io::Read as _;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tests::clients::load::plaintext;
+use tests::clients::stomp::Stomp;
+use tests::deployment::running_agent::QUEUE;
+use tests::deployment::single_agent::{AgentFixture, LINK};
+use tests::mocks::graphite::Sink;
+use tests::packetboat::{Packetboat, command};
+use tests::points::Points;
+use tests::short_or_full;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(60);
+/// The longest wait for a heartbeat.
+const A_WHILE: Duration = Duration::from_secs(30);
+const MAX_SIZE: &str = "16MiB";
+const MAX_SIZE_BYTES: u64 = 16 << 20;
+/// Number of lines that fill the spool. Each takes about 750 bytes, compressed.
+const LINES_OF_A_FULL_SPOOL: usize = 20_000;
+
+fn spool(fixture: &AgentFixture, when_full: &str) -> String {
+    format!("dir: {}, max_size: {MAX_SIZE}, when_full: {when_full}", fixture.spool().display())
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn a_full_spool_makes_tcp_clients_wait_and_counts_lost_datagrams() {
+    let fixture = AgentFixture::new("refuse");
+    let topology = fixture.topology(&spool(&fixture, "refuse"));
+    fixture.sink.proxy().cut();
+    let mut agent = fixture.agent(&topology);
+    let points = Points::incompressible("refuse", 2 * LINES_OF_A_FULL_SPOOL);
+
+    let mut session = std::thread::scope(|scope| {
+        let producer = scope.spawn(|| plaintext(fixture.graphite(), &points, points.all()));
+        until(LIMIT, "503 from /readyz", || {
+            let (status, body) = agent.get("/readyz").unwrap();
+            when(status == 503, body)
+        });
+        assert!(agent.status()["spool"]["used_bytes"].as_u64().unwrap() <= MAX_SIZE_BYTES);
+        // The client negotiates heartbeats in both directions, but sends none while the agent is not reading.
+        let mut session = Stomp::connect(fixture.stomp(), &[("heart-beat", "1000,1000")]).unwrap();
+        holds_stomp(&mut session);
+        counts_udp(&fixture, &agent);
+        assert!(!producer.is_finished(), "the connection of the producer stays open");
+
+        fixture.sink.proxy().restore();
+        producer.join().unwrap().unwrap();
+        session
+    });
+    assert_eq!(session.read_receipt().unwrap(), "held");
+    agent.ready();
+    fixture.drained(&agent);
+    let comparison = fixture.sink.ledger().compare(&points, points.all());
+    assert_eq!((comparison.missing.len(), comparison.altered.len()), (0, 0));
+    assert_eq!(comparison.strangers, 1, "the line over STOMP");
+    check_counters(&agent);
+    assert!(agent.terminate(LIMIT).success());
+    let outages = output(&["outages", "--dir", &fixture.spool().display().to_string()]);
+    assert!(outages.contains("spool full and the sender did not wait, as with UDP"), "{outages}");
+    assert!(agent.log().contains("spool full and the sender did not wait, as with UDP"));
+}
+
+/// The agent does not read the SEND, but sends two heartbeats per second. A full run lasts longer than the timeout for
+/// the client's heartbeats.
+fn holds_stomp(session: &mut Stomp) {
+    session
+        .write("SEND", &[("destination", QUEUE), ("receipt", "held")], b"held.stomp 1 1700000000")
+        .unwrap();
+    let mut socket = session.socket();
+    socket.set_read_timeout(Some(A_WHILE)).unwrap();
+    for _ in 0..short_or_full(4, 80) {
+        let mut byte = [0];
+        assert_eq!(socket.read(&mut byte).unwrap(), 1, "the session stands");
+        assert_eq!(&byte, b"\n", "only heart-beats come");
+    }
+    socket.set_read_timeout(Some(LIMIT)).unwrap();
+}
+
+/// UDP has no backpressure, so the agent counts the metrics as lost.
+fn counts_udp(fixture: &AgentFixture, agent: &Packetboat) {
+    let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    udp.send_to(b"lost.udp 1 1700000000\nlost.udp 2 1700000001\n", fixture.graphite()).unwrap();
+    let lost = "packetboat_dropped_metrics_total{reason=\"spool_full\",to=\"\"}";
+    until(LIMIT, "two lines counted as lost", || {
+        let dropped = agent.metrics().get(lost);
+        when(dropped == Some(2.0), format!("{dropped:?}"))
+    });
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn with_drop_oldest_all_producers_are_served_and_the_counters_balance() {
+    let fixture = AgentFixture::new("drop-oldest");
+    let topology = fixture.topology(&spool(&fixture, "drop_oldest"));
+    // The sink does not listen at all. If it only reset connections, the link would hold leases, and the spool does not
+    // drop leased batches to make space for newer ones.
+    fixture.sink.proxy().leave();
+    let mut agent = fixture.agent(&topology);
+    let points = Points::incompressible("drop", 3 * LINES_OF_A_FULL_SPOOL);
+    for start in points.all().step_by(1000) {
+        plaintext(fixture.graphite(), &points, start..start + 1000).unwrap();
+        let spool = &agent.status()["spool"];
+        assert!(spool["used_bytes"].as_u64().unwrap() <= MAX_SIZE_BYTES, "{spool}");
+        assert_eq!(agent.get("/readyz").unwrap().0, 200);
+    }
+    let dropped = check_counters(&agent);
+    assert!(dropped > LINES_OF_A_FULL_SPOOL, "{dropped} dropped");
+    let counter = format!("packetboat_dropped_metrics_total{{reason=\"spool_limit\",to=\"{LINK}\"}}");
+    assert_eq!(agent.metrics().get(&counter), Some(dropped as f64));
+    check_that_the_loss_is_shown(&fixture, &agent, dropped);
+
+    fixture.sink.proxy().restore();
+    fixture.drained(&agent);
+    assert_eq!(check_counters(&agent), dropped, "no more lines are dropped");
+    let comparison = fixture.sink.ledger().compare(&points, points.all());
+    assert!(comparison.missing.iter().copied().eq(0..dropped), "exactly the oldest lines are dropped");
+    assert_eq!((comparison.duplicates, comparison.altered.len()), (0, 0));
+    until(LIMIT, "the end of the outage", || {
+        let outages = agent.status()["outages"].clone();
+        when(outages.as_array().unwrap().iter().all(|outage| outage["drained_ms"].is_i64()), outages)
+    });
+    let outages = output(&["outages", "--url", &fixture.http().to_string()]);
+    assert!(agent.terminate(LIMIT).success());
+    assert_eq!(output(&["outages", "--dir", &fixture.spool().display().to_string()]), outages);
+    let lost = format!("lost_so_far=\"{}\"", grouped(dropped));
+    let log = agent.log();
+    assert!(log.lines().any(|line| line.contains("metrics were lost") && line.contains(&lost)), "{log}");
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn the_limit_that_status_names_for_a_dead_link_frees_the_healthy_one() {
+    let (fixture, dead) = (AgentFixture::new("starved"), Sink::alone());
+    dead.proxy().leave();
+    let write = |limit: &str| {
+        let links = format!(
+            "[{{ name: {LINK}, to: 'graphite://{}' }}, {{ name: dead, to: 'graphite://{}', {limit} }}]",
+            fixture.sink.address(),
+            dead.address()
+        );
+        let topology = fixture.topology_with(&spool(&fixture, "refuse").replace(MAX_SIZE, "32MiB"), "LINKS");
+        let text = std::fs::read_to_string(topology).unwrap().replace("{ LINKS }", &links);
+        fixture.scratch.write("topology.yaml", &text)
+    };
+    let points = Points::incompressible("starved", 5 * LINES_OF_A_FULL_SPOOL / 2);
+    std::thread::scope(|scope| {
+        let mut agent = fixture.agent(&write(""));
+        let producer = scope.spawn(|| plaintext(fixture.graphite(), &points, points.all()));
+        until(LIMIT, "the remedy", || {
+            let problems = agent.status()["problems"].to_string();
+            when(problems.contains("fix dead, or give that link `max_size: 16MiB` and reload"), problems)
+        });
+        assert_eq!(agent.status()["losses"], serde_json::json!([]), "no default drops metrics");
+        write("max_size: 16MiB");
+        agent.signal(Signal::HUP);
+        agent.ready();
+        producer.join().unwrap().unwrap();
+        fixture.drained(&agent);
+        assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
+        assert_ne!(agent.link_status("dead")["dropped_link_limit"]["lines"], 0);
+    });
+}
+
+/// Standard output of a command that succeeds.
+fn output(arguments: &[&str]) -> String {
+    let output = command(arguments);
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Writes a number with a comma between thousands. The numbers here are below one million.
+fn grouped(lines: usize) -> String {
+    format!("{},{:03}", lines / 1000, lines % 1000)
+}
+
+/// Checks that the loss is the first problem in the status, where it cannot be overlooked.
+fn check_that_the_loss_is_shown(fixture: &AgentFixture, agent: &Packetboat, dropped: usize) {
+    let status = output(&["status", "--url", &fixture.http().to_string()]);
+    let first = status.lines().find(|line| !line.is_empty() && !line.starts_with("agent edge")).unwrap();
+    let lost = format!("CRITICAL  link {LINK}: lost {} metrics from ", grouped(dropped));
+    assert!(first.starts_with(&lost), "{status}");
+    assert!(first.contains("(spool full, drop_oldest)"), "{status}");
+    until(LIMIT, "a forecast that the spool is full", || {
+        let seconds = agent.metrics().get("packetboat_spool_full_seconds");
+        when(seconds == Some(0.0), format!("{seconds:?}"))
+    });
+}
+
+/// SQLite's write-ahead log grows while a process reads the file. Dropping batches does not shorten it.
+#[test]
+fn a_reader_of_the_spool_file_causes_refusals_and_no_drops() {
+    let fixture = AgentFixture::new("reader");
+    let topology = fixture.topology(&spool(&fixture, "drop_oldest"));
+    fixture.sink.proxy().leave();
+    let mut agent = fixture.agent(&topology);
+    let points = Points::incompressible("reader", LINES_OF_A_FULL_SPOOL / 4 * 3);
+    let reader = rusqlite::Connection::open(fixture.spool().join("spool.db")).unwrap();
+    reader.execute_batch("BEGIN").unwrap();
+    reader.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
+    std::thread::scope(|scope| {
+        let producer = scope.spawn(|| plaintext(fixture.graphite(), &points, points.all()));
+        until(LIMIT, "a log line about the reader", || {
+            let log = agent.log();
+            when(log.contains("the write-ahead log cannot shrink") && log.contains("fuser"), log)
+        });
+        assert_eq!(agent.get("/readyz").unwrap().0, 503);
+        assert_eq!(check_counters(&agent), 0, "no lines are dropped");
+        drop(reader);
+        producer.join().unwrap().unwrap();
+    });
+    agent.ready();
+    assert_eq!(check_counters(&agent), 0, "no lines are dropped");
+    fixture.sink.proxy().restore();
+    fixture.drained(&agent);
+    assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
+    assert!(agent.terminate(LIMIT).success());
+}
+
+/// Checks that accepted = delivered + backlog + dropped + set aside. Returns the number of dropped lines.
+fn check_counters(agent: &Packetboat) -> usize {
+    let status = agent.status();
+    let lines = |counters: &serde_json::Value| counters["lines"].as_u64().unwrap();
+    let link = status["spool"]["links"].as_array().unwrap().iter().find(|link| link["name"] == LINK).unwrap();
+    let (accepted, delivered) = (lines(&status["spool"]["accepted"]), lines(&link["delivered"]));
+    let (dropped, aside) = (lines(&link["dropped_spool_limit"]), lines(&link["aside"]));
+    let backlog = accepted.checked_sub(delivered + dropped + aside);
+    assert_eq!(backlog, Some(lines(&link["backlog"])), "{status}");
+    usize::try_from(dropped).unwrap()
+}

@@ -1,0 +1,171 @@
+//! SUBSCRIBE, UNSUBSCRIBE, ACK and NACK.
+
+use tests::clients::stomp::Frame;
+use tests::deployment::running_agent::Edge;
+
+use super::{TestClient, VERSIONS, append, line};
+
+/// STOMP 1.2, "SUBSCRIBE": "If the server cannot successfully create the subscription, the server MUST send
+/// the client an ERROR frame and then close the connection."
+#[test]
+fn an_invalid_subscription_gets_an_error_and_ends_the_connection() {
+    let edge = Edge::keeping();
+    for (headers, expected) in [
+        ("id:s\ndestination:/queue/other\n", "unknown destination"),
+        ("id:s\n", "is missing the destination header"),
+        ("destination:/queue/graphite\n", "is missing the id header"),
+        ("id:s\ndestination:/topic/graphite\n", "is a topic"),
+        ("id:s\ndestination:/queue/graphite\nack:perhaps\n", "\"perhaps\""),
+        ("id:s\ndestination:/queue/graphite\nselector:a = 1\n", "selectors are not supported"),
+    ] {
+        let mut client = TestClient::new(&edge, "1.2");
+        client.say(format!("SUBSCRIBE\n{headers}receipt:asked\n\n\0"));
+        assert_eq!(client.ends_with_error(expected).header("receipt-id"), Some("asked"));
+    }
+}
+
+/// STOMP 1.2, "SUBSCRIBE id Header": "Within the same connection, different subscriptions MUST use different
+/// subscription identifiers"; another connection may use them, and so may a later subscription.
+#[test]
+fn subscription_ids_are_unique_in_a_session() {
+    let edge = Edge::keeping();
+    let mut one = TestClient::subscribed(&edge, "1.2", "");
+    let mut other = TestClient::subscribed(&edge, "1.2", "");
+    one.asks("UNSUBSCRIBE\nid:s\n");
+    one.asks("SUBSCRIBE\nid:s\ndestination:/queue/graphite\n");
+    one.say("SUBSCRIBE\nid:s\ndestination:/queue/graphite\n\n\0");
+    one.ends_with_error("is already open");
+    other.is_quiet();
+}
+
+/// STOMP 1.0, "SUBSCRIBE": the id is optional. Without it, UNSUBSCRIBE names the destination, and ACK names
+/// only the message.
+#[test]
+fn version_1_0_subscribes_without_an_id() {
+    let edge = Edge::keeping();
+    append(&edge, "a");
+    let mut client = TestClient::new(&edge, "1.0");
+    client.asks("SUBSCRIBE\ndestination:/queue/graphite\nack:client\n");
+    let message = client.hears("MESSAGE");
+    assert_eq!((message.header("subscription"), message.header("ack")), (None, None));
+    client.asks(&format!("ACK\nmessage-id:{}\n", message.header("message-id").unwrap()));
+    client.asks("UNSUBSCRIBE\ndestination:/queue/graphite\n");
+    edge.subscribers_had(1, 0);
+}
+
+/// STOMP 1.2, "SUBSCRIBE ack Header": "The default value is auto": "The server will assume the client has
+/// received the message as soon as it sends it".
+#[test]
+fn without_an_ack_header_messages_need_no_ack() {
+    let edge = Edge::keeping();
+    for (turn, version) in VERSIONS.into_iter().enumerate() {
+        append(&edge, "a");
+        let mut client = TestClient::subscribed(&edge, version, "");
+        assert_eq!(client.hears("MESSAGE").header("ack"), None);
+        edge.subscribers_had(turn as i64 + 1, 0);
+    }
+}
+
+/// STOMP 1.2, "SUBSCRIBE ack Header", client: "the acknowledgment operates on all messages received by the
+/// client up to and including the message"; "If the connection fails before a client sends an ACK frame for
+/// the message the server will assume the message has not been processed and MAY redeliver".
+#[test]
+fn a_cumulative_ack_does_not_cover_later_messages() {
+    let edge = Edge::keeping();
+    for (turn, version) in VERSIONS.into_iter().enumerate() {
+        let mut client = TestClient::subscribed(&edge, version, "ack:client\n");
+        let [_, second, _] = client.is_sent(&edge, ["a", "b", "c"]);
+        let id = if version == "1.2" { "id" } else { "subscription:s\nmessage-id" };
+        client.asks(&format!("ACK\n{id}:{second}\n"));
+        let delivered = turn as i64 * 3;
+        edge.subscribers_had(delivered + 2, 1);
+        drop(client);
+
+        let mut next = TestClient::subscribed(&edge, version, "");
+        let message = next.hears("MESSAGE");
+        assert_eq!((message.text(), message.header("redelivered")), (line("c"), Some("true")));
+        edge.subscribers_had(delivered + 3, 0);
+    }
+}
+
+/// STOMP 1.2, "SUBSCRIBE ack Header", client-individual: "the ACK or NACK message operates on individual
+/// messages". 1.1 has it too.
+#[test]
+fn an_individual_ack_does_not_cover_earlier_messages() {
+    let edge = Edge::keeping();
+    for version in ["1.1", "1.2"] {
+        let mut client = TestClient::subscribed(&edge, version, "ack:client-individual\n");
+        let [_, second] = client.is_sent(&edge, ["a", "b"]);
+        let id = if version == "1.2" { "id" } else { "subscription:s\nmessage-id" };
+        client.asks(&format!("ACK\n{id}:{second}\n"));
+        drop(client);
+        TestClient::subscribed(&edge, version, "").gets("a");
+    }
+    edge.subscribers_had(4, 0);
+}
+
+/// STOMP 1.2, "UNSUBSCRIBE": "to remove an existing subscription. Once the subscription is removed the STOMP
+/// connections will no longer receive messages from that subscription." Other subscriptions stay open.
+#[test]
+fn unsubscribe_ends_one_subscription() {
+    let edge = Edge::keeping();
+    let mut client = TestClient::subscribed(&edge, "1.2", "");
+    client.asks("SUBSCRIBE\nid:t\ndestination:/queue/graphite\n");
+    client.asks("UNSUBSCRIBE\nid:s\n");
+    for _ in 0..4 {
+        append(&edge, "a");
+        assert_eq!(client.hears("MESSAGE").header("subscription"), Some("t"));
+    }
+    client.asks("UNSUBSCRIBE\nid:t\n");
+    append(&edge, "b");
+    let mut other = TestClient::subscribed(&edge, "1.2", "");
+    other.gets("b");
+    client.is_quiet();
+    client.say("UNSUBSCRIBE\nid:s\n\n\0");
+    client.ends_with_error("there is no open subscription");
+}
+
+/// STOMP 1.2, "ACK": "The ACK frame MUST include an id header matching the ack header of the MESSAGE being
+/// acknowledged."
+#[test]
+fn an_ack_names_a_message() {
+    let edge = Edge::keeping();
+    for (frame, expected) in [
+        ("ACK\n\n\0", "is missing the id header"),
+        ("ACK\nmessage-id:0-0\nsubscription:s\n\n\0", "is missing the id header"),
+        ("ACK\nid:7-7\n\n\0", "was not sent in this session"),
+        ("NACK\n\n\0", "is missing the id header"),
+        ("NACK\nid:7-7\n\n\0", "was not sent in this session"),
+    ] {
+        let mut client = TestClient::subscribed(&edge, "1.2", "ack:client\n");
+        client.say(frame);
+        client.ends_with_error(expected);
+    }
+}
+
+/// STOMP 1.2, "NACK": "NACK is the opposite of ACK. It is used to tell the server that the client did not
+/// consume the message."
+#[test]
+fn nacked_messages_are_redelivered() {
+    let edge = Edge::keeping();
+    let mut client = TestClient::subscribed(&edge, "1.2", "ack:client\n");
+    let [_, second] = client.is_sent(&edge, ["a", "b"]);
+    // In the mode `client`, a NACK is cumulative, like an ACK.
+    client.asks(&format!("NACK\nid:{second}\n"));
+    let mut again = [client.hears("MESSAGE"), client.hears("MESSAGE")];
+    assert!(again.iter().all(|message| message.header("redelivered") == Some("true")), "{again:?}");
+    again.sort_by_key(Frame::text);
+    assert_eq!(again.each_ref().map(Frame::text), ["a", "b"].map(line));
+    edge.subscribers_had(0, 2);
+}
+
+/// STOMP 1.0 has no NACK: "Client Commands".
+#[test]
+fn version_1_0_has_no_nack() {
+    let edge = Edge::keeping();
+    append(&edge, "a");
+    let mut client = TestClient::subscribed(&edge, "1.0", "ack:client\n");
+    let id = client.gets("a");
+    client.say(format!("NACK\nmessage-id:{id}\n\n\0"));
+    client.ends_with_error("STOMP 1.0 does not support NACK");
+}

@@ -1,0 +1,128 @@
+//! Local scripts send lines over a Unix socket while the agent is killed, stopped and reloaded.
+
+use std::collections::HashSet;
+use std::io::{self, Read as _, Write as _};
+use std::net::Shutdown;
+use std::ops::Range;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tests::deployment::single_agent::AgentFixture;
+use tests::packetboat::{Packetboat, command};
+use tests::points::Points;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const CLIENTS: usize = 4;
+/// More points than the clients can send in a round.
+const POINTS_A_CLIENT: usize = 100_000;
+
+/// Writes a topology with a Unix socket, and returns both paths.
+fn topology(fixture: &AgentFixture) -> (PathBuf, PathBuf) {
+    let path = fixture.topology(&format!("dir: {}", fixture.spool().display()));
+    let socket = fixture.scratch.path().join("edge.sock");
+    let text = std::fs::read_to_string(&path).unwrap();
+    let text = text.replace("listen: {", &format!("listen: {{ unix: {},", socket.display()));
+    (fixture.scratch.write("topology.yaml", &text), socket)
+}
+
+/// Sends `lines`, half-closes, and returns the response, which is empty if the agent died.
+fn answer(socket: &Path, lines: &str) -> io::Result<String> {
+    let mut client = UnixStream::connect(socket)?;
+    client.set_read_timeout(Some(LIMIT))?;
+    client.write_all(lines.as_bytes())?;
+    client.shutdown(Shutdown::Write)?;
+    io::read_to_string(client)
+}
+
+/// Sends one point after the other until one is not confirmed. Returns the confirmed ones.
+fn send_until_refused(
+    socket: &Path,
+    points: &Points,
+    numbers: Range<usize>,
+    confirmed: &AtomicUsize,
+) -> Range<usize> {
+    let is_confirmed = |&number: &usize| {
+        let is_ok = answer(socket, &points.lines(number..number + 1)).is_ok_and(|said| said == "ok\n");
+        confirmed.fetch_add(usize::from(is_ok), Ordering::SeqCst);
+        is_ok
+    };
+    numbers.start..numbers.start + numbers.take_while(is_confirmed).count()
+}
+
+#[test]
+fn no_line_with_an_ok_is_missing_after_kill_9_or_a_stop() {
+    let fixture = AgentFixture::new("unix");
+    let (topology, socket) = topology(&fixture);
+    let mut agent = fixture.agent(&topology);
+    let signals = [Signal::KILL, Signal::TERM, Signal::KILL];
+    let points = Points::new("unix", 500, signals.len() * CLIENTS * POINTS_A_CLIENT);
+    let mut shares = points.all().step_by(POINTS_A_CLIENT).map(|start| start..start + POINTS_A_CLIENT);
+    let mut taken = HashSet::new();
+    for signal in signals {
+        let confirmed = AtomicUsize::new(0);
+        std::thread::scope(|scope| {
+            let send = |share| scope.spawn(|| send_until_refused(&socket, &points, share, &confirmed));
+            let clients: Vec<_> = shares.by_ref().take(CLIENTS).map(send).collect();
+            until(LIMIT, "a load", || {
+                let confirmed = confirmed.load(Ordering::SeqCst);
+                when(confirmed > 100, confirmed)
+            });
+            agent.signal(signal);
+            agent.wait(LIMIT);
+            taken.extend(clients.into_iter().flat_map(|client| client.join().unwrap()));
+        });
+        assert_eq!(socket.exists(), signal == Signal::KILL, "only a killed agent leaves its socket");
+        agent.restart();
+        agent.ready();
+    }
+    fixture.drained(&agent);
+    let missing = fixture.sink.ledger().compare(&points, points.all()).missing;
+    assert!(missing.iter().all(|number| !taken.contains(number)), "of {} taken", taken.len());
+}
+
+#[test]
+fn an_agent_that_stops_says_so_to_an_open_connection() {
+    let fixture = AgentFixture::new("unix-stop");
+    let (topology, socket) = topology(&fixture);
+    let mut agent = fixture.agent(&topology);
+    let mut client = UnixStream::connect(&socket).unwrap();
+    client.write_all(b"a 1 1700000000\n").unwrap();
+    until(LIMIT, "the line", || {
+        let accepted = agent.metrics().get("packetboat_accepted_metrics_total{input=\"unix\"}");
+        when(accepted == Some(1.0), format!("{accepted:?}"))
+    });
+    assert_eq!(agent.metrics().get("packetboat_connections{input=\"unix\"}"), Some(1.0));
+    agent.signal(Signal::HUP);
+    until(LIMIT, "a reload", || when(agent.log().contains("topology reloaded"), agent.log()));
+    client.write_all(b"b 1 1700000000\n").unwrap();
+    assert!(agent.terminate(LIMIT).success());
+    let mut said = String::new();
+    client.read_to_string(&mut said).unwrap();
+    assert_eq!(said, "error: the agent is shutting down\n");
+}
+
+#[test]
+fn a_socket_in_use_is_left_alone() {
+    let (fixture, other) = (AgentFixture::new("unix-taken"), AgentFixture::new("unix-other"));
+    let (file, socket) = topology(&fixture);
+    let check = || {
+        let output = command(&["topology", "check", file.to_str().unwrap(), "--node", "edge"]);
+        String::from_utf8(output.stdout).unwrap()
+    };
+    assert!(check().contains(&format!("unix {}: is free", socket.display())), "{}", check());
+    let agent = fixture.agent(&file);
+    let own = format!("unix {}: is in use by this node, process {}", socket.display(), agent.id());
+    assert!(check().contains(&own), "{}", check());
+
+    let text = std::fs::read_to_string(topology(&other).0).unwrap();
+    let text = text.replace(&topology(&other).1.display().to_string(), &socket.display().to_string());
+    let mut second: Packetboat = other.start(&other.scratch.write("topology.yaml", &text), &[]);
+    assert!(!second.wait(LIMIT).success());
+    let taken = format!("another process is listening on {}", socket.display());
+    assert!(second.log().contains(&taken), "{}", second.log());
+    assert_eq!(answer(&socket, "a 1 1700000000\n").unwrap(), "ok\n");
+}

@@ -1,0 +1,42 @@
+//! Serves a disk image with a write cache as a single-file FUSE file system, and simulates power failures and write
+//! errors. `tests::faults::faulty_disk` starts this program.
+//!
+//!     disk_image FILE BYTES SOCKET
+//!
+//! Each connection to `SOCKET` sends one command and receives the disk state. [`Blocks::obey`] lists the commands.
+//!
+//! The server is a separate process, because a killed process cannot exit while it is blocked on a file that it serves
+//! itself.
+
+mod blocks;
+mod fuse;
+
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixListener;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail};
+use blocks::Blocks;
+use parking_lot::Mutex;
+
+fn main() -> anyhow::Result<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [file, bytes, socket] = &arguments[..] else { bail!("usage: disk_image FILE BYTES SOCKET") };
+    let bytes = bytes.parse().context("BYTES is a number")?;
+    let blocks = Arc::new(Mutex::new(Blocks::default()));
+    let mount = fuse::Mount::on(file, bytes)?;
+    let (commands, obeying) = (UnixListener::bind(socket)?, Arc::clone(&blocks));
+    std::thread::spawn(move || obey(&commands, &obeying));
+    mount.serve(&blocks)
+}
+
+fn obey(commands: &UnixListener, blocks: &Mutex<Blocks>) -> anyhow::Result<()> {
+    loop {
+        let (mut connection, _) = commands.accept()?;
+        let mut command = String::new();
+        connection.read_to_string(&mut command)?;
+        let answer = blocks.lock().obey(&command).unwrap_or_else(|error| format!("{command}: {error}"));
+        // A client that was only probing the socket has already disconnected.
+        drop(connection.write_all(answer.as_bytes()));
+    }
+}

@@ -128,9 +128,7 @@ fn an_agent_that_has_lost_one_of_two_upstream_agents_stays_with_the_other() {
 /// The agent tries the first upstream again every 30 s.
 #[test]
 fn an_agent_returns_to_the_first_of_two_upstream_agents_where_that_is_preferred() {
-    if short_or_full(false, true) {
-        one_of_two_upstreams_is_lost(true);
-    }
+    one_of_two_upstreams_is_lost(true);
 }
 
 /// `us` has a failover link to `a` and `b`. The test kills `a` while `us` is sending, and restarts it once `b` has

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::packetboat::Packetboat;
 use tests::scratch::Scratch;
 use tests::wait::{until, when};
@@ -31,7 +31,7 @@ const HUB: &str = "hub";
 /// A running agent. Fields are dropped in order, so the process exits before its ports and directory are released.
 pub(crate) struct Subject {
     agent: Packetboat,
-    station: MeshAgentFixture,
+    station: NodeFixture,
     topology: PathBuf,
     /// The spool directory.
     folder: PathBuf,
@@ -81,7 +81,7 @@ impl Subject {
     }
 
     fn start(name: &'static str, queue: &str, brokers: &str, rest: &[&str], others: &str) -> Self {
-        let (scratch, station) = (Scratch::new("bench"), MeshAgentFixture::new(name));
+        let (scratch, station) = (Scratch::new("bench"), NodeFixture::new(name));
         // The largest backlogs exceed the default size.
         let entry = station.entry(&scratch, rest).replace("spool: { ", "spool: { max_size: 16GiB, ");
         let topology =

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::deployment::node::MeshAgentFixture;
+use crate::deployment::node::NodeFixture;
 use crate::ports::Port;
 use crate::process::Process;
 use crate::scratch::Scratch;
@@ -17,7 +17,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 ///
 /// # Panics
 /// If the page has no such recipe.
-pub fn recipe(heading: &str, agent: &MeshAgentFixture) -> String {
+pub fn recipe(heading: &str, agent: &NodeFixture) -> String {
     let (_, section) = PAGE.split_once(&format!("\n### {heading}\n")).expect("the page has this heading");
     let (_, file) = section.split_once("<<'EOF'\n").expect("the recipe writes a file");
     let (text, _) = file.split_once("EOF\n").expect("the file ends");

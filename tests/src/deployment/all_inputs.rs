@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::deployment::node::MeshAgentFixture;
+use crate::deployment::Deployment;
+use crate::deployment::node::NodeFixture;
 use crate::packetboat::{Packetboat, command};
 use crate::ports::Port;
 use crate::scratch::Scratch;
@@ -13,24 +14,38 @@ use crate::scratch::Scratch;
 pub struct OpenAgent {
     /// Its process.
     pub process: Packetboat,
-    /// Its ports for STOMP, Graphite and HTTP.
-    pub ports: MeshAgentFixture,
     post: Port,
-    /// Its temporary directory.
-    pub scratch: Scratch,
+    deployment: Deployment,
 }
 
 impl OpenAgent {
     /// Starts it in `scratch`. `rest` holds further keys of the agent.
     pub fn start(scratch: Scratch, rest: &[&str]) -> Self {
-        let (ports, post) = (MeshAgentFixture::new("edge"), Port::free());
-        let more =
-            format!("listen: {{ post: \"{}\", unix: {}/edge.sock,", post.address(), scratch.path().display());
-        let entry = ports.entry(&scratch, rest).replace("listen: {", &more);
-        let text =
-            format!("mesh: test\nself_metrics: off\nqueues: [billing, /queue/größe]\nagents:\n{entry}");
-        let process = ports.start(&scratch.write("topology.yaml", &text), &scratch);
-        Self { process, ports, post, scratch }
+        let deployment = Deployment::with_scratch(scratch, &["edge"]);
+        let post = Port::free();
+
+        let entry = deployment
+            .agent_entry("edge")
+            .listen("post", post.address())
+            .listen("unix", deployment.path("edge.sock").display());
+        let topology = deployment
+            .topology()
+            .setting("queues: [billing, /queue/größe]")
+            .custom_agent(&entry, rest)
+            .write();
+
+        let process = deployment.start_agent("edge", &topology);
+        Self { process, post, deployment }
+    }
+
+    /// Its ports for STOMP, Graphite and HTTP.
+    pub fn ports(&self) -> &NodeFixture {
+        self.deployment.node("edge")
+    }
+
+    /// The directory for the topology, the log and, by default, the spool.
+    pub fn scratch(&self) -> &Scratch {
+        self.deployment.scratch()
     }
 
     /// Its address for HTTP POST.
@@ -40,7 +55,7 @@ impl OpenAgent {
 
     /// Its Unix socket.
     pub fn unix(&self) -> PathBuf {
-        self.scratch.path().join("edge.sock")
+        self.deployment.path("edge.sock")
     }
 
     /// The lines in its spool.
@@ -59,8 +74,7 @@ impl OpenAgent {
     }
 
     fn spool(&self, subcommand: &str) -> String {
-        let output =
-            command(&["spool", subcommand, "--dir", &format!("{}/edge", self.scratch.path().display())]);
+        let output = command(&["spool", subcommand, "--dir", self.deployment.path("edge").to_str().unwrap()]);
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }

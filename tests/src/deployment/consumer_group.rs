@@ -9,11 +9,10 @@ use serde_json::Value;
 
 use crate::checks::ledger::Comparison;
 use crate::clients::load::StompLoad;
+use crate::deployment::{Deployment, graphite_output};
 use crate::mocks::graphite::Sink;
 use crate::packetboat::{Packetboat, command};
 use crate::points::Points;
-use crate::ports::Port;
-use crate::scratch::Scratch;
 use crate::servers::broker::{Broker, PASSCODE, fresh_queue, topology_entry};
 use crate::wait::{until, when};
 
@@ -54,7 +53,7 @@ pub struct Drain {
     pub queue: String,
     /// The file with the passcode of the consumers.
     pub passcode_file: PathBuf,
-    _scratch: Scratch,
+    _deployment: Deployment,
 }
 
 /// A consumer and its Graphite.
@@ -65,7 +64,6 @@ pub struct Consumer {
     /// Its Graphite.
     pub sink: Sink,
     dead_letters: PathBuf,
-    _http: Port,
 }
 
 impl Plan {
@@ -85,30 +83,35 @@ impl Plan {
     /// Starts the consumers. Waits until they run, but not until they have subscribed.
     pub fn start(self) -> Drain {
         let Self { broker, queue, sinks, setting, dead_letters, passcode } = self;
-        let scratch = Scratch::new(&format!("drain-{}", broker.kind()));
-        let passcode_file = scratch.write("passcode", passcode);
-        let mut text = format!("mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n");
-        text += &topology_entry("eu", broker.address(), &passcode_file);
-        text += "consumers:\n";
-        let https: Vec<Port> = sinks.iter().map(|_| Port::free()).collect();
-        for (number, (sink, http)) in sinks.iter().zip(&https).enumerate() {
-            text += &format!(
-                "  drain-{number}:\n    from: eu\n    graphite: [\"{}\"]\n    connections: 2\n    \
-                 listen: {{ http: \"{}\" }}\n    {setting}\n",
-                sink.address(),
-                http.address(),
-            );
+        let names: Vec<String> = (0..sinks.len()).map(|number| format!("drain-{number}")).collect();
+        let mut deployment = Deployment::new(&format!("drain-{}", broker.kind()), &[]);
+        for name in &names {
+            deployment.add_node(name);
         }
-        let topology = scratch.write("topology.yaml", &text);
-        let start = |(number, (sink, http)): (usize, (Sink, Port))| {
-            let name = format!("drain-{number}");
-            let dead_letters = dead_letters.as_deref().unwrap_or(scratch.path()).join(&name);
-            let process =
-                Packetboat::consumer_with(&name, &dead_letters, &topology, http.address(), &scratch);
-            Consumer { process, sink, dead_letters, _http: http }
-        };
-        let consumers = sinks.into_iter().zip(https).enumerate().map(start).collect();
-        Drain { consumers, broker, queue, passcode_file, _scratch: scratch }
+
+        let scratch = deployment.scratch();
+        let passcode_file = scratch.write("passcode", passcode);
+        let broker_entry = topology_entry("eu", broker.address(), &passcode_file);
+        let mut topology = deployment.topology().queue(&queue).custom_brokers(&broker_entry);
+        for (name, sink) in names.iter().zip(&sinks) {
+            let output = graphite_output(sink.address());
+            let mut settings = vec![output.as_str(), "connections: 2"];
+            if !setting.is_empty() {
+                settings.push(setting);
+            }
+            topology = topology.consumer(name, "eu", &settings);
+        }
+        let file = topology.write();
+
+        let mut consumers = Vec::new();
+        for (name, sink) in names.iter().zip(sinks) {
+            let dead_letters = dead_letters.as_deref().unwrap_or(scratch.path()).join(name);
+            let http = deployment.node(name).http();
+            let process = Packetboat::consumer_with(name, &dead_letters, &file, http, scratch);
+            consumers.push(Consumer { process, sink, dead_letters });
+        }
+
+        Drain { consumers, broker, queue, passcode_file, _deployment: deployment }
     }
 
     /// Starts the consumers, and waits until all have subscribed.

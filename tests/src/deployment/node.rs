@@ -1,9 +1,10 @@
-//! A fixture for one agent in a multi-agent mesh: its ports, its spool and its entry in the shared topology.
+//! One node of a deployment: its ports and, for an agent, its default topology entry.
 
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::deployment::AgentEntry;
 use crate::packetboat::Packetboat;
 use crate::ports::Port;
 use crate::scratch::Scratch;
@@ -11,20 +12,20 @@ use crate::wait::{until, when};
 
 const DRAIN_LIMIT: Duration = Duration::from_secs(180);
 
-/// Everything that an agent of this name needs, except its process.
+/// Everything that a node of this name needs, except its process.
 #[derive(Debug)]
-pub struct MeshAgentFixture {
-    name: &'static str,
+pub struct NodeFixture {
+    name: String,
     stomp: Port,
     graphite: Port,
     http: Port,
 }
 
-impl MeshAgentFixture {
-    /// Reserves the ports of an agent with this name.
-    pub fn new(name: &'static str) -> Self {
+impl NodeFixture {
+    /// Reserves the ports of a node with this name.
+    pub fn new(name: &str) -> Self {
         let [stomp, graphite, http] = std::array::from_fn(|_| Port::free());
-        Self { name, stomp, graphite, http }
+        Self { name: name.to_owned(), stomp, graphite, http }
     }
 
     /// The agent's STOMP address.
@@ -44,23 +45,21 @@ impl MeshAgentFixture {
 
     /// Its entry under `agents` in the topology. `rest` holds further keys, such as `forward: { to: eu }`.
     pub fn entry(&self, scratch: &Scratch, rest: &[&str]) -> String {
-        let mut entry = format!(
-            "  {}:\n    listen: {{ stomp: \"{}\", graphite: \"{}\", http: \"{}\" }}\n    spool: {{ dir: {} }}\n",
-            self.name,
-            self.stomp(),
-            self.graphite(),
-            self.http.address(),
-            scratch.path().join(self.name).display(),
-        );
-        for line in rest {
-            entry += &format!("    {line}\n");
-        }
-        entry
+        self.default_entry(scratch).to_yaml(rest)
+    }
+
+    /// An entry with all three listeners, and a spool directory named after the agent.
+    pub(super) fn default_entry(&self, scratch: &Scratch) -> AgentEntry {
+        AgentEntry::new(&self.name)
+            .listen("stomp", self.stomp())
+            .listen("graphite", self.graphite())
+            .listen("http", self.http())
+            .spool_dir(&scratch.path().join(&self.name))
     }
 
     /// Starts the agent, and waits until it is ready.
     pub fn start(&self, topology: &Path, scratch: &Scratch) -> Packetboat {
-        Packetboat::agent(self.name, topology, self.http.address(), scratch)
+        Packetboat::agent(&self.name, topology, self.http.address(), scratch)
     }
 }
 

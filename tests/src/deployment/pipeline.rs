@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use crate::checks::in_flight::Flight;
 use crate::checks::ledger::Ledger;
+use crate::deployment::{Deployment, graphite_output};
 use crate::faults::proxy::Proxy;
 use crate::packetboat::Packetboat;
-use crate::ports::Port;
-use crate::scratch::Scratch;
-use crate::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
+use crate::servers::broker::{Broker, Kind, fresh_queue};
 use crate::servers::carbon::Carbon;
 use crate::wait::{until, when};
 
 /// Two consumers share the queue, so that a test can kill one of them.
-const CONSUMERS: usize = 2;
+const CONSUMERS: [&str; 2] = ["graphite-0", "graphite-1"];
 const DRAIN_LIMIT: Duration = Duration::from_secs(120);
 
 /// All parts of the mesh, which a test can break one at a time. Fields are dropped in order.
@@ -38,69 +37,52 @@ pub struct WholeMesh {
     pub broker: Broker,
     /// The queue that all metrics pass.
     pub queue: String,
-    agent_ports: AgentPorts,
-    _consumer_ports: Vec<Port>,
-    _scratch: Scratch,
-}
-
-#[derive(Debug)]
-struct AgentPorts {
-    stomp: Port,
-    graphite: Port,
-    http: Port,
+    deployment: Deployment,
 }
 
 impl WholeMesh {
     /// Starts a mesh with the shared broker of this kind, and waits until the agent is ready. `link_settings`
     /// are added to the agent's `forward` in the topology, such as `encoding: zstd`.
     pub fn over(kind: Kind, link_settings: &str) -> Self {
-        let scratch = Scratch::new(&format!("mesh-{kind}"));
+        let deployment = Deployment::new(&format!("mesh-{kind}"), &["edge", CONSUMERS[0], CONSUMERS[1]]);
         let broker = Broker::shared(kind);
         let carbon = Carbon::start();
-        let ledger = Arc::new(Ledger::default());
-        let way = |_| Proxy::counting(carbon.address(), Arc::clone(&ledger));
-        let ways: Vec<Proxy> = (0..CONSUMERS).map(way).collect();
         let flight = Arc::new(Flight::default());
         let link = Proxy::watching(broker.address(), Arc::clone(&flight));
         let queue = fresh_queue("mesh");
-        let agent_ports = AgentPorts { stomp: Port::free(), graphite: Port::free(), http: Port::free() };
-        let consumer_ports: Vec<Port> = (0..CONSUMERS).map(|_| Port::free()).collect();
 
-        let mut text = format!("mesh: test\nself_metrics: off\nqueue: {queue}\n");
-        text += &brokers(&scratch, &link, &broker);
-        text += &agents(&scratch, &agent_ports, link_settings);
-        text += &consumers(&ways, &consumer_ports);
-        let topology = scratch.write("topology.yaml", &text);
+        // One broker has two names: the agent reaches it over the link, and the consumers directly.
+        let separator = if link_settings.is_empty() { "" } else { ", " };
+        let mut topology = deployment
+            .topology()
+            .queue(&queue)
+            .broker("eu", link.address(), &[])
+            .broker("eu-inside", broker.address(), &[])
+            .agent("edge", &[&format!("forward: {{ to: eu{separator}{link_settings} }}")]);
 
-        let agent = Packetboat::agent("edge", &topology, agent_ports.http.address(), &scratch);
-        let start = |(number, port): (usize, &Port)| {
-            Packetboat::consumer(&consumer_name(number), &topology, port.address(), &scratch)
-        };
-        let consumers = consumer_ports.iter().enumerate().map(start).collect();
-        Self {
-            agent,
-            consumers,
-            link,
-            flight,
-            ways,
-            ledger,
-            carbon,
-            broker,
-            queue,
-            agent_ports,
-            _consumer_ports: consumer_ports,
-            _scratch: scratch,
+        let ledger = Arc::new(Ledger::default());
+        let mut ways = Vec::new();
+        for name in CONSUMERS {
+            let proxy = Proxy::counting(carbon.address(), Arc::clone(&ledger));
+            topology =
+                topology.consumer(name, "eu-inside", &[&graphite_output(proxy.address()), "connections: 2"]);
+            ways.push(proxy);
         }
+
+        let file = topology.write();
+        let agent = deployment.start_agent("edge", &file);
+        let consumers = CONSUMERS.iter().map(|name| deployment.start_consumer(name, &file)).collect();
+        Self { agent, consumers, link, flight, ways, ledger, carbon, broker, queue, deployment }
     }
 
     /// The agent's STOMP address.
     pub fn stomp(&self) -> std::net::SocketAddr {
-        self.agent_ports.stomp.address()
+        self.deployment.node("edge").stomp()
     }
 
     /// The agent's plaintext address.
     pub fn graphite(&self) -> std::net::SocketAddr {
-        self.agent_ports.graphite.address()
+        self.deployment.node("edge").graphite()
     }
 
     /// Metrics that the agent has accepted and its broker has not confirmed.
@@ -122,41 +104,4 @@ impl WholeMesh {
             when(backlog == 0.0, backlog)
         });
     }
-}
-
-/// Two names for one broker: the agent reaches it over the link, the consumers directly.
-fn brokers(scratch: &Scratch, link: &Proxy, broker: &Broker) -> String {
-    let passcode_file = passcode_file(scratch);
-    let over_the_link = topology_entry("eu", link.address(), &passcode_file);
-    let directly = topology_entry("eu-inside", broker.address(), &passcode_file);
-    format!("brokers:\n{over_the_link}{directly}")
-}
-
-fn agents(scratch: &Scratch, ports: &AgentPorts, link_settings: &str) -> String {
-    format!(
-        "agents:\n  edge:\n    listen: {{ stomp: \"{}\", graphite: \"{}\", http: \"{}\" }}\n    \
-         spool: {{ dir: {} }}\n    forward: {{ to: eu{}{link_settings} }}\n",
-        ports.stomp.address(),
-        ports.graphite.address(),
-        ports.http.address(),
-        scratch.path().join("spool").display(),
-        if link_settings.is_empty() { "" } else { ", " },
-    )
-}
-
-fn consumers(ways: &[Proxy], ports: &[Port]) -> String {
-    let consumer = |(number, (way, port)): (usize, (&Proxy, &Port))| {
-        format!(
-            "  {}:\n    from: eu-inside\n    graphite: [\"{}\"]\n    connections: 2\n    listen: {{ http: \"{}\" }}\n",
-            consumer_name(number),
-            way.address(),
-            port.address(),
-        )
-    };
-    let all: String = ways.iter().zip(ports).enumerate().map(consumer).collect();
-    format!("consumers:\n{all}")
-}
-
-fn consumer_name(number: usize) -> String {
-    format!("graphite-{number}")
 }

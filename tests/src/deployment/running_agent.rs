@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::certificates::{Authority, Certificate};
+use crate::deployment::{AgentEntry, Deployment};
 use crate::packetboat::Packetboat;
 use crate::ports::Port;
 use crate::scratch::Scratch;
@@ -24,12 +25,9 @@ const DRAIN_LIMIT: Duration = Duration::from_secs(60);
 pub struct Edge {
     /// The process.
     pub agent: Packetboat,
-    stomp: Port,
-    graphite: Port,
-    http: Port,
     https: Port,
     tls: Option<Tls>,
-    scratch: Scratch,
+    deployment: Deployment,
 }
 
 /// The files that clients need if the agent accepts STOMP only over TLS.
@@ -70,42 +68,44 @@ impl Edge {
     }
 
     fn begin(scratch: Scratch, brokers: &str, forward: &str, tls: Option<Tls>) -> Self {
-        let [stomp, graphite, http, https] = std::array::from_fn(|_| Port::free());
-        let brokers = if brokers.is_empty() { String::new() } else { format!("brokers:\n{brokers}") };
-        let dir = scratch.path().display();
-        let (listener, over_tls, files) = match &tls {
-            None => ("stomp", String::new(), String::new()),
-            Some(Tls { ca, own }) => {
-                let client_ca =
-                    own.as_ref().map_or_else(String::new, |_| format!(", client_ca: {}", ca.display()));
-                (
-                    "stomp+tls",
-                    format!(", https: \"{}\"", https.address()),
-                    format!("    tls: {{ cert: {dir}/edge.pem, key: {dir}/edge.key{client_ca} }}\n"),
-                )
+        let deployment = Deployment::with_scratch(scratch, &["edge"]);
+        let node = deployment.node("edge");
+        let https = Port::free();
+
+        let stomp_protocol = if tls.is_some() { "stomp+tls" } else { "stomp" };
+        let mut entry = AgentEntry::new("edge")
+            .listen(stomp_protocol, node.stomp())
+            .listen("graphite", node.graphite())
+            .listen("http", node.http())
+            .spool_dir(&deployment.path("spool"));
+        let forward = format!("forward: {forward}");
+
+        let mut topology = deployment.topology().queue(QUEUE).custom_brokers(brokers);
+        if let Some(tls) = &tls {
+            let dir = deployment.scratch().path().display();
+            let mut files = format!("cert: {dir}/edge.pem, key: {dir}/edge.key");
+            if tls.own.is_some() {
+                files += &format!(", client_ca: {}", tls.ca.display());
             }
-        };
-        let text = format!(
-            "mesh: test\nself_metrics: off\nqueue: {QUEUE}\n{brokers}agents:\n  edge:\n    \
-             listen: {{ {listener}: \"{}\", graphite: \"{}\", http: \"{}\"{over_tls} }}\n{files}    \
-             spool: {{ dir: {dir}/spool }}\n    forward: {forward}\n",
-            stomp.address(),
-            graphite.address(),
-            http.address(),
-        );
-        let topology = scratch.write("topology.yaml", &text);
-        let agent = Packetboat::agent("edge", &topology, http.address(), &scratch);
-        Self { agent, stomp, graphite, http, https, tls, scratch }
+
+            entry = entry.listen("https", https.address());
+            topology = topology.custom_agent(&entry, &[&format!("tls: {{ {files} }}"), &forward]);
+        } else {
+            topology = topology.custom_agent(&entry, &[&forward]);
+        }
+
+        let agent = deployment.start_agent("edge", &topology.write());
+        Self { agent, https, tls, deployment }
     }
 
     /// Its STOMP address.
     pub fn stomp(&self) -> SocketAddr {
-        self.stomp.address()
+        self.deployment.node("edge").stomp()
     }
 
     /// Its HTTP address.
     pub fn http(&self) -> SocketAddr {
-        self.http.address()
+        self.deployment.node("edge").http()
     }
 
     /// Its HTTPS address, if it accepts STOMP over TLS.
@@ -120,17 +120,17 @@ impl Edge {
 
     /// Its plaintext address.
     pub fn graphite(&self) -> SocketAddr {
-        self.graphite.address()
+        self.deployment.node("edge").graphite()
     }
 
     /// The spool directory.
     pub fn spool(&self) -> PathBuf {
-        self.scratch.path().join("spool")
+        self.deployment.path("spool")
     }
 
     /// A directory for other test files.
     pub fn scratch(&self) -> &Scratch {
-        &self.scratch
+        self.deployment.scratch()
     }
 
     /// Waits until subscribers have received `delivered` lines in total, and `backlog` lines are queued for them.

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::deployment::Deployment;
 use crate::deployment::running_agent::QUEUE;
 use crate::mocks::graphite::Sink;
 use crate::packetboat::Packetboat;
-use crate::ports::Port;
 use crate::scratch::Scratch;
 use crate::wait::{until, when};
 
@@ -23,38 +23,38 @@ const DRAIN_LIMIT: Duration = Duration::from_secs(120);
 pub struct AgentFixture {
     /// The counting Graphite sink. Use its proxy to inject link failures.
     pub sink: Sink,
-    /// The directory for the topology, the log and, by default, the spool.
-    pub scratch: Scratch,
-    stomp: Port,
-    graphite: Port,
-    http: Port,
+    deployment: Deployment,
 }
 
 impl AgentFixture {
     /// Reserves the ports and starts the sink. `name` becomes part of the directory name.
     pub fn new(name: &str) -> Self {
-        let [stomp, graphite, http] = std::array::from_fn(|_| Port::free());
-        Self { sink: Sink::alone(), scratch: Scratch::new(name), stomp, graphite, http }
+        Self { sink: Sink::alone(), deployment: Deployment::new(name, &["edge"]) }
+    }
+
+    /// The directory for the topology, the log and, by default, the spool.
+    pub fn scratch(&self) -> &Scratch {
+        self.deployment.scratch()
     }
 
     /// The agent's STOMP address.
     pub fn stomp(&self) -> SocketAddr {
-        self.stomp.address()
+        self.deployment.node("edge").stomp()
     }
 
     /// The agent's plaintext address, for TCP and UDP.
     pub fn graphite(&self) -> SocketAddr {
-        self.graphite.address()
+        self.deployment.node("edge").graphite()
     }
 
     /// The agent's HTTP address.
     pub fn http(&self) -> SocketAddr {
-        self.http.address()
+        self.deployment.node("edge").http()
     }
 
     /// The default spool directory.
     pub fn spool(&self) -> PathBuf {
-        self.scratch.path().join("spool")
+        self.deployment.path("spool")
     }
 
     /// Writes a topology with this `spool`, such as `dir: /somewhere, max_size: 16MiB`, and the link to the
@@ -65,24 +65,19 @@ impl AgentFixture {
 
     /// Writes a topology with this `spool` and this `forward`.
     pub fn topology_with(&self, spool: &str, forward: &str) -> PathBuf {
-        let text = format!(
-            "mesh: test\nself_metrics: off\nqueue: {QUEUE}\nagents:\n  edge:\n    listen: {{ stomp: \"{}\", graphite: \"{}\", http: \"{}\" }}\n    \
-             spool: {{ {spool} }}\n    forward: {{ {forward} }}\n",
-            self.stomp(),
-            self.graphite(),
-            self.http(),
-        );
-        self.scratch.write("topology.yaml", &text)
+        let entry = self.deployment.agent_entry("edge").spool(spool);
+        let forward = format!("forward: {{ {forward} }}");
+        self.deployment.topology().queue(QUEUE).custom_agent(&entry, &[&forward]).write()
     }
 
     /// Starts the agent and waits until it is ready.
     pub fn agent(&self, topology: &Path) -> Packetboat {
-        Packetboat::agent("edge", topology, self.http(), &self.scratch)
+        self.deployment.start_agent("edge", topology)
     }
 
     /// Starts the agent without waiting for it. A `wrapper` works as in [`Packetboat::start`].
     pub fn start(&self, topology: &Path, wrapper: &[&str]) -> Packetboat {
-        Packetboat::start(&["agent", "edge"], topology, self.http(), &self.scratch, wrapper)
+        Packetboat::start(&["agent", "edge"], topology, self.http(), self.deployment.scratch(), wrapper)
     }
 
     /// Waits until the agent's backlog is empty.

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tests::clients::load::plaintext;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::drained;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::faults::proxy::Proxy;
 use tests::mocks::graphite::Sink;
 use tests::packetboat::Packetboat;
 use tests::points::Points;
-use tests::scratch::Scratch;
-use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
+use tests::servers::broker::{Broker, Kind, fresh_queue};
 use tests::short_or_full;
 use tests::wait::{until, when};
 
@@ -24,44 +24,37 @@ const WINDOW_LINES_MAX: u64 = 4_500;
 
 /// `us` sends to a broker called `hub`, and `eu` collects from it. Each has its own topology file, so that
 /// each may reach the broker at another address.
-struct Mesh {
-    us: MeshAgentFixture,
-    eu: MeshAgentFixture,
+struct BrokeredAgents {
     queue: String,
     sink: Sink,
-    scratch: Scratch,
+    deployment: Deployment,
 }
 
-impl Mesh {
+impl BrokeredAgents {
     fn new() -> Self {
-        let (us, eu) = (MeshAgentFixture::new("us"), MeshAgentFixture::new("eu"));
-        let (queue, sink, scratch) = (fresh_queue("trouble"), Sink::alone(), Scratch::new("trouble"));
-        Self { us, eu, queue, sink, scratch }
+        Self {
+            queue: fresh_queue("trouble"),
+            sink: Sink::alone(),
+            deployment: Deployment::new("trouble", &["us", "eu"]),
+        }
     }
 
     fn topology(&self, name: &str, hub: SocketAddr) -> PathBuf {
-        let text = format!(
-            "mesh: test\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}{}",
-            self.queue,
-            topology_entry("hub", hub, &passcode_file(&self.scratch)),
-            self.us.entry(&self.scratch, &["forward: { to: hub }"]),
-            self.eu.entry(
-                &self.scratch,
-                &[
-                    "collect: hub",
-                    &format!("forward: {{ name: sink, to: \"graphite://{}\" }}", self.sink.address())
-                ]
-            ),
-        );
-        self.scratch.write(name, &text)
+        self.deployment
+            .topology()
+            .queue(&self.queue)
+            .broker("hub", hub, &[])
+            .agent("us", &["forward: { to: hub }"])
+            .agent("eu", &["collect: hub", &forward_to_graphite("sink", self.sink.address())])
+            .write_as(name)
     }
 
     fn start_us(&self, hub: SocketAddr) -> Packetboat {
-        self.us.start(&self.topology("us.yaml", hub), &self.scratch)
+        self.deployment.start_agent("us", &self.topology("us.yaml", hub))
     }
 
     fn start_eu(&self, hub: SocketAddr) -> Packetboat {
-        self.eu.start(&self.topology("eu.yaml", hub), &self.scratch)
+        self.deployment.start_agent("eu", &self.topology("eu.yaml", hub))
     }
 
     /// Waits until all points are at the sink. Checks that there are at most `copies_max` duplicates.
@@ -90,10 +83,10 @@ fn a_full_queue_on_rabbitmq_is_shown_as_refused_and_drains_once_there_is_room() 
     let mut broker = Broker::start(Kind::RabbitMq);
     let limit = r#"{"max-length": 20, "overflow": "reject-publish"}"#;
     broker.control(&["set_policy", "short", "trouble", limit, "--apply-to", "queues"]);
-    let mesh = Mesh::new();
+    let mesh = BrokeredAgents::new();
     let mut us = mesh.start_us(broker.address());
     let points = Points::bulky("full", 200, 5_000);
-    plaintext(mesh.us.graphite(), &points, points.all()).unwrap();
+    plaintext(mesh.deployment.node("us").graphite(), &points, points.all()).unwrap();
 
     wait_for_hub(&us, "refused");
     let waiting = us.backlog("hub");
@@ -115,12 +108,12 @@ fn a_full_queue_on_rabbitmq_is_shown_as_refused_and_drains_once_there_is_room() 
 #[test]
 fn a_memory_alarm_on_rabbitmq_stops_receipts_and_nothing_is_lost() {
     let mut broker = Broker::start(Kind::RabbitMq);
-    let mesh = Mesh::new();
+    let mesh = BrokeredAgents::new();
     let mut us = mesh.start_us(broker.address());
     let mut eu = mesh.start_eu(broker.address());
     let points = Points::bulky("alarm", 200, 10_000);
     let half = points.count() / 2;
-    plaintext(mesh.us.graphite(), &points, 0..half).unwrap();
+    plaintext(mesh.deployment.node("us").graphite(), &points, 0..half).unwrap();
     drained(&us, "hub");
 
     broker.control(&["set_vm_memory_high_watermark", "absolute", "1MB"]);
@@ -130,7 +123,7 @@ fn a_memory_alarm_on_rabbitmq_stops_receipts_and_nothing_is_lost() {
         let alarms = status["alarms"].as_array().map_or(0, Vec::len);
         when(alarms > 0, alarms)
     });
-    plaintext(mesh.us.graphite(), &points, half..points.count()).unwrap();
+    plaintext(mesh.deployment.node("us").graphite(), &points, half..points.count()).unwrap();
     // Heartbeats continue, so the session stays open.
     wait_for_hub(&us, "stalled");
     if short_or_full(false, true) {
@@ -161,7 +154,7 @@ fn messages_that_activemq_redelivers_are_taken_once() {
 
 /// Cuts the collector's connection to its broker in the middle of its ACKs, after its commits.
 fn acknowledgements_are_cut(kind: Kind) {
-    let (broker, mesh) = (Broker::shared(kind), Mesh::new());
+    let (broker, mesh) = (Broker::shared(kind), BrokeredAgents::new());
     let way = Proxy::before(broker.address());
     let mut us = mesh.start_us(broker.address());
     let mut eu = mesh.start_eu(way.address());
@@ -171,14 +164,15 @@ fn acknowledgements_are_cut(kind: Kind) {
     for (round, cut_after) in cuts.into_iter().enumerate() {
         wait_for_hub(&eu, "up");
         way.cut_after(cut_after);
-        plaintext(mesh.us.graphite(), &points, round * 2_000..(round + 1) * 2_000).unwrap();
+        plaintext(mesh.deployment.node("us").graphite(), &points, round * 2_000..(round + 1) * 2_000)
+            .unwrap();
         until(LIMIT, "the cut", || when(way.is_cut(), way.bytes_up()));
         way.restore();
         drained(&us, "hub");
     }
     // The last point queues behind the redeliveries.
     wait_for_hub(&eu, "up");
-    plaintext(mesh.us.graphite(), &points, points.count() - 1..points.count()).unwrap();
+    plaintext(mesh.deployment.node("us").graphite(), &points, points.count() - 1..points.count()).unwrap();
     mesh.check(&points, 0);
     drained(&eu, "sink");
     let again = eu.metrics().sum("packetboat_duplicate_batches_total");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tests::checks::ledger::Comparison;
 use tests::clients::load::{StompLoad, plaintext};
 use tests::clients::stomp::Stomp;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::deployment::running_agent::{Edge, QUEUE};
 use tests::mocks::graphite::Sink;
 use tests::points::Points;
@@ -83,7 +83,7 @@ fn lines_in_flight_are_sent_again_after_a_short_outage() {
 #[test]
 fn dead_graphites_in_a_list_are_named_until_they_return() {
     let (scratch, edge, sinks) =
-        (Scratch::new("list"), MeshAgentFixture::new("edge"), [(); 3].map(|()| Sink::alone()));
+        (Scratch::new("list"), NodeFixture::new("edge"), [(); 3].map(|()| Sink::alone()));
     let urls = sinks.each_ref().map(|sink| format!("graphite://{}", sink.address()));
     let entry = edge.entry(&scratch, &[&format!("forward: {{ name: g, to: {urls:?} }}")]);
     sinks[1].proxy().leave();

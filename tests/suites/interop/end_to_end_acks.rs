@@ -11,7 +11,8 @@ use forwarder::Clock;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tests::clients::load::plaintext;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
+use tests::deployment::{Deployment, graphite_output};
 use tests::faults::proxy::Proxy;
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, binary, command, text};
@@ -19,23 +20,22 @@ use tests::points::Points;
 use tests::ports::Port;
 use tests::programs;
 use tests::scratch::Scratch;
-use tests::servers::broker::{Broker, Kind, LOGIN, fresh_queue, passcode_file, topology_entry};
+use tests::servers::broker::{Broker, Kind, LOGIN, fresh_queue};
 use tests::wait::{until, until_every, when};
 
 const LIMIT: Duration = Duration::from_secs(240);
 const ACKS: &str = "acks: end-to-end";
+const SITES: [&str; 2] = ["us", "asia"];
 const CONSUMERS: [&str; 2] = ["c1", "c2"];
 
 fn now_ms() -> i64 {
     Clock::system().now_ms()
 }
 
-/// Fields are dropped in order, so the processes exit first.
-struct Mesh {
+/// Two sites and two consumers that share a broker. Fields are dropped in order, so the processes exit first.
+struct AckedMesh {
     sites: Vec<Packetboat>,
     consumers: Vec<Packetboat>,
-    fixtures: [MeshAgentFixture; 2],
-    ports: [Port; 2],
     path: Proxy,
     graphite: Sink,
     /// The topology keys of each consumer. By default, they write to `graphite`.
@@ -44,10 +44,10 @@ struct Mesh {
     points: Points,
     /// The number of points that have a receipt.
     sent: usize,
-    scratch: Scratch,
+    deployment: Deployment,
 }
 
-impl Mesh {
+impl AckedMesh {
     /// Starts all nodes. `keys` are added to the broker's entry in the topology.
     fn start(broker: &Broker, keys: &[&str]) -> Self {
         Self::stopped(broker).launch(keys)
@@ -58,15 +58,13 @@ impl Mesh {
         Self {
             sites: Vec::new(),
             consumers: Vec::new(),
-            fixtures: ["us", "asia"].map(MeshAgentFixture::new),
-            ports: [Port::free(), Port::free()],
             path: Proxy::before(broker.address()),
-            consumer_keys: CONSUMERS.map(|_| format!("graphite: ['{}']", graphite.address())),
+            consumer_keys: CONSUMERS.map(|_| graphite_output(graphite.address())),
             graphite,
             queue: fresh_queue("acked"),
             points: Points::new("acked", 1000, 1_000_000),
             sent: 0,
-            scratch: Scratch::new("end-to-end"),
+            deployment: Deployment::new("end-to-end", &[SITES, CONSUMERS].concat()),
         }
     }
 
@@ -74,52 +72,35 @@ impl Mesh {
         self.path.delay(Duration::from_millis(50));
         let topology = self.write_topology("topology.yaml", keys);
         self.consumers = (0..2).map(|number| self.start_consumer(number, &binary(), &topology)).collect();
-        self.sites = self.fixtures.iter().map(|site| site.start(&topology, &self.scratch)).collect();
+        self.sites = SITES.iter().map(|name| self.deployment.start_agent(name, &topology)).collect();
         self
     }
 
     fn write_topology(&self, file: &str, keys: &[&str]) -> PathBuf {
-        let consumer = |number: usize| {
-            format!(
-                "  {}: {{ from: eu, {}, listen: {{ http: '{}' }} }}\n",
-                CONSUMERS[number],
-                self.consumer_keys[number],
-                self.ports[number].address()
-            )
-        };
         // The reply queues are named after the mesh, and the broker may be shared.
-        let text = format!(
-            "mesh: {}\nqueue: {}\nself_metrics: off\nbrokers:\n{}    {}\nagents:\n{}consumers:\n{}",
-            self.queue[1..].replace(['/', '.'], "-"),
-            self.queue,
-            topology_entry("eu", self.path.address(), &passcode_file(&self.scratch)),
-            keys.join("\n    "),
-            String::from_iter(
-                self.fixtures
-                    .iter()
-                    .map(|it| it.entry(&self.scratch, &["forward: { to: eu, encoding: zstd }"]))
-            ),
-            String::from_iter((0..2).map(consumer)),
+        let mesh_name = self.queue[1..].replace(['/', '.'], "-");
+        let mut topology = self.deployment.topology().mesh(&mesh_name).queue(&self.queue).broker(
+            "eu",
+            self.path.address(),
+            keys,
         );
-        self.scratch.write(file, &text)
+
+        for name in SITES {
+            topology = topology.agent(name, &["forward: { to: eu, encoding: zstd }"]);
+        }
+        for (name, settings) in CONSUMERS.iter().zip(&self.consumer_keys) {
+            topology = topology.consumer(name, "eu", &[settings]);
+        }
+
+        topology.write_as(file)
     }
 
     fn file(&self, name: &str) -> String {
-        self.scratch.path().join(name).display().to_string()
+        self.deployment.path(name).display().to_string()
     }
 
     fn start_consumer(&self, number: usize, binary: &Path, topology: &Path) -> Packetboat {
-        let arguments = ["consumer", CONSUMERS[number], "--dead-letters", &self.file(CONSUMERS[number])];
-        let mut consumer = Packetboat::start_binary(
-            binary,
-            &arguments,
-            topology,
-            self.ports[number].address(),
-            &self.scratch,
-            &[],
-        );
-        consumer.answers();
-        consumer
+        self.deployment.start_consumer_binary(binary, CONSUMERS[number], topology)
     }
 
     fn reload_sites(&mut self, keys: &[&str]) {
@@ -129,7 +110,8 @@ impl Mesh {
 
     /// Sends `count` points to each site.
     fn send(&mut self, count: usize) {
-        for site in &self.fixtures {
+        for name in SITES {
+            let site = self.deployment.node(name);
             plaintext(site.graphite(), &self.points, self.sent..self.sent + count).unwrap();
             self.sent += count;
         }
@@ -186,7 +168,7 @@ impl Mesh {
     fn edit_topology(&mut self, old: &str, new: &str) {
         let text = std::fs::read_to_string(self.file("topology.yaml")).unwrap();
         assert!(text.contains(old), "{text}");
-        self.scratch.write("topology.yaml", &text.replace(old, new));
+        self.deployment.scratch().write("topology.yaml", &text.replace(old, new));
         self.sites.iter_mut().for_each(reload);
     }
 
@@ -249,7 +231,7 @@ fn survives_a_purge_an_expiry_and_an_empty_disk(kind: Kind) {
     if kind == Kind::RabbitMq4 {
         broker.control(&["update_vhost_metadata", "/", "--default-queue-type", "quorum"]);
     }
-    let mut mesh = Mesh::start(&broker, &[ACKS]);
+    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
     mesh.completes();
     assert_eq!((mesh.resent(), mesh.duplicates()), (0.0, 0));
 
@@ -317,7 +299,7 @@ fn artemis_loses_nothing() {
 fn a_missing_permission_is_named_with_its_fix_and_blocks_no_metric() {
     let mut broker = Broker::start(Kind::RabbitMq);
     broker.control(&["set_permissions", LOGIN, "^acked", r"^(acked|amq\.default)", "^acked"]);
-    let mut mesh = Mesh::start(&broker, &[ACKS]);
+    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
     let topology = mesh.file("topology.yaml");
     let check = |node| text(&command(&["topology", "check", &topology, "--node", node]).stdout);
     assert!(
@@ -344,7 +326,7 @@ fn a_missing_permission_is_named_with_its_fix_and_blocks_no_metric() {
 #[test]
 fn the_mode_changes_by_reload_and_a_consumer_can_retire_without_it() {
     let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = Mesh::start(&broker, &[]);
+    let mut mesh = AckedMesh::start(&broker, &[]);
     mesh.completes();
     for keys in [&[ACKS][..], &[]] {
         mesh.reload_sites(keys);
@@ -369,7 +351,7 @@ fn the_mode_changes_by_reload_and_a_consumer_can_retire_without_it() {
 #[cfg_attr(without = "released", ignore)]
 fn a_consumer_of_0_2_0_is_named_in_a_warning() {
     let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = Mesh::start(&broker, &[ACKS]);
+    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
     mesh.consumers[1].kill();
     assert!(command(&["spool", "downgrade", "--dir", &mesh.file("c2")]).status.success());
     mesh.consumers[1] =
@@ -388,7 +370,7 @@ fn a_consumer_of_0_2_0_is_named_in_a_warning() {
 #[test]
 fn spool_move_includes_the_unacknowledged_batches() {
     let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = Mesh::start(&broker, &[ACKS]);
+    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
     mesh.stop_consumers();
     let link = "{ to: eu, encoding: zstd }";
     let links = format!(

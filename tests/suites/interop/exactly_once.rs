@@ -6,18 +6,18 @@
 #![expect(clippy::print_stdout, reason = "the failures of a run tell where to look")]
 
 use std::collections::HashSet;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use tests::checks::ledger::Comparison;
 use tests::clients::load::plaintext;
+use tests::deployment::{AgentEntry, Deployment, graphite_output};
 use tests::faults::proxy::{Direction, Proxy};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
+use tests::servers::broker::{Broker, Kind, fresh_queue};
 use tests::wait::{until, when};
 use tests::{seeded, short_or_full};
 
@@ -26,7 +26,7 @@ const NAMES: usize = 1_000;
 const POINTS: usize = 100_000;
 /// The points go to the receiver, and all other metrics wait.
 const FORWARD: &str =
-    "    forward: [{ to: receiver, match: once.** }, { name: rest, to: \"graphite://127.0.0.1:1\" }]\n";
+    "forward: [{ to: receiver, match: once.** }, { name: rest, to: \"graphite://127.0.0.1:1\" }]";
 /// The points are sent in this many parts, interleaved with other metrics.
 const PARTS: usize = 10;
 
@@ -59,7 +59,7 @@ fn forwarded_lines_arrive_exactly_once() {
 
 fn rounds(transfer: Transfer, broker: Kind, wanted: usize) {
     let mut random = seeded();
-    let mut mesh = TestMesh::new(transfer, broker);
+    let mut mesh = AgentPipeline::new(transfer, broker);
     let sizes = mesh.undisturbed(&Points::new("once.undisturbed", NAMES, POINTS));
     let (mut round, mut in_time) = (0, 0);
     while in_time < wanted {
@@ -78,7 +78,7 @@ fn rounds(transfer: Transfer, broker: Kind, wanted: usize) {
 }
 
 /// A sender, a link, a receiver, and behind it a broker, a consumer and a Graphite.
-struct TestMesh {
+struct AgentPipeline {
     transfer: Transfer,
     sender: Packetboat,
     /// The sender's name for the link.
@@ -90,61 +90,72 @@ struct TestMesh {
     /// Between the receiver and its broker.
     upstream: Proxy,
     sink: Sink,
-    graphite: Port,
     receivers_spool: PathBuf,
     _broker: Broker,
-    _ports: Vec<Port>,
-    _scratch: Scratch,
+    deployment: Deployment,
 }
 
-impl TestMesh {
+impl AgentPipeline {
     fn new(transfer: Transfer, kind: Kind) -> Self {
-        let scratch = Scratch::new(&format!("once-{transfer:?}"));
-        let (sink, broker) = (Sink::alone(), Broker::shared(kind));
+        let deployment = Deployment::new(&format!("once-{transfer:?}"), &["sender", "receiver", "graphite"]);
+        let sender_ports = deployment.node("sender");
+        let receiver_ports = deployment.node("receiver");
+        let sink = Sink::alone();
+        let broker = Broker::shared(kind);
         let upstream = Proxy::before(broker.address());
-        let [stomp, graphite, http, other_stomp, other_http, consumers_http] =
-            std::array::from_fn(|_| Port::free());
-        // One agent connects to the other through the proxy, so each needs its own topology file.
-        let dialled = if transfer == Transfer::Collected { &stomp } else { &other_stomp };
-        let link = Proxy::before(dialled.address());
-        let passcode_file = passcode_file(&scratch);
         let queue = fresh_queue("once");
-        let (forward, collect, senders_link) = match transfer {
-            Transfer::Collected => ("", "    collect: sender\n", format!("subscribers:{queue}")),
-            Transfer::Forwarded => (FORWARD, "", "receiver".to_owned()),
+
+        let write_topology = |file_name: &str, sender_stomp: SocketAddr, receiver_stomp: SocketAddr| {
+            let sender = AgentEntry::new("sender")
+                .listen("stomp", sender_stomp)
+                .listen("graphite", sender_ports.graphite())
+                .listen("http", sender_ports.http())
+                .spool_dir(&deployment.path("sender"));
+            let receiver = AgentEntry::new("receiver")
+                .listen("stomp", receiver_stomp)
+                .listen("http", receiver_ports.http())
+                .spool_dir(&deployment.path("receiver"));
+
+            let topology = match transfer {
+                Transfer::Collected => deployment
+                    .topology()
+                    .custom_agent(&sender, &[])
+                    .custom_agent(&receiver, &["collect: sender", "forward: { to: eu }"]),
+                Transfer::Forwarded => deployment
+                    .topology()
+                    .custom_agent(&sender, &[FORWARD])
+                    .custom_agent(&receiver, &["forward: { to: eu }"]),
+            };
+            topology
+                .queue(&queue)
+                .broker("eu", upstream.address(), &[])
+                .broker("eu-inside", broker.address(), &[])
+                .consumer("graphite", "eu-inside", &[&graphite_output(sink.address())])
+                .write_as(file_name)
         };
-        let topology = |name: &str, sender_stomp: &str, receiver_stomp: &str| {
-            let text = format!(
-                "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}{}agents:\n  sender:\n    \
-                 listen: {{ stomp: \"{sender_stomp}\", graphite: \"{}\", http: \"{}\" }}\n    \
-                 spool: {{ dir: {dir}/sender }}\n{forward}  receiver:\n    \
-                 listen: {{ stomp: \"{receiver_stomp}\", http: \"{}\" }}\n    spool: {{ dir: {dir}/receiver }}\n\
-                 {collect}    forward: {{ to: eu }}\nconsumers:\n  graphite:\n    from: eu-inside\n    \
-                 graphite: [\"{}\"]\n    listen: {{ http: \"{}\" }}\n",
-                topology_entry("eu", upstream.address(), &passcode_file),
-                topology_entry("eu-inside", broker.address(), &passcode_file),
-                graphite.address(),
-                http.address(),
-                other_http.address(),
-                sink.address(),
-                consumers_http.address(),
-                dir = scratch.path().display(),
-            );
-            scratch.write(name, &text)
-        };
-        let (own, others) = (stomp.address().to_string(), other_stomp.address().to_string());
-        let through = link.address().to_string();
-        let (senders, receivers) = match transfer {
+
+        // One agent connects to the other through the proxy, so it needs its own topology file.
+        let mut sender_topology = write_topology("direct.yaml", sender_ports.stomp(), receiver_ports.stomp());
+        let mut receiver_topology = sender_topology.clone();
+        let link;
+        let senders_link;
+        match transfer {
             Transfer::Collected => {
-                (topology("sender.yaml", &own, &others), topology("receiver.yaml", &through, &others))
+                link = Proxy::before(sender_ports.stomp());
+                senders_link = format!("subscribers:{queue}");
+                receiver_topology = write_topology("proxied.yaml", link.address(), receiver_ports.stomp());
             }
             Transfer::Forwarded => {
-                (topology("sender.yaml", &own, &through), topology("receiver.yaml", &own, &others))
+                link = Proxy::before(receiver_ports.stomp());
+                senders_link = "receiver".to_owned();
+                sender_topology = write_topology("proxied.yaml", sender_ports.stomp(), link.address());
             }
-        };
-        let consumer = Packetboat::consumer("graphite", &senders, consumers_http.address(), &scratch);
-        let receiver = Packetboat::agent("receiver", &receivers, other_http.address(), &scratch);
-        let sender = Packetboat::agent("sender", &senders, http.address(), &scratch);
+        }
+
+        let consumer = deployment.start_consumer("graphite", &sender_topology);
+        let receiver = deployment.start_agent("receiver", &receiver_topology);
+        let sender = deployment.start_agent("sender", &sender_topology);
+
         Self {
             transfer,
             sender,
@@ -154,11 +165,9 @@ impl TestMesh {
             link,
             upstream,
             sink,
-            graphite,
-            receivers_spool: scratch.path().join("receiver"),
+            receivers_spool: deployment.path("receiver"),
             _broker: broker,
-            _ports: vec![stomp, http, other_stomp, other_http, consumers_http],
-            _scratch: scratch,
+            deployment,
         }
     }
 
@@ -212,9 +221,9 @@ impl TestMesh {
         let others = Points::new("others", 10, 100);
         for part in 0..PARTS {
             let part = POINTS / PARTS * part..POINTS / PARTS * (part + 1);
-            plaintext(self.graphite.address(), points, part).unwrap();
+            plaintext(self.deployment.node("sender").graphite(), points, part).unwrap();
             if self.transfer == Transfer::Forwarded {
-                plaintext(self.graphite.address(), &others, others.all()).unwrap();
+                plaintext(self.deployment.node("sender").graphite(), &others, others.all()).unwrap();
             }
         }
     }

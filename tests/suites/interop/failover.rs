@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use tests::clients::load::{StompLoad, plaintext, plaintext_across};
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::deployment::single_agent::AgentFixture;
 use tests::mocks::graphite::Sink;
 use tests::mocks::upstream::{Answer, Upstream};
@@ -51,7 +51,7 @@ struct Pair {
     a: Packetboat,
     b: Packetboat,
     topology: PathBuf,
-    stations: [MeshAgentFixture; 2],
+    stations: [NodeFixture; 2],
     sink: Sink,
     scratch: Scratch,
 }
@@ -59,7 +59,7 @@ struct Pair {
 impl Pair {
     /// `more` contains additional agents for the topology.
     fn new(scratch: Scratch, more: &str) -> Self {
-        let (sink, stations) = (Sink::alone(), ["a", "b"].map(MeshAgentFixture::new));
+        let (sink, stations) = (Sink::alone(), ["a", "b"].map(NodeFixture::new));
         sink.proxy().leave();
         let entries: String =
             stations.iter().map(|station| station.entry(&scratch, &[&forward_to(&sink)])).collect();
@@ -90,7 +90,7 @@ fn producers_with_a_failover_list_survive_the_loss_of_either_agent() {
     let count = short_or_full(40_000, 400_000);
     let points: Vec<Points> =
         (0..PRODUCERS).map(|number| Points::new(&format!("pair.p{number}"), NAMES, count)).collect();
-    let [a, b] = pair.stations.each_ref().map(MeshAgentFixture::stomp);
+    let [a, b] = pair.stations.each_ref().map(NodeFixture::stomp);
     let mut losses = [0; PRODUCERS];
     for (victim, addresses, first) in [(&mut pair.a, [a, b], 0), (&mut pair.b, [b, a], count / 2)] {
         let (progress, is_killed) = (AtomicUsize::new(0), AtomicBool::new(false));
@@ -135,7 +135,7 @@ fn an_agent_returns_to_the_first_of_two_upstream_agents_where_that_is_preferred(
 /// accepted the rest.
 fn one_of_two_upstreams_is_lost(prefer_first: bool) {
     const LATER: usize = 1_000;
-    let (scratch, station) = (Scratch::new("upstreams"), MeshAgentFixture::new("us"));
+    let (scratch, station) = (Scratch::new("upstreams"), NodeFixture::new("us"));
     let entry = station
         .entry(&scratch, &[&format!("forward: {{ name: pair, to: [a, b], prefer_first: {prefer_first} }}")]);
     let mut pair = Pair::new(scratch, &entry);
@@ -188,7 +188,7 @@ fn one_of_two_brokers_is_lost(kinds: [Kind; 2]) {
     let mut brokers = kinds.map(Broker::launch);
     brokers.iter_mut().for_each(Broker::ready);
     let (scratch, sink) = (Scratch::new("brokers"), Sink::alone());
-    let (us_station, eu_station) = (MeshAgentFixture::new("us"), MeshAgentFixture::new("eu"));
+    let (us_station, eu_station) = (NodeFixture::new("us"), NodeFixture::new("eu"));
     let passcode_file = passcode_file(&scratch);
     let [first, second] = brokers.each_ref().map(Broker::address);
     let entries = [
@@ -284,7 +284,7 @@ fn acknowledgements_fail_over_after(failure: Answer) {
          consumers:\n  c: {{ from: eu, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
         first.address(),
         second.address(),
-        MeshAgentFixture::new("us").entry(&scratch, &["forward: { to: eu }"]),
+        NodeFixture::new("us").entry(&scratch, &["forward: { to: eu }"]),
         sink.address(),
         http.address(),
     );

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::packetboat::Packetboat;
 use tests::points::now_seconds;
 use tests::ports::Port;
@@ -85,7 +85,7 @@ impl Cluster {
         send(relay.address(), &lines);
         let wanted = self.shards.take(names * self.replicas);
 
-        let (scratch, fixture) = (Scratch::new("ring"), MeshAgentFixture::new("edge"));
+        let (scratch, fixture) = (Scratch::new("ring"), NodeFixture::new("edge"));
         let (hash, replicas, list) = (self.hash, self.replicas, self.list(':', ", "));
         let link = format!(
             "forward: {{ graphite: {{ ring: [{list}], hash: {hash}, replicas: {replicas}, {keys} }} }}"
@@ -177,7 +177,7 @@ fn a_cache_that_was_away_gets_the_files_of_a_cluster_without_the_outage() {
     let settings = "RELAY_METHOD = consistent-hashing\nREPLICATION_FACTOR = 2\nDIVERSE_REPLICAS = False";
     let relay = Relay::carbon(&format!("{settings}\nDESTINATIONS = {}", ring(&model).join(", ")), "");
 
-    let (scratch, edge, http) = (Scratch::new("cluster"), MeshAgentFixture::new("edge"), Port::free());
+    let (scratch, edge, http) = (Scratch::new("cluster"), NodeFixture::new("edge"), Port::free());
     let [of_link, of_consumer] = clusters.each_ref().map(|caches| {
         format!("graphite: {{ ring: [{}], replicas: 2, diverse_replicas: false }}", ring(caches).join(", "))
     });

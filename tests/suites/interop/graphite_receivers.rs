@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use tests::clients::load::send;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::deployment::running_agent::Edge;
 use tests::points::now_seconds;
 use tests::scratch::Scratch;
@@ -121,7 +121,7 @@ const PAGE: &str = "disk{name=\"my disk\",path=\"~a;b=\\\"c\\\"\\n%20|é\",empty
 /// A remote write database receives the original labels, and Graphite receivers get valid tags.
 #[test]
 fn the_labels_of_an_exporter_arrive() {
-    let (scratch, agent) = (Scratch::new("labels"), MeshAgentFixture::new("edge"));
+    let (scratch, agent) = (Scratch::new("labels"), NodeFixture::new("edge"));
     let databases = [Kind::Prometheus, Kind::VictoriaMetrics, Kind::VictoriaMetrics].map(Database::start);
     let exporter = exporter();
     let forward = format!(

@@ -6,36 +6,38 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::drained;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
 use tests::ports::Port;
-use tests::scratch::Scratch;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const PASSCODE: &str = "correct horse";
 
 /// An agent with a POST listener, and a Graphite that counts. Fields are dropped in order.
-struct Fixture {
+struct PostAgent {
     edge: Packetboat,
     post: Port,
     sink: Sink,
-    _agent: MeshAgentFixture,
-    scratch: Scratch,
+    deployment: Deployment,
 }
 
-impl Fixture {
+impl PostAgent {
     /// `rest` contains extra topology keys for the agent.
     fn start(rest: &[&str]) -> Self {
-        let (scratch, sink, post) = (Scratch::new("post"), Sink::alone(), Port::free());
-        let agent = MeshAgentFixture::new("edge");
-        let forward = format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", sink.address());
-        let entry = agent.entry(&scratch, &[&[forward.as_str()], rest].concat());
-        let entry = entry.replace("listen: {", &format!("listen: {{ post: \"{}\",", post.address()));
-        let text = format!("mesh: test\nself_metrics: off\nqueues: [/queue/billing]\nagents:\n{entry}");
-        let edge = agent.start(&scratch.write("topology.yaml", &text), &scratch);
-        Self { edge, post, sink, _agent: agent, scratch }
+        let deployment = Deployment::new("post", &["edge"]);
+        let sink = Sink::alone();
+        let post = Port::free();
+
+        let entry = deployment.agent_entry("edge").listen("post", post.address());
+        let forward = forward_to_graphite("graphite", sink.address());
+        let settings = [&[forward.as_str()], rest].concat();
+        let topology =
+            deployment.topology().setting("queues: [/queue/billing]").custom_agent(&entry, &settings).write();
+
+        Self { edge: deployment.start_agent("edge", &topology), post, sink, deployment }
     }
 
     /// Runs curl with these arguments and `body` as its input. Returns the response's status and body.
@@ -65,7 +67,7 @@ fn compressed(program: &str, input: &[u8]) -> Vec<u8> {
 /// The response is a receipt: the metrics survive a `kill -9`.
 #[test]
 fn posted_lines_are_on_disk_once_they_are_answered() {
-    let mut fixture = Fixture::start(&[]);
+    let mut fixture = PostAgent::start(&[]);
     fixture.sink.proxy().leave();
     let lines: String = (0..100_000).map(|number| format!("m{number} {number} 1700000000\n")).collect();
     let accepted = |count| (200, format!("{count} metrics accepted\n"));
@@ -95,7 +97,7 @@ fn posted_lines_are_on_disk_once_they_are_answered() {
 
 #[test]
 fn the_response_reports_lines_over_the_cardinality_limit() {
-    let fixture = Fixture::start(&["limits: { series_per_client: 2 }"]);
+    let fixture = PostAgent::start(&["limits: { series_per_client: 2 }"]);
     let rejected = "2 lines rejected: new series over `limits.series_per_client`\n";
     assert_eq!(
         fixture.curl("/", &[], b"a 1\nb 1\nc 1\nd 1\n"),
@@ -106,7 +108,7 @@ fn the_response_reports_lines_over_the_cardinality_limit() {
 
 #[test]
 fn a_bad_request_gets_an_answer_that_helps() {
-    let fixture = Fixture::start(&[]);
+    let fixture = PostAgent::start(&[]);
     let (status, text) = fixture.curl("/", &[], b"good 1 1700000000\nbad one two\n");
     assert_eq!(
         (status, &*text),
@@ -125,19 +127,15 @@ fn a_bad_request_gets_an_answer_that_helps() {
     assert_eq!(fixture.curl("/", &["-H", "Origin: http://evil.example"], b"a 1\n").0, 403);
     assert_eq!(fixture.curl("/", &["-H", "Content-Encoding: br"], b"a 1\n").0, 415);
     assert_eq!(fixture.curl("/", &["-H", "Content-Encoding: gzip"], b"a 1\n").0, 400);
-    let dead = command(&[
-        "spool",
-        "dead-letters",
-        "--dir",
-        &fixture.scratch.path().join("edge").display().to_string(),
-    ]);
+    let dead =
+        command(&["spool", "dead-letters", "--dir", &fixture.deployment.path("edge").display().to_string()]);
     assert!(String::from_utf8_lossy(&dead.stdout).contains("bad one two"), "{dead:?}");
 }
 
 /// Each zstd decoder uses 8 MiB, so the number of concurrent decoders is limited.
 #[test]
 fn only_a_few_requests_may_send_zstd_at_once() {
-    let fixture = Fixture::start(&[]);
+    let fixture = PostAgent::start(&[]);
     let zstd = zstd::encode_all(&b"a 1\n"[..], 1).unwrap();
     let wait_for = |status| {
         until(LIMIT, "the status", || {
@@ -161,7 +159,7 @@ fn only_a_few_requests_may_send_zstd_at_once() {
 /// Some clients, such as Python's http.client, read the response only after sending the whole body.
 #[test]
 fn a_client_with_a_large_body_learns_why_it_is_refused() {
-    let fixture = Fixture::start(&[]);
+    let fixture = PostAgent::start(&[]);
     let body = b"a 1\n".repeat(2_000_000);
     let mut request = TcpStream::connect(fixture.post.address()).unwrap();
     write!(request, "POST /queue/x HTTP/1.1\r\nHost: edge\r\nContent-Length: {}\r\n\r\n", body.len())
@@ -181,7 +179,7 @@ fn users_need_their_passcode_and_may_send_only_their_metrics() {
     let hash = hash.trim();
     let web =
         format!("users: {{ web: {{ passcode_hash: \"{hash}\", send: /queue/graphite, prefixes: web. }} }}");
-    let fixture = Fixture::start(&[&web]);
+    let fixture = PostAgent::start(&[&web]);
     let as_web = format!("web:{PASSCODE}");
     let (status, text) = fixture.curl("/", &["-u", &as_web], b"web.a 1\nother 1\n");
     assert_eq!((status, text.contains("not_allowed: other 1 ")), (200, true), "{text}");

@@ -10,7 +10,7 @@ use tests::packetboat::binary;
 use tests::programs::released;
 use tests::wait::when;
 
-use deployment::Deployment;
+use deployment::MaintenanceHosts;
 use host::{Host, is_consumer};
 
 const LIMIT: Duration = Duration::from_secs(240);
@@ -25,17 +25,17 @@ fn recipe(heading: &str, number: usize) -> String {
     Page::of_manual("maintenance.md").section(heading).blocks().swap_remove(number).text
 }
 
-fn running() -> Deployment {
-    let mut all = Deployment::start(365);
+fn running() -> MaintenanceHosts {
+    let mut all = MaintenanceHosts::start(365);
     all.completes();
     all
 }
 
-fn apply(all: &mut Deployment, names: &[&str]) {
+fn apply(all: &mut MaintenanceHosts, names: &[&str]) {
     all.run(names, &recipe("Apply a topology", 0));
 }
 
-fn add(all: &mut Deployment, name: &'static str, broker: &'static str) {
+fn add(all: &mut MaintenanceHosts, name: &'static str, broker: &'static str) {
     let mut others: Vec<_> = all.hosts.keys().copied().collect();
     others.sort_by_key(|name| is_consumer(name));
     all.hosts.insert(name, Host::new(name, broker));
@@ -45,7 +45,7 @@ fn add(all: &mut Deployment, name: &'static str, broker: &'static str) {
     all.run(&[name], &recipe("Add a site or a consumer", 0));
 }
 
-fn retire(all: &mut Deployment, name: &str) {
+fn retire(all: &mut MaintenanceHosts, name: &str) {
     let [drain, stop, clean_up] = [0, 1, 2].map(|number| recipe("Retire a site or a consumer", number));
     if !is_consumer(name) {
         all.host(name).has_producers = false;
@@ -62,10 +62,11 @@ fn retire(all: &mut Deployment, name: &str) {
 }
 
 /// Makes the broker `eu` unreachable, after it has lost messages that it had confirmed to the `sites`.
-fn lose_the_broker(all: &mut Deployment, sites: &[&str]) {
+fn lose_the_broker(all: &mut MaintenanceHosts, sites: &[&str]) {
     all.run(&CONSUMERS, "systemctl stop $unit");
     for site in sites {
-        let lines = |all: &Deployment| all.node(site).link_status("eu")["unacknowledged"]["lines"].as_i64();
+        let lines =
+            |all: &MaintenanceHosts| all.node(site).link_status("eu")["unacknowledged"]["lines"].as_i64();
         all.wait("unacknowledged metrics", |all| when(lines(all) > Some(0), (*site).to_owned()));
     }
     all.brokers["eu"].path.leave();
@@ -79,7 +80,7 @@ fn lose_the_broker(all: &mut Deployment, sites: &[&str]) {
     all.run(&CONSUMERS, "systemctl start $unit");
 }
 
-fn prepare_rollback(all: &mut Deployment, commit: &str) {
+fn prepare_rollback(all: &mut MaintenanceHosts, commit: &str) {
     all.has_acks = false;
     all.hosts.values_mut().for_each(|host| host.package = released(commit));
     all.run(&["us"], &recipe(ROLL_BACK, 0));
@@ -114,7 +115,7 @@ fn sites_move_away_from_a_working_and_from_a_lost_broker() {
 
 #[test]
 fn every_certificate_and_the_ca_are_renewed() {
-    let mut all = Deployment::start(7);
+    let mut all = MaintenanceHosts::start(7);
     all.wait("the expiry warnings", |all| {
         let problems = all.node("us").status()["problems"].to_string();
         when(problems.contains("node.pem") && problems.contains("certificate of localhost"), problems)
@@ -141,7 +142,7 @@ fn every_certificate_and_the_ca_are_renewed() {
 }
 
 /// Waits until `consumer-1` can query every `https` listener with its installed files.
-fn mtls_works(all: &mut Deployment) {
+fn mtls_works(all: &mut MaintenanceHosts) {
     all.wait("mTLS", |all| {
         all.hosts.values().filter(|host| host.name != "dmz").try_for_each(|host| {
             let files = "--ca etc/ca.pem --cert etc/node.pem --key etc/node.key";

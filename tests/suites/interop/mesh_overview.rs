@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tests::certificates::Authority;
 use tests::clients::load::plaintext;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::packetboat::command;
 use tests::points::Points;
 use tests::ports::Port;
@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(200);
 fn the_troubles_of_a_mesh_are_named_and_end_with_their_causes() {
     let (scratch, graphite) = (Scratch::new("true-picture"), Port::free());
     Authority::new(scratch.path(), "ca").sign("dmz", &["IP:127.0.0.1"], 1);
-    let [dmz, eu] = ["dmz", "eu"].map(MeshAgentFixture::new);
+    let [dmz, eu] = ["dmz", "eu"].map(NodeFixture::new);
     let tls = format!("tls: {{ cert: {0}/dmz.pem, key: {0}/dmz.key }}", scratch.path().display());
     let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", graphite.address());
     let text = format!(

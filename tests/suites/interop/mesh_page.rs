@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tests::certificates::Authority;
 use tests::clients::load::plaintext;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::mocks::graphite::Sink;
 use tests::node_js::browse;
 use tests::packetboat::{Packetboat, command};
@@ -60,7 +60,7 @@ fn start_consumers(topology: &Path, ports: &[Port; 2], scratch: &Scratch) -> [Pa
 #[test]
 fn the_page_shows_dead_consumers_first_and_tells_when_it_is_out_of_date() {
     let (scratch, sink) = (Scratch::new("mesh-page"), Sink::alone());
-    let [us, eu] = ["us", "eu"].map(MeshAgentFixture::new);
+    let [us, eu] = ["us", "eu"].map(NodeFixture::new);
     let (ports, post, socket) = ([Port::free(), Port::free()], Port::free(), scratch.path().join("eu.sock"));
     let inputs = format!("listen: {{ post: '{}', unix: {},", post.address(), socket.display());
     let text = format!(
@@ -97,7 +97,7 @@ fn rabbitmq_4_tells_its_queue_and_its_alarms() {
 fn rabbitmq_tells_its_queue_and_its_alarms(kind: Kind) {
     let ((mut broker, api), scratch, sink) =
         (Broker::start_managed(kind), Scratch::new("managed"), Sink::alone());
-    let (us, ports, nobody) = (MeshAgentFixture::new("us"), [Port::free(), Port::free()], Port::free());
+    let (us, ports, nobody) = (NodeFixture::new("us"), [Port::free(), Port::free()], Port::free());
     let watcher = scratch.write("watcher.passcode", "wrong\n");
     let text = format!(
         "mesh: test\nself_metrics: off\nbrokers:\n{}    management: {{ urls: ['http://{}', 'http://{api}'], login: {WATCHER}, \
@@ -152,7 +152,7 @@ fn a_node_asks_over_tls_and_follows_its_reloads() {
     let ca = Authority::new(scratch.path(), "ca");
     let certificate = ca.sign("node", &["IP:127.0.0.1"], 30);
     let (ca, cert, key) = (ca.pem(), certificate.cert.display(), certificate.key.display());
-    let (eu, [stomp, https]) = (MeshAgentFixture::new("eu"), [Port::free(), Port::free()]);
+    let (eu, [stomp, https]) = (NodeFixture::new("eu"), [Port::free(), Port::free()]);
     let files = format!("cert: {cert}, key: {key}");
     let alone = format!(
         "mesh: test\nagents:\n{}",

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tests::checks::ledger::Ledger;
 use tests::clients::load::plaintext;
 use tests::clients::stomp::Stomp;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::points::Points;
 use tests::scratch::Scratch;
 use tests::servers::broker::{
@@ -19,7 +19,7 @@ use tests::wait::{until, when};
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// A topology with a broker at these addresses, and the agent `us` that sends to it.
-fn topology(broker: &[SocketAddr], queue: &str, us: &MeshAgentFixture, scratch: &Scratch) -> PathBuf {
+fn topology(broker: &[SocketAddr], queue: &str, us: &NodeFixture, scratch: &Scratch) -> PathBuf {
     let text = format!(
         "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}agents:\n{}",
         failover_entry("hub", broker, &passcode_file(scratch)),
@@ -46,7 +46,7 @@ fn take_all(mut session: Stomp, queue: &str, points: &Points) {
 fn every_broker_keeps_metrics_until_a_consumer_comes() {
     for kind in Kind::all() {
         let (broker, queue) = (Broker::shared(kind), fresh_queue("kept"));
-        let (us, scratch) = (MeshAgentFixture::new("us"), Scratch::new("kept"));
+        let (us, scratch) = (NodeFixture::new("us"), Scratch::new("kept"));
         let agent = us.start(&topology(&[broker.address()], &queue, &us, &scratch), &scratch);
         let points = Points::new("kept", 100, 1_000);
         plaintext(us.graphite(), &points, points.all()).unwrap();
@@ -58,7 +58,7 @@ fn every_broker_keeps_metrics_until_a_consumer_comes() {
 #[test]
 fn a_queue_that_somebody_deletes_is_made_again_while_the_link_stays_up() {
     let mut broker = Broker::start(Kind::RabbitMq);
-    let (us, scratch, queue) = (MeshAgentFixture::new("us"), Scratch::new("deleted"), fresh_queue("deleted"));
+    let (us, scratch, queue) = (NodeFixture::new("us"), Scratch::new("deleted"), fresh_queue("deleted"));
     let agent = us.start(&topology(&[broker.address()], &queue, &us, &scratch), &scratch);
     let [before, after] = ["before", "after"].map(|name| Points::new(name, 100, 1_000));
     plaintext(us.graphite(), &before, before.all()).unwrap();
@@ -76,7 +76,7 @@ fn a_queue_that_somebody_deletes_is_made_again_while_the_link_stays_up() {
 fn metrics_wait_until_somebody_makes_a_queue_that_rabbitmq_never_makes() {
     for kind in Kind::all().into_iter().filter(|kind| matches!(kind, Kind::RabbitMq | Kind::RabbitMq4)) {
         let (broker, queue) = (Broker::shared(kind), fresh_queue("ready-made"));
-        let (us, scratch) = (MeshAgentFixture::new("us"), Scratch::new("ready-made"));
+        let (us, scratch) = (NodeFixture::new("us"), Scratch::new("ready-made"));
         let ready_made = format!("/amq{queue}");
         let agent = us.start(&topology(&[broker.address()], &ready_made, &us, &scratch), &scratch);
         let points = Points::new("waits", 100, 1_000);
@@ -100,7 +100,7 @@ fn metrics_wait_while_the_node_of_a_classic_queue_is_down() {
     let mut cluster = Cluster::start(2);
     let [home, other] = cluster.addresses()[..] else { panic!("two nodes") };
     let connect = |address| Stomp::connect(address, &[("login", LOGIN), ("passcode", PASSCODE)]).unwrap();
-    let (us, scratch, queue) = (MeshAgentFixture::new("us"), Scratch::new("classic"), fresh_queue("classic"));
+    let (us, scratch, queue) = (NodeFixture::new("us"), Scratch::new("classic"), fresh_queue("classic"));
     // The queue lives on the node that creates it.
     connect(home).send(&queue, b"").unwrap();
     let agent = us.start(&topology(&[other, home], &queue, &us, &scratch), &scratch);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tests::certificates::Authority;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::packetboat::{Packetboat, binary, command};
 use tests::ports::Port;
 use tests::process::Process;
@@ -25,7 +25,7 @@ const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/clients/otlp
 struct Site {
     edge: Packetboat,
     ports: [Port; 2],
-    fixtures: [MeshAgentFixture; 2],
+    fixtures: [NodeFixture; 2],
     scratch: Scratch,
 }
 
@@ -33,7 +33,7 @@ impl Site {
     /// `edge` and `hub` contain extra topology keys for the agents.
     fn start(listener: &str, edge: &[&str], hub: &[&str]) -> Self {
         let (scratch, ports) = (Scratch::new("otlp"), [Port::free(), Port::free()]);
-        let fixtures = ["edge", "hub"].map(MeshAgentFixture::new);
+        let fixtures = ["edge", "hub"].map(NodeFixture::new);
         let listen = format!("listen: {{ {listener}: ['{}', '{}'],", ports[0].address(), ports[1].address());
         let text = format!(
             "mesh: test\nself_metrics: off\nqueues: {{ /queue/small: {{ max_size: 16MiB }} }}\nagents:\n{}{}",

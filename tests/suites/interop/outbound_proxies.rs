@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use tests::certificates::Authority;
 use tests::clients::load::plaintext;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
@@ -206,7 +206,7 @@ fn checked(file: &Path) -> String {
 fn a_link_with_tls_outlasts_a_wrong_passcode_and_a_restart_of_each_proxy() {
     for kind in KINDS {
         let (scratch, sink, tls_port) = (Scratch::new("through"), Sink::alone(), Port::free());
-        let [edge, hub] = ["edge", "hub"].map(MeshAgentFixture::new);
+        let [edge, hub] = ["edge", "hub"].map(NodeFixture::new);
         let mut proxy = RealProxy::start(kind, &[tls_port.number()]);
         let authority = Authority::new(scratch.path(), "ca");
         let signed = authority.sign("hub", &[&format!("DNS:{FAR}")], 30);
@@ -253,7 +253,7 @@ fn a_check_names_the_half_that_fails_and_the_answer_of_each_proxy() {
         ),
     ] {
         let (scratch, edge, allowed, other) =
-            (Scratch::new("halves"), MeshAgentFixture::new("edge"), Port::free(), Port::free());
+            (Scratch::new("halves"), NodeFixture::new("edge"), Port::free(), Port::free());
         let proxy = RealProxy::start(kind, &[allowed.number()]);
         let check = |key: &str, port: &Port, half: &str, answer: &str, remedy: &str| {
             let entry = edge.entry(&scratch, &[&format!("forward: {{ to: mq, {key} }}")]);
@@ -289,7 +289,7 @@ fn a_check_names_the_half_that_fails_and_the_answer_of_each_proxy() {
 #[test]
 fn collect_brokers_consumers_and_remote_write_go_through_proxies() {
     let (scratch, http) = (Scratch::new("kinds"), Port::free());
-    let [dmz, edge] = ["dmz", "edge"].map(MeshAgentFixture::new);
+    let [dmz, edge] = ["dmz", "edge"].map(NodeFixture::new);
     let (database, broker) =
         (Database::start(remote_write::Kind::Prometheus), Broker::shared(broker::Kind::RabbitMq));
     let ports = [dmz.stomp(), broker.address(), database.address()].map(|address| address.port());
@@ -317,7 +317,7 @@ fn collect_brokers_consumers_and_remote_write_go_through_proxies() {
     stored(&database, 100);
 }
 
-fn send_samples(agent: &MeshAgentFixture, numbers: std::ops::Range<usize>) {
+fn send_samples(agent: &NodeFixture, numbers: std::ops::Range<usize>) {
     let now = tests::points::now_seconds();
     let lines: String = numbers.map(|number| format!("series_{number} 1 {now}\n")).collect();
     TcpStream::connect(agent.graphite()).unwrap().write_all(lines.as_bytes()).unwrap();
@@ -333,7 +333,7 @@ fn stored(database: &Database, series: usize) {
 /// The tunnel closes while the link is idle, so the link already holds a batch when the proxy rejects it.
 #[test]
 fn a_refusal_by_the_proxy_is_not_the_fault_of_a_batch() {
-    let (scratch, edge) = (Scratch::new("refusal"), MeshAgentFixture::new("edge"));
+    let (scratch, edge) = (Scratch::new("refusal"), NodeFixture::new("edge"));
     let database = Database::start(remote_write::Kind::Prometheus);
     let port = database.address().port();
     let mut proxy = RealProxy::start(Kind::Tinyproxy, &[port]);
@@ -362,7 +362,7 @@ fn a_refusal_by_the_proxy_is_not_the_fault_of_a_batch() {
 #[test]
 fn the_environment_names_no_proxy() {
     let (scratch, sink, unused) = (Scratch::new("environment"), Sink::alone(), Port::free());
-    let [edge, hub] = ["edge", "hub"].map(MeshAgentFixture::new);
+    let [edge, hub] = ["edge", "hub"].map(NodeFixture::new);
     let database = Database::start(remote_write::Kind::Prometheus);
     let links =
         format!("forward: [{{ to: hub }}, {{ name: db, to: 'prometheus+http://{}' }}]", database.address());

@@ -7,11 +7,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use tests::clients::senders;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::packetboat::{Packetboat, command};
 use tests::points::now_seconds;
 use tests::ports::Port;
-use tests::scratch::Scratch;
 use tests::servers::carbon::Carbon;
 use tests::wait::{until, when};
 
@@ -32,24 +31,24 @@ with socket.create_connection(('127.0.0.1', int(sys.argv[1]))) as agent:
 ";
 
 /// An agent in front of a Graphite. Fields are dropped in order.
-struct Fixture {
+struct PickleAgent {
     edge: Packetboat,
-    agent: MeshAgentFixture,
     pickle: Port,
     carbon: Carbon,
-    scratch: Scratch,
+    deployment: Deployment,
 }
 
-impl Fixture {
+impl PickleAgent {
     fn start(name: &str) -> Self {
-        let (scratch, carbon, agent) = (Scratch::new(name), Carbon::start(), MeshAgentFixture::new("edge"));
-        let (pickle, forward) =
-            (Port::free(), format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", carbon.address()));
-        let entry = agent.entry(&scratch, &[&forward]);
-        let entry = entry.replace("listen: {", &format!("listen: {{ pickle: \"{}\",", pickle.address()));
-        let topology =
-            scratch.write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entry}"));
-        Self { edge: agent.start(&topology, &scratch), agent, pickle, carbon, scratch }
+        let deployment = Deployment::new(name, &["edge"]);
+        let carbon = Carbon::start();
+        let pickle = Port::free();
+
+        let entry = deployment.agent_entry("edge").listen("pickle", pickle.address());
+        let forward = forward_to_graphite("graphite", carbon.address());
+        let topology = deployment.topology().custom_agent(&entry, &[&forward]).write();
+
+        Self { edge: deployment.start_agent("edge", &topology), pickle, carbon, deployment }
     }
 
     fn arrives(&self, name: &str, time: i64, value: f64) {
@@ -75,10 +74,10 @@ fn send(to: SocketAddr, messages: &str) -> String {
 
 #[test]
 fn carbon_relay_sends_with_its_default_protocol() {
-    let (fixture, port, now) = (Fixture::start("pickle-relay"), Port::free(), now_seconds());
+    let (fixture, port, now) = (PickleAgent::start("pickle-relay"), Port::free(), now_seconds());
     let settings =
         format!("RELAY_METHOD = consistent-hashing\nDESTINATIONS = {}\n", fixture.pickle.address());
-    let _relay = senders::carbon_relay(&settings, &port, &fixture.scratch);
+    let _relay = senders::carbon_relay(&settings, &port, fixture.deployment.scratch());
     // The relay drops what exceeds its queue of 1,000.
     let lines: String = (0..900)
         .map(|number| format!("relayed.{} {number}.5 {}\n", number % 10, now - number / 10))
@@ -95,7 +94,7 @@ fn carbon_relay_sends_with_its_default_protocol() {
 
 #[test]
 fn each_protocol_of_python_is_read() {
-    let (fixture, now) = (Fixture::start("pickle-python"), now_seconds());
+    let (fixture, now) = (PickleAgent::start("pickle-python"), now_seconds());
     let values = [
         ("7", 7.0),
         ("300", 300.0),
@@ -125,7 +124,7 @@ fn each_protocol_of_python_is_read() {
 
 #[test]
 fn a_bad_metric_or_pickle_is_a_dead_letter_and_a_bad_stream_ends_the_connection() {
-    let (fixture, now) = (Fixture::start("pickle-bad"), now_seconds());
+    let (fixture, now) = (PickleAgent::start("pickle-bad"), now_seconds());
     let (port, good) = (fixture.pickle.address(), |name: &str| format!("('{name}', ({now}, 1))"));
     let odd = format!("('a b', ({now}, 1)), ('', ({now}, 1)), ('none', ({now}, None))");
     assert_eq!(send(port, &format!("[message([{odd}, {}])]", good("beside"))), "receipt");
@@ -135,7 +134,7 @@ fn a_bad_metric_or_pickle_is_a_dead_letter_and_a_bad_stream_ends_the_connection(
     let object = format!("message([('object', ({now}, decimal.Decimal(1)))])");
     assert_eq!(send(port, &format!("[{object}, message([{}])]", good("after"))), "receipt");
     fixture.arrives("after", now, 1.0);
-    let spool = fixture.scratch.path().join("edge");
+    let spool = fixture.deployment.path("edge");
     let letters = command(&["spool", "dead-letters", "--dir", spool.to_str().unwrap()]);
     assert!(
         String::from_utf8_lossy(&letters.stdout).contains("unsupported pickle opcode 0x63"),
@@ -146,7 +145,10 @@ fn a_bad_metric_or_pickle_is_a_dead_letter_and_a_bad_stream_ends_the_connection(
     {
         assert_eq!(send(port, &format!("[{bad}]")), "reset", "{bad}");
     }
-    assert_eq!(send(fixture.agent.graphite(), &format!("[message([{}])]", good("wrong_port"))), "reset");
+    assert_eq!(
+        send(fixture.deployment.node("edge").graphite(), &format!("[message([{}])]", good("wrong_port"))),
+        "reset"
+    );
     fixture.logs(&format!("send to port {} (listen.pickle)", port.port()));
     assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(2.0));
 }

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::faults::proxy::Proxy;
 use tests::packetboat::Packetboat;
 use tests::ports::Port;
@@ -56,7 +56,7 @@ fn the_metrics_of_munin_nodes_arrive_in_whisper() {
 
     let (scratch, carbon, broker) =
         (Scratch::new("munin-way"), Carbon::start(), Broker::shared(Kind::RabbitMq));
-    let (agent, consumer_port) = (MeshAgentFixture::new("edge"), Port::free());
+    let (agent, consumer_port) = (NodeFixture::new("edge"), Port::free());
     let passcode = broker::passcode_file(&scratch);
     let poll = format!("poll: {{ munin: [{}], every: 1h }}", addresses.join(", "));
     let text = format!(
@@ -102,8 +102,7 @@ fn the_history_of_munin_async_leaves_no_gap() {
     let clock = ("clock".to_owned(), script.to_owned());
     let node = MuninNode::start("db1", &[clock]);
     let history = node.history();
-    let (scratch, carbon, agent) =
-        (Scratch::new("munin-history"), Carbon::start(), MeshAgentFixture::new("edge"));
+    let (scratch, carbon, agent) = (Scratch::new("munin-history"), Carbon::start(), NodeFixture::new("edge"));
     let forward = format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", carbon.address());
     let poll = format!("poll: {{ munin: \"{}\", every: 10s }}", history.address());
     let text =
@@ -134,7 +133,7 @@ fn the_history_of_munin_async_leaves_no_gap() {
 /// Graphite is down for two scrapes. Afterwards it has the values of both, with their original timestamps.
 #[test]
 fn the_metrics_of_an_exporter_wait_for_graphite() {
-    let (scratch, carbon, agent) = (Scratch::new("exporter"), Carbon::start(), MeshAgentFixture::new("edge"));
+    let (scratch, carbon, agent) = (Scratch::new("exporter"), Carbon::start(), NodeFixture::new("edge"));
     let (port, line) = (Port::free(), Proxy::before(carbon.address()));
     let mut exporter = Process::command("prometheus-node-exporter");
     exporter.args(["--collector.disable-defaults", "--collector.time", "--collector.uname"]);

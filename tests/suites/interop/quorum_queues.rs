@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use tests::clients::load::plaintext_across;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::Packetboat;
 use tests::points::Points;
@@ -24,7 +24,7 @@ const WINDOW_LINES_MAX: u64 = 4_500;
 fn a_link_over_a_quorum_queue_survives_the_loss_of_any_broker_node() {
     let mut cluster = Cluster::start(NODES);
     let (scratch, sink) = (Scratch::new("quorum"), Sink::alone());
-    let (us_station, eu_station) = (MeshAgentFixture::new("us"), MeshAgentFixture::new("eu"));
+    let (us_station, eu_station) = (NodeFixture::new("us"), NodeFixture::new("eu"));
     let queue = fresh_queue("quorum");
     let text = format!(
         "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}    headers: {{ send: {{ x-queue-type: quorum }}, subscribe: {{ x-queue-type: \

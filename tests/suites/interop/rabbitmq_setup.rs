@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tests::clients::load::plaintext;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{binary, command};
 use tests::points::Points;
@@ -34,7 +34,7 @@ fn the_recipe_for_rabbitmq_works_on_debian_12_and_13() {
 }
 
 fn carries_a_metric(broker: &Broker) {
-    let (scratch, edge, sink) = (Scratch::new("recipe"), MeshAgentFixture::new("edge"), Sink::alone());
+    let (scratch, edge, sink) = (Scratch::new("recipe"), NodeFixture::new("edge"), Sink::alone());
     let mq = broker::topology_entry("mq", broker.address(), &broker::passcode_file(&scratch));
     let agent = edge.entry(&scratch, &["forward: mq"]);
     let consumer = format!("consumers: {{ graphite: {{ from: mq, graphite: '{}' }} }}", sink.address());

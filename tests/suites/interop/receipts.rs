@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use tests::clients::load::plaintext;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::packetboat::Packetboat;
 use tests::points::Points;
 use tests::ports::Port;
@@ -142,7 +142,7 @@ fn the_database_fails(chain: &mut Chain) {
 struct Chain {
     consumers: [Packetboat; 2],
     edge: Packetboat,
-    agent: MeshAgentFixture,
+    agent: NodeFixture,
     database: Database,
     broker: Broker,
     queue: String,
@@ -158,7 +158,7 @@ impl Chain {
     fn over(kind: Kind) -> Self {
         let scratch = Scratch::new(&format!("receipts-{kind}"));
         let (broker, database) = (Broker::start(kind), Database::start(remote_write::Kind::VictoriaMetrics));
-        let (agent, ports) = (MeshAgentFixture::new("edge"), [Port::free(), Port::free()]);
+        let (agent, ports) = (NodeFixture::new("edge"), [Port::free(), Port::free()]);
         let queue = fresh_queue("receipts");
         let consumer = |(number, port): (usize, &Port)| {
             format!(

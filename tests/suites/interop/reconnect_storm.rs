@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tests::clients::load::plaintext;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::faults::proxy::Proxy;
 use tests::mocks::graphite::Sink;
 use tests::packetboat::Packetboat;
@@ -25,7 +25,7 @@ const HEADERS: &str = "    headers: { send: { x-max-priority: 5 }, subscribe: { 
 #[test]
 fn fresh_metrics_of_every_agent_pass_the_backlogs_of_all_others() {
     let names = (0..short_or_full(10, 50)).map(|number| &*format!("agent-{number}").leak());
-    let agents: Vec<MeshAgentFixture> = names.map(MeshAgentFixture::new).collect();
+    let agents: Vec<NodeFixture> = names.map(NodeFixture::new).collect();
     let (broker, sink, scratch) = (Broker::shared(Kind::RabbitMq), Sink::alone(), Scratch::new("fleet"));
     let (way, http) = (Proxy::before(broker.address()), Port::free());
     let passcode = passcode_file(&scratch);

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use tests::clients::load::send;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::faults::proxy::{Direction, Proxy};
 use tests::packetboat::Packetboat;
 use tests::points::now_seconds;
@@ -36,7 +36,7 @@ fn all_databases() -> (Vec<Database>, Vec<Proxy>, String) {
     (databases, lines, forward)
 }
 
-fn topology(scratch: &Scratch, agent: &MeshAgentFixture, rest: &[&str]) -> std::path::PathBuf {
+fn topology(scratch: &Scratch, agent: &NodeFixture, rest: &[&str]) -> std::path::PathBuf {
     let text = format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(scratch, rest));
     scratch.write("topology.yaml", &text)
 }
@@ -55,8 +55,7 @@ fn refused_once(node: &Packetboat, reason: &str) {
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn every_sample_reaches_each_database_through_cuts_and_restarts() {
-    let (mut random, scratch, agent) =
-        (seeded(), Scratch::new("remote-write"), MeshAgentFixture::new("edge"));
+    let (mut random, scratch, agent) = (seeded(), Scratch::new("remote-write"), NodeFixture::new("edge"));
     let (mut databases, lines, forward) = all_databases();
     let file = topology(&scratch, &agent, &[&forward]);
     let mut edge = agent.start(&file, &scratch);
@@ -104,7 +103,7 @@ fn every_sample_reaches_each_database_through_cuts_and_restarts() {
 #[test]
 fn only_the_refused_samples_are_set_aside() {
     let (scratch, agent, database) =
-        (Scratch::new("refused"), MeshAgentFixture::new("edge"), Database::start(Kind::Prometheus));
+        (Scratch::new("refused"), NodeFixture::new("edge"), Database::start(Kind::Prometheus));
     let file = topology(&scratch, &agent, &[&links(&[(Kind::Prometheus, database.address())])]);
     let edge = agent.start(&file, &scratch);
     let time = now_seconds();
@@ -133,7 +132,7 @@ fn only_the_refused_samples_are_set_aside() {
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn scrapes_during_an_outage_reach_the_databases() {
-    let (scratch, agent, port) = (Scratch::new("dmz"), MeshAgentFixture::new("dmz"), Port::free());
+    let (scratch, agent, port) = (Scratch::new("dmz"), NodeFixture::new("dmz"), Port::free());
     let (databases, lines, forward) = all_databases();
     let mut exporter = Process::command("prometheus-node-exporter");
     exporter.arg(format!("--web.listen-address={}", port.address()));
@@ -167,7 +166,7 @@ fn scrapes_during_an_outage_reach_the_databases() {
 #[test]
 fn a_collected_backlog_keeps_its_order() {
     let (scratch, database) = (Scratch::new("collected"), Database::start(Kind::Prometheus));
-    let (site, hub) = (MeshAgentFixture::new("site"), MeshAgentFixture::new("hub"));
+    let (site, hub) = (NodeFixture::new("site"), NodeFixture::new("hub"));
     let forward = links(&[(Kind::Prometheus, database.address())]);
     let collects = hub.entry(&scratch, &["collect: { from: site }", &forward]);
     let text = format!("mesh: test\nself_metrics: off\nagents:\n{}{collects}", site.entry(&scratch, &[]));
@@ -186,7 +185,7 @@ fn a_collected_backlog_keeps_its_order() {
 /// A consumer reads metrics from a broker, and extracts labels from their names.
 #[test]
 fn a_consumer_writes_into_prometheus() {
-    let (scratch, agent, http) = (Scratch::new("consumer"), MeshAgentFixture::new("edge"), Port::free());
+    let (scratch, agent, http) = (Scratch::new("consumer"), NodeFixture::new("edge"), Port::free());
     let (database, broker) = (Database::start(Kind::Prometheus), Broker::shared(broker::Kind::RabbitMq));
     let text = format!(
         "mesh: test\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  p:\n    from: mq\n    to: {{ url: \
@@ -213,7 +212,7 @@ fn a_consumer_writes_into_prometheus() {
 fn a_bad_sample_holds_up_no_other_in_any_database() {
     for kind in Kind::all() {
         let (scratch, agent, database) =
-            (Scratch::new("bad"), MeshAgentFixture::new("edge"), Database::start(kind));
+            (Scratch::new("bad"), NodeFixture::new("edge"), Database::start(kind));
         let edge =
             agent.start(&topology(&scratch, &agent, &[&links(&[(kind, database.address())])]), &scratch);
         let (time, mut expected) = (now_seconds(), Samples::new());
@@ -231,7 +230,7 @@ fn a_bad_sample_holds_up_no_other_in_any_database() {
 /// Permissions and rules apply to the name before the first `;`.
 #[test]
 fn no_tag_decides_the_name_of_a_series() {
-    let (scratch, agent) = (Scratch::new("tags"), MeshAgentFixture::new("edge"));
+    let (scratch, agent) = (Scratch::new("tags"), NodeFixture::new("edge"));
     let databases = [Kind::Prometheus, Kind::VictoriaMetrics].map(Database::start);
     let (write, lines) = (databases[0].address(), databases[1].graphite());
     let forward = format!(
@@ -253,7 +252,7 @@ fn no_tag_decides_the_name_of_a_series() {
 
 #[test]
 fn the_series_of_a_job_end_with_its_exporter() {
-    let (scratch, agent, port) = (Scratch::new("job"), MeshAgentFixture::new("edge"), Port::free());
+    let (scratch, agent, port) = (Scratch::new("job"), NodeFixture::new("edge"), Port::free());
     let database = Database::start(Kind::Prometheus);
     let mut exporter = Process::command("prometheus-node-exporter");
     exporter.arg(format!("--web.listen-address={}", port.address()));
@@ -280,7 +279,7 @@ fn the_series_of_a_job_end_with_its_exporter() {
 /// The agent resends what the broker has not confirmed, and the broker redelivers what the consumer has not acknowledged.
 #[test]
 fn cuts_during_a_catch_up_through_a_broker_cost_no_sample() {
-    let (scratch, site, http) = (Scratch::new("repeats"), MeshAgentFixture::new("site"), Port::free());
+    let (scratch, site, http) = (Scratch::new("repeats"), NodeFixture::new("site"), Port::free());
     let (broker, database) = (Broker::start(broker::Kind::RabbitMq), Database::start(Kind::Prometheus));
     let [wan, lan] = [(); 2].map(|()| Proxy::before(broker.address()));
     let topology = |name: &str, link: &Proxy| {

@@ -11,14 +11,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::ports::Port;
 use tests::scratch::Scratch;
 
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// The entry of an agent that listens for remote write at `port`.
-fn entry(agent: &MeshAgentFixture, port: &Port, scratch: &Scratch, rest: &[&str]) -> String {
+fn entry(agent: &NodeFixture, port: &Port, scratch: &Scratch, rest: &[&str]) -> String {
     let listen = format!("listen: {{ remote_write: \"{}\",", port.address());
     agent.entry(scratch, rest).replace("listen: {", &listen)
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tests::clients::load::plaintext;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::deployment::running_agent::{Edge, SUBSCRIBERS};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
@@ -138,7 +138,7 @@ fn holding_100() -> (Edge, Sink) {
 #[test]
 fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
     let scratch = Scratch::new("replay-mesh");
-    let [us, hub, archive] = ["us", "hub", "archive"].map(MeshAgentFixture::new);
+    let [us, hub, archive] = ["us", "hub", "archive"].map(NodeFixture::new);
     let forward = "forward: [{ to: hub, hold: { for: 1h } }, { to: archive }]";
     let text = format!(
         "mesh: test\nagents:\n{}{}{}",
@@ -179,7 +179,7 @@ fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
 #[test]
 fn a_replay_over_two_links_waits_for_space_and_sends_everything() {
     let (scratch, edge, sinks) =
-        (Scratch::new("replay-space"), MeshAgentFixture::new("edge"), [Sink::alone(), Sink::alone()]);
+        (Scratch::new("replay-space"), NodeFixture::new("edge"), [Sink::alone(), Sink::alone()]);
     let link = |name, sink: &Sink| {
         format!("{{ name: {name}, to: 'graphite://{}', hold: {{ for: 1h }} }}", sink.address())
     };

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::faults::proxy::{Direction, Proxy};
 use tests::packetboat::command;
 use tests::points::now_seconds;
@@ -19,7 +19,7 @@ const ROUNDS: usize = 30;
 #[test]
 fn batches_that_come_twice_reach_their_shards_once() {
     let (scratch, edge, hub) =
-        (Scratch::new("ring-at-hub"), MeshAgentFixture::new("edge"), MeshAgentFixture::new("hub"));
+        (Scratch::new("ring-at-hub"), NodeFixture::new("edge"), NodeFixture::new("hub"));
     let (shards, proxy) = (Shards::on(&[1, 2, 3, 4]), Proxy::before(hub.stomp()));
     let ring = shards.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let ring = format!("forward: {{ graphite: {{ ring: [{ring}], replicas: {REPLICAS} }} }}");

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::packetboat::command;
 use tests::points::now_seconds;
 use tests::ports::Port;
@@ -39,7 +39,7 @@ fn round(random: &mut fastrand::Rng) -> String {
 /// The old link and the ring have the same name, and the backlog exceeds the new limit of the spool.
 #[test]
 fn the_advised_command_moves_a_full_spool_into_a_ring() {
-    let (scratch, edge, away) = (Scratch::new("ring-move"), MeshAgentFixture::new("edge"), Port::free());
+    let (scratch, edge, away) = (Scratch::new("ring-move"), NodeFixture::new("edge"), Port::free());
     let topology = |size: &str, link: String| {
         let entry = edge.entry(&scratch, &[&format!("forward: {{ {link} }}")]);
         let entry = entry.replace("spool: { ", &format!("spool: {{ max_size: {size}, "));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tests::clients::load::plaintext;
 use tests::clients::stomp::Stomp;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
 use tests::points::{Points, now_seconds};
@@ -36,7 +36,7 @@ fn tells(node: &Packetboat, http: SocketAddr, texts: &[&str], mut meanwhile: imp
 fn a_wrong_clock_is_named_by_the_next_agent_and_behind_a_broker() {
     let (scratch, broker, sink, http) =
         (Scratch::new("clocks"), Broker::shared(Kind::RabbitMq), Sink::alone(), Port::free());
-    let stations = ["hub", "us", "dmz", "asia"].map(MeshAgentFixture::new);
+    let stations = ["hub", "us", "dmz", "asia"].map(NodeFixture::new);
     let keys: [&[&str]; 4] =
         [&["collect: dmz", "forward: { to: mq }"], &["forward: { to: hub }"], &[], &["forward: { to: mq }"]];
     let agents: String =
@@ -78,7 +78,7 @@ fn a_wrong_clock_is_named_by_the_next_agent_and_behind_a_broker() {
 
 #[test]
 fn a_refused_reload_shows_until_the_file_is_mended() {
-    let (scratch, station) = (Scratch::new("refused-reload"), MeshAgentFixture::new("a"));
+    let (scratch, station) = (Scratch::new("refused-reload"), NodeFixture::new("a"));
     let write = |keys: &[&str]| {
         scratch.write("topology.yaml", &format!("mesh: test\nagents:\n{}", station.entry(&scratch, keys)))
     };
@@ -114,8 +114,7 @@ fn a_missing_hash_file_is_not_blamed_on_the_client() {
 /// Checks the name length limits against a real carbon.
 #[test]
 fn names_that_carbon_cannot_store_are_named() {
-    let (scratch, carbon, station) =
-        (Scratch::new("long-names"), Carbon::start(), MeshAgentFixture::new("a"));
+    let (scratch, carbon, station) = (Scratch::new("long-names"), Carbon::start(), NodeFixture::new("a"));
     let link = format!("forward: {{ name: graphite, to: 'graphite://{}' }}", carbon.address());
     let text = format!("mesh: test\nself_metrics: off\nagents:\n{}", station.entry(&scratch, &[&link]));
     let agent = station.start(&scratch.write("topology.yaml", &text), &scratch);
@@ -144,7 +143,7 @@ fn names_that_carbon_cannot_store_are_named() {
 
 #[test]
 fn the_largest_producer_comes_first() {
-    let (scratch, station) = (Scratch::new("producers"), MeshAgentFixture::new("a"));
+    let (scratch, station) = (Scratch::new("producers"), NodeFixture::new("a"));
     let topology =
         scratch.write("topology.yaml", &format!("mesh: test\nagents:\n{}", station.entry(&scratch, &[])));
     let _agent = station.start(&topology, &scratch);

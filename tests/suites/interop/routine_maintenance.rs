@@ -14,14 +14,12 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::{Deployment, graphite_output};
 use tests::faults::proxy::Proxy;
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
 use tests::points::now_seconds;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
+use tests::servers::broker::{Broker, Kind, fresh_queue};
 use tests::servers::prometheus::{Prometheus, Version};
 use tests::short_or_full;
 use tests::wait::{until, when};
@@ -43,54 +41,56 @@ enum Work {
 }
 
 /// Fields are dropped in order.
-struct Mesh {
+struct MaintainedMesh {
     nodes: [Packetboat; 5],
     prometheus: Prometheus,
     hosts: BTreeMap<u8, TcpStream>,
     /// The name and the timestamp of each metric.
     sent: Vec<(String, i64)>,
-    agents: [MeshAgentFixture; 3],
     sink: Sink,
     topology: String,
-    _others: ([Port; 2], Proxy, Broker),
-    scratch: Scratch,
+    _broker_proxy: Proxy,
+    _broker: Broker,
+    deployment: Deployment,
 }
 
-impl Mesh {
+impl MaintainedMesh {
     fn start() -> Self {
-        let (scratch, broker, sink) = (Scratch::new("day"), Broker::shared(Kind::RabbitMq), Sink::alone());
-        let (line, ports) = (Proxy::before(broker.address()), [Port::free(), Port::free()]);
-        line.delay(Duration::from_millis(50));
-        let agents = ["edge", "dmz", "hub"].map(MeshAgentFixture::new);
-        let consumers = [("c1", ports[0].address()), ("c2", ports[1].address())];
-        let graphite = sink.address();
-        let consumer = |(name, http)| {
-            format!("  {name}: {{ from: eu, graphite: ['{graphite}'], listen: {{ http: '{http}' }} }}\n")
-        };
-        let text = format!(
-            "mesh: test\nqueue: {}\nbrokers:\n{}agents:\n{}{}{}consumers:\n{}",
-            fresh_queue("day"),
-            topology_entry("eu", line.address(), &passcode_file(&scratch)),
-            agents[0].entry(&scratch, &["forward: eu", "rules: [{ drop: debug.** }]"]),
-            agents[1].entry(&scratch, &[]),
-            agents[2].entry(&scratch, &["collect: dmz", "forward: eu"]),
-            consumers.map(consumer).concat(),
-        );
-        // The disk of a test may be too small for the default.
-        let file = scratch.write("topology.yaml", &text.replace("spool: {", "spool: { max_size: 1GiB,"));
-        let [c1, c2] = consumers.map(|(name, http)| Packetboat::consumer(name, &file, http, &scratch));
-        let [edge, dmz, hub] = agents.each_ref().map(|agent| agent.start(&file, &scratch));
-        let pages = agents.iter().map(MeshAgentFixture::http).chain(ports.iter().map(Port::address));
+        let deployment = Deployment::new("day", &NODES);
+        let broker = Broker::shared(Kind::RabbitMq);
+        let sink = Sink::alone();
+        let broker_proxy = Proxy::before(broker.address());
+        broker_proxy.delay(Duration::from_millis(50));
+
+        // The test's disk may be too small for the default spool size.
+        let small_agent = |name| deployment.agent_entry(name).spool_limits("max_size: 1GiB");
+        let output = graphite_output(sink.address());
+        let topology = deployment
+            .topology()
+            .with_self_metrics()
+            .queue(&fresh_queue("day"))
+            .broker("eu", broker_proxy.address(), &[])
+            .custom_agent(&small_agent("edge"), &["forward: eu", "rules: [{ drop: debug.** }]"])
+            .custom_agent(&small_agent("dmz"), &[])
+            .custom_agent(&small_agent("hub"), &["collect: dmz", "forward: eu"])
+            .consumer("c1", "eu", &[&output])
+            .consumer("c2", "eu", &[&output])
+            .write();
+
+        let [c1, c2] = ["c1", "c2"].map(|name| deployment.start_consumer(name, &topology));
+        let [edge, dmz, hub] = ["edge", "dmz", "hub"].map(|name| deployment.start_agent(name, &topology));
+        let scrape_targets = NODES.map(|name| deployment.node(name).http());
+
         Self {
             nodes: [edge, dmz, hub, c1, c2],
-            prometheus: Prometheus::start(Version::Two, &Vec::from_iter(pages), RULES.as_ref()),
+            prometheus: Prometheus::start(Version::Two, &scrape_targets, RULES.as_ref()),
             hosts: BTreeMap::new(),
             sent: Vec::new(),
-            agents,
             sink,
-            topology: file.display().to_string(),
-            _others: (ports, line, broker),
-            scratch,
+            topology: topology.display().to_string(),
+            _broker_proxy: broker_proxy,
+            _broker: broker,
+            deployment,
         }
     }
 
@@ -99,7 +99,8 @@ impl Mesh {
         let stream = self.hosts.entry(host).or_insert_with(|| {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
             socket.bind(&SocketAddr::from(([127, 0, 1, host], 0)).into()).unwrap();
-            socket.connect(&self.agents[usize::from(host % 2)].graphite().into()).unwrap();
+            let agent = self.deployment.node(NODES[usize::from(host % 2)]);
+            socket.connect(&agent.graphite().into()).unwrap();
             socket.into()
         });
         let names = Vec::from_iter((0..10).map(|series| format!("web{host}.load{series}")));
@@ -124,11 +125,11 @@ impl Mesh {
             }
             Work::Reload => {
                 let text = std::fs::read_to_string(&self.topology).unwrap();
-                self.scratch.write("topology.yaml", &text.replace("debug.**", "trace.**"));
+                self.deployment.scratch().write("topology.yaml", &text.replace("debug.**", "trace.**"));
                 self.nodes.iter_mut().for_each(|node| node.signal(Signal::HUP));
             }
             Work::Pause => {
-                let dir = self.scratch.path().join("edge").display().to_string();
+                let dir = self.deployment.path("edge").display().to_string();
                 for order in ["pause", "resume"] {
                     assert!(command(&[order, "eu", "--dir", &dir]).status.success());
                     self.pass_a_second();
@@ -160,7 +161,7 @@ impl Mesh {
 
 #[test]
 fn routine_work_raises_nothing() {
-    let mut mesh = Mesh::start();
+    let mut mesh = MaintainedMesh::start();
     for work in
         [Work::Visit, Work::Reload, Work::Pause].into_iter().chain((0..NODES.len()).map(Work::Restart))
     {

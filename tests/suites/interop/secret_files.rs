@@ -17,7 +17,7 @@ fn a_blank_or_a_mark_around_a_passcode_does_no_harm() {
         format!("users: {{ web: {{ passcode_hash_file: {}, send: /queue/graphite }} }}", hash.display());
     let agent = OpenAgent::start(scratch, &[&users]);
     for passcode in [saved, "correct horse"] {
-        let (to, file) = (agent.ports.stomp().to_string(), agent.scratch.write("passcode", passcode));
+        let (to, file) = (agent.ports().stomp().to_string(), agent.scratch().write("passcode", passcode));
         let file = file.to_str().unwrap();
         let emitted = emit_one(&to, &["--login", "web", "--passcode-file", file]);
         assert!(emitted.status.success(), "{emitted:?}");

@@ -7,33 +7,34 @@ use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::time::Duration;
 
 use tests::clients::senders::{self, Icinga, recipe};
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::packetboat::Packetboat;
 use tests::points::now_seconds;
 use tests::ports::Port;
 use tests::process::Process;
-use tests::scratch::Scratch;
 use tests::servers::carbon::Carbon;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// An agent in front of a Graphite. Fields are dropped in order.
-struct Fixture {
+struct AgentWithCarbon {
     edge: Packetboat,
-    agent: MeshAgentFixture,
     carbon: Carbon,
-    scratch: Scratch,
+    deployment: Deployment,
     started: i64,
 }
 
-impl Fixture {
+impl AgentWithCarbon {
     fn start(name: &str) -> Self {
-        let (scratch, carbon, agent) = (Scratch::new(name), Carbon::start(), MeshAgentFixture::new("edge"));
-        let forward = format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", carbon.address());
-        let text = format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(&scratch, &[&forward]));
-        let edge = agent.start(&scratch.write("topology.yaml", &text), &scratch);
-        Self { edge, agent, carbon, scratch, started: now_seconds() }
+        let deployment = Deployment::new(name, &["edge"]);
+        let carbon = Carbon::start();
+
+        let forward = forward_to_graphite("graphite", carbon.address());
+        let topology = deployment.topology().agent("edge", &[&forward]).write();
+
+        let edge = deployment.start_agent("edge", &topology);
+        Self { edge, carbon, deployment, started: now_seconds() }
     }
 
     /// Calls `send` until whisper has `value` under this name, with a timestamp no earlier than the start of the test.
@@ -57,8 +58,9 @@ impl Fixture {
 
 #[test]
 fn senders_of_lines() {
-    let fixture = Fixture::start("senders-of-lines");
-    let (scratch, recipe) = (&fixture.scratch, |heading| recipe(heading, &fixture.agent));
+    let fixture = AgentWithCarbon::start("senders-of-lines");
+    let (scratch, recipe) =
+        (fixture.deployment.scratch(), |heading| recipe(heading, fixture.deployment.node("edge")));
     let [relay, statsd, management] = std::array::from_fn(|_| Port::free());
     let _collectd = senders::collectd(&recipe("collectd"), scratch);
     let _relay = senders::carbon_relay(&recipe("carbon-relay"), &relay, scratch);
@@ -96,8 +98,9 @@ fn senders_of_lines() {
 
 #[test]
 fn senders_of_stomp() {
-    let fixture = Fixture::start("senders-of-stomp");
-    let (scratch, recipe) = (&fixture.scratch, |heading| recipe(heading, &fixture.agent));
+    let fixture = AgentWithCarbon::start("senders-of-stomp");
+    let (scratch, recipe) =
+        (fixture.deployment.scratch(), |heading| recipe(heading, fixture.deployment.node("edge")));
     let _syslog_ng = senders::syslog_ng(&recipe("syslog-ng"), scratch);
 
     let mut ruby = Process::command("ruby");
@@ -118,7 +121,7 @@ fn senders_of_stomp() {
 }
 
 /// Sends what Telegraf's `outputs.stomp` sends, byte for byte. The first metric has no number, so its body is empty.
-fn telegraf(fixture: &Fixture, recipe: &str) {
+fn telegraf(fixture: &AgentWithCarbon, recipe: &str) {
     let value = |key: &str| recipe.split_once(&format!("{key} = \"")).unwrap().1.split('"').next().unwrap();
     assert_eq!(value("data_format"), "graphite");
     let mut connection = TcpStream::connect(value("host")).unwrap();

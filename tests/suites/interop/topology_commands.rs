@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tests::certificates::Authority;
 use tests::clients::load::plaintext;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
 use tests::ports::Port;
@@ -132,7 +132,7 @@ fn number_behind(words: &str, plan: &str) -> f64 {
 #[test]
 fn a_plan_tells_how_much_a_smaller_limit_drops() {
     const LINES: usize = 40_000;
-    let (scratch, edge, away) = (Scratch::new("plan"), MeshAgentFixture::new("edge"), Port::free());
+    let (scratch, edge, away) = (Scratch::new("plan"), NodeFixture::new("edge"), Port::free());
     let text = |spool: &str, link: &str| {
         let to = format!("to: 'graphite://{}'", away.address());
         let entry =

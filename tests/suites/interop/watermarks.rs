@@ -8,7 +8,7 @@ use forwarder::Clock;
 use rustix::process::Signal;
 use serde_json::Value;
 use tests::clients::load::plaintext;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::faults::proxy::Proxy;
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
@@ -95,7 +95,7 @@ fn the_time_holds_through_rabbitmq_and_two_consumers() {
     let (scratch, broker, sinks) =
         (Scratch::new("complete"), Broker::shared(Kind::RabbitMq), [Sink::alone()]);
     let (link, fixture, ports) =
-        (Proxy::before(broker.address()), MeshAgentFixture::new("site"), [Port::free(), Port::free()]);
+        (Proxy::before(broker.address()), NodeFixture::new("site"), [Port::free(), Port::free()]);
     let consumer = |(name, port): (&str, &Port)| {
         format!(
             "  {name}: {{ from: eu, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
@@ -161,7 +161,7 @@ fn the_time_holds_through_rabbitmq_and_two_consumers() {
 #[test]
 fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
     let (scratch, sinks) = (Scratch::new("complete-ring"), [Sink::alone(), Sink::alone()]);
-    let fixtures = ["site", "edge", "first", "second"].map(MeshAgentFixture::new);
+    let fixtures = ["site", "edge", "first", "second"].map(NodeFixture::new);
     let ring = format!(
         "forward: {{ name: g, graphite: {{ ring: ['{}:a', '{}:b'] }} }}",
         sinks[0].address(),
@@ -222,7 +222,7 @@ fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
 #[test]
 fn the_marks_of_a_site_count_once_its_hub_has_reloaded() {
     let (scratch, sinks) = (Scratch::new("complete-late-hub"), [Sink::alone()]);
-    let [site, hub] = ["site", "hub"].map(MeshAgentFixture::new);
+    let [site, hub] = ["site", "hub"].map(NodeFixture::new);
     let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", sinks[0].address());
     let alone = format!("mesh: test\nself_metrics: off\nagents:\n{}", hub.entry(&scratch, &[&forward]));
     let mut hub = hub.start(&scratch.write("topology.yaml", &alone), &scratch);

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use tests::clients::load::send;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::deployment::running_agent::Edge;
 use tests::faults::small_disk::Disk;
 use tests::points::now_seconds;
@@ -17,7 +17,7 @@ use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
-fn topology(scratch: &Scratch, agent: &MeshAgentFixture, database: &Database) -> std::path::PathBuf {
+fn topology(scratch: &Scratch, agent: &NodeFixture, database: &Database) -> std::path::PathBuf {
     let forward =
         format!("forward: {{ name: {}, to: 'prometheus+http://{}' }}", database.kind(), database.address());
     let text = format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(scratch, &[&forward]));
@@ -30,7 +30,7 @@ fn topology(scratch: &Scratch, agent: &MeshAgentFixture, database: &Database) ->
 #[cfg_attr(without = "testing", ignore)]
 fn a_full_disk_of_a_database_loses_nothing() {
     for kind in Kind::all() {
-        let (scratch, agent, disk) = (Scratch::new("full"), MeshAgentFixture::new("edge"), Disk::of_mib(300));
+        let (scratch, agent, disk) = (Scratch::new("full"), NodeFixture::new("edge"), Disk::of_mib(300));
         let mut database = Database::start_on(kind, &disk);
         let is_prometheus = matches!(kind, Kind::Prometheus | Kind::Prometheus3);
         let edge = agent.start(&topology(&scratch, &agent, &database), &scratch);
@@ -53,7 +53,7 @@ fn a_full_disk_of_a_database_loses_nothing() {
         send_more();
         drained(&edge, &kind.to_string());
         // This writer is idle while the disk is full.
-        let (its_scratch, other) = (Scratch::new("full-other"), MeshAgentFixture::new("other"));
+        let (its_scratch, other) = (Scratch::new("full-other"), NodeFixture::new("other"));
         let idle = other.start(&topology(&its_scratch, &other, &database), &its_scratch);
         send(other.graphite(), "other 1\n");
         drained(&idle, &kind.to_string());

@@ -14,7 +14,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tests::clients::load::plaintext;
 use tests::clients::stomp::Stomp;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::deployment::running_agent::QUEUE;
 use tests::deployment::single_agent::{AgentFixture, LINK};
 use tests::faults::small_disk::Disk;
@@ -154,7 +154,7 @@ fn a_move_into_a_ring_waits_for_its_shards_on_a_full_disk() {
     disk.free(4 << 20);
     let mut command = Process::command(binary());
     command.args(["spool", "move", "--from", LINK, "--to", "ring", "--dir"]).arg(disk.path().join("spool"));
-    let log = fixture.scratch.path().join("move.log");
+    let log = fixture.scratch().path().join("move.log");
     let _moving = Process::spawn("spool move", &mut command, &log);
     let prints = |text: &str| {
         until(4 * LIMIT, text, || {
@@ -285,12 +285,12 @@ fn fill_under(agent: &Packetboat, fixture: &AgentFixture, disk: &Disk) {
 /// `other`.
 fn reload(agent: &mut Packetboat, fixture: &AgentFixture, other: Option<&str>) {
     let before = agent.log().matches(RELOADED).count();
-    let text = std::fs::read_to_string(fixture.scratch.path().join("topology.yaml")).unwrap();
+    let text = std::fs::read_to_string(fixture.scratch().path().join("topology.yaml")).unwrap();
     let [plain, changed] = ["name: sink,", "max_age: 7d, name: sink,"];
     assert!(text.contains(plain), "{text}");
     let text =
         if text.contains(changed) { text.replace(changed, plain) } else { text.replace(plain, changed) };
-    fixture.scratch.write("topology.yaml", &text);
+    fixture.scratch().write("topology.yaml", &text);
     agent.signal(Signal::HUP);
     until(LIMIT, RELOADED, || {
         let log = agent.log();
@@ -508,7 +508,7 @@ fn keeps_strict_order(keys_of_a: &[&str], keys_of_b: &[&str], sync_ms: u32) {
     const FULL: &str = "inject=pwrite64:error=ENOSPC:when=200..1400+300";
     let slow = format!("inject=fdatasync:delay_enter={sync_ms}000");
     let (scratch, points) = (Scratch::new("in-order"), Points::new("ordered", 1000, 200_000));
-    let [a, b] = ["a", "b"].map(MeshAgentFixture::new);
+    let [a, b] = ["a", "b"].map(NodeFixture::new);
     let entries = a.entry(&scratch, keys_of_a) + &b.entry(&scratch, keys_of_b);
     let topology =
         scratch.write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entries}"));

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tests::clients::load::plaintext;
+use tests::deployment::{AgentEntry, Deployment, forward_to_graphite};
 use tests::faults::network::{Host, Network};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::Packetboat;
@@ -44,45 +45,50 @@ struct Site {
 }
 
 /// The three sites and their network. On drop, the agents stop before the network is removed.
-struct Mesh {
+struct FirewalledSites {
     us: Site,
     dmz: Site,
     eu: Site,
     /// The Graphite server in the EU.
     sink: Sink,
     network: Network,
-    _scratch: Scratch,
+    _deployment: Deployment,
 }
 
-impl Mesh {
+impl FirewalledSites {
     fn new() -> Self {
-        let scratch = Scratch::new("sites");
+        // Each host has its own network namespace, so no ports need to be reserved.
+        let deployment = Deployment::new("sites", &[]);
         let (network, [us, dmz, eu]) = Network::of(["us", "dmz", "eu"]);
         network.allow(&us, &eu, STOMP);
         network.allow(&eu, &dmz, STOMP);
         let sink = eu.inside(Sink::alone);
-        let agent = |name: &str, host: &Host, rest: &str| {
-            format!(
-                "  {name}:\n    host: {}\n    open: true\n    listen: {{ stomp: \"0.0.0.0:{STOMP}\", graphite: \"0.0.0.0:{GRAPHITE}\", \
-                 http: \"127.0.0.1:{HTTP}\" }}\n    spool: {{ dir: {} }}\n{rest}",
-                host.ip(),
-                scratch.path().join(name).display(),
-            )
-        };
-        let forward = format!(
-            "    collect: [dmz]\n    forward: {{ name: sink, to: \"graphite://{}\" }}\n",
-            sink.address()
-        );
-        let entries = [
-            agent("us", &us, "    forward: { to: eu }\n"),
-            agent("dmz", &dmz, ""),
-            agent("eu", &eu, &forward),
+
+        let forward = forward_to_graphite("sink", sink.address());
+        let agents = [
+            ("us", &us, vec!["forward: { to: eu }"]),
+            ("dmz", &dmz, vec![]),
+            ("eu", &eu, vec!["collect: [dmz]", &forward]),
         ];
-        let topology = scratch
-            .write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{}", entries.concat()));
-        let site = |name, host| Site::start(name, host, &topology, &scratch);
-        let (us, dmz, eu) = (site("us", us), site("dmz", dmz), site("eu", eu));
-        Self { us, dmz, eu, sink, network, _scratch: scratch }
+
+        let mut topology = deployment.topology();
+        for (name, host, links) in agents {
+            let entry = AgentEntry::new(name)
+                .listen("stomp", format!("0.0.0.0:{STOMP}"))
+                .listen("graphite", format!("0.0.0.0:{GRAPHITE}"))
+                .listen("http", format!("127.0.0.1:{HTTP}"))
+                .spool_dir(&deployment.path(name));
+            let host_setting = format!("host: {}", host.ip());
+            let mut settings = vec![host_setting.as_str(), "open: true"];
+            settings.extend(links);
+            topology = topology.custom_agent(&entry, &settings);
+        }
+
+        let file = topology.write();
+        let us = Site::start("us", us, &file, deployment.scratch());
+        let dmz = Site::start("dmz", dmz, &file, deployment.scratch());
+        let eu = Site::start("eu", eu, &file, deployment.scratch());
+        Self { us, dmz, eu, sink, network, _deployment: deployment }
     }
 
     fn wait_for_points(&self, count: usize) {
@@ -145,7 +151,7 @@ impl Site {
 
 #[test]
 fn the_mesh_works_through_a_firewall_that_allows_only_the_declared_directions() {
-    let mesh = Mesh::new();
+    let mesh = FirewalledSites::new();
     let (us, dmz, eu) = (&mesh.us, &mesh.dmz, &mesh.eu);
     assert!(us.reaches(eu, STOMP) && eu.reaches(dmz, STOMP));
     for (from, to) in [(dmz, eu), (dmz, us), (us, dmz), (eu, us)] {
@@ -165,20 +171,20 @@ fn the_mesh_works_through_a_firewall_that_allows_only_the_declared_directions() 
 
 #[test]
 fn a_black_hole_on_the_way_to_the_upstream_is_noticed_and_loses_nothing() {
-    let mesh = Mesh::new();
+    let mesh = FirewalledSites::new();
     goes_through_a_black_hole(&mesh, &mesh.us, "eu", (&mesh.us, "eu"), &mesh.dmz);
 }
 
 #[test]
 fn a_black_hole_on_the_way_to_a_collected_node_is_noticed_and_loses_nothing() {
-    let mesh = Mesh::new();
+    let mesh = FirewalledSites::new();
     goes_through_a_black_hole(&mesh, &mesh.dmz, "subscribers:/queue/graphite", (&mesh.eu, "dmz"), &mesh.us);
 }
 
 /// Drops all packets between `sender` and the EU while `sender` is draining `backlog`. `link` is the connecting site
 /// and its name for the link. `neighbour` reaches the EU over another connection.
 fn goes_through_a_black_hole(
-    mesh: &Mesh,
+    mesh: &FirewalledSites,
     sender: &Site,
     backlog: &str,
     link: (&Site, &str),

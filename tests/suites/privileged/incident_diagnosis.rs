@@ -11,13 +11,11 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tests::certificates::Authority;
 use tests::clients::load::plaintext;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::{Deployment, graphite_output};
 use tests::faults::proxy::Proxy;
 use tests::faults::small_disk::Disk;
 use tests::packetboat::{self, Packetboat};
 use tests::points::Points;
-use tests::ports::Port;
-use tests::scratch::Scratch;
 use tests::servers::broker::{self, Broker, Kind};
 use tests::servers::carbon::Carbon;
 use tests::servers::prometheus::{Prometheus, Version};
@@ -28,15 +26,13 @@ const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/prometheus/r
 
 /// The agents `edge` and `hub` send to a RabbitMQ, which a consumer drains into carbon. `hub` collects from `dmz`. Fields
 /// are dropped in order.
-struct Mesh {
+struct IncidentMesh {
     edge: Packetboat,
     dmz: Packetboat,
     _hub: Packetboat,
     consumer: Packetboat,
     prometheus: Prometheus,
     http: [SocketAddr; 4],
-    agents: [MeshAgentFixture; 3],
-    _consumer_port: Port,
     /// In front of the broker, for `edge`.
     broker_line: Proxy,
     /// In front of carbon.
@@ -44,50 +40,55 @@ struct Mesh {
     broker: Broker,
     carbon: Carbon,
     topology: String,
-    scratch: Scratch,
+    deployment: Deployment,
     _disk: Disk,
 }
 
-// Indexes into `Mesh::http`.
+const NODES: [&str; 4] = ["edge", "dmz", "hub", "graphite"];
+
+// Indexes into `NODES` and `IncidentMesh::http`.
 const EDGE: usize = 0;
 const DMZ: usize = 1;
 const HUB: usize = 2;
 const CONSUMER: usize = 3;
 
-impl Mesh {
+impl IncidentMesh {
     /// From the start, the disk of `dmz` is too small for its spool, and the certificate of `hub` is about to expire.
     fn start() -> Self {
-        let (scratch, carbon, broker) =
-            (Scratch::new("night"), Carbon::start(), Broker::start(Kind::RabbitMq));
-        let (disk, consumer_port) = (Disk::of_mib(64), Port::free());
-        let (broker_line, carbon_line) = (Proxy::before(broker.address()), Proxy::before(carbon.address()));
-        let passcode = broker::passcode_file(&scratch);
-        let own = scratch.write("edge.passcode", broker::PASSCODE);
+        let deployment = Deployment::new("night", &NODES);
+        let carbon = Carbon::start();
+        let broker = Broker::start(Kind::RabbitMq);
+        let disk = Disk::of_mib(64);
+        let broker_line = Proxy::before(broker.address());
+        let carbon_line = Proxy::before(carbon.address());
+
+        let scratch = deployment.scratch();
+        let edge_passcode = scratch.write("edge.passcode", broker::PASSCODE);
         Authority::new(scratch.path(), "ca").sign("hub", &["IP:127.0.0.1"], 5);
         let dir = scratch.path().display();
-        let agents = ["edge", "dmz", "hub"].map(MeshAgentFixture::new);
         let tls = format!("tls: {{ cert: {dir}/hub.pem, key: {dir}/hub.key }}");
-        let on_small_disk = agents[DMZ].entry(&scratch, &[]).replace(
-            &format!("dir: {dir}/dmz"),
-            &format!("dir: {}/dmz, max_size: 1GiB", disk.path().display()),
-        );
-        let topology = format!(
-            "mesh: test\nbrokers:\n{}{}agents:\n{}{}{}consumers:\n  graphite:\n    from: mq\n    graphite: [\"{}\"]\n    \
-             listen: {{ http: \"{}\" }}\n",
-            broker::topology_entry("far", broker_line.address(), &own),
-            broker::topology_entry("mq", broker.address(), &passcode),
-            agents[EDGE].entry(&scratch, &["forward: { to: far, max_size: 16MiB, when_full: drop_oldest }"]),
-            on_small_disk,
-            agents[HUB].entry(&scratch, &[&tls, "collect: dmz", "forward: { to: mq }"]),
-            carbon_line.address(),
-            consumer_port.address(),
-        );
-        let file = scratch.write("topology.yaml", &topology);
-        let [edge, dmz, hub] = agents.each_ref().map(|agent| agent.start(&file, &scratch));
-        let consumer = Packetboat::consumer("graphite", &file, consumer_port.address(), &scratch);
-        let [at_edge, at_dmz, at_hub] = agents.each_ref().map(MeshAgentFixture::http);
-        let http = [at_edge, at_dmz, at_hub, consumer_port.address()];
+
+        let dmz_entry =
+            deployment.agent_entry("dmz").spool_dir(&disk.path().join("dmz")).spool_limits("max_size: 1GiB");
+        let builder = deployment
+            .topology()
+            .with_self_metrics()
+            .custom_brokers(&broker::topology_entry("far", broker_line.address(), &edge_passcode))
+            .broker("mq", broker.address(), &[])
+            .agent("edge", &["forward: { to: far, max_size: 16MiB, when_full: drop_oldest }"])
+            .custom_agent(&dmz_entry, &[])
+            .agent("hub", &[&tls, "collect: dmz", "forward: { to: mq }"])
+            .consumer("graphite", "mq", &[&graphite_output(carbon_line.address())]);
+        let topology = builder.to_yaml();
+        let file = builder.write();
+
+        let edge = deployment.start_agent("edge", &file);
+        let dmz = deployment.start_agent("dmz", &file);
+        let hub = deployment.start_agent("hub", &file);
+        let consumer = deployment.start_consumer("graphite", &file);
+        let http = NODES.map(|name| deployment.node(name).http());
         let prometheus = Prometheus::start(Version::Two, &http, RULES.as_ref());
+
         Self {
             edge,
             dmz,
@@ -95,21 +96,19 @@ impl Mesh {
             consumer,
             prometheus,
             http,
-            agents,
-            _consumer_port: consumer_port,
             broker_line,
             carbon_line,
             broker,
             carbon,
             topology,
-            scratch,
+            deployment,
             _disk: disk,
         }
     }
 
     /// Sends metrics to an agent.
     fn send(&self, agent: usize, points: &Points) {
-        plaintext(self.agents[agent].graphite(), points, points.all()).unwrap();
+        plaintext(self.deployment.node(NODES[agent]).graphite(), points, points.all()).unwrap();
     }
 
     /// The output of `packetboat status` for a node.
@@ -147,14 +146,14 @@ impl Mesh {
 
 #[test]
 fn every_trouble_is_named_with_its_remedy_and_its_alert() {
-    let mut mesh = Mesh::start();
+    let mut mesh = IncidentMesh::start();
     let few = Points::new("few", 10, 100);
 
     mesh.broker_line.leave();
     mesh.carbon.freeze();
     mesh.send(EDGE, &few);
     mesh.tells("link cut", EDGE, ["link far: down", "Is the broker running on", "PacketboatLinkDown"]);
-    let mut garbage = TcpStream::connect(mesh.agents[EDGE].graphite()).unwrap();
+    let mut garbage = TcpStream::connect(mesh.deployment.node("edge").graphite()).unwrap();
     garbage.write_all(&b"no metric\n".repeat(100)).unwrap();
     mesh.tells(
         "producer of garbage",
@@ -188,7 +187,7 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
     mesh.carbon_line.throttle(u64::MAX);
 
     mesh.broker.control(&["set_vm_memory_high_watermark", "absolute", "1MB"]);
-    mesh.scratch.write("edge.passcode", "the old one");
+    mesh.deployment.scratch().write("edge.passcode", "the old one");
     mesh.broker_line.restore();
     mesh.broker_line.reset_all();
     mesh.tells(
@@ -210,7 +209,7 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
     let renamed = "forward: [{ to: far, name: one }, { to: mq, name: two }]";
     let topology =
         mesh.topology.replace("forward: { to: far, max_size: 16MiB, when_full: drop_oldest }", renamed);
-    mesh.scratch.write("topology.yaml", &topology);
+    mesh.deployment.scratch().write("topology.yaml", &topology);
     mesh.edge.signal(Signal::HUP);
     mesh.tells(
         "link renamed",

@@ -258,7 +258,7 @@ impl NextHop {
         let topology = fixture.topology(&format!("dir: {}, {SPOOL}", fixture.spool().display()));
         // With the same name as the sender, it would treat every batch as a routing loop.
         fs::write(&topology, fs::read_to_string(&topology).unwrap().replace("  edge:", "  next:")).unwrap();
-        let agent = Packetboat::agent("next", &topology, fixture.http(), &fixture.scratch);
+        let agent = Packetboat::agent("next", &topology, fixture.http(), fixture.scratch());
         Self { link: Proxy::before(fixture.stomp()), agent, fixture }
     }
 }

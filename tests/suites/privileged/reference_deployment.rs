@@ -10,7 +10,7 @@ use tests::scratch::Scratch;
 use tests::wait::{until_every, when};
 use tests::{programs, short_or_full};
 
-use crate::reference_hosts::{AGENTS, Deployment, NODES};
+use crate::reference_hosts::{AGENTS, NODES, ReferenceHosts};
 use crate::site::LIMIT;
 
 const EU: &[&str] = &["mq", "consumer-1", "consumer-2", "graphite"];
@@ -45,14 +45,14 @@ fn eventually(what: &str, probe: impl FnMut() -> Result<(), String>) {
     until_every(LOOK_EVERY, NOTICED_WITHIN, what, probe);
 }
 
-fn shows(deployment: &Deployment<'_>, words: &[&str]) {
+fn shows(deployment: &ReferenceHosts<'_>, words: &[&str]) {
     eventually(&words.join(", "), || {
         let check = deployment.check();
         when(words.iter().all(|word| check.contains(word)), check)
     });
 }
 
-fn becomes_healthy(deployment: &Deployment<'_>) {
+fn becomes_healthy(deployment: &ReferenceHosts<'_>) {
     eventually("a healthy deployment", || {
         let (check, alerts) = (deployment.check(), deployment.alerts());
         let current = deployment.query("packetboat_complete_until_timestamp_seconds > time() - 60").len();
@@ -64,7 +64,7 @@ fn becomes_healthy(deployment: &Deployment<'_>) {
 }
 
 /// Injects each fault in turn, and prints a timeline of what the operator sees. No metric may be lost.
-fn rehearse(deployment: &mut Deployment<'_>, faults: &[(Fault, &str, &str)]) {
+fn rehearse(deployment: &mut ReferenceHosts<'_>, faults: &[(Fault, &str, &str)]) {
     for (number, &(fault, words, alert)) in faults.iter().enumerate() {
         becomes_healthy(deployment);
         match fault {
@@ -106,7 +106,7 @@ fn rehearse(deployment: &mut Deployment<'_>, faults: &[(Fault, &str, &str)]) {
 #[test]
 fn every_cut_link_shows_in_the_eu() {
     let scratch = Scratch::new("reference-links");
-    let mut deployment = Deployment::install(&scratch);
+    let mut deployment = ReferenceHosts::install(&scratch);
     NODES.into_iter().for_each(|node| deployment.start(node));
     becomes_healthy(&deployment);
     deployment.on("consumer-1").shows(&deployment.script("5. Start the nodes", 1), "4 of 5 nodes responding");
@@ -118,7 +118,7 @@ fn every_cut_link_shows_in_the_eu() {
 #[test]
 fn every_dead_process_shows_in_the_eu() {
     let scratch = Scratch::new("reference-processes");
-    let mut deployment = Deployment::install(&scratch);
+    let mut deployment = ReferenceHosts::install(&scratch);
     NODES.into_iter().filter(|node| *node != "dmz").for_each(|node| deployment.start(node));
     assert!(!deployment.check().starts_with("PACKETBOAT OK"), "nobody has seen the DMZ agent");
     shows(&deployment, &["CRITICAL", "site dmz: stalled"]);
@@ -142,7 +142,7 @@ fn every_dead_process_shows_in_the_eu() {
 fn reloads_restarts_and_older_nodes_raise_nothing() {
     let released = programs::released("7ddb9be");
     let scratch = Scratch::new("reference-healthy");
-    let mut deployment = Deployment::install(&scratch);
+    let mut deployment = ReferenceHosts::install(&scratch);
     // Release 0.2.0 does not know this key.
     for node in NODES {
         deployment.on(node).run("sed -i '/acks:/d' /etc/packetboat/topology.yaml");

@@ -22,7 +22,7 @@ const HOSTS: [&str; 7] = ["us", "sa", "dmz", "consumer-1", "consumer-2", "mq", "
 const TRAFFIC: &str =
     r#"bash -c 'while sleep 2; do printf "NAME.m%d 1\n" {1..50} >/dev/tcp/127.0.0.1/2003; done'"#;
 
-pub(crate) struct Deployment<'a> {
+pub(crate) struct ReferenceHosts<'a> {
     /// The main program of each host.
     pub(crate) running: BTreeMap<&'static str, Process>,
     helpers: Vec<Process>,
@@ -33,7 +33,7 @@ pub(crate) struct Deployment<'a> {
     whisper: Whisper,
 }
 
-impl<'a> Deployment<'a> {
+impl<'a> ReferenceHosts<'a> {
     /// Installs everything, and starts all programs except the Packetboat nodes.
     pub(crate) fn install(scratch: &'a Scratch) -> Self {
         let page = Page::of_manual("reference-deployment.md");

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use tests::clients::stomp::Stomp;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::drained;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, binary, command};
 use tests::process::Process;
-use tests::scratch::Scratch;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -20,28 +20,27 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// An agent that writes to Graphite.
 struct Site {
     agent: Packetboat,
-    edge: MeshAgentFixture,
     sink: Sink,
     topology: PathBuf,
-    scratch: Scratch,
+    deployment: Deployment,
 }
 
 impl Site {
     fn start(keys: &str) -> Self {
-        let (scratch, sink, edge) = (Scratch::new("questions"), Sink::alone(), MeshAgentFixture::new("edge"));
-        let forward = format!("forward: {{ name: sink, to: 'graphite://{}' }}", sink.address());
-        let topology = scratch.write(
-            "topology.yaml",
-            &format!("mesh: test\nagents:\n{}", edge.entry(&scratch, &[&forward, keys])),
-        );
-        Self { agent: edge.start(&topology, &scratch), edge, sink, topology, scratch }
+        let deployment = Deployment::new("questions", &["edge"]);
+        let sink = Sink::alone();
+
+        let forward = forward_to_graphite("sink", sink.address());
+        let topology = deployment.topology().with_self_metrics().agent("edge", &[&forward, keys]).write();
+
+        Self { agent: deployment.start_agent("edge", &topology), sink, topology, deployment }
     }
 
     /// Sends one line for each name, and waits for the receipt.
     fn send(&self, names: impl IntoIterator<Item = impl AsRef<str>>) {
         let lines: String =
             names.into_iter().map(|name| format!("{} 4711.25 1797490920\n", name.as_ref())).collect();
-        let mut stream = TcpStream::connect(self.edge.graphite()).unwrap();
+        let mut stream = TcpStream::connect(self.deployment.node("edge").graphite()).unwrap();
         stream.write_all(lines.as_bytes()).unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
         stream.read_to_end(&mut Vec::new()).unwrap();
@@ -49,14 +48,16 @@ impl Site {
 
     /// The output of `packetboat status` with these arguments, and its exit status.
     fn status(&self, arguments: &[&str]) -> (String, Option<i32>) {
-        let output = command(&[&["status", "--url", &self.edge.http().to_string()], arguments].concat());
+        let output = command(
+            &[&["status", "--url", &self.deployment.node("edge").http().to_string()], arguments].concat(),
+        );
         (String::from_utf8(output.stdout).unwrap(), output.status.code())
     }
 
     fn tap(&self, name: &str, arguments: &[&str]) -> Process {
         let mut tap = Process::command(binary());
         tap.arg("tap").arg("-t").arg(&self.topology).args(arguments);
-        let tap = Process::spawn(name, &mut tap, &self.scratch.path().join(name));
+        let tap = Process::spawn(name, &mut tap, &self.deployment.path(name));
         until(LIMIT, "an open tap", || when(tap.log().contains("waiting for metrics"), tap.log()));
         tap
     }
@@ -129,7 +130,7 @@ fn a_limit_refuses_only_new_series_also_after_a_kill() {
     let refused = "packetboat_rejected_metrics_total{input=\"graphite\",reason=\"too_many_series\"}";
     site.send((0..150).map(|number| format!("a.{number}")));
     assert_eq!(site.agent.metrics().get(refused), Some(50.0));
-    let dir = site.scratch.path().join("edge");
+    let dir = site.deployment.path("edge");
     until(LIMIT, "the file", || {
         when(dir.join("series.bin").metadata().is_ok_and(|it| it.len() > 900), "short")
     });
@@ -152,7 +153,7 @@ fn a_limit_refuses_only_new_series_also_after_a_kill() {
 #[test]
 fn each_receipt_counts_its_own_lines_over_the_cardinality_limit() {
     let site = Site::start("limits: { series_per_client: 2 }");
-    let mut session = Stomp::connect(site.edge.stomp(), &[]).unwrap();
+    let mut session = Stomp::connect(site.deployment.node("edge").stomp(), &[]).unwrap();
     let send = |header: &str, body: &str| format!("SEND\ndestination:/queue/graphite\n{header}\n\n{body}\0");
     let frames = [
         send("receipt:1", "a 1\nb 1"),
@@ -171,7 +172,9 @@ fn each_receipt_counts_its_own_lines_over_the_cardinality_limit() {
             (Some(id), refused)
         );
     }
-    let emit = |name| command(&["emit", "--to", &site.edge.stomp().to_string(), "--no-host", name, "1"]);
+    let emit = |name| {
+        command(&["emit", "--to", &site.deployment.node("edge").stomp().to_string(), "--no-host", name, "1"])
+    };
     assert_eq!(["a", "new"].map(|name| emit(name).status.code()), [Some(0), Some(1)]);
 }
 
@@ -198,7 +201,7 @@ fn a_file_for_a_bug_report_has_no_secret_and_no_value() {
         "users: {{ web: {{ passcode_hash: '{hash}', send: /queue/graphite }} }} # hunter2"
     ));
     site.send(["web.load", "no metric"]);
-    let (file, url) = (site.scratch.path().join("support.txt"), site.edge.http().to_string());
+    let (file, url) = (site.deployment.path("support.txt"), site.deployment.node("edge").http().to_string());
     let arguments =
         ["support", "--url", &url, "-t", site.topology.to_str().unwrap(), "-o", file.to_str().unwrap()];
     for parts in [

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::faults::proxy::{Direction, Proxy};
 use tests::packetboat::{Packetboat, command};
 use tests::points::now_seconds;
@@ -27,7 +27,7 @@ struct Pair {
     direction: Direction,
     sent: String,
     began: i64,
-    fixtures: [MeshAgentFixture; 2],
+    fixtures: [NodeFixture; 2],
     scratch: Scratch,
 }
 
@@ -43,7 +43,7 @@ impl Pair {
     }
 
     fn start(keys: [&[&str]; 2], link: &'static str, direction: Direction) -> Self {
-        let (scratch, fixtures) = (Scratch::new("series_code"), ["edge", "hub"].map(MeshAgentFixture::new));
+        let (scratch, fixtures) = (Scratch::new("series_code"), ["edge", "hub"].map(NodeFixture::new));
         let entries = [0, 1].map(|agent| fixtures[agent].entry(&scratch, keys[agent])).concat();
         let topology = format!("mesh: test\nself_metrics: off\nagents:\n{entries}");
         let dialled = usize::from(direction == Direction::Up);

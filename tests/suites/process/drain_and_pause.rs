@@ -8,43 +8,42 @@ use std::time::Duration;
 
 use tests::clients::load::plaintext;
 use tests::clients::stomp::Stomp;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::drained;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
 use tests::ports::Port;
-use tests::scratch::Scratch;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const QUEUE: &str = "/queue/graphite";
 
 /// The agents `a` and `b`, and a Graphite server.
-struct Mesh {
-    stations: [MeshAgentFixture; 2],
+struct OperatedAgents {
     post: Port,
     topology: PathBuf,
     sink: Sink,
-    scratch: Scratch,
+    deployment: Deployment,
 }
 
-impl Mesh {
+impl OperatedAgents {
     /// `keys` contains additional settings for each agent. `GRAPHITE` is a placeholder for the link to the sink.
     fn new(keys: [&[&str]; 2]) -> Self {
-        let (scratch, sink, post) = (Scratch::new("steering"), Sink::alone(), Port::free());
-        let stations = ["a", "b"].map(MeshAgentFixture::new);
-        let a = stations[0]
-            .entry(&scratch, keys[0])
-            .replace("listen: {", &format!("listen: {{ post: '{}',", post.address()));
-        let text =
-            format!("mesh: test\nself_metrics: off\nagents:\n{a}{}", stations[1].entry(&scratch, keys[1]));
-        let link = format!("forward: {{ name: graphite, to: 'graphite://{}' }}", sink.address());
-        let topology = scratch.write("topology.yaml", &text.replace("GRAPHITE", &link));
-        Self { stations, post, topology, sink, scratch }
+        let deployment = Deployment::new("steering", &["a", "b"]);
+        let sink = Sink::alone();
+        let post = Port::free();
+
+        let entry = deployment.agent_entry("a").listen("post", post.address());
+        let template = deployment.topology().custom_agent(&entry, keys[0]).agent("b", keys[1]).to_yaml();
+        let link = forward_to_graphite("graphite", sink.address());
+        let topology = deployment.scratch().write("topology.yaml", &template.replace("GRAPHITE", &link));
+
+        Self { post, topology, sink, deployment }
     }
 
-    fn start(&self, agent: usize) -> Packetboat {
-        self.stations[agent].start(&self.topology, &self.scratch)
+    fn start(&self, name: &str) -> Packetboat {
+        self.deployment.start_agent(name, &self.topology)
     }
 
     /// Runs a command with the topology. Returns everything that it prints, as an error if it fails.
@@ -60,10 +59,10 @@ impl Mesh {
     }
 }
 
-fn check_refused(mesh: &Mesh, agent: &Packetboat) {
-    let refusal = Stomp::connect(mesh.stations[0].stomp(), &[]).map(drop).unwrap_err().to_string();
+fn check_refused(mesh: &OperatedAgents, agent: &Packetboat) {
+    let refusal = Stomp::connect(mesh.deployment.node("a").stomp(), &[]).map(drop).unwrap_err().to_string();
     assert!(refusal.contains("is being drained"), "{refusal}");
-    let refusal = TcpStream::connect(mesh.stations[0].graphite()).unwrap_err();
+    let refusal = TcpStream::connect(mesh.deployment.node("a").graphite()).unwrap_err();
     assert_eq!(refusal.kind(), ErrorKind::ConnectionRefused);
     let answer = ureq::post(format!("http://{}/", mesh.post.address())).send("a 1");
     assert!(matches!(answer, Err(ureq::Error::StatusCode(503))), "{answer:?}");
@@ -73,12 +72,12 @@ fn check_refused(mesh: &Mesh, agent: &Packetboat) {
 
 #[test]
 fn a_drain_refuses_new_metrics_and_ends_once_graphite_has_all_others() {
-    let mesh = Mesh::new([&["GRAPHITE"], &[]]);
+    let mesh = OperatedAgents::new([&["GRAPHITE"], &[]]);
     let (mut agent, points, receipts) =
-        (mesh.start(0), Points::new("drained", 100, 100_000), AtomicUsize::new(0));
+        (mesh.start("a"), Points::new("drained", 100, 100_000), AtomicUsize::new(0));
     mesh.sink.proxy().refuse();
-    let mut idle = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
-    let mut busy = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
+    let mut idle = Stomp::connect(mesh.deployment.node("a").stomp(), &[]).unwrap();
+    let mut busy = Stomp::connect(mesh.deployment.node("a").stomp(), &[]).unwrap();
     let said = std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut numbers = points.all();
@@ -109,23 +108,23 @@ fn a_drain_refuses_new_metrics_and_ends_once_graphite_has_all_others() {
     assert!(said.ends_with("it is safe to shut down a\n"), "{said}");
     assert_eq!(mesh.missing(&points, receipts.into_inner()), 0);
 
-    let successor = TcpListener::bind(mesh.stations[0].graphite()).unwrap();
+    let successor = TcpListener::bind(mesh.deployment.node("a").graphite()).unwrap();
     assert!(mesh.run("drain --cancel").unwrap_err().contains("cannot cancel the drain"));
     drop(successor);
     assert_eq!(mesh.run("drain --cancel").unwrap(), "agent a is accepting metrics again\n");
-    plaintext(mesh.stations[0].graphite(), &points, 0..1).unwrap();
-    Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap().send(QUEUE, b"a 1").unwrap();
+    plaintext(mesh.deployment.node("a").graphite(), &points, 0..1).unwrap();
+    Stomp::connect(mesh.deployment.node("a").stomp(), &[]).unwrap().send(QUEUE, b"a 1").unwrap();
 }
 
 #[test]
 fn a_drained_agent_still_serves_its_collector() {
-    let mesh = Mesh::new([&[], &["collect: a", "GRAPHITE"]]);
-    let (_a, points) = (mesh.start(0), Points::new("collected", 10, 1000));
-    plaintext(mesh.stations[0].graphite(), &points, points.all()).unwrap();
+    let mesh = OperatedAgents::new([&[], &["collect: a", "GRAPHITE"]]);
+    let (_a, points) = (mesh.start("a"), Points::new("collected", 10, 1000));
+    plaintext(mesh.deployment.node("a").graphite(), &points, points.all()).unwrap();
     mesh.run("drain --timeout 0s").unwrap_err();
-    let refusal = Stomp::connect(mesh.stations[0].stomp(), &[]).map(drop).unwrap_err();
+    let refusal = Stomp::connect(mesh.deployment.node("a").stomp(), &[]).map(drop).unwrap_err();
     assert!(refusal.to_string().contains("is being drained"), "{refusal}");
-    let b = mesh.start(1);
+    let b = mesh.start("b");
     assert!(mesh.run("drain").unwrap_err().contains("pass --node with one of a, b"));
     mesh.run("drain --node a").unwrap();
     drained(&b, "graphite");
@@ -135,11 +134,11 @@ fn a_drained_agent_still_serves_its_collector() {
 /// stomp.py does not reconnect automatically.
 #[test]
 fn a_subscriber_keeps_its_connection_and_ends_the_drain() {
-    let mesh = Mesh::new([&["serve: true"], &[]]);
-    let _a = mesh.start(0);
-    let mut subscriber = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
+    let mesh = OperatedAgents::new([&["serve: true"], &[]]);
+    let _a = mesh.start("a");
+    let mut subscriber = Stomp::connect(mesh.deployment.node("a").stomp(), &[]).unwrap();
     subscriber.subscribe(QUEUE, 10).unwrap();
-    Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
+    Stomp::connect(mesh.deployment.node("a").stomp(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
     let message = subscriber.message().unwrap();
     mesh.run("drain --timeout 0s").unwrap_err();
     subscriber.ack(&message).unwrap();
@@ -148,10 +147,10 @@ fn a_subscriber_keeps_its_connection_and_ends_the_drain() {
 
 #[test]
 fn the_agent_before_a_drained_one_keeps_its_metrics_and_knows_why() {
-    let mesh = Mesh::new([&["GRAPHITE"], &["forward: { to: a }"]]);
-    let (_a, b, points) = (mesh.start(0), mesh.start(1), Points::new("kept", 10, 1000));
+    let mesh = OperatedAgents::new([&["GRAPHITE"], &["forward: { to: a }"]]);
+    let (_a, b, points) = (mesh.start("a"), mesh.start("b"), Points::new("kept", 10, 1000));
     mesh.run("drain --node a").unwrap();
-    plaintext(mesh.stations[1].graphite(), &points, points.all()).unwrap();
+    plaintext(mesh.deployment.node("b").graphite(), &points, points.all()).unwrap();
     until(LIMIT, "the reason", || {
         let error = b.status()["links"][0]["last_error"].to_string();
         when(error.contains("that agent is being drained"), error)
@@ -162,11 +161,11 @@ fn the_agent_before_a_drained_one_keeps_its_metrics_and_knows_why() {
 
 #[test]
 fn a_paused_link_keeps_its_metrics_until_it_is_resumed() {
-    let mesh = Mesh::new([&["GRAPHITE"], &[]]);
+    let mesh = OperatedAgents::new([&["GRAPHITE"], &[]]);
     assert!(mesh.run("pause graphite").unwrap_err().contains("is running on this host"));
-    let (mut agent, points) = (mesh.start(0), Points::new("paused", 10, 1000));
+    let (mut agent, points) = (mesh.start("a"), Points::new("paused", 10, 1000));
     assert!(mesh.run("pause eu").unwrap_err().contains("has no link `eu`; it has graphite"));
-    let mut producer = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
+    let mut producer = Stomp::connect(mesh.deployment.node("a").stomp(), &[]).unwrap();
     mesh.run("pause graphite").unwrap();
     producer.send(QUEUE, points.lines(points.all()).as_bytes()).unwrap();
     assert!(agent.terminate(LIMIT).success());
@@ -187,9 +186,9 @@ fn a_paused_link_keeps_its_metrics_until_it_is_resumed() {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_pause_under_load_leaves_the_other_link_and_the_counters_alone() {
-    let mesh = Mesh::new([&["forward: [{ to: b }, { name: copy, to: b }]"], &["GRAPHITE"]]);
-    let (agent, hub, points) = (mesh.start(0), mesh.start(1), Points::new("paused", 10, 20_000));
-    let mut producer = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
+    let mesh = OperatedAgents::new([&["forward: [{ to: b }, { name: copy, to: b }]"], &["GRAPHITE"]]);
+    let (agent, hub, points) = (mesh.start("a"), mesh.start("b"), Points::new("paused", 10, 20_000));
+    let mut producer = Stomp::connect(mesh.deployment.node("a").stomp(), &[]).unwrap();
     let link = |number: usize| agent.status()["links"][number].clone();
     let since = until(LIMIT, "the other link", || {
         let other = link(0);
@@ -217,9 +216,9 @@ fn a_pause_under_load_leaves_the_other_link_and_the_counters_alone() {
 
 #[test]
 fn a_paused_collector_leaves_the_metrics_where_they_are() {
-    let mesh = Mesh::new([&[], &["collect: a", "GRAPHITE"]]);
-    let (served, collector, points) = (mesh.start(0), mesh.start(1), Points::new("paused", 10, 1000));
-    let mut producer = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
+    let mesh = OperatedAgents::new([&[], &["collect: a", "GRAPHITE"]]);
+    let (served, collector, points) = (mesh.start("a"), mesh.start("b"), Points::new("paused", 10, 1000));
+    let mut producer = Stomp::connect(mesh.deployment.node("a").stomp(), &[]).unwrap();
     mesh.run("pause a --node b").unwrap();
     producer.send(QUEUE, points.lines(points.all()).as_bytes()).unwrap();
     assert_eq!(served.status()["spool"]["links"][0]["backlog"]["lines"], 1000);
@@ -230,10 +229,10 @@ fn a_paused_collector_leaves_the_metrics_where_they_are() {
 #[test]
 fn a_drain_fails_if_a_producer_without_a_receipt_loses_metrics() {
     for subscribes in [false, true] {
-        let mesh = Mesh::new([&["serve: true"], &[]]);
-        let _agent = mesh.start(0);
+        let mesh = OperatedAgents::new([&["serve: true"], &[]]);
+        let _agent = mesh.start("a");
         mesh.run("drain").unwrap();
-        let mut producer = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
+        let mut producer = Stomp::connect(mesh.deployment.node("a").stomp(), &[]).unwrap();
         if subscribes {
             producer.subscribe(QUEUE, 10).unwrap();
         }

@@ -6,10 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tests::clients::stomp::Stomp;
+use tests::deployment::{AgentEntry, Deployment};
 use tests::faults::proxy::{Direction, Proxy};
 use tests::packetboat::{Packetboat, command};
-use tests::ports::Port;
-use tests::scratch::Scratch;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -18,47 +17,47 @@ const BATCHES: usize = 6_000;
 /// The link breaks after this many bytes of receipts, partway through the transfer.
 const BROKEN_AFTER_BYTES: u64 = 60_000;
 
-struct Mesh {
-    /// The STOMP and HTTP ports of the sender, then those of the hub.
-    ports: [Port; 4],
+struct SenderAndHub {
     link: Proxy,
-    scratch: Scratch,
+    deployment: Deployment,
 }
 
-impl Mesh {
+impl SenderAndHub {
     fn new() -> Self {
-        let ports: [Port; 4] = std::array::from_fn(|_| Port::free());
-        let link = Proxy::before(ports[2].address());
-        Self { ports, link, scratch: Scratch::new("late") }
+        let deployment = Deployment::new("late", &["sender", "hub"]);
+        let link = Proxy::before(deployment.node("hub").stomp());
+        Self { link, deployment }
     }
 
     /// Writes a topology for three kinds of metrics. Metrics `a.**` of `/queue/graphite` go to `to`, those of
     /// `/queue/b` go to the hub, and all others wait.
-    fn topology(&self, file: &str, hub: &str, to: &str) -> PathBuf {
-        let [stomp, http, _, hub_http] = self.ports.each_ref().map(Port::address);
-        let dir = self.scratch.path().display();
-        let text = format!(
-            "mesh: test
-self_metrics: off
-queues: [/queue/b]
-agents:
-  sender:
-    listen: {{ stomp: \"{stomp}\", http: \"{http}\" }}
-    spool: {{ dir: {dir}/sender }}
-    forward:
-      - {{ name: late, to: {to}, queue: /queue/graphite, match: [a.**] }}
-      - {{ name: early, to: hub, queue: /queue/b, match: [a.**] }}
-      - {{ name: rest, to: \"graphite://127.0.0.1:1\" }}
-  hub: {{ listen: {{ stomp: \"{hub}\", http: \"{hub_http}\" }}, spool: {{ dir: {dir}/hub }} }}
-  nowhere: {{ listen: {{ stomp: \"127.0.0.1:2\" }}, spool: {{ dir: {dir}/nowhere }} }}
-"
-        );
-        self.scratch.write(file, &text)
+    fn topology(&self, file: &str, hub_stomp: &str, to: &str) -> PathBuf {
+        let deployment = &self.deployment;
+        let entry = |name| AgentEntry::new(name).spool_dir(&deployment.path(name));
+        let sender = entry("sender")
+            .listen("stomp", deployment.node("sender").stomp())
+            .listen("http", deployment.node("sender").http());
+        let hub = entry("hub").listen("stomp", hub_stomp).listen("http", deployment.node("hub").http());
+        let nowhere = entry("nowhere").listen("stomp", "127.0.0.1:2");
+
+        let forward = [
+            "forward:",
+            &format!("  - {{ name: late, to: {to}, queue: /queue/graphite, match: [a.**] }}"),
+            "  - { name: early, to: hub, queue: /queue/b, match: [a.**] }",
+            "  - { name: rest, to: 'graphite://127.0.0.1:1' }",
+        ];
+        deployment
+            .topology()
+            .setting("queues: [/queue/b]")
+            .custom_agent(&sender, &forward)
+            .custom_agent(&hub, &[])
+            .custom_agent(&nowhere, &[])
+            .write_as(file)
     }
 
     /// Sends transactions. Each creates one batch for `queue` and one for the link `rest`.
     fn fill(&self, queue: &str) {
-        let mut session = Stomp::connect(self.ports[0].address(), &[]).unwrap();
+        let mut session = Stomp::connect(self.deployment.node("sender").stomp(), &[]).unwrap();
         for number in 0..BATCHES {
             let transaction = ("transaction", "t");
             session.write("BEGIN", &[transaction], b"").unwrap();
@@ -82,12 +81,11 @@ fn waits(agent: &Packetboat, link: &str, expected: usize) {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn thousands_of_late_batches_are_taken_once() {
-    let mesh = Mesh::new();
-    let (through, own) = (mesh.link.address().to_string(), mesh.ports[2].address().to_string());
+    let mesh = SenderAndHub::new();
+    let (through, own) = (mesh.link.address().to_string(), mesh.deployment.node("hub").stomp().to_string());
     let hubs = mesh.topology("hub.yaml", &own, "hub");
-    let hub = Packetboat::agent("hub", &hubs, mesh.ports[3].address(), &mesh.scratch);
-    let start =
-        |topology: &PathBuf| Packetboat::agent("sender", topology, mesh.ports[1].address(), &mesh.scratch);
+    let hub = mesh.deployment.start_agent("hub", &hubs);
+    let start = |topology: &PathBuf| mesh.deployment.start_agent("sender", topology);
 
     let mut sender = start(&mesh.topology("before.yaml", &through, "nowhere"));
     mesh.fill("/queue/graphite");
@@ -108,7 +106,7 @@ fn thousands_of_late_batches_are_taken_once() {
         "some batches arrived twice"
     );
     assert_eq!(hub.status()["spool"]["accepted"]["lines"], 2 * BATCHES);
-    let dir = mesh.scratch.path().join("hub");
+    let dir = mesh.deployment.path("hub");
     let export = command(&["spool", "export", "--dir", dir.to_str().unwrap()]).stdout;
     let lines: HashSet<&[u8]> = export.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()).collect();
     assert_eq!(lines.len(), 2 * BATCHES);

@@ -285,7 +285,7 @@ fn a_wrong_passcode_file_is_named_and_read_again_at_each_dial() {
         ("CONNECT", _) => Answer::Error("Bad CONNECT"),
         _ => Answer::Yes,
     });
-    let file: PathBuf = fixture.scratch.path().join("eu.passcode");
+    let file: PathBuf = fixture.scratch().path().join("eu.passcode");
     let login = format!(", login: packetboat, passcode_file: {}", file.display());
     let mut agent = agent(&fixture, &[upstream.address()], &login);
     let points = Points::new("passcode", 100, 100);

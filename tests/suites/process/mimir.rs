@@ -5,7 +5,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use serde_json::json;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::mocks::mimir::Mimir;
 use tests::packetboat::{self, Packetboat};
 use tests::points::now_seconds;
@@ -16,7 +16,7 @@ use tests::wait::{until, when};
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Starts an agent with a link to `mimir`.
-fn agent(mimir: &Mimir, scratch: &Scratch, agent: &MeshAgentFixture) -> Packetboat {
+fn agent(mimir: &Mimir, scratch: &Scratch, agent: &NodeFixture) -> Packetboat {
     let forward =
         format!("forward: {{ name: mimir, to: \"prometheus+http://{}/api/v1/push\" }}", mimir.address());
     let text = format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(scratch, &[&forward]));
@@ -37,8 +37,7 @@ fn refused(agent: &Packetboat) -> f64 {
 
 #[test]
 fn every_dotted_name_arrives() {
-    let (scratch, edge, mimir) =
-        (Scratch::new("dotted"), MeshAgentFixture::new("edge"), Mimir::start(usize::MAX));
+    let (scratch, edge, mimir) = (Scratch::new("dotted"), NodeFixture::new("edge"), Mimir::start(usize::MAX));
     let agent = agent(&mimir, &scratch, &edge);
     let time = now_seconds();
     for second in 0..3 {
@@ -55,7 +54,7 @@ fn every_dotted_name_arrives() {
 /// New series wait while existing series are delivered. All series arrive once the limit is raised.
 #[test]
 fn a_limit_of_series_holds_up_only_new_series() {
-    let (scratch, edge, mimir) = (Scratch::new("series"), MeshAgentFixture::new("edge"), Mimir::start(500));
+    let (scratch, edge, mimir) = (Scratch::new("series"), NodeFixture::new("edge"), Mimir::start(500));
     let agent = agent(&mimir, &scratch, &edge);
     let time = now_seconds();
     let old = |second: i64| (0..500).map(move |number| format!("old{number} 1 {}\n", time + second));
@@ -83,7 +82,7 @@ fn a_limit_of_series_holds_up_only_new_series() {
 /// Mimir reports only the series limit, and not the out-of-order samples in the same request.
 #[test]
 fn a_fault_that_the_answer_hides_does_not_count_as_delivered() {
-    let (scratch, edge, mimir) = (Scratch::new("faults"), MeshAgentFixture::new("edge"), Mimir::start(100));
+    let (scratch, edge, mimir) = (Scratch::new("faults"), NodeFixture::new("edge"), Mimir::start(100));
     let agent = agent(&mimir, &scratch, &edge);
     let time = now_seconds();
     let scrape = |name: &'static str, series: usize, second: i64| {
@@ -105,8 +104,7 @@ fn a_fault_that_the_answer_hides_does_not_count_as_delivered() {
 /// OTLP is written over remote write 2.0, where Mimir reports rejected samples as written.
 #[test]
 fn rejected_samples_are_set_aside_whatever_mimir_counts() {
-    let (scratch, edge, mimir) =
-        (Scratch::new("count"), MeshAgentFixture::new("edge"), Mimir::start(usize::MAX));
+    let (scratch, edge, mimir) = (Scratch::new("count"), NodeFixture::new("edge"), Mimir::start(usize::MAX));
     let otlp = Port::free();
     let forward =
         format!("forward: {{ name: mimir, to: 'prometheus+http://{}/api/v1/push' }}", mimir.address());

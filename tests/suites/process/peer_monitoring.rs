@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tests::clients::load::plaintext;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
@@ -32,7 +32,7 @@ fn knows(agent: &Packetboat, what: &str, is_expected: impl Fn(i64) -> bool) {
 #[ignore = "waits for real timeouts; tests/run includes it"]
 fn the_backlog_of_a_silent_host_is_known_where_its_metrics_are_collected() {
     let (scratch, sink) = (Scratch::new("neighbours"), Sink::alone());
-    let [dmz, eu] = ["dmz", "eu"].map(MeshAgentFixture::new);
+    let [dmz, eu] = ["dmz", "eu"].map(NodeFixture::new);
     let forward = format!("forward: {{ name: sink, to: \"graphite://{}\" }}", sink.address());
     let entries = [
         dmz.entry(&scratch, &[]),

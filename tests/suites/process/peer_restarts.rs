@@ -10,11 +10,11 @@ use std::time::Duration;
 use forwarder::crc::crc32c;
 use tests::clients::load::plaintext;
 use tests::clients::stomp::Stomp;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::drained;
+use tests::deployment::{AgentEntry, Deployment, forward_to_graphite};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
 use tests::points::{Points, now_seconds};
-use tests::scratch::Scratch;
 use tests::short_or_full;
 use tests::wait::{until, when};
 use tokio::time::Instant;
@@ -24,15 +24,14 @@ const LIMIT: Duration = Duration::from_secs(180);
 const FIRST_STARTS: usize = 8;
 
 /// `real` and the simulated peers send to `hub`, which sends to `core`, which writes to Graphite.
-struct Mesh {
+struct HubWithPeers {
     real: Packetboat,
     hub: Packetboat,
     core: Packetboat,
     played: Vec<Played>,
-    fixtures: [MeshAgentFixture; 3],
     topology: PathBuf,
     sink: Sink,
-    scratch: Scratch,
+    deployment: Deployment,
 }
 
 /// A simulated peer.
@@ -65,32 +64,40 @@ impl Played {
     }
 }
 
-impl Mesh {
-    fn start(played: usize) -> Self {
-        let (scratch, sink) = (Scratch::new("long-life"), Sink::alone());
-        let fixtures = ["real", "hub", "core"].map(MeshAgentFixture::new);
-        let small = |entry: String, when_full: &str| {
-            entry.replace("spool: {", &format!("spool: {{ max_size: 16MiB, when_full: {when_full},"))
-        };
-        let to_sink = format!("forward: {{ name: sink, to: \"graphite://{}\" }}", sink.address());
-        let mut text = "mesh: test\nself_metrics: off\nagents:\n".to_owned();
-        text += &fixtures[0].entry(&scratch, &["forward: { to: hub }"]);
-        text += &small(fixtures[1].entry(&scratch, &["forward: { to: core }"]), "refuse");
-        text += &small(fixtures[2].entry(&scratch, &[&to_sink]), "drop_oldest");
-        let names = (0..played).map(|number| format!("edge-{number}"));
-        for (name, port) in names.clone().zip(2000..) {
+impl HubWithPeers {
+    fn start(peer_count: usize) -> Self {
+        let deployment = Deployment::new("long-life", &["real", "hub", "core"]);
+        let sink = Sink::alone();
+
+        let hub_entry = deployment.agent_entry("hub").spool_limits("max_size: 16MiB, when_full: refuse");
+        let core_entry =
+            deployment.agent_entry("core").spool_limits("max_size: 16MiB, when_full: drop_oldest");
+        let mut builder = deployment
+            .topology()
+            .agent("real", &["forward: { to: hub }"])
+            .custom_agent(&hub_entry, &["forward: { to: core }"])
+            .custom_agent(&core_entry, &[&forward_to_graphite("sink", sink.address())]);
+
+        let peer_names: Vec<String> = (0..peer_count).map(|number| format!("edge-{number}")).collect();
+        for (name, port) in peer_names.iter().zip(2000..) {
             // Nothing listens on or connects to this port.
-            text += &format!(
-                "  {name}: {{ listen: {{ graphite: \"127.0.0.1:{port}\" }}, forward: {{ to: hub }} }}\n"
-            );
+            let entry = AgentEntry::new(name).listen("graphite", format!("127.0.0.1:{port}"));
+            builder = builder.custom_agent(&entry, &["forward: { to: hub }"]);
         }
-        let topology = scratch.write("topology.yaml", &text);
-        let [core, hub, real] = [2, 1, 0].map(|agent| fixtures[agent].start(&topology, &scratch));
-        let connect = |name: String| {
+
+        let topology = builder.write();
+        let core = deployment.start_agent("core", &topology);
+        let hub = deployment.start_agent("hub", &topology);
+        let real = deployment.start_agent("real", &topology);
+
+        let mut played = Vec::new();
+        for name in peer_names {
             let headers = [("packetboat-wire", "1"), ("packetboat-node", &name)];
-            Played { session: Stomp::connect(fixtures[1].stomp(), &headers).unwrap(), name }
-        };
-        Self { real, hub, core, played: names.map(connect).collect(), fixtures, topology, sink, scratch }
+            let session = Stomp::connect(deployment.node("hub").stomp(), &headers).unwrap();
+            played.push(Played { name, session });
+        }
+
+        Self { real, hub, core, played, topology, sink, deployment }
     }
 
     /// Restarts each peer and sends one point from it.
@@ -113,7 +120,7 @@ impl Mesh {
         self.real.kill();
         self.real.restart();
         self.real.ready();
-        plaintext(self.fixtures[0].graphite(), points, point..point + 1).unwrap();
+        plaintext(self.deployment.node("real").graphite(), points, point..point + 1).unwrap();
         drained(&self.real, "hub");
     }
 
@@ -179,7 +186,7 @@ impl Mesh {
     /// Copies a file in the spool of the hub while the hub is stopped.
     fn copy_at_hub(&mut self, from: &str, to: &str) {
         assert!(self.hub.terminate(LIMIT).success());
-        let dir = self.scratch.path().join("hub");
+        let dir = self.deployment.path("hub");
         fs::copy(dir.join(from), dir.join(to)).unwrap();
         self.hub.restart();
         self.hub.ready();
@@ -189,7 +196,7 @@ impl Mesh {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_hub_with_600_neighbours_does_not_age_with_their_restarts() {
-    let (mut mesh, starts) = (Mesh::start(599), short_or_full(16, 1001));
+    let (mut mesh, starts) = (HubWithPeers::start(599), short_or_full(16, 1001));
     let points = Points::new("life", 600, 600 * starts);
     (0..FIRST_STARTS).for_each(|start| mesh.restart_all(&points, start));
     let young_bytes = mesh.check_idle(FIRST_STARTS);
@@ -211,7 +218,7 @@ fn a_hub_with_600_neighbours_does_not_age_with_their_restarts() {
 /// numbers 4 to 20 for new lines. After a link outage, it sends them all again.
 #[test]
 fn a_neighbour_that_returns_to_a_snapshot_loses_nothing() {
-    let (mut mesh, accepted_ms) = (Mesh::start(1), now_seconds() * 1000);
+    let (mut mesh, accepted_ms) = (HubWithPeers::start(1), now_seconds() * 1000);
     let points = Points::new("snapshot", 100, 3700);
     for shift in [0, 1700, 1700] {
         for seq in 1..=20 {

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use tests::checks::ledger::Comparison;
 use tests::clients::load::plaintext;
 use tests::clients::stomp::Stomp;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::deployment::running_agent::QUEUE;
 use tests::deployment::single_agent::AgentFixture;
 use tests::mocks::graphite::Sink;
@@ -51,7 +51,7 @@ fn wait_for_stale(node: &Packetboat, is_stale: bool) {
 #[test]
 fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
     let (reloads, producers, threads) = short_or_full((6, 200, 10), (50, 1000, 20));
-    let (edge, hub) = (MeshAgentFixture::new("edge"), MeshAgentFixture::new("hub"));
+    let (edge, hub) = (NodeFixture::new("edge"), NodeFixture::new("hub"));
     let (scratch, sink) = (Scratch::new("reload"), Sink::alone());
     let write = |round: usize| {
         // Each round changes the links, the order and number of the queues, and the limits.
@@ -112,7 +112,7 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
 /// add, change or remove a link that precedes `hub` in the list.
 #[test]
 fn a_reload_under_load_leaves_other_links_subscribers_and_counters_alone() {
-    let [edge, hub, collector] = ["edge", "hub", "collector"].map(MeshAgentFixture::new);
+    let [edge, hub, collector] = ["edge", "hub", "collector"].map(NodeFixture::new);
     let scratch = Scratch::new("reload-alone");
     let sinks = [Sink::alone(), Sink::alone(), Sink::alone()];
     let to = |name: &str, sink: &Sink| format!("name: {name}, to: 'graphite://{}'", sink.address());
@@ -190,7 +190,7 @@ fn a_reload_under_load_leaves_other_links_subscribers_and_counters_alone() {
 }
 
 /// Sends `lines` over the Graphite plaintext protocol, and waits for the receipt.
-fn plaintext_text(to: &MeshAgentFixture, lines: &str) {
+fn plaintext_text(to: &NodeFixture, lines: &str) {
     let mut stream = TcpStream::connect(to.graphite()).unwrap();
     stream.write_all(lines.as_bytes()).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
@@ -201,7 +201,7 @@ fn plaintext_text(to: &MeshAgentFixture, lines: &str) {
 #[test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
 fn frequent_reloads_do_not_put_off_the_own_figures() {
-    let edge = MeshAgentFixture::new("edge");
+    let edge = NodeFixture::new("edge");
     let (scratch, sink) = (Scratch::new("reload-figures"), Sink::alone());
     let write = |rate: usize| {
         let link = format!("forward: {{ name: sink, to: 'graphite://{}' }}", sink.address());
@@ -224,7 +224,7 @@ fn frequent_reloads_do_not_put_off_the_own_figures() {
 /// Opens `sessions` sessions and sends one point at a time over each until `enough` is set. Every point has been
 /// acknowledged on return.
 fn produce(
-    to: &MeshAgentFixture,
+    to: &NodeFixture,
     sessions: usize,
     points: &Points,
     next: &AtomicUsize,
@@ -264,13 +264,13 @@ fn a_topology_that_cannot_be_used_is_refused_and_the_old_one_stays() {
             "/no-ca.pem",
         ),
     ] {
-        fixture.scratch.write("topology.yaml", &faulty);
+        fixture.scratch().write("topology.yaml", &faulty);
         reload(&mut agent, "the old one stays in use");
         assert!(agent.log().contains(expected), "no {expected:?} in {}", agent.log());
         wait_for_stale(&agent, true);
         producer.send(QUEUE, b"a 1 1700000000").unwrap();
     }
-    fixture.scratch.write("topology.yaml", &good);
+    fixture.scratch().write("topology.yaml", &good);
     reload(&mut agent, RELOADED);
     wait_for_stale(&agent, false);
     producer.send(QUEUE, b"a 1 1700000000").unwrap();
@@ -285,7 +285,7 @@ fn other_addresses_and_spool_directories_wait_for_a_restart() {
     let mut agent = fixture.agent(&topology);
     let (stomp, other) = (fixture.stomp().to_string(), Port::free());
     let text = text.replace(&stomp, &other.address().to_string()).replace("/spool }", "/other }");
-    fixture.scratch.write("topology.yaml", &text.replace("name: sink", "name: renamed"));
+    fixture.scratch().write("topology.yaml", &text.replace("name: sink", "name: renamed"));
     reload(&mut agent, "some changes need a restart");
     assert!(agent.log().contains("link renamed added") && agent.log().contains("listen, spool.dir"));
     wait_for_stale(&agent, true);
@@ -296,7 +296,7 @@ fn other_addresses_and_spool_directories_wait_for_a_restart() {
     agent.ready();
     wait_for_stale(&agent, false);
     Stomp::connect(other.address(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
-    assert!(fixture.scratch.path().join("other").exists());
+    assert!(fixture.scratch().path().join("other").exists());
 }
 
 /// A second reload and a shutdown are requested while the first reload is waiting for a receipt that never arrives.
@@ -340,8 +340,7 @@ fn a_reload_keeps_the_backlog_of_a_deleted_spool_file() {
 
 #[test]
 fn a_consumer_goes_on_with_another_graphite() {
-    let (edge, http, scratch) =
-        (MeshAgentFixture::new("edge"), Port::free(), Scratch::new("reload-consumer"));
+    let (edge, http, scratch) = (NodeFixture::new("edge"), Port::free(), Scratch::new("reload-consumer"));
     let sinks = [Sink::alone(), Sink::alone()];
     let write = |sink: &Sink| {
         let text = format!(
@@ -374,7 +373,7 @@ fn a_consumer_goes_on_with_another_graphite() {
 #[test]
 fn systemd_learns_when_an_agent_is_ready_reloads_and_stops() {
     let fixture = AgentFixture::new("notify");
-    let path = fixture.scratch.path().join("notify");
+    let path = fixture.scratch().path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(LIMIT)).unwrap();
     let hears = |expected: &[&str]| {

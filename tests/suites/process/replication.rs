@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tests::clients::load::plaintext;
 use tests::deployment::all_inputs::OpenAgent;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::command;
 use tests::points::Points;
@@ -23,7 +23,7 @@ fn url(sink: &Sink) -> String {
 /// Sends 300 new names with this `prefix`.
 fn send(agent: &OpenAgent, prefix: &str) -> Points {
     let points = Points::new(prefix, 300, 900);
-    plaintext(agent.ports.graphite(), &points, points.all()).unwrap();
+    plaintext(agent.ports().graphite(), &points, points.all()).unwrap();
     points
 }
 
@@ -115,7 +115,7 @@ fn with_kernel_receipts_a_hung_graphite_is_the_last_resort_until_the_link_reconn
     };
     sinks[0].proxy().hold();
     let points = Points::bulky("fill", 300, 20_000);
-    plaintext(agent.ports.graphite(), &points, points.all()).unwrap();
+    plaintext(agent.ports().graphite(), &points, points.all()).unwrap();
     until(LIMIT, "the failover", || when(link()["failed_endpoints"][0].is_object(), link()));
 
     sinks[0].proxy().restore();
@@ -136,7 +136,7 @@ fn each_name_has_its_graphite_and_the_next_one_stands_in() {
     let (agent, sinks) = list::<3>("spread: by_name");
     let usual = shares(&agent, &sinks, "web");
     assert!(usual.iter().all(|share| share % 3 == 0 && *share > 200), "{usual:?}");
-    let topology = agent.scratch.path().join("topology.yaml");
+    let topology = agent.scratch().path().join("topology.yaml");
     for name in (0..10).map(|number| Points::new("web", 300, 900).point(number).name) {
         let route = command(&["topology", "route", &name, "-t", topology.to_str().unwrap()]).stdout;
         let sink = sinks.iter().find(|sink| sink.ledger().has_metric(&name)).unwrap();
@@ -150,7 +150,7 @@ fn each_name_has_its_graphite_and_the_next_one_stands_in() {
 
 #[test]
 fn a_line_port_can_leave_udp_to_another_program() {
-    let (scratch, ports) = (Scratch::new("no-udp"), MeshAgentFixture::new("edge"));
+    let (scratch, ports) = (Scratch::new("no-udp"), NodeFixture::new("edge"));
     let _other = UdpSocket::bind(ports.graphite()).unwrap();
     let entry = ports.entry(&scratch, &[]).replace("listen: {", "listen: { udp: false,");
     let _agent =
@@ -162,7 +162,7 @@ fn a_line_port_can_leave_udp_to_another_program() {
 fn cleaning_mends_names_that_are_no_text() {
     let agent = OpenAgent::start(Scratch::new("clean"), &["rules: [{ clean: '**' }]"]);
     let lines = b"caf\xe9/x 1 1700000000\na\x01b 2 1700000000\n#c 3 1700000000\n";
-    UdpSocket::bind("127.0.0.1:0").unwrap().send_to(lines, agent.ports.graphite()).unwrap();
+    UdpSocket::bind("127.0.0.1:0").unwrap().send_to(lines, agent.ports().graphite()).unwrap();
     until(LIMIT, "two lines", || {
         when(agent.stored() == "caf__x 1 1700000000\na_b 2 1700000000\n", agent.stored())
     });

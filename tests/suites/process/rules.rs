@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tests::clients::stomp::Stomp;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
 use tests::points::now_seconds;
@@ -20,13 +20,13 @@ struct Chain {
     producer: Stomp,
     sink: Sink,
     topology: PathBuf,
-    _places: ([MeshAgentFixture; 2], Port, Scratch),
+    _places: ([NodeFixture; 2], Port, Scratch),
 }
 
 impl Chain {
     /// Starts the nodes, each with its list of rules.
     fn start([at_edge, at_hub, at_consumer]: [&str; 3]) -> Self {
-        let (edge, hub) = (MeshAgentFixture::new("edge"), MeshAgentFixture::new("hub"));
+        let (edge, hub) = (NodeFixture::new("edge"), NodeFixture::new("hub"));
         let (scratch, sink, http) = (Scratch::new("rules"), Sink::alone(), Port::free());
         let text = format!(
             "mesh: test\nself_metrics: off\nagents:\n{}{}consumers:\n  drain:\n    from: hub\n    graphite: ['{}']\n    \

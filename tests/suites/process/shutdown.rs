@@ -74,7 +74,7 @@ fn an_agent_runs_and_stops_normally_if_its_log_cannot_be_written() {
         &["agent", "edge"],
         &topology(&fixture),
         fixture.http(),
-        &fixture.scratch,
+        fixture.scratch(),
         &unlogged,
     );
     agent.ready();

@@ -1,7 +1,7 @@
 //! A hub compacts a returning site's backlog before any of its limits drops a metric (I6).
 
 use tests::clients::load::plaintext;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::mocks::graphite::Sink;
 use tests::points::Points;
 use tests::scratch::Scratch;
@@ -11,7 +11,7 @@ use tests::scratch::Scratch;
 fn a_hub_drops_nothing_that_fits_once_it_is_compacted() {
     for (of_spool, of_link) in [("max_size: 16MiB, when_full: drop_oldest,", ""), ("", "max_size: 16MiB")] {
         let (scratch, sink) = (Scratch::new("space-budget"), Sink::alone());
-        let [site, hub] = ["site", "hub"].map(MeshAgentFixture::new);
+        let [site, hub] = ["site", "hub"].map(NodeFixture::new);
         let forward = format!("forward: {{ name: sink, to: 'graphite://{}', {of_link} }}", sink.address());
         let text = format!(
             "mesh: test\nself_metrics: off\nagents:\n{}{}",

@@ -148,7 +148,7 @@ fn the_limit_that_status_names_for_a_dead_link_frees_the_healthy_one() {
         );
         let topology = fixture.topology_with(&spool(&fixture, "refuse").replace(MAX_SIZE, "32MiB"), "LINKS");
         let text = std::fs::read_to_string(topology).unwrap().replace("{ LINKS }", &links);
-        fixture.scratch.write("topology.yaml", &text)
+        fixture.scratch().write("topology.yaml", &text)
     };
     let points = Points::incompressible("starved", 5 * LINES_OF_A_FULL_SPOOL / 2);
     std::thread::scope(|scope| {

@@ -36,7 +36,7 @@ fn all_faults_of_a_topology_are_reported_at_once() {
     let fixture = AgentFixture::new("faults");
     let text = "mesh: test\nqeue: /queue/x\nagents:\n  edge:\n    listen: { stomp: 0.0.0.0:61613 }\n    \
                 spool: { dir: relative, max_size: 20 }\n    forward: { to: nobody }\n";
-    let topology = fixture.scratch.write("topology.yaml", text);
+    let topology = fixture.scratch().write("topology.yaml", text);
     let said = refusal(&fixture, &topology, WRONG_TOPOLOGY);
     let path = topology.display().to_string();
     assert_says(&said, &[&path, "qeue", "open: true", "relative", "without a unit", "nobody", ":7: "]);

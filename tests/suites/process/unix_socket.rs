@@ -23,10 +23,10 @@ const POINTS_A_CLIENT: usize = 100_000;
 /// Writes a topology with a Unix socket, and returns both paths.
 fn topology(fixture: &AgentFixture) -> (PathBuf, PathBuf) {
     let path = fixture.topology(&format!("dir: {}", fixture.spool().display()));
-    let socket = fixture.scratch.path().join("edge.sock");
+    let socket = fixture.scratch().path().join("edge.sock");
     let text = std::fs::read_to_string(&path).unwrap();
     let text = text.replace("listen: {", &format!("listen: {{ unix: {},", socket.display()));
-    (fixture.scratch.write("topology.yaml", &text), socket)
+    (fixture.scratch().write("topology.yaml", &text), socket)
 }
 
 /// Sends `lines`, half-closes, and returns the response, which is empty if the agent died.
@@ -120,7 +120,7 @@ fn a_socket_in_use_is_left_alone() {
 
     let text = std::fs::read_to_string(topology(&other).0).unwrap();
     let text = text.replace(&topology(&other).1.display().to_string(), &socket.display().to_string());
-    let mut second: Packetboat = other.start(&other.scratch.write("topology.yaml", &text), &[]);
+    let mut second: Packetboat = other.start(&other.scratch().write("topology.yaml", &text), &[]);
     assert!(!second.wait(LIMIT).success());
     let taken = format!("another process is listening on {}", socket.display());
     assert!(second.log().contains(&taken), "{}", second.log());

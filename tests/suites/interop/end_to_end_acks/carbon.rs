@@ -22,8 +22,8 @@ fn carbon_with_slow_writes() -> Carbon {
 }
 
 /// Starts a mesh whose consumers write to `carbon`, with further `keys`.
-fn mesh_before(broker: &Broker, carbon: &Carbon, keys: &str) -> Mesh {
-    let mut mesh = Mesh::stopped(broker);
+fn mesh_before(broker: &Broker, carbon: &Carbon, keys: &str) -> AckedMesh {
+    let mut mesh = AckedMesh::stopped(broker);
     mesh.consumer_keys = CONSUMERS.map(|_| format!("graphite: ['{}']{keys}", carbon.address()));
     mesh.launch(&[ACKS])
 }
@@ -54,7 +54,7 @@ fn wait_for_restart(writer: &Packetboat, state: &str) {
     });
 }
 
-impl Mesh {
+impl AckedMesh {
     /// Sends `count` points to each site, and waits for their acknowledgements. Both consumers get a share.
     fn deliver(&mut self, count: usize) {
         until(LIMIT, "both subscriptions", || {
@@ -128,7 +128,7 @@ fn consumers_that_die_with_carbon_get_a_replay_from_a_site_that_was_down() {
 #[test]
 fn a_reload_and_a_clean_restart_of_the_consumers_replay_nothing() {
     let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = Mesh::start(&broker, &[ACKS]);
+    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
     mesh.deliver(1000);
 
     mesh.consumers.iter_mut().for_each(reload);
@@ -147,7 +147,7 @@ fn a_ring_replays_to_the_shard_that_crashed() {
     let broker = Broker::shared(Kind::RabbitMq);
     let healthy = Carbon::start();
     let mut crashing = carbon_with_slow_writes();
-    let mut mesh = Mesh::stopped(&broker);
+    let mut mesh = AckedMesh::stopped(&broker);
     let ring = format!("graphite: {{ ring: ['{}:a', '{}:b'] }}", healthy.address(), crashing.address());
     mesh.consumer_keys = CONSUMERS.map(|name| format!("{ring}, spool: {{ dir: {} }}", mesh.file(name)));
     let mut mesh = mesh.launch(&[ACKS]);
@@ -226,7 +226,7 @@ fn dropped_creates_are_reported_and_one_command_repairs_them() {
 #[test]
 fn a_mesh_replay_fails_for_a_site_that_cannot_cover_the_range() {
     let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = Mesh::start(&broker, &[ACKS]);
+    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
     mesh.edit_topology("zstd }\n  asia", "zstd, hold: off }\n  asia");
     mesh.deliver(1000);
 

@@ -6,19 +6,20 @@ use std::process::Output;
 use super::*;
 
 /// Starts a mesh whose sites have spools of 16 MiB, and whose points are about 1 kB each.
-fn with_small_spools(broker: &Broker) -> Mesh {
-    let mut mesh = Mesh::start(broker, &[ACKS]);
+fn with_small_spools(broker: &Broker) -> AckedMesh {
+    let mut mesh = AckedMesh::start(broker, &[ACKS]);
     mesh.points = Points::incompressible("acked", 1_000_000);
     mesh.edit_topology("spool: { dir", "spool: { max_size: 16MiB, dir");
     mesh
 }
 
-impl Mesh {
+impl AckedMesh {
     /// Sends points to `us` until its status satisfies `is_enough`.
     fn send_to_us_until(&mut self, is_enough: impl Fn(&Value) -> bool) {
         while !is_enough(&self.sites[0].status()["spool"]) {
             assert!(self.sent < 100_000, "{}", self.sites[0].status()["spool"]);
-            plaintext(self.fixtures[0].graphite(), &self.points, self.sent..self.sent + 100).unwrap();
+            plaintext(self.deployment.node("us").graphite(), &self.points, self.sent..self.sent + 100)
+                .unwrap();
             self.sent += 100;
         }
     }
@@ -61,7 +62,7 @@ fn a_nearly_full_spool_keeps_everything_through_a_drain_and_a_purge() {
 fn evicted_metrics_end_as_delivered_or_as_a_loss() {
     let mut broker = Broker::start(Kind::RabbitMq);
     let mut mesh = with_small_spools(&broker);
-    let overflow = |mesh: &mut Mesh| {
+    let overflow = |mesh: &mut AckedMesh| {
         mesh.stop_consumers();
         mesh.send_to_us_until(|spool| spool["links"][0]["evicted_lines"].as_i64() > Some(1000));
         until(LIMIT, "the warning", || has_problem(&mesh.sites[0], "it evicted batches"));
@@ -87,7 +88,7 @@ fn evicted_metrics_end_as_delivered_or_as_a_loss() {
 #[test]
 fn a_replay_without_hold_fails_for_what_it_cannot_cover() {
     let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = Mesh::start(&broker, &[ACKS]);
+    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
     mesh.edit_topology("encoding: zstd", "encoding: zstd, hold: off");
     mesh.send(6000);
     mesh.settles();
@@ -104,7 +105,7 @@ fn a_replay_without_hold_fails_for_what_it_cannot_cover() {
 #[test]
 fn a_ring_consumer_that_is_replaced_with_its_backlog_is_reported() {
     let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = Mesh::start(&broker, &[ACKS]);
+    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
     mesh.stop_consumers();
     let dead_shard = Port::free();
     let graphite = mesh.graphite.address();
@@ -132,11 +133,12 @@ fn a_ring_consumer_that_is_replaced_with_its_backlog_is_reported() {
 #[test]
 fn a_cloned_agent_is_reported() {
     let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = Mesh::start(&broker, &[ACKS]);
-    let clone = MeshAgentFixture::new("us");
+    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
+    let clone = NodeFixture::new("us");
     let host = Scratch::new("clone");
     let topology = std::fs::read_to_string(mesh.file("topology.yaml")).unwrap();
-    let topology = topology.replace(&mesh.fixtures[0].entry(&mesh.scratch, &[]), &clone.entry(&host, &[]));
+    let topology = topology
+        .replace(&mesh.deployment.node("us").entry(mesh.deployment.scratch(), &[]), &clone.entry(&host, &[]));
     let _clone = clone.start(&host.write("topology.yaml", &topology), &host);
 
     mesh.under_load("the warning", |mesh| {
@@ -149,7 +151,7 @@ fn a_cloned_agent_is_reported() {
 #[cfg_attr(without = "released", ignore)]
 fn unacknowledged_batches_survive_a_rollback_and_an_upgrade_in_a_mixed_mesh() {
     let mut broker = Broker::start(Kind::RabbitMq);
-    let mut mesh = Mesh::start(&broker, &[ACKS]);
+    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
     let old = programs::released("0e37ac4c");
     let topology = PathBuf::from(mesh.file("topology.yaml"));
     mesh.stop_consumers();
@@ -158,17 +160,14 @@ fn unacknowledged_batches_survive_a_rollback_and_an_upgrade_in_a_mixed_mesh() {
     for (number, name) in ["us", "asia"].into_iter().enumerate() {
         mesh.sites[number].kill();
         assert!(command(&["spool", "downgrade", "--dir", &mesh.file(name)]).status.success());
-        let http = mesh.fixtures[number].http();
-        mesh.sites[number] =
-            Packetboat::start_binary(&old, &["agent", name], &topology, http, &mesh.scratch, &[]);
-        mesh.sites[number].ready();
+        mesh.sites[number] = mesh.deployment.start_agent_binary(&old, name, &topology);
     }
     mesh.sites.iter().for_each(|site| drained(site, "eu"));
     broker.purge(&mesh.queue);
 
     mesh.sites[0].kill();
     assert_eq!(text(&mesh.on_us("spool export --unacknowledged").stdout).lines().count(), 10_000);
-    mesh.sites[0] = mesh.fixtures[0].start(&topology, &mesh.scratch);
+    mesh.sites[0] = mesh.deployment.start_agent("us", &topology);
     assert_eq!(mesh.sites[0].link_status("eu")["unacknowledged"]["lines"], 10_000);
     assert!(mesh.on_us("spool verify").status.success());
 

@@ -33,7 +33,7 @@ pub(super) struct Mq {
     _port: Port,
 }
 
-pub(super) struct Deployment {
+pub(super) struct MaintenanceHosts {
     pub(super) hosts: BTreeMap<&'static str, Host>,
     pub(super) brokers: BTreeMap<&'static str, Mq>,
     pub(super) has_acks: bool,
@@ -53,7 +53,7 @@ fn list<'a>(status: &'a Value, key: &str) -> &'a [Value] {
     status[key].as_array().map_or(&[], Vec::as_slice)
 }
 
-impl Deployment {
+impl MaintenanceHosts {
     /// Starts all nodes, with certificates that are valid for this many `days`.
     pub(super) fn start(days: u32) -> Self {
         let names = [&CONSUMERS[..], &AGENTS].concat();

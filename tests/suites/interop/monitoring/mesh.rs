@@ -5,65 +5,64 @@ use std::path::PathBuf;
 
 use tests::certificates::Authority;
 use tests::clients::load::plaintext;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::{Deployment, graphite_output};
 use tests::faults::proxy::Proxy;
 use tests::packetboat::Packetboat;
 use tests::points::Points;
-use tests::ports::Port;
-use tests::scratch::Scratch;
 use tests::servers::carbon::Carbon;
 
 /// The link of `edge` that is down.
 pub(crate) const CUT_LINK: &str = "archive";
+const NODES: [&str; 3] = ["edge", "eu", "graphite"];
 
 /// Agent `edge` sends to agent `eu`, and has a second link that is down. A consumer drains `eu` into carbon. Fields are
 /// dropped in order.
 pub(crate) struct MonitoredMesh {
     nodes: [Packetboat; 3],
-    agents: [MeshAgentFixture; 2],
-    consumer: Port,
     pub(crate) carbon: Carbon,
     pub(crate) topology: PathBuf,
     _link: Proxy,
-    _scratch: Scratch,
+    deployment: Deployment,
 }
 
 impl MonitoredMesh {
     pub(crate) fn start() -> Self {
-        let (scratch, carbon, consumer) = (Scratch::new("monitoring"), Carbon::start(), Port::free());
+        let deployment = Deployment::new("monitoring", &NODES);
+        let carbon = Carbon::start();
         let link = Proxy::before(carbon.address());
         link.leave();
-        Authority::new(scratch.path(), "ca").sign("eu", &["IP:127.0.0.1"], 30);
-        let dir = scratch.path().display();
-        let agents = ["edge", "eu"].map(MeshAgentFixture::new);
-        let forward =
-            format!("forward: [{{ to: eu }}, {{ name: {CUT_LINK}, to: \"graphite://{}\" }}]", link.address());
+
+        Authority::new(deployment.scratch().path(), "ca").sign("eu", &["IP:127.0.0.1"], 30);
+        let dir = deployment.scratch().path().display();
         let tls = format!("tls: {{ cert: {dir}/eu.pem, key: {dir}/eu.key }}");
-        let entries =
-            [agents[0].entry(&scratch, &[&forward, "region: us"]), agents[1].entry(&scratch, &[&tls])]
-                .concat();
-        let text = format!(
-            "mesh: test\nagents:\n{entries}consumers:\n  graphite:\n    from: eu\n    graphite: [\"{}\"]\n    \
-             listen: {{ http: \"{}\" }}\n",
-            carbon.address(),
-            consumer.address(),
-        );
-        let topology = scratch.write("topology.yaml", &text);
-        let [edge, eu] = agents.each_ref().map(|agent| agent.start(&topology, &scratch));
-        let drain = Packetboat::consumer("graphite", &topology, consumer.address(), &scratch);
-        Self { nodes: [edge, eu, drain], agents, consumer, carbon, topology, _link: link, _scratch: scratch }
+
+        let forward =
+            format!("forward: [{{ to: eu }}, {{ name: {CUT_LINK}, to: 'graphite://{}' }}]", link.address());
+        let topology = deployment
+            .topology()
+            .with_self_metrics()
+            .agent("edge", &[&forward, "region: us"])
+            .agent("eu", &[&tls])
+            .consumer("graphite", "eu", &[&graphite_output(carbon.address())])
+            .write();
+
+        let nodes = [
+            deployment.start_agent("edge", &topology),
+            deployment.start_agent("eu", &topology),
+            deployment.start_consumer("graphite", &topology),
+        ];
+        Self { nodes, carbon, topology, _link: link, deployment }
     }
 
     /// The HTTP addresses of all nodes.
     pub(crate) fn http(&self) -> [SocketAddr; 3] {
-        let [edge, eu] = self.agents.each_ref().map(MeshAgentFixture::http);
-        [edge, eu, self.consumer.address()]
+        NODES.map(|name| self.deployment.node(name).http())
     }
 
     /// Sends some metrics to `edge`.
     pub(crate) fn send(&self) {
         let points = Points::new("monitoring", 10, 100);
-        plaintext(self.agents[0].graphite(), &points, points.all()).unwrap();
+        plaintext(self.deployment.node("edge").graphite(), &points, points.all()).unwrap();
     }
 
     /// Kills the consumer `graphite`.

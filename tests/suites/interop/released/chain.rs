@@ -11,7 +11,7 @@ use tests::points::Points;
 use tests::wait::{until, when};
 use tests::{seeded, short_or_full};
 
-use super::mesh::{LIMIT, Mesh};
+use super::mesh::{LIMIT, MixedVersionMesh};
 use super::versions::{Version, at_once};
 
 const AGENTS: [&str; 3] = ["edge", "relay", "hub"];
@@ -54,18 +54,18 @@ struct Chain {
     /// The two links, each with the direction of its receipts.
     links: [(Proxy, Direction); 2],
     sent: Vec<Points>,
-    mesh: Mesh,
+    mesh: MixedVersionMesh,
 }
 
 impl Chain {
     fn start(versions: &[Version; 3]) -> Self {
-        let mesh = Mesh::new(&["edge", "relay", "hub"]);
+        let mesh = MixedVersionMesh::new(&["edge", "relay", "hub"]);
         let topology = mesh.topology(&[
             ("edge", &["forward: { to: relay }"]),
             ("relay", &[]),
             ("hub", &["collect: relay"]),
         ]);
-        let stomp = mesh.nodes["relay"].stomp();
+        let stomp = mesh.deployment.node("relay").stomp();
         let links = [Direction::Down, Direction::Up].map(|receipts| (Proxy::before(stomp), receipts));
         let addresses = [links[0].0.address(), stomp, links[1].0.address()];
         let topologies = addresses.map(|address| topology.replace(&stomp.to_string(), &address.to_string()));

@@ -6,15 +6,15 @@ use tests::certificates::Authority;
 use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
 use tests::wait::{until, when};
 
-use super::mesh::{CONSUMER, LIMIT, Mesh};
+use super::mesh::{CONSUMER, LIMIT, MixedVersionMesh};
 use super::versions::{Version, each_pair};
 
 const POINTS: usize = 500;
 
 /// Sends a backlog and fresh points from `edge` to the Graphite behind the node `receiver`.
-fn carries(receiver: &'static str, topology: impl Fn(&Mesh) -> String + Sync) {
+fn carries(receiver: &'static str, topology: impl Fn(&MixedVersionMesh) -> String + Sync) {
     each_pair(|senders, receivers| {
-        let mesh = Mesh::new(&["edge", receiver]);
+        let mesh = MixedVersionMesh::new(&["edge", receiver]);
         let topology = topology(&mesh);
         let _edge = mesh.start("edge", senders, &topology);
         let backlog = mesh.send("edge", "backlog", POINTS);
@@ -36,7 +36,7 @@ fn an_agent_forwards_to_another_version() {
 #[cfg_attr(without = "released", ignore)]
 fn an_agent_logs_in_at_another_version_with_a_certificate() {
     carries("hub", |mesh| {
-        let authority = Authority::new(mesh.scratch.path(), "ca");
+        let authority = Authority::new(mesh.deployment.scratch().path(), "ca");
         let tls = |name: &str, trust: &str| {
             let own = authority.sign(name, &[&format!("DNS:{name}.test"), "IP:127.0.0.1"], 2);
             format!("tls: {{ cert: {:?}, key: {:?}, {trust}: {:?} }}", own.cert, own.key, authority.pem())
@@ -60,7 +60,7 @@ fn an_agent_collects_from_another_version() {
 #[cfg_attr(without = "released", ignore)]
 fn the_complete_time_is_unknown_behind_a_released_node() {
     let (today, released) = (Version::today(), Version::released().pop().unwrap());
-    let mesh = Mesh::new(&["edge", "relay", "near", "hub"]);
+    let mesh = MixedVersionMesh::new(&["edge", "relay", "near", "hub"]);
     let to_hub: &[&str] = &["forward: { to: hub }"];
     let topology = mesh.topology(&[
         ("edge", &["forward: { to: relay }"]),
@@ -82,7 +82,7 @@ fn the_complete_time_is_unknown_behind_a_released_node() {
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn a_consumer_drains_another_version() {
-    carries(CONSUMER, |mesh| mesh.topology(&[("edge", &[])]) + &mesh.consumer("edge"));
+    carries(CONSUMER, |mesh| mesh.topology_with_consumer(&[("edge", &[])], "edge"));
 }
 
 #[test]
@@ -90,14 +90,14 @@ fn a_consumer_drains_another_version() {
 fn a_broker_stands_between_two_versions() {
     let broker = Broker::shared(Kind::RabbitMq);
     let address = broker.address();
-    let brokers = |mesh: &Mesh| {
-        let entry = topology_entry("mq", address, &passcode_file(&mesh.scratch));
+    let brokers = |mesh: &MixedVersionMesh| {
+        let entry = topology_entry("mq", address, &passcode_file(mesh.deployment.scratch()));
         format!("queue: {}\nbrokers:\n{entry}", fresh_queue("released"))
     };
     for encoding in ["plain", "zstd"] {
         let forward = format!("forward: {{ to: mq, encoding: {encoding} }}");
         carries(CONSUMER, |mesh| {
-            mesh.topology(&[("edge", &[&forward])]) + &mesh.consumer("mq") + &brokers(mesh)
+            mesh.topology_with_consumer(&[("edge", &[&forward])], "mq") + &brokers(mesh)
         });
         carries("hub", |mesh| {
             mesh.topology(&[("edge", &[&forward]), ("hub", &["collect: mq", &mesh.to_graphite()])])
@@ -110,9 +110,9 @@ fn a_broker_stands_between_two_versions() {
 #[cfg_attr(without = "released", ignore)]
 fn emit_and_status_talk_to_another_version() {
     each_pair(|Version { binary, .. }, agents| {
-        let mesh = Mesh::new(&["edge"]);
+        let mesh = MixedVersionMesh::new(&["edge"]);
         let edge = mesh.start("edge", agents, &mesh.topology(&[("edge", &[])]));
-        let (stomp, http) = (mesh.nodes["edge"].stomp(), mesh.nodes["edge"].http());
+        let (stomp, http) = (mesh.deployment.node("edge").stomp(), mesh.deployment.node("edge").http());
         for line in [format!("emit load 1 --timeout 2m --to {stomp}"), format!("status --url {http}")] {
             let output = Command::new(binary).args(line.split(' ')).output().unwrap();
             assert!(output.status.success(), "{line}: {output:?}");

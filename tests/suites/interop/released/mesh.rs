@@ -1,14 +1,12 @@
 //! A mesh whose nodes may run different versions. Its topology uses only keys that every release supports.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tests::clients::load::plaintext;
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::{Deployment, TopologyBuilder, forward_to_graphite, graphite_output};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
-use tests::scratch::Scratch;
 use tests::wait::{until, when};
 
 use super::versions::Version;
@@ -18,63 +16,58 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 pub(crate) const CONSUMER: &str = "drain";
 
 /// The ports and directories of the nodes, and a Graphite.
-pub(crate) struct Mesh {
-    pub(crate) nodes: BTreeMap<&'static str, MeshAgentFixture>,
+pub(crate) struct MixedVersionMesh {
     pub(crate) sink: Sink,
-    pub(crate) scratch: Scratch,
+    pub(crate) deployment: Deployment,
 }
 
-impl Mesh {
+impl MixedVersionMesh {
     pub(crate) fn new(names: &[&'static str]) -> Self {
-        let nodes = names.iter().map(|&name| (name, MeshAgentFixture::new(name))).collect();
-        Self { nodes, sink: Sink::alone(), scratch: Scratch::new("released") }
+        Self { sink: Sink::alone(), deployment: Deployment::new("released", names) }
     }
 
     /// A topology with these agents and their keys.
     pub(crate) fn topology(&self, agents: &[(&str, &[&str])]) -> String {
-        let entries: String =
-            agents.iter().map(|(name, keys)| self.nodes[name].entry(&self.scratch, keys)).collect();
-        format!("mesh: test\nagents:\n{entries}")
+        self.builder(agents).to_yaml()
     }
 
-    /// The section of a topology with the consumer.
-    pub(crate) fn consumer(&self, from: &str) -> String {
-        let (graphite, http) = (self.sink.address(), self.nodes[CONSUMER].http());
-        format!(
-            "consumers:\n  {CONSUMER}: {{ from: {from}, graphite: ['{graphite}'], listen: {{ http: '{http}' }} }}\n"
-        )
+    /// Like [`Self::topology`], with a consumer of `source` that writes to the Graphite.
+    pub(crate) fn topology_with_consumer(&self, agents: &[(&str, &[&str])], source: &str) -> String {
+        self.builder(agents).consumer(CONSUMER, source, &[&graphite_output(self.sink.address())]).to_yaml()
+    }
+
+    fn builder(&self, agents: &[(&str, &[&str])]) -> TopologyBuilder<'_> {
+        let mut topology = self.deployment.topology().with_self_metrics();
+        for (name, settings) in agents {
+            topology = topology.agent(name, settings);
+        }
+        topology
     }
 
     /// The `forward` key for an agent that writes to the Graphite.
     pub(crate) fn to_graphite(&self) -> String {
-        format!("forward: {{ name: graphite, to: 'graphite://{}' }}", self.sink.address())
+        forward_to_graphite("graphite", self.sink.address())
     }
 
     /// The directory of a node's spool.
     pub(crate) fn dir(&self, name: &str) -> String {
-        self.scratch.path().join(name).display().to_string()
+        self.deployment.path(name).display().to_string()
     }
 
     /// Starts a node, and waits until it is ready.
     pub(crate) fn start(&self, name: &str, version: &Version, topology: &str) -> Packetboat {
-        let file = self.scratch.write(&format!("{name}.yaml"), topology);
-        let dir = self.dir(name);
-        let arguments: &[&str] =
-            if name == CONSUMER { &["consumer", name, "--dead-letters", &dir] } else { &["agent", name] };
-        let http = self.nodes[name].http();
-        let mut node = Packetboat::start_binary(&version.binary, arguments, &file, http, &self.scratch, &[]);
+        let file = self.deployment.scratch().write(&format!("{name}.yaml"), topology);
         if name == CONSUMER {
-            node.answers()
+            self.deployment.start_consumer_binary(&version.binary, name, &file)
         } else {
-            node.ready()
+            self.deployment.start_agent_binary(&version.binary, name, &file)
         }
-        node
     }
 
     /// Sends new points to an agent, and waits for their receipt.
     pub(crate) fn send(&self, name: &str, prefix: &str, count: usize) -> Points {
         let points = Points::new(prefix, 100, count);
-        plaintext(self.nodes[name].graphite(), &points, points.all()).unwrap();
+        plaintext(self.deployment.node(name).graphite(), &points, points.all()).unwrap();
         points
     }
 

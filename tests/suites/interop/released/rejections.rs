@@ -6,12 +6,12 @@ use std::process::Command;
 use tests::deployment::node::drained;
 use tests::packetboat::binary;
 
-use super::mesh::Mesh;
+use super::mesh::MixedVersionMesh;
 use super::versions::{Version, at_once, each_pair};
 
 /// `edge` logs in at `hub`, and may send metrics whose names begin with `allowed.`.
-fn topology(mesh: &Mesh) -> String {
-    let passcode = mesh.scratch.write("passcode", "the passcode\n");
+fn topology(mesh: &MixedVersionMesh) -> String {
+    let passcode = mesh.deployment.scratch().write("passcode", "the passcode\n");
     let hash = Command::new(binary()).arg("passcode").stdin(File::open(&passcode).unwrap()).output().unwrap();
     let hash = String::from_utf8(hash.stdout).unwrap();
     let rights = "send: /queue/graphite, prefixes: [allowed.], role: node";
@@ -22,7 +22,7 @@ fn topology(mesh: &Mesh) -> String {
 
 /// The hub rejects 1000 metrics, and accepts the next ones. The rejected metrics arrive once the hub allows them.
 fn keeps_refused(sender: &Version, receiver: &Version, at_the_hub: impl Fn(&str) -> String) {
-    let mesh = Mesh::new(&["edge", "hub"]);
+    let mesh = MixedVersionMesh::new(&["edge", "hub"]);
     let topology = topology(&mesh);
     let hub = mesh.start("hub", receiver, &at_the_hub(&topology));
     let edge = mesh.start("edge", sender, &topology);

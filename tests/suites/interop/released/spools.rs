@@ -8,7 +8,7 @@ use tests::packetboat::command;
 use tests::ports::Port;
 use tests::wait::{until, when};
 
-use super::mesh::{LIMIT, Mesh};
+use super::mesh::{LIMIT, MixedVersionMesh};
 use super::versions::{Version, at_once, commits, spools};
 
 /// Metrics per prefix.
@@ -93,7 +93,7 @@ fn a_batch_that_was_packed_meanwhile_is_a_duplicate_for_each_version() {
     const COUNT: usize = 20_000;
     let receivers = Version::released().into_iter().chain([Version::today()]);
     at_once(receivers.map(|version| (version.name.clone(), version)), |receiver| {
-        let mesh = Mesh::new(&["edge", "hub"]);
+        let mesh = MixedVersionMesh::new(&["edge", "hub"]);
         let nodes = mesh.topology(&[("edge", &["forward: { to: hub }"]), ("hub", &[&mesh.to_graphite()])]);
         let topology = nodes.clone() + "self_metrics: off\n";
         // The first release has no self-metrics, and rejects the key.
@@ -123,21 +123,23 @@ fn a_batch_that_was_packed_meanwhile_is_a_duplicate_for_each_version() {
     });
 }
 
-fn unpack(commit: &str) -> Mesh {
-    let mesh = Mesh::new(&["far", "edge", "hub"]);
+fn unpack(commit: &str) -> MixedVersionMesh {
+    let mesh = MixedVersionMesh::new(&["far", "edge", "hub"]);
     let mut tar = Command::new("tar");
-    tar.args(["--extract", "--no-same-owner", "--file"]).arg(spools(commit)).current_dir(mesh.scratch.path());
+    tar.args(["--extract", "--no-same-owner", "--file"])
+        .arg(spools(commit))
+        .current_dir(mesh.deployment.scratch().path());
     assert!(tar.status().unwrap().success());
     mesh
 }
 
 /// Reads saved output of the released version.
-fn said(mesh: &Mesh, file: &str) -> String {
-    std::fs::read_to_string(mesh.scratch.path().join(file)).unwrap()
+fn said(mesh: &MixedVersionMesh, file: &str) -> String {
+    std::fs::read_to_string(mesh.deployment.path(file)).unwrap()
 }
 
 /// The links have the same names as before, and all of them work now.
-fn topology(mesh: &Mesh) -> String {
+fn topology(mesh: &MixedVersionMesh) -> String {
     let to = format!("to: 'graphite://{}'", mesh.sink.address());
     let held = format!("{{ name: held, match: held.**, {to}, hold: {{ for: 3650d }} }}");
     let links =
@@ -171,7 +173,7 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-fn arrive_once(mesh: &Mesh, prefixes: &[&str]) {
+fn arrive_once(mesh: &MixedVersionMesh, prefixes: &[&str]) {
     let ledger = mesh.sink.ledger();
     until(LIMIT, "all metrics in Graphite", || {
         when(ledger.distinct() == prefixes.len() * LINES, ledger.distinct())

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::faults::proxy::Proxy;
 use tests::mocks::mimir::Mimir;
 use tests::packetboat::{self, Packetboat, command};
@@ -35,7 +35,7 @@ pub(super) struct Site {
     pub(super) port: Port,
     /// The site's path to the middle node.
     way: Proxy,
-    _fixture: MeshAgentFixture,
+    _fixture: NodeFixture,
 }
 
 /// Two sites, `east` and `west`, and the node that writes to the database. Fields are dropped in order.
@@ -43,7 +43,7 @@ pub(super) struct Chain {
     pub(super) sites: [Site; 2],
     pub(super) last: Packetboat,
     topology: PathBuf,
-    _hub: MeshAgentFixture,
+    _hub: NodeFixture,
     _broker: Option<Broker>,
     scratch: Scratch,
 }
@@ -56,8 +56,8 @@ impl Chain {
     /// The sites run `binaries[0]`, and the last node runs `binaries[1]`. `keys` contains extra keys for the sites'
     /// links.
     pub(super) fn of_versions(binaries: [&Path; 2], middle: Middle, database: &str, keys: &str) -> Self {
-        let (scratch, hub) = (Scratch::new("road"), MeshAgentFixture::new("hub"));
-        let sites = ["east", "west"].map(|name| (name, MeshAgentFixture::new(name), Port::free()));
+        let (scratch, hub) = (Scratch::new("road"), NodeFixture::new("hub"));
+        let sites = ["east", "west"].map(|name| (name, NodeFixture::new(name), Port::free()));
         let to = format!("\"prometheus+http://{database}\"");
         let broker = (middle != Middle::Hub).then(|| Broker::shared(broker::Kind::RabbitMq));
         let address = broker.as_ref().map_or(hub.stomp(), |broker| broker.address());

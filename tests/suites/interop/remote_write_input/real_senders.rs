@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tests::deployment::node::MeshAgentFixture;
+use tests::deployment::node::NodeFixture;
 use tests::faults::proxy::Proxy;
 use tests::points::now_seconds;
 use tests::ports::Port;
@@ -159,7 +159,7 @@ fn scrape(sites: &[Site], more: usize) {
 fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
     let (every_seconds, scrapes_in_cut) = short_or_full((1, 5), (5, 121));
     let (scratch, port) = (Scratch::new("remote-write-in"), Port::free());
-    let (edge, hub) = (MeshAgentFixture::new("edge"), MeshAgentFixture::new("hub"));
+    let (edge, hub) = (NodeFixture::new("edge"), NodeFixture::new("hub"));
     let databases: Vec<Database> = Kind::all().into_iter().map(Database::start).collect();
     let link =
         |it: &Database| format!("{{ name: {}, to: \"prometheus+http://{}\" }}", it.kind(), it.address());

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 
 use prost::Message as _;
 use tests::certificates::Authority;
-use tests::deployment::node::{MeshAgentFixture, drained};
+use tests::deployment::node::{NodeFixture, drained};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, binary, command};
 use tests::points::now_seconds;
@@ -27,7 +27,7 @@ const VERSION_2: (&str, &str) =
 struct Fixture {
     edge: Packetboat,
     port: Port,
-    _agent: MeshAgentFixture,
+    _agent: NodeFixture,
     scratch: Scratch,
 }
 
@@ -35,7 +35,7 @@ impl Fixture {
     /// `rest` contains extra topology keys for the agent.
     fn start(rest: &[&str]) -> Self {
         let (scratch, port, agent) =
-            (Scratch::new("remote-write-in"), Port::free(), MeshAgentFixture::new("edge"));
+            (Scratch::new("remote-write-in"), Port::free(), NodeFixture::new("edge"));
         let entry = entry(&agent, &port, &scratch, rest);
         let queues = "queues: { /queue/small: { max_size: 16MiB } }";
         let text = format!("mesh: test\nself_metrics: off\n{queues}\nagents:\n{entry}");
@@ -312,8 +312,7 @@ fn users_and_their_prefixes_guard_the_listener() {
 
 #[test]
 fn the_listener_over_tls_asks_for_a_client_certificate() {
-    let (scratch, port, agent) =
-        (Scratch::new("remote-write-in"), Port::free(), MeshAgentFixture::new("edge"));
+    let (scratch, port, agent) = (Scratch::new("remote-write-in"), Port::free(), NodeFixture::new("edge"));
     let authority = Authority::new(scratch.path(), "ca");
     let (own, client) =
         (authority.sign("edge", &["DNS:localhost"], 1), authority.sign("client", &["DNS:client"], 1));

@@ -69,7 +69,7 @@ fn check(send: impl Fn(&OpenAgent, &[u8]) -> Option<String>) {
 #[test]
 fn over_tcp() {
     check(|agent, file| {
-        exchange(agent.ports.graphite(), file, true);
+        exchange(agent.ports().graphite(), file, true);
         None
     });
 }
@@ -77,7 +77,7 @@ fn over_tcp() {
 #[test]
 fn over_udp() {
     check(|agent, file| {
-        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(file, agent.ports.graphite()).unwrap();
+        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(file, agent.ports().graphite()).unwrap();
         None
     });
 }
@@ -96,7 +96,7 @@ fn over_a_unix_socket() {
 #[test]
 fn over_stomp() {
     check(|agent, file| {
-        Stomp::connect(agent.ports.stomp(), &[]).unwrap().send("/queue/graphite", file).unwrap();
+        Stomp::connect(agent.ports().stomp(), &[]).unwrap().send("/queue/graphite", file).unwrap();
         None
     });
 }
@@ -109,7 +109,7 @@ fn by_post() {
 #[test]
 fn by_emit_from_a_pipe() {
     check(|agent, file| {
-        Some(text(&piped(&["emit", "--to", &agent.ports.stomp().to_string(), "-"], file).stderr))
+        Some(text(&piped(&["emit", "--to", &agent.ports().stomp().to_string(), "-"], file).stderr))
     });
 }
 
@@ -117,10 +117,10 @@ fn by_emit_from_a_pipe() {
 #[test]
 fn the_last_line_of_a_file_needs_no_line_end() {
     let agent = OpenAgent::start(Scratch::new("last-line"), &[]);
-    let path = agent.scratch.path().join("metrics.txt");
+    let path = agent.scratch().path().join("metrics.txt");
     fs::write(&path, "a 1 1700000000\nb 2").unwrap();
     let mut emit = Command::new(binary());
-    emit.args(["emit", "--to", &agent.ports.stomp().to_string(), "-"]).stdin(File::open(path).unwrap());
+    emit.args(["emit", "--to", &agent.ports().stomp().to_string(), "-"]).stdin(File::open(path).unwrap());
     assert_eq!(text(&emit.output().unwrap().stdout), "accepted 2 of 2\n");
 }
 
@@ -130,8 +130,8 @@ fn a_text_in_blocks_over_udp_makes_no_wrong_metric() {
     let agent = OpenAgent::start(Scratch::new("bash"), &[]);
     let lines: Vec<String> =
         (0..400).map(|number| format!("web.requests.m{number} 12345 1700000000")).collect();
-    let file = agent.scratch.write("metrics.txt", &(lines.join("\n") + "\n"));
-    let script = format!("dd bs=1024 status=none <{} >/dev/udp/{}", file.display(), agent.ports.graphite());
+    let file = agent.scratch().write("metrics.txt", &(lines.join("\n") + "\n"));
+    let script = format!("dd bs=1024 status=none <{} >/dev/udp/{}", file.display(), agent.ports().graphite());
     assert!(Command::new("bash").args(["-c", &script.replace(':', "/")]).status().unwrap().success());
     until(LIMIT, "the last line", || when(agent.stored().contains("m399 "), agent.stored()));
     let stored = agent.stored();
@@ -170,7 +170,7 @@ fn many_zstd_bodies_at_once_wait_a_moment() {
 #[test]
 fn the_slip_of_an_undeclared_node_goes_on() {
     let agent = OpenAgent::start(Scratch::new("undeclared"), &[]);
-    let mut node = Stomp::connect(agent.ports.stomp(), &[("packetboat-node", "old")]).unwrap();
+    let mut node = Stomp::connect(agent.ports().stomp(), &[("packetboat-node", "old")]).unwrap();
     node.send("/queue/graphite", b"history 3 900000000").unwrap();
     assert_eq!(agent.stored(), "history 3 900000000\n");
 }

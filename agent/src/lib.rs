@@ -13,6 +13,8 @@ pub mod delivery;
 #[cfg(feature = "demo")]
 mod demo;
 mod fingerprint;
+#[cfg(test)]
+mod formats;
 mod http;
 pub mod ingest;
 pub mod inputs;

@@ -58,6 +58,7 @@ struct Audit {
 
 /// A node's response from `/numbers.json`.
 #[derive(serde::Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
 struct Numbers {
     #[serde(flatten)]
     account: spool::NumberAccount,
@@ -223,5 +224,10 @@ us -> hub: 7 batches confirmed: 7 UNEXPLAINED
 A next hop has confirmed";
         assert!(shown.starts_with(expected), "{shown}");
         assert!(audit.verdict().is_err());
+    }
+
+    #[test]
+    fn sequence_numbers_keep_their_format() {
+        crate::formats::assert_round_trip::<super::Numbers>("numbers");
     }
 }

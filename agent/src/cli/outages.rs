@@ -333,4 +333,21 @@ mod tests {
         Packetboat dropped no metrics
         ");
     }
+
+    #[test]
+    fn json_lines_keep_their_format() {
+        use crate::formats::{deserialize, read_snapshot};
+
+        let snapshot = read_snapshot("outages");
+        let entries = [
+            Entry::Outage(&deserialize(&snapshot[0]["outage"])),
+            Entry::Gap(&deserialize(&snapshot[1]["hole"])),
+            Entry::Loss(&deserialize(&snapshot[2]["loss"])),
+            Entry::Refused(&Refused { link: "eu".to_owned(), refusal: deserialize(&snapshot[3]["refused"]) }),
+            Entry::Unverified(&deserialize(&snapshot[4]["unverified"])),
+            Entry::Restart(&deserialize(&snapshot[5]["database_restart"])),
+        ];
+
+        assert_eq!(serde_json::json!(entries), snapshot);
+    }
 }

@@ -25,7 +25,7 @@ mod duplicate_agents;
 mod feed;
 mod gaps;
 mod in_progress;
-mod message;
+pub(crate) mod message;
 mod progress;
 mod reader_spools;
 mod readers;

@@ -21,7 +21,7 @@ const FILE: &str = "steering.json";
 /// The desired state, as set by admin commands.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Admin {
+pub(crate) struct Admin {
     pub(super) draining_since_ms: Option<Wall>,
     /// Keyed by link name.
     paused_since_ms: BTreeMap<String, Wall>,

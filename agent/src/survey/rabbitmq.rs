@@ -31,6 +31,7 @@ pub(super) struct BrokerState {
 
 /// One cluster node.
 #[derive(Debug, Clone, Default, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
 pub(super) struct BrokerHost {
     pub(super) name: String,
     pub(super) running: Option<bool>,
@@ -38,6 +39,7 @@ pub(super) struct BrokerHost {
 
 /// An entry in the node list. Before RabbitMQ 3.8.10, only this list reports alarms.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
 struct ListedHost {
     #[serde(flatten)]
     host: BrokerHost,
@@ -55,6 +57,7 @@ impl ListedHost {
 
 /// A node that is short of a resource.
 #[derive(Debug, Clone, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
 pub(super) struct Alarm {
     pub(super) node: String,
     /// Such as `disk space` or `memory`.
@@ -63,6 +66,7 @@ pub(super) struct Alarm {
 
 /// The response of the alarm health check. The node list omits alarms if `disable_metrics_collector` is set.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
 #[serde(tag = "status", rename_all = "snake_case")]
 enum Health {
     Ok,
@@ -209,5 +213,12 @@ agents: {{ us: {{ forward: {{ to: mq }} }} }}"
         assert_eq!(state.queues, [QueueState { name, messages: Some(7), consumers: Some(1) }]);
         let alarms: Vec<_> = state.alarms.iter().map(|alarm| (&*alarm.node, &*alarm.resource)).collect();
         assert_eq!(alarms, [("a", "disk")]);
+    }
+
+    #[test]
+    fn api_responses_keep_their_format() {
+        crate::formats::assert_round_trip::<ListedHost>("rabbitmq_host");
+        crate::formats::assert_round_trip::<Vec<Health>>("rabbitmq_health");
+        crate::formats::assert_round_trip::<QueueState>("rabbitmq_queue");
     }
 }

@@ -57,7 +57,8 @@ pub(crate) struct ReplayProgress {
 
 /// The keys of a watermark that concern replays.
 #[derive(Debug, Default, Deserialize)]
-pub(super) struct SourceReport {
+#[cfg_attr(test, derive(serde::Serialize))]
+pub(crate) struct SourceReport {
     pub(super) mesh: String,
     pub(super) sender: String,
     pub(super) backlog: String,

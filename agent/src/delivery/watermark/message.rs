@@ -53,7 +53,7 @@ impl Claim {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Watermark {
+pub(crate) struct Watermark {
     pub(super) mesh: String,
     pub(super) sender: String,
     pub(super) backlog: String,

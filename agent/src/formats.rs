@@ -1,0 +1,174 @@
+//! Pins the JSON keys and keywords that other nodes, later releases and users' programs read.
+//!
+//! Each file in `formats/` populates every field of its type. A test parses the file and serializes the value again, so
+//! it fails if a key is renamed or dropped. Add new keys to the file, but keep the existing ones: use `#[serde(rename)]`
+//! when a Rust name changes.
+//!
+//! Private types are tested in their own modules. `tests/released/names.txt` pins the keys of the remaining output.
+
+use std::fs;
+
+use forwarder::sink::prometheus::SampleFault;
+use forwarder::{LinkState, Wall};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use spool::{ChangeAction, DeadLetter, DropReason, RestingBatch, Touched};
+
+use crate::clients::troubled_clients::Trouble;
+use crate::delivery::acks::Direction;
+use crate::delivery::acks::reply::Reply;
+use crate::delivery::replay::message::SourceReport;
+use crate::delivery::replay::state::{ReplayState, RestartEvidence, RestartState, SourceState};
+use crate::delivery::watermark::message::Watermark;
+use crate::delivery::watermark::{Saved, SiteState, UnverifiedReason};
+use crate::ingest::taps::CopyHead;
+use crate::node::admin::Admin;
+use crate::node::control::Request;
+use crate::status::health::Health;
+use crate::status::next_hop::NextHopKind;
+use crate::status::problems::{Severity, Tense};
+use crate::status::{NodeKind, Status};
+use crate::survey::overview::{Level, NodeState};
+
+/// Reads `formats/NAME.json`.
+pub(crate) fn read_snapshot(name: &str) -> Value {
+    let path = format!("{}/src/formats/{name}.json", env!("CARGO_MANIFEST_DIR"));
+    serde_json::from_slice(&fs::read(path).unwrap()).unwrap()
+}
+
+#[track_caller]
+pub(crate) fn deserialize<T: DeserializeOwned>(json: &Value) -> T {
+    T::deserialize(json).unwrap()
+}
+
+/// Asserts that `T` reads and writes exactly the content of the snapshot `name`.
+#[track_caller]
+pub(crate) fn assert_round_trip<T: Serialize + DeserializeOwned>(name: &str) {
+    let snapshot = read_snapshot(name);
+    let value: T = deserialize(&snapshot);
+    assert_eq!(json!(value), snapshot, "formats/{name}.json");
+}
+
+/// Asserts that `keywords` equal the list `name` in `keywords.json`.
+#[track_caller]
+fn assert_keywords<T: Serialize>(name: &str, keywords: impl IntoIterator<Item = T>) {
+    let keywords: Vec<T> = keywords.into_iter().collect();
+    assert_eq!(json!(keywords), read_snapshot("keywords")[name], "{name}");
+}
+
+/// Parses the list `name` in `keywords.json`.
+#[track_caller]
+fn read_variants<T: DeserializeOwned>(name: &str) -> impl Iterator<Item = T> {
+    deserialize::<Vec<T>>(&read_snapshot("keywords")[name]).into_iter()
+}
+
+#[test]
+fn wire_messages_keep_their_format() {
+    assert_round_trip::<Watermark>("watermark");
+    assert_round_trip::<SourceReport>("replay_report");
+    assert_round_trip::<Reply>("ack_reply");
+    assert_round_trip::<Health>("health");
+}
+
+#[test]
+fn state_files_keep_their_format() {
+    assert_round_trip::<Saved>("watermark_state");
+    assert_round_trip::<ReplayState>("replay_state");
+    assert_round_trip::<Admin>("admin_state");
+}
+
+#[test]
+fn control_messages_keep_their_format() {
+    assert_round_trip::<Vec<Request>>("control_requests");
+    assert_round_trip::<Vec<ChangeAction>>("change_actions");
+    assert_round_trip::<Vec<Touched>>("change_response");
+    assert_round_trip::<Vec<RestingBatch>>("backoff_response");
+    assert_round_trip::<CopyHead>("tap_header");
+}
+
+#[test]
+fn the_status_keeps_its_format() {
+    assert_round_trip::<Status>("status");
+}
+
+#[test]
+fn dead_letters_keep_their_format() {
+    let letter = DeadLetter {
+        id: 1,
+        at_ms: Wall(2),
+        input: "stomp".to_owned(),
+        sender: "web".to_owned(),
+        reason: "fields".to_owned(),
+        line: "a".to_owned(),
+        hint: Some("add a value"),
+    };
+
+    assert_eq!(json!(letter), read_snapshot("dead_letter"));
+}
+
+#[test]
+fn variants_keep_their_json_keywords() {
+    assert_keywords("trouble", read_variants::<Trouble>("trouble"));
+    assert_keywords("direction", read_variants::<Direction>("direction"));
+    assert_keywords("restart_evidence", read_variants::<RestartEvidence>("restart_evidence"));
+    assert_keywords("restart_state", read_variants::<RestartState>("restart_state"));
+    assert_keywords("source_state", read_variants::<SourceState>("source_state"));
+    assert_keywords("site_state", read_variants::<SiteState>("site_state"));
+    assert_keywords("unverified_reason", read_variants::<UnverifiedReason>("unverified_reason"));
+    assert_keywords("node_kind", read_variants::<NodeKind>("node_kind"));
+    assert_keywords("next_hop_kind", read_variants::<NextHopKind>("next_hop_kind"));
+    assert_keywords("severity", read_variants::<Severity>("severity"));
+    assert_keywords("tense", read_variants::<Tense>("tense"));
+    assert_keywords("link_state", read_variants::<LinkState>("link_state"));
+}
+
+/// strum ignores `#[serde(rename)]`. Its names appear in metric labels and in the outage history.
+#[test]
+fn variants_are_displayed_as_their_json_keywords() {
+    assert_keywords("direction", read_variants::<Direction>("direction").map(<&str>::from));
+    assert_keywords("site_state", read_variants::<SiteState>("site_state").map(<&str>::from));
+    assert_keywords(
+        "unverified_reason",
+        read_variants::<UnverifiedReason>("unverified_reason").map(<&str>::from),
+    );
+    assert_keywords(
+        "restart_state",
+        read_variants::<RestartState>("restart_state").map(|state| state.to_string()),
+    );
+    assert_keywords("node_kind", read_variants::<NodeKind>("node_kind").map(|kind| kind.to_string()));
+    assert_keywords("severity", read_variants::<Severity>("severity").map(|severity| severity.to_string()));
+    assert_keywords("link_state", read_variants::<LinkState>("link_state").map(|state| state.to_string()));
+}
+
+#[test]
+fn mesh_states_keep_their_keywords() {
+    let levels = [Level::Critical, Level::Warning, Level::Unknown, Level::Ok];
+    assert_keywords("level", levels);
+    assert_keywords("level", levels.map(|level| NodeState::Rated(level).to_string()));
+
+    let states = [
+        NodeState::Connecting,
+        NodeState::Draining,
+        NodeState::Paused,
+        NodeState::Heard,
+        NodeState::Dead,
+        NodeState::Silent,
+        NodeState::Hangs,
+        NodeState::NoStatus,
+        NodeState::Lost,
+    ];
+    assert_keywords("node_state", states.map(|state| state.to_string()));
+}
+
+#[test]
+fn stored_reasons_keep_their_keywords() {
+    assert_keywords("line_reason", line::Reason::ALL.iter().map(|reason| reason.as_str()));
+
+    let drop_reasons = DropReason::OF_LINKS.into_iter().chain(DropReason::OF_NODE);
+    assert_keywords("drop_reason", drop_reasons.map(DropReason::as_str));
+
+    for reason in read_variants::<String>("sample_reason") {
+        assert_eq!(SampleFault::of_reason(&reason).map(SampleFault::reason), Some(reason));
+    }
+}

@@ -21,6 +21,7 @@ use crate::dial::path::PathWatch;
 use crate::dial::{ProxyError, Transport, Unreachable, dial_watched, tunnel};
 use crate::fault::{Fault, FaultKind, LinkFault};
 use crate::tls::{FileError, TlsError, TlsOnce};
+pub(crate) use get::format_reason;
 pub use get::{ANSWER_BYTES_MAX, GetError, Page, endpoint, get};
 
 /// The inactivity timeout for a TLS handshake.

@@ -2,20 +2,22 @@
 //!
 //! Each section has an allowlist of fields: topology keys in `file`, and status keys, metric labels and log fields in
 //! `output`. The value of any other field is hidden, so a new field stays hidden until it is listed. Error messages
-//! have no fields. They lose their quotations, the private parts of each `address`, and every value that a field has
-//! shown to be secret.
+//! have no fields. They lose their [`Untrusted`] text, the private parts of each `address`, and every value that a field
+//! has shown to be secret.
 
 mod address;
 mod file;
 mod output;
+mod untrusted;
 
 pub use file::topology;
 pub use output::Redactor;
+pub use untrusted::Untrusted;
 
 /// The placeholder for a secret.
 const HIDDEN: &str = "(hidden)";
 
 /// Whether `word` is in a space-separated `list`.
 fn is_in(list: &str, word: &str) -> bool {
-    list.split(' ').any(|listed| listed == word)
+    list.split(' ').any(|entry| entry == word)
 }

@@ -4,12 +4,13 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use forwarder::Clock;
+use serde_json::Value;
 use topology::Topology;
 use topology::redact::{self, Redactor};
 
@@ -40,50 +41,89 @@ pub(super) struct SupportArguments {
     tls: TlsArguments,
 }
 
-pub(super) fn run(SupportArguments { output, topology, url, tls }: &SupportArguments) -> Result<(), Failure> {
+pub(super) fn run(arguments: &SupportArguments) -> Result<(), Failure> {
+    let SupportArguments { output, topology, url, tls } = arguments;
     let now = Clock::system().now();
-    let source = Topology::read(topology).map_err(anyhow::Error::from);
-    let json =
-        fetch(url, tls, "status.json").and_then(|json| Ok(serde_json::from_str::<serde_json::Value>(&json)?));
-    let gauges = fetch(url, tls, "metrics");
+
+    let topology_text = Topology::read(topology).map_err(anyhow::Error::from);
+    let raw_status = fetch_status_json(url, tls);
+    let metrics = fetch(url, tls, "metrics");
+
+    // A secret from one section can appear in another, so collect them all first.
     let mut redactor = Redactor::new(topology, url);
-    source.iter().for_each(|text| redactor.learn_topology(text));
-    json.iter().for_each(|json| redactor.learn_status(json));
-    gauges.iter().for_each(|text| redactor.learn_metrics(text));
-    let json = json.and_then(|json| Ok(serde_json::to_string_pretty(&redactor.status(json))?));
-    let status = json.as_ref().ok().and_then(|json| serde_json::from_str::<Status>(json).ok());
-    let page = status.as_ref().map(|status| node_page(status, &Screen::default(), None));
-    let outages = status.map_or_else(History::of_stopped, |status| Ok(History::of(status)));
-    let parts = [
-        ("version", Ok(format!("packetboat {RELEASE} on {}, at {} UTC\n", system(), minute(now)))),
-        ("status", page.with_context(|| format!("no status from {url}"))),
-        (
-            "outages",
-            outages.map(|history| {
-                history.page(&Screen::default()).lines().map(|line| redactor.message(line) + "\n").collect()
-            }),
-        ),
-        ("topology", redacted(source)),
-        ("log", log(&redactor)),
-        ("status.json", json),
-        ("gauges", gauges.map(|text| redactor.metrics(&text))),
-    ];
-    let (mut text, mut out) = (String::new(), io::stdout().lock());
-    for (name, part) in parts {
-        let part = part.map_err(|error| format!("cannot be read: {}", OneLine(format_args!("{error:#}"))));
-        part.as_ref().err().map(|why| writeln!(out, "{name} {why}")).transpose()?;
-        text +=
-            &format!("===== {name}\n{}\n\n", part.unwrap_or_else(|why| redactor.message(&why)).trim_end());
+    if let Ok(text) = &topology_text {
+        redactor.learn_topology(text);
     }
+    if let Ok(json) = &raw_status {
+        redactor.learn_status(json);
+    }
+    if let Ok(text) = &metrics {
+        redactor.learn_metrics(text);
+    }
+
+    // The status page is rendered from the redacted JSON, so it needs no redaction of its own.
+    let status_json = raw_status.and_then(|json| Ok(serde_json::to_string_pretty(&redactor.status(json))?));
+    let status = match &status_json {
+        Ok(json) => serde_json::from_str::<Status>(json).ok(),
+        Err(_) => None,
+    };
+    let status_page = status.as_ref().map(|status| node_page(status, &Screen::default(), None));
+
+    let sections = [
+        ("version", Ok(format!("packetboat {RELEASE} on {}, at {} UTC\n", system(), minute(now)))),
+        ("status", status_page.with_context(|| format!("no status from {url}"))),
+        ("outages", render_outages(status, &redactor)),
+        ("topology", redacted(topology_text)),
+        ("log", log(&redactor)),
+        ("status.json", status_json),
+        ("gauges", metrics.map(|text| redactor.metrics(&text))),
+    ];
+
+    let mut stdout = io::stdout().lock();
+    let mut bundle = String::new();
+    for (name, section) in sections {
+        let content = match section {
+            Ok(content) => content,
+            Err(error) => {
+                let message = format!("cannot be read: {}", OneLine(format_args!("{error:#}")));
+                writeln!(stdout, "{name} {message}")?;
+                redactor.message(&message)
+            }
+        };
+        bundle += &format!("===== {name}\n{}\n\n", content.trim_end());
+    }
+
     let path = output.clone().unwrap_or_else(|| format!("packetboat-support-{}.txt", now.seconds()).into());
-    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
-    file.and_then(|mut file| file.write_all(text.as_bytes()))
+    write_private_file(&path, &bundle)
         .with_context(|| format!("cannot write {}; choose another file with -o", path.display()))?;
-    Ok(writeln!(
-        out,
+
+    writeln!(
+        stdout,
         "wrote {}. It contains host names, user names, file paths, rules and some metric names; review it before sharing",
         path.display()
-    )?)
+    )?;
+    Ok(())
+}
+
+fn fetch_status_json(url: &str, tls: &TlsArguments) -> Result<Value> {
+    let response = fetch(url, tls, "status.json")?;
+    Ok(serde_json::from_str(&response)?)
+}
+
+/// Renders the outage history from the status, or from the local spools if there is no status.
+fn render_outages(status: Option<Status>, redactor: &Redactor) -> Result<String> {
+    let history = match status {
+        Some(status) => History::of(status),
+        None => History::of_stopped()?,
+    };
+
+    let page = history.page(&Screen::default());
+    Ok(page.lines().map(|line| redactor.message(line) + "\n").collect())
+}
+
+fn write_private_file(path: &Path, content: &str) -> io::Result<()> {
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    file.write_all(content.as_bytes())
 }
 
 fn system() -> String {
@@ -109,5 +149,10 @@ fn log(redactor: &Redactor) -> Result<String> {
     let journal =
         Command::new("journalctl").args(arguments).stdin(Stdio::null()).output().context("journalctl")?;
     ensure!(!journal.stdout.is_empty(), "no Packetboat journal entries are visible to this user; try sudo");
-    Ok(String::from_utf8_lossy(&journal.stdout).lines().map(|line| redactor.log_line(line) + "\n").collect())
+
+    let text = String::from_utf8_lossy(&journal.stdout);
+    Ok(text.lines().map(|line| redactor.log_line(line) + "\n").collect())
 }
+
+#[cfg(test)]
+mod tests;

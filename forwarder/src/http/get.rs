@@ -7,6 +7,7 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use tokio::time::{Instant, timeout_at};
 use topology::model::Endpoint;
+use topology::redact::Untrusted;
 use topology::text::Visible;
 
 use super::{HttpConnection, HttpError, Request, Response, StatusCode, Uri, header};
@@ -23,10 +24,10 @@ pub enum GetError {
     #[error(transparent)]
     Http(#[from] HttpError),
     /// The server returned an error status. The string is empty or contains the server's reason.
-    #[error("the server returned {0}{1}")]
+    #[error("the server returned {0}{reason}", reason = format_reason(.1))]
     Status(StatusCode, String),
     /// The server responded with a redirect.
-    #[error("redirected to {0}; use that address")]
+    #[error("redirected to {}; use that address", Untrusted(.0))]
     Moved(String),
     /// The response exceeds the size limit: it is endless, or comes from the wrong endpoint.
     #[error("the response is larger than {} MiB", .0 >> 20)]
@@ -40,6 +41,11 @@ pub enum GetError {
     /// The request timed out.
     #[error("no response within {0}")]
     Silent(Rounded),
+}
+
+/// Formats the server's reason, if any, to follow an HTTP status.
+pub(crate) fn format_reason(reason: &str) -> String {
+    if reason.is_empty() { String::new() } else { format!(": {}", Untrusted(reason)) }
 }
 
 /// Returns the response body of `GET url` if the status is 2xx.
@@ -167,7 +173,7 @@ async fn reason(connection: &mut HttpConnection, mut response: Response<Incoming
     let frame = connection.drive(async { Ok(response.frame().await.transpose()?) }).await;
     let text = frame.ok().flatten().and_then(|frame| frame.into_data().ok()).unwrap_or_default();
     let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii();
-    format!(": {}", Visible(&line[..line.len().min(SHOWN_BYTES)]))
+    Visible(&line[..line.len().min(SHOWN_BYTES)]).to_string()
 }
 
 #[cfg(test)]
@@ -190,7 +196,10 @@ mod tests {
         };
         let tls = TlsOnce::default();
         let (answer, _client) = tokio::join!(get(&url, Duration::from_secs(60), &tls), server);
-        assert_eq!(answer.unwrap_err().to_string(), "redirected to https://new.example/; use that address");
+        assert_eq!(
+            answer.unwrap_err().to_string(),
+            "redirected to \"https://new.example/\"; use that address"
+        );
     }
 
     /// The reader may have to wait for a full spool.

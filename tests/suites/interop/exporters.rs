@@ -70,7 +70,7 @@ fn a_probe_of_a_dead_target_reports_the_target() {
     let topology = agent.scratch().write("typo.yaml", &text);
     let checked = command(&["topology", "check", topology.to_str().unwrap(), "--node", "a"]);
     assert!(
-        tests::packetboat::text(&checked.stdout).contains("400 Bad Request: Unknown module"),
+        tests::packetboat::text(&checked.stdout).contains("400 Bad Request: \"Unknown module"),
         "{checked:?}"
     );
 }

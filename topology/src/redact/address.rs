@@ -6,49 +6,78 @@ use super::{HIDDEN, is_in};
 const SEGMENTS: &str =
     "api v1 v2 write push receive insert prom prometheus metrics probe federate mesh status.json";
 
-/// Redacts an address with or without a scheme. Also returns the hidden parts.
-pub(super) fn redact(address: &str) -> (String, Vec<&str>) {
-    let scheme = address.find("://").filter(|&end| !address[..end].contains(['/', '?', '@']));
-    let (scheme, rest) = address.split_at(scheme.map_or(0, |end| end + "://".len()));
-    let (mut shown, mut hidden) = (scheme.to_owned(), Vec::new());
-    let (mut rest, query) = rest.split_at(rest.find(['?', '#']).unwrap_or(rest.len()));
-    if query.contains('@') && !rest.contains('/') {
-        // The `?` may be part of a password.
-        return (shown + HIDDEN, vec![&address[scheme.len()..]]);
+pub(super) struct RedactedAddress<'a> {
+    pub(super) text: String,
+    /// The parts of the address that `text` hides.
+    pub(super) secrets: Vec<&'a str>,
+}
+
+/// Redacts an address with or without a scheme.
+pub(super) fn redact(address: &str) -> RedactedAddress<'_> {
+    let (scheme, after_scheme) = split_scheme(address);
+    let query_start = after_scheme.find(['?', '#']).unwrap_or(after_scheme.len());
+    let (mut location, query) = after_scheme.split_at(query_start);
+
+    // The `?` may be part of a password.
+    if query.contains('@') && !location.contains('/') {
+        return RedactedAddress { text: format!("{scheme}{HIDDEN}"), secrets: vec![after_scheme] };
     }
-    if let Some((login, after)) = rest.rsplit_once('@') {
-        shown.extend([HIDDEN, "@"]);
-        hidden.push(login);
-        rest = after;
+
+    let mut text = scheme.to_owned();
+    let mut secrets = Vec::new();
+    if let Some((login, host_and_path)) = location.rsplit_once('@') {
+        text.extend([HIDDEN, "@"]);
+        secrets.push(login);
+        location = host_and_path;
     }
-    let mut segments = rest.split('/');
-    shown.extend(segments.next());
+
+    let mut segments = location.split('/');
+    let host = segments.next().unwrap_or_default();
+    text.push_str(host);
     for segment in segments {
-        let is_known = segment.is_empty() || is_in(SEGMENTS, segment);
-        shown.extend(["/", if is_known { segment } else { HIDDEN }]);
-        hidden.extend((!is_known).then_some(segment));
+        text.push('/');
+        if segment.is_empty() || is_in(SEGMENTS, segment) {
+            text.push_str(segment);
+        } else {
+            text.push_str(HIDDEN);
+            secrets.push(segment);
+        }
     }
-    if let Some((sign, query)) = query.split_at_checked(1) {
-        shown.extend([sign, HIDDEN]);
-        hidden.push(query);
-        hidden.extend(query.split('&').filter_map(|pair| Some(pair.split_once('=')?.1)));
+
+    if let Some((separator, parameters)) = query.split_at_checked(1) {
+        text.extend([separator, HIDDEN]);
+        secrets.push(parameters);
+        for (_, value) in parameters.split('&').filter_map(|parameter| parameter.split_once('=')) {
+            secrets.push(value);
+        }
     }
-    (shown, hidden)
+    RedactedAddress { text, secrets }
+}
+
+/// Splits an address after its `://`. The first part is empty if there is no scheme.
+fn split_scheme(address: &str) -> (&str, &str) {
+    match address.find("://") {
+        Some(end) if !address[..end].contains(['/', '?', '@']) => address.split_at(end + "://".len()),
+        _ => ("", address),
+    }
 }
 
 /// Redacts each address in a text. A node percent-encodes `"` and backticks in its URLs, so they end an address.
 pub(super) fn redact_all(text: &str) -> String {
-    let is_end = |char: char| char.is_whitespace() || ['"', '`'].contains(&char);
-    let mut out = String::new();
-    for piece in text.split_inclusive(is_end) {
-        let word = piece.trim_end_matches(is_end).trim_end_matches([',', ';', ':', '.']);
+    let ends_word = |character: char| character.is_whitespace() || ['"', '`'].contains(&character);
+
+    let mut output = String::new();
+    for chunk in text.split_inclusive(ends_word) {
+        let word = chunk.trim_end_matches(ends_word).trim_end_matches([',', ';', ':', '.']);
         if is_address(word) {
-            out.extend([&redact(word).0, &piece[word.len()..]]);
+            let punctuation = &chunk[word.len()..];
+            output.push_str(&redact(word).text);
+            output.push_str(punctuation);
         } else {
-            out.push_str(piece);
+            output.push_str(chunk);
         }
     }
-    out
+    output
 }
 
 fn is_address(word: &str) -> bool {

@@ -53,9 +53,11 @@ struct Writer {
 
 /// Returns the topology in `text` with its secrets redacted. `None` if `text` is not a YAML map.
 pub fn topology(text: &str) -> Option<String> {
-    let has_faults = Topology::parse(text).is_err();
-    let head = if has_faults { "# The file has errors, so all its values are hidden.\n" } else { "" };
-    Some(format!("{head}{}", written(text, has_faults)?.out.trim_start()))
+    let has_errors = Topology::parse(text).is_err();
+    let writer = written(text, has_errors)?;
+
+    let header = if has_errors { "# The file has errors, so all its values are hidden.\n" } else { "" };
+    Some(format!("{header}{}", writer.out.trim_start()))
 }
 
 /// Returns the values in `text` that are hidden because of their field.
@@ -67,6 +69,7 @@ fn written(text: &str, has_faults: bool) -> Option<Writer> {
     let document = yaml::read(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)).ok()?;
     let Node::Map(mut entries) = document.root.node else { return None };
     entries.retain(|(key, _)| !yaml::is_extension(key));
+
     let mut writer = Writer { has_faults, ..Writer::default() };
     writer.write(&Node::Map(entries), Shape::Map(KEYS), Field::Unlisted, 0);
     writer.out.push('\n');
@@ -76,60 +79,73 @@ fn written(text: &str, has_faults: bool) -> Option<Writer> {
 impl Writer {
     /// Appends `node` after its key or list dash.
     fn write(&mut self, node: &Node, shape: Shape, field: Field, depth: usize) {
-        let indent = "  ".repeat(depth);
+        let hides_value = self.has_faults || matches!(field, Field::Unlisted | Field::Secret);
+
         match node {
             Node::Map(entries) if entries.is_empty() => self.out += " {}",
             Node::List(items) if items.is_empty() => self.out += " []",
             Node::Map(entries) => {
                 for (name, value) in entries {
-                    let (is_shown, shape, field) = match (shape.key(name), shape.named()) {
-                        (Some(key), _) if field == Field::Secret => (true, key.shape, field),
-                        (Some(key), _) => (true, key.shape, Field::of(key, shape)),
-                        // A typo such as `{ passcode:secret }` turns a secret into a key.
-                        (_, Some(each)) => {
-                            (!self.has_faults || matches!(value.node, Node::Map(_)), each, field)
-                        }
-                        (None, None) => (false, Shape::Scalar, Field::Secret),
-                    };
-                    let name = if is_shown { &quoted(&address::redact_all(name)) } else { HIDDEN };
-                    self.out.extend(["\n", &indent, name, ":"]);
-                    self.write(&value.node, shape, field, depth + 1);
+                    self.write_entry(name, &value.node, shape, field, depth);
                 }
             }
             Node::List(items) => {
                 for item in items {
-                    self.out.extend(["\n", &indent, "-"]);
+                    self.out.extend(["\n", &"  ".repeat(depth), "-"]);
                     self.write(&item.node, shape.item().unwrap_or(shape), field, depth + 1);
                 }
             }
             Node::Null => {}
             Node::Flag(flag) => self.out += &format!(" {flag}"),
-            Node::Number(text) | Node::Text(text)
-                if self.has_faults || matches!(field, Field::Unlisted | Field::Secret) =>
-            {
+            Node::Number(text) | Node::Text(text) if hides_value => {
                 self.secrets.extend(text.split_whitespace().map(str::to_owned));
                 self.out.extend([" ", HIDDEN]);
             }
             Node::Number(number) => self.out.extend([" ", number]),
             Node::Text(text) if field == Field::Address => {
-                let (shown, hidden) = address::redact(text.trim_end());
-                self.secrets.extend(hidden.into_iter().map(str::to_owned));
-                self.out.extend([" ", &quoted(&shown)]);
+                let address = address::redact(text.trim_end());
+                self.secrets.extend(address.secrets.into_iter().map(str::to_owned));
+                self.out.extend([" ", &quoted(&address.text)]);
             }
             // A pattern for the `instance` label may contain an exporter address.
             Node::Text(text) => self.out.extend([" ", &quoted(&address::redact_all(text))]),
         }
+    }
+
+    /// Appends one entry of a map.
+    fn write_entry(&mut self, name: &str, value: &Node, map_shape: Shape, map_field: Field, depth: usize) {
+        if let Some(key) = map_shape.key(name) {
+            let field = if map_field == Field::Secret { Field::Secret } else { Field::of(key, map_shape) };
+            self.write_key(Some(name), depth);
+            self.write(value, key.shape, field, depth + 1);
+        } else if let Some(value_shape) = map_shape.named() {
+            // A typo such as `{ passcode:secret }` turns a secret into a key.
+            let may_be_secret = self.has_faults && !matches!(value, Node::Map(_));
+            let public_name = if may_be_secret { None } else { Some(name) };
+            self.write_key(public_name, depth);
+            self.write(value, value_shape, map_field, depth + 1);
+        } else {
+            self.write_key(None, depth);
+            self.write(value, Shape::Scalar, Field::Secret, depth + 1);
+        }
+    }
+
+    /// Starts a line with a key, which is hidden if it has no `public_name`.
+    fn write_key(&mut self, public_name: Option<&str>, depth: usize) {
+        let key = match public_name {
+            Some(name) => quoted(&address::redact_all(name)),
+            None => HIDDEN.to_owned(),
+        };
+        self.out.extend(["\n", &"  ".repeat(depth), &key, ":"]);
     }
 }
 
 fn quoted(text: &str) -> String {
     let is_word = text.starts_with(char::is_alphabetic)
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
-    if is_word && !["true", "false", "null"].contains(&&*text.to_lowercase()) {
-        text.to_owned()
-    } else {
-        serde_json::Value::from(text).to_string()
-    }
+    let is_keyword = matches!(text.to_lowercase().as_str(), "true" | "false" | "null");
+
+    if is_word && !is_keyword { text.to_owned() } else { serde_json::Value::from(text).to_string() }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
+use super::untrusted::{DELIMITER, ESCAPED_DELIMITER};
 use super::{HIDDEN, address, file, is_in};
 use crate::model::write_word;
 
@@ -21,66 +22,87 @@ const LOG_FIELDS: &str = "age aside attempts backlog backoff batch batches batch
     in_flight_batches keys lane last lasted lines links log_bytes loss lost_lines metrics needed_bytes number offset \
     order other outcome path peer receipt reset samples seconds sender seq sessions signal silence status step times \
     unreadable usage user wanted";
-/// These markers precede a quoted line, a server response or a topology error. Each is paired with the number of
-/// following bytes that are safe to keep.
-const QUOTES: [(&str, usize); 13] = [
-    ("\\\"", 0),
-    ("the database answers ", 4),
+/// The phrases after which released versions write untrusted text without a delimiter, each with the number of
+/// following bytes that are safe to keep. The journal, the spool and a running node may all contain their errors.
+///
+/// This list is frozen. New errors use [`Untrusted`](super::Untrusted).
+const RELEASED_PHRASES: [(&str, usize); 9] = [
+    ("the database answers ", "400 ".len()),
+    ("the server returned 400 Bad Request: ", 0),
+    ("could not write to its WAL ", 0),
     ("is not a metric: ", 0),
     ("is not UTF-8: ", 0),
     ("as an earlier line: ", 0),
     ("it responded with ", 0),
     ("redirected to ", 0),
-    (".yaml:", 0),
-    (".yml:", 0),
     ("as YAML:", 0),
-    (": agents.", 0),
-    (": brokers.", 0),
-    (": consumers.", 0),
 ];
+/// A topology error can quote any part of the file, so it is hidden from its location, `FILE:LINE: KEY`, onwards.
+const TOPOLOGY_LOCATIONS: [&str; 5] = [".yaml:", ".yml:", ": agents.", ": brokers.", ": consumers."];
 /// Shorter values, such as `true`, also occur in unrelated text.
 const SECRET_BYTES_MIN: usize = 6;
 /// A secret is recognized by a prefix of this length, because a message may truncate it.
 const PREFIX_BYTES: usize = 12;
 
 /// Redacts a node's output. The node may run an older topology than the file, so secrets are collected from both.
+///
+/// The default redactor supports only the errors of this version.
 #[derive(Default)]
 pub struct Redactor {
     secrets: BTreeSet<String>,
     /// Each topology error starts with one of these paths, including its colon.
     files: Vec<String>,
+    released_phrases: &'static [(&'static str, usize)],
 }
 
 impl Redactor {
-    /// Creates a redactor for the node at `url`.
+    /// Creates a redactor for the node at `url`, which may run a released version.
     pub fn new(topology: &Path, url: &str) -> Self {
-        let mut redactor = Self { files: vec![format!("{}:", topology.display())], ..Self::default() };
+        let mut redactor = Self {
+            files: vec![format!("{}:", topology.display())],
+            released_phrases: &RELEASED_PHRASES,
+            ..Self::default()
+        };
         redactor.learn_address(url);
         redactor
     }
 
     /// Collects the secrets in a topology, which may be invalid.
     pub fn learn_topology(&mut self, text: &str) {
-        file::secrets(text).iter().for_each(|secret| self.learn(secret));
+        for secret in file::secrets(text) {
+            self.learn(&secret);
+        }
     }
 
     /// Collects the path of the topology that the node runs, and the secrets of targets that it polled before a reload.
     pub fn learn_status(&mut self, status: &Value) {
-        self.files.extend(status["topology"]["file"].as_str().map(|file| format!("{file}:")));
+        if let Some(file) = status["topology"]["file"].as_str() {
+            self.files.push(format!("{file}:"));
+        }
+
         for (list, key) in [(&status["producers"], "client"), (&status["series"]["clients"], "name")] {
-            let clients = list.as_array().into_iter().flatten().filter_map(|it| it[key].as_str());
-            clients.for_each(|client| self.learn_address(client));
+            let Some(clients) = list.as_array() else { continue };
+            for address in clients.iter().filter_map(|client| client[key].as_str()) {
+                self.learn_address(address);
+            }
         }
     }
 
     /// Collects the secrets in the addresses that the node polls.
     pub fn learn_metrics(&mut self, text: &str) {
-        let labels = text.lines().filter_map(Sample::parse).flat_map(|sample| sample.labels);
-        labels.filter(|(label, _)| *label == "target").for_each(|(_, target)| self.learn_address(target));
+        for sample in text.lines().filter_map(Sample::parse) {
+            for (label, value) in sample.labels {
+                if label == "target" {
+                    self.learn_address(value);
+                }
+            }
+        }
     }
 
     fn learn_address(&mut self, address: &str) {
-        address::redact(address).1.into_iter().for_each(|secret| self.learn(secret));
+        for secret in address::redact(address).secrets {
+            self.learn(secret);
+        }
     }
 
     fn learn(&mut self, secret: &str) {
@@ -101,7 +123,11 @@ impl Redactor {
     fn json(&self, field: &str, json: &mut Value) {
         match json {
             Value::String(text) => *text = self.field(field, text),
-            Value::Array(items) => items.iter_mut().for_each(|item| self.json(field, item)),
+            Value::Array(items) => {
+                for item in items {
+                    self.json(field, item);
+                }
+            }
             Value::Object(entries) => {
                 for (key, value) in entries {
                     // The keys of `silent_readers` are names, and the `name` of a prefix is part of a metric name.
@@ -125,67 +151,133 @@ impl Redactor {
 
     /// Redacts `/metrics`, and omits every line that is not a sample.
     pub fn metrics(&self, text: &str) -> String {
-        let line = |Sample { name, labels, value }| {
-            let labels =
-                labels.iter().map(|(label, text)| format!("{label}=\"{}\"", self.field(label, text)));
-            match Vec::from_iter(labels).join(",") {
-                labels if labels.is_empty() => format!("{name} {value}\n"),
-                labels => format!("{name}{{{labels}}} {value}\n"),
-            }
-        };
-        text.lines().filter_map(Sample::parse).map(line).collect()
+        text.lines().filter_map(Sample::parse).map(|sample| self.redact_sample(&sample)).collect()
+    }
+
+    fn redact_sample(&self, sample: &Sample<'_>) -> String {
+        let Sample { name, labels, value } = sample;
+        if labels.is_empty() {
+            return format!("{name} {value}\n");
+        }
+
+        let labels: Vec<String> =
+            labels.iter().map(|(label, text)| format!("{label}=\"{}\"", self.field(label, text))).collect();
+        format!("{name}{{{}}} {value}\n", labels.join(","))
     }
 
     /// Redacts a log line. It ends at the first unlisted field, because an unquoted value has no definite end.
     pub fn log_line(&self, line: &str) -> String {
-        let is_unlisted = |end: &usize| {
-            let field = line[..*end].rsplit([' ', '{']).next().unwrap_or_default();
-            is_identifier(field) && ![NAMES, MESSAGES, LOG_FIELDS].iter().any(|list| is_in(list, field))
-        };
-        let unlisted = line.match_indices('=').map(|(at, _)| at).find(is_unlisted).map(|at| at + 1);
-        // A quotation that is not a whole field value is part of a message.
-        let quotation =
-            line.match_indices('"').map(|(at, _)| at).step_by(2).find(|&at| !line[..at].ends_with('='));
-        self.text(line, unlisted.into_iter().chain(quotation).min())
+        let cutoffs = [find_unlisted_value(line), find_untrusted_text(line)];
+        self.text(line, cutoffs.into_iter().flatten().min())
     }
 
     /// Redacts free text, such as an error message.
     pub fn message(&self, text: &str) -> String {
-        self.text(text, text.find('"'))
+        self.text(text, text.find(DELIMITER))
     }
 
-    /// Hides everything from `end` or from the first of the [`QUOTES`], and the secrets before that.
-    fn text(&self, text: &str, end: Option<usize>) -> String {
-        let markers = QUOTES.into_iter().chain(self.files.iter().map(|file| (&**file, 0)));
-        let ends = markers.filter_map(|(marker, safe)| Some(text.find(marker)? + marker.len() + safe));
-        let end = ends.chain(end).min();
-        let shown = address::redact_all(truncated(text, end.unwrap_or(text.len())));
-        self.without_secrets(&shown) + end.map_or("", |_| HIDDEN)
+    /// Hides everything from `cutoff` or from the first marker of untrusted text, and the secrets before that.
+    fn text(&self, text: &str, cutoff: Option<usize>) -> String {
+        let mut cutoffs = self.find_marker_ends(text);
+        cutoffs.extend(cutoff);
+        let first_cutoff = cutoffs.into_iter().min();
+
+        let trusted_text = truncated(text, first_cutoff.unwrap_or(text.len()));
+        let mut output = self.without_secrets(&address::redact_all(trusted_text));
+        if first_cutoff.is_some() {
+            output.push_str(HIDDEN);
+        }
+        output
+    }
+
+    /// Returns the offset after each kind of marker that precedes untrusted text.
+    fn find_marker_ends(&self, text: &str) -> Vec<usize> {
+        let mut ends = Vec::new();
+        ends.extend(find_end(text, ESCAPED_DELIMITER));
+
+        ends.extend(self.files.iter().filter_map(|file| find_end(text, file)));
+        ends.extend(TOPOLOGY_LOCATIONS.iter().filter_map(|location| find_end(text, location)));
+        ends.extend(find_file_location_end(text));
+
+        for (phrase, safe_bytes) in self.released_phrases {
+            if let Some(end) = find_end(text, phrase) {
+                ends.push(end + safe_bytes);
+            }
+        }
+        ends
     }
 
     fn without_secrets(&self, text: &str) -> String {
         let mut is_secret = vec![false; text.len()];
         for secret in &self.secrets {
-            for (at, _) in text.match_indices(truncated(secret, PREFIX_BYTES)) {
-                let length = text[at..].bytes().zip(secret.bytes()).take_while(|(a, b)| a == b).count();
-                is_secret[at..at + length].fill(true);
+            for (start, _) in text.match_indices(truncated(secret, PREFIX_BYTES)) {
+                let length = text[start..].bytes().zip(secret.bytes()).take_while(|(a, b)| a == b).count();
+                is_secret[start..start + length].fill(true);
             }
         }
-        let mut out = String::new();
-        for (at, char) in text.char_indices() {
-            if !is_secret[at] {
-                out.push(char);
-            } else if !out.ends_with(HIDDEN) {
-                out.push_str(HIDDEN);
+
+        let mut output = String::new();
+        for (offset, character) in text.char_indices() {
+            if !is_secret[offset] {
+                output.push(character);
+            } else if !output.ends_with(HIDDEN) {
+                output.push_str(HIDDEN);
             }
         }
-        out
+        output
     }
 }
 
-/// Returns at most `bytes` bytes of `text`, without splitting a character.
-fn truncated(text: &str, bytes: usize) -> &str {
-    (0..=bytes).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+/// Returns the offset of the first value in a log line whose field is in no allowlist.
+fn find_unlisted_value(line: &str) -> Option<usize> {
+    for (offset, _) in line.match_indices('=') {
+        let field = line[..offset].rsplit([' ', '{']).next().unwrap_or_default();
+        let is_listed = [NAMES, MESSAGES, LOG_FIELDS].iter().any(|list| is_in(list, field));
+        if is_identifier(field) && !is_listed {
+            return Some(offset + 1);
+        }
+    }
+    None
+}
+
+/// Returns the offset of the first opening quote in a log line that does not start a field value.
+fn find_untrusted_text(line: &str) -> Option<usize> {
+    let mut opening_quotes = line.match_indices(DELIMITER).map(|(offset, _)| offset).step_by(2);
+    opening_quotes.find(|&offset| !line[..offset].ends_with('='))
+}
+
+/// Returns the offset after the first `/PATH:LINE:`. Another node on this host may use a topology file of any name.
+fn find_file_location_end(text: &str) -> Option<usize> {
+    for word in text.split([' ', '=', '"']) {
+        if let Some(location) = word.strip_suffix(':')
+            && let Some((path, line_number)) = location.rsplit_once(':')
+            && path.starts_with('/')
+            && line_number.parse::<usize>().is_ok()
+        {
+            return find_end(text, word);
+        }
+    }
+    None
+}
+
+/// Returns the offset after the first occurrence of `marker`.
+fn find_end(text: &str, marker: &str) -> Option<usize> {
+    Some(text.find(marker)? + marker.len())
+}
+
+fn find_unescaped_quote(text: &str) -> Option<usize> {
+    for (offset, _) in text.match_indices('"') {
+        let backslashes = text[..offset].bytes().rev().take_while(|byte| *byte == b'\\').count();
+        if backslashes.is_multiple_of(2) {
+            return Some(offset);
+        }
+    }
+    None
+}
+
+/// Returns at most `max_bytes` of `text`, without splitting a character.
+fn truncated(text: &str, max_bytes: usize) -> &str {
+    (0..=max_bytes).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
 fn is_identifier(text: &str) -> bool {
@@ -201,18 +293,24 @@ struct Sample<'t> {
 
 impl<'t> Sample<'t> {
     fn parse(line: &'t str) -> Option<Self> {
-        let (series, value) = line.rsplit_once(' ').filter(|(_, value)| value.parse::<f64>().is_ok())?;
+        let (series, value) = line.rsplit_once(' ')?;
         let (name, mut rest) = series.split_once('{').unwrap_or((series, "}"));
+        if !is_identifier(name) || value.parse::<f64>().is_err() {
+            return None;
+        }
+
         let mut labels = Vec::new();
         while rest != "}" {
-            let (label, after) = rest.split_once("=\"").filter(|(label, _)| is_identifier(label))?;
-            let is_unescaped =
-                |at: &usize| after[..*at].bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 0;
-            let end = after.match_indices('"').map(|(at, _)| at).find(is_unescaped)?;
-            labels.push((label, &after[..end]));
-            rest = after[end + 1..].trim_start_matches(',');
+            let (label, tail) = rest.split_once("=\"")?;
+            if !is_identifier(label) {
+                return None;
+            }
+
+            let value_end = find_unescaped_quote(tail)?;
+            labels.push((label, &tail[..value_end]));
+            rest = tail[value_end + 1..].trim_start_matches(',');
         }
-        is_identifier(name).then_some(Self { name, labels, value })
+        Some(Self { name, labels, value })
     }
 }
 

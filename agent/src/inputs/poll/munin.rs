@@ -5,7 +5,7 @@
 
 mod answers;
 mod claimed_names;
-mod conversation;
+pub(crate) mod conversation;
 mod positions;
 mod rates;
 

@@ -5,7 +5,7 @@
 //! is set, it also keeps the names, and writes a staleness marker for each series that disappears.
 
 mod names;
-mod samples;
+pub(crate) mod samples;
 mod text;
 
 use std::fmt::Write as _;

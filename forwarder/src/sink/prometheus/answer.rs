@@ -143,7 +143,21 @@ mod tests {
         let date = ("date", "Mon, 21 Dec 2026 20:00:00 GMT");
         assert_eq!(pause(&[date, ("retry-after", "Mon, 21 Dec 2026 20:01:00 GMT")]), Some(60));
         let rejection = answer(503, &[], "busy").unwrap_err();
-        assert_eq!(rejection.to_string(), "the database answers 503 Service Unavailable: busy");
+        assert_eq!(rejection.to_string(), "the database answers 503 Service Unavailable: \"busy\"");
+    }
+
+    #[test]
+    fn the_response_body_is_redacted() {
+        let redactor = topology::redact::Redactor::default();
+        let error = answer(503, &[], "hunter2").unwrap_err().to_string();
+
+        for text in [
+            redactor.message(&error),
+            redactor.log_line(&format!("WARN failed error={error}")),
+            redactor.log_line(&format!("WARN failed error={error:?}")),
+        ] {
+            assert!(text.contains("503") && !text.contains("hunter2"), "{text}");
+        }
     }
 
     #[test]

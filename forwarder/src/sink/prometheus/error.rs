@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use topology::redact::Untrusted;
+
 use crate::dial::passcode::PasscodeError;
 use crate::duration::Rounded;
 use crate::fault::{Fault, FaultKind, LinkFault};
-use crate::http::{HttpError, StatusCode};
+use crate::http::{HttpError, StatusCode, format_reason};
 use crate::remote_write::Malformed;
 use crate::sink::SinkEnd;
 
@@ -47,8 +49,9 @@ pub enum WriteError {
     /// Prometheus failed to write to its WAL, as the text shows. The request must not be retried immediately, because
     /// Prometheus would accept it and later lose it.
     #[error(
-        "Prometheus could not write to its WAL ({0}) and would lose new samples at its next restart; free up its \
-         disk space and restart it"
+        "Prometheus could not write to its WAL ({}) and would lose new samples at its next restart; free up its \
+         disk space and restart it",
+        Untrusted(.0)
     )]
     DamagedLog(String),
     /// The database's clock is so far behind that current samples are in its future.
@@ -107,8 +110,8 @@ impl From<WriteError> for SinkEnd {
 /// A rejection that identifies no sample. The database may currently be rejecting every request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the database answers {status}{}{text}{}",
-    if text.is_empty() { "" } else { ": " },
+    "the database answers {status}{}{}",
+    format_reason(text),
     retry_after.map_or(String::new(), |pause| format!("; retry after {}", Rounded(pause)))
 )]
 pub struct Rejection {

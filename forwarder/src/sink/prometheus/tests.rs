@@ -206,11 +206,11 @@ async fn a_server_that_closes_between_two_requests_does_no_harm() {
 async fn a_server_error_closes_the_sink_and_starts_a_backoff() {
     let refuses = Fixture::new(|_| answer(401, "", "who are you")).await;
     let error = refuses.open().await.err().unwrap();
-    assert_eq!(error.to_string(), "the database answers 401 Unauthorized: who are you");
+    assert_eq!(error.to_string(), "the database answers 401 Unauthorized: \"who are you\"");
 
     let busy = Fixture::database(|_| answer(429, "Retry-After: 1\r\n", "slowly")).await;
     let end = busy.send(&mut busy.open().await.unwrap(), "a 1 1\n").await.unwrap_err();
-    let text = "the database answers 429 Too Many Requests: slowly; retry after 1s";
+    let text = "the database answers 429 Too Many Requests: \"slowly\"; retry after 1s";
     assert_eq!(end, SinkEnd::Error(text.to_owned(), FaultKind::Database(429)));
     assert!(busy.refused().is_empty());
     let began = Instant::now();

@@ -9,6 +9,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use topology::model::Endpoint;
+use topology::redact::Untrusted;
 
 /// The timeout for the greeting. The node may do a reverse DNS lookup first.
 const GREETING_TIME: Duration = Duration::from_secs(15);
@@ -57,7 +58,7 @@ pub(crate) enum AskError {
     Closed,
     #[error("no response within {0}")]
     Silent(Rounded),
-    #[error("not a munin-node: it responded with `{0}`")]
+    #[error("not a munin-node: it responded with {}", Untrusted(.0))]
     NotMunin(String),
 }
 

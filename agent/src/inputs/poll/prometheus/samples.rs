@@ -10,6 +10,7 @@ use std::hash::{BuildHasher, RandomState};
 use line::hide_secret;
 use topology::exporter_label::sample::write_sample;
 use topology::model::Exporter;
+use topology::redact::Untrusted;
 use topology::text::{SAVE_AS_UTF8, Visible, is_utf16, without_mark};
 
 use super::names;
@@ -74,11 +75,11 @@ impl Present {
 pub(crate) enum PageFault {
     #[error("the response is UTF-16; {SAVE_AS_UTF8}")]
     Utf16,
-    #[error("line {0} of the response is not a metric: `{1}`")]
+    #[error("line {0} of the response is not a metric: {text}", text = Untrusted(.1))]
     NoSample(usize, String),
-    #[error("line {0} of the response is not UTF-8: `{1}`")]
+    #[error("line {0} of the response is not UTF-8: {text}", text = Untrusted(.1))]
     NotUtf8(usize, String),
-    #[error("line {0} of the response maps to the same name as an earlier line: `{1}`")]
+    #[error("line {0} of the response maps to the same name as an earlier line: {text}", text = Untrusted(.1))]
     SameName(usize, String),
 }
 
@@ -262,12 +263,12 @@ pub(super) mod tests {
     #[test]
     fn an_invalid_line_is_reported_and_the_rest_is_read() {
         check_page(b"\xef\xbb\xbf# HELP a caf\xe9\r\na 1\r\n\xef\xbb\xbfb 2", "w.a 1,w.b 2,", "");
-        let told = r#"line 1 of the response is not UTF-8: `a{l="caf\xe9"} 1`; lines skipped: 1"#;
+        let told = r#"line 1 of the response is not UTF-8: "a{l="caf\xe9"} 1"; lines skipped: 1"#;
         check_page(b"a{l=\"caf\xe9\"} 1\nb 2\n", "w.b 2,", told);
         check_page(
             b"a 1\nb 1,5\n",
             "w.a 1,",
-            "line 2 of the response is not a metric: `b 1,5`; lines skipped: 1",
+            "line 2 of the response is not a metric: \"b 1,5\"; lines skipped: 1",
         );
         let long = format!("a 1\nb {}\nc 3\n", "1".repeat(100_000));
         assert_eq!(read("w", long.as_bytes(), 4096).0.lines().count(), 2);
@@ -275,11 +276,11 @@ pub(super) mod tests {
 
     #[test]
     fn another_kind_of_text_gives_no_metrics() {
-        check_page(b"<html>\nerror 404\n</html>\n", "", "line 1 of the response is not a metric: `<html>`");
+        check_page(b"<html>\nerror 404\n</html>\n", "", "line 1 of the response is not a metric: \"<html>\"");
         check_page(
             br#"{"token":"x"}"#,
             "",
-            r#"line 1 of the response is not a metric: `{"token":"(hidden)`"#,
+            r#"line 1 of the response is not a metric: "{"token":"(hidden)""#,
         );
         check_page(b"\xff\xfea\0 \x001\0\n\0", "", &PageFault::Utf16.to_string());
     }

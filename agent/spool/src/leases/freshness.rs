@@ -18,23 +18,43 @@ const LAST_FRESH_FOR: Duration = Duration::from_secs(60);
 
 /// Recent samples of the newest row id, one per second.
 #[derive(Debug, Default)]
-pub(crate) struct Freshness(VecDeque<(Instant, BatchId)>);
+pub(crate) struct Freshness {
+    samples: VecDeque<RowSample>,
+}
+
+#[derive(Debug)]
+struct RowSample {
+    time: Instant,
+    last_row: BatchId,
+}
 
 impl Freshness {
     /// Samples the newest row id. Call this about once per second.
     pub(crate) fn note(&mut self, last_row: BatchId, now: Instant) {
-        debug_assert!(self.0.back().is_none_or(|&(_, row)| row <= last_row), "batch ids are not reused");
-        self.0.push_back((now, last_row));
-        while self.0.get(1).is_some_and(|&(at, _)| now >= at + LAST_FRESH_FOR) {
-            self.0.pop_front();
+        debug_assert!(
+            self.samples.back().is_none_or(|sample| sample.last_row <= last_row),
+            "batch ids are not reused"
+        );
+        self.samples.push_back(RowSample { time: now, last_row });
+
+        // Of the expired samples, only the newest is still needed.
+        while self.samples.get(1).is_some_and(|sample| now >= sample.time + LAST_FRESH_FOR) {
+            self.samples.pop_front();
         }
     }
 
-    /// The last row of the backlog, for a link whose last batch is in row `last_of_link`.
-    pub(crate) fn border(&self, last_of_link: BatchId, now: Instant) -> BatchId {
-        let last_before =
-            |age| self.0.iter().rfind(|&&(at, _)| now >= at + age).map_or(BatchId::NONE, |&(_, row)| row);
-        last_before(FRESH_FOR).min(last_of_link.previous()).max(last_before(LAST_FRESH_FOR))
+    /// The last row of the backlog, for a link whose last batch is in `newest_row`.
+    pub(crate) fn border(&self, newest_row: BatchId, now: Instant) -> BatchId {
+        // The newest batch is exempt from the short age limit, but not from the long one.
+        let border = self.last_row_older_than(FRESH_FOR, now).min(newest_row.previous());
+        border.max(self.last_row_older_than(LAST_FRESH_FOR, now))
+    }
+
+    fn last_row_older_than(&self, age: Duration, now: Instant) -> BatchId {
+        match self.samples.iter().rfind(|sample| now >= sample.time + age) {
+            Some(sample) => sample.last_row,
+            None => BatchId::NONE,
+        }
     }
 }
 
@@ -44,16 +64,20 @@ mod tests {
 
     #[test]
     fn a_row_is_fresh_for_seconds_and_the_last_one_for_a_minute() {
-        let (mut freshness, begin) = (Freshness::default(), Instant::now());
+        let mut freshness = Freshness::default();
+        let start = Instant::now();
+
         for second in 1..200_i64 {
-            let now = begin + Duration::from_secs(second.unsigned_abs());
+            let now = start + Duration::from_secs(second.unsigned_abs());
             freshness.note(BatchId(second), now);
             assert_eq!(freshness.border(BatchId(second), now).0, (second - 2).max(0));
             assert_eq!(freshness.border(BatchId::FIRST, now).0 >= 1, second > 60);
         }
+
         // A machine that slept for an hour has nothing fresh left.
-        let now = begin + Duration::from_secs(3600);
+        let now = start + Duration::from_secs(3600);
         freshness.note(BatchId(199), now);
-        assert_eq!((freshness.border(BatchId(199), now).0, freshness.0.len()), (199, 2));
+        assert_eq!(freshness.border(BatchId(199), now).0, 199);
+        assert_eq!(freshness.samples.len(), 2);
     }
 }

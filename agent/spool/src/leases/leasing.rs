@@ -16,37 +16,52 @@ use crate::{LeasedBatch, Spool, SpoolError, SpoolLink};
 /// Total [weight](forwarder::Batch::weight) of the rows to read ahead at a time. Full batches use about a sixth of that
 /// in memory.
 const READ_AHEAD_BYTES: usize = 2 * 1024 * 1024;
+/// A read-ahead starts no further read once it has this weight.
+const SUFFICIENT_READ_AHEAD_BYTES: usize = READ_AHEAD_BYTES / 2;
 
 impl Spool {
     /// Reads batches ahead for one lane of `link`. Drops batches that have expired at `now`, so that a fast link cannot
     /// send them before the `max_age` sweep finds them.
     pub(crate) fn read_ahead(&mut self, link: LinkIndex, lane: Lane, now: Reading) -> Result<(), SpoolError> {
         let leases = Arc::clone(&self.links[link].leases);
-        let before = leases.needed_before(lane);
-        let is_needed = |spool: &Self| match before {
-            BatchId::MAX => spool.can_lease(link, lane),
-            row => leases.has_given_back_before(lane, row),
-        };
-        let mut bytes = 0;
+        let needed_before = leases.needed_before(lane);
+
         // Each released lease needs a separate read, and there may be thousands.
-        while bytes < READ_AHEAD_BYTES / 2 && is_needed(self) && self.approach(link, lane)? {
-            let leased = self.lease(link, lane, READ_AHEAD_BYTES - bytes)?;
-            let weight =
-                |it: &LeasedBatch| it.batch.raw_bytes() + it.batch.parts.len() * BATCH_OVERHEAD_BYTES;
-            bytes += leased.iter().map(weight).sum::<usize>().max(BATCH_OVERHEAD_BYTES);
-            match self.drop_expired_of(link, &leased, now) {
-                Ok(false) => leases.keep_ready(lane, leased),
-                dropped => {
-                    // The next read finds the remaining batches.
-                    self.take_back(link, &leased);
-                    dropped?;
+        let mut total_weight = 0;
+        while total_weight < SUFFICIENT_READ_AHEAD_BYTES {
+            let has_needed_rows = match needed_before {
+                BatchId::MAX => self.can_lease(link, lane),
+                row => leases.has_given_back_before(lane, row),
+            };
+            if !has_needed_rows {
+                break;
+            }
+
+            let has_reached_next_batch = self.approach(link, lane)?;
+            if !has_reached_next_batch {
+                break;
+            }
+
+            let batches = self.lease(link, lane, READ_AHEAD_BYTES - total_weight)?;
+            let weight: usize = batches.iter().map(read_ahead_weight).sum();
+            total_weight += weight.max(BATCH_OVERHEAD_BYTES);
+
+            match self.drop_expired_of(link, &batches, now) {
+                Ok(false) => leases.keep_ready(lane, batches),
+                // Some batches have expired. The next read finds the remaining ones.
+                Ok(true) => self.take_back(link, &batches),
+                Err(error) => {
+                    self.take_back(link, &batches);
+                    return Err(error);
                 }
             }
         }
+
         // This thread has spare time for decompression only while it is not decoding blocks.
         if self.config.links[link].is_plain && self.records.readers.table_bytes() == 0 {
             leases.decode_ahead(lane);
         }
+
         self.drop_damaged(now.wall)
     }
 
@@ -57,62 +72,76 @@ impl Spool {
         let SpoolLink { id: link_id, leases, .. } = &self.links[link];
         let span = leases.next_span(lane);
         let rows = &span.rows;
+
         let is_cached = self.in_memory.recent.covers(&span);
-        if is_cached || lane == Lane::Fresh && !self.records.compactor.has_reached(*rows.start()) {
+        let is_too_new_for_block = lane == Lane::Fresh && !self.records.compactor.has_reached(*rows.start());
+        if is_cached || is_too_new_for_block {
             return Ok(true);
         }
+
         let next = deliveries::first_waiting_with_block(&self.db, *link_id, rows)?;
         let Some((id, Some(block))) = next else { return Ok(true) };
-        Ok(self
-            .records
-            .readers
-            .of_lane(*link_id, lane, span.is_given_back().then_some(id))
-            .approach(&self.db, block, id)?)
+
+        let released_row = if span.is_given_back() { Some(id) } else { None };
+        let reader = self.records.readers.of_lane(*link_id, lane, released_row);
+        Ok(reader.approach(&self.db, block, id)?)
     }
 
     /// Leases the oldest queued batches in a lane of `link`: first a set-aside batch that is due, then released
-    /// batches, then batches that were never leased. Their total weight is at most `bytes_max`, except that the first
+    /// batches, then batches that were never leased. Their total weight is at most `max_bytes`, except that the first
     /// batch is always included. Corrupt batches are skipped and recorded for `drop_damaged`.
     pub fn lease(
         &mut self,
         link: LinkIndex,
         lane: Lane,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> Result<Vec<LeasedBatch>, SpoolError> {
         let newest_lane = self.links[link].leases.newest_lane();
         if lane == newest_lane
-            && let Some(due) = self.lease_set_aside(link)?
+            && let Some(retry) = self.lease_set_aside(link)?
         {
-            return Ok(vec![due]);
+            return Ok(vec![retry]);
         }
+
         let span = self.links[link].leases.next_span(lane);
         // A released lease is removed from the table as a whole, so all its rows must be leased now.
-        let mut reply = LeaseReply::new(if span.is_given_back() { usize::MAX } else { bytes_max });
-        if !self.in_memory.recent.lease(link, &self.config.link_sets, &span, &mut reply) {
+        let mut reply = LeaseReply::new(if span.is_given_back() { usize::MAX } else { max_bytes });
+        let was_cached = self.in_memory.recent.lease(link, &self.config.link_sets, &span, &mut reply);
+        if !was_cached {
             self.read_waiting(link, &span, &mut reply)?;
         }
-        let mut leased = reply.into_leased();
-        let sent_in = if newest_lane == Lane::Fresh { lane } else { Lane::Fresh };
-        let labels = leased.iter_mut().filter_map(|leased| leased.batch.label.as_mut());
-        labels.for_each(|label| label.lane = sent_in);
+        let mut batches = reply.into_leased();
+
+        // An ordered link sends all its batches as fresh.
+        let wire_lane = if newest_lane == Lane::Fresh { lane } else { Lane::Fresh };
+        for LeasedBatch { batch, .. } in &mut batches {
+            if let Some(label) = &mut batch.label {
+                label.lane = wire_lane;
+            }
+        }
+
         // Mark the batches as leased only after the read. Otherwise a failed read would leave them leased until the
         // next restart.
         let SpoolLink { id: link_id, leases, .. } = &self.links[link];
-        leases.leased(&span, &leased);
+        leases.leased(&span, &batches);
         self.in_memory.recent.forget_leased(&self.links);
+
         if span.is_given_back() {
             // A limit may have dropped some of these batches. A late receipt can no longer arrive for them.
-            BatchId::each(&span.rows)
-                .for_each(|id| drop(self.in_memory.dropped_while_leased.remove(&(*link_id, id))));
+            for id in BatchId::each(&span.rows) {
+                self.in_memory.dropped_while_leased.remove(&(*link_id, id));
+            }
         }
-        Ok(leased)
+        Ok(batches)
     }
 
     /// Moves batches that are no longer fresh to the backlog lane, and wakes the links that have a backlog. Call this
     /// about once per second.
     pub(crate) fn move_borders(&mut self) {
-        let (freshness, now) = (&mut self.maintenance.freshness, tokio::time::Instant::now());
+        let now = tokio::time::Instant::now();
+        let freshness = &mut self.maintenance.freshness;
         freshness.note(self.records.next_id.previous(), now);
+
         for SpoolLink { leases, .. } in &self.links {
             leases.grow_old(freshness.border(leases.last_committed(), now));
             if leases.has_backlog() {
@@ -126,29 +155,47 @@ impl Spool {
         self.in_memory.recent = RecentBatches::default();
     }
 
+    /// Reads the batches in `span` that are queued for `link` from the file into `reply`.
     fn read_waiting(
         &mut self,
         link: LinkIndex,
         span: &Span,
         reply: &mut LeaseReply,
     ) -> Result<(), SpoolError> {
-        let (link, names) = (self.links[link].id, &mut self.records.names);
-        let given_back = span.is_given_back().then_some(*span.rows.start());
-        let bodies = self.records.readers.of_lane(link, span.lane, given_back);
-        let add = |id, batch| match batch {
+        let link_id = self.links[link].id;
+        let names = &mut self.records.names;
+        let released_row = if span.is_given_back() { Some(*span.rows.start()) } else { None };
+        let bodies = self.records.readers.of_lane(link_id, span.lane, released_row);
+
+        // Returns whether to read on. A corrupt batch is `None`.
+        let on_batch = |id, batch| match batch {
             Some(batch) => reply.add(id, batch),
             None => {
                 self.in_memory.damaged.insert(id);
                 true
             }
         };
-        Ok(leased_batch::read_waiting(&self.db, names, bodies, link, &span.rows, |id| span.is_free(id), add)?)
+        leased_batch::read_waiting(
+            &self.db,
+            names,
+            bodies,
+            link_id,
+            &span.rows,
+            |id| span.is_free(id),
+            on_batch,
+        )?;
+        Ok(())
     }
 
     /// Releases batches that were just leased.
-    pub(crate) fn take_back(&self, link: LinkIndex, unwanted: &[LeasedBatch]) {
-        for leased in unwanted {
-            self.links[link].leases.release(key_of(leased.first));
+    pub(crate) fn take_back(&self, link: LinkIndex, batches: &[LeasedBatch]) {
+        for batch in batches {
+            self.links[link].leases.release(key_of(batch.first));
         }
     }
+}
+
+/// How much `lease` counts toward [`READ_AHEAD_BYTES`].
+fn read_ahead_weight(lease: &LeasedBatch) -> usize {
+    lease.batch.raw_bytes() + lease.batch.parts.len() * BATCH_OVERHEAD_BYTES
 }

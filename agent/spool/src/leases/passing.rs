@@ -18,14 +18,17 @@ const SITES_MAX: usize = 10_000;
 /// No row overtakes on a link that has sent nothing for this long. After an outage, the oldest samples must go first.
 const STANDS_AFTER: Duration = Duration::from_secs(5);
 
+/// Decides which new rows of a link overtake its backlog.
 #[derive(Debug, Default)]
 pub(super) struct Passing {
     sites: HashMap<String, Site>,
     /// The site of rows up to this one is unknown.
     unknown_until: BatchId,
-    /// The last row sent in id order. `passed` is the last row sent by overtaking.
+    /// The last row sent in id order.
     left: BatchId,
+    /// The last row sent by overtaking.
     passed: BatchId,
+    /// When the link last sent a row.
     left_at: Option<Instant>,
 }
 
@@ -33,6 +36,7 @@ pub(super) struct Passing {
 struct Site {
     /// The site's last row that is queued in id order.
     queued: BatchId,
+    /// The site's rows that were selected to overtake, oldest first.
     passing: VecDeque<BatchId>,
 }
 
@@ -44,26 +48,32 @@ impl Passing {
         self.left = self.left.min(first.previous());
     }
 
-    /// Whether the new `row` of `site` overtakes. `others_wait` is true if there is anything to overtake.
-    pub(super) fn passes(&mut self, row: BatchId, site: &str, others_wait: bool, now: Instant) -> bool {
+    /// Whether the new `row` of `site` overtakes. `has_backlog` is true if there is anything to overtake.
+    pub(super) fn passes(&mut self, row: BatchId, site: &str, has_backlog: bool, now: Instant) -> bool {
         if self.sites.len() >= SITES_MAX {
             self.restart(row, row);
         }
-        if !others_wait {
+        if !has_backlog {
             // Any unsent rows must have been dropped.
             self.left = self.left.max(self.unknown_until);
         }
-        let moves = self.left_at.is_some_and(|at| now < at + STANDS_AFTER);
-        let site = self.sites.entry(site.to_owned()).or_default();
-        site.passing.drain(..site.passing.partition_point(|&row| row <= self.passed));
-        let is_clear = site.queued.max(self.unknown_until) <= self.left;
-        let passes = others_wait && moves && is_clear && site.passing.len() < PASSING_MAX;
-        if passes {
-            site.passing.push_back(row);
+
+        // Forget the overtaking rows that have been sent.
+        let site_rows = self.sites.entry(site.to_owned()).or_default();
+        let sent_count = site_rows.passing.partition_point(|&id| id <= self.passed);
+        site_rows.passing.drain(..sent_count);
+
+        let is_link_sending = self.left_at.is_some_and(|sent_at| now < sent_at + STANDS_AFTER);
+        let is_site_caught_up = site_rows.queued.max(self.unknown_until) <= self.left;
+        let has_capacity = site_rows.passing.len() < PASSING_MAX;
+
+        let overtakes = has_backlog && is_link_sending && is_site_caught_up && has_capacity;
+        if overtakes {
+            site_rows.passing.push_back(row);
         } else {
-            site.queued = row;
+            site_rows.queued = row;
         }
-        passes
+        overtakes
     }
 
     /// Whether a `row` that was selected to overtake may still do so.
@@ -72,9 +82,12 @@ impl Passing {
     }
 
     /// Records that the rows up to `last` are being sent.
-    pub(super) fn leaves(&mut self, last: BatchId, has_passed: bool, now: Instant) {
-        let mark = if has_passed { &mut self.passed } else { &mut self.left };
-        *mark = last.max(*mark);
+    pub(super) fn leaves(&mut self, last: BatchId, has_overtaken: bool, now: Instant) {
+        if has_overtaken {
+            self.passed = self.passed.max(last);
+        } else {
+            self.left = self.left.max(last);
+        }
         self.left_at = Some(now);
     }
 }

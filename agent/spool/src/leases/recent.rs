@@ -50,23 +50,32 @@ impl RecentBatches {
             debug_assert_eq!(self.bytes, 0, "an empty cache has no weight");
             self.first = next;
         }
-        links.iter().for_each(|link| link.leases.skip_to(next));
+
+        for link in links {
+            link.leases.skip_to(next);
+        }
         links.iter().any(|link| link.leases.cursor().next() >= self.first)
     }
 
     /// Adds the batches that the transaction appended. `None` clears the cache: either no link needs it, or some
     /// batches may have been removed from the file.
-    pub(crate) fn committed(&mut self, recent: Option<Vec<RecentBatch>>) {
-        let Some(recent) = recent else {
+    pub(crate) fn committed(&mut self, new_batches: Option<Vec<RecentBatch>>) {
+        let Some(new_batches) = new_batches else {
             *self = Self::default();
             return;
         };
         debug_assert!(
-            self.batches.back().into_iter().chain(&recent).is_sorted_by(|one, next| one.id.next() == next.id),
+            self.batches
+                .back()
+                .into_iter()
+                .chain(&new_batches)
+                .is_sorted_by(|batch, next| batch.id.next() == next.id),
             "the cached ids are consecutive"
         );
-        self.bytes += recent.iter().map(RecentBatch::bytes).sum::<usize>();
-        self.batches.extend(recent);
+
+        self.bytes += new_batches.iter().map(RecentBatch::bytes).sum::<usize>();
+        self.batches.extend(new_batches);
+
         while self.bytes > BYTES_MAX {
             self.forget_oldest();
         }
@@ -86,25 +95,31 @@ impl RecentBatches {
         span: &Span,
         reply: &mut LeaseReply,
     ) -> bool {
-        let from = *span.rows.start();
         if !self.covers(span) {
             return false;
         }
-        let is_waiting = |recent: &&RecentBatch| {
-            let links = &link_sets[recent.link_set].links;
-            let lane = recent.batch.lane();
-            links.contains(&link) && span.takes(lane) && span.is_free(recent.id)
-        };
-        let skipped = self.batches.partition_point(|recent| recent.id < from);
-        let mut waiting = self.batches.range(skipped..).filter(is_waiting);
-        while waiting.next().is_some_and(|recent| reply.add(recent.id, recent.batch.clone())) {}
+
+        let start = self.batches.partition_point(|entry| entry.id < *span.rows.start());
+        for entry in self.batches.range(start..) {
+            let is_queued = link_sets[entry.link_set].links.contains(&link)
+                && span.takes(entry.batch.lane())
+                && span.is_free(entry.id);
+            if !is_queued {
+                continue;
+            }
+
+            let has_capacity = reply.add(entry.id, entry.batch.clone());
+            if !has_capacity {
+                break;
+            }
+        }
         true
     }
 
     /// Evicts the batches that the cursors of all `links` have passed.
     pub(crate) fn forget_leased(&mut self, links: &[SpoolLink]) {
-        let leased = links.iter().map(|link| link.leases.cursor()).min().unwrap_or(BatchId::NONE);
-        while self.batches.front().is_some_and(|oldest| oldest.id <= leased) {
+        let slowest_cursor = links.iter().map(|link| link.leases.cursor()).min().unwrap_or(BatchId::NONE);
+        while self.batches.front().is_some_and(|oldest| oldest.id <= slowest_cursor) {
             self.forget_oldest();
         }
     }

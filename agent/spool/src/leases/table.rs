@@ -1,11 +1,39 @@
 //! Indexes the leases of one link by state and by row. The caller handles locking.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Index, IndexMut};
 
 use forwarder::{Batch, Lane, LeaseKey, RetryQueue};
 
 use super::passing::Passing;
 use crate::ids::BatchId;
+
+/// One value for each lane.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct LanePair<T> {
+    pub(super) fresh: T,
+    pub(super) backlog: T,
+}
+
+impl<T> Index<Lane> for LanePair<T> {
+    type Output = T;
+
+    fn index(&self, lane: Lane) -> &T {
+        match lane {
+            Lane::Fresh => &self.fresh,
+            Lane::Backlog => &self.backlog,
+        }
+    }
+}
+
+impl<T> IndexMut<Lane> for LanePair<T> {
+    fn index_mut(&mut self, lane: Lane) -> &mut T {
+        match lane {
+            Lane::Fresh => &mut self.fresh,
+            Lane::Backlog => &mut self.backlog,
+        }
+    }
+}
 
 /// A lease that is read ahead, in flight, released or in retry backoff. The maps are keyed by its first row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,7 +42,7 @@ pub(super) struct LeasedRows {
     pub(super) lane: Lane,
 }
 
-/// A batch that was read ahead. It still counts as waiting.
+/// A batch that was read ahead. It still counts as queued.
 #[derive(Debug)]
 pub(super) struct ReadyBatch {
     pub(super) rows: LeasedRows,
@@ -26,19 +54,20 @@ pub(super) struct ReadyBatch {
 pub(super) struct LeaseTable {
     /// Rows up to this one belong to the backlog, and later ones are fresh. `BatchId::MAX`: no row is fresh.
     pub(super) border: BatchId,
-    /// Indexed by lane. Every row of the lane up to the cursor has been leased since the file was opened or replaced,
-    /// or was never queued for this link.
-    pub(super) cursors: [BatchId; Lane::ALL.len()],
+    /// Every row of a lane up to its cursor has been leased since the file was opened or replaced, or was never queued
+    /// for this link.
+    pub(super) cursors: LanePair<BatchId>,
     /// Rows after the border that belong to the backlog anyway and have not been leased yet. Maps the first row of each
     /// range to its last.
     pub(super) late: BTreeMap<BatchId, BatchId>,
     /// Read-ahead batches, indexed by the lane that will send them.
-    pub(super) ready: [BTreeMap<BatchId, ReadyBatch>; Lane::ALL.len()],
+    pub(super) ready: LanePair<BTreeMap<BatchId, ReadyBatch>>,
+    /// Leases that a source has picked up, and that await the next hop's response.
     pub(super) out: BTreeMap<BatchId, LeasedRows>,
-    /// Leases that the next hop has responded to, but whose verdict is not committed yet.
+    /// Leases that the next hop has responded to, but whose outcome is not committed yet.
     pub(super) ended: BTreeMap<BatchId, LeasedRows>,
     /// Released leases, indexed by the lane that will resend them.
-    pub(super) given_back: [BTreeMap<BatchId, LeasedRows>; Lane::ALL.len()],
+    pub(super) given_back: LanePair<BTreeMap<BatchId, LeasedRows>>,
     /// Released leases that are in retry backoff.
     pub(super) resting: RetryQueue<LeasedRows>,
     pub(super) passing: Passing,
@@ -47,31 +76,37 @@ pub(super) struct LeaseTable {
 }
 
 impl LeaseTable {
-    pub(super) fn cursor(&self, lane: Lane) -> BatchId {
-        self.cursors[lane as usize]
+    /// Whether the link keeps strict order, in which case it has no border.
+    fn is_ordered(&self) -> bool {
+        self.border == BatchId::MAX
     }
 
     /// Requeues a lease. If it is no longer fresh, it moves to the backlog lane.
     pub(super) fn give_back(&mut self, first: BatchId, rows: LeasedRows) {
         let lane = if first <= self.border { Lane::Backlog } else { rows.lane };
-        self.given_back[lane as usize].insert(first, rows);
+        self.given_back[lane].insert(first, rows);
     }
 
     /// Releases the read-ahead batches in `lane` that `is_stale` selects. Returns whether there were any.
     pub(super) fn recall(&mut self, lane: Lane, is_stale: impl Fn(BatchId, &ReadyBatch) -> bool) -> bool {
-        let stale = self.ready[lane as usize].iter().filter(|(first, ready)| is_stale(**first, ready));
-        let stale: Vec<_> = stale.map(|(&first, ready)| (first, ready.rows)).collect();
-        for &(first, rows) in &stale {
-            self.ready[lane as usize].remove(&first);
+        let stale_leases: Vec<_> = self.ready[lane]
+            .iter()
+            .filter(|(first, ready)| is_stale(**first, ready))
+            .map(|(&first, ready)| (first, ready.rows))
+            .collect();
+
+        for &(first, rows) in &stale_leases {
+            self.ready[lane].remove(&first);
             self.give_back(first, rows);
         }
-        !stale.is_empty()
+        !stale_leases.is_empty()
     }
 
     /// Whether there are unsent overtaking rows.
     pub(super) fn has_passing(&self) -> bool {
-        let lane = Lane::Fresh as usize;
-        self.border == BatchId::MAX && !(self.given_back[lane].is_empty() && self.ready[lane].is_empty())
+        // An ordered link uses the fresh lane only for overtaking.
+        let is_fresh_lane_empty = self.given_back.fresh.is_empty() && self.ready.fresh.is_empty();
+        self.is_ordered() && !is_fresh_lane_empty
     }
 
     /// Puts overtaking rows back in id order, because the rows from `first` onward are queued again. `last` is the last
@@ -80,76 +115,92 @@ impl LeaseTable {
         self.passing.restart(first, last);
         if self.has_passing() {
             self.recall(Lane::Fresh, |_, _| true);
-            let [passing, others] = &mut self.given_back;
-            others.append(passing);
+            self.given_back.backlog.append(&mut self.given_back.fresh);
         }
     }
 
-    /// The last row that the cursor of `lane` can reach. In strict order, the fresh lane has no rows.
-    pub(super) fn end_of(&self, lane: Lane, last_committed: BatchId) -> BatchId {
-        match lane {
+    /// Whether the cursor of `lane` has reached the lane's last row. In strict order, the fresh lane has no rows.
+    pub(super) fn is_cursor_at_end(&self, lane: Lane, last_committed: BatchId) -> bool {
+        let last_row = match lane {
             Lane::Backlog => self.border.min(last_committed),
-            Lane::Fresh if self.border == BatchId::MAX => BatchId::NONE,
+            Lane::Fresh if self.is_ordered() => BatchId::NONE,
             Lane::Fresh => last_committed,
-        }
+        };
+        self.cursors[lane] >= last_row
     }
 
     /// The oldest released lease in `lane`.
     pub(super) fn first_given_back(&self, lane: Lane) -> Option<(BatchId, BatchId)> {
-        self.given_back[lane as usize].first_key_value().map(|(&first, rows)| (first, rows.last))
+        self.given_back[lane].first_key_value().map(|(&first, rows)| (first, rows.last))
     }
 
     /// Whether the link keeps strict order and a released batch must be sent before the ready batches.
     pub(super) fn is_out_of_order(&self, lane: Lane) -> bool {
-        let firsts = self.first_given_back(lane).zip(self.ready[lane as usize].keys().next());
-        self.border == BatchId::MAX && firsts.is_some_and(|((given_back, _), &ready)| given_back < ready)
+        let Some((first_released, _)) = self.first_given_back(lane) else { return false };
+        let Some(&first_ready) = self.ready[lane].keys().next() else { return false };
+        self.is_ordered() && first_released < first_ready
     }
 
     /// The lane and first row of the read-ahead batch that contains row `id`.
     pub(super) fn ready_with(&self, id: BatchId) -> Option<(Lane, BatchId)> {
-        Lane::ALL.into_iter().find_map(|lane| {
-            let (first, _) = touching(&self.ready[lane as usize], id, id, |ready| ready.rows.last).next()?;
-            Some((lane, first))
-        })
+        for lane in Lane::ALL {
+            if let Some((first, _)) = touching(&self.ready[lane], id, id, |ready| ready.rows.last).next() {
+                return Some((lane, first));
+            }
+        }
+        None
     }
 
+    /// Whether row `id` is leased, or its outcome is not committed yet.
     pub(super) fn is_out(&self, id: BatchId) -> bool {
         [&self.out, &self.ended]
             .into_iter()
-            .any(|leases| touching(leases, id, id, |rows| rows.last).count() > 0)
+            .any(|leases| touching(leases, id, id, |rows| rows.last).next().is_some())
     }
 
-    /// The first and last row of each lease that overlaps `next..=end`.
-    pub(super) fn leases(&self, next: BatchId, end: BatchId) -> impl Iterator<Item = (BatchId, BatchId)> {
-        let known = [&self.out, &self.ended].into_iter().chain(&self.given_back);
-        let known = known.flat_map(move |leases| touching(leases, next, end, |rows| rows.last));
-        let ready =
-            self.ready.iter().flat_map(move |ready| touching(ready, next, end, |ready| ready.rows.last));
-        let resting = self.resting.iter().map(|(key, rows)| (row_of(key), rows.last));
-        known.chain(ready).chain(resting.filter(move |&(first, last)| first <= end && last >= next))
+    /// The first and last row of each lease that overlaps `start..=end`.
+    pub(super) fn leases(&self, start: BatchId, end: BatchId) -> impl Iterator<Item = (BatchId, BatchId)> {
+        let in_flight_or_released =
+            [&self.out, &self.ended, &self.given_back.fresh, &self.given_back.backlog]
+                .into_iter()
+                .flat_map(move |leases| touching(leases, start, end, |rows| rows.last));
+        let read_ahead = [&self.ready.fresh, &self.ready.backlog]
+            .into_iter()
+            .flat_map(move |batches| touching(batches, start, end, |batch| batch.rows.last));
+        let in_backoff = self
+            .resting
+            .iter()
+            .map(|(key, rows)| (row_of(key), rows.last))
+            .filter(move |&(first, last)| first <= end && last >= start);
+
+        in_flight_or_released.chain(read_ahead).chain(in_backoff)
     }
 
-    /// The sorted ranges overlapping `next..=end` that `lane` must skip.
-    pub(super) fn taken(&self, lane: Lane, next: BatchId, end: BatchId) -> Vec<(BatchId, BatchId)> {
-        let mut taken: Vec<_> = self.leases(next, end).collect();
+    /// The sorted ranges overlapping `start..=end` that `lane` must skip.
+    pub(super) fn taken(&self, lane: Lane, start: BatchId, end: BatchId) -> Vec<(BatchId, BatchId)> {
+        let mut ranges: Vec<_> = self.leases(start, end).collect();
         if lane == Lane::Fresh {
-            taken.extend(touching(&self.late, next, end, |&last| last));
+            ranges.extend(touching(&self.late, start, end, |&last| last));
         }
-        taken.sort_unstable();
-        taken
+
+        ranges.sort_unstable();
+        ranges
     }
 }
 
-/// The first and last row of each range that overlaps `next..=end`, in descending order. The `ranges` must be disjoint.
+/// The first and last row of each range that overlaps `start..=end`, in descending order. The `ranges` must be disjoint.
 /// It does not scan the other ranges, of which there may be 30,000.
 fn touching<T>(
     ranges: &BTreeMap<BatchId, T>,
-    next: BatchId,
+    start: BatchId,
     end: BatchId,
-    last_of: fn(&T) -> BatchId,
+    last_row: fn(&T) -> BatchId,
 ) -> impl Iterator<Item = (BatchId, BatchId)> {
-    let ranges = ranges.range(..=end).rev().map(move |(&first, range)| (first, last_of(range)));
-    ranges.take_while(move |&(_, last)| last >= next)
+    ranges
+        .range(..=end)
+        .rev()
+        .map(move |(&first, range)| (first, last_row(range)))
+        .take_while(move |&(_, last)| last >= start)
 }
 
 /// The key of the lease that begins with row `first`.
@@ -157,6 +208,7 @@ pub(crate) fn key_of(first: BatchId) -> LeaseKey {
     LeaseKey(first.0.unsigned_abs())
 }
 
+/// The first row of the lease with this `key`.
 pub(super) fn row_of(key: LeaseKey) -> BatchId {
     // All keys come from `key_of`, and row ids are positive.
     key.0.try_into().map_or(BatchId::MAX, BatchId)

@@ -1,13 +1,13 @@
 //! The space budget. It compares the pages that SQLite really uses with the limit and the disk (`limits`), and every
-//! writer asks it before the file grows (`budget`):
+//! writer checks it before the file grows (`budget`):
 //!
-//! | writer | asks |
+//! | writer | checks |
 //! |---|---|
 //! | new metrics and dead letters | [`Spool::full_queues`] before they are read, [`Spool::claim_growth`] before the commit |
 //! | replay, move into a ring, salvage | [`Spool::make_space`] before each slice |
 //! | compaction, outage list, record trimming | [`Spool::may_write`] |
 //! | the rejected rest of a batch | [`budget::SpaceBudget::is_low`] |
-//! | verdicts, drops and the loss list, retry, move to a link | nothing: they drain the spool, and the reserve is for them |
+//! | delivery outcomes, drops and the loss list, retry, move to a link | nothing: they drain the spool, and the reserve is for them |
 //!
 //! Space is always reclaimed in the same order (`reclaim`): compact, evict held batches, evict unacknowledged
 //! batches (`overflow`), then block or drop as configured. `disk` handles a full disk.
@@ -33,30 +33,31 @@ use crate::{QueueConfig, Spool, SpoolError};
 /// The response to a request for space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Grant {
+    /// The slice may be written.
     Now,
-    /// Space is still being reclaimed. Ask again after serving other work.
+    /// Space is still being reclaimed. Retry after serving other work.
     Soon,
     /// The links have to deliver some of their backlog first.
     AfterDelivery,
 }
 
-/// Measures the file, without its WAL. `spent` has the bytes of deleted batches per block.
+/// Measures the file, without its WAL. `dead_bytes` has the bytes of deleted batches per block.
 pub(crate) fn usage_of(
     db: &Connection,
     records_bytes: u64,
-    spent: impl Iterator<Item = u64> + Clone,
+    dead_bytes: impl Iterator<Item = u64> + Clone,
 ) -> Result<Usage, rusqlite::Error> {
-    let (pages, free) = sqlite::page_counts(db)?;
+    let (pages, free_pages) = sqlite::page_counts(db)?;
     Ok(Usage {
-        pages_bytes: pages.saturating_sub(free) * PAGE_BYTES,
+        pages_bytes: pages.saturating_sub(free_pages) * PAGE_BYTES,
         wal_bytes: 0,
         set_aside_bytes: tally::total(db, Account::Aside)?.file_bytes(),
         held_bytes: tally::total(db, Account::Held)?.file_bytes(),
         backlog_bytes: tally::total(db, Account::Backlog)?.file_bytes(),
         unacknowledged_bytes: tally::total(db, Account::Unacknowledged)?.file_bytes(),
         records_bytes,
-        spent_bytes: spent.clone().sum(),
-        spent_in_one_block: spent.max().unwrap_or(0),
+        spent_bytes: dead_bytes.clone().sum(),
+        spent_in_one_block: dead_bytes.max().unwrap_or(0),
     })
 }
 
@@ -65,7 +66,8 @@ impl Spool {
     pub(crate) fn measure(&mut self) {
         // If the usage cannot be read, the next transaction reports the error.
         if let Ok(usage) = self.usage() {
-            (self.budget.usage, self.budget.unmeasured_bytes) = (usage, 0);
+            self.budget.usage = usage;
+            self.budget.unmeasured_bytes = 0;
         }
         self.disk.file.claim_log_index();
     }
@@ -84,31 +86,37 @@ impl Spool {
     /// Like [`Self::may_write`], but first compacts and evicts to make space for the slice.
     pub(crate) fn make_space(&mut self, purpose: Purpose, now: Wall) -> Result<Grant, SpoolError> {
         self.measure();
-        let changes = self.db.total_changes();
+        let changes_before = self.db.total_changes();
+
         for _ in 0..reclaim::steps_after_commit(0) {
-            if !self.reclaim(self.budget.limits.slice_bytes(), now)? {
-                return Ok(match self.may_write(purpose) {
-                    // The steps may have deleted batches that the caller has selected.
-                    true if self.db.total_changes() != changes => Grant::Soon,
-                    true => Grant::Now,
-                    false => Grant::AfterDelivery,
-                });
+            let has_reclaimed = self.reclaim(self.budget.limits.slice_bytes(), now)?;
+            if has_reclaimed {
+                continue;
             }
+
+            if !self.may_write(purpose) {
+                return Ok(Grant::AfterDelivery);
+            }
+            // The steps may have deleted batches that the caller has selected.
+            if self.db.total_changes() != changes_before {
+                return Ok(Grant::Soon);
+            }
+            return Ok(Grant::Now);
         }
         Ok(Grant::Soon)
     }
 
     /// Whether a command may add to the backlog of `link`. Half of the link's own limit stays free for fresh metrics.
     pub(crate) fn link_has_space(&self, link: LinkIndex) -> Result<bool, rusqlite::Error> {
-        // Such a link overflows at half of its limit, which a command must not cause.
+        // A link with end-to-end acknowledgements overflows at half of its limit, which a command must not cause.
         if self.config.links[link].awaits_acks
-            && let Some(max) = self.link_bytes_max(link)
+            && let Some(limit) = self.link_bytes_max(link)
         {
-            return Ok(self.backlog_bytes(link)? <= max / 4);
+            return Ok(self.backlog_bytes(link)? <= limit / 4);
         }
 
-        let Some(max) = self.config.links[link].max_size_bytes else { return Ok(true) };
-        Ok(self.backlog_bytes(link)? <= max / 2)
+        let Some(limit) = self.config.links[link].max_size_bytes else { return Ok(true) };
+        Ok(self.backlog_bytes(link)? <= limit / 2)
     }
 
     /// File space used by the backlog of `link`. Fails if the file is too small to contain that much, so that a corrupt
@@ -116,12 +124,12 @@ impl Spool {
     pub(crate) fn backlog_bytes(&self, link: LinkIndex) -> Result<u64, rusqlite::Error> {
         let backlog = tally::amount(&self.db, self.links[link].id, Account::Backlog)?;
         let (pages, _) = sqlite::page_counts(&self.db)?;
-        if backlog.batches >= 0 && u64::try_from(backlog.bytes).is_ok_and(|bytes| bytes <= pages * PAGE_BYTES)
-        {
-            Ok(backlog.file_bytes())
-        } else {
-            Err(sqlite::corrupt("the counters show a larger backlog than the file can hold"))
+
+        let fits_in_file = u64::try_from(backlog.bytes).is_ok_and(|bytes| bytes <= pages * PAGE_BYTES);
+        if backlog.batches < 0 || !fits_in_file {
+            return Err(sqlite::corrupt("the counters show a larger backlog than the file can hold"));
         }
+        Ok(backlog.file_bytes())
     }
 
     /// Whether the spool has stopped accepting metrics, because of its limit or a full disk.
@@ -134,14 +142,15 @@ impl Spool {
     pub(crate) fn full_queues(&self) -> Arc<[bool]> {
         let is_full = self.is_full();
         let queues = self.config.queues.iter().enumerate();
-        queues.map(|(number, queue)| is_full || self.is_at_limit(number, queue)).collect()
+        queues.map(|(queue_index, queue)| is_full || self.is_at_limit(queue_index, queue)).collect()
     }
 
-    fn is_at_limit(&self, number: usize, queue: &QueueConfig) -> bool {
+    fn is_at_limit(&self, queue_index: usize, queue: &QueueConfig) -> bool {
         let Some(limit) = queue.refuse_at_bytes else { return false };
-        let sets = self.config.link_sets.iter().filter(|set| set.queue == number);
+        let mut links =
+            self.config.link_sets.iter().filter(|set| set.queue == queue_index).flat_map(|set| &set.links);
+
         // If the tallies cannot be read, the next transaction reports the error.
-        sets.flat_map(|set| &set.links)
-            .any(|&link| self.backlog_bytes(link).is_ok_and(|bytes| bytes >= limit))
+        links.any(|&link| self.backlog_bytes(link).is_ok_and(|bytes| bytes >= limit))
     }
 }

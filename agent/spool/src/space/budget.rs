@@ -120,9 +120,8 @@ impl SpaceBudget {
 
     /// Whether a decision could depend on a new measurement.
     pub(crate) fn needs_measurement(&self) -> bool {
-        self.is_low(self.unmeasured_bytes)
-            || self.is_full()
-            || self.unmeasured_bytes > self.limits.margin_bytes() / 4
+        let is_stale = self.unmeasured_bytes > self.limits.margin_bytes() / 4;
+        is_stale || self.is_low(self.unmeasured_bytes) || self.is_full()
     }
 
     /// Records that new metrics added `bytes` to the backlog of `link`.
@@ -131,33 +130,36 @@ impl SpaceBudget {
         *self.incoming.entry(link).or_default() += bytes;
     }
 
-    /// Applies the limit `max` of a link whose `backlog` has just grown by `incoming` bytes. The link drops at most
-    /// twice that much, so that it keeps the batches that an operator retries or moves to it.
-    pub(super) fn limit_backlog(&mut self, link: LinkIndex, max: u64, backlog: u64, incoming: u64) {
-        let target =
-            self.link_targets.entry(LinkLimit::Backlog(link)).or_insert(backlog.saturating_sub(incoming));
-        *target = target.saturating_sub(incoming).max(max);
+    /// Applies the `limit` of a link whose backlog has just grown by `new_bytes`. The link drops at most twice that
+    /// much, so that it keeps the batches that an operator retries or moves to it.
+    pub(super) fn limit_backlog(&mut self, link: LinkIndex, limit: u64, backlog_bytes: u64, new_bytes: u64) {
+        let previous_bytes = backlog_bytes.saturating_sub(new_bytes);
+        let target = self.link_targets.entry(LinkLimit::Backlog(link)).or_insert(previous_bytes);
+        *target = target.saturating_sub(new_bytes).max(limit);
     }
 
     /// Forgets the state of the links, because they were renumbered or an operator has added to their backlogs.
     pub(crate) fn forget_links(&mut self) {
-        (self.incoming, self.link_targets) = Default::default();
+        self.incoming.clear();
+        self.link_targets.clear();
     }
 
     /// Whether one slice may be written for `purpose`.
     pub(super) fn grants(&self, purpose: Purpose, disk: DiskSpace) -> bool {
         let slice_bytes = self.limits.slice_bytes();
-        let (fits, is_ample) =
-            (self.limits.fits_with_held(self.usage_with(slice_bytes)), disk == DiskSpace::Ample);
+        let slice_fits = self.limits.fits_with_held(self.usage_with(slice_bytes));
+        let is_disk_ample = disk == DiskSpace::Ample;
         let can_write = disk != DiskSpace::Exhausted && !self.limits.is_full_of_log(self.usage);
+
         match purpose {
             Purpose::Bookkeeping => !self.is_disk_full,
             Purpose::Rewrite => can_write && !self.is_log_long(),
             Purpose::Requeue => can_write && self.limits.fits_with_held(self.usage),
             Purpose::Replay { is_drained } => {
-                can_write && fits && (is_drained || is_ample && !self.is_low(slice_bytes))
+                let has_spare_space = is_disk_ample && !self.is_low(slice_bytes);
+                can_write && slice_fits && (is_drained || has_spare_space)
             }
-            Purpose::Transfer { is_drained } => can_write && (is_drained || is_ample && fits),
+            Purpose::Transfer { is_drained } => can_write && (is_drained || (is_disk_ample && slice_fits)),
         }
     }
 
@@ -170,27 +172,36 @@ impl SpaceBudget {
         link_excess: Option<(LinkLimit, u64)>,
     ) -> Option<Reclaim> {
         let Self { limits, usage, .. } = *self;
-        // Free a little more than necessary, so that not every commit is followed by another one.
-        let slice = |bytes: u64| (bytes + limits.slice_bytes() / 32).min(limits.slice_bytes());
+
+        match compaction {
+            Compaction::Ready => return Some(Reclaim::Compact),
+            Compaction::Blocked => return None,
+            Compaction::Exhausted => {}
+        }
+
+        if can_evict && self.is_disk_full {
+            return Some(Reclaim::EvictHeld(limits.slice_bytes()));
+        }
+        if can_evict && self.is_low(wanted_bytes) {
+            let soft_excess = limits.soft_excess_bytes(self.usage_with(wanted_bytes));
+            return Some(Reclaim::EvictHeld(limits.reclaim_step_bytes(soft_excess)));
+        }
+
+        if let Some((limit, bytes)) = link_excess {
+            return Some(Reclaim::ShrinkLink(limit, bytes.min(limits.slice_bytes())));
+        }
+
+        let set_aside_excess = limits.set_aside_excess_bytes(usage);
+        if set_aside_excess > 0 {
+            return Some(Reclaim::DropSetAside(limits.reclaim_step_bytes(set_aside_excess)));
+        }
+
         let lent_bytes = if self.is_headroom_lent { 2 * limits.slice_bytes() } else { 0 };
         let excess = self.excess_bytes().saturating_sub(lent_bytes);
-        let set_aside_excess = limits.set_aside_excess_bytes(usage);
-        if compaction == Compaction::Ready {
-            Some(Reclaim::Compact)
-        } else if compaction == Compaction::Blocked {
-            None
-        } else if can_evict && self.is_disk_full {
-            Some(Reclaim::EvictHeld(limits.slice_bytes()))
-        } else if can_evict && self.is_low(wanted_bytes) {
-            Some(Reclaim::EvictHeld(slice(limits.soft_excess_bytes(self.usage_with(wanted_bytes)))))
-        } else if let Some((limit, bytes)) = link_excess {
-            Some(Reclaim::ShrinkLink(limit, bytes.min(limits.slice_bytes())))
-        } else if set_aside_excess > 0 {
-            Some(Reclaim::DropSetAside(slice(set_aside_excess)))
-        } else {
-            (limits.when_full == WhenFull::DropOldest && self.may_drop && excess > 0)
-                .then(|| Reclaim::DropOldest(slice(excess)))
+        if limits.when_full == WhenFull::DropOldest && self.may_drop && excess > 0 {
+            return Some(Reclaim::DropOldest(limits.reclaim_step_bytes(excess)));
         }
+        None
     }
 
     fn usage_with(&self, more_bytes: u64) -> Usage {

@@ -19,7 +19,8 @@ const NEW_BATCHES_BYTES: u64 = 2 * 1024 * 1024;
 impl Spool {
     /// The file length that the pages in use need. Free pages count as available space.
     fn occupied_bytes(&self) -> u64 {
-        (self.budget.usage.pages_bytes + self.budget.unmeasured_bytes).min(self.disk.file.database_bytes())
+        let estimated_bytes = self.budget.usage.pages_bytes + self.budget.unmeasured_bytes;
+        estimated_bytes.min(self.disk.file.database_bytes())
     }
 
     /// The database length to preallocate before appending batches.
@@ -41,28 +42,40 @@ impl Spool {
         if !self.budget.is_disk_full && self.claim_growth().is_err() {
             self.give_up_reserve();
         }
+
         let SpaceBudget { limits, usage, is_disk_full, .. } = self.budget;
-        let (file, free) = (&self.disk.file, disk_free_bytes(&self.config.dir).unwrap_or(u64::MAX));
+        let file = &self.disk.file;
+        let free_bytes = disk_free_bytes(&self.config.dir).unwrap_or(u64::MAX);
+
         if !is_disk_full {
-            let free_pages = file.database_bytes().saturating_sub(usage.pages_bytes);
-            return if free.saturating_add(free_pages) >= 2 * limits.reserve_bytes {
-                DiskSpace::Ample
-            } else {
-                DiskSpace::Low
-            };
+            let free_page_bytes = file.database_bytes().saturating_sub(usage.pages_bytes);
+            let is_ample = free_bytes.saturating_add(free_page_bytes) >= 2 * limits.reserve_bytes;
+            return if is_ample { DiskSpace::Ample } else { DiskSpace::Low };
         }
-        let length = usage.pages_bytes + 2 * limits.slice_bytes();
-        let claim = || file.claim_log(limits.log_bytes()).and_then(|()| file.claim_database(length));
-        let fits = free >= file.unclaimed_bytes(length, limits.log_bytes()) && claim().is_ok();
-        if fits { DiskSpace::Low } else { DiskSpace::Exhausted }
+
+        let database_bytes = usage.pages_bytes + 2 * limits.slice_bytes();
+        if free_bytes < file.unclaimed_bytes(database_bytes, limits.log_bytes()) {
+            return DiskSpace::Exhausted;
+        }
+
+        if file.claim_log(limits.log_bytes()).is_err() {
+            return DiskSpace::Exhausted;
+        }
+        match file.claim_database(database_bytes) {
+            Ok(()) => DiskSpace::Low,
+            Err(_) => DiskSpace::Exhausted,
+        }
     }
 
     /// Releases the reserve on a full disk, so that confirmations, deletes and checkpoints succeed. The spool accepts
     /// nothing more until [`Spool::regain_disk_space`] finds free space.
     pub(crate) fn give_up_reserve(&mut self) {
-        if !std::mem::replace(&mut self.budget.is_disk_full, true) {
-            log_full_disk(self.disk.reserve.release(), &self.config);
+        if !self.budget.is_disk_full {
+            self.budget.is_disk_full = true;
+            let release_result = self.disk.reserve.release();
+            log_full_disk(release_result, &self.config);
         }
+
         // Another process may use up the freed space immediately. A checkpoint lets the WAL start over in the space
         // that it already has, and the database has preallocated space for the copied pages.
         drop(checkpoint(&self.db, "PASSIVE"));
@@ -71,7 +84,7 @@ impl Spool {
     /// Preallocates space for the WAL, so that confirmations can be written even on a full disk.
     pub(crate) fn claim_log(&self) {
         // If this fails, the spool releases its reserve when it needs the space.
-        self.disk.file.claim_log(LOG_CLAIMED_BYTES).unwrap_or_default();
+        drop(self.disk.file.claim_log(LOG_CLAIMED_BYTES));
     }
 
     /// Preallocates the space that the database needs for the next checkpoint, or returns [`SpoolError::Full`]. Nothing
@@ -86,14 +99,17 @@ impl Spool {
 
     /// Bytes that must be freed before the spool accepts metrics again. `None` if the disk is not full.
     pub(crate) fn disk_lacks_bytes(&self) -> Option<u64> {
-        let disk = &self.disk;
-        self.budget.is_disk_full.then(|| {
-            let unclaimed = disk
-                .file
-                .unclaimed_bytes(self.claimed_bytes() + NEW_BATCHES_BYTES, self.budget.limits.log_bytes());
-            let free = disk_free_bytes(&self.config.dir).unwrap_or(u64::MAX);
-            (disk.reserve.needed_bytes() + unclaimed).saturating_sub(free)
-        })
+        if !self.budget.is_disk_full {
+            return None;
+        }
+
+        let database_bytes = self.claimed_bytes() + NEW_BATCHES_BYTES;
+        let unallocated_bytes =
+            self.disk.file.unclaimed_bytes(database_bytes, self.budget.limits.log_bytes());
+        let needed_bytes = self.disk.reserve.needed_bytes() + unallocated_bytes;
+
+        let free_bytes = disk_free_bytes(&self.config.dir).unwrap_or(u64::MAX);
+        Some(needed_bytes.saturating_sub(free_bytes))
     }
 
     /// Uses newly freed disk space: first to accept metrics again, then to restore the full reserve and raise the
@@ -103,37 +119,45 @@ impl Spool {
             // Only a checkpoint truncates vacuumed pages from the file, and without new batches no commit triggers one.
             drop(checkpoint(&self.db, "PASSIVE"));
         }
-        let Ok(free) = disk_free_bytes(&self.config.dir) else { return Ok(()) };
+
+        let Ok(free_bytes) = disk_free_bytes(&self.config.dir) else { return Ok(()) };
         if self.budget.is_disk_full {
-            self.disk.reserve.note_free(free);
+            self.disk.reserve.note_free(free_bytes);
             if self.disk_lacks_bytes() != Some(0) {
                 return Ok(());
             }
-            if self.claim_all().is_err_and(|error| lacks_room(&error)) {
+
+            if let Err(error) = self.claim_all()
+                && lacks_room(&error)
+            {
                 drop(self.disk.reserve.delete());
                 return Ok(());
             }
+
             self.budget.is_disk_full = false;
             self.log_room();
         }
-        self.raise_default_limit(free)?;
+
+        self.raise_default_limit(free_bytes)?;
         self.disk.reserve.grow();
         Ok(())
     }
 
     /// Raises the default limit. If it was computed on a full disk, it leaves no space beyond the existing backlog.
-    fn raise_default_limit(&mut self, free: u64) -> Result<(), SpoolError> {
-        let (config, disk) = (&self.config, &mut self.disk);
-        let limits =
-            SpoolLimits::new(config.max_size_bytes, config.when_full, free + disk.file.disk_bytes(), 0);
+    fn raise_default_limit(&mut self, free_bytes: u64) -> Result<(), SpoolError> {
+        let available_bytes = free_bytes + self.disk.file.disk_bytes();
+        let limits = SpoolLimits::new(self.config.max_size_bytes, self.config.when_full, available_bytes, 0);
+
         // Ignore small changes to keep the limit gauge stable.
-        if limits.max_size_bytes.saturating_sub(self.budget.limits.max_size_bytes)
-            > self.budget.limits.max_size_bytes / 4
-        {
-            sqlite::set_up(&mut self.db, limits.log_bytes())?;
-            self.budget.limits = limits;
-            disk.reserve.resize(limits.reserve_bytes);
+        let current_limit = self.budget.limits.max_size_bytes;
+        let increase = limits.max_size_bytes.saturating_sub(current_limit);
+        if increase <= current_limit / 4 {
+            return Ok(());
         }
+
+        sqlite::set_up(&mut self.db, limits.log_bytes())?;
+        self.budget.limits = limits;
+        self.disk.reserve.resize(limits.reserve_bytes);
         Ok(())
     }
 
@@ -147,15 +171,16 @@ impl Spool {
     }
 }
 
-/// Logs that the disk is full. `released` is the result of releasing the reserve.
-pub(crate) fn log_full_disk(released: io::Result<()>, config: &SpoolConfig) {
+/// Logs that the disk is full. `release_result` is the result of releasing the reserve.
+pub(crate) fn log_full_disk(release_result: io::Result<()>, config: &SpoolConfig) {
     let dir = config.dir.display();
     let effect = if config.links.is_empty() {
         "messages with invalid lines stay at the broker"
     } else {
         "new metrics are rejected, but the backlog is still being sent"
     };
-    match released {
+
+    match release_result {
         Ok(()) if lacks_inodes(&config.dir) => {
             tracing::error!(%dir, "the spool's disk has no free inodes; delete some files (check with `df -i`)")
         }

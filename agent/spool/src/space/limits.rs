@@ -9,6 +9,11 @@ const MIB: u64 = 1024 * 1024;
 const RESERVE_BYTES: u64 = 64 * MIB;
 /// Headroom for batches that are still in flight when the spool stops accepting metrics.
 const MARGIN_BYTES: u64 = 8 * MIB;
+/// The most that one slice of a large operation adds to a spool of any size.
+const MAX_SLICE_BYTES: u64 = 2 * MIB;
+/// The bounds of the normal WAL size.
+const MIN_WAL_BYTES: u64 = 32 * PAGE_BYTES;
+const MAX_WAL_BYTES: u64 = 1000 * PAGE_BYTES;
 
 /// The limits of one spool, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,18 +53,20 @@ pub struct Usage {
 
 impl SpoolLimits {
     /// Computes the limits. The default is 4 GiB or half the free disk space, whichever is smaller. It is never below
-    /// the `taken_bytes` that the spool already uses, so a restart drops nothing if other programs have filled the
+    /// the `used_bytes` that the spool already uses, so a restart drops nothing if other programs have filled the
     /// disk.
     pub(crate) fn new(
         max_size_bytes: Option<u64>,
         when_full: WhenFull,
         disk_free_bytes: u64,
-        taken_bytes: u64,
+        used_bytes: u64,
     ) -> Self {
         let max_size_bytes = max_size_bytes.unwrap_or_else(|| {
-            let usual = SPOOL_BYTES_DEFAULT.min(disk_free_bytes / 2);
-            usual.max(taken_bytes + MARGIN_BYTES.min(taken_bytes / 6) + 2 * log_bytes(taken_bytes))
+            let default_bytes = SPOOL_BYTES_DEFAULT.min(disk_free_bytes / 2);
+            let headroom_bytes = MARGIN_BYTES.min(used_bytes / 6) + 2 * log_bytes(used_bytes);
+            default_bytes.max(used_bytes + headroom_bytes)
         });
+
         Self {
             max_size_bytes,
             close_at_bytes: close_at_bytes(max_size_bytes),
@@ -90,19 +97,30 @@ impl SpoolLimits {
 
     /// The most that one slice of a large operation may add to the file.
     pub(crate) fn slice_bytes(&self) -> u64 {
-        (self.max_size_bytes / 32).min(2 * MIB)
+        (self.max_size_bytes / 32).min(MAX_SLICE_BYTES)
+    }
+
+    /// How much one step frees if the spool is `excess_bytes` over a limit.
+    pub(super) fn reclaim_step_bytes(&self, excess_bytes: u64) -> u64 {
+        // Free a little more than necessary, so that not every commit is followed by another one.
+        let extra_bytes = self.slice_bytes() / 32;
+        (excess_bytes + extra_bytes).min(self.slice_bytes())
     }
 
     /// Bytes that count against the limit and cannot be freed without losing metrics. The WAL does not count, because
     /// dropping batches makes it grow.
     pub fn needed_bytes(&self, usage: Usage) -> u64 {
-        let counted = self.counted_bytes(usage);
+        let counted_bytes = self.counted_bytes(usage);
+        if usage.held_bytes == 0 {
+            return counted_bytes;
+        }
+
         // Evicting a held batch frees nothing if another link still needs it, so sum up what would remain.
-        let undelivered = usage
+        let undelivered_bytes = usage
             .backlog_bytes
             .saturating_add(usage.unacknowledged_bytes)
             .saturating_add(usage.set_aside_bytes - self.exempt_set_aside_bytes(usage));
-        if usage.held_bytes == 0 { counted } else { counted.min(undelivered) }
+        counted_bytes.min(undelivered_bytes)
     }
 
     /// The part of [`Self::needed_bytes`] that belongs to unacknowledged batches.
@@ -127,14 +145,15 @@ impl SpoolLimits {
     /// Bytes of set-aside batches to drop. They may use their allowance plus any space that the backlog leaves free.
     /// Always 0 with `when_full: refuse`.
     pub(crate) fn set_aside_excess_bytes(&self, usage: Usage) -> u64 {
-        self.exempt_set_aside_bytes(usage)
-            .saturating_sub(self.set_aside_room_bytes() + self.free_bytes(usage))
+        let allowed_bytes = self.set_aside_room_bytes() + self.free_bytes(usage);
+        self.exempt_set_aside_bytes(usage).saturating_sub(allowed_bytes)
     }
 
     /// Bytes above the soft limit, where the spool starts to compact everything and to evict held batches. It is an
     /// eighth of `max_size` below `close_at_bytes`, so that the space is free before new metrics need it.
     pub fn soft_excess_bytes(&self, usage: Usage) -> u64 {
-        self.live_bytes(usage).saturating_sub(self.close_at_bytes.saturating_sub(self.max_size_bytes / 8))
+        let soft_limit = self.close_at_bytes.saturating_sub(self.max_size_bytes / 8);
+        self.live_bytes(usage).saturating_sub(soft_limit)
     }
 
     /// Bytes that evicting all held batches would free.
@@ -155,8 +174,9 @@ impl SpoolLimits {
     /// Bytes of pages without the records and the deleted parts of blocks.
     fn live_bytes(&self, usage: Usage) -> u64 {
         // A block that was written under a higher limit may be larger than all blocks together are now.
-        let spent_max = self.blocks_bytes().max(self.margin_bytes() / 3).max(usage.spent_in_one_block);
-        usage.pages_bytes.saturating_sub(usage.records_bytes + usage.spent_bytes.min(spent_max))
+        let max_dead_bytes = self.blocks_bytes().max(self.margin_bytes() / 3).max(usage.spent_in_one_block);
+        let dead_bytes = usage.spent_bytes.min(max_dead_bytes);
+        usage.pages_bytes.saturating_sub(usage.records_bytes + dead_bytes)
     }
 
     /// Bytes of set-aside batches that do not displace the backlog.
@@ -175,25 +195,30 @@ impl SpoolLimits {
 
     /// Whether an oversized WAL fills the remaining space. This happens only while another process is reading the file.
     pub(crate) fn is_full_of_log(&self, usage: Usage) -> bool {
-        usage.wal_bytes > self.log_bytes()
-            && self.counted_bytes(usage).min(self.close_at_bytes) + usage.wal_bytes >= self.max_size_bytes
+        if usage.wal_bytes <= self.log_bytes() {
+            return false;
+        }
+
+        let pages_bytes = self.counted_bytes(usage).min(self.close_at_bytes);
+        pages_bytes + usage.wal_bytes >= self.max_size_bytes
     }
 
     /// Whether the spool has stopped accepting metrics.
     pub(crate) fn is_full(&self, usage: Usage) -> bool {
-        let is_over = self.when_full == WhenFull::Refuse && self.excess_bytes(usage) > 0;
-        is_over || self.is_full_of_log(usage)
+        let is_over_limit = self.when_full == WhenFull::Refuse && self.excess_bytes(usage) > 0;
+        is_over_limit || self.is_full_of_log(usage)
     }
 }
 
 /// The part of `max_size_bytes` that remains after the WAL and the headroom for in-flight batches.
 fn close_at_bytes(max_size_bytes: u64) -> u64 {
-    max_size_bytes.saturating_sub(MARGIN_BYTES.min(max_size_bytes / 8) + log_bytes(max_size_bytes))
+    let in_flight_bytes = MARGIN_BYTES.min(max_size_bytes / 8);
+    max_size_bytes.saturating_sub(in_flight_bytes + log_bytes(max_size_bytes))
 }
 
 /// The normal WAL size: 4 MiB, or less for a small spool.
 fn log_bytes(max_size_bytes: u64) -> u64 {
-    (max_size_bytes / 16).clamp(32 * PAGE_BYTES, 1000 * PAGE_BYTES)
+    (max_size_bytes / 16).clamp(MIN_WAL_BYTES, MAX_WAL_BYTES)
 }
 
 #[cfg(test)]
@@ -202,20 +227,22 @@ mod tests {
 
     #[test]
     fn the_default_limit_is_4_gib_or_half_of_the_free_space() {
-        let roomy = SpoolLimits::new(None, WhenFull::Refuse, 100 * 1024 * MIB, 0);
-        assert_eq!(roomy.max_size_bytes, 4 * 1024 * MIB);
-        let tight = SpoolLimits::new(None, WhenFull::Refuse, 1024 * MIB, 0);
-        assert_eq!(tight.max_size_bytes, 512 * MIB);
-        let declared = SpoolLimits::new(Some(900 * MIB), WhenFull::Refuse, 1024 * MIB, 0);
-        assert_eq!(declared.max_size_bytes, 900 * MIB);
+        let large_disk = SpoolLimits::new(None, WhenFull::Refuse, 100 * 1024 * MIB, 0);
+        assert_eq!(large_disk.max_size_bytes, 4 * 1024 * MIB);
+
+        let small_disk = SpoolLimits::new(None, WhenFull::Refuse, 1024 * MIB, 0);
+        assert_eq!(small_disk.max_size_bytes, 512 * MIB);
+
+        let explicit_limit = SpoolLimits::new(Some(900 * MIB), WhenFull::Refuse, 1024 * MIB, 0);
+        assert_eq!(explicit_limit.max_size_bytes, 900 * MIB);
     }
 
     #[test]
     fn a_limit_that_follows_the_disk_has_space_for_the_existing_backlog() {
-        for held_bytes in [MIB, 100 * MIB, 3000 * MIB] {
-            let limits = SpoolLimits::new(None, WhenFull::DropOldest, held_bytes, held_bytes);
-            let usage = Usage { pages_bytes: held_bytes, ..Usage::default() };
-            assert_eq!(limits.excess_bytes(usage), 0, "{held_bytes} bytes");
+        for used_bytes in [MIB, 100 * MIB, 3000 * MIB] {
+            let limits = SpoolLimits::new(None, WhenFull::DropOldest, used_bytes, used_bytes);
+            let usage = Usage { pages_bytes: used_bytes, ..Usage::default() };
+            assert_eq!(limits.excess_bytes(usage), 0, "{used_bytes} bytes");
         }
     }
 
@@ -245,21 +272,25 @@ mod tests {
             let limits = SpoolLimits::new(Some(64 * MIB), when_full, 0, 0);
             let usage = |pages_bytes, wal_bytes| Usage { pages_bytes, wal_bytes, ..Usage::default() };
             let pages_bytes = limits.close_at_bytes;
-            let usual = usage(pages_bytes, limits.log_bytes());
-            assert_eq!((limits.excess_bytes(usual), limits.is_full(usual)), (0, false));
-            let long = usage(pages_bytes, limits.max_size_bytes - pages_bytes);
-            assert_eq!((limits.excess_bytes(long), limits.is_full(long)), (0, true));
+
+            let normal_wal = usage(pages_bytes, limits.log_bytes());
+            assert_eq!(limits.excess_bytes(normal_wal), 0);
+            assert!(!limits.is_full(normal_wal));
+
+            let oversized_wal = usage(pages_bytes, limits.max_size_bytes - pages_bytes);
+            assert_eq!(limits.excess_bytes(oversized_wal), 0);
+            assert!(limits.is_full(oversized_wal));
             assert!(
-                limits.is_full(Usage { held_bytes: pages_bytes, ..long }),
+                limits.is_full(Usage { held_bytes: pages_bytes, ..oversized_wal }),
                 "eviction frees no disk space"
             );
-            let lowered = usage(2 * limits.max_size_bytes, limits.log_bytes() + PAGE_BYTES);
-            assert!(!limits.is_full_of_log(lowered), "an ordinary WAL after the limit was lowered");
-            let over = usage(pages_bytes + 10, 0);
-            assert_eq!(
-                (limits.excess_bytes(over), limits.is_full(over)),
-                (10, when_full == WhenFull::Refuse)
-            );
+
+            let lowered_limit = usage(2 * limits.max_size_bytes, limits.log_bytes() + PAGE_BYTES);
+            assert!(!limits.is_full_of_log(lowered_limit), "an ordinary WAL after the limit was lowered");
+
+            let over_limit = usage(pages_bytes + 10, 0);
+            assert_eq!(limits.excess_bytes(over_limit), 10);
+            assert_eq!(limits.is_full(over_limit), when_full == WhenFull::Refuse);
         }
     }
 }

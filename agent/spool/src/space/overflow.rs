@@ -41,6 +41,7 @@ impl Spool {
 
         for (index, config) in LinkIndex::enumerate(&self.config.links) {
             let leases = &self.links[index].leases;
+
             let mut is_overflowing = false;
             if config.awaits_acks && Lane::ALL.into_iter().any(|lane| leases.has_more(lane)) {
                 let report = self.report()?;
@@ -48,20 +49,23 @@ impl Spool {
                     is_overflowing = self.is_overflowing(index, link, &report, now);
                 }
             }
+
             leases.outstanding.lock().is_overflowing = is_overflowing;
         }
         Ok(())
     }
 
     fn is_overflowing(&self, index: LinkIndex, link: &LinkReport, spool: &Report, now: Wall) -> bool {
+        // The link's own limits would soon drop its backlog.
         if let Some(max_age) = self.config.links[index].max_age
             && link.oldest_ms.is_some_and(|oldest| now.since(oldest) > max_age / 2)
         {
             return true;
         }
-        if self.link_bytes_max(index).is_some_and(|max| link.backlog.file_bytes() > max / 2) {
+        if self.link_bytes_max(index).is_some_and(|limit| link.backlog.file_bytes() > limit / 2) {
             return true;
         }
+
         if !self.needs_space_for_new_metrics() {
             return false;
         }
@@ -80,7 +84,11 @@ impl Spool {
     /// The `max_size` of `link` or of its queue, whichever is smaller.
     pub(super) fn link_bytes_max(&self, link: LinkIndex) -> Option<u64> {
         let queue = &self.config.queues[self.config.link_sets[self.config.set_of(link)].queue];
-        [self.config.links[link].max_size_bytes, queue.refuse_at_bytes].into_iter().flatten().min()
+        match (self.config.links[link].max_size_bytes, queue.refuse_at_bytes) {
+            (Some(link_limit), Some(queue_limit)) => Some(link_limit.min(queue_limit)),
+            (Some(limit), None) | (None, Some(limit)) => Some(limit),
+            (None, None) => None,
+        }
     }
 
     /// The space that the backlog of `link` leaves for its unacknowledged batches, if the link has a limit.
@@ -88,10 +96,10 @@ impl Spool {
         if !self.config.links[link].awaits_acks {
             return Ok(None);
         }
-        let Some(max) = self.link_bytes_max(link) else { return Ok(None) };
+        let Some(limit) = self.link_bytes_max(link) else { return Ok(None) };
 
-        let remaining = max.saturating_sub(self.backlog_bytes(link)?);
-        Ok(Some(remaining.max(self.budget.limits.slice_bytes())))
+        let remaining_bytes = limit.saturating_sub(self.backlog_bytes(link)?);
+        Ok(Some(remaining_bytes.max(self.budget.limits.slice_bytes())))
     }
 
     /// Evicts about `bytes` of unacknowledged batches, because `link` is at its own limit.
@@ -113,6 +121,7 @@ impl Spool {
         if self.config.is_from_file || self.budget.usage.unacknowledged_bytes == 0 {
             return Ok(false);
         }
+
         let missing_bytes = self.missing_bytes()?;
         let slice_bytes = self.budget.limits.slice_bytes();
         let can_free_enough =
@@ -130,11 +139,10 @@ impl Spool {
             }
         }
 
-        // Free a little more than necessary, so that not every commit is followed by another one.
-        let bytes = slice_bytes.min(missing_bytes + slice_bytes / 32);
-        let evicted = self.evict_unacknowledged(&links, candidates, bytes, now)?;
+        let bytes = self.budget.limits.reclaim_step_bytes(missing_bytes);
+        let evicted_amount = self.evict_unacknowledged(&links, candidates, bytes, now)?;
         self.measure();
-        Ok(evicted.batches > 0)
+        Ok(evicted_amount.batches > 0)
     }
 
     /// The bytes that must be freed before the spool stops blocking or dropping.
@@ -143,8 +151,8 @@ impl Spool {
         if missing_on_disk > 0 {
             // Earlier evictions may not have shrunk the file yet.
             let (_, free_pages) = sqlite::page_counts(&self.db)?;
-            missing_on_disk =
-                missing_on_disk.saturating_sub(free_pages.saturating_sub(FREE_PAGES_KEPT) * PAGE_BYTES);
+            let returnable_bytes = free_pages.saturating_sub(FREE_PAGES_KEPT) * PAGE_BYTES;
+            missing_on_disk = missing_on_disk.saturating_sub(returnable_bytes);
         }
         Ok(self.budget.excess_bytes().max(missing_on_disk))
     }
@@ -168,17 +176,17 @@ impl Spool {
         now: Wall,
     ) -> Result<Amount, SpoolError> {
         let tombstones = tally::total(&self.db, Account::Evicted)?.batches.unsigned_abs();
-        let keeps_tombstones =
-            tombstones < TOMBSTONES_MAX.min(self.budget.limits.max_size_bytes / BYTES_PER_TOMBSTONE);
+        let max_tombstones = TOMBSTONES_MAX.min(self.budget.limits.max_size_bytes / BYTES_PER_TOMBSTONE);
+        let keeps_tombstones = tombstones < max_tombstones;
 
-        let mut selected = Vec::new();
+        let mut selected_ids = Vec::new();
         let mut selected_bytes = 0;
         for id in candidates {
-            selected.push(id);
+            selected_ids.push(id);
             selected_bytes += batches::amount(&self.db, id)?.file_bytes();
-            if selected_bytes >= bytes || selected.len() == EVICTED_AT_ONCE {
+            if selected_bytes >= bytes || selected_ids.len() == EVICTED_AT_ONCE {
                 return self.transact(|transaction| {
-                    transaction.evict_unacknowledged(links, &selected, keeps_tombstones, now)
+                    transaction.evict_unacknowledged(links, &selected_ids, keeps_tombstones, now)
                 });
             }
         }

@@ -28,12 +28,16 @@ impl Spool {
     pub(crate) fn reclaim(&mut self, wanted_bytes: u64, now: Wall) -> Result<bool, SpoolError> {
         let step = self.next_step(wanted_bytes)?;
 
-        let is_harmless = matches!(
+        // Unacknowledged batches are evicted after the lossless steps, and before any drop (I19).
+        let is_lossless = matches!(
             step,
             Some(Reclaim::Compact | Reclaim::EvictHeld(_) | Reclaim::ShrinkLink(LinkLimit::Held(_), _))
         );
-        if !is_harmless && self.evict_overflow(now)? {
-            return Ok(true);
+        if !is_lossless {
+            let has_evicted = self.evict_overflow(now)?;
+            if has_evicted {
+                return Ok(true);
+            }
         }
 
         let Some(step) = step else {
@@ -41,42 +45,59 @@ impl Spool {
             return Ok(false);
         };
         tracing::debug!(?step, usage = ?self.budget.usage, "reclaiming space");
-        let freed = match step {
-            Reclaim::Compact => return self.compact_a_slice().map(|()| true),
+
+        let freed_amount = match step {
+            Reclaim::Compact => {
+                self.compact_a_slice()?;
+                return Ok(true);
+            }
             Reclaim::EvictHeld(bytes) => self.transact(|transaction| transaction.evict_held(bytes))?,
             Reclaim::ShrinkLink(LinkLimit::Held(link), bytes) => {
-                self.transact(|it| it.evict_held_of(link, bytes))?
+                self.transact(|transaction| transaction.evict_held_of(link, bytes))?
             }
             Reclaim::ShrinkLink(LinkLimit::Backlog(link), bytes) => {
-                self.transact(|it| it.drop_oldest_of(link, bytes, now))?
+                self.transact(|transaction| transaction.drop_oldest_of(link, bytes, now))?
             }
             Reclaim::ShrinkLink(LinkLimit::Unacknowledged(link), bytes) => {
                 self.evict_overflow_of(link, bytes, now)?
             }
-            Reclaim::DropSetAside(bytes) => self.transact(|it| it.drop_set_aside(bytes, now))?,
-            Reclaim::DropOldest(bytes) => self.transact(|it| it.drop_oldest(bytes, now))?,
+            Reclaim::DropSetAside(bytes) => {
+                self.transact(|transaction| transaction.drop_set_aside(bytes, now))?
+            }
+            Reclaim::DropOldest(bytes) => self.transact(|transaction| transaction.drop_oldest(bytes, now))?,
         };
         self.measure();
-        // A replay may have pinned the batches, or the tallies may be corrupt.
-        match step {
-            _ if freed.batches > 0 => {}
-            Reclaim::ShrinkLink(limit, _) => _ = self.budget.link_targets.remove(&limit),
-            _ => return Ok(false),
+
+        if freed_amount.batches > 0 {
+            return Ok(true);
         }
-        Ok(true)
+
+        // Nothing was freed. A replay may have pinned the batches, or the tallies may be corrupt.
+        if let Reclaim::ShrinkLink(limit, _) = step {
+            self.budget.link_targets.remove(&limit);
+            return Ok(true);
+        }
+        Ok(false)
     }
 
     fn next_step(&mut self, wanted_bytes: u64) -> Result<Option<Reclaim>, SpoolError> {
         let link_excess = self.link_excess()?;
+
         // Only the running agent knows the limits.
-        if self.config.is_from_file || link_excess.is_none() && !self.budget.is_low(wanted_bytes) {
+        if self.config.is_from_file {
             return Ok(None);
         }
+        if link_excess.is_none() && !self.budget.is_low(wanted_bytes) {
+            return Ok(None);
+        }
+
         // One large commit also leaves a long WAL. Only a WAL that cannot be truncated indicates a reader.
         if self.budget.is_log_long() && self.budget.may_drop && !self.budget.is_disk_full {
             self.cut_log()?;
         }
-        let compaction = if !self.hurry_compaction() {
+
+        let has_compaction_work = self.hurry_compaction();
+        let compaction = if !has_compaction_work {
             Compaction::Exhausted
         } else if self.may_write(Purpose::Rewrite) {
             Compaction::Ready
@@ -85,6 +106,7 @@ impl Spool {
         } else {
             Compaction::Blocked
         };
+
         let can_evict = self.budget.usage.held_bytes > 0
             && held::oldest(&self.db, &links::ids(&self.db)?, &self.pinned())?.is_some();
         Ok(self.budget.next_step(wanted_bytes, compaction, can_evict, link_excess))
@@ -92,14 +114,17 @@ impl Spool {
 
     /// The first link limit that is exceeded, and by how many bytes.
     fn link_excess(&mut self) -> Result<Option<(LinkLimit, u64)>, SpoolError> {
-        while let Some((link, incoming)) = self.budget.incoming.pop_first() {
-            if let Some(max) = self.config.links[link].max_size_bytes {
-                self.budget.limit_backlog(link, max, self.backlog_bytes(link)?, incoming);
+        // Set a target size for each link that has grown.
+        while let Some((link, new_bytes)) = self.budget.incoming.pop_first() {
+            if let Some(max_bytes) = self.config.links[link].max_size_bytes {
+                self.budget.limit_backlog(link, max_bytes, self.backlog_bytes(link)?, new_bytes);
             }
-            if let Some(max) = self.unacknowledged_bytes_max(link)? {
-                self.budget.link_targets.insert(LinkLimit::Unacknowledged(link), max);
+            if let Some(max_bytes) = self.unacknowledged_bytes_max(link)? {
+                self.budget.link_targets.insert(LinkLimit::Unacknowledged(link), max_bytes);
             }
         }
+
+        // Discard the targets that are met.
         while let Some((&limit, &target)) = self.budget.link_targets.first_key_value() {
             let bytes = match limit {
                 LinkLimit::Held(link) => {
@@ -110,6 +135,7 @@ impl Spool {
                 }
                 LinkLimit::Backlog(link) => self.backlog_bytes(link)?,
             };
+
             if bytes > target {
                 return Ok(Some((limit, bytes - target)));
             }
@@ -120,22 +146,32 @@ impl Spool {
 
     /// Checks the limits that no commit checks. Call this about once per second.
     pub(crate) fn tick_limits(&mut self) -> Result<(), SpoolError> {
-        let is_blocking = self.full_queues().contains(&true);
-        if is_blocking {
+        let mut is_starving_a_link = false;
+        if self.full_queues().contains(&true) {
             self.hurry_compaction();
+
+            let report = self.report()?;
+            let (_, idle_links) = report.behind_and_idle();
+            is_starving_a_link = !idle_links.is_empty();
         }
-        // Nothing arrives at a full spool, so a limit on a dead link would never free it for the healthy links.
-        let starves_a_link = is_blocking && !self.report()?.behind_and_idle().1.is_empty();
+
         for (link, config) in LinkIndex::enumerate(&self.config.links) {
-            if let Some(max) = config.hold.and_then(|hold| hold.max_size_bytes) {
-                self.budget.link_targets.insert(LinkLimit::Held(link), max);
+            if let Some(max_bytes) = config.hold.and_then(|hold| hold.max_size_bytes) {
+                self.budget.link_targets.insert(LinkLimit::Held(link), max_bytes);
             }
-            if let Some(max) = config.max_size_bytes.filter(|_| starves_a_link) {
-                self.budget.limit_backlog(link, max, self.backlog_bytes(link)?, IDLE_INCOMING_BYTES);
+
+            // Nothing arrives at a full spool, so a limit on a dead link would never free it for the healthy links.
+            if is_starving_a_link && let Some(max_bytes) = config.max_size_bytes {
+                self.budget.limit_backlog(link, max_bytes, self.backlog_bytes(link)?, IDLE_INCOMING_BYTES);
             }
         }
-        let mut links = self.links.iter().zip(&self.config.links);
-        if !links.any(|(link, config)| config.ring.is_some() && link.leases.has_backlog()) {
+
+        let has_shard_backlog = self
+            .links
+            .iter()
+            .zip(&self.config.links)
+            .any(|(link, config)| config.ring.is_some() && link.leases.has_backlog());
+        if !has_shard_backlog {
             self.budget.is_headroom_lent = false;
         }
         Ok(())

@@ -132,8 +132,8 @@ pub struct ChangeProgress {
     ring: Option<RingMove>,
     is_dry_run: bool,
     accepted_before: Wall,
-    /// The remaining delivery lists, each as a link name and delivery states. The last entry is processed next.
-    lists: Vec<(String, Vec<DeliveryState>)>,
+    /// The remaining delivery lists. The last entry is processed next.
+    lists: Vec<DeliveryList>,
     /// The last batch processed in the current list.
     after: BatchId,
     /// Slices spent on decoding toward a batch of the current list. The number is limited, because two concurrent changes
@@ -142,6 +142,13 @@ pub struct ChangeProgress {
     /// The newest batch when the change started. Later batches are not affected.
     last: BatchId,
     touched: Vec<Touched>,
+}
+
+/// The deliveries that a change reads in one pass: those of the named link in one of the `states`.
+#[derive(Debug, Clone)]
+struct DeliveryList {
+    link: String,
+    states: Vec<DeliveryState>,
 }
 
 /// Why a change cannot be made.
@@ -229,33 +236,108 @@ struct Slice {
     next: Option<BatchId>,
 }
 
+impl Slice {
+    /// Ends the slice at the batch with which its content reaches `max_bytes`.
+    fn truncate_to_bytes(&mut self, max_bytes: u64) {
+        let mut remaining_bytes = max_bytes;
+        for (index, delivery) in self.selected.iter().enumerate() {
+            remaining_bytes = remaining_bytes.saturating_sub(delivery.raw_bytes);
+            if remaining_bytes == 0 {
+                self.next = Some(delivery.batch);
+                self.selected.truncate(index + 1);
+                return;
+            }
+        }
+    }
+}
+
 /// Reports which batches `change` would affect, without writing to the file.
 pub(super) fn dry_run(db: &Connection, change: Change) -> Result<Vec<Touched>, ChangeError> {
     let mut progress = ChangeProgress::begin(db, &[], Change { is_dry_run: true, ..change }, BatchId::MAX)?;
-    let (mut names, mut bodies) = (Names::default(), BodyReader::default());
+    let mut names = Names::default();
+    let mut bodies = BodyReader::default();
+
     loop {
         let mut slice = progress.select(db, u64::MAX)?;
         if let Some(replay) = &progress.replay {
             replay.count_lines(db, &mut names, &mut bodies, &mut slice.selected).map_err(SpoolError::from)?;
         }
-        if !progress.pass(&slice) {
+
+        let has_more = progress.pass(&slice);
+        if !has_more {
             return progress.into_touched();
         }
     }
 }
 
-/// Checks that the link or ring `to`, which carries the queue `other`, can send the batches of `from`.
-fn check_move(from: &StoredLink, to: &str, other: &str) -> Result<(), ChangeError> {
-    let (is_declared, queue, from) = (from.is_declared, from.queue.clone(), from.name.clone());
-    let (to, other) = (to.to_owned(), other.to_owned());
-    if is_declared && queue != other {
-        // If the topology no longer has the link, its batches may move to any other link.
-        Err(ChangeError::OtherQueue { from, queue, to, other })
-    } else if let (None, Some(ring)) = (ShardLink::parse(&from), ShardLink::ring_of(&to)) {
-        Err(ChangeError::IntoRing { from, to, ring })
-    } else {
-        Ok(())
+/// Finds the link whose batches a change selects.
+fn find_source_link<'a>(stored_links: &'a [StoredLink], name: &str) -> Result<&'a StoredLink, ChangeError> {
+    stored_links.iter().find(|link| link.name == name).ok_or_else(|| ChangeError::NoSuchLink {
+        name: name.to_owned(),
+        known: stored_links.iter().map(|link| link.name.clone()).collect(),
+    })
+}
+
+/// Finds the link to which batches move. An error suggests only links and rings that are in the topology.
+fn find_target_link<'a>(stored_links: &'a [StoredLink], name: &str) -> Result<&'a StoredLink, ChangeError> {
+    stored_links.iter().find(|link| link.name == name).ok_or_else(|| {
+        let declared_names = stored_links.iter().filter(|link| link.is_declared).map(|link| &*link.name);
+        ChangeError::NoSuchLink { name: name.to_owned(), known: ShardLink::targets(declared_names) }
+    })
+}
+
+/// Validates a move from `source`, or from all links, to `target`. Returns a [`RingMove`] if the target is a ring.
+fn prepare_move(
+    db: &Connection,
+    links: &[LinkConfig],
+    stored_links: &[StoredLink],
+    source: Option<&StoredLink>,
+    target: &str,
+) -> Result<Option<RingMove>, ChangeError> {
+    let is_target_shard =
+        |link: &StoredLink| link.is_declared && ShardLink::ring_of(&link.name).as_deref() == Some(target);
+    if let Some(source) = source
+        && is_target_shard(source)
+    {
+        return Err(ChangeError::OwnRing(source.name.clone()));
     }
+
+    // Look for a ring first, because a ring may have the same name as the link that it replaced.
+    if let Some(shard) = stored_links.iter().find(|link| is_target_shard(link)) {
+        let ring = RingMove::begin(db, links, target)?;
+        if let Some(source) = source {
+            check_move(source, target, &shard.queue)?;
+        }
+        return Ok(Some(ring));
+    }
+
+    let target_link = find_target_link(stored_links, target)?;
+    if let Some(source) = source {
+        if source.name == target {
+            return Err(ChangeError::SameLink(target.to_owned()));
+        }
+        check_move(source, target, &target_link.queue)?;
+    }
+    Ok(None)
+}
+
+/// Checks that the link or ring `target`, which carries `target_queue`, can send the batches of `source`.
+fn check_move(source: &StoredLink, target: &str, target_queue: &str) -> Result<(), ChangeError> {
+    // If the topology no longer has the link, its batches may move to any other link.
+    if source.is_declared && source.queue != target_queue {
+        return Err(ChangeError::OtherQueue {
+            from: source.name.clone(),
+            queue: source.queue.clone(),
+            to: target.to_owned(),
+            other: target_queue.to_owned(),
+        });
+    }
+
+    let is_source_a_shard = ShardLink::parse(&source.name).is_some();
+    if !is_source_a_shard && let Some(ring) = ShardLink::ring_of(target) {
+        return Err(ChangeError::IntoRing { from: source.name.clone(), to: target.to_owned(), ring });
+    }
+    Ok(())
 }
 
 /// The states that a change reads. The states of a group are read in one pass, because a running link moves batches
@@ -269,15 +351,15 @@ fn state_groups(selection: &Selection, action: &ChangeAction) -> Vec<Vec<Deliver
         _ => {}
     }
 
-    let mut on_their_way = Vec::new();
+    let mut active_states = Vec::new();
     if selection.waiting {
-        on_their_way.push(Waiting);
+        active_states.push(Waiting);
     }
     if selection.unacknowledged {
-        on_their_way.push(Unacknowledged);
+        active_states.push(Unacknowledged);
     }
 
-    if selection.set_aside { vec![vec![Aside], on_their_way] } else { vec![on_their_way] }
+    if selection.set_aside { vec![vec![Aside], active_states] } else { vec![active_states] }
 }
 
 impl ChangeProgress {
@@ -288,46 +370,34 @@ impl ChangeProgress {
         last: BatchId,
     ) -> Result<Self, ChangeError> {
         let Change { selection, action, is_dry_run } = change;
-        let known = links::all(db).map_err(SpoolError::from)?;
-        let find = |name: &String, offered| {
-            known
-                .iter()
-                .find(|link| link.name == *name)
-                .ok_or_else(|| ChangeError::NoSuchLink { name: name.clone(), known: offered })
+
+        let stored_links = links::all(db).map_err(SpoolError::from)?;
+        let source = match &selection.link {
+            Some(name) => Some(find_source_link(&stored_links, name)?),
+            None => None,
         };
-        let names = known.iter().map(|link| link.name.clone());
-        let only = selection.link.as_ref().map(|name| find(name, names.collect())).transpose()?;
-        let mut ring = None;
-        if let ChangeAction::MoveTo(target) = &action {
-            // Look for a ring first, because a ring may have the same name as the link that it replaced.
-            let is_shard =
-                |it: &&StoredLink| it.is_declared && ShardLink::ring_of(&it.name).as_ref() == Some(target);
-            if let Some(from) = only.filter(is_shard) {
-                return Err(ChangeError::OwnRing(from.name.clone()));
-            }
-            let to = match known.iter().find(is_shard) {
-                Some(shard) => {
-                    ring = Some(RingMove::begin(db, links, target)?);
-                    shard
-                }
-                None if selection.link.as_ref() == Some(target) => {
-                    return Err(ChangeError::SameLink(target.clone()));
-                }
-                None => {
-                    let declared = known.iter().filter(|link| link.is_declared);
-                    find(target, ShardLink::targets(declared.map(|link| &*link.name)))?
-                }
-            };
-            only.map_or(Ok(()), |from| check_move(from, target, &to.queue))?;
-        }
+        let ring = match &action {
+            ChangeAction::MoveTo(target) => prepare_move(db, links, &stored_links, source, target)?,
+            _ => None,
+        };
         let replay = Replay::of(&action)?;
+
         let state_groups = state_groups(&selection, &action);
-        let links = known.iter().rev().filter(|link| only.is_none_or(|only| only.id == link.id));
-        // A replay skips links that are not in the topology, because their batches would never be sent.
-        let links = links.filter(|link| link.is_declared || replay.is_none());
-        let lists = links
-            .flat_map(|link| state_groups.iter().map(|states| (link.name.clone(), states.clone())))
-            .collect();
+        let mut lists = Vec::new();
+        for link in stored_links.iter().rev() {
+            if source.is_some_and(|source| source.id != link.id) {
+                continue;
+            }
+            // A replay skips links that are not in the topology, because their batches would never be sent.
+            if replay.is_some() && !link.is_declared {
+                continue;
+            }
+
+            for states in &state_groups {
+                lists.push(DeliveryList { link: link.name.clone(), states: states.clone() });
+            }
+        }
+
         Ok(Self {
             action,
             replay,
@@ -342,47 +412,56 @@ impl ChangeProgress {
         })
     }
 
-    /// Selects the next slice. If its lines will be read, their copies need at most `bytes_max`.
-    fn select(&self, db: &Connection, bytes_max: u64) -> Result<Slice, SpoolError> {
-        let Some((link, states)) = self.lists.last() else { return Ok(Slice::default()) };
+    /// Selects the next slice. If its lines will be read, their copies need at most `max_bytes`.
+    fn select(&self, db: &Connection, max_bytes: u64) -> Result<Slice, SpoolError> {
+        let Some(list) = self.lists.last() else { return Ok(Slice::default()) };
         // The link is looked up by name each time, because the file may have been replaced since the last slice.
-        let Some(link) = links::id_of(db, link)? else { return Ok(Slice::default()) };
-        let at_once = if self.is_dry_run && !self.reads_lines() { SCANNED_AT_ONCE } else { CHANGED_AT_ONCE };
-        let mut selected = deliveries::find(db, link, states, &(self.after.next()..=self.last), at_once)?;
-        let mut next = selected.get(at_once - 1).map(|last| last.batch);
-        selected.retain(|found| found.accepted_at.last < self.accepted_before);
+        let Some(link) = links::id_of(db, &list.link)? else { return Ok(Slice::default()) };
+
+        let max_batches =
+            if self.is_dry_run && !self.reads_lines() { SCANNED_AT_ONCE } else { CHANGED_AT_ONCE };
+        let rows = self.after.next()..=self.last;
+        let mut deliveries = deliveries::find(db, link, &list.states, &rows, max_batches)?;
+        // A short result is the end of the list.
+        let next = deliveries.get(max_batches - 1).map(|delivery| delivery.batch);
+
+        deliveries.retain(|delivery| delivery.accepted_at.last < self.accepted_before);
         if let Some(replay) = &self.replay {
-            selected = replay.select(db, selected)?;
+            deliveries = replay.select(db, deliveries)?;
         }
-        let mut bytes_left =
-            READ_BYTES_MAX.min(bytes_max / self.ring.as_ref().map_or(1, |ring| ring.replicas));
-        let is_last = |found: &FoundDelivery| {
-            bytes_left = bytes_left.saturating_sub(found.raw_bytes);
-            bytes_left == 0
-        };
-        if let Some(last) = selected.iter().position(is_last).filter(|_| self.reads_lines()) {
-            next = Some(selected[last].batch);
-            selected.truncate(last + 1);
+
+        let mut slice = Slice { selected: deliveries, next };
+        if self.reads_lines() {
+            let copies = self.ring.as_ref().map_or(1, |ring| ring.replicas);
+            slice.truncate_to_bytes(READ_BYTES_MAX.min(max_bytes / copies));
         }
-        Ok(Slice { selected, next })
+        Ok(slice)
     }
 
+    /// Whether the change has to decode the content of its batches.
     fn reads_lines(&self) -> bool {
-        match self.is_dry_run {
-            true => self.replay.as_ref().is_some_and(Replay::reads_lines),
-            false => self.replay.is_some() || self.ring.is_some(),
+        if self.is_dry_run {
+            self.replay.as_ref().is_some_and(Replay::reads_lines)
+        } else {
+            self.replay.is_some() || self.ring.is_some()
         }
     }
 
     /// Advances past `slice`. Returns whether there is more to do.
     fn pass(&mut self, slice: &Slice) -> bool {
-        let Some((link, _)) = self.lists.last().cloned() else { return false };
-        slice.selected.iter().filter(|found| found.lines > 0).for_each(|found| self.touch(&link, found));
+        let Some(list) = self.lists.last() else { return false };
+        let link = list.link.clone();
+        for delivery in slice.selected.iter().filter(|delivery| delivery.lines > 0) {
+            self.touch(&link, delivery);
+        }
+
         self.after = slice.next.unwrap_or(BatchId::NONE);
         if slice.next.is_none() {
             self.lists.pop();
             self.approach_slices = 0;
-            self.replay.iter_mut().for_each(Replay::begin_list);
+            if let Some(replay) = &mut self.replay {
+                replay.begin_list();
+            }
         }
         !self.lists.is_empty()
     }
@@ -394,38 +473,40 @@ impl ChangeProgress {
 
     /// The affected batches per link. Fails if a replay stopped early.
     pub(crate) fn into_touched(mut self) -> Result<Vec<Touched>, ChangeError> {
-        let Some((link, _)) = self.lists.pop() else { return Ok(self.touched) };
+        let Some(unfinished_list) = self.lists.pop() else { return Ok(self.touched) };
         if self.ring.is_none() {
-            return Err(ChangeError::NoRoom {
-                lines: self.touched.iter().map(|touched| touched.lines).sum(),
-            });
+            let lines = self.touched.iter().map(|summary| summary.lines).sum();
+            return Err(ChangeError::NoRoom { lines });
         }
-        self.touched_of(&link).is_unfinished = true;
+
+        self.touched_of(&unfinished_list.link).is_unfinished = true;
         Ok(self.touched)
     }
 
-    fn touch(&mut self, link: &str, found: &FoundDelivery) {
-        let touched = self.touched_of(link);
-        touched.batches += 1;
-        touched.lines += found.lines;
-        touched.accepted_first_ms = touched.accepted_first_ms.min(found.accepted_at.first);
-        touched.accepted_last_ms = touched.accepted_last_ms.max(found.accepted_at.last);
+    fn touch(&mut self, link: &str, delivery: &FoundDelivery) {
+        let summary = self.touched_of(link);
+        summary.batches += 1;
+        summary.lines += delivery.lines;
+        summary.accepted_first_ms = summary.accepted_first_ms.min(delivery.accepted_at.first);
+        summary.accepted_last_ms = summary.accepted_last_ms.max(delivery.accepted_at.last);
     }
 
+    /// The summary for `link`, which is created on first use.
     fn touched_of(&mut self, link: &str) -> &mut Touched {
-        let known = self.touched.iter().position(|touched| touched.link == link);
-        let number = known.unwrap_or(self.touched.len());
-        if known.is_none() {
-            self.touched.push(Touched {
-                link: link.to_owned(),
-                batches: 0,
-                lines: 0,
-                accepted_first_ms: Wall::MAX,
-                accepted_last_ms: Wall::MIN,
-                is_unfinished: false,
-            });
+        if let Some(index) = self.touched.iter().position(|summary| summary.link == link) {
+            return &mut self.touched[index];
         }
-        &mut self.touched[number]
+
+        let index = self.touched.len();
+        self.touched.push(Touched {
+            link: link.to_owned(),
+            batches: 0,
+            lines: 0,
+            accepted_first_ms: Wall::MAX,
+            accepted_last_ms: Wall::MIN,
+            is_unfinished: false,
+        });
+        &mut self.touched[index]
     }
 }
 
@@ -434,7 +515,10 @@ impl Spool {
     pub fn begin_change(&mut self, change: Change) -> Result<ChangeProgress, ChangeError> {
         let progress =
             ChangeProgress::begin(&self.db, &self.config.links, change, self.records.next_id.previous())?;
-        if let Some(replay) = progress.replay.as_ref().filter(|_| !progress.is_dry_run) {
+
+        if !progress.is_dry_run
+            && let Some(replay) = &progress.replay
+        {
             self.pin(*replay.confirmed.start())?;
         }
         Ok(progress)
@@ -443,28 +527,25 @@ impl Spool {
     /// Applies the next slice of a change. Returns false if the change is done or has run out of space.
     pub fn change_slice(&mut self, progress: &mut ChangeProgress, now: Wall) -> Result<bool, SpoolError> {
         let mut slice = progress.select(&self.db, self.budget.limits.slice_bytes())?;
+
         // The slice may start deep inside a block, and commits must not wait while all of that is decoded.
         if let Some(&FoundDelivery { batch, block: Some(block), .. }) = slice.selected.first()
             && progress.reads_lines()
             && progress.approach_slices < SEGMENTS_MAX
-            && !self.records.readers.other.approach(&self.db, block, batch)?
         {
-            progress.approach_slices += 1;
-            return Ok(true);
+            let has_reached_batch = self.records.readers.other.approach(&self.db, block, batch)?;
+            if !has_reached_batch {
+                progress.approach_slices += 1;
+                return Ok(true);
+            }
         }
 
-        if progress.replay.is_none() && !progress.is_dry_run {
-            self.requeue_unacknowledged(&mut slice.selected)?;
+        match self.apply_to_deliveries(progress, &mut slice.selected, now)? {
+            Grant::Now => {}
+            Grant::Soon => return Ok(true),
+            Grant::AfterDelivery => return Ok(false),
         }
-        let grant = match (&mut progress.replay, &mut progress.ring) {
-            (Some(replay), _) => self.replay(replay, &mut slice.selected, progress.is_dry_run, now)?,
-            _ if progress.is_dry_run => Grant::Now,
-            (_, Some(ring)) => self.move_into_ring(ring, &slice.selected, now)?,
-            _ => self.change(&progress.action, &slice.selected, now).map(|()| Grant::Now)?,
-        };
-        if grant != Grant::Now {
-            return Ok(grant == Grant::Soon);
-        }
+
         let has_more = progress.pass(&slice);
         if !has_more && progress.replay.is_some() && !progress.is_dry_run {
             self.unpin();
@@ -472,14 +553,37 @@ impl Spool {
         Ok(has_more)
     }
 
-    /// Returns the unacknowledged batches in `found` to the backlog, from where they can be moved or discarded.
-    fn requeue_unacknowledged(&mut self, found: &mut [FoundDelivery]) -> Result<(), SpoolError> {
-        if found.iter().all(|delivery| delivery.state != Unacknowledged) {
+    /// Applies the change to `deliveries`, if the budget grants the space that it needs.
+    fn apply_to_deliveries(
+        &mut self,
+        progress: &mut ChangeProgress,
+        deliveries: &mut Vec<FoundDelivery>,
+        now: Wall,
+    ) -> Result<Grant, SpoolError> {
+        if let Some(replay) = &mut progress.replay {
+            return self.replay(replay, deliveries, progress.is_dry_run, now);
+        }
+        if progress.is_dry_run {
+            return Ok(Grant::Now);
+        }
+
+        self.requeue_unacknowledged(deliveries)?;
+        if let Some(ring) = &mut progress.ring {
+            return self.move_into_ring(ring, deliveries, now);
+        }
+
+        self.change(&progress.action, deliveries, now)?;
+        Ok(Grant::Now)
+    }
+
+    /// Returns the unacknowledged batches in `deliveries` to the backlog, from where they can be moved or discarded.
+    fn requeue_unacknowledged(&mut self, deliveries: &mut [FoundDelivery]) -> Result<(), SpoolError> {
+        if deliveries.iter().all(|delivery| delivery.state != Unacknowledged) {
             return Ok(());
         }
 
         self.transact(|transaction| {
-            for delivery in found.iter_mut().filter(|delivery| delivery.state == Unacknowledged) {
+            for delivery in deliveries.iter_mut().filter(|delivery| delivery.state == Unacknowledged) {
                 transaction.requeue_unacknowledged(delivery.link, delivery.batch)?;
                 delivery.state = Waiting;
             }
@@ -487,46 +591,52 @@ impl Spool {
         })
     }
 
+    /// Applies an `action` that needs no space.
     fn change(
         &mut self,
         action: &ChangeAction,
-        found: &[FoundDelivery],
+        deliveries: &[FoundDelivery],
         now: Wall,
     ) -> Result<(), SpoolError> {
         match action {
             ChangeAction::Discard => self.transact(|transaction| {
-                found
-                    .iter()
-                    .try_for_each(|it| transaction.drop_batch(it.link, it.batch, DropReason::Discarded, now))
+                for delivery in deliveries {
+                    transaction.drop_batch(delivery.link, delivery.batch, DropReason::Discarded, now)?;
+                }
+                Ok(())
             }),
             ChangeAction::Retry => {
                 // Batches that are not set aside are already queued.
-                let set_aside: Vec<&FoundDelivery> =
-                    found.iter().filter(|found| found.state == Aside).collect();
+                let set_aside: Vec<_> =
+                    deliveries.iter().filter(|delivery| delivery.state == Aside).collect();
                 let Some(first) = set_aside.first() else { return Ok(()) };
-                self.wait_again(
-                    first.link,
-                    &set_aside.iter().map(|found| found.batch).collect::<Vec<BatchId>>(),
-                )
+
+                let ids: Vec<_> = set_aside.iter().map(|delivery| delivery.batch).collect();
+                self.wait_again(first.link, &ids)
             }
             ChangeAction::MoveTo(target) => match links::id_of(&self.db, target)? {
-                Some(target) => self.move_to(target, found),
+                Some(target) => self.move_to(target, deliveries),
                 None => Ok(()),
             },
-            // `change_slice` handles these itself.
+            // `apply_to_deliveries` handles these itself.
             ChangeAction::Requeue | ChangeAction::Replay { .. } | ChangeAction::Restore { .. } => Ok(()),
         }
     }
 
     /// Moves batches to the backlog of `target`.
-    fn move_to(&mut self, target: LinkId, found: &[FoundDelivery]) -> Result<(), SpoolError> {
-        let (Some(first), Some(last)) = (found.first(), found.last()) else { return Ok(()) };
+    fn move_to(&mut self, target: LinkId, deliveries: &[FoundDelivery]) -> Result<(), SpoolError> {
+        let (Some(first), Some(last)) = (deliveries.first(), deliveries.last()) else { return Ok(()) };
+
         self.transact(|transaction| {
-            let mut found = found.iter();
-            found
-                .try_for_each(|found| transaction.move_delivery(found.link, target, found.state, found.batch))
+            for delivery in deliveries {
+                transaction.move_delivery(delivery.link, target, delivery.state, delivery.batch)?;
+            }
+            Ok(())
         })?;
-        self.note_requeued(Some(first.batch).filter(|_| first.state == Aside));
+
+        let first_set_aside = if first.state == Aside { Some(first.batch) } else { None };
+        self.note_requeued(first_set_aside);
+
         if let Some(link) = self.links.iter().find(|link| link.id == target) {
             link.leases.added(first.batch, last.batch);
         }

@@ -7,6 +7,7 @@ pub(super) mod records;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forwarder::{Offset, Reading, Steady, Wall};
@@ -27,7 +28,7 @@ use crate::tables::refusals::KnownRefusals;
 use crate::tables::salvage::progress::Salvaged;
 use crate::tables::tally::{self, Account};
 use crate::tables::{links, set_aside};
-use crate::{Spool, SpoolError, SpoolTransaction};
+use crate::{OpenError, Spool, SpoolError};
 
 /// VACUUM runs only if at most this many pages are in use, so that it takes milliseconds.
 const REWRITE_PAGES_MAX: u64 = 512;
@@ -52,8 +53,9 @@ const UNKNOWN_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
 #[derive(Default)]
 pub(super) struct Maintenance {
     pub(super) freshness: Freshness,
-    /// The sum of the clock steps seen so far. `jumped_at` is the time of the last step that counted as a jump.
+    /// The sum of the clock steps seen so far.
     stepped: Offset,
+    /// The time of the last clock step that counted as a jump.
     jumped_at: Option<Steady>,
     /// The row after which each link's expiry sweep resumes.
     pub(super) swept_for_expired: HashMap<LinkIndex, BatchId>,
@@ -89,9 +91,13 @@ impl Spool {
             self.update_overflow(now)?;
         }
 
-        if self.work_on_retention(now)? || self.reclaim(0, now)? {
+        if self.work_on_retention(now)? {
             return Ok(true);
         }
+        if self.reclaim(0, now)? {
+            return Ok(true);
+        }
+
         if self.records.salvages.is_empty() { self.compact() } else { self.salvage(now) }
     }
 
@@ -102,78 +108,103 @@ impl Spool {
         if salvage.open_file().is_err() {
             return Ok(false);
         }
+
         // Drained batches leave free pages. A small file may also grow, so that the copying gets started.
-        let (pages, free) = sqlite::page_counts(&self.db)?;
+        let (pages, free_pages) = sqlite::page_counts(&self.db)?;
         let is_small = pages * PAGE_BYTES <= self.budget.limits.reserve_bytes / 4;
-        let is_drained =
-            self.budget.excess_bytes() == 0 && (is_small || free * PAGE_BYTES >= 2 * SLICE_BYTES);
-        let copied = match self.make_space(Purpose::Transfer { is_drained }, now)? {
-            Grant::Now => self.copy_slice(now).map(|()| true),
-            grant => Ok(grant == Grant::Soon),
-        };
-        if let Err(SpoolError::Full(_)) = copied {
-            self.give_up_reserve();
-            return Ok(false);
+        let has_free_pages = free_pages * PAGE_BYTES >= 2 * SLICE_BYTES;
+        let is_drained = self.budget.excess_bytes() == 0 && (is_small || has_free_pages);
+
+        match self.make_space(Purpose::Transfer { is_drained }, now)? {
+            Grant::Now => {}
+            Grant::Soon => return Ok(true),
+            Grant::AfterDelivery => return Ok(false),
         }
-        copied
+
+        match self.copy_slice(now) {
+            Ok(()) => Ok(true),
+            Err(SpoolError::Full(_)) => {
+                self.give_up_reserve();
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     fn copy_slice(&mut self, now: Wall) -> Result<(), SpoolError> {
         let Some(salvage) = self.records.salvages.first_mut() else { return Ok(()) };
         let links: Vec<_> = self.links.iter().map(|link| link.id).zip(&self.config.links).collect();
+
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let slice = salvage.copy_slice(&tx, &links, now)?;
         tx.commit()?;
         salvage.committed(&slice);
+
         if !slice.waiting.is_empty() {
             // The links rewind to the salvaged rows, and some of the later cached rows are already delivered.
             self.forget_recent();
         }
+
         for (link_id, batches) in &slice.waiting {
-            let waits = self.links.iter().filter(|link| link.id == *link_id);
-            waits.for_each(|link| link.leases.added(*batches.start(), *batches.end()));
+            for link in self.links.iter().filter(|link| link.id == *link_id) {
+                link.leases.added(*batches.start(), *batches.end());
+            }
         }
         for (link_id, reason) in &slice.set_aside {
-            let of_link = self.links.iter_mut().filter(|link| link.id == *link_id);
-            of_link.for_each(|link| link.retries.set_aside(reason, Instant::now()));
+            for link in self.links.iter_mut().filter(|link| link.id == *link_id) {
+                link.retries.set_aside(reason, Instant::now());
+            }
         }
-        if let Some(salvaged) = slice.end {
-            self.end_salvage(salvaged);
+
+        if let Some(totals) = slice.end {
+            self.end_salvage(totals);
         }
         self.measure();
-        // Apply the verdicts that arrived while their batches were still in the corrupt file.
-        let postponed = std::mem::take(&mut self.in_memory.postponed);
-        let settle = |transaction: &mut SpoolTransaction<'_>| {
-            postponed
-                .iter()
-                .try_for_each(|(link, rows, verdict)| transaction.settle(*link, rows.clone(), verdict))
-        };
-        if !postponed.is_empty()
-            && let Err(error) = self.transact(settle)
-        {
-            self.in_memory.postponed = postponed;
-            return Err(error);
-        }
-        Ok(())
+        self.apply_postponed_outcomes()
     }
 
-    fn end_salvage(&mut self, salvaged: Salvaged) {
+    /// Applies the outcomes that arrived while their batches were still in the corrupt file. On error they are kept
+    /// for the next call.
+    fn apply_postponed_outcomes(&mut self) -> Result<(), SpoolError> {
+        let outcomes = std::mem::take(&mut self.in_memory.postponed);
+        if outcomes.is_empty() {
+            return Ok(());
+        }
+
+        let result = self.transact(|transaction| {
+            for (link, rows, outcome) in &outcomes {
+                transaction.settle(*link, rows.clone(), outcome)?;
+            }
+            Ok(())
+        });
+        if result.is_err() {
+            self.in_memory.postponed = outcomes;
+        }
+        result
+    }
+
+    fn end_salvage(&mut self, totals: Salvaged) {
         let salvage = self.records.salvages.remove(0);
         self.records.compactor.rescan_from(BatchId::FIRST);
-        let is_counted =
+
+        let are_losses_counted =
             self.losses(Wall::EPOCH).is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
-        let is_whole = is_counted && salvaged.unreadable_batches == 0 && salvaged.lost_lines == 0;
-        let advice = match (self.budget.is_disk_full, is_whole) {
-            (true, _) => "the disk is full, so the old file is deleted",
-            (false, true) => "delete the old file",
-            (false, false) => "keep the old file if you want to recover the rest",
+        let is_complete = are_losses_counted && totals.unreadable_batches == 0 && totals.lost_lines == 0;
+        let advice = if self.budget.is_disk_full {
+            "the disk is full, so the old file is deleted"
+        } else if is_complete {
+            "delete the old file"
+        } else {
+            "keep the old file if you want to recover the rest"
         };
+
         tracing::error!(
             aside = %salvage.path().display(),
-            batches = salvaged.batches, lines = salvaged.lines, unreadable = salvaged.unreadable_batches,
-            lost_lines = salvaged.lost_lines,
+            batches = totals.batches, lines = totals.lines, unreadable = totals.unreadable_batches,
+            lost_lines = totals.lost_lines,
             "the spool file was corrupt: every readable batch was copied; {advice}"
         );
+
         if self.budget.is_disk_full {
             salvage.delete_file();
         }
@@ -182,35 +213,29 @@ impl Spool {
     /// Recreates the file if it was deleted or replaced while the agent is running. Until then the spool keeps using
     /// the unlinked file, which exists as long as it is open.
     pub(super) fn put_back_if_gone(&mut self, now: Wall) -> Result<(), SpoolError> {
-        let locked = self.disk.file.keep_lock();
+        let lock_result = self.disk.file.keep_lock();
         if !self.disk.file.is_gone() {
             return Ok(());
         }
+
         let path = self.disk.file.database();
-        // A copy that does not fit would take a long time and then fail.
-        let is_room =
-            disk_free_bytes(&self.config.dir).is_ok_and(|free| free > self.budget.usage.pages_bytes);
-        let copied = locked.and_then(|()| is_room.then(|| self.disk.file.copy(&self.db)).transpose());
-        let new = match copied {
-            Ok(Some(new)) => new,
-            failed => {
-                let error = failed.err().map_or("the disk is full".to_owned(), |error| error.to_string());
-                if self.disk.copy_warnings.failed(Instant::now(), &error).is_some() {
-                    tracing::error!(
-                        file = %path.display(),
-                        error,
-                        needed_bytes = self.budget.usage.pages_bytes,
-                        "the spool file was deleted or replaced and cannot be recreated; the agent still has \
-                         all metrics but will lose them if it stops: free some disk space and keep the agent running"
-                    );
-                }
+        let copy = match lock_result.and_then(|()| self.copy_file_if_it_fits()) {
+            Ok(Some(copy)) => copy,
+            Ok(None) => {
+                self.log_recreate_failure(&path, "the disk is full");
+                return Ok(());
+            }
+            Err(error) => {
+                self.log_recreate_failure(&path, &error.to_string());
                 return Ok(());
             }
         };
+
         // SQLite must not have the old file open any more.
         self.db = Connection::open_in_memory()?;
-        let db = self.disk.file.put_back(&new, now)?;
+        let db = self.disk.file.put_back(&copy, now)?;
         self.switch_to(db)?;
+
         tracing::error!(
             file = %path.display(),
             "the spool file was deleted or replaced while the agent was running; it has been recreated, and nothing is lost"
@@ -218,38 +243,76 @@ impl Spool {
         Ok(())
     }
 
+    /// Copies the open database to a new file. Returns `None` if the disk has too little free space.
+    fn copy_file_if_it_fits(&self) -> Result<Option<PathBuf>, OpenError> {
+        // A copy that does not fit would take a long time and then fail.
+        let has_space = disk_free_bytes(&self.config.dir)
+            .is_ok_and(|free_bytes| free_bytes > self.budget.usage.pages_bytes);
+        if !has_space {
+            return Ok(None);
+        }
+        Ok(Some(self.disk.file.copy(&self.db)?))
+    }
+
+    fn log_recreate_failure(&mut self, path: &Path, error: &str) {
+        if self.disk.copy_warnings.failed(Instant::now(), error).is_none() {
+            return;
+        }
+
+        tracing::error!(
+            file = %path.display(),
+            error,
+            needed_bytes = self.budget.usage.pages_bytes,
+            "the spool file was deleted or replaced and cannot be recreated; the agent still has \
+             all metrics but will lose them if it stops: free some disk space and keep the agent running"
+        );
+    }
+
     /// Runs periodic maintenance. Call this about once per second. It restores the reserve once there is space,
     /// truncates a WAL that fills the spool, and returns free pages to the file system. Most pages are returned after
-    /// an idle second, when an oversized WAL is also truncated. `is_wanted` returns true if other work is waiting.
-    pub(crate) fn tick(&mut self, reading: Reading, is_wanted: impl Fn() -> bool) -> Result<(), SpoolError> {
+    /// an idle second, when an oversized WAL is also truncated. `should_yield` returns true if other work is waiting.
+    pub(crate) fn tick(
+        &mut self,
+        reading: Reading,
+        should_yield: impl Fn() -> bool,
+    ) -> Result<(), SpoolError> {
         let now = reading.wall;
         if self.is_without_file() {
             return self.make_file(now);
         }
+
         self.regain_disk_space()?;
         self.move_borders();
+
+        // Detect and repair damage.
         self.put_back_if_gone(now)?;
         self.find_damaged_set_aside()?;
         self.drop_damaged(now)?;
         self.find_hidden_batches()?;
         self.detect_setback(now)?;
+
+        // Retry, expire and compact.
         self.tick_set_aside()?;
         self.drop_expired(reading)?;
         self.tick_retention(now)?;
         self.expire_held(reading)?;
         self.trim_records()?;
         self.tick_compaction()?;
+
         let is_idle = !std::mem::take(&mut self.maintenance.was_used);
         if is_idle {
             self.forget_recent();
-            self.shrink(is_wanted)?;
+            self.shrink(should_yield)?;
         } else {
             // A spool with a live stream is never idle, so shrink a large file by a few pages every second.
             self.shrink_large()?;
         }
+
         self.measure();
         self.tick_limits()?;
-        if is_idle && self.budget.is_log_long() || self.budget.limits.is_full_of_log(self.budget.usage) {
+
+        let has_idle_oversized_wal = is_idle && self.budget.is_log_long();
+        if has_idle_oversized_wal || self.budget.limits.is_full_of_log(self.budget.usage) {
             self.cut_log()?;
         }
         Ok(())
@@ -261,9 +324,11 @@ impl Spool {
         if !self.records.salvages.is_empty() {
             return Ok(());
         }
+
         for link in &self.links {
-            let Some(known) = link.leases.known_rows() else { continue };
-            if tally::amount(&self.db, link.id, Account::Backlog)?.batches > known.cast_signed() {
+            let Some(known_rows) = link.leases.known_rows() else { continue };
+            let backlog = tally::amount(&self.db, link.id, Account::Backlog)?;
+            if backlog.batches > known_rows.cast_signed() {
                 return Err(sqlite::corrupt("some batches in the backlog cannot be found").into());
             }
         }
@@ -276,10 +341,12 @@ impl Spool {
     pub(crate) fn cut_log(&mut self) -> Result<(), SpoolError> {
         // Do not wait for a reader. The next tick retries.
         self.db.busy_timeout(Duration::ZERO)?;
-        let cut = checkpoint(&self.db, "TRUNCATE");
+        let checkpoint_result = checkpoint(&self.db, "TRUNCATE");
         self.db.busy_timeout(BUSY_TIMEOUT)?;
+
         self.claim_log();
-        cut?;
+        checkpoint_result?;
+
         self.measure();
         if self.budget.limits.is_full_of_log(self.budget.usage) {
             self.warn_of_reader();
@@ -291,6 +358,7 @@ impl Spool {
         if self.disk.reader_warnings.failed(Instant::now(), "another process reads the file").is_none() {
             return;
         }
+
         let path = self.disk.file.database();
         tracing::warn!(
             log_bytes = self.budget.usage.wal_bytes,
@@ -301,15 +369,20 @@ impl Spool {
     }
 
     /// Returns free pages to the file system until other work is waiting.
-    fn shrink(&self, is_wanted: impl Fn() -> bool) -> Result<(), SpoolError> {
-        let until = Instant::now() + SHRINK_IN_A_SECOND;
-        while self.shrink_a_little()? && !is_wanted() && Instant::now() < until {}
-        Ok(())
+    fn shrink(&self, should_yield: impl Fn() -> bool) -> Result<(), SpoolError> {
+        let deadline = Instant::now() + SHRINK_IN_A_SECOND;
+        loop {
+            let can_shrink_more = self.shrink_a_little()?;
+            if !can_shrink_more || should_yield() || Instant::now() >= deadline {
+                return Ok(());
+            }
+        }
     }
 
     /// Shrinks a large file a little. A small file would only grow again.
     fn shrink_large(&self) -> Result<(), SpoolError> {
-        if sqlite::page_counts(&self.db)?.0 > REWRITE_FILE_PAGES_MAX {
+        let (pages, _) = sqlite::page_counts(&self.db)?;
+        if pages > REWRITE_FILE_PAGES_MAX {
             self.shrink_a_little()?;
         }
         Ok(())
@@ -317,18 +390,23 @@ impl Spool {
 
     /// Shrinks the file a little if more than a quarter of it is free. Returns whether it may shrink further.
     fn shrink_a_little(&self) -> Result<bool, SpoolError> {
-        let (pages, free) = sqlite::page_counts(&self.db)?;
-        if free <= FREE_PAGES_KEPT || free * 4 <= pages {
+        let (pages, free_pages) = sqlite::page_counts(&self.db)?;
+        if free_pages <= FREE_PAGES_KEPT || free_pages * 4 <= pages {
             return Ok(false);
         }
-        if pages <= REWRITE_FILE_PAGES_MAX && pages - free <= REWRITE_PAGES_MAX + pages / PAGES_OF_A_MAP {
+
+        let pointer_map_pages = pages / PAGES_OF_A_MAP;
+        let is_vacuum_quick =
+            pages <= REWRITE_FILE_PAGES_MAX && pages - free_pages <= REWRITE_PAGES_MAX + pointer_map_pages;
+        if is_vacuum_quick {
             sqlite::vacuum(&self.db)?;
             // The checkpoint truncates the file.
             checkpoint(&self.db, "PASSIVE")?;
             return Ok(false);
         }
-        let until = Instant::now() + SHRINK_SLICE;
-        sqlite::vacuum_incrementally(&self.db, until)?;
+
+        let deadline = Instant::now() + SHRINK_SLICE;
+        sqlite::vacuum_incrementally(&self.db, deadline)?;
         Ok(true)
     }
 
@@ -337,13 +415,17 @@ impl Spool {
         if self.maintenance.has_checked_set_aside {
             return Ok(());
         }
+
         // Links that are no longer configured may have some, too.
         for link in links::ids(&self.db)? {
             for id in set_aside::find(&self.db, link, Some(RELEASED_REASON), BatchId::NONE, i64::MAX)? {
                 let is_damaged = self.records.readers.other.of_batch(&self.db, id)?.is_none();
-                self.in_memory.damaged.extend(is_damaged.then_some(id));
+                if is_damaged {
+                    self.in_memory.damaged.insert(id);
+                }
             }
         }
+
         self.maintenance.has_checked_set_aside = true;
         Ok(())
     }
@@ -354,12 +436,19 @@ impl Spool {
         if self.in_memory.damaged.is_empty() {
             return Ok(());
         }
-        let damaged = self.in_memory.damaged.clone();
-        self.transact(|transaction| damaged.iter().try_for_each(|&id| transaction.drop_damaged(id, now)))?;
+
+        let corrupt_ids = self.in_memory.damaged.clone();
+        self.transact(|transaction| {
+            for &id in &corrupt_ids {
+                transaction.drop_damaged(id, now)?;
+            }
+            Ok(())
+        })?;
         self.in_memory.damaged.clear();
+
         tracing::error!(
             dir = %self.config.dir.display(),
-            batches = damaged.len(),
+            batches = corrupt_ids.len(),
             "batches are corrupt on disk, and their metrics are lost; check the disk"
         );
         Ok(())
@@ -372,48 +461,71 @@ impl Spool {
         if self.budget.usage.held_bytes == 0 {
             return Ok(());
         }
-        let until = Instant::now() + DELETES_FOR;
+
         // The first deletion is exempt from the deadline, so that every tick makes progress on a busy machine.
-        let changes = self.db.total_changes();
-        let has_time = |spool: &Self| spool.db.total_changes() == changes || Instant::now() < until;
+        let deadline = Instant::now() + DELETES_FOR;
+        let changes_before = self.db.total_changes();
+        let has_time = |spool: &Self| spool.db.total_changes() == changes_before || Instant::now() < deadline;
+
         for link in links::ids(&self.db)? {
-            let before = match held::time(&self.db, link)?.unwrap_or(UNKNOWN_HOLD) {
-                Duration::ZERO => Wall::MAX,
-                // Batches from before a clock jump may be newer than they appear.
-                time if self.maintenance.jumped_at.is_some_and(|at| now.steady().since(at) < time) => {
-                    Wall::MIN
+            let cutoff = self.hold_cutoff(link, now)?;
+            while has_time(self) {
+                let has_evicted = self.expire_some_held(link, cutoff, now.wall)?;
+                if !has_evicted {
+                    break;
                 }
-                time => now.wall - time,
-            };
-            while has_time(self) && self.expire_some_held(link, before, now.wall)? {}
+            }
         }
 
         // Held batches must not fill a disk that is smaller than the limit, because a full disk blocks the producers.
         while has_time(self) && self.is_disk_nearly_full()? {
             let slice_bytes = self.budget.limits.slice_bytes();
-            if self.transact(|transaction| transaction.evict_held(slice_bytes))?.batches == 0 {
+            let evicted_amount = self.transact(|transaction| transaction.evict_held(slice_bytes))?;
+            if evicted_amount.batches == 0 {
                 break;
             }
         }
         Ok(())
     }
 
+    /// The held batches of `link` that were confirmed before this time have expired.
+    fn hold_cutoff(&self, link: LinkId, now: Reading) -> Result<Wall, SpoolError> {
+        let hold_time = held::time(&self.db, link)?.unwrap_or(UNKNOWN_HOLD);
+        if hold_time.is_zero() {
+            return Ok(Wall::MAX);
+        }
+
+        // Batches from before a clock jump may be newer than they appear.
+        if let Some(jumped_at) = self.maintenance.jumped_at
+            && now.steady().since(jumped_at) < hold_time
+        {
+            return Ok(Wall::MIN);
+        }
+        Ok(now.wall - hold_time)
+    }
+
     fn is_disk_nearly_full(&self) -> Result<bool, SpoolError> {
         let Ok(free_bytes) = disk_free_bytes(&self.config.dir) else { return Ok(false) };
         let (_, free_pages) = sqlite::page_counts(&self.db)?;
-        Ok(free_bytes + free_pages * PAGE_BYTES < self.budget.limits.reserve_bytes / 2)
+        let available_bytes = free_bytes + free_pages * PAGE_BYTES;
+        Ok(available_bytes < self.budget.limits.reserve_bytes / 2)
     }
 
-    /// Evicts the oldest batches that `link` holds, if they were confirmed before `before`. Returns whether there were
+    /// Evicts the oldest batches that `link` holds, if they were confirmed before `cutoff`. Returns whether there were
     /// any.
-    fn expire_some_held(&mut self, link: LinkId, before: Wall, now: Wall) -> Result<bool, SpoolError> {
+    fn expire_some_held(&mut self, link: LinkId, cutoff: Wall, now: Wall) -> Result<bool, SpoolError> {
         // The clock may have been corrected while the agent was stopped.
-        let young = young_timestamps(before, now);
-        let is_old = |held: HeldBatch| held.confirmed_at < before && !young.contains(&held.timestamp_max);
+        let recent_range = young_timestamps(cutoff, now);
+        let is_expired =
+            |batch: HeldBatch| batch.confirmed_at < cutoff && !recent_range.contains(&batch.timestamp_max);
+
         // Check before starting a transaction, so that an idle spool stays idle.
-        if !held::oldest(&self.db, &[link], &self.pinned())?.is_some_and(is_old) {
+        let oldest = held::oldest(&self.db, &[link], &self.pinned())?;
+        if !oldest.is_some_and(is_expired) {
             return Ok(false);
         }
-        self.transact(|transaction| transaction.evict_while(&[link], |_, held| is_old(held))).map(|_| true)
+
+        self.transact(|transaction| transaction.evict_while(&[link], |_, batch| is_expired(batch)))?;
+        Ok(true)
     }
 }

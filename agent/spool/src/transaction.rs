@@ -40,10 +40,12 @@ use ring::Joined;
 
 pub(super) use replay::ReplayNumbers;
 
-/// This many batches, counted from the oldest, may store their body inline if it is at most half a page. The oldest
-/// batch's body may be twice as large.
+/// This many batches, counted from the oldest, may store their body inline.
 const INLINE_BATCHES: i64 = 8;
+/// An inline body takes at most half a page.
 const INLINE_BYTES_MAX: usize = 1800;
+/// The inline body of the oldest batch may take a whole page.
+const MAX_OLDEST_INLINE_BYTES: usize = 2 * INLINE_BYTES_MAX;
 
 /// Maximum number of batches that one transaction evicts or drops for a limit.
 const DELETED_AT_ONCE: i64 = 256;
@@ -57,7 +59,7 @@ pub struct SpoolTransaction<'a> {
     dropped_while_leased: &'a DroppedWhileLeased,
     /// The held batches that must not be evicted. See [`super::Spool::pinned`].
     pinned: Range<BatchId>,
-    /// Whether a verdict must not make the file grow.
+    /// Whether a delivery outcome must not make the file grow.
     pub(super) is_space_low: bool,
     tallies: Tallies,
     ends: BatchEnds,
@@ -97,13 +99,13 @@ pub(super) struct Written {
     pub(super) appended_bytes: u64,
     /// The file bytes of new metrics, per link.
     pub(super) ingested: BTreeMap<LinkIndex, u64>,
-    /// Link and rows of the leases whose verdict is written.
+    /// Link and rows of the leases whose outcome is written.
     pub(super) settled: Vec<(LinkIndex, RangeInclusive<BatchId>)>,
     pub(super) postponed: Vec<Postponed>,
     /// Batches that the transaction dropped while they were leased.
     dropped: DroppedWhileLeased,
     /// Link and row of the batches that were dropped while leased, in this transaction or before, and whose
-    /// verdict is written now.
+    /// outcome is written now.
     settled_dropped: HashSet<(LinkId, BatchId)>,
     /// Changes of set-aside batches, each with its link.
     pub(super) asides: Vec<(LinkIndex, AsideChange)>,
@@ -114,7 +116,7 @@ pub(super) struct Written {
 /// An entry is removed when the next hop responds, or when the lease is released and its rows are reread.
 pub(super) type DroppedWhileLeased = HashMap<(LinkId, BatchId), Dropped>;
 
-/// Link, rows and verdict of a lease whose batches are still in a corrupt file. The spool writes the verdict once they
+/// Link, rows and outcome of a lease whose batches are still in a corrupt file. The spool writes the outcome once they
 /// are copied.
 pub(super) type Postponed = (LinkIndex, RangeInclusive<BatchId>, Verdict);
 
@@ -139,11 +141,11 @@ struct Counted {
 }
 
 impl Written {
-    /// Updates `known`, the batches that were dropped while they were leased.
-    pub(super) fn remember_dropped(&mut self, known: &mut DroppedWhileLeased) {
-        known.extend(self.dropped.drain());
+    /// Updates the spool's list of batches that were dropped while they were leased.
+    pub(super) fn remember_dropped(&mut self, dropped_while_leased: &mut DroppedWhileLeased) {
+        dropped_while_leased.extend(self.dropped.drain());
         for key in self.settled_dropped.drain() {
-            known.remove(&key);
+            dropped_while_leased.remove(&key);
         }
     }
 }
@@ -160,6 +162,7 @@ impl<'a> SpoolTransaction<'a> {
     ) -> Self {
         debug_assert_eq!(links.len(), config.links.len(), "a link index is valid in both lists");
         debug_assert_eq!(records.next_seqs.len(), records.names.own.len(), "each sequence has an epoch");
+
         let written = Written {
             next_id: records.next_id,
             next_seqs: records.next_seqs.clone(),
@@ -168,6 +171,7 @@ impl<'a> SpoolTransaction<'a> {
             recent,
             ..Written::default()
         };
+
         Self {
             tx,
             config,
@@ -190,20 +194,14 @@ impl<'a> SpoolTransaction<'a> {
     /// commits.
     pub(super) fn finish(mut self) -> Result<Written, rusqlite::Error> {
         debug_assert!(self.delivered.is_empty(), "delivered batches are released before the commit");
+
         self.append_joined()?;
-        for (&block, &bytes) in &self.thinned {
-            let is_gone = segments::delete_if_empty(self.tx, block)?;
-            self.records.compactor.note_thinned(block, (!is_gone).then_some(bytes.unsigned_abs()));
-        }
+        self.delete_empty_blocks()?;
         self.tallies.write(self.tx)?;
-        let Records { names, next_seqs, .. } = &mut *self.records;
-        for (sequence, (&first, &next)) in next_seqs.iter().zip(&self.written.next_seqs).enumerate() {
-            if first < next {
-                let OriginEpoch { origin, epoch } = names.identity(self.tx, names.own[sequence])?;
-                self.ends.add(Record::Numbered(&origin), epoch, first..next);
-            }
-        }
+
+        self.record_allocated_seqs()?;
         self.ends.write(self.tx, &mut self.records.seen)?;
+
         // Only a transaction that appends has preallocated disk space.
         if self.written.appended_bytes > 0 {
             self.records.seen.trim(self.tx)?;
@@ -211,10 +209,35 @@ impl<'a> SpoolTransaction<'a> {
         Ok(self.written)
     }
 
+    /// Deletes the blocks that have lost their last batch, and reports all deletions to the compactor.
+    fn delete_empty_blocks(&mut self) -> Result<(), rusqlite::Error> {
+        for (&block, &deleted_bytes) in &self.thinned {
+            if segments::delete_if_empty(self.tx, block)? {
+                self.records.compactor.on_block_deleted(block);
+            } else {
+                self.records.compactor.on_batches_deleted(block, deleted_bytes.unsigned_abs());
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the numbers that this transaction has allocated from this node's sequences.
+    fn record_allocated_seqs(&mut self) -> Result<(), rusqlite::Error> {
+        let Records { names, next_seqs, .. } = &mut *self.records;
+        for (sequence, (&first, &next)) in next_seqs.iter().zip(&self.written.next_seqs).enumerate() {
+            if first < next {
+                let OriginEpoch { origin, epoch } = names.identity(self.tx, names.own[sequence])?;
+                self.ends.add(Record::Numbered(&origin), epoch, first..next);
+            }
+        }
+        Ok(())
+    }
+
     /// Stores small bodies inline while the spool is nearly empty. A low-volume commit then writes only four pages, one
     /// each for `batch`, `delivery`, `tally` and `seen`. Backlog rows stay narrow.
     pub(super) fn spare_pages(&mut self) -> Result<(), rusqlite::Error> {
-        self.inline_from = Some(batches::next(self.tx, BatchId::NONE)?.unwrap_or(self.written.next_id));
+        let oldest = batches::next(self.tx, BatchId::NONE)?.unwrap_or(self.written.next_id);
+        self.inline_from = Some(oldest);
         Ok(())
     }
 
@@ -227,6 +250,7 @@ impl<'a> SpoolTransaction<'a> {
     /// renumbered so that no later hop mistakes it for a duplicate.
     pub(crate) fn take(&mut self, peer_batch: &PeerBatch) -> Result<InsertOutcome, rusqlite::Error> {
         let PeerBatch { number, hops, content, accepted_at, .. } = peer_batch;
+
         let (record, earlier) = peer_batch.records(&self.config.node);
         let arrival =
             self.records.seen.enter(self.tx, [&record, &earlier], number, *content, *accepted_at)?;
@@ -234,50 +258,67 @@ impl<'a> SpoolTransaction<'a> {
             tracing::debug!(number = number.shown(), from = &*peer_batch.sent_by, "duplicate batch ignored");
             return Ok(InsertOutcome::Duplicate);
         }
+
         self.join_in(peer_batch.lane)?;
-        let (first, hops) = (self.written.next_id, Some(hops.as_str()));
+
+        let first_row = self.written.next_id;
         match &peer_batch.kept {
             StoredAs::Whole(sealed) if arrival == Arrival::New => {
-                let identity = Names::row_of(self.tx, &number.origin, number.epoch)?;
-                let origin = Arc::clone(&number.origin);
-                let (epoch, seq, lane) = (number.epoch, number.seq, peer_batch.lane);
-                let label = RowLabel { identity, origin, epoch, seq, hops, part_of: None, lane };
+                let label = RowLabel {
+                    identity: Names::row_of(self.tx, &number.origin, number.epoch)?,
+                    origin: Arc::clone(&number.origin),
+                    epoch: number.epoch,
+                    seq: number.seq,
+                    hops: Some(hops.as_str()),
+                    part_of: None,
+                    lane: peer_batch.lane,
+                };
                 self.append_batch(sealed, label)?;
             }
-            _ => {
-                self.ends.add(Record::Renumbered, number.epoch, [number.seq]);
-                tracing::debug!(number = number.shown(), from = &*peer_batch.sent_by, "batch renumbered");
-                let part_of = number.to_string();
-                for sealed in peer_batch.sealed() {
-                    if sealed.is_to_be_joined {
-                        self.joined.add(sealed);
-                    } else {
-                        self.append_own(sealed, hops, Some(&part_of), peer_batch.lane)?;
-                    }
-                }
-                if peer_batch.lost_lines > 0 {
-                    let came_at = Period::at(peer_batch.came_at);
-                    self.lose(&InputLoss {
-                        reason: DropReason::Refused,
-                        lines: peer_batch.lost_lines,
-                        came_at,
-                    })?;
-                }
-            }
+            _ => self.append_renumbered(peer_batch)?,
         }
-        self.note_lane(first, peer_batch.lane);
+
+        self.note_lane(first_row, peer_batch.lane);
         Ok(InsertOutcome::New)
     }
 
+    /// Appends the lines of `peer_batch` under this node's sequence numbers.
+    fn append_renumbered(&mut self, peer_batch: &PeerBatch) -> Result<(), rusqlite::Error> {
+        let PeerBatch { number, hops, .. } = peer_batch;
+        self.ends.add(Record::Renumbered, number.epoch, [number.seq]);
+        tracing::debug!(number = number.shown(), from = &*peer_batch.sent_by, "batch renumbered");
+
+        let part_of = number.to_string();
+        for sealed in peer_batch.sealed() {
+            if sealed.is_to_be_joined {
+                self.joined.add(sealed);
+            } else {
+                self.append_own(sealed, Some(hops.as_str()), Some(&part_of), peer_batch.lane)?;
+            }
+        }
+
+        if peer_batch.lost_lines > 0 {
+            self.lose(&InputLoss {
+                reason: DropReason::Refused,
+                lines: peer_batch.lost_lines,
+                came_at: Period::at(peer_batch.came_at),
+            })?;
+        }
+        Ok(())
+    }
+
     /// Records a processed message: its send sequence number, and the batches that a consumer has written.
-    pub(super) fn record(&mut self, numbers: &Numbers) {
-        let Numbers { label, parts, accepted_at, send_seq, .. } = numbers;
+    pub(super) fn record(&mut self, message: &Numbers) {
+        let Numbers { label, parts, accepted_at, send_seq, .. } = message;
         if !parts.is_empty() {
             let seqs = parts.iter().map(|part| part.seq);
             self.ends.add_accepted(Record::Origin(&label.origin), label.epoch, seqs, *accepted_at);
             self.ends.written.extend(parts);
         }
-        if let Some((sender, send_seq)) = label.hops.last().zip(*send_seq) {
+
+        if let Some(sender) = label.hops.last()
+            && let Some(send_seq) = send_seq
+        {
             self.ends.add(Record::Redeemed(sender), send_seq.run, [send_seq.number]);
         }
     }
@@ -306,28 +347,38 @@ impl<'a> SpoolTransaction<'a> {
             let label = self.next_label(sealed.link_set)?;
             self.append_batch(sealed, RowLabel { hops, part_of, lane, ..label })?;
         }
-        self.written.appended_bytes +=
-            sealed.dead_letters.iter().map(|dead_letter| dead_letter.line.len() as u64).sum::<u64>();
+
+        for dead_letter in &sealed.dead_letters {
+            self.written.appended_bytes += dead_letter.line.len() as u64;
+        }
+
         self.written.dead_letters.keep(self.tx, &sealed.dead_letters)
     }
 
     /// Allocates this node's next sequence number for a batch of `link_set`.
     fn next_label(&mut self, link_set: usize) -> Result<RowLabel<'static>, rusqlite::Error> {
-        let link = self.config.link_sets[link_set].links.first();
-        let sequence = link.map_or(0, |&link| usize::from(self.config.links[link].sequence));
-        let (identity, seq) = (self.records.names.own[sequence], self.written.next_seqs[sequence]);
+        let sequence = match self.config.link_sets[link_set].links.first() {
+            Some(&link) => usize::from(self.config.links[link].sequence),
+            None => 0,
+        };
+        let identity = self.records.names.own[sequence];
         let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
+
+        let seq = self.written.next_seqs[sequence];
         self.written.next_seqs[sequence] += 1;
         Ok(RowLabel { identity, origin, epoch, seq, hops: None, part_of: None, lane: Lane::Fresh })
     }
 
+    /// Appends a batch for its link set, and counts its lines as accepted by the node.
     fn append_batch(&mut self, sealed: &Sealed, label: RowLabel<'_>) -> Result<(), rusqlite::Error> {
         let accepted = Amount { lines: sealed.originals.into(), ..sealed.amount() };
         self.tallies.add(LinkId::NODE, &label.origin, Account::Accepted, accepted);
+
         let links = &self.config.link_sets[sealed.link_set].links;
-        links
-            .iter()
-            .for_each(|&link| *self.written.ingested.entry(link).or_default() += accepted.file_bytes());
+        for &link in links {
+            *self.written.ingested.entry(link).or_default() += accepted.file_bytes();
+        }
+
         self.append_for(links, sealed, label)
     }
 
@@ -339,35 +390,46 @@ impl<'a> SpoolTransaction<'a> {
         label: RowLabel<'_>,
     ) -> Result<(), rusqlite::Error> {
         let id = self.written.next_id;
-        let is_inline = match self.inline_from.map(|oldest| id - oldest) {
-            Some(0) => sealed.body.len() <= 2 * INLINE_BYTES_MAX,
-            Some(1..INLINE_BATCHES) => sealed.body.len() <= INLINE_BYTES_MAX,
-            _ => false,
-        };
+        let is_inline = self.fits_inline(id, sealed.body.len());
         let queue = self.records.names.queues[self.config.link_sets[sealed.link_set].queue];
         batches::insert(self.tx, id, queue, &label, sealed, is_inline)?;
+
         tracing::debug!(
             batch = %id,
             number = Number { origin: Arc::clone(&label.origin), epoch: label.epoch, seq: label.seq }.shown(),
             lines = sealed.lines,
-            links = ?Vec::from_iter(links.iter().map(|&link| &self.config.links[link].name)),
+            links = ?links.iter().map(|&link| &self.config.links[link].name).collect::<Vec<_>>(),
             "batch appended"
         );
+
         let amount = sealed.amount();
         self.written.appended_bytes += (sealed.body.len() as u64).next_multiple_of(PAGE_BYTES);
         for &link in links {
             self.add_to_backlog(self.links[link].id, id, &label.origin, amount)?;
             self.written.last_appended[link] = id;
+
             if self.config.links[link].is_by_site {
                 let site = label.hops.and_then(|hops| hops.split(',').next()).unwrap_or_default();
                 self.written.by_site.push((link, id, site.to_owned()));
             }
         }
+
         if let Some(recent) = &mut self.written.recent {
             recent.push(RecentBatch { id, link_set: sealed.link_set, batch: batch(sealed, label) });
         }
+
         self.written.next_id = id.next();
         Ok(())
+    }
+
+    /// Whether the body of the new batch `id` is stored in its row. See [`Self::spare_pages`].
+    fn fits_inline(&self, id: BatchId, body_bytes: usize) -> bool {
+        let Some(oldest) = self.inline_from else { return false };
+        match id - oldest {
+            0 => body_bytes <= MAX_OLDEST_INLINE_BYTES,
+            1..INLINE_BATCHES => body_bytes <= INLINE_BYTES_MAX,
+            _ => false,
+        }
     }
 
     /// Queues batch `id` for `link`, and counts it as accepted.
@@ -392,12 +454,23 @@ impl<'a> SpoolTransaction<'a> {
         state: DeliveryState,
         id: BatchId,
     ) -> Result<Option<Counted>, rusqlite::Error> {
-        let counted = self.list_deliveries(link, state, &(id..=id))?.pop();
-        if let Some(Counted { origin, amount, .. }) = &counted {
+        let delivery = self.find_delivery(link, state, id)?;
+        if let Some(Counted { origin, amount, .. }) = &delivery {
             self.tallies.add(link, origin, Account::of(state), Amount::default().minus(*amount));
         }
+
         deliveries::delete(self.tx, link, state, id)?;
-        Ok(counted)
+        Ok(delivery)
+    }
+
+    /// The delivery of batch `id`, if `link` has it in `state`.
+    fn find_delivery(
+        &mut self,
+        link: LinkId,
+        state: DeliveryState,
+        id: BatchId,
+    ) -> Result<Option<Counted>, rusqlite::Error> {
+        Ok(self.list_deliveries(link, state, &(id..=id))?.pop())
     }
 
     /// A link's deliveries in `state` within a row range. Consecutive deliveries with the same identity are summed.
@@ -407,28 +480,22 @@ impl<'a> SpoolTransaction<'a> {
         state: DeliveryState,
         rows: &RangeInclusive<BatchId>,
     ) -> Result<Vec<Counted>, rusqlite::Error> {
-        let mut counted: Vec<Counted> = Vec::new();
-        deliveries::each(
-            self.tx,
-            link,
-            state,
-            rows,
-            |ListedDelivery { identity, seq, earliest, amount }| {
-                match counted.last_mut().filter(|last| last.identity == identity) {
-                    Some(last) => {
-                        last.amount = last.amount.plus(amount);
-                        last.seqs.push(seq);
-                        last.earliest = last.earliest.min(earliest);
-                    }
-                    None => {
-                        let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
-                        counted.push(Counted { identity, origin, epoch, seqs: vec![seq], earliest, amount });
-                    }
-                }
-                Ok(())
-            },
-        )?;
-        Ok(counted)
+        let mut groups: Vec<Counted> = Vec::new();
+        deliveries::each(self.tx, link, state, rows, |delivery| {
+            let ListedDelivery { identity, seq, earliest, amount } = delivery;
+            if let Some(group) = groups.last_mut()
+                && group.identity == identity
+            {
+                group.amount = group.amount.plus(amount);
+                group.seqs.push(seq);
+                group.earliest = group.earliest.min(earliest);
+            } else {
+                let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
+                groups.push(Counted { identity, origin, epoch, seqs: vec![seq], earliest, amount });
+            }
+            Ok(())
+        })?;
+        Ok(groups)
     }
 
     /// Moves batch `id`, which is in `state`, from `from` to the backlog of `to`. The tallies change as if the new link
@@ -443,6 +510,7 @@ impl<'a> SpoolTransaction<'a> {
     ) -> Result<(), rusqlite::Error> {
         let Some(Counted { origin, amount, .. }) = self.withdraw(from, state, id)? else { return Ok(()) };
         tracing::debug!(batch = %id, link = self.link_name(from), to = self.link_name(to), "batch moved");
+
         if !deliveries::is_needed_by(self.tx, to, id)? {
             self.remove_confirmed(to, Held, id)?;
             self.add_to_backlog(to, id, &origin, amount)?;
@@ -458,30 +526,42 @@ impl<'a> SpoolTransaction<'a> {
         id: BatchId,
     ) -> Result<Option<Counted>, rusqlite::Error> {
         self.written.recent = None;
-        let Some(counted) = self.list_deliveries(link, state, &(id..=id))?.pop() else { return Ok(None) };
+        let Some(delivery) = self.find_delivery(link, state, id)? else { return Ok(None) };
+
         self.recall(link, id);
         deliveries::delete(self.tx, link, state, id)?;
+
         for account in [Account::Accepted, Account::of(state)] {
-            self.tallies.add(link, &counted.origin, account, Amount::default().minus(counted.amount));
+            self.tallies.add(link, &delivery.origin, account, Amount::default().minus(delivery.amount));
         }
-        Ok(Some(counted))
+        Ok(Some(delivery))
     }
 
     /// The name of a link for the log. `None` if the link is no longer in the topology.
     fn link_name(&self, link: LinkId) -> Option<&str> {
-        Some(&self.config.links[SpoolLink::index_of(self.links, link)?].name)
+        let index = SpoolLink::index_of(self.links, link)?;
+        Some(&self.config.links[index].name)
     }
 
     /// Prevents `link` from sending batch `id`, even from memory. Returns false if it is already in flight.
     fn recall(&self, link: LinkId, id: BatchId) -> bool {
-        self.links.iter().find(|known| known.id == link).is_none_or(|known| known.leases.recall(id))
+        match SpoolLink::index_of(self.links, link) {
+            Some(index) => self.links[index].leases.recall(id),
+            // A link that is no longer in the topology sends nothing.
+            None => true,
+        }
     }
 }
 
 /// The batch to send for a row.
 fn batch(sealed: &Sealed, row: RowLabel<'_>) -> Batch {
-    let (hops, is_unawaited) = (batches::hops(row.hops), sealed.is_unawaited);
-    let label = Label { origin: row.origin, epoch: row.epoch, hops, lane: row.lane, is_unawaited };
+    let label = Label {
+        origin: row.origin,
+        epoch: row.epoch,
+        hops: batches::hops(row.hops),
+        lane: row.lane,
+        is_unawaited: sealed.is_unawaited,
+    };
     let part = Part {
         seq: row.seq,
         lines: sealed.lines,
@@ -489,6 +569,7 @@ fn batch(sealed: &Sealed, row: RowLabel<'_>) -> Batch {
         body: sealed.body.clone(),
         plain: sealed.plain.clone(),
     };
+
     Batch {
         label: Some(label),
         encoding: sealed.encoding,

@@ -16,7 +16,7 @@ use crate::tables::held;
 use crate::{Spool, SpoolError};
 
 /// The file in the spool directory that stores the pinned ids.
-const FILE: &str = "replay.json";
+const PIN_FILE_NAME: &str = "replay.json";
 /// How long the pin of an interrupted replay lasts.
 const IDLE_MAX: Duration = Duration::from_secs(3600);
 
@@ -32,7 +32,8 @@ pub(crate) struct Pin {
 impl Pin {
     /// Loads the pin that an earlier process left in `dir`.
     pub(crate) fn load(dir: &Path) -> Option<Self> {
-        let ids = serde_json::from_slice(&fs::read(dir.join(FILE)).ok()?).ok()?;
+        let json = fs::read(dir.join(PIN_FILE_NAME)).ok()?;
+        let ids = serde_json::from_slice(&json).ok()?;
         Some(Self { ids, idle_since: None })
     }
 }
@@ -40,14 +41,17 @@ impl Pin {
 impl Spool {
     /// Pins the held batches that were confirmed at `from` or later.
     pub(super) fn pin(&mut self, from: Wall) -> Result<(), SpoolError> {
-        let ids = held::first_confirmed_from(&self.db, from)?.unwrap_or(BatchId::MAX)..self.records.next_id;
-        let file = self.config.dir.join(FILE);
+        let first = held::first_confirmed_from(&self.db, from)?.unwrap_or(BatchId::MAX);
+        let ids = first..self.records.next_id;
+
         // Only the running agent exceeds the limit for held batches.
-        if !self.config.is_from_file
-            && let Err(error) = fs::write(&file, serde_json::json!(ids).to_string())
-        {
-            tracing::warn!(file = %file.display(), %error, "cannot protect the replay's selection across a restart");
+        if !self.config.is_from_file {
+            let file = self.config.dir.join(PIN_FILE_NAME);
+            if let Err(error) = fs::write(&file, serde_json::json!(ids).to_string()) {
+                tracing::warn!(file = %file.display(), %error, "cannot protect the replay's selection across a restart");
+            }
         }
+
         self.in_memory.pin = Some(Pin { ids, idle_since: None });
         Ok(())
     }
@@ -61,12 +65,10 @@ impl Spool {
 
     /// Removes the pin of a replay that was interrupted long ago.
     pub(crate) fn expire_pin(&mut self, now: Steady) {
-        if self
-            .in_memory
-            .pin
-            .as_mut()
-            .is_some_and(|pin| now.since(*pin.idle_since.get_or_insert(now)) >= IDLE_MAX)
-        {
+        let Some(pin) = &mut self.in_memory.pin else { return };
+
+        let idle_since = *pin.idle_since.get_or_insert(now);
+        if now.since(idle_since) >= IDLE_MAX {
             self.unpin();
         }
     }
@@ -74,13 +76,16 @@ impl Spool {
     pub(super) fn unpin(&mut self) {
         self.in_memory.pin = None;
         // A leftover file only delays evictions after the next restart.
-        _ = fs::remove_file(self.config.dir.join(FILE));
+        _ = fs::remove_file(self.config.dir.join(PIN_FILE_NAME));
     }
 
     /// The ids of the pinned batches. Undelivered metrics take precedence, so nothing is pinned while the disk or the
     /// spool is full (I19).
     pub(crate) fn pinned(&self) -> Range<BatchId> {
         let has_space = !self.budget.is_disk_full && self.budget.limits.fits_with_held(self.budget.usage);
-        self.in_memory.pin.as_ref().filter(|_| has_space).map(|pin| pin.ids.clone()).unwrap_or_default()
+        match &self.in_memory.pin {
+            Some(pin) if has_space => pin.ids.clone(),
+            _ => Range::default(),
+        }
     }
 }

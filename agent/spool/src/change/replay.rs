@@ -48,7 +48,22 @@ pub(super) struct Replay {
 impl Replay {
     /// Creates the replay for `action`. Returns `None` for other actions.
     pub(super) fn of(action: &ChangeAction) -> Result<Option<Self>, PatternError> {
-        let of_range = |range: &RangeInclusive<Wall>| Self {
+        match action {
+            ChangeAction::Replay { confirmed_ms, pattern, only_once, until_now } => Ok(Some(Self {
+                pattern: pattern.as_deref().map(Pattern::parse).transpose()?,
+                only_once: *only_once,
+                until_now: *until_now,
+                ..Self::from_time_range(confirmed_ms)
+            })),
+            ChangeAction::Restore { delivered_ms, lost_ms } => {
+                Ok(Some(Self { lost_at: Some(*lost_ms), ..Self::from_time_range(delivered_ms) }))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn from_time_range(range: &RangeInclusive<Wall>) -> Self {
+        Self {
             confirmed: *range.start() - CONFIRMED_LATER..=*range.end(),
             pattern: None,
             only_once: true,
@@ -56,81 +71,80 @@ impl Replay {
             lost_at: None,
             numbers: None,
             blocked_at_delivered: None,
-        };
-
-        Ok(match action {
-            ChangeAction::Replay { confirmed_ms, pattern, only_once, until_now } => Some(Self {
-                pattern: pattern.as_deref().map(Pattern::parse).transpose()?,
-                only_once: *only_once,
-                until_now: *until_now,
-                ..of_range(confirmed_ms)
-            }),
-            ChangeAction::Restore { delivered_ms, lost_ms } => {
-                Some(Self { lost_at: Some(*lost_ms), ..of_range(delivered_ms) })
-            }
-            _ => None,
-        })
+        }
     }
 
-    /// Filters the held batches in `found` down to the ones to replay.
+    /// Filters the held batches in `candidates` down to the ones to replay.
     pub(super) fn select(
         &self,
         db: &Connection,
-        found: Vec<FoundDelivery>,
+        candidates: Vec<FoundDelivery>,
     ) -> Result<Vec<FoundDelivery>, rusqlite::Error> {
-        let mut selected = Vec::new();
-        for found in found {
-            let is_due = self.covers(found.delivered_at) && !(self.only_once && self.is_repeat(&found));
-            if is_due && !self.covers_original(db, &found)? {
-                selected.push(found);
+        let mut selection = Vec::new();
+        for delivery in candidates {
+            if !self.covers(delivery.delivered_at) {
+                continue;
+            }
+            if self.only_once && self.is_repeat(&delivery) {
+                continue;
+            }
+            if !self.covers_original(db, &delivery)? {
+                selection.push(delivery);
             }
         }
-        Ok(selected)
+        Ok(selection)
     }
 
     /// Whether `period` overlaps the replay's time range.
     fn covers(&self, period: Period) -> bool {
         let end = *self.confirmed.end();
         let overlaps = period.first <= end && period.last >= *self.confirmed.start();
-        overlaps || self.until_now && period.first > end + AHEAD
+        overlaps || (self.until_now && period.first > end + AHEAD)
     }
 
     /// Whether an earlier run of this replay has already sent these lines.
-    fn is_repeat(&self, found: &FoundDelivery) -> bool {
+    fn is_repeat(&self, delivery: &FoundDelivery) -> bool {
         if let Some(lost_at) = self.lost_at {
-            return found.requeued_at.is_some_and(|time| time >= lost_at);
+            return delivery.requeued_at.is_some_and(|time| time >= lost_at);
         }
+
         if let Some(pattern) = &self.pattern
-            && found.matched_patterns.split(' ').any(|matched| matched == pattern.as_str())
+            && delivery.matched_patterns.split(' ').any(|earlier_pattern| earlier_pattern == pattern.as_str())
         {
             return true;
         }
 
         // A replay within a closed range is one of the deliveries to repeat.
         let earlier_runs_since = if self.until_now { self.confirmed.start() } else { self.confirmed.end() };
-        found.replayed_at.is_some_and(|time| time > *earlier_runs_since)
+        delivery.replayed_at.is_some_and(|time| time > *earlier_runs_since)
     }
 
-    /// Whether `found` is a copy of lines whose original batch is also selected. Always false without a pattern,
+    /// Whether `delivery` is a copy of lines whose original batch is also selected. Always false without a pattern,
     /// because such a replay removes the original from the held batches first.
-    fn covers_original(&self, db: &Connection, found: &FoundDelivery) -> Result<bool, rusqlite::Error> {
-        let Some(id) = found.copy_of.filter(|_| self.reads_lines()) else { return Ok(false) };
-        let original = deliveries::find(db, found.link, &[Unacknowledged, Held], &(id..=id), 1)?.pop();
+    fn covers_original(&self, db: &Connection, delivery: &FoundDelivery) -> Result<bool, rusqlite::Error> {
+        if !self.reads_lines() {
+            return Ok(false);
+        }
+        let Some(id) = delivery.copy_of else { return Ok(false) };
+
+        let original = deliveries::find(db, delivery.link, &[Unacknowledged, Held], &(id..=id), 1)?.pop();
         Ok(original.is_some_and(|original| self.covers(original.delivered_at)))
     }
 
-    /// Sets the number of lines that each batch in `found` would send.
+    /// Sets the number of lines that each batch in `deliveries` would send.
     pub(super) fn count_lines(
         &self,
         db: &Connection,
         names: &mut Names,
         bodies: &mut BodyReader,
-        found: &mut [FoundDelivery],
+        deliveries: &mut [FoundDelivery],
     ) -> Result<(), rusqlite::Error> {
         let Some(pattern) = &self.pattern else { return Ok(()) };
-        for found in found {
-            let held = HeldLines::read(db, names, bodies, found, Some(pattern))?;
-            found.lines = held.map_or(0, |held| held.batch.lines.into());
+        for delivery in deliveries {
+            delivery.lines = match HeldLines::read(db, names, bodies, delivery, Some(pattern))? {
+                Some(matching_lines) => matching_lines.batch.lines.into(),
+                None => 0,
+            };
         }
         Ok(())
     }
@@ -159,76 +173,104 @@ impl Spool {
 
     /// Whether `link` has no queued or unacknowledged batch up to `last`.
     pub fn has_sent_through(&self, link: &str, last: BatchId) -> Result<bool, SpoolError> {
-        let Some(link) = links::id_of(&self.db, link)? else { return Ok(false) };
+        let Some(link_id) = links::id_of(&self.db, link)? else { return Ok(false) };
         let remaining =
-            deliveries::find(&self.db, link, &[Waiting, Unacknowledged], &(BatchId::MIN..=last), 1)?;
+            deliveries::find(&self.db, link_id, &[Waiting, Unacknowledged], &(BatchId::MIN..=last), 1)?;
         Ok(remaining.is_empty() && self.records.salvages.is_empty())
     }
 
-    /// Asks the budget for space to replay `found` over `link`.
+    /// Requests space from the budget to replay `deliveries` over `link`.
     fn make_space_for(
         &mut self,
         replay: &Replay,
         link: LinkIndex,
-        found: &[FoundDelivery],
+        deliveries: &[FoundDelivery],
         now: Wall,
     ) -> Result<Grant, SpoolError> {
         if self.is_full() || !self.link_has_space(link)? {
             return Ok(Grant::AfterDelivery);
         }
-        let mut copies = replay.reads_lines();
-        for found in found {
-            copies = copies || held::is_shared(&self.db, found.link, found.batch)?;
-        }
+
+        let makes_copies = replay.reads_lines() || self.has_shared_batch(deliveries)?;
         // Only the links of a running agent drain.
         let is_drained =
             !self.config.is_from_file && self.backlog_bytes(link)? < self.budget.limits.slice_bytes();
-        self.make_space(if copies { Purpose::Replay { is_drained } } else { Purpose::Requeue }, now)
+
+        let purpose = if makes_copies { Purpose::Replay { is_drained } } else { Purpose::Requeue };
+        self.make_space(purpose, now)
     }
 
-    /// Resends the held batches in `found` and sets their line counts, unless this is a dry run. If there is no space,
-    /// it only sets [`Replay::blocked_at_delivered`].
+    /// Whether another link shares the batch of one of `deliveries`.
+    fn has_shared_batch(&self, deliveries: &[FoundDelivery]) -> Result<bool, rusqlite::Error> {
+        for delivery in deliveries {
+            if held::is_shared(&self.db, delivery.link, delivery.batch)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Resends the held batches in `deliveries` and sets their line counts, unless this is a dry run. If there is no
+    /// space, it only sets [`Replay::blocked_at_delivered`].
     pub(super) fn replay(
         &mut self,
         replay: &mut Replay,
-        found: &mut Vec<FoundDelivery>,
+        deliveries: &mut Vec<FoundDelivery>,
         is_dry_run: bool,
         now: Wall,
     ) -> Result<Grant, SpoolError> {
         self.renew_pin();
         replay.blocked_at_delivered = None;
-        let Some(link) = found.first().and_then(|first| SpoolLink::index_of(&self.links, first.link)) else {
+
+        let Some(link) = deliveries.first().and_then(|first| SpoolLink::index_of(&self.links, first.link))
+        else {
             // The slice is empty, or the link is no longer in the topology.
-            found.clear();
+            deliveries.clear();
             return Ok(Grant::Now);
         };
+
         if is_dry_run {
-            replay.count_lines(&self.db, &mut self.records.names, &mut self.records.readers.other, found)?;
+            replay.count_lines(
+                &self.db,
+                &mut self.records.names,
+                &mut self.records.readers.other,
+                deliveries,
+            )?;
             return Ok(Grant::Now);
         }
-        let grant = self.make_space_for(replay, link, found, now)?;
+
+        let grant = self.make_space_for(replay, link, deliveries, now)?;
         if grant != Grant::Now {
             let delivered = tally::amount(&self.db, self.links[link].id, Account::Delivered)?;
-            replay.blocked_at_delivered = (grant == Grant::AfterDelivery).then_some(delivered.lines);
+            if grant == Grant::AfterDelivery {
+                replay.blocked_at_delivered = Some(delivered.lines);
+            }
             return Ok(grant);
         }
+
+        // Work on a copy, so that a failed transaction leaves no gap in the sequence numbers.
         let mut numbers = match replay.numbers {
             Some(numbers) => numbers,
             None => ReplayNumbers::draw(&self.db)?,
         };
-        let mut waiting = Vec::new();
+        let pattern = replay.pattern.as_ref();
+        let is_by_spool_command = replay.lost_at.is_none();
+
+        let mut requeued_ids = Vec::new();
         self.transact(|transaction| {
-            found.iter_mut().try_for_each(|found| {
-                let pattern = replay.pattern.as_ref();
-                let replayed =
-                    transaction.replay(link, found, pattern, replay.lost_at.is_none(), &mut numbers, now)?;
-                found.lines = replayed.lines;
-                waiting.extend(replayed.is_in_place.then_some(found.batch));
-                Ok(())
-            })
+            for delivery in deliveries.iter_mut() {
+                let outcome =
+                    transaction.replay(link, delivery, pattern, is_by_spool_command, &mut numbers, now)?;
+                delivery.lines = outcome.lines;
+                if outcome.is_in_place {
+                    requeued_ids.push(delivery.batch);
+                }
+            }
+            Ok(())
         })?;
+
         replay.numbers = Some(numbers);
-        self.links[link].leases.replayed(&waiting);
+        self.links[link].leases.replayed(&requeued_ids);
         Ok(Grant::Now)
     }
 }

@@ -33,34 +33,46 @@ impl RingMove {
         let Some(place) = shards.first().and_then(|&shard| links[shard].ring.as_ref()) else {
             return Err(ChangeError::UnknownRing(ring.to_owned()));
         };
+
+        // Count the replicas of an arbitrary name.
         let replicas = place.ring.shards_of(b"any").count_ones().max(1).into();
-        Ok(Self { shards, replicas, numbers: ReplayNumbers::draw(db).map_err(SpoolError::from)? })
+        let numbers = ReplayNumbers::draw(db).map_err(SpoolError::from)?;
+        Ok(Self { shards, replicas, numbers })
     }
 }
 
 impl Spool {
-    /// Distributes the lines of `found` to the shards in one transaction, if the budget grants the space.
+    /// Distributes the lines of `deliveries` to the shards in one transaction, if the budget grants the space.
     pub(super) fn move_into_ring(
         &mut self,
         ring: &mut RingMove,
-        found: &[FoundDelivery],
+        deliveries: &[FoundDelivery],
         now: Wall,
     ) -> Result<Grant, SpoolError> {
-        let Some(&FoundDelivery { link, state, .. }) = found.first() else { return Ok(Grant::Now) };
+        let Some(&FoundDelivery { link, state, .. }) = deliveries.first() else { return Ok(Grant::Now) };
+
         for &shard in &ring.shards {
             if !self.link_has_space(shard)? {
                 return Ok(Grant::AfterDelivery);
             }
         }
+
         let is_drained = !ring.shards.iter().any(|&shard| self.links[shard].leases.has_backlog());
         let grant = self.make_space(Purpose::Transfer { is_drained }, now)?;
-        if grant == Grant::Now {
-            let batches: Vec<_> = found.iter().map(|found| (found.batch, found.accepted_at)).collect();
-            let mut numbers = ring.numbers;
-            self.transact(|tx| tx.move_into_ring((link, state), &batches, &ring.shards, &mut numbers, now))?;
-            ring.numbers = numbers;
-            self.budget.is_headroom_lent = true;
+        if grant != Grant::Now {
+            return Ok(grant);
         }
-        Ok(grant)
+
+        let batches: Vec<_> =
+            deliveries.iter().map(|delivery| (delivery.batch, delivery.accepted_at)).collect();
+        // Work on a copy, so that a failed transaction leaves no gap in the sequence numbers.
+        let mut numbers = ring.numbers;
+        self.transact(|transaction| {
+            transaction.move_into_ring(link, state, &batches, &ring.shards, &mut numbers, now)
+        })?;
+
+        ring.numbers = numbers;
+        self.budget.is_headroom_lent = true;
+        Ok(Grant::Now)
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use forwarder::sink::prometheus::SampleFault;
 use forwarder::{BackoffPolicy, Lane};
+use rusqlite::Connection;
 use tokio::time::Instant;
 
 use crate::ids::DeliveryState::Aside;
@@ -53,21 +54,25 @@ fn waits(reason: &str) -> BackoffPolicy {
 impl AsideRetries {
     /// Records that the next hop rejected a batch for this reason, on the first attempt or on a retry.
     pub(crate) fn set_aside(&mut self, reason: &str, now: Instant) {
-        let first = ReasonRetry { refusals: 0, due: now + waits(reason).first, is_tried: false, tries: 0 };
-        let retry = self.0.entry(reason.to_owned()).or_insert(first);
-        if std::mem::take(&mut retry.is_tried) {
+        let backoff = waits(reason);
+        let first_retry = ReasonRetry { refusals: 0, due: now + backoff.first, is_tried: false, tries: 0 };
+        let retry = self.0.entry(reason.to_owned()).or_insert(first_retry);
+
+        // Only a rejected retry lengthens the backoff.
+        if retry.is_tried {
+            retry.is_tried = false;
             retry.refusals += 1;
-            retry.due = now + waits(reason).length(retry.refusals);
+            retry.due = now + backoff.length(retry.refusals);
         }
     }
 
     /// Keeps the due times from before a reload if they are earlier. Otherwise frequent reloads would prevent every
     /// retry.
-    pub(crate) fn keep_earlier(&mut self, before: &Self) {
+    pub(crate) fn keep_earlier(&mut self, old_schedule: &Self) {
         for (reason, retry) in &mut self.0 {
-            if let Some(before) = before.0.get(reason) {
-                retry.due = retry.due.min(before.due);
-                retry.tries = before.tries;
+            if let Some(old_retry) = old_schedule.0.get(reason) {
+                retry.due = retry.due.min(old_retry.due);
+                retry.tries = old_retry.tries;
             }
         }
     }
@@ -82,7 +87,8 @@ impl AsideRetries {
     pub(crate) fn tried(&mut self, reason: &str, now: Instant) {
         if let Some(retry) = self.0.get_mut(reason) {
             retry.due = now + waits(reason).length(retry.refusals);
-            (retry.is_tried, retry.tries) = (true, retry.tries.saturating_add(1));
+            retry.is_tried = true;
+            retry.tries = retry.tries.saturating_add(1);
         }
     }
 
@@ -112,43 +118,39 @@ impl Spool {
     /// Whether a lane of `link` has a queued batch, or a set-aside batch that is due for a retry.
     pub(crate) fn can_lease(&self, link: LinkIndex, lane: Lane) -> bool {
         let SpoolLink { leases, retries, .. } = &self.links[link];
-        leases.has_waiting(lane) || lane == leases.newest_lane() && retries.due(Instant::now()).is_some()
+        leases.has_waiting(lane) || (lane == leases.newest_lane() && retries.due(Instant::now()).is_some())
     }
 
     /// Leases a set-aside batch that is due. It counts as set aside until the next hop responds.
     pub(crate) fn lease_set_aside(&mut self, link: LinkIndex) -> Result<Option<LeasedBatch>, SpoolError> {
-        let (now, SpoolLink { id: link_id, leases, retries }) = (Instant::now(), &mut self.links[link]);
+        let now = Instant::now();
+        let SpoolLink { id: link_id, leases, retries } = &mut self.links[link];
         let Some(reason) = retries.due(now).map(str::to_owned) else { return Ok(None) };
-        let next_after = |after| set_aside::next(&self.db, *link_id, Some(&reason), after);
-        let (first, last) = set_aside::bounds(&self.db, *link_id, &reason)?;
-        #[expect(clippy::cast_possible_truncation, reason = "the position is between two row ids")]
-        let place = first + (retries.next_place(&reason) * (last - first + 1) as f64) as i64;
-        let next: Option<BatchId> = match next_after(place.previous())? {
-            // Future samples become valid in timestamp order, and sending a later one first would put the rest out of
-            // order.
-            _ if SampleFault::of_reason(&reason) == Some(SampleFault::InFuture) => {
-                set_aside::earliest(&self.db, *link_id, &reason)?
-            }
-            Some(next) => Some(next),
-            None => next_after(BatchId::NONE)?,
-        };
-        let Some(id) = next else {
+
+        let Some(id) = select_probe_batch(&self.db, *link_id, &reason, retries.next_place(&reason))? else {
             retries.forget(&reason);
             return Ok(None);
         };
         retries.tried(&reason, now);
-        if !leases.recall(id) {
+
+        let is_in_flight = !leases.recall(id);
+        if is_in_flight {
             return Ok(None);
         }
-        let (names, bodies) = (&mut self.records.names, &mut self.records.readers.other);
+
+        let names = &mut self.records.names;
+        let bodies = &mut self.records.readers.other;
         let Some(batch) = leased_batch::read_one(&self.db, names, bodies, *link_id, Aside, id)? else {
             self.in_memory.damaged.insert(id);
             return Ok(None);
         };
+
         leases.lease_again(id);
+        tracing::debug!(batch = %id, link = self.config.links[link].name, "retrying a set-aside batch");
         Ok(Some(LeasedBatch { first: id, last: id, batch }))
     }
 
+    /// Updates the retry schedules after a commit.
     pub(crate) fn note_asides(&mut self, changes: Vec<(LinkIndex, AsideChange)>) {
         for (link, change) in changes {
             let retries = &mut self.links[link].retries;
@@ -164,42 +166,72 @@ impl Spool {
 
     /// Returns set-aside batches of `link` to its backlog. Each is leased separately, so that another rejection affects
     /// only that batch.
-    pub(crate) fn wait_again(&mut self, link: LinkId, ids: &[BatchId]) -> Result<(), SpoolError> {
+    pub(crate) fn wait_again(&mut self, link_id: LinkId, ids: &[BatchId]) -> Result<(), SpoolError> {
         self.transact(|transaction| {
-            ids.iter().try_for_each(|&id| transaction.move_delivery(link, link, Aside, id))
+            for &id in ids {
+                transaction.move_delivery(link_id, link_id, Aside, id)?;
+            }
+            Ok(())
         })?;
+
         self.note_requeued(ids.first().copied());
-        if let Some(link) = self.links.iter().find(|known| known.id == link) {
+        if let Some(link) = self.links.iter().find(|link| link.id == link_id) {
             link.leases.wait_again(ids);
         }
         Ok(())
     }
 
-    /// Records that old batches from `first` onward have joined a backlog. If they were set aside, they are not compacted
-    /// yet.
-    pub(crate) fn note_requeued(&mut self, first: Option<BatchId>) {
-        first.into_iter().for_each(|first| self.records.compactor.rescan_from(first));
+    /// Records that old batches have joined a backlog. Those from `first_set_aside` onward were set aside, so they are
+    /// not compacted yet.
+    pub(crate) fn note_requeued(&mut self, first_set_aside: Option<BatchId>) {
+        if let Some(first) = first_set_aside {
+            self.records.compactor.rescan_from(first);
+        }
         self.budget.forget_links();
         self.measure();
     }
 
-    /// Moves the next batches of `returning` to the backlog. Returns the last id, or `None` if none were left.
-    fn return_to_backlog(&mut self, returning: &ReturningBatches) -> Result<Option<BatchId>, SpoolError> {
-        let link = self.links[returning.link].id;
-        let ids = set_aside::find(&self.db, link, Some(&returning.reason), returning.after, RETRIED_AT_ONCE)?;
+    /// Moves the next batches of `requeue` to the backlog. Returns the last id, or `None` if none were left.
+    fn return_to_backlog(&mut self, requeue: &ReturningBatches) -> Result<Option<BatchId>, SpoolError> {
+        let link = self.links[requeue.link].id;
+        let ids = set_aside::find(&self.db, link, Some(&requeue.reason), requeue.after, RETRIED_AT_ONCE)?;
         self.wait_again(link, &ids)?;
         Ok(ids.last().copied())
     }
 
     /// Returns set-aside batches to the backlog if the next hop accepted one with the same reason.
     pub(crate) fn tick_set_aside(&mut self) -> Result<(), SpoolError> {
+        let Some(requeue) = self.maintenance.returning.pop() else { return Ok(()) };
+
         // Each batch is requeued once. If it is rejected again, it stays set aside.
-        if let Some(returning) = self.maintenance.returning.pop()
-            && let Some(after) = self.return_to_backlog(&returning)?
-        {
-            self.maintenance.returning.push(ReturningBatches { after, ..returning });
+        if let Some(after) = self.return_to_backlog(&requeue)? {
+            self.maintenance.returning.push(ReturningBatches { after, ..requeue });
         }
         Ok(())
+    }
+}
+
+/// Selects one of the batches that `link` has set aside for `reason`, near the relative `position` from 0 to 1.
+fn select_probe_batch(
+    db: &Connection,
+    link: LinkId,
+    reason: &str,
+    position: f64,
+) -> Result<Option<BatchId>, rusqlite::Error> {
+    let (first, last) = set_aside::bounds(db, link, reason)?;
+    #[expect(clippy::cast_possible_truncation, reason = "the position is between two row ids")]
+    let offset = (position * (last - first + 1) as f64) as i64;
+    let candidate = set_aside::next(db, link, Some(reason), (first + offset).previous())?;
+
+    // Future samples become valid in timestamp order, and sending a later one first would put the rest out of order.
+    if SampleFault::of_reason(reason) == Some(SampleFault::InFuture) {
+        return set_aside::earliest(db, link, reason);
+    }
+
+    match candidate {
+        Some(id) => Ok(Some(id)),
+        // Wrap around to the oldest batch.
+        None => set_aside::next(db, link, Some(reason), BatchId::NONE),
     }
 }
 
@@ -211,28 +243,36 @@ mod tests {
 
     #[test]
     fn the_wait_before_a_retry_doubles_from_ten_minutes_to_a_day() {
-        let (mut retries, mut now) = (AsideRetries::default(), Instant::now());
+        let mut retries = AsideRetries::default();
+        let mut now = Instant::now();
         retries.set_aside("loop", now);
+
         for minutes in [10, 20, 40, 80, 160, 320, 640, 1280, 1440, 1440] {
             // More batches with the same reason change nothing.
             retries.set_aside("loop", now + MINUTE);
             let due = now + MINUTE * minutes;
             assert_eq!(retries.due(due - MINUTE), None);
             assert_eq!(retries.due(due), Some("loop"));
+
             retries.tried("loop", due);
             assert_eq!(retries.due(due), None, "only one batch is sent at first");
+
             retries.set_aside("loop", due);
             now = due;
         }
+
         retries.forget("loop");
         assert_eq!(retries.due(now + MINUTE * 10_000), None);
     }
 
     #[test]
     fn without_a_response_the_backoff_does_not_grow() {
-        let (mut retries, now) = (AsideRetries::default(), Instant::now());
+        let mut retries = AsideRetries::default();
+        let now = Instant::now();
+
         retries.set_aside("loop", now);
         retries.tried("loop", now + MINUTE * 10);
+
         assert_eq!(retries.due(now + MINUTE * 20), Some("loop"));
     }
 }

@@ -23,6 +23,8 @@ const MIB: u64 = 1024 * 1024;
 const WAITS_TICKS: usize = 10;
 /// Fixed overhead per batch, in bytes. The cost of compacting a batch is its content length plus this overhead.
 const BATCH_COST: u64 = 1024;
+/// The cost of scanning one batch row.
+const BATCH_SCAN_COST: u64 = BATCH_COST / 8;
 /// A group is due at this cost. A segment below half this cost would leave much of its page empty.
 const SEGMENT_COST_MIN: u64 = MIB / 4;
 /// A segment is closed at this cost, so that it delays commits by only a few milliseconds.
@@ -42,6 +44,8 @@ const BLOCK_BYTES_MAX: u64 = 8 * MIB;
 const BLOCK_TIME_MAX: Duration = Duration::from_secs(600);
 /// Memory budget for the series dictionaries of all open blocks. Compaction gets whatever the readers are not using.
 const TABLES_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// A body compresses to less than a quarter of its content size.
+const BODY_COMPRESSION_RATIO: u64 = 4;
 
 /// Links in ascending order.
 type Links = Vec<LinkId>;
@@ -107,33 +111,36 @@ impl Compactor {
     /// Resumes after the newest block in `db`.
     pub(crate) fn new(db: &Connection) -> Result<Self, rusqlite::Error> {
         // A corrupt page must not fail startup here. The link detects it later.
-        let spent = segments::spent(db).unwrap_or_default().into_iter().collect();
+        let dead_bytes = segments::spent(db).unwrap_or_default().into_iter().collect();
         Ok(Self {
             scanned: segments::last_block(db)?,
             segment_cost_min: SEGMENT_COST_MIN,
-            spent,
+            spent: dead_bytes,
             skipped_from: Some(BatchId::FIRST),
             ..Self::default()
         })
     }
 
-    /// Records that `bytes` of batches were deleted from `block`. `None` means that the block itself was deleted.
-    pub(crate) fn note_thinned(&mut self, block: BatchId, bytes: Option<u64>) {
+    /// Records that `bytes` of batches were deleted from `block`, which still has other batches.
+    pub(crate) fn on_batches_deleted(&mut self, block: BatchId, bytes: u64) {
+        self.thinned.insert(block, 0);
+
+        let dead_bytes = self.spent.entry(block).or_default();
+        *dead_bytes = dead_bytes.saturating_add(bytes).min(BLOCK_BYTES_MAX);
+    }
+
+    /// Forgets `block`, which was deleted with its last batch.
+    pub(crate) fn on_block_deleted(&mut self, block: BatchId) {
         self.thinned.remove(&block);
-        let before = self.spent.remove(&block).unwrap_or(0);
-        if let Some(bytes) = bytes {
-            self.thinned.insert(block, 0);
-            self.spent.insert(block, before.saturating_add(bytes).min(BLOCK_BYTES_MAX));
-        } else {
-            self.expanding.take_if(|(expanding, _)| *expanding == block);
-            self.close(block);
-        }
+        self.spent.remove(&block);
+        self.expanding.take_if(|(id, _)| *id == block);
+        self.close(block);
     }
 
     /// Stops adding segments to `block`.
     fn close(&mut self, block: BatchId) {
         for group in self.groups.values_mut() {
-            group.block.take_if(|growing| growing.writer.reader.block == block);
+            group.block.take_if(|open_block| open_block.writer.reader.block == block);
         }
     }
 
@@ -144,7 +151,9 @@ impl Compactor {
 
     /// Records that batches from `first` onward may have been skipped. They are scanned again once space is low.
     pub(crate) fn rescan_from(&mut self, first: BatchId) {
-        self.skipped_from = Some(self.skipped_from.map_or(first, |earlier| earlier.min(first)));
+        if self.skipped_from.is_none_or(|current| first < current) {
+            self.skipped_from = Some(first);
+        }
     }
 
     /// Whether batch `id` is old enough to have been compacted by this process.
@@ -154,70 +163,98 @@ impl Compactor {
 
     /// Makes all batches up to `last` eligible, and lifts the rate limit until the next tick.
     fn hurry(&mut self, last: BatchId) {
-        (self.until, self.allowance) = (last, u64::MAX);
-        if let Some(first) = self.skipped_from.take().filter(|&first| first <= self.scanned) {
-            // The batches of a block must be in id order, so the groups start over.
-            let unfinished = std::mem::take(&mut self.groups)
-                .into_values()
-                .filter_map(|group| Some(group.next.front()?.0));
-            self.scanned = unfinished.fold(first, BatchId::min).previous();
+        self.until = last;
+        self.allowance = u64::MAX;
+
+        let Some(first_skipped) = self.skipped_from.take() else { return };
+        if first_skipped > self.scanned {
+            return;
         }
+
+        // The batches of a block must be in id order, so the groups start over.
+        let mut rescan_start = first_skipped;
+        for group in self.groups.values() {
+            if let Some(&(id, _)) = group.next.front() {
+                rescan_start = rescan_start.min(id);
+            }
+        }
+        self.groups.clear();
+        self.scanned = rescan_start.previous();
     }
 
     fn has_work(&self) -> bool {
         self.expanding.is_some() || self.scanned < self.until || self.due().is_some()
     }
 
-    /// Records a tick. `last` is the newest batch, and `moved_lines` is the running total of accepted and delivered
+    /// Records a tick. `last` is the newest batch, and `traffic_lines` is the running total of accepted and delivered
     /// lines.
-    fn tick(&mut self, last: BatchId, moved_lines: i64) {
+    fn tick(&mut self, last: BatchId, traffic_lines: i64) {
         self.ticks.push_back(last);
         if self.ticks.len() > WAITS_TICKS {
-            self.until = self.until.max(self.ticks.pop_front().unwrap_or(BatchId::NONE));
+            let last_eligible = self.ticks.pop_front().unwrap_or(BatchId::NONE);
+            self.until = self.until.max(last_eligible);
         }
-        let moved = moved_lines.saturating_sub(std::mem::replace(&mut self.moved_lines, moved_lines));
-        self.allowance = if moved > BUSY_LINES { 0 } else { TICK_COST_MAX };
-        self.groups.retain(|_, group| {
-            group.block.iter_mut().for_each(|block| block.idle_ticks += 1);
-            group.block.take_if(|block| block.idle_ticks >= BLOCK_TIME_MAX.as_secs());
-            group.block.is_some() || !group.next.is_empty()
-        });
+
+        let is_busy = traffic_lines.saturating_sub(self.moved_lines) > BUSY_LINES;
+        self.moved_lines = traffic_lines;
+        self.allowance = if is_busy { 0 } else { TICK_COST_MAX };
+
+        // Close idle blocks, and forget the groups that have nothing left.
+        for group in self.groups.values_mut() {
+            let Some(block) = &mut group.block else { continue };
+            block.idle_ticks += 1;
+            if block.idle_ticks >= BLOCK_TIME_MAX.as_secs() {
+                group.block = None;
+            }
+        }
+        self.groups.retain(|_, group| group.block.is_some() || !group.next.is_empty());
     }
 
     /// Memory still available for series dictionaries. Closes all growing blocks if `readers` need their memory.
     fn spare_table_bytes(&mut self, readers: &BodyReaders) -> usize {
-        let left = TABLES_BYTES_MAX.saturating_sub(readers.table_bytes());
-        let blocks = self.groups.values().flat_map(|group| &group.block);
-        left.checked_sub(blocks.map(|block| block.writer.table_bytes()).sum()).unwrap_or_else(|| {
-            self.groups.values_mut().for_each(|group| group.block = None);
-            left
-        })
+        let available_bytes = TABLES_BYTES_MAX.saturating_sub(readers.table_bytes());
+        let used_bytes: usize = self.groups.values().map(Group::dictionary_bytes).sum();
+        if used_bytes <= available_bytes {
+            return available_bytes - used_bytes;
+        }
+
+        for group in self.groups.values_mut() {
+            group.block = None;
+        }
+        available_bytes
     }
 
     /// Assigns the next batches to their groups.
     fn scan(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
-        let next_body = bodies::next(db, self.scanned)?;
-        self.scanned = next_body.map_or(self.until, |id| self.until.min(id.previous()));
+        // Skip ahead to the next batch that has a separate body.
+        self.scanned = match bodies::next(db, self.scanned)? {
+            Some(id) => self.until.min(id.previous()),
+            None => self.until,
+        };
+
         let batches = compaction::scan(db, self.scanned, self.until)?;
         let last = batches.last().map_or(self.until, |&(id, ..)| id);
-        let mut waiting = BTreeMap::<BatchId, Links>::new();
+
+        let mut links_by_batch = BTreeMap::<BatchId, Links>::new();
         for (id, link) in compaction::compactable(db, self.scanned, last)? {
-            waiting.entry(id).or_default().push(link);
+            links_by_batch.entry(id).or_default().push(link);
         }
+
         for (id, raw_bytes, is_uncompacted) in batches {
-            if let Some(links) = waiting.remove(&id).filter(|_| is_uncompacted) {
+            if is_uncompacted && let Some(links) = links_by_batch.remove(&id) {
                 self.groups.entry(links).or_default().push(id, BATCH_COST + estimate(raw_bytes));
             }
-            self.allowance = self.allowance.saturating_sub(BATCH_COST / 8);
+            self.allowance = self.allowance.saturating_sub(BATCH_SCAN_COST);
         }
+
         self.scanned = last;
         Ok(())
     }
 
     /// A group that has enough batches for a segment. Segments are as large as the queued batches allow.
     fn due(&self) -> Option<&Links> {
-        let least = if self.scanned < self.until { SEGMENT_COST_MAX } else { self.segment_cost_min };
-        self.groups.iter().find(|(_, group)| group.cost >= least).map(|(links, _)| links)
+        let min_cost = if self.scanned < self.until { SEGMENT_COST_MAX } else { self.segment_cost_min };
+        self.groups.iter().find(|(_, group)| group.cost >= min_cost).map(|(links, _)| links)
     }
 }
 
@@ -232,6 +269,11 @@ impl Group {
         self.cost += cost;
     }
 
+    /// Memory used by the series dictionary of the group's open block.
+    fn dictionary_bytes(&self) -> usize {
+        self.block.as_ref().map_or(0, |block| block.writer.table_bytes())
+    }
+
     /// Reads the batches for a segment. Skips batches that are corrupt or no longer queued or held for any of the `links`.
     fn take(
         &mut self,
@@ -240,36 +282,43 @@ impl Group {
         readers: &mut BodyReaders,
     ) -> Result<Taken, rusqlite::Error> {
         // Otherwise each query locks and unlocks the file.
-        let _read = db.unchecked_transaction()?;
-        let mut taken = Taken::default();
-        while taken.cost < SEGMENT_COST_MAX
-            && let Some((id, cost)) = self.next.pop_front()
+        let _read_transaction = db.unchecked_transaction()?;
+        let mut input = Taken::default();
+
+        while input.cost < SEGMENT_COST_MAX
+            && let Some((id, estimated_cost)) = self.next.pop_front()
         {
-            self.cost -= cost;
-            let Some((body, accepted)) = compaction::read_body(db, &mut readers.other, links, id)? else {
+            self.cost -= estimated_cost;
+
+            let Some((body, accepted_at)) = compaction::read_body(db, &mut readers.other, links, id)? else {
                 continue;
             };
-            let Some(bytes) = taken.contents.push(id, |content| body.append_content(content)) else {
+            let Some(bytes) = input.contents.push(id, |content| body.append_content(content)) else {
                 continue;
             };
+
             let cost = BATCH_COST + bytes as u64;
-            taken.batches.push((id, cost));
-            (taken.cost, taken.accepted) = (taken.cost + cost, taken.accepted.max(accepted));
+            input.batches.push((id, cost));
+            input.cost += cost;
+            input.accepted = input.accepted.max(accepted_at);
         }
-        Ok(taken)
+        Ok(input)
     }
 }
 
 impl GrowingBlock {
-    /// Whether the block can be extended with a segment whose batches were accepted at `accepted`.
-    fn takes(&self, db: &Connection, accepted: Wall, bytes_max: u64) -> Result<bool, rusqlite::Error> {
+    /// Whether the block can be extended with a segment whose batches were accepted at `accepted_at`.
+    fn takes(&self, db: &Connection, accepted_at: Wall, max_bytes: u64) -> Result<bool, rusqlite::Error> {
         let reader = &self.writer.reader;
-        Ok(self.cost < BLOCK_COST_MAX
-            && self.bytes < bytes_max
-            && reader.segments < SEGMENTS_MAX
-            && (self.began - BLOCK_TIME_MAX..self.began + BLOCK_TIME_MAX).contains(&accepted)
-            // The block may have been deleted with its last batch.
-            && segments::last_batch(db, reader.block)? == Some(reader.last))
+        let has_capacity =
+            self.cost < BLOCK_COST_MAX && self.bytes < max_bytes && reader.segments < SEGMENTS_MAX;
+        let time_window = self.began - BLOCK_TIME_MAX..self.began + BLOCK_TIME_MAX;
+        if !has_capacity || !time_window.contains(&accepted_at) {
+            return Ok(false);
+        }
+
+        // The block may have been deleted with its last batch.
+        Ok(segments::last_batch(db, reader.block)? == Some(reader.last))
     }
 }
 
@@ -277,9 +326,10 @@ impl Spool {
     /// Refills the compaction budget, and frees the memory and disk space of old blocks. Call this about once per
     /// second.
     pub(crate) fn tick_compaction(&mut self) -> Result<(), SpoolError> {
-        let moved_lines = tally::moved_lines(&self.db)?;
-        self.records.compactor.tick(self.records.next_id.previous(), moved_lines);
+        let traffic_lines = tally::moved_lines(&self.db)?;
+        self.records.compactor.tick(self.records.next_id.previous(), traffic_lines);
         self.records.readers.tick();
+
         if let Some(block) = self.next_to_inspect()? {
             self.expand_if_thin(block)?;
         }
@@ -293,21 +343,26 @@ impl Spool {
         if compactor.allowance == 0 || !compactor.has_work() {
             return Ok(false);
         }
-        let only_reads = compactor.expanding.is_none() && compactor.due().is_none();
-        if !only_reads && !self.may_write(Purpose::Rewrite) {
+
+        let will_write = compactor.expanding.is_some() || compactor.due().is_some();
+        if will_write && !self.may_write(Purpose::Rewrite) {
             self.records.compactor.allowance = 0;
             return Ok(false);
         }
-        self.compact_a_slice().map(|()| true)
+
+        self.compact_a_slice()?;
+        Ok(true)
     }
 
     /// Lets compaction include the newest batches, because space is low. Returns whether it has work to do.
     pub(crate) fn hurry_compaction(&mut self) -> bool {
         // A salvage adds batches behind the compactor.
-        self.records.salvages.is_empty() && {
-            self.records.compactor.hurry(self.records.next_id.previous());
-            self.records.compactor.has_work()
+        if !self.records.salvages.is_empty() {
+            return false;
         }
+
+        self.records.compactor.hurry(self.records.next_id.previous());
+        self.records.compactor.has_work()
     }
 
     /// Continues an expansion, compacts a group that is due, or scans for more batches.
@@ -316,52 +371,64 @@ impl Spool {
         if let Some((block, batches)) = compactor.expanding.take() {
             return self.expand_a_slice(block, batches);
         }
+
         let spare_bytes = compactor.spare_table_bytes(&self.records.readers);
+
         // A limit drops the blocks of all groups together.
-        let bytes_max =
-            BLOCK_BYTES_MAX.min(self.budget.limits.blocks_bytes() / compactor.groups.len().max(1) as u64);
-        let Some((links, mut group)) =
-            compactor.due().cloned().and_then(|it| compactor.groups.remove_entry(&it))
-        else {
+        let group_count = compactor.groups.len().max(1) as u64;
+        let max_bytes = BLOCK_BYTES_MAX.min(self.budget.limits.blocks_bytes() / group_count);
+
+        let Some(links) = compactor.due().cloned() else {
             return Ok(compactor.scan(&self.db)?);
         };
-        let compacted = self.compact_group(&links, &mut group, bytes_max, spare_bytes);
+
+        // The group leaves the map while the transaction borrows the spool.
+        let mut group = compactor.groups.remove(&links).unwrap_or_default();
+        let result = self.compact_group(&links, &mut group, max_bytes, spare_bytes);
         self.records.compactor.groups.insert(links, group);
-        compacted
+        result
     }
 
     /// Replaces the bodies of the next batches in `group` with a segment, if there are enough. A block is closed at
-    /// `bytes_max`. Its series dictionary grows by at most `spare_bytes`.
+    /// `max_bytes`. Its series dictionary grows by at most `spare_bytes`.
     fn compact_group(
         &mut self,
         links: &[LinkId],
         group: &mut Group,
-        bytes_max: u64,
+        max_bytes: u64,
         spare_bytes: usize,
     ) -> Result<(), SpoolError> {
-        let Taken { contents, batches, cost, accepted } =
+        let Taken { contents, batches, cost, accepted: accepted_at } =
             group.take(&self.db, links, &mut self.records.readers)?;
         let compactor = &mut self.records.compactor;
         compactor.allowance = compactor.allowance.saturating_sub(cost);
+
+        // Too few of the batches are left, so they wait for more.
         if cost < compactor.segment_cost_min.div_ceil(2) {
-            batches.into_iter().for_each(|(id, cost)| group.push(id, cost));
+            for (id, batch_cost) in batches {
+                group.push(id, batch_cost);
+            }
             return Ok(());
         }
-        let table_bytes_max =
-            spare_bytes + group.block.as_ref().map_or(0, |block| block.writer.table_bytes());
+
+        let max_dictionary_bytes = spare_bytes + group.dictionary_bytes();
         let mut block = match group.block.take() {
-            Some(block) if block.takes(&self.db, accepted, bytes_max)? => block,
-            // An interrupted expansion has left a block with this id.
-            _ if segments::last_batch(&self.db, contents.first())?.is_some() => return Ok(()),
+            Some(block) if block.takes(&self.db, accepted_at, max_bytes)? => block,
             _ => {
+                // An interrupted expansion may have left a block with this id.
+                if segments::last_batch(&self.db, contents.first())?.is_some() {
+                    return Ok(());
+                }
+
                 // An expanded block may have had the same id.
                 self.records.readers.forget(contents.first());
                 let writer = BlockWriter::new(contents.first());
-                GrowingBlock { writer, began: accepted, cost: 0, bytes: 0, idle_ticks: 0 }
+                GrowingBlock { writer, began: accepted_at, cost: 0, bytes: 0, idle_ticks: 0 }
             }
         };
-        let Some(segment) = block.writer.write(&contents, table_bytes_max - block.writer.table_bytes())
-        else {
+
+        let max_growth = max_dictionary_bytes - block.writer.table_bytes();
+        let Some(segment) = block.writer.write(&contents, max_growth) else {
             tracing::warn!(
                 batches = batches.len(),
                 "compacted batches failed verification, so they stay uncompacted; please report this"
@@ -369,9 +436,13 @@ impl Spool {
             return Ok(());
         };
         self.transact(|transaction| transaction.compact(&block.writer.reader, &segment, &contents))?;
+
         // After a failed commit the block stays closed, because its dictionary is ahead of the file.
-        let (cost, bytes) = (block.cost + cost, block.bytes + segment.bytes.len() as u64);
-        group.block = Some(GrowingBlock { cost, bytes, idle_ticks: 0, ..block });
+        block.cost += cost;
+        block.bytes += segment.bytes.len() as u64;
+        block.idle_ticks = 0;
+        group.block = Some(block);
+
         self.measure();
         Ok(())
     }
@@ -379,31 +450,39 @@ impl Spool {
     /// The next block that a few batches may be keeping alive: either it has stopped draining, or the spool has
     /// set-aside batches.
     fn next_to_inspect(&mut self) -> Result<Option<BatchId>, SpoolError> {
-        let Compactor { thinned, swept, expanding, .. } = &mut self.records.compactor;
+        let Compactor { thinned: draining_blocks, swept: last_inspected, expanding, .. } =
+            &mut self.records.compactor;
         if expanding.is_some() || !self.records.salvages.is_empty() {
             return Ok(None);
         }
-        thinned.values_mut().for_each(|ticks| *ticks += 1);
-        if let Some((&block, _)) = thinned.iter().find(|(_, ticks)| **ticks > WAITS_TICKS) {
-            thinned.remove(&block);
+
+        for ticks in draining_blocks.values_mut() {
+            *ticks += 1;
+        }
+        if let Some((&block, _)) = draining_blocks.iter().find(|(_, ticks)| **ticks > WAITS_TICKS) {
+            draining_blocks.remove(&block);
             return Ok(Some(block));
         }
+
         if self.budget.usage.set_aside_bytes == 0 {
             return Ok(None);
         }
-        let next = segments::next_block(&self.db, *swept)?;
-        *swept = next.unwrap_or(BatchId::NONE);
+        let next = segments::next_block(&self.db, *last_inspected)?;
+        *last_inspected = next.unwrap_or(BatchId::NONE);
         Ok(next)
     }
 
     /// Starts to expand the remaining batches of `block` into separate bodies, if that saves space.
     fn expand_if_thin(&mut self, block: BatchId) -> Result<(), SpoolError> {
-        let left = compaction::batches_of(&self.db, block)?;
-        // A body compresses to less than a quarter of its content size.
-        let bodies_bytes: u64 = left.iter().map(|&(_, raw_bytes)| estimate(raw_bytes) / 4).sum();
-        if bodies_bytes < segments::bytes(&self.db, block)?.unsigned_abs() {
+        let batches = compaction::batches_of(&self.db, block)?;
+        let expanded_bytes: u64 =
+            batches.iter().map(|&(_, raw_bytes)| estimate(raw_bytes) / BODY_COMPRESSION_RATIO).sum();
+        let block_bytes = segments::bytes(&self.db, block)?.unsigned_abs();
+
+        if expanded_bytes < block_bytes {
+            let ids = batches.into_iter().map(|(id, _)| id).collect();
             self.records.compactor.close(block);
-            self.records.compactor.expanding = Some((block, left.into_iter().map(|(id, _)| id).collect()));
+            self.records.compactor.expanding = Some((block, ids));
         }
         Ok(())
     }
@@ -411,13 +490,19 @@ impl Spool {
     /// Expands the first of `batches`, as far as one segment of `block` contains them.
     fn expand_a_slice(&mut self, block: BatchId, mut batches: VecDeque<BatchId>) -> Result<(), SpoolError> {
         let reader = &mut self.records.readers.expansion;
-        if batches.front().map_or(Ok(true), |&first| reader.approach(&self.db, block, first))? {
-            let count = batches.iter().skip(1).take_while(|&&id| reader.has_decoded(id)).count() + 1;
-            let ids = Vec::from_iter(batches.drain(..count.min(batches.len())));
+        let has_reached_first = match batches.front() {
+            Some(&first) => reader.approach(&self.db, block, first)?,
+            None => true,
+        };
+
+        if has_reached_first {
+            let count = 1 + batches.iter().skip(1).take_while(|&&id| reader.has_decoded(id)).count();
+            let ids: Vec<_> = batches.drain(..count.min(batches.len())).collect();
             self.transact(|transaction| transaction.expand(block, &ids))?;
             self.measure();
         }
-        self.records.compactor.expanding = (!batches.is_empty()).then_some((block, batches));
+
+        self.records.compactor.expanding = if batches.is_empty() { None } else { Some((block, batches)) };
         Ok(())
     }
 
@@ -425,8 +510,10 @@ impl Spool {
     #[cfg(test)]
     pub(crate) fn compact_all(&mut self) {
         let compactor = &mut self.records.compactor;
-        (compactor.until, compactor.allowance, compactor.segment_cost_min) =
-            (self.records.next_id.previous(), u64::MAX, 1);
+        compactor.until = self.records.next_id.previous();
+        compactor.allowance = u64::MAX;
+        compactor.segment_cost_min = 1;
+
         while self.work_a_slice(Wall(0)).unwrap() {}
     }
 }

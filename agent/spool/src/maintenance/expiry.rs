@@ -27,10 +27,10 @@ const SWEPT_SLICES: usize = 10;
 /// Approximate time budget for dropping batches, per link and second.
 const DROPS_FOR: Duration = Duration::from_millis(20);
 
-/// The range of timestamps, in seconds, that show a batch to be newer than `before`. Future timestamps are excluded,
+/// The range of timestamps, in seconds, that show a batch to be newer than `cutoff`. Future timestamps are excluded,
 /// because they would keep a batch forever.
-pub(super) fn young_timestamps(before: Wall, now: Wall) -> RangeInclusive<i64> {
-    before.seconds() + 1..=(now + JUMP).seconds()
+pub(super) fn young_timestamps(cutoff: Wall, now: Wall) -> RangeInclusive<i64> {
+    cutoff.seconds() + 1..=(now + JUMP).seconds()
 }
 
 /// One tick's search for the expired batches of one link.
@@ -48,16 +48,26 @@ impl Spool {
     /// Drops the batches that are too old for their link. Call this about once per second.
     pub(crate) fn drop_expired(&mut self, now: Reading) -> Result<(), SpoolError> {
         self.note_clock_jump(now)?;
-        let now = now.wall;
+
         for link in LinkIndex::all(self.links.len()) {
-            let Some(before) = self.expired_before(link, now) else { continue };
-            self.links[link].leases.recall_older(before);
-            let swept = self.maintenance.swept_for_expired.get(&link).copied().unwrap_or(BatchId::NONE);
-            let mut sweep =
-                Sweep { link, before, now, until: Instant::now() + DROPS_FOR, after: BatchId::NONE };
+            let Some(cutoff) = self.expired_before(link, now.wall) else { continue };
+            self.links[link].leases.recall_older(cutoff);
+
+            // Always check the head of the backlog, where old batches usually are.
+            let previous_cursor =
+                self.maintenance.swept_for_expired.get(&link).copied().unwrap_or(BatchId::NONE);
+            let mut sweep = Sweep {
+                link,
+                before: cutoff,
+                now: now.wall,
+                until: Instant::now() + DROPS_FOR,
+                after: BatchId::NONE,
+            };
             self.sweep(&mut sweep, 1)?;
+
+            // If the backlog is longer, resume where the last tick stopped.
             if sweep.after > BatchId::NONE {
-                sweep.after = sweep.after.max(swept);
+                sweep.after = sweep.after.max(previous_cursor);
                 self.sweep(&mut sweep, SWEPT_SLICES)?;
             }
             self.maintenance.swept_for_expired.insert(link, sweep.after);
@@ -69,24 +79,33 @@ impl Spool {
     pub(crate) fn drop_expired_of(
         &mut self,
         link: LinkIndex,
-        leased: &[LeasedBatch],
+        leases: &[LeasedBatch],
         now: Reading,
     ) -> Result<bool, SpoolError> {
-        let Some(before) = self.expired_before(link, now.wall) else { return Ok(false) };
-        let mut expired = Vec::new();
-        for old in leased.iter().filter(|leased| leased.batch.accepted().first < before) {
+        let Some(cutoff) = self.expired_before(link, now.wall) else { return Ok(false) };
+
+        let mut expired_ids = Vec::new();
+        for lease in leases.iter().filter(|lease| lease.batch.accepted().first < cutoff) {
             self.note_clock_jump(now)?;
+
             for state in [Waiting, Aside] {
-                let found = self.find_expired(link, state, old.first..=old.last, before, now.wall)?;
-                expired.extend(found.into_iter().filter_map(|(id, is_expired)| is_expired.then_some(id)));
+                let rows = self.find_expired(link, state, lease.first..=lease.last, cutoff, now.wall)?;
+                for (id, is_expired) in rows {
+                    if is_expired {
+                        expired_ids.push(id);
+                    }
+                }
             }
         }
-        self.expire(link, &expired, now.wall)?;
-        Ok(!expired.is_empty())
+
+        self.expire(link, &expired_ids, now.wall)?;
+        Ok(!expired_ids.is_empty())
     }
 
     fn note_clock_jump(&mut self, now: Reading) -> Result<(), SpoolError> {
-        let step = now.stepped - std::mem::replace(&mut self.maintenance.stepped, now.stepped);
+        let step = now.stepped - self.maintenance.stepped;
+        self.maintenance.stepped = now.stepped;
+
         if step.abs() > JUMP {
             self.maintenance.jumped_at = Some(now.steady());
             owner::note_clock_jump(&self.db, self.records.next_id.previous())?;
@@ -96,7 +115,8 @@ impl Spool {
 
     /// Batches of `link` from before this time are expired. `None` if the link has no `max_age`.
     fn expired_before(&self, link: LinkIndex, now: Wall) -> Option<Wall> {
-        Some(now - self.config.links[link].max_age?)
+        let max_age = self.config.links[link].max_age?;
+        Some(now - max_age)
     }
 
     /// One slice of the `rows` that `link` has in `state`, and whether each is expired.
@@ -105,28 +125,38 @@ impl Spool {
         link: LinkIndex,
         state: DeliveryState,
         rows: RangeInclusive<BatchId>,
-        before: Wall,
+        cutoff: Wall,
         now: Wall,
     ) -> Result<Vec<(BatchId, bool)>, rusqlite::Error> {
-        let young = young_timestamps(before, now);
-        deliveries::find_expired(&self.db, self.links[link].id, state, &rows, before, &young, SLICE)
+        let recent_range = young_timestamps(cutoff, now);
+        deliveries::find_expired(&self.db, self.links[link].id, state, &rows, cutoff, &recent_range, SLICE)
     }
 
     fn expire(&mut self, link: LinkIndex, ids: &[BatchId], now: Wall) -> Result<(), SpoolError> {
         if ids.is_empty() {
             return Ok(());
         }
-        let link = self.links[link].id;
+
+        let link_id = self.links[link].id;
         self.transact(|transaction| {
-            ids.iter().try_for_each(|&id| transaction.drop_batch(link, id, DropReason::Expired, now))
+            for &id in ids {
+                transaction.drop_batch(link_id, id, DropReason::Expired, now)?;
+            }
+            Ok(())
         })
     }
 
-    /// Drops expired batches until the backlog ends, time runs out, or `young_slices` slices contained none.
-    fn sweep(&mut self, sweep: &mut Sweep, mut young_slices: usize) -> Result<(), SpoolError> {
+    /// Drops expired batches until the backlog ends, time runs out, or `max_clean_slices` slices contained none.
+    fn sweep(&mut self, sweep: &mut Sweep, max_clean_slices: usize) -> Result<(), SpoolError> {
+        let mut clean_slices = 0;
         loop {
-            young_slices -= usize::from(!self.sweep_slice(sweep)?);
-            if young_slices == 0 || sweep.after == BatchId::NONE || Instant::now() >= sweep.until {
+            let has_expired_batches = self.sweep_slice(sweep)?;
+            if !has_expired_batches {
+                clean_slices += 1;
+            }
+
+            let has_wrapped = sweep.after == BatchId::NONE;
+            if clean_slices == max_clean_slices || has_wrapped || Instant::now() >= sweep.until {
                 return Ok(());
             }
         }
@@ -134,14 +164,20 @@ impl Spool {
 
     /// Drops the expired batches in the next slice, except those in flight. Returns whether any were expired.
     fn sweep_slice(&mut self, sweep: &mut Sweep) -> Result<bool, SpoolError> {
-        let Sweep { link, before, now, after, .. } = *sweep;
-        let found = self.find_expired(link, Waiting, after.next()..=BatchId::MAX, before, now)?;
-        sweep.after = found.get(SLICE - 1).map_or(BatchId::NONE, |&(id, _)| id);
-        let mut expired = found.iter().filter(|(_, is_expired)| *is_expired).map(|&(id, _)| id);
-        let dropped: Vec<BatchId> =
-            expired.clone().filter(|&id| !self.links[link].leases.is_out(id)).collect();
-        self.expire(link, &dropped, now)?;
-        Ok(expired.next().is_some())
+        let Sweep { link, before: cutoff, now, after, .. } = *sweep;
+        let rows = self.find_expired(link, Waiting, after.next()..=BatchId::MAX, cutoff, now)?;
+
+        // A short slice is the end of the backlog, so the sweep wraps around.
+        sweep.after = rows.get(SLICE - 1).map_or(BatchId::NONE, |&(id, _)| id);
+
+        let ids_to_drop: Vec<BatchId> = rows
+            .iter()
+            .filter(|&&(id, is_expired)| is_expired && !self.links[link].leases.is_out(id))
+            .map(|&(id, _)| id)
+            .collect();
+        self.expire(link, &ids_to_drop, now)?;
+
+        Ok(rows.iter().any(|&(_, is_expired)| is_expired))
     }
 }
 
@@ -162,6 +198,7 @@ mod tests {
             spool.note_clock_jump(now).unwrap();
             spool.maintenance.jumped_at == Some(now.steady())
         };
+
         assert!(!has_jumped(0, 1_000));
         assert!(!has_jumped(3600, 3_601_000));
         assert!(!has_jumped(3601, 3_661_000), "the clock was corrected a little");

@@ -14,12 +14,15 @@ pub(crate) const REMOVED_GRACE: Duration = Duration::from_secs(10 * 60);
 /// Removed nodes purged per second.
 const REMOVED_AT_ONCE: usize = 16;
 
-/// When the spool will purge removed nodes, or `None` once it has done so.
-pub(super) struct RemovedNodes(Option<Instant>);
+/// The schedule for purging the records of removed nodes.
+pub(super) struct RemovedNodes {
+    /// `None` once all of them are purged.
+    purge_at: Option<Instant>,
+}
 
 impl Default for RemovedNodes {
     fn default() -> Self {
-        Self(Some(Instant::now() + REMOVED_GRACE))
+        Self { purge_at: Some(Instant::now() + REMOVED_GRACE) }
     }
 }
 
@@ -29,28 +32,33 @@ impl Spool {
         if !self.may_write(Purpose::Bookkeeping) || !self.records.salvages.is_empty() {
             return Ok(());
         }
+
         if self.records.seen.is_trim_due() {
             let tx = self.db.transaction()?;
             self.records.seen.trim(&tx)?;
             tx.commit()?;
         }
-        if self.maintenance.removed_nodes.0.is_some_and(|due| due <= Instant::now()) {
+
+        if self.maintenance.removed_nodes.purge_at.is_some_and(|time| time <= Instant::now()) {
             self.forget_removed_nodes()?;
         }
+
         Ok(self.records.names.sweep(&self.db)?)
     }
 
     fn forget_removed_nodes(&mut self) -> Result<(), rusqlite::Error> {
         let Some(nodes) = &self.config.nodes else { return Ok(()) };
-        let removed = self.records.seen.sources_besides(nodes);
+        let removed_nodes = self.records.seen.sources_besides(nodes);
+
         let tx = self.db.transaction()?;
-        for name in removed.iter().take(REMOVED_AT_ONCE) {
+        for name in removed_nodes.iter().take(REMOVED_AT_ONCE) {
             self.records.seen.forget_source(&tx, name)?;
             tally::fold(&tx, name, &self.config.node)?;
         }
         tx.commit()?;
-        if removed.len() <= REMOVED_AT_ONCE {
-            self.maintenance.removed_nodes.0 = None;
+
+        if removed_nodes.len() <= REMOVED_AT_ONCE {
+            self.maintenance.removed_nodes.purge_at = None;
         }
         Ok(())
     }

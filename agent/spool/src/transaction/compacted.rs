@@ -20,17 +20,22 @@ impl SpoolTransaction<'_> {
         segment: &Segment,
         contents: &Contents,
     ) -> Result<(), rusqlite::Error> {
-        let mut bytes = segment.bytes.len() as u64;
-        let mut raw_bytes: u64 = contents.iter().map(|(_, content)| content.len() as u64).sum();
+        let mut remaining_bytes = segment.bytes.len() as u64;
+        let mut remaining_raw_bytes: u64 = contents.iter().map(|(_, content)| content.len() as u64).sum();
         let states = compaction::states(self.tx, &(contents.first()..=segment.last))?;
+
         for (id, content) in contents.iter() {
-            let share = bytes * content.len() as u64 / raw_bytes.max(1);
-            (bytes, raw_bytes) = (bytes - share, raw_bytes - content.len() as u64);
+            let raw_bytes = content.len() as u64;
+            let share = remaining_bytes * raw_bytes / remaining_raw_bytes.max(1);
+            remaining_bytes -= share;
+            remaining_raw_bytes -= raw_bytes;
+
             // Zero the checksum to make space for the block id. A row that grew would split its page.
-            self.store((id, &states), share.max(1), 0, Some(reader.block))?;
+            self.store(id, &states, share.max(1), 0, Some(reader.block))?;
             bodies::delete(self.tx, id)?;
             tracing::debug!(batch = %id, block = %reader.block, "batch compacted");
         }
+
         // Insert the segment last, so that it reuses the pages freed by the bodies.
         segments::insert(self.tx, reader.block, reader.segments - 1, segment)
     }
@@ -40,9 +45,11 @@ impl SpoolTransaction<'_> {
         for &id in ids {
             let Some(body) = self.records.readers.expansion.of_batch(self.tx, id)? else { continue };
             bodies::insert(self.tx, id, &body.bytes)?;
-            self.store((id, &DeliveryState::ALL), body.bytes.len() as u64, crc32c(&body.bytes), None)?;
+            self.store(id, &DeliveryState::ALL, body.bytes.len() as u64, crc32c(&body.bytes), None)?;
             tracing::debug!(batch = %id, %block, "batch expanded");
         }
+
+        // The block may be empty now, which `finish` checks.
         self.thinned.entry(block).or_default();
         Ok(())
     }
@@ -51,7 +58,8 @@ impl SpoolTransaction<'_> {
     /// batch, the accepted bytes are also adjusted to the new size.
     fn store(
         &mut self,
-        (id, states): (BatchId, &[DeliveryState]),
+        id: BatchId,
+        states: &[DeliveryState],
         bytes: u64,
         checksum: u32,
         block: Option<BatchId>,
@@ -63,12 +71,16 @@ impl SpoolTransaction<'_> {
                 Held => &[Account::Held],
                 Unacknowledged => &[Account::Unacknowledged],
             };
-            for (link, identity, before) in compaction::deliveries_of(self.tx, id, state)? {
+
+            for (link, identity, old_bytes) in compaction::deliveries_of(self.tx, id, state)? {
                 let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, identity)?;
-                let change = Amount { bytes: bytes.cast_signed() - before, ..Amount::default() };
-                accounts.iter().for_each(|&account| self.tallies.add(link, &origin, account, change));
+                let change = Amount { bytes: bytes.cast_signed() - old_bytes, ..Amount::default() };
+                for &account in accounts {
+                    self.tallies.add(link, &origin, account, change);
+                }
             }
         }
+
         batches::set_storage(self.tx, id, bytes, checksum, block)
     }
 }

@@ -16,6 +16,7 @@ pub(super) struct BatchEnds {
     pub(super) written: Vec<subscription::BatchId>,
 }
 
+/// The new sequence numbers of one record and epoch.
 #[derive(Debug, Default)]
 struct Numbers {
     seqs: Vec<u64>,
@@ -38,18 +39,23 @@ impl BatchEnds {
     ) {
         let numbers = self.numbers.entry((record.to_string(), epoch)).or_default();
         numbers.seqs.extend(seqs);
-        numbers.accepted_at = numbers.accepted_at.into_iter().chain([accepted_at]).reduce(Period::join);
+        numbers.accepted_at = match numbers.accepted_at {
+            Some(period) => Some(period.join(accepted_at)),
+            None => Some(accepted_at),
+        };
     }
 
     /// Writes the records within the transaction `tx`.
     pub(super) fn write(&mut self, tx: &Connection, seen: &mut SeenBatches) -> Result<(), rusqlite::Error> {
-        let mut all: Vec<_> = self.numbers.iter_mut().collect();
+        let mut records: Vec<_> = self.numbers.iter_mut().collect();
         // Write the records that have a source first, because only they can create an epoch.
-        all.sort_by_key(|((record, _), _)| Record::source_of(record).is_none());
-        for ((record, epoch), Numbers { seqs, accepted_at }) in all {
+        records.sort_by_key(|((record, _), _)| Record::source_of(record).is_none());
+
+        for ((record, epoch), Numbers { seqs, accepted_at }) in records {
             seqs.sort_unstable();
             seen.add(tx, record, *epoch, seqs, *accepted_at)?;
         }
+
         seen.add_checksums(tx, &self.written)
     }
 }

@@ -17,34 +17,35 @@ use crate::{Amount, UnverifiedMetrics};
 impl SpoolTransaction<'_> {
     /// Evicts the oldest held batches of all links, up to about `bytes` of file space.
     pub(crate) fn evict_held(&mut self, bytes: u64) -> Result<Amount, rusqlite::Error> {
-        self.evict_while(&links::ids(self.tx)?, |evicted, _| evicted.file_bytes() < bytes)
+        self.evict_while(&links::ids(self.tx)?, |total, _| total.file_bytes() < bytes)
     }
 
     /// Evicts the oldest held batches of `link`, up to about this many stored `bytes`.
     pub(crate) fn evict_held_of(&mut self, link: LinkIndex, bytes: u64) -> Result<Amount, rusqlite::Error> {
-        self.evict_while(&[self.links[link].id], |evicted, _| evicted.bytes.unsigned_abs() < bytes)
+        self.evict_while(&[self.links[link].id], |total, _| total.bytes.unsigned_abs() < bytes)
     }
 
-    /// Evicts the oldest batches that `links` hold while `is_wanted` returns true. The predicate receives the amount
+    /// Evicts the oldest batches that `links` hold while `should_evict` returns true. The predicate receives the amount
     /// evicted so far and the next batch. Returns the total evicted.
     pub(crate) fn evict_while(
         &mut self,
         links: &[LinkId],
-        is_wanted: impl Fn(&Amount, HeldBatch) -> bool,
+        should_evict: impl Fn(&Amount, HeldBatch) -> bool,
     ) -> Result<Amount, rusqlite::Error> {
-        let mut evicted = Amount::default();
+        let mut total = Amount::default();
         while let Some(oldest) = held::oldest(self.tx, links, &self.pinned)?
-            && evicted.batches < DELETED_AT_ONCE
-            && is_wanted(&evicted, oldest)
+            && total.batches < DELETED_AT_ONCE
+            && should_evict(&total, oldest)
         {
-            if let Some(counted) = self.remove_confirmed(oldest.link, Held, oldest.batch)? {
-                evicted = evicted.plus(counted.amount);
+            if let Some(delivery) = self.remove_confirmed(oldest.link, Held, oldest.batch)? {
+                total = total.plus(delivery.amount);
             }
+
             links::note_purged(self.tx, oldest.link, oldest.confirmed_at)?;
             tracing::debug!(batch = %oldest.batch, link = self.link_name(oldest.link), "held batch evicted");
             self.release(&[oldest.batch])?;
         }
-        Ok(evicted)
+        Ok(total)
     }
 
     /// Evicts the batches `ids`, in ascending order, for those `links` that await their acknowledgement. Without

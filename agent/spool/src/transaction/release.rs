@@ -7,15 +7,19 @@ use crate::tables::{batches, deliveries, segments};
 impl SpoolTransaction<'_> {
     /// Deletes the batches in `ids` that have no delivery. `ids` must be in ascending order.
     pub(super) fn release(&mut self, ids: &[BatchId]) -> Result<(), rusqlite::Error> {
-        debug_assert!(ids.is_sorted_by(|one, next| one < next), "ids ascend: {ids:?}");
+        debug_assert!(ids.is_sorted_by(|id, next| id < next), "ids ascend: {ids:?}");
+
         // The batches of different shards are interleaved. Reading all their deliveries is cheaper than one query per
         // batch.
-        let apart_max = (self.links.len() as u64).max(1);
-        for near in ids.chunk_by(|one, next| one.abs_diff(*next) <= apart_max) {
-            let mut needed = deliveries::batches_in(self.tx, &(near[0]..=near[near.len() - 1]))?;
-            needed.sort_unstable();
-            let unneeded = near.iter().copied().filter(|id| needed.binary_search(id).is_err());
-            for run in Vec::from_iter(unneeded).chunk_by(|one, next| one.next() == *next) {
+        let max_gap = (self.links.len() as u64).max(1);
+        for cluster in ids.chunk_by(|id, next| id.abs_diff(*next) <= max_gap) {
+            let rows = cluster[0]..=cluster[cluster.len() - 1];
+            let mut needed_ids = deliveries::batches_in(self.tx, &rows)?;
+            needed_ids.sort_unstable();
+
+            let unneeded_ids: Vec<_> =
+                cluster.iter().copied().filter(|id| needed_ids.binary_search(id).is_err()).collect();
+            for run in unneeded_ids.chunk_by(|id, next| id.next() == *next) {
                 self.delete_batches(run[0], run[run.len() - 1])?;
             }
         }
@@ -24,9 +28,10 @@ impl SpoolTransaction<'_> {
 
     fn delete_batches(&mut self, first: BatchId, last: BatchId) -> Result<(), rusqlite::Error> {
         for (block, bytes) in segments::shares(self.tx, first, last)? {
-            let lost = self.thinned.entry(block).or_default();
-            *lost = lost.saturating_add(bytes);
+            let deleted_bytes = self.thinned.entry(block).or_default();
+            *deleted_bytes = deleted_bytes.saturating_add(bytes);
         }
+
         tracing::debug!(%first, %last, "batches deleted");
         batches::delete(self.tx, first, last)
     }

@@ -2,8 +2,6 @@
 //!
 //! A replay assigns each batch a new sequence number, because the next hop would discard the old one as a duplicate.
 
-use std::sync::Arc;
-
 use forwarder::{Epoch, Lane, Period, Wall};
 use rusqlite::Connection;
 use topology::model::Pattern;
@@ -88,10 +86,12 @@ impl SpoolTransaction<'_> {
         let Some(Counted { amount, .. }) = self.remove_confirmed(link_id, state, id)? else {
             return Ok(Replayed { lines: 0, is_in_place: false });
         };
-        let (origin, identity, seq) = self.take_number(numbers)?;
+
+        let RowLabel { origin, identity, seq, .. } = self.take_number(numbers)?;
         batches::renumber(self.tx, id, identity, seq, accepted_at)?;
         self.add_to_backlog(link_id, id, &origin, amount)?;
         held::set_history(self.tx, link_id, id, history)?;
+
         tracing::debug!(
             batch = %id,
             link = self.config.links[link].name,
@@ -107,6 +107,7 @@ impl SpoolTransaction<'_> {
         let Some(Counted { origin, amount, .. }) = self.remove_confirmed(link, state, id)? else {
             return Ok(());
         };
+
         self.add_to_backlog(link, id, &origin, amount)?;
         self.drop_delivery(link, id, DropReason::Corrupt, now)?;
         self.drop_damaged(id, now)
@@ -127,17 +128,9 @@ impl SpoolTransaction<'_> {
         let Some(HeldLines { number, hops, batch }) = lines else { return Ok(0) };
         let sealed = RawBatch { accepted_at, ..batch }.seal(self.config.set_of(link));
 
-        let (origin, identity, seq) = self.take_number(numbers)?;
+        let label = self.take_number(numbers)?;
         let part_of = number.to_string();
-        let label = RowLabel {
-            identity,
-            origin,
-            epoch: numbers.epoch,
-            seq,
-            hops: hops.as_deref(),
-            part_of: Some(&part_of),
-            lane: Lane::Backlog,
-        };
+        let label = RowLabel { hops: hops.as_deref(), part_of: Some(&part_of), ..label };
 
         let copy = self.written.next_id;
         self.written.late.push(copy..=copy);
@@ -147,17 +140,26 @@ impl SpoolTransaction<'_> {
         Ok(sealed.lines.into())
     }
 
-    /// Allocates the next sequence number from `numbers`. Returns the origin (this node), the identity row and the
-    /// number.
+    /// Allocates the next sequence number from `numbers`, for a batch of this node in the backlog lane.
     pub(super) fn take_number(
         &mut self,
         numbers: &mut ReplayNumbers,
-    ) -> Result<(Arc<str>, i64, u64), rusqlite::Error> {
+    ) -> Result<RowLabel<'static>, rusqlite::Error> {
         let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own[0])?;
         let identity = Names::row_of(self.tx, &origin, numbers.epoch)?;
+
         let seq = numbers.next_seq;
         numbers.next_seq += 1;
         self.ends.add(Record::Numbered(&origin), numbers.epoch, [seq]);
-        Ok((origin, identity, seq))
+
+        Ok(RowLabel {
+            identity,
+            origin,
+            epoch: numbers.epoch,
+            seq,
+            hops: None,
+            part_of: None,
+            lane: Lane::Backlog,
+        })
     }
 }

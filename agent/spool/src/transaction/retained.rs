@@ -22,27 +22,29 @@ impl<'a> SpoolTransaction<'a> {
         decisions: &[(LinkId, Decision)],
         now: Wall,
     ) -> Result<(), rusqlite::Error> {
-        let mut delivered = Vec::new();
+        let mut delivered_ids = Vec::new();
         for &(link, ref decision) in decisions {
             let outcome = self.final_outcome(link, decision)?;
+
             for batch in unacknowledged::of_message(self.tx, link, &decision.rows, decision.send_seq)? {
                 tracing::debug!(batch = %batch.id, link = self.link_name(link), ?outcome, "retention ended");
                 if outcome == Outcome::Acknowledged {
                     self.finish_delivery(link, batch.id, now)?;
-                    delivered.push(batch.id);
+                    delivered_ids.push(batch.id);
                 } else {
                     let lines = self.requeue_unacknowledged(link, batch.id)?;
                     let is_repeated = batch.resends > 0;
                     self.written.retention.resent.push(ResentBatch { link, lines, is_repeated, at: now });
                 }
             }
+
             self.resolve_tombstones(link, decision, outcome, now)?;
         }
         self.written.retention.decision_count = decisions.len();
 
-        delivered.sort_unstable();
-        delivered.dedup();
-        self.release(&delivered)
+        delivered_ids.sort_unstable();
+        delivered_ids.dedup();
+        self.release(&delivered_ids)
     }
 
     /// A link that has switched to `acks: broker` hands its messages over to the readers, which verify them from the
@@ -78,9 +80,7 @@ impl<'a> SpoolTransaction<'a> {
         link: LinkId,
         id: BatchId,
     ) -> Result<i64, rusqlite::Error> {
-        let Some(Counted { origin, amount, .. }) =
-            self.list_deliveries(link, Unacknowledged, &(id..=id))?.pop()
-        else {
+        let Some(Counted { origin, amount, .. }) = self.find_delivery(link, Unacknowledged, id)? else {
             return Ok(0);
         };
 
@@ -94,6 +94,7 @@ impl<'a> SpoolTransaction<'a> {
         Ok(amount.lines)
     }
 
+    /// Removes the tombstones of a decided message. Unless it was acknowledged, their metrics are lost or unverified.
     fn resolve_tombstones(
         &mut self,
         link: LinkId,
@@ -107,8 +108,8 @@ impl<'a> SpoolTransaction<'a> {
         }
 
         for metrics in evicted::remove(self.tx, link, &decision.rows, decision.send_seq)? {
-            let removed = Amount { batches: -1, lines: -metrics.lines, bytes: 0 };
-            self.tallies.add(link, &Arc::default(), Account::Evicted, removed);
+            let change = Amount { batches: -1, lines: -metrics.lines, bytes: 0 };
+            self.tallies.add(link, &Arc::default(), Account::Evicted, change);
 
             match outcome {
                 Outcome::Acknowledged => links::note_purged(self.tx, link, now)?,
@@ -128,6 +129,7 @@ impl<'a> SpoolTransaction<'a> {
 
     /// `None` if the link is no longer in the topology.
     fn link_config(&self, link: LinkId) -> Option<&'a LinkConfig> {
-        Some(&self.config.links[SpoolLink::index_of(self.links, link)?])
+        let index = SpoolLink::index_of(self.links, link)?;
+        Some(&self.config.links[index])
     }
 }

@@ -12,7 +12,6 @@ use topology::model::{Ring, RingPlace, Shards};
 
 use super::{Counted, ReplayNumbers, SpoolTransaction};
 use crate::ids::{BatchId, DeliveryState, LinkId, LinkIndex};
-use crate::tables::batches::RowLabel;
 use crate::tables::deliveries;
 use crate::tables::seen::Record;
 use crate::{DropReason, RawBatch, Sealed};
@@ -51,12 +50,15 @@ impl SpoolTransaction<'_> {
     }
 
     pub(super) fn append_joined(&mut self) -> Result<(), rusqlite::Error> {
-        let (first, lane) = (self.written.next_id, self.joined.lane);
+        let first = self.written.next_id;
+        let lane = self.joined.lane;
+
         for (link_set, Share(batches)) in std::mem::take(&mut self.joined.shares) {
             for batch in batches {
                 self.append_own(&batch.seal(link_set), None, None, lane)?;
             }
         }
+
         self.note_lane(first, lane);
         Ok(())
     }
@@ -67,7 +69,8 @@ impl SpoolTransaction<'_> {
     /// The new batches are numbered as in a replay, so that the next hops of other links see no gaps.
     pub(crate) fn move_into_ring(
         &mut self,
-        (from, state): (LinkId, DeliveryState),
+        from: LinkId,
+        state: DeliveryState,
         batches: &[(BatchId, Period)],
         shards: &[LinkIndex],
         numbers: &mut ReplayNumbers,
@@ -75,6 +78,7 @@ impl SpoolTransaction<'_> {
     ) -> Result<(), rusqlite::Error> {
         let config = self.config;
         let Some(RingPlace { ring, .. }) = &config.links[shards[0]].ring else { return Ok(()) };
+
         let mut shares: Vec<Share> = shards.iter().map(|_| Share::default()).collect();
         for &(id, accepted_at) in batches {
             let body = self.records.readers.other.of_batch(self.tx, id)?;
@@ -82,23 +86,29 @@ impl SpoolTransaction<'_> {
                 self.drop_batch(from, id, DropReason::Corrupt, now)?;
                 continue;
             };
+
             if let Some(Counted { epoch, seqs, .. }) = self.withdraw(from, state, id)? {
                 self.ends.add(Record::Renumbered, epoch, seqs);
                 tracing::debug!(batch = %id, link = self.link_name(from), "batch moved into a ring");
             }
-            let mut wanted: Shards = 0;
+
+            let mut target_shards: Shards = 0;
             for (shard, &link) in shards.iter().enumerate() {
-                wanted |= Shards::from(!deliveries::is_needed_by(self.tx, self.links[link].id, id)?) << shard;
+                if !deliveries::is_needed_by(self.tx, self.links[link].id, id)? {
+                    target_shards |= 1 << shard;
+                }
             }
-            sort(&content, accepted_at, (ring, wanted), &mut shares);
+
+            sort(&content, accepted_at, ring, target_shards, &mut shares);
             self.release(&[id])?;
         }
+
         for (&link, Share(batches)) in shards.iter().zip(shares) {
             for RawBatch { raw, accepted_at, .. } in batches {
                 let sealed = RawBatch::of_content(raw, accepted_at).seal(config.set_of(link));
-                let (origin, identity, seq) = self.take_number(numbers)?;
-                let (epoch, lane, id) = (numbers.epoch, Lane::Backlog, self.written.next_id);
-                let label = RowLabel { identity, origin, epoch, seq, hops: None, part_of: None, lane };
+                let label = self.take_number(numbers)?;
+
+                let id = self.written.next_id;
                 self.written.late.push(id..=id);
                 self.append_for(&[link], &sealed, label)?;
             }
@@ -107,42 +117,67 @@ impl SpoolTransaction<'_> {
     }
 }
 
-/// Distributes a batch's `content` to the `shares` of the `wanted` shards. Remote write content keeps its format.
-fn sort(content: &[u8], accepted_at: Period, (ring, wanted): (&Ring, Shards), shares: &mut [Share]) {
-    let shards_of = |name: &[u8]| wanted & ring.shards_of(&exporter_label::for_graphite(name));
+/// Distributes a batch's `content` to the `shares` of the `target_shards`. Remote write content keeps its format.
+fn sort(content: &[u8], accepted_at: Period, ring: &Ring, target_shards: Shards, shares: &mut [Share]) {
+    let shards_of = |name: &[u8]| target_shards & ring.shards_of(&exporter_label::for_graphite(name));
+
     if remote_write::is_request(content) {
         for (shard, Share(batches)) in shares.iter_mut().enumerate() {
-            let piece = remote_write::select_by_name(content, |name| shards_of(name) & (1 << shard) != 0);
-            batches.extend(piece.map(|raw| RawBatch { raw, accepted_at, ..RawBatch::default() }));
+            if let Some(raw) = remote_write::select_by_name(content, |name| has_shard(shards_of(name), shard))
+            {
+                batches.push(RawBatch { raw, accepted_at, ..RawBatch::default() });
+            }
         }
         return;
     }
+
     for line in content.split_inclusive(|&byte| byte == b'\n') {
-        let shards = shards_of(&line[..memchr::memchr(b' ', line).unwrap_or(line.len())]);
-        let shares = shares.iter_mut().enumerate().filter(|(shard, _)| shards & (1 << shard) != 0);
-        shares.for_each(|(_, share)| _ = share.add(line, 1, accepted_at, (0, 0)));
+        let name_end = memchr::memchr(b' ', line).unwrap_or(line.len());
+        let shards = shards_of(&line[..name_end]);
+
+        for (shard, share) in shares.iter_mut().enumerate() {
+            if has_shard(shards, shard) {
+                // The timestamps are read from the lines before the batch is sealed.
+                share.add(line, 1, accepted_at, (0, 0));
+            }
+        }
     }
+}
+
+fn has_shard(shards: Shards, shard: usize) -> bool {
+    shards & (1 << shard) != 0
 }
 
 impl Share {
     /// Appends `raw`, which contains this many `lines`, to the last batch or to a new one. Returns that batch.
     fn add(&mut self, raw: &[u8], lines: u32, accepted_at: Period, timestamps: (i64, i64)) -> &mut RawBatch {
-        let length = |period: Period| period.last.since(period.first);
-        let fits = |last: &mut RawBatch| {
-            length(last.accepted_at.join(accepted_at)) <= length(accepted_at) + AGES_APART_MAX
-                && last.lines + lines <= BATCH_LINES_MAX
-                && last.raw.len() + raw.len() <= BATCH_RAW_BYTES_MAX
-                && !remote_write::is_request(&last.raw)
-        };
-        let mut batch =
-            self.0.pop_if(fits).unwrap_or(RawBatch { accepted_at, timestamps, ..RawBatch::default() });
+        if !self.fits_in_last_batch(raw, lines, accepted_at) {
+            self.0.push(RawBatch { accepted_at, timestamps, ..RawBatch::default() });
+        }
+
+        let last_index = self.0.len() - 1;
+        let batch = &mut self.0[last_index];
         batch.raw.extend_from_slice(raw);
         batch.lines += lines;
         batch.accepted_at = batch.accepted_at.join(accepted_at);
-        batch.timestamps = (batch.timestamps.0.min(timestamps.0), batch.timestamps.1.max(timestamps.1));
-        self.0.push(batch);
-        let last = self.0.len() - 1;
-        &mut self.0[last]
+
+        let (earliest, latest) = timestamps;
+        batch.timestamps.0 = batch.timestamps.0.min(earliest);
+        batch.timestamps.1 = batch.timestamps.1.max(latest);
+        batch
+    }
+
+    fn fits_in_last_batch(&self, raw: &[u8], lines: u32, accepted_at: Period) -> bool {
+        let Some(batch) = self.0.last() else { return false };
+
+        let joined_period = batch.accepted_at.join(accepted_at);
+        let max_duration = accepted_at.last.since(accepted_at.first) + AGES_APART_MAX;
+        let has_similar_age = joined_period.last.since(joined_period.first) <= max_duration;
+
+        has_similar_age
+            && batch.lines + lines <= BATCH_LINES_MAX
+            && batch.raw.len() + raw.len() <= BATCH_RAW_BYTES_MAX
+            && !remote_write::is_request(&batch.raw)
     }
 }
 
@@ -153,11 +188,13 @@ mod tests {
     #[test]
     fn only_lines_of_about_the_same_age_share_a_batch() {
         let mut share = Share::default();
-        for (first, last) in
-            [(0, 250), (100, 9000), (60_000, 60_000), (0, 0), (70_000, 130_000), (70_000, 130_000)]
-        {
+        let periods = [(0, 250), (100, 9000), (60_000, 60_000), (0, 0), (70_000, 130_000), (70_000, 130_000)];
+
+        for (first, last) in periods {
             share.add(b"a 1 1\n", 1, Period::from_ms(first, last), (1, 1));
         }
-        assert_eq!(Vec::from_iter(share.0.iter().map(|batch| batch.lines)), [2, 1, 1, 2]);
+
+        let line_counts: Vec<_> = share.0.iter().map(|batch| batch.lines).collect();
+        assert_eq!(line_counts, [2, 1, 1, 2]);
     }
 }

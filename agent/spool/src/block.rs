@@ -51,8 +51,10 @@ impl Contents {
             self.bytes.truncate(start);
             return None;
         }
-        self.batches.push((id, self.bytes.len() - start));
-        Some(self.bytes.len() - start)
+
+        let length = self.bytes.len() - start;
+        self.batches.push((id, length));
+        Some(length)
     }
 
     /// The id of the first batch.
@@ -63,7 +65,10 @@ impl Contents {
     /// The id and the content of each batch.
     pub(super) fn iter(&self) -> impl Iterator<Item = (BatchId, &[u8])> {
         let mut rest = &self.bytes[..];
-        self.batches.iter().map_while(move |&(id, bytes)| Some((id, rest.split_off(..bytes)?)))
+        self.batches.iter().map_while(move |&(id, length)| {
+            let content = rest.split_off(..length)?;
+            Some((id, content))
+        })
     }
 }
 
@@ -73,8 +78,9 @@ pub(super) struct BlockReader {
     pub(super) block: BatchId,
     /// Number of segments read so far.
     pub(super) segments: i64,
-    /// The last batch read so far. `checksum` covers the same segments.
+    /// The last batch read so far.
     pub(super) last: BatchId,
+    /// The chained checksum of the segments read so far.
     checksum: u32,
     decoder: Decoder,
 }
@@ -95,18 +101,27 @@ impl BlockReader {
         if segment.checksum != self.checksum_with(&segment.bytes) {
             return None;
         }
-        let (mut rest, mut contents) = (&segment.bytes[..], Contents::default());
-        for _ in 0..take_number(&mut rest)? {
-            let id = self.block.checked_add(take_number(&mut rest)?.into())?;
-            contents.batches.push((id, take_number(&mut rest)?.try_into().ok()?));
+
+        let mut input = &segment.bytes[..];
+        let mut contents = Contents::default();
+
+        let batch_count = take_number(&mut input)?;
+        for _ in 0..batch_count {
+            let id_offset = take_number(&mut input)?;
+            let id = self.block.checked_add(id_offset.into())?;
+            let length = usize::try_from(take_number(&mut input)?).ok()?;
+            contents.batches.push((id, length));
         }
-        while !rest.is_empty() {
-            self.decoder
-                .take(&mut rest, CONTENT_BYTES_MAX - contents.bytes.len(), &mut contents.bytes)
-                .ok()?;
+
+        while !input.is_empty() {
+            let max_bytes = CONTENT_BYTES_MAX - contents.bytes.len();
+            self.decoder.take(&mut input, max_bytes, &mut contents.bytes).ok()?;
         }
-        (self.segments, self.last, self.checksum) =
-            (self.segments + 1, contents.batches.last()?.0, segment.checksum);
+
+        let &(last, _) = contents.batches.last()?;
+        self.last = last;
+        self.segments += 1;
+        self.checksum = segment.checksum;
         Some(contents)
     }
 
@@ -117,8 +132,11 @@ impl BlockReader {
     }
 }
 
-fn take_number(bytes: &mut &[u8]) -> Option<u32> {
-    Some(u32::from_le_bytes(bytes.split_off(..4)?.try_into().ok()?))
+/// Consumes a little-endian integer from the start of `input`.
+fn take_number(input: &mut &[u8]) -> Option<u32> {
+    let (bytes, rest) = input.split_first_chunk()?;
+    *input = rest;
+    Some(u32::from_le_bytes(*bytes))
 }
 
 /// Writes the segments of one block, and verifies each by decoding it.
@@ -142,27 +160,41 @@ impl BlockWriter {
         self.encoder.table_bytes() + self.encoder.room()
     }
 
-    /// Encodes the next segment. The dictionary grows by at most `more_bytes`. Returns `None` if the segment does not
+    /// Encodes the next segment. The dictionary grows by at most `max_growth`. Returns `None` if the segment does not
     /// decode back to `contents`, which leaves the writer unusable.
-    pub(super) fn write(&mut self, contents: &Contents, more_bytes: usize) -> Option<Segment> {
-        let mut bytes = u32::try_from(contents.batches.len()).ok()?.to_le_bytes().to_vec();
+    pub(super) fn write(&mut self, contents: &Contents, max_growth: usize) -> Option<Segment> {
+        let batch_count = u32::try_from(contents.batches.len()).ok()?;
+        let mut bytes = batch_count.to_le_bytes().to_vec();
         for &(id, length) in &contents.batches {
-            bytes.extend(u32::try_from(id - self.reader.block).ok()?.to_le_bytes());
-            bytes.extend(u32::try_from(length).ok()?.to_le_bytes());
+            let id_offset = u32::try_from(id - self.reader.block).ok()?;
+            let length = u32::try_from(length).ok()?;
+            bytes.extend(id_offset.to_le_bytes());
+            bytes.extend(length.to_le_bytes());
         }
-        let mut spare = self.ungranted.min(more_bytes);
+
+        let mut spare_bytes = self.ungranted.min(max_growth);
         for (_, content) in contents.iter() {
             // Granted memory is unavailable to other blocks, so grant only as much as this batch may need.
-            let needed = if self.encoder.series() < SERIES_MAX { 2 * content.len() } else { 0 };
-            let granted = needed.saturating_sub(self.encoder.room()).min(spare);
-            (spare, self.ungranted) = (spare - granted, self.ungranted - granted);
-            self.encoder.grant(granted);
+            let needed_bytes = if self.encoder.series() < SERIES_MAX { 2 * content.len() } else { 0 };
+            let granted_bytes = needed_bytes.saturating_sub(self.encoder.room()).min(spare_bytes);
+            spare_bytes -= granted_bytes;
+            self.ungranted -= granted_bytes;
+
+            self.encoder.grant(granted_bytes);
             self.encoder.put(content, &mut bytes);
         }
         self.encoder.flush(&mut bytes);
-        let (last, checksum) = (contents.batches.last()?.0, self.reader.checksum_with(&bytes));
+
+        let &(last, _) = contents.batches.last()?;
+        let checksum = self.reader.checksum_with(&bytes);
         let segment = Segment { last, checksum, bytes };
-        (self.reader.read(&segment)? == *contents).then_some(segment)
+
+        // The segment will replace the bodies, so verify it first (I9).
+        let decoded_contents = self.reader.read(&segment)?;
+        if decoded_contents != *contents {
+            return None;
+        }
+        Some(segment)
     }
 }
 
@@ -184,6 +216,7 @@ mod tests {
         let mut writer = BlockWriter::new(BatchId(7));
         let [first, _, third] = [(7, "a 1 1\n"), (8, "a 5 2\n"), (9, "a 6 3\n")]
             .map(|(id, lines)| writer.write(&contents(id, lines), 1000).unwrap());
+
         let mut reader = BlockReader::new(BatchId(7));
         assert_eq!(reader.read(&first), Some(contents(7, "a 1 1\n")));
         assert_eq!(reader.read(&third), None);
@@ -193,12 +226,14 @@ mod tests {
     #[test]
     fn series_beyond_the_limit_are_stored_without_growing_the_dictionary() {
         let mut writer = BlockWriter::new(BatchId(1));
+
         for (id, host) in (1..).zip(0..SERIES_MAX / 1000 + 10) {
             let lines: String = (0..1000)
                 .map(|series| format!("servers.host{host}.disk{series}.used_bytes 1048576 1800000000\n"))
                 .collect();
             writer.write(&contents(id, &lines), TABLE_BYTES_MAX).expect("the segment is verified");
         }
+
         assert!((SERIES_MAX..SERIES_MAX + 2000).contains(&writer.encoder.series()));
     }
 
@@ -206,8 +241,10 @@ mod tests {
     fn the_dictionary_stays_within_its_memory() {
         let lines: String = (0..1000).map(|host| format!("host{host}.load 1 1\n")).collect();
         let mut writer = BlockWriter::new(BatchId(1));
+
         writer.write(&contents(1, &lines), 10_000).unwrap();
         writer.write(&contents(2, &lines), 0).unwrap();
+
         assert!((9000..=10_000).contains(&writer.table_bytes()));
     }
 }

@@ -21,15 +21,19 @@ use tokio::time::Instant;
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 /// Open batches are sealed this long before the interval ends, so that the batches of all links share its commit.
 const SEALING_TIME: Duration = Duration::from_millis(5);
+/// The minimum time from one commit with lines to the next, unless the group is large.
 const SPACING: Duration = Duration::from_millis(2);
 /// Awaited batches for the same links are sealed at least this far apart, so that a stream fills larger batches.
 const BATCH_SPACING: Duration = Duration::from_millis(3);
+/// How long a large batch from another node waits for the rest of that node's commit.
 const BURST_DELAY: Duration = Duration::from_millis(10);
+/// How long a batch behind a backlog stays open, unless `commit_interval` is set.
 const BACKLOG_DELAY: Duration = Duration::from_millis(20);
+/// How long acks wait for a commit with lines.
 const ACK_DELAY: Duration = Duration::from_millis(500);
 
 /// A group is large with this many stored bytes, large batches or acks. A larger one would save little. Uncommitted
-/// batches must also fit into the headroom below the spool limit, and must leave slots for the next group.
+/// batches must also fit into the headroom below the spool limit, and must leave write permits for the next group.
 const GROUP_BYTES_MAX: u64 = 128 * 1024;
 const GROUP_BATCHES_MAX: usize = 16;
 pub(crate) const GROUP_ACKS_MAX: usize = 128;
@@ -83,6 +87,7 @@ pub(crate) struct CommitPolicy {
     deadline: Option<Instant>,
 }
 
+/// The size of the pending group commit.
 #[derive(Debug, Default)]
 struct GroupSize {
     stored_bytes: u64,
@@ -91,51 +96,67 @@ struct GroupSize {
     relayed_weight: usize,
 }
 
+impl GroupSize {
+    fn add(&mut self, write: Write) {
+        match write {
+            Write::Awaited { stored_bytes } => self.stored_bytes += stored_bytes,
+            Write::Full { stored_bytes, .. } | Write::Burst { stored_bytes } => {
+                self.stored_bytes += stored_bytes;
+                self.large_batches += 1;
+            }
+            Write::Relayed { weight } => {
+                self.relayed += 1;
+                self.relayed_weight += weight;
+            }
+            Write::Flushed | Write::Acks { .. } | Write::Blocking => {}
+        }
+    }
+
+    fn is_large(&self) -> bool {
+        self.stored_bytes >= GROUP_BYTES_MAX || self.large_batches >= GROUP_BATCHES_MAX
+    }
+
+    /// Whether more relayed batches could fill a sender's window or a broker's prefetch.
+    fn may_block_peers(&self) -> bool {
+        self.relayed >= RELAYED_MAX || self.relayed_weight >= RELAYED_WEIGHT_MAX
+    }
+}
+
 impl CommitPolicy {
-    /// When to seal an open batch. Ask again if `lines` changes.
-    pub(crate) fn seal_at(&mut self, lines: OpenLines, now: Instant) -> Instant {
-        let backlog_delay = self.commit_interval.unwrap_or(BACKLOG_DELAY);
-        let usual = if lines.is_awaited {
-            self.spaced(now).max(lines.previous.map_or(now, |sealed| sealed + BATCH_SPACING))
+    /// When to seal an open batch. Call this again if `batch` changes.
+    pub(crate) fn seal_at(&mut self, batch: OpenLines, now: Instant) -> Instant {
+        let deadline = if batch.is_awaited {
+            let earliest_seal = batch.previous.map_or(now, |sealed_at| sealed_at + BATCH_SPACING);
+            self.spaced(now).max(earliest_seal)
         } else {
-            self.join_flush(lines.since) - SEALING_TIME
+            self.join_flush(batch.since) - SEALING_TIME
         };
+
         // A short delay is not worth missing the commit that all links share.
-        let is_delayed = lines.is_behind_backlog && (lines.is_awaited || backlog_delay > FLUSH_INTERVAL);
-        if is_delayed { usual.max(lines.since + backlog_delay) } else { usual }
+        let backlog_delay = self.commit_interval.unwrap_or(BACKLOG_DELAY);
+        let is_delayed = batch.is_behind_backlog && (batch.is_awaited || backlog_delay > FLUSH_INTERVAL);
+        if is_delayed { deadline.max(batch.since + backlog_delay) } else { deadline }
     }
 
     /// Adds a write to the next commit.
     pub(crate) fn add(&mut self, write: Write, now: Instant) {
-        let group = &mut self.group;
+        self.group.add(write);
+
         let deadline = match write {
-            Write::Awaited { stored_bytes }
-            | Write::Full { stored_bytes, .. }
-            | Write::Burst { stored_bytes } => {
-                group.stored_bytes += stored_bytes;
-                group.large_batches += usize::from(!matches!(write, Write::Awaited { .. }));
-                match write {
-                    _ if group.stored_bytes >= GROUP_BYTES_MAX
-                        || group.large_batches >= GROUP_BATCHES_MAX =>
-                    {
-                        now
-                    }
-                    Write::Full { since, .. } => self.join_flush(since),
-                    Write::Burst { .. } => now + BURST_DELAY,
-                    _ => self.spaced(now),
-                }
-            }
+            Write::Awaited { .. } | Write::Full { .. } | Write::Burst { .. } if self.group.is_large() => now,
+            Write::Awaited { .. } => self.spaced(now),
+            Write::Full { since, .. } => self.join_flush(since),
+            Write::Burst { .. } => now + BURST_DELAY,
             Write::Flushed => self.flush_at.unwrap_or(now).clamp(self.spaced(now), now + SEALING_TIME),
-            Write::Relayed { weight } => {
-                group.relayed += 1;
-                group.relayed_weight += weight;
-                let is_small = group.relayed < RELAYED_MAX && group.relayed_weight < RELAYED_WEIGHT_MAX;
-                if is_small { self.join_flush(now) } else { self.spaced(now) }
-            }
+            Write::Relayed { .. } if self.group.may_block_peers() => self.spaced(now),
+            Write::Relayed { .. } => self.join_flush(now),
             Write::Acks { count, since } if count < GROUP_ACKS_MAX => since + ACK_DELAY,
             Write::Acks { .. } | Write::Blocking => now,
         };
-        self.deadline = Some(self.deadline.map_or(deadline, |earlier| earlier.min(deadline)));
+
+        if self.deadline.is_none_or(|current| deadline < current) {
+            self.deadline = Some(deadline);
+        }
     }
 
     /// When the next commit is due. `None` if nothing is pending.
@@ -145,7 +166,8 @@ impl CommitPolicy {
 
     /// Starts a new group, because the spool thread has taken all pending writes.
     pub(crate) fn start_group(&mut self) {
-        (self.group, self.deadline) = Default::default();
+        self.group = GroupSize::default();
+        self.deadline = None;
     }
 
     /// Records the end of a commit with lines.
@@ -155,14 +177,26 @@ impl CommitPolicy {
 
     /// The end of the flush interval that contains `since`. Starts an interval if none is running.
     fn join_flush(&mut self, since: Instant) -> Instant {
-        let latest = since + self.commit_interval.unwrap_or(FLUSH_INTERVAL).min(FLUSH_INTERVAL);
+        let interval = self.commit_interval.unwrap_or(FLUSH_INTERVAL).min(FLUSH_INTERVAL);
+        let latest_end = since + interval;
+
         // Lines that arrive while the open batches are being sealed belong to the next interval.
-        let running = self.flush_at.filter(|&end| since + SEALING_TIME < end);
-        latest.min(*self.flush_at.insert(running.unwrap_or(latest)))
+        if let Some(end) = self.flush_at
+            && since + SEALING_TIME < end
+        {
+            return end.min(latest_end);
+        }
+
+        self.flush_at = Some(latest_end);
+        latest_end
     }
 
+    /// The earliest time from `now` on that is [`SPACING`] after the last commit with lines.
     fn spaced(&self, now: Instant) -> Instant {
-        self.committed_at.map_or(now, |last| (last + SPACING).clamp(now, now + SPACING))
+        match self.committed_at {
+            Some(last_commit) => (last_commit + SPACING).clamp(now, now + SPACING),
+            None => now,
+        }
     }
 }
 
@@ -187,11 +221,14 @@ mod tests {
     fn all_unawaited_writes_of_an_interval_share_one_commit() {
         let (mut policy, at) = start();
         assert_eq!([0, 100].map(|ms| policy.seal_at(open(at(ms)), at(ms))), [at(245); 2]);
+
         policy.add(Write::Acks { count: 1, since: at(10) }, at(110));
         policy.add(RELAYED, at(120));
         policy.add(Write::Flushed, at(246));
+
         assert_eq!(policy.seal_at(open(at(247)), at(247)), at(492), "the next interval");
         assert_eq!(policy.deadline(), Some(at(250)));
+
         policy.start_group();
         assert_eq!(policy.deadline(), None);
     }
@@ -200,6 +237,7 @@ mod tests {
     fn a_batch_that_is_sealed_late_does_not_wait_for_the_next_interval() {
         let (mut policy, at) = start();
         policy.seal_at(open(at(260)), at(260));
+
         policy.add(Write::Flushed, at(270));
         assert_eq!(policy.deadline(), Some(at(275)));
     }
@@ -209,13 +247,16 @@ mod tests {
         let (mut policy, at) = start();
         policy.add(SMALL, at(0));
         assert_eq!(policy.deadline(), Some(at(0)));
+
         policy.start_group();
         policy.committed_lines(at(1));
         assert_eq!(policy.seal_at(OpenLines { is_awaited: true, ..open(at(1)) }, at(1)), at(3));
         policy.add(SMALL, at(1));
         assert_eq!(policy.deadline(), Some(at(3)));
+
         policy.add(Write::Awaited { stored_bytes: GROUP_BYTES_MAX }, at(2));
         assert_eq!(policy.deadline(), Some(at(2)));
+
         let during_commit = OpenLines { is_awaited: true, previous: Some(at(9)), ..open(at(9)) };
         assert_eq!(policy.seal_at(during_commit, at(10)), at(12));
     }
@@ -228,6 +269,7 @@ mod tests {
             let (mut policy, at) = start();
             policy.commit_interval = interval_ms.map(Duration::from_millis);
             let lines = OpenLines { is_awaited, is_behind_backlog: true, ..open(at(0)) };
+
             assert_eq!(policy.seal_at(lines, at(0)), at(expected), "{interval_ms:?}");
         }
     }
@@ -236,7 +278,10 @@ mod tests {
     fn relayed_batches_never_fill_the_window_of_their_sender() {
         for writes in [&[RELAYED; RELAYED_MAX][..], &[Write::Relayed { weight: RELAYED_WEIGHT_MAX }]] {
             let (mut policy, at) = start();
-            writes.iter().for_each(|&write| policy.add(write, at(7)));
+            for &write in writes {
+                policy.add(write, at(7));
+            }
+
             assert_eq!(policy.deadline(), Some(at(7)));
         }
     }
@@ -246,8 +291,10 @@ mod tests {
         let (mut policy, at) = start();
         policy.add(Write::Full { stored_bytes: 9000, since: at(0) }, at(1));
         assert_eq!(policy.deadline(), Some(at(250)));
+
         policy.add(Write::Burst { stored_bytes: 9000 }, at(2));
         assert_eq!(policy.deadline(), Some(at(12)));
+
         policy.add(SMALL, at(4));
         assert_eq!(policy.deadline(), Some(at(4)));
     }
@@ -255,8 +302,10 @@ mod tests {
     #[test]
     fn batches_that_compress_well_do_not_use_up_the_slots() {
         let (mut policy, at) = start();
-        (0..GROUP_BATCHES_MAX)
-            .for_each(|_| policy.add(Write::Full { stored_bytes: 100, since: at(0) }, at(1)));
+        for _ in 0..GROUP_BATCHES_MAX {
+            policy.add(Write::Full { stored_bytes: 100, since: at(0) }, at(1));
+        }
+
         assert_eq!(policy.deadline(), Some(at(1)));
     }
 

@@ -56,23 +56,21 @@ impl Sealed {
     ) -> Self {
         // Copy the bytes. A slice would keep the whole read buffer in memory.
         let body = Bytes::copy_from_slice(&part.body);
-        let plain = part.plain.clone();
-        let (lines, raw_bytes) = (part.lines, part.raw_bytes);
         let checksum = crc32c(&body);
-        let dead_letters = Vec::new();
+
         Self {
             link_set,
-            lines,
-            originals: lines,
-            raw_bytes,
+            lines: part.lines,
+            originals: part.lines,
+            raw_bytes: part.raw_bytes,
             encoding,
             body,
-            plain,
+            plain: part.plain.clone(),
             checksum,
             accepted_at,
             timestamps,
             inputs,
-            dead_letters,
+            dead_letters: Vec::new(),
             is_unawaited: false,
             is_to_be_joined: false,
         }
@@ -81,10 +79,10 @@ impl Sealed {
     /// Wraps another node's lines for a shard. They stay uncompressed, because the commit joins them with other lines.
     pub fn to_be_joined(mut batch: RawBatch, link_set: usize) -> Self {
         let raw = Bytes::from(std::mem::take(&mut batch.raw));
-        Self { is_to_be_joined: true, ..Self::new(batch, link_set, raw.clone(), (Encoding::Plain, raw)) }
+        Self { is_to_be_joined: true, ..Self::new(batch, link_set, raw.clone(), Encoding::Plain, raw) }
     }
 
-    fn new(batch: RawBatch, link_set: usize, raw: Bytes, (encoding, body): (Encoding, Bytes)) -> Self {
+    fn new(batch: RawBatch, link_set: usize, raw: Bytes, encoding: Encoding, body: Bytes) -> Self {
         Self {
             link_set,
             lines: batch.lines,
@@ -111,7 +109,9 @@ impl Sealed {
 
     /// The minimum and maximum timestamp, unless the batch contains only metadata.
     pub fn timestamps(&self) -> Option<(i64, i64)> {
-        Some(self.timestamps).filter(|&(earliest, latest)| (1..=latest).contains(&earliest))
+        let (earliest, latest) = self.timestamps;
+        let has_samples = 0 < earliest && earliest <= latest;
+        if has_samples { Some(self.timestamps) } else { None }
     }
 
     /// Memory used by the body.
@@ -119,10 +119,14 @@ impl Sealed {
         self.body.len()
     }
 
-    /// Keeps the uncompressed content only if it fits in `room_bytes`, and subtracts its size from that budget.
-    pub fn keep_plain_within(&mut self, room_bytes: &mut usize) {
-        self.plain.take_if(|plain| plain.len() > *room_bytes);
-        *room_bytes -= self.plain.as_ref().map_or(0, Bytes::len);
+    /// Keeps the uncompressed content only if it fits in `budget_bytes`, and subtracts its size from that budget.
+    pub fn keep_plain_within(&mut self, budget_bytes: &mut usize) {
+        let Some(plain) = &self.plain else { return };
+        if plain.len() <= *budget_bytes {
+            *budget_bytes -= plain.len();
+        } else {
+            self.plain = None;
+        }
     }
 
     /// Approximate disk space used by the batch.
@@ -135,9 +139,10 @@ impl RawBatch {
     /// Compresses the batch for the links in [`crate::SpoolConfig::link_sets`] at index `link_set`.
     pub fn seal(mut self, link_set: usize) -> Sealed {
         let raw = Bytes::from(std::mem::take(&mut self.raw));
+
         // Here zstd fails only if memory runs out. Then the lines are stored uncompressed.
-        let body = COMPRESSORS.compress(&raw).unwrap_or_else(|_| (Encoding::Plain, raw.clone()));
-        Sealed::new(self, link_set, raw, body)
+        let (encoding, body) = COMPRESSORS.compress(&raw).unwrap_or_else(|_| (Encoding::Plain, raw.clone()));
+        Sealed::new(self, link_set, raw, encoding, body)
     }
 }
 
@@ -154,15 +159,17 @@ struct BatchCompressor {
 impl CompressorPool {
     /// Compresses `raw`. The result has no spare capacity, because it may stay in memory until its commit.
     pub(super) fn compress(&self, raw: &[u8]) -> io::Result<(Encoding, Bytes)> {
-        let kept = self.0.lock().pop();
-        let mut compressor = match kept {
+        let idle_compressor = self.0.lock().pop();
+        let mut compressor = match idle_compressor {
             Some(compressor) => compressor,
             None => BatchCompressor::new()?,
         };
+
         compressor.compressed.clear();
         compressor.compressed.reserve(compress_bound(raw.len()));
         compressor.compressor.compress_to_buffer(raw, &mut compressor.compressed)?;
         let body = Encoding::pack(raw, &compressor.compressed);
+
         self.0.lock().push(compressor);
         Ok(body)
     }

@@ -8,7 +8,7 @@ use rusqlite::Connection;
 
 use crate::ids::{BatchId, LinkId};
 use crate::number_set::NumberSet;
-use crate::tables::links::{self, StoredLink};
+use crate::tables::links;
 use crate::tables::seen::{self, Record};
 use crate::tables::tally::{self, Account, Accounts};
 use crate::tables::{deliveries, evicted};
@@ -31,6 +31,18 @@ pub struct Waiting {
     pub of_any_site: Option<Period>,
 }
 
+impl Waiting {
+    /// Extends the period of the first site in `hops` to include `accepted_at`.
+    fn extend_period(&mut self, hops: Option<&str>, accepted_at: Period) {
+        let site = hops.and_then(|hops| hops.split(',').next());
+        let period = match site {
+            None | Some("") => self.of_any_site.get_or_insert(accepted_at),
+            Some(site) => self.by_site.entry(site.to_owned()).or_insert(accepted_at),
+        };
+        *period = period.join(accepted_at);
+    }
+}
+
 /// An incremental scan of a backlog's queued, set-aside and unacknowledged batches. Batches may be added or removed
 /// between slices, but every batch that exists for the whole scan is counted.
 #[derive(Debug, Clone, Default)]
@@ -51,22 +63,20 @@ impl Unsent {
         self.to_read.is_empty()
     }
 
+    /// Reads one slice of the next link that has undelivered batches.
     fn read_slice(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
-        let next = |link, after| deliveries::next_undelivered(db, link, after);
-        while let Some((link, after)) = self.to_read.pop() {
-            let Some(first) = next(link, after)? else {
+        while let Some((link, cursor)) = self.to_read.pop() {
+            let Some(first) = deliveries::next_undelivered(db, link, cursor)? else {
                 self.read_tombstones(db, link)?;
                 continue;
             };
+
             let last = first.checked_add(SLICE_BATCHES - 1).unwrap_or(BatchId::MAX);
-            deliveries::unsent_by_hops(db, link, &(first..=last), |hops, time| {
-                let period = match hops.and_then(|hops| hops.split(',').next()) {
-                    None | Some("") => self.waiting.of_any_site.get_or_insert(time),
-                    Some(site) => self.waiting.by_site.entry(site.to_owned()).or_insert(time),
-                };
-                *period = time.join(*period);
+            deliveries::unsent_by_hops(db, link, &(first..=last), |hops, accepted_at| {
+                self.waiting.extend_period(hops, accepted_at);
             })?;
-            if next(link, last)?.is_some() {
+
+            if deliveries::next_undelivered(db, link, last)?.is_some() {
                 self.to_read.push((link, last));
             } else {
                 self.read_tombstones(db, link)?;
@@ -78,9 +88,8 @@ impl Unsent {
 
     /// Call this after the batches of `link`, so that an eviction during the scan hides nothing.
     fn read_tombstones(&mut self, db: &Connection, link: LinkId) -> Result<(), rusqlite::Error> {
-        if let Some(evicted) = evicted::total(db, link)? {
-            let period = self.waiting.of_any_site.get_or_insert(evicted.accepted_at);
-            *period = period.join(evicted.accepted_at);
+        if let Some(tombstones) = evicted::total(db, link)? {
+            self.waiting.extend_period(None, tombstones.accepted_at);
         }
         Ok(())
     }
@@ -91,68 +100,82 @@ impl Spool {
     /// into it. `None` if there is no such backlog or a salvage is in progress.
     pub fn unsent(&self, backlog: &str) -> Result<Option<Unsent>, SpoolError> {
         let links = links::all(&self.db)?;
-        let own = links.iter().find(|link| link.name == backlog).filter(|_| self.records.salvages.is_empty());
-        let Some(own) = own else { return Ok(None) };
-        let is_gone = |link: &&StoredLink| !link.is_declared && link.queue == own.queue;
-        let mut unsent = Unsent::default();
-        for link in [own].into_iter().chain(links.iter().filter(is_gone)) {
+        if !self.records.salvages.is_empty() {
+            return Ok(None);
+        }
+        let Some(owner) = links.iter().find(|link| link.name == backlog) else { return Ok(None) };
+        let orphans = links.iter().filter(|link| !link.is_declared && link.queue == owner.queue);
+
+        let mut scan = Unsent::default();
+        for link in std::iter::once(owner).chain(orphans) {
             let accounts = Accounts::read(&self.db, link.id)?;
             let accepted = accounts.get(Account::Accepted);
             let mut ended = accepted;
-            for undelivered in [Account::Backlog, Account::Aside, Account::Unacknowledged, Account::Evicted] {
-                ended = ended.minus(accounts.get(undelivered));
+            for account in [Account::Backlog, Account::Aside, Account::Unacknowledged, Account::Evicted] {
+                ended = ended.minus(accounts.get(account));
             }
 
-            unsent.to_read.push((link.id, BatchId::NONE));
-            unsent.accepted = unsent.accepted.saturating_add(accepted.lines);
-            unsent.ended = unsent.ended.saturating_add(ended.lines);
+            scan.to_read.push((link.id, BatchId::NONE));
+            scan.accepted = scan.accepted.saturating_add(accepted.lines);
+            scan.ended = scan.ended.saturating_add(ended.lines);
         }
-        Ok(Some(unsent))
+        Ok(Some(scan))
     }
 
     /// Reads the next slice. `None` if the file turns out to be corrupt.
-    pub fn read_unsent(&self, mut unsent: Unsent) -> Result<Option<Unsent>, SpoolError> {
-        unsent.read_slice(&self.db)?;
-        Ok(self.records.salvages.is_empty().then_some(unsent))
+    pub fn read_unsent(&self, mut scan: Unsent) -> Result<Option<Unsent>, SpoolError> {
+        scan.read_slice(&self.db)?;
+        if self.records.salvages.is_empty() { Ok(Some(scan)) } else { Ok(None) }
     }
 
     /// The latest send sequence numbers that brokers have confirmed for `queues`, and the number of lines that `backlog`
     /// has delivered.
     pub fn issued(&self, backlog: &str, queues: &[String]) -> Result<(NumberSet, u64), SpoolError> {
-        let (mut issued, mut room) = (NumberSet::default(), RANGES_MAX);
         let mut runs = Vec::new();
-        for record in queues.iter().map(|queue| Record::Issued(queue).to_string()) {
-            runs.extend(self.records.seen.runs(&record).into_iter().map(|run| (record.clone(), run)));
+        for queue in queues {
+            let record = Record::Issued(queue).to_string();
+            for run in self.records.seen.runs(&record) {
+                runs.push((record.clone(), run));
+            }
         }
+
+        let mut send_seqs = NumberSet::default();
+        let mut remaining_ranges = RANGES_MAX;
         for (record, run) in runs.into_iter().take(RUNS_MAX) {
-            let send_seqs =
-                NumberSet::of_epoch(run, seen::ranges(&self.db, &record, run, 0, usize::MAX)?).last(room);
-            room -= send_seqs.range_count();
-            issued = issued.union(&send_seqs);
+            let ranges = seen::ranges(&self.db, &record, run, 0, usize::MAX)?;
+            let latest_seqs = NumberSet::of_epoch(run, ranges).last(remaining_ranges);
+            remaining_ranges -= latest_seqs.range_count();
+            send_seqs = send_seqs.union(&latest_seqs);
         }
-        let delivered =
-            links::id_of(&self.db, backlog)?.map(|link| tally::amount(&self.db, link, Account::Delivered));
-        Ok((issued, delivered.transpose()?.unwrap_or_default().lines.unsigned_abs()))
+
+        let delivered_lines = match links::id_of(&self.db, backlog)? {
+            Some(link) => tally::amount(&self.db, link, Account::Delivered)?.lines.unsigned_abs(),
+            None => 0,
+        };
+        Ok((send_seqs, delivered_lines))
     }
 
     /// The latest runs of `sender` from which messages have been processed here.
     pub fn redeemed_runs(&self, sender: &str) -> Vec<Epoch> {
-        self.records.seen.runs(&Record::Redeemed(sender).to_string()).into_iter().take(RUNS_MAX).collect()
+        let record = Record::Redeemed(sender).to_string();
+        self.records.seen.runs(&record).into_iter().take(RUNS_MAX).collect()
     }
 
-    /// Looks up which of the `wanted` send sequence numbers of `sender` have been processed here. Reads about
-    /// `ranges_max` ranges per run.
+    /// Looks up which of the `send_seqs` of `sender` have been processed here. Reads about `max_ranges` ranges per run.
     pub fn redeemed(
         &self,
         sender: &str,
-        wanted: &NumberSet,
-        ranges_max: usize,
+        send_seqs: &NumberSet,
+        max_ranges: usize,
     ) -> Result<NumberSet, SpoolError> {
-        let (record, mut redeemed) = (Record::Redeemed(sender).to_string(), NumberSet::default());
-        for (run, from) in wanted.firsts().filter_map(|(run, from)| Some((Epoch::parse(run)?, from))) {
-            redeemed = redeemed
-                .union(&NumberSet::of_epoch(run, seen::ranges(&self.db, &record, run, from, ranges_max)?));
+        let record = Record::Redeemed(sender).to_string();
+
+        let mut processed_seqs = NumberSet::default();
+        for (run, first_seq) in send_seqs.firsts() {
+            let Some(run) = Epoch::parse(run) else { continue };
+            let ranges = seen::ranges(&self.db, &record, run, first_seq, max_ranges)?;
+            processed_seqs = processed_seqs.union(&NumberSet::of_epoch(run, ranges));
         }
-        Ok(redeemed)
+        Ok(processed_seqs)
     }
 }

@@ -20,168 +20,269 @@ use change::{ALL, Changes, Effects};
 
 pub use change::{Bound, Change, Effect, Limit};
 
+/// Maximum number of segments in an example name.
+const SEGMENTS_MAX: usize = 10;
+/// Describes the destination of metrics that have no next hop.
+const NOWHERE: &str = "to no node";
+
 /// All changes between two versions of a topology, most severe first.
 pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
     let mut changes = Changes::default();
-    let new_units: HashMap<_, _> = new.nodes().map(|node| (node.unit(), node)).collect();
-    let pairs: Vec<_> = old.nodes().map(|node| (node, new_units.get(&node.unit()).copied())).collect();
-    let changes_kind = |(before, now): &&(Node<'_>, Option<Node<'_>>)| {
-        now.is_some_and(|now| spool_place(now).is_some() != spool_place(*before).is_some())
-    };
-    reroutes(&mut changes, old, new, &pairs.iter().filter(changes_kind).map(|(node, _)| node.name).collect());
-    let paths = [old, new].map(Paths::of);
-    let is_common_same = old.common_view() == new.common_view();
-    let spools: HashMap<_, _> = new.nodes().filter_map(|node| Some((spool_place(node)?, node))).collect();
-    for &(before, now) in &pairs {
-        let effects = &mut changes.of(before.name);
-        let stop = format!("systemctl disable --now {}", before.unit());
-        if let Some(now) = now {
-            node(effects, &paths, before, now, is_common_same);
-        } else if let Some(&heir) = spool_place(before).and_then(|place| spools.get(&place)) {
-            effects.add(Effect::Stop, format!("`{}` takes over its spool: {stop}", heir.name));
-            successor(&mut changes.of(heir.name), &paths, before, heir);
-        } else {
-            effects.add(Effect::Stop, format!("is removed: {stop}"));
-            if let Some((_, dir)) = spool_place(before) {
-                let fix = "let it drain before you stop the agent";
-                effects.add(Orphan, format!("its backlog stays in {}; {fix}", dir.display()));
-            }
-        }
-    }
-    let old_units: HashSet<_> = old.nodes().map(|node| node.unit()).collect();
-    for node in new.nodes().filter(|node| !old_units.contains(&node.unit())) {
-        changes.of(node.name).add(Start, format!("is new: systemctl enable --now {}", node.unit()));
-    }
+    let versions = MeshVersions::new(old, new);
+
+    reroutes(&mut changes, old, new, &versions.nodes_changing_kind());
+    compare_nodes(&mut changes, &versions);
     clients::queues(&mut changes.of(ALL), old, new);
     places::brokers(&mut changes, old, new);
     settings::acks(&mut changes, old, new);
     places::firewall(&mut changes, old, new);
     places::monitoring(&mut changes.of(ALL), old, new);
-    let told = changes.0.iter().filter(|change| matches!(change.effect, Start | Restart | Reload));
-    if told.count() < new.nodes().count() && old != new {
-        changes
-            .of(ALL)
-            .add(Reload, "reload all other nodes too, or they will warn that the file has changed");
+
+    let updated_nodes =
+        changes.0.iter().filter(|change| matches!(change.effect, Start | Restart | Reload)).count();
+    if updated_nodes < new.nodes().count() && old != new {
+        let text = "reload all other nodes too, or they will warn that the file has changed";
+        changes.of(ALL).add(Reload, text);
     }
+
     changes.0.sort_by_key(|change| change.effect);
     changes.0
 }
 
-/// Compares a node that exists in both versions. A consumer is treated as an agent in any version where it has a ring.
-fn node(
-    effects: &mut Effects<'_>,
-    paths: &[Paths<'_>; 2],
-    before: Node<'_>,
-    now: Node<'_>,
-    is_common_same: bool,
-) {
-    let unit = now.unit();
-    let mut keys = Vec::from_iter((before.listen != now.listen).then_some("listen"));
-    match [before, now].map(|node| spool_place(node).map(|(_, dir)| dir)) {
-        [None, Some(dir)] => {
-            effects.add(Reroute, format!("metrics: now to a ring, with backlogs in {}", dir.display()));
-            return effects.add(Restart, format!("ring added: systemctl restart {unit}"));
-        }
-        [Some(dir), None] => {
-            let dir = dir.display();
-            effects.add(Orphan, format!("its shard backlogs stay in {dir}; let them drain first"));
-            return effects.add(Restart, format!("ring removed: systemctl restart {unit}"));
-        }
-        [old_dir, new_dir] => {
-            places::host(effects, [before.host, now.host], &unit, old_dir);
-            if let Some((from, to)) = old_dir.zip(new_dir).filter(|(from, to)| from != to) {
-                let fix = format!("while the agent is stopped, move that directory to {}", to.display());
-                effects.add(Orphan, format!("its backlog stays in {}; {fix}", from.display()));
-                keys.push("spool.dir");
-            }
+/// The old and the new mesh, indexed for comparing their nodes.
+struct MeshVersions<'m> {
+    old: Paths<'m>,
+    new: Paths<'m>,
+    /// A node's systemd unit identifies it across versions.
+    new_nodes_by_unit: HashMap<String, Node<'m>>,
+    /// Whether the part of the [`MeshView`] that all nodes share has changed.
+    has_common_view_changed: bool,
+}
+
+impl<'m> MeshVersions<'m> {
+    fn new(old: &'m Mesh, new: &'m Mesh) -> Self {
+        Self {
+            old: Paths::of(old),
+            new: Paths::of(new),
+            new_nodes_by_unit: new.nodes().map(|node| (node.unit(), node)).collect(),
+            has_common_view_changed: old.common_view() != new.common_view(),
         }
     }
-    successor(effects, paths, before, now);
-    let surroundings = |paths: &Paths<'_>| paths.add_surroundings(now.name, MeshView::default());
-    if !keys.is_empty() {
-        effects.add(Restart, format!("{} changed: systemctl restart {unit}", keys.join(" and ")));
-    } else if before.entry != now.entry
-        || !is_common_same
-        || surroundings(&paths[0]) != surroundings(&paths[1])
-    {
+
+    /// The new version of `old_node`, or `None` if it is removed.
+    fn find_new_version(&self, old_node: Node<'_>) -> Option<Node<'m>> {
+        self.new_nodes_by_unit.get(&old_node.unit()).copied()
+    }
+
+    /// The consumers that gain or lose a ring, and therefore run as an agent in only one version.
+    fn nodes_changing_kind(&self) -> HashSet<&'m str> {
+        let mut names = HashSet::new();
+        for old_node in self.old.mesh().nodes() {
+            if let Some(new_node) = self.find_new_version(old_node)
+                && spool_dir(old_node).is_some() != spool_dir(new_node).is_some()
+            {
+                names.insert(old_node.name);
+            }
+        }
+        names
+    }
+
+    /// Whether the [`MeshView`] of the node `name` differs between the versions.
+    fn has_view_changed(&self, name: &str) -> bool {
+        let local_view = |paths: &Paths<'_>| paths.add_surroundings(name, MeshView::default());
+        self.has_common_view_changed || local_view(&self.old) != local_view(&self.new)
+    }
+}
+
+/// Reports the nodes that are changed, renamed, removed or added.
+fn compare_nodes(changes: &mut Changes, versions: &MeshVersions<'_>) {
+    let old = versions.old.mesh();
+    let new = versions.new.mesh();
+    let new_nodes_by_spool: HashMap<_, _> =
+        new.nodes().filter_map(|node| Some((spool_place(node)?, node))).collect();
+
+    for old_node in old.nodes() {
+        let effects = &mut changes.of(old_node.name);
+        if let Some(new_node) = versions.find_new_version(old_node) {
+            node(effects, versions, old_node, new_node);
+            continue;
+        }
+
+        let stop_command = format!("systemctl disable --now {}", old_node.unit());
+        if let Some(location) = spool_place(old_node)
+            && let Some(&new_owner) = new_nodes_by_spool.get(&location)
+        {
+            effects.add(Effect::Stop, format!("`{}` takes over its spool: {stop_command}", new_owner.name));
+            successor(&mut changes.of(new_owner.name), versions, old_node, new_owner);
+            continue;
+        }
+
+        effects.add(Effect::Stop, format!("is removed: {stop_command}"));
+        if let Some(dir) = spool_dir(old_node) {
+            let fix = "let it drain before you stop the agent";
+            effects.add(Orphan, format!("its backlog stays in {}; {fix}", dir.display()));
+        }
+    }
+
+    let old_units: HashSet<_> = old.nodes().map(|node| node.unit()).collect();
+    for node in new.nodes().filter(|node| !old_units.contains(&node.unit())) {
+        changes.of(node.name).add(Start, format!("is new: systemctl enable --now {}", node.unit()));
+    }
+}
+
+/// Compares a node that exists in both versions. A consumer is treated as an agent in any version where it has a ring.
+fn node(effects: &mut Effects<'_>, versions: &MeshVersions<'_>, old: Node<'_>, new: Node<'_>) {
+    let unit = new.unit();
+
+    // The changed keys that a reload cannot apply.
+    let mut restart_keys = Vec::new();
+    if old.listen != new.listen {
+        restart_keys.push("listen");
+    }
+
+    match (spool_dir(old), spool_dir(new)) {
+        (None, Some(dir)) => {
+            effects.add(Reroute, format!("metrics: now to a ring, with backlogs in {}", dir.display()));
+            effects.add(Restart, format!("ring added: systemctl restart {unit}"));
+            return;
+        }
+        (Some(dir), None) => {
+            let dir = dir.display();
+            effects.add(Orphan, format!("its shard backlogs stay in {dir}; let them drain first"));
+            effects.add(Restart, format!("ring removed: systemctl restart {unit}"));
+            return;
+        }
+        (Some(old_dir), Some(new_dir)) => {
+            places::host(effects, old, new, Some(old_dir));
+            if old_dir != new_dir {
+                let fix = format!("while the agent is stopped, move that directory to {}", new_dir.display());
+                effects.add(Orphan, format!("its backlog stays in {}; {fix}", old_dir.display()));
+                restart_keys.push("spool.dir");
+            }
+        }
+        (None, None) => places::host(effects, old, new, None),
+    }
+
+    successor(effects, versions, old, new);
+
+    if !restart_keys.is_empty() {
+        effects.add(Restart, format!("{} changed: systemctl restart {unit}", restart_keys.join(" and ")));
+    } else if old.entry != new.entry || versions.has_view_changed(new.name) {
         effects.add(Reload, format!("systemctl reload {unit}"));
     }
 }
 
 /// Compares a node with the node that inherits its spool and clients.
-fn successor(effects: &mut Effects<'_>, [old, new]: &[Paths<'_>; 2], before: Node<'_>, now: Node<'_>) {
-    match (before.entry, now.entry) {
-        (Entry::Agent(old_agent), Entry::Agent(agent)) => {
-            backlogs::compare(effects, (old.mesh(), old_agent), (new.mesh(), agent));
-            if old_agent != agent {
-                backlogs::spool_limit(effects, old_agent, agent);
-                clients::listeners(effects, before, now);
-                clients::compare(effects, old_agent, agent);
-                settings::agent(effects, old_agent, agent);
+fn successor(effects: &mut Effects<'_>, versions: &MeshVersions<'_>, old: Node<'_>, new: Node<'_>) {
+    match (old.entry, new.entry) {
+        (Entry::Agent(old_agent), Entry::Agent(new_agent)) => {
+            // Backlogs also depend on the mesh's queues, so compare them even if the agent is unchanged.
+            backlogs::compare(effects, versions.old.mesh(), old_agent, versions.new.mesh(), new_agent);
+
+            if old_agent != new_agent {
+                backlogs::spool_limit(effects, old_agent, new_agent);
+                clients::listeners(effects, old, new);
+                clients::compare(effects, old_agent, new_agent);
+                settings::agent(effects, old_agent, new_agent);
             }
         }
-        (Entry::Consumer(old_consumer), Entry::Consumer(consumer)) => {
-            clients::listeners(effects, before, now);
-            settings::consumer(effects, old_consumer, consumer);
+        (Entry::Consumer(old_consumer), Entry::Consumer(new_consumer)) => {
+            clients::listeners(effects, old, new);
+            settings::consumer(effects, old_consumer, new_consumer);
         }
         _ => {}
     }
 }
 
 /// Compares the next hops of each stop that exists in both versions.
-fn reroutes(changes: &mut Changes, old: &Mesh, new: &Mesh, of_other_kind: &HashSet<&str>) {
-    let [old_hops, new_hops] = [old, new].map(Hops::of);
-    let staying = &(&nodes(old) & &nodes(new)) - of_other_kind;
-    let agents: HashSet<&str> = new.agents.iter().map(|agent| &*agent.name).collect();
-    let mut seen = HashSet::new();
+fn reroutes(changes: &mut Changes, old: &Mesh, new: &Mesh, ignored_nodes: &HashSet<&str>) {
+    let old_hops = Hops::of(old);
+    let new_hops = Hops::of(new);
+    let comparable_nodes: HashSet<&str> =
+        nodes(old).intersection(&nodes(new)).copied().filter(|node| !ignored_nodes.contains(node)).collect();
+    let agents: HashSet<&str> = new.agents.iter().map(|agent| agent.name.as_str()).collect();
+
+    let mut seen_stops = HashSet::new();
     for stop in new.hops().chain(old.hops()).map(|hop| hop.from) {
         let node = stop.to_string();
-        if !staying.contains(&*node) || old_hops.is_same_from(&stop, &new_hops) || !seen.insert(stop.clone())
-        {
+        if !comparable_nodes.contains(node.as_str()) || old_hops.is_same_from(&stop, &new_hops) {
             continue;
         }
-        let queue = match stop {
+        if !seen_stops.insert(stop.clone()) {
+            continue;
+        }
+
+        // Name the queue, unless it is the only one in the mesh.
+        let queue_suffix = match stop {
             Stop::Queue { queue, .. } if new.queues.len() > 1 || queue != new.queue => format!(" of {queue}"),
             _ => String::new(),
         };
+
         let hops = new_hops.all_from(&stop).iter().chain(old_hops.all_from(&stop));
-        for (metrics, sample) in kinds_of_metrics(hops) {
-            let [before, now] = [&old_hops, &new_hops].map(|hops| targets(&hops.next(&stop, &sample)));
-            if before != now {
-                let effect = if now == NOWHERE && !agents.contains(&*node) { Orphan } else { Reroute };
-                changes.of(&node).add(effect, format!("{metrics}{queue}: now {now}, previously {before}"));
+        for MetricClass { description, sample_name } in kinds_of_metrics(hops) {
+            let old_targets = targets(&old_hops.next(&stop, &sample_name));
+            let new_targets = targets(&new_hops.next(&stop, &sample_name));
+            if old_targets == new_targets {
+                continue;
             }
+
+            // The `backlogs` module reports what an agent orphans.
+            let is_orphaned = new_targets == NOWHERE && !agents.contains(node.as_str());
+            let effect = if is_orphaned { Orphan } else { Reroute };
+            let text = format!("{description}{queue_suffix}: now {new_targets}, previously {old_targets}");
+            changes.of(&node).add(effect, text);
         }
     }
 }
 
-/// The classes of metrics that may be routed differently from one stop: one per `match` pattern, and one for the rest.
-/// Each comes with an example name.
-fn kinds_of_metrics<'a>(hops: impl Iterator<Item = &'a Hop<'a>>) -> Vec<(String, String)> {
-    let mut seen = HashSet::new();
-    let patterns: Vec<_> = hops.flat_map(Hop::patterns).filter(|it| seen.insert(it.as_str())).collect();
-    let mut kinds: Vec<_> = patterns.iter().map(|it| (format!("`{it}`"), it.sample())).collect();
-    let others = if kinds.is_empty() { "metrics" } else { "other metrics" };
-    // A pattern constrains the content or the number of segments, so try names of different lengths.
-    let mut samples = (1..=SEGMENTS_MAX).map(|count| vec!["~"; count].join("."));
-    let sample = samples.find(|sample| !patterns.iter().any(|pattern| pattern.matches(sample)));
-    kinds.extend(sample.map(|sample| (others.to_owned(), sample)));
-    kinds
+/// A set of metrics whose route is compared by tracing one example name.
+struct MetricClass {
+    description: String,
+    sample_name: String,
 }
 
-/// Maximum number of segments in an example name.
-const SEGMENTS_MAX: usize = 10;
-const NOWHERE: &str = "to no node";
+/// The classes of metrics that may be routed differently from one stop: one per `match` pattern, and one for the rest.
+fn kinds_of_metrics<'a>(hops: impl Iterator<Item = &'a Hop<'a>>) -> Vec<MetricClass> {
+    let mut classes = Vec::new();
+    let mut patterns = Vec::new();
+    let mut seen_patterns = HashSet::new();
+    for pattern in hops.flat_map(Hop::patterns) {
+        if seen_patterns.insert(pattern.as_str()) {
+            patterns.push(pattern);
+            classes.push(MetricClass { description: format!("`{pattern}`"), sample_name: pattern.sample() });
+        }
+    }
+
+    // A pattern constrains the content or the number of segments, so try names of different lengths.
+    let unmatched_name = (1..=SEGMENTS_MAX)
+        .map(|count| vec!["~"; count].join("."))
+        .find(|name| !patterns.iter().any(|pattern| pattern.matches(name)));
+    if let Some(sample_name) = unmatched_name {
+        let description = if classes.is_empty() { "metrics" } else { "other metrics" };
+        classes.push(MetricClass { description: description.to_owned(), sample_name });
+    }
+    classes
+}
 
 /// Describes the destinations of the hops.
 fn targets(hops: &[Hop<'_>]) -> String {
-    let place = |stop: &Stop<'_>| match stop {
+    if hops.is_empty() {
+        return NOWHERE.to_owned();
+    }
+
+    let mut destinations = Vec::new();
+    for hop in hops {
+        let alternatives: Vec<_> = hop.to.iter().map(describe_stop).collect();
+        destinations.push(alternatives.join(" or "));
+    }
+    format!("to {}", destinations.join(" and "))
+}
+
+fn describe_stop(stop: &Stop<'_>) -> String {
+    match stop {
         Stop::DeadLetters { node, .. } => format!("the dead letters of {node}"),
         _ => stop.to_string(),
-    };
-    let hop = |hop: &Hop<'_>| hop.to.iter().map(place).collect::<Vec<_>>().join(" or ");
-    let all: Vec<_> = hops.iter().map(hop).collect();
-    if all.is_empty() { NOWHERE.to_owned() } else { format!("to {}", all.join(" and ")) }
+    }
 }
 
 /// The names of all nodes.
@@ -192,8 +293,14 @@ fn nodes(mesh: &Mesh) -> HashSet<&str> {
 
 /// The host and directory of an agent's spool, which are unique within a mesh.
 fn spool_place(node: Node<'_>) -> Option<(Machine, &Path)> {
-    let Entry::Agent(agent) = node.entry else { return None };
-    Some((Machine::of(node.host), &agent.spool.dir))
+    Some((Machine::of(node.host), spool_dir(node)?))
+}
+
+fn spool_dir(node: Node<'_>) -> Option<&Path> {
+    match node.entry {
+        Entry::Agent(agent) => Some(&agent.spool.dir),
+        Entry::Consumer(_) => None,
+    }
 }
 
 #[cfg(test)]
@@ -203,16 +310,22 @@ mod tests {
 
     const HEAD: &str = "mesh: m\nbrokers: { eu: { urls: [stomp://eu] }, us: { urls: [stomp://us] } }\n";
 
+    fn mesh_with_brokers(text: &str) -> Mesh {
+        Topology::parse(&format!("{HEAD}{text}")).unwrap_or_else(|errors| panic!("{errors}"))
+    }
+
     /// Compares two versions of the agents and consumers of a mesh.
     #[track_caller]
     fn check(old: &str, new: &str, expected: &[&str]) {
-        let [old, new] = [old, new].map(|text| {
-            Topology::parse(&format!("{HEAD}{text}")).unwrap_or_else(|faults| panic!("{faults}"))
-        });
-        let change = |change: &Change| format!("{:?} {}: {}", change.effect, change.node, change.text);
-        // `every_key` tests the others.
-        let is_of_a_node = |change: &&Change| change.effect != Effect::Note && change.node != ALL;
-        assert_eq!(plan(&old, &new).iter().filter(is_of_a_node).map(change).collect::<Vec<_>>(), expected);
+        let changes = plan(&mesh_with_brokers(old), &mesh_with_brokers(new));
+
+        // `every_key` tests the notes and the mesh-wide effects.
+        let lines: Vec<_> = changes
+            .iter()
+            .filter(|change| change.effect != Effect::Note && change.node != ALL)
+            .map(|change| format!("{:?} {}: {}", change.effect, change.node, change.text))
+            .collect();
+        assert_eq!(lines, expected);
     }
 
     fn agent(settings: &str) -> String {
@@ -237,6 +350,7 @@ mod tests {
                 "Restart a: listen changed: systemctl restart packetboat@a",
             ],
         );
+
         check(
             &agent("forward: { to: eu }, spool: { dir: /a }"),
             &agent("forward: { to: eu }, spool: { dir: /b }"),
@@ -245,6 +359,7 @@ mod tests {
                 "Restart a: spool.dir changed: systemctl restart packetboat@a",
             ],
         );
+
         let reload = ["Reload a: systemctl reload packetboat@a"];
         check(&agent("forward: { to: eu }"), &agent("forward: { to: eu, max_rate: 5/s }"), &reload);
     }
@@ -264,12 +379,21 @@ mod tests {
 
     #[test]
     fn a_change_of_rules_that_lets_a_drop_take_more_is_a_drop() {
-        let with = |rules| agent(&format!("forward: {{ to: eu }}, rules: [{rules}]"));
-        let (old, reload) =
-            (with("{ keep: db.a.* }, { drop: db.** }"), "Reload a: systemctl reload packetboat@a");
-        check(&old, &with("{ drop: db.** }"), &["Drop a: no longer has the rule `keep db.a.*`", reload]);
-        check(&old, &with("{ drop: db.** }, { keep: db.a.* }"), &["Drop a: reorders its rules", reload]);
-        check(&old, &with("{ keep: db.a.* }"), &[reload]);
+        let agent_with_rules = |rules| agent(&format!("forward: {{ to: eu }}, rules: [{rules}]"));
+        let old = agent_with_rules("{ keep: db.a.* }, { drop: db.** }");
+        let reload = "Reload a: systemctl reload packetboat@a";
+
+        check(
+            &old,
+            &agent_with_rules("{ drop: db.** }"),
+            &["Drop a: no longer has the rule `keep db.a.*`", reload],
+        );
+        check(
+            &old,
+            &agent_with_rules("{ drop: db.** }, { keep: db.a.* }"),
+            &["Drop a: reorders its rules", reload],
+        );
+        check(&old, &agent_with_rules("{ keep: db.a.* }"), &[reload]);
     }
 
     #[test]
@@ -334,6 +458,7 @@ mod tests {
                 "Start b: is new: systemctl enable --now packetboat@b",
             ],
         );
+
         check(
             "agents: { a: { forward: { to: eu } } }",
             "agents: { b: { forward: { to: eu } } }",
@@ -348,6 +473,7 @@ mod tests {
     #[test]
     fn a_queue_that_nobody_fetches_any_more_is_an_orphan() {
         let text = |consumer| format!("{}\nconsumers: {{ {consumer} }}", agent("forward: { to: eu }"));
+
         check(
             &text("c: { from: eu, graphite: [g] }"),
             &text("c: { from: us, graphite: [h] }"),
@@ -370,48 +496,54 @@ mod tests {
             )
         };
         let reroute = "Reroute a: metrics: now to the dead letters of b, previously to b";
-        let refuse = "Refuse b: the user `a` may send only a.*; its other lines become dead letters";
+        let rejection = "Refuse b: the user `a` may send only a.*; its other lines become dead letters";
+
         check(
             &text(""),
             &text("prefixes: a."),
-            &[refuse, reroute, "Reload b: systemctl reload packetboat@b"],
+            &[rejection, reroute, "Reload b: systemctl reload packetboat@b"],
         );
     }
 
     #[test]
     fn a_backlog_stays_with_its_link_if_the_default_queue_gets_another_name() {
-        let old = agent("forward: { to: eu }");
-        let [old, new] = [old.clone(), format!("queue: /queue/new\n{old}")]
-            .map(|text| Topology::parse(&format!("{HEAD}{text}")).unwrap());
+        let agents = agent("forward: { to: eu }");
+        let old = mesh_with_brokers(&agents);
+        let new = mesh_with_brokers(&format!("queue: /queue/new\n{agents}"));
+
         assert!(plan(&old, &new).iter().all(|change| !change.text.contains("backlog")));
     }
 
     /// The reload lets the new agent's batches keep their sequence numbers.
     #[test]
     fn a_collector_is_reloaded_for_a_new_agent_behind_its_broker() {
-        let mesh = |more: &str| {
-            let agents =
-                format!("hub: {{ host: h, collect: mq }}, a: {{ host: a, forward: {{ to: mq }} }}{more}");
+        let mesh = |extra_agents: &str| {
+            let agents = format!(
+                "hub: {{ host: h, collect: mq }}, a: {{ host: a, forward: {{ to: mq }} }}{extra_agents}"
+            );
             Topology::parse(&format!(
                 "mesh: m\nbrokers: {{ mq: {{ urls: [stomp://mq] }} }}\nagents: {{ {agents} }}"
             ))
             .unwrap()
         };
-        let (old, new) = (mesh(""), mesh(", b: { host: b, forward: { to: mq } }"));
+        let old = mesh("");
+        let new = mesh(", b: { host: b, forward: { to: mq } }");
+
         let reloads = plan(&old, &new).into_iter().filter(|change| change.effect == Effect::Reload);
         assert_eq!(reloads.map(|change| change.node).collect::<Vec<_>>(), ["hub", ALL]);
     }
 
     #[test]
     fn a_consumer_that_gets_or_loses_a_ring_is_restarted() {
-        let [one, ring] = ["g:2003", "{ ring: [g:2003] }"].map(|graphite| {
+        let [single_server, ring] = ["g:2003", "{ ring: [g:2003] }"].map(|graphite| {
             let consumer = format!("consumers: {{ c: {{ from: mq, graphite: {graphite} }} }}");
             Topology::parse(&format!("mesh: m\nbrokers: {{ mq: {{ urls: [stomp://mq] }} }}\n{consumer}"))
                 .unwrap()
         });
         let effects = |old, new| plan(old, new).into_iter().map(|change| change.effect).collect::<Vec<_>>();
-        assert_eq!(effects(&one, &ring), [Effect::Reroute, Effect::Restart]);
-        assert_eq!(effects(&ring, &one), [Effect::Orphan, Effect::Restart]);
+
+        assert_eq!(effects(&single_server, &ring), [Effect::Reroute, Effect::Restart]);
+        assert_eq!(effects(&ring, &single_server), [Effect::Orphan, Effect::Restart]);
         assert!(
             ring.consumer("c").unwrap_err().to_string().ends_with("systemctl restart packetboat-consumer@c")
         );

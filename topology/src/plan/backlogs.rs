@@ -6,8 +6,9 @@ use std::collections::{HashMap, HashSet};
 use super::change::Effect::{self, Drop, Orphan, Refuse, Reroute};
 use super::change::{Bound, Effects, Limit, tighter};
 use crate::check::measures::{write_duration, write_size};
+use crate::groups::grouped;
 use crate::model::{
-    Agent, Hold, Link, LinkFilter, Mesh, Queue, SPOOL_BYTES_DEFAULT, ShardLink, WhenFull, heirs_of_shards,
+    Agent, Link, LinkFilter, Mesh, Queue, SPOOL_BYTES_DEFAULT, ShardLink, WhenFull, heirs_of_shards,
     takes_metrics_of,
 };
 
@@ -15,123 +16,175 @@ use crate::model::{
 /// link, and the added link would receive the same metrics. Shards follow [separate rules](heirs_of_shards).
 pub(super) fn compare<'m>(
     effects: &mut Effects<'_>,
-    before: (&'m Mesh, &'m Agent),
-    now: (&'m Mesh, &'m Agent),
+    old_mesh: &'m Mesh,
+    old_agent: &'m Agent,
+    new_mesh: &'m Mesh,
+    new_agent: &'m Agent,
 ) {
-    let [links_before, links_now] =
-        [before, now].map(|(mesh, agent)| (&agent.forward, agent.serve, &mesh.queues));
-    if links_before == links_now {
+    let is_unchanged = old_agent.forward == new_agent.forward
+        && old_agent.serve == new_agent.serve
+        && old_mesh.queues == new_mesh.queues;
+    if is_unchanged {
         return;
     }
-    let [old, new] = [before, now].map(Backlog::all);
-    // The default queue may have been renamed.
-    let is_renamed = now.0.queues.iter().all(|declared| declared.name != before.0.queue);
-    let key_now = |backlog: &Backlog<'m>| match backlog.key() {
-        (link, queue) if is_renamed && queue == before.0.queue => (link, &*now.0.queue),
-        key => key,
+
+    let old_backlogs = Backlog::all(old_mesh, old_agent);
+    let new_backlogs = Backlog::all(new_mesh, new_agent);
+
+    // If the default queue is renamed, its backlogs follow it.
+    let is_default_queue_renamed = new_mesh.queues.iter().all(|queue| queue.name != old_mesh.queue);
+    let key_after_change = |backlog: &Backlog<'m>| {
+        let mut key = backlog.key();
+        if is_default_queue_renamed && key.queue == old_mesh.queue {
+            key.queue = &new_mesh.queue;
+        }
+        key
     };
-    let staying: HashMap<_, _> = new.iter().map(|backlog| (backlog.key(), backlog)).collect();
-    let mut gone = Vec::new();
-    for backlog in &old {
-        match staying.get(&key_now(backlog)) {
-            Some(same) => limits(effects, before.1, backlog, same),
-            None => gone.push(backlog),
+
+    let new_backlogs_by_key: HashMap<_, _> =
+        new_backlogs.iter().map(|backlog| (backlog.key(), backlog)).collect();
+    let mut removed_backlogs = Vec::new();
+    for backlog in &old_backlogs {
+        match new_backlogs_by_key.get(&key_after_change(backlog)) {
+            Some(new_backlog) => limits(effects, old_agent, backlog, new_backlog),
+            None => removed_backlogs.push(backlog),
         }
     }
-    let known: HashSet<_> = old.iter().map(key_now).collect();
-    // The removed and the added backlogs of each queue.
-    let mut rivals: HashMap<&str, [Vec<_>; 2]> = HashMap::new();
-    gone.iter().for_each(|&backlog| rivals.entry(&backlog.queue.name).or_default()[0].push(backlog));
-    for backlog in new.iter().filter(|backlog| !known.contains(&backlog.key())) {
-        rivals.entry(&backlog.queue.name).or_default()[1].push(backlog);
-    }
-    let pairs = rivals.into_values().flat_map(|[gone, added]| Backlog::heirs(gone, added, &new));
-    let heirs: HashMap<_, _> = pairs.map(|(old, heir)| (old.key(), heir)).collect();
-    for backlog @ Backlog { name, .. } in gone {
-        if let Some(heir) = heirs.get(&backlog.key()) {
-            effects.add(Reroute, format!("the backlog of `{name}` moves to `{}`", heir.name));
-            limits(effects, before.1, backlog, heir);
+
+    let old_keys: HashSet<_> = old_backlogs.iter().map(key_after_change).collect();
+    let added_backlogs: Vec<_> =
+        new_backlogs.iter().filter(|backlog| !old_keys.contains(&backlog.key())).collect();
+    let successors = find_successors(&removed_backlogs, &added_backlogs, &new_backlogs);
+
+    for backlog in removed_backlogs {
+        let name = &backlog.name;
+        if let Some(successor) = successors.get(&backlog.key()) {
+            effects.add(Reroute, format!("the backlog of `{name}` moves to `{}`", successor.name));
+            limits(effects, old_agent, backlog, successor);
         } else {
-            let (dir, queue) = (now.1.spool.dir.display(), key_now(backlog).1);
-            let targets =
-                ShardLink::targets(new.iter().filter(|it| it.queue.name == queue).map(|it| &*it.name));
-            let to = if let [only] = &*targets { only } else { "LINK" };
-            let text = format!(
-                "no link will send the backlog of `{name}`; let it drain first, or move it afterwards: packetboat \
-                 spool move --dir {dir} --from {name} --to {to}"
-            );
-            effects.add(Orphan, text);
+            let queue = key_after_change(backlog).queue;
+            effects.add(Orphan, describe_orphan(name, queue, new_agent, &new_backlogs));
         }
     }
 }
 
-/// Compares the limits of one of `agent`'s backlogs with those of its successor.
-fn limits(effects: &mut Effects<'_>, agent: &Agent, before: &Backlog<'_>, now: &Backlog<'_>) {
-    let mut add = |effect, text: &str, bound| {
-        let limit = Limit { agent: agent.name.clone(), backlog: Some(before.name.clone()), bound };
-        effects.limit(effect, format!("`{}` {text}", now.name), limit);
+/// Maps the key of each removed backlog to the added backlog that inherits it, if any.
+fn find_successors<'b, 'm>(
+    removed_backlogs: &[&'b Backlog<'m>],
+    added_backlogs: &[&'b Backlog<'m>],
+    new_backlogs: &[Backlog<'m>],
+) -> HashMap<BacklogKey<'m>, &'b Backlog<'m>> {
+    let group_by_queue = |backlogs: &[&'b Backlog<'m>]| {
+        grouped(backlogs.iter().map(|&backlog| (&backlog.queue.name, backlog)))
     };
+    let mut added_by_queue: HashMap<_, _> = group_by_queue(added_backlogs).into_iter().collect();
+
+    let mut successors = HashMap::new();
+    for (queue, removed_from_queue) in group_by_queue(removed_backlogs) {
+        let added_to_queue = added_by_queue.remove(queue).unwrap_or_default();
+        for (backlog, successor) in Backlog::heirs(removed_from_queue, added_to_queue, new_backlogs) {
+            successors.insert(backlog.key(), successor);
+        }
+    }
+    successors
+}
+
+/// Describes the orphaned backlog `name` of `queue`, with the command that moves it to another link.
+fn describe_orphan(name: &str, queue: &str, agent: &Agent, new_backlogs: &[Backlog<'_>]) -> String {
+    let candidates = new_backlogs.iter().filter(|backlog| backlog.queue.name == queue);
+    let targets = ShardLink::targets(candidates.map(|backlog| backlog.name.as_str()));
+    let target = match targets.as_slice() {
+        [only_target] => only_target,
+        _ => "LINK",
+    };
+
+    let dir = agent.spool.dir.display();
+    format!(
+        "no link will send the backlog of `{name}`; let it drain first, or move it afterwards: packetboat \
+         spool move --dir {dir} --from {name} --to {target}"
+    )
+}
+
+/// Compares the limits of one of `agent`'s backlogs with those of its successor.
+fn limits(effects: &mut Effects<'_>, agent: &Agent, old: &Backlog<'_>, new: &Backlog<'_>) {
+    let mut report = |effect, text: &str, bound| {
+        let limit = Limit { agent: agent.name.clone(), backlog: Some(old.name.clone()), bound };
+        effects.limit(effect, format!("`{}` {text}", new.name), limit);
+    };
+
     for when_full in [WhenFull::DropOldest, WhenFull::Refuse] {
-        if let Some(bytes) = tighter(before.max_bytes(when_full), now.max_bytes(when_full)) {
+        if let Some(bytes) = tighter(old.max_bytes(when_full), new.max_bytes(when_full)) {
             let (effect, action) = at_limit(when_full);
-            add(effect, &format!("{action} beyond {}", write_size(bytes)), Bound::Size(bytes));
+            report(effect, &format!("{action} beyond {}", write_size(bytes)), Bound::Size(bytes));
         }
     }
-    let [old_age, age] = [before, now].map(|backlog| backlog.link?.max_age);
-    if let Some(age) = tighter(old_age, age) {
-        add(Drop, &format!("drops metrics queued for more than {}", write_duration(age)), Bound::Age(age));
+
+    let old_max_age = old.link.and_then(|link| link.max_age);
+    let new_max_age = new.link.and_then(|link| link.max_age);
+    if let Some(age) = tighter(old_max_age, new_max_age) {
+        let text = format!("drops metrics queued for more than {}", write_duration(age));
+        report(Drop, &text, Bound::Age(age));
     }
-    match [before, now].map(|backlog| backlog.link?.hold) {
+
+    let Some(old_hold) = old.link.and_then(|link| link.hold) else { return };
+    let Some(new_hold) = new.link.and_then(|link| link.hold) else {
         // A link that inherits held metrics keeps the old link's retention time for them.
-        [Some(_), None] if before.link_name() == now.link_name() => {
-            add(Drop, "deletes the metrics held for replay", Bound::HeldSize(0));
+        if old.link_name() == new.link_name() {
+            report(Drop, "deletes the metrics held for replay", Bound::HeldSize(0));
         }
-        [Some(old_hold), Some(Hold { time, max_size_bytes })] => {
-            if time < old_hold.time {
-                add(
-                    Drop,
-                    &format!("deletes held metrics after {}", write_duration(time)),
-                    Bound::HeldFor(time),
-                );
-            }
-            if let Some(bytes) = tighter(old_hold.max_size_bytes, max_size_bytes) {
-                add(
-                    Drop,
-                    &format!("deletes held metrics beyond {}", write_size(bytes)),
-                    Bound::HeldSize(bytes),
-                );
-            }
-        }
-        _ => {}
+        return;
+    };
+
+    if new_hold.time < old_hold.time {
+        let text = format!("deletes held metrics after {}", write_duration(new_hold.time));
+        report(Drop, &text, Bound::HeldFor(new_hold.time));
+    }
+    if let Some(bytes) = tighter(old_hold.max_size_bytes, new_hold.max_size_bytes) {
+        let text = format!("deletes held metrics beyond {}", write_size(bytes));
+        report(Drop, &text, Bound::HeldSize(bytes));
     }
 }
 
 /// Compares the limits of the whole spool.
-pub(super) fn spool_limit(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
-    let [old_bytes, bytes] = [before, now].map(|it| it.spool.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT));
-    if bytes >= old_bytes && now.spool.when_full == before.spool.when_full {
+pub(super) fn spool_limit(effects: &mut Effects<'_>, old: &Agent, new: &Agent) {
+    let old_bytes = old.spool.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT);
+    let new_bytes = new.spool.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT);
+    let is_smaller = new_bytes < old_bytes;
+    if !is_smaller && new.spool.when_full == old.spool.when_full {
         return;
     }
-    let (effect, action) = at_limit(now.spool.when_full);
-    let size = write_size(bytes);
-    if now.spool.max_size_bytes.is_none() {
+
+    let (effect, action) = at_limit(new.spool.when_full);
+    let size = write_size(new_bytes);
+    if new.spool.max_size_bytes.is_none() {
         let limit = format!("{size}, half of the free space, or its current size");
-        return effects.add(effect, format!("its spool {action} beyond its default limit: {limit}"));
+        effects.add(effect, format!("its spool {action} beyond its default limit: {limit}"));
+        return;
     }
-    let limit = |bound| Limit { agent: before.name.clone(), backlog: None, bound };
-    effects.limit(effect, format!("its spool {action} beyond {size}"), limit(Bound::Size(bytes)));
-    let holds = |agent: &Agent| agent.forward.iter().any(|link| link.hold.is_some());
-    if holds(before) && holds(now) && bytes < old_bytes {
+
+    let limit = |bound| Limit { agent: old.name.clone(), backlog: None, bound };
+    effects.limit(effect, format!("its spool {action} beyond {size}"), limit(Bound::Size(new_bytes)));
+
+    let has_hold = |agent: &Agent| agent.forward.iter().any(|link| link.hold.is_some());
+    if has_hold(old) && has_hold(new) && is_smaller {
         let text = format!("its spool deletes the held metrics that do not fit into {size}");
-        effects.limit(Drop, text, limit(Bound::HeldSize(bytes)));
+        effects.limit(Drop, text, limit(Bound::HeldSize(new_bytes)));
     }
 }
 
+/// The effect of reaching a size limit, and its description.
 fn at_limit(when_full: WhenFull) -> (Effect, &'static str) {
     match when_full {
         WhenFull::DropOldest => (Drop, "drops its oldest metrics"),
         WhenFull::Refuse => (Refuse, "applies backpressure"),
     }
+}
+
+/// Identifies a backlog within a spool.
+#[derive(PartialEq, Eq, Hash)]
+struct BacklogKey<'m> {
+    link: Option<&'m str>,
+    queue: &'m str,
 }
 
 /// A backlog in the spool of an agent.
@@ -144,29 +197,37 @@ struct Backlog<'m> {
 }
 
 impl<'m> Backlog<'m> {
-    fn all((mesh, agent): (&'m Mesh, &'m Agent)) -> Vec<Self> {
-        let backlog = |link: Option<&'m Link>, queue: &'m Queue| {
-            let name = match link {
-                Some(link) if queue.name == mesh.queue => link.name.clone(),
-                _ => format!("{}:{}", link.map_or("subscribers", |link| &link.name), queue.name),
-            };
-            Backlog { name, link, queue }
+    fn new(mesh: &Mesh, link: Option<&'m Link>, queue: &'m Queue) -> Self {
+        let name = match link {
+            Some(link) if queue.name == mesh.queue => link.name.clone(),
+            Some(link) => format!("{}:{}", link.name, queue.name),
+            None => format!("subscribers:{}", queue.name),
         };
-        let queues: HashMap<&str, &Queue> = mesh.queues.iter().map(|queue| (&*queue.name, queue)).collect();
-        let mut all = Vec::new();
+        Self { name, link, queue }
+    }
+
+    fn all(mesh: &'m Mesh, agent: &'m Agent) -> Vec<Self> {
+        let queues: HashMap<_, _> = mesh.queues.iter().map(|queue| (&queue.name, queue)).collect();
+
+        let mut backlogs = Vec::new();
         for link in &agent.forward {
-            all.extend(link.queues.iter().map(|carried| backlog(Some(link), queues[&*carried.queue])));
+            for link_queue in link.queues.iter() {
+                backlogs.push(Self::new(mesh, Some(link), queues[&link_queue.queue]));
+            }
         }
-        all.extend(mesh.queues.iter().filter(|_| agent.serve).map(|queue| backlog(None, queue)));
-        all
+
+        if agent.serve {
+            backlogs.extend(mesh.queues.iter().map(|queue| Self::new(mesh, None, queue)));
+        }
+        backlogs
     }
 
     fn link_name(&self) -> Option<&'m str> {
         self.link.map(|link| &*link.name)
     }
 
-    fn key(&self) -> (Option<&'m str>, &'m str) {
-        (self.link_name(), &self.queue.name)
+    fn key(&self) -> BacklogKey<'m> {
+        BacklogKey { link: self.link_name(), queue: &self.queue.name }
     }
 
     fn takes(&self) -> LinkFilter {
@@ -175,39 +236,60 @@ impl<'m> Backlog<'m> {
 
     /// The size at which the `when_full` policy applies, from the link limit or the queue limit.
     fn max_bytes(&self, when_full: WhenFull) -> Option<u64> {
-        let of_queue = self.queue.max_size_bytes.filter(|_| self.queue.when_full == when_full);
-        let of_link =
-            self.link.filter(|link| link.when_full == when_full).and_then(|link| link.max_size_bytes);
-        of_queue.into_iter().chain(of_link).min()
+        let queue_limit = if self.queue.when_full == when_full { self.queue.max_size_bytes } else { None };
+        let link_limit = match self.link {
+            Some(link) if link.when_full == when_full => link.max_size_bytes,
+            _ => None,
+        };
+
+        match (queue_limit, link_limit) {
+            (Some(queue_limit), Some(link_limit)) => Some(queue_limit.min(link_limit)),
+            (limit, None) | (None, limit) => limit,
+        }
     }
 
-    /// Pairs one queue's removed (`gone`) backlogs with the `added` backlogs that inherit them. `added` is a subset of
-    /// `all`.
+    /// Pairs one queue's `removed_backlogs` with the `added_backlogs` that inherit them. `added_backlogs` is a subset of
+    /// `new_backlogs`.
     fn heirs<'b>(
-        mut gone: Vec<&'b Self>,
-        mut added: Vec<&'b Self>,
-        all: &[Self],
+        mut removed_backlogs: Vec<&'b Self>,
+        mut added_backlogs: Vec<&'b Self>,
+        new_backlogs: &[Self],
     ) -> Vec<(&'b Self, &'b Self)> {
-        let named = |&backlog: &&'b Self| Some((backlog, backlog.link_name()?));
-        let mut pairs = heirs_of_shards(gone.iter().filter_map(named), added.iter().filter_map(named));
-        gone.retain(|it| pairs.iter().all(|(old, _)| old.key() != it.key()));
-        added.retain(|it| pairs.iter().all(|(_, heir)| heir.key() != it.key()));
-        if let (&[old], &[heir]) = (&*gone, &*added)
-            && heir.takes_metrics_of(old, all)
+        let with_link_name = |&backlog: &&'b Self| Some((backlog, backlog.link_name()?));
+        let mut pairs = heirs_of_shards(
+            removed_backlogs.iter().filter_map(with_link_name),
+            added_backlogs.iter().filter_map(with_link_name),
+        );
+
+        // Among the rest, a backlog is inherited only if there is no ambiguity.
+        removed_backlogs.retain(|backlog| pairs.iter().all(|(old, _)| old.key() != backlog.key()));
+        added_backlogs.retain(|backlog| pairs.iter().all(|(_, new)| new.key() != backlog.key()));
+        if let [old] = removed_backlogs[..]
+            && let [new] = added_backlogs[..]
+            && new.takes_metrics_of(old, new_backlogs)
         {
-            pairs.push((old, heir));
+            pairs.push((old, new));
         }
         pairs
     }
 
-    /// Whether this backlog, which is in `all`, would receive the metrics of `gone`.
-    fn takes_metrics_of(&self, gone: &Self, all: &[Self]) -> bool {
-        if [self, gone].iter().any(|backlog| backlog.link_name().and_then(ShardLink::parse).is_some()) {
+    /// Whether this backlog, which is in `new_backlogs`, would receive the metrics of `old_backlog`.
+    fn takes_metrics_of(&self, old_backlog: &Self, new_backlogs: &[Self]) -> bool {
+        if self.is_shard() || old_backlog.is_shard() {
             return false;
         }
-        let of_queue = || all.iter().filter(|other| other.queue.name == self.queue.name);
-        let links: Vec<_> = of_queue().map(Self::takes).collect();
-        let heir = of_queue().position(|other| other.key() == self.key());
-        heir.is_some_and(|heir| takes_metrics_of(&links, heir, &gone.takes().stored()))
+
+        let queue_backlogs: Vec<_> =
+            new_backlogs.iter().filter(|backlog| backlog.queue.name == self.queue.name).collect();
+        let Some(index) = queue_backlogs.iter().position(|backlog| backlog.key() == self.key()) else {
+            return false;
+        };
+
+        let filters: Vec<_> = queue_backlogs.into_iter().map(Self::takes).collect();
+        takes_metrics_of(&filters, index, &old_backlog.takes().stored())
+    }
+
+    fn is_shard(&self) -> bool {
+        self.link_name().and_then(ShardLink::parse).is_some()
     }
 }

@@ -95,7 +95,11 @@ impl Effects<'_> {
     }
 }
 
-/// The limit `now`, if it is new or lower.
-pub(super) fn tighter<T: Ord>(before: Option<T>, now: Option<T>) -> Option<T> {
-    now.filter(|now| before.is_none_or(|before| *now < before))
+/// Returns `new_limit` if it is lower than `old_limit`. `None` means unlimited.
+pub(super) fn tighter<T: Ord>(old_limit: Option<T>, new_limit: Option<T>) -> Option<T> {
+    let new_limit = new_limit?;
+    match old_limit {
+        Some(old_limit) if old_limit <= new_limit => None,
+        _ => Some(new_limit),
+    }
 }

@@ -228,95 +228,136 @@ consumers.d.to.headers | { X-Scope-OrgID: x } | Note d: changes its `headers`
 consumers.d.to.labels | 'servers.{host}.{name}' | Note d: changes its `labels`
 ";
 
+/// A change to one key, and the plan line that it must produce.
+struct KeyChange {
+    path: String,
+    value: &'static str,
+    expected: &'static str,
+}
+
 /// Each row of [`CHANGES`], once for each key in its braces.
-fn rows() -> Vec<(String, &'static str, &'static str)> {
+fn rows() -> Vec<KeyChange> {
     let mut rows = Vec::new();
     for row in CHANGES.trim().lines() {
         let [keys, value, expected] = row.split(" | ").collect::<Vec<_>>()[..] else { panic!("{row}") };
-        let (head, tails) = keys.trim_end_matches('}').split_once('{').unwrap_or((keys, ""));
-        rows.extend(tails.split(',').map(|tail| (format!("{head}{tail}"), value, expected)));
+        let (prefix, suffixes) = keys.trim_end_matches('}').split_once('{').unwrap_or((keys, ""));
+        for suffix in suffixes.split(',') {
+            rows.push(KeyChange { path: format!("{prefix}{suffix}"), value, expected });
+        }
     }
     rows
 }
 
 /// [`BASE`], with its keys in the order in which [`changed`] writes them.
 fn base() -> Mesh {
-    Topology::parse(&changed("mesh", "m")).unwrap_or_else(|faults| panic!("{faults}"))
+    Topology::parse(&changed("mesh", "m")).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
 fn changed(path: &str, value: &str) -> String {
     let mut root = yaml::to_json(BASE);
-    let (parents, last) = path.rsplit_once('.').unwrap_or(("", path));
-    fn child<'v>(at: &'v mut Value, key: &str) -> &'v mut Value {
-        if let Ok(index) = key.parse::<usize>() { &mut at[index] } else { &mut at[key] }
-    }
-    let parent = parents.split_terminator('.').fold(&mut root, child);
+    let (parent_path, key) = path.rsplit_once('.').unwrap_or(("", path));
+    let parent = parent_path.split_terminator('.').fold(&mut root, child_mut);
+
     match yaml::to_json(value) {
-        Value::Null => drop(parent.as_object_mut().unwrap().remove(last).unwrap()),
-        value => *child(parent, last) = value,
+        Value::Null => {
+            parent.as_object_mut().unwrap().remove(key).unwrap();
+        }
+        value => *child_mut(parent, key) = value,
     }
     root.to_string()
+}
+
+fn child_mut<'v>(parent: &'v mut Value, key: &str) -> &'v mut Value {
+    match key.parse::<usize>() {
+        Ok(index) => &mut parent[index],
+        Err(_) => &mut parent[key],
+    }
 }
 
 #[test]
 fn the_plan_reports_the_effect_of_each_key() {
     let old = base();
-    let mut wrong = Vec::new();
-    for (path, value, expected) in rows() {
+    let mut failures = Vec::new();
+
+    for KeyChange { path, value, expected } in rows() {
         let new = match Topology::parse(&changed(&path, value)) {
             Ok(new) => new,
-            Err(faults) => {
-                wrong.push(format!("{path}: {faults}"));
+            Err(errors) => {
+                failures.push(format!("{path}: {errors}"));
                 continue;
             }
         };
-        let lines =
-            plan(&old, &new).into_iter().map(|it| format!("{:?} {}: {}", it.effect, it.node, it.text));
-        let lines: Vec<String> = lines.collect();
-        let is_right = match expected {
+
+        let lines: Vec<_> = plan(&old, &new)
+            .iter()
+            .map(|change| format!("{:?} {}: {}", change.effect, change.node, change.text))
+            .collect();
+
+        let is_correct = match expected {
             "nothing" => old == new && lines.is_empty(),
             _ => lines.iter().any(|line| line.starts_with(expected)) && !plan(&new, &old).is_empty(),
         };
-        wrong.extend((!is_right).then(|| format!("{path}: no `{expected}` in {lines:?}")));
+        if !is_correct {
+            failures.push(format!("{path}: no `{expected}` in {lines:?}"));
+        }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]
 fn looser_limits_drop_nothing() {
-    let loose = base();
-    let is_limit = |expected: &str| expected.starts_with("Drop") && !expected.contains("rule");
-    for (path, value, _) in rows().into_iter().filter(|(.., expected)| is_limit(expected)) {
-        let changes = plan(&Topology::parse(&changed(&path, value)).unwrap(), &loose);
+    let loose_mesh = base();
+    let is_limit = |row: &KeyChange| row.expected.starts_with("Drop") && !row.expected.contains("rule");
+
+    for KeyChange { path, value, .. } in rows().into_iter().filter(is_limit) {
+        let strict_mesh = Topology::parse(&changed(&path, value)).unwrap();
+        let changes = plan(&strict_mesh, &loose_mesh);
         assert!(changes.iter().all(|change| change.effect != super::Effect::Drop), "{path}: {changes:?}");
     }
 }
 
 /// Collects the paths of all leaf keys below `shape`. `*` stands for a name.
-fn leaves(shape: Shape, path: &str, found: &mut BTreeSet<String>) {
-    let are_rules = path.ends_with(".rules.") || path.ends_with(".hash_as.");
-    match shape {
-        // All rule lists use the same keys as agent rules.
-        _ if are_rules && path != "agents.*.rules." => drop(found.insert(path.to_owned())),
-        Shape::Map(keys) => {
-            keys.iter().for_each(|key| leaves(key.shape, &format!("{path}{}.", key.name), found))
-        }
-        Shape::Names(&map @ Shape::Map(_)) => leaves(map, &format!("{path}*."), found),
-        Shape::List(&each) => leaves(each, path, found),
-        Shape::AnyOf(shapes) => shapes.iter().for_each(|&shape| leaves(shape, path, found)),
-        _ => drop(found.insert(path.to_owned())),
+fn leaves(shape: Shape, path: &str, leaf_paths: &mut BTreeSet<String>) {
+    // All rule lists use the same keys as agent rules.
+    let is_rule_list = path.ends_with(".rules.") || path.ends_with(".hash_as.");
+    if is_rule_list && path != "agents.*.rules." {
+        leaf_paths.insert(path.to_owned());
+        return;
     }
+
+    match shape {
+        Shape::Map(keys) => {
+            for key in keys {
+                leaves(key.shape, &format!("{path}{}.", key.name), leaf_paths);
+            }
+        }
+        Shape::Names(&map @ Shape::Map(_)) => leaves(map, &format!("{path}*."), leaf_paths),
+        Shape::List(&item) => leaves(item, path, leaf_paths),
+        Shape::AnyOf(shapes) => {
+            for &shape in shapes {
+                leaves(shape, path, leaf_paths);
+            }
+        }
+        _ => {
+            leaf_paths.insert(path.to_owned());
+        }
+    }
+}
+
+/// Whether `row` changes the key at `leaf_path`. List indices are ignored.
+fn is_row_for_key(row: &KeyChange, leaf_path: &str) -> bool {
+    let mut parts = row.path.split('.').filter(|part| part.parse::<usize>().is_err());
+    leaf_path.split_terminator('.').all(|key| parts.next().is_some_and(|part| key == "*" || key == part))
 }
 
 #[test]
 fn each_key_has_a_row() {
-    let (rows, mut missing) = (rows(), BTreeSet::new());
-    leaves(Shape::Map(KEYS), "", &mut missing);
-    missing.retain(|leaf| {
-        !rows.iter().any(|(path, ..)| {
-            let mut parts = path.split('.').filter(|part| part.parse::<usize>().is_err());
-            leaf.split_terminator('.').all(|key| parts.next().is_some_and(|part| key == "*" || key == part))
-        })
-    });
-    assert_eq!(missing, BTreeSet::new());
+    let rows = rows();
+    let mut untested_keys = BTreeSet::new();
+    leaves(Shape::Map(KEYS), "", &mut untested_keys);
+
+    untested_keys.retain(|key| !rows.iter().any(|row| is_row_for_key(row, key)));
+
+    assert_eq!(untested_keys, BTreeSet::new());
 }

@@ -8,61 +8,73 @@ use super::change::{Changes, Effects};
 use crate::flows::ANY_NODE;
 use crate::groups::grouped;
 use crate::model::{Broker, Endpoint, Machine, Mesh, Node, StompUpstream};
-use crate::targets::Scraper;
+use crate::targets::{Scraper, Target};
 
-/// Compares the `host` of a node. `backlog` is the directory that an agent leaves behind.
-pub(super) fn host(effects: &mut Effects<'_>, hosts: [Option<&str>; 2], unit: &str, backlog: Option<&Path>) {
-    let machines = hosts.map(Machine::of);
-    if machines[0] == machines[1] {
+/// Compares the `host` of a node. `spool_dir` is the directory that an agent leaves behind.
+pub(super) fn host(effects: &mut Effects<'_>, old: Node<'_>, new: Node<'_>, spool_dir: Option<&Path>) {
+    let old_machine = Machine::of(old.host);
+    let new_machine = Machine::of(new.host);
+    if old_machine == new_machine {
         return;
     }
-    let [old, new] = hosts.map(|host| host.unwrap_or("none"));
-    let moves = format!("its host changes from {old} to {new}. If that is another machine,");
-    if let Some(dir) = backlog.filter(|_| !machines.contains(&Machine::Unnamed)) {
+
+    let old_host = old.host.unwrap_or("none");
+    let new_host = new.host.unwrap_or("none");
+    let intro = format!("its host changes from {old_host} to {new_host}. If that is another machine,");
+
+    let are_both_named = old_machine != Machine::Unnamed && new_machine != Machine::Unnamed;
+    if are_both_named && let Some(dir) = spool_dir {
         let fix = "let it drain first, or move that directory while the agent is stopped";
-        effects.add(Orphan, format!("{moves} its backlog stays in {} on {old}; {fix}", dir.display()));
+        effects.add(Orphan, format!("{intro} its backlog stays in {} on {old_host}; {fix}", dir.display()));
     }
+
+    let unit = new.unit();
     let fix = format!(
-        "stop {unit} on the old host and start it on the new one. Any certificate must include the new \
-                       name"
+        "stop {unit} on the old host and start it on the new one. Any certificate must include the new name"
     );
-    effects.add(Note, format!("{moves} {fix}"));
+    effects.add(Note, format!("{intro} {fix}"));
 }
 
 /// Finds brokers where metrics may be orphaned, or that may reject the new queue settings.
 pub(super) fn brokers(changes: &mut Changes, old: &Mesh, new: &Mesh) {
-    let [was_used, is_used] = [old, new].map(used_brokers);
-    let machines = |stomp: &StompUpstream| -> HashSet<_> {
-        stomp.endpoints.iter().map(|endpoint| Machine::of(Some(&endpoint.host))).collect()
-    };
-    for Broker { name, stomp: before, .. } in was_used {
-        let is_same_place = |now: &&&Broker| {
-            now.stomp.vhost == before.vhost && !machines(before).is_disjoint(&machines(&now.stomp))
+    let brokers_in_use = used_brokers(new);
+
+    for old_broker in used_brokers(old) {
+        let mut effects = changes.of(&old_broker.name);
+        let old_stomp = &old_broker.stomp;
+
+        // The broker may have been renamed. Try its old name first, even if no node uses that entry.
+        let same_name = new.brokers.iter().filter(|broker| broker.name == old_broker.name);
+        let mut candidates = same_name.chain(brokers_in_use.iter().copied());
+        let Some(new_broker) = candidates.find(|broker| is_same_vhost(old_stomp, &broker.stomp)) else {
+            let location = format!("vhost {} of {}", old_stomp.vhost, old_stomp.endpoints[0]);
+            let fix = "If metrics are queued there, let them drain first";
+            effects.add(Orphan, format!("no node uses {location} any more. {fix}"));
+            continue;
         };
-        let namesake = new.brokers.iter().find(|now| now.name == *name);
-        let mut effects = changes.of(name);
-        match is_used.iter().chain(&namesake).filter(is_same_place).min_by_key(|now| now.name != *name) {
-            Some(now) if queue_settings(before) == queue_settings(&now.stomp) => {}
-            Some(_) => {
-                let fix = "let the queue drain, and delete it";
-                effects.add(
-                    Refuse,
-                    format!("RabbitMQ rejects `headers` that differ from those of the existing queue; {fix}"),
-                );
-            }
-            None => {
-                let place = format!("vhost {} of {}", before.vhost, before.endpoints[0]);
-                let fix = "If metrics are queued there, let them drain first";
-                effects.add(Orphan, format!("no node uses {place} any more. {fix}"));
-            }
+
+        if queue_settings(old_stomp) != queue_settings(&new_broker.stomp) {
+            let fix = "let the queue drain, and delete it";
+            let text =
+                format!("RabbitMQ rejects `headers` that differ from those of the existing queue; {fix}");
+            effects.add(Refuse, text);
         }
     }
 }
 
+/// Whether two upstreams have the same vhost and at least one machine in common.
+fn is_same_vhost(old: &StompUpstream, new: &StompUpstream) -> bool {
+    let machines = |stomp: &StompUpstream| -> HashSet<_> {
+        stomp.endpoints.iter().map(|endpoint| Machine::of(Some(&endpoint.host))).collect()
+    };
+    old.vhost == new.vhost && !machines(old).is_disjoint(&machines(new))
+}
+
 /// The brokers that at least one node connects to.
 fn used_brokers(mesh: &Mesh) -> Vec<&Broker> {
-    let dialled: HashSet<&str> = mesh.nodes().flat_map(Node::dials).flat_map(|dial| dial.to).collect();
-    mesh.brokers.iter().filter(|broker| dialled.contains(&*broker.name)).collect()
+    let remote_nodes: HashSet<&str> =
+        mesh.nodes().flat_map(Node::dials).flat_map(|connection| connection.to).collect();
+    mesh.brokers.iter().filter(|broker| remote_nodes.contains(&*broker.name)).collect()
 }
 
 /// RabbitMQ treats these headers as queue arguments, and rejects values that differ from those of the existing queue.
@@ -75,40 +87,67 @@ fn queue_settings(stomp: &StompUpstream) -> [HashSet<&(String, String)>; 2] {
 
 /// Finds each node's new outbound connections.
 pub(super) fn firewall(changes: &mut Changes, old: &Mesh, new: &Mesh) {
-    let [before, now] = [old, new].map(|mesh| -> Vec<_> {
-        let flows = mesh.flows().into_iter().filter(|flow| flow.from != Some(ANY_NODE));
-        flows
-            .filter_map(|it| Some((it.from?, (it.from_host, Endpoint { host: it.to_host?, port: it.port }))))
-            .collect()
-    });
-    let known: HashSet<_> = before.iter().map(|(_, way)| way).collect();
-    let added = now.iter().filter(|(_, way)| !known.contains(way));
-    for (node, addresses) in grouped(added.map(|(node, (_, to))| (node, to.to_string()))) {
+    let old_rules: HashSet<_> = firewall_rules(old).into_iter().map(|(_, rule)| rule).collect();
+    let new_destinations = firewall_rules(new)
+        .into_iter()
+        .filter(|(_, rule)| !old_rules.contains(rule))
+        .map(|(node, rule)| (node, rule.destination.to_string()));
+
+    for (node, addresses) in grouped(new_destinations) {
         changes.of(node).add(Note, format!("the firewall must allow it to reach {}", addresses.join(", ")));
     }
 }
 
-pub(super) fn monitoring(effects: &mut Effects<'_>, old: &Mesh, new: &Mesh) {
-    if old.name != new.name {
-        effects.add(
-            Note,
-            format!("the mesh is now `{}`; nodes log warnings until all have the new name", new.name),
-        );
+/// An outbound connection as a firewall sees it, without node names.
+#[derive(PartialEq, Eq, Hash)]
+struct FirewallRule<'m> {
+    source_host: Option<&'m str>,
+    destination: Endpoint,
+}
+
+/// The required outbound connections, each with the name of the node or proxy that opens it.
+fn firewall_rules(mesh: &Mesh) -> Vec<(&str, FirewallRule<'_>)> {
+    let mut rules = Vec::new();
+    for flow in mesh.flows() {
+        if let Some(node) = flow.from
+            && node != ANY_NODE
+            && let Some(host) = flow.to_host
+        {
+            let destination = Endpoint { host, port: flow.port };
+            rules.push((node, FirewallRule { source_host: flow.from_host, destination }));
+        }
     }
+    rules
+}
+
+pub(super) fn monitoring(effects: &mut Effects<'_>, old: &Mesh, new: &Mesh) {
+    let is_renamed = old.name != new.name;
+    if is_renamed {
+        let text = format!("the mesh is now `{}`; nodes log warnings until all have the new name", new.name);
+        effects.add(Note, text);
+    }
+
     if old.self_metrics && !new.self_metrics {
         effects.add(Note, "carbon.packetboat.* is no longer sent, so silent agents go undetected");
     }
-    let [before, now] = [old, new].map(|mesh| {
-        let mut targets = mesh.targets(Scraper::default());
-        targets.retain(|target| target.url.is_ok());
-        targets.sort_by_key(|target| target.name);
-        (targets.first().map(|_| &mesh.name), targets)
-    });
-    if before != now {
+
+    // Renaming the mesh changes every target.
+    let old_targets = reachable_scrape_targets(old);
+    let new_targets = reachable_scrape_targets(new);
+    if old_targets != new_targets || (is_renamed && !new_targets.is_empty()) {
         effects.add(Note, "the Prometheus scrape targets change: packetboat topology targets -o FILE");
     }
-    let known = old.warnings();
-    for warning in new.warnings().iter().filter(|warning| !known.contains(warning)) {
+
+    let old_warnings = old.warnings();
+    for warning in new.warnings().iter().filter(|warning| !old_warnings.contains(warning)) {
         effects.add(Note, warning.to_string());
     }
+}
+
+/// The nodes that a Prometheus on another host can scrape, sorted by name.
+fn reachable_scrape_targets(mesh: &Mesh) -> Vec<Target<'_>> {
+    let mut targets = mesh.targets(Scraper::default());
+    targets.retain(|target| target.url.is_ok());
+    targets.sort_by_key(|target| target.name);
+    targets
 }

@@ -1,107 +1,153 @@
 //! Finds changes to link and poll settings whose effects are not apparent from the reload itself.
+//!
+//! Functions that compare either a node or one of its links take a message `prefix`. It names the link, and is empty
+//! for a node.
 
 use std::collections::{HashMap, HashSet};
 
 use super::change::Effect::{Drop, Note};
 use super::change::{Changes, Effects, tighter};
 use crate::model::{
-    Acks, Action, Agent, Consumer, Database, Encoding, GraphiteConfirm, Mesh, Pacing, PollTarget, Ring, Rule,
-    Ruling, ShardLink, Spread, StompUpstream, Upstream, try_rules,
+    Acks, Action, Agent, Consumer, Database, Encoding, GraphiteConfirm, Link, Mesh, Pacing, PollTarget, Ring,
+    Rule, Ruling, ShardLink, Spread, StompUpstream, Upstream, try_rules,
 };
 
 const IN_CLEAR: &str = "no longer encrypts its connection";
 
-pub(super) fn agent(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
-    if (&before.otlp.names, &before.otlp.promoted) != (&now.otlp.names, &now.otlp.promoted) {
+pub(super) fn agent(effects: &mut Effects<'_>, old: &Agent, new: &Agent) {
+    if old.otlp.names != new.otlp.names || old.otlp.promoted != new.otlp.promoted {
         effects.add(Note, "writes its OTLP metrics to different series");
     }
-    let links: HashMap<_, _> = before.forward.iter().map(|link| (&link.name, link)).collect();
-    for (old, new) in now.forward.iter().filter_map(|new| Some((links.get(&new.name)?, new))) {
-        let mut notes = pacing(old.pacing, new.pacing);
-        if new.ring.as_ref().is_none_or(|place| place.shard == 0) {
-            let name = ShardLink::ring_of(&new.name).unwrap_or_else(|| new.name.clone());
-            rules(effects, &format!("`{name}` "), &old.takes.rules, &new.takes.rules);
+
+    let old_links: HashMap<_, _> = old.forward.iter().map(|link| (&link.name, link)).collect();
+    for new_link in &new.forward {
+        if let Some(old_link) = old_links.get(&new_link.name) {
+            compare_link(effects, old_link, new_link);
         }
-        match (&old.upstream, &new.upstream) {
-            (Upstream::Database(old), Upstream::Database(new)) => notes.extend(database(old, new)),
-            (Upstream::Stomp(old_stomp), Upstream::Stomp(stomp)) => {
-                let was_readable = old.encoding == Encoding::Plain || old_stomp.is_agent;
-                let compresses = was_readable && new.encoding != Encoding::Plain && !stomp.is_agent;
-                notes.push(when(compresses, "sends zstd, which only Packetboat consumers can read"));
-                notes.push(encryption(old_stomp, stomp));
-            }
-            _ => {}
+    }
+
+    let old_collects: HashMap<_, _> = old.collect.iter().map(|collect| (&collect.name, collect)).collect();
+    for new_collect in &new.collect {
+        if let Some(old_collect) = old_collects.get(&new_collect.name) {
+            let prefix = format!("`{}` ", new_collect.name);
+            pacing(effects, &prefix, old_collect.pacing, new_collect.pacing);
+            encryption(effects, &prefix, &old_collect.upstream, &new_collect.upstream);
         }
-        notes.iter().flatten().for_each(|note| effects.add(Note, format!("`{}` {note}", new.name)));
     }
-    let collects: HashMap<_, _> = before.collect.iter().map(|collect| (&collect.name, collect)).collect();
-    for (old, new) in now.collect.iter().filter_map(|new| Some((collects.get(&new.name)?, new))) {
-        let mut notes = pacing(old.pacing, new.pacing);
-        notes.push(encryption(&old.upstream, &new.upstream));
-        notes.iter().flatten().for_each(|note| effects.add(Note, format!("`{}` {note}", new.name)));
-    }
-    polls(effects, before, now);
-    rules(effects, "", &before.rules, &now.rules);
-    if rings(before).any(|ring| !rings(now).any(|new| new.places_names_as(ring))) {
+
+    polls(effects, old, new);
+    rules(effects, "", &old.rules, &new.rules);
+
+    let is_preserved = |old_ring| rings(new).any(|new_ring| new_ring.places_names_as(old_ring));
+    if !rings(old).all(is_preserved) {
         let text = "changes its ring, so metrics move to other shards; let its backlog drain first, and move their \
                     files";
         effects.add(Note, text);
     }
 }
 
+fn compare_link(effects: &mut Effects<'_>, old: &Link, new: &Link) {
+    // The links of a ring share their rules, so report them only for the first shard.
+    if new.ring.as_ref().is_none_or(|position| position.shard == 0) {
+        let name = ShardLink::ring_of(&new.name).unwrap_or_else(|| new.name.clone());
+        rules(effects, &format!("`{name}` "), &old.takes.rules, &new.takes.rules);
+    }
+
+    let prefix = format!("`{}` ", new.name);
+    pacing(effects, &prefix, old.pacing, new.pacing);
+
+    match (&old.upstream, &new.upstream) {
+        (Upstream::Database(old_database), Upstream::Database(new_database)) => {
+            database(effects, &prefix, old_database, new_database);
+        }
+        (Upstream::Stomp(old_stomp), Upstream::Stomp(new_stomp)) => {
+            let was_readable = old.encoding == Encoding::Plain || old_stomp.is_agent;
+            let is_readable = new.encoding == Encoding::Plain || new_stomp.is_agent;
+            if was_readable && !is_readable {
+                add_note(effects, &prefix, "sends zstd, which only Packetboat consumers can read");
+            }
+            encryption(effects, &prefix, old_stomp, new_stomp);
+        }
+        _ => {}
+    }
+}
+
 /// Notes the brokers whose acknowledgement mode changes.
 pub(super) fn acks(changes: &mut Changes, old: &Mesh, new: &Mesh) {
-    for now in &new.brokers {
-        let Some(before) = old.brokers.iter().find(|it| it.name == now.name) else { continue };
-        let note = match [before, now].map(|it| it.acks == Some(Acks::EndToEnd)) {
-            [false, true] => {
-                "its users need access to the reply queues; test that with `packetboat topology check --node`"
-            }
-            [true, false] => "agents no longer resend the metrics that it loses",
-            _ => continue,
+    for new_broker in &new.brokers {
+        let Some(old_broker) = old.brokers.iter().find(|broker| broker.name == new_broker.name) else {
+            continue;
         };
-        changes.of(&now.name).add(Note, note);
+
+        let was_end_to_end = old_broker.acks == Some(Acks::EndToEnd);
+        let is_end_to_end = new_broker.acks == Some(Acks::EndToEnd);
+        if was_end_to_end == is_end_to_end {
+            continue;
+        }
+
+        let note = if is_end_to_end {
+            "its users need access to the reply queues; test that with `packetboat topology check --node`"
+        } else {
+            "agents no longer resend the metrics that it loses"
+        };
+        changes.of(&new_broker.name).add(Note, note);
     }
 }
 
 fn rings(agent: &Agent) -> impl Iterator<Item = &Ring> {
-    agent.forward.iter().flat_map(|link| &link.ring).filter(|it| it.shard == 0).map(|it| &*it.ring)
+    agent
+        .forward
+        .iter()
+        .filter_map(|link| link.ring.as_ref())
+        .filter(|position| position.shard == 0)
+        .map(|position| &*position.ring)
 }
 
-pub(super) fn consumer(effects: &mut Effects<'_>, before: &Consumer, now: &Consumer) {
-    let mut notes = pacing(before.pacing, now.pacing);
-    notes.extend(database(&before.database, &now.database));
-    notes.push(encryption(&before.broker, &now.broker));
-    notes.into_iter().flatten().for_each(|note| effects.add(Note, note));
-    rules(effects, "", &before.rules, &now.rules);
+pub(super) fn consumer(effects: &mut Effects<'_>, old: &Consumer, new: &Consumer) {
+    pacing(effects, "", old.pacing, new.pacing);
+    database(effects, "", &old.database, &new.database);
+    encryption(effects, "", &old.broker, &new.broker);
+    rules(effects, "", &old.rules, &new.rules);
 }
 
-/// Compares the rules of a node or a link. `link` is the prefix for each message, and is empty for a node.
-fn rules(effects: &mut Effects<'_>, link: &str, before: &[Rule], now: &[Rule]) {
-    let [old, new] = [before, now].map(|rules| rules.iter().map(Rule::to_string).collect::<HashSet<_>>());
+/// Compares the rules of a node or a link.
+fn rules(effects: &mut Effects<'_>, prefix: &str, old: &[Rule], new: &[Rule]) {
+    let old_texts: HashSet<_> = old.iter().map(Rule::to_string).collect();
+    let new_texts: HashSet<_> = new.iter().map(Rule::to_string).collect();
+
     // For example, removing a `keep` exposes its metrics to a later `drop`.
-    let is_now_dropped = |rule: &Rule| {
+    let is_newly_dropped = |rule: &Rule| {
         let name = rule.pattern.sample();
-        let is_dropped = |rules| try_rules(rules, name.as_bytes()).0 == Ruling::Dropped;
-        !is_dropped(before) && is_dropped(now)
+        !is_dropped_by(old, &name) && is_dropped_by(new, &name)
     };
-    let effect = |drops| if drops { Drop } else { Note };
-    for rule in now.iter().filter(|rule| !old.contains(&rule.to_string())) {
-        let effect = effect(rule.action == Action::Drop || is_now_dropped(rule));
-        effects.add(effect, format!("{link}has the new rule `{rule}`"));
+
+    for rule in new.iter().filter(|rule| !old_texts.contains(&rule.to_string())) {
+        let effect = if rule.action == Action::Drop || is_newly_dropped(rule) { Drop } else { Note };
+        effects.add(effect, format!("{prefix}has the new rule `{rule}`"));
     }
-    for rule in before.iter().filter(|rule| !new.contains(&rule.to_string())) {
-        effects.add(effect(is_now_dropped(rule)), format!("{link}no longer has the rule `{rule}`"));
+
+    for rule in old.iter().filter(|rule| !new_texts.contains(&rule.to_string())) {
+        let effect = if is_newly_dropped(rule) { Drop } else { Note };
+        effects.add(effect, format!("{prefix}no longer has the rule `{rule}`"));
     }
-    if old == new && before != now {
-        effects.add(effect(now.iter().any(is_now_dropped)), format!("{link}reorders its rules"));
+
+    if old_texts == new_texts && old != new {
+        let effect = if new.iter().any(is_newly_dropped) { Drop } else { Note };
+        effects.add(effect, format!("{prefix}reorders its rules"));
     }
 }
 
-fn polls(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
-    let staying: HashMap<_, _> = now.poll.iter().map(|poll| (poll.target.to_string(), poll)).collect();
-    for old in &before.poll {
-        let note = match staying.get(&old.target.to_string()) {
+fn is_dropped_by(rules: &[Rule], name: &str) -> bool {
+    let (outcome, _) = try_rules(rules, name.as_bytes());
+    outcome == Ruling::Dropped
+}
+
+fn polls(effects: &mut Effects<'_>, old_agent: &Agent, new_agent: &Agent) {
+    let new_polls: HashMap<_, _> =
+        new_agent.poll.iter().map(|poll| (poll.target.to_string(), poll)).collect();
+
+    for old in &old_agent.poll {
+        let note = match new_polls.get(&old.target.to_string()) {
             None => "stop",
             Some(new) if !has_same_series(&old.target, &new.target) => "get different names or units",
             Some(new) if new.every > old.every => {
@@ -114,50 +160,59 @@ fn polls(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
     }
 }
 
-fn has_same_series(before: &PollTarget, now: &PollTarget) -> bool {
-    match (before, now) {
+fn has_same_series(old: &PollTarget, new: &PollTarget) -> bool {
+    match (old, new) {
         (PollTarget::Prometheus(old), PollTarget::Prometheus(new)) => {
-            (&old.name, &old.instance, &old.job) == (&new.name, &new.instance, &new.job)
+            old.name == new.name && old.instance == new.instance && old.job == new.job
         }
-        _ => before == now,
+        _ => old == new,
     }
 }
 
-/// A note on a link, if it `applies`.
-fn when(applies: bool, note: &str) -> Option<String> {
-    applies.then(|| note.to_owned())
+fn add_note(effects: &mut Effects<'_>, prefix: &str, note: &str) {
+    effects.add(Note, format!("{prefix}{note}"));
 }
 
-fn pacing(before: Pacing, now: Pacing) -> Vec<Option<String>> {
-    let rate = tighter(before.max_rate, now.max_rate);
-    vec![
-        rate.map(|rate| format!("transfers at most {rate} metrics per second; any excess builds a backlog")),
-        when(before.fresh_first && !now.fresh_first, "queues fresh metrics behind a backlog"),
-    ]
+fn pacing(effects: &mut Effects<'_>, prefix: &str, old: Pacing, new: Pacing) {
+    if let Some(rate) = tighter(old.max_rate, new.max_rate) {
+        let note = format!("transfers at most {rate} metrics per second; any excess builds a backlog");
+        add_note(effects, prefix, &note);
+    }
+    if old.fresh_first && !new.fresh_first {
+        add_note(effects, prefix, "queues fresh metrics behind a backlog");
+    }
 }
 
-fn encryption(before: &StompUpstream, now: &StompUpstream) -> Option<String> {
-    when(before.tls.is_some() && now.tls.is_none(), IN_CLEAR)
+fn encryption(effects: &mut Effects<'_>, prefix: &str, old: &StompUpstream, new: &StompUpstream) {
+    if old.tls.is_some() && new.tls.is_none() {
+        add_note(effects, prefix, IN_CLEAR);
+    }
 }
 
-fn database(before: &Database, now: &Database) -> Vec<Option<String>> {
-    match (before, now) {
-        (Database::Graphite(old), Database::Graphite(new)) => vec![
-            when(
-                old.confirm != new.confirm && new.confirm == GraphiteConfirm::Kernel,
-                "uses a weaker acknowledgement; unread metrics are lost if Graphite crashes",
-            ),
-            when(
-                [old.spread, new.spread].contains(&Spread::ByName)
-                    && (old.spread, &old.endpoints) != (new.spread, &new.endpoints),
-                "sends some metrics to a different Graphite server",
-            ),
-        ],
-        (Database::Prometheus(old), Database::Prometheus(new)) => vec![
-            when(old.labels != new.labels, "changes its `labels`, so its metrics start new series"),
-            when(old.headers != new.headers, "changes its `headers`, which may select a different tenant"),
-            when(old.url.is_tls && !new.url.is_tls, IN_CLEAR),
-        ],
-        _ => Vec::new(),
+fn database(effects: &mut Effects<'_>, prefix: &str, old: &Database, new: &Database) {
+    match (old, new) {
+        (Database::Graphite(old), Database::Graphite(new)) => {
+            if old.confirm != new.confirm && new.confirm == GraphiteConfirm::Kernel {
+                let note = "uses a weaker acknowledgement; unread metrics are lost if Graphite crashes";
+                add_note(effects, prefix, note);
+            }
+
+            let is_spread_by_name = old.spread == Spread::ByName || new.spread == Spread::ByName;
+            if is_spread_by_name && (old.spread != new.spread || old.endpoints != new.endpoints) {
+                add_note(effects, prefix, "sends some metrics to a different Graphite server");
+            }
+        }
+        (Database::Prometheus(old), Database::Prometheus(new)) => {
+            if old.labels != new.labels {
+                add_note(effects, prefix, "changes its `labels`, so its metrics start new series");
+            }
+            if old.headers != new.headers {
+                add_note(effects, prefix, "changes its `headers`, which may select a different tenant");
+            }
+            if old.url.is_tls && !new.url.is_tls {
+                add_note(effects, prefix, IN_CLEAR);
+            }
+        }
+        _ => {}
     }
 }

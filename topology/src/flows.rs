@@ -80,35 +80,50 @@ impl<'m> Server<'m> {
 impl Agent {
     /// The agent's outbound connections.
     pub fn dials(&self) -> Vec<Dial<'_>> {
-        let forward = self.forward.iter().map(|link| Dial {
-            purpose: format!("link {}", link.name),
-            to: link.to.iter().map(String::as_str).collect(),
-            server: match &link.upstream {
+        let mut connections = Vec::new();
+
+        for link in &self.forward {
+            let server = match &link.upstream {
                 Upstream::Stomp(upstream) => Server::Stomp(upstream),
                 Upstream::Database(database) => Server::Database(database),
-            },
-        });
-        let collect = self.collect.iter().map(|collect| Dial {
-            purpose: format!("collect {}", collect.name),
-            to: vec![&collect.from],
-            server: Server::Stomp(&collect.upstream),
-        });
-        let poll = self.poll.iter().map(|poll| Dial {
-            purpose: "poll".to_owned(),
-            to: Vec::new(),
-            server: Server::Polled(&poll.target),
-        });
-        forward.chain(collect).chain(poll).collect()
+            };
+            connections.push(Dial {
+                purpose: format!("link {}", link.name),
+                to: link.to.iter().map(String::as_str).collect(),
+                server,
+            });
+        }
+
+        for collect in &self.collect {
+            connections.push(Dial {
+                purpose: format!("collect {}", collect.name),
+                to: vec![&collect.from],
+                server: Server::Stomp(&collect.upstream),
+            });
+        }
+
+        for poll in &self.poll {
+            connections.push(Dial {
+                purpose: "poll".to_owned(),
+                to: Vec::new(),
+                server: Server::Polled(&poll.target),
+            });
+        }
+        connections
     }
 }
 
 impl Consumer {
     /// The consumer's outbound connections.
     pub fn dials(&self) -> Vec<Dial<'_>> {
-        let from =
+        let source =
             Dial { purpose: "from".to_owned(), to: vec![&self.from], server: Server::Stomp(&self.broker) };
-        let purpose = self.database.kind().to_lowercase();
-        vec![from, Dial { purpose, to: Vec::new(), server: Server::Database(&self.database) }]
+        let database = Dial {
+            purpose: self.database.kind().to_lowercase(),
+            to: Vec::new(),
+            server: Server::Database(&self.database),
+        };
+        vec![source, database]
     }
 }
 
@@ -125,138 +140,189 @@ impl<'m> Node<'m> {
 impl Mesh {
     /// All flows between hosts, in this order: from nodes, from external clients, optional.
     pub fn flows(&self) -> Vec<Flow<'_>> {
-        let mut opened = Vec::new();
-        let mut accepted = Vec::new();
-        for node @ Node { name, host, listen, .. } in self.nodes() {
-            opened.extend(node.dials().iter().flat_map(|dial| flows_of_dial((name, host), dial)));
-            accepted.extend(
-                listen.ports.iter().flat_map(|(key, address)| {
-                    from_clients(name, host, *key, *address, listen.has_udp(*key))
-                }),
-            );
-        }
-        for (asker, asked) in competing::asking_pairs(self) {
-            let Ok(address) = competing::listener(asker, asked) else { continue };
-            let host = asked.host.map_or_else(|| address.ip().to_string(), str::to_owned);
-            if Machine::of(asker.host) != Machine::of(asked.host) {
-                opened.extend(flow(
-                    (asker.name, asker.host),
-                    asked.name,
-                    &Endpoint { host, port: address.port() },
-                    "watermarks",
-                ));
+        let mut outbound_flows = Vec::new();
+        let mut client_flows = Vec::new();
+        for node in self.nodes() {
+            for connection in node.dials() {
+                outbound_flows.extend(flows_of_dial(node, &connection));
+            }
+            for &(key, address) in &node.listen.ports {
+                client_flows.extend(from_clients(node, key, address));
             }
         }
-        joined(opened).chain(accepted).chain(self.optional_flows()).collect()
+        outbound_flows.extend(self.watermark_query_flows());
+
+        let mut flows = joined(outbound_flows);
+        flows.extend(client_flows);
+        flows.extend(self.optional_flows());
+        flows
+    }
+
+    /// The connections over which competing consumers query each other's watermarks.
+    fn watermark_query_flows(&self) -> Vec<Flow<'_>> {
+        let mut flows = Vec::new();
+        for (client, server) in competing::asking_pairs(self) {
+            let Ok(address) = competing::listener(client, server) else { continue };
+            if Machine::of(client.host) == Machine::of(server.host) {
+                continue;
+            }
+
+            let host = match server.host {
+                Some(host) => host.to_owned(),
+                None => address.ip().to_string(),
+            };
+            let endpoint = Endpoint { host, port: address.port() };
+            let source = FlowSource { name: client.name, host: client.host };
+            flows.extend(flow(source, server.name, &endpoint, "watermarks"));
+        }
+        flows
     }
 
     /// The connections that a node opens while someone is viewing its `/mesh` page. Metric delivery does not depend on
     /// them.
     fn optional_flows(&self) -> Vec<Flow<'_>> {
-        let has_others = self.agents.len() + self.consumers.len() > 1;
-        let pages = self.nodes().filter(|_| has_others).filter_map(|Node { name, host, listen, .. }| {
-            listen
-                .addresses(Protocol::Pages)
-                .find_map(|it| from_clients(name, host, Protocol::Pages.plain(), it, false).next())
-        });
-        let purpose = "optional: status for /mesh";
-        let mut flows: Vec<_> =
-            pages.map(|flow| Flow { from: Some(ANY_NODE), purpose: purpose.to_owned(), ..flow }).collect();
+        let mut flows = Vec::new();
+
+        let has_several_nodes = self.agents.len() + self.consumers.len() > 1;
+        if has_several_nodes {
+            flows.extend(self.nodes().filter_map(status_query_flow));
+        }
+
+        let source = FlowSource { name: ANY_NODE, host: None };
         for broker in &self.brokers {
-            for url in broker.management.iter().flat_map(|it| &it.urls) {
-                flows.extend(flow(
-                    (ANY_NODE, None),
-                    &broker.name,
-                    &url.endpoint,
-                    "optional: management for /mesh",
-                ));
+            let Some(management) = &broker.management else { continue };
+            for url in &management.urls {
+                flows.extend(flow(source, &broker.name, &url.endpoint, "optional: management for /mesh"));
             }
         }
         flows
     }
 }
 
-/// The name of a node or [`PROXY`], and its machine.
-type Opener<'m> = (&'m str, Option<&'m str>);
+/// The connection to the first status listener of `node` that other hosts can reach.
+fn status_query_flow(node: Node<'_>) -> Option<Flow<'_>> {
+    let client_flow = node
+        .listen
+        .addresses(Protocol::Pages)
+        .flat_map(|address| from_clients(node, Protocol::Pages.plain(), address))
+        .next()?;
+    Some(Flow { from: Some(ANY_NODE), purpose: "optional: status for /mesh".to_owned(), ..client_flow })
+}
+
+/// The side that opens a connection.
+#[derive(Clone, Copy)]
+struct FlowSource<'m> {
+    /// A node name, [`ANY_NODE`] or [`PROXY`].
+    name: &'m str,
+    host: Option<&'m str>,
+}
 
 /// The connections that `node` opens, and those that a proxy opens for it.
-fn flows_of_dial<'m>(node: Opener<'m>, dial: &Dial<'m>) -> Vec<Flow<'m>> {
+fn flows_of_dial<'m>(node: Node<'m>, connection: &Dial<'m>) -> Vec<Flow<'m>> {
     let mut flows = Vec::new();
-    let mut from = node;
-    if let Some(Proxy { endpoint, .. }) = dial.server.proxy() {
-        flows.extend(flow(node, PROXY, endpoint, &dial.purpose));
-        from = (PROXY, if is_loopback(&endpoint.host) { node.1 } else { Some(&*endpoint.host) });
+    let mut source = FlowSource { name: node.name, host: node.host };
+
+    if let Some(Proxy { endpoint, .. }) = connection.server.proxy() {
+        flows.extend(flow(source, PROXY, endpoint, &connection.purpose));
+
+        let proxy_host = if is_loopback(&endpoint.host) { node.host } else { Some(endpoint.host.as_str()) };
+        source = FlowSource { name: PROXY, host: proxy_host };
     }
-    for (number, endpoint) in dial.server.endpoints().iter().enumerate() {
-        let to = match dial.server {
+
+    for (index, endpoint) in connection.server.endpoints().iter().enumerate() {
+        let server_name = match connection.server {
             Server::Polled(target) => target.kind(),
             Server::Database(database) => database.kind(),
             // In a failover list, each agent has one endpoint. For a broker, all endpoints belong to the same node.
-            Server::Stomp(_) => dial.to.get(number).or(dial.to.last()).copied().unwrap_or_default(),
+            Server::Stomp(_) => match connection.to.get(index) {
+                Some(name) => name,
+                None => connection.to.last().copied().unwrap_or_default(),
+            },
         };
-        flows.extend(flow(from, to, endpoint, &dial.purpose));
+        flows.extend(flow(source, server_name, endpoint, &connection.purpose));
     }
 
-    if let Server::Database(Database::Graphite(graphite)) = dial.server
+    if let Server::Database(Database::Graphite(graphite)) = connection.server
         && let Some(web) = &graphite.web
     {
-        flows.extend(flow(from, "graphite-web", &web.url.endpoint, "graphite_web"));
+        flows.extend(flow(source, "graphite-web", &web.url.endpoint, "graphite_web"));
     }
     flows
 }
 
 /// The connection to `endpoint`. `None` if it stays within one machine.
 fn flow<'m>(
-    (from, from_host): Opener<'m>,
-    to: &'m str,
+    source: FlowSource<'m>,
+    server_name: &'m str,
     endpoint: &Endpoint,
     purpose: &str,
 ) -> Option<Flow<'m>> {
-    let Endpoint { host, port } = endpoint.clone();
-    if is_loopback(&host) || Machine::of(from_host) == Machine::of(Some(&host)) {
+    if is_loopback(&endpoint.host) || Machine::of(source.host) == Machine::of(Some(&endpoint.host)) {
         return None;
     }
-    let purpose = purpose.to_owned();
-    Some(Flow { from: Some(from), from_host, to, to_host: Some(host), port, protocol: "tcp", purpose })
+
+    Some(Flow {
+        from: Some(source.name),
+        from_host: source.host,
+        to: server_name,
+        to_host: Some(endpoint.host.clone()),
+        port: endpoint.port,
+        protocol: "tcp",
+        purpose: purpose.to_owned(),
+    })
 }
 
 /// Merges duplicate flows. Several links may share a flow, and several nodes may share the flow from a proxy.
-fn joined(flows: Vec<Flow<'_>>) -> impl Iterator<Item = Flow<'_>> {
-    let routes = flows.into_iter().map(|it| ((it.from, it.from_host, it.to_host.clone(), it.port), it));
-    grouped(routes).into_iter().filter_map(|(_, flows)| {
-        flows.into_iter().reduce(|mut all, Flow { purpose, .. }| {
-            if all.from != Some(PROXY) || all.purpose.split(", ").all(|known| known != purpose) {
-                all.purpose += &format!(", {purpose}");
+fn joined(flows: Vec<Flow<'_>>) -> Vec<Flow<'_>> {
+    let keyed_flows = flows.into_iter().map(|flow| {
+        let key = (flow.from, flow.from_host, flow.to_host.clone(), flow.port);
+        (key, flow)
+    });
+
+    let mut merged_flows = Vec::new();
+    for (_, mut duplicates) in grouped(keyed_flows) {
+        let mut flow = duplicates.remove(0);
+        for Flow { purpose, .. } in duplicates {
+            // Nodes that share a proxy may have links of the same name.
+            let is_repeated =
+                flow.from == Some(PROXY) && flow.purpose.split(", ").any(|other| other == purpose);
+            if !is_repeated {
+                flow.purpose += &format!(", {purpose}");
             }
-            all
-        })
-    })
+        }
+        merged_flows.push(flow);
+    }
+    merged_flows
 }
 
-/// The connections that clients open to a listener.
-fn from_clients<'m>(
-    to: &'m str,
-    host: Option<&'m str>,
-    key: ListenKey,
-    address: SocketAddr,
-    has_udp: bool,
-) -> impl Iterator<Item = Flow<'m>> {
+/// The connections that clients open to a listener of `node`.
+fn from_clients(node: Node<'_>, key: ListenKey, address: SocketAddr) -> Vec<Flow<'_>> {
     let ip = address.ip().to_canonical();
-    let to_host = host.map(str::to_owned).or_else(|| (!ip.is_unspecified()).then(|| ip.to_string()));
-    let protocols: &[&str] = match has_udp {
-        _ if ip.is_loopback() => &[],
-        true => &["tcp", "udp"],
-        false => &["tcp"],
+    if ip.is_loopback() {
+        return Vec::new();
+    }
+
+    let to_host = match node.host {
+        Some(host) => Some(host.to_owned()),
+        None if ip.is_unspecified() => None,
+        None => Some(ip.to_string()),
     };
-    protocols.iter().map(move |protocol| Flow {
+    let tcp_flow = Flow {
         from: None,
         from_host: None,
-        to,
-        to_host: to_host.clone(),
+        to: node.name,
+        to_host,
         port: address.port(),
-        protocol,
+        protocol: "tcp",
         purpose: key.to_string(),
-    })
+    };
+
+    if node.listen.has_udp(key) {
+        let udp_flow = Flow { protocol: "udp", ..tcp_flow.clone() };
+        vec![tcp_flow, udp_flow]
+    } else {
+        vec![tcp_flow]
+    }
 }
 
 #[cfg(test)]
@@ -271,11 +337,14 @@ agents:
   a: { host: a, forward: { to: mq, proxy: 'http://p:3128' } }
   b: { host: b, forward: [{ to: mq, proxy: 'http://p:3128' }, { name: db, to: 'prometheus+https://db', proxy: 'http://p:3128' }] }
   c: { host: c, forward: { name: db, to: 'prometheus+https://db', proxy: 'socks5://localhost:1080' } }";
-        let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
-        let flow = |it: super::Flow<'_>| {
-            let (from, from_host, to_host) = (it.from?, it.from_host?, it.to_host?);
-            Some(format!("{from}@{from_host} -> {}@{to_host} {}: {}", it.to, it.port, it.purpose))
+        let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
+        let format_flow = |flow: super::Flow<'_>| {
+            let from = flow.from?;
+            let from_host = flow.from_host?;
+            let to_host = flow.to_host?;
+            Some(format!("{from}@{from_host} -> {}@{to_host} {}: {}", flow.to, flow.port, flow.purpose))
         };
+
         let expected = [
             "a@a -> the proxy@p 3128: link mq",
             "the proxy@p -> mq@mq1 61613: link mq",
@@ -284,7 +353,7 @@ agents:
             "the proxy@p -> Prometheus@db 443: link db",
             "the proxy@c -> Prometheus@db 443: link db",
         ];
-        assert_eq!(mesh.flows().into_iter().filter_map(flow).collect::<Vec<_>>(), expected);
+        assert_eq!(mesh.flows().into_iter().filter_map(format_flow).collect::<Vec<_>>(), expected);
     }
 
     #[test]
@@ -297,15 +366,18 @@ agents:
   dmz: { open: true, listen: { stomp: 192.0.2.1:1, http: 192.0.2.1:6 } }
 consumers:
   near: { from: eu, host: EU, graphite: ['127.0.0.1:2003', g], listen: { http: 127.0.0.1:4 } }";
-        let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
-        let flow = |flow: &super::Flow<'_>| {
-            let (from, to) = (flow.from.unwrap_or("clients"), flow.to);
-            let (from_host, to_host) =
-                (flow.from_host.unwrap_or("?"), flow.to_host.as_deref().unwrap_or("?"));
+        let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
+        let format_flow = |flow: &super::Flow<'_>| {
+            let from = flow.from.unwrap_or("clients");
+            let from_host = flow.from_host.unwrap_or("?");
+            let to = flow.to;
+            let to_host = flow.to_host.as_deref().unwrap_or("?");
             let port = format!("{}/{}", flow.port, flow.protocol);
             format!("{from}@{from_host} -> {to}@{to_host} {port}: {}", flow.purpose)
         };
-        let flows: Vec<_> = mesh.flows().iter().map(flow).collect();
+
+        let flows: Vec<_> = mesh.flows().iter().map(format_flow).collect();
+
         let expected = [
             "us@us -> mq@mq1 61613/tcp: link mq, link copy",
             "us@us -> mq@mq2 61613/tcp: link mq, link copy",

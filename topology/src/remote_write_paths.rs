@@ -10,35 +10,53 @@ use crate::model::{Mesh, Protocol};
 pub(crate) struct RemoteWritePaths {
     /// Nodes that accept remote write or OTLP, and all nodes that receive their metrics.
     after_listener: HashSet<String>,
-    /// Nodes whose metrics reach a remote write database, and nodes whose metrics reach Graphite.
+    /// Nodes whose metrics reach a remote write database.
     before_prometheus: HashSet<String>,
+    /// Nodes whose metrics reach Graphite.
     before_graphite: HashSet<String>,
 }
 
 impl RemoteWritePaths {
     pub(crate) fn of(mesh: &Mesh) -> Self {
-        let (mut hops, mut listeners, mut writers) = (Vec::new(), Vec::new(), Vec::new());
+        let mut hops = Vec::new();
+        let mut listeners = Vec::new();
+        let mut writers = Vec::new();
+
         for agent in &mesh.agents {
-            let name = &*agent.name;
-            listeners.extend(
-                (agent.listen.has(Protocol::RemoteWrite) || agent.listen.has(Protocol::Otlp)).then_some(name),
-            );
-            hops.extend(agent.collect.iter().map(|collect| (&*collect.from, name)));
+            let name = agent.name.as_str();
+            if agent.listen.has(Protocol::RemoteWrite) || agent.listen.has(Protocol::Otlp) {
+                listeners.push(name);
+            }
+
+            hops.extend(agent.collect.iter().map(|collect| (collect.from.as_str(), name)));
             for link in &agent.forward {
-                hops.extend(link.to.iter().map(|to| (name, &**to)));
-                writers.extend(link.upstream.database().map(|database| (name, database)));
+                hops.extend(link.to.iter().map(|to| (name, to.as_str())));
+                if let Some(database) = link.upstream.database() {
+                    writers.push((name, database));
+                }
             }
         }
         for consumer in &mesh.consumers {
-            hops.push((&*consumer.from, &*consumer.name));
-            writers.push((&*consumer.name, &consumer.database));
+            hops.push((&consumer.from, &consumer.name));
+            writers.push((&consumer.name, &consumer.database));
         }
-        let before = |needs_order: bool| {
-            let last = writers.iter().filter(|(_, it)| it.needs_order() == needs_order);
-            reached(last.map(|(name, _)| *name).collect(), hops.iter().map(|&(from, to)| (to, from)))
-        };
-        let after_listener = reached(listeners, hops.iter().copied());
-        Self { after_listener, before_prometheus: before(true), before_graphite: before(false) }
+
+        let mut prometheus_writers = Vec::new();
+        let mut graphite_writers = Vec::new();
+        for (name, database) in writers {
+            if database.needs_order() {
+                prometheus_writers.push(name);
+            } else {
+                graphite_writers.push(name);
+            }
+        }
+
+        let reversed_hops = hops.iter().map(|&(from, to)| (to, from));
+        Self {
+            after_listener: reached(listeners, hops.iter().copied()),
+            before_prometheus: reached(prometheus_writers, reversed_hops.clone()),
+            before_graphite: reached(graphite_writers, reversed_hops),
+        }
     }
 
     /// Whether this hop carries remote write requests towards a remote write database.
@@ -55,40 +73,50 @@ impl RemoteWritePaths {
     /// the topology.
     fn needs_order(&self, from: &str, to: &str) -> bool {
         self.before_prometheus.contains(to)
-            || self.after_listener.contains(from) && !self.before_graphite.contains(to)
+            || (self.after_listener.contains(from) && !self.before_graphite.contains(to))
     }
 }
 
 /// Enables in-order delivery on each link of a remote write path, unless the link sets `fresh_first` explicitly.
 pub(crate) fn keep_order(mesh: &mut Mesh) {
     let write_paths = RemoteWritePaths::of(mesh);
+
     for agent in &mut mesh.agents {
-        let name = &agent.name;
-        let links = agent
-            .forward
-            .iter_mut()
-            .filter(|link| link.to.iter().any(|to| write_paths.needs_order(name, to)));
-        let collects =
-            agent.collect.iter_mut().filter(|collect| write_paths.needs_order(&collect.from, name));
-        for pacing in links.map(|it| &mut it.pacing).chain(collects.map(|it| &mut it.pacing)) {
-            pacing.fresh_first &= pacing.is_order_given;
+        for link in &mut agent.forward {
+            let needs_order = link.to.iter().any(|to| write_paths.needs_order(&agent.name, to));
+            if needs_order && !link.pacing.is_order_given {
+                link.pacing.fresh_first = false;
+            }
+        }
+
+        for collect in &mut agent.collect {
+            let needs_order = write_paths.needs_order(&collect.from, &agent.name);
+            if needs_order && !collect.pacing.is_order_given {
+                collect.pacing.fresh_first = false;
+            }
         }
     }
 }
 
-/// The nodes in `to_see`, and all nodes reachable from them through `steps`.
-fn reached<'m>(mut to_see: Vec<&'m str>, steps: impl Iterator<Item = (&'m str, &'m str)>) -> HashSet<String> {
-    let mut seen = HashSet::new();
-    if to_see.is_empty() {
-        return seen;
+/// The nodes in `starts`, and all nodes reachable from them through `edges`.
+fn reached<'m>(starts: Vec<&'m str>, edges: impl Iterator<Item = (&'m str, &'m str)>) -> HashSet<String> {
+    if starts.is_empty() {
+        return HashSet::new();
     }
-    let mut next = HashMap::<_, Vec<_>>::new();
-    steps.for_each(|(from, to)| next.entry(from).or_default().push(to));
-    while let Some(node) = to_see.pop() {
-        seen.insert(node.to_owned());
-        to_see.extend(next.remove(node).unwrap_or_default());
+
+    let mut successors = HashMap::<_, Vec<_>>::new();
+    for (from, to) in edges {
+        successors.entry(from).or_default().push(to);
     }
-    seen
+
+    let mut nodes = HashSet::new();
+    let mut stack = starts;
+    while let Some(node) = stack.pop() {
+        nodes.insert(node.to_owned());
+        // Remove the edges, so that each is followed only once.
+        stack.extend(successors.remove(node).unwrap_or_default());
+    }
+    nodes
 }
 
 #[cfg(test)]
@@ -97,19 +125,18 @@ mod tests {
 
     #[test]
     fn the_path_to_prometheus_keeps_the_order_without_a_key() {
-        let fresh_first = |listen: &str, order: &str, last: &str| {
+        let fresh_first = |listen: &str, order: &str, hub_settings: &str| {
             let text = format!(
                 "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents:
   site: {{ host: s, listen: {{ {listen}: 127.0.0.1:1 }}, forward: {{ to: eu{order} }} }}
-  hub: {{ host: h, collect: {{ from: eu{order} }}, {last} }}"
+  hub: {{ host: h, collect: {{ from: eu{order} }}, {hub_settings} }}"
             );
             let agents = Topology::parse(&text).unwrap().agents;
             [agents[0].forward[0].pacing.fresh_first, agents[1].collect[0].pacing.fresh_first]
         };
-        let (prometheus, graphite) = (
-            "forward: { name: db, to: 'prometheus+http://db' }",
-            "forward: { name: db, to: 'graphite://db' }",
-        );
+        let prometheus = "forward: { name: db, to: 'prometheus+http://db' }";
+        let graphite = "forward: { name: db, to: 'graphite://db' }";
+
         assert_eq!(fresh_first("remote_write", "", prometheus), [false; 2]);
         assert_eq!(fresh_first("post", "", prometheus), [false; 2]);
         assert_eq!(fresh_first("post", ", fresh_first: true", prometheus), [true; 2]);

@@ -8,8 +8,8 @@ use std::mem::discriminant;
 
 use crate::groups::grouped;
 use crate::model::{
-    Database, Endpoint, Link, LinkFilter, ListenerIndex, Mesh, Paths, Pattern, Protocol, QueueLink, Routes,
-    Rule, Ruling, Upstream, User, is_loopback, try_rules,
+    Agent, Database, Endpoint, Link, LinkFilter, LinkQueue, ListenerIndex, Mesh, Paths, Pattern, Protocol,
+    QueueLink, Routes, Rule, Ruling, Upstream, User, is_loopback, try_rules,
 };
 
 /// A location on a metric's route.
@@ -101,12 +101,18 @@ pub struct Ruled<'m> {
 impl<'m> Hop<'m> {
     /// The `match` of its link.
     pub(crate) fn patterns(&self) -> &'m [Pattern] {
-        if let Way::Link(link) = self.way { &link.takes.patterns } else { &[] }
+        match self.way {
+            Way::Link(link) => &link.takes.patterns,
+            Way::Fetch | Way::Write => &[],
+        }
     }
 
     /// The filter for this hop. Subscribers receive all metrics.
     fn takes(&self) -> LinkFilter {
-        if let Way::Link(link) = self.way { link.takes.clone() } else { LinkFilter::everything() }
+        match self.way {
+            Way::Link(link) => link.takes.clone(),
+            Way::Fetch | Way::Write => LinkFilter::everything(),
+        }
     }
 }
 
@@ -141,162 +147,237 @@ impl fmt::Display for Stop<'_> {
 pub struct Hops<'m> {
     /// By agent and login.
     users: HashMap<(&'m str, &'m str), &'m User>,
-    from: HashMap<Stop<'m>, (Routes, Vec<Hop<'m>>)>,
+    from: HashMap<Stop<'m>, OutgoingHops<'m>>,
     paths: Paths<'m>,
     /// By agent or consumer.
     rules: HashMap<&'m str, &'m [Rule]>,
 }
 
+/// The hops that start at one stop.
+#[derive(Debug)]
+struct OutgoingHops<'m> {
+    /// Maps a metric name to indices into `hops`.
+    routes: Routes,
+    hops: Vec<Hop<'m>>,
+}
+
+/// A step of the depth-first search that traces a metric.
+enum TraceStep<'m> {
+    /// The metric arrives at `stop` with this name.
+    Enter { stop: Stop<'m>, name: String },
+    /// All stops behind these hops have been visited.
+    Leave(Vec<Hop<'m>>),
+}
+
 impl<'m> Hops<'m> {
     /// Collects the hops of `mesh`.
     pub fn of(mesh: &'m Mesh) -> Hops<'m> {
-        let users = mesh
-            .agents
-            .iter()
-            .flat_map(|agent| agent.users.iter().map(|user| ((&*agent.name, &*user.login), user)))
-            .collect();
-        let hops = grouped(mesh.hops().map(|hop| (hop.from.clone(), hop)));
-        let from = hops.into_iter().map(|(stop, hops)| (stop, (routes(&hops), hops))).collect();
+        let mut users = HashMap::new();
+        for agent in &mesh.agents {
+            for user in &agent.users {
+                users.insert((agent.name.as_str(), user.login.as_str()), user);
+            }
+        }
+
+        let mut by_stop = HashMap::new();
+        for (stop, hops) in grouped(mesh.hops().map(|hop| (hop.from.clone(), hop))) {
+            by_stop.insert(stop, OutgoingHops { routes: routes(&hops), hops });
+        }
+
         let rules = mesh.nodes().map(|node| (node.name, node.rules)).collect();
-        Hops { users, from, paths: Paths::of(mesh), rules }
+        Hops { users, from: by_stop, paths: Paths::of(mesh), rules }
     }
 
     /// Every hop that some metric can take from `stop`.
     pub(crate) fn all_from(&self, stop: &Stop<'m>) -> &[Hop<'m>] {
-        self.from.get(stop).map(|(_, hops)| hops.as_slice()).unwrap_or_default()
+        match self.from.get(stop) {
+            Some(outgoing) => &outgoing.hops,
+            None => &[],
+        }
     }
 
     /// Whether every metric takes the same hops from `stop` as in `other`. Patterns are compared as strings, so false
     /// negatives are possible.
     pub(crate) fn is_same_from(&self, stop: &Stop<'m>, other: &Self) -> bool {
-        let is_same = |(own, theirs): (&Hop<'m>, &Hop<'m>)| {
-            let permissions = |hops: &Self, hop, to| hops.user(hop, to).map(|user| &user.prefixes);
-            (&own.to, own.takes(), discriminant(&own.way))
-                == (&theirs.to, theirs.takes(), discriminant(&theirs.way))
-                && own.to.iter().all(|to| permissions(self, own, to) == permissions(other, theirs, to))
-        };
-        let (own, theirs) = (self.all_from(stop), other.all_from(stop));
-        own.len() == theirs.len() && own.iter().zip(theirs).all(is_same)
+        let hops = self.all_from(stop);
+        let other_hops = other.all_from(stop);
+        if hops.len() != other_hops.len() {
+            return false;
+        }
+
+        hops.iter().zip(other_hops).all(|(hop, other_hop)| {
+            hop.to == other_hop.to
+                && hop.takes() == other_hop.takes()
+                && discriminant(&hop.way) == discriminant(&other_hop.way)
+                && hop
+                    .to
+                    .iter()
+                    .all(|to| self.allowed_prefixes(hop, to) == other.allowed_prefixes(other_hop, to))
+        })
+    }
+
+    /// The `prefixes` of the user that a hop logs in as on the agent `to`.
+    fn allowed_prefixes(&self, hop: &Hop<'m>, to: &Stop<'m>) -> Option<&'m [String]> {
+        Some(&self.user(hop, to)?.prefixes)
     }
 
     /// The user that a hop logs in as on the agent `to`.
     fn user(&self, hop: &Hop<'m>, to: &Stop<'m>) -> Option<&'m User> {
         let Way::Link(Link { upstream: Upstream::Stomp(upstream), .. }) = hop.way else { return None };
         let Stop::Queue { node, .. } = to else { return None };
-        self.users.get(&(*node, upstream.login.as_deref()?)).copied()
+        let login = upstream.login.as_deref()?;
+        self.users.get(&(*node, login)).copied()
     }
 
     /// Traces the metric `name` from `starts`.
     pub fn route(&self, starts: impl IntoIterator<Item = Stop<'m>>, name: &str) -> Route<'m> {
-        enum Visit<'m> {
-            Begin(Stop<'m>, String),
-            End(Vec<Hop<'m>>),
-        }
-        // Depth-first search: reversing the post-order gives a topological order, which is the order of travel. The
-        // search is iterative, because a long chain of agents would overflow the stack.
-        let (mut seen, mut backwards, mut ends) = (HashSet::new(), Vec::new(), Vec::new());
-        let mut visits: Vec<_> = starts.into_iter().map(|stop| Visit::Begin(stop, name.to_owned())).collect();
-        let mut all_ruled = Vec::new();
-        while let Some(visit) = visits.pop() {
-            match visit {
-                Visit::Begin(stop, mut name) if seen.insert((stop.clone(), name.clone())) => {
-                    if let Some(ruled) = self.ruled(&stop, &name) {
-                        all_ruled.push(ruled.clone());
-                        let Some(new) = ruled.name else {
-                            ends.push(Stop::Dropped(ruled.node));
-                            continue;
-                        };
-                        name = new;
+        let mut route = Route { hops: Vec::new(), ends: Vec::new(), ruled: Vec::new() };
+        let mut visited_stops = HashSet::new();
+
+        // The depth-first search is iterative, because a long chain of agents would overflow the call stack.
+        let mut stack: Vec<_> =
+            starts.into_iter().map(|stop| TraceStep::Enter { stop, name: name.to_owned() }).collect();
+        while let Some(step) = stack.pop() {
+            match step {
+                TraceStep::Enter { stop, name } => {
+                    if visited_stops.insert((stop.clone(), name.clone())) {
+                        self.visit_stop(stop, name, &mut route, &mut stack);
                     }
-                    let hops = self.next(&stop, &name);
-                    if hops.is_empty() {
-                        ends.push(match stop {
-                            Stop::Queue { node, .. } if self.from.contains_key(&stop) => Stop::Dropped(node),
-                            _ => stop,
-                        });
-                        continue;
-                    }
-                    let next = hops.iter().flat_map(|hop| {
-                        let name = hop.new_name.as_ref().unwrap_or(&name);
-                        hop.to.iter().map(|stop| Visit::Begin(stop.clone(), name.clone()))
-                    });
-                    let next = Vec::from_iter(next);
-                    visits.push(Visit::End(hops));
-                    visits.extend(next);
                 }
-                Visit::Begin(..) => {}
-                Visit::End(hops) => backwards.extend(hops.into_iter().rev()),
+                TraceStep::Leave(hops) => route.hops.extend(hops.into_iter().rev()),
             }
         }
-        backwards.reverse();
-        ends.reverse();
+
+        // Reversing the post-order gives a topological order, which is the order of travel.
+        route.hops.reverse();
+        route.ends.reverse();
+
         // A stop may be reached under several metric names.
-        let mut known = HashSet::new();
-        ends.retain(|end| known.insert(end.clone()));
-        Route { hops: backwards, ends, ruled: all_ruled }
+        let mut seen_destinations = HashSet::new();
+        route.ends.retain(|destination| seen_destinations.insert(destination.clone()));
+        route
+    }
+
+    /// Applies the rules at `stop`. Then either ends the route there, or pushes the next stops onto `stack`.
+    fn visit_stop(
+        &self,
+        stop: Stop<'m>,
+        mut name: String,
+        route: &mut Route<'m>,
+        stack: &mut Vec<TraceStep<'m>>,
+    ) {
+        if let Some(effect) = self.ruled(&stop, &name) {
+            route.ruled.push(effect.clone());
+            let Some(new_name) = effect.name else {
+                route.ends.push(Stop::Dropped(effect.node));
+                return;
+            };
+            name = new_name;
+        }
+
+        let hops = self.next(&stop, &name);
+        if hops.is_empty() {
+            let destination = match stop {
+                // The queue has hops, but none of them carries this metric.
+                Stop::Queue { node, .. } if self.from.contains_key(&stop) => Stop::Dropped(node),
+                _ => stop,
+            };
+            route.ends.push(destination);
+            return;
+        }
+
+        let mut next_steps = Vec::new();
+        for hop in &hops {
+            let next_name = hop.new_name.as_ref().unwrap_or(&name);
+            for next_stop in &hop.to {
+                next_steps.push(TraceStep::Enter { stop: next_stop.clone(), name: next_name.clone() });
+            }
+        }
+        stack.push(TraceStep::Leave(hops));
+        stack.extend(next_steps);
     }
 
     /// The effect of the rules at `stop` on the metric `name`. `None` if no rule matches.
     fn ruled(&self, stop: &Stop<'m>, name: &str) -> Option<Ruled<'m>> {
         let (Stop::Queue { node, .. } | Stop::Consumer(node)) = *stop else { return None };
-        let all = *self.rules.get(node)?;
-        let (ruling, applied) = try_rules(all, name.as_bytes());
-        let rules = Vec::from_iter(applied.into_iter().map(|number| &all[number]));
-        let name = match ruling {
+        let node_rules = *self.rules.get(node)?;
+
+        let (outcome, matching_indices) = try_rules(node_rules, name.as_bytes());
+        if matching_indices.is_empty() {
+            return None;
+        }
+
+        let rules = matching_indices.into_iter().map(|index| &node_rules[index]).collect();
+        let new_name = match outcome {
             Ruling::Passed(name) => Some(String::from_utf8_lossy(&name).into_owned()),
             Ruling::Dropped => None,
         };
-        (!rules.is_empty()).then_some(Ruled { node, rules, name })
+        Some(Ruled { node, rules, name: new_name })
     }
 
     /// The hops that the metric `name` takes from `stop`.
     pub fn next(&self, stop: &Stop<'m>, name: &str) -> Vec<Hop<'m>> {
-        let Some((routes, hops)) = self.from.get(stop) else { return Vec::new() };
-        let taken = routes.links_for(name.as_bytes());
-        let taken = taken.iter().map(|(hop, there)| {
-            let there = String::from_utf8_lossy(there);
-            let mut hop = self.with_refusals(&hops[*hop], &there);
-            if let Way::Link(Link { upstream: Upstream::Database(Database::Graphite(graphite)), .. }) =
-                hop.way
+        let Some(outgoing) = self.from.get(stop) else { return Vec::new() };
+
+        let mut next_hops = Vec::new();
+        for (index, sent_name) in outgoing.routes.links_for(name.as_bytes()) {
+            let sent_name = String::from_utf8_lossy(&sent_name);
+            let mut hop = self.with_refusals(&outgoing.hops[index], &sent_name);
+
+            // List the Graphite server that the link prefers for this name first.
+            if let Way::Link(link) = hop.way
+                && let Upstream::Database(Database::Graphite(graphite)) = &link.upstream
             {
-                hop.to.rotate_left(graphite.spread.first_choice(there.as_bytes(), graphite.endpoints.len()));
+                let first_choice =
+                    graphite.spread.first_choice(sent_name.as_bytes(), graphite.endpoints.len());
+                hop.to.rotate_left(first_choice);
             }
-            Hop { new_name: (there != name).then(|| there.into_owned()), ..hop }
-        });
-        taken.collect()
+
+            if sent_name != name {
+                hop.new_name = Some(sent_name.into_owned());
+            }
+            next_hops.push(hop);
+        }
+        next_hops
     }
 
     /// Returns the hop with each agent that rejects the metric `name` replaced by its dead letters.
     fn with_refusals(&self, hop: &Hop<'m>, name: &str) -> Hop<'m> {
-        let refused = |stop: &Stop<'m>| {
-            let Stop::Queue { node, .. } = stop else { return None };
-            let user = self.user(hop, stop)?;
-            let allows = |prefix: &String| name.starts_with(prefix.as_str());
-            let is_refused = !user.prefixes.is_empty() && !user.prefixes.iter().any(allows);
-            (is_refused && !self.is_own_metric(&hop.from, name))
-                .then_some(Stop::DeadLetters { node, user: &user.login })
-        };
-        let to = hop.to.iter().map(|stop| refused(stop).unwrap_or_else(|| stop.clone())).collect();
-        Hop { to, ..hop.clone() }
+        let mut new_hop = hop.clone();
+        for stop in &mut new_hop.to {
+            let Stop::Queue { node, .. } = *stop else { continue };
+            let Some(user) = self.user(hop, stop) else { continue };
+
+            let is_allowed = user.prefixes.is_empty()
+                || user.prefixes.iter().any(|prefix| name.starts_with(prefix))
+                || self.is_own_metric(&hop.from, name);
+            if !is_allowed {
+                *stop = Stop::DeadLetters { node, user: &user.login };
+            }
+        }
+        new_hop
     }
 
     /// Whether `name` is a self-metric of the agent at `from`, or of an agent that sends through it. The next agent
     /// accepts those names from any user.
     fn is_own_metric(&self, from: &Stop<'m>, name: &str) -> bool {
-        let reporter = name.strip_prefix("carbon.packetboat.").and_then(|rest| rest.split_once('.'));
-        reporter.is_some_and(|(node, _)| {
-            self.paths.origins(&from.to_string()).iter().any(|origin| origin == node)
-        })
+        let Some(suffix) = name.strip_prefix("carbon.packetboat.") else { return false };
+        let Some((reporter, _)) = suffix.split_once('.') else { return false };
+        self.paths.origins(&from.to_string()).iter().any(|origin| origin == reporter)
     }
 }
 
 /// Builds the routes for the `hops` of one stop.
 fn routes(hops: &[Hop<'_>]) -> Routes {
-    let links = hops.iter().enumerate().map(|(number, hop)| {
-        let ring = if let Way::Link(link) = hop.way { link.ring.clone() } else { None };
-        QueueLink { link: number, takes: hop.takes(), ring }
-    });
-    Routes::new(&links.collect::<Vec<_>>())
+    let mut links = Vec::new();
+    for (index, hop) in hops.iter().enumerate() {
+        let ring = match hop.way {
+            Way::Link(link) => link.ring.clone(),
+            Way::Fetch | Way::Write => None,
+        };
+        links.push(QueueLink { link: index, takes: hop.takes(), ring });
+    }
+    Routes::new(&links)
 }
 
 impl Mesh {
@@ -306,52 +387,79 @@ impl Mesh {
             let addresses = agent.listen.addresses(Protocol::Graphite);
             addresses.map(|address| (&*agent.name, address, agent.host.as_deref()))
         }));
-        let writes = self.consumers.iter().map(|consumer| Hop {
-            from: Stop::Consumer(&consumer.name),
-            way: Way::Write,
-            new_name: None,
-            to: self.databases(&listeners, &consumer.database, consumer.host.as_deref()),
-        });
-        let writes: Vec<_> = writes.collect();
-        let links = self.agents.iter().flat_map(|agent| agent.forward.iter().map(move |link| (agent, link)));
-        let links = links.flat_map(move |(agent, link)| {
-            let database = link.upstream.database();
-            let databases = database.map(|it| self.databases(&listeners, it, agent.host.as_deref()));
-            link.queues.iter().map(move |carried| {
-                let nodes = link.to.iter().map(|node| Stop::Queue { node, queue: &carried.destination });
-                let to = databases.clone().unwrap_or_else(|| nodes.collect());
-                Hop {
-                    from: Stop::Queue { node: &agent.name, queue: &carried.queue },
-                    way: Way::Link(link),
-                    new_name: None,
-                    to,
-                }
+
+        let write_hops: Vec<_> = self
+            .consumers
+            .iter()
+            .map(|consumer| Hop {
+                from: Stop::Consumer(&consumer.name),
+                way: Way::Write,
+                to: self.databases(&listeners, &consumer.database, consumer.host.as_deref()),
+                new_name: None,
             })
-        });
-        links.chain(self.fetches()).chain(writes)
+            .collect();
+
+        let links = self.agents.iter().flat_map(|agent| agent.forward.iter().map(move |link| (agent, link)));
+        let link_hops = links.flat_map(move |(agent, link)| self.link_hops(&listeners, agent, link));
+
+        link_hops.chain(self.fetches()).chain(write_hops)
+    }
+
+    /// One hop for each queue that `link` carries.
+    fn link_hops<'m>(
+        &'m self,
+        listeners: &ListenerIndex<'_, &'m str>,
+        agent: &'m Agent,
+        link: &'m Link,
+    ) -> impl Iterator<Item = Hop<'m>> + use<'m> {
+        let host = agent.host.as_deref();
+        let database_stops =
+            link.upstream.database().map(|database| self.databases(listeners, database, host));
+
+        link.queues.iter().map(move |LinkQueue { queue, destination }| {
+            let from = Stop::Queue { node: &agent.name, queue };
+            let to = match &database_stops {
+                Some(stops) => stops.clone(),
+                None => link.to.iter().map(|node| Stop::Queue { node, queue: destination }).collect(),
+            };
+            Hop { from, way: Way::Link(link), to, new_name: None }
+        })
     }
 
     /// One hop for each queue that other nodes fetch.
     fn fetches(&self) -> impl Iterator<Item = Hop<'_>> {
-        let collects = self.agents.iter().flat_map(|agent| {
-            let to = |queue| Stop::Queue { node: &agent.name, queue };
-            agent.collect.iter().map(move |collect| ((&*collect.from, &*collect.queue), to(&collect.queue)))
-        });
-        let consumers = self.consumers.iter().map(|it| ((&*it.from, &*it.queue), Stop::Consumer(&it.name)));
-        let fetched = grouped(collects.chain(consumers));
-        let known: HashSet<_> = fetched.iter().map(|(place, _)| *place).collect();
-        // A copy is queued for subscribers in addition to the copies for the links.
-        let serving = self.agents.iter().filter(|agent| agent.serve && !agent.forward.is_empty());
-        let copies = serving.flat_map(|agent| self.queues.iter().map(|queue| (&*agent.name, &*queue.name)));
-        let copies =
-            copies.filter(move |copy| !known.contains(copy)).map(|it| (it, vec![Stop::Subscribers(it.0)]));
-        let hop = |((node, queue), to)| Hop {
-            from: Stop::Queue { node, queue },
-            way: Way::Fetch,
-            to,
-            new_name: None,
-        };
-        fetched.into_iter().chain(copies).map(hop)
+        let mut subscriptions = Vec::new();
+        for agent in &self.agents {
+            for collect in &agent.collect {
+                let source = Stop::Queue { node: &collect.from, queue: &collect.queue };
+                subscriptions.push((source, Stop::Queue { node: &agent.name, queue: &collect.queue }));
+            }
+        }
+        for consumer in &self.consumers {
+            let source = Stop::Queue { node: &consumer.from, queue: &consumer.queue };
+            subscriptions.push((source, Stop::Consumer(&consumer.name)));
+        }
+
+        let readers_by_source = grouped(subscriptions);
+        let sources_with_readers: HashSet<_> =
+            readers_by_source.iter().map(|(source, _)| source.clone()).collect();
+
+        let reader_hops =
+            readers_by_source.into_iter().map(|(from, to)| Hop { from, way: Way::Fetch, to, new_name: None });
+        reader_hops.chain(self.subscriber_hops().filter(move |hop| !sources_with_readers.contains(&hop.from)))
+    }
+
+    /// The hops of the copies that agents queue for subscribers, in addition to the copies for their links.
+    fn subscriber_hops(&self) -> impl Iterator<Item = Hop<'_>> {
+        let serving_agents = self.agents.iter().filter(|agent| agent.serve && !agent.forward.is_empty());
+        serving_agents.flat_map(|agent| {
+            self.queues.iter().map(|queue| Hop {
+                from: Stop::Queue { node: &agent.name, queue: &queue.name },
+                way: Way::Fetch,
+                to: vec![Stop::Subscribers(&agent.name)],
+                new_name: None,
+            })
+        })
     }
 
     /// The stops that a node on `host` writes to. A Graphite address may point to one of the agents' `listeners`.
@@ -361,17 +469,25 @@ impl Mesh {
         database: &Database,
         host: Option<&str>,
     ) -> Vec<Stop<'m>> {
-        let stop = |endpoint: &Endpoint| {
+        let is_graphite = matches!(database, Database::Graphite(_));
+
+        let mut stops = Vec::new();
+        for endpoint in database.endpoints() {
             let agents = listeners.behind(std::slice::from_ref(endpoint), host);
-            match (agents.first().filter(|_| matches!(database, Database::Graphite(_))), host) {
-                (Some(node), _) => Stop::Queue { node, queue: &self.queue },
-                (None, Some(host)) if is_loopback(&endpoint.host) => {
-                    Stop::Database(database.kind(), Endpoint { host: host.to_owned(), port: endpoint.port })
-                }
-                (None, _) => Stop::Database(database.kind(), endpoint.clone()),
+            if is_graphite && let Some(node) = agents.first() {
+                stops.push(Stop::Queue { node, queue: &self.queue });
+                continue;
             }
-        };
-        database.endpoints().iter().map(stop).collect()
+
+            let endpoint = match host {
+                Some(host) if is_loopback(&endpoint.host) => {
+                    Endpoint { host: host.to_owned(), port: endpoint.port }
+                }
+                _ => endpoint.clone(),
+            };
+            stops.push(Stop::Database(database.kind(), endpoint));
+        }
+        stops
     }
 }
 
@@ -380,33 +496,38 @@ mod tests {
     use super::*;
     use crate::Topology;
 
-    /// Formats each hop and final destination of a metric as a line.
-    fn route(mesh: &Mesh, from: &[&str], name: &str) -> (Vec<String>, Vec<String>, Outcome) {
-        let starts =
-            from.iter().map(|from| Stop::Queue { node: &mesh.agent(from).unwrap().name, queue: &mesh.queue });
-        let route = Hops::of(mesh).route(starts, name);
-        let hop = |hop: &Hop<'_>| {
-            let way = match hop.way {
-                Way::Link(link) => &link.name,
-                Way::Fetch => "fetch",
-                Way::Write => "write",
-            };
-            let to: Vec<_> = hop.to.iter().map(ToString::to_string).collect();
-            format!("{} {way} {}", hop.from, to.join("|"))
+    fn format_hop(hop: &Hop<'_>) -> String {
+        let kind = match hop.way {
+            Way::Link(link) => &link.name,
+            Way::Fetch => "fetch",
+            Way::Write => "write",
         };
-        let outcome = route.outcome();
-        (route.hops.iter().map(hop).collect(), route.ends.iter().map(ToString::to_string).collect(), outcome)
+        let next_stops: Vec<_> = hop.to.iter().map(ToString::to_string).collect();
+        format!("{} {kind} {}", hop.from, next_stops.join("|"))
     }
 
+    /// Traces the metric `name` from `agents`, and checks its hops, final destinations and outcome.
     #[track_caller]
-    fn check(text: &str, from: &[&str], name: &str, hops: &[&str], ends: &[&str], outcome: Outcome) {
-        let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
-        let found = route(&mesh, from, name);
-        assert_eq!((&*found.0, &*found.1, found.2), (&*to_owned(hops), &*to_owned(ends), outcome), "{name}");
-    }
+    fn check(
+        text: &str,
+        agents: &[&str],
+        name: &str,
+        hops: &[&str],
+        destinations: &[&str],
+        outcome: Outcome,
+    ) {
+        let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
+        let starts = agents
+            .iter()
+            .map(|agent| Stop::Queue { node: &mesh.agent(agent).unwrap().name, queue: &mesh.queue });
 
-    fn to_owned(texts: &[&str]) -> Vec<String> {
-        texts.iter().map(|&text| text.to_owned()).collect()
+        let route = Hops::of(&mesh).route(starts, name);
+
+        let actual_hops: Vec<_> = route.hops.iter().map(format_hop).collect();
+        let actual_destinations: Vec<_> = route.ends.iter().map(ToString::to_string).collect();
+        assert_eq!(actual_hops, hops, "{name}");
+        assert_eq!(actual_destinations, destinations, "{name}");
+        assert_eq!(route.outcome(), outcome, "{name}");
     }
 
     const MESH: &str = "mesh: m
@@ -422,29 +543,33 @@ consumers:
     #[test]
     fn each_hop_is_shown_once_in_the_order_of_travel() {
         let to_hub = ["web fetch hub", "edge hub hub"];
-        let onwards = ["hub eu eu", "eu fetch a|b", "a write a:2003", "b write g1:2003|g2:2003"];
-        let hops = [&to_hub[..], &onwards].concat();
-        let ends = ["a:2003", "g1:2003", "g2:2003"];
-        check(MESH, &["hub", "web", "edge"], "world.cpu", &hops, &ends, Outcome::Arrives);
-        check(MESH, &["edge"], "world.cpu", &hops[1..], &ends, Outcome::Arrives);
+        let from_hub = ["hub eu eu", "eu fetch a|b", "a write a:2003", "b write g1:2003|g2:2003"];
+        let hops = [&to_hub[..], &from_hub].concat();
+        let destinations = ["a:2003", "g1:2003", "g2:2003"];
+
+        check(MESH, &["hub", "web", "edge"], "world.cpu", &hops, &destinations, Outcome::Arrives);
+        check(MESH, &["edge"], "world.cpu", &hops[1..], &destinations, Outcome::Arrives);
     }
 
     #[test]
     fn a_metric_waits_where_no_node_consumes_it() {
         check(MESH, &["edge"], "cpu", &["edge hub hub", "hub us us"], &["us"], Outcome::Waits);
         check("mesh: m\nagents: { a: {} }", &["a"], "cpu", &[], &["a"], Outcome::Waits);
+
         let only_matches =
             "mesh: m\nagents: { a: { serve: true, forward: { name: g, to: graphite://g, match: x.* } } }";
-        let kept = ["a fetch subscribers of a"];
-        check(only_matches, &["a"], "cpu", &kept, &["subscribers of a"], Outcome::Waits);
-        let both = ["a g g:2003", kept[0]];
-        check(only_matches, &["a"], "x.cpu", &both, &["g:2003", "subscribers of a"], Outcome::Waits);
+        let fetch_hops = ["a fetch subscribers of a"];
+        check(only_matches, &["a"], "cpu", &fetch_hops, &["subscribers of a"], Outcome::Waits);
+
+        let all_hops = ["a g g:2003", fetch_hops[0]];
+        check(only_matches, &["a"], "x.cpu", &all_hops, &["g:2003", "subscribers of a"], Outcome::Waits);
     }
 
     #[test]
     fn an_agent_that_serves_keeps_a_copy_for_subscribers() {
         let text = "mesh: m\nagents: { a: { serve: true, forward: { name: g, to: graphite://g } } }";
         let hops = ["a g g:2003", "a fetch subscribers of a"];
+
         check(text, &["a"], "cpu", &hops, &["g:2003", "subscribers of a"], Outcome::Waits);
     }
 
@@ -459,6 +584,7 @@ agents:
     forward: { name: g, to: graphite://g }
   us: { host: us, forward: { to: eu, login: us, passcode_file: /p } }";
         let to_graphite = ["us eu eu", "eu g g:2003"];
+
         check(text, &["us"], "us.cpu", &to_graphite, &["g:2003"], Outcome::Arrives);
         check(text, &["us"], "carbon.packetboat.us.backlog", &to_graphite, &["g:2003"], Outcome::Arrives);
         check(text, &["us"], "cpu", &to_graphite[..1], &["eu"], Outcome::Refused);
@@ -471,6 +597,7 @@ agents:
 agents:
   us: { host: us, forward: { name: eu, to: 'graphite://eu' } }
   eu: { host: eu, open: true, listen: { graphite: 0.0.0.0:2003 }, forward: { name: g, to: 'graphite://127.0.0.1:2103' } }";
+
         check(text, &["us"], "cpu", &["us eu eu", "eu g eu:2103"], &["eu:2103"], Outcome::Arrives);
     }
 }

@@ -43,36 +43,43 @@ pub enum Unreachable {
 /// Returns a message with the problem and its remedy.
 pub fn parse_url(text: &str) -> Result<HttpUrl, String> {
     let url = addresses::exporter(text)?;
-    let has_no_path = ["/", "/metrics"].contains(&&*url.path);
-    has_no_path
-        .then_some(url)
-        .ok_or_else(|| "it contains a path; remove everything after the port".to_owned())
+    if !matches!(url.path.as_str(), "/" | "/metrics") {
+        return Err("it contains a path; remove everything after the port".to_owned());
+    }
+    Ok(url)
 }
 
 impl Mesh {
     /// All agents and consumers, in file order.
     pub fn targets(&self, scraper: Scraper<'_>) -> Vec<Target<'_>> {
         self.nodes()
-            .map(|it| Target { name: it.name, region: it.region, url: scraper.url(it.host, it.listen) })
+            .map(|node| Target {
+                name: node.name,
+                region: node.region,
+                url: scraper.url(node.host, node.listen),
+            })
             .collect()
     }
 }
 
 impl Scraper<'_> {
     fn url(self, host: Option<&str>, listen: &Listen) -> Result<HttpUrl, Unreachable> {
-        let http = listen.plain(Protocol::Pages);
-        let https = listen.tls(Protocol::Pages);
-        let listeners =
-            if self.prefers_tls { [(true, https), (false, http)] } else { [(false, http), (true, https)] };
+        let preference = if self.prefers_tls {
+            [Protocol::Pages.tls(), Protocol::Pages.plain()]
+        } else {
+            [Protocol::Pages.plain(), Protocol::Pages.tls()]
+        };
+
         let mut reason = Unreachable::NoListener;
-        for (is_tls, listener) in listeners {
-            let Some(listener) = listener else { continue };
+        for key in preference {
+            let Some(listener) = listen.at(key).next() else { continue };
             match self.reach(host, listener.ip().to_canonical()) {
                 Ok(host) => {
                     let endpoint = Endpoint { host, port: listener.port() };
-                    return Ok(HttpUrl { is_tls, endpoint, path: "/metrics".to_owned() });
+                    return Ok(HttpUrl { is_tls: key.is_tls, endpoint, path: "/metrics".to_owned() });
                 }
-                Err(why) => reason = reason.max(why),
+                // Report the listener that is closest to being usable.
+                Err(error) => reason = reason.max(error),
             }
         }
         Err(reason)
@@ -81,14 +88,27 @@ impl Scraper<'_> {
     /// The name or address at which to reach a listener bound to `ip` on `host`.
     fn reach(self, host: Option<&str>, ip: IpAddr) -> Result<String, Unreachable> {
         let machine = Machine::of(host);
-        let is_here = self.host.is_some() && Machine::of(self.host) == machine;
-        match host.filter(|_| machine != Machine::Unnamed) {
-            _ if ip.is_loopback() => is_here.then(|| ip.to_string()).ok_or(Unreachable::Loopback),
-            Some(host) => Ok(host.to_owned()),
-            None if !ip.is_unspecified() => Ok(ip.to_string()),
-            None if !is_here => Err(Unreachable::NoHost),
-            None if ip.is_ipv4() => Ok(Ipv4Addr::LOCALHOST.to_string()),
-            None => Ok(Ipv6Addr::LOCALHOST.to_string()),
+        let is_same_machine = self.host.is_some() && Machine::of(self.host) == machine;
+
+        if ip.is_loopback() {
+            return if is_same_machine { Ok(ip.to_string()) } else { Err(Unreachable::Loopback) };
+        }
+        if let Some(host) = host
+            && machine != Machine::Unnamed
+        {
+            return Ok(host.to_owned());
+        }
+        if !ip.is_unspecified() {
+            return Ok(ip.to_string());
+        }
+
+        // Without a host name, the only known address of a wildcard listener is loopback.
+        if !is_same_machine {
+            return Err(Unreachable::NoHost);
+        }
+        match ip {
+            IpAddr::V4(_) => Ok(Ipv4Addr::LOCALHOST.to_string()),
+            IpAddr::V6(_) => Ok(Ipv6Addr::LOCALHOST.to_string()),
         }
     }
 }
@@ -102,13 +122,17 @@ mod tests {
         let tls = if listeners.contains("https") { "tls: { cert: /c, key: /k }," } else { "" };
         let listen = format!("listen: {{ stomp: 0.0.0.0:1, {listeners} }}");
         let text = format!("mesh: m\nagents: {{ a: {{ {host} {tls} open: true, {listen} }} }}");
-        let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}"));
-        mesh.targets(scraper).remove(0).url.map_or_else(|why| format!("{why:?}"), |url| url.to_string())
+        let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}"));
+
+        match mesh.targets(scraper).remove(0).url {
+            Ok(url) => url.to_string(),
+            Err(reason) => format!("{reason:?}"),
+        }
     }
 
     #[test]
     fn a_node_is_scraped_where_prometheus_reaches_it() {
-        for (host, listeners, on, expected) in [
+        for (host, listeners, scraper_host, expected) in [
             ("host: a,", "http: 0.0.0.0:2", None, "http://a:2/metrics"),
             ("host: '2001:db8::1',", "http: '[::]:2'", None, "http://[2001:db8::1]:2/metrics"),
             ("", "http: 192.0.2.1:2", None, "http://192.0.2.1:2/metrics"),
@@ -121,16 +145,18 @@ mod tests {
             ("host: a,", "http: 127.0.0.1:2, https: 0.0.0.0:3", None, "https://a:3/metrics"),
             ("host: a,", "", None, "NoListener"),
         ] {
-            let scraper = Scraper { host: on, prefers_tls: false };
-            assert_eq!(url(host, listeners, scraper), expected, "{host} {listeners} from {on:?}");
+            let scraper = Scraper { host: scraper_host, prefers_tls: false };
+            assert_eq!(url(host, listeners, scraper), expected, "{host} {listeners} from {scraper_host:?}");
         }
     }
 
     #[test]
     fn a_scraper_chooses_between_two_listeners() {
-        let both = |prefers_tls| {
+        let scrape_url = |prefers_tls| {
             url("host: a,", "http: 0.0.0.0:2, https: 0.0.0.0:3", Scraper { host: None, prefers_tls })
         };
-        assert_eq!([false, true].map(both), ["http://a:2/metrics", "https://a:3/metrics"]);
+
+        assert_eq!(scrape_url(false), "http://a:2/metrics");
+        assert_eq!(scrape_url(true), "https://a:3/metrics");
     }
 }

@@ -26,55 +26,72 @@ const PICKLE_PORTS: [u16; 5] = [2004, 2014, 2024, 2104, 2204];
 impl Mesh {
     /// The warnings of `packetboat topology check`.
     pub fn warnings(&self) -> Vec<Fault> {
-        self.brokers
-            .iter()
-            .flat_map(|broker| classic_queue(broker).into_iter().chain(dropping(broker)))
-            .chain(lossy_write_paths(self))
-            .chain(pickle_ports(self))
-            .chain(unordered_receipts(self))
-            .chain(competing::warnings(self))
-            .chain(ineffective_acks(self))
-            .chain(dead_rules::warnings(self))
-            .collect()
+        let mut warnings = Vec::new();
+        for broker in &self.brokers {
+            warnings.extend(classic_queue(broker));
+            warnings.extend(dropping(broker));
+        }
+
+        warnings.extend(lossy_write_paths(self));
+        warnings.extend(pickle_ports(self));
+        warnings.extend(unordered_receipts(self));
+        warnings.extend(competing::warnings(self));
+        warnings.extend(ineffective_acks(self));
+        warnings.extend(dead_rules::warnings(self));
+        warnings
     }
 
     /// The hints of `packetboat topology check`.
     pub fn hints(&self) -> Vec<Fault> {
         let feeds = Feeds::of(self);
-        let without_acks =
-            self.brokers.iter().filter(|it| it.acks.is_none() && feeds.can_acknowledge(&it.name));
-        let suggest_acks = |broker: &Broker| {
-            Fault::of_key(
-                format!("brokers.{}", broker.name),
-                "metrics are lost if this broker loses messages that it has confirmed",
-                "set `acks: end-to-end` (see docs/acknowledgements.md), or `acks: broker` if programs other than Packetboat read its queues",
-            )
-        };
-        without_acks.map(suggest_acks).chain(self.uncompressed_links()).collect()
+        let mut hints = Vec::new();
+
+        for broker in &self.brokers {
+            if broker.acks.is_none() && feeds.can_acknowledge(&broker.name) {
+                let message = "metrics are lost if this broker loses messages that it has confirmed";
+                let fix = "set `acks: end-to-end` (see docs/acknowledgements.md), or `acks: broker` if programs other than Packetboat read its queues";
+                hints.push(Fault::of_key(format!("brokers.{}", broker.name), message, fix));
+            }
+        }
+
+        hints.extend(self.uncompressed_links());
+        hints
     }
 
     /// Finds links to a broker that default to plain lines although all known consumers support zstd. A link that
     /// carries remote write requests gets a warning instead, which recommends another encoding.
     fn uncompressed_links(&self) -> Vec<Fault> {
-        let (write_paths, paths) = (RemoteWritePaths::of(self), Paths::of(self));
-        let has_own_readers = |link: &Link| {
-            link.to
-                .iter()
-                .all(|to| link.queues.iter().all(|it| !paths.fetchers(to, &it.destination).is_empty()))
-        };
-        let links = self.agents.iter().flat_map(|agent| agent.forward.iter().map(move |link| (agent, link)));
-        links
-            .filter(|(_, link)| link.upstream.is_broker() && !link.is_encoding_given)
-            .filter(|(agent, link)| !carries_requests(&write_paths, agent, link) && has_own_readers(link))
-            .map(|(agent, link)| {
-                Fault::of_key(
-                    format!("agents.{}.forward", agent.name),
-                    format!("`{}` sends plain lines, and zstd would cut traffic by more than half", link.name),
-                    "set `encoding: zstd`, or `encoding: plain` if programs other than Packetboat read its metrics",
-                )
-            })
-            .collect()
+        let write_paths = RemoteWritePaths::of(self);
+        let paths = Paths::of(self);
+        let mut hints = Vec::new();
+
+        for agent in &self.agents {
+            for link in &agent.forward {
+                let defaults_to_plain = link.upstream.is_broker() && !link.is_encoding_given;
+                if !defaults_to_plain
+                    || carries_requests(&write_paths, agent, link)
+                    || !has_known_readers(&paths, link)
+                {
+                    continue;
+                }
+
+                let message = format!(
+                    "`{}` sends plain lines, and zstd would cut traffic by more than half",
+                    link.name
+                );
+                let fix = "set `encoding: zstd`, or `encoding: plain` if programs other than Packetboat read its metrics";
+                hints.push(Fault::of_key(format!("agents.{}.forward", agent.name), message, fix));
+            }
+        }
+        hints
     }
+}
+
+/// Whether every queue that `link` sends to has a reader in the topology.
+fn has_known_readers(paths: &Paths<'_>, link: &Link) -> bool {
+    link.to
+        .iter()
+        .all(|node| link.queues.iter().all(|queue| !paths.fetchers(node, &queue.destination).is_empty()))
 }
 
 fn ineffective_acks(mesh: &Mesh) -> impl Iterator<Item = Fault> {
@@ -82,7 +99,8 @@ fn ineffective_acks(mesh: &Mesh) -> impl Iterator<Item = Fault> {
     let brokers = mesh
         .brokers
         .iter()
-        .filter(move |it| it.acks == Some(Acks::EndToEnd) && !feeds.can_acknowledge(&it.name));
+        .filter(move |broker| broker.acks == Some(Acks::EndToEnd) && !feeds.can_acknowledge(&broker.name));
+
     brokers.map(|broker| {
         Fault::of_key(
             format!("brokers.{}.acks", broker.name),
@@ -96,34 +114,48 @@ fn carries_requests(write_paths: &RemoteWritePaths, agent: &Agent, link: &Link) 
     link.to.iter().any(|to| write_paths.carries_requests(&agent.name, to))
 }
 
-/// The Graphite destinations of all links and consumers, each with its key path and pacing.
-fn graphites(mesh: &Mesh) -> impl Iterator<Item = (String, &GraphiteUpstream, Pacing)> {
-    let of_agents = mesh.agents.iter().flat_map(|agent| {
-        let path = || format!("agents.{}.forward", agent.name);
-        agent.forward.iter().filter_map(move |link| Some((path(), link.upstream.database()?, link.pacing)))
-    });
-    let of_consumers =
-        mesh.consumers.iter().map(|it| (format!("consumers.{}", it.name), &it.database, it.pacing));
-    of_agents.chain(of_consumers).filter_map(|(path, database, pacing)| match database {
-        Database::Graphite(graphite) => Some((path, graphite, pacing)),
-        Database::Prometheus(_) => None,
-    })
+/// A link or consumer that writes to Graphite.
+struct GraphiteWriter<'m> {
+    /// Its key path in the topology.
+    path: String,
+    graphite: &'m GraphiteUpstream,
+    pacing: Pacing,
+}
+
+fn graphites(mesh: &Mesh) -> Vec<GraphiteWriter<'_>> {
+    let mut writers = Vec::new();
+
+    for agent in &mesh.agents {
+        for link in &agent.forward {
+            if let Some(Database::Graphite(graphite)) = link.upstream.database() {
+                let path = format!("agents.{}.forward", agent.name);
+                writers.push(GraphiteWriter { path, graphite, pacing: link.pacing });
+            }
+        }
+    }
+
+    for consumer in &mesh.consumers {
+        if let Database::Graphite(graphite) = &consumer.database {
+            let path = format!("consumers.{}", consumer.name);
+            writers.push(GraphiteWriter { path, graphite, pacing: consumer.pacing });
+        }
+    }
+    writers
 }
 
 /// The kernel acknowledges lines before Graphite reads them, so Graphite may read a new connection before the rest of
 /// the old one.
 fn unordered_receipts(mesh: &Mesh) -> Vec<Fault> {
-    let mut warnings: Vec<Fault> = graphites(mesh)
-        .filter(|(_, graphite, pacing)| graphite.confirm == GraphiteConfirm::Kernel && !pacing.fresh_first)
-        .map(|(path, ..)| {
-            Fault::of_key(
-                path,
-                "`fresh_first: false` requires strict order, but `confirm: kernel` does not guarantee order across a \
-                 reconnect",
-                "use `confirm: half-close`, or set `fresh_first: true` if the order does not matter",
-            )
-        })
-        .collect();
+    let mut warnings = Vec::new();
+    for writer in graphites(mesh) {
+        if writer.graphite.confirm == GraphiteConfirm::Kernel && !writer.pacing.fresh_first {
+            let message = "`fresh_first: false` requires strict order, but `confirm: kernel` does not guarantee \
+                           order across a reconnect";
+            let fix = "use `confirm: half-close`, or set `fresh_first: true` if the order does not matter";
+            warnings.push(Fault::of_key(writer.path, message, fix));
+        }
+    }
+
     // A ring has one link per shard.
     warnings.dedup();
     warnings
@@ -132,76 +164,96 @@ fn unordered_receipts(mesh: &Mesh) -> Vec<Fault> {
 /// On its pickle port, carbon interprets plaintext as an oversized pickle and closes the connection. That can be
 /// mistaken for an acknowledgement.
 fn pickle_ports(mesh: &Mesh) -> impl Iterator<Item = Fault> {
-    graphites(mesh).filter_map(|(path, graphite, _)| {
+    graphites(mesh).into_iter().filter_map(|GraphiteWriter { path, graphite, .. }| {
         let endpoint = graphite.endpoints.iter().find(|endpoint| PICKLE_PORTS.contains(&endpoint.port))?;
         let message = format!("{endpoint} is usually carbon's pickle port, which does not accept plaintext");
-        Some(Fault::of_key(
-            path,
-            message,
-            format!("use its LINE_RECEIVER_PORT, usually {}", endpoint.port - 1),
-        ))
+        let fix = format!("use its LINE_RECEIVER_PORT, usually {}", endpoint.port - 1);
+        Some(Fault::of_key(path, message, fix))
     })
 }
 
 /// Finds links that would lose samples between a remote write listener and its database.
 fn lossy_write_paths(mesh: &Mesh) -> Vec<Fault> {
     let write_paths = RemoteWritePaths::of(mesh);
-    let mut faults = Vec::new();
+    let mut warnings = Vec::new();
+
     for agent in &mesh.agents {
         let path = |key: &str| format!("agents.{}.{key}", agent.name);
-        let overtakes = |key: &str, link: &str| {
-            let message = format!(
-                "after an outage, `{link}` lets fresh remote write samples overtake older ones, which Prometheus then \
-                 rejects as out of order"
-            );
-            Fault::of_key(path(key), message, "remove `fresh_first`")
-        };
-        let is_on_write_path = |link: &&Link| carries_requests(&write_paths, agent, link);
-        for Link { name, pacing, encoding, upstream, .. } in agent.forward.iter().filter(is_on_write_path) {
-            faults.extend(pacing.fresh_first.then(|| overtakes("forward", name)));
-            if *encoding == Encoding::Plain || *encoding == Encoding::Zstd && !upstream.is_agent() {
+
+        for link in agent.forward.iter().filter(|link| carries_requests(&write_paths, agent, link)) {
+            let name = &link.name;
+            if link.pacing.fresh_first {
+                warnings.push(reordering_warning(path("forward"), name));
+            }
+
+            let carries_only_lines = match link.encoding {
+                Encoding::Plain => true,
+                Encoding::Zstd => !link.upstream.is_agent(),
+                Encoding::RemoteWrite => false,
+            };
+            if carries_only_lines {
                 let message =
                     format!("`{name}` carries only lines, without native histograms, exemplars and metadata");
                 let fix = "set `encoding: remote_write` after upgrading all nodes that read its metrics";
-                faults.push(Fault::of_key(path("forward"), message, fix));
+                warnings.push(Fault::of_key(path("forward"), message, fix));
             }
         }
-        for collect in agent.collect.iter().filter(|it| write_paths.carries_requests(&it.from, &agent.name)) {
-            faults.extend(collect.pacing.fresh_first.then(|| overtakes("collect", &collect.name)));
+
+        for collect in &agent.collect {
+            if write_paths.carries_requests(&collect.from, &agent.name) && collect.pacing.fresh_first {
+                warnings.push(reordering_warning(path("collect"), &collect.name));
+            }
         }
     }
-    faults
+    warnings
+}
+
+fn reordering_warning(path: String, link: &str) -> Fault {
+    let message = format!(
+        "after an outage, `{link}` lets fresh remote write samples overtake older ones, which Prometheus then \
+         rejects as out of order"
+    );
+    Fault::of_key(path, message, "remove `fresh_first`")
 }
 
 /// A classic queue lives on a single node of a RabbitMQ cluster. While that node is down, the other nodes of a RabbitMQ
 /// 3.10 cluster confirm metrics and then drop them.
 fn classic_queue(broker: &Broker) -> Option<Fault> {
-    let has_type = broker.stomp.send_headers.iter().any(|(name, _)| name == QUEUE_TYPE);
-    (broker.stomp.endpoints.len() > 1 && !has_type).then(|| Fault {
-        path: format!("brokers.{}", broker.name),
-        line: None,
-        message: "a RabbitMQ cluster may lose confirmed metrics while one of its nodes is down".to_owned(),
-        fix: format!(
-            "use a quorum queue: `headers: {{ send: {{ {QUEUE_TYPE}: quorum }}, subscribe: {{ {QUEUE_TYPE}: quorum }} }}`. Other brokers \
-             ignore these headers"
-        ),
-    })
+    let is_cluster = broker.stomp.endpoints.len() > 1;
+    let has_queue_type = broker.stomp.send_headers.iter().any(|(name, _)| name == QUEUE_TYPE);
+    if !is_cluster || has_queue_type {
+        return None;
+    }
+
+    let message = "a RabbitMQ cluster may lose confirmed metrics while one of its nodes is down";
+    let fix = format!(
+        "use a quorum queue: `headers: {{ send: {{ {QUEUE_TYPE}: quorum }}, subscribe: {{ {QUEUE_TYPE}: quorum }} }}`. \
+         Other brokers ignore these headers"
+    );
+    Some(Fault::of_key(format!("brokers.{}", broker.name), message, fix))
 }
 
-fn dropping(broker: &Broker) -> impl Iterator<Item = Fault> {
+fn dropping(broker: &Broker) -> Vec<Fault> {
     let headers = &broker.stomp.send_headers;
-    let refuses =
+    let rejects_overflow =
         headers.iter().any(|(name, value)| name == "x-overflow" && value.starts_with("reject-publish"));
-    let is_dropping = move |name: &str, value: &str| match name {
-        // A stream subscriber starts after the last existing message.
-        QUEUE_TYPE => value == "stream",
-        "x-max-length" | "x-max-length-bytes" if refuses => false,
-        _ => DROPPING.contains(&name) && value != "false",
-    };
-    headers.iter().filter(move |(name, value)| is_dropping(name, value)).map(|(name, _)| {
-        let message = "the broker drops confirmed metrics that are not consumed in time";
-        Fault::of_key(format!("brokers.{}.headers.send.{name}", broker.name), message, "remove the header")
-    })
+
+    let mut warnings = Vec::new();
+    for (name, value) in headers {
+        let is_lossy = match name.as_str() {
+            // A stream subscriber starts after the last existing message.
+            QUEUE_TYPE => value == "stream",
+            "x-max-length" | "x-max-length-bytes" if rejects_overflow => false,
+            name => DROPPING.contains(&name) && value != "false",
+        };
+
+        if is_lossy {
+            let path = format!("brokers.{}.headers.send.{name}", broker.name);
+            let message = "the broker drops confirmed metrics that are not consumed in time";
+            warnings.push(Fault::of_key(path, message, "remove the header"));
+        }
+    }
+    warnings
 }
 
 #[cfg(test)]
@@ -218,36 +270,40 @@ mod tests {
 
     #[test]
     fn strict_order_needs_half_close_receipts() {
-        let warned = |keys: &str| {
+        let warning_paths = |keys: &str| {
             let text = format!(
                 "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\n\
                  agents: {{ a: {{ forward: [{{ to: eu }}, {{ name: g, graphite: {{ ring: [x:1, y:1] }}, {keys} }}] }} }}\n\
                  consumers: {{ c: {{ from: eu, graphite: g, {keys} }} }}"
             );
-            Vec::from_iter(Topology::parse(&text).unwrap().warnings().into_iter().map(|it| it.path))
+            let mesh = Topology::parse(&text).unwrap();
+            mesh.warnings().into_iter().map(|warning| warning.path).collect::<Vec<_>>()
         };
-        assert_eq!(warned("confirm: kernel, fresh_first: false"), ["agents.a.forward", "consumers.c"]);
-        assert_eq!(warned("confirm: kernel"), [""; 0]);
-        assert_eq!(warned("fresh_first: false"), [""; 0]);
+
+        assert_eq!(warning_paths("confirm: kernel, fresh_first: false"), ["agents.a.forward", "consumers.c"]);
+        assert_eq!(warning_paths("confirm: kernel"), [""; 0]);
+        assert_eq!(warning_paths("fresh_first: false"), [""; 0]);
     }
 
     #[test]
     fn several_addresses_need_a_quorum_queue() {
         let urls = "urls: [stomp://mq1, stomp://mq2]";
-        let warned = warnings(urls);
-        assert_eq!(warned.len(), 1);
-        assert!(warned[0].starts_with("brokers.eu: a RabbitMQ cluster may lose"), "{warned:?}");
-        let headers = warned[0].split('`').nth(1).unwrap();
+        let messages = warnings(urls);
+        assert_eq!(messages.len(), 1);
+        assert!(messages[0].starts_with("brokers.eu: a RabbitMQ cluster may lose"), "{messages:?}");
+
+        let headers = messages[0].split('`').nth(1).unwrap();
         assert_eq!(warnings(&format!("{urls}, {headers}")), [""; 0]);
         assert_eq!(warnings("urls: [stomp://mq1]"), [""; 0]);
     }
 
     #[test]
     fn headers_that_let_metrics_expire_are_warned_of() {
-        let warned =
+        let messages =
             warnings("urls: [stomp://mq], headers: { send: { expiration: 60000, auto-delete: false } }");
+
         assert_eq!(
-            warned,
+            messages,
             [
                 "brokers.eu.headers.send.expiration: the broker drops confirmed metrics that are not consumed in \
               time; remove the header"
@@ -259,6 +315,7 @@ mod tests {
     fn queues_that_keep_nothing_for_an_absent_consumer_are_warned_of() {
         let count =
             |headers| warnings(&format!("urls: [stomp://mq], headers: {{ send: {{ {headers} }} }}")).len();
+
         assert_eq!(["x-queue-type: stream", "exclusive: true", "x-max-length: 2"].map(count), [1; 3]);
         assert_eq!(count("x-max-length: 2, x-overflow: reject-publish"), 0);
     }
@@ -272,22 +329,24 @@ mod tests {
   other: {{ host: o, forward: {{ to: eu }} }}
   hub: {{ host: h, collect: {{ from: eu{order} }}, forward: {{ name: db, to: '{database}://db' }} }}"
             );
-            Topology::parse(&text).unwrap().warnings().into_iter().map(|it| it.path).collect::<Vec<_>>()
+            let mesh = Topology::parse(&text).unwrap();
+            mesh.warnings().into_iter().map(|warning| warning.path).collect::<Vec<_>>()
         };
-        let overtakes = ", fresh_first: true";
+        let fresh_first = ", fresh_first: true";
+
         assert_eq!(
-            paths("remote_write", "remote_write", overtakes, "prometheus+http"),
+            paths("remote_write", "remote_write", fresh_first, "prometheus+http"),
             ["agents.site.forward", "agents.hub.collect"]
         );
         assert_eq!(paths("remote_write", "remote_write", "", "prometheus+http"), [""; 0]);
         assert_eq!(paths("remote_write", "zstd", "", "prometheus+http"), ["agents.site.forward"]);
-        assert_eq!(paths("remote_write", "plain", overtakes, "graphite"), [""; 0]);
-        assert_eq!(paths("post", "plain", overtakes, "prometheus+http"), [""; 0]);
+        assert_eq!(paths("remote_write", "plain", fresh_first, "graphite"), [""; 0]);
+        assert_eq!(paths("post", "plain", fresh_first, "prometheus+http"), [""; 0]);
     }
 
     #[test]
     fn a_link_to_a_broker_gets_one_advice_about_its_encoding() {
-        let advised = |listen: &str, link: &str, reader: &str| {
+        let suggestions = |listen: &str, link: &str, reader: &str| {
             let text = format!(
                 "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://eu], acks: broker }}, us: {{ urls: [stomp://us] }} }}
 agents: {{ site: {{ listen: {{ {listen}: 127.0.0.1:1 }}, forward: {{ {link} }} }} }}
@@ -295,23 +354,25 @@ consumers: {{ db: {{ {reader}, to: 'prometheus+http://db' }} }}"
             );
             let mesh = Topology::parse(&text).unwrap();
             let advice = [mesh.warnings(), mesh.hints()].concat();
-            advice.iter().map(|it| it.fix.split('`').nth(1).unwrap().to_owned()).collect::<Vec<_>>()
+            advice.iter().map(|warning| warning.fix.split('`').nth(1).unwrap().to_owned()).collect::<Vec<_>>()
         };
-        assert_eq!(advised("post", "to: eu", "from: eu"), ["encoding: zstd"]);
-        assert_eq!(advised("remote_write", "to: eu", "from: eu"), ["encoding: remote_write"]);
+
+        assert_eq!(suggestions("post", "to: eu", "from: eu"), ["encoding: zstd"]);
+        assert_eq!(suggestions("remote_write", "to: eu", "from: eu"), ["encoding: remote_write"]);
+
         for (link, reader) in [
             ("to: eu, encoding: zstd", "from: eu"),
             ("to: eu, encoding: plain", "from: eu"),
             ("to: eu", "from: us"),
             ("to: eu, queue: /queue/theirs", "from: eu"),
         ] {
-            assert_eq!(advised("post", link, reader), [""; 0], "{link}, {reader}");
+            assert_eq!(suggestions("post", link, reader), [""; 0], "{link}, {reader}");
         }
     }
 
     #[test]
     fn acknowledgements_are_suggested_only_where_a_node_reads_the_queue() {
-        let advised = |acks: &str, queue: &str| {
+        let count_hints_and_warnings = |acks: &str, queue: &str| {
             let text = format!(
                 "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://eu], {acks} }} }}
 agents: {{ site: {{ forward: {{ to: eu, encoding: zstd, {queue} }} }} }}
@@ -321,11 +382,12 @@ consumers: {{ db: {{ from: eu, graphite: 'db:2003' }} }}"
             assert_eq!(mesh.view("site").acknowledged.contains_key("eu"), acks.ends_with("end-to-end"));
             (mesh.hints().len(), super::ineffective_acks(&mesh).count())
         };
-        assert_eq!(advised("", ""), (1, 0));
-        assert_eq!(advised("acks: broker", ""), (0, 0));
-        assert_eq!(advised("acks: end-to-end", ""), (0, 0));
-        assert_eq!(advised("", "queue: /queue/theirs"), (0, 0));
-        assert_eq!(advised("acks: end-to-end", "queue: /queue/theirs"), (0, 1));
+
+        assert_eq!(count_hints_and_warnings("", ""), (1, 0));
+        assert_eq!(count_hints_and_warnings("acks: broker", ""), (0, 0));
+        assert_eq!(count_hints_and_warnings("acks: end-to-end", ""), (0, 0));
+        assert_eq!(count_hints_and_warnings("", "queue: /queue/theirs"), (0, 0));
+        assert_eq!(count_hints_and_warnings("acks: end-to-end", "queue: /queue/theirs"), (0, 1));
     }
 
     #[test]
@@ -338,11 +400,12 @@ consumers: {{ db: {{ from: eu, graphite: 'db:2003' }} }}"
     #[test]
     fn a_pickle_port_is_warned_of() {
         let text = "mesh: m\nagents: { a: { forward: { graphite: { ring: [c1:2003:a, c2:2004:a] } } } }";
-        let warned: Vec<_> =
+        let messages: Vec<_> =
             Topology::parse(text).unwrap().warnings().iter().map(ToString::to_string).collect();
+
         assert!(
-            matches!(&*warned, [only] if only.starts_with("agents.a.forward: c2:2004 is usually")),
-            "{warned:?}"
+            matches!(&*messages, [only] if only.starts_with("agents.a.forward: c2:2004 is usually")),
+            "{messages:?}"
         );
     }
 }

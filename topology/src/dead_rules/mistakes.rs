@@ -3,56 +3,95 @@
 use super::language;
 use crate::model::Pattern;
 
-const TAGS: (&str, &str) =
-    ("looks for a tag but only sees the name before the tags", "use a pattern such as 'regex+tags ;dc=eu'");
-
-/// Returns the problem with `pattern` and its remedy.
-pub(super) fn find(pattern: &Pattern) -> Option<(&'static str, &'static str)> {
-    let Some(expression) = language::expression(pattern) else { return in_glob(pattern.as_str()) };
-    let (sample, ignores_tags) = (pattern.sample(), !language::sees_tags(pattern));
-    if !pattern.matches(&sample) && language::is_empty(pattern) {
-        let anchors =
-            ("matches no name", "remove any text before `^` or after `$`, such as slashes or quotes");
-        return Some(if ignores_tags && sample.contains(';') { TAGS } else { anchors });
-    }
-    // Jinja doubles each backslash when it prints a Python list.
-    if sample.contains('\\')
-        && expression.replace(".*", "").replace(".+", "").contains(r"\\.")
-        && !expression.contains(['|', '?'])
-    {
-        return Some(("requires a backslash in the name", r"write `\.` for a dot, in single quotes"));
-    }
-    (ignores_tags && is_tag(&expression.replace(".*", ""))).then_some(TAGS)
+/// The problem with a pattern, and its remedy.
+pub(super) struct PatternMistake {
+    pub(super) problem: &'static str,
+    pub(super) fix: &'static str,
 }
 
-fn in_glob(text: &str) -> Option<(&'static str, &'static str)> {
-    let lower = text.to_ascii_lowercase();
-    let is_prometheus_regex =
-        text.contains("_.*") && !text.contains("**") && !text.replace("_.*", "").contains('.');
-    if ["true", "false", "yes", "no", "on", "off", "none"].contains(&&*lower) {
-        Some((
-            "matches only a metric with exactly that name",
-            "remove the rule, or give it a pattern such as app.**; \"**\" selects every metric",
-        ))
-    } else if is_prometheus_regex
-        || text.contains("(.*)")
-        || lower.starts_with("regex:")
-        || lower.starts_with("regex+tags")
-    {
-        Some(("is read as a glob, not as a regular expression", "write `regex`, a space and the expression"))
-    } else if text.contains("*,") && text.ends_with('*') && !text.contains('=') && !text.starts_with('*') {
-        Some(("is one pattern that requires a comma in the name", "use a list such as [cpu.*, disk.**]"))
-    } else if text.starts_with('!') {
-        Some(("matches only names that start with `!`", "exclude names with the `unless` of a rule"))
-    } else {
-        is_tag(text.trim_matches('*')).then_some(TAGS)
+const TAGS: PatternMistake = PatternMistake {
+    problem: "looks for a tag but only sees the name before the tags",
+    fix: "use a pattern such as 'regex+tags ;dc=eu'",
+};
+
+/// Returns the first likely mistake in `pattern`.
+pub(super) fn find(pattern: &Pattern) -> Option<PatternMistake> {
+    let Some(expression) = language::expression(pattern) else { return in_glob(pattern.as_str()) };
+    let sample = pattern.sample();
+    let ignores_tags = !language::sees_tags(pattern);
+
+    if !pattern.matches(&sample) && language::is_empty(pattern) {
+        if ignores_tags && sample.contains(';') {
+            return Some(TAGS);
+        }
+        return Some(PatternMistake {
+            problem: "matches no name",
+            fix: "remove any text before `^` or after `$`, such as slashes or quotes",
+        });
     }
+
+    // Jinja doubles each backslash when it prints a Python list.
+    let has_doubled_backslash =
+        sample.contains('\\') && expression.replace(".*", "").replace(".+", "").contains(r"\\.");
+    let has_alternatives = expression.contains(['|', '?']);
+    if has_doubled_backslash && !has_alternatives {
+        return Some(PatternMistake {
+            problem: "requires a backslash in the name",
+            fix: r"write `\.` for a dot, in single quotes",
+        });
+    }
+
+    if ignores_tags && is_tag(&expression.replace(".*", "")) {
+        return Some(TAGS);
+    }
+    None
+}
+
+fn in_glob(glob: &str) -> Option<PatternMistake> {
+    let lowercase = glob.to_ascii_lowercase();
+    if matches!(lowercase.as_str(), "true" | "false" | "yes" | "no" | "on" | "off" | "none") {
+        return Some(PatternMistake {
+            problem: "matches only a metric with exactly that name",
+            fix: "remove the rule, or give it a pattern such as app.**; \"**\" selects every metric",
+        });
+    }
+
+    let is_prometheus_regex =
+        glob.contains("_.*") && !glob.contains("**") && !glob.replace("_.*", "").contains('.');
+    let has_regex_keyword = lowercase.starts_with("regex:") || lowercase.starts_with("regex+tags");
+    if is_prometheus_regex || glob.contains("(.*)") || has_regex_keyword {
+        return Some(PatternMistake {
+            problem: "is read as a glob, not as a regular expression",
+            fix: "write `regex`, a space and the expression",
+        });
+    }
+
+    let is_comma_separated_list =
+        glob.contains("*,") && glob.ends_with('*') && !glob.contains('=') && !glob.starts_with('*');
+    if is_comma_separated_list {
+        return Some(PatternMistake {
+            problem: "is one pattern that requires a comma in the name",
+            fix: "use a list such as [cpu.*, disk.**]",
+        });
+    }
+
+    if glob.starts_with('!') {
+        return Some(PatternMistake {
+            problem: "matches only names that start with `!`",
+            fix: "exclude names with the `unless` of a rule",
+        });
+    }
+
+    if is_tag(glob.trim_matches('*')) {
+        return Some(TAGS);
+    }
+    None
 }
 
 /// Whether `text` is exactly `label=value`. A path such as `unit=B.what=used` is a valid name.
 fn is_tag(text: &str) -> bool {
     let is_word = |word: &str| {
-        !word.is_empty() && word.chars().all(|it| it.is_ascii_alphanumeric() || "_-".contains(it))
+        !word.is_empty() && word.chars().all(|char| char.is_ascii_alphanumeric() || "_-".contains(char))
     };
     text.split_once('=').is_some_and(|(label, value)| is_word(label) && is_word(value.trim_matches('"')))
 }

@@ -10,9 +10,15 @@ fn check(settings: &str, expected: &str) {
     let text = format!(
         "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nqueues: [/queue/graphite, /queue/b]\nagents: {{ a: {{ {settings} }} }}"
     );
-    let found = warnings(&Topology::parse(&text).unwrap());
-    assert_eq!(found.len(), usize::from(!expected.is_empty()), "{settings}: {found:?}");
-    assert!(found.iter().all(|it| it.to_string().contains(expected)), "{settings}: {found:?}");
+
+    let warnings = warnings(&Topology::parse(&text).unwrap());
+
+    if expected.is_empty() {
+        assert_eq!(warnings, [], "{settings}");
+    } else {
+        assert_eq!(warnings.len(), 1, "{settings}: {warnings:?}");
+        assert!(warnings[0].to_string().contains(expected), "{settings}: {warnings:?}");
+    }
 }
 
 #[test]
@@ -77,9 +83,16 @@ fn link_filters_are_checked() {
 #[test]
 fn agents_that_share_rules_share_the_proofs() {
     let agent = crate::tests::agent("rules: [{ drop: [regex ^a, regex ^ab, regex c] }]");
-    let (agents, mut analysis) = (vec![agent; 300], Analysis::default());
-    agents.iter().for_each(|agent| analysis.agent(agent));
-    assert_eq!((analysis.facts.len(), analysis.proofs.len(), analysis.warnings.len()), (3, 1, 300));
+    let agents = vec![agent; 300];
+
+    let mut analysis = Analysis::default();
+    for agent in &agents {
+        analysis.agent(agent);
+    }
+
+    assert_eq!(analysis.facts.len(), 3);
+    assert_eq!(analysis.proofs.len(), 1);
+    assert_eq!(analysis.warnings.len(), 300);
 }
 
 proptest! {
@@ -91,15 +104,19 @@ proptest! {
         ),
         names in prop::collection::vec("[ab.]{1,3}(;[ab])?", 100),
     ) {
-        let rules = String::from_iter(rules.iter().map(|(action, pattern)| format!("{{ {action}: '{pattern}' }},")));
-        let rules = crate::tests::agent(&format!("rules: [{rules}]")).rules;
-        let count = |end: usize| {
+        let yaml: String = rules.iter().map(|(action, pattern)| format!("{{ {action}: '{pattern}' }},")).collect();
+        let rules = crate::tests::agent(&format!("rules: [{yaml}]")).rules;
+        let count_warnings = |end: usize| {
             let mut analysis = Analysis::default();
             analysis.rules("", &rules[..end]);
             analysis.warnings.len()
         };
-        for dead in (0..rules.len()).filter(|&rule| count(rule + 1) > count(rule)) {
-            prop_assert!(names.iter().all(|name| !try_rules(&rules, name.as_bytes()).1.contains(&dead)));
+
+        for dead_rule in (0..rules.len()).filter(|&index| count_warnings(index + 1) > count_warnings(index)) {
+            for name in &names {
+                let (_, matching_rules) = try_rules(&rules, name.as_bytes());
+                prop_assert!(!matching_rules.contains(&dead_rule));
+            }
         }
     }
 }

@@ -17,6 +17,15 @@ const NOTE_CHAR: f64 = 6.7;
 const BOX_HEIGHT: f64 = 40.0;
 const PADDING: f64 = 12.0;
 const MARGIN: f64 = 20.0;
+/// The distance from the top of a box to the baseline of its name.
+const NAME_BASELINE: f64 = 17.0;
+/// The distance from the top of a box to the baseline of its note.
+const NOTE_BASELINE: f64 = 32.0;
+/// Centres a label vertically on its arrow.
+const LABEL_BASELINE_OFFSET: f64 = 4.0;
+/// The space on each side of the longest arrow label.
+const LABEL_PADDING: f64 = 20.0;
+const MIN_COLUMN_GAP: f64 = 70.0;
 /// Maximum length of an arrow label, in characters. The tooltip shows the full text.
 const LABEL_CHARS_MAX: usize = 24;
 
@@ -57,6 +66,7 @@ struct Node {
 /// An arrow in the diagram. Links between the same two nodes share an arrow.
 #[derive(Debug, PartialEq)]
 struct Arrow {
+    /// The indices of the source box and the destination box.
     ends: (usize, usize),
     /// The next node opens the connection.
     is_fetched: bool,
@@ -69,6 +79,7 @@ struct Arrow {
 /// Renders a mesh as an SVG document.
 pub fn svg(mesh: &Mesh) -> String {
     let (nodes, arrows) = parts(mesh);
+
     let mut document = String::new();
     // Writing into a String does not fail.
     _ = write(&mut document, mesh, &nodes, &arrows);
@@ -82,48 +93,45 @@ fn parts(mesh: &Mesh) -> (Vec<Node>, Vec<Arrow>) {
     for agent in &mesh.agents {
         boxes.number(&Stop::Queue { node: &agent.name, queue: &mesh.queue });
     }
-    let (mut arrows, mut places): (Vec<Arrow>, HashMap<_, usize>) = Default::default();
-    let mut repeated = None;
+
+    let mut arrows: Vec<Arrow> = Vec::new();
+    let mut arrow_indices = HashMap::new();
+    let mut finished_link = None;
     for hop in mesh.hops() {
-        if let (Way::Link(link), Some(known)) = (hop.way, repeated)
-            && std::ptr::eq(link, known)
-        {
-            continue;
+        // Unless a link leads to a broker, all its queues share their arrows, so its first hop is enough.
+        if let Way::Link(link) = hop.way {
+            if finished_link.is_some_and(|other| std::ptr::eq(link, other)) {
+                continue;
+            }
+            if link.to.iter().all(|node| boxes.agents.contains_key(node.as_str())) {
+                finished_link = Some(link);
+            }
         }
-        // Unless a link leads to a broker, all its queues share their arrows.
-        repeated = match hop.way {
-            Way::Link(link) if link.to.iter().all(|to| boxes.agents.contains_key(&**to)) => Some(link),
-            _ => None,
-        };
-        let from = boxes.number(&hop.from);
+
+        let source_box = boxes.number(&hop.from);
+        let is_fetched = hop.way == Way::Fetch;
         for stop in &hop.to {
-            let (ends, is_fetched) = ((from, boxes.number(stop)), hop.way == Way::Fetch);
-            let (way, patterns) = way_and_patterns(&hop, stop);
-            let place = *places.entry((ends, is_fetched)).or_insert(arrows.len());
-            match arrows.get_mut(place) {
-                None => arrows.push(Arrow { ends, is_fetched, patterns, ways: vec![way] }),
-                Some(arrow) if arrow.ways.contains(&way) => {}
-                Some(arrow) => {
-                    arrow.ways.push(way);
-                    // A link without a `match` is a catch-all, so the arrow needs no patterns.
-                    let carries_all = arrow.patterns.is_empty() || patterns.is_empty();
-                    arrow.patterns =
-                        if carries_all { Vec::new() } else { [&*arrow.patterns, &patterns].concat() };
-                }
+            let ends = (source_box, boxes.number(stop));
+            let description = describe_hop(&hop, stop);
+            let patterns = hop.patterns().iter().map(ToString::to_string).collect();
+
+            let index = *arrow_indices.entry((ends, is_fetched)).or_insert(arrows.len());
+            match arrows.get_mut(index) {
+                Some(arrow) => arrow.add_hop(description, patterns),
+                None => arrows.push(Arrow { ends, is_fetched, patterns, ways: vec![description] }),
             }
         }
     }
+
     (boxes.nodes, arrows)
 }
 
-/// Describes the hop to `stop`, and returns its patterns.
-fn way_and_patterns(hop: &Hop<'_>, stop: &Stop<'_>) -> (String, Vec<String>) {
+/// Describes the hop to `stop` for a tooltip.
+fn describe_hop(hop: &Hop<'_>, stop: &Stop<'_>) -> String {
     match hop.way {
-        Way::Link(link) => {
-            (format!("link {}", link.name), link.takes.patterns.iter().map(ToString::to_string).collect())
-        }
-        Way::Fetch => (format!("{stop} fetches them"), Vec::new()),
-        Way::Write => (format!("{} writes them", hop.from), Vec::new()),
+        Way::Link(link) => format!("link {}", link.name),
+        Way::Fetch => format!("{stop} fetches them"),
+        Way::Write => format!("{} writes them", hop.from),
     }
 }
 
@@ -138,18 +146,20 @@ struct Boxes<'m> {
 impl<'m> Boxes<'m> {
     /// The box index for a stop. A broker has one box per queue, because metrics never move between its queues.
     fn number(&mut self, stop: &Stop<'m>) -> usize {
-        let (agent, place) = match stop {
+        // Clear the fields that do not distinguish boxes.
+        let (agent, key) = match stop {
             Stop::Queue { node, .. } if self.agents.contains_key(node) => {
                 (self.agents.get(node).copied(), Stop::Queue { node, queue: "" })
             }
             Stop::Database(_, endpoint) => (None, Stop::Database("", endpoint.clone())),
             _ => (None, stop.clone()),
         };
-        match self.numbers.entry(place) {
-            Entry::Occupied(known) => *known.get(),
-            Entry::Vacant(free) => {
+
+        match self.numbers.entry(key) {
+            Entry::Occupied(entry) => *entry.get(),
+            Entry::Vacant(entry) => {
                 self.nodes.push(node(self.mesh, stop, agent));
-                *free.insert(self.nodes.len() - 1)
+                *entry.insert(self.nodes.len() - 1)
             }
         }
     }
@@ -164,10 +174,8 @@ fn node(mesh: &Mesh, stop: &Stop<'_>, agent: Option<&Agent>) -> Node {
         Stop::Queue { queue, .. } | Stop::DeadLetters { user: queue, .. } => match agent {
             None if *queue == mesh.queue => ("broker", "broker".to_owned()),
             None => ("broker", format!("broker, {queue}")),
-            Some(agent) => {
-                let region = agent.region.as_ref().map(|region| format!(", {region}"));
-                ("agent", format!("agent{}", region.unwrap_or_default()))
-            }
+            Some(Agent { region: Some(region), .. }) => ("agent", format!("agent, {region}")),
+            Some(_) => ("agent", "agent".to_owned()),
         },
     };
     Node { class, name: stop.to_string(), note }
@@ -176,9 +184,11 @@ fn node(mesh: &Mesh, stop: &Stop<'_>, agent: Option<&Agent>) -> Node {
 fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt::Result {
     let sizes: Vec<_> = nodes.iter().map(Node::size).collect();
     let ends: Vec<_> = arrows.iter().map(|arrow| arrow.ends).collect();
-    let label_chars = arrows.iter().map(|arrow| arrow.label().chars().count()).max().unwrap_or(0);
-    let gap = 70.0_f64.max(label_chars as f64 * NOTE_CHAR + 40.0);
-    let Layout { centers, routes, size } = layout::lay_out(&sizes, &ends, gap);
+    let max_label_chars = arrows.iter().map(|arrow| arrow.label().chars().count()).max().unwrap_or(0);
+    let column_gap = MIN_COLUMN_GAP.max(max_label_chars as f64 * NOTE_CHAR + 2.0 * LABEL_PADDING);
+    let Layout { centers, routes, size } = layout::lay_out(&sizes, &ends, column_gap);
+
+    // The top and bottom margins are doubled, to fit the title and the legend.
     let legend = "dashed: the receiving node opens the connection";
     let width = size.width.max(legend.len() as f64 * NOTE_CHAR) + 2.0 * MARGIN;
     let height = size.height + 4.0 * MARGIN;
@@ -188,6 +198,7 @@ fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt
         -MARGIN,
         -2.0 * MARGIN
     )?;
+
     let title = escaped(&mesh.name);
     writeln!(out, "  <title>Mesh {title}</title>\n  <style>{STYLE}</style>")?;
     writeln!(
@@ -195,21 +206,20 @@ fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt
         r#"  <defs><marker id="end" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="8" markerHeight="8" orient="auto"><path d="M0 0L8 4L0 8z"/></marker></defs>"#
     )?;
     writeln!(out, r#"  <text x="0" y="-16">{title}</text>"#)?;
+
     for (arrow, route) in arrows.iter().zip(&routes) {
         arrow.write(out, nodes, route)?;
     }
+
     // Draw the labels after the arrows, so that no arrow covers them.
     for (arrow, route) in arrows.iter().zip(&routes) {
-        if let ([from, to, ..], label) = (&**route, arrow.label())
-            && !label.is_empty()
-        {
-            let (x, y) = ((from.x + to.x) / 2.0, (from.y + to.y) / 2.0 + 4.0);
-            writeln!(out, r#"  <text class="note label" x="{x:.0}" y="{y:.0}">{}</text>"#, escaped(&label))?;
-        }
+        arrow.write_label(out, route)?;
     }
+
     for ((node, size), center) in nodes.iter().zip(&sizes).zip(&centers) {
         node.write(out, *size, *center)?;
     }
+
     if arrows.iter().any(|arrow| arrow.is_fetched) {
         let y = size.height + MARGIN;
         writeln!(out, r#"  <text class="note" x="0" y="{y:.0}">{legend}</text>"#)?;
@@ -219,26 +229,44 @@ fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt
 
 impl Node {
     fn size(&self) -> Size {
-        let chars = |text: &str| text.chars().count() as f64;
-        let width = (chars(&self.name) * NAME_CHAR).max(chars(&self.note) * NOTE_CHAR) + 2.0 * PADDING;
-        Size { width, height: BOX_HEIGHT }
+        let name_width = self.name.chars().count() as f64 * NAME_CHAR;
+        let note_width = self.note.chars().count() as f64 * NOTE_CHAR;
+        Size { width: name_width.max(note_width) + 2.0 * PADDING, height: BOX_HEIGHT }
     }
 
     fn write(&self, out: &mut String, Size { width, height }: Size, center: Point) -> fmt::Result {
-        let (x, y) = (center.x - width / 2.0, center.y - height / 2.0);
-        let (class, text_x) = (self.class, x + PADDING);
+        let x = center.x - width / 2.0;
+        let y = center.y - height / 2.0;
+        let text_x = x + PADDING;
+        let class = self.class;
+
         writeln!(
             out,
             r#"  <g class="{class}"><rect x="{x:.0}" y="{y:.0}" width="{width:.0}" height="{height:.0}" rx="5"/><text x="{text_x:.0}" y="{:.0}">{}</text><text class="note" x="{text_x:.0}" y="{:.0}">{}</text></g>"#,
-            y + 17.0,
+            y + NAME_BASELINE,
             escaped(&self.name),
-            y + 32.0,
+            y + NOTE_BASELINE,
             escaped(&self.note),
         )
     }
 }
 
 impl Arrow {
+    /// Adds another hop between the same two boxes.
+    fn add_hop(&mut self, description: String, patterns: Vec<String>) {
+        if self.ways.contains(&description) {
+            return;
+        }
+        self.ways.push(description);
+
+        // A link without a `match` is a catch-all, so the arrow needs no patterns.
+        if self.patterns.is_empty() || patterns.is_empty() {
+            self.patterns.clear();
+        } else {
+            self.patterns.extend(patterns);
+        }
+    }
+
     /// The patterns, truncated to fit.
     fn label(&self) -> String {
         let text = self.patterns.join(" ");
@@ -248,24 +276,41 @@ impl Arrow {
         text.chars().take(LABEL_CHARS_MAX - 1).chain(['…']).collect()
     }
 
+    /// Writes the label, if any, in the middle of the first segment of `route`.
+    fn write_label(&self, out: &mut String, route: &[Point]) -> fmt::Result {
+        let [start, end, ..] = route else { return Ok(()) };
+        let label = self.label();
+        if label.is_empty() {
+            return Ok(());
+        }
+
+        let x = (start.x + end.x) / 2.0;
+        let y = (start.y + end.y) / 2.0 + LABEL_BASELINE_OFFSET;
+        writeln!(out, r#"  <text class="note label" x="{x:.0}" y="{y:.0}">{}</text>"#, escaped(&label))
+    }
+
     fn write(&self, out: &mut String, nodes: &[Node], route: &[Point]) -> fmt::Result {
-        let [from, to] = [self.ends.0, self.ends.1].map(|end| &nodes[end].name);
         let class = if self.is_fetched { r#" class="fetch""# } else { "" };
         write!(out, r#"  <path{class} marker-end="url(#end)" d=""#)?;
-        for (number, point) in route.iter().enumerate() {
-            let Point { x, y } = point;
-            match number.checked_sub(1).map(|before| route[before]) {
-                None => write!(out, "M{x:.0} {y:.0}")?,
-                Some(before) => {
-                    let middle = (before.x + x) / 2.0;
-                    write!(out, "C{middle:.0} {:.0} {middle:.0} {y:.0} {x:.0} {y:.0}", before.y)?;
-                }
-            }
+
+        // Each segment is a cubic Bézier curve that starts and ends horizontally.
+        if let Some(Point { x, y }) = route.first() {
+            write!(out, "M{x:.0} {y:.0}")?;
         }
-        let ways = self.ways.join(", ");
+        for segment in route.windows(2) {
+            let start = segment[0];
+            let Point { x, y } = segment[1];
+            let middle = (start.x + x) / 2.0;
+            write!(out, "C{middle:.0} {:.0} {middle:.0} {y:.0} {x:.0} {y:.0}", start.y)?;
+        }
+
+        let (from, to) = self.ends;
+        let mut tooltip = format!("{} to {}, {}", nodes[from].name, nodes[to].name, self.ways.join(", "));
         let patterns = self.patterns.join(" ");
-        let what = if patterns.is_empty() { String::new() } else { format!(": {patterns}") };
-        writeln!(out, r#""><title>{}</title></path>"#, escaped(&format!("{from} to {to}, {ways}{what}")))
+        if !patterns.is_empty() {
+            write!(tooltip, ": {patterns}")?;
+        }
+        writeln!(out, r#""><title>{}</title></path>"#, escaped(&tooltip))
     }
 }
 
@@ -289,8 +334,10 @@ agents:
   hub: { host: hub, open: true, listen: { stomp: 0.0.0.0:1 }, collect: dmz, forward: { to: eu } }
   dmz: { host: dmz, open: true, listen: { stomp: 0.0.0.0:1 } }
 consumers: { c: { from: eu, graphite: [g] } }";
-        let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
+        let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
+
         let (nodes, arrows) = parts(&mesh);
+
         let names: Vec<_> = nodes.iter().map(|node| format!("{} ({})", node.name, node.note)).collect();
         let boxes = [
             "us (agent, A & <b>)",
@@ -302,13 +349,14 @@ consumers: { c: { from: eu, graphite: [g] } }";
             "g:2003 (Graphite)",
         ];
         assert_eq!(names, boxes);
+
         let ends: Vec<_> = arrows.iter().map(|arrow| arrow.ends).collect();
         assert_eq!(ends, [(0, 3), (0, 4), (0, 1), (1, 3), (1, 4), (2, 1), (3, 5), (5, 6)]);
 
         let picture = svg(&mesh);
         let document = roxmltree::Document::parse(&picture).unwrap();
         let texts: Vec<_> = document.descendants().filter(|node| node.has_tag_name("text")).collect();
-        let is_shown = |text| texts.iter().any(|node| node.text() == Some(text));
-        assert!(is_shown("agent, A & <b>") && is_shown("\"<x>&.**"), "{picture}");
+        let has_text = |text| texts.iter().any(|node| node.text() == Some(text));
+        assert!(has_text("agent, A & <b>") && has_text("\"<x>&.**"), "{picture}");
     }
 }

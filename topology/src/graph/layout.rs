@@ -7,6 +7,8 @@
 const ROW_GAP: f64 = 18.0;
 /// The number of sweeps over the columns. More make no visible difference.
 const ROUNDS: usize = 12;
+/// The number of sweeps that may reorder a column. The later sweeps only straighten the arrows.
+const REORDERING_SWEEPS: usize = ROUNDS / 2;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Size {
@@ -31,141 +33,194 @@ pub(super) struct Layout {
 /// A box, or a dummy vertex where an arrow crosses a column.
 struct Item {
     column: usize,
-    height: f64,
+    /// Zero for a dummy vertex.
+    size: Size,
+    /// The vertical position of its centre.
     y: f64,
-    /// The adjacent items in the previous and the next column.
-    neighbours: [Vec<usize>; 2],
+    /// The adjacent vertices in the previous column.
+    predecessors: Vec<usize>,
+    /// The adjacent vertices in the next column.
+    successors: Vec<usize>,
 }
 
-/// Lays out boxes of the given sizes. `arrows` are pairs of box indices and must be acyclic. `gap` is the column
-/// spacing.
-pub(super) fn lay_out(boxes: &[Size], arrows: &[(usize, usize)], gap: f64) -> Layout {
-    let columns = columns(boxes.len(), arrows);
-    let item = |(column, height)| Item { column, height, y: 0.0, neighbours: [Vec::new(), Vec::new()] };
-    let mut items: Vec<_> =
-        columns.iter().copied().zip(boxes.iter().map(|size| size.height)).map(item).collect();
-    let mut routes = Vec::new();
-    for &(from, to) in arrows {
-        let mut route = vec![from];
-        for column in columns[from] + 1..columns[to] {
-            items.push(item((column, 0.0)));
-            route.push(items.len() - 1);
-        }
-        route.push(to);
-        for pair in route.windows(2) {
-            items[pair[0]].neighbours[1].push(pair[1]);
-            items[pair[1]].neighbours[0].push(pair[0]);
-        }
-        routes.push(route);
+impl Item {
+    fn new(column: usize, size: Size) -> Self {
+        Self { column, size, y: 0.0, predecessors: Vec::new(), successors: Vec::new() }
     }
-    let mut order = vec![Vec::new(); columns.iter().max().map_or(0, |last| last + 1)];
-    (0..items.len()).for_each(|number| order[items[number].column].push(number));
-    arrange(&mut items, &mut order);
+}
 
-    let widths = order.iter().map(|column| {
-        column.iter().filter_map(|&item| boxes.get(item)).map(|size| size.width).fold(0.0, f64::max)
-    });
-    let (mut left, mut middles) = (0.0, Vec::new());
-    for width in widths {
-        middles.push(left + width / 2.0);
-        left += width + gap;
+/// Lays out boxes of the given sizes. `arrows` are pairs of box indices and must be acyclic.
+pub(super) fn lay_out(boxes: &[Size], arrows: &[(usize, usize)], column_gap: f64) -> Layout {
+    // The boxes come first, so that a box index is also a vertex index.
+    let box_columns = columns(boxes.len(), arrows);
+    let mut vertices: Vec<_> =
+        box_columns.iter().zip(boxes).map(|(&column, &size)| Item::new(column, size)).collect();
+    let mut paths = Vec::new();
+    for &(from, to) in arrows {
+        paths.push(connect_boxes(&mut vertices, from, to));
     }
-    let center = |item: usize| Point { x: middles[items[item].column], y: items[item].y };
-    let edge = |item: usize, side: f64| {
-        let Point { x, y } = center(item);
-        Point { x: x + side * boxes.get(item).map_or(0.0, |size| size.width / 2.0), y }
-    };
-    let route = |route: &Vec<usize>| {
-        let last = route.len() - 1;
-        route
-            .iter()
-            .enumerate()
-            .map(|(place, &item)| edge(item, if place == last { -1.0 } else { 1.0 }))
-            .collect()
-    };
-    let height = items.iter().map(|item| item.y + item.height / 2.0).fold(0.0, f64::max);
-    Layout {
-        centers: (0..boxes.len()).map(center).collect(),
-        routes: routes.iter().map(route).collect(),
-        size: Size { width: (left - gap).max(0.0), height },
+
+    // Assign vertical positions.
+    let column_count = box_columns.iter().max().map_or(0, |last_column| last_column + 1);
+    let mut vertices_by_column = vec![Vec::new(); column_count];
+    for (index, vertex) in vertices.iter().enumerate() {
+        vertices_by_column[vertex.column].push(index);
     }
+    arrange(&mut vertices, &mut vertices_by_column);
+
+    // Assign horizontal positions. A column is as wide as its widest box.
+    let mut column_centers = Vec::new();
+    let mut next_column_x = 0.0;
+    for column in &vertices_by_column {
+        let width = column.iter().map(|&index| vertices[index].size.width).fold(0.0, f64::max);
+        column_centers.push(next_column_x + width / 2.0);
+        next_column_x += width + column_gap;
+    }
+
+    let mut centers: Vec<_> =
+        vertices.iter().map(|vertex| Point { x: column_centers[vertex.column], y: vertex.y }).collect();
+    let routes = paths.iter().map(|path| arrow_points(path, &vertices, &centers)).collect();
+    centers.truncate(boxes.len());
+
+    let width = (next_column_x - column_gap).max(0.0);
+    let height = vertices.iter().map(|vertex| vertex.y + vertex.size.height / 2.0).fold(0.0, f64::max);
+    Layout { centers, routes, size: Size { width, height } }
+}
+
+/// Connects two boxes through a dummy vertex in each column between them. Returns the vertices of that path.
+fn connect_boxes(vertices: &mut Vec<Item>, from: usize, to: usize) -> Vec<usize> {
+    let mut path = vec![from];
+    for column in vertices[from].column + 1..vertices[to].column {
+        path.push(vertices.len());
+        vertices.push(Item::new(column, Size { width: 0.0, height: 0.0 }));
+    }
+    path.push(to);
+
+    for edge in path.windows(2) {
+        vertices[edge[0]].successors.push(edge[1]);
+        vertices[edge[1]].predecessors.push(edge[0]);
+    }
+    path
+}
+
+/// The points of an arrow, from the right edge of the first vertex in `path` to the left edge of the last one.
+fn arrow_points(path: &[usize], vertices: &[Item], centers: &[Point]) -> Vec<Point> {
+    let mut points = Vec::new();
+    for (position, &index) in path.iter().enumerate() {
+        let center = centers[index];
+        let half_width = vertices[index].size.width / 2.0;
+        let is_last = position == path.len() - 1;
+        let x = if is_last { center.x - half_width } else { center.x + half_width };
+        points.push(Point { x, y: center.y });
+    }
+    points
 }
 
 /// Assigns columns by longest-path layering: each box follows its rightmost predecessor. A box without predecessors is
 /// placed directly before its leftmost successor.
-fn columns(count: usize, arrows: &[(usize, usize)]) -> Vec<usize> {
-    let (mut columns, mut before, mut next) = (vec![0; count], vec![0; count], vec![Vec::new(); count]);
+fn columns(box_count: usize, arrows: &[(usize, usize)]) -> Vec<usize> {
+    let mut in_degrees = vec![0; box_count];
+    let mut successors = vec![Vec::new(); box_count];
     for &(from, to) in arrows {
-        before[to] += 1;
-        next[from].push(to);
+        in_degrees[to] += 1;
+        successors[from].push(to);
     }
-    let first: Vec<_> = (0..count).filter(|&node| before[node] == 0).collect();
-    let mut ready = first.clone();
-    while let Some(node) = ready.pop() {
-        for &to in &next[node] {
+
+    // Visit the boxes in topological order (Kahn's algorithm).
+    let mut columns = vec![0; box_count];
+    let sources: Vec<_> = (0..box_count).filter(|&node| in_degrees[node] == 0).collect();
+    let mut ready_nodes = sources.clone();
+    while let Some(node) = ready_nodes.pop() {
+        for &to in &successors[node] {
             columns[to] = columns[to].max(columns[node] + 1);
-            before[to] -= 1;
-            if before[to] == 0 {
-                ready.push(to);
+            in_degrees[to] -= 1;
+            if in_degrees[to] == 0 {
+                ready_nodes.push(to);
             }
         }
     }
-    for node in first {
-        columns[node] = next[node].iter().map(|&to| columns[to] - 1).min().unwrap_or(0);
+
+    for node in sources {
+        columns[node] = successors[node].iter().map(|&to| columns[to] - 1).min().unwrap_or(0);
     }
     columns
 }
 
-/// Applies the barycenter heuristic: sorts each column by the mean position of adjacent items, and moves the items
+/// Applies the barycenter heuristic: sorts each column by the mean position of adjacent vertices, and moves the vertices
 /// towards that position. Sweeps alternate between forwards and backwards.
-fn arrange(items: &mut [Item], order: &mut [Vec<usize>]) {
-    for column in order.iter() {
-        place(items, column, |items, item| items[item].y);
+fn arrange(vertices: &mut [Item], columns: &mut [Vec<usize>]) {
+    for column in columns.iter() {
+        place(vertices, column, |vertices, index| vertices[index].y);
     }
-    for round in 0..ROUNDS {
-        let side = round % 2;
-        let wanted = |items: &[Item], item: usize| {
-            let neighbours = &items[item].neighbours[side];
-            let sum: f64 = neighbours.iter().map(|&neighbour| items[neighbour].y).sum();
-            if neighbours.is_empty() { items[item].y } else { sum / neighbours.len() as f64 }
-        };
-        let last = order.len().saturating_sub(1);
-        for number in 0..order.len() {
-            let column = &mut order[if side == 0 { number } else { last - number }];
-            // The later sweeps only straighten the arrows.
-            if round < ROUNDS / 2 {
-                column.sort_by(|&a, &b| wanted(items, a).total_cmp(&wanted(items, b)));
+
+    for sweep in 0..ROUNDS {
+        let is_forward = sweep % 2 == 0;
+        let barycenter = |vertices: &[Item], index: usize| {
+            let vertex = &vertices[index];
+            let adjacent = if is_forward { &vertex.predecessors } else { &vertex.successors };
+            if adjacent.is_empty() {
+                return vertex.y;
             }
-            place(items, column, wanted);
+            let sum: f64 = adjacent.iter().map(|&other| vertices[other].y).sum();
+            sum / adjacent.len() as f64
+        };
+
+        for step in 0..columns.len() {
+            let column_index = if is_forward { step } else { columns.len() - 1 - step };
+            let column = &mut columns[column_index];
+            if sweep < REORDERING_SWEEPS {
+                column.sort_by(|&a, &b| barycenter(vertices, a).total_cmp(&barycenter(vertices, b)));
+            }
+            place(vertices, column, barycenter);
         }
     }
-    let top = items.iter().map(|item| item.y - item.height / 2.0).fold(f64::INFINITY, f64::min);
-    items.iter_mut().for_each(|item| item.y -= top);
+
+    // Move the top edge of the diagram to zero.
+    let top = vertices.iter().map(|vertex| vertex.y - vertex.size.height / 2.0).fold(f64::INFINITY, f64::min);
+    for vertex in vertices {
+        vertex.y -= top;
+    }
 }
 
-/// Places a column's items as close as possible to their `wanted` positions, in order and without overlap. Overlapping
-/// items are merged into a block at their mean position (the pool adjacent violators algorithm).
-fn place(items: &mut [Item], column: &[usize], wanted: impl Fn(&[Item], usize) -> f64) {
-    struct Block {
-        sum: f64,
-        count: usize,
+/// Consecutive vertices of a column that move together.
+struct VertexBlock {
+    /// The sum of the shifts that would take each vertex to its target.
+    shift_sum: f64,
+    vertex_count: usize,
+}
+
+impl VertexBlock {
+    fn mean_shift(&self) -> f64 {
+        self.shift_sum / self.vertex_count as f64
     }
-    let mean = |block: &Block| block.sum / block.count as f64;
-    let (mut offsets, mut blocks): (Vec<f64>, Vec<Block>) = (Vec::new(), Vec::new());
-    for (place, &item) in column.iter().enumerate() {
-        let before = place.checked_sub(1).map(|before| (offsets[before], items[column[before]].height));
-        let offset =
-            before.map_or(0.0, |(offset, height)| offset + (height + items[item].height) / 2.0 + ROW_GAP);
+}
+
+/// Places a column's vertices as close as possible to their `target_y`, in order and without overlap. Overlapping
+/// vertices are merged into a block at their mean position (the pool adjacent violators algorithm).
+fn place(vertices: &mut [Item], column: &[usize], target_y: impl Fn(&[Item], usize) -> f64) {
+    // Stack the vertices as tightly as possible.
+    let mut offset = 0.0;
+    let mut offsets = vec![offset];
+    for pair in column.windows(2) {
+        let mean_height = (vertices[pair[0]].size.height + vertices[pair[1]].size.height) / 2.0;
+        offset = offset + mean_height + ROW_GAP;
         offsets.push(offset);
-        let mut block = Block { sum: wanted(items, item) - offset, count: 1 };
-        while let Some(above) = blocks.pop_if(|above| mean(above) >= mean(&block)) {
-            block = Block { sum: above.sum + block.sum, count: above.count + block.count };
+    }
+
+    // A block collides with the one above it, unless it shifts further down.
+    let mut blocks: Vec<VertexBlock> = Vec::new();
+    for (&index, offset) in column.iter().zip(&offsets) {
+        let mut block = VertexBlock { shift_sum: target_y(vertices, index) - offset, vertex_count: 1 };
+        while let Some(previous) = blocks.pop_if(|previous| previous.mean_shift() >= block.mean_shift()) {
+            block.shift_sum += previous.shift_sum;
+            block.vertex_count += previous.vertex_count;
         }
         blocks.push(block);
     }
-    let tops = blocks.iter().flat_map(|block| std::iter::repeat_n(mean(block), block.count));
-    for ((&item, offset), top) in column.iter().zip(&offsets).zip(tops) {
-        items[item].y = top + offset;
+
+    let shifts = blocks.iter().flat_map(|block| std::iter::repeat_n(block.mean_shift(), block.vertex_count));
+    for ((&index, offset), shift) in column.iter().zip(&offsets).zip(shifts) {
+        vertices[index].y = shift + offset;
     }
 }
 
@@ -180,6 +235,7 @@ mod tests {
     #[test]
     fn a_line_of_boxes_is_straight() {
         let Layout { centers, routes, size } = lay_out(&[SIZE; 3], &[(0, 1), (1, 2)], 50.0);
+
         let point = |x| Point { x, y: 20.0 };
         assert_eq!(centers, [50.0, 200.0, 350.0].map(point));
         assert_eq!(routes[0], [100.0, 150.0].map(point));
@@ -193,11 +249,15 @@ mod tests {
         ) {
             let arrows: Vec<_> = arrows.into_iter().filter(|(from, to)| from < to).collect();
             let Layout { centers, routes, size } = lay_out(&[SIZE; 30], &arrows, 50.0);
-            for (number, one) in centers.iter().enumerate() {
-                prop_assert!(one.x >= 50.0 && one.y >= 19.9 && one.x <= size.width - 49.9 && one.y <= size.height - 19.9);
-                let apart = |other: &Point| (one.x - other.x).abs() >= 100.0 || (one.y - other.y).abs() >= 40.0;
-                prop_assert!(centers[..number].iter().all(apart));
+
+            for (index, &Point { x, y }) in centers.iter().enumerate() {
+                prop_assert!(x >= 50.0 && x <= size.width - 49.9);
+                prop_assert!(y >= 19.9 && y <= size.height - 19.9);
+
+                let is_apart = |other: &Point| (x - other.x).abs() >= 100.0 || (y - other.y).abs() >= 40.0;
+                prop_assert!(centers[..index].iter().all(is_apart));
             }
+
             for route in &routes {
                 prop_assert!(route.windows(2).all(|pair| pair[0].x < pair[1].x));
             }

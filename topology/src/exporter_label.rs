@@ -12,6 +12,7 @@ mod view;
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::iter;
+use std::ops::RangeInclusive;
 
 use percent_encoding::percent_decode_str;
 
@@ -23,11 +24,11 @@ use crate::text::is_invisible;
 /// not support this encoding write the lower of two duplicate values to Prometheus.
 const MARKER: char = '|';
 
-/// Appends the tag for a label. With `keep`, also appends the original label if it differs from the tag.
-pub fn write_tag(tag: &str, (label, value): (&str, &str), keep: bool, line: &mut String) {
+/// Appends the tag for a label. With `keep_original`, also appends the original label if it differs from the tag.
+pub fn write_tag(tag: &str, (label, value): (&str, &str), keep_original: bool, line: &mut String) {
     let tag_value = tag_value(value);
-    if keep && (tag != label || tag_value != value) {
-        write(tag, (label, value), line);
+    if keep_original && (tag != label || tag_value != value) {
+        write(tag, label, value, line);
     }
     line.extend([";", tag, "=", &tag_value]);
 }
@@ -43,12 +44,15 @@ pub fn exported(label: &str, is_taken: impl Fn(&str) -> bool) -> String {
 
 /// Sanitizes a tag value. Graphite splits names at `;` and whitespace, and a value must not start with `~`.
 fn tag_value(value: &str) -> Cow<'_, str> {
-    let is_unfit = |char: char| matches!(char, ';' | ' ') || is_invisible(char);
-    if (is_plain(value) || !value.contains(is_unfit)) && !value.starts_with('~') {
+    let is_forbidden = |char: char| matches!(char, ';' | ' ') || is_invisible(char);
+    if let Some(rest) = value.strip_prefix('~') {
+        return format!("_{rest}").replace(is_forbidden, "_").into();
+    }
+
+    if is_plain(value) || !value.contains(is_forbidden) {
         return value.into();
     }
-    let value = value.strip_prefix('~').map_or(Cow::Borrowed(value), |rest| format!("_{rest}").into());
-    value.replace(is_unfit, "_").into()
+    value.replace(is_forbidden, "_").into()
 }
 
 /// Whether `value` contains only visible ASCII that needs no escaping. Branch-free, so that it vectorizes.
@@ -57,22 +61,26 @@ fn is_plain(value: &str) -> bool {
 }
 
 /// Appends an encoded label to a tagged name. The caller must append the Graphite `tag` next.
-fn write(tag: &str, (label, value): (&str, &str), name: &mut String) {
+fn write(tag: &str, label: &str, value: &str, name: &mut String) {
     // Writing into a String cannot fail.
     _ = write!(name, ";{tag}={MARKER}{label}=");
-    match is_plain(value) {
-        true => name.push_str(value),
-        false => escape(value, |char| matches!(char, ';' | '%' | ' ') || is_invisible(char), name),
+
+    if is_plain(value) {
+        name.push_str(value);
+    } else {
+        escape(value, |char| matches!(char, ';' | '%' | ' ') || is_invisible(char), name);
     }
 }
 
-/// Appends `text`, percent-encoding the characters that `is_unfit` selects.
-fn escape(text: &str, is_unfit: impl Fn(char) -> bool, into: &mut String) {
+/// Appends `text`, percent-encoding the characters that `needs_escape` selects.
+fn escape(text: &str, needs_escape: impl Fn(char) -> bool, out: &mut String) {
     for char in text.chars() {
-        if is_unfit(char) {
-            char.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| _ = write!(into, "%{byte:02X}"));
+        if needs_escape(char) {
+            for byte in char.encode_utf8(&mut [0; 4]).bytes() {
+                _ = write!(out, "%{byte:02X}");
+            }
         } else {
-            into.push(char);
+            out.push(char);
         }
     }
 }
@@ -97,23 +105,32 @@ impl<'a> Tag<'a> {
         let mut tags = tags.peekable();
         iter::from_fn(move || {
             let tag = tags.next()?;
-            Some(match label_in(tag, tags.peek()) {
-                Some(_) => Self { original: Some(tag), text: tags.next()? },
-                None => Self { original: None, text: tag },
-            })
+            if label_in(tag, tags.peek()).is_none() {
+                return Some(Self { original: None, text: tag });
+            }
+
+            let graphite_tag = tags.next()?;
+            Some(Self { original: Some(tag), text: graphite_tag })
         })
     }
 
     /// The original label and its value. `None` for a tag without `=`.
     fn label(self) -> Option<(&'a str, Cow<'a, str>)> {
-        match self.original.and_then(|tag| label_in(tag, Some(&self.text))) {
-            Some((label, value)) => Some((label, decoded(value))),
-            None => self.text.split_once('=').map(|(tag, value)| (tag, value.into())),
+        if let Some(original) = self.original
+            && let Some((label, value)) = label_in(original, Some(&self.text))
+        {
+            return Some((label, decoded(value)));
         }
+
+        let (label, value) = self.text.split_once('=')?;
+        Some((label, value.into()))
     }
 
     fn write(self, name: &mut String) {
-        self.original.into_iter().chain([self.text]).for_each(|tag| name.extend([";", tag]));
+        if let Some(original) = self.original {
+            name.extend([";", original]);
+        }
+        name.extend([";", self.text]);
     }
 }
 
@@ -124,44 +141,61 @@ pub fn labels<'a>(tags: impl Iterator<Item = &'a str>) -> impl Iterator<Item = (
 
 /// The series name to send to Graphite. A non-finite sample gets the same name as the other samples of its series.
 pub fn for_graphite(name: &[u8]) -> Cow<'_, [u8]> {
-    let tagged = memchr::memchr(b';', name).and_then(|_| std::str::from_utf8(name).ok());
-    tagged.map_or(name.into(), |name| {
-        let mut written = Vec::with_capacity(name.len());
-        write_for_graphite(sample::split_value(name).map_or(name, |(series, _)| series), &mut written);
-        written.into()
-    })
+    let has_tags = memchr::memchr(b';', name).is_some();
+    if !has_tags {
+        return name.into();
+    }
+    let Ok(tagged_name) = str::from_utf8(name) else { return name.into() };
+
+    let (series, _) = sample::split_value_tag(tagged_name);
+    let mut graphite_name = Vec::with_capacity(name.len());
+    write_for_graphite(series, &mut graphite_name);
+    graphite_name.into()
 }
 
 /// Writes a tagged name in the form that is sent to Graphite.
-pub fn write_for_graphite(name: &str, into: &mut Vec<u8>) {
+pub fn write_for_graphite(name: &str, out: &mut Vec<u8>) {
     let mut parts = name.split(';').peekable();
     let path = parts.next().unwrap_or_default();
-    into.extend_from_slice(path.as_bytes());
+    out.extend_from_slice(path.as_bytes());
+
     while let Some(tag) = parts.next() {
-        if label_in(tag, parts.peek()).is_none() && !is_verbatim(tag) {
-            into.push(b';');
-            if tag.split('=').next().is_some_and(is_like_name) {
-                into.push(b'_');
-            }
-            into.extend_from_slice(tag.as_bytes());
+        let is_internal = label_in(tag, parts.peek()).is_some() || is_verbatim(tag);
+        if is_internal {
+            continue;
         }
+
+        out.push(b';');
+        if tag.split('=').next().is_some_and(is_like_name) {
+            out.push(b'_');
+        }
+        out.extend_from_slice(tag.as_bytes());
     }
 }
 
 /// Whether VictoriaMetrics could treat a label or tag called `name` as the metric name. It uses `__name__`, and can be
 /// configured to replace other special characters with `_`.
 pub fn is_like_name(name: &str) -> bool {
-    let is_two_signs =
-        |text: &str| text.chars().count() == 2 && !text.contains(|it: char| it.is_ascii_alphanumeric());
-    (8..=20).contains(&name.len())
-        && name.split_once("name").is_some_and(|(before, after)| is_two_signs(before) && is_two_signs(after))
+    // The word `name` and four characters of one to four bytes each.
+    const POSSIBLE_LENGTHS: RangeInclusive<usize> = 8..=20;
+
+    if !POSSIBLE_LENGTHS.contains(&name.len()) {
+        return false;
+    }
+    let Some((prefix, suffix)) = name.split_once("name") else { return false };
+
+    let is_two_special_chars =
+        |text: &str| text.chars().count() == 2 && !text.contains(|char: char| char.is_ascii_alphanumeric());
+    is_two_special_chars(prefix) && is_two_special_chars(suffix)
 }
 
-/// The label encoded in `tag`, if `next` is the matching Graphite tag.
-fn label_in<'a>(tag: &'a str, next: Option<&&str>) -> Option<(&'a str, &'a str)> {
+/// The label encoded in `tag`, if `next_tag` is the matching Graphite tag.
+fn label_in<'a>(tag: &'a str, next_tag: Option<&&str>) -> Option<(&'a str, &'a str)> {
     let (name, value) = tag.split_once('=')?;
     let label = value.strip_prefix(MARKER)?.split_once('=')?;
-    next?.strip_prefix(name)?.starts_with('=').then_some(label)
+
+    let has_same_name = next_tag?.strip_prefix(name)?.starts_with('=');
+    if has_same_name { Some(label) } else { None }
 }
 
 /// Percent-decodes `value`. A `%` without two hex digits is preserved, because a `rename` rule may have added it.
@@ -176,9 +210,9 @@ mod tests {
     use super::*;
 
     fn graphites(name: &str) -> String {
-        let mut written = Vec::new();
-        write_for_graphite(name, &mut written);
-        String::from_utf8(written).expect("text stays text")
+        let mut out = Vec::new();
+        write_for_graphite(name, &mut out);
+        String::from_utf8(out).expect("text stays text")
     }
 
     fn shown(name: &str) -> Vec<(&str, Cow<'_, str>)> {
@@ -193,10 +227,12 @@ mod tests {
     #[test]
     fn a_label_travels_beside_the_tag_for_graphite() {
         let mut name = "cpu;instance=a".to_owned();
-        write("exported_name", ("name", "my disk"), &mut name);
+        write("exported_name", "name", "my disk", &mut name);
         name += ";exported_name=my_disk;z=1";
+
         assert_eq!(name, "cpu;instance=a;exported_name=|name=my%20disk;exported_name=my_disk;z=1");
         assert_eq!(graphites(&name), "cpu;instance=a;exported_name=my_disk;z=1");
+
         let expected = [("instance", "a"), ("name", "my disk"), ("z", "1")];
         assert_eq!(shown(&name), expected.map(|(label, value)| (label, value.into())));
     }
@@ -213,8 +249,9 @@ mod tests {
         #[test]
         fn every_value_round_trips(value in "\\PC{0,12}|[ ;%~=|\"\\n\\t\u{a0}é]{0,12}") {
             let mut name = "a".to_owned();
-            write("b", ("l", &value), &mut name);
+            write("b", "l", &value, &mut name);
             prop_assert!(!name.contains(|char: char| char.is_whitespace() || char.is_control()), "{}", name);
+
             name += ";b=1";
             prop_assert_eq!(shown(&name), [("l", value.into())]);
             prop_assert_eq!(graphites(&name), "a;b=1");

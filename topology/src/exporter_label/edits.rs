@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use super::sample::split_value_tag;
 use super::{Tag, decoded, is_verbatim};
 
+/// The bytes that are reserved for new tags in an edited name.
+const NEW_TAGS_CAPACITY: usize = 32;
+
 /// Changes to the labels of a series. Applying them twice has the same result as applying them once.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TagEdits {
@@ -17,11 +20,16 @@ pub struct TagEdits {
 impl TagEdits {
     /// The last value of a label wins. Labels that are set must be valid Graphite tags.
     pub fn new(labels: impl IntoIterator<Item = (String, String)>) -> Self {
-        let labels = Vec::from_iter(BTreeMap::from_iter(labels));
-        let set = labels.iter().filter(|(_, value)| !value.is_empty());
-        let mut tags = Vec::from_iter(set.map(|(label, value)| format!("{label}={value}")));
+        let labels: BTreeMap<_, _> = labels.into_iter().collect();
+
+        let mut tags: Vec<_> = labels
+            .iter()
+            .filter(|(_, value)| !value.is_empty())
+            .map(|(label, value)| format!("{label}={value}"))
+            .collect();
         tags.sort_unstable();
-        Self { labels, tags }
+
+        Self { labels: labels.into_iter().collect(), tags }
     }
 
     /// Whether nothing is set or removed.
@@ -42,46 +50,80 @@ impl TagEdits {
     /// Whether the existing value of `label` is removed.
     #[inline]
     pub fn replaces(&self, label: &[u8]) -> bool {
-        self.labels.iter().any(|(own, _)| own.as_bytes() == label)
+        self.labels.iter().any(|(edited_label, _)| edited_label.as_bytes() == label)
     }
 
     /// Returns the edited form of a stored `name`.
     pub fn of(&self, name: &[u8]) -> Vec<u8> {
-        let mut new = Vec::with_capacity(name.len() + 32);
-        self.write(name, &mut new);
-        new
+        let mut new_name = Vec::with_capacity(name.len() + NEW_TAGS_CAPACITY);
+        self.write(name, &mut new_name);
+        new_name
     }
 
     /// Appends the edited form of a stored `name`. Sorted tags stay sorted.
     pub fn write(&self, name: &[u8], out: &mut Vec<u8>) {
-        let tagged = memchr::memchr(b';', name)
-            .filter(|_| !self.is_empty())
-            .and_then(|at| str::from_utf8(&name[at..]).ok())
-            .unwrap_or("");
-        out.extend_from_slice(&name[..name.len() - tagged.len()]);
-        let mut put = |tag: &str| {
-            out.push(b';');
-            out.extend_from_slice(tag.as_bytes());
+        if self.is_empty() {
+            out.extend_from_slice(name);
+            return;
+        }
+
+        // Tags that are not valid UTF-8 count as part of the path.
+        let old_tags = match memchr::memchr(b';', name) {
+            Some(start) => str::from_utf8(&name[start..]).unwrap_or(""),
+            None => "",
         };
-        let mut new = self.tags.iter().map(String::as_str).peekable();
-        if tagged.is_empty() {
-            return new.for_each(put);
-        }
-        let (tags, value_tag) = split_value_tag(tagged);
-        let mut is_encoded = false;
-        for tag in Tag::all(tags.split(';').skip(1)) {
-            if is_verbatim(tag.text) {
-                is_encoded = true;
-                put(tag.text);
-                continue;
+        let path = &name[..name.len() - old_tags.len()];
+        out.extend_from_slice(path);
+
+        if old_tags.is_empty() {
+            for tag in &self.tags {
+                append_tag(tag, out);
             }
-            std::iter::from_fn(|| new.next_if(|new| *new < tag.text)).for_each(&mut put);
-            let label = tag.label().map_or(tag.text, |(label, _)| label);
-            if !self.replaces(if is_encoded { decoded(label) } else { label.into() }.as_bytes()) {
-                tag.original.into_iter().chain([tag.text]).for_each(&mut put);
-            }
+            return;
         }
-        new.for_each(put);
+
+        // The tag that carries a non-finite value must stay last.
+        let (old_tags, value_tag) = split_value_tag(old_tags);
+        self.merge_tags(old_tags, out);
         out.extend_from_slice(value_tag.as_bytes());
     }
+
+    /// Appends the new tags, merged with those of `old_tags` that are not replaced. Each old tag starts with `;`.
+    fn merge_tags(&self, old_tags: &str, out: &mut Vec<u8>) {
+        let mut new_tags = self.tags.iter().map(String::as_str).peekable();
+        let mut is_percent_encoded = false;
+
+        for tag in Tag::all(old_tags.split(';').skip(1)) {
+            if is_verbatim(tag.text) {
+                is_percent_encoded = true;
+                append_tag(tag.text, out);
+                continue;
+            }
+
+            while let Some(new_tag) = new_tags.next_if(|new_tag| *new_tag < tag.text) {
+                append_tag(new_tag, out);
+            }
+
+            let stored_label = tag.label().map_or(tag.text, |(label, _)| label);
+            let label = if is_percent_encoded { decoded(stored_label) } else { stored_label.into() };
+            if self.replaces(label.as_bytes()) {
+                continue;
+            }
+
+            if let Some(original) = tag.original {
+                append_tag(original, out);
+            }
+            append_tag(tag.text, out);
+        }
+
+        for new_tag in new_tags {
+            append_tag(new_tag, out);
+        }
+    }
+}
+
+#[inline]
+fn append_tag(tag: &str, out: &mut Vec<u8>) {
+    out.push(b';');
+    out.extend_from_slice(tag.as_bytes());
 }

@@ -12,6 +12,7 @@
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
+use std::ops::Range;
 
 use super::{escape, write_tag};
 use crate::text::is_invisible;
@@ -20,27 +21,35 @@ pub(super) const VERBATIM: &str = "packetboat%verbatim=|1";
 const BITS: &str = ";packetboat%bits=|";
 /// The number of hex digits in an encoded value.
 const BITS_DIGITS: usize = 16;
+/// The magnitudes that are formatted without an exponent.
+const PLAIN_DECIMAL_RANGE: Range<f64> = 1e-5..1e16;
 
 /// Appends the tagged name of a series. `labels` must have unique names and exclude `__name__`.
 pub fn write_series(name: &str, labels: &[(&str, &str)], line: &mut String) {
     line.push_str(&encoded(name));
+
     let is_graphite_path = labels.is_empty() && encoded(name) == name;
-    if !is_graphite_path && !is_classic(name.as_bytes(), b"_:")
-        || !labels.iter().all(|(label, _)| is_classic(label.as_bytes(), b"_"))
-    {
+    let has_ordinary_name = is_graphite_path || is_classic(name.as_bytes(), b"_:");
+    let needs_verbatim_tag =
+        !has_ordinary_name || !labels.iter().all(|(label, _)| is_classic(label.as_bytes(), b"_"));
+    if needs_verbatim_tag {
         line.push(';');
         line.push_str(VERBATIM);
     }
-    let tag = |label| match label {
+
+    let tag_name = |label| match label {
         // Graphite reserves the tag `name`.
         "name" => super::exported(label, |tag| labels.iter().any(|(other, _)| *other == tag)).into(),
         _ => encoded(label),
     };
-    let mut tags: Vec<_> = labels.iter().map(|&(label, value)| (tag(label), label, value)).collect();
+    let mut tags: Vec<_> = labels.iter().map(|&(label, value)| (tag_name(label), label, value)).collect();
+
     // Sort as carbon does, with `id2=` before `id=`. graphite-web hashes names in that order to find the cache.
-    tags.sort_by(|(one, ..), (other, ..)| one.bytes().chain(*b"=").cmp(other.bytes().chain(*b"=")));
+    tags.sort_by(|(tag, ..), (other, ..)| tag.bytes().chain(*b"=").cmp(other.bytes().chain(*b"=")));
+
     for (tag, label, value) in &tags {
-        write_tag(tag, (if *label == "name" { label } else { tag }, value), true, line);
+        let encoded_label: &str = if *label == "name" { label } else { tag };
+        write_tag(tag, (encoded_label, value), true, line);
     }
 }
 
@@ -51,7 +60,7 @@ pub struct Shortest(pub f64);
 impl fmt::Display for Shortest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(number) = *self;
-        if number == 0.0 || (1e-5..1e16).contains(&number.abs()) {
+        if number == 0.0 || PLAIN_DECIMAL_RANGE.contains(&number.abs()) {
             write!(f, "{number}")
         } else {
             write!(f, "{number:e}")
@@ -62,50 +71,64 @@ impl fmt::Display for Shortest {
 /// Appends the value, timestamp and newline after a series name.
 pub fn write_sample(value: f64, time_ms: i64, line: &mut String) {
     // Writing into a String cannot fail.
-    _ = if value.is_finite() {
-        write!(line, " {}", Shortest(value))
+    if value.is_finite() {
+        _ = write!(line, " {}", Shortest(value));
     } else {
-        write!(line, "{BITS}{:0BITS_DIGITS$x} 0", value.to_bits())
-    };
-    _ = writeln!(line, " {}.{:03}", time_ms.div_euclid(1000), time_ms.rem_euclid(1000));
+        _ = write!(line, "{BITS}{:0width$x} 0", value.to_bits(), width = BITS_DIGITS);
+    }
+
+    let seconds = time_ms.div_euclid(1000);
+    let millis = time_ms.rem_euclid(1000);
+    _ = writeln!(line, " {seconds}.{millis:03}");
 }
 
 /// If the tagged `name` carries a non-finite value, returns the series name and that value.
 pub fn split_value(name: &str) -> Option<(&str, f64)> {
-    let (rest, digits) = name.split_at_checked(name.len().checked_sub(BITS_DIGITS)?)?;
+    let digits_start = name.len().checked_sub(BITS_DIGITS)?;
+    let (rest, digits) = name.split_at_checked(digits_start)?;
     let series = rest.strip_suffix(BITS)?;
+
     let value = f64::from_bits(u64::from_str_radix(digits, 16).ok()?);
-    (!value.is_finite()).then_some((series, value))
+    if value.is_finite() {
+        return None;
+    }
+    Some((series, value))
 }
 
 /// Splits a tagged `name` into the series name and the tag that carries a non-finite value, if any.
 pub(super) fn split_value_tag(name: &str) -> (&str, &str) {
-    name.split_at(split_value(name).map_or(name, |(series, _)| series).len())
+    match split_value(name) {
+        Some((series, _)) => name.split_at(series.len()),
+        None => (name, ""),
+    }
 }
 
-/// Whether `name` contains only ASCII letters, digits and `signs`, and does not start with a digit.
-pub fn is_classic(name: &[u8], signs: &[u8]) -> bool {
+/// Whether `name` contains only ASCII letters, digits and `extra_chars`, and does not start with a digit.
+pub fn is_classic(name: &[u8], extra_chars: &[u8]) -> bool {
     !name.first().is_some_and(u8::is_ascii_digit)
-        && name.iter().all(|byte| byte.is_ascii_alphanumeric() || signs.contains(byte))
+        && name.iter().all(|byte| byte.is_ascii_alphanumeric() || extra_chars.contains(byte))
 }
 
 /// Decodes a verbatim `path` into the metric name. A path with unnecessary escapes is left encoded, because they could
 /// be used to bypass rules and permissions.
 pub fn decoded_path(path: &str) -> Cow<'_, str> {
     let name = super::decoded(path);
-    let escapes = |text: &str| text.matches('%').count();
-    if escapes(&encoded(&name)) < escapes(path) { path.into() } else { name }
+    let required_escapes = encoded(&name).matches('%').count();
+    let actual_escapes = path.matches('%').count();
+    if actual_escapes > required_escapes { path.into() } else { name }
 }
 
+/// Percent-encodes a metric or label name.
 pub(super) fn encoded(name: &str) -> Cow<'_, str> {
-    let is_unfit = |char: char| {
+    let needs_escape = |char: char| {
         !matches!(char, '_' | ':' | '.' | '-') && (!char.is_alphanumeric() || is_invisible(char))
     };
-    if is_classic(name.as_bytes(), b"_") || !name.contains(is_unfit) {
+    if is_classic(name.as_bytes(), b"_") || !name.contains(needs_escape) {
         return name.into();
     }
+
     let mut text = String::new();
-    escape(name, is_unfit, &mut text);
+    escape(name, needs_escape, &mut text);
     text.into()
 }
 
@@ -118,6 +141,7 @@ mod tests {
         let mut line = String::new();
         write_series("job:up", &[("instance", "a:1"), ("job", "node")], &mut line);
         write_sample(1.0, 1_700_000_000_050, &mut line);
+
         assert_eq!(line, "job:up;instance=a:1;job=node 1 1700000000.050\n");
     }
 
@@ -127,6 +151,7 @@ mod tests {
         let mut line = String::new();
         write_series("größe.a b", &[("a=b", "1"), ("name", "n")], &mut line);
         write_sample(f64::from_bits(0x7ff0_0000_0000_0002), 1_700_000_000_000, &mut line);
+
         assert_eq!(
             line,
             "größe.a%20b;packetboat%verbatim=|1;a%3Db=1;exported_name=|name=n;exported_name=n;\
@@ -138,6 +163,7 @@ mod tests {
     fn the_tags_have_the_order_of_carbon() {
         let mut line = String::new();
         write_series("m", &[("id", "1"), ("id2", "2"), ("name", "n")], &mut line);
+
         assert_eq!(&*super::super::for_graphite(line.as_bytes()), b"m;exported_name=n;id2=2;id=1");
     }
 }

@@ -34,56 +34,77 @@ pub(crate) struct EncodedName<'a> {
 impl<'a> EncodedName<'a> {
     /// Returns `None` if `name` has no internal tags, and is therefore the same in every view.
     pub(crate) fn parse(name: &'a [u8]) -> Option<Self> {
+        // Every internal tag contains this byte.
         memchr::memchr(b'|', name)?;
+
         let (series, value_tag) = split_value_tag(str::from_utf8(name).ok()?);
         let mut parts = series.split(';');
         let path = parts.next()?;
-        let tags = Vec::from_iter(Tag::all(parts.clone().filter(|tag| !is_verbatim(tag))));
+        let tags: Vec<_> = Tag::all(parts.clone().filter(|tag| !is_verbatim(tag))).collect();
         let is_verbatim = parts.any(is_verbatim);
-        let is_encoded = is_verbatim || !value_tag.is_empty() || tags.iter().any(|it| it.original.is_some());
-        is_encoded.then_some(Self { path, is_verbatim, tags, value_tag })
+
+        let has_internal_tags =
+            is_verbatim || !value_tag.is_empty() || tags.iter().any(|tag| tag.original.is_some());
+        if !has_internal_tags {
+            return None;
+        }
+        Some(Self { path, is_verbatim, tags, value_tag })
     }
 
     /// The name as it appears in `view`.
     pub(crate) fn shown(&self, view: View) -> String {
-        let mut name = match view == View::Sent && self.is_verbatim {
-            true => decoded_path(self.path).replace(';', SEMICOLON),
-            false => self.path.to_owned(),
+        let mut name = if view == View::Sent && self.is_verbatim {
+            decoded_path(self.path).replace(';', SEMICOLON)
+        } else {
+            self.path.to_owned()
         };
-        self.tags.iter().for_each(|&tag| name.extend([";", &self.shown_tag(tag, view)]));
+
+        for &tag in &self.tags {
+            name.extend([";", &self.shown_tag(tag, view)]);
+        }
         name
     }
 
     fn shown_tag(&self, tag: Tag<'a>, view: View) -> Cow<'a, str> {
-        let Some((label, value)) = tag.label().filter(|_| view == View::Sent) else { return tag.text.into() };
+        if view == View::Graphite {
+            return tag.text.into();
+        }
+        let Some((label, value)) = tag.label() else { return tag.text.into() };
+
         let label = if self.is_verbatim { decoded(label) } else { label.into() };
         format!("{label}={value}").replace(';', SEMICOLON).into()
     }
 
     /// Applies `edit` to the name in `view`, and encodes the result. Tags that it does not change keep their encoding.
     pub(crate) fn edited(&self, view: View, edit: impl FnOnce(&[u8]) -> Vec<u8>) -> Vec<u8> {
-        let new = edit(self.shown(view).as_bytes());
-        let new = String::from_utf8_lossy(&new);
-        let unchanged =
-            HashMap::<_, _>::from_iter(self.tags.iter().map(|&it| (self.shown_tag(it, view), it)));
-        let mut parts = new.split(';');
+        let edited_bytes = edit(self.shown(view).as_bytes());
+        let edited_name = String::from_utf8_lossy(&edited_bytes);
+        let old_tags: HashMap<_, _> = self.tags.iter().map(|&tag| (self.shown_tag(tag, view), tag)).collect();
+
+        let mut parts = edited_name.split(';');
         let mut name = self.encode(parts.next().unwrap_or_default(), view);
         if self.is_verbatim {
             name.extend([";", VERBATIM]);
         }
+
         for part in parts {
-            match (unchanged.get(part), part.split_once('=')) {
-                (Some(tag), _) => tag.write(&mut name),
-                (None, Some((label, value))) if view == View::Sent => {
-                    let label = self.encode(label, view);
-                    let is_taken = |tag: &str| new.contains(&format!(";{tag}="));
-                    let tag = if label == "name" { exported(&label, is_taken) } else { label.clone() };
-                    write_tag(&tag, (&label, &self.with_semicolons(value)), true, &mut name);
-                }
-                (None, _) => name.extend([";", &tag_value(part)]),
+            if let Some(unchanged_tag) = old_tags.get(part) {
+                unchanged_tag.write(&mut name);
+            } else if view == View::Sent
+                && let Some((label, value)) = part.split_once('=')
+            {
+                let label = self.encode(label, view);
+                // Graphite reserves the tag `name`.
+                let is_taken = |tag: &str| edited_name.contains(&format!(";{tag}="));
+                let tag = if label == "name" { exported(&label, is_taken) } else { label.clone() };
+                write_tag(&tag, (&label, &self.with_semicolons(value)), true, &mut name);
+            } else {
+                name.extend([";", &tag_value(part)]);
             }
         }
-        (name + self.value_tag).into_bytes()
+
+        name.push_str(self.value_tag);
+        name.into_bytes()
     }
 
     /// Encodes a metric or label name. It may contain text that a rule has copied from a label value.
@@ -97,13 +118,19 @@ impl<'a> EncodedName<'a> {
 
     /// Reverses [`SEMICOLON`], unless the sender wrote that text itself.
     fn with_semicolons(&self, text: &str) -> String {
-        let path = self.is_verbatim.then_some(self.path);
-        let mut escaped = path.into_iter().chain(self.tags.iter().filter_map(|it| it.original));
-        let is_as_sent = self.tags.iter().filter_map(|it| it.label()).any(|(_, value)| value == text);
-        if !is_as_sent && escaped.any(|it| it.contains(SEMICOLON)) {
+        let is_original_value =
+            self.tags.iter().filter_map(|tag| tag.label()).any(|(_, value)| value == text);
+        if !is_original_value && self.has_escaped_semicolon() {
             text.replace(SEMICOLON, ";")
         } else {
             text.into()
         }
+    }
+
+    fn has_escaped_semicolon(&self) -> bool {
+        if self.is_verbatim && self.path.contains(SEMICOLON) {
+            return true;
+        }
+        self.tags.iter().filter_map(|tag| tag.original).any(|original| original.contains(SEMICOLON))
     }
 }

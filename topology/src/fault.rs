@@ -4,12 +4,12 @@ use std::error::Error;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-/// A topology error: its location, message and remedy.
+/// A topology error, warning or hint: its location, message and remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// The key, such as `agents.us-east.forward[0].to`. Empty if the error applies to the whole file.
+    /// The key, such as `agents.us-east.forward[0].to`. Empty if the diagnostic applies to the whole file.
     pub path: String,
-    /// The 1-based line number. `None` if it is unknown, or if the error applies to the whole file.
+    /// The 1-based line number. `None` if it is unknown, or if the diagnostic applies to the whole file.
     pub line: Option<usize>,
     /// The problem, in lower case and without a full stop.
     pub message: String,
@@ -18,12 +18,12 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// Creates an error for the whole file.
+    /// Creates a diagnostic for the whole file.
     pub(crate) fn of_file(message: impl Into<String>, fix: impl Into<String>) -> Fault {
         Fault { path: String::new(), line: None, message: message.into(), fix: fix.into() }
     }
 
-    /// Creates an error for a key, without a line number.
+    /// Creates a diagnostic for a key, without a line number.
     pub(crate) fn of_key(path: String, message: impl Into<String>, fix: impl Into<String>) -> Fault {
         Fault { path, ..Fault::of_file(message, fix) }
     }
@@ -62,29 +62,30 @@ impl Faults {
 }
 
 impl From<Fault> for Faults {
-    fn from(fault: Fault) -> Faults {
-        Faults::from(vec![fault])
+    fn from(error: Fault) -> Faults {
+        Faults::from(vec![error])
     }
 }
 
 impl From<Vec<Fault>> for Faults {
-    fn from(mut faults: Vec<Fault>) -> Faults {
-        faults.sort_by_key(|fault| fault.line);
-        Faults { file: None, faults }
+    fn from(mut errors: Vec<Fault>) -> Faults {
+        errors.sort_by_key(|error| error.line);
+        Faults { file: None, faults: errors }
     }
 }
 
 impl fmt::Display for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, fault) in self.faults.iter().enumerate() {
+        for (index, error) in self.faults.iter().enumerate() {
             if index > 0 {
                 writeln!(f)?;
             }
-            match (&self.file, fault.line) {
-                (Some(file), Some(line)) => write!(f, "{}:{line}: {fault}", file.display())?,
-                (Some(file), None) => write!(f, "{}: {fault}", file.display())?,
-                (None, Some(line)) => write!(f, "line {line}: {fault}")?,
-                (None, None) => write!(f, "{fault}")?,
+
+            match (&self.file, error.line) {
+                (Some(file), Some(line)) => write!(f, "{}:{line}: {error}", file.display())?,
+                (Some(file), None) => write!(f, "{}: {error}", file.display())?,
+                (None, Some(line)) => write!(f, "line {line}: {error}")?,
+                (None, None) => write!(f, "{error}")?,
             }
         }
         Ok(())

@@ -40,20 +40,22 @@ impl NextHop {
     ///
     /// Returns a message with the problem and its remedy.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let hop = |protocol, endpoint| Ok(Self { protocol, url: text.to_owned(), endpoint });
         match addresses::split_scheme(text)? {
             None | Some(("graphite", _)) => {
                 let endpoint = addresses::graphite(text)?;
                 Ok(Self { protocol: Scheme::Graphite, url: format!("graphite://{endpoint}"), endpoint })
             }
             Some((scheme, _)) if scheme.starts_with("stomp") => {
-                hop(Scheme::Stomp, addresses::broker_url(text)?.0)
+                let (endpoint, ..) = addresses::broker_url(text)?;
+                Ok(Self { protocol: Scheme::Stomp, url: text.to_owned(), endpoint })
             }
             Some(_) => {
-                let fix =
-                    "use graphite://HOST:PORT, stomp://HOST:PORT or prometheus+https://HOST/api/v1/write";
-                let unknown = || format!("`{}` is not a broker or database URL; {fix}", plain(text));
-                hop(Scheme::Prometheus, prometheus::url(text)?.ok_or_else(unknown)?.endpoint)
+                let Some(url) = prometheus::url(text)? else {
+                    let fix =
+                        "use graphite://HOST:PORT, stomp://HOST:PORT or prometheus+https://HOST/api/v1/write";
+                    return Err(format!("`{}` is not a broker or database URL; {fix}", plain(text)));
+                };
+                Ok(Self { protocol: Scheme::Prometheus, url: text.to_owned(), endpoint: url.endpoint })
             }
         }
     }
@@ -65,9 +67,12 @@ impl NextHop {
     /// Fails if the address is invalid or refers to a broker.
     pub fn parse_database(text: &str) -> Result<Self, String> {
         let hop = Self::parse(text)?;
-        let fault = "a consumer must write to a database; use graphite://HOST:PORT or \
-                     prometheus+https://HOST/api/v1/write";
-        if hop.protocol == Scheme::Stomp { Err(fault.to_owned()) } else { Ok(hop) }
+        if hop.protocol == Scheme::Stomp {
+            let message = "a consumer must write to a database; use graphite://HOST:PORT or \
+                           prometheus+https://HOST/api/v1/write";
+            return Err(message.to_owned());
+        }
+        Ok(hop)
     }
 
     /// The name of the link, broker or consumer generated for this next hop.
@@ -86,9 +91,10 @@ impl NextHop {
 ///
 /// Returns a message that explains the naming rule.
 pub fn parse_name(text: &str) -> Result<String, String> {
-    is_name(text)
-        .then(|| text.to_owned())
-        .ok_or_else(|| format!("`{}` is not a valid name; {NAME_RULE}", plain(text)))
+    if !is_name(text) {
+        return Err(format!("`{}` is not a valid name; {NAME_RULE}", plain(text)));
+    }
+    Ok(text.to_owned())
 }
 
 /// The options for a starter topology.
@@ -121,7 +127,7 @@ pub struct Here<'a> {
 
 impl std::fmt::Debug for Here<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Here").field("spool_dir", &self.spool_dir).finish_non_exhaustive()
+        f.debug_struct("LocalHostInfo").field("spool_dir", &self.spool_dir).finish_non_exhaustive()
     }
 }
 
@@ -141,25 +147,34 @@ mesh: {mesh}
 
 impl First {
     /// Renders the file. [`crate::Topology::parse`] detects incompatible options.
-    pub fn text(&self, here: Here<'_>) -> String {
-        let hops = std::iter::once(&self.to).chain(&self.consumer).map(|hop| &hop.endpoint);
-        let near = hops.filter(|hop| is_loopback(&hop.host) || (here.is_own)(&hop.host));
-        let mut ports = Ports(near.map(|hop| hop.port).collect());
-        [head(&self.mesh), self.broker(here), self.agent(here, &mut ports), self.consumer(&mut ports)]
-            .concat()
+    pub fn text(&self, local_host: Here<'_>) -> String {
+        // The listeners must avoid the port of a broker or database on this host.
+        let endpoints = std::iter::once(&self.to).chain(&self.consumer).map(|hop| &hop.endpoint);
+        let local_endpoints =
+            endpoints.filter(|endpoint| is_loopback(&endpoint.host) || (local_host.is_own)(&endpoint.host));
+        let mut ports = Ports(local_endpoints.map(|endpoint| endpoint.port).collect());
+
+        let mut text = head(&self.mesh);
+        text += &self.broker(local_host);
+        text += &self.agent(local_host, &mut ports);
+        text += &self.consumer(&mut ports);
+        text
     }
 
-    fn broker(&self, here: Here<'_>) -> String {
+    fn broker(&self, local_host: Here<'_>) -> String {
         if self.to.protocol != Scheme::Stomp {
             return String::new();
         }
-        let (url, login) = (scalar(&self.to.url), self.login(here, "    "));
+
+        let url = scalar(&self.to.url);
+        let login = self.login(local_host, "    ");
         let acks = match self.consumer {
             Some(_) => {
                 "    # The agent keeps each metric until the consumer has written it. See docs/acknowledgements.md for the permissions.\n    acks: end-to-end\n"
             }
             None => "",
         };
+
         format!(
             "
 brokers:
@@ -170,50 +185,32 @@ brokers:
         )
     }
 
-    fn login(&self, here: Here<'_>, indent: &str) -> String {
+    fn login(&self, local_host: Here<'_>, indent: &str) -> String {
         let Some(login) = &self.login else { return String::new() };
-        let (login, file) = (scalar(login), scalar(&here.passcode_file.to_string_lossy()));
+
+        let login = scalar(login);
+        let file = scalar(&local_host.passcode_file.to_string_lossy());
         format!("{indent}login: {login}\n{indent}passcode_file: {file} # its first line is the passcode\n")
     }
 
-    fn agent(&self, here: Here<'_>, ports: &mut Ports) -> String {
-        let (ip, access) = match self.open {
-            true => (
-                "0.0.0.0",
-                "Any host that can reach these ports can send. See docs/security.md for authentication and TLS.\n    \
-                 open: true",
-            ),
-            false => (
-                "127.0.0.1",
-                "Only this host may send. For other hosts, listen on 0.0.0.0 and add `open: true` or `users`.",
-            ),
+    fn agent(&self, local_host: Here<'_>, ports: &mut Ports) -> String {
+        let ip = if self.open { "0.0.0.0" } else { "127.0.0.1" };
+        let access = if self.open {
+            "Any host that can reach these ports can send. See docs/security.md for authentication and TLS.\n    \
+             open: true"
+        } else {
+            "Only this host may send. For other hosts, listen on 0.0.0.0 and add `open: true` or `users`."
         };
-        let [stomp, graphite, http] =
-            [&STOMP_PORTS[..], &GRAPHITE_PORTS, &HTTP_PORTS].map(|it| ports.take(it));
-        let moved = |port: u16, usual: u16| match port == usual {
-            true => String::new(),
-            false => format!(". Another program on this host uses port {usual}"),
-        };
-        let (stomp_moved, graphite_moved) =
-            (moved(stomp, STOMP_PORTS[0]), moved(graphite, GRAPHITE_PORTS[0]));
-        let mut forward = match self.to.protocol {
-            Scheme::Stomp if self.consumer.is_some() => format!(
-                "      to: {BROKER}\n      encoding: zstd # use `plain` if programs other than Packetboat read the \
-                 queue\n"
-            ),
-            Scheme::Stomp => format!("      to: {BROKER}\n"),
-            Scheme::Graphite | Scheme::Prometheus => format!(
-                "      name: {} # identifies the backlog, which survives an address change\n      to: {}\n{}",
-                self.to.name(),
-                scalar(&self.to.url),
-                self.login(here, "      "),
-            ),
-        };
-        if self.to.protocol == Scheme::Graphite {
-            forward +=
-                "      hold: { for: 6h } # keeps delivered metrics, to replay them when Graphite restarts\n";
-        }
-        let (name, dir) = (scalar(&self.agent), scalar(&here.spool_dir.to_string_lossy()));
+
+        let stomp = ports.take(&STOMP_PORTS);
+        let graphite = ports.take(&GRAPHITE_PORTS);
+        let http = ports.take(&HTTP_PORTS);
+        let stomp_note = port_conflict_note(stomp, STOMP_PORT);
+        let graphite_note = port_conflict_note(graphite, GRAPHITE_PORT);
+
+        let name = scalar(&self.agent);
+        let dir = scalar(&local_host.spool_dir.to_string_lossy());
+        let forward = self.render_forward(local_host);
         format!(
             "
 agents:
@@ -221,8 +218,8 @@ agents:
   {name}:
     # {access}
     listen:
-      stomp: {ip}:{stomp} # STOMP clients, such as `packetboat emit`{stomp_moved}
-      graphite: {ip}:{graphite} # Graphite plaintext, TCP and UDP{graphite_moved}
+      stomp: {ip}:{stomp} # STOMP clients, such as `packetboat emit`{stomp_note}
+      graphite: {ip}:{graphite} # Graphite plaintext, TCP and UDP{graphite_note}
       http: {ip}:{http} # status page, `packetboat status` and Prometheus
 
     # Stores metrics until the next hop confirms them. Default limit: 4GiB, capped at half of the free space.
@@ -236,9 +233,34 @@ agents:
         )
     }
 
+    fn render_forward(&self, local_host: Here<'_>) -> String {
+        let mut forward = match self.to.protocol {
+            Scheme::Stomp if self.consumer.is_some() => format!(
+                "      to: {BROKER}\n      encoding: zstd # use `plain` if programs other than Packetboat read the \
+                 queue\n"
+            ),
+            Scheme::Stomp => format!("      to: {BROKER}\n"),
+            Scheme::Graphite | Scheme::Prometheus => format!(
+                "      name: {} # identifies the backlog, which survives an address change\n      to: {}\n{}",
+                self.to.name(),
+                scalar(&self.to.url),
+                self.login(local_host, "      "),
+            ),
+        };
+
+        if self.to.protocol == Scheme::Graphite {
+            forward +=
+                "      hold: { for: 6h } # keeps delivered metrics, to replay them when Graphite restarts\n";
+        }
+        forward
+    }
+
     fn consumer(&self, ports: &mut Ports) -> String {
         let Some(database) = &self.consumer else { return String::new() };
-        let (name, url, http) = (database.name(), scalar(&database.url), ports.take(&HTTP_PORTS));
+
+        let name = database.name();
+        let url = scalar(&database.url);
+        let http = ports.take(&HTTP_PORTS);
         format!(
             "
 consumers:
@@ -250,6 +272,14 @@ consumers:
 "
         )
     }
+}
+
+/// Explains why a listener does not use its default port. Empty if it does.
+fn port_conflict_note(port: u16, default_port: u16) -> String {
+    if port == default_port {
+        return String::new();
+    }
+    format!(". Another program on this host uses port {default_port}")
 }
 
 /// The ports in use on this host.
@@ -266,12 +296,17 @@ impl Ports {
 
 /// Formats a string as a YAML scalar, quoting it if necessary.
 pub fn scalar(text: &str) -> String {
-    let is_word = text.starts_with(|it: char| it.is_ascii_alphabetic() || it == '/')
-        && text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./".contains(it))
-        && !["true", "false", "null", "yes", "no", "on", "off"]
-            .iter()
-            .any(|word| word.eq_ignore_ascii_case(text));
-    if is_word { text.to_owned() } else { serde_json::Value::from(text).to_string() }
+    const KEYWORDS: [&str; 7] = ["true", "false", "null", "yes", "no", "on", "off"];
+
+    let is_word = text.starts_with(|char: char| char.is_ascii_alphabetic() || char == '/')
+        && text.chars().all(|char| char.is_ascii_alphanumeric() || "-_./".contains(char));
+    let is_keyword = KEYWORDS.iter().any(|keyword| keyword.eq_ignore_ascii_case(text));
+    if is_word && !is_keyword {
+        return text.to_owned();
+    }
+
+    // YAML accepts JSON strings.
+    serde_json::Value::from(text).to_string()
 }
 
 #[cfg(test)]
@@ -285,11 +320,14 @@ mod tests {
         First { mesh: "m".into(), agent: "a".into(), to, login: None, consumer: None, open: false }
     }
 
-    fn mesh(first: &First) -> Mesh {
-        let (spool_dir, passcode_file) = (Path::new("/my spool #1"), Path::new("/p"));
-        let text = first.text(Here { spool_dir, passcode_file, is_own: &|host| host == "own" });
-        let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}\n{text}"));
-        assert_eq!((mesh.warnings(), &*mesh.agents[0].spool.dir), (vec![], spool_dir));
+    fn mesh(starter: &First) -> Mesh {
+        let spool_dir = Path::new("/my spool #1");
+        let passcode_file = Path::new("/p");
+        let text = starter.text(Here { spool_dir, passcode_file, is_own: &|host| host == "own" });
+        let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}\n{text}"));
+
+        assert_eq!(mesh.warnings(), []);
+        assert_eq!(mesh.agents[0].spool.dir, spool_dir);
         assert_eq!(mesh.hints(), []);
         mesh
     }
@@ -299,12 +337,19 @@ mod tests {
         let databases = ["g", "localhost", "[::1]:9613", "graphite://g:1", "prometheus+https://p/push?a=b"];
         for to in databases.into_iter().chain(["stomp://localhost", "stomp+tls://[2001:db8::1]"]) {
             for (open, name) in [(false, "edge"), (true, "007"), (false, "True"), (true, "1e3")] {
-                let mut first = First { open, mesh: name.into(), agent: name.into(), ..first(to) };
-                first.login = (open && first.to.protocol != Scheme::Graphite).then(|| "a: b".to_owned());
-                assert_eq!(mesh(&first).agents[0].name, name);
-                for database in databases.into_iter().filter(|_| first.to.protocol == Scheme::Stomp) {
+                let mut starter = First { open, mesh: name.into(), agent: name.into(), ..first(to) };
+                if open && starter.to.protocol != Scheme::Graphite {
+                    starter.login = Some("a: b".to_owned());
+                }
+                assert_eq!(mesh(&starter).agents[0].name, name);
+
+                // Only a broker can have a consumer.
+                if starter.to.protocol != Scheme::Stomp {
+                    continue;
+                }
+                for database in databases {
                     let consumer = Some(NextHop::parse_database(database).unwrap());
-                    assert_eq!(mesh(&First { consumer, ..first.clone() }).consumers.len(), 1);
+                    assert_eq!(mesh(&First { consumer, ..starter.clone() }).consumers.len(), 1);
                 }
             }
         }
@@ -314,10 +359,9 @@ mod tests {
     fn a_broker_gets_zstd_only_if_its_reader_is_known() {
         let encoding =
             |consumer| mesh(&First { consumer, ..first("stomp://mq") }).agents[0].forward[0].encoding;
-        assert_eq!(
-            [None, NextHop::parse_database("g").ok()].map(encoding),
-            [Encoding::Plain, Encoding::Zstd]
-        );
+
+        assert_eq!(encoding(None), Encoding::Plain);
+        assert_eq!(encoding(NextHop::parse_database("g").ok()), Encoding::Zstd);
     }
 
     #[test]
@@ -326,6 +370,7 @@ mod tests {
             let listen = mesh(&first(to)).agents.remove(0).listen;
             [Protocol::Stomp, Protocol::Graphite].map(|protocol| listen.plain(protocol).unwrap().port())
         };
+
         assert_eq!(["g", "localhost", "own"].map(ports), [[61613, 2003], [61613, 2113], [61613, 2113]]);
         assert_eq!(ports("stomp://127.0.0.1"), [61623, 2003]);
     }
@@ -335,9 +380,10 @@ mod tests {
         for (text, fix) in
             [("amqp://mq", "stomp://HOST:PORT"), ("https://p", "prometheus+https://p"), ("g:x", "a number")]
         {
-            let fault = NextHop::parse(text).unwrap_err();
-            assert!(fault.contains(fix), "{fault}");
+            let error = NextHop::parse(text).unwrap_err();
+            assert!(error.contains(fix), "{error}");
         }
+
         assert!(NextHop::parse_database("stomp://mq").is_err());
     }
 }

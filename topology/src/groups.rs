@@ -1,15 +1,16 @@
 //! Groups values by key, preserving file order.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::hash::Hash;
 
 /// Groups values by key. No group is empty. Groups and values keep their input order.
 pub(crate) fn grouped<K: Hash + Eq + Clone, V>(items: impl IntoIterator<Item = (K, V)>) -> Vec<(K, Vec<V>)> {
     let mut groups: Vec<(K, Vec<V>)> = Vec::new();
-    let mut places = HashMap::new();
+    let mut index_by_key = HashMap::new();
     for (key, value) in items {
-        let place = *places.entry(key.clone()).or_insert(groups.len());
-        match groups.get_mut(place) {
+        let index = *index_by_key.entry(key.clone()).or_insert(groups.len());
+        match groups.get_mut(index) {
             Some((_, values)) => values.push(value),
             None => groups.push((key, vec![value])),
         }
@@ -21,9 +22,12 @@ pub(crate) fn grouped<K: Hash + Eq + Clone, V>(items: impl IntoIterator<Item = (
 pub(crate) fn repeats<K: Hash + Eq, V: Copy>(
     items: impl IntoIterator<Item = (K, V)>,
 ) -> impl Iterator<Item = (V, V)> {
-    let mut firsts = HashMap::new();
-    items.into_iter().enumerate().filter_map(move |(number, (key, value))| {
-        let (first_number, first) = *firsts.entry(key).or_insert((number, value));
-        (first_number != number).then_some((value, first))
+    let mut first_values = HashMap::new();
+    items.into_iter().filter_map(move |(key, value)| match first_values.entry(key) {
+        Entry::Occupied(entry) => Some((value, *entry.get())),
+        Entry::Vacant(entry) => {
+            entry.insert(value);
+            None
+        }
     })
 }

@@ -7,32 +7,54 @@ use crate::text::is_invisible;
 /// Maximum number of lines to report.
 const LINES_MAX: usize = 20;
 
-/// Returns the `faults` of `text`. If removing invisible characters changes the errors, instead reports the lines that
+/// Returns the `errors` of `text`. If removing invisible characters changes the errors, instead reports the lines that
 /// contain those characters, followed by the remaining errors.
-pub(crate) fn blame(text: &str, faults: Vec<Fault>, faults_of: impl Fn(&str) -> Vec<Fault>) -> Vec<Fault> {
-    let found: Vec<Fault> = (1..).zip(text.lines()).filter_map(fault).take(LINES_MAX).collect();
-    if found.is_empty() {
-        return faults;
+pub(crate) fn blame(text: &str, errors: Vec<Fault>, find_errors: impl Fn(&str) -> Vec<Fault>) -> Vec<Fault> {
+    let character_errors: Vec<Fault> = (1..)
+        .zip(text.lines())
+        .filter_map(|(line_number, line)| fault(line_number, line))
+        .take(LINES_MAX)
+        .collect();
+    if character_errors.is_empty() {
+        return errors;
     }
-    let meant = |char| if is_odd(char) { char.is_whitespace().then_some(' ') } else { Some(char) };
-    let remaining = faults_of(&text.chars().filter_map(meant).collect::<String>());
-    if remaining == faults { faults } else { [found, remaining].concat() }
+
+    let remaining_errors = find_errors(&replace_invisible_chars(text));
+    if remaining_errors == errors {
+        return errors;
+    }
+    [character_errors, remaining_errors].concat()
+}
+
+/// Replaces special spaces with regular ones, and removes other invisible characters.
+fn replace_invisible_chars(text: &str) -> String {
+    let mut clean_text = String::new();
+    for char in text.chars() {
+        if !is_odd(char) {
+            clean_text.push(char);
+        } else if char.is_whitespace() {
+            clean_text.push(' ');
+        }
+    }
+    clean_text
 }
 
 fn is_odd(char: char) -> bool {
     is_invisible(char) && !matches!(char, '\t' | '\r' | '\n')
 }
 
-fn fault((number, line): (usize, &str)) -> Option<Fault> {
-    let (column, char) =
-        (1..).zip(line.chars().take_while(|char| *char != '#')).find(|(_, it)| is_odd(*it))?;
-    let (what, fix) = match char {
+/// Reports the first invisible character of a line, ignoring comments.
+fn fault(line_number: usize, line: &str) -> Option<Fault> {
+    let chars_before_comment = line.chars().take_while(|char| *char != '#');
+    let (column, char) = (1..).zip(chars_before_comment).find(|(_, char)| is_odd(*char))?;
+
+    let (description, fix) = match char {
         '\u{a0}' | '\u{202f}' => ("a no-break space", "replace each with a regular space"),
         _ if char.is_whitespace() => ("a special space", "replace each with a regular space"),
         _ => ("an invisible character", "remove it"),
     };
-    let message = format!("column {column} contains {what}, U+{:04X}", u32::from(char));
-    Some(Fault { line: Some(number), ..Fault::of_file(message, fix) })
+    let message = format!("column {column} contains {description}, U+{:04X}", u32::from(char));
+    Some(Fault { line: Some(line_number), ..Fault::of_file(message, fix) })
 }
 
 #[cfg(test)]
@@ -44,9 +66,11 @@ mod tests {
         let expected =
             "line 4: column 3 contains a no-break space, U+00A0; replace each with a regular space";
         check("mesh: m\nagents:\n  a:\n  \u{a0}\u{a0}serve: true\n    open: false\n", expected);
+
         let expected =
             "line 1: column 6 contains a no-break space, U+00A0; replace each with a regular space";
         check("mesh:\u{a0}m\n\nagents: { a: {} }", expected);
+
         let expected = "line 2: column 1 contains an invisible character, U+200B; remove it";
         check("mesh: m\n\u{200b}agents: { a: {} }", expected);
     }

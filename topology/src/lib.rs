@@ -4,7 +4,7 @@
 //! file passes through these modules:
 //!
 //! ```text
-//! text --yaml--> tree with lines --check--> model::Mesh        or every Fault at once
+//! text --yaml--> tree with lines --check--> model::Mesh        or all errors at once
 //! ```
 //!
 //! - `yaml` parses the text into a tree that preserves duplicate keys and line numbers. It detects values that YAML
@@ -91,6 +91,9 @@ pub use model::{Mesh, NoSuchNode};
 /// Maximum size of a topology file, in bytes. An agent with TLS and a user at its hub takes about 500 bytes.
 pub const FILE_SIZE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
+/// The number of digest bytes in a [`fingerprint`].
+const FINGERPRINT_BYTES: usize = 6;
+
 /// Reads a YAML file into a [`Mesh`].
 #[derive(Debug)]
 pub struct Topology;
@@ -113,7 +116,8 @@ impl Topology {
     /// The same as for [`Topology::load`].
     pub fn load_with_fingerprint(path: &Path) -> Result<(Mesh, String), Faults> {
         let text = Topology::read(path)?;
-        Ok((Topology::parse(&text).map_err(|faults| faults.in_file(path))?, fingerprint(&text)))
+        let mesh = Topology::parse(&text).map_err(|errors| errors.in_file(path))?;
+        Ok((mesh, fingerprint(&text)))
     }
 
     /// Reads the file at `path` without validating its content.
@@ -122,7 +126,7 @@ impl Topology {
     ///
     /// Returns a single error if the file is unreadable, too large or not UTF-8.
     pub fn read(path: &Path) -> Result<String, Faults> {
-        read_text(path).map_err(|fault| Faults::from(vec![fault]).in_file(path))
+        read_text(path).map_err(|error| Faults::from(error).in_file(path))
     }
 
     /// Checks a topology that is already in memory.
@@ -134,35 +138,54 @@ impl Topology {
         if text.len() as u64 > FILE_SIZE_BYTES_MAX {
             return Err(too_large().into());
         }
+
         let text = text.strip_prefix(text::BYTE_ORDER_MARK).unwrap_or(text);
-        let read = |text: &str| check::check(yaml::read(text).map_err(|fault| vec![fault])?);
-        let faults_of = |text: &str| read(text).err().unwrap_or_default();
-        Ok(read(text).map_err(|faults| invisible::blame(text, faults, faults_of))?)
+        match parse_and_validate(text) {
+            Ok(mesh) => Ok(mesh),
+            Err(errors) => {
+                let find_errors = |text: &str| parse_and_validate(text).err().unwrap_or_default();
+                Err(invisible::blame(text, errors, find_errors).into())
+            }
+        }
     }
+}
+
+fn parse_and_validate(text: &str) -> Result<Mesh, Vec<Fault>> {
+    let document = yaml::read(text).map_err(|error| vec![error])?;
+    check::check(document)
 }
 
 /// Hashes a topology so that two files can be compared. Ignores line endings, empty lines and comment-only lines.
 pub fn fingerprint(text: &str) -> String {
-    let lines = text.strip_prefix(text::BYTE_ORDER_MARK).unwrap_or(text).lines().map(str::trim_end);
-    let lines = lines.filter(|line| !line.is_empty() && !line.trim_start().starts_with('#'));
-    let digest =
-        lines.fold(Md5::new(), |digest, line| digest.chain_update(line).chain_update("\n")).finalize();
-    digest.iter().take(6).map(|byte| format!("{byte:02x}")).collect()
+    let text = text.strip_prefix(text::BYTE_ORDER_MARK).unwrap_or(text);
+
+    let mut hasher = Md5::new();
+    for line in text.lines().map(str::trim_end) {
+        if line.is_empty() || line.trim_start().starts_with('#') {
+            continue;
+        }
+        hasher.update(line);
+        hasher.update("\n");
+    }
+
+    hasher.finalize().iter().take(FINGERPRINT_BYTES).map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn read_text(path: &Path) -> Result<String, Fault> {
     let bytes = read_bounded(path).map_err(|cause| {
         Fault::of_file(format!("cannot be read: {cause}"), "specify a topology file that this user can read")
     })?;
+
     if bytes.len() as u64 > FILE_SIZE_BYTES_MAX {
         return Err(too_large());
     }
     if text::is_utf16(&bytes) {
         return Err(Fault::of_file("is UTF-16", text::SAVE_AS_UTF8));
     }
+
     String::from_utf8(bytes).map_err(|cause| {
-        let valid = &cause.as_bytes()[..cause.utf8_error().valid_up_to()];
-        let line = 1 + valid.iter().filter(|&&byte| byte == b'\n').count();
+        let valid_prefix = &cause.as_bytes()[..cause.utf8_error().valid_up_to()];
+        let line = 1 + valid_prefix.iter().filter(|&&byte| byte == b'\n').count();
         Fault { line: Some(line), ..Fault::of_file("is not valid UTF-8", "save the file as UTF-8") }
     })
 }

@@ -20,9 +20,9 @@ pub(crate) const NAME_RULE: &str =
 /// Whether `text` is a valid name. Names appear in header values, metric labels, directories, systemd
 /// instances and key paths.
 pub(crate) fn is_name(text: &str) -> bool {
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     text.len() <= NAME_BYTES_MAX
-        && text.bytes().all(fits)
+        && text.bytes().all(is_allowed)
         && text.bytes().next().is_some_and(|first| first.is_ascii_alphanumeric())
 }
 
@@ -32,7 +32,7 @@ pub(crate) fn closest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a s
         .into_iter()
         .take(CANDIDATES_MAX)
         .map(|candidate| (strsim::jaro_winkler(word, candidate), candidate))
-        .filter(|(likeness, _)| *likeness >= LIKENESS_MIN)
+        .filter(|(similarity, _)| *similarity >= LIKENESS_MIN)
         .max_by(|(a, _), (b, _)| a.total_cmp(b))
         .map(|(_, candidate)| candidate)
 }
@@ -45,6 +45,7 @@ pub fn plain(text: &str) -> String {
             out.push_str("...");
             break;
         }
+
         if is_invisible(char) {
             // Writing into a String does not fail.
             _ = write!(out, "{}", char.escape_unicode());
@@ -64,6 +65,7 @@ mod tests {
         for good in ["eu", "us-east_1", "7", &"a".repeat(64)] {
             assert!(is_name(good), "{good}");
         }
+
         for bad in ["", "-eu", "_eu", ".", "..", "a.b", "a/b", "a b", "a:b", "é", "a\n", &"a".repeat(65)] {
             assert!(!is_name(bad), "{bad}");
         }

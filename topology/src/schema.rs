@@ -15,15 +15,17 @@ pub fn schema() -> Value {
 }
 
 fn map(keys: &[Key]) -> Value {
-    let property = |key: &Key| {
+    let mut properties = Map::new();
+    for key in keys {
         let mut property = value(key.shape);
         property["description"] = json!(key.about);
-        (key.name.to_owned(), property)
-    };
+        properties.insert(key.name.to_owned(), property);
+    }
+
     let required: Vec<_> = keys.iter().filter(|key| key.is_required).map(|key| key.name).collect();
     json!({
         "type": ["object", "null"],
-        "properties": keys.iter().map(property).collect::<Map<_, _>>(),
+        "properties": properties,
         "required": required,
         "additionalProperties": false,
     })
@@ -36,11 +38,11 @@ fn value(shape: Shape) -> Value {
         Shape::Flag => json!({ "type": "boolean" }),
         // Some YAML parsers treat `on` as a boolean.
         Shape::Switch => json!({ "enum": ["on", "off", true, false] }),
-        Shape::Count(most) => json!({ "type": "integer", "minimum": 1, "maximum": most }),
+        Shape::Count(max) => json!({ "type": "integer", "minimum": 1, "maximum": max }),
         Shape::Choice(words) => json!({ "enum": words.words() }),
         Shape::Map(keys) => map(keys),
-        Shape::Names(each) => json!({ "type": ["object", "null"], "additionalProperties": value(*each) }),
-        Shape::List(each) => json!({ "type": "array", "items": value(*each) }),
+        Shape::Names(item) => json!({ "type": ["object", "null"], "additionalProperties": value(*item) }),
+        Shape::List(item) => json!({ "type": "array", "items": value(*item) }),
         Shape::AnyOf(shapes) => json!({ "anyOf": shapes.iter().copied().map(value).collect::<Vec<_>>() }),
     }
 }
@@ -53,10 +55,14 @@ mod tests {
 
     #[test]
     fn the_shipped_schema_is_up_to_date() {
-        let shipped =
+        let shipped_schema =
             fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/topology.schema.json"))
                 .unwrap();
-        let present = serde_json::to_string_pretty(&schema()).unwrap() + "\n";
-        assert!(shipped == present, "run: packetboat topology schema > deploy/topology.schema.json");
+        let current_schema = serde_json::to_string_pretty(&schema()).unwrap() + "\n";
+
+        assert!(
+            shipped_schema == current_schema,
+            "run: packetboat topology schema > deploy/topology.schema.json"
+        );
     }
 }

@@ -14,8 +14,8 @@ use crate::model::Agent;
 /// Checks the errors for `text`, as an operator sees them.
 #[track_caller]
 pub(crate) fn check(text: &str, expected: &str) {
-    let faults = Topology::parse(text).expect_err("no error was found").to_string();
-    assert_eq!(faults, expected, "\n--- found:\n{faults}\n--- expected:\n{expected}\n--- in:\n{text}");
+    let errors = Topology::parse(text).expect_err("no error was found").to_string();
+    assert_eq!(errors, expected, "\n--- found:\n{errors}\n--- expected:\n{expected}\n--- in:\n{text}");
 }
 
 /// Checks the errors for an agent `a` on line 4, in a mesh `m` with a broker `eu`.
@@ -29,8 +29,13 @@ pub(crate) fn check_agent(settings: &str, expected: &str) {
 pub(crate) fn agent(settings: &str) -> Agent {
     match Topology::parse(&with_agent(settings)) {
         Ok(mesh) => mesh.agent("a").expect("it is called `a`").clone(),
-        Err(faults) => panic!("{faults}"),
+        Err(errors) => panic!("{errors}"),
     }
+}
+
+#[track_caller]
+fn first_error(text: &str) -> Fault {
+    Topology::parse(text).unwrap_err().faults()[0].clone()
 }
 
 fn with_agent(settings: &str) -> String {
@@ -47,8 +52,7 @@ pub(crate) fn examples() -> BTreeMap<String, PathBuf> {
 fn an_empty_file_is_an_error() {
     let expected = "is empty; begin with `mesh: NAME` and an agent under `agents`";
     for text in ["", "\n\n", "# nothing yet\n"] {
-        let faults = Topology::parse(text).unwrap_err();
-        assert_eq!(faults.faults()[0].to_string(), expected);
+        assert_eq!(first_error(text).to_string(), expected);
     }
 }
 
@@ -93,13 +97,13 @@ fn broken_yaml_is_an_error_with_its_line() {
 
 #[test]
 fn a_key_that_is_not_a_string_is_an_error() {
-    let text = "mesh: m\n? [a]\n: b\n";
-    let fault = &Topology::parse(text).unwrap_err().faults()[0].clone();
-    assert_eq!(fault.line, Some(2));
-    assert!(fault.message.ends_with("expected a key that is plain text at line 2 column 3"), "{fault}");
-    let text = format!("mesh: m\n{}: b\n", "k".repeat(300));
-    let fault = &Topology::parse(&text).unwrap_err().faults()[0].clone();
-    assert_eq!((fault.line, &*fault.fix), (Some(2), "check for a missing `: `"));
+    let error = first_error("mesh: m\n? [a]\n: b\n");
+    assert_eq!(error.line, Some(2));
+    assert!(error.message.ends_with("expected a key that is plain text at line 2 column 3"), "{error}");
+
+    let error = first_error(&format!("mesh: m\n{}: b\n", "k".repeat(300)));
+    assert_eq!(error.line, Some(2));
+    assert_eq!(error.fix, "check for a missing `: `");
 }
 
 #[test]
@@ -109,6 +113,7 @@ x-notes: { since: 1.10, mehs: [1] }
 x-agent: &agent { region: eu, open: true }
 agents: { a: { <<: *agent, host: a } }";
     assert_eq!(Topology::parse(text).unwrap().agents[0].region.as_deref(), Some("eu"));
+
     check(
         "mesh: m\nagents: { a: { x-region: eu } }",
         "line 2: agents.a.x-region: unknown key `x-region`; did you mean `region`?",
@@ -122,9 +127,10 @@ agents: { a: { <<: *agent, host: a } }";
 
 #[test]
 fn a_merge_key_without_a_map_is_an_error() {
-    let fault = &Topology::parse("mesh: m\nagents: { a: { <<: 1 } }\n").unwrap_err().faults()[0].clone();
-    assert!(fault.message.contains("`<<` without a map"), "{fault}");
-    assert_eq!(fault.fix, "write `<<: *name` or `<<: [*name, *other]`");
+    let error = first_error("mesh: m\nagents: { a: { <<: 1 } }\n");
+
+    assert!(error.message.contains("`<<` without a map"), "{error}");
+    assert_eq!(error.fix, "write `<<: *name` or `<<: [*name, *other]`");
 }
 
 #[test]
@@ -138,9 +144,11 @@ agents:
 ",
     )
     .unwrap();
-    let c = mesh.agent("c").unwrap();
-    assert_eq!((c.region.as_deref(), c.host.as_deref()), (Some("two"), Some("c")));
-    assert_eq!(c.spool.max_size_bytes, Some(1 << 30));
+
+    let agent = mesh.agent("c").unwrap();
+    assert_eq!(agent.region.as_deref(), Some("two"));
+    assert_eq!(agent.host.as_deref(), Some("c"));
+    assert_eq!(agent.spool.max_size_bytes, Some(1 << 30));
 }
 
 #[test]
@@ -150,8 +158,10 @@ fn aliases_cannot_blow_up_a_small_file() {
         let alias = format!("*a{}", depth - 1);
         text.push_str(&format!("a{depth}: &a{depth} [{}]\n", vec![alias; 8].join(", ")));
     }
-    let fault = &Topology::parse(&text).unwrap_err().faults()[0].clone();
-    assert_eq!(fault.fix, "use fewer aliases (`*name`) of this value");
+
+    let error = first_error(&text);
+
+    assert_eq!(error.fix, "use fewer aliases (`*name`) of this value");
 }
 
 /// Each alias is a copy of the long text. Without a limit, this file takes 47 GB of memory.
@@ -159,9 +169,12 @@ fn aliases_cannot_blow_up_a_small_file() {
 fn aliases_of_a_long_text_cannot_blow_up_a_small_file() {
     let text =
         format!("mesh: m\nlong: &a {}\nall: [{}]\n", "k".repeat(500_000), vec!["*a"; 95_000].join(","));
-    let fault = &Topology::parse(&text).unwrap_err().faults()[0].clone();
-    assert!(fault.message.contains("too much text"), "{fault}");
-    assert_eq!((fault.line, &*fault.fix), (Some(2), "use fewer aliases (`*name`) of this value"));
+
+    let error = first_error(&text);
+
+    assert!(error.message.contains("too much text"), "{error}");
+    assert_eq!(error.line, Some(2));
+    assert_eq!(error.fix, "use fewer aliases (`*name`) of this value");
 }
 
 #[test]
@@ -172,6 +185,7 @@ fn a_value_that_yaml_changes_is_an_error() {
              us: {{ <<: *eu, vhost: us }}\nagents: {{ a: {{}} }}\n"
         )
     };
+
     let path = "line 5: brokers.eu.headers.send.api-version";
     check(
         &headers("1.10"),
@@ -181,10 +195,11 @@ fn a_value_that_yaml_changes_is_an_error() {
         &headers("0x1F"),
         &format!("{path}: `0x1F` would be read as 31; write 31 for a number, or quote it for a string"),
     );
+
     for value in ["'1.10'", "!!str 1.10", "1.0", "1.1", "007", "1.10.2"] {
-        let mesh = Topology::parse(&headers(value)).unwrap_or_else(|faults| panic!("{faults}"));
-        let written = value.trim_start_matches("!!str ").trim_matches('\'');
-        assert!(mesh.brokers.iter().all(|broker| broker.stomp.send_headers[0].1 == written), "{value}");
+        let mesh = Topology::parse(&headers(value)).unwrap_or_else(|errors| panic!("{errors}"));
+        let expected = value.trim_start_matches("!!str ").trim_matches('\'');
+        assert!(mesh.brokers.iter().all(|broker| broker.stomp.send_headers[0].1 == expected), "{value}");
     }
 }
 
@@ -199,9 +214,10 @@ fn a_value_of_the_wrong_type_has_only_one_error() {
 #[test]
 fn deep_nesting_is_an_error() {
     for open in ["[", "{", "- ", "? ", "{a: "] {
-        let faults = Topology::parse(&open.repeat(1_000)).unwrap_err();
-        assert!(faults.faults()[0].message.starts_with("cannot be read as YAML"), "{faults}");
+        let errors = Topology::parse(&open.repeat(1_000)).unwrap_err();
+        assert!(errors.faults()[0].message.starts_with("cannot be read as YAML"), "{errors}");
     }
+
     check(
         &format!("mesh: m\nagents: {}", "{a: ".repeat(100_000)),
         "line 2: 100000 brackets are unclosed; close them; a topology needs only a few levels of nesting",
@@ -218,8 +234,10 @@ fn a_byte_order_mark_and_crlf_are_accepted() {
 fn the_booleans_of_yaml_1_1_are_strings() {
     let text = "mesh: NO\nbrokers: { on: { urls: [stomp://mq], login: 0123 } }\n\
                 agents: { 1: { region: yes, forward: { to: on } } }\n";
-    let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
-    assert_eq!((&*mesh.name, &*mesh.agents[0].name), ("NO", "1"));
+    let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
+
+    assert_eq!(mesh.name, "NO");
+    assert_eq!(mesh.agents[0].name, "1");
     assert_eq!(mesh.agents[0].region.as_deref(), Some("yes"));
     assert_eq!(mesh.brokers[0].stomp.login.as_deref(), Some("0123"));
 }
@@ -227,20 +245,22 @@ fn the_booleans_of_yaml_1_1_are_strings() {
 #[test]
 fn a_file_that_cannot_be_read_is_an_error() {
     let dir = env!("CARGO_MANIFEST_DIR");
-    let faults = Topology::load(&Path::new(dir).join("no-such.yaml")).unwrap_err();
+    let errors = Topology::load(&Path::new(dir).join("no-such.yaml")).unwrap_err();
     let fix = "specify a topology file that this user can read";
     assert_eq!(
-        faults.to_string(),
+        errors.to_string(),
         format!("{dir}/no-such.yaml: cannot be read: No such file or directory (os error 2); {fix}")
     );
-    let faults = Topology::load(Path::new(dir)).unwrap_err();
-    assert_eq!(faults.to_string(), format!("{dir}: cannot be read: Is a directory (os error 21); {fix}"));
+
+    let errors = Topology::load(Path::new(dir)).unwrap_err();
+    assert_eq!(errors.to_string(), format!("{dir}: cannot be read: Is a directory (os error 21); {fix}"));
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn five_thousand_agents_with_tls_and_users_fit() {
-    let (mut agents, mut users) = (String::new(), String::new());
+    let mut agents = String::new();
+    let mut users = String::new();
     for number in 0..5000 {
         agents += &format!(
             "  site-{number}:
@@ -257,28 +277,33 @@ fn five_thousand_agents_with_tls_and_users_fit() {
     }
     let hub = "  hub:\n    host: hub\n    listen: { stomp+tls: 0.0.0.0:1 }\n    tls: { cert: /c, key: /k, client_ca: /ca }";
     let text = format!("mesh: m\nagents:\n{agents}{hub}\n    users:\n{users}");
-    let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{}", faults.faults()[0]));
+
+    let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{}", errors.faults()[0]));
+
     assert_eq!(mesh.view("hub").complete_origins.len(), 5000);
     assert_eq!(plan::plan(&mesh, &mesh), []);
 }
 
 #[test]
 fn an_endless_file_is_an_error() {
-    let faults = Topology::load(Path::new("/dev/zero")).unwrap_err();
+    let errors = Topology::load(Path::new("/dev/zero")).unwrap_err();
     let expected = "/dev/zero: is larger than 8 MiB; check that this is the right file, or split the mesh";
-    assert_eq!(faults.to_string(), expected);
-    let faults = Topology::parse(&" ".repeat(8 * 1024 * 1024 + 1)).unwrap_err();
-    assert!(faults.to_string().starts_with("is larger than 8 MiB"));
+    assert_eq!(errors.to_string(), expected);
+
+    let errors = Topology::parse(&" ".repeat(8 * 1024 * 1024 + 1)).unwrap_err();
+    assert!(errors.to_string().starts_with("is larger than 8 MiB"));
 }
 
 #[test]
 fn a_file_that_is_not_utf8_is_an_error() {
     let path = std::env::temp_dir().join(format!("packetboat-topology-{}.yaml", std::process::id()));
     fs::write(&path, b"mesh: m\nregion: K\xf6ln\n").unwrap();
-    let faults = Topology::load(&path).unwrap_err();
+
+    let errors = Topology::load(&path).unwrap_err();
     fs::remove_file(&path).unwrap();
+
     assert_eq!(
-        faults.to_string(),
+        errors.to_string(),
         format!("{}:2: is not valid UTF-8; save the file as UTF-8", path.display())
     );
 }
@@ -301,7 +326,9 @@ agents:
     forward: { to: us-east }
 mesh: emca
 ";
-    let faults = Topology::parse(text).unwrap_err().in_file(Path::new("topology.yaml"));
+
+    let errors = Topology::parse(text).unwrap_err().in_file(Path::new("topology.yaml"));
+
     let expected = [
         "3: brokers.eu.vhots: unknown key `vhots`; did you mean `vhost`?",
         "6: agents.us-east.spool.dir: `spool` is a relative path; use an absolute path (`~` and `$` are not expanded)",
@@ -320,19 +347,23 @@ mesh: emca
         "14: mesh: is already defined on line 1; remove the duplicate",
     ];
     let expected: Vec<_> = expected.iter().map(|line| format!("topology.yaml:{line}")).collect();
-    assert_eq!(faults.to_string().lines().collect::<Vec<_>>(), expected);
+    assert_eq!(errors.to_string().lines().collect::<Vec<_>>(), expected);
 }
 
 /// Generates nearly valid topologies by replacing a random part of an example.
 fn nearly_topology() -> impl Strategy<Value = String> {
     let texts: Vec<_> = examples().values().map(|path| fs::read_to_string(path).unwrap()).collect();
-    let piece = "[a-z:{}\\[\\]&*!|>,#%@`~?<= \\-\n\t\"'0-9./]{0,12}|\\PC{0,4}|<<: \\*a|---\n|\\.\\.\\.\n";
-    let at = any::<prop::sample::Index>();
-    (prop::sample::select(texts), at, 0..60_usize, piece).prop_map(|(text, at, cut, piece)| {
-        let begin = text.floor_char_boundary(at.index(text.len()));
-        let end = text.floor_char_boundary((begin + cut).min(text.len()));
-        format!("{}{piece}{}", &text[..begin], &text[end..])
-    })
+    let replacement =
+        "[a-z:{}\\[\\]&*!|>,#%@`~?<= \\-\n\t\"'0-9./]{0,12}|\\PC{0,4}|<<: \\*a|---\n|\\.\\.\\.\n";
+    let position = any::<prop::sample::Index>();
+
+    (prop::sample::select(texts), position, 0..60_usize, replacement).prop_map(
+        |(text, position, length, replacement)| {
+            let begin = text.floor_char_boundary(position.index(text.len()));
+            let end = text.floor_char_boundary((begin + length).min(text.len()));
+            format!("{}{replacement}{}", &text[..begin], &text[end..])
+        },
+    )
 }
 
 proptest! {
@@ -351,11 +382,11 @@ proptest! {
     /// Each error has a message and a remedy.
     #[test]
     fn a_broken_topology_is_parsed_without_a_panic(text in nearly_topology()) {
-        if let Err(faults) = Topology::parse(&text) {
-            prop_assert!(!faults.faults().is_empty());
-            for fault in faults.faults() {
-                prop_assert!(!fault.message.is_empty() && !fault.fix.is_empty());
-                prop_assert!(fault.line.is_none_or(|line| line >= 1 && line <= text.lines().count() + 1));
+        if let Err(errors) = Topology::parse(&text) {
+            prop_assert!(!errors.faults().is_empty());
+            for error in errors.faults() {
+                prop_assert!(!error.message.is_empty() && !error.fix.is_empty());
+                prop_assert!(error.line.is_none_or(|line| line >= 1 && line <= text.lines().count() + 1));
             }
         }
     }

@@ -18,10 +18,17 @@ pub fn without_mark(mut text: &[u8]) -> &[u8] {
 
 /// Whether `text` looks like UTF-16, or like a line of it. In Latin text, every second byte is NUL.
 pub fn is_utf16(text: &[u8]) -> bool {
-    let is_latin = |pair: &[u8]| pair.iter().filter(|byte| **byte == 0).count() == 1;
-    let pairs = text.chunks_exact(2).take(8);
-    matches!(text, [0xff, 0xfe, ..] | [0xfe, 0xff, ..])
-        || (pairs.len() >= 2 && pairs.into_iter().all(is_latin))
+    const MIN_SAMPLE_UNITS: usize = 2;
+    const MAX_SAMPLE_UNITS: usize = 8;
+
+    let has_byte_order_mark = matches!(text, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    if has_byte_order_mark {
+        return true;
+    }
+
+    let is_latin = |unit: &[u8]| unit.iter().filter(|byte| **byte == 0).count() == 1;
+    let mut code_units = text.chunks_exact(2).take(MAX_SAMPLE_UNITS);
+    code_units.len() >= MIN_SAMPLE_UNITS && code_units.all(is_latin)
 }
 
 /// Whether `char` is invisible or could be mistaken for a space: Unicode control characters, whitespace other than
@@ -30,6 +37,7 @@ pub fn is_invisible(char: char) -> bool {
     if char.is_ascii() {
         return char.is_ascii_control();
     }
+
     char.is_control()
         || char.is_whitespace()
         || matches!(char,
@@ -42,13 +50,18 @@ pub fn is_invisible(char: char) -> bool {
 /// Whether `text` contains a non-ASCII invisible character that its script does not require.
 pub fn has_stray_invisible(text: &str) -> bool {
     let mut last_visible = ' ';
-    text.char_indices().any(|(at, char)| {
+    for (offset, char) in text.char_indices() {
         if char.is_ascii() || !is_invisible(char) {
             last_visible = char;
-            return false;
+            continue;
         }
-        !belongs_between(last_visible, char, text[at..].chars().nth(1).unwrap_or(' '))
-    })
+
+        let next_char = text[offset..].chars().nth(1).unwrap_or(' ');
+        if !belongs_between(last_visible, char, next_char) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Whether a script or an emoji needs the `invisible` character at this position.
@@ -56,6 +69,7 @@ fn belongs_between(before: char, invisible: char, after: char) -> bool {
     // Latin, Greek, Cyrillic and Armenian lie below U+0590, and need no invisible characters.
     let is_shaped = |char: char| char >= '\u{590}';
     let is_right_to_left = |char| ('\u{590}'..='\u{8ff}').contains(&char);
+
     match invisible {
         // Persian puts the non-joiner between a word and its ending. The word may be Latin.
         '\u{200c}' => is_shaped(before) || is_right_to_left(after),
@@ -85,7 +99,11 @@ impl Display for Visible<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for chunk in self.0.utf8_chunks() {
             for char in chunk.valid().chars() {
-                if is_invisible(char) { write!(f, "{}", char.escape_default())? } else { f.write_char(char)? }
+                if is_invisible(char) {
+                    write!(f, "{}", char.escape_default())?;
+                } else {
+                    f.write_char(char)?;
+                }
             }
             write!(f, "{}", chunk.invalid().escape_ascii())?;
         }
@@ -96,7 +114,7 @@ impl Display for Visible<'_> {
 /// Quotes a path for the shell.
 pub fn shell_word(path: &std::path::Path) -> String {
     let text = path.to_string_lossy();
-    let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./:@+".contains(it));
+    let is_plain = text.chars().all(|char| char.is_ascii_alphanumeric() || "-_./:@+".contains(char));
     if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
@@ -106,10 +124,10 @@ mod tests {
 
     #[test]
     fn each_byte_is_visible() {
-        let shown = |text: &[u8]| Visible(text).to_string();
-        assert_eq!(shown("größe \"a\\b\" 温度".as_bytes()), "größe \"a\\b\" 温度");
-        assert_eq!(shown(b"caf\xe9\r\x1b[2J\0"), r"caf\xe9\r\u{1b}[2J\u{0}");
-        assert_eq!(shown("\u{feff}a\u{a0}\u{202e}\u{3164}".as_bytes()), r"\u{feff}a\u{a0}\u{202e}\u{3164}");
+        let escape = |text: &[u8]| Visible(text).to_string();
+        assert_eq!(escape("größe \"a\\b\" 温度".as_bytes()), "größe \"a\\b\" 温度");
+        assert_eq!(escape(b"caf\xe9\r\x1b[2J\0"), r"caf\xe9\r\u{1b}[2J\u{0}");
+        assert_eq!(escape("\u{feff}a\u{a0}\u{202e}\u{3164}".as_bytes()), r"\u{feff}a\u{a0}\u{202e}\u{3164}");
     }
 
     #[test]
@@ -129,6 +147,7 @@ mod tests {
         ] {
             assert!(!has_stray_invisible(text), "{text:?}");
         }
+
         for text in [
             "a\u{fe0f}",
             "\u{200d}❤",
@@ -148,6 +167,7 @@ mod tests {
         for text in [&b"\xff\xfea\0"[..], b"\xfe\xff\0a", b"a\0 \x001\0", b"\0a\0 \x001\0\r\0"] {
             assert!(is_utf16(text), "{text:?}");
         }
+
         for text in [&b""[..], b"a\0", b"a 1\0", b"caf\xe9", b"\0\0\0\0"] {
             assert!(!is_utf16(text), "{text:?}");
         }

@@ -67,7 +67,8 @@ const OPEN_BRACKETS_MAX: usize = 1_000;
 
 /// The path of an entry of the map at `path`, such as `agents.us-east`.
 pub(crate) fn entry_path(path: &str, key: &str) -> String {
-    format!("{path}{}{}", if path.is_empty() { "" } else { "." }, plain(key))
+    let separator = if path.is_empty() { "" } else { "." };
+    format!("{path}{separator}{}", plain(key))
 }
 
 /// The path of an item of the list at `path`, such as `forward[0]`.
@@ -84,11 +85,14 @@ pub(crate) fn is_extension(path: &str) -> bool {
 pub(crate) fn read(text: &str) -> Result<Document, Fault> {
     bound_brackets(text)?;
     let reader = Reader::new(text);
-    let fault = |cause| reader.fault(&cause);
+    let convert_error = |cause| reader.fault(&cause);
+
+    // The first pass builds the tree.
     let mut documents = serde_yaml::Deserializer::from_str(text);
     let mut root = match documents.next() {
-        Some(first) => {
-            Next { reader: &reader, around: None, is_key: false }.deserialize(first).map_err(fault)?
+        Some(document) => {
+            let first_pass = Next { reader: &reader, around: None, is_key: false };
+            first_pass.deserialize(document).map_err(convert_error)?
         }
         None => Placed { line: None, node: Node::Null },
     };
@@ -98,22 +102,27 @@ pub(crate) fn read(text: &str) -> Result<Document, Fault> {
             "give each mesh its own file, and remove the `---` after the first key",
         ));
     }
-    let again = Again { reader: &reader, value: &mut root, path: String::new() };
-    again.deserialize(serde_yaml::Deserializer::from_str(text)).map_err(fault)?;
-    let misread = reader.misread.into_inner().into_values();
-    Ok(Document { root, misread: misread.filter(|it| it.is_used).map(|it| it.fault).collect() })
+
+    // The second pass compares numbers with their source text, and applies merge keys.
+    let second_pass = Again { reader: &reader, value: &mut root, path: String::new() };
+    second_pass.deserialize(serde_yaml::Deserializer::from_str(text)).map_err(convert_error)?;
+
+    let coerced_values = reader.misread.into_inner().into_values();
+    let coercion_errors = coerced_values.filter(|value| value.is_used).map(|value| value.fault).collect();
+    Ok(Document { root, misread: coercion_errors })
 }
 
 fn bound_brackets(text: &str) -> Result<(), Fault> {
-    let mut open = 0_usize;
+    let mut depth = 0_usize;
     for (index, line) in text.lines().enumerate() {
         for bracket in line.matches(['[', '{', ']', '}']) {
-            open = if "[{".contains(bracket) { open + 1 } else { open.saturating_sub(1) };
+            depth = if "[{".contains(bracket) { depth + 1 } else { depth.saturating_sub(1) };
         }
-        if open > OPEN_BRACKETS_MAX {
-            let message = format!("{open} brackets are unclosed");
-            let fault = Fault::of_file(message, "close them; a topology needs only a few levels of nesting");
-            return Err(Fault { line: Some(index + 1), ..fault });
+
+        if depth > OPEN_BRACKETS_MAX {
+            let message = format!("{depth} brackets are unclosed");
+            let error = Fault::of_file(message, "close them; a topology needs only a few levels of nesting");
+            return Err(Fault { line: Some(index + 1), ..error });
         }
     }
     Ok(())
@@ -134,7 +143,7 @@ impl Reader<'_> {
     fn new(text: &str) -> Reader<'_> {
         Reader {
             text,
-            line_ends: text.match_indices('\n').map(|(at, _)| at).collect(),
+            line_ends: text.match_indices('\n').map(|(offset, _)| offset).collect(),
             nodes_left: Cell::new(NODES_MAX),
             text_bytes_left: Cell::new(TEXT_BYTES_MAX),
             fix: Cell::new(None),
@@ -147,17 +156,22 @@ impl Reader<'_> {
         slice.as_ptr().addr() - self.text.as_ptr().addr()
     }
 
-    /// The line number of a slice of the input. An alias follows its anchor, so it gets the line of the enclosing
-    /// value, `around`.
-    fn line(&self, slice: &str, around: Option<usize>) -> Option<usize> {
-        let place = self.place(slice);
-        around.max(Some(1 + self.line_ends.partition_point(|end| *end < place)))
+    /// The line number of a slice of the input.
+    fn line(&self, slice: &str, enclosing_line: Option<usize>) -> Option<usize> {
+        let offset = self.place(slice);
+        let line = 1 + self.line_ends.partition_point(|end| *end < offset);
+
+        match enclosing_line {
+            // An alias yields the text of its anchor, which is earlier in the file.
+            Some(enclosing_line) if enclosing_line > line => Some(enclosing_line),
+            _ => Some(line),
+        }
     }
 
     /// Whether a tag such as `!!bool` precedes this slice, which shows that the type is intentional.
     fn has_tag(&self, slice: &str) -> bool {
-        let mut before = self.text[..self.place(slice)].split_ascii_whitespace();
-        before.next_back().is_some_and(|word| word.starts_with('!') && word != "!unsafe")
+        let mut preceding_words = self.text[..self.place(slice)].split_ascii_whitespace();
+        preceding_words.next_back().is_some_and(|word| word.starts_with('!') && word != "!unsafe")
     }
 
     /// Applies the merge key `<<`. The map's own keys win over merged ones, and earlier merged maps win over
@@ -167,13 +181,25 @@ impl Reader<'_> {
         if merges.is_empty() {
             return Ok(());
         }
-        let mut known: HashSet<String> = map.iter().map(|(key, _)| key.clone()).collect();
-        let wrong = || self.refuse("`<<` without a map", "write `<<: *name` or `<<: [*name, *other]`");
-        for (_, source) in merges {
-            let sources = if let Node::List(list) = source.node { list } else { vec![source] };
+
+        let mut seen_keys: HashSet<String> = map.iter().map(|(key, _)| key.clone()).collect();
+        for (_, merge_value) in merges {
+            let sources = match merge_value.node {
+                Node::List(list) => list,
+                _ => vec![merge_value],
+            };
+
             for source in sources {
-                let Node::Map(entries) = source.node else { return Err(wrong()) };
-                map.extend(entries.into_iter().filter(|(key, _)| known.insert(key.clone())));
+                let Node::Map(entries) = source.node else {
+                    return Err(
+                        self.refuse("`<<` without a map", "write `<<: *name` or `<<: [*name, *other]`")
+                    );
+                };
+                for (key, value) in entries {
+                    if seen_keys.insert(key.clone()) {
+                        map.push((key, value));
+                    }
+                }
             }
         }
         Ok(())
@@ -184,35 +210,45 @@ impl Reader<'_> {
         E::custom(message)
     }
 
-    fn spend<E: Error>(&self, left: &Cell<usize>, amount: usize, message: &str) -> Result<(), E> {
-        let rest = left.get().checked_sub(amount);
-        left.set(rest.ok_or_else(|| self.refuse(message, FEWER_ALIASES))?);
+    /// Subtracts `amount` from `budget`, or fails with `message` if the budget is too small.
+    fn spend<E: Error>(&self, budget: &Cell<usize>, amount: usize, message: &str) -> Result<(), E> {
+        let Some(remainder) = budget.get().checked_sub(amount) else {
+            return Err(self.refuse(message, FEWER_ALIASES));
+        };
+        budget.set(remainder);
         Ok(())
     }
 
     fn fault(&self, cause: &serde_yaml::Error) -> Fault {
         let line = cause.location().map(|location| location.line());
-        // `serde_yaml` has its own alias limit.
-        let too_many = cause.to_string().starts_with("repetition limit").then_some(FEWER_ALIASES);
-        let fix = self.fix.get().or(too_many).unwrap_or_else(|| syntax_fix(line, self.text));
+        let fix = match self.fix.get() {
+            Some(fix) => fix,
+            // `serde_yaml` has its own alias limit.
+            None if cause.to_string().starts_with("repetition limit") => FEWER_ALIASES,
+            None => syntax_fix(line, self.text),
+        };
+
         Fault { line, ..Fault::of_file(format!("cannot be read as YAML: {cause}"), fix) }
     }
 }
 
-fn syntax_fix(line: Option<usize>, text: &str) -> &'static str {
-    let line = line.and_then(|line| text.lines().nth(line.saturating_sub(1))).unwrap_or_default();
-    if line.chars().take_while(|char| char.is_whitespace()).any(|char| char == '\t') {
+fn syntax_fix(line_number: Option<usize>, text: &str) -> &'static str {
+    let line = line_number.and_then(|number| text.lines().nth(number.saturating_sub(1))).unwrap_or_default();
+    let mut indentation = line.chars().take_while(|char| char.is_whitespace());
+    let mut double_quoted_strings = line.split('"').skip(1).step_by(2);
+
+    if indentation.any(|char| char == '\t') {
         "indent with spaces instead of tabs"
     } else if line.contains("{{") || line.contains("{%") {
         "render the Jinja template first, and check its output"
-    } else if line.split('"').skip(1).step_by(2).any(|quoted| quoted.contains('\\')) {
+    } else if double_quoted_strings.any(|string| string.contains('\\')) {
         "use single quotes around a string that contains backslashes"
     } else {
         "check indentation and brackets there, and quote strings that start with one of [ { * & ! % @ `"
     }
 }
 
-/// Reads the next value.
+/// The first pass: reads the next value into a tree.
 #[derive(Clone, Copy)]
 struct Next<'r> {
     reader: &'r Reader<'r>,
@@ -286,6 +322,7 @@ impl<'de> Visitor<'de> for Next<'_> {
         if self.is_key && text.len() > KEY_BYTES_MAX {
             return Err(self.reader.refuse("a key of more than 256 bytes", "check for a missing `: `"));
         }
+
         self.reader.spend(&self.reader.text_bytes_left, text.len(), "too much text")?;
         self.placed(Node::Text(text.to_owned()))
     }
@@ -310,6 +347,7 @@ impl<'de> Visitor<'de> for Next<'_> {
         while let Some(item) = items.next_element_seed(self)? {
             list.push(item);
         }
+
         let line = list.first().map_or(self.around, |first| first.line);
         Ok(Placed { line, node: Node::List(list) })
     }
@@ -321,6 +359,7 @@ impl<'de> Visitor<'de> for Next<'_> {
             let value = entries.next_value_seed(Next { around: line, ..self })?;
             map.push((key, Placed { line, ..value }));
         }
+
         let line = map.first().map_or(self.around, |(_, first)| first.line);
         Ok(Placed { line, node: Node::Map(map) })
     }
@@ -361,22 +400,31 @@ impl<'de> Visitor<'de> for Again<'_> {
     }
 
     /// A tagged number in a form that a plain scalar cannot have.
-    fn visit_str<E: Error>(self, _written: &str) -> Result<(), E> {
+    fn visit_str<E: Error>(self, _source_text: &str) -> Result<(), E> {
         Ok(())
     }
 
-    fn visit_borrowed_str<E: Error>(self, written: &'de str) -> Result<(), E> {
-        self.value.line = self.reader.line(written, self.value.line);
-        let Node::Number(read) = &self.value.node else { return Ok(()) };
-        if written != read && !self.reader.has_tag(written) {
-            let message = format!("`{}` would be read as {read}", plain(written));
-            let fix = format!("write {read} for a number, or quote it for a string");
-            let is_used = !is_extension(&self.path);
-            let fault = Fault { path: self.path, line: self.value.line, message, fix };
-            let mut misread = self.reader.misread.borrow_mut();
-            misread.entry(self.reader.place(written)).or_insert(Misread { fault, is_used }).is_used |=
-                is_used;
+    fn visit_borrowed_str<E: Error>(self, source_text: &'de str) -> Result<(), E> {
+        self.value.line = self.reader.line(source_text, self.value.line);
+
+        let Node::Number(number) = &self.value.node else { return Ok(()) };
+        if source_text == number || self.reader.has_tag(source_text) {
+            return Ok(());
         }
+
+        let is_used = !is_extension(&self.path);
+        let error = Fault {
+            path: self.path,
+            line: self.value.line,
+            message: format!("`{}` would be read as {number}", plain(source_text)),
+            fix: format!("write {number} for a number, or quote it for a string"),
+        };
+
+        // Each alias visits the value again. Keep only the first error.
+        let offset = self.reader.place(source_text);
+        let mut coerced_values = self.reader.misread.borrow_mut();
+        let coerced_value = coerced_values.entry(offset).or_insert(Misread { fault: error, is_used });
+        coerced_value.is_used |= is_used;
         Ok(())
     }
 
@@ -396,6 +444,7 @@ impl<'de> Visitor<'de> for Again<'_> {
             entries.next_key::<IgnoredAny>()?;
             entries.next_value_seed(Again { reader: self.reader, value, path })?;
         }
+
         self.reader.merge(map)
     }
 }
@@ -434,11 +483,12 @@ mod tests {
     #[test]
     fn a_scalar_is_misread_if_its_text_changes() {
         let check = |scalar, expected: Option<&str>| {
-            let fixes: Vec<_> = read(scalar).unwrap().misread.into_iter().map(|fault| fault.fix).collect();
+            let fixes: Vec<_> = read(scalar).unwrap().misread.into_iter().map(|error| error.fix).collect();
             let expected =
-                expected.map(|read| format!("write {read} for a number, or quote it for a string"));
+                expected.map(|number| format!("write {number} for a number, or quote it for a string"));
             assert_eq!(fixes, expected.as_slice(), "{scalar}");
         };
+
         check("1.10", Some("1.1"));
         check("0x10", Some("16"));
         check("+5", Some("5"));
@@ -447,7 +497,8 @@ mod tests {
         check("+99999999999999999999999", Some("99999999999999999999999"));
         check("True", None);
         check("!unsafe 1.10", Some("1.1"));
-        for kept in [
+
+        for scalar in [
             "1",
             "-1.5",
             "1.0",
@@ -464,16 +515,22 @@ mod tests {
             "!!bool True",
             "!!int 0x2",
         ] {
-            check(kept, None);
+            check(scalar, None);
         }
     }
 
     #[test]
     fn repeated_keys_are_kept_and_keys_are_strings() {
         let number = |number: &str| Node::Number(number.to_owned());
-        let entries = [("a", number("1")), ("01", number("2")), ("a", number("3")), ("true", text("x"))];
-        let entry = |(line, (key, node)): (_, (&str, _))| (key.to_owned(), Placed { line: Some(line), node });
-        check("a: 1\n01: 2\na: 3\ntrue: x\n", Node::Map((1..).zip(entries).map(entry).collect()));
+        let entry = |line, key: &str, node| (key.to_owned(), Placed { line: Some(line), node });
+        let entries = vec![
+            entry(1, "a", number("1")),
+            entry(2, "01", number("2")),
+            entry(3, "a", number("3")),
+            entry(4, "true", text("x")),
+        ];
+
+        check("a: 1\n01: 2\na: 3\ntrue: x\n", Node::Map(entries));
     }
 
     /// The line at the end of a path of keys and indices, such as `agents 0 to`.
@@ -492,6 +549,7 @@ mod tests {
         let text = "# a comment\nmesh: m\nagents:\n  us: &us\n    forward:\n      - { to: eu }\n      -\n        to:\n          \
                     eu\n      - 7\n      - {}\n  eu: *us\n  it:\n    <<: *us\n    'host': h\nmesh: twice\n";
         let check = |path, expected| assert_eq!(line(text, path), Some(expected), "{path}");
+
         check("", 2);
         check("agents", 3);
         check("agents us forward", 5);

@@ -12,7 +12,7 @@ use crate::model::{
 };
 
 fn example(name: &str) -> Mesh {
-    Topology::load(&examples()[name]).unwrap_or_else(|faults| panic!("{faults}"))
+    Topology::load(&examples()[name]).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
 fn endpoint(host: &str, port: u16) -> Endpoint {
@@ -34,24 +34,27 @@ fn every_example_is_tested_below() {
     assert_eq!(names, expected);
 }
 
+fn uncomment_example(line: &str) -> String {
+    let (indent, rest) = line.split_at(line.len() - line.trim_start().len());
+    match rest.strip_prefix('#') {
+        Some(example) if example.starts_with(|char| char != ' ') => format!("{indent}{example}\n"),
+        _ => format!("{line}\n"),
+    }
+}
+
 /// Checks the shipped file both unchanged and with all examples uncommented. An example has no space after its `#`.
 #[test]
 fn the_shipped_topology_is_valid_with_all_its_examples() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/topology.yaml");
-    let shipped = std::fs::read_to_string(&path).unwrap();
-    let example = |line: &str| {
-        let (indent, rest) = line.split_at(line.len() - line.trim_start().len());
-        match rest.strip_prefix('#') {
-            Some(example) if example.starts_with(|char| char != ' ') => format!("{indent}{example}\n"),
-            _ => format!("{line}\n"),
-        }
-    };
-    let nodes = |text: &str| {
-        let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
+    let text = std::fs::read_to_string(&path).unwrap();
+    let text_with_examples: String = text.lines().map(uncomment_example).collect();
+    let section_sizes = |text: &str| {
+        let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
         (mesh.queues.len(), mesh.brokers.len(), mesh.agents.len(), mesh.consumers.len())
     };
-    assert_eq!(nodes(&shipped), (1, 1, 1, 0));
-    assert_eq!(nodes(&shipped.lines().map(example).collect::<String>()), (2, 2, 5, 2));
+
+    assert_eq!(section_sizes(&text), (1, 1, 1, 0));
+    assert_eq!(section_sizes(&text_with_examples), (2, 2, 5, 2));
 }
 
 #[test]
@@ -61,7 +64,8 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
         mesh.queues.iter().map(|queue| &*queue.name).collect::<Vec<_>>(),
         ["/queue/graphite", "/queue/billing"]
     );
-    assert_eq!((mesh.brokers.len(), mesh.queues[1].max_size_bytes), (0, Some(1 << 30)));
+    assert_eq!(mesh.brokers.len(), 0);
+    assert_eq!(mesh.queues[1].max_size_bytes, Some(1 << 30));
 
     let us = mesh.agent("us-east").unwrap();
     let Upstream::Stomp(hub) = &us.forward[0].upstream else { panic!() };
@@ -69,19 +73,23 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
     let tls = hub.tls.as_ref().unwrap();
     assert_eq!(tls.ca.as_deref(), Some(Path::new("/etc/packetboat/ca.pem")));
     assert_eq!(tls.identity.as_ref().unwrap().cert, Path::new("/etc/packetboat/us-east.pem"));
-    assert_eq!((us.forward[0].queues.len(), us.forward[0].encoding), (2, Encoding::Zstd));
+    assert_eq!(us.forward[0].queues.len(), 2);
+    assert_eq!(us.forward[0].encoding, Encoding::Zstd);
     assert_eq!(us.users[0].prefixes, ["us.shop.", "us.web."]);
     assert!(matches!(&us.users[0].passcode, Some(PasscodeHash::Text(hash)) if hash.ends_with("qetpuY")));
 
     let dmz = mesh.agent("dmz-web").unwrap();
     assert!(dmz.forward.is_empty() && dmz.serve && !us.serve);
     assert_eq!(dmz.users[1].node.as_deref(), Some("eu-hub"));
+
     let hub = mesh.agent("eu-hub").unwrap();
-    let collected: Vec<_> = hub.collect.iter().map(|it| (&*it.name, &*it.from, &*it.queue)).collect();
+    let collects: Vec<_> =
+        hub.collect.iter().map(|collect| (&*collect.name, &*collect.from, &*collect.queue)).collect();
     assert_eq!(
-        collected,
+        collects,
         [("dmz-web", "dmz-web", "/queue/graphite"), ("dmz-billing", "dmz-web", "/queue/billing")]
     );
+
     let peers: Vec<_> =
         Paths::of(&mesh).peers("eu-hub").into_iter().map(|peer| (peer.name, peer.origins)).collect();
     let peer = |name: &str, origins: &[&str]| {
@@ -95,17 +103,18 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
 
     let graphite = mesh.consumer("graphite-eu").unwrap();
     assert!(graphite.broker.is_agent && graphite.listen.plain(Protocol::Pages).is_none());
-    assert_eq!(
-        (graphite.listen.tls(Protocol::Pages).map(|addr| addr.port()), graphite.tls.is_some()),
-        (Some(9614), true)
-    );
+    assert_eq!(graphite.listen.tls(Protocol::Pages).map(|address| address.port()), Some(9614));
+    assert!(graphite.tls.is_some());
+
     let billing = mesh.consumer("graphite-billing").unwrap();
-    assert_eq!((&*billing.queue, billing.broker.login.as_deref()), ("/queue/billing", Some("accounting")));
+    assert_eq!(billing.queue, "/queue/billing");
+    assert_eq!(billing.broker.login.as_deref(), Some("accounting"));
 }
 
 #[test]
 fn the_failover_agents_example_has_pairs() {
     let mesh = example("failover-agents.yaml");
+
     for name in ["us-1", "us-2"] {
         let link = &mesh.agent(name).unwrap().forward[0];
         let Upstream::Stomp(eu) = &link.upstream else { panic!() };
@@ -113,15 +122,20 @@ fn the_failover_agents_example_has_pairs() {
             eu.endpoints,
             [endpoint("packetboat-1.eu.example.net", 61614), endpoint("packetboat-2.eu.example.net", 61614)]
         );
-        assert_eq!((&*link.name, eu.prefer_first, eu.is_agent), ("eu", true, true));
+        assert_eq!(link.name, "eu");
+        assert!(eu.prefer_first);
+        assert!(eu.is_agent);
     }
+
     for name in ["eu-1", "eu-2"] {
         let Upstream::Stomp(eu) = &mesh.agent(name).unwrap().forward[0].upstream else { panic!() };
-        assert_eq!((eu.endpoints.len(), eu.prefer_first), (2, true));
+        assert_eq!(eu.endpoints.len(), 2);
+        assert!(eu.prefer_first);
         assert!(eu.tls.as_ref().is_some_and(|tls| tls.identity.is_none()));
         let peers: Vec<_> = Paths::of(&mesh).peers(name).into_iter().map(|peer| peer.name).collect();
         assert_eq!(peers, ["us-1", "us-2"]);
     }
+
     assert_eq!(mesh.consumers[1].broker, mesh.brokers[0].stomp);
 }
 
@@ -140,6 +154,7 @@ fn the_smallest_example_uses_the_defaults() {
         is_agent: false,
         proxy: None,
     };
+
     let link = Link {
         name: "eu".to_owned(),
         to: vec!["eu".to_owned()],
@@ -159,6 +174,7 @@ fn the_smallest_example_uses_the_defaults() {
         max_age: None,
         hold: None,
     };
+
     let edge = Agent {
         name: "edge".to_owned(),
         region: None,
@@ -189,6 +205,7 @@ fn the_smallest_example_uses_the_defaults() {
         },
         forward: vec![link],
     };
+
     let expected = Mesh {
         name: "acme".to_owned(),
         queue: "/queue/graphite".to_owned(),
@@ -202,17 +219,20 @@ fn the_smallest_example_uses_the_defaults() {
         agents: vec![edge],
         consumers: Vec::new(),
     };
+
     assert_eq!(example("smallest.yaml"), expected);
 }
 
 #[test]
 fn the_failover_example_has_a_pair_of_brokers_and_a_consumer() {
     let mesh = example("failover.yaml");
+
     let Upstream::Stomp(eu) = &mesh.agent("us-east").unwrap().forward[0].upstream else { panic!() };
     assert_eq!(eu.endpoints, [endpoint("mq1.eu.example.net", 61613), endpoint("mq2.eu.example.net", 61613)]);
     assert_eq!(eu.login.as_deref(), Some("packetboat"));
     assert_eq!(eu.passcode_file.as_deref(), Some(Path::new("/etc/packetboat/eu.passcode")));
     assert_eq!(eu.send_headers, [("x-queue-type".to_owned(), "quorum".to_owned())]);
+
     let consumer = mesh.consumer("graphite-eu").unwrap();
     assert_eq!(consumer.broker, *eu);
     assert_eq!(consumer.queue, "/queue/graphite");
@@ -230,6 +250,7 @@ fn the_direct_example_sends_straight_to_graphite() {
         connections: 2,
         confirm: GraphiteConfirm::HalfClose,
     };
+
     let link = &mesh.agent("edge").unwrap().forward[0];
     assert_eq!(link.upstream, Upstream::Database(Database::Graphite(expected)));
     assert_eq!(link.name, "graphite");
@@ -238,20 +259,25 @@ fn the_direct_example_sends_straight_to_graphite() {
 #[test]
 fn the_dmz_example_forwards_through_the_agent_at_the_edge() {
     let mesh = example("dmz.yaml");
+
     let Upstream::Stomp(edge) = &mesh.agent("dmz-web").unwrap().forward[0].upstream else { panic!() };
     assert_eq!(edge.endpoints, [endpoint("packetboat-1.eu.example.net", 61613)]);
+
     let security = &mesh.agent("eu-edge").unwrap().forward[0];
     assert!(security.takes.patterns[1].matches("db1.sshd.logins.failed"));
-    assert_eq!((security.max_size_bytes, security.when_full), (Some(1 << 30), WhenFull::DropOldest));
+    assert_eq!(security.max_size_bytes, Some(1 << 30));
+    assert_eq!(security.when_full, WhenFull::DropOldest);
 }
 
 #[test]
 fn the_world_example_merges_its_anchors() {
     let mesh = example("world.yaml");
+
     let second = mesh.agent("us-east-2").unwrap();
     assert_eq!(second.host.as_deref(), Some("packetboat-2.us.example.net"));
     assert_eq!(second.spool.dir, Path::new("/var/lib/packetboat/us-east-2"));
     assert_eq!(second.forward, mesh.agent("us-east-1").unwrap().forward);
+
     let Upstream::Stomp(eu) = &second.forward[1].upstream else { panic!() };
     assert_eq!(eu.login.as_deref(), Some("packetboat-us"));
     assert_eq!(eu.endpoints[2], endpoint("2001:db8:e::61", 61613));

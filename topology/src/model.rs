@@ -186,7 +186,8 @@ pub struct Agent {
 impl Agent {
     /// Its systemd unit.
     pub fn unit(&self) -> String {
-        format!("packetboat{}@{}", if self.is_consumer { "-consumer" } else { "" }, self.name)
+        let template = if self.is_consumer { "packetboat-consumer" } else { "packetboat" };
+        format!("{template}@{}", self.name)
     }
 }
 

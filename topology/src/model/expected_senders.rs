@@ -35,12 +35,14 @@ impl ClientSet {
 
     /// Whether the set contains the `client` that the status shows under this name.
     pub fn contains(&self, client: &str) -> bool {
-        let address = client.parse().ok().map(|it: IpAddr| it.to_canonical());
-        self.0.iter().any(|selector| match selector {
-            ClientSelector::Network(network, bits) => {
-                address.and_then(|it| common_bits(it, *network)) >= Some(*bits)
+        let address = client.parse::<IpAddr>().ok().map(|address| address.to_canonical());
+
+        self.0.iter().any(|selector| match (selector, address) {
+            (ClientSelector::Network(network, prefix_len), Some(address)) => {
+                common_bits(address, *network).is_some_and(|common_len| common_len >= *prefix_len)
             }
-            ClientSelector::Name(name) => name == client,
+            (ClientSelector::Network(..), None) => false,
+            (ClientSelector::Name(name), _) => name == client,
         })
     }
 }

@@ -16,6 +16,8 @@ const STATES_BYTES_MAX: usize = 128 << 10;
 
 /// A generous estimate of the NFA size per literal byte or character range.
 const ELEMENT_BYTES: usize = 128;
+/// The most elements with which an expression is known to be within the NFA size limit.
+const MAX_UNCHECKED_ELEMENTS: usize = AUTOMATON_BYTES_MAX / ELEMENT_BYTES;
 
 /// A valid expression.
 #[derive(Debug)]
@@ -34,9 +36,10 @@ impl Expression {
     /// Validates `text`, or returns an error message.
     pub(super) fn parse(text: &str, sees_tags: bool) -> Result<Self, String> {
         let tree = syntax_tree(text)?;
-        if elements(&tree) > AUTOMATON_BYTES_MAX / ELEMENT_BYTES {
+        if elements(&tree) > MAX_UNCHECKED_ELEMENTS {
             compile(&tree, Some(AUTOMATON_BYTES_MAX))?;
         }
+
         let mut groups = Vec::new();
         collect_groups(&tree, &mut groups);
         Ok(Self { text: text.to_owned(), regex: OnceLock::new(), groups, sees_tags, sample: sample(&tree) })
@@ -65,41 +68,48 @@ impl Expression {
 
     /// The index of a named capture group.
     pub(super) fn group(&self, name: &str) -> Option<usize> {
-        self.groups.iter().position(|it| it.as_deref() == Some(name)).map(|position| position + 1)
+        let position = self.groups.iter().position(|group| group.as_deref() == Some(name))?;
+        // Group 0 is the whole match.
+        Some(position + 1)
     }
 }
 
 fn syntax_tree(text: &str) -> Result<Hir, String> {
     // A label value can contain a line break.
-    regex_syntax::ParserBuilder::new().dot_matches_new_line(true).build().parse(text).map_err(|error| {
-        match error {
-            regex_syntax::Error::Parse(error) => error.kind().to_string(),
-            regex_syntax::Error::Translate(error) => error.kind().to_string(),
-            other => other.to_string(),
-        }
+    let mut parser = regex_syntax::ParserBuilder::new().dot_matches_new_line(true).build();
+
+    parser.parse(text).map_err(|error| match error {
+        regex_syntax::Error::Parse(error) => error.kind().to_string(),
+        regex_syntax::Error::Translate(error) => error.kind().to_string(),
+        other => other.to_string(),
     })
 }
 
-fn compile(tree: &Hir, bytes_max: Option<usize>) -> Result<Regex, String> {
-    let limits = Regex::config()
+fn compile(tree: &Hir, max_bytes: Option<usize>) -> Result<Regex, String> {
+    let config = Regex::config()
         .dfa(false)
         .onepass(false)
-        .nfa_size_limit(bytes_max)
+        .nfa_size_limit(max_bytes)
         .hybrid_cache_capacity(STATES_BYTES_MAX);
-    let regex = Regex::builder().configure(limits).build_from_hir(tree);
+
+    let regex = Regex::builder().configure(config).build_from_hir(tree);
     regex.map_err(|_| "too many repetitions (the compiled size exceeds 2 MiB)".to_owned())
 }
 
 /// Counts the nodes, literal bytes and character ranges in `tree`, with repetitions expanded.
 fn elements(tree: &Hir) -> usize {
-    let inner = tree.kind().subs().iter().map(elements).fold(1, usize::saturating_add);
+    let subtree_count = tree.kind().subs().iter().map(elements).fold(1, usize::saturating_add);
+
     match tree.kind() {
         HirKind::Literal(literal) => literal.0.len(),
         // A wide range consists of several UTF-8 sequences.
         HirKind::Class(Class::Unicode(class)) => class.ranges().len() + 10,
         HirKind::Class(Class::Bytes(class)) => class.ranges().len() + 1,
-        HirKind::Repetition(it) => inner.saturating_mul(it.max.unwrap_or(it.min).max(1) as usize),
-        _ => inner,
+        HirKind::Repetition(repetition) => {
+            let copies = repetition.max.unwrap_or(repetition.min).max(1);
+            subtree_count.saturating_mul(copies as usize)
+        }
+        _ => subtree_count,
     }
 }
 
@@ -109,18 +119,23 @@ fn collect_groups(tree: &Hir, groups: &mut Vec<Option<Box<str>>>) {
         groups.resize(group.index as usize - 1, None);
         groups.push(group.name.clone());
     }
-    tree.kind().subs().iter().for_each(|inner| collect_groups(inner, groups));
+
+    for child in tree.kind().subs() {
+        collect_groups(child, groups);
+    }
 }
 
 fn sample(tree: &Hir) -> String {
     match tree.kind() {
         HirKind::Empty | HirKind::Look(_) => String::new(),
         HirKind::Literal(literal) => String::from_utf8_lossy(&literal.0).into_owned(),
-        HirKind::Class(Class::Unicode(class)) => letter(class.iter().map(|it| (it.start(), it.end()))),
-        HirKind::Class(Class::Bytes(class)) => {
-            letter(class.iter().map(|it| (it.start().into(), it.end().into())))
+        HirKind::Class(Class::Unicode(class)) => {
+            letter(class.iter().map(|range| (range.start(), range.end())))
         }
-        HirKind::Repetition(repeated) => sample(&repeated.sub).repeat(repeated.min.max(1) as usize),
+        HirKind::Class(Class::Bytes(class)) => {
+            letter(class.iter().map(|range| (range.start().into(), range.end().into())))
+        }
+        HirKind::Repetition(repetition) => sample(&repetition.sub).repeat(repetition.min.max(1) as usize),
         HirKind::Capture(group) => sample(&group.sub),
         HirKind::Concat(parts) => parts.iter().map(sample).collect(),
         HirKind::Alternation(choices) => choices.iter().take(1).map(sample).collect(),
@@ -129,8 +144,10 @@ fn sample(tree: &Hir) -> String {
 
 /// The character in these ranges that is closest to `x`.
 fn letter(ranges: impl Iterator<Item = (char, char)>) -> String {
-    let letters = ranges.map(|(first, last)| 'x'.clamp(first, last));
-    String::from_iter(letters.min_by_key(|&letter| u32::from(letter).abs_diff('x'.into())))
+    let closest = ranges
+        .map(|(first, last)| 'x'.clamp(first, last))
+        .min_by_key(|&candidate| u32::from(candidate).abs_diff('x'.into()));
+    closest.map(String::from).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -143,17 +160,13 @@ mod tests {
     fn the_groups_are_known_without_compiling() {
         for text in ["a", r"^(\w+)\.(?<host>[^.]+(x)?)|(y)", "(a){0}(?<host>b)(c){0}", "(?:a)()*"] {
             let expression = Expression::parse(text, false).unwrap();
-            let known = (expression.groups() + 1, expression.group("host"));
+            let group_count = expression.groups() + 1;
+            let host_index = expression.group("host");
             assert!(expression.regex.get().is_none());
-            let regex = expression.regex();
-            assert_eq!(
-                known,
-                (
-                    regex.group_info().group_len(PatternID::ZERO),
-                    regex.group_info().to_index(PatternID::ZERO, "host")
-                ),
-                "{text}"
-            );
+
+            let compiled_groups = expression.regex().group_info();
+            assert_eq!(group_count, compiled_groups.group_len(PatternID::ZERO), "{text}");
+            assert_eq!(host_index, compiled_groups.to_index(PatternID::ZERO, "host"), "{text}");
         }
     }
 

@@ -27,7 +27,7 @@ pub struct Feed {
     pub competitors: Vec<String>,
 }
 
-/// A queue of a node.
+/// A queue on a node, as (node name, queue name).
 type Place<'m> = (&'m str, &'m str);
 
 impl Feed {
@@ -67,91 +67,124 @@ pub fn backlog_name(link: &str, queue: &str, default: &str) -> String {
 
 /// Normalizes a queue name. In RabbitMQ, `/amq/queue/x` and `/queue/x` refer to the same queue.
 fn place<'m>(node: &'m str, queue: &'m str) -> Place<'m> {
-    (node, queue.strip_prefix("/amq").filter(|rest| rest.starts_with("/queue/")).unwrap_or(queue))
+    match queue.strip_prefix("/amq") {
+        Some(short_name) if short_name.starts_with("/queue/") => (node, short_name),
+        _ => (node, queue),
+    }
 }
 
 impl<'m> Feeds<'m> {
     pub(crate) fn of(mesh: &'m Mesh) -> Self {
-        let agents = mesh.agents.iter().map(|agent| (&*agent.name, agent)).collect();
-        let (brought, fetched, fetchers) = Default::default();
-        let mut feeds = Self { mesh, agents, brought, fetched, fetchers };
+        let mut feeds = Self {
+            mesh,
+            agents: mesh.agents.iter().map(|agent| (&*agent.name, agent)).collect(),
+            brought: HashMap::new(),
+            fetched: HashMap::new(),
+            fetchers: HashMap::new(),
+        };
+
         for sender in &mesh.agents {
             for link in &sender.forward {
-                for (to, carried) in link.to.iter().flat_map(|to| link.queues.iter().map(move |it| (to, it)))
-                {
-                    let backlog = Backlog { sender, link: Some(link), queue: &carried.queue };
-                    feeds.brought.entry(place(to, &carried.destination)).or_default().push(backlog);
+                for next_hop in &link.to {
+                    for link_queue in link.queues.iter() {
+                        let backlog = Backlog { sender, link: Some(link), queue: &link_queue.queue };
+                        let destination = place(next_hop, &link_queue.destination);
+                        feeds.brought.entry(destination).or_default().push(backlog);
+                    }
                 }
             }
         }
+
         for node in mesh.nodes() {
             for (from, queue) in fetches(node) {
                 feeds.fetched.entry(place(node.name, queue)).or_default().push(from);
                 feeds.fetchers.entry(place(from, queue)).or_default().push(node.name);
             }
         }
+
         feeds
     }
 
     /// The feeds of `node`.
     pub(crate) fn leading_to(&self, node: Node<'m>) -> Vec<Feed> {
-        let own = self.mesh.queues.iter().map(|queue| &*queue.name);
-        let queues: BTreeSet<&str> = own.chain(fetches(node).into_iter().map(|(_, queue)| queue)).collect();
+        let mut queues: BTreeSet<&str> = self.mesh.queues.iter().map(|queue| &*queue.name).collect();
+        for (_, queue) in fetches(node) {
+            queues.insert(queue);
+        }
+
+        // The map sorts the feeds and removes duplicates.
         let mut feeds = BTreeMap::new();
         for queue in queues {
-            for Backlog { sender, link, queue: carried } in self.backlogs_into(node.name, queue) {
-                let backlog = match link {
-                    Some(link) => backlog_name(&link.name, carried, &self.mesh.queue),
-                    None => format!("{SUBSCRIBERS}:{carried}"),
-                };
-                let to_broker = link.filter(|link| link.upstream.is_broker());
-                let mut competitors = to_broker.map(|link| self.competitors(link, queue)).unwrap_or_default();
-                competitors.retain(|name| name != node.name);
-                let feed = Feed {
-                    sender: sender.name.clone(),
-                    backlog: backlog.clone(),
-                    queue: queue.to_owned(),
-                    origins: self.origins(&sender.name, carried).into_iter().map(str::to_owned).collect(),
-                    broker: to_broker.and_then(|link| link.to.first().cloned()),
-                    is_acknowledged: to_broker.is_some_and(|link| self.acknowledging(link, queue).is_some()),
-                    competitors,
-                };
-                feeds.insert((&sender.name, backlog), feed);
+            for backlog in self.backlogs_into(node.name, queue) {
+                let feed = self.build_feed(backlog, node.name, queue);
+                feeds.insert((&backlog.sender.name, feed.backlog.clone()), feed);
             }
         }
         feeds.into_values().collect()
+    }
+
+    /// Describes how `backlog` delivers metrics to `queue` on the node `receiver`.
+    fn build_feed(&self, backlog: Backlog<'m>, receiver: &str, queue: &'m str) -> Feed {
+        let name = match backlog.link {
+            Some(link) => backlog_name(&link.name, backlog.queue, &self.mesh.queue),
+            None => format!("{SUBSCRIBERS}:{}", backlog.queue),
+        };
+        let origins = self.origins(&backlog.sender.name, backlog.queue);
+        let mut feed = Feed {
+            sender: backlog.sender.name.clone(),
+            backlog: name,
+            queue: queue.to_owned(),
+            origins: origins.into_iter().map(str::to_owned).collect(),
+            broker: None,
+            is_acknowledged: false,
+            competitors: Vec::new(),
+        };
+
+        if let Some(link) = backlog.link
+            && link.upstream.is_broker()
+        {
+            feed.broker = link.to.first().cloned();
+            feed.is_acknowledged = self.acknowledging(link, queue).is_some();
+            feed.competitors = self.competitors(link, queue);
+            feed.competitors.retain(|competitor| competitor != receiver);
+        }
+        feed
     }
 
     /// The backlogs of `agent` that reach another node, directly or through a broker.
     pub(crate) fn out_of(&self, agent: &'m Agent) -> BTreeSet<String> {
         let mut backlogs = BTreeSet::new();
         for link in &agent.forward {
-            for carried in link.queues.iter() {
-                let is_taken = |to: &'m String| {
-                    self.agents.contains_key(&**to)
-                        || self.fetchers.contains_key(&place(to, &carried.destination))
-                };
-                if link.to.iter().any(is_taken) {
-                    backlogs.insert(backlog_name(&link.name, &carried.queue, &self.mesh.queue));
+            for link_queue in link.queues.iter() {
+                let reaches_node = link.to.iter().any(|next_hop| {
+                    self.agents.contains_key(next_hop.as_str())
+                        || self.fetchers.contains_key(&place(next_hop, &link_queue.destination))
+                });
+                if reaches_node {
+                    backlogs.insert(backlog_name(&link.name, &link_queue.queue, &self.mesh.queue));
                 }
             }
         }
-        let queues = self.mesh.queues.iter().map(|queue| &queue.name);
-        let fetched = queues.filter(|queue| self.fetchers.contains_key(&place(&agent.name, queue)));
-        backlogs.extend(fetched.map(|queue| format!("{SUBSCRIBERS}:{queue}")));
+
+        for queue in &self.mesh.queues {
+            if self.fetchers.contains_key(&place(&agent.name, &queue.name)) {
+                backlogs.insert(format!("{SUBSCRIBERS}:{}", queue.name));
+            }
+        }
         backlogs
     }
 
     /// The backlogs of `agent` that use end-to-end acknowledgements, each with the nodes that send them.
     pub(crate) fn acknowledged(&self, agent: &'m Agent) -> BTreeMap<String, Vec<String>> {
-        let carried = agent.forward.iter().flat_map(|link| link.queues.iter().map(move |it| (link, it)));
-        let backlogs = carried.filter_map(|(link, it)| {
-            Some((
-                backlog_name(&link.name, &it.queue, &self.mesh.queue),
-                self.acknowledging(link, &it.destination)?,
-            ))
-        });
-        backlogs.collect()
+        let mut backlogs = BTreeMap::new();
+        for link in &agent.forward {
+            for link_queue in link.queues.iter() {
+                if let Some(readers) = self.acknowledging(link, &link_queue.destination) {
+                    backlogs.insert(backlog_name(&link.name, &link_queue.queue, &self.mesh.queue), readers);
+                }
+            }
+        }
+        backlogs
     }
 
     /// The nodes that acknowledge the messages that `link` sends to `queue`. `None` if the link expects no acknowledgements.
@@ -161,26 +194,32 @@ impl<'m> Feeds<'m> {
             .mesh
             .brokers
             .iter()
-            .find(|it| it.acks == Some(Acks::EndToEnd) && link.to.contains(&it.name))?;
+            .find(|broker| broker.acks == Some(Acks::EndToEnd) && link.to.contains(&broker.name))?;
+
         let readers = self.competitors(link, queue);
-        (!readers.is_empty() || !is_broadcast(queue) && !self.can_acknowledge(&broker.name))
-            .then_some(readers)
+        if !readers.is_empty() {
+            return Some(readers);
+        }
+
+        let awaits_new_reader = !is_broadcast(queue) && !self.can_acknowledge(&broker.name);
+        if awaits_new_reader { Some(Vec::new()) } else { None }
     }
 
     /// Whether `broker` has a queue that agents send to and that nodes could acknowledge.
     pub(crate) fn can_acknowledge(&self, broker: &str) -> bool {
-        self.fetchers
-            .keys()
-            .any(|place| place.0 == broker && !is_broadcast(place.1) && self.brought.contains_key(place))
+        self.fetchers.keys().any(|&(node, queue)| {
+            node == broker && !is_broadcast(queue) && self.brought.contains_key(&(node, queue))
+        })
     }
 
     /// See [`super::Member::consumer_group`].
     pub(crate) fn consumer_group(&self, node: Node<'m>) -> Option<String> {
         let Entry::Consumer(consumer) = node.entry else { return None };
         let (broker, queue) = place(&consumer.from, &consumer.queue);
+
         let stores_nothing = matches!(consumer.database, Database::Graphite(_));
-        (stores_nothing && !self.agents.contains_key(broker) && !is_broadcast(queue))
-            .then(|| format!("{broker} {queue}"))
+        let reads_broker_queue = !self.agents.contains_key(broker) && !is_broadcast(queue);
+        if stores_nothing && reads_broker_queue { Some(format!("{broker} {queue}")) } else { None }
     }
 
     /// The origins whose metrics `node` writes, keyed by database name.
@@ -189,10 +228,9 @@ impl<'m> Feeds<'m> {
         match node.entry {
             Entry::Agent(agent) => {
                 for link in &agent.forward {
-                    if let Some(database) = ListedDatabase::of_link(link, node.host) {
-                        queues.extend(
-                            link.queues.iter().map(|carried| (database.name.clone(), &carried.queue)),
-                        );
+                    let Some(database) = ListedDatabase::of_link(link, node.host) else { continue };
+                    for link_queue in link.queues.iter() {
+                        queues.insert((database.name.clone(), &link_queue.queue));
                     }
                 }
             }
@@ -200,52 +238,68 @@ impl<'m> Feeds<'m> {
                 queues.insert((ListedDatabase::of(&consumer.database, node.host).name, &consumer.queue));
             }
         }
-        let mut written = BTreeMap::<_, BTreeSet<_>>::new();
+
+        let mut origins_by_database = BTreeMap::<_, BTreeSet<_>>::new();
         for (database, queue) in queues {
             let origins = self.origins(node.name, queue).into_iter().map(str::to_owned);
-            written.entry(database).or_default().extend(origins);
+            origins_by_database.entry(database).or_default().extend(origins);
         }
-        written
+        origins_by_database
     }
 
     /// Finds the queues that are fed by agents and have competing consumers. Returns the hosting agent or broker and
     /// the consumers of each.
     pub(crate) fn competing(&self) -> Vec<(&'m str, Vec<Node<'m>>)> {
-        let nodes = HashMap::<_, _>::from_iter(self.mesh.nodes().map(|node| (node.name, node)));
-        let is_filled =
-            |place: &Place<'m>| self.brought.contains_key(place) || self.agents.contains_key(place.0);
-        let shared = self
-            .fetchers
-            .iter()
-            .filter(|(place, names)| names.len() > 1 && is_filled(place) && !is_broadcast(place.1));
-        BTreeMap::from_iter(shared)
-            .into_iter()
-            .map(|((from, _), names)| (*from, names.iter().map(|name| nodes[name]).collect()))
-            .collect()
+        let nodes: HashMap<_, _> = self.mesh.nodes().map(|node| (node.name, node)).collect();
+        let sorted_queues: BTreeMap<_, _> = self.fetchers.iter().collect();
+
+        let mut groups = Vec::new();
+        for (&(server, queue), subscribers) in sorted_queues {
+            let is_fed = self.brought.contains_key(&(server, queue)) || self.agents.contains_key(server);
+            if subscribers.len() > 1 && is_fed && !is_broadcast(queue) {
+                groups.push((server, subscribers.iter().map(|name| nodes[name]).collect()));
+            }
+        }
+        groups
     }
 
+    /// The backlogs that deliver to `queue` on `node`, directly or through a broker.
     fn backlogs_into(&self, node: &'m str, queue: &'m str) -> Vec<Backlog<'m>> {
-        let brought = |node| self.brought.get(&place(node, queue)).into_iter().flatten().copied();
-        let mut backlogs: Vec<_> = brought(node).collect();
-        for &from in self.fetched.get(&place(node, queue)).into_iter().flatten() {
-            match self.agents.get(from) {
+        let mut backlogs = self.backlogs_forwarded_to(node, queue).to_vec();
+        let Some(servers) = self.fetched.get(&place(node, queue)) else { return backlogs };
+
+        for &server in servers {
+            match self.agents.get(server) {
                 Some(sender) => backlogs.push(Backlog { sender, link: None, queue }),
-                None => backlogs.extend(brought(from)),
+                // The server is a broker.
+                None => backlogs.extend(self.backlogs_forwarded_to(server, queue)),
             }
         }
         backlogs
     }
 
+    fn backlogs_forwarded_to(&self, node: &'m str, queue: &'m str) -> &[Backlog<'m>] {
+        self.brought.get(&place(node, queue)).map(Vec::as_slice).unwrap_or_default()
+    }
+
     /// The origins whose metrics reach `queue` on `node`. Consumers have no inputs, so they are never origins.
     fn origins(&self, node: &'m str, queue: &'m str) -> BTreeSet<&'m str> {
-        let (mut seen, mut to_see) = (HashSet::new(), vec![(node, queue)]);
-        while let Some((node, queue)) = to_see.pop() {
-            if seen.insert((node, queue)) {
-                to_see.extend(self.backlogs_into(node, queue).iter().map(|it| (&*it.sender.name, it.queue)));
+        let mut visited = HashSet::new();
+        let mut stack = vec![(node, queue)];
+        while let Some((node, queue)) = stack.pop() {
+            if !visited.insert((node, queue)) {
+                continue;
+            }
+            for backlog in self.backlogs_into(node, queue) {
+                stack.push((&backlog.sender.name, backlog.queue));
             }
         }
-        let is_origin = |name: &&str| self.agents.get(name).is_some_and(|agent| !agent.is_consumer);
-        seen.into_iter().map(|(node, _)| node).filter(is_origin).collect()
+
+        visited
+            .into_iter()
+            .map(|(node, _)| node)
+            .filter(|node| self.agents.get(node).is_some_and(|agent| !agent.is_consumer))
+            .collect()
     }
 
     /// The nodes that compete for the messages that `link` sends to `queue`.
@@ -253,20 +307,26 @@ impl<'m> Feeds<'m> {
         if is_broadcast(queue) {
             return Vec::new();
         }
-        let fetchers = link.to.iter().filter_map(|to| self.fetchers.get(&place(to, queue))).flatten();
-        BTreeSet::from_iter(fetchers).into_iter().map(|name| (*name).to_owned()).collect()
+
+        let mut names = BTreeSet::<&str>::new();
+        for next_hop in &link.to {
+            if let Some(subscribers) = self.fetchers.get(&place(next_hop, queue)) {
+                names.extend(subscribers);
+            }
+        }
+        names.into_iter().map(str::to_owned).collect()
     }
 }
 
 /// Each subscriber of a topic or an exchange gets all messages.
 fn is_broadcast(queue: &str) -> bool {
-    ["/topic/", "/exchange/"].iter().any(|kind| queue.starts_with(kind))
+    ["/topic/", "/exchange/"].iter().any(|prefix| queue.starts_with(prefix))
 }
 
 /// The (agent or broker, queue) pairs that `node` subscribes to.
 fn fetches(node: Node<'_>) -> Vec<Place<'_>> {
     match node.entry {
-        Entry::Agent(agent) => agent.collect.iter().map(|it| (&*it.from, &*it.queue)).collect(),
+        Entry::Agent(agent) => agent.collect.iter().map(|link| (&*link.from, &*link.queue)).collect(),
         Entry::Consumer(consumer) => vec![(&consumer.from, &consumer.queue)],
     }
 }
@@ -289,11 +349,17 @@ consumers:
   bills: { host: bills, from: mq, queue: /queue/billing, graphite: [b] }";
 
     fn feeds(node: &str) -> Vec<String> {
-        let view = Topology::parse(TEXT).unwrap_or_else(|faults| panic!("{faults}")).view(node);
-        let shown = |it: &super::Feed| {
-            format!("{} {}: {} | {}", it.sender, it.backlog, it.origins.join(" "), it.competitors.join(" "))
+        let view = Topology::parse(TEXT).unwrap_or_else(|errors| panic!("{errors}")).view(node);
+        let format_feed = |feed: &super::Feed| {
+            format!(
+                "{} {}: {} | {}",
+                feed.sender,
+                feed.backlog,
+                feed.origins.join(" "),
+                feed.competitors.join(" ")
+            )
         };
-        view.feeds.iter().map(shown).collect()
+        view.feeds.iter().map(format_feed).collect()
     }
 
     #[test]
@@ -318,15 +384,16 @@ consumers:
     #[test]
     fn the_roster_knows_whose_metrics_each_node_writes() {
         let roster = Topology::parse(TEXT).unwrap().roster();
-        let written = roster.members.iter().flat_map(|member| {
+        let writers = roster.members.iter().flat_map(|member| {
             member.written.iter().map(|(database, origins)| format!("{} {database} {origins:?}", member.name))
         });
+
         let expected = [
             r#"eu g:2003 {"asia", "eu"}"#,
             r#"c1 g:2003 {"asia", "dmz", "us"}"#,
             r#"c2 g:2003 {"asia", "dmz", "us"}"#,
             r#"bills b:2003 {"asia", "us"}"#,
         ];
-        assert_eq!(Vec::from_iter(written), expected);
+        assert_eq!(Vec::from_iter(writers), expected);
     }
 }

@@ -32,20 +32,28 @@ impl LabelTemplate {
 
     /// Parses a dotted name. `{name}` captures one or more segments, joined by `_`, and each label captures one.
     /// Returns `None` if the name does not match.
-    pub fn read<'a>(&'a self, dotted: &'a str) -> Option<Series<'a>> {
-        let parts: Vec<&str> = dotted.split('.').collect();
-        let after = parts.len().checked_sub(self.after_name.len())?;
-        let name = parts.get(self.before_name.len()..after).filter(|name| !name.is_empty())?;
+    pub fn read<'a>(&'a self, dotted_name: &'a str) -> Option<Series<'a>> {
+        let segments: Vec<&str> = dotted_name.split('.').collect();
+        let name_start = self.before_name.len();
+        let name_end = segments.len().checked_sub(self.after_name.len())?;
+        if name_start >= name_end {
+            return None;
+        }
+
         let mut labels = Vec::new();
         let template = self.before_name.iter().chain(&self.after_name);
-        for (part, found) in template.zip(parts[..self.before_name.len()].iter().chain(&parts[after..])) {
+        let outer_segments = segments[..name_start].iter().chain(&segments[name_end..]);
+        for (part, &segment) in template.zip(outer_segments) {
             match part {
-                LabelPart::Text(text) if text == found => {}
+                LabelPart::Text(text) if text == segment => {}
                 LabelPart::Text(_) => return None,
-                LabelPart::Label(label) => labels.push((&**label, *found)),
+                LabelPart::Label(label) => labels.push((label.as_str(), segment)),
             }
         }
-        let mut name = name.join("_").replace(|char: char| !char.is_ascii_alphanumeric() && char != ':', "_");
+
+        let mut name = segments[name_start..name_end]
+            .join("_")
+            .replace(|char: char| !char.is_ascii_alphanumeric() && char != ':', "_");
         if name.starts_with(|char: char| char.is_ascii_digit()) {
             name.insert(0, '_');
         }

@@ -6,6 +6,9 @@ use md5::{Digest as _, Md5};
 
 use super::{Pattern, Rule};
 
+/// The number of segments that stand in for a long match of `**`.
+const LONG_PROBE_SEGMENTS: usize = 64;
+
 /// Selects and renames the metrics that a link receives from a queue. The default receives all metrics that no `match`
 /// selects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -46,11 +49,13 @@ impl LinkFilter {
     /// The representation stored in the spool: space-separated patterns, or a hash in braces if the filter uses `copy`,
     /// rules or a regular expression.
     pub fn stored(&self) -> String {
-        let patterns = Vec::from_iter(self.patterns.iter().map(Pattern::as_str)).join(" ");
-        if !self.is_copy && self.rules.is_empty() && !self.patterns.iter().any(Pattern::is_expression) {
+        let patterns = self.patterns.iter().map(Pattern::as_str).collect::<Vec<_>>().join(" ");
+        let has_regex = self.patterns.iter().any(Pattern::is_expression);
+        if !self.is_copy && self.rules.is_empty() && !has_regex {
             return patterns;
         }
-        let rules = Vec::from_iter(self.rules.iter().map(Rule::to_string)).join("\n");
+
+        let rules = self.rules.iter().map(Rule::to_string).collect::<Vec<_>>().join("\n");
         let hash = Md5::digest(format!("{patterns}\n{}\n{rules}", self.is_copy));
         format!("{{{:032x}}}", u128::from_be_bytes(hash.into()))
     }
@@ -63,23 +68,32 @@ impl LinkFilter {
 }
 
 /// Whether a link would receive the metrics of a removed link, and can therefore inherit its backlog. `links` lists the
-/// queue's links in order, and `heir` is the candidate's index. `gone` is the [stored](LinkFilter::stored) filter of
-/// the removed link.
-pub fn takes_metrics_of(links: &[LinkFilter], heir: usize, gone: &str) -> bool {
-    if LinkFilter::from_stored(gone).is_none() || links[heir].is_copy || !links[heir].rules.is_empty() {
-        return links[heir].stored() == gone;
+/// queue's links in order, and `heir_index` is the candidate's index. `removed_filter` is the
+/// [stored](LinkFilter::stored) filter of the removed link.
+pub fn takes_metrics_of(links: &[LinkFilter], heir_index: usize, removed_filter: &str) -> bool {
+    let heir = &links[heir_index];
+    let is_hash = LinkFilter::from_stored(removed_filter).is_none();
+    if is_hash || heir.is_copy || !heir.rules.is_empty() {
+        return heir.stored() == removed_filter;
     }
-    let gone = if gone.is_empty() { "**" } else { gone };
+
     // Patterns contain no spaces, so only wildcards match a space. These probes represent a pattern's short and long
     // matches.
-    let segments = [" ".to_owned(), [" "; 64].join(".")];
-    let mut names = gone
-        .split_whitespace()
-        .flat_map(|gone| segments.iter().map(|any| gone.replace("**", any).replace('*', " ")));
-    names.all(|name| {
-        match links.iter().position(|link| link.is_exclusive() && link.matches(name.as_bytes())) {
-            Some(taker) => taker == heir,
-            None => links[heir].matches(name.as_bytes()),
+    let probes = [" ".to_owned(), [" "; LONG_PROBE_SEGMENTS].join(".")];
+    let removed_patterns = if removed_filter.is_empty() { "**" } else { removed_filter };
+
+    for pattern in removed_patterns.split_whitespace() {
+        for probe in &probes {
+            let name = pattern.replace("**", probe).replace('*', " ").into_bytes();
+            let first_match = links.iter().position(|link| link.is_exclusive() && link.matches(&name));
+            let reaches_heir = match first_match {
+                Some(index) => index == heir_index,
+                None => heir.matches(&name),
+            };
+            if !reaches_heir {
+                return false;
+            }
         }
-    })
+    }
+    true
 }

@@ -178,7 +178,7 @@ impl Protocol {
 
     /// Lists the protocols that `users` protects, for use in a message.
     pub(crate) fn with_logins() -> String {
-        let titles: Vec<_> = PROTOCOLS.iter().filter(|row| row.has_logins).map(|row| row.title).collect();
+        let titles: Vec<_> = PROTOCOLS.iter().filter(|spec| spec.has_logins).map(|spec| spec.title).collect();
         let (others, last) = titles.split_at(titles.len() - 1);
         format!("{} and {}", others.join(", "), last[0])
     }
@@ -198,14 +198,18 @@ impl ListenKey {
     pub fn all() -> impl Iterator<Item = ListenKey> {
         PROTOCOLS
             .iter()
-            .flat_map(|row| [Some(row.protocol.plain()), row.tls.map(|_| row.protocol.tls())])
-            .flatten()
+            .flat_map(|spec| [spec.protocol.plain(), spec.protocol.tls()])
+            .filter(|key| !key.is_tls || key.protocol.row().tls.is_some())
     }
 
     /// The key as written in the file.
     pub fn name(self) -> &'static str {
-        let row = self.protocol.row();
-        row.tls.filter(|_| self.is_tls).unwrap_or(row.plain).0
+        let spec = self.protocol.row();
+        let (name, _help) = match spec.tls {
+            Some(tls_key) if self.is_tls => tls_key,
+            _ => spec.plain,
+        };
+        name
     }
 }
 
@@ -234,7 +238,7 @@ impl Listen {
 
     /// The addresses of the listener `key`.
     pub fn at(&self, key: ListenKey) -> impl Iterator<Item = SocketAddr> {
-        self.ports.iter().filter(move |(it, _)| *it == key).map(|&(_, address)| address)
+        self.ports.iter().filter(move |(port_key, _)| *port_key == key).map(|&(_, address)| address)
     }
 
     /// The address of the listener for `protocol` without TLS.
@@ -254,7 +258,8 @@ impl Listen {
 
     /// Whether the node listens for `protocol`.
     pub fn has(&self, protocol: Protocol) -> bool {
-        self.addresses(protocol).next().is_some() || protocol == Protocol::Unix && self.unix.is_some()
+        let has_port = self.addresses(protocol).next().is_some();
+        has_port || (protocol == Protocol::Unix && self.unix.is_some())
     }
 }
 
@@ -264,6 +269,6 @@ mod tests {
 
     #[test]
     fn the_rows_have_the_order_of_the_protocols() {
-        assert!(PROTOCOLS.iter().enumerate().all(|(place, row)| row.protocol as usize == place));
+        assert!(PROTOCOLS.iter().enumerate().all(|(index, spec)| spec.protocol as usize == index));
     }
 }

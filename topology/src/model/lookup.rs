@@ -14,13 +14,15 @@ impl Mesh {
     /// The error suggests a similar name, or lists the known ones. If `name` is a consumer, the error shows
     /// the command that runs it.
     pub fn agent(&self, name: &str) -> Result<&Agent, NoSuchNode> {
-        let found = self.agents.iter().find(|agent| agent.name == name);
-        found.ok_or_else(|| {
-            if self.consumers.iter().any(|consumer| consumer.name == name) {
-                return NoSuchNode::of_other_kind(name, "a", "consumer");
-            }
-            NoSuchNode::new("agent", name, self.agents.iter().map(|agent| &*agent.name).collect())
-        })
+        if let Some(agent) = self.agents.iter().find(|agent| agent.name == name) {
+            return Ok(agent);
+        }
+        if self.consumers.iter().any(|consumer| consumer.name == name) {
+            return Err(NoSuchNode::of_other_kind(name, "a", "consumer"));
+        }
+
+        let known_names = self.agents.iter().map(|agent| &*agent.name).collect();
+        Err(NoSuchNode::new("agent", name, known_names))
     }
 
     /// The consumer of that name.
@@ -29,8 +31,11 @@ impl Mesh {
     ///
     /// The same as for [`Mesh::agent`].
     pub fn consumer(&self, name: &str) -> Result<&Consumer, NoSuchNode> {
-        let found = self.consumers.iter().find(|consumer| consumer.name == name);
-        found.ok_or_else(|| match self.agents.iter().find(|agent| agent.name == name) {
+        if let Some(consumer) = self.consumers.iter().find(|consumer| consumer.name == name) {
+            return Ok(consumer);
+        }
+
+        let error = match self.agents.iter().find(|agent| agent.name == name) {
             Some(agent) if agent.is_consumer => NoSuchNode {
                 text: format!(
                     "the consumer `{name}` now uses a ring and needs a restart: systemctl restart {}",
@@ -39,9 +44,11 @@ impl Mesh {
             },
             Some(_) => NoSuchNode::of_other_kind(name, "an", "agent"),
             None => {
-                NoSuchNode::new("consumer", name, self.consumers.iter().map(|node| &*node.name).collect())
+                let known_names = self.consumers.iter().map(|consumer| &*consumer.name).collect();
+                NoSuchNode::new("consumer", name, known_names)
             }
-        })
+        };
+        Err(error)
     }
 }
 
@@ -52,11 +59,11 @@ pub struct NoSuchNode {
 }
 
 impl NoSuchNode {
-    fn new(kind: &str, name: &str, known: Vec<&str>) -> NoSuchNode {
-        let fix = match closest(name, known.iter().copied()) {
-            Some(meant) => format!("did you mean `{meant}`?"),
-            None if known.is_empty() => format!("it defines no {kind}s"),
-            None => format!("it defines `{}`", known.join("`, `")),
+    fn new(kind: &str, name: &str, known_names: Vec<&str>) -> NoSuchNode {
+        let fix = match closest(name, known_names.iter().copied()) {
+            Some(suggestion) => format!("did you mean `{suggestion}`?"),
+            None if known_names.is_empty() => format!("it defines no {kind}s"),
+            None => format!("it defines `{}`", known_names.join("`, `")),
         };
         NoSuchNode { text: format!("the topology has no {kind} called `{}`; {fix}", plain(name)) }
     }
@@ -83,6 +90,7 @@ mod tests {
     fn the_error_for_an_unknown_node_lists_similar_or_known_names() {
         let mesh = Topology::parse("mesh: m\nagents: { us-east: {}, edge: { host: b } }").unwrap();
         assert_eq!(mesh.agent("edge").unwrap().name, "edge");
+
         let error = |name| mesh.agent(name).unwrap_err().to_string();
         assert_eq!(error("us-eats"), "the topology has no agent called `us-eats`; did you mean `us-east`?");
         assert_eq!(error("zz"), "the topology has no agent called `zz`; it defines `us-east`, `edge`");
@@ -96,8 +104,10 @@ mod tests {
     fn the_error_for_a_node_of_the_other_kind_names_its_command() {
         let text = "mesh: m\nagents: { edge: {} }\nconsumers: { eu: { from: edge, graphite: [g] } }";
         let mesh = Topology::parse(text).unwrap();
+
         let error = mesh.agent("eu").unwrap_err().to_string();
         assert_eq!(error, "the node `eu` is a consumer; run `packetboat consumer eu`");
+
         let error = mesh.consumer("edge").unwrap_err().to_string();
         assert_eq!(error, "the node `edge` is an agent; run `packetboat agent edge`");
     }

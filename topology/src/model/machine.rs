@@ -32,53 +32,83 @@ pub fn is_loopback(host: &str) -> bool {
         || host.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback())
 }
 
-/// Whether a connection from host `from` to `name` reaches a listener bound to `ip` on host `to`.
-fn leads_to(name: &str, from: Option<&str>, ip: IpAddr, to: Option<&str>) -> bool {
-    let named = name.parse().ok().map(|named: IpAddr| named.to_canonical());
-    if is_loopback(name) {
-        let is_it = named.map_or(ip.is_loopback(), |named| named == ip);
-        return Machine::of(from) == Machine::of(to) && (is_it || ip.is_unspecified());
+/// Whether a connection from `client_host` to `target` reaches a listener bound to `bound_ip` on `server_host`.
+fn leads_to(target: &str, client_host: Option<&str>, bound_ip: IpAddr, server_host: Option<&str>) -> bool {
+    let target_ip = target.parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
+
+    if is_loopback(target) {
+        let is_same_machine = Machine::of(client_host) == Machine::of(server_host);
+        let is_same_address = match target_ip {
+            Some(ip) => ip == bound_ip,
+            None => bound_ip.is_loopback(),
+        };
+        return is_same_machine && (is_same_address || bound_ip.is_unspecified());
     }
-    named == Some(ip) || (!ip.is_loopback() && Machine::of(Some(name)) == Machine::of(to))
+
+    if target_ip == Some(bound_ip) {
+        return true;
+    }
+    !bound_ip.is_loopback() && Machine::of(Some(target)) == Machine::of(server_host)
 }
 
 /// Looks up listeners by address without a linear search. `T` describes a listener.
 pub(crate) struct ListenerIndex<'h, T> {
-    /// Each listener with its address and the host of its node.
-    all: Vec<(T, IpAddr, Option<&'h str>)>,
+    all: Vec<IndexedListener<'h, T>>,
     by_machine: HashMap<(Machine, u16), Vec<usize>>,
     by_address: HashMap<(IpAddr, u16), Vec<usize>>,
+}
+
+/// A listener with its address and the host of its node.
+struct IndexedListener<'h, T> {
+    description: T,
+    ip: IpAddr,
+    host: Option<&'h str>,
 }
 
 impl<'h, T> ListenerIndex<'h, T> {
     /// Builds the index from (listener, address, node host) tuples.
     pub(crate) fn of(listeners: impl IntoIterator<Item = (T, SocketAddr, Option<&'h str>)>) -> Self {
         let mut index = Self { all: Vec::new(), by_machine: HashMap::new(), by_address: HashMap::new() };
-        for (number, (listener, address, host)) in listeners.into_iter().enumerate() {
-            let (ip, port) = (address.ip().to_canonical(), address.port());
-            index.by_machine.entry((Machine::of(host), port)).or_default().push(number);
-            index.by_address.entry((ip, port)).or_default().push(number);
-            index.all.push((listener, ip, host));
+        for (position, (description, address, host)) in listeners.into_iter().enumerate() {
+            let ip = address.ip().to_canonical();
+            index.by_machine.entry((Machine::of(host), address.port())).or_default().push(position);
+            index.by_address.entry((ip, address.port())).or_default().push(position);
+            index.all.push(IndexedListener { description, ip, host });
         }
         index
     }
 
-    /// The listeners that host `from` reaches through any of `endpoints`, in insertion order.
-    pub(crate) fn behind(&self, endpoints: &[Endpoint], from: Option<&str>) -> Vec<&T> {
-        let mut found: Vec<usize> = Vec::new();
-        for Endpoint { host, port } in endpoints {
-            let (machine, ip) = match is_loopback(host) {
-                true => (Machine::of(from), None),
-                false => (Machine::of(Some(host)), host.parse::<IpAddr>().ok()),
-            };
-            let at_address = ip.and_then(|ip| self.by_address.get(&(ip.to_canonical(), *port)));
-            let near = self.by_machine.get(&(machine, *port)).into_iter().chain(at_address).flatten();
-            found
-                .extend(near.filter(|&&number| leads_to(host, from, self.all[number].1, self.all[number].2)));
+    /// The listeners that `client_host` reaches through any of `endpoints`, in insertion order.
+    pub(crate) fn behind(&self, endpoints: &[Endpoint], client_host: Option<&str>) -> Vec<&T> {
+        let mut positions = Vec::new();
+        for endpoint in endpoints {
+            for position in self.candidate_positions(endpoint, client_host) {
+                let listener = &self.all[position];
+                if leads_to(&endpoint.host, client_host, listener.ip, listener.host) {
+                    positions.push(position);
+                }
+            }
         }
-        found.sort_unstable();
-        found.dedup();
-        found.into_iter().map(|number| &self.all[number].0).collect()
+
+        positions.sort_unstable();
+        positions.dedup();
+        positions.into_iter().map(|position| &self.all[position].description).collect()
+    }
+
+    /// The positions of the listeners that have the port of `endpoint`, and its machine or IP address.
+    fn candidate_positions(&self, endpoint: &Endpoint, client_host: Option<&str>) -> Vec<usize> {
+        let Endpoint { host, port } = endpoint;
+        let is_local = is_loopback(host);
+        let machine = if is_local { Machine::of(client_host) } else { Machine::of(Some(host)) };
+
+        let mut candidates = self.by_machine.get(&(machine, *port)).cloned().unwrap_or_default();
+        if !is_local
+            && let Ok(ip) = host.parse::<IpAddr>()
+            && let Some(positions) = self.by_address.get(&(ip.to_canonical(), *port))
+        {
+            candidates.extend(positions);
+        }
+        candidates
     }
 }
 
@@ -94,14 +124,23 @@ mod tests {
         let addresses =
             ["127.0.0.1:1", "[::1]:1", "0.0.0.0:1", "10.0.0.1:1", "[::ffff:10.0.0.1]:1", "0.0.0.0:2"];
         let addresses = addresses.map(|address| address.parse::<SocketAddr>().unwrap());
-        let all: Vec<_> = hosts.iter().flat_map(|&host| addresses.map(|address| (address, host))).collect();
-        let index = ListenerIndex::of(all.iter().map(|listener| (*listener, listener.0, listener.1)));
-        for (name, from) in names.into_iter().flat_map(|name| hosts.iter().map(move |&from| (name, from))) {
-            let is_there = |(address, to): &&(SocketAddr, _)| {
-                address.port() == 1 && leads_to(name, from, address.ip().to_canonical(), *to)
-            };
-            let found = index.behind(&[Endpoint { host: name.to_owned(), port: 1 }], from);
-            assert_eq!(found, all.iter().filter(is_there).collect::<Vec<_>>(), "{name} from {from:?}");
+        let listeners: Vec<_> =
+            hosts.iter().flat_map(|&host| addresses.map(|address| (address, host))).collect();
+        let index =
+            ListenerIndex::of(listeners.iter().map(|&(address, host)| ((address, host), address, host)));
+
+        for name in names {
+            for &client_host in &hosts {
+                let expected: Vec<_> = listeners
+                    .iter()
+                    .filter(|(address, host)| {
+                        address.port() == 1 && leads_to(name, client_host, address.ip().to_canonical(), *host)
+                    })
+                    .collect();
+
+                let actual = index.behind(&[Endpoint { host: name.to_owned(), port: 1 }], client_host);
+                assert_eq!(actual, expected, "{name} from {client_host:?}");
+            }
         }
     }
 }

@@ -27,15 +27,15 @@ pub(crate) enum NamePart {
 }
 
 impl NameTemplate {
-    /// Appends a metric name for `host` to `line`. `told` appends the value of a placeholder. If the value is empty,
-    /// its separator dot is omitted too.
-    pub fn write(&self, host: &str, line: &mut String, mut told: impl FnMut(&str, &mut String)) {
-        let begin = line.len();
+    /// Appends a metric name for `host` to `line`. `write_value` appends the value of a placeholder. If the value is
+    /// empty, its separator dot is omitted too.
+    pub fn write(&self, host: &str, line: &mut String, mut write_value: impl FnMut(&str, &mut String)) {
+        let name_start = line.len();
         for part in &self.0 {
             match part {
                 NamePart::Text(text) => {
-                    let has_dot = line.len() == begin || line.ends_with('.');
-                    line.push_str(if has_dot { text.trim_start_matches('.') } else { text });
+                    let is_segment_start = line.len() == name_start || line.ends_with('.');
+                    line.push_str(if is_segment_start { text.trim_start_matches('.') } else { text });
                 }
                 NamePart::Host => write_word(host, line),
                 // An IP address cannot be meaningfully shortened or reversed.
@@ -44,38 +44,40 @@ impl NameTemplate {
                 }
                 NamePart::ShortHost => write_word(host.split('.').next().unwrap_or_default(), line),
                 NamePart::ReversedHost => write_path(host.rsplit('.'), line),
-                NamePart::Told(name) => told(name, line),
+                NamePart::Told(name) => write_value(name, line),
             }
         }
-        line.truncate(begin + line[begin..].trim_end_matches('.').len());
+
+        let name_len = line[name_start..].trim_end_matches('.').len();
+        line.truncate(name_start + name_len);
     }
 
     /// Whether the template has a placeholder of this name.
-    pub fn names(&self, told: &str) -> bool {
-        self.0.iter().any(|part| matches!(part, NamePart::Told(name) if name == told))
+    pub fn names(&self, placeholder: &str) -> bool {
+        self.0.iter().any(|part| matches!(part, NamePart::Told(name) if name == placeholder))
     }
 }
 
 /// Appends dot-separated segments, skipping empty ones.
-pub fn write_path<'a>(words: impl Iterator<Item = &'a str>, line: &mut String) {
-    for (number, word) in words.filter(|word| !word.is_empty()).enumerate() {
-        if number > 0 {
+pub fn write_path<'a>(segments: impl Iterator<Item = &'a str>, line: &mut String) {
+    for (index, segment) in segments.filter(|segment| !segment.is_empty()).enumerate() {
+        if index > 0 {
             line.push('.');
         }
-        write_word(word, line);
+        write_word(segment, line);
     }
 }
 
 /// Appends one name segment. ASCII punctuation and invisible characters are unsafe in Graphite and are replaced with
 /// `_`.
-pub fn write_word(word: &str, line: &mut String) {
-    let is_plain = |char: char| match char {
+pub fn write_word(segment: &str, line: &mut String) {
+    let is_safe = |char: char| match char {
         '-' | '_' => true,
         char::REPLACEMENT_CHARACTER => false,
         _ if char.is_ascii() => char.is_ascii_alphanumeric(),
         _ => !is_invisible(char),
     };
-    line.extend(word.chars().map(|char| if is_plain(char) { char } else { '_' }));
+    line.extend(segment.chars().map(|char| if is_safe(char) { char } else { '_' }));
 }
 
 #[cfg(test)]
@@ -87,12 +89,14 @@ mod tests {
     fn check(template: &str, expected: &str) {
         let mut poll = agent(&format!("poll: [{{ munin: [w], name: '{template}' }}]")).poll;
         let PollTarget::Munin { name, .. } = poll.remove(0).target else { panic!() };
+
         let mut line = String::new();
-        name.write("web1.example.net", &mut line, |told, line| match told {
+        name.write("web1.example.net", &mut line, |placeholder, line| match placeholder {
             "category" => {}
             "plugin" => write_path("disk.sda 1".split('.'), line),
-            _ => write_word(told, line),
+            _ => write_word(placeholder, line),
         });
+
         assert_eq!(line, expected);
     }
 

@@ -21,7 +21,7 @@ pub struct Node<'m> {
     pub entry: Entry<'m>,
 }
 
-/// The entry of a node in the mesh.
+/// The full configuration of a node.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Entry<'m> {
     /// An agent, or a consumer with a ring.
@@ -33,29 +33,37 @@ pub enum Entry<'m> {
 impl Mesh {
     /// The agents, then the consumers.
     pub fn nodes(&self) -> impl Iterator<Item = Node<'_>> {
-        let agents =
-            self.agents.iter().map(|agent @ Agent { name, region, host, listen, tls, rules, .. }| {
-                let entry = Entry::Agent(agent);
-                Node {
-                    name,
-                    region: region.as_deref(),
-                    host: host.as_deref(),
-                    listen,
-                    tls: tls.as_ref(),
-                    rules,
-                    entry,
-                }
-            });
-        agents.chain(self.consumers.iter().map(
-            |consumer @ Consumer { name, host, listen, tls, rules, .. }| {
-                let entry = Entry::Consumer(consumer);
-                Node { name, region: None, host: host.as_deref(), listen, tls: tls.as_ref(), rules, entry }
-            },
-        ))
+        let agents = self.agents.iter().map(Node::from_agent);
+        let consumers = self.consumers.iter().map(Node::from_consumer);
+        agents.chain(consumers)
     }
 }
 
 impl<'m> Node<'m> {
+    fn from_agent(agent: &'m Agent) -> Self {
+        Self {
+            name: &agent.name,
+            region: agent.region.as_deref(),
+            host: agent.host.as_deref(),
+            listen: &agent.listen,
+            tls: agent.tls.as_ref(),
+            rules: &agent.rules,
+            entry: Entry::Agent(agent),
+        }
+    }
+
+    fn from_consumer(consumer: &'m Consumer) -> Self {
+        Self {
+            name: &consumer.name,
+            region: None,
+            host: consumer.host.as_deref(),
+            listen: &consumer.listen,
+            tls: consumer.tls.as_ref(),
+            rules: &consumer.rules,
+            entry: Entry::Consumer(consumer),
+        }
+    }
+
     /// The TLS settings for querying other nodes.
     pub fn client_tls(&self) -> &'m TlsClient {
         match self.entry {
@@ -66,8 +74,11 @@ impl<'m> Node<'m> {
 
     /// Its key in the topology file.
     pub(crate) fn path(&self) -> String {
-        let is_agent = matches!(self.entry, Entry::Agent(agent) if !agent.is_consumer);
-        format!("{}.{}", if is_agent { "agents" } else { "consumers" }, self.name)
+        let section = match self.entry {
+            Entry::Agent(agent) if !agent.is_consumer => "agents",
+            _ => "consumers",
+        };
+        format!("{section}.{}", self.name)
     }
 
     /// Its systemd unit.

@@ -22,28 +22,35 @@ pub struct Paths<'m> {
 impl<'m> Paths<'m> {
     /// Indexes the links of `mesh`.
     pub fn of(mesh: &'m Mesh) -> Self {
-        let (agents, before, dialers, fetchers) = Default::default();
-        let mut paths = Self { mesh, agents, before, dialers, fetchers };
-        for (place, agent) in mesh.agents.iter().enumerate() {
-            paths.agents.insert(&agent.name, place);
-            for to in agent.forward.iter().flat_map(|link| &link.to) {
-                paths.before.entry(to).or_default().push(&agent.name);
-                paths.dialers.entry(to).or_default().insert(&agent.name, true);
+        let mut paths = Self {
+            mesh,
+            agents: HashMap::new(),
+            before: HashMap::new(),
+            dialers: HashMap::new(),
+            fetchers: HashMap::new(),
+        };
+
+        for (index, agent) in mesh.agents.iter().enumerate() {
+            paths.agents.insert(&agent.name, index);
+            for next_hop in agent.forward.iter().flat_map(|link| &link.to) {
+                paths.before.entry(next_hop).or_default().push(&agent.name);
+                paths.dialers.entry(next_hop).or_default().insert(&agent.name, true);
             }
             for collect in &agent.collect {
                 paths.before.entry(&agent.name).or_default().push(&collect.from);
-                paths.add_fetcher(&agent.name, (&collect.from, &collect.queue), collect.pacing);
+                paths.add_fetcher(&agent.name, &collect.from, &collect.queue, collect.pacing);
             }
         }
+
         for consumer in &mesh.consumers {
-            paths.add_fetcher(&consumer.name, (&consumer.from, &consumer.queue), consumer.pacing);
+            paths.add_fetcher(&consumer.name, &consumer.from, &consumer.queue, consumer.pacing);
         }
         paths
     }
 
-    fn add_fetcher(&mut self, by: &'m str, (from, queue): (&'m str, &'m str), pacing: Pacing) {
-        self.dialers.entry(from).or_default().entry(by).or_insert(false);
-        self.fetchers.entry((from, queue)).or_default().push((by, pacing));
+    fn add_fetcher(&mut self, subscriber: &'m str, server: &'m str, queue: &'m str, pacing: Pacing) {
+        self.dialers.entry(server).or_default().entry(subscriber).or_insert(false);
+        self.fetchers.entry((server, queue)).or_default().push((subscriber, pacing));
     }
 
     /// The whole mesh.
@@ -53,7 +60,7 @@ impl<'m> Paths<'m> {
 
     /// The agent of that name.
     pub fn agent(&self, name: &str) -> Option<&'m Agent> {
-        self.agents.get(name).map(|&place| &self.mesh.agents[place])
+        self.agents.get(name).map(|&index| &self.mesh.agents[index])
     }
 
     /// The subscribers of a queue on `node`, each with its pacing. Agents come before consumers.
@@ -63,13 +70,15 @@ impl<'m> Paths<'m> {
 
     /// The agents whose metrics pass through `node`, sorted by name. They include `node` if it is an agent.
     pub fn origins(&self, node: &str) -> Vec<String> {
-        let (mut seen, mut to_see) = (HashSet::new(), vec![node]);
-        while let Some(node) = to_see.pop() {
-            if seen.insert(node) {
-                to_see.extend(self.before(node));
+        let mut visited = HashSet::new();
+        let mut stack = vec![node];
+        while let Some(node) = stack.pop() {
+            if visited.insert(node) {
+                stack.extend(self.before(node));
             }
         }
-        let agents = seen.into_iter().filter(|name| self.agents.contains_key(name));
+
+        let agents = visited.into_iter().filter(|name| self.agents.contains_key(name));
         let mut origins: Vec<String> = agents.map(str::to_owned).collect();
         origins.sort_unstable();
         origins
@@ -79,59 +88,77 @@ impl<'m> Paths<'m> {
     /// sequence numbers means that a batch is missing. Excludes paths with alternatives (a failover list, a `match`,
     /// competing consumers or a broker), and paths through rules or a ring.
     pub fn complete_origins(&self, agent: &str) -> Vec<String> {
-        let (mut complete_origins, mut to_see) = (BTreeSet::new(), vec![agent]);
-        while let Some(to) = to_see.pop() {
-            for from in self.before(to).iter().filter_map(|name| self.agent(name)) {
-                let is_complete = from.name != agent && self.hands_on_all(from, to);
+        let mut complete_origins = BTreeSet::new();
+        let mut stack = vec![agent];
+        while let Some(receiver) = stack.pop() {
+            for sender in self.before(receiver).iter().filter_map(|name| self.agent(name)) {
+                if sender.name == agent || !self.hands_on_all(sender, receiver) {
+                    continue;
+                }
+
+                let is_new = complete_origins.insert(&sender.name);
                 // Relayed batches get new sequence numbers when rules or a ring modify them.
-                if is_complete && complete_origins.insert(&from.name) && keeps_numbers(from) {
-                    to_see.push(&from.name);
+                if is_new && keeps_numbers(sender) {
+                    stack.push(&sender.name);
                 }
             }
         }
+
         complete_origins.into_iter().cloned().collect()
     }
 
     /// The agents that send metrics directly to `agent`, in file order.
     pub fn neighbours(&self, agent: &str) -> Vec<Neighbour> {
-        let places: BTreeSet<usize> =
+        let indices: BTreeSet<usize> =
             self.before(agent).iter().filter_map(|name| self.agents.get(name).copied()).collect();
-        let neighbour = |from: &Agent| Neighbour {
-            name: from.name.clone(),
-            reports: self.mesh.self_metrics && self.hands_on(from, agent, &self.mesh.queue),
-        };
-        places.into_iter().map(|place| neighbour(&self.mesh.agents[place])).collect()
+
+        let mut senders = Vec::new();
+        for index in indices {
+            let sender = &self.mesh.agents[index];
+            senders.push(Neighbour {
+                name: sender.name.clone(),
+                reports: self.mesh.self_metrics && self.hands_on(sender, agent, &self.mesh.queue),
+            });
+        }
+        senders
     }
 
     /// The nodes that connect to `agent` over a declared link, sorted by name. Each lists the origins whose batches it
     /// may send: none if it only subscribes.
     pub fn peers(&self, agent: &str) -> Vec<Peer> {
-        let peer = |(name, brings): (&&str, &bool)| Peer {
-            name: (*name).to_owned(),
-            origins: if *brings { self.origins(name) } else { Vec::new() },
-        };
-        self.dialers.get(agent).into_iter().flatten().map(peer).collect()
+        let Some(clients) = self.dialers.get(agent) else { return Vec::new() };
+
+        let mut peers = Vec::new();
+        for (&name, &sends_metrics) in clients {
+            let origins = if sends_metrics { self.origins(name) } else { Vec::new() };
+            peers.push(Peer { name: name.to_owned(), origins });
+        }
+        peers
     }
 
     fn before(&self, node: &str) -> &[&'m str] {
         self.before.get(node).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Whether `from` sends the metrics of every queue to `to`.
-    fn hands_on_all(&self, from: &Agent, to: &str) -> bool {
+    /// Whether `sender` sends the metrics of every queue to `receiver`.
+    fn hands_on_all(&self, sender: &Agent, receiver: &str) -> bool {
         // A link with `match` or rules may split a batch, and the parts get new sequence numbers.
-        if from.forward.iter().any(|link| link.takes.reads_names()) {
+        if sender.forward.iter().any(|link| link.takes.reads_names()) {
             return false;
         }
+
         let queues = &self.mesh.queues;
-        links_to(from, to).any(|link| link.queues.len() == queues.len())
-            || queues.iter().all(|queue| self.hands_on(from, to, &queue.name))
+        links_to(sender, receiver).any(|link| link.queues.len() == queues.len())
+            || queues.iter().all(|queue| self.hands_on(sender, receiver, &queue.name))
     }
 
-    /// Whether `from` sends `to` every metric in `queue` that no `match` selects.
-    fn hands_on(&self, from: &Agent, to: &str, queue: &str) -> bool {
-        links_to(from, to).any(|link| link.queues.iter().any(|carried| carried.queue == queue))
-            || matches!(self.fetchers(&from.name, queue), [(only, _)] if *only == to)
+    /// Whether `sender` sends `receiver` every metric in `queue` that no `match` selects.
+    fn hands_on(&self, sender: &Agent, receiver: &str, queue: &str) -> bool {
+        let is_forwarded = links_to(sender, receiver)
+            .any(|link| link.queues.iter().any(|link_queue| link_queue.queue == queue));
+        let is_sole_subscriber =
+            matches!(self.fetchers(&sender.name, queue), [(subscriber, _)] if *subscriber == receiver);
+        is_forwarded || is_sole_subscriber
     }
 }
 
@@ -139,11 +166,11 @@ fn keeps_numbers(agent: &Agent) -> bool {
     agent.rules.is_empty() && agent.forward.iter().all(|link| link.ring.is_none())
 }
 
-/// The links without `match` or rules whose only next hop is `to`.
-fn links_to<'a>(from: &'a Agent, to: &'a str) -> impl Iterator<Item = &'a Link> {
-    from.forward
-        .iter()
-        .filter(move |link| !link.takes.reads_names() && matches!(&*link.to, [only] if only == to))
+/// The links without `match` or rules whose only next hop is `receiver`.
+fn links_to<'a>(sender: &'a Agent, receiver: &'a str) -> impl Iterator<Item = &'a Link> {
+    sender.forward.iter().filter(move |link| {
+        !link.takes.reads_names() && matches!(&*link.to, [next_hop] if next_hop == receiver)
+    })
 }
 
 #[cfg(test)]
@@ -166,12 +193,14 @@ consumers: { c: { from: web, graphite: [g] } }";
     fn the_origins_of_a_link_are_all_nodes_behind_it() {
         let mesh = Topology::parse(TEXT).unwrap();
         let paths = Paths::of(&mesh);
+
         let peers = |name: &str| -> Vec<(String, String)> {
             paths.peers(name).iter().map(|peer| (peer.name.clone(), peer.origins.join(" "))).collect()
         };
         let pair = |name: &str, origins: &str| (name.to_owned(), origins.to_owned());
         assert_eq!(peers("edge"), [pair("archive", ""), pair("us", "us"), pair("us2", "asia us2")]);
         assert_eq!(peers("web"), [pair("c", ""), pair("edge", "")]);
+
         let collect = |name: &str, index: usize| {
             paths.origins(&mesh.agent(name).unwrap().collect[index].from).join(" ")
         };
@@ -192,15 +221,22 @@ agents:
   eu2: { host: eu2, open: true, listen: { stomp: 0.0.0.0:1 } }
 consumers: { c: { from: shared, graphite: [g] }, d: { from: eu, graphite: [g] } }";
         let check = |text: &str, agent: &str, expected: &[(&str, bool)]| {
-            let found = Paths::of(&Topology::parse(text).unwrap()).neighbours(agent);
-            let found: Vec<_> = found.iter().map(|found| (found.name.as_str(), found.reports)).collect();
-            assert_eq!(found, expected, "{agent}");
+            let senders = Paths::of(&Topology::parse(text).unwrap()).neighbours(agent);
+            let actual: Vec<_> =
+                senders.iter().map(|sender| (sender.name.as_str(), sender.reports)).collect();
+            assert_eq!(actual, expected, "{agent}");
         };
+
         check(text, "eu", &[("dmz", true), ("shared", false), ("us", true), ("asia", false)]);
         check(text, "eu2", &[("us", false), ("asia", false)]);
         check(text, "dmz", &[]);
-        let off = text.replace("mesh: m", "mesh: m\nself_metrics: off");
-        check(&off, "eu", &[("dmz", false), ("shared", false), ("us", false), ("asia", false)]);
+
+        let without_self_metrics = text.replace("mesh: m", "mesh: m\nself_metrics: off");
+        check(
+            &without_self_metrics,
+            "eu",
+            &[("dmz", false), ("shared", false), ("us", false), ("asia", false)],
+        );
     }
 
     /// `agents` are names and settings in a file with two queues and the broker `eu`. Each agent also gets a
@@ -208,23 +244,24 @@ consumers: { c: { from: shared, graphite: [g] }, d: { from: eu, graphite: [g] } 
     fn check_gathered(agents: &[(&str, &str)], consumers: &str, expected: &str) {
         let mut text =
             "mesh: m\nqueues: [/queue/b]\nbrokers: { eu: { urls: [stomp://mq] } }\nagents:\n".to_owned();
-        for (name, says) in agents {
-            let own = format!("host: {name}, open: true, listen: {{ stomp: 0.0.0.0:1 }}");
-            text += &format!("  {name}: {{ {own}, {says} }}\n");
+        for (name, settings) in agents {
+            let listener = format!("host: {name}, open: true, listen: {{ stomp: 0.0.0.0:1 }}");
+            text += &format!("  {name}: {{ {listener}, {settings} }}\n");
         }
+
         let mesh = Topology::parse(&(text + consumers)).unwrap();
         assert_eq!(Paths::of(&mesh).complete_origins("hub").join(" "), expected, "{agents:?} {consumers}");
     }
 
     #[test]
     fn an_origin_is_gathered_where_all_its_routes_meet() {
-        let both = "collect: [{ from: dmz, name: d }, { from: dmz, name: b, queue: /queue/b }]";
+        let collect_both = "collect: [{ from: dmz, name: d }, { from: dmz, name: b, queue: /queue/b }]";
         check_gathered(
             &[("us", "forward: { to: relay }"), ("relay", "forward: [{ to: hub }, { to: eu }]"), ("hub", "")],
             "",
             "relay us",
         );
-        check_gathered(&[("dmz", ""), ("hub", both)], "", "dmz");
+        check_gathered(&[("dmz", ""), ("hub", collect_both)], "", "dmz");
         check_gathered(&[("dmz", ""), ("hub", "collect: dmz")], "", "");
         check_gathered(&[("us", "forward: { to: [hub, hub2] }"), ("hub", ""), ("hub2", "")], "", "");
         check_gathered(
@@ -238,15 +275,15 @@ consumers: { c: { from: shared, graphite: [g] }, d: { from: eu, graphite: [g] } 
         );
         check_gathered(&[("us", "forward: { to: eu }"), ("hub", "collect: eu")], "", "");
         let consumer = "consumers: { c: { from: dmz, graphite: [g] } }";
-        check_gathered(&[("dmz", ""), ("hub", both)], consumer, "");
+        check_gathered(&[("dmz", ""), ("hub", collect_both)], consumer, "");
         check_gathered(&[("dmz", "serve: true, forward: { to: hub }"), ("hub", "")], consumer, "dmz");
     }
 
     #[test]
     fn an_agent_that_others_fetch_from_serves_subscribers() {
         let mesh = Topology::parse(TEXT).unwrap();
-        let serves: Vec<_> =
+        let servers: Vec<_> =
             mesh.agents.iter().filter(|agent| agent.serve).map(|agent| agent.name.as_str()).collect();
-        assert_eq!(serves, ["web", "edge", "archive"], "the last one keeps its metrics");
+        assert_eq!(servers, ["web", "edge", "archive"], "the last one keeps its metrics");
     }
 }

@@ -42,18 +42,27 @@ impl Pattern {
     /// Rejects patterns that no metric name can match, regular expressions without `regex`, and the other wildcards of
     /// Graphite (`?`, `[a-z]`, `{a,b}`).
     pub fn parse(text: &str) -> Result<Pattern, PatternError> {
+        match text.split_once(' ') {
+            Some(("regex", source)) => Self::parse_regex(text, source, false),
+            Some(("regex+tags", source)) => Self::parse_regex(text, source, true),
+            _ => Self::parse_glob(text),
+        }
+    }
+
+    /// Parses the pattern `text`, in which `source` follows the keyword.
+    fn parse_regex(text: &str, source: &str, includes_tags: bool) -> Result<Pattern, PatternError> {
+        let expression =
+            Expression::parse(source.trim_start(), includes_tags).map_err(|cause| PatternError {
+                reason: format!("is not a valid regular expression: {cause}"),
+                fix: "see docs/rules.md for the syntax",
+            })?;
+        Ok(Pattern { text: text.to_owned(), stars: Box::default(), expression: Some(expression.into()) })
+    }
+
+    fn parse_glob(text: &str) -> Result<Pattern, PatternError> {
         let error = |reason: &str, fix| Err(PatternError { reason: reason.to_owned(), fix });
-        if let Some((word @ ("regex" | "regex+tags"), expression)) = text.split_once(' ') {
-            match Expression::parse(expression.trim_start(), word == "regex+tags") {
-                Ok(it) => {
-                    Ok(Pattern { text: text.to_owned(), stars: Box::default(), expression: Some(it.into()) })
-                }
-                Err(why) => error(
-                    &format!("is not a valid regular expression: {why}"),
-                    "see docs/rules.md for the syntax",
-                ),
-            }
-        } else if text.is_empty() {
+
+        if text.is_empty() {
             error("is empty and would match nothing", "use `**` to match every metric")
         } else if is_regular_expression(text) {
             error("looks like a regular expression and would match nothing", REGULAR_EXPRESSION_FIX)
@@ -69,9 +78,7 @@ impl Pattern {
                 "use one pattern per list item",
             )
         } else {
-            let firsts = text.match_indices('*').map(|(at, _)| at).filter(|&at| !text[..at].ends_with('*'));
-            let stars = firsts.map(|at| at..at + if text[at..].starts_with("**") { 2 } else { 1 }).collect();
-            Ok(Pattern { text: text.to_owned(), stars, expression: None })
+            Ok(Pattern { text: text.to_owned(), stars: find_wildcards(text), expression: None })
         }
     }
 
@@ -88,12 +95,13 @@ impl Pattern {
     /// Whether a stored name matches, either as it was sent or as Graphite receives it. Runs in linear time.
     pub fn matches(&self, name: impl AsRef<[u8]>) -> bool {
         let name = name.as_ref();
+
         // A path without escapes is the same in every view.
         let may_differ = memchr::memchr2(b'|', b'%', self.seen(name)).is_some();
-        match may_differ.then(|| EncodedName::parse(name)).flatten() {
-            Some(name) => self.matching_view(&name).is_some(),
-            None => self.matches_text(name),
+        if may_differ && let Some(encoded_name) = EncodedName::parse(name) {
+            return self.matching_view(&encoded_name).is_some();
         }
+        self.matches_text(name)
     }
 
     /// The first view of `name` that matches.
@@ -102,10 +110,11 @@ impl Pattern {
     }
 
     fn matches_text(&self, name: &[u8]) -> bool {
-        let seen = self.seen(name);
-        self.expression
-            .as_ref()
-            .map_or_else(|| self.catch(seen).is_some(), |expression| expression.is_in(seen))
+        let haystack = self.seen(name);
+        match &self.expression {
+            Some(expression) => expression.is_in(haystack),
+            None => self.catch(haystack).is_some(),
+        }
     }
 
     /// Whether it is a regular expression.
@@ -115,36 +124,50 @@ impl Pattern {
 
     /// The part of `name` to match against.
     fn seen<'n>(&self, name: &'n [u8]) -> &'n [u8] {
-        if self.expression.as_ref().is_some_and(|it| it.sees_tags) { name } else { without_tags(name) }
+        match &self.expression {
+            Some(expression) if expression.sees_tags => name,
+            _ => without_tags(name),
+        }
     }
 
     /// Returns the wildcard captures if `path` matches. Wildcards are greedy from left to right.
     fn catch(&self, path: &[u8]) -> Option<Caught> {
         let text = self.text.as_bytes();
         let (Some(first), Some(last)) = (self.stars.first(), self.stars.last()) else {
-            return (path == text).then(Caught::new);
+            return if path == text { Some(Caught::new()) } else { None };
         };
-        let inner = path.strip_prefix(&text[..first.start])?.strip_suffix(&text[last.end..])?;
-        let mut caught: Caught = smallvec![first.start..first.start + inner.len(); self.stars.len()];
+
+        // Every wildcard starts out with all the text between the literal prefix and suffix.
+        let middle = path.strip_prefix(&text[..first.start])?.strip_suffix(&text[last.end..])?;
+        let mut captures: Caught = smallvec![first.start..first.start + middle.len(); self.stars.len()];
+
         // Working from the last wildcard to the first, place each literal at its rightmost remaining position. If a `*`
         // then spans a dot, end it at the dot and reposition the following literal. Literals only move left, so no
         // position is tried twice.
-        let mut star = self.stars.len() - 1;
+        let last_index = self.stars.len() - 1;
+        let mut index = last_index;
         loop {
-            if let Some(before) = star.checked_sub(1) {
-                let between = &text[self.stars[before].end..self.stars[star].start];
-                let end = caught[star].end.min(caught[before].end + between.len());
-                let place = first.start + rightmost(between, &path[first.start..end])?;
-                (caught[before].end, caught[star].start) = (place, place + between.len());
+            if let Some(previous) = index.checked_sub(1) {
+                let literal = &text[self.stars[previous].end..self.stars[index].start];
+                let search_end = captures[index].end.min(captures[previous].end + literal.len());
+                let literal_start = first.start + rightmost(literal, &path[first.start..search_end])?;
+                captures[previous].end = literal_start;
+                captures[index].start = literal_start + literal.len();
             }
-            let within_segment = if self.stars[star].len() == 1 { &path[caught[star].clone()] } else { &[] };
-            match within_segment.iter().position(|&byte| byte == b'.') {
-                None if star == 0 => return Some(caught),
-                None => star -= 1,
-                Some(_) if star == self.stars.len() - 1 => return None,
-                Some(dot) => {
-                    caught[star].end = caught[star].start + dot;
-                    star += 1;
+
+            let is_single_star = self.stars[index].len() == 1;
+            let forbidden_dot = if is_single_star {
+                path[captures[index].clone()].iter().position(|&byte| byte == b'.')
+            } else {
+                None
+            };
+            match forbidden_dot {
+                None if index == 0 => return Some(captures),
+                None => index -= 1,
+                Some(_) if index == last_index => return None,
+                Some(offset) => {
+                    captures[index].end = captures[index].start + offset;
+                    index += 1;
                 }
             }
         }
@@ -152,14 +175,18 @@ impl Pattern {
 
     /// The capture groups of the first `times` matches in `name`. Group 0 is the whole match.
     pub(super) fn groups_in(&self, name: &[u8], times: usize) -> Vec<Caught> {
-        let seen = self.seen(name);
-        let Some(expression) = &self.expression else {
-            return Vec::from_iter(
-                self.catch(seen).map(|stars| std::iter::once(0..seen.len()).chain(stars).collect()),
-            );
-        };
-        let matches = expression.matches_in(seen).take(times);
-        matches.map(|found| found.iter().map(|group| group.map_or(0..0, Range::from)).collect()).collect()
+        let haystack = self.seen(name);
+        if let Some(expression) = &self.expression {
+            return expression
+                .matches_in(haystack)
+                .take(times)
+                .map(|captures| captures.iter().map(|group| group.map_or(0..0, Range::from)).collect())
+                .collect();
+        }
+
+        // A glob matches the whole path, and therefore at most once.
+        let Some(captures) = self.catch(haystack) else { return Vec::new() };
+        vec![std::iter::once(0..haystack.len()).chain(captures).collect()]
     }
 
     /// An example of a matching name.
@@ -172,14 +199,31 @@ impl Pattern {
 
     /// The number of capture groups. Each `*` and `**` counts as one.
     pub(super) fn groups(&self) -> usize {
-        self.expression.as_deref().map_or(self.stars.len(), Expression::groups)
+        match &self.expression {
+            Some(expression) => expression.groups(),
+            None => self.stars.len(),
+        }
     }
 
     /// Resolves a group number or group name to its index.
     pub(super) fn group(&self, name: &str) -> Option<usize> {
-        let number = name.parse().ok().filter(|&number| number <= self.groups());
-        number.or_else(|| self.expression.as_ref()?.group(name))
+        match name.parse() {
+            Ok(index) if index <= self.groups() => Some(index),
+            _ => self.expression.as_ref()?.group(name),
+        }
     }
+}
+
+/// The position of each `*` and `**` in `glob`.
+fn find_wildcards(glob: &str) -> Box<[Range<usize>]> {
+    let mut wildcards: Vec<Range<usize>> = Vec::new();
+    for (position, _) in glob.match_indices('*') {
+        match wildcards.last_mut() {
+            Some(previous) if previous.end == position => previous.end += 1,
+            _ => wildcards.push(position..position + 1),
+        }
+    }
+    wildcards.into()
 }
 
 /// A name up to its first tag.
@@ -187,9 +231,9 @@ pub(super) fn without_tags(name: &[u8]) -> &[u8] {
     &name[..memchr::memchr(b';', name).unwrap_or(name.len())]
 }
 
-/// Finds the last occurrence of the non-empty `text` in `path`.
-fn rightmost(text: &[u8], path: &[u8]) -> Option<usize> {
-    path.windows(text.len()).rposition(|window| window[0] == text[0] && window == text)
+/// Finds the last occurrence of the non-empty `literal` in `path`.
+fn rightmost(literal: &[u8], path: &[u8]) -> Option<usize> {
+    path.windows(literal.len()).rposition(|window| window[0] == literal[0] && window == literal)
 }
 
 const REGULAR_EXPRESSION_FIX: &str = "prefix it with `regex `, or match the whole name with `*` within a segment and \
@@ -295,6 +339,7 @@ mod tests {
             let error = Pattern::parse(text).unwrap_err();
             assert_eq!(error.reason, "looks like a regular expression and would match nothing", "{text}");
         }
+
         check("web.*", "web.cpu", true);
         check(".**", ".web.cpu", true);
         check("disk.(C)*", "disk.(C)used", true);
@@ -311,24 +356,30 @@ mod tests {
 
     /// A simple but slow reference implementation of matching and capturing.
     fn defined<'n>(pattern: &str, name: &'n str) -> Option<Vec<&'n str>> {
-        let (rest, most) = match (pattern.strip_prefix("**"), pattern.strip_prefix('*')) {
+        let (rest, max_len) = match (pattern.strip_prefix("**"), pattern.strip_prefix('*')) {
             (Some(rest), _) => (rest, name.len()),
             (_, Some(rest)) => (rest, name.find('.').unwrap_or(name.len())),
             _ if pattern.is_empty() => return name.is_empty().then(Vec::new),
             _ => return defined(&pattern[1..], name.strip_prefix(&pattern[..1])?),
         };
-        (0..=most)
-            .rev()
-            .find_map(|taken| Some([vec![&name[..taken]], defined(rest, &name[taken..])?].concat()))
+
+        for len in (0..=max_len).rev() {
+            if let Some(mut captures) = defined(rest, &name[len..]) {
+                captures.insert(0, &name[..len]);
+                return Some(captures);
+            }
+        }
+        None
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(20_000)))]
         #[test]
         fn matching_agrees_with_its_definition(pattern in "a?(\\*{1,2}[a.]{1,2}){0,4}\\*{0,2}", name in "[aab.]{0,14}") {
-            let Ok(parsed) = Pattern::parse(&pattern) else { return Ok(()) };
-            let caught = parsed.catch(name.as_bytes()).map(|caught| caught.into_iter().map(|part| &name[part]).collect());
-            prop_assert_eq!(caught, defined(&pattern, &name));
+            let Ok(glob) = Pattern::parse(&pattern) else { return Ok(()) };
+            let ranges = glob.catch(name.as_bytes());
+            let captures = ranges.map(|ranges| ranges.into_iter().map(|range| &name[range]).collect());
+            prop_assert_eq!(captures, defined(&pattern, &name));
         }
     }
 
@@ -336,11 +387,11 @@ mod tests {
     #[test]
     fn many_wildcards_match_quickly() {
         check("regex (a*)*b", &"a".repeat(4000), false);
-        for piece in ["a*", "a**", "a*.**", "a**a*"] {
+        for chunk in ["a*", "a**", "a*.**", "a**a*"] {
             for name in ["a", "a.", "aaaaaaa."] {
-                check(&format!("*b{}", piece.repeat(100)), &name.repeat(4000 / name.len()), false);
+                check(&format!("*b{}", chunk.repeat(100)), &name.repeat(4000 / name.len()), false);
             }
-            let text = piece.repeat(300);
+            let text = chunk.repeat(300);
             check(&text, &text, true);
         }
     }

@@ -1,6 +1,7 @@
 //! Finds the first of many patterns that matches a name. Each group of patterns is compiled into a lazy DFA that scans
 //! the name once.
 
+use regex_automata::hybrid::LazyStateID;
 use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson;
 use regex_automata::util::{start, syntax};
@@ -26,29 +27,45 @@ pub struct PatternList {
 impl PatternList {
     /// Compiles `patterns`, which takes about 15 µs per pattern.
     pub fn new<'p>(patterns: impl Iterator<Item = &'p Pattern>) -> Self {
-        let (expressions, others): (Vec<_>, Vec<_>) =
-            patterns.cloned().enumerate().partition(|(_, it)| it.is_expression());
-        Self { groups: others.chunks(GROUP_PATTERNS_MAX).map(Group::new).collect(), expressions }
+        let (expressions, globs): (Vec<_>, Vec<_>) =
+            patterns.cloned().enumerate().partition(|(_, pattern)| pattern.is_expression());
+        Self { groups: globs.chunks(GROUP_PATTERNS_MAX).map(Group::new).collect(), expressions }
     }
 
-    /// The index of the first pattern at or after `from` that matches `name`.
-    pub fn first(&mut self, from: usize, name: &[u8]) -> Option<usize> {
+    /// The index of the first pattern at or after `min_index` that matches `name`.
+    pub fn first(&mut self, min_index: usize, name: &[u8]) -> Option<usize> {
         let path = without_tags(name);
-        let sent =
-            path.contains(&b'%').then(|| EncodedName::parse(name)).flatten().map(|it| it.shown(View::Sent));
-        let first_glob = |path| {
-            let mut groups = self.groups.iter_mut().filter(|group| group.numbers.last() >= Some(&from));
-            groups.find_map(|group| group.first(from, path))
-        };
-        let first =
-            sent.iter().map(|it| without_tags(it.as_bytes())).chain([path]).filter_map(first_glob).min();
-        let earlier = from..first.unwrap_or(usize::MAX);
-        let expression =
-            self.expressions.iter().find(|(number, it)| earlier.contains(number) && it.matches(name));
-        expression.map(|&(number, _)| number).or(first)
+        let mut first_glob = self.first_matching_glob(min_index, path);
+
+        // A path with escapes may also match in the form in which it was sent.
+        if path.contains(&b'%')
+            && let Some(encoded_name) = EncodedName::parse(name)
+        {
+            let sent_name = encoded_name.shown(View::Sent);
+            if let Some(index) = self.first_matching_glob(min_index, without_tags(sent_name.as_bytes())) {
+                keep_lowest(&mut first_glob, index);
+            }
+        }
+
+        // Only a regular expression that precedes the glob can change the result.
+        let candidates = min_index..first_glob.unwrap_or(usize::MAX);
+        for (index, pattern) in &self.expressions {
+            if candidates.contains(index) && pattern.matches(name) {
+                return Some(*index);
+            }
+        }
+        first_glob
+    }
+
+    fn first_matching_glob(&mut self, min_index: usize, path: &[u8]) -> Option<usize> {
+        self.groups
+            .iter_mut()
+            .filter(|group| group.numbers.last().is_some_and(|&last| last >= min_index))
+            .find_map(|group| group.first(min_index, path))
     }
 }
 
+/// Globs that share one automaton.
 #[derive(Debug)]
 struct Group {
     /// The indices of its patterns in the list.
@@ -60,60 +77,85 @@ struct Group {
 impl Group {
     #[expect(clippy::expect_used, reason = "the generated syntax is always valid, and no limit is set")]
     fn new(patterns: &[(usize, Pattern)]) -> Self {
-        let (numbers, expressions): (_, Vec<_>) =
-            patterns.iter().map(|(number, it)| (number, expression(it))).unzip();
+        let indices = patterns.iter().map(|(index, _)| *index).collect();
+        let expressions: Vec<_> = patterns.iter().map(|(_, pattern)| expression(pattern)).collect();
+
+        let config = DFA::config()
+            .match_kind(MatchKind::All)
+            .cache_capacity(STATES_BYTES_MAX)
+            .skip_cache_capacity_check(true);
         let automaton = DFA::builder()
-            .configure(
-                DFA::config()
-                    .match_kind(MatchKind::All)
-                    .cache_capacity(STATES_BYTES_MAX)
-                    .skip_cache_capacity_check(true),
-            )
+            .configure(config)
             .syntax(syntax::Config::new().unicode(false).utf8(false).dot_matches_new_line(true))
             .thompson(thompson::Config::new().utf8(false))
             .build_many(&expressions)
             .expect("patterns compile");
-        Self { numbers, states: automaton.create_cache(), automaton }
+
+        Self { numbers: indices, states: automaton.create_cache(), automaton }
     }
 
     /// Reads `path` until no further pattern can match.
     #[expect(clippy::expect_used, reason = "the lazy DFA only fails if configured to give up")]
-    fn first(&mut self, from: usize, path: &[u8]) -> Option<usize> {
+    fn first(&mut self, min_index: usize, path: &[u8]) -> Option<usize> {
         const NO_ERROR: &str = "the automaton never gives up";
-        let Self { numbers, automaton, states } = self;
-        let earliest = |so_far: Option<usize>, states: &Cache, state| {
-            let places = 0..automaton.match_len(states, state);
-            let numbers =
-                places.map(|place| numbers[automaton.match_pattern(states, state, place).as_usize()]);
-            numbers.filter(|&number| number >= from).chain(so_far).min()
-        };
-        let mut state =
-            automaton.start_state(states, &start::Config::new().anchored(Anchored::Yes)).expect(NO_ERROR);
-        let mut pattern = None;
+
+        let start_config = start::Config::new().anchored(Anchored::Yes);
+        let mut state = self.automaton.start_state(&mut self.states, &start_config).expect(NO_ERROR);
+        let mut first_match = None;
+
         for &byte in path {
-            state = automaton.next_state(states, state, byte).expect(NO_ERROR);
+            state = self.automaton.next_state(&mut self.states, state, byte).expect(NO_ERROR);
             if state.is_dead() {
-                return pattern;
+                return first_match;
             }
             if state.is_match() {
-                pattern = earliest(pattern, states, state);
+                self.record_matches(state, min_index, &mut first_match);
             }
         }
-        state = automaton.next_eoi_state(states, state).expect(NO_ERROR);
+
+        state = self.automaton.next_eoi_state(&mut self.states, state).expect(NO_ERROR);
         if state.is_match() {
-            pattern = earliest(pattern, states, state);
+            self.record_matches(state, min_index, &mut first_match);
         }
-        pattern
+        first_match
+    }
+
+    /// Lowers `first_match` to the first pattern at or after `min_index` that matches in `state`.
+    fn record_matches(&self, state: LazyStateID, min_index: usize, first_match: &mut Option<usize>) {
+        for match_index in 0..self.automaton.match_len(&self.states, state) {
+            let pattern_id = self.automaton.match_pattern(&self.states, state, match_index);
+            let index = self.numbers[pattern_id.as_usize()];
+            if index >= min_index {
+                keep_lowest(first_match, index);
+            }
+        }
+    }
+}
+
+fn keep_lowest(lowest: &mut Option<usize>, index: usize) {
+    if lowest.is_none_or(|lowest| index < lowest) {
+        *lowest = Some(index);
     }
 }
 
 /// Translates a pattern into a regular expression over bytes.
 fn expression(pattern: &Pattern) -> String {
-    let escaped = |text: &str| text.bytes().map(|byte| format!("\\x{byte:02x}")).collect::<Vec<_>>().concat();
-    let within = |part: &str| part.split('*').map(escaped).collect::<Vec<_>>().join("[^.]*");
     // With a trailing `**`, the rest of the name need not be scanned.
-    let (text, end) = pattern.as_str().strip_suffix("**").map_or((pattern.as_str(), "$"), |text| (text, ""));
-    format!("^{}{end}", text.split("**").map(within).collect::<Vec<_>>().join(".*"))
+    let (glob, end_anchor) = match pattern.as_str().strip_suffix("**") {
+        Some(prefix) => (prefix, ""),
+        None => (pattern.as_str(), "$"),
+    };
+
+    let mut parts = Vec::new();
+    for part in glob.split("**") {
+        let literals: Vec<_> = part.split('*').map(hex_escape).collect();
+        parts.push(literals.join("[^.]*"));
+    }
+    format!("^{}{end_anchor}", parts.join(".*"))
+}
+
+fn hex_escape(literal: &str) -> String {
+    literal.bytes().map(|byte| format!("\\x{byte:02x}")).collect()
 }
 
 #[cfg(test)]
@@ -128,16 +170,17 @@ mod tests {
         fn the_list_agrees_with_its_patterns(
             texts in vec("(\\*{0,2}[aé(.]){0,4}\\*{0,2}|regex [aé.]{3}", 0..12),
             names in vec("[aé(.]{0,8}", 20),
-            from in 0..8usize,
+            min_index in 0..8usize,
         ) {
             // These patterns straddle the end of a group.
-            let idle = vec!["x".to_owned(); GROUP_PATTERNS_MAX - 4];
-            let patterns: Vec<_> = idle.iter().chain(&texts).flat_map(|text| Pattern::parse(text)).collect();
-            let from = from + idle.len();
+            let padding = vec!["x".to_owned(); GROUP_PATTERNS_MAX - 4];
+            let patterns: Vec<_> = padding.iter().chain(&texts).flat_map(|text| Pattern::parse(text)).collect();
+            let min_index = min_index + padding.len();
             let mut list = PatternList::new(patterns.iter());
+
             for name in names {
-                let first = (from..patterns.len()).find(|&number| patterns[number].matches(&name));
-                prop_assert_eq!(list.first(from, name.as_bytes()), first, "{}", name);
+                let expected = (min_index..patterns.len()).find(|&index| patterns[index].matches(&name));
+                prop_assert_eq!(list.first(min_index, name.as_bytes()), expected, "{}", name);
             }
         }
     }
@@ -157,6 +200,7 @@ mod tests {
         let patterns: Vec<_> =
             words.iter().map(|word| Pattern::parse(&format!("**.{word}.**")).unwrap()).collect();
         let mut list = PatternList::new(patterns.iter());
+
         for (number, word) in words.iter().enumerate() {
             assert_eq!(list.first(0, format!("web.{word}.load").as_bytes()), Some(number));
         }

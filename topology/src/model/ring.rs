@@ -14,6 +14,13 @@ use super::{Endpoint, Rule, Ruling, try_rules};
 
 /// The number of points (virtual nodes) per shard. It is not configurable in carbon.
 const POINTS_EACH: usize = 100;
+/// Ring positions have 16 bits.
+const POSITION_MASK: u32 = 0xffff;
+
+const FNV32_OFFSET_BASIS: u32 = 0x811c_9dc5;
+const FNV32_PRIME: u32 = 0x100_0193;
+const FNV64_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV64_PRIME: u64 = 0x100_0000_01b3;
 
 /// A bit set of shards. Bit 0 is the first shard.
 pub type Shards = u64;
@@ -91,27 +98,47 @@ impl Ring {
         relay: Relay,
         is_diverse: bool,
     ) -> Self {
-        let (circle, buckets) = match hash {
-            RingHash::JumpFnv1a => (Vec::new(), buckets(&shards)),
-            _ => (circle(&shards, hash, relay), Vec::new()),
+        let mut ring = Self {
+            shards,
+            replicas,
+            hash,
+            relay,
+            hash_as: Vec::new(),
+            points: Vec::new(),
+            buckets: Vec::new(),
         };
-        let point = |at: usize| {
-            let mut chosen: Vec<usize> = Vec::new();
-            let is_same = |one: usize, other: usize| {
-                one == other || (is_diverse && shards[one].endpoint.host == shards[other].endpoint.host)
-            };
-            for &(_, shard) in circle[at..].iter().chain(&circle[..at]) {
-                if chosen.iter().all(|&other| !is_same(shard, other)) {
-                    chosen.push(shard);
-                }
-                if chosen.len() == replicas {
-                    break;
-                }
+        if hash == RingHash::JumpFnv1a {
+            ring.buckets = buckets(&ring.shards);
+            return ring;
+        }
+
+        let owners = circle(&ring.shards, hash, relay);
+        ring.points = owners
+            .iter()
+            .enumerate()
+            .map(|(index, &(position, _))| (position, ring.choose_replicas(&owners, index, is_diverse)))
+            .collect();
+        ring
+    }
+
+    /// Walks around the ring from the point `start` until it has enough distinct shards. `owners` lists each point as
+    /// (position, shard index).
+    fn choose_replicas(&self, owners: &[(u32, usize)], start: usize, is_diverse: bool) -> Shards {
+        let mut replicas: Vec<usize> = Vec::new();
+        for &(_, shard) in owners[start..].iter().chain(&owners[..start]) {
+            let host = &self.shards[shard].endpoint.host;
+            let is_duplicate = replicas
+                .iter()
+                .any(|&other| other == shard || (is_diverse && self.shards[other].endpoint.host == *host));
+            if !is_duplicate {
+                replicas.push(shard);
             }
-            (circle[at].0, chosen.iter().map(|shard| 1 << shard).sum())
-        };
-        let points = (0..circle.len()).map(point).collect();
-        Self { shards, replicas, hash, relay, hash_as: Vec::new(), points, buckets }
+            if replicas.len() == self.replicas {
+                break;
+            }
+        }
+
+        replicas.iter().map(|shard| 1 << shard).sum()
     }
 
     /// Sets the rules that rewrite names before hashing.
@@ -131,131 +158,166 @@ impl Ring {
 
     /// Whether every name maps to the same shards as in the `other` ring, ignoring ports.
     pub(crate) fn places_names_as(&self, other: &Self) -> bool {
-        let without_ports = |ring: &Self| {
-            let mut ring = ring.clone();
-            ring.shards.iter_mut().for_each(|shard| shard.endpoint.port = 0);
-            ring
-        };
-        without_ports(self) == without_ports(other)
+        self.without_ports() == other.without_ports()
+    }
+
+    fn without_ports(&self) -> Self {
+        let mut ring = self.clone();
+        for shard in &mut ring.shards {
+            shard.endpoint.port = 0;
+        }
+        ring
     }
 
     /// The shards that store the metric `name`, which includes its tags.
     pub fn shards_of(&self, name: &[u8]) -> Shards {
-        let ruling = try_rules(&self.hash_as, name).0;
-        let name = if let Ruling::Passed(new) = &ruling { new } else { name };
-        let name = if self.relay == Relay::C { without_tags(name) } else { name };
-        if self.hash == RingHash::JumpFnv1a {
-            return self.jump(name);
+        let (outcome, _) = try_rules(&self.hash_as, name);
+        let mut key: &[u8] = match &outcome {
+            Ruling::Passed(new_name) => new_name,
+            Ruling::Dropped => name,
+        };
+        if self.relay == Relay::C {
+            key = without_tags(key);
         }
-        let position = self.hash.position(name, self.relay);
-        self.points[self.points.partition_point(|&(at, _)| at < position) % self.points.len()].1
+
+        if self.hash == RingHash::JumpFnv1a {
+            return self.jump(key);
+        }
+
+        let key_position = self.hash.position(key, self.relay);
+        let next_point = self.points.partition_point(|&(position, _)| position < key_position);
+        let (_, shards) = self.points[next_point % self.points.len()];
+        shards
     }
 
     /// Each additional replica is chosen from the remaining shards by rehashing the hash. Bytes are signed, as in C on
     /// x86.
     fn jump(&self, name: &[u8]) -> Shards {
-        let fnv1a = |hash: u64, &byte: &u8| {
-            (hash ^ i64::from(i8::from_ne_bytes([byte])).cast_unsigned()).wrapping_mul(0x100_0000_01b3)
-        };
-        let mut hash = name.iter().fold(0xcbf2_9ce4_8422_2325, fnv1a);
-        let (mut buckets, mut chosen) = (self.buckets.clone(), 0);
-        for _ in 0..self.replicas {
-            chosen |= 1 << buckets.swap_remove(jump_bucket(hash, buckets.len()));
-            hash ^= hash >> 12;
-            hash ^= hash << 25;
-            hash ^= hash >> 27;
-            hash = hash.wrapping_mul(2_685_821_657_736_338_717);
+        let mut hash = FNV64_OFFSET_BASIS;
+        for byte in name {
+            hash ^= i64::from(byte.cast_signed()).cast_unsigned();
+            hash = hash.wrapping_mul(FNV64_PRIME);
         }
-        chosen
+
+        let mut candidates = self.buckets.clone();
+        let mut shards = 0;
+        for _ in 0..self.replicas {
+            let shard = candidates.swap_remove(jump_bucket(hash, candidates.len()));
+            shards |= 1 << shard;
+            hash = xorshift64_star(hash);
+        }
+        shards
     }
+}
+
+/// One step of the xorshift64* generator.
+fn xorshift64_star(mut state: u64) -> u64 {
+    state ^= state >> 12;
+    state ^= state << 25;
+    state ^= state >> 27;
+    state.wrapping_mul(2_685_821_657_736_338_717)
 }
 
 /// The points of all shards, as (position, shard index).
 fn circle(shards: &[Shard], hash: RingHash, relay: Relay) -> Vec<(u32, usize)> {
-    let rank = |number: usize| {
-        let Shard { endpoint, instance } = &shards[number];
-        let port = (hash == RingHash::Fnv1a).then_some(endpoint.port);
-        (&endpoint.host, port, relay == Relay::C && instance.is_none(), instance)
-    };
-    if relay == Relay::OldCarbon {
-        let points = (0..shards.len()).flat_map(|number| (0..POINTS_EACH).map(move |point| (number, point)));
-        let mut circle = Vec::from_iter(points.map(|(number, point)| {
-            (hash.position(shards[number].key(hash, relay, point).as_bytes(), relay), number)
-        }));
-        circle.sort_by_key(|&(position, number)| (position, rank(number)));
-        return circle;
-    }
-    let mut circle = BTreeMap::new();
-    for (number, shard) in shards.iter().enumerate() {
-        let moves_on_from =
-            |owner: &usize| relay == Relay::Carbon || (relay == Relay::NgV2 && *owner != number);
+    let mut points = Vec::new();
+    for (index, shard) in shards.iter().enumerate() {
         for point in 0..POINTS_EACH {
-            let mut position = hash.position(shard.key(hash, relay, point).as_bytes(), relay);
-            while circle.get(&position).is_some_and(moves_on_from) {
-                position += 1;
-                if relay == Relay::NgV2 {
-                    position &= 0xffff;
-                }
-            }
-            let owner = circle.entry(position).or_insert(number);
-            if rank(number) < rank(*owner) {
-                *owner = number;
-            }
+            let key = shard.key(hash, relay, point);
+            points.push((hash.position(key.as_bytes(), relay), index));
         }
     }
-    circle.into_iter().collect()
+
+    // Each relay resolves collisions in its own way.
+    let rank = |index: usize| shards[index].collision_rank(hash, relay);
+    if relay == Relay::OldCarbon {
+        points.sort_by_key(|&(position, shard)| (position, rank(shard)));
+        return points;
+    }
+
+    let mut owners = BTreeMap::new();
+    for (mut position, shard) in points {
+        while let Some(&owner) = owners.get(&position) {
+            position = match relay {
+                Relay::Carbon => position + 1,
+                Relay::NgV2 if owner != shard => (position + 1) & POSITION_MASK,
+                _ => break,
+            };
+        }
+
+        let owner = owners.entry(position).or_insert(shard);
+        if rank(shard) < rank(*owner) {
+            *owner = shard;
+        }
+    }
+    owners.into_iter().collect()
 }
 
 /// The shard indices, sorted by instance. Shards without an instance come last, in their original order.
 fn buckets(shards: &[Shard]) -> Vec<usize> {
-    let compare = |one: &Shard, other: &Shard| match (&one.instance, &other.instance) {
-        (Some(one), Some(other)) => match (one.parse::<i64>(), other.parse::<i64>()) {
-            (Ok(one), Ok(other)) => one.cmp(&other),
-            _ => one.cmp(other),
-        },
-        (one, other) => one.is_none().cmp(&other.is_none()),
-    };
     // Use insertion sort, because `sort_by` requires a total order and this is not one: 9 < 10 < 1a < 9.
     let mut buckets: Vec<usize> = Vec::new();
-    for (number, shard) in shards.iter().enumerate() {
-        let later = buckets.iter().position(|&other| compare(shard, &shards[other]) == Ordering::Less);
-        buckets.insert(later.unwrap_or(buckets.len()), number);
+    for (index, shard) in shards.iter().enumerate() {
+        let successor = buckets.iter().position(|&other| compare_instances(shard, &shards[other]).is_lt());
+        buckets.insert(successor.unwrap_or(buckets.len()), index);
     }
     buckets
 }
 
+/// Compares two instances as numbers if both are numeric, and otherwise as text.
+fn compare_instances(one: &Shard, other: &Shard) -> Ordering {
+    match (&one.instance, &other.instance) {
+        (Some(one), Some(other)) => match (one.parse::<i64>(), other.parse::<i64>()) {
+            (Ok(one), Ok(other)) => one.cmp(&other),
+            _ => one.cmp(other),
+        },
+        (Some(_), None) => Ordering::Less,
+        (None, Some(_)) => Ordering::Greater,
+        (None, None) => Ordering::Equal,
+    }
+}
+
 /// The jump consistent hash of Lamping and Veach.
-fn jump_bucket(mut key: u64, buckets: usize) -> usize {
-    let (mut bucket, mut next) = (0, 0);
-    while next < buckets {
-        bucket = next;
-        key = key.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);
-        #[expect(clippy::cast_possible_truncation, reason = "the algorithm rounds down")]
-        let jumped = ((bucket + 1) as f64 * (f64::from(1_u32 << 31) / ((key >> 33) + 1) as f64)) as usize;
-        next = jumped;
+#[expect(clippy::cast_possible_truncation, reason = "the algorithm rounds down")]
+fn jump_bucket(mut key: u64, bucket_count: usize) -> usize {
+    const LCG_MULTIPLIER: u64 = 2_862_933_555_777_941_757;
+
+    let mut bucket = 0;
+    let mut next_bucket = 0;
+    while next_bucket < bucket_count {
+        bucket = next_bucket;
+        key = key.wrapping_mul(LCG_MULTIPLIER).wrapping_add(1);
+
+        let jump_factor = f64::from(1_u32 << 31) / ((key >> 33) + 1) as f64;
+        next_bucket = ((bucket + 1) as f64 * jump_factor) as usize;
     }
     bucket
 }
 
 impl RingHash {
     /// The 16-bit ring position of a key.
-    fn position(self, text: &[u8], relay: Relay) -> u32 {
+    fn position(self, key: &[u8], relay: Relay) -> u32 {
         if self == Self::Carbon {
-            let digest = Md5::digest(text);
+            let digest = Md5::digest(key);
             return u16::from_be_bytes([digest[0], digest[1]]).into();
         }
-        let hash = fnv1a(text, relay);
-        (hash >> 16) ^ (hash & 0xffff)
+
+        let hash = fnv1a(key, relay);
+        (hash >> 16) ^ (hash & POSITION_MASK)
     }
 }
 
 /// 32-bit FNV-1a. carbon-c-relay treats bytes as signed.
 pub(super) fn fnv1a(text: &[u8], relay: Relay) -> u32 {
-    let widen = |byte: u8| match relay {
-        Relay::C => i32::from(i8::from_ne_bytes([byte])).cast_unsigned(),
-        _ => byte.into(),
-    };
-    text.iter().fold(0x811c_9dc5, |hash: u32, &byte| (hash ^ widen(byte)).wrapping_mul(0x100_0193))
+    let mut hash = FNV32_OFFSET_BASIS;
+    for &byte in text {
+        hash ^= match relay {
+            Relay::C => i32::from(byte.cast_signed()).cast_unsigned(),
+            _ => u32::from(byte),
+        };
+        hash = hash.wrapping_mul(FNV32_PRIME);
+    }
+    hash
 }
 
 impl Shard {
@@ -270,13 +332,24 @@ impl Shard {
             (_, None) => format!("{point}-None"),
         }
     }
+
+    /// The sort key among shards whose points collide. The lowest key wins.
+    fn collision_rank(&self, hash: RingHash, relay: Relay) -> impl Ord {
+        let port = if hash == RingHash::Fnv1a { Some(self.endpoint.port) } else { None };
+        // A shard without an instance sorts last in carbon-c-relay, and first in the other relays.
+        let sorts_last = relay == Relay::C && self.instance.is_none();
+        (&self.endpoint.host, port, sorts_last, &self.instance)
+    }
 }
 
 /// Formats the shard in topology syntax: `HOST:PORT` or `HOST:PORT:INSTANCE`.
 impl fmt::Display for Shard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.endpoint.fmt(f)?;
-        self.instance.iter().try_for_each(|instance| write!(f, ":{instance}"))
+        if let Some(instance) = &self.instance {
+            write!(f, ":{instance}")?;
+        }
+        Ok(())
     }
 }
 
@@ -296,11 +369,12 @@ mod tests {
     fn each_name_has_its_replicas_and_each_shard_its_share() {
         for hash in [RingHash::Carbon, RingHash::Fnv1a, RingHash::JumpFnv1a] {
             let ring = ring(&["a", "b", "c", "d", "e"], 2, hash);
-            let all: Vec<Shards> =
+            let placements: Vec<Shards> =
                 (0..5000).map(|name| ring.shards_of(format!("web.{name}.load").as_bytes())).collect();
-            assert!(all.iter().all(|shards| shards.count_ones() == 2), "{hash:?}");
+
+            assert!(placements.iter().all(|shards| shards.count_ones() == 2), "{hash:?}");
             for shard in 0..5 {
-                let share = all.iter().filter(|shards| *shards & (1 << shard) != 0).count();
+                let share = placements.iter().filter(|shards| *shards & (1 << shard) != 0).count();
                 assert!((1400..2600).contains(&share), "{hash:?}: {share}");
             }
         }
@@ -315,6 +389,7 @@ mod tests {
         };
         let ring =
             Ring::new((0..48).rev().map(shard).collect(), 2, RingHash::Carbon, Relay::OldCarbon, false);
+
         let sum: Shards = (0..5000).map(|name| ring.shards_of(format!("web.{name}").as_bytes())).sum();
         assert_eq!(sum, 58_629_958_514_077_141);
     }

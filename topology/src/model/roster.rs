@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 
-use super::{
-    Broker, Database, Endpoint, Entry, Feeds, Link, Machine, Management, Mesh, Node, Protocol, Upstream,
-};
+use super::{Database, Endpoint, Entry, Feeds, Link, Machine, Management, Mesh, Node, Protocol, Upstream};
 
 /// All nodes of a mesh, by kind and in file order.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -58,16 +56,20 @@ pub struct ListedDatabase {
 impl ListedDatabase {
     /// Describes an unsharded database that a node on `host` writes to.
     pub fn of(database: &Database, host: Option<&str>) -> Self {
-        let addresses: BTreeSet<_> = database.endpoints().iter().map(|it| address(it, host)).collect();
-        Self { kind: database.kind(), name: Vec::from_iter(addresses).join(", ") }
+        let addresses: BTreeSet<_> =
+            database.endpoints().iter().map(|endpoint| address(endpoint, host)).collect();
+        let name = addresses.into_iter().collect::<Vec<_>>().join(", ");
+        Self { kind: database.kind(), name }
     }
 
     /// Describes a link's database, if it has one.
     pub fn of_link(link: &Link, host: Option<&str>) -> Option<Self> {
         let Upstream::Database(database) = &link.upstream else { return None };
-        let Some(shards) = link.ring.as_ref().map(|place| place.ring.shards()) else {
+        let Some(ring_shard) = &link.ring else {
             return Some(Self::of(database, host));
         };
+
+        let shards = ring_shard.ring.shards();
         let name = format!("{}, in a ring of {}", address(&shards.first()?.endpoint, host), shards.len());
         Some(Self { kind: database.kind(), name })
     }
@@ -99,27 +101,29 @@ impl Mesh {
     pub fn roster(&self) -> Roster {
         let feeds = Feeds::of(self);
         let members: Vec<_> = self.nodes().map(|node| Member::of(node, &feeds)).collect();
-        let mut queues: HashMap<&str, BTreeSet<&String>> =
+
+        let mut queues_by_broker: HashMap<&str, BTreeSet<&String>> =
             self.brokers.iter().map(|broker| (&*broker.name, BTreeSet::new())).collect();
         for link in self.agents.iter().flat_map(|agent| &agent.forward) {
-            for to in &link.to {
-                if let Some(known) = queues.get_mut(&**to) {
-                    known.extend(link.queues.iter().map(|carried| &carried.destination));
+            for next_hop in &link.to {
+                if let Some(queues) = queues_by_broker.get_mut(&**next_hop) {
+                    queues.extend(link.queues.iter().map(|link_queue| &link_queue.destination));
                 }
             }
         }
-        for (from, queue) in members.iter().flat_map(|member| &member.fetches) {
-            if let Some(known) = queues.get_mut(&**from) {
-                known.insert(queue);
+        for (server, queue) in members.iter().flat_map(|member| &member.fetches) {
+            if let Some(queues) = queues_by_broker.get_mut(&**server) {
+                queues.insert(queue);
             }
         }
-        let listed = |broker: &Broker| ListedBroker {
+
+        let brokers = self.brokers.iter().map(|broker| ListedBroker {
             name: broker.name.clone(),
             vhost: broker.stomp.vhost.clone(),
             management: broker.management.clone(),
-            queues: queues[&*broker.name].iter().copied().cloned().collect(),
-        };
-        Roster { brokers: self.brokers.iter().map(listed).collect(), members }
+            queues: queues_by_broker[&*broker.name].iter().copied().cloned().collect(),
+        });
+        Roster { brokers: brokers.collect(), members }
     }
 }
 
@@ -133,21 +137,27 @@ impl Member {
     }
 
     fn of<'m>(node: Node<'m>, feeds: &Feeds<'m>) -> Self {
-        let (sends_to, fetches): (BTreeSet<_>, Box<[_]>) = match node.entry {
-            Entry::Agent(agent) => (
-                agent.forward.iter().flat_map(|link| &link.to).collect(),
-                agent.collect.iter().map(|collect| (collect.from.clone(), collect.queue.clone())).collect(),
-            ),
-            Entry::Consumer(consumer) => {
-                (BTreeSet::new(), Box::from([(consumer.from.clone(), consumer.queue.clone())]))
-            }
-        };
-        let writes_to: BTreeSet<_> = match node.entry {
+        let mut next_hops = BTreeSet::new();
+        let mut subscriptions = Vec::new();
+        let mut databases = BTreeSet::new();
+        match node.entry {
             Entry::Agent(agent) => {
-                agent.forward.iter().filter_map(|link| ListedDatabase::of_link(link, node.host)).collect()
+                for link in &agent.forward {
+                    next_hops.extend(link.to.iter().cloned());
+                    if let Some(database) = ListedDatabase::of_link(link, node.host) {
+                        databases.insert(database);
+                    }
+                }
+                for link in &agent.collect {
+                    subscriptions.push((link.from.clone(), link.queue.clone()));
+                }
             }
-            Entry::Consumer(consumer) => [ListedDatabase::of(&consumer.database, node.host)].into(),
-        };
+            Entry::Consumer(consumer) => {
+                subscriptions.push((consumer.from.clone(), consumer.queue.clone()));
+                databases.insert(ListedDatabase::of(&consumer.database, node.host));
+            }
+        }
+
         Self {
             name: node.name.to_owned(),
             is_consumer: matches!(node.entry, Entry::Consumer(_)),
@@ -156,9 +166,9 @@ impl Member {
             http: node.listen.plain(Protocol::Pages),
             https: node.listen.tls(Protocol::Pages),
             wants_certificate: node.tls.is_some_and(|tls| tls.client_ca.is_some()),
-            sends_to: sends_to.into_iter().cloned().collect(),
-            fetches,
-            writes_to: writes_to.into_iter().collect(),
+            sends_to: next_hops.into_iter().collect(),
+            fetches: subscriptions.into(),
+            writes_to: databases.into_iter().collect(),
             written: feeds.written_by(node),
             consumer_group: feeds.consumer_group(node),
         }
@@ -176,13 +186,16 @@ brokers: { mq: { urls: [stomp://mq] }, idle: { urls: [stomp://idle] } }
 agents:
   us: { host: US., region: west, forward: [{ to: mq }, { to: mq, name: copy, queue: /queue/copy }] }
 consumers: { c: { from: mq, graphite: [g] }, near: { host: eu, from: mq, graphite: [localhost] } }";
-        let roster = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}")).roster();
+        let roster = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}")).roster();
+
         let [us, consumer, near] = &*roster.members else { panic!("{roster:?}") };
-        assert_eq!((us.machine().as_deref(), consumer.machine()), (Some("us"), None));
+        assert_eq!(us.machine().as_deref(), Some("us"));
+        assert_eq!(consumer.machine(), None);
         assert_eq!(*us.sends_to, ["mq"]);
         assert_eq!(*consumer.fetches, [("mq".to_owned(), "/queue/graphite".to_owned())]);
         assert_eq!(roster.brokers[0].queues, ["/queue/copy", "/queue/graphite"]);
-        assert_eq!((us.writes_to.len(), &*consumer.writes_to[0].name), (0, "g:2003"));
+        assert!(us.writes_to.is_empty());
+        assert_eq!(consumer.writes_to[0].name, "g:2003");
         assert_eq!(near.writes_to[0].name, "eu:2003");
         assert!(roster.brokers[1].queues.is_empty());
     }

@@ -56,42 +56,59 @@ impl Routes {
             routes.add(&LinkFilter::default(), None, links.iter().map(|link| link.link).collect());
             return routes;
         }
-        // Apart from rings, a metric follows only one non-optional branch, so those branches need no unions with each
-        // other.
-        let is_optional = |takes: &LinkFilter| !takes.is_exclusive() && *takes != LinkFilter::default();
-        let mut links = Vec::from_iter(links);
-        links.sort_by_key(|link| (is_optional(&link.takes), link.takes.is_exclusive()));
-        links.iter().for_each(|link| routes.add(&link.takes, link.ring.as_ref(), vec![link.link]));
 
-        let Self { link_sets, branches, unions } = &mut routes;
-        let mut sets: Vec<usize> = Vec::new();
-        for branch in branches.iter().filter(|branch| branch.ring.is_none()) {
-            let wanted = if is_optional(&branch.takes) { sets.len() } else { 0 };
-            for place in 0..wanted.min(UNIONS_MAX - unions.len()) {
-                unions.insert((sets[place], branch.set), link_sets.len());
-                sets.push(link_sets.len());
-                link_sets.push([&link_sets[sets[place]][..], &link_sets[branch.set]].concat());
-            }
-            sets.push(branch.set);
+        // Default links come first, then links with an exclusive `match`, and then optional links.
+        let mut links: Vec<_> = links.iter().collect();
+        links.sort_by_key(|link| (is_optional(&link.takes), link.takes.is_exclusive()));
+        for link in links {
+            routes.add(&link.takes, link.ring.as_ref(), vec![link.link]);
         }
-        link_sets.iter_mut().for_each(|set| set.sort_unstable());
+
+        routes.add_union_sets();
+        for set in &mut routes.link_sets {
+            set.sort_unstable();
+        }
         routes
     }
 
     /// Adds `links` to their branch, or to a new one.
-    fn add(&mut self, takes: &LinkFilter, place: Option<&RingPlace>, links: Vec<usize>) {
-        let is_same = |branch: &&Branch| branch.ring.is_none() && branch.takes == *takes;
-        if place.is_none()
-            && !takes.is_exclusive()
-            && let Some(branch) = self.branches.iter().find(is_same)
-        {
-            return self.link_sets[branch.set].extend(links);
+    fn add(&mut self, filter: &LinkFilter, ring_shard: Option<&RingPlace>, links: Vec<usize>) {
+        let can_share_branch = ring_shard.is_none() && !filter.is_exclusive();
+        let has_same_filter = |branch: &&Branch| branch.ring.is_none() && branch.takes == *filter;
+        if can_share_branch && let Some(branch) = self.branches.iter().find(has_same_filter) {
+            self.link_sets[branch.set].extend(links);
+            return;
         }
-        if place.is_none_or(|place| place.shard == 0) {
-            let ring = place.map(|place| Arc::clone(&place.ring));
-            self.branches.push(Branch { takes: takes.clone(), ring, set: self.link_sets.len() });
+
+        // All shards of a ring belong to the branch of its first shard.
+        if ring_shard.is_none_or(|ring_shard| ring_shard.shard == 0) {
+            let ring = ring_shard.map(|ring_shard| Arc::clone(&ring_shard.ring));
+            self.branches.push(Branch { takes: filter.clone(), ring, set: self.link_sets.len() });
         }
         self.link_sets.push(links);
+    }
+
+    /// Adds a link set for each combination of branches that a metric can follow, up to [`UNIONS_MAX`].
+    fn add_union_sets(&mut self) {
+        let mut earlier_sets: Vec<usize> = Vec::new();
+        for branch in self.branches.iter().filter(|branch| branch.ring.is_none()) {
+            // Apart from rings, a metric follows only one non-optional branch, so those branches need no unions with
+            // each other.
+            if is_optional(&branch.takes) {
+                let union_count = earlier_sets.len().min(UNIONS_MAX - self.unions.len());
+                for index in 0..union_count {
+                    let earlier_set = earlier_sets[index];
+                    let mut links = self.link_sets[earlier_set].clone();
+                    links.extend(&self.link_sets[branch.set]);
+
+                    let union_set = self.link_sets.len();
+                    self.link_sets.push(links);
+                    self.unions.insert((earlier_set, branch.set), union_set);
+                    earlier_sets.push(union_set);
+                }
+            }
+            earlier_sets.push(branch.set);
+        }
     }
 
     /// Every link set that a metric can be routed to. Each set is sorted.
@@ -106,51 +123,68 @@ impl Routes {
 
     /// The link sets that receive every metric, each with the changes to its tags. `None` if that depends on the name.
     pub fn unconditional(&self) -> Option<Vec<(usize, TagEdits)>> {
-        if self.branches.iter().any(|it| it.ring.is_some() || !it.takes.patterns.is_empty()) {
+        if self.branches.iter().any(|branch| branch.ring.is_some() || !branch.takes.patterns.is_empty()) {
             return None;
         }
+
         let mut sets = Vec::new();
-        for Branch { takes, set, .. } in &self.branches {
-            let ([], edits) = tag_edits(&takes.rules) else { return None };
-            self.add_set(&mut sets, *set, edits);
+        for branch in &self.branches {
+            let (conditional_rules, edits) = tag_edits(&branch.takes.rules);
+            if !conditional_rules.is_empty() {
+                return None;
+            }
+            self.add_set(&mut sets, branch.set, edits);
         }
         Some(sets)
     }
 
     /// Adds `set` to `sets`. It shares the batches of an earlier set that gets the same `outcome`, if possible.
     fn add_set<T: PartialEq>(&self, sets: &mut Vec<(usize, T)>, set: usize, outcome: T) {
-        let mut same = sets.iter_mut().filter(|(_, other)| *other == outcome);
-        match same.find_map(|(earlier, _)| Some((*self.unions.get(&(*earlier, set))?, earlier))) {
-            Some((union, earlier)) => *earlier = union,
-            None => sets.push((set, outcome)),
+        for (earlier_set, earlier_outcome) in sets.iter_mut() {
+            if *earlier_outcome == outcome
+                && let Some(&union_set) = self.unions.get(&(*earlier_set, set))
+            {
+                *earlier_set = union_set;
+                return;
+            }
         }
+        sets.push((set, outcome));
     }
 
     /// The link set indices for the metric `name`, each with the name after link rules. Empty only if rules drop the
     /// metric.
     pub fn sets_for<'n>(&self, name: &'n [u8]) -> Vec<(usize, Cow<'n, [u8]>)> {
         let mut sets: Vec<(usize, Cow<'_, [u8]>)> = Vec::new();
-        for Branch { takes, ring, set } in self.branches_for(name) {
-            let Ruling::Passed(name) = try_rules(&takes.rules, name).0 else { continue };
-            if let Some(ring) = ring {
-                // A ring hashes the name that Graphite stores, as a Graphite relay would.
-                let shards = ring.shards_of(&for_graphite(&name));
-                let shards = (0..ring.shards().len()).filter(|shard| shards >> shard & 1 == 1);
-                sets.extend(shards.map(|shard| (set + shard, name.clone())));
+        for branch in self.branches_for(name) {
+            let (Ruling::Passed(new_name), _) = try_rules(&branch.takes.rules, name) else { continue };
+            let Some(ring) = &branch.ring else {
+                self.add_set(&mut sets, branch.set, new_name);
                 continue;
+            };
+
+            // A ring hashes the name that Graphite stores, as a Graphite relay would.
+            let shard_mask = ring.shards_of(&for_graphite(&new_name));
+            for shard in 0..ring.shards().len() {
+                if shard_mask & (1 << shard) != 0 {
+                    sets.push((branch.set + shard, new_name.clone()));
+                }
             }
-            self.add_set(&mut sets, *set, name);
         }
         sets
     }
 
     fn branches_for(&self, name: &[u8]) -> impl Iterator<Item = &Branch> {
-        let taker =
+        let first_match =
             self.branches.iter().find(|branch| branch.takes.is_exclusive() && branch.takes.matches(name));
-        self.branches.iter().filter(move |Branch { takes, set, .. }| match taker {
-            _ if takes.is_copy => takes.matches(name),
-            Some(taker) => taker.set == *set,
-            None => takes.patterns.is_empty(),
+
+        self.branches.iter().filter(move |branch| {
+            if branch.takes.is_copy {
+                return branch.takes.matches(name);
+            }
+            match first_match {
+                Some(first_match) => first_match.set == branch.set,
+                None => branch.takes.patterns.is_empty(),
+            }
         })
     }
 
@@ -160,9 +194,15 @@ impl Routes {
         for (set, name) in self.sets_for(name) {
             links.extend(self.link_sets[set].iter().map(|&link| (link, name.clone())));
         }
+
         links.sort_unstable();
         links
     }
+}
+
+/// Whether a metric can follow a branch with this filter in addition to its default or exclusive branch.
+fn is_optional(filter: &LinkFilter) -> bool {
+    !filter.is_exclusive() && *filter != LinkFilter::default()
 }
 
 #[cfg(test)]
@@ -172,16 +212,23 @@ mod tests {
 
     /// The link sets for `name`, given links configured with `keys`.
     fn sets(keys: &[impl AsRef<str>], name: &str) -> Vec<String> {
-        let link = |(number, keys): (usize, &str)| match keys.contains("ring") {
-            true => format!("{{ name: l{number}, {keys} }}"),
-            false => format!("{{ name: l{number}, to: 'graphite://g{number}', {keys} }}"),
-        };
-        let links = Vec::from_iter(keys.iter().map(AsRef::as_ref).enumerate().map(link)).join(", ");
-        let mesh = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ forward: [{links}] }} }}")).unwrap();
-        let links = mesh.agents[0].forward.iter().enumerate();
-        let links =
-            links.map(|(link, it)| QueueLink { link, takes: it.takes.clone(), ring: it.ring.clone() });
-        let routes = Routes::new(&Vec::from_iter(links));
+        let mut entries = Vec::new();
+        for (number, keys) in keys.iter().map(AsRef::as_ref).enumerate() {
+            if keys.contains("ring") {
+                entries.push(format!("{{ name: l{number}, {keys} }}"));
+            } else {
+                entries.push(format!("{{ name: l{number}, to: 'graphite://g{number}', {keys} }}"));
+            }
+        }
+        let forward = entries.join(", ");
+        let mesh = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ forward: [{forward}] }} }}")).unwrap();
+
+        let mut links = Vec::new();
+        for (index, link) in mesh.agents[0].forward.iter().enumerate() {
+            links.push(QueueLink { link: index, takes: link.takes.clone(), ring: link.ring.clone() });
+        }
+        let routes = Routes::new(&links);
+
         let sets = routes.sets_for(name.as_bytes()).into_iter();
         sets.map(|(set, name)| format!("{:?} {}", routes.link_sets[set], name.escape_ascii())).collect()
     }
@@ -215,7 +262,7 @@ mod tests {
     #[test]
     fn beyond_seven_copies_a_link_has_its_own_batches() {
         let copies = (1..10).map(|digit| format!("match: '*{digit}*', copy: true"));
-        let links = Vec::from_iter(std::iter::once(String::new()).chain(copies));
+        let links: Vec<_> = std::iter::once(String::new()).chain(copies).collect();
         assert_eq!(
             sets(&links, "123456789"),
             ["[0, 1, 2, 3, 4, 5, 6, 7] 123456789", "[8] 123456789", "[9] 123456789"]

@@ -61,92 +61,119 @@ impl Rule {
     }
 }
 
-/// Applies `rules` to a name, including its tags. Also returns the indices of the rules that had an effect. `first`
-/// finds the first matching rule at or after a given index.
+/// Applies `rules` to a name, including its tags. Also returns the indices of the rules that had an effect.
+/// `first_match` finds the first matching rule at or after a given index.
 pub fn apply_rules<'n>(
     rules: &[Rule],
     name: &'n [u8],
-    mut first: impl FnMut(usize, &[u8]) -> Option<usize>,
+    mut first_match: impl FnMut(usize, &[u8]) -> Option<usize>,
 ) -> (Ruling<'n>, Vec<usize>) {
-    let (mut name, mut from, mut applied) = (Cow::Borrowed(name), 0, Vec::new());
-    while let Some(number) = first(from, &name) {
-        let rule = &rules[number];
-        from = number + 1;
-        let new = match &rule.action {
-            _ if rule.spares(&name) => continue,
-            Action::Drop | Action::Keep => {
-                applied.push(number);
-                return (
-                    if rule.action == Action::Drop { Ruling::Dropped } else { Ruling::Passed(name) },
-                    applied,
-                );
+    let mut name = Cow::Borrowed(name);
+    let mut applied_rules = Vec::new();
+    let mut next_index = 0;
+
+    while let Some(index) = first_match(next_index, &name) {
+        let rule = &rules[index];
+        next_index = index + 1;
+        if rule.spares(&name) {
+            continue;
+        }
+
+        let new_name = match &rule.action {
+            Action::Drop => {
+                applied_rules.push(index);
+                return (Ruling::Dropped, applied_rules);
             }
-            Action::Rename(to) => {
-                edited(&name, |it| rule.pattern.matching_view(it), |it| to.of(it, &rule.pattern))
+            Action::Keep => {
+                applied_rules.push(index);
+                break;
             }
-            Action::Clean(allowed) => cleaned(&name, allowed),
+            Action::Rename(template) => edited(
+                &name,
+                |encoded_name| rule.pattern.matching_view(encoded_name),
+                |old_name| template.of(old_name, &rule.pattern),
+            ),
+            Action::Clean(allowed_chars) => cleaned(&name, allowed_chars),
             Action::SortTags => edited(&name, |_| Some(View::Graphite), with_sorted_tags),
             Action::Tag(edits) => edits.of(&name),
         };
-        if new != *name {
-            applied.push(number);
-            name = new.into();
+        if new_name != *name {
+            applied_rules.push(index);
+            name = new_name.into();
         }
     }
-    (Ruling::Passed(name), applied)
+
+    (Ruling::Passed(name), applied_rules)
 }
 
 /// Like [`apply_rules`], but tries the `rules` one by one. For a few names, that is faster than compiling them.
 pub fn try_rules<'n>(rules: &[Rule], name: &'n [u8]) -> (Ruling<'n>, Vec<usize>) {
-    apply_rules(rules, name, |from, name| {
-        (from..rules.len()).find(|&number| rules[number].pattern.matches(name))
+    apply_rules(rules, name, |min_index, name| {
+        (min_index..rules.len()).find(|&index| rules[index].pattern.matches(name))
     })
 }
 
 /// Splits off the final `tag` and `untag` rules that apply to every metric, which need no pattern matching. Returns the
 /// other rules, and the combined effect of the final ones.
 pub fn tag_edits(rules: &[Rule]) -> (&[Rule], TagEdits) {
-    let can_skip = rules.iter().any(|rule| rule.action == Action::Keep);
-    let last = Vec::from_iter(rules.iter().rev().map_while(|rule| match &rule.action {
-        Action::Tag(edits) if rule.pattern.matches_all() && rule.unless.is_empty() && !can_skip => {
-            Some(edits.labels())
+    // A metric that matches a `keep` rule skips the final rules.
+    let has_keep_rule = rules.iter().any(|rule| rule.action == Action::Keep);
+
+    let mut final_edits = Vec::new();
+    for rule in rules.iter().rev() {
+        let is_unconditional = rule.pattern.matches_all() && rule.unless.is_empty() && !has_keep_rule;
+        match &rule.action {
+            Action::Tag(edits) if is_unconditional => final_edits.push(edits.labels()),
+            _ => break,
         }
-        _ => None,
-    }));
-    (&rules[..rules.len() - last.len()], TagEdits::new(last.into_iter().rev().flatten().cloned()))
+    }
+
+    let other_rules = &rules[..rules.len() - final_edits.len()];
+    let combined_edits = TagEdits::new(final_edits.into_iter().rev().flatten().cloned());
+    (other_rules, combined_edits)
 }
 
-/// Applies `edit` to a stored name. If that has internal tags, `edit` gets the chosen `view` of it.
+/// Applies `edit` to a stored name. If the name has internal tags, `edit` gets the view that `choose_view` returns.
 fn edited(
     name: &[u8],
-    view: impl FnOnce(&EncodedName<'_>) -> Option<View>,
+    choose_view: impl FnOnce(&EncodedName<'_>) -> Option<View>,
     edit: impl FnOnce(&[u8]) -> Vec<u8>,
 ) -> Vec<u8> {
-    match EncodedName::parse(name) {
-        Some(encoded) => view(&encoded).map_or_else(|| name.into(), |view| encoded.edited(view, edit)),
-        None => edit(name),
+    let Some(encoded_name) = EncodedName::parse(name) else { return edit(name) };
+
+    match choose_view(&encoded_name) {
+        Some(view) => encoded_name.edited(view, edit),
+        None => name.to_vec(),
     }
 }
 
 /// Removes empty segments and replaces disallowed bytes with `_`. Like carbon-c-relay, preserves tags and a dot
 /// directly before them.
-fn cleaned(name: &[u8], allowed: &str) -> Vec<u8> {
+fn cleaned(name: &[u8], allowed_chars: &str) -> Vec<u8> {
     let (path, tags) = name.split_at(without_tags(name).len());
-    let is_usual = |byte: &u8| {
-        byte.is_ascii_alphanumeric() || b".-_:#".contains(byte) || allowed.as_bytes().contains(byte)
+    let is_allowed = |byte: &u8| {
+        byte.is_ascii_alphanumeric() || b".-_:#".contains(byte) || allowed_chars.as_bytes().contains(byte)
     };
-    let path = path.iter().skip_while(|&&byte| byte == b'.');
-    let mut clean: Vec<u8> = path.map(|byte| if is_usual(byte) { *byte } else { b'_' }).collect();
-    clean.dedup_by(|byte, before| [*before, *byte] == *b"..");
-    clean.pop_if(|last| *last == b'.' && tags.is_empty());
-    clean.extend_from_slice(tags);
-    clean
+
+    let mut clean_name: Vec<u8> = path
+        .iter()
+        .skip_while(|&&byte| byte == b'.')
+        .map(|byte| if is_allowed(byte) { *byte } else { b'_' })
+        .collect();
+    clean_name.dedup_by(|byte, previous| *byte == b'.' && *previous == b'.');
+    if tags.is_empty() && clean_name.last() == Some(&b'.') {
+        clean_name.pop();
+    }
+
+    clean_name.extend_from_slice(tags);
+    clean_name
 }
 
 /// The sort is stable, because the last of duplicate tags wins.
 fn with_sorted_tags(name: &[u8]) -> Vec<u8> {
     let mut parts: Vec<&[u8]> = name.split(|&byte| byte == b';').collect();
-    parts[1..].sort_by_key(|&tag| tag.split_inclusive(|&byte| byte == b'=').next());
+    let tags = &mut parts[1..];
+    tags.sort_by_key(|&tag| tag.split_inclusive(|&byte| byte == b'=').next());
     parts.join(&b';')
 }
 
@@ -157,20 +184,21 @@ impl fmt::Display for Rule {
         match &self.action {
             Action::Drop => write!(f, "drop {pattern}"),
             Action::Keep => write!(f, "keep {pattern}"),
-            Action::Rename(to) => write!(f, "rename {pattern} to {to}"),
-            Action::Clean(allowed) if allowed.is_empty() => write!(f, "clean {pattern}"),
-            Action::Clean(allowed) => write!(f, "clean {pattern} and allow {allowed}"),
+            Action::Rename(template) => write!(f, "rename {pattern} to {template}"),
+            Action::Clean(allowed_chars) if allowed_chars.is_empty() => write!(f, "clean {pattern}"),
+            Action::Clean(allowed_chars) => write!(f, "clean {pattern} and allow {allowed_chars}"),
             Action::SortTags => write!(f, "sort_tags {pattern}"),
             Action::Tag(edits) if edits.tags().is_empty() => {
-                write!(
-                    f,
-                    "untag {pattern} names {}",
-                    Vec::from_iter(edits.labels().iter().map(|it| &*it.0)).join(",")
-                )
+                let names: Vec<&str> = edits.labels().iter().map(|(name, _)| &**name).collect();
+                write!(f, "untag {pattern} names {}", names.join(","))
             }
             Action::Tag(edits) => write!(f, "tag {pattern} with {}", edits.tags().join(";")),
         }?;
-        self.unless.iter().try_for_each(|pattern| write!(f, " unless {pattern}"))
+
+        for exclusion in self.unless.iter() {
+            write!(f, " unless {exclusion}")?;
+        }
+        Ok(())
     }
 }
 
@@ -181,10 +209,12 @@ mod tests {
     use crate::exporter_label::sample::write_series;
 
     fn ruled(rules: &str, name: &str) -> (String, Vec<usize>) {
-        let mesh = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ rules: [{rules}] }} }}"));
-        match try_rules(&mesh.unwrap_or_else(|faults| panic!("{faults}")).agents[0].rules, name.as_bytes()) {
-            (Ruling::Passed(name), applied) => (String::from_utf8(name.into()).unwrap(), applied),
-            (Ruling::Dropped, applied) => ("(dropped)".to_owned(), applied),
+        let text = format!("mesh: m\nagents: {{ a: {{ rules: [{rules}] }} }}");
+        let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}"));
+
+        match try_rules(&mesh.agents[0].rules, name.as_bytes()) {
+            (Ruling::Passed(name), applied_rules) => (String::from_utf8(name.into()).unwrap(), applied_rules),
+            (Ruling::Dropped, applied_rules) => ("(dropped)".to_owned(), applied_rules),
         }
     }
 
@@ -192,19 +222,19 @@ mod tests {
     fn drop_and_keep_end_the_list_and_rename_continues() {
         let rules =
             "{ rename: old.**, to: web.$1 }, { keep: web.debug.on }, { drop: web.debug.** }, { clean: '**' }";
-        for (name, new, applied) in [
+        for (name, new_name, applied_rules) in [
             ("db.load", "db.load", &[][..]),
             ("old.load", "web.load", &[0]),
             ("old.debug.on", "web.debug.on", &[0, 1]),
             ("old.debug.a.b", "(dropped)", &[0, 2]),
         ] {
-            assert_eq!(ruled(rules, name), (new.to_owned(), applied.to_vec()));
+            assert_eq!(ruled(rules, name), (new_name.to_owned(), applied_rules.to_vec()));
         }
     }
 
     #[test]
     fn each_rule_gives_its_name() {
-        for (rule, name, new) in [
+        for (rule, name, new_name) in [
             (
                 "rename: srv-*.**.cpu*, to: cpu$30.$2.$1.$1",
                 "srv-é.a.cpu.b.cpu7;dc=eu.cpu",
@@ -236,19 +266,23 @@ mod tests {
             ("untag: '**', names: [a, b]", "m;a=1;ab=2;b=3", "m;ab=2"),
             ("sort_tags: '**'", "m;b=2;a=9;b=1;a1=0", "m;a1=0;a=9;b=2;b=1"),
         ] {
-            assert_eq!(ruled(&format!("{{ {rule} }}"), name).0, new, "{rule}");
+            assert_eq!(ruled(&format!("{{ {rule} }}"), name).0, new_name, "{rule}");
         }
     }
 
     #[test]
     fn rules_see_the_labels_that_were_sent() {
         // A stale marker has one more internal tag.
-        let stored = |series: &str| {
-            let (mut parts, mut name) = (series.split(','), String::new());
+        let stored_name = |series: &str| {
+            let mut parts = series.split(',');
             let metric = parts.next().unwrap();
-            write_series(metric, &Vec::from_iter(parts.filter_map(|it| it.split_once('='))), &mut name);
+            let labels: Vec<_> = parts.filter_map(|label| label.split_once('=')).collect();
+
+            let mut name = String::new();
+            write_series(metric, &labels, &mut name);
             name + ";packetboat%bits=|7ff0000000000002"
         };
+
         for (rule, sent, expected) in [
             ("rename: '**', to: '$0;dc=eu'", "a/b,http.method=GET", Some("a/b,dc=eu,http.method=GET")),
             ("rename: 'regex+tags $', to: ';z=1'", "up,a=b", Some("up,a=b,z=1")),
@@ -266,8 +300,8 @@ mod tests {
             ("drop: 'regex+tags ;exported_name=my_disk'", "up,name=my disk", None),
             ("rename: 'a%2F*', to: '$0.x'", "a/b,c=d e", Some("a/b.x,c=d e")),
         ] {
-            let found = ruled(&format!("{{ {rule} }}"), &stored(sent)).0;
-            assert_eq!(found, expected.map_or("(dropped)".to_owned(), stored), "{rule}");
+            let actual = ruled(&format!("{{ {rule} }}"), &stored_name(sent)).0;
+            assert_eq!(actual, expected.map_or("(dropped)".to_owned(), stored_name), "{rule}");
         }
     }
 

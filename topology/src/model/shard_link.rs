@@ -14,9 +14,17 @@ pub struct ShardLink<'n> {
 impl<'n> ShardLink<'n> {
     /// Parses a link name, or a backlog name with an optional queue suffix. `None` if it is not a shard link.
     pub fn parse(name: &'n str) -> Option<Self> {
-        let (ring, shard) = name.split(":/").next()?.split_once(':')?;
-        let host_end = shard.find("]:").map(|bracket| bracket + 1).or(shard.find(':'))?;
-        let (host, rest) = (&shard[..host_end], &shard[host_end + 1..]);
+        let link_name = name.split(":/").next()?;
+        let (ring, shard) = link_name.split_once(':')?;
+
+        // An IPv6 address is in brackets, and contains colons itself.
+        let host_end = match shard.find("]:") {
+            Some(bracket) => bracket + 1,
+            None => shard.find(':')?,
+        };
+        let host = &shard[..host_end];
+        let rest = &shard[host_end + 1..];
+
         let (port, instance) = rest.split_once(':').unwrap_or((rest, ""));
         Some(Self { ring, host, port: port.parse().ok()?, instance })
     }
@@ -31,19 +39,23 @@ impl<'n> ShardLink<'n> {
     /// The `spool move --to` targets for these `backlogs`, in alphabetical order. All shards of a ring share one
     /// target.
     pub fn targets(backlogs: impl Iterator<Item = &'n str>) -> Vec<String> {
-        let targets = backlogs.map(|name| Self::ring_of(name).unwrap_or_else(|| name.to_owned()));
-        Vec::from_iter(BTreeSet::from_iter(targets))
+        let targets: BTreeSet<_> =
+            backlogs.map(|name| Self::ring_of(name).unwrap_or_else(|| name.to_owned())).collect();
+        targets.into_iter().collect()
     }
 }
 
-/// Finds the `new` shards that inherit the backlogs of the removed (`gone`) shards. Links are given as (id, name) and
-/// must all carry the same queue. Returns (old, new) id pairs. A backlog never moves between a shard and another kind
-/// of link, because they carry different metrics.
+/// Whether a new shard (the second argument) may be the successor of a removed shard (the first).
+type SuccessorTest = fn(ShardLink<'_>, ShardLink<'_>) -> bool;
+
+/// Finds the new shards that inherit the backlogs of the removed shards. Links are given as (id, name) and must all
+/// carry the same queue. Returns (old, new) id pairs. A backlog never moves between a shard and another kind of link,
+/// because they carry different metrics.
 pub fn heirs_of_shards<'n, Id: Copy>(
-    gone: impl Iterator<Item = (Id, &'n str)>,
-    new: impl Iterator<Item = (Id, &'n str)>,
+    removed_links: impl Iterator<Item = (Id, &'n str)>,
+    new_links: impl Iterator<Item = (Id, &'n str)>,
 ) -> Vec<(Id, Id)> {
-    let likenesses: [fn(ShardLink<'_>, ShardLink<'_>) -> bool; 3] = [
+    let successor_tests: [SuccessorTest; 3] = [
         // The ring was renamed.
         |old, new| (old.host, old.port, old.instance) == (new.host, new.port, new.instance),
         // The shard's port changed.
@@ -51,28 +63,47 @@ pub fn heirs_of_shards<'n, Id: Copy>(
         // One shard replaces another.
         |old, new| old.ring == new.ring,
     ];
-    let shard = |(id, name)| Some((id, ShardLink::parse(name)?));
-    let (mut gone, mut new): (Vec<_>, Vec<_>) =
-        (gone.filter_map(shard).collect(), new.filter_map(shard).collect());
+
+    let parse_link = |(id, name)| Some((id, ShardLink::parse(name)?));
+    let mut old_shards: Vec<_> = removed_links.filter_map(parse_link).collect();
+    let mut new_shards: Vec<_> = new_links.filter_map(parse_link).collect();
+
     let mut pairs = Vec::new();
-    for is_like in likenesses {
-        let clear_pair = |gone: &[(Id, ShardLink<'_>)], new: &[(Id, ShardLink<'_>)]| {
-            (0..gone.len()).find_map(|old| {
-                let heir = only(new, |shard| is_like(gone[old].1, shard))?;
-                only(gone, |shard| is_like(shard, new[heir].1)).map(|_| (old, heir))
-            })
-        };
-        while let Some((old, heir)) = clear_pair(&gone, &new) {
-            pairs.push((gone.remove(old).0, new.remove(heir).0));
+    for is_successor in successor_tests {
+        while let Some((old_index, new_index)) = find_unambiguous_pair(&old_shards, &new_shards, is_successor)
+        {
+            let (old_id, _) = old_shards.remove(old_index);
+            let (new_id, _) = new_shards.remove(new_index);
+            pairs.push((old_id, new_id));
         }
     }
     pairs
 }
 
-/// The index of the shard that satisfies `fits`, if there is exactly one.
-fn only<Id>(shards: &[(Id, ShardLink<'_>)], fits: impl Fn(ShardLink<'_>) -> bool) -> Option<usize> {
-    let mut places = (0..shards.len()).filter(|&place| fits(shards[place].1));
-    places.next().filter(|_| places.next().is_none())
+/// The indices of an old and a new shard that match each other and no other shard.
+fn find_unambiguous_pair<Id>(
+    old_shards: &[(Id, ShardLink<'_>)],
+    new_shards: &[(Id, ShardLink<'_>)],
+    is_successor: SuccessorTest,
+) -> Option<(usize, usize)> {
+    for (old_index, &(_, old_shard)) in old_shards.iter().enumerate() {
+        let Some(new_index) = only(new_shards, |shard| is_successor(old_shard, shard)) else { continue };
+
+        let (_, new_shard) = new_shards[new_index];
+        if only(old_shards, |shard| is_successor(shard, new_shard)).is_some() {
+            return Some((old_index, new_index));
+        }
+    }
+    None
+}
+
+/// The index of the shard that satisfies `predicate`, if there is exactly one.
+fn only<Id>(shards: &[(Id, ShardLink<'_>)], predicate: impl Fn(ShardLink<'_>) -> bool) -> Option<usize> {
+    let mut indices = (0..shards.len()).filter(|&index| predicate(shards[index].1));
+    match (indices.next(), indices.next()) {
+        (Some(index), None) => Some(index),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -117,7 +117,8 @@ pub struct HttpUrl {
 
 impl fmt::Display for HttpUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}{}", if self.is_tls { "https" } else { "http" }, self.endpoint, self.path)
+        let scheme = if self.is_tls { "https" } else { "http" };
+        write!(f, "{scheme}://{}{}", self.endpoint, self.path)
     }
 }
 
@@ -288,11 +289,11 @@ pub enum Spread {
 }
 
 impl Spread {
-    /// The index of the preferred endpoint for the metric `name`, given the number of `endpoints`.
-    pub fn first_choice(self, name: &[u8], endpoints: usize) -> usize {
+    /// The index of the preferred endpoint for the metric `name`.
+    pub fn first_choice(self, name: &[u8], endpoint_count: usize) -> usize {
         match self {
             Self::InTurn | Self::Failover => 0,
-            Self::ByName => fnv1a(without_tags(name), Relay::C) as usize % endpoints,
+            Self::ByName => fnv1a(without_tags(name), Relay::C) as usize % endpoint_count,
         }
     }
 }

@@ -36,24 +36,36 @@ pub struct MeshView {
 }
 
 impl Mesh {
-    /// The mesh as the agent or consumer `node` sees it.
-    pub fn view(&self, node: &str) -> MeshView {
-        let (paths, mut view) = (Paths::of(self), MeshView { roster: self.roster(), ..self.common_view() });
+    /// The mesh as the agent or consumer `node_name` sees it.
+    pub fn view(&self, node_name: &str) -> MeshView {
+        let paths = Paths::of(self);
         let feeds = Feeds::of(self);
-        view.feeds = self.nodes().filter(|it| it.name == node).flat_map(|it| feeds.leading_to(it)).collect();
-        if let Some(agent) = paths.agent(node) {
+
+        let mut view = MeshView { roster: self.roster(), ..self.common_view() };
+        for node in self.nodes().filter(|node| node.name == node_name) {
+            view.feeds.extend(feeds.leading_to(node));
+        }
+
+        if let Some(agent) = paths.agent(node_name) {
             view.watermarked = feeds.out_of(agent);
             view.acknowledged = feeds.acknowledged(agent);
+
             let agents = self.agents.iter().map(|agent| &agent.name);
-            view.nodes = agents.chain(self.brokers.iter().map(|broker| &broker.name)).cloned().collect();
+            let brokers = self.brokers.iter().map(|broker| &broker.name);
+            view.nodes = agents.chain(brokers).cloned().collect();
         }
-        paths.add_surroundings(node, view)
+
+        paths.add_surroundings(node_name, view)
     }
 
     /// The settings common to all nodes.
     pub(crate) fn common_view(&self) -> MeshView {
-        let (name, queues, self_metrics) = (self.name.clone(), self.queues.clone(), self.self_metrics);
-        MeshView { name, queues, self_metrics, ..MeshView::default() }
+        MeshView {
+            name: self.name.clone(),
+            queues: self.queues.clone(),
+            self_metrics: self.self_metrics,
+            ..MeshView::default()
+        }
     }
 }
 
@@ -61,19 +73,25 @@ impl Paths<'_> {
     /// Fills the fields of `view` that differ from agent to agent.
     pub(crate) fn add_surroundings(&self, node: &str, view: MeshView) -> MeshView {
         let Some(agent) = self.agent(node) else { return view };
-        let fetchers = |queue: &Queue| {
-            self.fetchers(node, &queue.name).iter().map(|&(by, pacing)| (by.to_owned(), pacing)).collect()
-        };
-        let mut collected = BTreeMap::new();
-        for collect in &agent.collect {
-            collected.entry(collect.from.clone()).or_insert_with_key(|from| self.origins(from));
+
+        let mut collected_origins = BTreeMap::new();
+        for link in &agent.collect {
+            collected_origins.entry(link.from.clone()).or_insert_with(|| self.origins(&link.from));
         }
+
+        let mut subscribers_by_queue = Vec::new();
+        for queue in &self.mesh().queues {
+            let subscribers = self.fetchers(node, &queue.name);
+            subscribers_by_queue
+                .push(subscribers.iter().map(|&(name, pacing)| (name.to_owned(), pacing)).collect());
+        }
+
         MeshView {
             peers: self.peers(node),
             neighbours: self.neighbours(node),
             complete_origins: self.complete_origins(node),
-            collected,
-            fetchers: self.mesh().queues.iter().map(fetchers).collect(),
+            collected: collected_origins,
+            fetchers: subscribers_by_queue,
             ..view
         }
     }
@@ -97,10 +115,13 @@ consumers: { c: { from: eu, graphite: [g] } }";
             roster: Roster::default(),
             ..Topology::parse(text).unwrap().view(node)
         };
+
         let eu = view(text, "eu");
         assert_eq!(eu.nodes, ["us", "eu", "lab", "mq"]);
         assert_eq!(eu.collected["mq"], ["us"]);
-        assert_eq!((&*eu.peers[0].name, &*eu.fetchers[0][0].0), ("c", "c"));
+        assert_eq!(eu.peers[0].name, "c");
+        assert_eq!(eu.fetchers[0][0].0, "c");
+
         assert_eq!(view(&text.replace("host: lab", "host: other, region: r"), "eu"), eu);
         assert_eq!(view(&text.replace("lab", "other"), "c"), view(text, "c"));
     }

@@ -9,12 +9,12 @@ use std::path::{self, Path};
 use std::rc::Rc;
 
 use regex_automata::meta::Regex;
+use topology::model::GRAPHITE_PORT;
 use topology::names::plain;
 
 use super::condition::{Condition, regex};
 use super::expression::{Dialect, Expression};
-use super::relay::Program;
-use super::relay::{Listener, Relay};
+use super::relay::{Listener, Program, Relay};
 use super::target::{Target, split_destination};
 use super::{Draft, Host, Place, quoted};
 use cluster::Cluster;
@@ -52,6 +52,7 @@ struct Reader<'s> {
     relay: Relay,
 }
 
+/// Parses the configuration `text`. Returns one relay, or one per cluster if the relay aggregates.
 pub(super) fn read(
     draft: &mut Draft,
     file: &Path,
@@ -59,57 +60,81 @@ pub(super) fn read(
     host: &dyn Host,
 ) -> Result<Vec<Relay>, String> {
     let statements = statements::read(draft, file, text, host)?;
-    let statements = Vec::from_iter(
-        statements.iter().map(|(at, words)| (at, Vec::from_iter(words.iter().map(String::as_str)))),
-    );
+    let statements: Vec<(&Place, Vec<&str>)> = statements
+        .iter()
+        .map(|(location, words)| (location, words.iter().map(String::as_str).collect()))
+        .collect();
     let relay = Relay { program: Some(Program::CRelay(file.to_owned())), ..Relay::default() };
     let mut reader = Reader { draft, host, clusters: HashMap::new(), targets: HashMap::new(), relay };
-    let (mut actions, mut listens, mut figures) = (Vec::new(), Vec::new(), None);
-    for &(at, ref words) in &statements {
+
+    let mut actions = Vec::new();
+    let mut listen_statements = Vec::new();
+    let mut statistics = None;
+    for &(location, ref words) in &statements {
         match words[..] {
             [] => {}
             ["cluster", name, kind, ref words @ ..] => {
-                if reader.clusters.insert(bare(name), Cluster { at, name: bare(name), kind, words }).is_some()
-                {
-                    return Err(format!("{at}: duplicate cluster name `{}`", plain(bare(name))));
+                let name = bare(name);
+                let previous = reader.clusters.insert(name, Cluster { at: location, name, kind, words });
+                if previous.is_some() {
+                    return Err(format!("{location}: duplicate cluster name `{}`", plain(name)));
                 }
             }
-            ["match", ref rest @ ..] => actions.push((at, Action::Match(reader.route(at, rest)?))),
-            ["aggregate", ..] => actions.push((at, Action::Aggregate(reader.destinations(at, words)?))),
-            ["rewrite", old, "into", new] => actions.push((at, Action::Rewrite(bare(old), bare(new)))),
-            ["send", "statistics", ..] | ["statistics", ..] => {
-                figures = Some((at, reader.destinations(at, words)?))
+            ["match", ref rest @ ..] => {
+                actions.push((location, Action::Match(reader.route(location, rest)?)))
             }
-            ["listen", ref rest @ ..] => listens.push((at, rest)),
-            [first, ..] => {
+            ["aggregate", ..] => {
+                actions.push((location, Action::Aggregate(reader.destinations(location, words)?)))
+            }
+            ["rewrite", old, "into", new] => actions.push((location, Action::Rewrite(bare(old), bare(new)))),
+            ["send", "statistics", ..] | ["statistics", ..] => {
+                statistics = Some((location, reader.destinations(location, words)?))
+            }
+            ["listen", ref rest @ ..] => listen_statements.push((location, rest)),
+            [keyword, ..] => {
                 return Err(format!(
-                    "{at}: this `{}` statement is not valid in carbon-c-relay",
-                    plain(first)
+                    "{location}: this `{}` statement is not valid in carbon-c-relay",
+                    plain(keyword)
                 ));
             }
         }
     }
-    let is_last = |(_, action): &(_, Action<'_>)| matches!(action, Action::Match(route) if route.is_last());
-    actions.truncate(actions.iter().position(is_last).map_or(usize::MAX, |last| last + 1));
-    while actions.pop_if(|(_, action)| action.is_idle()).is_some() {}
-    if let Some((at, _)) = actions.iter().find(|(_, action)| matches!(action, Action::Aggregate(_))) {
-        let ports = listens
-            .iter()
-            .flat_map(|(_, words)| *words)
-            .filter_map(|it| it.rsplit(':').next()?.parse::<u16>().ok());
-        reader.draft.taken_ports.extend(ports);
-        return Ok(reader.behind_aggregator(at, &actions));
+    remove_dead_actions(&mut actions);
+
+    if let Some((location, _)) = actions.iter().find(|(_, action)| matches!(action, Action::Aggregate(_))) {
+        // The relay stays, and keeps its ports.
+        for (_, words) in &listen_statements {
+            let ports = words.iter().filter_map(|word| word.rsplit(':').next()?.parse::<u16>().ok());
+            reader.draft.taken_ports.extend(ports);
+        }
+        return Ok(reader.behind_aggregator(location, &actions));
     }
-    let top = Place::new(file, 1);
-    reader.steps(&top, &actions);
-    figures.iter().for_each(|(at, route)| reader.figures(at, route));
-    reader.listeners(&top, &listens);
+
+    let file_start = Place::new(file, 1);
+    reader.steps(&file_start, &actions);
+    if let Some((location, route)) = &statistics {
+        reader.figures(location, route);
+    }
+    reader.listeners(&file_start, &listen_statements);
     Ok(vec![reader.relay])
+}
+
+/// Removes the actions that no metric reaches, and the final actions that have no effect.
+fn remove_dead_actions(actions: &mut Vec<(&Place, Action<'_>)>) {
+    let catch_all =
+        actions.iter().position(|(_, action)| matches!(action, Action::Match(route) if route.is_last()));
+    if let Some(index) = catch_all {
+        actions.truncate(index + 1);
+    }
+
+    while actions.last().is_some_and(|(_, action)| action.is_idle()) {
+        actions.pop();
+    }
 }
 
 impl Route<'_> {
     fn is_last(&self) -> bool {
-        self.stops && self.expressions.iter().any(|it| ["*", ".*", "^.*", "^.*$"].contains(&bare(it)))
+        self.stops && self.expressions.iter().any(|word| matches!(bare(word), "*" | ".*" | "^.*" | "^.*$"))
     }
 }
 
@@ -126,54 +151,75 @@ impl Action<'_> {
 
 impl<'s> Reader<'s> {
     /// Reads the `send to CLUSTER… [stop]` at the end of a statement.
-    fn destinations(&self, at: &Place, words: &[&str]) -> Result<Route<'s>, String> {
-        let start = words.windows(2).position(|two| matches!(two, ["send" | "statistics", "to"]));
+    fn destinations(&self, location: &Place, words: &[&str]) -> Result<Route<'s>, String> {
         let mut route = Route::default();
-        for name in start.map_or(&[][..], |start| &words[start + 2..]) {
-            match self.clusters.get(bare(name)) {
-                _ if ["stop", "blackhole", "\"blackhole"].contains(name) => route.stops = true,
-                Some(cluster) => route.clusters.push(*cluster),
-                None => {
-                    return Err(format!(
-                        "{at}: cluster `{}` is not defined before this statement",
-                        plain(bare(name))
-                    ));
-                }
+        let Some(start) = words.windows(2).position(|pair| matches!(pair, ["send" | "statistics", "to"]))
+        else {
+            return Ok(route);
+        };
+
+        for &word in &words[start + 2..] {
+            if matches!(word, "stop" | "blackhole" | "\"blackhole") {
+                route.stops = true;
+                continue;
             }
+
+            let name = bare(word);
+            let Some(cluster) = self.clusters.get(name) else {
+                return Err(format!(
+                    "{location}: cluster `{}` is not defined before this statement",
+                    plain(name)
+                ));
+            };
+            route.clusters.push(*cluster);
         }
         Ok(route)
     }
 
-    fn route(&self, at: &Place, words: &'s [&'s str]) -> Result<Route<'s>, String> {
-        let count = words.iter().take_while(|word| !["validate", "route", "send"].contains(word)).count();
-        let (expressions, mut rest) = words.split_at(count);
-        let mut route = Route { expressions, ..self.destinations(at, rest)? };
-        if let ["validate", expression, "else", _, after @ ..] = rest {
-            (route.validate, rest) = (Some(bare(expression)), after);
+    fn route(&self, location: &Place, words: &'s [&'s str]) -> Result<Route<'s>, String> {
+        let expression_count =
+            words.iter().take_while(|word| !["validate", "route", "send"].contains(word)).count();
+        let (expressions, mut rest) = words.split_at(expression_count);
+        let mut route = Route { expressions, ..self.destinations(location, rest)? };
+
+        if let ["validate", expression, "else", _, tail @ ..] = rest {
+            route.validate = Some(bare(expression));
+            rest = tail;
         }
-        if let ["route", "using", name, after @ ..] = rest {
-            (route.using, rest) = (Some(bare(name)), after);
+        if let ["route", "using", name, tail @ ..] = rest {
+            route.using = Some(bare(name));
+            rest = tail;
         }
+
         match rest {
-            [] | ["stop"] | ["send", "to", _, ..] if count > 0 => Ok(route),
-            _ => Err(format!("{at}: expected `match EXPRESSION send to CLUSTER`")),
+            [] | ["stop"] | ["send", "to", _, ..] if expression_count > 0 => Ok(route),
+            _ => Err(format!("{location}: expected `match EXPRESSION send to CLUSTER`")),
         }
     }
 
-    fn steps(&mut self, top: &Place, actions: &[(&Place, Action<'s>)]) {
-        self.relay.change(self.draft, top, "clean: \"**\"".to_owned());
-        self.draft.check(top, "the `clean` rule sanitizes names as the relay does; if the relay runs with -c, add those characters to `allow`");
-        let mut tag_added = None;
-        for (at, action) in actions {
+    fn steps(&mut self, file_start: &Place, actions: &[(&Place, Action<'s>)]) {
+        self.relay.change(self.draft, file_start, "clean: \"**\"".to_owned());
+        self.draft.check(
+            file_start,
+            "the `clean` rule sanitizes names as the relay does; if the relay runs with -c, add those \
+             characters to `allow`",
+        );
+
+        let mut tag_source = None;
+        for (location, action) in actions {
             match action {
-                Action::Match(route) => self.send(at, route, tag_added),
+                Action::Match(route) => self.send(location, route, tag_source),
                 Action::Rewrite(old, new) => {
-                    if let Some(added) = tag_added.filter(|_| added_tags::affect_rewrite(old)) {
-                        added_tags::note_match(self.draft, at, added);
+                    if let Some(tag_source) = tag_source
+                        && added_tags::affect_rewrite(old)
+                    {
+                        added_tags::note_match(self.draft, location, tag_source);
                     }
-                    tag_added = tag_added.or(new.contains(';').then_some(*at));
-                    if let Some(rule) = self.rename(at, old, new) {
-                        self.relay.change(self.draft, at, rule);
+                    if tag_source.is_none() && new.contains(';') {
+                        tag_source = Some(*location);
+                    }
+                    if let Some(rule) = self.rename(location, old, new) {
+                        self.relay.change(self.draft, location, rule);
                     }
                 }
                 Action::Aggregate(_) => {}
@@ -181,204 +227,353 @@ impl<'s> Reader<'s> {
         }
     }
 
-    /// Translates a `match`. `tag_added` is the first earlier `rewrite` that adds a tag.
-    fn send(&mut self, at: &Place, route: &Route<'s>, tag_added: Option<&Place>) {
-        let is_passable = route.validate.is_none_or(|expression| self.validate(at, expression));
+    /// Translates a `match`. `tag_source` is the first earlier `rewrite` that adds a tag.
+    fn send(&mut self, location: &Place, route: &Route<'s>, tag_source: Option<&Place>) {
+        let can_pass_validation = match route.validate {
+            Some(expression) => self.validate(location, expression),
+            None => true,
+        };
+        let stops = route.stops || (!can_pass_validation && route.clusters.is_empty());
+
+        // `route using` can also add a tag, which affects only the hash.
+        let mut hashed_tag_source = tag_source;
+        if tag_source.is_none() && route.using.is_some_and(|name| name.contains(';')) {
+            hashed_tag_source = Some(location);
+        }
+
         for expression in route.expressions.iter().map(|word| bare(word)) {
-            if let Some(added) = tag_added.filter(|_| added_tags::affect_match(expression)) {
-                added_tags::note_match(self.draft, at, added);
+            if let Some(tag_source) = tag_source
+                && added_tags::affect_match(expression)
+            {
+                added_tags::note_match(self.draft, location, tag_source);
             } else if expression.contains(';') {
                 self.draft.check(
-                    at,
-                    "the relay matches tags only if its -c option includes `;`; if so, replace `regex` with `regex+tags`",
+                    location,
+                    "the relay matches tags only if its -c option includes `;`; if so, replace `regex` \
+                     with `regex+tags`",
                 );
             }
+
             let source = if expression == "*" { "" } else { expression };
-            let Some(when) = self.draft.condition(at, source, Dialect::Posix) else { continue };
-            let hash_as = route.using.and_then(|name| self.rename(at, expression, name));
-            let clusters = route.clusters.iter().filter(|_| is_passable);
-            let targets = Vec::from_iter(clusters.flat_map(|cluster| self.targets(cluster, hash_as.clone())));
-            let hashed_tag = tag_added.or(route.using.filter(|name| name.contains(';')).map(|_| at));
-            if let Some(added) = hashed_tag.filter(|_| targets.iter().any(|it| it.hashes_names())) {
-                added_tags::note_hash(self.draft, at, added);
+            let Some(condition) = self.draft.condition(location, source, Dialect::Posix) else { continue };
+            let hash_as = match route.using {
+                Some(name) => self.rename(location, expression, name),
+                None => None,
+            };
+
+            let mut targets = Vec::new();
+            if can_pass_validation {
+                for cluster in &route.clusters {
+                    targets.extend(self.targets(cluster, hash_as.clone()));
+                }
             }
-            self.relay.send(at, when, targets, route.stops || (!is_passable && route.clusters.is_empty()));
+            if let Some(tag_source) = hashed_tag_source
+                && targets.iter().any(|target| target.hashes_names())
+            {
+                added_tags::note_hash(self.draft, location, tag_source);
+            }
+
+            self.relay.send(location, condition, targets, stops);
         }
     }
 
     fn targets(&mut self, cluster: &Cluster<'s>, hash_as: Option<String>) -> Vec<Rc<Target>> {
-        let entry = self.targets.entry((cluster.name, hash_as));
-        entry
+        self.targets
+            .entry((cluster.name, hash_as))
             .or_insert_with_key(|(_, hash_as)| cluster.targets(self.draft, self.host, hash_as.as_deref()))
             .clone()
     }
 
     /// Whether any metric can pass this check of its value and timestamp. An agent has no equivalent, but accepts only
     /// numbers anyway.
-    fn validate(&mut self, at: &Place, source: &str) -> bool {
-        let expression = self.draft.expression(at, source, Dialect::Posix);
-        let Some(regex) = expression.and_then(|it| Regex::new(&it.text).ok()) else { return true };
-        let refused = Vec::from_iter(
-            VALUES.into_iter().filter(|value| !regex.is_match(&format!("{value} 1789012345"))),
-        );
-        if refused == VALUES && source.replace("[[:", "").contains("[:space:]") {
-            self.draft.check(at, "no metric passes this `validate`, so the route sends nothing; if that is unintended, use `[[:space:]]` and convert again");
+    fn validate(&mut self, location: &Place, source: &str) -> bool {
+        let Some(expression) = self.draft.expression(location, source, Dialect::Posix) else { return true };
+        let Ok(regex) = Regex::new(&expression.text) else { return true };
+
+        let rejected_values: Vec<_> =
+            VALUES.into_iter().filter(|value| !regex.is_match(&format!("{value} 1789012345"))).collect();
+        let lacks_outer_brackets = source.replace("[[:", "").contains("[:space:]");
+        if rejected_values == VALUES && lacks_outer_brackets {
+            self.draft.check(
+                location,
+                "no metric passes this `validate`, so the route sends nothing; if that is unintended, use \
+                 `[[:space:]]` and convert again",
+            );
             return false;
         }
-        match refused.first() {
-            None => self.draft.check(at, "`validate` is omitted because an agent only accepts numbers; it may accept more than the relay, such as exponents and tagged names"),
-            Some(value) => self.draft.missing(at, format!("this `validate` rejects values such as {value}, but an agent accepts any number; remove it if that is acceptable")),
+
+        match rejected_values.first() {
+            None => self.draft.check(
+                location,
+                "`validate` is omitted because an agent only accepts numbers; it may accept more than the \
+                 relay, such as exponents and tagged names",
+            ),
+            Some(value) => self.draft.missing(
+                location,
+                format!(
+                    "this `validate` rejects values such as {value}, but an agent accepts any number; \
+                     remove it if that is acceptable"
+                ),
+            ),
         }
         true
     }
 
     /// Returns the keys of a rule that replaces the first match of `old`.
-    fn rename(&mut self, at: &Place, old: &str, new: &str) -> Option<String> {
-        if !old.contains('(') && old.replace("\\.", "").contains(['[', '.', '?', '|', '*', '+']) {
-            self.draft.check(at, "without a capture group, the relay may replace a part of the name other than the match; compare the names in Graphite");
+    fn rename(&mut self, location: &Place, old: &str, new: &str) -> Option<String> {
+        let has_metacharacters = old.replace("\\.", "").contains(['[', '.', '?', '|', '*', '+']);
+        if has_metacharacters && !old.contains('(') {
+            self.draft.check(
+                location,
+                "without a capture group, the relay may replace a part of the name other than the match; \
+                 compare the names in Graphite",
+            );
         }
-        let expression = self.draft.longest(at, if old == "*" { "^" } else { old })?;
-        let to = replacement(new, &expression);
-        Some(format!("rename: {}, to: {}", quoted(&regex(&expression.text, false)), quoted(&to)))
+
+        let expression = self.draft.longest(location, if old == "*" { "^" } else { old })?;
+        let template = replacement(new, &expression);
+        Some(format!("rename: {}, to: {}", quoted(&regex(&expression.text, false)), quoted(&template)))
     }
 
-    fn figures(&mut self, at: &Place, route: &Route<'s>) {
+    fn figures(&mut self, location: &Place, route: &Route<'s>) {
         self.draft.check(
-            at,
-            "an agent's self-metrics differ from the relay's statistics; see docs/monitoring.md to update your dashboards",
+            location,
+            "an agent's self-metrics differ from the relay's statistics; see docs/monitoring.md to update \
+             your dashboards",
         );
-        let clusters = route.clusters.iter().filter(|cluster| cluster.foreign_word().is_none());
-        self.relay.figures = clusters.flat_map(|cluster| self.targets(cluster, None)).collect();
+
+        let mut targets = Vec::new();
+        for cluster in route.clusters.iter().filter(|cluster| cluster.foreign_word().is_none()) {
+            targets.extend(self.targets(cluster, None));
+        }
+        self.relay.figures = targets;
     }
 
     /// Places agents behind a relay that aggregates. The relay keeps all its statements, because any of them may feed
     /// an `aggregate` or process its output; only its clusters change. A line does not identify its cluster, so each
     /// cluster gets its own agent.
-    fn behind_aggregator(&mut self, at: &Place, actions: &[(&Place, Action<'s>)]) -> Vec<Relay> {
-        let routes = actions.iter().filter_map(|(_, action)| match action {
-            Action::Match(route) | Action::Aggregate(route) => Some(route),
-            Action::Rewrite(..) => None,
-        });
-        let uses = routes
-            .flat_map(|route| route.clusters.iter().map(|it| (it, route.using.is_some() && it.is_ring())));
-        let mut uses = Vec::from_iter(uses);
-        uses.sort_by_key(|&(cluster, has_using)| (cluster.at, cluster.name, !has_using));
-        uses.dedup_by_key(|(cluster, _)| cluster.name);
-        for (cluster, _) in uses.extract_if(.., |(it, has_using)| *has_using || it.foreign_word().is_some()) {
-            self.draft.check(
-                cluster.at,
-                "this cluster cannot be replaced by an agent behind the relay; leave it unchanged",
-            );
+    fn behind_aggregator(&mut self, location: &Place, actions: &[(&Place, Action<'s>)]) -> Vec<Relay> {
+        let mut replaceable_clusters = Vec::new();
+        for ClusterUse { cluster, hashes_other_name } in used_clusters(actions) {
+            if hashes_other_name || cluster.foreign_word().is_some() {
+                self.draft.check(
+                    cluster.at,
+                    "this cluster cannot be replaced by an agent behind the relay; leave it unchanged",
+                );
+            } else {
+                replaceable_clusters.push(cluster);
+            }
         }
-        self.draft.missing(at, "Packetboat does not aggregate, so the relay stays in front of the agent; change only the clusters listed in the other notes");
-        let clusters =
-            Vec::from_iter(uses.into_iter().map(|(cluster, _)| (cluster, self.targets(cluster, None))));
-        let relay = |(cluster, targets): (&Cluster<'_>, _)| {
+        self.draft.missing(
+            location,
+            "Packetboat does not aggregate, so the relay stays in front of the agent; change only the \
+             clusters listed in the other notes",
+        );
+
+        // Translate all clusters first, so that no agent gets the port of a local destination.
+        let mut cluster_targets = Vec::new();
+        for cluster in replaceable_clusters {
+            let targets = self.targets(&cluster, None);
+            if !targets.is_empty() {
+                cluster_targets.push((cluster, targets));
+            }
+        }
+
+        let mut relays = Vec::new();
+        for (cluster, targets) in cluster_targets {
             let (mut relay, address) = Relay::behind_aggregator(self.draft, cluster.at, "graphite");
             self.draft.check(
                 cluster.at,
                 format!("replace this statement with `cluster \"{}\" forward {address};`", cluster.name),
             );
             relay.send(cluster.at, Condition::default(), targets, true);
-            Relay { instance: cluster.name.to_owned(), ..relay }
-        };
-        clusters.into_iter().filter(|(_, targets)| !targets.is_empty()).map(relay).collect()
+            relays.push(Relay { instance: cluster.name.to_owned(), ..relay });
+        }
+        relays
     }
 
-    fn listeners(&mut self, top: &Place, listens: &[(&Place, &[&str])]) {
-        for (at, words) in listens {
-            words.split(|word| *word == "type").for_each(|words| self.listen(at, words));
+    fn listeners(&mut self, file_start: &Place, statements: &[(&Place, &[&str])]) {
+        for (location, words) in statements {
+            for clause in words.split(|word| *word == "type") {
+                self.listen(location, clause);
+            }
         }
-        if listens.is_empty() {
-            let port = self.draft.free_port(2003).to_string();
-            self.listen(top, &[&port, "proto", "tcp", &port, "proto", "udp"]);
-            self.draft.check(top, format!("there is no `listen`, so the agent listens on port {port}; check this against the relay's -p option"));
+
+        if statements.is_empty() {
+            let port = self.draft.free_port(GRAPHITE_PORT).to_string();
+            self.listen(file_start, &[&port, "proto", "tcp", &port, "proto", "udp"]);
+            self.draft.check(
+                file_start,
+                format!(
+                    "there is no `listen`, so the agent listens on port {port}; check this against the \
+                     relay's -p option"
+                ),
+            );
         }
+
         self.relay.note_ipv6(self.draft);
     }
 
-    fn listen(&mut self, at: &Place, words: &[&str]) {
+    fn listen(&mut self, location: &Place, words: &[&str]) {
         let Self { draft, relay, .. } = self;
         if let Some(word) = words.iter().find(|word| ["gzip", "bzip2", "lzo", "lz4", "snappy"].contains(word))
         {
-            return draft.missing(at, format!("agents do not accept `{word}`; replace the sending relays with agents, which also compress"));
+            draft.missing(
+                location,
+                format!(
+                    "agents do not accept `{word}`; replace the sending relays with agents, which also \
+                     compress"
+                ),
+            );
+            return;
         }
-        let whole = |path: &str| path::absolute(bare(path)).unwrap_or_default().display().to_string();
-        let tls = words.windows(2).find(|two| ["ssl", "mtls"].contains(&two[0])).map(|two| {
-            let file = quoted(&whole(two[1]));
-            draft
-                .check(at, format!("the agent accepts TLS 1.2 and 1.3; give its user read access to {file}"));
-            let ca = (two[0] == "mtls").then(|| {
-                draft
-                    .check(at, format!("copy the CA certificates from the relay's -C option to {CLIENT_CA}"));
-                format!(", client_ca: {CLIENT_CA}")
-            });
-            format!("cert: {file}, key: {file}{}", ca.unwrap_or_default())
-        });
-        let earlier = relay.listeners.len();
-        for three in words.windows(3).filter(|three| three[1] == "proto") {
-            let (host, port) = match split_destination(bare(three[0])) {
+
+        let tls = translate_tls_settings(draft, location, words);
+        let first_new_listener = relay.listeners.len();
+        for window in words.windows(3) {
+            let &[address, "proto", protocol] = window else { continue };
+            let (host, port) = match split_destination(bare(address)) {
                 (port, "", _) if port.parse::<u16>().is_ok() => ("", port),
                 (host, "", _) => (host, "2003"),
                 (host, port, _) => (host, port),
             };
-            match (three[2], &tls) {
-                ("unix", None) => relay.listeners.push(Listener::new(at, "unix", whole(three[0]))),
+
+            match (protocol, &tls) {
+                ("unix", None) => {
+                    relay.listeners.push(Listener::new(location, "unix", absolute_path(address)))
+                }
                 ("unix", Some(_)) => draft.missing(
-                    at,
+                    location,
                     "agents do not support TLS on a Unix socket; add `listen.unix` for plaintext",
                 ),
-                ("udp", _) => relay.listen(draft, at, "udp", host, port),
-                (_, None) => relay.listen(draft, at, "graphite", host, port),
-                (_, Some(_)) => relay.listen(draft, at, "graphite+tls", host, port),
+                ("udp", _) => relay.listen(draft, location, "udp", host, port),
+                (_, None) => relay.listen(draft, location, "graphite", host, port),
+                (_, Some(_)) => relay.listen(draft, location, "graphite+tls", host, port),
             }
         }
-        relay.listeners[earlier..].iter_mut().for_each(|listener| listener.tls.clone_from(&tls));
+
+        for listener in &mut relay.listeners[first_new_listener..] {
+            listener.tls.clone_from(&tls);
+        }
     }
+}
+
+/// A cluster that a route sends to.
+struct ClusterUse<'s> {
+    cluster: Cluster<'s>,
+    /// Whether the cluster is a ring that a route selects with `route using`.
+    hashes_other_name: bool,
+}
+
+/// Returns each cluster that `actions` send to, sorted by location.
+fn used_clusters<'s>(actions: &[(&Place, Action<'s>)]) -> Vec<ClusterUse<'s>> {
+    let mut uses = Vec::new();
+    for (_, action) in actions {
+        let (Action::Match(route) | Action::Aggregate(route)) = action else { continue };
+        for &cluster in &route.clusters {
+            uses.push(ClusterUse { cluster, hashes_other_name: route.using.is_some() && cluster.is_ring() });
+        }
+    }
+
+    // A use that hashes another name sorts first, so that it survives deduplication.
+    uses.sort_by_key(|usage| (usage.cluster.at, usage.cluster.name, !usage.hashes_other_name));
+    uses.dedup_by_key(|usage| usage.cluster.name);
+    uses
+}
+
+/// Returns the `tls` keys for the `words` of a listener, or `None` if it does not use TLS.
+fn translate_tls_settings(draft: &mut Draft, location: &Place, words: &[&str]) -> Option<String> {
+    let keyword_index = words.iter().position(|&word| matches!(word, "ssl" | "mtls"))?;
+    let file = quoted(&absolute_path(words.get(keyword_index + 1)?));
+    draft.check(location, format!("the agent accepts TLS 1.2 and 1.3; give its user read access to {file}"));
+
+    let mut keys = format!("cert: {file}, key: {file}");
+    if words[keyword_index] == "mtls" {
+        draft.check(location, format!("copy the CA certificates from the relay's -C option to {CLIENT_CA}"));
+        keys += &format!(", client_ca: {CLIENT_CA}");
+    }
+    Some(keys)
+}
+
+fn absolute_path(word: &str) -> String {
+    path::absolute(bare(word)).unwrap_or_default().display().to_string()
 }
 
 /// Translates `\1`, `\g{1}`, `\_1`, `\^1` and `\.1` as `router_rewrite_metric` interprets them. A backreference that
 /// directly follows another inherits its modifiers and cannot have its own. An unknown group expands to nothing.
 fn replacement(text: &str, expression: &Expression) -> String {
-    #[derive(Default)]
-    struct Escape {
-        case: &'static str,
-        dots: &'static str,
-        number: Option<usize>,
-        has_g: bool,
-    }
-    let (mut to, mut escape) = (String::new(), None::<Escape>);
+    let mut template = String::new();
+    let mut open_reference: Option<Backreference> = None;
+
+    // The added line break ends a backreference at the end of the text.
     for char in text.chars().chain(['\n']) {
-        if let Some(Escape { case, dots, number, has_g }) = &mut escape {
-            let is_new = number.is_none() && case.is_empty() && dots.is_empty();
-            let group = number.unwrap_or(0);
-            match (char, char.to_digit(10)) {
-                (_, Some(digit)) => *number = Some(group.saturating_mul(10).saturating_add(digit as usize)),
-                ('_', _) if is_new => *case = ":lower",
-                ('^', _) if is_new => *case = ":upper",
-                ('.', _) if number.is_none() => *dots = ":nodots",
-                ('g', _) if group == 0 => *has_g = true,
-                ('{', _) if group == 0 && *has_g => {}
-                _ => {
-                    if group > 0 && expression.group(&group.to_string()).is_some() {
-                        to += &format!("${{{group}{case}{dots}}}");
-                    }
-                    *number = number.map(|_| 0);
-                    let is_brace = char == '}' && *has_g;
-                    escape.take_if(|_| char != '\\');
-                    if is_brace {
-                        continue;
-                    }
+        if let Some(reference) = &mut open_reference {
+            if reference.try_consume(char) {
+                continue;
+            }
+            reference.write_to(&mut template, expression);
+
+            // Another backreference follows, and inherits the modifiers.
+            if char == '\\' {
+                if reference.group.is_some() {
+                    reference.group = Some(0);
                 }
+                continue;
+            }
+
+            let is_closing_brace = char == '}' && reference.has_g_prefix;
+            open_reference = None;
+            if is_closing_brace {
+                continue;
             }
         }
+
         match char {
-            _ if escape.is_some() => {}
-            '\\' => escape = Some(Escape::default()),
-            '$' => to += "$$",
+            '\\' => open_reference = Some(Backreference::default()),
+            '$' => template += "$$",
             '\n' => {}
-            _ => to.push(char),
+            _ => template.push(char),
         }
     }
-    to
+    template
+}
+
+/// A partly parsed backreference. The modifiers are in topology syntax, and empty if they are not set.
+#[derive(Default)]
+struct Backreference {
+    case_modifier: &'static str,
+    dots_modifier: &'static str,
+    /// The group number. `None` until the first digit.
+    group: Option<usize>,
+    has_g_prefix: bool,
+}
+
+impl Backreference {
+    /// Consumes `char` if it continues the backreference.
+    fn try_consume(&mut self, char: char) -> bool {
+        let group = self.group.unwrap_or(0);
+        if let Some(digit) = char.to_digit(10) {
+            self.group = Some(group.saturating_mul(10).saturating_add(digit as usize));
+            return true;
+        }
+
+        let is_empty = self.group.is_none() && self.case_modifier.is_empty() && self.dots_modifier.is_empty();
+        match char {
+            '_' if is_empty => self.case_modifier = ":lower",
+            '^' if is_empty => self.case_modifier = ":upper",
+            '.' if self.group.is_none() => self.dots_modifier = ":nodots",
+            'g' if group == 0 => self.has_g_prefix = true,
+            '{' if group == 0 && self.has_g_prefix => {}
+            _ => return false,
+        }
+        true
+    }
+
+    /// Appends the backreference in topology syntax, if `expression` has its group.
+    fn write_to(&self, template: &mut String, expression: &Expression) {
+        let group = self.group.unwrap_or(0);
+        if group > 0 && expression.group(&group.to_string()).is_some() {
+            *template += &format!("${{{group}{}{}}}", self.case_modifier, self.dots_modifier);
+        }
+    }
 }

@@ -17,34 +17,47 @@ use table::{Entry, Table};
 const CONDITIONS: [&str; 6] = ["prefix", "sub", "regex", "notprefix", "notsub", "notregex"];
 const ROUTES: [&str; 4] = ["sendAllMatch", "sendFirstMatch", "consistentHashing", "consistentHashing-v2"];
 const TOO_MANY: &str = "these conditions produce too many combinations; split the route";
+/// A rewriter with a higher `max` replaces all matches.
+const MAX_REPLACEMENTS: u32 = 4096;
 
 pub(super) fn read(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) -> Result<Relay, String> {
     let text = expanded(draft, file, text, host);
-    let (table, mut relay) = (Table::read(draft, file, &text)?, Relay::default());
-    if let Some(at) = table.aggregations.first() {
-        return Ok(behind_aggregator(draft, at, &table));
+    let table = Table::read(draft, file, &text)?;
+    if let Some(location) = table.aggregations.first() {
+        return Ok(behind_aggregator(draft, location, &table));
     }
+
+    let mut relay = Relay::default();
     settings(draft, &mut relay, &table, file);
+
     for block in &table.blocks {
         if CONDITIONS.iter().all(|key| block.get(key).is_empty()) {
             draft.misrouted(&block.at, "unknown blocklist entry; add a `drop` rule instead");
         } else {
-            alternatives(draft, block).into_iter().for_each(|when| relay.drop(&block.at, when));
+            for condition in alternatives(draft, block) {
+                relay.drop(&block.at, condition);
+            }
         }
     }
+
     for rewriter in &table.rewriters {
         if let Some(rule) = rename(draft, rewriter) {
             relay.change(draft, &rewriter.at, rule);
         }
     }
-    table.routes.iter().for_each(|it| route(draft, &mut relay, it));
+
+    for entry in &table.routes {
+        route(draft, &mut relay, entry);
+    }
     Ok(relay)
 }
 
 /// Expands variables as the relay does: `${HOST}` becomes the host name, and other variables lose one pair of braces.
 fn expanded(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) -> String {
-    let name = host.read(Path::new("/proc/sys/kernel/hostname")).unwrap_or_default();
-    let (name, mut result) = (name.trim().split('.').next().unwrap_or_default(), String::new());
+    let full_name = host.read(Path::new("/proc/sys/kernel/hostname")).unwrap_or_default();
+    let host_name = full_name.trim().split('.').next().unwrap_or_default();
+
+    let mut result = String::new();
     for (line, number) in text.split_inclusive('\n').zip(1..) {
         let mut parts = line.split('$');
         result.extend(parts.next());
@@ -54,11 +67,13 @@ fn expanded(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) -> Stri
                 result.extend(["$", variable, rest]);
                 continue;
             }
-            result.extend([name, rest]);
-            if !["#", "instance"].iter().any(|start| line.trim_start().starts_with(start)) {
+
+            result.extend([host_name, rest]);
+            let is_irrelevant = ["#", "instance"].iter().any(|prefix| line.trim_start().starts_with(prefix));
+            if !is_irrelevant {
                 draft.check(
                     &Place::new(file, number),
-                    format!("HOST was expanded to `{name}`; run this on the relay's host"),
+                    format!("HOST was expanded to `{host_name}`; run this on the relay's host"),
                 );
             }
         }
@@ -68,195 +83,325 @@ fn expanded(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) -> Stri
 
 /// Splits the text after a `$` into a variable name and the remainder.
 fn variable(text: &str) -> (&str, &str) {
+    if let Some(after_brace) = text.strip_prefix('{')
+        && let Some((name, rest)) = after_brace.split_once('}')
+    {
+        return (name, rest);
+    }
+
     let end = text.find(|char: char| !char.is_alphanumeric() && char != '_').unwrap_or(text.len());
-    text.strip_prefix('{').and_then(|inner| inner.split_once('}')).unwrap_or(text.split_at(end))
+    text.split_at(end)
 }
 
 /// Places an agent behind a relay that aggregates. The agent replaces only routing, which is the relay's last stage.
-fn behind_aggregator(draft: &mut Draft, at: &Place, table: &Table) -> Relay {
-    let (mut routed, mut keys) = (Relay::default(), Vec::new());
-    for entry in table.routes.iter().filter(|it| ROUTES.contains(&it.get("type"))) {
-        route(draft, &mut routed, entry);
-        keys.push(format!("`{}`", plain(entry.get("key"))));
+fn behind_aggregator(draft: &mut Draft, location: &Place, table: &Table) -> Relay {
+    let mut routing_stage = Relay::default();
+    let mut route_keys = Vec::new();
+    for entry in table.routes.iter().filter(|entry| ROUTES.contains(&entry.get("type"))) {
+        route(draft, &mut routing_stage, entry);
+        route_keys.push(format!("`{}`", plain(entry.get("key"))));
     }
-    let ports = table.settings.values().filter_map(|(_, it)| split_destination(it).1.parse::<u16>().ok());
-    draft.taken_ports.extend(ports);
-    let (relay, address) = Relay::behind_aggregator(draft, at, "graphite");
-    let spools = table.routes.iter().flat_map(|it| &it.destinations).any(|it| it.get("spool") == "true");
-    let spool = if spools { " spool=true" } else { "" };
-    let fix = match keys.is_empty() {
-        true => "it has no route to Graphite, so leave it unchanged".to_owned(),
-        false => format!(
-            "remove the routes {}, and add a [[route]] with `key = 'packetboat'`, `type = 'sendAllMatch'` and `destinations = ['{address}{spool}']`",
-            keys.join(", ")
-        ),
+
+    // The relay stays, and keeps its ports.
+    for (_, value) in table.settings.values() {
+        let (_, port, _) = split_destination(value);
+        if let Ok(port) = port.parse() {
+            draft.taken_ports.push(port);
+        }
+    }
+    let (relay, address) = Relay::behind_aggregator(draft, location, "graphite");
+
+    let mut destinations = table.routes.iter().flat_map(|route| &route.destinations);
+    let uses_spool = destinations.any(|destination| destination.get("spool") == "true");
+    let spool = if uses_spool { " spool=true" } else { "" };
+    let fix = if route_keys.is_empty() {
+        "it has no route to Graphite, so leave it unchanged".to_owned()
+    } else {
+        format!(
+            "remove the routes {}, and add a [[route]] with `key = 'packetboat'`, `type = 'sendAllMatch'` \
+             and `destinations = ['{address}{spool}']`",
+            route_keys.join(", ")
+        )
     };
     draft.missing(
-        at,
+        location,
         format!("Packetboat does not aggregate, so the relay stays in front of the agent; {fix}"),
     );
-    Relay { steps: routed.steps, ..relay }
+
+    Relay { steps: routing_stage.steps, ..relay }
 }
 
 fn settings(draft: &mut Draft, relay: &mut Relay, table: &Table, file: &Path) {
-    let get = |key: &str| table.settings.get(key).filter(|(_, value)| !value.is_empty());
+    let setting = |key: &str| table.settings.get(key).filter(|(_, value)| !value.is_empty());
     for (key, name) in [("graphite", "listen_addr"), ("udp", "listen_addr"), ("pickle", "pickle_addr")] {
-        if let Some((at, address)) = get(name) {
+        if let Some((location, address)) = setting(name) {
             let (host, port, _) = split_destination(address);
-            relay.listen(draft, at, key, host, port);
+            relay.listen(draft, location, key, host, port);
         }
     }
     relay.note_ipv6(draft);
+
     if relay.listeners.is_empty() {
         draft.missing(&Place::new(file, 1), "the relay has no listener; set `listen_addr` and convert again");
     }
-    if let Some((at, _)) = get("validate_order") {
-        draft.missing(at, "agents accept out-of-order points; make sure that the database accepts them too");
-    }
-    if let Some((at, _)) = get("amqp_enabled") {
+
+    if let Some((location, _)) = setting("validate_order") {
         draft.missing(
-            at,
+            location,
+            "agents accept out-of-order points; make sure that the database accepts them too",
+        );
+    }
+    if let Some((location, _)) = setting("amqp_enabled") {
+        draft.missing(
+            location,
             "Packetboat does not support AMQP; enable STOMP on the broker and `collect` from its queue",
         );
     }
-    if get("validation_level_legacy").is_none_or(|(_, level)| level != "none") {
-        draft.check(&Place::new(file, 1), "carbon-relay-ng rejects names with unusual characters, but Packetboat forwards them; `{ drop: 'regex [^!-~]' }` drops non-ASCII names");
+    if setting("validation_level_legacy").is_none_or(|(_, level)| level != "none") {
+        draft.check(
+            &Place::new(file, 1),
+            "carbon-relay-ng rejects names with unusual characters, but Packetboat forwards them; `{ drop: \
+             'regex [^!-~]' }` drops non-ASCII names",
+        );
     }
 }
 
 /// Returns the names that satisfy all conditions of `entry`. Empty if any condition cannot be translated.
 fn alternatives(draft: &mut Draft, entry: &Entry) -> Vec<Condition> {
-    let all = CONDITIONS.iter().try_fold(vec![Condition::default()], |so_far, &key| {
-        let value =
-            if key == "sub" && entry.get(key).is_empty() { entry.get("substr") } else { entry.get(key) };
+    let mut alternatives = vec![Condition::default()];
+    for key in CONDITIONS {
+        let mut value = entry.get(key);
+        if key == "sub" && value.is_empty() {
+            value = entry.get("substr");
+        }
+        if value.is_empty() {
+            continue;
+        }
+
         let condition = match key.trim_start_matches("not") {
-            _ if value.is_empty() => return Some(so_far),
-            "prefix" => draft.condition(&entry.at, &format!("^{}", escape(value)), Dialect::Go)?,
-            "sub" => draft.condition(&entry.at, &escape(value), Dialect::Go)?,
-            _ => searched(draft, &entry.at, value)?,
+            "prefix" => draft.condition(&entry.at, &format!("^{}", escape(value)), Dialect::Go),
+            "sub" => draft.condition(&entry.at, &escape(value), Dialect::Go),
+            _ => searched(draft, &entry.at, value),
         };
-        if key.starts_with("not") { without(so_far, &condition) } else { Some(both(&so_far, &[condition])) }
-    });
-    all.unwrap_or_default()
+        let Some(condition) = condition else { return Vec::new() };
+
+        if key.starts_with("not") {
+            let Some(difference) = without(alternatives, &condition) else { return Vec::new() };
+            alternatives = difference;
+        } else {
+            alternatives = both(&alternatives, &[condition]);
+        }
+    }
+    alternatives
 }
 
-fn both(some: &[Condition], others: &[Condition]) -> Vec<Condition> {
-    some.iter().flat_map(|one| others.iter().filter_map(|other| one.and(other))).collect()
+/// Intersects two unions of conditions.
+fn both(alternatives: &[Condition], others: &[Condition]) -> Vec<Condition> {
+    let mut intersection = Vec::new();
+    for alternative in alternatives {
+        intersection.extend(others.iter().filter_map(|other| alternative.and(other)));
+    }
+    intersection
 }
 
 /// Returns the condition for a `regex`, excluding names that do not begin with its [`demanded_start`].
-fn searched(draft: &mut Draft, at: &Place, source: &str) -> Option<Condition> {
-    let mut condition = Condition::from(draft.names(at, source, Dialect::Go)?);
-    let start = demanded_start(source);
-    if !start.is_empty() && !condition.all.iter().any(|names| names.all_start_with(&start)) {
-        draft.check(
-            at,
-            format!(
-                "the relay applies `{}` only to names that begin with `{start}`; the topology does the same",
-                plain(source)
-            ),
-        );
-        let others = start.char_indices().map(|(at, char)| format!("^{}([^{char}]|$)", escape(&start[..at])));
-        condition.none.push(draft.names(at, &Vec::from_iter(others).join("|"), Dialect::Go)?);
+fn searched(draft: &mut Draft, location: &Place, source: &str) -> Option<Condition> {
+    let mut condition = Condition::from(draft.names(location, source, Dialect::Go)?);
+    let prefix = demanded_start(source);
+    if prefix.is_empty() || condition.all.iter().any(|pattern| pattern.all_start_with(&prefix)) {
+        return Some(condition);
     }
+
+    draft.check(
+        location,
+        format!(
+            "the relay applies `{}` only to names that begin with `{prefix}`; the topology does the same",
+            plain(source)
+        ),
+    );
+
+    // Exclude each name that deviates from the prefix or ends within it.
+    let mismatches: Vec<_> = prefix
+        .char_indices()
+        .map(|(offset, char)| format!("^{}([^{char}]|$)", escape(&prefix[..offset])))
+        .collect();
+    condition.none.push(draft.names(location, &mismatches.join("|"), Dialect::Go)?);
     Some(condition)
 }
 
 /// Returns the literal prefix after a leading `^`. The relay requires it of every name, even if `?` or `|` follows.
 fn demanded_start(expression: &str) -> String {
-    let is_letter = |char: char| char.is_ascii_alphanumeric() || "_-".contains(char);
-    let mut start = Vec::new();
+    let is_literal = |char: char| char.is_ascii_alphanumeric() || "_-".contains(char);
+
+    let mut literals = Vec::new();
     for segment in expression.strip_prefix('^').unwrap_or_default().split("\\.") {
-        let letters = segment.split(|char| !is_letter(char)).next().unwrap_or_default();
-        start.push(letters);
-        if letters != segment {
+        let literal = segment.split(|char| !is_literal(char)).next().unwrap_or_default();
+        literals.push(literal);
+        if literal != segment {
             break;
         }
     }
-    start.join(".")
+    literals.join(".")
 }
 
 /// Returns the rule keys for a rewriter. Text between slashes is a regex.
 fn rename(draft: &mut Draft, rewriter: &Entry) -> Option<String> {
-    let (at, new) = (&rewriter.at, rewriter.get("new"));
-    let in_slashes = |key| rewriter.get(key).strip_prefix('/')?.strip_suffix('/');
-    let source = |key| in_slashes(key).map_or_else(|| escape(rewriter.get(key)), str::to_owned);
-    let times = match rewriter.get("max") {
-        _ if rewriter.get("old").is_empty() => "0",
-        max if max == "-1" || in_slashes("old").is_some() => "all",
-        max => max,
-    };
-    if ["", "0"].contains(&times) {
-        draft.check(at, "this rewriter replaces nothing and is omitted; if that is unintended, set `old` and `max = -1` and convert again");
+    let location = &rewriter.at;
+    let old = rewriter.get("old");
+    let new = rewriter.get("new");
+
+    // A regex always replaces all its matches.
+    let is_regex = strip_slashes(old).is_some();
+    let max = if is_regex { "-1" } else { rewriter.get("max") };
+    if old.is_empty() || matches!(max, "" | "0") {
+        draft.check(
+            location,
+            "this rewriter replaces nothing and is omitted; if that is unintended, set `old` and `max = \
+             -1` and convert again",
+        );
         return None;
     }
-    let old = draft.expression(at, &source("old"), Dialect::Go)?;
-    let to =
-        if in_slashes("old").is_some() { replacement(draft, at, new, &old) } else { new.replace('$', "$$") };
-    let times = times
-        .parse::<u32>()
-        .ok()
-        .filter(|times| *times <= 4096)
-        .map_or("all".to_owned(), |it| it.to_string());
-    let mut keys =
-        format!("rename: {}, to: {}, times: {times}", quoted(&regex(&old.text, true)), quoted(&to));
-    if !rewriter.get("not").is_empty() {
-        keys += &format!(", unless: {}", quoted(draft.names(at, &source("not"), Dialect::Go)?.as_ref()));
+
+    let expression = draft.expression(location, &rewriter_regex(old), Dialect::Go)?;
+    let pattern = regex(&expression.text, true);
+    let template =
+        if is_regex { replacement(draft, location, new, &expression) } else { new.replace('$', "$$") };
+    let times = match max.parse::<u32>() {
+        Ok(count) if count <= MAX_REPLACEMENTS => count.to_string(),
+        _ => "all".to_owned(),
+    };
+    let mut keys = format!("rename: {}, to: {}, times: {times}", quoted(&pattern), quoted(&template));
+
+    let exclusion = rewriter.get("not");
+    if !exclusion.is_empty() {
+        let excluded_names = draft.names(location, &rewriter_regex(exclusion), Dialect::Go)?;
+        keys += &format!(", unless: {}", quoted(excluded_names.as_ref()));
     }
     Some(keys)
 }
 
+/// Returns the regex for a rewriter's `old` or `not`, which is either a literal or a regex between slashes.
+fn rewriter_regex(value: &str) -> String {
+    match strip_slashes(value) {
+        Some(source) => source.to_owned(),
+        None => escape(value),
+    }
+}
+
+fn strip_slashes(value: &str) -> Option<&str> {
+    value.strip_prefix('/')?.strip_suffix('/')
+}
+
 /// Translates the group references in `text` as Go's `Regexp.Expand` interprets them.
-fn replacement(draft: &mut Draft, at: &Place, mut text: &str, old: &Expression) -> String {
-    let mut to = String::new();
-    while let Some((before, after)) = text.split_once('$') {
-        let name;
-        (name, text) = after.strip_prefix('$').map_or_else(|| variable(after), |rest| ("", rest));
-        to += before;
-        match old.group(name) {
-            Some(_) => to += &format!("${{{name}}}"),
-            None if name.is_empty() => to += "$$",
-            None => draft.missing(at, format!("the unknown group `{}` expands to nothing in both the relay and the topology; if the names in Graphite differ, write a group as `${{{{1}}}}`, and convert again", plain(name))),
+fn replacement(draft: &mut Draft, location: &Place, mut text: &str, expression: &Expression) -> String {
+    let mut template = String::new();
+    while let Some((literal, after_dollar)) = text.split_once('$') {
+        let (name, rest) = match after_dollar.strip_prefix('$') {
+            Some(rest) => ("", rest),
+            None => variable(after_dollar),
+        };
+        text = rest;
+
+        template += literal;
+        match expression.group(name) {
+            Some(_) => template += &format!("${{{name}}}"),
+            None if name.is_empty() => template += "$$",
+            None => draft.missing(
+                location,
+                format!(
+                    "the unknown group `{}` expands to nothing in both the relay and the topology; if the \
+                     names in Graphite differ, write a group as `${{{{1}}}}`, and convert again",
+                    plain(name)
+                ),
+            ),
         }
     }
-    to + text
+    template + text
 }
 
 /// Translates a route. Each route receives all metrics that match its conditions, regardless of other routes.
 fn route(draft: &mut Draft, relay: &mut Relay, route: &Entry) {
-    let (at, kind, key) = (&route.at, route.get("type"), route.get("key"));
+    let location = &route.at;
+    let kind = route.get("type");
+    let key = route.get("key");
+
     if !ROUTES.contains(&kind) {
-        return draft.missing(at, format!("Packetboat does not support `{}`; keep a relay with only this route, and add a link with `copy: true` to it", plain(kind)));
+        draft.missing(
+            location,
+            format!(
+                "Packetboat does not support `{}`; keep a relay with only this route, and add a link with \
+                 `copy: true` to it",
+                plain(kind)
+            ),
+        );
+        return;
     }
     if route.destinations.is_empty() {
-        return draft.missing(
-            at,
+        draft.missing(
+            location,
             "this route has no destination; in a command, put two spaces before each destination",
         );
+        return;
     }
-    let mut left = alternatives(draft, route);
+
+    let mut route_conditions = alternatives(draft, route);
     if let Some(version) = kind.strip_prefix("consistentHashing") {
-        let shards = Vec::from_iter(route.destinations.iter().map(|it| shard(draft, it)));
-        let ring = Vec::from_iter(draft.ring(at, key, &shards, &format!("relay: carbon-relay-ng{version}")));
-        return left.into_iter().for_each(|when| relay.send(at, when, ring.clone(), false));
+        let mut shards = Vec::new();
+        for destination in &route.destinations {
+            shards.push(shard(draft, destination));
+        }
+
+        let ring = draft.ring(location, key, &shards, &format!("relay: carbon-relay-ng{version}"));
+        for condition in route_conditions {
+            relay.send(location, condition, ring.as_slice().to_vec(), false);
+        }
+        return;
     }
+
     for destination in &route.destinations {
-        if left.is_empty() {
+        if route_conditions.is_empty() {
             break;
         }
-        let (at, own) = (&destination.at, alternatives(draft, destination));
-        if ["regex", "notregex"].iter().any(|key| destination.get(key).contains('$')) {
-            draft.misrouted(at, "the relay matches the whole line here, so `$` is the end of the timestamp, but in the topology it is the end of the name; move the condition to a route");
-        } else if CONDITIONS.iter().any(|key| !key.ends_with("prefix") && !destination.get(key).is_empty()) {
-            draft.check(at, "the relay also matches this condition against the value and timestamp, but Packetboat only matches the name; make sure that no number matches it");
-        }
+
+        let location = &destination.at;
+        let destination_conditions = alternatives(draft, destination);
+        note_whole_line_matching(draft, destination);
+
         let shard = shard(draft, destination);
-        let target = Vec::from_iter(draft.graphite(at, key, &shard, route.destinations.len()));
-        both(&left, &own).into_iter().for_each(|when| relay.send(at, when, target.clone(), false));
-        if kind == "sendFirstMatch" {
-            let Some(rest) = own.iter().try_fold(left, without) else { return draft.misrouted(at, TOO_MANY) };
-            left = rest;
+        let target = draft.graphite(location, key, &shard, route.destinations.len());
+        for condition in both(&route_conditions, &destination_conditions) {
+            relay.send(location, condition, target.as_slice().to_vec(), false);
         }
+
+        if kind == "sendFirstMatch" {
+            // Later destinations receive only the names that this destination does not match.
+            let Some(remainder) = destination_conditions.iter().try_fold(route_conditions, without) else {
+                draft.misrouted(location, TOO_MANY);
+                return;
+            };
+            route_conditions = remainder;
+        }
+    }
+}
+
+/// Adds a note if it matters that the relay matches the conditions of a destination against the whole line.
+fn note_whole_line_matching(draft: &mut Draft, destination: &Entry) {
+    let has_end_anchor = ["regex", "notregex"].iter().any(|key| destination.get(key).contains('$'));
+    let can_match_numbers =
+        CONDITIONS.iter().any(|key| !key.ends_with("prefix") && !destination.get(key).is_empty());
+
+    if has_end_anchor {
+        draft.misrouted(
+            &destination.at,
+            "the relay matches the whole line here, so `$` is the end of the timestamp, but in the \
+             topology it is the end of the name; move the condition to a route",
+        );
+    } else if can_match_numbers {
+        draft.check(
+            &destination.at,
+            "the relay also matches this condition against the value and timestamp, but Packetboat only \
+             matches the name; make sure that no number matches it",
+        );
     }
 }
 

@@ -8,17 +8,24 @@ use crate::{Draft, Place};
 
 /// Whether a route with this expression may select other names once they have an added tag.
 pub(super) fn affect_match(source: &str) -> bool {
-    let start = source.strip_suffix(".*$").or(source.strip_suffix(".*")).filter(|it| !it.ends_with('\\'));
-    let source = start.unwrap_or(source);
-    !["*", ""].contains(&source) && affect_rewrite(source)
+    // A trailing wildcard does not change which names match, unless its dot is escaped.
+    let source = match source.strip_suffix(".*$").or(source.strip_suffix(".*")) {
+        Some(prefix) if !prefix.ends_with('\\') => prefix,
+        _ => source,
+    };
+
+    let matches_all = matches!(source, "*" | "");
+    !matches_all && affect_rewrite(source)
 }
 
 /// Whether an added tag may change the text that this expression matches.
 pub(super) fn affect_rewrite(source: &str) -> bool {
-    let expression = Draft::default().expression(&Place::default(), source, Dialect::Posix);
-    expression.is_some_and(|it| {
-        !it.tree.properties().look_set_prefix().contains(Look::Start) || reaches_tags(&it.tree)
-    })
+    let Some(expression) = Draft::default().expression(&Place::default(), source, Dialect::Posix) else {
+        return false;
+    };
+
+    let is_start_anchored = expression.tree.properties().look_set_prefix().contains(Look::Start);
+    !is_start_anchored || reaches_tags(&expression.tree)
 }
 
 fn reaches_tags(tree: &Hir) -> bool {
@@ -26,19 +33,33 @@ fn reaches_tags(tree: &Hir) -> bool {
         HirKind::Look(look) => *look != Look::Start,
         HirKind::Literal(literal) => literal.0.contains(&b';'),
         HirKind::Class(Class::Unicode(class)) => {
-            class.iter().any(|it| (it.start()..=it.end()).contains(&';'))
+            class.iter().any(|range| (range.start()..=range.end()).contains(&';'))
         }
         HirKind::Class(Class::Bytes(_)) => true,
         kind => kind.subs().iter().any(reaches_tags),
     }
 }
 
-/// Reports that the statement `at` hashes a tag from the statement `added`.
-pub(super) fn note_hash(draft: &mut Draft, at: &Place, added: &Place) {
-    draft.misrouted(at, format!("the relay hashes the tag added at {added}, but Packetboat hashes the name without tags, so those series would move to other servers; keep the relay behind the agent, or move their Whisper files"));
+/// Reports that the statement at `location` hashes a tag from the statement at `tag_source`.
+pub(super) fn note_hash(draft: &mut Draft, location: &Place, tag_source: &Place) {
+    draft.misrouted(
+        location,
+        format!(
+            "the relay hashes the tag added at {tag_source}, but Packetboat hashes the name without tags, \
+             so those series would move to other servers; keep the relay behind the agent, or move their \
+             Whisper files"
+        ),
+    );
 }
 
-/// Reports that the statement `at` may match a tag from the statement `added`.
-pub(super) fn note_match(draft: &mut Draft, at: &Place, added: &Place) {
-    draft.misrouted(at, format!("the relay also matches this expression against the tag added at {added}, but the topology does not; use `regex+tags` where that matters, and test it with --verify and --against"));
+/// Reports that the statement at `location` may match a tag from the statement at `tag_source`.
+pub(super) fn note_match(draft: &mut Draft, location: &Place, tag_source: &Place) {
+    draft.misrouted(
+        location,
+        format!(
+            "the relay also matches this expression against the tag added at {tag_source}, but the \
+             topology does not; use `regex+tags` where that matters, and test it with --verify and \
+             --against"
+        ),
+    );
 }

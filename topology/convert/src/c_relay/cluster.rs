@@ -9,6 +9,10 @@ use super::statements::bare;
 use crate::target::{Target, split_destination};
 use crate::{Draft, Host, Place};
 
+/// The keywords that select a protocol or transport other than plaintext over TCP.
+const UNSUPPORTED_TRANSPORTS: [&str; 9] =
+    ["udp", "syslog", "gzip", "bzip2", "lzo", "lz4", "snappy", "ssl", "mtls"];
+
 /// An unparsed cluster. It is parsed only if a route sends metrics to it.
 #[derive(Clone, Copy)]
 pub(super) struct Cluster<'s> {
@@ -25,10 +29,10 @@ impl<'s> Cluster<'s> {
 
     /// Returns the keyword, if any, that selects an output other than plaintext over TCP.
     pub(super) fn foreign_word(&self) -> Option<&'s str> {
-        let is_foreign = |word: &&str| {
-            ["udp", "syslog", "gzip", "bzip2", "lzo", "lz4", "snappy", "ssl", "mtls"].contains(word)
-        };
-        if self.kind == "file" { Some(self.kind) } else { self.words.iter().copied().find(is_foreign) }
+        if self.kind == "file" {
+            return Some(self.kind);
+        }
+        self.words.iter().copied().find(|word| UNSUPPORTED_TRANSPORTS.contains(word))
     }
 
     /// Returns the cluster's targets. A ring hashes the name produced by the `hash_as` rule.
@@ -38,39 +42,48 @@ impl<'s> Cluster<'s> {
         host: &dyn Host,
         hash_as: Option<&str>,
     ) -> Vec<Rc<Target>> {
-        let Self { at, name, kind, words } = *self;
+        let Self { at: location, name, kind, words } = *self;
         match self.foreign_word() {
             Some("file") if words.iter().all(|word| ["ip", "/dev/null"].contains(word)) => return Vec::new(),
             Some("file") => {
-                draft.missing(at, "Packetboat has no file output; use `packetboat tap` to watch metrics");
+                draft.missing(
+                    location,
+                    "Packetboat has no file output; use `packetboat tap` to watch metrics",
+                );
                 return Vec::new();
             }
-            Some(word) => draft.missing(at, format!("the link sends plaintext over TCP, without `{word}`; use a plaintext port, or run an agent at the destination")),
+            Some(word) => draft.missing(
+                location,
+                format!(
+                    "the link sends plaintext over TCP, without `{word}`; use a plaintext port, or run an \
+                     agent at the destination"
+                ),
+            ),
             None => {}
         }
+
         let (mut shards, replicas) = self.members(draft, host);
         let target = match kind {
             _ if self.is_ring() => {
                 self.remove_hidden(draft, &mut shards);
-                let hash_as = String::from_iter(hash_as.map(|rule| format!(", hash_as: [{{ {rule} }}]")));
-                draft.ring(
-                    at,
-                    name,
-                    &shards,
-                    &format!("hash: {kind}, replicas: {replicas}, relay: carbon-c-relay{hash_as}"),
-                )
+                let mut keys = format!("hash: {kind}, replicas: {replicas}, relay: carbon-c-relay");
+                if let Some(rule) = hash_as {
+                    keys += &format!(", hash_as: [{{ {rule} }}]");
+                }
+                draft.ring(location, name, &shards, &keys)
             }
-            "any_of" if shards.len() > 1 => draft.spread(at, name, &shards, "by_name"),
-            "failover" if shards.len() > 1 => draft.spread(at, name, &shards, "failover"),
+            "any_of" if shards.len() > 1 => draft.spread(location, name, &shards, "by_name"),
+            "failover" if shards.len() > 1 => draft.spread(location, name, &shards, "failover"),
             "forward" | "any_of" | "failover" if !shards.is_empty() => {
-                return shards
-                    .iter()
-                    .filter_map(|shard| draft.graphite(at, name, shard, shards.len()))
-                    .collect();
+                let mut targets = Vec::new();
+                for shard in &shards {
+                    targets.extend(draft.graphite(location, name, shard, shards.len()));
+                }
+                return targets;
             }
             _ => {
                 draft.missing(
-                    at,
+                    location,
                     format!(
                         "cluster type `{}` is unknown or the cluster has no members; add its link manually",
                         plain(kind)
@@ -79,17 +92,22 @@ impl<'s> Cluster<'s> {
                 None
             }
         };
-        Vec::from_iter(target)
+        target.into_iter().collect()
     }
 
     /// Returns each member as `HOST:PORT[:INSTANCE]`, and the number of replicas.
     fn members(&self, draft: &mut Draft, host: &dyn Host) -> (Vec<String>, usize) {
-        let (mut shards, mut replicas, mut rest) = (Vec::<String>::new(), 1, self.words.iter().copied());
-        while let Some(word) = rest.next() {
+        let mut shards: Vec<String> = Vec::new();
+        let mut replicas = 1;
+
+        let mut words = self.words.iter().copied();
+        while let Some(word) = words.next() {
             match word {
-                "replication" => replicas = rest.next().and_then(|count| count.parse().ok()).unwrap_or(0),
+                "replication" => replicas = words.next().and_then(|count| count.parse().ok()).unwrap_or(0),
                 "=" => {
-                    let Some((shard, instance)) = shards.last_mut().zip(rest.next()) else { continue };
+                    let Some(instance) = words.next() else { continue };
+                    let Some(shard) = shards.last_mut() else { continue };
+
                     // Unquoted digits are a number, so `01` is instance 1. It overflows like a C `int`.
                     #[expect(clippy::cast_possible_truncation, reason = "`atoi` does the same")]
                     match instance.parse::<u64>() {
@@ -97,8 +115,14 @@ impl<'s> Cluster<'s> {
                         Err(_) => *shard += &format!(":{}", bare(instance)),
                     }
                 }
-                "proto" | "type" | "transport" => _ = rest.next(),
-                "mtls" => _ = rest.nth(1),
+                // Skip the argument.
+                "proto" | "type" | "transport" => {
+                    words.next();
+                }
+                // Skip the certificate and the key.
+                "mtls" => {
+                    words.nth(1);
+                }
                 "useall" | "ssl" => {}
                 "dynamic" => draft.check(
                     self.at,
@@ -108,21 +132,29 @@ impl<'s> Cluster<'s> {
                 _ => shards.push(bare(word).to_owned()),
             }
         }
-        if self.words.contains(&"useall") {
-            shards = shards.into_iter().flat_map(|shard| self.all_addresses(draft, host, shard)).collect();
+
+        if !self.words.contains(&"useall") {
+            return (shards, replicas);
         }
-        (shards, replicas)
+
+        let mut addresses = Vec::new();
+        for shard in shards {
+            addresses.extend(self.all_addresses(draft, host, shard));
+        }
+        (addresses, replicas)
     }
 
     /// Expands a member for `useall`. The relay resolves names once, at startup. An unresolvable name stays one member.
     fn all_addresses(&self, draft: &mut Draft, host: &dyn Host, shard: String) -> Vec<String> {
         let (name, port, _) = split_destination(&shard);
-        let (Ok(port), Err(_)) = (port.parse(), format!("{name}:{port}").parse::<SocketAddr>()) else {
+        let is_ip_address = format!("{name}:{port}").parse::<SocketAddr>().is_ok();
+        if is_ip_address {
             return vec![shard];
-        };
-        let found =
-            Vec::from_iter(host.addresses(name).into_iter().map(|ip| SocketAddr::new(ip, port).to_string()));
-        if found.is_empty() {
+        }
+        let Ok(port) = port.parse() else { return vec![shard] };
+
+        let addresses = host.addresses(name);
+        if addresses.is_empty() {
             draft.check(
                 self.at,
                 format!(
@@ -132,6 +164,7 @@ impl<'s> Cluster<'s> {
             );
             return vec![shard];
         }
+
         draft.check(
             self.at,
             format!(
@@ -139,33 +172,51 @@ impl<'s> Cluster<'s> {
                 plain(name)
             ),
         );
-        found
+        addresses.into_iter().map(|ip| SocketAddr::new(ip, port).to_string()).collect()
     }
 
     /// Removes shadowed shards. If shards have the same ring positions, the lowest address receives all their metrics.
     fn remove_hidden(&self, draft: &mut Draft, shards: &mut Vec<String>) {
-        let places = Vec::from_iter(shards.iter().enumerate().map(|(number, shard)| {
-            match (self.kind, split_destination(shard)) {
-                ("carbon_ch", (host, _, instance)) => {
-                    (format!("{host}{instance}"), (String::new(), None, number))
-                }
-                ("fnv1a_ch", (host, port, instance)) if !instance.is_empty() => {
-                    (instance.to_owned(), (host.to_owned(), port.parse::<u16>().ok(), number))
-                }
-                _ => (number.to_string(), Default::default()),
+        let members = std::mem::take(shards);
+        let claims: Vec<_> =
+            members.iter().enumerate().map(|(index, shard)| self.ring_claim(index, shard)).collect();
+
+        for (shard, claim) in members.iter().zip(&claims) {
+            let is_shadowed =
+                claims.iter().any(|other| other.hash_key == claim.hash_key && other.rank < claim.rank);
+            if !is_shadowed {
+                shards.push(shard.clone());
+                continue;
             }
-        }));
-        let mut hidden = places
-            .iter()
-            .map(|(place, rank)| places.iter().any(|other| other.0 == *place && other.1 < *rank));
-        for shard in shards.extract_if(.., |_| hidden.next() == Some(true)) {
+
             draft.check(
                 self.at,
                 format!(
-                    "{} is omitted: another member has the same ring position, so the relay sends it nothing",
-                    plain(&shard)
+                    "{} is omitted: another member has the same ring position, so the relay sends it \
+                     nothing",
+                    plain(shard)
                 ),
             );
         }
     }
+
+    fn ring_claim<'m>(&self, index: usize, shard: &'m str) -> RingClaim<'m> {
+        let (host, port, instance) = split_destination(shard);
+        match self.kind {
+            "carbon_ch" => RingClaim { hash_key: format!("{host}{instance}"), rank: ("", None, index) },
+            "fnv1a_ch" if !instance.is_empty() => {
+                RingClaim { hash_key: instance.to_owned(), rank: (host, port.parse().ok(), index) }
+            }
+            // The index is unique, so this member is never shadowed.
+            _ => RingClaim { hash_key: index.to_string(), rank: ("", None, index) },
+        }
+    }
+}
+
+/// A member's claim to its ring positions.
+struct RingClaim<'m> {
+    /// Members with the same key have the same positions.
+    hash_key: String,
+    /// The host, port and member index, as far as the relay compares them. The lowest rank wins.
+    rank: (&'m str, Option<u16>, usize),
 }

@@ -1,6 +1,8 @@
 //! Splits carbon-c-relay configuration files into statements, and expands `include`.
 
+use std::iter::Peekable;
 use std::path::{Path, PathBuf};
+use std::str::Chars;
 
 use regex_automata::meta::Regex;
 use topology::names::plain;
@@ -26,108 +28,151 @@ pub(super) fn read(
     text: &str,
     host: &dyn Host,
 ) -> Result<Vec<Statement>, String> {
-    let (mut all, mut open, mut files) = (Vec::new(), vec![split(file, text)?.into_iter()], 0);
-    while let Some(innermost) = open.last_mut() {
-        let Some((at, words)) = innermost.next() else {
-            open.pop();
+    let mut statements = Vec::new();
+    let mut include_stack = vec![split(file, text)?.into_iter()];
+    let mut file_count = 0;
+
+    while let Some(innermost) = include_stack.last_mut() {
+        let Some((location, words)) = innermost.next() else {
+            include_stack.pop();
             continue;
         };
         let path = match &words[..] {
-            [first, path] if first == "include" => bare(path),
+            [keyword, path] if keyword == "include" => bare(path),
             _ => {
-                all.push((at, words));
+                statements.push((location, words));
                 continue;
             }
         };
-        let [here, beside] = [PathBuf::from(path), file.with_file_name(path)].map(|it| expand(&it, host));
-        let found = if here.iter().any(|it| host.read(it).is_ok()) { here } else { beside };
-        files += found.len();
-        if open.len() > DEPTH_MAX || files > FILES_MAX {
-            return Err(format!("{at}: includes are circular, or too deep or numerous"));
+
+        let mut included_files = expand(Path::new(path), host);
+        if !included_files.iter().any(|candidate| host.read(candidate).is_ok()) {
+            included_files = expand(&file.with_file_name(path), host);
         }
-        if found.is_empty() {
-            draft.check(&at, format!("no file matches {}; run this on the relay's host", plain(path)));
+
+        file_count += included_files.len();
+        if include_stack.len() > DEPTH_MAX || file_count > FILES_MAX {
+            return Err(format!("{location}: includes are circular, or too deep or numerous"));
         }
-        let mut included = Vec::new();
-        for file in found {
-            let text =
-                host.read(&file).map_err(|cause| format!("{at}: cannot read {}: {cause}", plain(path)))?;
-            included.extend(split(&file, &text)?);
+        if included_files.is_empty() {
+            draft.check(&location, format!("no file matches {}; run this on the relay's host", plain(path)));
         }
-        open.push(included.into_iter());
+
+        let mut included_statements = Vec::new();
+        for file in included_files {
+            let text = host
+                .read(&file)
+                .map_err(|cause| format!("{location}: cannot read {}: {cause}", plain(path)))?;
+            included_statements.extend(split(&file, &text)?);
+        }
+        include_stack.push(included_statements.into_iter());
     }
-    Ok(all)
+    Ok(statements)
 }
 
 /// Expands a glob with `*`, `?` and `[…]` into sorted paths.
 fn expand(path: &Path, host: &dyn Host) -> Vec<PathBuf> {
-    let (mut found, mut is_search) = (vec![PathBuf::new()], false);
-    for part in path.iter().map(|part| part.to_string_lossy()) {
-        is_search |= part.contains(['*', '?', '[']);
-        let signs = [
-            (r"\*", ".*"),
-            (r"\?", "."),
-            (r"\[!", "[^"),
-            (r"\[\^", "[^"),
-            (r"\[", "["),
-            (r"\]", "]"),
-            (r"\-", "-"),
-        ];
-        let expression =
-            signs.iter().fold(regex_syntax::escape(&part), |text, (old, new)| text.replace(old, new));
-        let Some(regex) = is_search.then(|| Regex::new(&format!("^{expression}$")).ok()).flatten() else {
-            found.iter_mut().for_each(|path| path.push(&*part));
-            continue;
-        };
-        let fits = |name: &String| regex.is_match(name) && name.starts_with('.') == part.starts_with('.');
-        let inside =
-            |folder: PathBuf| host.list(&folder).into_iter().filter(fits).map(move |name| folder.join(name));
-        found = found.into_iter().flat_map(inside).collect();
-    }
-    found.sort();
-    found
-}
+    let mut paths = vec![PathBuf::new()];
+    let mut has_wildcard = false;
 
-fn split(file: &Path, text: &str) -> Result<Vec<Statement>, String> {
-    let (mut all, mut words, mut start) = (Vec::new(), Vec::<String>::new(), 0);
-    for (line, number) in text.lines().zip(1..) {
-        let mut rest = line.chars().peekable();
-        while let Some(first) = rest.next().filter(|&char| char != '#') {
-            if words.is_empty() {
-                start = number;
-            }
-            let (mut word, in_cluster) = (first.to_string(), words.first().is_some_and(|it| it == "cluster"));
-            match first {
-                ';' => all.push((Place::new(file, start), std::mem::take(&mut words))),
-                '"' => loop {
-                    match rest
-                        .next()
-                        .ok_or_else(|| format!("{}: missing closing quote", Place::new(file, number)))?
-                    {
-                        '"' => break words.push(word),
-                        '\\' => word.extend(rest.next()),
-                        char => word.push(char),
+    for component in path.iter().map(|component| component.to_string_lossy()) {
+        // From the first wildcard on, only existing paths are kept.
+        has_wildcard |= component.contains(['*', '?', '[']);
+        if has_wildcard && let Some(regex) = compile_file_glob(&component) {
+            for directory in std::mem::take(&mut paths) {
+                for name in host.list(&directory) {
+                    // A wildcard does not match the leading dot of a hidden file.
+                    if regex.is_match(&name) && name.starts_with('.') == component.starts_with('.') {
+                        paths.push(directory.join(name));
                     }
-                },
-                '=' if in_cluster => words.push(word),
-                _ if first.is_whitespace() => {}
-                _ => {
-                    let belongs = |word: &str, char: char| match char {
-                        ' ' => word.ends_with('\\'),
-                        '=' => !in_cluster,
-                        _ => !char.is_whitespace() && !";#\"".contains(char),
-                    };
-                    while let Some(char) = rest.next_if(|&char| belongs(&word, char)) {
-                        word.push(char);
-                    }
-                    words.push(word);
                 }
+            }
+        } else {
+            for path in &mut paths {
+                path.push(&*component);
             }
         }
     }
-    if words.is_empty() {
-        Ok(all)
-    } else {
-        Err(format!("{}: missing `;` at the end of the statement", Place::new(file, start)))
+
+    paths.sort();
+    paths
+}
+
+/// Compiles the glob for one path component. Returns `None` if it is malformed.
+fn compile_file_glob(glob: &str) -> Option<Regex> {
+    let expression = regex_syntax::escape(glob)
+        .replace(r"\*", ".*")
+        .replace(r"\?", ".")
+        .replace(r"\[!", "[^")
+        .replace(r"\[\^", "[^")
+        .replace(r"\[", "[")
+        .replace(r"\]", "]")
+        .replace(r"\-", "-");
+    Regex::new(&format!("^{expression}$")).ok()
+}
+
+fn split(file: &Path, text: &str) -> Result<Vec<Statement>, String> {
+    let mut statements = Vec::new();
+    let mut words: Vec<String> = Vec::new();
+    let mut start_line = 0;
+
+    for (line, line_number) in text.lines().zip(1..) {
+        let mut chars = line.chars().peekable();
+        while let Some(char) = chars.next() {
+            if words.is_empty() {
+                start_line = line_number;
+            }
+
+            let in_cluster = words.first().is_some_and(|keyword| keyword == "cluster");
+            match char {
+                '#' => break,
+                ';' => statements.push((Place::new(file, start_line), std::mem::take(&mut words))),
+                '"' => {
+                    let Some(word) = read_quoted_word(&mut chars) else {
+                        return Err(format!("{}: missing closing quote", Place::new(file, line_number)));
+                    };
+                    words.push(word);
+                }
+                '=' if in_cluster => words.push(char.to_string()),
+                _ if char.is_whitespace() => {}
+                _ => words.push(read_unquoted_word(char, &mut chars, in_cluster)),
+            }
+        }
     }
+
+    if !words.is_empty() {
+        return Err(format!("{}: missing `;` at the end of the statement", Place::new(file, start_line)));
+    }
+    Ok(statements)
+}
+
+/// Reads a word after its opening quote. Returns `None` if the closing quote is missing.
+fn read_quoted_word(chars: &mut Peekable<Chars<'_>>) -> Option<String> {
+    let mut word = String::from('"');
+    loop {
+        match chars.next()? {
+            '"' => return Some(word),
+            '\\' => word.push(chars.next()?),
+            char => word.push(char),
+        }
+    }
+}
+
+fn read_unquoted_word(first_char: char, chars: &mut Peekable<Chars<'_>>, in_cluster: bool) -> String {
+    let mut word = String::from(first_char);
+    while let Some(&char) = chars.peek() {
+        let ends_word = match char {
+            ' ' => !word.ends_with('\\'),
+            '=' => in_cluster,
+            ';' | '#' | '"' => true,
+            _ => char.is_whitespace(),
+        };
+        if ends_word {
+            break;
+        }
+
+        word.push(char);
+        chars.next();
+    }
+    word
 }

@@ -8,84 +8,139 @@ use crate::Place;
 pub(super) struct Section {
     pub(super) name: String,
     pub(super) at: Place,
-    /// Each key in upper case, with its value and location.
-    pub(super) keys: Vec<(String, String, Place)>,
+    /// In file order, after the inherited settings. The last setting for a key wins.
+    pub(super) keys: Vec<IniSetting>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct IniSetting {
+    /// The key in upper case.
+    pub(super) key: String,
+    value: String,
+    location: Place,
 }
 
 impl Section {
     pub(super) fn get(&self, key: &str) -> Option<(&str, &Place)> {
-        self.keys.iter().rfind(|(other, ..)| other == key).map(|(_, value, at)| (&**value, at))
+        let setting = self.keys.iter().rfind(|setting| setting.key == key)?;
+        Some((&setting.value, &setting.location))
     }
 
+    /// Returns the value and location of `key`, or else `default` and the location of the section.
     pub(super) fn or<'s>(&'s self, key: &str, default: &'s str) -> (&'s str, &'s Place) {
         self.get(key).unwrap_or((default, &self.at))
     }
 
+    pub(super) fn value_or<'s>(&'s self, key: &str, default: &'s str) -> &'s str {
+        self.get(key).map_or(default, |(value, _)| value)
+    }
+
     pub(super) fn flag(&self, key: &str) -> Option<bool> {
-        self.get(key).map(|(value, _)| ["true", "yes", "on", "1"].contains(&&*value.to_lowercase()))
+        let (value, _) = self.get(key)?;
+        Some(matches!(value.to_lowercase().as_str(), "true" | "yes" | "on" | "1"))
+    }
+
+    /// Whether a flag that is off by default is on.
+    pub(super) fn is_enabled(&self, key: &str) -> bool {
+        self.flag(key) == Some(true)
     }
 
     /// Returns the port of the receiver of this `kind`, such as `LINE`. Port 0 disables the receiver.
     pub(super) fn port(&self, kind: &str) -> (&str, &Place) {
-        self.or(&format!("{kind}_RECEIVER_PORT"), if kind == "PICKLE" { "2004" } else { "2003" })
+        let default_port = if kind == "PICKLE" { "2004" } else { "2003" };
+        self.or(&format!("{kind}_RECEIVER_PORT"), default_port)
     }
 
     pub(super) fn destinations(&self) -> (Vec<&str>, &Place) {
-        let (text, at) = self.or("DESTINATIONS", "");
-        (text.split(',').map(str::trim).filter(|it| !it.is_empty()).collect(), at)
+        let (text, location) = self.or("DESTINATIONS", "");
+        let destinations = text.split(',').map(str::trim).filter(|entry| !entry.is_empty()).collect();
+        (destinations, location)
+    }
+
+    /// Adds `defaults`, which the section's own settings override.
+    fn inherit(&mut self, defaults: &[IniSetting]) {
+        self.keys = [defaults, &self.keys].concat();
     }
 }
 
 /// Reads a file as Python's `configparser` does.
 pub(super) fn sections(file: &Path, text: &str) -> Result<Vec<Section>, String> {
-    let (mut all, mut key_indent) = (Vec::<Section>::new(), usize::MAX);
-    for (whole, number) in text.lines().zip(1..) {
-        let (line, at) = (whole.trim(), Place::new(file, number));
-        let indent = whole.len() - whole.trim_start().len();
+    let mut sections: Vec<Section> = Vec::new();
+    let mut key_indent = usize::MAX;
+
+    for (raw_line, number) in text.lines().zip(1..) {
+        let line = raw_line.trim();
         if line.is_empty() || line.starts_with(['#', ';']) {
             continue;
         }
-        if let Some((_, value, _)) =
-            all.last_mut().and_then(|last| last.keys.last_mut()).filter(|_| indent > key_indent)
+
+        // A line that is indented further than the previous key continues its value.
+        let indent = raw_line.len() - raw_line.trim_start().len();
+        if indent > key_indent
+            && let Some(section) = sections.last_mut()
+            && let Some(setting) = section.keys.last_mut()
         {
-            *value += &format!("\n{line}");
-        } else if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.rsplit_once(']')) {
-            all.push(Section { name: name.to_owned(), at, keys: Vec::new() });
-        } else if let Some(((key, value), section)) = line.split_once(['=', ':']).zip(all.last_mut()) {
+            setting.value += &format!("\n{line}");
+            continue;
+        }
+
+        let location = Place::new(file, number);
+        if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.rsplit_once(']')) {
+            sections.push(Section { name: name.to_owned(), at: location, keys: Vec::new() });
+        } else if let Some((key, value)) = line.split_once(['=', ':'])
+            && let Some(section) = sections.last_mut()
+        {
             // Python 2 allows inline comments after a value.
             let value = value.split(" ;").next().unwrap_or_default().trim().replace("%%", "%");
-            section.keys.push((key.trim().to_uppercase(), value, at));
+            section.keys.push(IniSetting { key: key.trim().to_uppercase(), value, location });
             key_indent = indent;
         } else {
-            return Err(format!("{at}: expected a [section] header, or KEY = VALUE inside a section"));
+            return Err(format!("{location}: expected a [section] header, or KEY = VALUE inside a section"));
         }
     }
-    let defaults: Vec<_> =
-        all.extract_if(.., |section| section.name == "DEFAULT").flat_map(|it| it.keys).collect();
-    all.iter_mut().for_each(|section| drop(section.keys.splice(..0, defaults.clone())));
-    Ok(all)
+
+    let defaults: Vec<_> = sections
+        .extract_if(.., |section| section.name == "DEFAULT")
+        .flat_map(|section| section.keys)
+        .collect();
+    for section in &mut sections {
+        section.inherit(&defaults);
+    }
+    Ok(sections)
 }
 
 /// Returns the settings of each instance of `program`, such as `relay`. `[relay:b]` overrides `[relay]`. The default
 /// instance `a` comes first. If it has no section, it uses `[relay]`, unless another instance uses one of those ports.
 pub(super) fn instances(settings: &[Section], program: &str) -> Vec<Section> {
-    let common = settings.iter().find(|section| section.name == program);
-    let (start, default) = (format!("{program}:"), format!("{program}:a"));
-    let mut all = Vec::from_iter(settings.iter().filter(|it| it.name.starts_with(&start)).cloned());
-    all.sort_by_key(|section| section.name != default);
-    let Some(common) = common else { return all };
-    all.iter_mut().for_each(|section| drop(section.keys.splice(..0, common.keys.clone())));
-    let replaces = |other: &Section| {
-        let shares = |kind: &str| other.port(kind).0 == common.port(kind).0 && common.port(kind).0 != "0";
-        let adds = |key: &str| other.get(key).is_some() && common.get(key).is_none();
-        other.name == default
-            || shares("LINE")
-            || shares("PICKLE")
-            || adds("DESTINATIONS")
-            || adds("LINE_RECEIVER_PORT")
-    };
-    if !all.iter().any(replaces) {
-        all.insert(0, common.clone());
+    let name_prefix = format!("{program}:");
+    let default_name = format!("{program}:a");
+    let mut instances: Vec<_> =
+        settings.iter().filter(|section| section.name.starts_with(&name_prefix)).cloned().collect();
+    instances.sort_by_key(|instance| instance.name != default_name);
+
+    let Some(base) = settings.iter().find(|section| section.name == program) else { return instances };
+    for instance in &mut instances {
+        instance.inherit(&base.keys);
     }
-    all
+
+    let is_base_replaced =
+        instances.iter().any(|instance| instance.name == default_name || is_only_template(base, instance));
+    if !is_base_replaced {
+        instances.insert(0, base.clone());
+    }
+    instances
+}
+
+/// Whether `base` does not run as a daemon itself, because `instance` uses its port or adds an essential setting.
+fn is_only_template(base: &Section, instance: &Section) -> bool {
+    let shares_port = ["LINE", "PICKLE"].iter().any(|kind| {
+        let (base_port, _) = base.port(kind);
+        let (instance_port, _) = instance.port(kind);
+        instance_port == base_port && base_port != "0"
+    });
+    let is_base_incomplete = ["DESTINATIONS", "LINE_RECEIVER_PORT"]
+        .iter()
+        .any(|key| instance.get(key).is_some() && base.get(key).is_none());
+
+    shares_port || is_base_incomplete
 }

@@ -10,6 +10,27 @@ use crate::{Draft, Place};
 
 type Value<'t> = Spanned<DeValue<'t>>;
 
+/// Maps the byte offsets in a file to lines.
+struct LineLocator<'f> {
+    file: &'f Path,
+    line_ends: Vec<usize>,
+}
+
+impl<'f> LineLocator<'f> {
+    fn new(file: &'f Path, text: &str) -> Self {
+        Self { file, line_ends: text.match_indices('\n').map(|(offset, _)| offset).collect() }
+    }
+
+    fn locate_offset(&self, offset: usize) -> Place {
+        let preceding_lines = self.line_ends.partition_point(|&end| end < offset);
+        Place::new(self.file, preceding_lines + 1)
+    }
+
+    fn locate(&self, value: &Value<'_>) -> Place {
+        self.locate_offset(value.span().start)
+    }
+}
+
 /// The settings of a route, destination, rewriter or blocklist entry, defined by a TOML table or by a command.
 pub(super) struct Entry {
     pub(super) at: Place,
@@ -19,22 +40,35 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    fn new(at: &Place, keys: &[(&str, &str)], options: &[&str]) -> Self {
+    fn new(location: &Place, keys: &[(&str, &str)], options: &[&str]) -> Self {
         let keys = keys.iter().map(|(key, value)| (key.to_lowercase(), (*value).to_owned())).collect();
-        let mut entry = Self { at: at.clone(), keys, destinations: Vec::new() };
+        let mut entry = Self { at: location.clone(), keys, destinations: Vec::new() };
         entry.set(options);
         entry
     }
 
-    fn destination(at: &Place, text: &str) -> Option<Self> {
-        let words = Vec::from_iter(text.split_whitespace());
-        Some(Self::new(at, &[("addr", words.first()?)], &words[1..]))
+    fn from_toml(table: &Value<'_>, locator: &LineLocator<'_>) -> Self {
+        Self {
+            at: locator.locate(table),
+            keys: keys(table).into_iter().map(|(key, value)| (key, scalar(value).to_owned())).collect(),
+            destinations: items(table, "destinations")
+                .iter()
+                .filter_map(|item| Self::destination(&locator.locate(item), scalar(item)))
+                .collect(),
+        }
+    }
+
+    fn destination(location: &Place, text: &str) -> Option<Self> {
+        let words: Vec<_> = text.split_whitespace().collect();
+        let (address, options) = words.split_first()?;
+        Some(Self::new(location, &[("addr", address)], options))
     }
 
     /// Applies options such as `prefix=web.`.
     fn set(&mut self, options: &[&str]) {
-        let pairs = options.iter().filter_map(|word| word.split_once('='));
-        self.keys.extend(pairs.map(|(key, value)| (key.to_lowercase(), value.to_owned())));
+        for (key, value) in options.iter().filter_map(|option| option.split_once('=')) {
+            self.keys.insert(key.to_lowercase(), value.to_owned());
+        }
     }
 
     /// Returns an empty string if the key is missing.
@@ -56,62 +90,83 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn read(draft: &mut Draft, file: &Path, text: &str) -> Result<Self, String> {
-        let line_ends = Vec::from_iter(text.match_indices('\n').map(|(byte, _)| byte));
-        let place = |byte: usize| Place::new(file, 1 + line_ends.partition_point(|&end| end < byte));
-        let at = |value: &Value<'_>| place(value.span().start);
-        let top = DeTable::parse(text).map_err(|error| {
-            format!("{}: invalid TOML: {}", place(error.span().map_or(0, |span| span.start)), error.message())
+        let locator = LineLocator::new(file, text);
+        let root = DeTable::parse(text).map_err(|error| {
+            let offset = error.span().map_or(0, |span| span.start);
+            format!("{}: invalid TOML: {}", locator.locate_offset(offset), error.message())
         })?;
-        let top = Spanned::new(top.span(), DeValue::Table(top.into_inner()));
-        let settings = keys(&top).chain(get(&top, "amqp").into_iter().flat_map(keys));
-        let settings = settings.map(|(key, value)| (key, (at(value), scalar(value).to_owned()))).collect();
-        let mut table = Self { settings, ..Self::default() };
-        // In early versions, `init` is the command list itself instead of a table.
-        for command in
-            get(&top, "init").into_iter().flat_map(|init| items(init, "cmds")).chain(items(&top, "init"))
-        {
-            if table.run(&at(command), scalar(command)).is_none() {
-                draft.missing(&at(command), "unknown command; rewrite it as a [[route]] and convert again");
+        let root = Spanned::new(root.span(), DeValue::Table(root.into_inner()));
+
+        let mut table = Self::default();
+        table.add_settings(&root, &locator);
+        if let Some(amqp) = get(&root, "amqp") {
+            table.add_settings(amqp, &locator);
+        }
+
+        let commands = match get(&root, "init") {
+            Some(init) if init.get_ref().is_table() => items(init, "cmds"),
+            // In early versions, `init` is the command list itself instead of a table.
+            _ => items(&root, "init"),
+        };
+        for command in commands {
+            let location = locator.locate(command);
+            if table.run(&location, scalar(command)).is_none() {
+                draft.missing(&location, "unknown command; rewrite it as a [[route]] and convert again");
             }
         }
-        let entry = |value: &Value<'_>| Entry {
-            at: at(value),
-            keys: keys(value).map(|(key, value)| (key, scalar(value).to_owned())).collect(),
-            destinations: items(value, "destinations")
-                .filter_map(|it| Entry::destination(&at(it), scalar(it)))
-                .collect(),
-        };
-        let blocks = items(&top, "blocklist").chain(items(&top, "blacklist"));
-        table.blocks.extend(blocks.map(|it| {
-            // Early versions use one table per entry.
-            let pattern = get(it, "patt").map(|part| ("sub", scalar(part))).or(scalar(it).split_once(' '));
-            Entry::new(&at(it), pattern.as_slice(), &[])
-        }));
-        table.rewriters.extend(items(&top, "rewriter").map(entry));
-        table.aggregations.extend(items(&top, "aggregation").map(at));
-        table.routes.extend(items(&top, "route").map(entry));
+
+        for item in items(&root, "blocklist").iter().chain(items(&root, "blacklist")) {
+            let condition = match get(item, "patt") {
+                // Early versions use one table per entry.
+                Some(substring) => Some(("sub", scalar(substring))),
+                None => scalar(item).split_once(' '),
+            };
+            table.blocks.push(Entry::new(&locator.locate(item), condition.as_slice(), &[]));
+        }
+
+        for item in items(&root, "rewriter") {
+            table.rewriters.push(Entry::from_toml(item, &locator));
+        }
+        for item in items(&root, "aggregation") {
+            table.aggregations.push(locator.locate(item));
+        }
+        for item in items(&root, "route") {
+            table.routes.push(Entry::from_toml(item, &locator));
+        }
         Ok(table)
     }
 
-    fn run(&mut self, at: &Place, command: &str) -> Option<()> {
+    fn add_settings(&mut self, table: &Value<'_>, locator: &LineLocator<'_>) {
+        for (key, value) in keys(table) {
+            self.settings.insert(key, (locator.locate(value), scalar(value).to_owned()));
+        }
+    }
+
+    /// Applies an `[init]` command. Returns `None` if it is unknown, or refers to an unknown route or destination.
+    fn run(&mut self, location: &Place, command: &str) -> Option<()> {
         // Each destination is preceded by two spaces.
         let mut parts = command.trim().split("  ");
         let head = if command.trim().starts_with("addRoute") { parts.next()? } else { command };
-        match Vec::from_iter(head.split_whitespace())[..] {
-            ["addBlock" | "addBlack", kind, value] => self.blocks.push(Entry::new(at, &[(kind, value)], &[])),
-            ["addBlack", value] => self.blocks.push(Entry::new(at, &[("sub", value)], &[])),
-            ["addRewriter", old, new, max] => {
-                self.rewriters.push(Entry::new(at, &[("old", old), ("new", new), ("max", max)], &[]))
+        let words: Vec<_> = head.split_whitespace().collect();
+
+        match words[..] {
+            ["addBlock" | "addBlack", kind, value] => {
+                self.blocks.push(Entry::new(location, &[(kind, value)], &[]))
             }
-            ["addAgg", ..] => self.aggregations.push(at.clone()),
+            ["addBlack", value] => self.blocks.push(Entry::new(location, &[("sub", value)], &[])),
+            ["addRewriter", old, new, max] => {
+                self.rewriters.push(Entry::new(location, &[("old", old), ("new", new), ("max", max)], &[]))
+            }
+            ["addAgg", ..] => self.aggregations.push(location.clone()),
             ["addRoute", kind, key, ref options @ ..] => self.routes.push(Entry {
-                destinations: parts.filter_map(|part| Entry::destination(at, part)).collect(),
-                ..Entry::new(at, &[("type", kind), ("key", key)], options)
+                destinations: parts.filter_map(|part| Entry::destination(location, part)).collect(),
+                ..Entry::new(location, &[("type", kind), ("key", key)], options)
             }),
             ["delRoute", key] => self.routes.retain(|route| route.get("key") != key),
             ["modRoute", key, ref options @ ..] => self.route(key)?.set(options),
-            ["modDest", key, number, ref options @ ..] => {
-                self.route(key)?.destinations.get_mut(number.parse::<usize>().ok()?)?.set(options);
+            ["modDest", key, index, ref options @ ..] => {
+                let index: usize = index.parse().ok()?;
+                self.route(key)?.destinations.get_mut(index)?.set(options);
             }
             _ => return None,
         }
@@ -123,17 +178,22 @@ impl Table {
     }
 }
 
-/// The relay ignores the case of keys.
-fn keys<'v, 't>(table: &'v Value<'t>) -> impl Iterator<Item = (String, &'v Value<'t>)> {
-    table.get_ref().as_table().into_iter().flatten().map(|(key, value)| (key.get_ref().to_lowercase(), value))
+/// Returns the entries of `table` with lower-case keys, because the relay ignores their case.
+fn keys<'v, 't>(table: &'v Value<'t>) -> Vec<(String, &'v Value<'t>)> {
+    let Some(entries) = table.get_ref().as_table() else { return Vec::new() };
+    entries.iter().map(|(key, value)| (key.get_ref().to_lowercase(), value)).collect()
 }
 
 fn get<'v, 't>(table: &'v Value<'t>, key: &str) -> Option<&'v Value<'t>> {
-    keys(table).find(|(other, _)| other == key).map(|(_, value)| value)
+    keys(table).into_iter().find(|(other, _)| other == key).map(|(_, value)| value)
 }
 
-fn items<'v, 't>(table: &'v Value<'t>, key: &str) -> impl Iterator<Item = &'v Value<'t>> + use<'v, 't> {
-    get(table, key).and_then(|value| value.get_ref().as_array()).into_iter().flat_map(|array| array.iter())
+/// Returns the items of the array `key`. Empty if `table` has no such array.
+fn items<'v, 't>(table: &'v Value<'t>, key: &str) -> &'v [Value<'t>] {
+    match get(table, key).map(Spanned::get_ref) {
+        Some(DeValue::Array(array)) => array,
+        _ => &[],
+    }
 }
 
 fn scalar<'v>(value: &'v Value<'_>) -> &'v str {

@@ -15,22 +15,27 @@ pub(super) fn for_relays(draft: &mut Draft, mut relays: Vec<Relay>, name: &str) 
     relays.retain(|relay| relay.steps.iter().any(|step| !step.targets().is_empty()));
     let sockets = relays.iter().flat_map(|relay| &relay.listeners).filter_map(Listener::socket);
     draft.taken_ports.extend(sockets.map(|socket| socket.port()));
-    let (mut agents, mut names, mut bound) = (Vec::new(), HashSet::from([name.to_owned()]), Vec::new());
+
+    let mut agents = Vec::new();
+    let mut used_names = HashSet::from([name.to_owned()]);
+    let mut bound_sockets = Vec::new();
     for mut relay in relays {
         join_listeners(draft, &mut relay);
-        free_ports(draft, &mut relay, &mut bound);
+        free_ports(draft, &mut relay, &mut bound_sockets);
+
         for listeners in one_of_each_kind(&relay.listeners) {
-            let mut own = name.to_owned();
-            if let Some(first) = listeners.first().filter(|_| !agents.is_empty()) {
-                own = routing::free_name(&format!("{name}-{}", relay.instance), &mut names);
+            let agent_name = if agents.is_empty() {
+                name.to_owned()
+            } else {
+                let Some(listener) = listeners.first() else { continue };
+                let extra_name = routing::free_name(&format!("{name}-{}", relay.instance), &mut used_names);
                 draft.check(
-                    &first.at,
-                    format!("{} needs a separate agent; also start `{own}`", first.address),
+                    &listener.at,
+                    format!("{} needs a separate agent; also start `{extra_name}`", listener.address),
                 );
-            } else if !agents.is_empty() {
-                continue;
-            }
-            agents.push((own, Relay { listeners, ..relay.clone() }));
+                extra_name
+            };
+            agents.push((agent_name, Relay { listeners, ..relay.clone() }));
         }
     }
     agents
@@ -38,34 +43,49 @@ pub(super) fn for_relays(draft: &mut Draft, mut relays: Vec<Relay>, name: &str) 
 
 /// Merges overlapping listeners. An agent accepts UDP on its plaintext TCP port, and a wildcard listener covers the
 /// other listeners on the same port.
-fn join_listeners(draft: &mut Draft, Relay { listeners, udp, .. }: &mut Relay) {
-    for (at, address) in &*udp {
-        let lines =
-            Vec::from_iter(listeners.iter().filter(|it| it.key == "graphite").filter_map(Listener::socket));
-        if !lines.iter().any(|line| collide(*line, *address)) {
+fn join_listeners(draft: &mut Draft, relay: &mut Relay) {
+    let listeners = &mut relay.listeners;
+    for (location, address) in &relay.udp {
+        let tcp_sockets: Vec<_> = listeners
+            .iter()
+            .filter(|listener| listener.key == "graphite")
+            .filter_map(Listener::socket)
+            .collect();
+
+        if !tcp_sockets.iter().any(|socket| collide(*socket, *address)) {
             draft.check(
-                at,
+                location,
                 format!("the agent also listens for TCP on {address}; make sure that no other program does"),
             );
-            listeners.push(Listener::new(at, "graphite", address));
-        } else if !lines.contains(address) {
+            listeners.push(Listener::new(location, "graphite", address));
+        } else if !tcp_sockets.contains(address) {
             draft.check(
-                at,
+                location,
                 format!("the agent listens for UDP on its TCP address, not on {address}; compare the two"),
             );
         }
     }
-    let mut all = std::mem::take(listeners);
-    all.sort_by_key(|it| (!it.address.starts_with("[::]:"), !it.address.starts_with("0.0.0.0:")));
-    for listener in all {
-        let serves = |other: &Listener| {
-            let sockets = other.socket().zip(listener.socket());
-            other.key == listener.key
-                && sockets.map_or(other.address == listener.address, |(one, other)| collide(one, other))
-        };
-        if !listeners.iter().any(serves) {
-            listeners.push(listener);
+
+    // Sort the wildcard addresses first, IPv6 before IPv4, so that they replace the listeners that they cover.
+    let mut candidates = std::mem::take(listeners);
+    candidates.sort_by_key(|listener| {
+        (!listener.address.starts_with("[::]:"), !listener.address.starts_with("0.0.0.0:"))
+    });
+    for candidate in candidates {
+        if !listeners.iter().any(|listener| listeners_overlap(listener, &candidate)) {
+            listeners.push(candidate);
         }
+    }
+}
+
+fn listeners_overlap(one: &Listener, other: &Listener) -> bool {
+    if one.key != other.key {
+        return false;
+    }
+
+    match (one.socket(), other.socket()) {
+        (Some(one), Some(other)) => collide(one, other),
+        _ => one.address == other.address,
     }
 }
 
@@ -76,20 +96,32 @@ fn collide(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() == other.port() && (covers(one.ip(), other.ip()) || covers(other.ip(), one.ip()))
 }
 
-/// Moves each listener whose port is already `bound`, or is used by a local destination of the relay.
-fn free_ports(draft: &mut Draft, relay: &mut Relay, bound: &mut Vec<SocketAddr>) {
-    let near = relay.steps.iter().flat_map(Step::targets).flat_map(|target| target.near());
-    let near: HashSet<_> = near
-        .map(|it| SocketAddr::new(it.host.parse().unwrap_or(Ipv4Addr::LOCALHOST.into()), it.port))
-        .collect();
+/// Moves each listener whose port is already in `bound_sockets`, or is used by a local destination of the relay.
+fn free_ports(draft: &mut Draft, relay: &mut Relay, bound_sockets: &mut Vec<SocketAddr>) {
+    let mut local_destinations = HashSet::new();
+    for target in relay.steps.iter().flat_map(Step::targets) {
+        for endpoint in target.near() {
+            let ip = endpoint.host.parse().unwrap_or(Ipv4Addr::LOCALHOST.into());
+            local_destinations.insert(SocketAddr::new(ip, endpoint.port));
+        }
+    }
+
     for listener in &mut relay.listeners {
         let Some(mut socket) = listener.socket() else { continue };
-        if near.iter().chain(&*bound).any(|other| collide(socket, *other)) {
+        let is_in_use = local_destinations.iter().chain(&*bound_sockets).any(|other| collide(socket, *other));
+        if is_in_use {
             socket.set_port(draft.free_port(socket.port()));
-            draft.missing(&listener.at, format!("{} is used by a destination or another listener, so the agent listens on {socket}; point the senders there, or fix the port and convert again", listener.address));
+            draft.missing(
+                &listener.at,
+                format!(
+                    "{} is used by a destination or another listener, so the agent listens on {socket}; \
+                     point the senders there, or fix the port and convert again",
+                    listener.address
+                ),
+            );
             listener.address = socket.to_string();
         }
-        bound.push(socket);
+        bound_sockets.push(socket);
     }
 }
 
@@ -105,41 +137,51 @@ fn one_of_each_kind(listeners: &[Listener]) -> Vec<Vec<Listener>> {
     groups
 }
 
+/// Generates the topology file.
 pub(super) fn text(
     agents: &[(String, Relay)],
-    program: &str,
+    relay_name: &str,
     notes: &[Note],
-    choices: Choices<'_>,
+    options: Choices<'_>,
 ) -> String {
-    let mut text = head(choices.mesh);
-    text += &format!("\n# Converted from {program}; see /usr/share/doc/packetboat/docs/switching.md\n");
-    text.extend(notes.iter().map(|note| format!("# {note}\n")));
+    let mut text = head(options.mesh);
+    text += &format!("\n# Converted from {relay_name}; see /usr/share/doc/packetboat/docs/switching.md\n");
+    for note in notes {
+        text += &format!("# {note}\n");
+    }
+
     text += "agents:\n";
-    for (number, (name, relay)) in agents.iter().enumerate() {
-        let dir =
-            if number == 0 { choices.spool_dir.to_owned() } else { choices.spool_dir.with_file_name(name) };
-        text += &format!("  {}:\n{}", quoted(name), listen(relay, HTTP_PORT + number));
-        text += &format!("    spool:\n      dir: {}\n", quoted(&dir.to_string_lossy()));
+    for (index, (name, relay)) in agents.iter().enumerate() {
+        let spool_dir =
+            if index == 0 { options.spool_dir.to_owned() } else { options.spool_dir.with_file_name(name) };
+        text += &format!("  {}:\n{}", quoted(name), listen(relay, HTTP_PORT + index));
+        text += &format!("    spool:\n      dir: {}\n", quoted(&spool_dir.to_string_lossy()));
         text += &routing::text(relay);
     }
     text
 }
 
 /// Generates the `open`, `tls` and `listen` keys.
-fn listen(Relay { listeners, udp, .. }: &Relay, http_port: usize) -> String {
+fn listen(relay: &Relay, http_port: usize) -> String {
+    let listeners = &relay.listeners;
     let mut text = String::new();
+
     if listeners.iter().filter_map(Listener::socket).any(|socket| !socket.ip().is_loopback()) {
         text += "    # As with the relay, any host that can reach these ports may send metrics.\n    open: true\n";
     }
-    text.extend(listeners.iter().flat_map(|it| &it.tls).map(|keys| format!("    tls: {{ {keys} }}\n")));
+    for keys in listeners.iter().filter_map(|listener| listener.tls.as_ref()) {
+        text += &format!("    tls: {{ {keys} }}\n");
+    }
+
     text += "    listen:\n";
     for listener in listeners {
         text += &format!("      {}: {}\n", listener.key, quoted(&listener.address));
-        let has_udp = |socket| udp.iter().any(|(_, other)| collide(socket, *other));
+        let has_udp = |socket| relay.udp.iter().any(|(_, other)| collide(socket, *other));
         if listener.key == "graphite" && !listener.socket().is_some_and(has_udp) {
             text += "      udp: false\n";
         }
     }
+
     if listeners.is_empty() {
         text += "      stomp: 127.0.0.1:61613 # none of the relay's listeners could be translated\n";
     }

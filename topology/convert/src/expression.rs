@@ -3,7 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{HashSet, VecDeque};
 
-use regex_automata::hybrid::dfa::DFA;
+use regex_automata::hybrid::LazyStateID;
+use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::util::{start, syntax};
 use regex_automata::{Anchored, MatchKind};
 use regex_syntax::hir::{Hir, HirKind};
@@ -14,6 +15,8 @@ use super::{Draft, Place};
 
 /// Maximum number of state pairs to visit when searching for a name with a longer match.
 const STATES_MAX: usize = 2000;
+/// The characters that begin a quantifier.
+const QUANTIFIER_CHARS: [char; 4] = ['*', '+', '?', '{'];
 
 /// A regex dialect. All except `Posix` also match against tags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,61 +38,102 @@ pub(super) struct Expression {
 impl Expression {
     /// Returns the index of the capture group `name`, which may be a number.
     pub(super) fn group(&self, name: &str) -> Option<usize> {
-        fn named(tree: &Hir, name: &str) -> Option<usize> {
-            match tree.kind() {
-                HirKind::Capture(it) if it.name.as_deref() == Some(name) => Some(it.index as usize),
-                kind => kind.subs().iter().find_map(|part| named(part, name)),
-            }
+        let group_count = self.tree.properties().explicit_captures_len();
+        match name.parse() {
+            Ok(index) if index <= group_count => Some(index),
+            _ => find_named_group(&self.tree, name),
         }
-        let groups = self.tree.properties().explicit_captures_len();
-        name.parse().ok().filter(|number| *number <= groups).or_else(|| named(&self.tree, name))
+    }
+}
+
+fn find_named_group(tree: &Hir, name: &str) -> Option<usize> {
+    match tree.kind() {
+        HirKind::Capture(group) if group.name.as_deref() == Some(name) => Some(group.index as usize),
+        kind => kind.subs().iter().find_map(|child| find_named_group(child, name)),
     }
 }
 
 impl Draft {
     /// Translates a regex. On failure, adds a note and returns `None`.
-    pub(super) fn expression(&mut self, at: &Place, source: &str, dialect: Dialect) -> Option<Expression> {
-        let text = tokens(source, dialect).concat();
-        if dialect == Dialect::Posix
-            && ["\\d", "\\D", "[\\w", "*?", "+?"].iter().any(|it| source.contains(it))
-            && !is_perl(source)
-        {
-            self.check(at, format!("`{}` is interpreted as in libc, where `\\d` is the letter d and there are no lazy quantifiers; if `carbon-c-relay -v` shows another regex library, copy the expression unchanged", plain(source)));
+    pub(super) fn expression(
+        &mut self,
+        location: &Place,
+        source: &str,
+        dialect: Dialect,
+    ) -> Option<Expression> {
+        let depends_on_library =
+            ["\\d", "\\D", "[\\w", "*?", "+?"].iter().any(|syntax| source.contains(syntax));
+        if dialect == Dialect::Posix && depends_on_library && !is_perl(source) {
+            self.check(
+                location,
+                format!(
+                    "`{}` is interpreted as in libc, where `\\d` is the letter d and there are no lazy \
+                     quantifiers; if `carbon-c-relay -v` shows another regex library, copy the expression \
+                     unchanged",
+                    plain(source)
+                ),
+            );
         }
-        let why = match regex_syntax::parse(&text) {
+
+        let text = tokens(source, dialect).concat();
+        let reason = match regex_syntax::parse(&text) {
             Ok(tree) => return Some(Expression { text, tree }),
             Err(regex_syntax::Error::Parse(error)) => error.kind().to_string(),
             Err(regex_syntax::Error::Translate(error)) => error.kind().to_string(),
             Err(other) => other.to_string(),
         };
-        self.misrouted(at, format!("`{}` is omitted: {why}; rewrite it and convert again", plain(source)));
+        self.misrouted(
+            location,
+            format!("`{}` is omitted: {reason}; rewrite it and convert again", plain(source)),
+        );
         None
     }
 
-    pub(super) fn names(&mut self, at: &Place, source: &str, dialect: Dialect) -> Option<Names> {
-        let Expression { text, tree } = self.expression(at, source, dialect)?;
-        Some(Names::of(&text, &tree, dialect != Dialect::Posix, dialect == Dialect::PythonAnyCase))
+    pub(super) fn names(&mut self, location: &Place, source: &str, dialect: Dialect) -> Option<Names> {
+        let Expression { text, tree } = self.expression(location, source, dialect)?;
+        let includes_tags = dialect != Dialect::Posix;
+        let ignores_case = dialect == Dialect::PythonAnyCase;
+        Some(Names::of(&text, &tree, includes_tags, ignores_case))
     }
 
     /// Returns the condition that `source` matches. A negative lookahead at a fixed position becomes an exclusion.
-    pub(super) fn condition(&mut self, at: &Place, source: &str, dialect: Dialect) -> Option<Condition> {
-        let (mut source, mut none) = (source.to_owned(), Vec::new());
-        while let Some((rest, exception)) = without_look_ahead(&source) {
-            none.push(self.names(at, &exception, dialect)?);
+    pub(super) fn condition(
+        &mut self,
+        location: &Place,
+        source: &str,
+        dialect: Dialect,
+    ) -> Option<Condition> {
+        let mut source = source.to_owned();
+        let mut exclusions = Vec::new();
+        while let Some((rest, exclusion)) = without_look_ahead(&source) {
+            exclusions.push(self.names(location, &exclusion, dialect)?);
             source = rest;
         }
-        Some(Condition { none, ..self.names(at, &source, dialect)?.into() })
+
+        let pattern = self.names(location, &source, dialect)?;
+        Some(Condition { none: exclusions, ..pattern.into() })
     }
 
     /// Translates a POSIX regex used in a rewrite. POSIX matching is leftmost-longest, while a topology uses
     /// leftmost-first, so longer alternatives are moved to the front where that changes the result.
-    pub(super) fn longest(&mut self, at: &Place, source: &str) -> Option<Expression> {
-        let mut expression = self.expression(at, source, Dialect::Posix)?;
-        if let Some(name) = cut_short(&expression.text).filter(|_| !is_perl(source)) {
-            let sorted = longest_first(&tokens(source, Dialect::Posix));
-            match cut_short(&sorted) {
-                None => expression.text = sorted,
-                Some(_) => self.check(at, format!("the relay replaces the longest match of `{}`, but Packetboat replaces a shorter one in names such as `{name}`; test your names with --verify", plain(source))),
+    pub(super) fn longest(&mut self, location: &Place, source: &str) -> Option<Expression> {
+        let mut expression = self.expression(location, source, Dialect::Posix)?;
+
+        if !is_perl(source)
+            && let Some(name) = cut_short(&expression.text)
+        {
+            let reordered_text = longest_first(&tokens(source, Dialect::Posix));
+            if cut_short(&reordered_text).is_none() {
+                expression.text = reordered_text;
+            } else {
+                self.check(
+                    location,
+                    format!(
+                        "the relay replaces the longest match of `{}`, but Packetboat replaces a shorter \
+                         one in names such as `{name}`; test your names with --verify",
+                        plain(source)
+                    ),
+                );
             }
         }
         Some(expression)
@@ -103,132 +147,183 @@ fn is_perl(source: &str) -> bool {
 
 /// Splits `^a\.(?!b)c` into `^a\.c` and `^a\.(?:b)`. Also supports `^((?!b).)*$`.
 fn without_look_ahead(source: &str) -> Option<(String, String)> {
-    let (before, after) = source.split_once("(?!")?;
-    let (after, mut depth) = (tokens(after, Dialect::Python), 1);
-    let depths = Vec::from_iter(after.iter().map(|token| {
-        depth += i32::from(token == "(") - i32::from(token == ")");
-        depth
-    }));
-    let end = depths.iter().position(|depth| *depth == 0)?;
-    let (inner, rest) = (after[..end].concat(), after[end + 1..].concat());
-    if ["^(", "^(?:"].contains(&before) && [".)*$", ".)+$"].contains(&&*rest) {
-        return Some((String::new(), inner));
+    let (prefix, tail) = source.split_once("(?!")?;
+    let tail_tokens = tokens(tail, Dialect::Python);
+
+    let mut depth = 1_i32;
+    let mut closing_index = None;
+    let mut has_outer_alternative = false;
+    for (index, token) in tail_tokens.iter().enumerate() {
+        match token.as_str() {
+            "(" => depth += 1,
+            ")" => depth -= 1,
+            "|" if depth == 0 => has_outer_alternative = true,
+            _ => {}
+        }
+        if depth == 0 && closing_index.is_none() {
+            closing_index = Some(index);
+        }
     }
-    let segments = before.replace("[^.]+\\.", "").replace("[^.]*\\.", "");
-    let is_fixed = before.starts_with('^') && !segments.contains(['*', '+', '?', '{', '(', '|']);
-    let has_choice = after.iter().zip(depths).any(|(token, depth)| token == "|" && depth == 0);
-    (is_fixed && !has_choice && !rest.starts_with(['*', '+', '?', '{']))
-        .then(|| (format!("{before}{rest}"), format!("{before}(?:{inner})")))
+
+    let closing_index = closing_index?;
+    let lookahead = tail_tokens[..closing_index].concat();
+    let suffix = tail_tokens[closing_index + 1..].concat();
+
+    let applies_everywhere = matches!(prefix, "^(" | "^(?:") && matches!(suffix.as_str(), ".)*$" | ".)+$");
+    if applies_everywhere {
+        return Some((String::new(), lookahead));
+    }
+
+    // A wildcard for a whole segment can match in only one way.
+    let other_syntax = prefix.replace("[^.]+\\.", "").replace("[^.]*\\.", "");
+    let has_fixed_position =
+        prefix.starts_with('^') && !other_syntax.contains(['*', '+', '?', '{', '(', '|']);
+    if !has_fixed_position || has_outer_alternative || suffix.starts_with(QUANTIFIER_CHARS) {
+        return None;
+    }
+    Some((format!("{prefix}{suffix}"), format!("{prefix}(?:{lookahead})")))
 }
 
 /// Splits `source` into characters, escapes and character classes, each translated to the topology's syntax.
 fn tokens(source: &str, dialect: Dialect) -> Vec<String> {
     let dialect = if dialect == Dialect::Posix && is_perl(source) { Dialect::Go } else { dialect };
-    let (mut all, mut rest) = (Vec::<String>::new(), source);
+
+    let mut tokens: Vec<String> = Vec::new();
+    let mut rest = source;
     while let Some(char) = next(&mut rest) {
-        let repeats = |token: &String| token.starts_with(['*', '+', '?', '{']);
-        all.push(match char {
+        let follows_quantifier = tokens.last().is_some_and(|token| token.starts_with(QUANTIFIER_CHARS));
+        tokens.push(match char {
             '\\' => escape(&mut rest, dialect),
             '[' => class(&mut rest, dialect),
             '{' => count(&mut rest, dialect).unwrap_or_else(|| letter('{')),
-            '?' if dialect == Dialect::Posix && all.last().is_some_and(repeats) => "{0,1}".to_owned(),
+            // POSIX has no lazy quantifiers.
+            '?' if dialect == Dialect::Posix && follows_quantifier => "{0,1}".to_owned(),
             _ if char.is_whitespace() => letter(char),
             _ => char.to_string(),
         });
     }
-    all
+    tokens
 }
 
 fn next(rest: &mut &str) -> Option<char> {
-    rest.chars().next().inspect(|char| *rest = &rest[char.len_utf8()..])
+    let char = rest.chars().next()?;
+    *rest = &rest[char.len_utf8()..];
+    Some(char)
 }
 
 fn letter(char: char) -> String {
-    match char.is_whitespace() {
-        true => format!("\\x{{{:x}}}", u32::from(char)),
-        false => regex_syntax::escape(&char.to_string()),
+    if char.is_whitespace() {
+        format!("\\x{{{:x}}}", u32::from(char))
+    } else {
+        regex_syntax::escape(&char.to_string())
     }
 }
 
 /// Parses the escape sequence after a backslash.
 fn escape(rest: &mut &str, dialect: Dialect) -> String {
     use Dialect::{Go, Posix};
+
     let Some(char) = next(rest) else { return "\\".to_owned() };
-    let mut up_to = |end: &str| {
-        let text;
-        (text, *rest) = rest.split_once(end).unwrap_or((rest, ""));
-        text
-    };
     match (char, dialect) {
         ('w', Posix | Go) => "[0-9A-Za-z_]".to_owned(),
         ('W', Posix | Go) => "[^0-9A-Za-z_]".to_owned(),
         ('d', Go) => "[0-9]".to_owned(),
-        ('Q', Go) => up_to("\\E").chars().map(letter).collect(),
+        ('Q', Go) => {
+            let (literal, tail) = rest.split_once("\\E").unwrap_or((rest, ""));
+            *rest = tail;
+            literal.chars().map(letter).collect()
+        }
         ('s' | 'S' | 'b' | 'B' | '<' | '>' | '1'..='9', Posix) => format!("\\{char}"),
         ('`', Posix) => "^".to_owned(),
         ('\'', Posix) => "$".to_owned(),
         _ if dialect == Posix || !char.is_ascii_alphanumeric() => letter(char),
         ('Z', _) => "$".to_owned(),
-        _ => match rest.split_once('}').filter(|_| "pPx".contains(char) && rest.starts_with('{')) {
-            Some((name, after)) => {
-                *rest = after;
+        ('p' | 'P' | 'x', _) if rest.starts_with('{') => match rest.split_once('}') {
+            Some((name, tail)) => {
+                *rest = tail;
                 format!("\\{char}{name}}}")
             }
             None => format!("\\{char}"),
         },
+        _ => format!("\\{char}"),
     }
 }
 
 /// Parses the repetition count after a `{`, if there is one.
 fn count(rest: &mut &str, dialect: Dialect) -> Option<String> {
-    let (numbers, after) = rest.split_once('}')?;
-    let zero = if numbers.starts_with(',') && dialect != Dialect::Go { "0" } else { "" };
-    let numbers = format!("{zero}{numbers}");
-    let (least, most) = numbers.split_once(',').unwrap_or((&numbers, ""));
-    (!least.is_empty() && least.bytes().chain(most.bytes()).all(|byte| byte.is_ascii_digit())).then(|| {
-        *rest = after;
-        format!("{{{numbers}}}")
-    })
+    let (bounds, tail) = rest.split_once('}')?;
+    let implied_min = if bounds.starts_with(',') && dialect != Dialect::Go { "0" } else { "" };
+    let bounds = format!("{implied_min}{bounds}");
+
+    let (min, max) = bounds.split_once(',').unwrap_or((&bounds, ""));
+    let is_numeric = min.bytes().chain(max.bytes()).all(|byte| byte.is_ascii_digit());
+    if min.is_empty() || !is_numeric {
+        return None;
+    }
+
+    *rest = tail;
+    Some(format!("{{{bounds}}}"))
 }
 
 /// Parses the character class after a `[`. In POSIX, a backslash inside a class is literal.
 fn class(rest: &mut &str, dialect: Dialect) -> String {
-    let open = rest.strip_prefix('^').inspect(|after| *rest = after).map_or("[", |_| "[^");
-    let (mut items, mut starts_range) = (Vec::<String>::new(), false);
+    let mut opening = "[";
+    if let Some(tail) = rest.strip_prefix('^') {
+        *rest = tail;
+        opening = "[^";
+    }
+
+    let mut items: Vec<String> = Vec::new();
+    let mut can_start_range = false;
     while let Some(char) = next(rest) {
-        let has_names =
+        let is_named_class =
             matches!(dialect, Dialect::Posix | Dialect::Go) && char == '[' && rest.starts_with(':');
-        let is_set =
+        let is_perl_class =
             char == '\\' && dialect != Dialect::Posix && rest.starts_with(['w', 'W', 'd', 'D', 's', 'S']);
-        let item = match (char, has_names.then(|| rest.split_once(":]")).flatten()) {
-            (_, Some((name, after))) => {
-                *rest = after;
-                format!("[{name}:]")
+
+        let item = if is_named_class && let Some((name, tail)) = rest.split_once(":]") {
+            *rest = tail;
+            format!("[{name}:]")
+        } else {
+            match char {
+                ']' if !items.is_empty() => return format!("{opening}{}]", items.concat()),
+                '\\' if dialect != Dialect::Posix => escape(rest, dialect),
+                '-' if can_start_range && !rest.starts_with(']') => "-".to_owned(),
+                '.' | '+' | '|' => char.to_string(),
+                _ => letter(char),
             }
-            (']', _) if !items.is_empty() => return format!("{open}{}]", items.concat()),
-            ('\\', _) if dialect != Dialect::Posix => escape(rest, dialect),
-            ('-', _) if starts_range && !rest.starts_with(']') => "-".to_owned(),
-            ('.' | '+' | '|', _) => char.to_string(),
-            _ => letter(char),
         };
-        starts_range = !is_set && !has_names && item != "-" && items.last().is_none_or(|last| last != "-");
+
+        let is_in_range = item == "-" || items.last().is_some_and(|previous| previous == "-");
+        can_start_range = !is_perl_class && !is_named_class && !is_in_range;
         items.push(item);
     }
-    format!("{open}{}", items.concat())
+
+    // The class is not closed, which the regex parser will report.
+    format!("{opening}{}", items.concat())
 }
 
 /// Sorts the alternatives of each group longest first, unless they contain groups, which would be renumbered.
 fn longest_first(tokens: &[String]) -> String {
-    let (mut text, mut is_open) = (String::new(), true);
-    for part in tokens.split_inclusive(|token| token == "(" || token == ")") {
-        let end = part.last().filter(|last| ["(", ")"].contains(&last.as_str())).map_or("", String::as_str);
-        let mut choices = Vec::from_iter(part[..part.len() - end.len()].split(|token| token == "|"));
-        if is_open && end != "(" {
-            choices.sort_by_key(|choice| Reverse(choice.len()));
+    let is_parenthesis = |token: &String| token == "(" || token == ")";
+    let mut text = String::new();
+    let mut is_group_start = true;
+
+    for chunk in tokens.split_inclusive(is_parenthesis) {
+        let (body, parenthesis) = match chunk {
+            [body @ .., last] if is_parenthesis(last) => (body, last.as_str()),
+            _ => (chunk, ""),
+        };
+
+        let mut alternatives: Vec<_> = body.split(|token| token == "|").collect();
+        let is_whole_group = is_group_start && parenthesis != "(";
+        if is_whole_group {
+            alternatives.sort_by_key(|alternative| Reverse(alternative.len()));
         }
-        text += &Vec::from_iter(choices.iter().map(|choice| choice.concat())).join("|");
-        text += end;
-        is_open = end == "(";
+
+        text += &alternatives.iter().map(|alternative| alternative.concat()).collect::<Vec<_>>().join("|");
+        text += parenthesis;
+        is_group_start = parenthesis == "(";
     }
     text
 }
@@ -236,33 +331,58 @@ fn longest_first(tokens: &[String]) -> String {
 /// Finds a name that `expression` can match in full, but whose leftmost-first match is shorter. Uses a breadth-first
 /// search over the product of two automata.
 fn cut_short(expression: &str) -> Option<String> {
-    let automaton = |kind| {
-        // Clearing the cache would invalidate the state IDs stored here.
-        let config = DFA::config().match_kind(kind).minimum_cache_clear_count(Some(0));
-        let syntax = syntax::Config::new().unicode(false).utf8(false);
-        let automaton = DFA::builder().configure(config).syntax(syntax).build(expression).ok()?;
-        let mut cache = automaton.create_cache();
-        let start = automaton.start_state(&mut cache, &start::Config::new().anchored(Anchored::Yes)).ok()?;
-        Some((automaton, cache, start))
-    };
-    let (first, mut first_cache, first_start) = automaton(MatchKind::LeftmostFirst)?;
-    let (any, mut any_cache, any_start) = automaton(MatchKind::All)?;
-    let mut letters = Vec::from_iter((b'a'..=b'z').chain(b'A'..=b'Z').chain(*b"0123456789.-_:#"));
-    letters.dedup_by_key(|letter| any.byte_classes().get(*letter));
-    let (mut seen, mut open) = (HashSet::new(), VecDeque::from([(first_start, any_start, String::new())]));
-    while let Some((one, other, name)) = open.pop_front().filter(|_| seen.len() < STATES_MAX) {
-        if any.next_eoi_state(&mut any_cache, other).ok()?.is_match()
-            && !first.next_eoi_state(&mut first_cache, one).ok()?.is_match()
-        {
+    let mut first_match = AnchoredDfa::new(expression, MatchKind::LeftmostFirst)?;
+    let mut any_match = AnchoredDfa::new(expression, MatchKind::All)?;
+
+    // Bytes of the same class lead to the same state.
+    let mut alphabet: Vec<u8> = (b'a'..=b'z').chain(b'A'..=b'Z').chain(*b"0123456789.-_:#").collect();
+    alphabet.dedup_by_key(|byte| any_match.dfa.byte_classes().get(*byte));
+
+    let mut visited = HashSet::new();
+    let mut queue = VecDeque::from([(first_match.start_state, any_match.start_state, String::new())]);
+    while visited.len() < STATES_MAX {
+        let (first_state, any_state, name) = queue.pop_front()?;
+        if any_match.matches_at_end(any_state)? && !first_match.matches_at_end(first_state)? {
             return Some(name);
         }
-        for &letter in &letters {
-            let one = first.next_state(&mut first_cache, one, letter).ok()?;
-            let other = any.next_state(&mut any_cache, other, letter).ok()?;
-            if seen.insert((one, other)) {
-                open.push_back((one, other, format!("{name}{}", char::from(letter))));
+
+        for &byte in &alphabet {
+            let next_first_state = first_match.next_state(first_state, byte)?;
+            let next_any_state = any_match.next_state(any_state, byte)?;
+            if visited.insert((next_first_state, next_any_state)) {
+                queue.push_back((next_first_state, next_any_state, format!("{name}{}", char::from(byte))));
             }
         }
     }
     None
+}
+
+/// A lazy DFA that matches from the start of a name. Its methods return `None` once its cache is full.
+struct AnchoredDfa {
+    dfa: DFA,
+    cache: Cache,
+    start_state: LazyStateID,
+}
+
+impl AnchoredDfa {
+    fn new(expression: &str, kind: MatchKind) -> Option<Self> {
+        // Clearing the cache would invalidate the state IDs that the caller stores.
+        let config = DFA::config().match_kind(kind).minimum_cache_clear_count(Some(0));
+        let syntax = syntax::Config::new().unicode(false).utf8(false);
+        let dfa = DFA::builder().configure(config).syntax(syntax).build(expression).ok()?;
+
+        let mut cache = dfa.create_cache();
+        let start_state = dfa.start_state(&mut cache, &start::Config::new().anchored(Anchored::Yes)).ok()?;
+        Some(Self { dfa, cache, start_state })
+    }
+
+    fn next_state(&mut self, state: LazyStateID, byte: u8) -> Option<LazyStateID> {
+        self.dfa.next_state(&mut self.cache, state, byte).ok()
+    }
+
+    /// Whether a name that ends in `state` matches in full.
+    fn matches_at_end(&mut self, state: LazyStateID) -> Option<bool> {
+        let final_state = self.dfa.next_eoi_state(&mut self.cache, state).ok()?;
+        Some(final_state.is_match())
+    }
 }

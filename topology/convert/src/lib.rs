@@ -30,12 +30,15 @@ use relay::Relay;
 use target::Target;
 pub use verify::Verified;
 
+/// The distance between the ports that are tried for a listener.
+const PORT_SEARCH_STEP: usize = 10;
+
 /// File system and DNS access on the relay's host.
 pub trait Host {
     /// Reads a text file.
     fn read(&self, file: &Path) -> io::Result<String>;
     /// Lists the entries of a directory. Returns an empty list if it cannot be read.
-    fn list(&self, folder: &Path) -> Vec<String>;
+    fn list(&self, directory: &Path) -> Vec<String>;
     /// Resolves a host name. Returns an empty list if it is unknown.
     fn addresses(&self, name: &str) -> Vec<IpAddr>;
 }
@@ -82,6 +85,7 @@ impl fmt::Display for Note {
     }
 }
 
+/// A line in a configuration file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
     file: PathBuf,
@@ -119,47 +123,33 @@ struct Draft {
 /// # Errors
 ///
 /// Fails with the location of invalid relay configuration, or the name of a file that cannot be read.
-pub fn convert(file: &Path, host: &dyn Host, choices: Choices<'_>) -> Result<Converted, String> {
+pub fn convert(file: &Path, host: &dyn Host, options: Choices<'_>) -> Result<Converted, String> {
     let text = host.read(file).map_err(|cause| format!("cannot read {}: {cause}", file.display()))?;
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text);
-    let lines =
-        || text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
-    let has = |starts: &[&str]| {
-        lines().any(|line| starts.iter().any(|start| line.to_lowercase().starts_with(start)))
-    };
-    let first_word = lines().next().and_then(|line| line.split([' ', '\t', ';', '"', '#']).next());
+
     let mut draft = Draft::default();
-    let (relay, relays) = if first_word.is_some_and(|word| c_relay::STATEMENTS.contains(&word)) {
-        ("carbon-c-relay", c_relay::read(&mut draft, file, text, host)?)
-    } else if has(&["[[route]]", "[init]", "listen_addr", "pickle_addr"]) {
-        ("carbon-relay-ng", vec![ng::read(&mut draft, file, text, host)?])
-    } else if has(&["[relay]", "[relay:", "destinations"]) {
-        ("carbon-relay", carbon::read(&mut draft, file, text, host)?)
-    } else {
-        let fix = "pass a carbon.conf with [relay], a relay-rules.conf, or a carbon-c-relay or carbon-relay-ng configuration";
-        return Err(format!("{} is not a relay configuration; {fix}", file.display()));
-    };
-    let agents = agents::for_relays(&mut draft, relays, choices.agent);
+    let (relay_name, relays) = read_relays(&mut draft, file, text, host)?;
+    let agents = agents::for_relays(&mut draft, relays, options.agent);
     if agents.is_empty() && draft.notes.iter().all(|note| !note.is_missing) {
         draft.check(
             &Place::new(file, 1),
             "this relay does not route metrics to any destination; pass its main configuration file",
         );
     }
+
     draft.notes.sort();
     draft.notes.dedup();
-    let text = (!agents.is_empty()).then(|| agents::text(&agents, relay, &draft.notes, choices));
-    if let Some(Err(faults)) = text.as_deref().map(Topology::parse) {
-        let reasons = faults.faults().iter().map(|it| format!("\n  {}: {}; {}", it.path, it.message, it.fix));
-        return Err(format!(
-            "cannot convert {} to a valid topology:{}",
-            file.display(),
-            String::from_iter(reasons)
-        ));
+
+    let mut topology = None;
+    if !agents.is_empty() {
+        let yaml = agents::text(&agents, relay_name, &draft.notes, options);
+        validate_topology(file, &yaml)?;
+        topology = Some(yaml);
     }
+
     Ok(Converted {
-        relay,
-        text,
+        relay: relay_name,
+        text: topology,
         notes: draft.notes,
         agents,
         line_ports: draft.line_ports,
@@ -167,56 +157,112 @@ pub fn convert(file: &Path, host: &dyn Host, choices: Choices<'_>) -> Result<Con
     })
 }
 
+/// Detects the relay implementation and runs its parser. Returns the implementation's name and its instances.
+fn read_relays(
+    draft: &mut Draft,
+    file: &Path,
+    text: &str,
+    host: &dyn Host,
+) -> Result<(&'static str, Vec<Relay>), String> {
+    let lines: Vec<&str> = text
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with(['#', ';']))
+        .collect();
+    let first_word = lines.first().and_then(|line| line.split([' ', '\t', ';', '"', '#']).next());
+    let any_line_starts_with = |prefixes: &[&str]| {
+        lines.iter().any(|line| prefixes.iter().any(|prefix| line.to_lowercase().starts_with(prefix)))
+    };
+
+    if first_word.is_some_and(|word| c_relay::STATEMENTS.contains(&word)) {
+        Ok(("carbon-c-relay", c_relay::read(draft, file, text, host)?))
+    } else if any_line_starts_with(&["[[route]]", "[init]", "listen_addr", "pickle_addr"]) {
+        Ok(("carbon-relay-ng", vec![ng::read(draft, file, text, host)?]))
+    } else if any_line_starts_with(&["[relay]", "[relay:", "destinations"]) {
+        Ok(("carbon-relay", carbon::read(draft, file, text, host)?))
+    } else {
+        let fix = "pass a carbon.conf with [relay], a relay-rules.conf, or a carbon-c-relay or \
+            carbon-relay-ng configuration";
+        Err(format!("{} is not a relay configuration; {fix}", file.display()))
+    }
+}
+
+/// Validates the `yaml` that was generated from `file`.
+fn validate_topology(file: &Path, yaml: &str) -> Result<(), String> {
+    let Err(errors) = Topology::parse(yaml) else { return Ok(()) };
+
+    let mut reasons = String::new();
+    for error in errors.faults() {
+        reasons += &format!("\n  {}: {}; {}", error.path, error.message, error.fix);
+    }
+    Err(format!("cannot convert {} to a valid topology:{reasons}", file.display()))
+}
+
 impl Draft {
-    fn missing(&mut self, at: &Place, text: impl Into<String>) {
-        self.notes.push(Note { at: at.clone(), is_missing: true, text: text.into() });
+    /// Notes a part of the configuration that was not translated.
+    fn missing(&mut self, location: &Place, text: impl Into<String>) {
+        self.notes.push(Note { at: location.clone(), is_missing: true, text: text.into() });
     }
 
     /// Notes an untranslated statement that affects routing, so that only the real relay can verify a topology.
-    fn misrouted(&mut self, at: &Place, text: impl Into<String>) {
-        self.misrouted.get_or_insert_with(|| at.clone());
-        self.missing(at, text);
+    fn misrouted(&mut self, location: &Place, text: impl Into<String>) {
+        self.misrouted.get_or_insert_with(|| location.clone());
+        self.missing(location, text);
     }
 
-    fn check(&mut self, at: &Place, text: impl Into<String>) {
-        self.notes.push(Note { at: at.clone(), is_missing: false, text: text.into() });
+    /// Notes a translation that the user should review.
+    fn check(&mut self, location: &Place, text: impl Into<String>) {
+        self.notes.push(Note { at: location.clone(), is_missing: false, text: text.into() });
     }
 
     /// Parses a trial agent with these `keys`. If it is invalid, adds a note per error and returns `None`.
-    fn trial(&mut self, at: &Place, what: &str, keys: &str) -> Option<Agent> {
+    fn trial(&mut self, location: &Place, subject: &str, keys: &str) -> Option<Agent> {
         let text = format!("mesh: m\nagents:\n  a: {{ listen: {{ unix: /a }}, {keys} }}");
-        let mesh = Topology::parse(&text).map_err(|faults| {
-            for fault in faults.faults() {
-                let key = fault.path.rsplit('.').next().unwrap_or_default();
-                self.misrouted(at, format!("{what}: {key} {}; {}", fault.message, fault.fix));
+        match Topology::parse(&text) {
+            Ok(mut mesh) => mesh.agents.pop(),
+            Err(errors) => {
+                for error in errors.faults() {
+                    let key = error.path.rsplit('.').next().unwrap_or_default();
+                    self.misrouted(location, format!("{subject}: {key} {}; {}", error.message, error.fix));
+                }
+                None
             }
-        });
-        mesh.ok()?.agents.pop()
+        }
     }
 
-    /// Reserves the first free port from `first`, in steps of 10.
+    /// Reserves the first free port from `first`, in steps of [`PORT_SEARCH_STEP`].
     fn free_port(&mut self, first: u16) -> u16 {
-        let port = (first..=u16::MAX).step_by(10).find(|port| !self.taken_ports.contains(port));
-        self.taken_ports.extend(port);
-        port.unwrap_or(first)
+        for port in (first..=u16::MAX).step_by(PORT_SEARCH_STEP) {
+            if !self.taken_ports.contains(&port) {
+                self.taken_ports.push(port);
+                return port;
+            }
+        }
+        first
     }
 }
 
 /// Quotes `text` as needed for every YAML parser to read it as this string.
 fn quoted(text: &str) -> String {
-    let is_flag = ["y", "n", "yes", "no", "on", "off"].iter().any(|word| word.eq_ignore_ascii_case(text));
-    if is_flag || (text.contains('\\') && !text.contains(is_invisible)) {
+    let is_boolean = ["y", "n", "yes", "no", "on", "off"].iter().any(|word| word.eq_ignore_ascii_case(text));
+    if is_boolean || (text.contains('\\') && !text.contains(is_invisible)) {
         return format!("'{}'", text.replace('\'', "''"));
     }
-    let visible = |char: char| match is_invisible(char) {
-        true => format!("\\U{:08x}", u32::from(char)),
-        false => char.to_string(),
-    };
-    topology::first::scalar(text).chars().map(visible).collect()
+
+    let mut scalar = String::new();
+    for char in topology::first::scalar(text).chars() {
+        if is_invisible(char) {
+            scalar += &format!("\\U{:08x}", u32::from(char));
+        } else {
+            scalar.push(char);
+        }
+    }
+    scalar
 }
 
 fn list(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    format!("[{}]", Vec::from_iter(texts.into_iter().map(|text| quoted(text.as_ref()))).join(", "))
+    let items: Vec<_> = texts.into_iter().map(|text| quoted(text.as_ref())).collect();
+    format!("[{}]", items.join(", "))
 }
 
 #[cfg(test)]

@@ -41,8 +41,8 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    pub(super) fn new(at: &Place, key: &'static str, address: impl ToString) -> Self {
-        Self { at: at.clone(), key, address: address.to_string(), tls: None }
+    pub(super) fn new(location: &Place, key: &'static str, address: impl ToString) -> Self {
+        Self { at: location.clone(), key, address: address.to_string(), tls: None }
     }
 
     pub(super) fn socket(&self) -> Option<SocketAddr> {
@@ -61,20 +61,28 @@ pub(super) enum Step {
 
 impl Step {
     pub(super) fn targets(&self) -> &[Rc<Target>] {
-        if let Self::Send { targets, .. } = self { targets } else { &[] }
+        match self {
+            Self::Send { targets, .. } => targets,
+            Self::Change(..) => &[],
+        }
     }
 
     /// Whether no metric gets past it.
     pub(super) fn is_last(&self) -> bool {
-        matches!(self, Self::Send { when, stops: true, .. } if when.is_always())
+        matches!(self, Self::Send { when: condition, stops: true, .. } if condition.is_always())
     }
 }
 
 impl Relay {
     /// Creates a relay that receives only from a local aggregator. Also returns its listen address.
-    pub(super) fn behind_aggregator(draft: &mut Draft, at: &Place, key: &'static str) -> (Self, String) {
+    pub(super) fn behind_aggregator(
+        draft: &mut Draft,
+        location: &Place,
+        key: &'static str,
+    ) -> (Self, String) {
         let address = format!("127.0.0.1:{}", draft.free_port(PORT_BEHIND_AGGREGATOR));
-        (Self { listeners: vec![Listener::new(at, key, &address)], ..Self::default() }, address)
+        let relay = Self { listeners: vec![Listener::new(location, key, &address)], ..Self::default() };
+        (relay, address)
     }
 
     /// Whether no metric would reach a further step.
@@ -82,21 +90,31 @@ impl Relay {
         self.steps.last().is_some_and(Step::is_last)
     }
 
-    pub(super) fn send(&mut self, at: &Place, when: Condition, targets: Vec<Rc<Target>>, stops: bool) {
-        if !self.has_ended() && (stops || !targets.is_empty()) {
-            self.steps.push(Step::Send { at: at.clone(), when, targets, stops });
+    pub(super) fn send(
+        &mut self,
+        location: &Place,
+        condition: Condition,
+        targets: Vec<Rc<Target>>,
+        stops: bool,
+    ) {
+        let has_effect = stops || !targets.is_empty();
+        if has_effect && !self.has_ended() {
+            self.steps.push(Step::Send { at: location.clone(), when: condition, targets, stops });
         }
     }
 
-    pub(super) fn drop(&mut self, at: &Place, when: Condition) {
-        self.send(at, when, Vec::new(), true);
+    pub(super) fn drop(&mut self, location: &Place, condition: Condition) {
+        self.send(location, condition, Vec::new(), true);
     }
 
     /// Adds the rule with these `keys`.
-    pub(super) fn change(&mut self, draft: &mut Draft, at: &Place, keys: String) {
-        if !self.has_ended() {
-            let agent = draft.trial(at, "the new name", &format!("rules: [{{ {keys} }}]"));
-            self.steps.extend(agent.map(|agent| Step::Change(at.clone(), keys, agent.rules)));
+    pub(super) fn change(&mut self, draft: &mut Draft, location: &Place, keys: String) {
+        if self.has_ended() {
+            return;
+        }
+
+        if let Some(agent) = draft.trial(location, "the new name", &format!("rules: [{{ {keys} }}]")) {
+            self.steps.push(Step::Change(location.clone(), keys, agent.rules));
         }
     }
 
@@ -104,7 +122,7 @@ impl Relay {
     pub(super) fn listen(
         &mut self,
         draft: &mut Draft,
-        at: &Place,
+        location: &Place,
         key: &'static str,
         host: &str,
         port: &str,
@@ -114,12 +132,15 @@ impl Relay {
             "localhost" => Ok(Ipv4Addr::LOCALHOST.into()),
             host => host.parse(),
         };
+
         match (ip, port.parse::<u16>()) {
             (_, Ok(0)) => {}
-            (Ok(ip), Ok(port)) if key == "udp" => self.udp.push((at.clone(), (ip, port).into())),
-            (Ok(ip), Ok(port)) => self.listeners.push(Listener::new(at, key, SocketAddr::new(ip, port))),
+            (Ok(ip), Ok(port)) if key == "udp" => self.udp.push((location.clone(), (ip, port).into())),
+            (Ok(ip), Ok(port)) => {
+                self.listeners.push(Listener::new(location, key, SocketAddr::new(ip, port)))
+            }
             _ => draft.missing(
-                at,
+                location,
                 format!(
                     "`{}:{}` is not an IP address and port; correct it and convert again",
                     plain(host),
@@ -131,8 +152,14 @@ impl Relay {
 
     /// Adds a note for relays that also accept IPv6 on an address such as `:2003`.
     pub(super) fn note_ipv6(&self, draft: &mut Draft) {
-        if let Some(listener) = self.listeners.iter().find(|it| it.address.starts_with("0.0.0.0:")) {
-            draft.check(&listener.at, "the relay may also accept IPv6 connections; if you have IPv6 senders, replace 0.0.0.0 with [::] in `listen`");
+        let wildcard_listener =
+            self.listeners.iter().find(|listener| listener.address.starts_with("0.0.0.0:"));
+        if let Some(listener) = wildcard_listener {
+            draft.check(
+                &listener.at,
+                "the relay may also accept IPv6 connections; if you have IPv6 senders, replace 0.0.0.0 \
+                 with [::] in `listen`",
+            );
         }
     }
 }

@@ -27,81 +27,114 @@ impl PartialEq for Target {
 impl Target {
     /// Whether the hash of a name selects among several servers.
     pub(super) fn hashes_names(&self) -> bool {
-        let mut databases = self.links.iter().filter_map(|link| link.upstream.database());
-        self.links.len() > 1
-            || databases.any(|it| matches!(it, Database::Graphite(it) if it.spread == Spread::ByName))
+        let has_shards = self.links.len() > 1;
+        let mut pools = self.databases().filter_map(Database::graphite);
+        has_shards || pools.any(|pool| pool.spread == Spread::ByName)
     }
 
     /// Returns the target's loopback endpoints.
     pub(super) fn near(&self) -> impl Iterator<Item = &Endpoint> {
-        let all = self.links.iter().filter_map(|link| link.upstream.database()).flat_map(Database::endpoints);
-        all.filter(|endpoint| is_loopback(&endpoint.host))
+        self.databases().flat_map(Database::endpoints).filter(|endpoint| is_loopback(&endpoint.host))
+    }
+
+    fn databases(&self) -> impl Iterator<Item = &Database> {
+        self.links.iter().filter_map(|link| link.upstream.database())
     }
 }
 
 impl Draft {
-    fn target(&mut self, at: &Place, name: &str, entries: Vec<String>) -> Option<Rc<Target>> {
+    fn target(&mut self, location: &Place, name: &str, entries: Vec<String>) -> Option<Rc<Target>> {
         let keys = format!("forward: {{ name: link, {} }}", entries.join(", "));
-        if !self.targets.contains_key(&keys) {
-            let links = self.trial(at, &format!("`{}`", plain(name)), &keys)?.forward;
-            let target = Target { name: name.to_owned(), entries, links };
-            self.taken_ports.extend(target.near().map(|endpoint| endpoint.port));
-            self.targets.insert(keys.clone(), target.into());
+        if let Some(target) = self.targets.get(&keys) {
+            return Some(Rc::clone(target));
         }
-        self.targets.get(&keys).cloned()
+
+        let agent = self.trial(location, &format!("`{}`", plain(name)), &keys)?;
+        let target = Rc::new(Target { name: name.to_owned(), entries, links: agent.forward });
+        self.taken_ports.extend(target.near().map(|endpoint| endpoint.port));
+        self.targets.insert(keys, Rc::clone(&target));
+        Some(target)
     }
 
-    /// Returns the target for one Graphite server at `HOST:PORT[:INSTANCE]`. `members` is the number of destinations in
-    /// the route `name`.
+    /// Returns the target for one Graphite server at `HOST:PORT[:INSTANCE]`. `member_count` is the number of
+    /// destinations in the route `name`.
     pub(super) fn graphite(
         &mut self,
-        at: &Place,
+        location: &Place,
         name: &str,
         shard: &str,
-        members: usize,
+        member_count: usize,
     ) -> Option<Rc<Target>> {
-        let name = if members == 1 { name.to_owned() } else { format!("{name}-{shard}") };
-        self.target(at, &name, vec![format!("to: {}", quoted(&url(shard)))])
+        let name = if member_count == 1 { name.to_owned() } else { format!("{name}-{shard}") };
+        self.target(location, &name, vec![format!("to: {}", quoted(&url(shard)))])
     }
 
     /// Returns the target for a pool of interchangeable Graphite servers.
     pub(super) fn spread(
         &mut self,
-        at: &Place,
+        location: &Place,
         name: &str,
         shards: &[String],
         spread: &str,
     ) -> Option<Rc<Target>> {
-        let to = list(shards.iter().map(|shard| url(shard)));
-        self.target(at, name, vec![format!("to: {to}"), format!("spread: {spread}")])
+        let urls = list(shards.iter().map(|shard| url(shard)));
+        self.target(location, name, vec![format!("to: {urls}"), format!("spread: {spread}")])
     }
 
     /// Returns the target for a consistent hashing cluster. `keys` contains the additional ring settings.
     pub(super) fn ring(
         &mut self,
-        at: &Place,
+        location: &Place,
         name: &str,
         shards: &[String],
         keys: &str,
     ) -> Option<Rc<Target>> {
-        self.target(at, name, vec![format!("graphite: {{ ring: {}, {keys} }}", list(shards))])
+        self.target(location, name, vec![format!("graphite: {{ ring: {}, {keys} }}", list(shards))])
     }
 
-    /// Replaces the pickle port in `HOST:PORT[:INSTANCE]` with the plaintext port: `known`, or else the pickle port
-    /// minus one.
-    pub(super) fn line_port(&mut self, at: &Place, destination: &str, known: Option<u16>) -> String {
-        let (host, pickle, instance) = split_destination(destination);
-        let Some(line) = known.or_else(|| pickle.parse::<u16>().ok()?.checked_sub(1)) else {
-            return destination.to_owned();
+    /// Replaces the pickle port in `HOST:PORT[:INSTANCE]` with the plaintext port: `known_port`, or else the pickle
+    /// port minus one.
+    pub(super) fn line_port(
+        &mut self,
+        location: &Place,
+        destination: &str,
+        known_port: Option<u16>,
+    ) -> String {
+        let (host, pickle_port, instance) = split_destination(destination);
+        let plaintext_port = match (known_port, pickle_port.parse::<u16>()) {
+            (Some(port), _) => port,
+            (None, Ok(port)) if port > 0 => port - 1,
+            (None, _) => return destination.to_owned(),
         };
-        let (pickles, lines) = (format!("{host}:{pickle}"), format!("{host}:{line}"));
-        if !self.line_ports.contains_key(&pickles) {
-            self.check(at, format!("{} is a pickle port, but Packetboat sends plaintext; make sure that {line} is the LINE_RECEIVER_PORT there", plain(&pickles)));
-            if self.line_ports.iter().any(|other| *other.0 == lines || *other.1 == pickles) {
-                self.missing(at, format!("the pickle ports on {} are consecutive, so the plaintext ports cannot be inferred; set them in the links", plain(host)));
+        let pickle_address = format!("{host}:{pickle_port}");
+        let plaintext_address = format!("{host}:{plaintext_port}");
+
+        if !self.line_ports.contains_key(&pickle_address) {
+            self.check(
+                location,
+                format!(
+                    "{} is a pickle port, but Packetboat sends plaintext; make sure that {plaintext_port} \
+                     is the LINE_RECEIVER_PORT there",
+                    plain(&pickle_address)
+                ),
+            );
+
+            let has_conflict = self.line_ports.contains_key(&plaintext_address)
+                || self.line_ports.values().any(|other| *other == pickle_address);
+            if has_conflict {
+                self.missing(
+                    location,
+                    format!(
+                        "the pickle ports on {} are consecutive, so the plaintext ports cannot be \
+                         inferred; set them in the links",
+                        plain(host)
+                    ),
+                );
             }
         }
-        format!("{}{instance}", self.line_ports.entry(pickles).or_insert(lines))
+
+        let address = self.line_ports.entry(pickle_address).or_insert(plaintext_address);
+        format!("{address}{instance}")
     }
 }
 
@@ -112,13 +145,17 @@ fn url(shard: &str) -> String {
 /// Returns `HOST:PORT` without the instance. Connecting to 0.0.0.0 reaches the local host.
 pub(super) fn address(shard: &str) -> String {
     let (host, port, _) = split_destination(shard);
-    format!("{}:{port}", if ["", "0.0.0.0"].contains(&host) { "127.0.0.1" } else { host })
+    let host = if matches!(host, "" | "0.0.0.0") { "127.0.0.1" } else { host };
+    format!("{host}:{port}")
 }
 
 /// Splits a destination into host, port, and instance (with its leading colon).
 pub(super) fn split_destination(text: &str) -> (&str, &str, &str) {
-    let after_host = text.find(']').unwrap_or(0);
-    let Some(colon) = text[after_host..].find(':').map(|at| after_host + at) else { return (text, "", "") };
+    // Skip the colons within an IPv6 address.
+    let search_start = text.find(']').unwrap_or(0);
+    let Some(offset) = text[search_start..].find(':') else { return (text, "", "") };
+    let colon = search_start + offset;
+
     let rest = &text[colon + 1..];
     let (port, instance) = rest.split_at(rest.find(':').unwrap_or(rest.len()));
     (&text[..colon], port, instance)

@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -6,12 +8,15 @@ use super::*;
 
 impl Host for &[(&str, &str)] {
     fn read(&self, file: &Path) -> io::Result<String> {
-        Ok(self.iter().find(|(name, _)| Path::new(name) == file).ok_or(io::ErrorKind::NotFound)?.1.to_owned())
+        match self.iter().find(|(name, _)| Path::new(name) == file) {
+            Some(&(_, text)) => Ok(text.to_owned()),
+            None => Err(io::ErrorKind::NotFound.into()),
+        }
     }
 
-    fn list(&self, folder: &Path) -> Vec<String> {
-        let inside = self.iter().filter_map(|(name, _)| Path::new(name).strip_prefix(folder).ok());
-        inside.map(|name| name.display().to_string()).collect()
+    fn list(&self, directory: &Path) -> Vec<String> {
+        let entries = self.iter().filter_map(|(name, _)| Path::new(name).strip_prefix(directory).ok());
+        entries.map(|name| name.display().to_string()).collect()
     }
 
     fn addresses(&self, name: &str) -> Vec<IpAddr> {
@@ -21,30 +26,38 @@ impl Host for &[(&str, &str)] {
 
 /// Converts the first of these files. They exist only in memory, so an installed relay cannot be queried about them.
 fn converted(files: &[(&str, &str)]) -> Result<Converted, String> {
-    let choices = Choices { mesh: "m", agent: "a", spool_dir: Path::new("/s/a") };
-    let mut converted = convert(Path::new(files[0].0), &files, choices)?;
-    converted.agents.iter_mut().for_each(|(_, relay)| relay.program = None);
-    Ok(converted)
+    let options = Choices { mesh: "m", agent: "a", spool_dir: Path::new("/s/a") };
+    let (main_file, _) = files[0];
+
+    let mut conversion = convert(Path::new(main_file), &files, options)?;
+    for (_, relay) in &mut conversion.agents {
+        relay.program = None;
+    }
+    Ok(conversion)
 }
 
 fn mesh(text: &str) -> topology::Mesh {
     Topology::parse(&converted(&[("f", text)]).unwrap().text.unwrap()).unwrap()
 }
 
-/// Checks that the topology contains `parts`, ignoring whitespace and quotes, and that exactly the `missing` lines are
-/// not translated.
-fn check(files: &[(&str, &str)], parts: &[&str], missing: &[usize]) {
+/// Checks that the topology contains `parts`, ignoring whitespace and quotes, and that exactly the `untranslated_lines`
+/// are not translated.
+fn check(files: &[(&str, &str)], parts: &[&str], untranslated_lines: &[usize]) {
     let Converted { text, notes, .. } = converted(files).unwrap();
     let text = text.unwrap();
-    let short = text.replace(['"', '\''], "").split_whitespace().collect::<Vec<_>>().join(" ");
-    parts.iter().for_each(|part| assert!(short.contains(part), "`{part}` is not in\n{text}"));
+
+    let normalized_text = text.replace(['"', '\''], "").split_whitespace().collect::<Vec<_>>().join(" ");
+    for part in parts {
+        assert!(normalized_text.contains(part), "`{part}` is not in\n{text}");
+    }
+
     let lines: Vec<usize> = notes.iter().filter(|note| note.is_missing).map(|note| note.at.line).collect();
-    assert_eq!(lines, missing, "{text}");
+    assert_eq!(lines, untranslated_lines, "{text}");
 }
 
 #[test]
 fn each_dialect_keeps_its_meaning() {
-    for (source, dialect, wanted) in [
+    for (source, dialect, expected) in [
         (r"^web\..*$", Posix, "web.**"),
         (r".*\.count$", Posix, "**.count"),
         (r"^(.+)$", PythonAnyCase, "**"),
@@ -60,14 +73,15 @@ fn each_dialect_keeps_its_meaning() {
         (r"^(?!b)a|c", Python, ""),
         (r"(a)\1", Posix, ""),
     ] {
-        let found = Draft::default().condition(&Place::new(Path::new("f"), 1), source, dialect);
-        assert_eq!(String::from_iter(found.map(|it| format!("{}{}", it.pattern(), it.unless()))), wanted);
+        let condition = Draft::default().condition(&Place::new(Path::new("f"), 1), source, dialect);
+        let actual = condition.map(|condition| format!("{}{}", condition.pattern(), condition.unless()));
+        assert_eq!(actual.unwrap_or_default(), expected);
     }
 }
 
 #[test]
 fn a_rewrite_replaces_the_longest_match_or_has_a_note() {
-    for (rewrite, wanted) in [
+    for (rewrite, expected) in [
         (r"^(cpu|cpus) into \^1", "regex ^(cpus|cpu), to: ${1:upper}"),
         (
             r"^(a|ab)(.*) into \_.1\2-\g{2}0\7$",
@@ -77,15 +91,28 @@ fn a_rewrite_replaces_the_longest_match_or_has_a_note() {
     ] {
         check(
             &[("f", &format!("cluster c forward g; rewrite {rewrite}; match * send to c;"))],
-            &[wanted],
+            &[expected],
             &[],
         );
     }
 }
 
-/// A condition of carbon-relay-ng, as its key and its value.
-fn conditions() -> impl Strategy<Value = std::collections::BTreeMap<&'static str, String>> {
+/// The conditions of a carbon-relay-ng route or destination, by key.
+type NgConditions = BTreeMap<&'static str, String>;
+
+fn conditions() -> impl Strategy<Value = NgConditions> {
     prop::collection::btree_map(select(vec!["prefix", "notPrefix", "sub", "notSub"]), "[ab]{1,2}", 0..3)
+}
+
+fn format_ng_options(conditions: &NgConditions) -> String {
+    conditions.iter().map(|(key, value)| format!(" {key}={value}")).collect()
+}
+
+fn satisfies_conditions(name: &str, conditions: &NgConditions) -> bool {
+    conditions.iter().all(|(key, value)| {
+        let is_match = if key.ends_with("fix") { name.starts_with(value) } else { name.contains(value) };
+        if key.starts_with("not") { !is_match } else { is_match }
+    })
 }
 
 proptest! {
@@ -98,9 +125,10 @@ proptest! {
         names in "([ab]{1,4}\n){40}",
     ) {
         let text = format!("cluster x forward x; cluster y forward y; cluster z forward z;{}", statements.concat());
-        let converted = converted(&[("f", &text)]).unwrap();
-        if let Some(text) = &converted.text {
-            let differences = converted.verify(&Topology::parse(text).unwrap(), &names).unwrap().differences;
+        let conversion = converted(&[("f", &text)]).unwrap();
+
+        if let Some(text) = &conversion.text {
+            let differences = conversion.verify(&Topology::parse(text).unwrap(), &names).unwrap().differences;
             prop_assert!(differences.is_empty(), "{differences:?}\n{text}");
         }
     }
@@ -108,31 +136,40 @@ proptest! {
     #[test]
 #[ignore = "slow; tests/run includes it"]
     fn the_conditions_of_carbon_relay_ng_combine(
-        common in conditions(),
-        own in prop::collection::vec((1..4, conditions()), 1..5),
-        (kind, most) in select(vec![("sendFirstMatch", 1), ("sendAllMatch", 9)]),
+        route_conditions in conditions(),
+        destinations in prop::collection::vec((1..4, conditions()), 1..5),
+        (kind, max_receivers) in select(vec![("sendFirstMatch", 1), ("sendAllMatch", 9)]),
         names in prop::collection::vec("[ab]{1,5}", 30),
     ) {
-        let all = Vec::from_iter([(0, common)].into_iter().chain(own));
-        let options = |number: usize| all[number].1.iter().flat_map(|(key, value)| [" ", key, "=", value]).collect::<String>();
-        let destinations = String::from_iter((1..all.len()).map(|it| format!("  h:{}{}", all[it].0, options(it))));
-        let text = format!("listen_addr = ':9'\ninit = ['addRoute sendAllMatch all  h:8', 'addRoute {kind} r{}{destinations}']", options(0));
-        let converted = converted(&[("f", &text)]).unwrap();
-        prop_assert!(converted.verify(&mesh(&text), &names.join("\n")).unwrap().differences.is_empty());
-        let elsewhere = mesh("cluster c forward elsewhere; match * send to c;");
-        for (name, line) in names.iter().zip(converted.verify(&elsewhere, &names.join("\n")).unwrap().differences) {
-            let fits = |number: usize| all[number].1.iter().all(|(key, value)| {
-                key.starts_with("not") != if key.ends_with("fix") { name.starts_with(value) } else { name.contains(value) }
-            });
-            let ports = Vec::from_iter((1..all.len()).filter(|&it| fits(0) && fits(it)).take(most).map(|it| all[it].0));
+        let mut route = format!("addRoute {kind} r{}", format_ng_options(&route_conditions));
+        for (port, conditions) in &destinations {
+            route += &format!("  h:{port}{}", format_ng_options(conditions));
+        }
+        let text = format!("listen_addr = ':9'\ninit = ['addRoute sendAllMatch all  h:8', '{route}']");
+
+        let conversion = converted(&[("f", &text)]).unwrap();
+        prop_assert!(conversion.verify(&mesh(&text), &names.join("\n")).unwrap().differences.is_empty());
+
+        // Every name differs in this mesh, so the report lists all the relay's destinations.
+        let other_mesh = mesh("cluster c forward elsewhere; match * send to c;");
+        let differences = conversion.verify(&other_mesh, &names.join("\n")).unwrap().differences;
+        for (name, line) in names.iter().zip(differences) {
+            let mut ports = Vec::new();
+            for (port, conditions) in &destinations {
+                if satisfies_conditions(name, &route_conditions) && satisfies_conditions(name, conditions) {
+                    ports.push(*port);
+                }
+            }
+            ports.truncate(max_receivers);
+
             let agrees = (1..4).all(|port| line.contains(&format!("h:{port}")) == ports.contains(&port));
             prop_assert!(agrees, "{line}\n{text}");
         }
     }
 
     #[test]
-    fn no_text_makes_it_panic(rest in r"[ -~ä\n]{0,30}|[-\]\[\\(){}^$|?!*+.:,aQg1ä]{1,8}") {
-        for frame in [
+    fn no_text_makes_it_panic(junk in r"[ -~ä\n]{0,30}|[-\]\[\\(){}^$|?!*+.:,aQg1ä]{1,8}") {
+        for template in [
             "cluster c forward @; match * send to c;",
             "cluster c forward g; match @ send to c;",
             "cluster c forward g; rewrite @ into x; rewrite (a) into @; match * send to c;",
@@ -140,7 +177,7 @@ proptest! {
             "listen_addr = '@'\ninit = ['addRewriter /@/ @ -1', 'addRoute sendAllMatch r regex=@  @']",
             "[a]\npattern = @\ndestinations = @\n[b]\ndefault = true\ndestinations = h:2",
         ] {
-            drop(converted(&[("f", &frame.replace('@', &rest))]));
+            drop(converted(&[("f", &template.replace('@', &junk))]));
         }
     }
 }
@@ -190,11 +227,15 @@ fn equal_destinations_share_a_link() {
                 number % shards
             )
         };
-        let links = mesh(&String::from_iter((0..600).map(route))).agents.remove(0).forward;
-        let patterns: usize = links.iter().map(|it| it.takes.patterns.len() + it.takes.rules.len()).sum();
+
+        let text: String = (0..600).map(route).collect();
+        let links = mesh(&text).agents.remove(0).forward;
+        let pattern_count: usize =
+            links.iter().map(|link| link.takes.patterns.len() + link.takes.rules.len()).sum();
+
         // The last would need 55,000 patterns on 100 links.
         assert_eq!(links.len(), if shards == 100 { 600 } else { shards });
-        assert!(patterns < 2000, "{expression}: {patterns}");
+        assert!(pattern_count < 2000, "{expression}: {pattern_count}");
     }
 }
 
@@ -233,8 +274,8 @@ fn each_listener_gets_an_agent_that_can_start() {
 #[test]
 fn no_name_changes_the_form_of_the_file() {
     let text = "cluster no forward a; cluster \"x\u{2028}self_metrics: off\u{2028}#\" forward b; aggregate a send to no \"x\u{2028}self_metrics: off\u{2028}#\";";
-    let written = converted(&[("f", text)]).unwrap().text.unwrap();
-    assert!(written.contains("name: 'no'") && !written.contains('\u{2028}'), "{written}");
+    let topology = converted(&[("f", text)]).unwrap().text.unwrap();
+    assert!(topology.contains("name: 'no'") && !topology.contains('\u{2028}'), "{topology}");
     assert!(mesh(text).self_metrics);
 }
 
@@ -273,12 +314,14 @@ fn carbon_reads_its_default_instance_and_its_own_rules_file() {
 
 #[test]
 fn each_instance_of_carbon_gets_an_agent() {
-    let caches = Vec::from_iter((0..48).map(|number| format!("h{}:2{}04:{number}", number / 8, number % 8)))
-        .join(", ");
+    let caches: Vec<_> =
+        (0..48).map(|number| format!("h{}:2{}04:{number}", number / 8, number % 8)).collect();
+    let caches = caches.join(", ");
     let text = format!(
         "[relay]\nPICKLE_RECEIVER_PORT = 0\n[relay:front]\nRELAY_METHOD = constant\nDESTINATIONS = 127.0.0.1:2414\n[relay:fan]\n\
          LINE_RECEIVER_PORT = 2400\nPICKLE_RECEIVER_PORT = 2414\nRELAY_METHOD = consistent-hashing\nREPLICATION_FACTOR = 2\nDESTINATIONS = {caches}"
     );
+
     check(
         &[("f", &text)],
         &["to: graphite://127.0.0.1:2400 a-fan:", "h5:2703:47], hash: carbon_ch, replicas: 2"],
@@ -305,12 +348,14 @@ fn an_aggregator_stays_in_front() {
         )
     };
     let rules = ("aggregation-rules.conf", "all (60) = sum a.*");
+
     check(&[("f", &carbon("h:2104", "localhost:2004")), rules], &["to: graphite://h:2103"], &[]);
     check(
         &[("f", &carbon("localhost:2024", "h:2104")), rules],
         &["`DESTINATIONS = 127.0.0.1:12003`", "pickle: 127.0.0.1:12003", "[h:2103]"],
         &[4],
     );
+
     let ng = "[init]\ncmds = ['addBlock sub x', 'addAgg sum a b 1 2', 'addRoute sendAllMatch r  h:1']";
     check(&[("f", ng)], &["remove the routes `r`", "graphite: 127.0.0.1:12003", "dir: /s/a forward:"], &[2]);
 }
@@ -331,6 +376,7 @@ old = '/^s\.(?P<host>[^.]+)/'
 new = '${HOST}.${1}.${{host}}_a.${1}_b'
 not = 'keep'
 max = -1"#;
+
     check(
         &[("f", text), ("/proc/sys/kernel/hostname", "here.example\n")],
         &[
@@ -346,7 +392,7 @@ max = -1"#;
 
 #[test]
 fn errors_include_their_location() {
-    for (text, fault) in [
+    for (text, expected) in [
         ("mesh: m", "f is not a relay configuration"),
         ("cluster a forward b;\nmatch * send to a", "f:2: missing `;` at the end of the statement"),
         ("match * send to a;", "f:1: cluster `a` is not defined before this statement"),
@@ -355,8 +401,8 @@ fn errors_include_their_location() {
         ("[relay]\n", "f:1: the relay routes by rules"),
         ("[a]\npattern = a\ndestinations = b:1", "f:1: no rule has `default = true`"),
     ] {
-        let found = converted(&[("f", text)]).unwrap_err();
-        assert!(found.starts_with(fault), "{found}");
+        let error = converted(&[("f", text)]).unwrap_err();
+        assert!(error.starts_with(expected), "{error}");
     }
 }
 
@@ -370,7 +416,7 @@ fn an_early_blacklist_of_ng_is_a_table() {
 fn a_tag_from_a_rewrite_is_reported_where_the_relay_reads_it() {
     let clusters =
         "cluster f forward a b; cluster r carbon_ch a b; cluster any any_of a b; cluster one any_of a;";
-    for (rest, missing) in [
+    for (statements, untranslated_lines) in [
         ("match * send to r;", &[2][..]),
         ("match * send to any;", &[2]),
         ("match cpu$ send to f;", &[2]),
@@ -378,28 +424,40 @@ fn a_tag_from_a_rewrite_is_reported_where_the_relay_reads_it() {
         ("rewrite ^(.*) into \\1.x; match * send to f;", &[2]),
         (r"rewrite ^old into new; match ^web[0-9]\..* send to f; match * send to one;", &[]),
     ] {
-        check(&[("f", &format!("{clusters} rewrite ^(.*)$ into \"\\\\1;dc=eu\";\n{rest}"))], &[], missing);
+        check(
+            &[("f", &format!("{clusters} rewrite ^(.*)$ into \"\\\\1;dc=eu\";\n{statements}"))],
+            &[],
+            untranslated_lines,
+        );
     }
+
     let using = format!("{clusters} match (.*) route using \"\\\\1;a=b\" send to r;");
     check(&[("f", &using)], &[], &[1]);
-    let verified = converted(&[("f", &using)]).unwrap().verify(&mesh(&using), "a.b").unwrap();
-    assert!(verified.failure.unwrap().contains("cannot simulate f:1"));
+
+    let report = converted(&[("f", &using)]).unwrap().verify(&mesh(&using), "a.b").unwrap();
+    assert!(report.failure.unwrap().contains("cannot simulate f:1"));
 }
 
 #[test]
 fn verify_reports_what_it_did_not_test() {
     let text =
         "cluster c forward g;\nrewrite ^old into web;\nmatch ^web send to c stop;\nmatch ^db send to c;";
-    let converted = converted(&[("f", text)]).unwrap();
-    let edited = converted.text.as_ref().unwrap().replace("- { clean", "- { drop: tmp.* }\n      - { clean");
-    let verify = |names| converted.verify(&Topology::parse(&edited).unwrap(), names).unwrap();
+    let conversion = converted(&[("f", text)]).unwrap();
+    let edited_text =
+        conversion.text.as_ref().unwrap().replace("- { clean", "- { drop: tmp.* }\n      - { clean");
+    let verify = |names| conversion.verify(&Topology::parse(&edited_text).unwrap(), names).unwrap();
+
     let Verified { notes, failure, .. } = verify("./web/a.wsp");
-    let places = Vec::from_iter(notes.iter().filter_map(|note| Some(note.split_once(": not verified")?.0)));
-    assert_eq!((places, failure), (vec!["f:2", "f:4", "agents.a"], None));
+    let locations: Vec<_> =
+        notes.iter().filter_map(|note| Some(note.split_once(": not verified")?.0)).collect();
+    assert_eq!(locations, ["f:2", "f:4", "agents.a"]);
+    assert_eq!(failure, None);
+
     assert_eq!(verify("old.a\ndb.a\ntmp.a").notes, ["read 3 names, such as `old.a`"]);
     assert!(verify("other.a").failure.unwrap().starts_with("nothing was verified"));
-    let elsewhere = mesh("cluster c forward elsewhere; match ^web send to c;");
-    assert!(converted.verify(&elsewhere, r#"["web.a"]"#).unwrap().failure.unwrap().contains("differently"));
+
+    let other_mesh = mesh("cluster c forward elsewhere; match ^web send to c;");
+    assert!(conversion.verify(&other_mesh, r#"["web.a"]"#).unwrap().failure.unwrap().contains("differently"));
 }
 
 #[test]

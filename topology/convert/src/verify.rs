@@ -14,7 +14,7 @@ use topology::model::{Agent, Database, Link, Pattern, QueueLink, Routes, Ruling,
 use topology::names::plain;
 use topology::{Mesh, Topology};
 
-use super::condition::Names;
+use super::condition::{Condition, Names};
 use super::relay::{Relay, Step};
 use super::target::address;
 use super::{Converted, Place};
@@ -23,8 +23,8 @@ use super::{Converted, Place};
 const NAMES_AT_ONCE: usize = 50_000;
 const DIFFERENT: &str =
     "the topology handles some names differently from the relay; fix it, then verify it with --against FILE";
-const WRONG_ROOT: &str = "no name matches a route, so the paths may start in the wrong directory; run \
-    `find . -name '*.wsp'` in Graphite's data directory, or add a name for each route";
+const WRONG_ROOT: &str = "no name matches a route, so the paths may start in the wrong directory; run `find \
+    . -name '*.wsp'` in Graphite's data directory, or add a name for each route";
 const ALL_DROPPED: &str =
     "nothing was verified because the relay drops all these names; list the names as the senders write them";
 
@@ -49,131 +49,188 @@ impl Converted {
     ///
     /// # Errors
     ///
-    /// Fails if `names` is empty or in an unknown format, or if a converted agent is missing from `mesh`.
-    pub fn verify(&self, mesh: &Mesh, names: &str) -> Result<Verified, String> {
-        let has_paths = names.contains(".wsp");
-        let names = names::read(names)?;
-        let names = Vec::from_iter(names.iter().map(String::as_str));
-        let generated = self.text.as_deref().and_then(|text| Topology::parse(text).ok());
-        let (mut verified, mut is_any_routed) = (Verified::default(), false);
-        verified.notes.push(format!("read {} names, such as `{}`", names.len(), plain(names[0])));
-        for (name, relay) in &self.agents {
-            let agent = mesh.agent(name).map_err(|error| error.to_string())?;
-            let (earlier, mut sources) = (verified.differences.len(), BTreeSet::new());
-            for names in names.chunks(NAMES_AT_ONCE) {
-                let (wanted, source) = self.ask(relay, agent, names).unwrap_or_else(|why| {
-                    verified.failure = self.misrouted.as_ref().map(|at| not_simulated(at, &why));
-                    let mut patterns = HashMap::new();
-                    let answers =
-                        names.iter().map(|name| stepped(relay, name, &mut patterns, drop)).collect();
-                    (answers, format!("Packetboat's simulation of the translated statements; {why}"))
-                });
-                is_any_routed |= wanted.iter().any(|places| !places.is_empty());
-                sources.insert(source);
-                for ((metric, wanted), found) in names.iter().zip(wanted).zip(routed(agent, names)) {
-                    if wanted != found {
-                        let [wanted, found] = [wanted, found].map(|places| shown(&places, metric));
-                        verified.differences.push(format!("{metric}\trelay: {wanted}\t{name}: {found}"));
-                    }
+    /// Fails if `input` is empty or in an unknown format, or if a converted agent is missing from `mesh`.
+    pub fn verify(&self, mesh: &Mesh, input: &str) -> Result<Verified, String> {
+        let has_paths = input.contains(".wsp");
+        let names = names::read(input)?;
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let generated_mesh = self.text.as_deref().and_then(|text| Topology::parse(text).ok());
+
+        let mut report = Verified::default();
+        report.notes.push(format!("read {} names, such as `{}`", names.len(), plain(names[0])));
+
+        let mut is_any_routed = false;
+        for (agent_name, relay) in &self.agents {
+            let agent = mesh.agent(agent_name).map_err(|error| error.to_string())?;
+            is_any_routed |= self.compare_routing(relay, agent, &names, &mut report);
+
+            let unused_steps = coverage::unused_steps(relay, &names);
+            if has_paths && coverage::misses_all_routes(relay, &unused_steps) {
+                report.failure.get_or_insert(WRONG_ROOT.to_owned());
+            }
+            report.notes.extend(coverage::of_relay(relay, unused_steps));
+
+            if let Some(generated_mesh) = &generated_mesh
+                && let Ok(generated_agent) = generated_mesh.agent(agent_name)
+            {
+                report.notes.extend(coverage::of_edits(agent, generated_agent, &names));
+            }
+        }
+
+        // Agents that replace the same relay have the same steps.
+        let mut unique_notes = BTreeSet::new();
+        report.notes.retain(|note| unique_notes.insert(note.clone()));
+
+        if !report.differences.is_empty() {
+            report.failure.get_or_insert(DIFFERENT.to_owned());
+        } else if !is_any_routed {
+            report.failure.get_or_insert(ALL_DROPPED.to_owned());
+        }
+        Ok(report)
+    }
+
+    /// Adds the differences between `relay` and `agent`, and a summary, to `report`. Returns whether the relay routes
+    /// any of the `names`.
+    fn compare_routing(&self, relay: &Relay, agent: &Agent, names: &[&str], report: &mut Verified) -> bool {
+        let agent_name = &agent.name;
+        let mut is_any_routed = false;
+        let mut equal_count = 0_usize;
+        let mut sources = BTreeSet::new();
+
+        for chunk in names.chunks(NAMES_AT_ONCE) {
+            let (relay_results, source) = match self.ask(relay, agent, chunk) {
+                Ok(response) => response,
+                Err(reason) => {
+                    report.failure = self.misrouted.as_ref().map(|location| not_simulated(location, &reason));
+                    let mut patterns = PatternCache::default();
+                    let results =
+                        chunk.iter().map(|name| stepped(relay, name, &mut patterns, |_| {})).collect();
+                    (results, format!("Packetboat's simulation of the translated statements; {reason}"))
+                }
+            };
+            is_any_routed |= relay_results.iter().any(|destinations| !destinations.is_empty());
+            sources.insert(source);
+
+            let agent_results = routed(agent, chunk);
+            for ((name, expected), actual) in chunk.iter().zip(relay_results).zip(agent_results) {
+                if expected == actual {
+                    equal_count += 1;
+                } else {
+                    let expected = shown(&expected, name);
+                    let actual = shown(&actual, name);
+                    report.differences.push(format!("{name}\trelay: {expected}\t{agent_name}: {actual}"));
                 }
             }
-            let (all, source) = (names.len(), Vec::from_iter(sources).join(" and "));
-            let same = all - (verified.differences.len() - earlier);
-            verified.summary.push(format!(
-                "{name}: {same} of {all} names have the same destinations and new names as with {source}"
-            ));
-            let unused = coverage::unused_steps(relay, &names);
-            if has_paths && coverage::misses_all_routes(relay, &unused) {
-                verified.failure.get_or_insert(WRONG_ROOT.to_owned());
-            }
-            verified.notes.extend(coverage::of_relay(relay, unused));
-            if let Some(generated) = generated.as_ref().and_then(|mesh| mesh.agent(name).ok()) {
-                verified.notes.extend(coverage::of_edits(agent, generated, &names));
-            }
         }
-        // Agents that replace the same relay have the same steps.
-        let mut seen = BTreeSet::new();
-        verified.notes.retain(|note| seen.insert(note.clone()));
-        if !verified.differences.is_empty() {
-            verified.failure.get_or_insert(DIFFERENT.to_owned());
-        } else if !is_any_routed {
-            verified.failure.get_or_insert(ALL_DROPPED.to_owned());
-        }
-        Ok(verified)
+
+        let total = names.len();
+        let sources = sources.into_iter().collect::<Vec<_>>().join(" and ");
+        report.summary.push(format!(
+            "{agent_name}: {equal_count} of {total} names have the same destinations and new names as with \
+             {sources}"
+        ));
+        is_any_routed
     }
 
     /// Returns the installed relay's destinations for each name and the relay's name, or the reason why it cannot.
     fn ask(&self, relay: &Relay, agent: &Agent, names: &[&str]) -> Result<(Vec<Places>, String), String> {
         let program = relay.program.as_ref().ok_or("the relay itself was not queried")?;
         match program.ask(names, &agent.rules, &self.line_ports) {
-            Ok(answers) => Ok((answers, program.name().to_owned())),
-            Err(why) => Err(format!("{} failed: {why}", program.name())),
+            Ok(results) => Ok((results, program.name().to_owned())),
+            Err(reason) => Err(format!("{} failed: {reason}", program.name())),
         }
     }
 }
 
-/// Simulates the steps of `relay`, and calls `applied` with the index of each step that applies. `patterns` caches the
-/// compiled patterns.
+/// The compiled patterns of a relay, keyed by their text. An invalid pattern is `None`, and matches nothing.
+#[derive(Default)]
+struct PatternCache<'r>(HashMap<&'r str, Option<Pattern>>);
+
+impl<'r> PatternCache<'r> {
+    fn matches_condition(&mut self, condition: &'r Condition, name: &[u8]) -> bool {
+        condition.all.iter().all(|pattern| self.matches_pattern(pattern, name))
+            && !condition.none.iter().any(|pattern| self.matches_pattern(pattern, name))
+    }
+
+    fn matches_pattern(&mut self, pattern: &'r Names, name: &[u8]) -> bool {
+        let matcher = self.0.entry(pattern.as_ref()).or_insert_with_key(|text| Pattern::parse(text).ok());
+        matcher.as_ref().is_some_and(|matcher| matcher.matches(name))
+    }
+}
+
+/// Simulates the steps of `relay`, and calls `on_applied` with the index of each step that applies.
 fn stepped<'r>(
     relay: &'r Relay,
     name: &str,
-    patterns: &mut HashMap<&'r str, Option<Pattern>>,
-    mut applied: impl FnMut(usize),
+    patterns: &mut PatternCache<'r>,
+    mut on_applied: impl FnMut(usize),
 ) -> Places {
-    let (mut name, mut places) = (name.as_bytes().to_vec(), Places::new());
-    for (number, step) in relay.steps.iter().enumerate() {
-        let mut fits = |names: &'r Names| {
-            let pattern = patterns.entry(names.as_ref()).or_insert_with_key(|text| Pattern::parse(text).ok());
-            pattern.as_ref().is_some_and(|pattern| pattern.matches(&name))
-        };
+    let mut name = name.as_bytes().to_vec();
+    let mut destinations = Places::new();
+
+    for (index, step) in relay.steps.iter().enumerate() {
         match step {
             Step::Change(_, _, rules) => {
                 if rules.iter().any(|rule| rule.takes(&name)) {
-                    applied(number);
+                    on_applied(index);
                 }
-                if let Ruling::Passed(new) = try_rules(rules, &name).0 {
-                    name = new.into_owned();
+                if let (Ruling::Passed(new_name), _) = try_rules(rules, &name) {
+                    name = new_name.into_owned();
                 }
             }
-            Step::Send { when, .. } if !when.all.iter().all(&mut fits) || when.none.iter().any(&mut fits) => {
-            }
-            Step::Send { targets, stops, .. } => {
-                applied(number);
-                let keeps = |link: &&Link| {
-                    link.ring.as_ref().is_none_or(|it| it.ring.shards_of(&name) >> it.shard & 1 == 1)
-                };
-                places.extend(
-                    targets.iter().flat_map(|it| &it.links).filter(keeps).map(|link| end_of(link, &name)),
-                );
+            Step::Send { when: condition, targets, stops, .. } => {
+                if !patterns.matches_condition(condition, &name) {
+                    continue;
+                }
+
+                on_applied(index);
+                for link in targets.iter().flat_map(|target| &target.links) {
+                    if hashes_to_link(&name, link) {
+                        destinations.insert(end_of(link, &name));
+                    }
+                }
                 if *stops {
                     break;
                 }
             }
         }
     }
-    places
+    destinations
+}
+
+/// Whether `name` belongs to the shard of `link`. A link without a ring receives every name.
+fn hashes_to_link(name: &[u8], link: &Link) -> bool {
+    let Some(ring_shard) = &link.ring else { return true };
+    ring_shard.ring.shards_of(name) & (1 << ring_shard.shard) != 0
 }
 
 /// Returns the destinations to which `agent` routes each name.
 fn routed(agent: &Agent, names: &[&str]) -> Vec<Places> {
-    let links = agent.forward.iter().enumerate();
-    let routes = Routes::new(&Vec::from_iter(links.map(|(link, it)| QueueLink {
-        link,
-        takes: it.takes.clone(),
-        ring: it.ring.clone(),
-    })));
-    let places = |name: &&str| {
-        let Ruling::Passed(name) = try_rules(&agent.rules, name.as_bytes()).0 else { return Places::new() };
-        routes.links_for(&name).iter().map(|(link, name)| end_of(&agent.forward[*link], name)).collect()
-    };
-    names.iter().map(places).collect()
+    let mut links = Vec::new();
+    for (index, link) in agent.forward.iter().enumerate() {
+        links.push(QueueLink { link: index, takes: link.takes.clone(), ring: link.ring.clone() });
+    }
+    let routes = Routes::new(&links);
+
+    let mut results = Vec::new();
+    for name in names {
+        let mut destinations = Places::new();
+        if let (Ruling::Passed(new_name), _) = try_rules(&agent.rules, name.as_bytes()) {
+            for (index, final_name) in routes.links_for(&new_name) {
+                destinations.insert(end_of(&agent.forward[index], &final_name));
+            }
+        }
+        results.push(destinations);
+    }
+    results
 }
 
 /// Returns a metric's destination on `link`, assuming that all receivers are up.
 fn end_of(link: &Link, name: &[u8]) -> (String, String) {
     let receiver = match link.upstream.database() {
-        Some(Database::Graphite(it)) => {
-            it.endpoints[it.spread.first_choice(name, it.endpoints.len())].to_string()
+        Some(Database::Graphite(graphite)) => {
+            let index = graphite.spread.first_choice(name, graphite.endpoints.len());
+            graphite.endpoints[index].to_string()
         }
         _ => link.name.clone(),
     };
@@ -182,17 +239,31 @@ fn end_of(link: &Link, name: &[u8]) -> (String, String) {
 
 /// Normalizes the receiver address for comparison.
 fn place(receiver: &str, name: &str) -> (String, String) {
-    let receiver =
+    let mut receiver =
         if receiver.contains(':') { address(receiver).to_lowercase() } else { receiver.to_owned() };
-    (receiver.parse::<SocketAddr>().map_or(receiver, |it| it.to_string()), name.to_owned())
+    if let Ok(socket) = receiver.parse::<SocketAddr>() {
+        receiver = socket.to_string();
+    }
+    (receiver, name.to_owned())
 }
 
-fn not_simulated(at: &Place, why: &str) -> String {
+fn not_simulated(location: &Place, reason: &str) -> String {
     let fix = "rewrite that statement, or run this where the relay can be queried";
-    format!("the topology is not verified because Packetboat cannot simulate {at}, and {why}; {fix}")
+    format!("the topology is not verified because Packetboat cannot simulate {location}, and {reason}; {fix}")
 }
 
-fn shown(places: &Places, old: &str) -> String {
-    let each = places.iter().map(|(to, new)| if new == old { to.clone() } else { format!("{to} as {new}") });
-    if places.is_empty() { "dropped".to_owned() } else { Vec::from_iter(each).join(", ") }
+fn shown(destinations: &Places, old_name: &str) -> String {
+    if destinations.is_empty() {
+        return "dropped".to_owned();
+    }
+
+    let mut entries = Vec::new();
+    for (receiver, new_name) in destinations {
+        if new_name == old_name {
+            entries.push(receiver.clone());
+        } else {
+            entries.push(format!("{receiver} as {new_name}"));
+        }
+    }
+    entries.join(", ")
 }

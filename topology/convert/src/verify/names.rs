@@ -19,23 +19,33 @@ pub(super) fn read(text: &str) -> Result<Vec<String>, String> {
                 .to_owned(),
         );
     }
-    let entries = if text.trim_start().starts_with(['[', '{']) { json(&text)? } else { lines(&text)? };
-    let files = Vec::from_iter(entries.iter().filter_map(|entry| without_extension(entry)));
+
+    let is_json = text.trim_start().starts_with(['[', '{']);
+    let entries = if is_json { json(&text)? } else { lines(&text)? };
+    let files: Vec<_> = entries.iter().filter_map(|entry| without_extension(entry)).collect();
     let root = shared_root(&files);
+
     // Without `-name`, `find` also lists the directories.
     let directories: HashSet<&str> =
         files.iter().flat_map(|file| file.match_indices('/').map(|(end, _)| &file[..end])).collect();
-    let entries = entries.iter().filter(|entry| !directories.contains(entry.trim_end_matches('/')));
-    let names = entries.map(|entry| name(entry, root)).collect::<Result<Vec<_>, _>>()?;
+    let mut names = Vec::new();
+    for entry in &entries {
+        if !directories.contains(entry.trim_end_matches('/')) {
+            names.push(name(entry, root)?);
+        }
+    }
     if names.is_empty() {
         return Err(format!("no metric names to verify; {FORMATS}"));
     }
+
     // A real database has a few odd names, but a list in another format consists of them.
-    let odd = Vec::from_iter(names.iter().filter(|name| is_odd(name)));
-    if odd.len() * 2 >= names.len() {
-        let (count, all, example) = (odd.len(), names.len(), plain(odd[0]));
+    let odd_names: Vec<_> = names.iter().filter(|name| is_odd(name)).collect();
+    let count = odd_names.len();
+    let total = names.len();
+    if count * 2 >= total {
+        let example = plain(odd_names[0]);
         return Err(format!(
-            "{count} of {all} entries do not look like metric names, such as `{example}`; {FORMATS}"
+            "{count} of {total} entries do not look like metric names, such as `{example}`; {FORMATS}"
         ));
     }
     Ok(names)
@@ -51,13 +61,24 @@ fn json(text: &str) -> Result<Vec<String>, String> {
 }
 
 fn lines(text: &str) -> Result<Vec<String>, String> {
-    let lines = text.lines().flat_map(|line| line.split('\r')).map(str::trim).zip(1..);
-    let read = |(line, number): (&str, usize)| {
-        entry(line).ok_or_else(|| {
-            format!("line {number} of the names is not understood: `{}`; {FORMATS}", plain(line))
-        })
-    };
-    lines.filter(|(line, _)| !["", "#"].contains(line) && !line.starts_with("# ")).map(read).collect()
+    let lines = text.lines().flat_map(|line| line.split('\r')).map(str::trim);
+
+    let mut entries = Vec::new();
+    for (line, number) in lines.zip(1_usize..) {
+        let is_comment = line == "#" || line.starts_with("# ");
+        if line.is_empty() || is_comment {
+            continue;
+        }
+
+        let Some(entry) = entry(line) else {
+            return Err(format!(
+                "line {number} of the names is not understood: `{}`; {FORMATS}",
+                plain(line)
+            ));
+        };
+        entries.push(entry);
+    }
+    Ok(entries)
 }
 
 /// Reads a JSON string, a single word, or the name in a metric line.
@@ -65,11 +86,20 @@ fn entry(line: &str) -> Option<String> {
     if line.starts_with('"') {
         return serde_json::from_str(line.trim_end_matches(',')).ok();
     }
+
     // `packetboat tap` prints the sender and the input before the metric line.
-    let tapped = line.splitn(3, '\t').nth(2).filter(|metric| metric.contains(' '));
-    let mut words = tapped.unwrap_or(line).split_whitespace();
-    let name = words.next().filter(|name| !name.starts_with("[\""))?;
-    words.take(2).all(|word| word == "N" || word.parse::<f64>().is_ok()).then(|| name.to_owned())
+    let metric_line = match line.splitn(3, '\t').nth(2) {
+        Some(last_column) if last_column.contains(' ') => last_column,
+        _ => line,
+    };
+
+    let mut words = metric_line.split_whitespace();
+    let name = words.next()?;
+    let has_numeric_fields = words.take(2).all(|word| word == "N" || word.parse::<f64>().is_ok());
+    if name.starts_with("[\"") || !has_numeric_fields {
+        return None;
+    }
+    Some(name.to_owned())
 }
 
 fn without_extension(entry: &str) -> Option<&str> {
@@ -78,8 +108,9 @@ fn without_extension(entry: &str) -> Option<&str> {
 
 /// Returns the start of `path` up to and including its first `whisper/` directory.
 fn root_of(path: &str) -> Option<&str> {
-    let (at, name) = path.match_indices("whisper/").find(|(at, _)| *at == 0 || path[..*at].ends_with('/'))?;
-    Some(&path[..at + name.len()])
+    let (start, directory) =
+        path.match_indices("whisper/").find(|(start, _)| *start == 0 || path[..*start].ends_with('/'))?;
+    Some(&path[..start + directory.len()])
 }
 
 /// Returns the `whisper/` directory that contains all `files`. Otherwise `whisper` in a relative path is a name segment.
@@ -88,25 +119,38 @@ fn shared_root<'f>(files: &[&'f str]) -> Option<&'f str> {
 }
 
 fn name(entry: &str, shared_root: Option<&str>) -> Result<String, String> {
-    let error = |what: &str| format!("`{}` {what}", plain(entry));
+    let error = |problem: &str| format!("`{}` {problem}", plain(entry));
+
     let mut name = entry.to_owned();
     if let Some(path) = without_extension(entry) {
         let is_outside = path.starts_with(['/', '~']) || path.starts_with("../") || path.contains(":/");
-        let root = if is_outside { root_of(path) } else { shared_root.or(Some("")) };
-        let root = root.ok_or_else(|| {
-            error("does not show where the metric name starts; run `find . -name '*.wsp'` in Graphite's data directory")
-        })?;
-        name = Vec::from_iter(path[root.len()..].split(['/', '.']).filter(|it| !it.is_empty())).join(".");
+        let root = if is_outside {
+            root_of(path).ok_or_else(|| {
+                error(
+                    "does not show where the metric name starts; run `find . -name '*.wsp'` in Graphite's \
+                     data directory",
+                )
+            })?
+        } else {
+            shared_root.unwrap_or("")
+        };
+
+        let segments: Vec<_> =
+            path[root.len()..].split(['/', '.']).filter(|segment| !segment.is_empty()).collect();
+        name = segments.join(".");
     }
+
     // Carbon stores a tagged series below two directories that are named after its hash.
     if let ["_tagged", _, _, series] = name.splitn(4, '.').collect::<Vec<_>>()[..] {
         if !series.contains(';') {
             return Err(error(
-                "is only the hash of a tagged series; remove the `_tagged` entries, and get those names from Graphite's /tags/findSeries",
+                "is only the hash of a tagged series; remove the `_tagged` entries, and get those names \
+                 from Graphite's /tags/findSeries",
             ));
         }
         name = series.replace("_DOT_", ".");
     }
+
     if name.is_empty() || name.contains(|char: char| char.is_whitespace() || char.is_control()) {
         return Err(error(
             "is empty or contains whitespace, so a relay cannot receive it; remove it from the names",
@@ -118,10 +162,12 @@ fn name(entry: &str, shared_root: Option<&str>) -> Result<String, String> {
 /// Whether `name` looks like markup, CSV, StatsD, a query, a file path, a number or a JSON `null`.
 fn is_odd(name: &str) -> bool {
     let path = name.split(';').next().unwrap_or_default();
-    path.contains(['"', '\'', '`', '<', '{', '[', '*', ',', '|', '\\'])
-        || path.split_once('/').is_some_and(|(first, _)| !first.trim_start_matches('.').contains('.'))
-        || !path.contains(char::is_alphabetic)
-        || path == "null"
+    let has_foreign_syntax = path.contains(['"', '\'', '`', '<', '{', '[', '*', ',', '|', '\\']);
+    let is_file_path =
+        path.split_once('/').is_some_and(|(first, _)| !first.trim_start_matches('.').contains('.'));
+    let has_letters = path.contains(char::is_alphabetic);
+
+    has_foreign_syntax || is_file_path || !has_letters || path == "null"
 }
 
 #[cfg(test)]
@@ -167,7 +213,9 @@ mod tests {
             (&["_tagged/1a2/b3c/1a2b3c.wsp"], "only the hash"),
             (&["\"a b\""], "whitespace"),
         ] {
-            texts.iter().for_each(|text| assert!(read(text).unwrap_err().contains(error), "{text}"));
+            for text in texts {
+                assert!(read(text).unwrap_err().contains(error), "{text}");
+            }
         }
     }
 }

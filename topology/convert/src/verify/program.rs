@@ -29,84 +29,123 @@ impl Program {
         &self,
         names: &[&str],
         rules: &[Rule],
-        line_ports: &HashMap<String, String>,
+        plaintext_addresses: &HashMap<String, String>,
     ) -> Result<Vec<Places>, String> {
-        let answers = match self {
+        let results = match self {
             Self::CRelay(file) => c_relay(file, names, rules)?,
-            Self::Carbon { file, instance, rules } => {
-                let ask = |python| {
-                    let mut command = Command::new(python);
-                    command
-                        .args(["-Xutf8", "-c", include_str!("carbon.py")])
-                        .arg(file)
-                        .arg(instance)
-                        .arg(rules);
-                    run(&mut command, &names.join("\n"))
-                };
-                let output = PYTHONS[1..]
-                    .iter()
-                    .fold(ask(PYTHONS[0]), |done, python| done.or_else(|_| ask(python)))?;
-                let places = |line: &str| {
-                    let (name, shards) = line.split_once(' ').unwrap_or_default();
-                    shards
-                        .split_whitespace()
-                        .map(|it| place(line_ports.get(it).map_or(it, String::as_str), name))
-                        .collect()
-                };
-                output.lines().map(places).collect()
+            Self::Carbon { file, instance, rules: rules_file } => {
+                let output = run_carbon_router(file, instance, rules_file, names)?;
+                output.lines().map(|line| parse_carbon_result(line, plaintext_addresses)).collect()
             }
         };
-        if answers.len() == names.len() { Ok(answers) } else { Err("unrecognized output format".to_owned()) }
+
+        if results.len() != names.len() {
+            return Err("unrecognized output format".to_owned());
+        }
+        Ok(results)
     }
+}
+
+/// Runs `carbon.py` with each Python interpreter until one succeeds, and returns its output.
+fn run_carbon_router(
+    file: &Path,
+    instance: &str,
+    rules_file: &Path,
+    names: &[&str],
+) -> Result<String, String> {
+    let input = names.join("\n");
+
+    let mut last_error = String::new();
+    for python in PYTHONS {
+        let mut command = Command::new(python);
+        command.args(["-Xutf8", "-c", include_str!("carbon.py")]).arg(file).arg(instance).arg(rules_file);
+        match run(&mut command, &input) {
+            Ok(output) => return Ok(output),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+/// Parses an output line of `carbon.py`: the new name, followed by its shards.
+fn parse_carbon_result(line: &str, plaintext_addresses: &HashMap<String, String>) -> Places {
+    let (name, shards) = line.split_once(' ').unwrap_or_default();
+
+    let mut destinations = Places::new();
+    for shard in shards.split_whitespace() {
+        let receiver = plaintext_addresses.get(shard).map_or(shard, String::as_str);
+        destinations.insert(place(receiver, name));
+    }
+    destinations
 }
 
 /// Unlike the running relay, test mode neither sanitizes names nor strips tags, so this function does both.
 fn c_relay(file: &Path, names: &[&str], rules: &[Rule]) -> Result<Vec<Places>, String> {
-    let clean = rules.iter().find(|rule| matches!(rule.action, Action::Clean(_))).cloned();
-    let names =
-        Vec::from_iter(names.iter().map(|name| match try_rules(clean.as_slice(), name.as_bytes()).0 {
-            Ruling::Passed(name) => String::from_utf8_lossy(&name).into_owned(),
-            Ruling::Dropped => String::new(),
-        }));
-    let names = names.iter().map(|name| name.split_at(name.find(';').unwrap_or(name.len())));
-    let ask =
-        |input: &str| run(Command::new("carbon-c-relay").args(["-t", "-w", "1", "-f"]).arg(file), input);
+    let clean_rule = rules.iter().find(|rule| matches!(rule.action, Action::Clean(_))).cloned();
+    let clean_names: Vec<_> = names
+        .iter()
+        .map(|name| match try_rules(clean_rule.as_slice(), name.as_bytes()) {
+            (Ruling::Passed(name), _) => String::from_utf8_lossy(&name).into_owned(),
+            (Ruling::Dropped, _) => String::new(),
+        })
+        .collect();
+    let paths_and_tags: Vec<_> =
+        clean_names.iter().map(|name| name.split_at(name.find(';').unwrap_or(name.len()))).collect();
+
     // The configuration and an empty line come first.
-    let first = ask(&format!("{SEPARATOR} {POINT}\n"))?;
-    let separator = first.rsplit("\n\n").next().unwrap_or_default();
-    let input =
-        String::from_iter(names.clone().map(|(path, _)| format!("{SEPARATOR} {POINT}\n{path} {POINT}\n")));
-    let places = |(answer, (path, tags)): (&str, (&str, &str))| {
-        let (mut name, mut places) = (path, Places::new());
-        for line in answer.lines() {
-            if line.starts_with("    into(") {
-                name = line.rsplit(" -> ").next().unwrap_or_default();
-            } else if let Some(shard) = line
-                .strip_prefix("        ")
-                .filter(|it| !it.contains(' ') && !["match", "/dev/null"].contains(it))
-            {
-                places.insert(place(shard, &format!("{name}{tags}")));
-            }
-        }
-        places
-    };
-    Ok(ask(&input)?.split(separator).skip(1).zip(names).map(places).collect())
+    let separator_output = run_c_relay_test_mode(file, &format!("{SEPARATOR} {POINT}\n"))?;
+    let separator = separator_output.rsplit("\n\n").next().unwrap_or_default();
+
+    let mut input = String::new();
+    for (path, _) in &paths_and_tags {
+        input += &format!("{SEPARATOR} {POINT}\n{path} {POINT}\n");
+    }
+    let output = run_c_relay_test_mode(file, &input)?;
+
+    let results = output.split(separator).skip(1).zip(paths_and_tags);
+    Ok(results.map(|(result, (path, tags))| parse_c_relay_result(result, path, tags)).collect())
 }
 
+fn run_c_relay_test_mode(file: &Path, input: &str) -> Result<String, String> {
+    run(Command::new("carbon-c-relay").args(["-t", "-w", "1", "-f"]).arg(file), input)
+}
+
+/// Parses the output of `carbon-c-relay -t` for `path`, and appends `tags` to the resulting names.
+fn parse_c_relay_result(result: &str, path: &str, tags: &str) -> Places {
+    let mut name = path;
+    let mut destinations = Places::new();
+
+    for line in result.lines() {
+        if line.starts_with("    into(") {
+            name = line.rsplit(" -> ").next().unwrap_or_default();
+        } else if let Some(entry) = line.strip_prefix("        ") {
+            let is_receiver = !entry.contains(' ') && !matches!(entry, "match" | "/dev/null");
+            if is_receiver {
+                destinations.insert(place(entry, &format!("{name}{tags}")));
+            }
+        }
+    }
+    destinations
+}
+
+/// Returns the standard output of `command`, or the last line of its error output if it fails.
 fn run(command: &mut Command, input: &str) -> Result<String, String> {
     let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|cause| cause.to_string())?;
-    let stdin = child.stdin.take();
+
     let output = std::thread::scope(|scope| {
-        // Ignore write errors: a program that stops reading has failed, and its exit status reports that.
-        scope.spawn(|| stdin.map(|mut stdin| stdin.write_all(input.as_bytes())));
+        if let Some(mut stdin) = child.stdin.take() {
+            // Ignore write errors: a program that stops reading has failed, and its exit status reports that.
+            scope.spawn(move || stdin.write_all(input.as_bytes()));
+        }
         child.wait_with_output().map_err(|cause| cause.to_string())
     })?;
-    match output.status.success() {
-        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(String::from_utf8_lossy(&output.stderr)
-            .lines()
-            .last()
-            .map_or(output.status.to_string(), str::to_owned)),
+
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    match String::from_utf8_lossy(&output.stderr).lines().last() {
+        Some(line) => Err(line.to_owned()),
+        None => Err(output.status.to_string()),
     }
 }

@@ -23,7 +23,7 @@ use crate::file::durable::fsync;
 use crate::file::header::Header;
 use crate::file::log::LogFiles;
 use crate::ids::BatchId;
-use crate::sqlite::{self, BUSY_TIMEOUT, is_disk_full, with_suffix};
+use crate::sqlite::{self, BUSY_TIMEOUT, file_len, is_disk_full, with_suffix};
 use crate::tables::salvage::progress;
 use crate::tables::{migration, schema};
 
@@ -36,6 +36,8 @@ pub const CONTROL_SOCKET: &str = "control.sock";
 const LOG_GROWTH_BYTES: u64 = 32 * 1024 * 1024;
 /// The file that is about to replace a corrupt database.
 const REPLACEMENT: &str = "spool.db.replacement";
+/// The unit of `st_blocks`, regardless of the file system's block size.
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Why a spool cannot be opened. Each message says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -140,8 +142,8 @@ impl OpenError {
 
     pub(super) fn sqlite(path: &Path, cause: rusqlite::Error) -> Self {
         // SQLite does not report why it cannot create a file.
-        let is_inode = cause.sqlite_error_code() == Some(ErrorCode::CannotOpen) && lacks_inodes(path);
-        if is_inode || is_disk_full(&cause) {
+        let is_inode_error = cause.sqlite_error_code() == Some(ErrorCode::CannotOpen) && lacks_inodes(path);
+        if is_inode_error || is_disk_full(&cause) {
             return Self::io(path, io::ErrorKind::StorageFull.into());
         }
         Self::Sqlite { path: path.to_owned(), cause }
@@ -159,12 +161,13 @@ const DIR_MODE: u32 = 0o750;
 
 /// Whether `dir` contains a non-empty spool database.
 pub fn has_database(dir: &Path) -> bool {
-    fs::metadata(dir.join(DATABASE)).is_ok_and(|file| file.len() > 0)
+    file_len(&dir.join(DATABASE)) > 0
 }
 
 /// Whether a process owns the spool in `dir`.
 pub fn is_owned(dir: &Path) -> io::Result<bool> {
-    Ok(flock(File::open(dir.join(LOCK))?, FlockOperation::NonBlockingLockShared).is_err())
+    let lock = File::open(dir.join(LOCK))?;
+    Ok(flock(lock, FlockOperation::NonBlockingLockShared).is_err())
 }
 
 /// A spool directory that this process owns. Dropping it releases the lock.
@@ -183,8 +186,12 @@ pub(super) struct SpoolFile {
 impl SpoolFile {
     /// Creates the directory if there is none, and locks it for this process.
     pub(super) fn lock(dir: &Path) -> Result<Self, OpenError> {
-        let made = DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir);
-        made.map_err(|cause| OpenError::io(dir, cause))?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(DIR_MODE)
+            .create(dir)
+            .map_err(|cause| OpenError::io(dir, cause))?;
+
         let path = dir.join(LOCK);
         let mut lock = OpenOptions::new()
             .create(true)
@@ -201,11 +208,12 @@ impl SpoolFile {
             }
             Err(errno) => return Err(OpenError::io(&path, errno.into())),
         }
-        let owner = format!("{}\n", std::process::id());
+
         // Overwrite in place. On a full disk, a truncated file could not be written again.
-        lock.write_all(owner.as_bytes())
-            .and_then(|()| lock.set_len(owner.len() as u64))
-            .map_err(|cause| OpenError::io(&path, cause))?;
+        let pid_line = format!("{}\n", std::process::id());
+        lock.write_all(pid_line.as_bytes()).map_err(|cause| OpenError::io(&path, cause))?;
+        lock.set_len(pid_line.len() as u64).map_err(|cause| OpenError::io(&path, cause))?;
+
         Ok(Self { dir: dir.to_owned(), database: None, log: None, lock: Some(lock) })
     }
 
@@ -247,44 +255,51 @@ impl SpoolFile {
 
     /// The size of the database's file; 0 if it cannot be read.
     pub(super) fn database_bytes(&self) -> u64 {
-        fs::metadata(self.database()).map_or(0, |file| file.len())
+        file_len(&self.database())
     }
 
     /// The size of the write-ahead log; 0 if there is none.
     pub(super) fn wal_bytes(&self) -> u64 {
-        fs::metadata(with_suffix(&self.database(), "-wal")).map_or(0, |file| file.len())
+        file_len(&with_suffix(&self.database(), "-wal"))
     }
 
     /// Preallocates `bytes` for the WAL, regardless of its current length.
     pub(super) fn claim_log(&self, bytes: u64) -> io::Result<()> {
         #[cfg(test)]
         small_disk::allocate(&self.dir, self.unclaimed_bytes(0, bytes))?;
-        self.log.as_ref().map_or(Ok(()), |log| log.claim_log(bytes))
+
+        let Some(wal_files) = &self.log else { return Ok(()) };
+        wal_files.claim_log(bytes)
     }
 
     /// Preallocates space for the WAL index, well ahead of the WAL's growth.
     pub(super) fn claim_log_index(&self) {
-        // If there is no space for the index, the WAL cannot grow either.
-        drop(self.log.as_ref().map(|log| log.claim_index(LOG_GROWTH_BYTES)));
+        if let Some(wal_files) = &self.log {
+            // If there is no space for the index, the WAL cannot grow either.
+            drop(wal_files.claim_index(LOG_GROWTH_BYTES));
+        }
     }
 
     /// Preallocates space for the database to grow to `bytes`. A checkpoint releases the preallocation.
     pub(super) fn claim_database(&self, bytes: u64) -> io::Result<()> {
         let Some(database) = &self.database else { return Ok(()) };
-        let now = database.metadata()?;
-        if room_bytes(&now) >= bytes {
+        let metadata = database.metadata()?;
+        if room_bytes(&metadata) >= bytes {
             return Ok(());
         }
+
         #[cfg(test)]
-        small_disk::allocate(&self.dir, bytes - room_bytes(&now))?;
-        claim(database, now.len(), bytes - now.len())
+        small_disk::allocate(&self.dir, bytes - room_bytes(&metadata))?;
+        claim(database, metadata.len(), bytes - metadata.len())
     }
 
     /// Free disk space needed to preallocate these lengths.
-    pub(super) fn unclaimed_bytes(&self, database_bytes: u64, log_bytes: u64) -> u64 {
-        let room =
-            |suffix| fs::metadata(with_suffix(&self.database(), suffix)).map_or(0, |file| room_bytes(&file));
-        database_bytes.saturating_sub(room("")) + log_bytes.saturating_sub(room("-wal"))
+    pub(super) fn unclaimed_bytes(&self, database_bytes: u64, wal_bytes: u64) -> u64 {
+        let path = self.database();
+        let database_capacity = fs::metadata(&path).map_or(0, |metadata| room_bytes(&metadata));
+        let wal_capacity =
+            fs::metadata(with_suffix(&path, "-wal")).map_or(0, |metadata| room_bytes(&metadata));
+        database_bytes.saturating_sub(database_capacity) + wal_bytes.saturating_sub(wal_capacity)
     }
 
     /// Whether the database file was deleted or replaced while open.
@@ -295,33 +310,31 @@ impl SpoolFile {
     /// Copies the content of `db` to a new file and returns its path. A failed copy is deleted, because the disk may be
     /// full.
     pub(super) fn copy(&self, db: &Connection) -> Result<PathBuf, OpenError> {
-        let new = self.dir.join(format!("{DATABASE}.new"));
-        drop(fs::remove_file(&new));
-        let copied = sqlite::vacuum_into(db, &new);
-        let copied = copied.map_err(|cause| OpenError::sqlite(&new, cause)).and_then(|()| {
-            File::open(&new).and_then(|file| fsync(&file)).map_err(|cause| OpenError::io(&new, cause))
-        });
-        if copied.is_err() {
-            drop(fs::remove_file(&new));
+        let new_path = self.dir.join(format!("{DATABASE}.new"));
+        drop(fs::remove_file(&new_path));
+
+        if let Err(error) = write_durable_copy(db, &new_path) {
+            drop(fs::remove_file(&new_path));
+            return Err(error);
         }
-        copied.map(|()| new)
+        Ok(new_path)
     }
 
-    /// Moves `new` to the database path and opens it. Any existing file is kept under another name.
-    pub(super) fn put_back(&mut self, new: &Path, now: Wall) -> Result<Connection, OpenError> {
+    /// Moves `new_path` to the database path and opens it. Any existing file is kept under another name.
+    pub(super) fn put_back(&mut self, new_path: &Path, now: Wall) -> Result<Connection, OpenError> {
         let path = self.database();
+        let backup_path = self.dir.join(format!("{DATABASE}.replaced-{}", now.0));
         for suffix in ["", "-wal", "-shm"] {
-            let other = self.dir.join(format!("{DATABASE}.replaced-{}", now.0));
-            drop(fs::rename(with_suffix(&path, suffix), with_suffix(&other, suffix)));
+            drop(fs::rename(with_suffix(&path, suffix), with_suffix(&backup_path, suffix)));
         }
-        self.rename(new, &path)?;
+
+        self.rename(new_path, &path)?;
         self.open_existing().map_err(|cause| OpenError::sqlite(&path, cause))
     }
 
     /// Disk space used by the spool, including the reserve.
     pub(super) fn disk_bytes(&self) -> u64 {
-        let reserve = fs::metadata(self.reserve()).map_or(0, |file| file.len());
-        self.database_bytes() + self.wal_bytes() + reserve
+        self.database_bytes() + self.wal_bytes() + file_len(&self.reserve())
     }
 
     /// The reserve's path.
@@ -339,9 +352,12 @@ impl SpoolFile {
         } else if replacement.exists() {
             self.put_in_place(&replacement)?;
         }
+
         if header::read(&path, OpenOptions::new().read(true).write(true))? == Header::None {
-            self.rename(&self.create()?, &path)?;
+            let new_path = self.create()?;
+            self.rename(&new_path, &path)?;
         }
+
         durable::rewrite_log(&path)?;
         match self.open_existing() {
             Ok(db) => Ok(db),
@@ -351,26 +367,33 @@ impl SpoolFile {
     }
 
     /// Renames the corrupt database to a timestamped name and opens a new database in its place. The new database
-    /// records what to copy from the old one (see `salvage`). `last` is an upper bound on the batch ids. After a crash
+    /// records what to copy from the old one (see `salvage`). No batch id is higher than `max_id`. After a crash
     /// at any point, either the corrupt file is still in place or the next startup installs the replacement.
-    pub(super) fn replace_corrupt(&mut self, now: Wall, last: BatchId) -> Result<Connection, OpenError> {
+    pub(super) fn replace_corrupt(&mut self, now: Wall, max_id: BatchId) -> Result<Connection, OpenError> {
         let path = self.database();
         // SQLite has closed the database. The WAL's disk space is freed only when its last descriptor is closed.
         self.log = None;
-        let mut names = (now.0..).map(|ms| format!("{DATABASE}.corrupt-{ms}"));
-        let aside = names.find(|name| !self.dir.join(name).exists()).unwrap_or_default();
-        let new = self.create()?;
-        if !corrupt::has_tables(&path).map_err(|cause| OpenError::sqlite(&path, cause))? {
-            header::restore(&path, &new).map_err(|cause| OpenError::io(&path, cause))?;
+
+        let corrupt_name = (now.0..)
+            .map(|ms| format!("{DATABASE}.corrupt-{ms}"))
+            .find(|name| !self.dir.join(name).exists())
+            .unwrap_or_default();
+        let new_path = self.create()?;
+
+        let has_schema = corrupt::has_tables(&path).map_err(|cause| OpenError::sqlite(&path, cause))?;
+        if !has_schema {
+            header::restore(&path, &new_path).map_err(|cause| OpenError::io(&path, cause))?;
         }
-        let begun = Connection::open(&new)
-            .and_then(|mut db| corrupt::begin_salvage(&path, &mut db, &aside, last, now));
-        begun.map_err(|cause| OpenError::sqlite(&new, cause))?;
+        Connection::open(&new_path)
+            .and_then(|mut db| corrupt::begin_salvage(&path, &mut db, &corrupt_name, max_id, now))
+            .map_err(|cause| OpenError::sqlite(&new_path, cause))?;
+
         let replacement = self.dir.join(REPLACEMENT);
-        self.rename(&new, &replacement)?;
+        self.rename(&new_path, &replacement)?;
         self.put_in_place(&replacement)?;
+
         tracing::warn!(
-            aside = %self.dir.join(&aside).display(),
+            aside = %self.dir.join(&corrupt_name).display(),
             "the spool file is corrupt; its batches are being copied to a new file"
         );
         self.open_existing().map_err(|cause| OpenError::sqlite(&path, cause))
@@ -379,18 +402,21 @@ impl SpoolFile {
     /// Renames the corrupt database and its WAL, if they still exist, and moves `replacement` into place.
     fn put_in_place(&self, replacement: &Path) -> Result<(), OpenError> {
         let path = self.database();
-        let name = Connection::open(replacement).and_then(|db| progress::replaced_by(&db));
-        let aside = self.dir.join(name.map_err(|cause| OpenError::sqlite(replacement, cause))?);
+        let corrupt_name = Connection::open(replacement)
+            .and_then(|db| progress::replaced_by(&db))
+            .map_err(|cause| OpenError::sqlite(replacement, cause))?;
+        let corrupt_path = self.dir.join(corrupt_name);
+
         for suffix in ["", "-wal"] {
-            let (from, to) = (with_suffix(&path, suffix), with_suffix(&aside, suffix));
-            match fs::rename(&from, &to) {
-                Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
-                    return Err(OpenError::io(&from, cause));
-                }
-                _ => {}
+            let old_path = with_suffix(&path, suffix);
+            if let Err(cause) = fs::rename(&old_path, with_suffix(&corrupt_path, suffix))
+                && cause.kind() != io::ErrorKind::NotFound
+            {
+                return Err(OpenError::io(&old_path, cause));
             }
         }
         drop(fs::remove_file(with_suffix(&path, "-shm")));
+
         self.rename(replacement, &path)
     }
 
@@ -400,6 +426,7 @@ impl SpoolFile {
         self.database = OpenOptions::new().write(true).open(&path).ok();
         self.log = None;
         self.log = LogFiles::prepare(&path)?;
+
         let mut db = Connection::open(&path)?;
         db.busy_timeout(BUSY_TIMEOUT)?;
         migration::migrate(&mut db)?;
@@ -409,31 +436,43 @@ impl SpoolFile {
     /// Creates a database under a temporary name. The caller renames it, so that a crash never leaves a partial
     /// database.
     fn create(&self) -> Result<PathBuf, OpenError> {
-        let new = self.dir.join(format!("{DATABASE}.new"));
+        let new_path = self.dir.join(format!("{DATABASE}.new"));
         for suffix in ["", "-journal", "-wal", "-shm"] {
-            drop(fs::remove_file(with_suffix(&new, suffix)));
+            drop(fs::remove_file(with_suffix(&new_path, suffix)));
         }
-        let make = || {
-            let mut db = Connection::open(&new)?;
-            migration::migrate(&mut db)
-        };
-        make().map_err(|cause| OpenError::sqlite(&new, cause))?;
-        Ok(new)
+
+        Connection::open(&new_path)
+            .and_then(|mut db| migration::migrate(&mut db))
+            .map_err(|cause| OpenError::sqlite(&new_path, cause))?;
+        Ok(new_path)
     }
 
     /// Renames a new database and syncs its directories, so that the whole path survives a power failure.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), OpenError> {
         durable::sync_parents(&self.dir).map_err(|cause| OpenError::io(&self.dir, cause))?;
         fs::rename(from, to).map_err(|cause| OpenError::io(to, cause))?;
-        let sync_dir = File::open(&self.dir).and_then(|dir| fsync(&dir));
-        sync_dir.map_err(|cause| OpenError::io(&self.dir, cause))
+        fsync_path(&self.dir)
     }
+}
+
+/// Copies the content of `db` to a new file at `path`, and flushes the copy to disk.
+fn write_durable_copy(db: &Connection, path: &Path) -> Result<(), OpenError> {
+    sqlite::vacuum_into(db, path).map_err(|cause| OpenError::sqlite(path, cause))?;
+    fsync_path(path)
+}
+
+fn fsync_path(path: &Path) -> Result<(), OpenError> {
+    File::open(path).and_then(|file| fsync(&file)).map_err(|cause| OpenError::io(path, cause))
 }
 
 /// An upper bound for the ids of batches at `now`, for a file whose ids cannot be read. Each batch takes
 /// more than a microsecond to commit, so there are fewer batches than microseconds since the Unix epoch.
 pub(super) fn last_id(now: Wall) -> BatchId {
-    BatchId((now.0 << 20).max(1 << 40))
+    const IDS_PER_MS_LOG2: u32 = 20;
+    /// Applies if the clock is not set.
+    const MIN_BOUND: i64 = 1 << 40;
+
+    BatchId((now.0 << IDS_PER_MS_LOG2).max(MIN_BOUND))
 }
 
 /// The path of the database in `dir`.
@@ -463,23 +502,28 @@ pub(super) fn lacks_inodes(path: &Path) -> bool {
 }
 
 /// Whether an open file is still at `path`.
-fn is_at(open: &File, path: &Path) -> bool {
-    let identity = |file: fs::Metadata| (file.dev(), file.ino());
+fn is_at(file: &File, path: &Path) -> bool {
     // If `fstat` fails on the open file, SQLite will report the error.
-    let Ok(open) = open.metadata() else { return true };
-    fs::metadata(path).map(identity).ok() == Some(identity(open))
+    let Ok(file_metadata) = file.metadata() else { return true };
+    let Ok(path_metadata) = fs::metadata(path) else { return false };
+    file_metadata.dev() == path_metadata.dev() && file_metadata.ino() == path_metadata.ino()
+}
+
+/// The disk space that is allocated to a file.
+fn allocated_disk_bytes(metadata: &fs::Metadata) -> u64 {
+    metadata.blocks() * STAT_BLOCK_BYTES
 }
 
 /// The length that a file can reach on a full disk.
-fn room_bytes(file: &fs::Metadata) -> u64 {
-    file.len().max(file.blocks() * 512)
+fn room_bytes(metadata: &fs::Metadata) -> u64 {
+    metadata.len().max(allocated_disk_bytes(metadata))
 }
 
 /// Preallocates disk space without changing the file's content. Succeeds if the file system does not support
 /// preallocation, in which case the spool relies on its reserve.
-fn claim(file: &File, from: u64, bytes: u64) -> io::Result<()> {
-    match fallocate(file, FallocateFlags::KEEP_SIZE, from, bytes) {
-        Err(Errno::OPNOTSUPP) => Ok(()),
-        done => Ok(done?),
+fn claim(file: &File, offset: u64, bytes: u64) -> io::Result<()> {
+    match fallocate(file, FallocateFlags::KEEP_SIZE, offset, bytes) {
+        Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
+        Err(errno) => Err(errno.into()),
     }
 }

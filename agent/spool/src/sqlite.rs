@@ -10,12 +10,18 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, Params, Row, ffi};
 use tokio::time::Instant;
 
 pub(crate) const PAGE_BYTES: u64 = 4096;
+/// [`PAGE_BYTES`] as a buffer length.
+#[expect(clippy::cast_possible_truncation, reason = "a page has 4 KiB")]
+pub(crate) const PAGE_LEN: usize = PAGE_BYTES as usize;
 /// Free pages that a file keeps for new batches.
 pub(crate) const FREE_PAGES_KEPT: u64 = 2048;
 /// SQLite waits this long for another writer. Then the error is fatal.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum size of a WAL index. A running agent always has one.
 const INDEX_BYTES_MIN: u64 = 32 * 1024;
+/// The size of SQLite's page cache.
+const PAGE_CACHE_KIB: i32 = 2048;
+const MAX_CACHED_STATEMENTS: usize = 128;
 
 /// Whether an error means that the disk is full. SQLite uses a separate code for the WAL index.
 pub(super) fn is_disk_full(error: &rusqlite::Error) -> bool {
@@ -35,19 +41,28 @@ pub(super) fn is_corrupt(error: &rusqlite::Error) -> bool {
         FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, QueryReturnedNoRows,
         SqlInputError, SqliteFailure, Utf8Error,
     };
-    let code = error.sqlite_error_code();
-    matches!(
-        code,
-        Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase | ErrorCode::ConstraintViolation)
-    ) || matches!(
-        error,
+
+    match error {
+        SqliteFailure(failure, message) => {
+            let has_corruption_code = matches!(
+                failure.code,
+                ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase | ErrorCode::ConstraintViolation
+            );
+            has_corruption_code || message.as_deref().is_some_and(is_schema_error_message)
+        }
         FromSqlConversionFailure(..)
-            | IntegralValueOutOfRange(..)
-            | InvalidColumnType(..)
-            | QueryReturnedNoRows
-            | SqlInputError { .. }
-            | Utf8Error(..)
-    ) || matches!(error, SqliteFailure(_, Some(text)) if text.starts_with("no such ") || text == "unsupported file format")
+        | IntegralValueOutOfRange(..)
+        | InvalidColumnType(..)
+        | QueryReturnedNoRows
+        | SqlInputError { .. }
+        | Utf8Error(..) => true,
+        _ => false,
+    }
+}
+
+/// Whether `message` reports an unknown table, column or schema format. These errors have no code of their own.
+fn is_schema_error_message(message: &str) -> bool {
+    message.starts_with("no such ") || message == "unsupported file format"
 }
 
 /// Whether an error is a constraint violation. No release writes such a row, but a corrupt page may produce one.
@@ -60,25 +75,29 @@ pub(super) fn is_nonsense(error: &rusqlite::Error) -> bool {
 pub(super) fn open_to_read(path: &Path) -> Result<Connection, rusqlite::Error> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let db = Connection::open_with_flags(path, flags)?;
+
     let lacks_index = db.query_row("PRAGMA schema_version", [], |_| Ok(())).is_err_and(|error| {
         matches!(
             error.sqlite_error_code(),
             Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::SystemIoFailure)
         )
     });
-    let bytes = |suffix| with_suffix(path, suffix).metadata().map_or(0, |file| file.len());
-    let has_log = bytes("-wal") > 0;
-    if !lacks_index || (has_log && bytes("-shm") >= INDEX_BYTES_MIN) {
+    let has_wal = file_len(&with_suffix(path, "-wal")) > 0;
+    if !lacks_index {
         return Ok(db);
     }
-    let escaped: Vec<String> =
+    // The index may belong to a running agent, whose locks must not be bypassed.
+    if has_wal && file_len(&with_suffix(path, "-shm")) >= INDEX_BYTES_MIN {
+        return Ok(db);
+    }
+
+    let escaped_bytes: Vec<String> =
         path.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
-    let how = if has_log { "vfs=unix-none" } else { "immutable=1" };
-    let db = Connection::open_with_flags(
-        format!("file:{}?{how}", escaped.concat()),
-        flags | OpenFlags::SQLITE_OPEN_URI,
-    )?;
-    if has_log {
+    let parameters = if has_wal { "vfs=unix-none" } else { "immutable=1" };
+    let uri = format!("file:{}?{parameters}", escaped_bytes.concat());
+    let db = Connection::open_with_flags(uri, flags | OpenFlags::SQLITE_OPEN_URI)?;
+
+    if has_wal {
         // In exclusive locking mode, SQLite keeps the index in memory. `unix-none` takes no real lock.
         db.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         db.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
@@ -101,10 +120,17 @@ pub(super) fn optional_time(row: &Row<'_>, column: usize) -> Result<Option<Wall>
 
 /// Reads a period that may be NULL from `column` and the next one.
 pub(super) fn optional_period(row: &Row<'_>, column: usize) -> Result<Option<Period>, rusqlite::Error> {
-    let times = optional_time(row, column)?.zip(optional_time(row, column + 1)?);
-    Ok(times.map(|(first, last)| Period { first, last }))
+    let first = optional_time(row, column)?;
+    let last = optional_time(row, column + 1)?;
+    Ok(first.zip(last).map(|(first, last)| Period { first, last }))
 }
 
+/// The length of the file at `path`; 0 if it cannot be read.
+pub(super) fn file_len(path: &Path) -> u64 {
+    path.metadata().map_or(0, |metadata| metadata.len())
+}
+
+/// Appends `suffix` to the file name, which is how SQLite names the WAL and its index.
 pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
@@ -113,17 +139,20 @@ pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 /// Sets the pragmas of the owner's connection. With `synchronous = FULL` a commit survives a power failure. With
 /// `NORMAL` it could be lost after its receipt was sent.
-pub(crate) fn set_up(db: &mut Connection, log_bytes: u64) -> Result<(), rusqlite::Error> {
+pub(crate) fn set_up(db: &mut Connection, wal_bytes: u64) -> Result<(), rusqlite::Error> {
     db.pragma_update(None, "journal_mode", "WAL")?;
     db.pragma_update(None, "synchronous", "FULL")?;
-    checkpoint_at(db, log_bytes / PAGE_BYTES)?;
-    db.pragma_update(None, "journal_size_limit", log_bytes)?;
-    db.pragma_update(None, "cache_size", -2048)?;
+    checkpoint_at(db, wal_bytes / PAGE_BYTES)?;
+    db.pragma_update(None, "journal_size_limit", wal_bytes)?;
+
+    // A negative size is in KiB instead of pages.
+    db.pragma_update(None, "cache_size", -PAGE_CACHE_KIB)?;
     // VACUUM rewrites little data here, and the directory for temporary files may be on any disk.
     db.pragma_update(None, "temp_store", "MEMORY")?;
+
     // Without this setting, SQLite replans most statements whenever a bound value changes.
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
-    db.set_prepared_statement_cache_capacity(128);
+    db.set_prepared_statement_cache_capacity(MAX_CACHED_STATEMENTS);
     Ok(())
 }
 
@@ -138,12 +167,12 @@ pub(crate) fn corrupt(cause: &str) -> rusqlite::Error {
     rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), Some(cause.to_owned()))
 }
 
-/// Runs a checkpoint after each commit that leaves at least `log_pages` in the WAL. SQLite's automatic checkpoint would
-/// ignore a failed fsync.
-fn checkpoint_at(db: &mut Connection, log_pages: u64) -> Result<(), rusqlite::Error> {
-    db.wal_hook(Some(move |log: &mut Wal, pages| {
-        if u64::try_from(pages).is_ok_and(|pages| pages >= log_pages) {
-            drop(log.checkpoint().inspect_err(end_if_fsync_failed));
+/// Runs a checkpoint after each commit that leaves at least `threshold_pages` in the WAL. SQLite's automatic
+/// checkpoint would ignore a failed fsync.
+fn checkpoint_at(db: &mut Connection, threshold_pages: u64) -> Result<(), rusqlite::Error> {
+    db.wal_hook(Some(move |wal: &mut Wal, pages| {
+        if u64::try_from(pages).is_ok_and(|pages| pages >= threshold_pages) {
+            drop(wal.checkpoint().inspect_err(end_if_fsync_failed));
         }
         Ok(())
     }))
@@ -170,17 +199,24 @@ pub(crate) fn vacuum(db: &Connection) -> Result<(), rusqlite::Error> {
 
 /// Copies the content of `db` to a new file at `path`.
 pub(crate) fn vacuum_into(db: &Connection, path: &Path) -> Result<(), rusqlite::Error> {
-    db.execute("VACUUM INTO ?1", [path.to_string_lossy()]).map(drop)
+    db.execute("VACUUM INTO ?1", [path.to_string_lossy()])?;
+    Ok(())
 }
 
 /// Removes free pages from the file, until none are left or the time is up.
-pub(crate) fn vacuum_incrementally(db: &Connection, until: Instant) -> Result<(), rusqlite::Error> {
+pub(crate) fn vacuum_incrementally(db: &Connection, deadline: Instant) -> Result<(), rusqlite::Error> {
     let tx = db.unchecked_transaction()?;
     let mut vacuum = tx.prepare_cached("PRAGMA incremental_vacuum")?;
-    let mut returned = vacuum.query([])?;
+    let mut rows = vacuum.query([])?;
+
     // Each result row is one vacuumed page.
-    while returned.next()?.is_some() && Instant::now() < until {}
-    drop(returned);
+    while rows.next()?.is_some() {
+        if Instant::now() >= deadline {
+            break;
+        }
+    }
+    drop(rows);
     drop(vacuum);
+
     tx.commit()
 }

@@ -17,43 +17,47 @@ pub(crate) fn open(path: &Path) -> Result<Connection, rusqlite::Error> {
     drop(LogFiles::prepare(path)?);
     let db = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     db.busy_timeout(sqlite::BUSY_TIMEOUT)?;
+
     // The first read needs disk space for the WAL index. After that, only corruption makes a page unreadable.
-    match damaged::probe(&db) {
+    if let Err(error) = damaged::probe(&db)
+        && sqlite::is_disk_full(&error)
+    {
+        return Err(error);
+    }
+
+    // This may fail on a corrupt file. The salvage then reads what it can.
+    drop(migration::read_as_present(&db));
+    Ok(db)
+}
+
+/// Whether the schema on the first page of the corrupt file at `path` is intact.
+pub(crate) fn has_tables(path: &Path) -> Result<bool, rusqlite::Error> {
+    match migration::check_tables(&open(path)?) {
+        Ok(()) => Ok(true),
         Err(error) if sqlite::is_disk_full(&error) => Err(error),
-        _ => {
-            // This may fail on a corrupt file. The salvage then reads what it can.
-            drop(migration::read_as_present(&db));
-            Ok(db)
-        }
+        Err(_) => Ok(false),
     }
 }
 
-/// Whether the schema on the first page of the file `corrupt` is intact.
-pub(crate) fn has_tables(corrupt: &Path) -> Result<bool, rusqlite::Error> {
-    match migration::check_tables(&open(corrupt)?) {
-        Err(error) if sqlite::is_disk_full(&error) => Err(error),
-        checked => Ok(checked.is_ok()),
-    }
-}
-
-/// Copies the readable rows of the small tables from `corrupt` into the empty database `into`, and records that the
-/// batches are to be copied from `name`, the future name of `corrupt`. `last` is an upper bound on the batch ids. Fails
-/// only on errors from `into` or on a full disk.
+/// Copies the readable rows of the small tables from the corrupt file into the empty `new_db`, and records that the
+/// batches are to be copied from `name`, the corrupt file's future name. `max_id` is an upper bound on the batch ids.
+/// Fails only on errors from `new_db` or on a full disk.
 pub(crate) fn begin_salvage(
-    corrupt: &Path,
-    into: &mut Connection,
+    corrupt_path: &Path,
+    new_db: &mut Connection,
     name: &str,
-    last: BatchId,
+    max_id: BatchId,
     now: Wall,
 ) -> Result<(), rusqlite::Error> {
     // Check this first, because a rebuilt table no longer shows that rows are missing.
-    let has_all_rows = damaged::has_all_batch_rows(&open(corrupt)?);
-    if let Err(error) = inner_pages::rebuild(corrupt) {
+    let has_all_rows = damaged::has_all_batch_rows(&open(corrupt_path)?);
+    if let Err(error) = inner_pages::rebuild(corrupt_path) {
         tracing::warn!(%error, "the corrupt file cannot be repaired, so fewer batches may be recovered");
     }
-    let from = open(corrupt)?;
-    let tx = into.transaction()?;
-    small_tables::copy(&from, &tx, has_all_rows, now)?;
-    progress::insert(&tx, name, damaged::last_id(&from).unwrap_or(last))?;
+
+    let corrupt_db = open(corrupt_path)?;
+    let tx = new_db.transaction()?;
+    small_tables::copy(&corrupt_db, &tx, has_all_rows, now)?;
+    progress::insert(&tx, name, damaged::last_id(&corrupt_db).unwrap_or(max_id))?;
     tx.commit()
 }

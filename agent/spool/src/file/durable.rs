@@ -16,7 +16,7 @@ use super::lacks_room;
 use crate::OpenError;
 use crate::sqlite::with_suffix;
 
-/// The WAL is rewritten in pieces of this size. Linux evicts only whole folios, which are up to 2 MiB.
+/// The WAL is rewritten in chunks of this size. Linux evicts only whole folios, which are up to 2 MiB.
 const PIECE_BYTES: u64 = 2 * 1024 * 1024;
 /// The WAL index starts with two copies of its 48-byte header.
 const INDEX_HEAD_BYTES: usize = 96;
@@ -34,43 +34,62 @@ pub fn fsync(file: &File) -> io::Result<()> {
 ///
 /// A checkpoint is no substitute: a reader can block it, it needs free space, and it hides WAL corruption.
 pub(super) fn rewrite_log(database: &Path) -> Result<(), OpenError> {
+    rewrite_wal_and_reset_index(database).map_err(|cause| OpenError::io(database, cause))
+}
+
+fn rewrite_wal_and_reset_index(database: &Path) -> io::Result<()> {
     let open = |suffix| File::options().read(true).write(true).open(with_suffix(database, suffix));
     // If a file exists but cannot be opened, SQLite reports the error.
-    let (Ok(file), Ok(log)) = (open(""), open("-wal")) else { return Ok(()) };
-    let rewritten = match rewrite(&log) {
+    let (Ok(database_file), Ok(wal)) = (open(""), open("-wal")) else { return Ok(()) };
+
+    match rewrite(&wal) {
+        Ok(()) => {}
         // A copy-on-write file system needs free space for the rewrite. If there is none, make SQLite read the WAL from
         // disk instead of the page cache.
-        Err(error) if lacks_room(&error) => log.sync_data().and_then(|()| forget(&log, 0, None)),
-        rewritten => rewritten,
-    };
+        Err(error) if lacks_room(&error) => {
+            wal.sync_data()?;
+            forget(&wal, 0, None)?;
+        }
+        Err(error) => return Err(error),
+    }
+
     // The WAL contains every page of a failed checkpoint, so the database does not need to be rewritten.
-    let done = rewritten.and_then(|()| forget(&file, 0, None));
-    done.and_then(|()| open("-shm").map_or(Ok(()), |index| reset(&index)))
-        .map_err(|cause| OpenError::io(database, cause))
+    forget(&database_file, 0, None)?;
+
+    if let Ok(index) = open("-shm") {
+        reset(&index)?;
+    }
+    Ok(())
 }
 
 /// Zeroes the WAL index header, which makes SQLite rebuild the index. The index records checkpoint progress even before
 /// the fsync, and an open reader would preserve that state across a restart.
 fn reset(index: &File) -> io::Result<()> {
-    if index.metadata()?.len() == 0 { Ok(()) } else { index.write_all_at(&[0; INDEX_HEAD_BYTES], 0) }
+    if index.metadata()?.len() == 0 {
+        return Ok(());
+    }
+    index.write_all_at(&[0; INDEX_HEAD_BYTES], 0)
 }
 
 fn rewrite(file: &File) -> io::Result<()> {
     let length = file.metadata()?.len();
-    let mut piece = Vec::new();
-    for at in (0..length.div_ceil(PIECE_BYTES)).map(|number| number * PIECE_BYTES) {
-        piece.resize(usize::try_from(PIECE_BYTES.min(length - at)).unwrap_or(0), 0);
-        file.read_exact_at(&mut piece, at)?;
-        forget(file, at, NonZeroU64::new(PIECE_BYTES))?;
-        file.write_all_at(&piece, at)?;
+    let mut chunk = Vec::new();
+    for index in 0..length.div_ceil(PIECE_BYTES) {
+        let offset = index * PIECE_BYTES;
+        let chunk_bytes = PIECE_BYTES.min(length - offset);
+        chunk.resize(usize::try_from(chunk_bytes).unwrap_or(0), 0);
+
+        file.read_exact_at(&mut chunk, offset)?;
+        forget(file, offset, NonZeroU64::new(PIECE_BYTES))?;
+        file.write_all_at(&chunk, offset)?;
     }
     file.sync_data()
 }
 
 /// Evicts the clean pages in a range from the page cache, so that the next write cannot rely on state left by a failed
 /// write. Without `bytes`, the range extends to the end of the file.
-fn forget(file: &File, from: u64, bytes: Option<NonZeroU64>) -> io::Result<()> {
-    Ok(fadvise(file, from, bytes, Advice::DontNeed)?)
+fn forget(file: &File, offset: u64, bytes: Option<NonZeroU64>) -> io::Result<()> {
+    Ok(fadvise(file, offset, bytes, Advice::DontNeed)?)
 }
 
 /// Syncs the ancestors of `dir` on the same file system. Any of them may be new, and losing one in a power failure
@@ -78,6 +97,7 @@ fn forget(file: &File, from: u64, bytes: Option<NonZeroU64>) -> io::Result<()> {
 pub(super) fn sync_parents(dir: &Path) -> io::Result<()> {
     let dir = dir.canonicalize()?;
     let device = fs::metadata(&dir)?.dev();
+
     // Skip unreadable directories, which this user did not create.
     for parent in dir.ancestors().skip(1).flat_map(File::open) {
         if parent.metadata()?.dev() == device {

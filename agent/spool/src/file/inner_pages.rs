@@ -12,20 +12,33 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use crate::file::durable::fsync;
-use crate::sqlite::PAGE_BYTES;
+use crate::sqlite::{PAGE_BYTES, PAGE_LEN};
 
-#[expect(clippy::cast_possible_truncation, reason = "a page has 4 KiB")]
-const PAGE_LEN: usize = PAGE_BYTES as usize;
 /// The first byte of an interior page in a rowid table.
 const INNER: u8 = 5;
 /// The first byte of a leaf page in a rowid table.
 const LEAF: u8 = 13;
 const INNER_HEAD_BYTES: usize = 12;
 const LEAF_HEAD_BYTES: usize = 8;
+
+// The locations of fields in a page header.
+const CELL_COUNT_OFFSET: usize = 3;
+const CONTENT_START_OFFSET: usize = 5;
+const RIGHTMOST_CHILD_OFFSET: usize = 8;
+
+/// The page header is followed by one pointer of this size per cell.
+const CELL_POINTER_BYTES: usize = 2;
+const PAGE_NUMBER_BYTES: usize = 4;
+const MAX_VARINT_BYTES: usize = 9;
+
+const FIRST_POINTER_MAP_PAGE: u32 = 2;
 /// A pointer map entry contains the page type and the parent's page number.
 const ENTRY_BYTES: usize = 5;
+/// The distance between two pointer maps in pages. Each is followed by the pages that it describes.
+const POINTER_MAP_STRIDE: usize = PAGE_LEN / ENTRY_BYTES + 1;
 /// The pointer map type of a non-root B-tree page.
 const CHILD: u8 = 5;
+
 /// Maximum tree depth. It bounds the recursion, because corrupt pages may form a cycle.
 const LEVELS_MAX: u8 = 20;
 
@@ -52,6 +65,7 @@ pub(super) fn rebuild(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let count = u32::try_from(file.metadata()?.len() / PAGE_BYTES).unwrap_or(u32::MAX);
     let mut pages = Pages { file, count, orphans: BTreeMap::new() };
+
     pages.find_orphans();
     while let Some(&number) = pages.orphans.keys().next() {
         pages.rebuild(number, LEVELS_MAX)?;
@@ -71,19 +85,24 @@ impl Pages {
 
     /// Whether this page can belong to a table. The first two pages are the schema and a pointer map.
     fn has(&self, number: u32) -> bool {
-        (3..=self.count).contains(&number)
+        number > FIRST_POINTER_MAP_PAGE && number <= self.count
     }
 
+    /// Scans the pointer maps for pages whose parent is corrupt.
     fn find_orphans(&mut self) {
-        let mut is_damaged = HashMap::new();
-        for map in (2..self.count).step_by(PAGE_LEN / ENTRY_BYTES + 1) {
-            for (entry, child) in self.read(map).chunks(ENTRY_BYTES).zip(map + 1..=self.count) {
-                if let Some(parent) =
-                    number_at(entry, 1).filter(|&parent| entry[0] == CHILD && self.has(parent))
-                    && *is_damaged
-                        .entry(parent)
-                        .or_insert_with(|| self.last_children(&self.read(parent)).is_none())
-                {
+        let mut is_corrupt_by_page = HashMap::new();
+        for map_number in (FIRST_POINTER_MAP_PAGE..self.count).step_by(POINTER_MAP_STRIDE) {
+            let pointer_map = self.read(map_number);
+            for (entry, child) in pointer_map.chunks(ENTRY_BYTES).zip(map_number + 1..=self.count) {
+                let Some(parent) = number_at(entry, 1) else { continue };
+                if entry[0] != CHILD || !self.has(parent) {
+                    continue;
+                }
+
+                let is_parent_corrupt = *is_corrupt_by_page
+                    .entry(parent)
+                    .or_insert_with(|| self.last_children(&self.read(parent)).is_none());
+                if is_parent_corrupt {
                     self.orphans.entry(parent).or_default().push(child);
                 }
             }
@@ -92,76 +111,127 @@ impl Pages {
 
     /// The second-to-last child and the page number of the last child. `None` if `page` is not a valid interior page.
     fn last_children(&self, page: &Page) -> Option<(Child, u32)> {
-        let last = number_at(page, 8).filter(|&last| page[0] == INNER && self.has(last))?;
-        let child = |cell: &[u8]| {
-            let number = number_at(cell, 0).filter(|&number| self.has(number))?;
-            Some(Child { number, last_id: read_varint(&cell[4..])?.0 })
-        };
-        let children: Vec<Child> =
-            cells(page, INNER_HEAD_BYTES)?.into_iter().map(child).collect::<Option<_>>()?;
-        children.is_sorted_by_key(|child| child.last_id).then_some((*children.last()?, last))
+        let rightmost = number_at(page, RIGHTMOST_CHILD_OFFSET)?;
+        if page[0] != INNER || !self.has(rightmost) {
+            return None;
+        }
+
+        let mut children = Vec::new();
+        for cell in cells(page, INNER_HEAD_BYTES)? {
+            let number = number_at(cell, 0)?;
+            if !self.has(number) {
+                return None;
+            }
+            let (last_id, _) = read_varint(&cell[PAGE_NUMBER_BYTES..])?;
+            children.push(Child { number, last_id });
+        }
+
+        if !children.is_sorted_by_key(|child| child.last_id) {
+            return None;
+        }
+        Some((*children.last()?, rightmost))
     }
 
     /// Rebuilds page `number` if it is corrupt.
-    fn rebuild(&mut self, number: u32, levels: u8) -> io::Result<()> {
+    fn rebuild(&mut self, number: u32, max_depth: u8) -> io::Result<()> {
         let mut children = Vec::new();
-        for number in self.orphans.remove(&number).unwrap_or_default() {
-            children.extend(self.last_id(number, levels)?.map(|last_id| Child { number, last_id }));
+        for orphan in self.orphans.remove(&number).unwrap_or_default() {
+            if let Some(last_id) = self.last_id(orphan, max_depth)? {
+                children.push(Child { number: orphan, last_id });
+            }
         }
         children.sort_by_key(|child| child.last_id);
-        inner_page(&children).map_or(Ok(()), |page| self.file.write_all_at(&page, offset(number)))
+
+        let Some(page) = inner_page(&children) else { return Ok(()) };
+        self.file.write_all_at(&page, offset(number))
     }
 
     /// The highest readable id in or below page `number`. Rebuilds the corrupt pages that it visits.
-    fn last_id(&mut self, number: u32, levels: u8) -> io::Result<Option<u64>> {
-        let Some(levels) = levels.checked_sub(1) else { return Ok(None) };
-        self.rebuild(number, levels)?;
+    fn last_id(&mut self, number: u32, max_depth: u8) -> io::Result<Option<u64>> {
+        let Some(max_depth) = max_depth.checked_sub(1) else { return Ok(None) };
+        self.rebuild(number, max_depth)?;
+
         let page = self.read(number);
-        Ok(match self.last_children(&page) {
-            Some((before, last)) => self.last_id(last, levels)?.max(Some(before.last_id)),
-            None => last_id_of_leaf(&page),
-        })
+        let Some((second_to_last, rightmost)) = self.last_children(&page) else {
+            return Ok(last_id_of_leaf(&page));
+        };
+        let rightmost_id = self.last_id(rightmost, max_depth)?.unwrap_or(0);
+        Ok(Some(rightmost_id.max(second_to_last.last_id)))
     }
 }
 
 fn last_id_of_leaf(page: &Page) -> Option<u64> {
-    let cell = cells(page, LEAF_HEAD_BYTES).filter(|_| page[0] == LEAF)?.pop()?;
-    let (_row_bytes, rest) = read_varint(cell)?;
-    Some(read_varint(rest)?.0)
+    if page[0] != LEAF {
+        return None;
+    }
+
+    let last_cell = cells(page, LEAF_HEAD_BYTES)?.pop()?;
+    let (_row_bytes, rest) = read_varint(last_cell)?;
+    let (row_id, _) = read_varint(rest)?;
+    Some(row_id)
 }
 
 /// Builds the interior page for `children`. Requires at least two, so that a single corrupt pointer map entry cannot
 /// overwrite a page.
 fn inner_page(children: &[Child]) -> Option<Page> {
-    let (last, others) = children.split_last().filter(|(_, others)| !others.is_empty())?;
-    let short = |number: usize| u16::try_from(number).ok().map(u16::to_be_bytes);
-    let (mut page, mut start) = ([0; PAGE_LEN], PAGE_LEN);
+    let (rightmost, others) = children.split_last()?;
+    if others.is_empty() {
+        return None;
+    }
+
+    // The cell pointers follow the header, and the cells fill the page from its end.
+    let pointers_end = INNER_HEAD_BYTES + CELL_POINTER_BYTES * others.len();
+    let mut content_start = PAGE_LEN;
+    let mut page = [0; PAGE_LEN];
     for (index, child) in others.iter().enumerate() {
         let cell = [&child.number.to_be_bytes()[..], &varint(child.last_id)].concat();
-        start =
-            start.checked_sub(cell.len()).filter(|&start| start >= INNER_HEAD_BYTES + 2 * others.len())?;
-        page[start..][..cell.len()].copy_from_slice(&cell);
-        page[INNER_HEAD_BYTES + 2 * index..][..2].copy_from_slice(&short(start)?);
+        content_start = content_start.checked_sub(cell.len())?;
+        if content_start < pointers_end {
+            return None;
+        }
+        write_bytes(&mut page, content_start, &cell);
+        write_u16(&mut page, INNER_HEAD_BYTES + CELL_POINTER_BYTES * index, content_start)?;
     }
+
     page[0] = INNER;
-    page[3..5].copy_from_slice(&short(others.len())?);
-    page[5..7].copy_from_slice(&short(start)?);
-    page[8..12].copy_from_slice(&last.number.to_be_bytes());
+    write_u16(&mut page, CELL_COUNT_OFFSET, others.len())?;
+    write_u16(&mut page, CONTENT_START_OFFSET, content_start)?;
+    write_bytes(&mut page, RIGHTMOST_CHILD_OFFSET, &rightmost.number.to_be_bytes());
     Some(page)
 }
 
 /// The cells of a page in order, each as a slice that extends to the end of the page.
-fn cells(page: &Page, head_bytes: usize) -> Option<Vec<&[u8]>> {
-    let short = |at: usize| Some(usize::from(u16::from_be_bytes(*page.get(at..)?.first_chunk()?)));
-    (0..short(3)?).map(|index| page.get(short(head_bytes + 2 * index)?..)).collect()
+fn cells(page: &Page, header_bytes: usize) -> Option<Vec<&[u8]>> {
+    let mut cells = Vec::new();
+    for index in 0..read_u16(page, CELL_COUNT_OFFSET)? {
+        let start = read_u16(page, header_bytes + CELL_POINTER_BYTES * index)?;
+        cells.push(page.get(start..)?);
+    }
+    Some(cells)
 }
 
 fn offset(number: u32) -> u64 {
     u64::from(number - 1) * PAGE_BYTES
 }
 
-fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?))
+fn number_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    let field = bytes.get(offset..)?.first_chunk()?;
+    Some(u32::from_be_bytes(*field))
+}
+
+fn read_u16(page: &Page, offset: usize) -> Option<usize> {
+    let field = page.get(offset..)?.first_chunk()?;
+    Some(usize::from(u16::from_be_bytes(*field)))
+}
+
+/// Returns `None` if `value` does not fit.
+fn write_u16(page: &mut Page, offset: usize, value: usize) -> Option<()> {
+    write_bytes(page, offset, &u16::try_from(value).ok()?.to_be_bytes());
+    Some(())
+}
+
+fn write_bytes(page: &mut Page, offset: usize, bytes: &[u8]) {
+    page[offset..][..bytes.len()].copy_from_slice(bytes);
 }
 
 /// Reads an SQLite varint: up to eight bytes of seven bits each, and a ninth of eight bits. Also returns the remaining
@@ -169,24 +239,39 @@ fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
 fn read_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0;
     for (index, &byte) in bytes.iter().enumerate() {
-        value =
-            if index == 8 { (value << 8) | u64::from(byte) } else { (value << 7) | u64::from(byte & 0x7f) };
-        if index == 8 || byte < 0x80 {
-            return Some((value, &bytes[index + 1..]));
+        let rest = &bytes[index + 1..];
+        if index + 1 == MAX_VARINT_BYTES {
+            return Some(((value << 8) | u64::from(byte), rest));
+        }
+
+        value = (value << 7) | u64::from(byte & 0x7f);
+        if byte < 0x80 {
+            return Some((value, rest));
         }
     }
     None
 }
 
-fn varint(value: u64) -> Vec<u8> {
-    let low = |value: u64| value.to_le_bytes()[0];
-    let is_long = value >> 56 != 0;
-    let (last, mut rest) = if is_long { (low(value), value >> 8) } else { (low(value) & 0x7f, value >> 7) };
-    let mut bytes = vec![last];
-    while rest != 0 || is_long && bytes.len() < 9 {
-        bytes.insert(0, low(rest) | 0x80);
-        rest >>= 7;
+/// The inverse of [`read_varint`].
+fn varint(mut value: u64) -> Vec<u8> {
+    let low_byte = |value: u64| value.to_le_bytes()[0];
+    let needs_ninth_byte = value >> 56 != 0;
+
+    // Start with the last byte, which has no continuation bit.
+    let mut bytes = Vec::new();
+    if needs_ninth_byte {
+        bytes.push(low_byte(value));
+        value >>= 8;
+    } else {
+        bytes.push(low_byte(value) & 0x7f);
+        value >>= 7;
     }
+
+    while value != 0 || (needs_ninth_byte && bytes.len() < MAX_VARINT_BYTES) {
+        bytes.push(low_byte(value) | 0x80);
+        value >>= 7;
+    }
+    bytes.reverse();
     bytes
 }
 
@@ -201,7 +286,7 @@ mod tests {
     fn a_table_without_any_inner_page_is_whole_again() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("table.db");
-        let read = |sql: &str| -> String {
+        let query = |sql: &str| -> String {
             Connection::open(&path).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
         };
         let fill = "PRAGMA auto_vacuum = INCREMENTAL;
@@ -210,15 +295,19 @@ mod tests {
                 INSERT INTO body SELECT i + (1 << (i / 20)), zeroblob(3000) FROM n;
             DELETE FROM body WHERE id % 7 = 0";
         Connection::open(&path).unwrap().execute_batch(fill).unwrap();
-        let before = read("SELECT group_concat(id) FROM body");
-        let inner = read("SELECT group_concat(pageno) FROM dbstat WHERE pagetype = 'internal'");
-        assert!(inner.split(',').count() > 2, "{inner}");
+
+        let original_ids = query("SELECT group_concat(id) FROM body");
+        let interior_pages = query("SELECT group_concat(pageno) FROM dbstat WHERE pagetype = 'internal'");
+        assert!(interior_pages.split(',').count() > 2, "{interior_pages}");
+
         let file = File::options().write(true).open(&path).unwrap();
-        for number in inner.split(',') {
+        for number in interior_pages.split(',') {
             file.write_all_at(&[0xa5; PAGE_LEN], offset(number.parse().unwrap())).unwrap();
         }
+
         rebuild(&path).unwrap();
-        assert_eq!(read("PRAGMA integrity_check"), "ok");
-        assert_eq!(read("SELECT group_concat(id) FROM body"), before);
+
+        assert_eq!(query("PRAGMA integrity_check"), "ok");
+        assert_eq!(query("SELECT group_concat(id) FROM body"), original_ids);
     }
 }

@@ -6,12 +6,11 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use super::{claim, lacks_room};
-use crate::sqlite::PAGE_BYTES;
-use crate::sqlite::{self, with_suffix};
+use super::{allocated_disk_bytes, claim, lacks_room};
+use crate::sqlite::{self, PAGE_BYTES, with_suffix};
 
 /// The index grows in steps of this size.
 const INDEX_STEP_BYTES: u64 = 32 * 1024;
@@ -30,23 +29,28 @@ impl LogFiles {
     /// any other error, which SQLite will report.
     pub(crate) fn prepare(database: &Path) -> Result<Option<Self>, rusqlite::Error> {
         match Self::open(database) {
+            Ok(files) => Ok(Some(files)),
             Err(error) if lacks_room(&error) => Err(sqlite::disk_full()),
-            opened => Ok(opened.ok()),
+            Err(_) => Ok(None),
         }
     }
 
     fn open(database: &Path) -> io::Result<Self> {
         let mut options = File::options();
         options.write(true).create(true).truncate(false).mode(0o644);
-        let open = |suffix| options.open(with_suffix(database, suffix));
-        let files = Self { log: open("-wal")?, index: open("-shm")? };
+        let files = Self {
+            log: options.open(with_suffix(database, "-wal"))?,
+            index: options.open(with_suffix(database, "-shm"))?,
+        };
+
         files.claim_index(0)?;
         Ok(files)
     }
 
-    /// Preallocates enough of the index for the WAL to grow by `more_bytes`.
-    pub(crate) fn claim_index(&self, more_bytes: u64) -> io::Result<()> {
-        let steps = (self.log.metadata()?.len() + more_bytes) / LOG_BYTES_OF_A_STEP + 1;
+    /// Preallocates enough of the index for the WAL to grow by `growth_bytes`.
+    pub(crate) fn claim_index(&self, growth_bytes: u64) -> io::Result<()> {
+        let wal_bytes = self.log.metadata()?.len() + growth_bytes;
+        let steps = wal_bytes / LOG_BYTES_OF_A_STEP + 1;
         claim_whole(&self.index, steps * INDEX_STEP_BYTES)
     }
 
@@ -58,5 +62,8 @@ impl LogFiles {
 
 /// Preallocates only if necessary. On a full disk, `fallocate` may fail even for space that is already allocated.
 fn claim_whole(file: &File, bytes: u64) -> io::Result<()> {
-    if file.metadata()?.blocks() * 512 >= bytes { Ok(()) } else { claim(file, 0, bytes) }
+    if allocated_disk_bytes(&file.metadata()?) >= bytes {
+        return Ok(());
+    }
+    claim(file, 0, bytes)
 }

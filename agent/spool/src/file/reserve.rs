@@ -7,19 +7,21 @@
 
 use std::fs::{self, File, Metadata};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
-use super::lacks_inodes;
+use super::{allocated_disk_bytes, lacks_inodes};
 use crate::file::durable::fsync;
 
 /// The minimum reserve, which is enough to start the agent.
 const LEAST_BYTES: u64 = 2 * 1024 * 1024;
 /// Space left free for file system metadata when the reserve is reclaimed.
 const SPARE_BYTES: u64 = 512 * 1024;
+/// A sparse file is filled in chunks of this size.
+const FILL_CHUNK_BYTES: usize = 1024 * 1024;
 
 /// The reserve of one spool.
 #[derive(Debug, Clone)]
@@ -52,26 +54,41 @@ impl Reserve {
 
     /// Grows the file to its full size, or failing that to the minimum size, if twice as much space is available.
     pub(crate) fn grow(&mut self) {
-        let present = self.allocated_bytes();
-        let room = present + disk_free_bytes(&self.path).unwrap_or(0);
-        let least = present.max(LEAST_BYTES.min(self.bytes));
-        let Some(bytes) = [self.bytes, least].into_iter().find(|bytes| room >= 2 * bytes) else { return };
-        if bytes != present {
-            drop(self.allocate(bytes, if self.is_quota { 2 * bytes } else { bytes }));
+        let current_bytes = self.allocated_bytes();
+        let available_bytes = current_bytes + disk_free_bytes(&self.path).unwrap_or(0);
+        let fallback_bytes = current_bytes.max(LEAST_BYTES.min(self.bytes));
+
+        let new_bytes = if available_bytes >= 2 * self.bytes {
+            self.bytes
+        } else if available_bytes >= 2 * fallback_bytes {
+            fallback_bytes
+        } else {
+            return;
+        };
+        if new_bytes == current_bytes {
+            return;
         }
+
+        // The free disk space does not reflect a quota, so test for twice the size by allocating it.
+        let probe_bytes = if self.is_quota { 2 * new_bytes } else { new_bytes };
+        drop(self.allocate(new_bytes, probe_bytes));
     }
 
     /// Deletes the file so that the spool can use its space on a full disk.
     pub(crate) fn release(&mut self) -> io::Result<()> {
-        self.left_bytes = self.allocated_bytes().min(self.bytes.saturating_sub(2 * SPARE_BYTES));
-        self.is_quota = disk_free_bytes(&self.path).is_ok_and(|free| free >= self.bytes * 2);
+        let max_reclaimable_bytes = self.bytes.saturating_sub(2 * SPARE_BYTES);
+        self.left_bytes = self.allocated_bytes().min(max_reclaimable_bytes);
+        self.is_quota = disk_free_bytes(&self.path).is_ok_and(|free_bytes| free_bytes >= self.bytes * 2);
         self.delete()
     }
 
     /// Deletes the file, if there is one.
     pub(crate) fn delete(&self) -> io::Result<()> {
         // Truncating and syncing frees the space immediately. After a plain delete it may take seconds.
-        drop(File::options().write(true).truncate(true).open(&self.path).and_then(|file| fsync(&file)));
+        if let Ok(file) = File::options().write(true).truncate(true).open(&self.path) {
+            drop(fsync(&file));
+        }
+
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -90,47 +107,64 @@ impl Reserve {
 
     /// Reclaims what is left of the released reserve. If no inode is free, the spool continues without a reserve.
     pub(crate) fn retake(&mut self) -> io::Result<()> {
+        if lacks_inodes(&self.path) {
+            return Ok(());
+        }
+
         let bytes = self.left_bytes.max(LEAST_BYTES);
-        if lacks_inodes(&self.path) { Ok(()) } else { self.allocate(bytes, bytes) }
+        self.allocate(bytes, bytes)
     }
 
     fn allocated_bytes(&self) -> u64 {
-        fs::metadata(&self.path)
-            .ok()
-            .filter(|file| is_allocated(file) || file.len() == self.given_bytes)
-            .map_or(0, |file| file.len())
+        match fs::metadata(&self.path) {
+            Ok(metadata) if is_allocated(&metadata) || metadata.len() == self.given_bytes => metadata.len(),
+            _ => 0,
+        }
     }
 
-    /// Resizes the file to `bytes` if `attempted` bytes can be allocated. On error, the file keeps its old size.
-    fn allocate(&mut self, bytes: u64, attempted: u64) -> io::Result<()> {
-        let present = self.allocated_bytes();
+    /// Resizes the file to `bytes` if `probe_bytes` can be allocated. On error, the file keeps its old size.
+    fn allocate(&mut self, bytes: u64, probe_bytes: u64) -> io::Result<()> {
+        let old_bytes = self.allocated_bytes();
         let file = File::options().write(true).create(true).truncate(false).open(&self.path)?;
-        let allocated = match fallocate(&file, FallocateFlags::empty(), 0, attempted) {
-            Ok(()) | Err(Errno::OPNOTSUPP) => file.set_len(bytes).and_then(|()| occupy(&file)),
-            Err(errno) => Err(errno.into()),
-        };
-        allocated.and_then(|()| fsync(&file)).inspect_err(|_| drop(file.set_len(present)))?;
+        if let Err(error) = allocate_and_sync(&file, bytes, probe_bytes) {
+            drop(file.set_len(old_bytes));
+            return Err(error);
+        }
+
         self.given_bytes = bytes;
         Ok(())
     }
 }
 
+/// Allocates `probe_bytes` for `file`, keeps `bytes` of them, and flushes the file to disk.
+fn allocate_and_sync(file: &File, bytes: u64, probe_bytes: u64) -> io::Result<()> {
+    match fallocate(file, FallocateFlags::empty(), 0, probe_bytes) {
+        Ok(()) | Err(Errno::OPNOTSUPP) => {}
+        Err(errno) => return Err(errno.into()),
+    }
+
+    file.set_len(bytes)?;
+    occupy(file)?;
+    fsync(file)
+}
+
 /// Whether disk space is allocated for the file's whole length. On ZFS, `fallocate` succeeds but allocates nothing.
-fn is_allocated(file: &Metadata) -> bool {
-    file.blocks() * 512 >= file.len()
+fn is_allocated(metadata: &Metadata) -> bool {
+    allocated_disk_bytes(metadata) >= metadata.len()
 }
 
 /// Fills a sparse file with random bytes, which the file system cannot compress.
 fn occupy(file: &File) -> io::Result<()> {
-    let found = file.metadata()?;
-    if is_allocated(&found) {
+    let metadata = file.metadata()?;
+    if is_allocated(&metadata) {
         return Ok(());
     }
-    let mut noise = vec![0; 1024 * 1024];
-    for at in (0..found.len()).step_by(noise.len()) {
-        getrandom::fill(&mut noise)?;
-        let rest = usize::try_from(found.len() - at).unwrap_or(usize::MAX).min(noise.len());
-        file.write_all_at(&noise[..rest], at)?;
+
+    let mut chunk = vec![0; FILL_CHUNK_BYTES];
+    for offset in (0..metadata.len()).step_by(chunk.len()) {
+        getrandom::fill(&mut chunk)?;
+        let length = usize::try_from(metadata.len() - offset).unwrap_or(usize::MAX).min(chunk.len());
+        file.write_all_at(&chunk[..length], offset)?;
     }
     Ok(())
 }
@@ -142,6 +176,7 @@ pub fn disk_free_bytes(path: &Path) -> io::Result<u64> {
     if let Some(free) = super::small_disk::free_bytes(dir) {
         return Ok(free);
     }
+
     let disk = statvfs(dir)?;
     Ok(disk.f_bavail * disk.f_frsize)
 }
@@ -163,10 +198,11 @@ mod tests {
         const BYTES: u64 = 3 * 1024 * 1024 + 5;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("reserve");
+
         let file = empty_promise(&path, BYTES);
         occupy(&file).unwrap();
-        let found = file.metadata().unwrap();
-        assert!(found.len() == BYTES && is_allocated(&found));
+        let metadata = file.metadata().unwrap();
+        assert!(metadata.len() == BYTES && is_allocated(&metadata));
 
         empty_promise(&path, BYTES);
         assert_eq!(Reserve::take(path.clone(), BYTES).allocated_bytes(), BYTES);

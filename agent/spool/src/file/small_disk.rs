@@ -3,9 +3,10 @@
 //! SQLite's own writes never fail here. A test compares [`used_bytes`] with the size instead.
 
 use std::cell::Cell;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::{fs, io};
+
+use super::allocated_disk_bytes;
 
 thread_local! {
     /// The disk size in bytes. `None` means the real disk.
@@ -13,7 +14,7 @@ thread_local! {
 }
 
 pub(crate) fn used_bytes(dir: &Path) -> u64 {
-    fs::read_dir(dir).unwrap().map(|file| file.unwrap().metadata().unwrap().blocks() * 512).sum()
+    fs::read_dir(dir).unwrap().map(|entry| allocated_disk_bytes(&entry.unwrap().metadata().unwrap())).sum()
 }
 
 pub(super) fn free_bytes(dir: &Path) -> Option<u64> {

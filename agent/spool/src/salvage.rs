@@ -36,7 +36,7 @@ use crate::tables::bodies::BodyReader;
 use crate::tables::salvage::batch_row::Row;
 use crate::tables::salvage::progress::{self, Salvaged, Unfinished};
 use crate::tables::tally::{self, Tallies};
-use batch::{Damaged, FoundBatch, is_only_held, read};
+use batch::{Copied, Damaged, FoundBatch, is_only_held, read};
 use body::NewNumbers;
 use ids::Ids;
 use routing::KnownLink;
@@ -73,11 +73,18 @@ pub(super) struct Slice {
 impl Salvage {
     /// The unfinished salvages that are recorded in the file `db` in `dir`.
     pub(super) fn unfinished(db: &Connection, dir: &Path) -> Result<Vec<Self>, rusqlite::Error> {
-        let resume = |Unfinished { name, after, last, epoch }| {
-            let (ids, bodies) = (Ids::new(after, last), BodyReader::default());
-            Self { path: dir.join(&name), name, from: None, bodies, ids, epoch }
-        };
-        Ok(progress::unfinished(db)?.into_iter().map(resume).collect())
+        let mut salvages = Vec::new();
+        for Unfinished { name, after, last, epoch } in progress::unfinished(db)? {
+            salvages.push(Self {
+                path: dir.join(&name),
+                name,
+                from: None,
+                bodies: BodyReader::default(),
+                ids: Ids::new(after, last),
+                epoch,
+            });
+        }
+        Ok(salvages)
     }
 
     /// The path of the corrupt file.
@@ -123,60 +130,70 @@ impl Salvage {
     ) -> Result<Slice, rusqlite::Error> {
         let mut slice =
             Slice { ids: self.ids, waiting: Vec::new(), set_aside: Vec::new(), bytes: 0, end: None };
-        let mut is_end = false;
-        let (mut copied, mut tallies) = (Salvaged::default(), Tallies::default());
-        let mut numbers = NewNumbers::new(self.epoch, self.ids.after);
+        let mut totals = Salvaged::default();
+        let mut tallies = Tallies::default();
+        let mut new_seqs = NewNumbers::new(self.epoch, self.ids.after);
+        let mut is_finished = false;
+
         for _ in 0..SLICE_IDS {
-            let next = self.from.as_ref().and_then(|from| Some((from, slice.ids.next(from)?)));
-            let Some((from, id)) = next else {
-                is_end = true;
+            let Some(corrupt_db) = &self.from else {
+                is_finished = true;
                 break;
             };
-            if is_only_held(from, tx, id) {
+            let Some(id) = slice.ids.next(corrupt_db) else {
+                is_finished = true;
+                break;
+            };
+            if is_only_held(corrupt_db, tx, id) {
                 continue;
             }
-            let found = match read(from, id, &mut self.bodies) {
-                // A higher id is itself corrupt, and may already belong to a new batch.
-                no_row @ (Ok(None) | Err(Damaged)) if id <= self.ids.last => {
-                    Row::of_body(from, id, &mut numbers, now).map_or(no_row, |found| Ok(Some(found)))
-                }
-                found => found,
-            };
-            let done = match found {
-                Ok(None) => Ok(()),
-                Ok(Some(FoundBatch::Whole(row, bytes))) => {
-                    row.copy(&bytes, from, self.epoch, tx, links, &mut tallies).map(|batch| {
-                        copied.batches += 1;
-                        copied.lines += batch.lines;
-                        copied.accept(batch.accepted_at);
-                        slice.bytes += batch.bytes;
-                        slice.wait(id, batch.waits_for);
-                        slice.set_aside.extend(batch.set_aside);
-                    })
+
+            let mut read_result = read(corrupt_db, id, &mut self.bodies);
+            let is_row_missing = matches!(read_result, Ok(None) | Err(Damaged));
+            // A higher id is itself corrupt, and may already belong to a new batch.
+            let is_valid_id = id <= self.ids.last;
+            if is_row_missing
+                && is_valid_id
+                && let Some(batch) = Row::of_body(corrupt_db, id, &mut new_seqs, now)
+            {
+                read_result = Ok(Some(batch));
+            }
+
+            match read_result {
+                Ok(Some(FoundBatch::Whole(row, body))) => {
+                    match row.copy(&body, corrupt_db, self.epoch, tx, links, &mut tallies) {
+                        Ok(batch) => {
+                            totals.batches += 1;
+                            totals.lines += batch.lines;
+                            totals.accept(batch.accepted_at);
+                            slice.add_batch(id, batch);
+                        }
+                        Err(error) if is_nonsense(&error) => totals.unreadable_batches += 1,
+                        Err(error) => return Err(error),
+                    }
                 }
                 Ok(Some(FoundBatch::Lost(row))) => {
-                    copied.unreadable_batches += 1;
+                    totals.unreadable_batches += 1;
                     slice.bytes += row.stored_bytes();
-                    let lost = row.lose(from, self.epoch, tx, links, &mut tallies, now);
-                    lost.map(|lines| copied.lost_lines += lines)
+                    match row.lose(corrupt_db, self.epoch, tx, links, &mut tallies, now) {
+                        Ok(lines) => totals.lost_lines += lines,
+                        Err(error) if is_nonsense(&error) => totals.unreadable_batches += 1,
+                        Err(error) => return Err(error),
+                    }
                 }
-                Err(Damaged) => {
-                    copied.unreadable_batches += 1;
-                    Ok(())
-                }
-            };
-            match done {
-                Err(error) if is_nonsense(&error) => copied.unreadable_batches += 1,
-                done => done?,
+                Ok(None) => {}
+                Err(Damaged) => totals.unreadable_batches += 1,
             }
+
             if slice.bytes >= SLICE_BYTES {
                 break;
             }
         }
+
         tallies.write(tx)?;
-        let noted = progress::note(tx, &self.name, slice.ids.after, copied)?;
-        if is_end {
-            slice.end = Some(end(tx, &self.name, noted, now)?);
+        let file_totals = progress::note(tx, &self.name, slice.ids.after, totals)?;
+        if is_finished {
+            slice.end = Some(end(tx, &self.name, file_totals, now)?);
         }
         Ok(slice)
     }
@@ -188,9 +205,12 @@ impl Salvage {
 }
 
 impl Slice {
-    fn wait(&mut self, id: BatchId, links: Vec<LinkId>) {
-        for link in links {
-            match self.waiting.iter_mut().find(|(known, _)| *known == link) {
+    fn add_batch(&mut self, id: BatchId, batch: Copied) {
+        self.bytes += batch.bytes;
+        self.set_aside.extend(batch.set_aside);
+
+        for link in batch.waits_for {
+            match self.waiting.iter_mut().find(|(queued_link, _)| *queued_link == link) {
                 Some((_, rows)) => *rows = *rows.start()..=id,
                 None => self.waiting.push((link, id..=id)),
             }
@@ -199,12 +219,13 @@ impl Slice {
 }
 
 /// Finishes the salvage of the file `name`. The last salvage to finish also balances the tallies.
-fn end(tx: &Connection, name: &str, salvaged: Salvaged, now: Wall) -> Result<Salvaged, rusqlite::Error> {
+fn end(tx: &Connection, name: &str, totals: Salvaged, now: Wall) -> Result<Salvaged, rusqlite::Error> {
     progress::delete(tx, name)?;
     if progress::any(tx)? {
-        return Ok(salvaged);
+        return Ok(totals);
     }
+
     tally::clear_salvage(tx)?;
-    let lost = balance(tx, now, salvaged.accepted_at.unwrap_or(Period::at(now)))?;
-    Ok(Salvaged { lost_lines: salvaged.lost_lines + lost.lines, ..salvaged })
+    let loss = balance(tx, now, totals.accepted_at.unwrap_or(Period::at(now)))?;
+    Ok(Salvaged { lost_lines: totals.lost_lines + loss.lines, ..totals })
 }

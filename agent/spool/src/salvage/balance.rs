@@ -28,6 +28,9 @@ struct LinkTallies {
     rest: Amount,
 }
 
+/// The tallies by link and origin.
+type TalliesByLink = BTreeMap<(LinkId, Arc<str>), LinkTallies>;
+
 /// The amounts to add to the accounts so that [`LinkTallies`] balance.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct Correction {
@@ -36,74 +39,114 @@ struct Correction {
     dropped: Amount,
 }
 
-/// Balances each link's tallies in `tx`, the transaction that finishes a salvage at time `at`. `accepted_at`
-/// approximates when the lost metrics were accepted. Returns the total loss across all links.
-pub(crate) fn balance(tx: &Connection, at: Wall, accepted_at: Period) -> Result<Amount, rusqlite::Error> {
-    let mut tallies = Tallies::default();
-    let mut lost = Amount::default();
-    let all = read(tx)?;
-    let mut accepted_by_links: BTreeMap<&Arc<str>, Amount> = BTreeMap::new();
-    let unknown = all.iter().filter(|((_, origin), _)| &**origin == UNKNOWN_ORIGIN);
-    let mut unknown: BTreeMap<LinkId, Amount> =
-        unknown.map(|((link, _), it)| (*link, it.correction().accepted)).collect();
-    for ((link, origin), link_tallies) in all.iter().filter(|((link, _), _)| *link != LinkId::NODE) {
-        let Correction { accepted, delivered, dropped } = link_tallies.correction();
-        let unknown = unknown.entry(*link).or_default();
-        let copied = dropped.each(*unknown, i64::min);
-        *unknown = unknown.minus(copied);
-        let (accepted, dropped) = (accepted.minus(copied), dropped.minus(copied));
-        tallies.add(*link, origin, Account::Accepted, accepted);
-        tallies.add(*link, origin, Account::Delivered, delivered);
-        tallies.add(*link, origin, Account::Dropped(DropReason::Corrupt), dropped);
-        if dropped.lines > 0 {
-            let (origin, reason) = (Arc::clone(origin), DropReason::Corrupt);
-            losses::add(tx, *link, &Dropped { origin, reason, amount: dropped, accepted_at, at })?;
+/// Balances each link's tallies in `tx`, the transaction that finishes a salvage. `accepted_at` approximates when the
+/// lost metrics were accepted. Returns the total loss across all links.
+pub(crate) fn balance(tx: &Connection, now: Wall, accepted_at: Period) -> Result<Amount, rusqlite::Error> {
+    let tallies = read(tx)?;
+    let mut unattributed_by_link: BTreeMap<LinkId, Amount> = tallies
+        .iter()
+        .filter(|((_, origin), _)| origin.as_ref() == UNKNOWN_ORIGIN)
+        .map(|((link, _), link_tallies)| (*link, link_tallies.correction().accepted))
+        .collect();
+
+    let mut changes = Tallies::default();
+    let mut total_loss = Amount::default();
+    let mut accepted_by_origin: BTreeMap<&Arc<str>, Amount> = BTreeMap::new();
+    for ((link, origin), link_tallies) in &tallies {
+        if *link == LinkId::NODE {
+            continue;
         }
-        lost = lost.plus(dropped);
-        let by_links = accepted_by_links.entry(origin).or_default();
-        *by_links = by_links.each(link_tallies.accepted.unwrap_or_default().plus(accepted), i64::max);
-    }
-    // A batch for several links counts once for the node.
-    if all.iter().any(|((link, _), it)| *link == LinkId::NODE && it.accepted.is_some()) {
-        accepted_by_links.retain(|origin, _| &***origin != UNKNOWN_ORIGIN);
-    }
-    for (origin, by_links) in accepted_by_links {
-        if all.get(&(LinkId::NODE, Arc::clone(origin))).and_then(|node| node.accepted).is_none() {
-            tallies.add(LinkId::NODE, origin, Account::Accepted, by_links);
+        let mut correction = link_tallies.correction();
+
+        // What this origin is missing may have been copied under the unknown origin.
+        let unattributed = unattributed_by_link.entry(*link).or_default();
+        let recovered_amount = correction.dropped.each(*unattributed, i64::min);
+        *unattributed = unattributed.minus(recovered_amount);
+        correction.accepted = correction.accepted.minus(recovered_amount);
+        correction.dropped = correction.dropped.minus(recovered_amount);
+
+        changes.add(*link, origin, Account::Accepted, correction.accepted);
+        changes.add(*link, origin, Account::Delivered, correction.delivered);
+        changes.add(*link, origin, Account::Dropped(DropReason::Corrupt), correction.dropped);
+
+        if correction.dropped.lines > 0 {
+            let loss = Dropped {
+                origin: Arc::clone(origin),
+                reason: DropReason::Corrupt,
+                amount: correction.dropped,
+                accepted_at,
+                at: now,
+            };
+            losses::add(tx, *link, &loss)?;
         }
+        total_loss = total_loss.plus(correction.dropped);
+
+        // A batch for several links counts once for the node.
+        let link_total = link_tallies.accepted.unwrap_or_default().plus(correction.accepted);
+        let origin_total = accepted_by_origin.entry(origin).or_default();
+        *origin_total = origin_total.each(link_total, i64::max);
     }
-    tallies.write(tx)?;
-    Ok(lost)
+
+    restore_node_totals(&tallies, accepted_by_origin, &mut changes);
+    changes.write(tx)?;
+    Ok(total_loss)
 }
 
-fn read(tx: &Connection) -> Result<BTreeMap<(LinkId, Arc<str>), LinkTallies>, rusqlite::Error> {
-    let mut all: BTreeMap<(LinkId, Arc<str>), LinkTallies> = BTreeMap::new();
-    tally::each(tx, |link, origin, reason, amount| {
-        if Account::PARTS_OF_DELIVERED.iter().any(|account| account.as_str() == reason) {
+/// Replaces the node's unreadable accepted totals with the totals that were derived from its links.
+fn restore_node_totals(
+    tallies: &TalliesByLink,
+    accepted_by_origin: BTreeMap<&Arc<str>, Amount>,
+    changes: &mut Tallies,
+) {
+    let has_node_totals =
+        tallies.iter().any(|((link, _), totals)| *link == LinkId::NODE && totals.accepted.is_some());
+
+    for (origin, amount) in accepted_by_origin {
+        if has_node_totals && origin.as_ref() == UNKNOWN_ORIGIN {
+            continue;
+        }
+
+        let node_totals = tallies.get(&(LinkId::NODE, Arc::clone(origin)));
+        if node_totals.is_none_or(|totals| totals.accepted.is_none()) {
+            changes.add(LinkId::NODE, origin, Account::Accepted, amount);
+        }
+    }
+}
+
+fn read(tx: &Connection) -> Result<TalliesByLink, rusqlite::Error> {
+    let mut tallies = TalliesByLink::new();
+    tally::each(tx, |link, origin, account_name, amount| {
+        if Account::PARTS_OF_DELIVERED.iter().any(|account| account.as_str() == account_name) {
             return;
         }
-        let link_tallies = all.entry((link, origin)).or_default();
-        match reason.as_str() {
-            reason if reason == Account::Accepted.as_str() => link_tallies.accepted = Some(amount),
-            reason if reason == Account::Delivered.as_str() => link_tallies.delivered = amount,
-            _ => link_tallies.rest = link_tallies.rest.plus(amount),
+
+        let link_tallies = tallies.entry((link, origin)).or_default();
+        if account_name == Account::Accepted.as_str() {
+            link_tallies.accepted = Some(amount);
+        } else if account_name == Account::Delivered.as_str() {
+            link_tallies.delivered = amount;
+        } else {
+            link_tallies.rest = link_tallies.rest.plus(amount);
         }
     })?;
-    Ok(all)
+    Ok(tallies)
 }
 
 impl LinkTallies {
     fn correction(self) -> Correction {
-        let known = self.delivered.plus(self.rest);
+        let accounted_total = self.delivered.plus(self.rest);
         let Some(accepted) = self.accepted else {
-            return Correction { accepted: known, ..Correction::default() };
+            return Correction { accepted: accounted_total, ..Correction::default() };
         };
-        let open = accepted.minus(known);
+
         let zero = Amount::default();
+        let difference = accepted.minus(accounted_total);
+        let dropped = difference.each(zero, i64::max);
+        let deficit = difference.each(zero, i64::min);
+
         // Delivered never goes below zero. Any remaining difference means that accepted was too low, so raise it.
-        let delivered = open.each(zero, i64::min).each(zero.minus(self.delivered), i64::max);
-        let dropped = open.each(zero, i64::max);
-        Correction { accepted: delivered.plus(dropped).minus(open), delivered, dropped }
+        let delivered = deficit.each(zero.minus(self.delivered), i64::max);
+        Correction { accepted: delivered.plus(dropped).minus(difference), delivered, dropped }
     }
 }
 
@@ -118,17 +161,18 @@ mod tests {
     fn check(accepted: Option<i64>, delivered: i64, rest: i64, expected: (i64, i64, i64)) {
         let link_tallies =
             LinkTallies { accepted: accepted.map(lines), delivered: lines(delivered), rest: lines(rest) };
-        let found = link_tallies.correction();
-        let (accepted_more, delivered_more, dropped) = expected;
+        let correction = link_tallies.correction();
+
+        let (accepted_change, delivered_change, dropped) = expected;
         let expected = Correction {
-            accepted: lines(accepted_more),
-            delivered: lines(delivered_more),
+            accepted: lines(accepted_change),
+            delivered: lines(delivered_change),
             dropped: lines(dropped),
         };
-        assert_eq!(found, expected, "{link_tallies:?}");
+        assert_eq!(correction, expected, "{link_tallies:?}");
         assert_eq!(
-            accepted.unwrap_or(0) + accepted_more,
-            delivered + delivered_more + rest + dropped,
+            accepted.unwrap_or(0) + accepted_change,
+            delivered + delivered_change + rest + dropped,
             "{link_tallies:?} balances"
         );
     }

@@ -15,8 +15,9 @@ use crate::tables::bodies::{self, BodyReader};
 use crate::tables::held::{self, ReplayHistory};
 use crate::tables::losses::{self, Dropped};
 use crate::tables::names::Names;
+use crate::tables::salvage::UNKNOWN_ORIGIN;
 use crate::tables::salvage::batch_row::{BodyColumns, Identity, Row};
-use crate::tables::salvage::{UNKNOWN_ORIGIN, damaged};
+use crate::tables::salvage::damaged::{self, DeliveryRow};
 use crate::tables::tally::{self, Account, Tallies};
 use crate::tables::{deliveries, encoding, links, seen, segments};
 use crate::{Amount, DropReason};
@@ -39,26 +40,35 @@ impl From<rusqlite::Error> for Damaged {
 }
 
 /// Whether batch `id` is held and no link still needs it. On a read error, the batch counts as needed.
-pub(super) fn is_only_held(from: &Connection, tx: &Connection, id: BatchId) -> bool {
+pub(super) fn is_only_held(corrupt_db: &Connection, tx: &Connection, id: BatchId) -> bool {
     let Ok(links) = links::ids(tx) else { return false };
-    let is_held = damaged::has_delivery(from, &links, Held, id).unwrap_or(false);
-    is_held && links.iter().all(|&link| matches!(damaged::read_delivery(from, link, id), Ok(None)))
+    let is_held = damaged::has_delivery(corrupt_db, &links, Held, id).unwrap_or(false);
+    is_held && links.iter().all(|&link| matches!(damaged::read_delivery(corrupt_db, link, id), Ok(None)))
 }
 
 /// Reads batch `id`; `None` if there is none.
 pub(super) fn read(
-    from: &Connection,
+    corrupt_db: &Connection,
     id: BatchId,
     bodies: &mut BodyReader,
 ) -> Result<Option<FoundBatch>, Damaged> {
-    let Some((mut row, BodyColumns { checksum, inline })) = Row::read(from, id)? else { return Ok(None) };
-    let own = damaged::read_body(from, id).or(inline).filter(|bytes| crc32c(bytes) == checksum);
-    row.block = row.block.filter(|_| own.is_none());
-    let compacted = || bodies.unchecked(from, id, row.block, None).ok()?.map(Vec::from);
-    Ok(Some(match own.or_else(compacted) {
-        Some(bytes) => FoundBatch::Whole(row, bytes),
-        None => FoundBatch::Lost(row),
-    }))
+    let Some((mut row, BodyColumns { checksum, inline })) = Row::read(corrupt_db, id)? else {
+        return Ok(None);
+    };
+
+    let stored_body = damaged::read_body(corrupt_db, id).or(inline);
+    if let Some(body) = stored_body
+        && crc32c(&body) == checksum
+    {
+        row.block = None;
+        return Ok(Some(FoundBatch::Whole(row, body)));
+    }
+
+    // The batch may have been compacted into a block.
+    match bodies.unchecked(corrupt_db, id, row.block, None) {
+        Ok(Some(body)) => Ok(Some(FoundBatch::Whole(row, Vec::from(body)))),
+        Ok(None) | Err(_) => Ok(Some(FoundBatch::Lost(row))),
+    }
 }
 
 /// A batch that was copied into the new file.
@@ -74,23 +84,37 @@ impl Row {
     /// Reconstructs the row of batch `id` from its body, if the body is intact. The acceptance time is set to `now`, so
     /// that `max_age` drops nothing based on a guess.
     pub(super) fn of_body(
-        from: &Connection,
+        corrupt_db: &Connection,
         id: BatchId,
-        numbers: &mut NewNumbers,
+        new_seqs: &mut NewNumbers,
         now: Wall,
     ) -> Option<FoundBatch> {
-        let bytes = damaged::read_body(from, id)?;
-        let Content { encoding, lines, raw_bytes, timestamps } = Content::of(&bytes)?;
-        let (lines, stored_bytes) = (i64::from(lines), i64::try_from(bytes.len()).ok()?);
-        let (epoch, seq) = numbers.draw();
-        // In column order. `copy` fills in the queue and the identity.
-        let names = [id.0, 0, 0, seq.into()];
-        let body = [lines, raw_bytes.into(), stored_bytes, encoding::to_row(encoding), crc32c(&bytes).into()];
-        let times = [now.0, now.0, timestamps.0, timestamps.1];
-        let columns = names.into_iter().chain(body).chain(times).map(Value::Integer);
+        let body = damaged::read_body(corrupt_db, id)?;
+        let Content { encoding, lines, raw_bytes, timestamps } = Content::of(&body)?;
+        let lines = i64::from(lines);
+        let stored_bytes = i64::try_from(body.len()).ok()?;
+        let (min_timestamp, max_timestamp) = timestamps;
+        let (epoch, seq) = new_seqs.draw();
+
+        // In column order. The queue and the identity are filled in when the row is copied.
+        let columns = [
+            id.0,
+            0, // queue
+            0, // identity
+            seq.into(),
+            lines,
+            raw_bytes.into(),
+            stored_bytes,
+            encoding::to_row(encoding),
+            crc32c(&body).into(),
+            now.0, // accepted_first_ms
+            now.0, // accepted_last_ms
+            min_timestamp,
+            max_timestamp,
+        ];
         let row = Self {
             id,
-            columns: columns.collect(),
+            columns: columns.into_iter().map(Value::Integer).collect(),
             identity: Identity::New(epoch),
             seq: seq.into(),
             part_of: None,
@@ -100,51 +124,56 @@ impl Row {
             stored_bytes,
             accepted_at: Period::at(now),
         };
-        Some(FoundBatch::Whole(row, bytes))
+        Some(FoundBatch::Whole(row, body))
     }
 
-    /// Copies the batch with its `bytes` and deliveries in transaction `tx`. For a compacted batch, also copies its
+    /// Copies the batch with its `body` and deliveries in transaction `tx`. For a compacted batch, also copies its
     /// block.
     pub(super) fn copy(
         mut self,
-        bytes: &[u8],
-        from: &Connection,
-        epoch: Epoch,
+        body: &[u8],
+        corrupt_db: &Connection,
+        salvage_epoch: Epoch,
         tx: &Connection,
         links: &[KnownLink<'_>],
         tallies: &mut Tallies,
     ) -> Result<Copied, rusqlite::Error> {
-        let (origin, epoch) = self.identity(from, epoch, tx)?;
+        let (origin, epoch) = self.identity(corrupt_db, salvage_epoch, tx)?;
         let identity = Names::row_of(tx, &origin, epoch)?;
-        let deliveries = routing::find(from, tx, links, self.id, self.queue, Some(bytes))?;
-        if let (None, Some((link, ..))) = (self.queue, deliveries.first()) {
-            self.use_queue_of(tx, *link)?;
+        let deliveries = routing::find(corrupt_db, tx, links, self.id, self.queue, Some(body))?;
+        if self.queue.is_none()
+            && let Some(delivery) = deliveries.first()
+        {
+            self.use_queue_of(tx, delivery.link)?;
         }
+
         self.insert(tx, identity)?;
         match self.block {
-            Some(block) => segments::copy(from, tx, block)?,
-            None => bodies::insert(tx, self.id, bytes)?,
+            Some(block) => segments::copy(corrupt_db, tx, block)?,
+            None => bodies::insert(tx, self.id, body)?,
         }
-        let (mut waits_for, mut set_aside) = (Vec::new(), Vec::new());
-        for (link, state, reason) in deliveries {
+
+        let mut waits_for = Vec::new();
+        let mut set_aside = Vec::new();
+        for DeliveryRow { link, state, reason } in deliveries {
             deliveries::insert(tx, link, state, self.id, reason.as_deref())?;
-            if let Some(time) = damaged::replayed_at(from, link, self.id) {
-                held::set_history(
-                    tx,
-                    link,
-                    self.id,
-                    ReplayHistory { replayed_at: Some(time), ..ReplayHistory::default() },
-                )?;
+            if let Some(time) = damaged::replayed_at(corrupt_db, link, self.id) {
+                let history = ReplayHistory { replayed_at: Some(time), ..ReplayHistory::default() };
+                held::set_history(tx, link, self.id, history)?;
             }
-            let is_waiting = state == Waiting;
             tallies.transfer(link, &origin, Account::Salvage, Account::of(state), self.amount());
-            waits_for.extend(is_waiting.then_some(link));
-            set_aside.extend(reason.filter(|_| !is_waiting).map(|reason| (link, reason)));
+
+            if state == Waiting {
+                waits_for.push(link);
+            } else if let Some(reason) = reason {
+                set_aside.push((link, reason));
+            }
         }
+
         Ok(Copied {
             lines: self.lines.unsigned_abs(),
             accepted_at: self.accepted_at,
-            bytes: bytes.len() as u64,
+            bytes: body.len() as u64,
             waits_for,
             set_aside,
         })
@@ -154,28 +183,44 @@ impl Row {
     /// resend is accepted. Returns the lost lines, summed over all links.
     pub(super) fn lose(
         &self,
-        from: &Connection,
-        epoch: Epoch,
+        corrupt_db: &Connection,
+        salvage_epoch: Epoch,
         tx: &Connection,
         links: &[KnownLink<'_>],
         tallies: &mut Tallies,
-        at: Wall,
+        now: Wall,
     ) -> Result<i64, rusqlite::Error> {
-        let (origin, epoch) = self.identity(from, epoch, tx)?;
-        let sent_as = self.part_of.as_deref().and_then(|number| {
-            let (start, seq) = number.rsplit_once(':')?;
-            Some((Epoch::parse(start.rsplit_once(':')?.1)?, seq.parse().ok()?))
-        });
-        let (epoch, seq) = sent_as.unwrap_or((epoch, self.seq));
+        let (origin, epoch) = self.identity(corrupt_db, salvage_epoch, tx)?;
+        let (epoch, seq) = self.original_epoch_and_seq().unwrap_or((epoch, self.seq));
         seen::note_lost(tx, epoch, seq)?;
-        let deliveries = routing::find(from, tx, links, self.id, self.queue, None)?;
-        let (reason, amount, accepted_at) = (DropReason::Corrupt, self.amount(), self.accepted_at);
-        for (link, ..) in &deliveries {
-            tallies.transfer(*link, &origin, Account::Salvage, Account::Dropped(reason), amount);
-            let dropped = Dropped { origin: Arc::clone(&origin), reason, amount, accepted_at, at };
-            losses::add(tx, *link, &dropped)?;
+
+        let deliveries = routing::find(corrupt_db, tx, links, self.id, self.queue, None)?;
+        let loss = Dropped {
+            origin,
+            reason: DropReason::Corrupt,
+            amount: self.amount(),
+            accepted_at: self.accepted_at,
+            at: now,
+        };
+        for &DeliveryRow { link, .. } in &deliveries {
+            tallies.transfer(
+                link,
+                &loss.origin,
+                Account::Salvage,
+                Account::Dropped(loss.reason),
+                loss.amount,
+            );
+            losses::add(tx, link, &loss)?;
         }
+
         Ok(self.lines * i64::try_from(deliveries.len()).unwrap_or(i64::MAX))
+    }
+
+    /// The epoch and sequence number under which the batch arrived, if this node renumbered it.
+    fn original_epoch_and_seq(&self) -> Option<(Epoch, u64)> {
+        let (origin_and_epoch, seq) = self.part_of.as_deref()?.rsplit_once(':')?;
+        let (_origin, epoch) = origin_and_epoch.rsplit_once(':')?;
+        Some((Epoch::parse(epoch)?, seq.parse().ok()?))
     }
 
     pub(super) fn stored_bytes(&self) -> u64 {
@@ -186,22 +231,27 @@ impl Row {
         Amount { batches: 1, lines: self.lines, bytes: self.stored_bytes }
     }
 
-    /// The batch's origin and epoch. If they are unreadable, the batch gets an epoch derived from `epoch`, so that it
-    /// is never mistaken for another node's batch. Its origin is then the only origin in the tallies, or `unknown` if
-    /// there is not exactly one.
+    /// The batch's origin and epoch. If they are unreadable, the batch gets an epoch derived from `salvage_epoch`, so
+    /// that it is never mistaken for another node's batch. Its origin is then the only origin in the tallies, or
+    /// `unknown` if there is not exactly one.
     fn identity(
         &self,
-        from: &Connection,
-        epoch: Epoch,
+        corrupt_db: &Connection,
+        salvage_epoch: Epoch,
         tx: &Connection,
     ) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
         let epoch = match self.identity {
             Identity::New(epoch) => epoch,
-            Identity::Stored(id) => match damaged::read_identity(from, id) {
-                Ok(known) => return Ok(known),
-                Err(_) => Epoch((u128::from_be_bytes(epoch.0) ^ u128::from(id.unsigned_abs())).to_be_bytes()),
-            },
+            Identity::Stored(id) => {
+                if let Ok(identity) = damaged::read_identity(corrupt_db, id) {
+                    return Ok(identity);
+                }
+                let epoch_bits = u128::from_be_bytes(salvage_epoch.0) ^ u128::from(id.unsigned_abs());
+                Epoch(epoch_bits.to_be_bytes())
+            }
         };
-        Ok((tally::only_origin_or(tx, UNKNOWN_ORIGIN)?, epoch))
+
+        let origin = tally::only_origin_or(tx, UNKNOWN_ORIGIN)?;
+        Ok((origin, epoch))
     }
 }

@@ -19,23 +19,29 @@ impl Content {
     /// Returns `None` if the body is corrupt: the zstd frame checksum must match, and every line must be a valid
     /// metric.
     pub(super) fn of(body: &[u8]) -> Option<Self> {
-        let encoding = encoding::of_row(0, body)?;
-        let raw = encoding::decode(body, encoding)?;
-        let raw_bytes = raw.len().try_into().ok()?;
-        if let Ok(piece) = Piece::read(&raw) {
-            let timestamps = piece.timestamps().unwrap_or_default();
-            return Some(Self { encoding, lines: piece.metrics(), raw_bytes, timestamps });
+        let encoding = Encoding::of(body);
+        let content = encoding::decode(body, encoding)?;
+        let raw_bytes = content.len().try_into().ok()?;
+
+        if let Ok(chunk) = Piece::read(&content) {
+            let timestamps = chunk.timestamps().unwrap_or_default();
+            return Some(Self { encoding, lines: chunk.metrics(), raw_bytes, timestamps });
         }
-        let mut checked = Checked::default();
-        line::check_accepted(&raw, 0, &mut checked);
-        let timestamps = checked.timestamps.filter(|_| checked.lines == raw)?;
-        Some(Self { encoding, lines: checked.count(), raw_bytes, timestamps })
+
+        let mut validated_lines = Checked::default();
+        line::check_accepted(&content, 0, &mut validated_lines);
+        if validated_lines.lines != content {
+            return None;
+        }
+        let timestamps = validated_lines.timestamps?;
+        Some(Self { encoding, lines: validated_lines.count(), raw_bytes, timestamps })
     }
 }
 
 /// The lines of a body; `None` if it cannot be decoded.
 pub(super) fn lines(body: &[u8]) -> Option<Vec<u8>> {
-    encoding::lines(encoding::decode(body, encoding::of_row(0, body)?)?)
+    let content = encoding::decode(body, Encoding::of(body))?;
+    encoding::lines(content)
 }
 
 /// Assigns new sequence numbers to the batches in one slice that lost theirs. Each slice has its own epoch, so the
@@ -49,8 +55,8 @@ impl NewNumbers {
     /// Creates the sequence for the slice that starts after id `after`, in the salvage with `epoch`.
     pub(super) fn new(epoch: Epoch, after: BatchId) -> Self {
         // The lower 64 bits are used to distinguish unreadable identities.
-        let own = u128::from_be_bytes(epoch.0) ^ (u128::from(after.0.unsigned_abs()) << 64);
-        Self { epoch: Epoch(own.to_be_bytes()), last: 0 }
+        let epoch_bits = u128::from_be_bytes(epoch.0) ^ (u128::from(after.0.unsigned_abs()) << 64);
+        Self { epoch: Epoch(epoch_bits.to_be_bytes()), last: 0 }
     }
 
     pub(super) fn draw(&mut self) -> (Epoch, u32) {

@@ -8,49 +8,84 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
-use crate::sqlite::with_suffix;
+use crate::sqlite::{PAGE_LEN, with_suffix};
 
 const HEAD_BYTES: usize = 32;
+const HEADER_SALT_OFFSET: usize = 16;
+const HEADER_CHECKSUM_OFFSET: usize = 24;
+
 const FRAME_HEAD_BYTES: usize = 24;
-const FRAME_BYTES: usize = FRAME_HEAD_BYTES + 4096;
+const FRAME_SALT_OFFSET: usize = 8;
+const FRAME_CHECKSUM_OFFSET: usize = 16;
+const FRAME_BYTES: usize = FRAME_HEAD_BYTES + PAGE_LEN;
 
 /// Whether SQLite will ignore fsynced commits in the WAL of `database`. Call this before SQLite writes to the file.
 pub(crate) fn hides_commits(database: &Path) -> bool {
-    let (mut head, mut frame) = ([0; HEAD_BYTES], [0; FRAME_BYTES]);
-    let Ok(mut log) = File::open(with_suffix(database, "-wal")) else { return false };
-    if log.read_exact(&mut head).is_err() {
+    let Ok(mut wal) = File::open(with_suffix(database, "-wal")) else { return false };
+    let mut header = [0; HEAD_BYTES];
+    if wal.read_exact(&mut header).is_err() {
         return false;
     }
-    let mut before = pair(&head[24..]);
-    // Frames with another salt are left over from an earlier pass over the file.
-    let salt = (checksum([0, 0], &head[..24]) == before && before != [0, 0]).then(|| pair(&head[16..]));
-    let (mut is_cut, mut follows_hidden_commit) = (salt.is_none(), false);
-    while log.read_exact(&mut frame).is_ok() {
-        let ([page, pages_after_commit], stored) = (pair(&frame), pair(&frame[16..]));
-        let is_sound = page != 0
-            && salt.is_none_or(|salt| salt == pair(&frame[8..]))
-            && checksum(checksum(before, &frame[..8]), &frame[FRAME_HEAD_BYTES..]) == stored;
-        if is_sound && follows_hidden_commit {
-            return true;
+    let salt = verified_salt(&header);
+
+    let mut previous_checksum = pair(&header[HEADER_CHECKSUM_OFFSET..]);
+    let mut is_past_corruption = salt.is_none();
+    let mut follows_hidden_commit = false;
+    let mut frame = [0; FRAME_BYTES];
+    while wal.read_exact(&mut frame).is_ok() {
+        if is_valid_frame(&frame, salt, previous_checksum) {
+            if follows_hidden_commit {
+                return true;
+            }
+            let [_page_number, pages_after_commit] = pair(&frame);
+            let is_commit = pages_after_commit != 0;
+            follows_hidden_commit = is_past_corruption && is_commit;
+        } else {
+            is_past_corruption = true;
+            follows_hidden_commit = false;
         }
-        is_cut |= !is_sound;
-        follows_hidden_commit = is_cut && is_sound && pages_after_commit != 0;
-        before = stored;
+
+        previous_checksum = pair(&frame[FRAME_CHECKSUM_OFFSET..]);
     }
     false
 }
 
+/// The salt in a WAL header. `None` if the header is corrupt or zeroed.
+fn verified_salt(header: &[u8; HEAD_BYTES]) -> Option<[u32; 2]> {
+    let stored_checksum = pair(&header[HEADER_CHECKSUM_OFFSET..]);
+    if stored_checksum == [0, 0] || stored_checksum != checksum([0, 0], &header[..HEADER_CHECKSUM_OFFSET]) {
+        return None;
+    }
+    Some(pair(&header[HEADER_SALT_OFFSET..]))
+}
+
+fn is_valid_frame(frame: &[u8; FRAME_BYTES], salt: Option<[u32; 2]>, previous_checksum: [u32; 2]) -> bool {
+    let [page_number, _pages_after_commit] = pair(frame);
+    // Frames with another salt are left over from an earlier pass over the file.
+    let is_stale = salt.is_some_and(|salt| salt != pair(&frame[FRAME_SALT_OFFSET..]));
+    if page_number == 0 || is_stale {
+        return false;
+    }
+
+    let header_checksum = checksum(previous_checksum, &frame[..FRAME_SALT_OFFSET]);
+    checksum(header_checksum, &frame[FRAME_HEAD_BYTES..]) == pair(&frame[FRAME_CHECKSUM_OFFSET..])
+}
+
 /// The first two big-endian words of `bytes`.
 fn pair(bytes: &[u8]) -> [u32; 2] {
-    let words = bytes.as_chunks().0;
+    let (words, _) = bytes.as_chunks();
     [words[0], words[1]].map(u32::from_be_bytes)
 }
 
 /// Continues a checksum. SQLite adds the words in native byte order.
 fn checksum(start: [u32; 2], bytes: &[u8]) -> [u32; 2] {
-    bytes.as_chunks::<4>().0.as_chunks::<2>().0.iter().fold(start, |[first, second], words| {
-        let [one, other] = words.map(u32::from_ne_bytes);
-        let first = first.wrapping_add(one).wrapping_add(second);
-        [first, second.wrapping_add(other).wrapping_add(first)]
-    })
+    let (words, _) = bytes.as_chunks::<4>();
+    let (word_pairs, _) = words.as_chunks::<2>();
+
+    let [mut first_sum, mut second_sum] = start;
+    for &[first_word, second_word] in word_pairs {
+        first_sum = first_sum.wrapping_add(u32::from_ne_bytes(first_word)).wrapping_add(second_sum);
+        second_sum = second_sum.wrapping_add(u32::from_ne_bytes(second_word)).wrapping_add(first_sum);
+    }
+    [first_sum, second_sum]
 }

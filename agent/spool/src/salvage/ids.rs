@@ -30,9 +30,9 @@ impl Ids {
         Self { after, last, tried: 0 }
     }
 
-    /// The next id that may be in `from`.
-    pub(super) fn next(&mut self, from: &Connection) -> Option<BatchId> {
-        let next = match self.known(from, self.after) {
+    /// The next id that may be in `corrupt_db`.
+    pub(super) fn next(&mut self, corrupt_db: &Connection) -> Option<BatchId> {
+        let next = match self.known(corrupt_db, self.after) {
             Ok(next) => {
                 self.tried = 0;
                 next?
@@ -43,48 +43,67 @@ impl Ids {
             }
             Err(Damaged) => {
                 self.tried = 0;
-                let body = next_by(from, IdTable::Bodies, self.after).unwrap_or_default();
-                self.behind_damage(from).into_iter().chain(body).min()?
+                let next_body = next_by(corrupt_db, IdTable::Bodies, self.after).unwrap_or_default();
+                match (self.behind_damage(corrupt_db), next_body) {
+                    (Some(batch), Some(body)) => batch.min(body),
+                    (Some(id), None) | (None, Some(id)) => id,
+                    (None, None) => return None,
+                }
             }
         };
+
         self.after = next;
         Some(next)
     }
 
     /// The smallest id in the tables after `after`. Fails if corruption may be hiding a smaller one.
-    fn known(&self, from: &Connection, after: BatchId) -> Result<Option<BatchId>, Damaged> {
-        let batch = next_by(from, IdTable::Batches, after)
-            .or_else(|Damaged| next_by(from, IdTable::Deliveries, after))?;
-        match (batch, next_by(from, IdTable::Bodies, after)) {
-            (None, body) => body,
-            (Some(batch), body) => Ok(Some(batch.min(body.unwrap_or_default().unwrap_or(batch)))),
+    fn known(&self, corrupt_db: &Connection, after: BatchId) -> Result<Option<BatchId>, Damaged> {
+        let next_batch = match next_by(corrupt_db, IdTable::Batches, after) {
+            Ok(id) => id,
+            Err(Damaged) => next_by(corrupt_db, IdTable::Deliveries, after)?,
+        };
+        let next_body = next_by(corrupt_db, IdTable::Bodies, after);
+
+        match (next_batch, next_body) {
+            (Some(batch), Ok(Some(body))) => Ok(Some(batch.min(body))),
+            (Some(batch), Ok(None) | Err(Damaged)) => Ok(Some(batch)),
+            (None, next_body) => next_body,
         }
     }
 
     /// Finds the smallest id after the corrupt range by exponential search.
-    fn behind_damage(&self, from: &Connection) -> Option<BatchId> {
-        let (mut damaged, mut step) = (self.after, 1_i64);
-        let mut known = loop {
-            let number = damaged.checked_add(step).filter(|number| *number <= self.last)?;
-            if self.known(from, number).is_ok() {
-                break number;
+    fn behind_damage(&self, corrupt_db: &Connection) -> Option<BatchId> {
+        // Double the step until a lookup succeeds.
+        let mut corrupt_id = self.after;
+        let mut step = 1_i64;
+        let mut readable_id = loop {
+            let candidate = corrupt_id.checked_add(step)?;
+            if candidate > self.last {
+                return None;
             }
-            (damaged, step) = (number, step.saturating_mul(2));
+            if self.known(corrupt_db, candidate).is_ok() {
+                break candidate;
+            }
+            corrupt_id = candidate;
+            step = step.saturating_mul(2);
         };
-        while known - damaged > 1 {
-            let between = damaged + (known - damaged) / 2;
-            match self.known(from, between) {
-                Ok(_) => known = between,
-                Err(Damaged) => damaged = between,
+
+        // Bisect the last step.
+        while readable_id - corrupt_id > 1 {
+            let middle = corrupt_id + (readable_id - corrupt_id) / 2;
+            match self.known(corrupt_db, middle) {
+                Ok(_) => readable_id = middle,
+                Err(Damaged) => corrupt_id = middle,
             }
         }
-        self.known(from, known).ok().flatten()
+
+        self.known(corrupt_db, readable_id).ok().flatten()
     }
 }
 
 /// The id that follows `after` in `table`.
-fn next_by(from: &Connection, table: IdTable, after: BatchId) -> Result<Option<BatchId>, Damaged> {
-    match damaged::next_id(from, table, after)? {
+fn next_by(corrupt_db: &Connection, table: IdTable, after: BatchId) -> Result<Option<BatchId>, Damaged> {
+    match damaged::next_id(corrupt_db, table, after)? {
         // SQLite does not check that the rows of a page are in order.
         Some(id) if id <= after => Err(Damaged),
         id => Ok(id),
@@ -108,6 +127,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tables.db");
         let db = Connection::open(&path).unwrap();
+
         for table in ["batch", "body"] {
             db.execute(&format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY)"), []).unwrap();
             db.execute_batch("BEGIN").unwrap();
@@ -139,18 +159,21 @@ mod tests {
     fn after_a_corrupt_last_page_only_ids_of_the_other_table_are_tried() {
         const LAST: i64 = 5000;
         let (_dir, path) = tables(1..=LAST, 1);
+
         let mut file = fs::read(&path).unwrap();
         let page = &file[(root(&path, "batch") - 1) * PAGE_BYTES..][..PAGE_BYTES];
         let last_child = u32::from_be_bytes(page[8..12].try_into().unwrap());
-        let damaged = (usize::try_from(last_child).unwrap() - 1) * PAGE_BYTES;
-        file[damaged..][..PAGE_BYTES].fill(0xa5);
+        let child_offset = (usize::try_from(last_child).unwrap() - 1) * PAGE_BYTES;
+        file[child_offset..][..PAGE_BYTES].fill(0xa5);
         fs::write(&path, file).unwrap();
+
         assert!(walk(&path, all_of(&path)).eq(1..=LAST));
     }
 
     #[test]
     fn ids_out_of_order_are_visited_once() {
         let (_dir, path) = tables(5..=13, 4);
+
         let mut file = fs::read(&path).unwrap();
         for table in ["batch", "body"] {
             let page = (root(&path, table) - 1) * PAGE_BYTES;
@@ -159,6 +182,7 @@ mod tests {
             file[page + cell + 1] = 3;
         }
         fs::write(&path, file).unwrap();
+
         assert_eq!(walk(&path, all_of(&path)).take(100).collect::<Vec<_>>(), [5, 9]);
     }
 
@@ -167,21 +191,24 @@ mod tests {
     fn no_row_after_a_corrupt_page_is_skipped() {
         const LAST: i64 = 5000;
         let (_dir, path) = tables(1..=LAST, 1);
+
         let mut file = fs::read(&path).unwrap();
         for table in ["batch", "body"] {
             let page = &file[(root(&path, table) - 1) * PAGE_BYTES..][..PAGE_BYTES];
             let first = usize::from(u16::from_be_bytes([page[12], page[13]]));
             let child = u32::from_be_bytes(page[first..first + 4].try_into().unwrap());
-            let damaged = (usize::try_from(child).unwrap() - 1) * PAGE_BYTES;
-            file[damaged..][..PAGE_BYTES].fill(0xa5);
+            let child_offset = (usize::try_from(child).unwrap() - 1) * PAGE_BYTES;
+            file[child_offset..][..PAGE_BYTES].fill(0xa5);
         }
         fs::write(&path, file).unwrap();
-        let leap = Ids { tried: Ids::TRIED_MAX, ..all_of(&path) };
-        let mut leaping = walk(&path, leap);
-        let first = leaping.next().unwrap();
+
+        let search_cursor = Ids { tried: Ids::TRIED_MAX, ..all_of(&path) };
+        let mut searched_ids = walk(&path, search_cursor);
+        let first = searched_ids.next().unwrap();
         assert!((2..LAST).contains(&first), "{first}");
-        assert_eq!(leap.known(&Connection::open(&path).unwrap(), BatchId(first - 2)).ok(), None);
-        assert!(leaping.eq(first + 1..=LAST));
+        assert_eq!(search_cursor.known(&Connection::open(&path).unwrap(), BatchId(first - 2)).ok(), None);
+        assert!(searched_ids.eq(first + 1..=LAST));
+
         assert!(walk(&path, all_of(&path)).eq(1..=LAST));
     }
 }

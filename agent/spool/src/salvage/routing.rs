@@ -26,32 +26,64 @@ struct Candidate<'c> {
     ring: Option<&'c RingPlace>,
 }
 
-/// The deliveries of batch `id` in `from`. `links` are in the order of the topology.
+impl<'c> Candidate<'c> {
+    /// `config` is `None` if the link is not in the topology.
+    fn new(route: &StoredRoute, config: Option<&'c LinkConfig>) -> Self {
+        let filter =
+            LinkFilter::from_stored(&route.patterns).or_else(|| config.map(|link| link.takes.clone()));
+
+        // A stored metric may already have been renamed. A link with rename rules or an unknown filter therefore gets
+        // every batch.
+        let is_unclear = filter.as_ref().is_none_or(|filter| filter.rules.iter().any(Rule::renames));
+        let filter = match filter {
+            Some(filter) if !is_unclear && !route.is_of_subscribers => filter,
+            _ => LinkFilter::everything(),
+        };
+
+        Self {
+            id: route.id,
+            is_declared: route.is_declared,
+            is_unclear,
+            takes: filter,
+            ring: config.and_then(|link| link.ring.as_ref()),
+        }
+    }
+}
+
+/// The deliveries of batch `id` in `corrupt_db`. `links` are in the order of the topology.
 pub(super) fn find(
-    from: &Connection,
+    corrupt_db: &Connection,
     tx: &Connection,
     links: &[KnownLink<'_>],
     id: BatchId,
     queue: Option<i64>,
     body: Option<&[u8]>,
 ) -> Result<Vec<DeliveryRow>, rusqlite::Error> {
-    let (mut found, mut is_damaged) = (Vec::new(), false);
+    let mut deliveries = Vec::new();
+    let mut is_corrupt = false;
     for link in links::ids(tx)? {
-        match damaged::read_delivery(from, link, id) {
-            Ok(delivery) => found.extend(delivery),
-            Err(_) => is_damaged = true,
+        match damaged::read_delivery(corrupt_db, link, id) {
+            Ok(Some(delivery)) => deliveries.push(delivery),
+            Ok(None) => {}
+            Err(_) => is_corrupt = true,
         }
     }
+
     // The spool deletes batches that no link needs, so finding no delivery also indicates corruption.
-    if is_damaged || found.is_empty() {
-        let mut routed = route(&candidates(tx, links, queue)?, body);
-        if routed.is_empty() {
-            routed.extend(links.iter().map(|(link, _)| link));
-        }
-        routed.retain(|link| found.iter().all(|(known, ..)| known != link));
-        found.extend(routed.into_iter().map(|link| (link, Waiting, None)));
+    if !is_corrupt && !deliveries.is_empty() {
+        return Ok(deliveries);
     }
-    Ok(found)
+
+    let mut routed_links = route(&candidates(tx, links, queue)?, body);
+    if routed_links.is_empty() {
+        routed_links.extend(links.iter().map(|(link, _)| link));
+    }
+    for link in routed_links {
+        if deliveries.iter().all(|delivery| delivery.link != link) {
+            deliveries.push(DeliveryRow { link, state: Waiting, reason: None });
+        }
+    }
+    Ok(deliveries)
 }
 
 /// The links of `queue`, in the order of `links`. Removed ones come last.
@@ -60,52 +92,55 @@ fn candidates<'c>(
     links: &[KnownLink<'c>],
     queue: Option<i64>,
 ) -> Result<Vec<Candidate<'c>>, rusqlite::Error> {
-    let place = |id: LinkId| links.iter().position(|link| link.0 == id);
-    let candidate = |StoredRoute { id, is_declared, is_of_subscribers, patterns }| {
-        let known = place(id).map(|place| links[place].1);
-        let stored = LinkFilter::from_stored(&patterns);
-        // A stored metric may already have been renamed. A link with rename rules or an unknown filter therefore gets
-        // every batch.
-        let takes =
-            stored.or(known.map(|link| link.takes.clone())).filter(|it| !it.rules.iter().any(Rule::renames));
-        Candidate {
-            id,
-            is_declared,
-            is_unclear: takes.is_none(),
-            takes: takes.filter(|_| !is_of_subscribers).unwrap_or_else(LinkFilter::everything),
-            ring: known.and_then(|link| link.ring.as_ref()),
-        }
-    };
-    let mut all = Vec::from_iter(links::of_queue(tx, queue)?.into_iter().map(candidate));
-    all.sort_by_key(|link| place(link.id).unwrap_or(usize::MAX));
-    Ok(all)
+    let mut candidates = Vec::new();
+    for route in links::of_queue(tx, queue)? {
+        let config = links.iter().find(|(id, _)| *id == route.id).map(|&(_, config)| config);
+        candidates.push(Candidate::new(&route, config));
+    }
+
+    candidates
+        .sort_by_key(|candidate| links.iter().position(|(id, _)| *id == candidate.id).unwrap_or(usize::MAX));
+    Ok(candidates)
 }
 
 /// The links that match at least one line of `body`, or all links if the lines are unreadable.
 fn route(links: &[Candidate<'_>], body: Option<&[u8]>) -> BTreeSet<LinkId> {
-    let has_declared = links.iter().any(|link| link.is_declared);
-    let is_present = |link: &Candidate<'_>| link.is_declared || link.is_unclear || !has_declared;
-    let names_matter = links.iter().any(|link| link.takes.reads_names() || link.ring.is_some());
-    let Some(lines) = body.filter(|_| names_matter).and_then(body::lines) else {
-        return links.iter().filter(|link| is_present(link)).map(|link| link.id).collect();
+    let has_declared_link = links.iter().any(|link| link.is_declared);
+    let is_eligible = |link: &Candidate<'_>| link.is_declared || link.is_unclear || !has_declared_link;
+
+    let needs_names = links.iter().any(|link| link.takes.reads_names() || link.ring.is_some());
+    let lines = if needs_names { body.and_then(body::lines) } else { None };
+    let Some(lines) = lines else {
+        return links.iter().filter(|link| is_eligible(link)).map(|link| link.id).collect();
     };
+
     // A removed link gets only the metrics that its own `match` selects.
-    let routed = links.iter().enumerate().filter(|(_, link)| is_present(link) || link.takes.reads_names());
-    let routed = routed.map(|(number, link)| QueueLink {
-        link: number,
-        takes: link.takes.clone(),
-        ring: link.ring.cloned(),
-    });
-    let routes = Routes::new(&routed.collect::<Vec<_>>());
-    let names = lines
-        .split_inclusive(|&byte| byte == b'\n')
-        .filter_map(|line| line.split(|&byte| byte == b' ').next());
-    let of_names = names.map(|name| routes.links_for(name));
-    let of_names: Vec<Vec<usize>> =
-        of_names.map(|links| links.iter().map(|(link, _)| *link).collect()).collect();
-    let any: BTreeSet<usize> = of_names.iter().flatten().copied().collect();
+    let queue_links: Vec<_> = links
+        .iter()
+        .enumerate()
+        .filter(|(_, link)| is_eligible(link) || link.takes.reads_names())
+        .map(|(index, link)| QueueLink { link: index, takes: link.takes.clone(), ring: link.ring.cloned() })
+        .collect();
+    let links_per_line = route_lines(&Routes::new(&queue_links), &lines);
+    let mut matching_links: BTreeSet<usize> = links_per_line.iter().flatten().copied().collect();
+
     // Each shard has its own batches, so the owning shard matches every line unless the ring has changed.
-    let may_own = |link: &usize| links[*link].ring.is_none() || of_names.iter().all(|of| of.contains(link));
-    let has_owner = any.iter().any(may_own);
-    any.iter().filter(|link| !has_owner || may_own(link)).map(|&link| links[link].id).collect()
+    let may_own_batch = |index: &usize| {
+        links[*index].ring.is_none() || links_per_line.iter().all(|line_links| line_links.contains(index))
+    };
+    if matching_links.iter().any(may_own_batch) {
+        matching_links.retain(may_own_batch);
+    }
+
+    matching_links.into_iter().map(|index| links[index].id).collect()
+}
+
+/// The indices of the links that each line is routed to.
+fn route_lines(routes: &Routes, lines: &[u8]) -> Vec<Vec<usize>> {
+    let mut links_per_line = Vec::new();
+    for line in lines.split_inclusive(|&byte| byte == b'\n') {
+        let name = line.split(|&byte| byte == b' ').next().unwrap_or_default();
+        links_per_line.push(routes.links_for(name).iter().map(|(link, _)| *link).collect());
+    }
+    links_per_line
 }

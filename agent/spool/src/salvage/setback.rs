@@ -12,6 +12,7 @@ impl Spool {
     /// Records a loss because the WAL was corrupt at startup.
     pub(crate) fn note_damaged_log(&mut self, now: Wall) {
         self.maintenance.was_log_damaged = true;
+
         // On error, the next tick retries.
         if self.detect_setback(now).is_ok() {
             // Truncate the WAL, so that the next startup does not report the same corruption.
@@ -22,11 +23,12 @@ impl Spool {
     /// Records a loss if the file counts fewer accepted lines than this process has seen. The size of the loss is
     /// unknown, because the links may have delivered those lines.
     pub(crate) fn detect_setback(&mut self, now: Wall) -> Result<(), SpoolError> {
-        let (lines, are_tallies_damaged) = tally::accepted_lines(&self.db)?;
-        if self.maintenance.was_log_damaged || lines < self.maintenance.accepted_lines && !are_tallies_damaged
-        {
+        let (lines, are_tallies_corrupt) = tally::accepted_lines(&self.db)?;
+        let is_rolled_back = lines < self.maintenance.accepted_lines && !are_tallies_corrupt;
+        if self.maintenance.was_log_damaged || is_rolled_back {
             losses::add_uncounted(&self.db, now)?;
         }
+
         self.maintenance.accepted_lines = lines;
         self.maintenance.was_log_damaged = false;
         Ok(())

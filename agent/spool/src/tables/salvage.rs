@@ -1,4 +1,4 @@
-//! The queries of a salvage. `from` is the corrupt file, and `tx` is a transaction on its replacement.
+//! The queries of a salvage. They read from `corrupt_db`, and `tx` is a transaction on its replacement.
 
 pub(crate) mod batch_row;
 pub(crate) mod damaged;

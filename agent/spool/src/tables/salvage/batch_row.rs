@@ -6,10 +6,14 @@ use rusqlite::{Connection, OptionalExtension};
 
 use crate::ids::{BatchId, LinkId};
 
-/// The number of columns in the `batch` table, followed by the indices of two of them.
+/// The number of columns in the `batch` table.
 const COLUMNS: usize = 17;
+
+// The indices of the columns that may change when a row is copied.
 const QUEUE_AT: usize = 1;
 const IDENTITY_AT: usize = 2;
+const BLOCK_COLUMN: usize = 15;
+const INLINE_COLUMN: usize = 16;
 
 /// The row of a batch in the corrupt file.
 pub(crate) struct Row {
@@ -46,14 +50,14 @@ pub(crate) struct BodyColumns {
 impl Row {
     /// Reads the row of batch `id`; `None` if there is none.
     pub(crate) fn read(
-        from: &Connection,
+        corrupt_db: &Connection,
         id: BatchId,
     ) -> Result<Option<(Self, BodyColumns)>, rusqlite::Error> {
-        let mut batch = from.prepare_cached("SELECT * FROM batch WHERE id = ?1")?;
-        let read = batch.query_row([id], |row| {
+        let mut statement = corrupt_db.prepare_cached("SELECT * FROM batch WHERE id = ?1")?;
+        let result = statement.query_row([id], |row| {
             let columns =
                 (0..row.as_ref().column_count()).map(|column| row.get(column)).collect::<Result<_, _>>()?;
-            let found = Self {
+            let batch_row = Self {
                 id,
                 columns,
                 identity: Identity::Stored(row.get(IDENTITY_AT)?),
@@ -66,12 +70,11 @@ impl Row {
                 stored_bytes: row.get("stored_bytes")?,
                 accepted_at: Period::from_ms(row.get("accepted_first_ms")?, row.get("accepted_last_ms")?),
             };
-            Ok((
-                found,
-                BodyColumns { checksum: row.get("checksum")?, inline: row.get("inline").unwrap_or_default() },
-            ))
+            let body_columns =
+                BodyColumns { checksum: row.get("checksum")?, inline: row.get("inline").unwrap_or_default() };
+            Ok((batch_row, body_columns))
         });
-        read.optional()
+        result.optional()
     }
 
     /// Replaces an unreadable queue with the queue of `link`.
@@ -85,9 +88,11 @@ impl Row {
     pub(crate) fn insert(&mut self, tx: &Connection, identity: i64) -> Result<(), rusqlite::Error> {
         self.columns[IDENTITY_AT] = Value::Integer(identity);
         self.columns.resize(COLUMNS, Value::Null);
-        self.columns[COLUMNS - 2..].clone_from_slice(&[self.block.map(|block| block.0).into(), Value::Null]);
-        let places = ["?"; COLUMNS].join(", ");
-        tx.prepare_cached(&format!("INSERT INTO batch VALUES ({places})"))?
+        self.columns[BLOCK_COLUMN] = self.block.map(|block| block.0).into();
+        self.columns[INLINE_COLUMN] = Value::Null;
+
+        let placeholders = ["?"; COLUMNS].join(", ");
+        tx.prepare_cached(&format!("INSERT INTO batch VALUES ({placeholders})"))?
             .execute(rusqlite::params_from_iter(&self.columns))?;
         Ok(())
     }

@@ -10,72 +10,86 @@ use crate::ids::{BatchId, LinkId};
 use crate::tables::sql::sql;
 
 /// Reads the schema page.
-pub(crate) fn probe(from: &Connection) -> Result<(), rusqlite::Error> {
-    from.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))
+pub(crate) fn probe(corrupt_db: &Connection) -> Result<(), rusqlite::Error> {
+    corrupt_db.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))
 }
 
 /// Whether every page of `batch` is readable.
-pub(crate) fn has_all_batch_rows(from: &Connection) -> bool {
-    from.query_row("SELECT total(lines) FROM batch", [], |_| Ok(())).is_ok()
+pub(crate) fn has_all_batch_rows(corrupt_db: &Connection) -> bool {
+    corrupt_db.query_row("SELECT total(lines) FROM batch", [], |_| Ok(())).is_ok()
 }
 
 /// Whether one of `links` has batch `id` in `state`.
 pub(crate) fn has_delivery(
-    from: &Connection,
+    corrupt_db: &Connection,
     links: &[LinkId],
     state: DeliveryState,
     id: BatchId,
 ) -> Result<bool, rusqlite::Error> {
     let sql = "SELECT 1 FROM main.delivery WHERE link = ?1 AND state = ?2 AND batch = ?3";
-    let mut delivery = from.prepare_cached(sql)?;
-    let mut found = links.iter().map(|link| delivery.exists(params![link, state, id]));
-    found.try_fold(false, |any, found| Ok(any || found?))
+    let mut statement = corrupt_db.prepare_cached(sql)?;
+
+    for link in links {
+        if statement.exists(params![link, state, id])? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The unverified body of batch `id`, if it is readable.
-pub(crate) fn read_body(from: &Connection, id: BatchId) -> Option<Vec<u8>> {
-    from.prepare_cached("SELECT bytes FROM body WHERE id = ?1").ok()?.query_row([id], |row| row.get(0)).ok()
+pub(crate) fn read_body(corrupt_db: &Connection, id: BatchId) -> Option<Vec<u8>> {
+    let mut statement = corrupt_db.prepare_cached("SELECT bytes FROM body WHERE id = ?1").ok()?;
+    statement.query_row([id], |row| row.get(0)).ok()
 }
 
 /// Reads a row of `identity`, falling back to the table's covering index.
-pub(crate) fn read_identity(from: &Connection, id: i64) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
-    let read = |sql| from.prepare_cached(sql)?.query_row([id], |row| Ok((row.get(0)?, Epoch(row.get(1)?))));
-    read("SELECT origin, epoch FROM identity WHERE id = ?1").or_else(|_| {
-        read("SELECT origin, epoch FROM identity INDEXED BY sqlite_autoindex_identity_1 WHERE id = ?1")
-    })
+pub(crate) fn read_identity(corrupt_db: &Connection, id: i64) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
+    let read =
+        |sql| corrupt_db.prepare_cached(sql)?.query_row([id], |row| Ok((row.get(0)?, Epoch(row.get(1)?))));
+
+    if let Ok(identity) = read("SELECT origin, epoch FROM identity WHERE id = ?1") {
+        return Ok(identity);
+    }
+    read("SELECT origin, epoch FROM identity INDEXED BY sqlite_autoindex_identity_1 WHERE id = ?1")
 }
 
-/// The link, the state and the reason of a delivery.
-pub(crate) type DeliveryRow = (LinkId, DeliveryState, Option<String>);
+/// A delivery to create in the new file.
+pub(crate) struct DeliveryRow {
+    pub(crate) link: LinkId,
+    pub(crate) state: DeliveryState,
+    /// Why the batch is set aside.
+    pub(crate) reason: Option<String>,
+}
 
 /// The delivery of batch `id` over `link`, if it is undelivered. An unacknowledged batch is returned as waiting, so that
 /// it is sent again.
 pub(crate) fn read_delivery(
-    from: &Connection,
+    corrupt_db: &Connection,
     link: LinkId,
     id: BatchId,
 ) -> Result<Option<DeliveryRow>, rusqlite::Error> {
-    let mut statement = from
+    let mut statement = corrupt_db
         .prepare_cached("SELECT reason FROM main.delivery WHERE link = ?1 AND state = ?2 AND batch = ?3")?;
     for state in [Waiting, Aside, Unacknowledged, Held] {
-        let found = statement.query_row(params![link, state, id], |row| row.get::<_, Option<String>>(0));
-        let Some(reason) = found.optional()? else { continue };
+        let result = statement.query_row(params![link, state, id], |row| row.get::<_, Option<String>>(0));
+        let Some(reason) = result.optional()? else { continue };
 
         // A file of format 4 cannot be recognized once its first page has been restored.
         let is_unacknowledged_in_format_4 = reason.as_ref().is_some_and(|text| text.starts_with("sent:"));
         return Ok(match state {
-            Aside => Some((link, Aside, reason)),
+            Aside => Some(DeliveryRow { link, state: Aside, reason }),
             Held if !is_unacknowledged_in_format_4 => None,
-            _ => Some((link, Waiting, None)),
+            _ => Some(DeliveryRow { link, state: Waiting, reason: None }),
         });
     }
     Ok(None)
 }
 
 /// When `spool replay` queued batch `id` for `link`, if it did and the row is readable.
-pub(crate) fn replayed_at(from: &Connection, link: LinkId, id: BatchId) -> Option<Wall> {
+pub(crate) fn replayed_at(corrupt_db: &Connection, link: LinkId, id: BatchId) -> Option<Wall> {
     let sql = sql!("SELECT replayed_ms FROM delivery WHERE link = ?1 AND state = " WAITING " AND batch = ?2");
-    from.prepare_cached(sql).ok()?.query_row((link, id), |row| row.get(0).map(Wall)).ok()
+    corrupt_db.prepare_cached(sql).ok()?.query_row((link, id), |row| row.get(0).map(Wall)).ok()
 }
 
 /// A table that contains batch ids.
@@ -89,31 +103,43 @@ pub(crate) enum IdTable {
 
 /// The id that follows `after` in `table`. A corrupt page may yield a lower id.
 pub(crate) fn next_id(
-    from: &Connection,
+    corrupt_db: &Connection,
     table: IdTable,
     after: BatchId,
 ) -> Result<Option<BatchId>, rusqlite::Error> {
-    let of_deliveries = sql!(
+    let deliveries_sql = sql!(
         "SELECT min((SELECT min(batch) FROM main.delivery WHERE link = link.id AND state = column1 AND batch > ?1))
          FROM " ALL_STATES " CROSS JOIN link"
     );
     let sql = match table {
         IdTable::Batches => "SELECT id FROM batch WHERE id > ?1 ORDER BY id LIMIT 1",
         IdTable::Bodies => "SELECT id FROM body WHERE id > ?1 ORDER BY id LIMIT 1",
-        IdTable::Deliveries => of_deliveries,
+        IdTable::Deliveries => deliveries_sql,
     };
-    Ok(from.prepare_cached(sql)?.query_row([after], |row| row.get(0)).optional()?.flatten())
+
+    let next_id = corrupt_db.prepare_cached(sql)?.query_row([after], |row| row.get(0)).optional()?;
+    Ok(next_id.flatten())
 }
 
 /// The highest batch id, as far as it can be read.
-pub(crate) fn last_id(from: &Connection) -> Option<BatchId> {
-    let of_deliveries = sql!(
+pub(crate) fn last_id(corrupt_db: &Connection) -> Option<BatchId> {
+    let deliveries_sql = sql!(
         "SELECT max((SELECT max(batch) FROM main.delivery WHERE link = link.id AND state = column1))
          FROM " ALL_STATES " CROSS JOIN link"
     );
-    let last = |sql| {
-        let last = from.query_row(sql, [], |row| row.get(0)).ok();
-        last.map(|last: Option<BatchId>| last.unwrap_or(BatchId::NONE))
-    };
-    last("SELECT max(id) FROM batch").or_else(|| last(of_deliveries)).max(last("SELECT max(id) FROM body"))
+    let last_batch = query_max_id(corrupt_db, "SELECT max(id) FROM batch")
+        .or_else(|| query_max_id(corrupt_db, deliveries_sql));
+    let last_body = query_max_id(corrupt_db, "SELECT max(id) FROM body");
+
+    match (last_batch, last_body) {
+        (Some(batch), Some(body)) => Some(batch.max(body)),
+        (Some(id), None) | (None, Some(id)) => Some(id),
+        (None, None) => None,
+    }
+}
+
+/// Returns [`BatchId::NONE`] for an empty table, and `None` for an unreadable one.
+fn query_max_id(corrupt_db: &Connection, sql: &str) -> Option<BatchId> {
+    let max_id: Option<BatchId> = corrupt_db.query_row(sql, [], |row| row.get(0)).ok()?;
+    Some(max_id.unwrap_or(BatchId::NONE))
 }

@@ -1,7 +1,7 @@
 //! The `salvage` table: the corrupt files that are being copied into this file.
 
 use forwarder::{Epoch, Period};
-use rusqlite::{Connection, Row, params};
+use rusqlite::{Connection, params};
 
 use crate::ids::BatchId;
 use crate::sqlite;
@@ -20,8 +20,9 @@ pub(crate) struct Salvaged {
 }
 
 impl Salvaged {
-    pub(crate) fn accept(&mut self, at: Period) {
-        self.accepted_at = Some(self.accepted_at.unwrap_or(at).join(at));
+    pub(crate) fn accept(&mut self, period: Period) {
+        let previous = self.accepted_at.unwrap_or(period);
+        self.accepted_at = Some(previous.join(period));
     }
 }
 
@@ -39,16 +40,17 @@ pub(crate) struct Unfinished {
 /// Records that the batches up to `last` are to be copied from the file `name`.
 pub(crate) fn insert(tx: &Connection, name: &str, last: BatchId) -> Result<(), rusqlite::Error> {
     let sql = "INSERT INTO salvage (file, last, epoch) VALUES (?1, ?2, randomblob(16))";
-    tx.execute(sql, (name, last)).map(drop)
+    tx.execute(sql, (name, last))?;
+    Ok(())
 }
 
 /// The unfinished salvages, oldest first.
 pub(crate) fn unfinished(db: &Connection) -> Result<Vec<Unfinished>, rusqlite::Error> {
-    let mut rows = db.prepare("SELECT file, after, last, epoch FROM salvage ORDER BY rowid")?;
-    let read = |row: &Row<'_>| {
+    let mut statement = db.prepare("SELECT file, after, last, epoch FROM salvage ORDER BY rowid")?;
+    let salvages = statement.query_map([], |row| {
         Ok(Unfinished { name: row.get(0)?, after: row.get(1)?, last: row.get(2)?, epoch: Epoch(row.get(3)?) })
-    };
-    rows.query_map([], read)?.collect()
+    })?;
+    salvages.collect()
 }
 
 /// Whether any salvage is unfinished.
@@ -57,7 +59,8 @@ pub(crate) fn any(db: &Connection) -> Result<bool, rusqlite::Error> {
 }
 
 pub(crate) fn delete(tx: &Connection, name: &str) -> Result<(), rusqlite::Error> {
-    tx.execute("DELETE FROM salvage WHERE file = ?1", [name]).map(drop)
+    tx.execute("DELETE FROM salvage WHERE file = ?1", [name])?;
+    Ok(())
 }
 
 /// Records a salvage's progress. Returns its totals so far.
@@ -65,20 +68,26 @@ pub(crate) fn note(
     tx: &Connection,
     name: &str,
     after: BatchId,
-    copied: Salvaged,
+    slice_totals: Salvaged,
 ) -> Result<Salvaged, rusqlite::Error> {
     let sql = "UPDATE salvage SET after = ?2, batches = batches + ?3, lines = lines + ?4, unreadable = unreadable + ?5,
             lost = lost + ?6,
             first_ms = min(coalesce(first_ms, ?7), coalesce(?7, first_ms)),
             last_ms = max(coalesce(last_ms, ?8), coalesce(?8, last_ms))
         WHERE file = ?1 RETURNING batches, lines, unreadable, lost, first_ms, last_ms";
-    let Salvaged { batches, lines, unreadable_batches, lost_lines, accepted_at } = copied;
-    let (first, last) = accepted_at.map(|at| (at.first.0, at.last.0)).unzip();
-    let noted = params![name, after, batches, lines, unreadable_batches, lost_lines, first, last];
-    tx.query_row(sql, noted, |row| {
-        let accepted_at = sqlite::optional_period(row, 4)?;
-        let (batches, lines, unreadable_batches) = (row.get(0)?, row.get(1)?, row.get(2)?);
-        Ok(Salvaged { batches, lines, unreadable_batches, lost_lines: row.get(3)?, accepted_at })
+    let Salvaged { batches, lines, unreadable_batches, lost_lines, accepted_at } = slice_totals;
+    let first_ms = accepted_at.map(|period| period.first.0);
+    let last_ms = accepted_at.map(|period| period.last.0);
+    let values = params![name, after, batches, lines, unreadable_batches, lost_lines, first_ms, last_ms];
+
+    tx.query_row(sql, values, |row| {
+        Ok(Salvaged {
+            accepted_at: sqlite::optional_period(row, 4)?,
+            batches: row.get(0)?,
+            lines: row.get(1)?,
+            unreadable_batches: row.get(2)?,
+            lost_lines: row.get(3)?,
+        })
     })
 }
 

@@ -26,35 +26,42 @@ const LINKS_OF_INDEX: &str = "
         WHERE delivery.link = link.id), '') AS queue
     FROM main.link INDEXED BY sqlite_autoindex_link_1 ORDER BY name";
 
-/// Copies the readable rows. `has_all_rows` is whether the `batch` table of `from` was intact.
+/// Copies the readable rows. `has_all_rows` is whether the `batch` table of `corrupt_db` was intact.
 pub(crate) fn copy(
-    from: &Connection,
+    corrupt_db: &Connection,
     tx: &Connection,
     has_all_rows: bool,
     now: Wall,
 ) -> Result<(), rusqlite::Error> {
-    for (table, columns, of_index) in
+    for (table, columns, index_sql) in
         [("queue", "*", QUEUES_OF_INDEX), ("link", LINK_COLUMNS, LINKS_OF_INDEX)]
     {
-        if !copy_table(from, tx, &format!("SELECT {columns} FROM {table} ORDER BY id"), table, usize::MAX)? {
-            copy_table(from, tx, of_index, table, usize::MAX)?;
+        let table_sql = format!("SELECT {columns} FROM {table} ORDER BY id");
+        let is_complete = copy_table(corrupt_db, tx, &table_sql, table, usize::MAX)?;
+        if !is_complete {
+            copy_table(corrupt_db, tx, index_sql, table, usize::MAX)?;
         }
     }
     for table in ["identity", "lost", "outage", "salvage"] {
-        copy_table(from, tx, &format!("SELECT * FROM {table}"), table, usize::MAX)?;
+        copy_whole_table(corrupt_db, tx, table)?;
     }
-    if !copy_records(from, tx)? {
+
+    let has_all_records = copy_records(corrupt_db, tx)?;
+    if !has_all_records {
         SeenBatches::forget_all(tx)?;
     }
-    let has_all_tallies = copy_tallies(from, tx)?;
-    if !copy_table(from, tx, "SELECT * FROM loss", "loss", usize::MAX)? {
+
+    let has_all_tallies = copy_tallies(corrupt_db, tx)?;
+    let has_all_losses = copy_whole_table(corrupt_db, tx, "loss")?;
+    if !has_all_losses {
         losses::restore(tx)?;
     }
     // Either the batch rows or the tallies are enough to count the lost lines.
     if !has_all_rows && !has_all_tallies {
         losses::add_uncounted(tx, now)?;
     }
-    copy_table(from, tx, "SELECT * FROM reject ORDER BY id DESC", "reject", REJECTS_BYTES_MAX)?;
+
+    copy_table(corrupt_db, tx, "SELECT * FROM reject ORDER BY id DESC", "reject", REJECTS_BYTES_MAX)?;
 
     // Held batches are not copied.
     tx.execute("UPDATE link SET purged_ms = ?1", [now.0])?;
@@ -89,20 +96,25 @@ fn list_unverified(tx: &Connection, now: Wall) -> Result<(), rusqlite::Error> {
 
 /// Copies the sequence number records. Returns false if some are lost. Lost checksums are ignored, because they only
 /// let duplicates through.
-fn copy_records(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Error> {
-    if let Some(is_whole) = migration::copy_old_records(from, tx)? {
-        return Ok(is_whole);
+fn copy_records(corrupt_db: &Connection, tx: &Connection) -> Result<bool, rusqlite::Error> {
+    if let Some(is_complete) = migration::copy_old_records(corrupt_db, tx)? {
+        return Ok(is_complete);
     }
-    let copy = |table| copy_table(from, tx, &format!("SELECT * FROM {table}"), table, usize::MAX);
-    copy("content")?;
-    Ok(copy("seen")? & copy("forgotten")? & !SeenBatches::delete_nonsense(tx)?)
+
+    copy_whole_table(corrupt_db, tx, "content")?;
+    let has_all_records = copy_whole_table(corrupt_db, tx, "seen")?;
+    let has_all_evictions = copy_whole_table(corrupt_db, tx, "forgotten")?;
+    let had_invalid_rows = SeenBatches::delete_nonsense(tx)?;
+    Ok(has_all_records && has_all_evictions && !had_invalid_rows)
 }
 
 /// Copies the tallies. Returns whether all of them could be read.
-fn copy_tallies(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Error> {
-    if copy_table(from, tx, "SELECT * FROM main.tally", "tally", usize::MAX)? {
+fn copy_tallies(corrupt_db: &Connection, tx: &Connection) -> Result<bool, rusqlite::Error> {
+    let is_complete = copy_table(corrupt_db, tx, "SELECT * FROM main.tally", "tally", usize::MAX)?;
+    if is_complete {
         return Ok(true);
     }
+
     // The counters of the last link and origin are incomplete. Without `delivered`, everything that was ever accepted
     // would count as lost.
     tx.execute(
@@ -110,15 +122,19 @@ fn copy_tallies(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Er
          (SELECT link, origin FROM tally ORDER BY link DESC, origin DESC LIMIT 1)",
         [],
     )?;
+
     // This empty node account flags the tallies as corrupt until the salvage finishes.
     tx.execute(
         "INSERT OR REPLACE INTO tally VALUES (?1, ?2, 'salvage', 0, 0, 0)",
         params![LinkId::NODE, UNKNOWN_ORIGIN],
     )?;
+
     // A renamed link takes over a backlog before it is copied, so the tallies must show that there is one.
     for link in links::ids(tx)? {
         let sql = sql!("SELECT 1 FROM delivery WHERE link = ?1 AND state IN " UNDELIVERED);
-        if from.prepare_cached(sql).and_then(|mut waiting| waiting.exists([link])).unwrap_or(true) {
+        let may_have_backlog =
+            corrupt_db.prepare_cached(sql).and_then(|mut statement| statement.exists([link])).unwrap_or(true);
+        if may_have_backlog {
             tx.execute(
                 "INSERT OR REPLACE INTO tally VALUES (?1, ?2, 'salvage', 1, 0, 0)",
                 params![link, UNKNOWN_ORIGIN],
@@ -128,26 +144,33 @@ fn copy_tallies(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Er
     Ok(false)
 }
 
-/// Copies the rows of a table up to the first one that cannot be read. Stops after about `bytes_max` bytes of
+/// Copies all columns of `table`, without a size limit. Returns false if a row could not be read.
+fn copy_whole_table(corrupt_db: &Connection, tx: &Connection, table: &str) -> Result<bool, rusqlite::Error> {
+    copy_table(corrupt_db, tx, &format!("SELECT * FROM {table}"), table, usize::MAX)
+}
+
+/// Copies the rows of a table up to the first one that cannot be read. Stops after about `max_bytes` bytes of
 /// blobs. Returns false if a row could not be read.
 fn copy_table(
-    from: &Connection,
+    corrupt_db: &Connection,
     tx: &Connection,
     select: &str,
     table: &str,
-    bytes_max: usize,
+    max_bytes: usize,
 ) -> Result<bool, rusqlite::Error> {
-    let Ok(mut rows) = from.prepare(select) else {
+    let Ok(mut statement) = corrupt_db.prepare(select) else {
         return Ok(false);
     };
-    let columns = rows.column_count();
-    let places = vec!["?"; columns].join(", ");
-    let names = rows.column_names().collect::<Vec<_>>().join(", ");
-    let mut insert = tx.prepare(&format!("INSERT OR IGNORE INTO {table} ({names}) VALUES ({places})"))?;
-    let Ok(mut rows) = rows.query([]) else {
+    let columns = statement.column_count();
+    let placeholders = vec!["?"; columns].join(", ");
+    let names = statement.column_names().collect::<Vec<_>>().join(", ");
+    let mut insert =
+        tx.prepare(&format!("INSERT OR IGNORE INTO {table} ({names}) VALUES ({placeholders})"))?;
+
+    let Ok(mut rows) = statement.query([]) else {
         return Ok(false);
     };
-    let mut bytes = 0;
+    let mut blob_bytes = 0;
     loop {
         let row = match rows.next() {
             Ok(Some(row)) => row,
@@ -157,16 +180,21 @@ fn copy_table(
         let Ok(values) = (0..columns).map(|column| row.get(column)).collect::<Result<Vec<Value>, _>>() else {
             continue;
         };
-        bytes += values
-            .iter()
-            .map(|value| if let Value::Blob(blob) = value { blob.len() } else { 0 })
-            .sum::<usize>();
-        if bytes > bytes_max {
+
+        for value in &values {
+            if let Value::Blob(blob) = value {
+                blob_bytes += blob.len();
+            }
+        }
+        if blob_bytes > max_bytes {
             return Ok(true);
         }
-        match insert.execute(rusqlite::params_from_iter(values)) {
-            Err(error) if !is_nonsense(&error) => return Err(error),
-            _ => {}
+
+        // A row that violates a constraint is corrupt, and is skipped.
+        if let Err(error) = insert.execute(rusqlite::params_from_iter(values))
+            && !is_nonsense(&error)
+        {
+            return Err(error);
         }
     }
 }

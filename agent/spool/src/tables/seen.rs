@@ -74,28 +74,36 @@ impl SeenBatches {
         self.sources.all().map(|(_, source)| source.bytes).sum()
     }
 
-    /// Looks up a batch in both `records`, and adds it to the first unless it is a duplicate. `content` is the checksum
-    /// of its lines.
+    /// Looks up a batch in both `records`, and adds it to the first unless it is a duplicate. `checksum` covers its
+    /// lines.
     pub(crate) fn enter(
         &mut self,
         tx: &Connection,
         records: [&str; 2],
-        number: &Number,
-        content: u32,
+        batch_id: &Number,
+        checksum: u32,
         accepted_at: Period,
     ) -> Result<Arrival, rusqlite::Error> {
-        let is_known = is_in(tx, records[0], number)? || is_in(tx, records[1], number)?;
-        let is_same = is_known
-            && (contents::has(tx, number, content)? || is_in(tx, &Record::Unchecked.to_string(), number)?);
-        if is_same && !was_lost(tx, number)? {
-            return Ok(Arrival::Duplicate);
-        }
-        self.add(tx, records[0], number.epoch, &[number.seq], Some(accepted_at))?;
-        self.add_checksums(
-            tx,
-            &[subscription::BatchId { epoch: number.epoch, seq: number.seq, checksum: content }],
-        )?;
-        Ok(if is_known && !is_same { Arrival::Reused } else { Arrival::New })
+        let [record, alternate_record] = records;
+        let is_known_seq = is_in(tx, record, batch_id)? || is_in(tx, alternate_record, batch_id)?;
+
+        let arrival = if !is_known_seq {
+            Arrival::New
+        } else if has_same_content(tx, batch_id, checksum)? {
+            // A batch that was lost to corruption is accepted again.
+            let replaces_lost_batch = was_lost(tx, batch_id)?;
+            if !replaces_lost_batch {
+                return Ok(Arrival::Duplicate);
+            }
+            Arrival::New
+        } else {
+            Arrival::Reused
+        };
+
+        let Number { epoch, seq, .. } = *batch_id;
+        self.add(tx, record, epoch, &[seq], Some(accepted_at))?;
+        self.add_checksums(tx, &[subscription::BatchId { epoch, seq, checksum }])?;
+        Ok(arrival)
     }
 
     /// Records the checksums of `batches`, whose sequence numbers must already have been added.
@@ -104,10 +112,10 @@ impl SeenBatches {
         tx: &Connection,
         batches: &[subscription::BatchId],
     ) -> Result<(), rusqlite::Error> {
-        for row in batches.chunk_by(contents::share_a_row) {
-            let bytes = contents::add(tx, row, self.content_growth)?;
-            self.content_growth += bytes;
-            self.sources.resize(row[0].epoch, 0, bytes);
+        for row_batches in batches.chunk_by(contents::share_a_row) {
+            let added_bytes = contents::add(tx, row_batches, self.content_growth)?;
+            self.content_growth += added_bytes;
+            self.sources.resize(row_batches[0].epoch, 0, added_bytes);
         }
         Ok(())
     }
@@ -123,16 +131,24 @@ impl SeenBatches {
         accepted_at: Option<Period>,
     ) -> Result<(), rusqlite::Error> {
         self.sources.meet(tx, epoch, Record::source_of(record), accepted_at)?;
-        for seqs in seqs.chunk_by(|one, next| Chunks::of(*one) == Chunks::of(*next)) {
-            let chunk = Chunks::of(seqs[0]);
+
+        for chunk_seqs in seqs.chunk_by(|seq, next| Chunks::of(*seq) == Chunks::of(*next)) {
+            let chunk = Chunks::of(chunk_seqs[0]);
             let (mut chunks, mut replaced_bytes) =
                 find(tx, record, epoch, chunk)?.unwrap_or_else(|| (Chunks::empty(chunk), 0));
-            if seqs.iter().filter(|seq| chunks.insert(**seq)).count() == 0 {
+
+            let mut has_changed = false;
+            for &seq in chunk_seqs {
+                has_changed |= chunks.insert(seq);
+            }
+            if !has_changed {
                 continue;
             }
+
             if chunks.is_complete() {
-                let (joined, bytes) = join(tx, record, epoch, chunk)?;
-                (chunks, replaced_bytes) = (joined, replaced_bytes + bytes);
+                let (coalesced_chunks, deleted_bytes) = join(tx, record, epoch, chunk)?;
+                chunks = coalesced_chunks;
+                replaced_bytes += deleted_bytes;
             }
             self.write(tx, record, epoch, &chunks, replaced_bytes)?;
         }
@@ -152,6 +168,7 @@ impl SeenBatches {
             self.sources.meet(tx, epoch, Record::source_of(record), Some(accepted_at))?;
             return self.write(tx, record, epoch, chunks, 0);
         }
+
         let seqs: Vec<u64> = chunks.ranges().into_iter().flat_map(|(first, last)| first..=last).collect();
         self.add(tx, record, epoch, &seqs, Some(accepted_at))
     }
@@ -165,11 +182,12 @@ impl SeenBatches {
         chunks: &Chunks,
         replaced_bytes: u64,
     ) -> Result<(), rusqlite::Error> {
-        let Some(facts) = self.sources.facts_mut(epoch) else { return Ok(()) };
+        let Some(metadata) = self.sources.facts_mut(epoch) else { return Ok(()) };
         self.last_growth += 1;
-        if record == &*facts.source {
-            facts.taken = self.last_growth;
+        if record == &*metadata.source {
+            metadata.taken = self.last_growth;
         }
+
         let (bits, checksum) = chunks.to_row();
         tx.prepare_cached(
             "INSERT OR REPLACE INTO seen VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)",
@@ -182,19 +200,21 @@ impl SeenBatches {
             bits,
             checksum,
             self.last_growth,
-            facts.source,
-            facts.accepted_at.map(|at| at.first.0),
-            facts.accepted_at.map(|at| at.last.0),
-            facts.forgotten_until.map(|until| until.0)
+            metadata.source,
+            metadata.accepted_at.map(|period| period.first.0),
+            metadata.accepted_at.map(|period| period.last.0),
+            metadata.forgotten_until.map(|until| until.0)
         ])?;
-        let bytes = row_bytes(record.len() + bits.len() + facts.source.len());
+
+        let bytes = row_bytes(record.len() + bits.len() + metadata.source.len());
         self.sources.resize(epoch, replaced_bytes, bytes);
         Ok(())
     }
 
     /// The runs in a `record` of send sequence numbers, newest first. Each start of a link begins a new run.
     pub(crate) fn runs(&self, record: &str) -> Vec<Epoch> {
-        self.sources.get(record).map(|source| self.sources.last_taken(source)).unwrap_or_default()
+        let Some(source) = self.sources.get(record) else { return Vec::new() };
+        self.sources.last_taken(source)
     }
 
     /// Counts the missing batches of `origin`: the gaps between the sequence numbers that have arrived. Only the latest
@@ -205,6 +225,7 @@ impl SeenBatches {
         if let Some(missing) = source.missing.get() {
             return Ok(missing);
         }
+
         let mut missing = 0_i64;
         for epoch in self.sources.last_taken(source).into_iter().take(EPOCHS_MISSED) {
             missing = missing.saturating_add_unsigned(gaps(db, origin, epoch)?);
@@ -216,7 +237,9 @@ impl SeenBatches {
 
 /// Estimates the file space of a `seen` row with `length` bytes of text and bitmap. A third of each page may be empty.
 fn row_bytes(length: usize) -> u64 {
-    (length as u64 + 64) * 3 / 2
+    const ROW_OVERHEAD_BYTES: u64 = 64;
+
+    (length as u64 + ROW_OVERHEAD_BYTES) * 3 / 2
 }
 
 /// Reads the leading columns `first`, `last`, `bits` and `checksum`. Returns `None` if they are corrupt.
@@ -231,53 +254,72 @@ fn find(
     epoch: Epoch,
     chunk: u64,
 ) -> Result<Option<(Chunks, u64)>, rusqlite::Error> {
-    let found = db
+    let nearest_row = db
         .prepare_cached(
             "SELECT first, last, bits, checksum, length(record) + length(bits) + length(source) FROM seen
              WHERE record = ?1 AND epoch = ?2 AND first <= ?3 ORDER BY first DESC LIMIT 1",
         )?
         .query_row(params![record, epoch.0, chunk], |row| {
-            Ok(read_chunks(row)?.zip(Some(row_bytes(row.get(4)?))))
+            let chunks = read_chunks(row)?;
+            let bytes = row_bytes(row.get(4)?);
+            Ok((chunks, bytes))
         })
         .optional()?;
-    Ok(found.flatten().filter(|(chunks, _)| chunks.last >= chunk))
+
+    match nearest_row {
+        Some((Some(chunks), bytes)) if chunks.last >= chunk => Ok(Some((chunks, bytes))),
+        _ => Ok(None),
+    }
 }
 
 /// Coalesces a complete chunk with adjacent complete chunks and deletes their rows. Also returns the size of those
 /// rows.
 fn join(tx: &Connection, record: &str, epoch: Epoch, chunk: u64) -> Result<(Chunks, u64), rusqlite::Error> {
-    let (mut first, mut last, mut bytes) = (chunk, chunk, 0);
-    for next in [chunk.saturating_sub(1), chunk + 1] {
-        if let Some((next, size)) = find(tx, record, epoch, next)?.filter(|(next, _)| next.is_complete()) {
-            (first, last, bytes) = (first.min(next.first), last.max(next.last), bytes + size);
+    let mut first = chunk;
+    let mut last = chunk;
+    let mut deleted_bytes = 0;
+    for adjacent_chunk in [chunk.saturating_sub(1), chunk + 1] {
+        let Some((chunks, bytes)) = find(tx, record, epoch, adjacent_chunk)? else { continue };
+        if chunks.is_complete() {
+            first = first.min(chunks.first);
+            last = last.max(chunks.last);
+            deleted_bytes += bytes;
         }
     }
+
     tx.prepare_cached("DELETE FROM seen WHERE record = ?1 AND epoch = ?2 AND first > ?3 AND first <= ?4")?
         .execute(params![record, epoch.0, first, last])?;
-    Ok((Chunks::complete(first, last), bytes))
+    Ok((Chunks::complete(first, last), deleted_bytes))
 }
 
-/// The sequence numbers of an epoch in `record`, as ascending ranges. Starts at the row that contains `from`, and stops
-/// after the row that brings the total to `ranges_max` ranges.
+/// The sequence numbers of an epoch in `record`, as ascending ranges. Starts at the row that contains `start_seq`, and
+/// stops after the row that brings the total to `max_ranges` ranges.
 pub(crate) fn ranges(
     db: &Connection,
     record: &str,
     epoch: Epoch,
-    from: u64,
-    ranges_max: usize,
+    start_seq: u64,
+    max_ranges: usize,
 ) -> Result<Vec<(u64, u64)>, rusqlite::Error> {
-    let first =
-        find(db, record, epoch, Chunks::of(from))?.map_or(Chunks::of(from), |(chunks, _)| chunks.first);
-    let mut rows = db.prepare_cached(
+    let start_chunk = Chunks::of(start_seq);
+    let row_start = match find(db, record, epoch, start_chunk)? {
+        Some((chunks, _)) => chunks.first,
+        None => start_chunk,
+    };
+    let mut statement = db.prepare_cached(
         "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2 AND first >= ?3 ORDER BY first",
     )?;
-    let (mut rows, mut ranges) = (rows.query(params![record, epoch.0, first])?, Vec::new());
-    while ranges.len() < ranges_max
-        && let Some(row) = rows.next()?
-    {
-        for (first, last) in
-            read_chunks(row)?.iter().flat_map(Chunks::ranges).filter(|(_, last)| *last >= from)
-        {
+    let mut rows = statement.query(params![record, epoch.0, row_start])?;
+
+    let mut ranges = Vec::new();
+    while ranges.len() < max_ranges {
+        let Some(row) = rows.next()? else { break };
+        let Some(chunks) = read_chunks(row)? else { continue };
+
+        for (first, last) in chunks.ranges() {
+            if last < start_seq {
+                continue;
+            }
             match ranges.last_mut() {
                 Some((_, end)) if *end + 1 == first => *end = last,
                 _ => ranges.push((first, last)),
@@ -287,52 +329,67 @@ pub(crate) fn ranges(
     Ok(ranges)
 }
 
-/// Calls `show` with the record, epoch and chunks of each intact row of batch sequence numbers.
+/// Calls `visit` with the record, epoch and chunks of each intact row of batch sequence numbers.
 pub(crate) fn each_row(
     db: &Connection,
-    mut show: impl FnMut(String, Epoch, Chunks),
+    mut visit: impl FnMut(String, Epoch, Chunks),
 ) -> Result<(), rusqlite::Error> {
-    let mut rows =
+    let mut statement =
         db.prepare("SELECT first, last, bits, checksum, record, epoch, source FROM seen WHERE record <> ?1")?;
-    let mut rows = rows.query([Record::Unchecked.to_string()])?;
+    let mut rows = statement.query([Record::Unchecked.to_string()])?;
+
     while let Some(row) = rows.next()? {
-        let has_send_seqs = Record::of(row.get_ref(6)?.as_str()?).has_send_seqs();
-        if let Some(chunks) = read_chunks(row)?.filter(|_| !has_send_seqs) {
-            show(row.get(4)?, Epoch(row.get(5)?), chunks);
+        let source = Record::of(row.get_ref(6)?.as_str()?);
+        let Some(chunks) = read_chunks(row)? else { continue };
+        if !source.has_send_seqs() {
+            visit(row.get(4)?, Epoch(row.get(5)?), chunks);
         }
     }
     Ok(())
 }
 
-fn is_in(db: &Connection, record: &str, number: &Number) -> Result<bool, rusqlite::Error> {
-    let found = find(db, record, number.epoch, Chunks::of(number.seq))?;
-    Ok(found.is_some_and(|(chunks, _)| chunks.contains(number.seq)))
+fn is_in(db: &Connection, record: &str, batch_id: &Number) -> Result<bool, rusqlite::Error> {
+    let row = find(db, record, batch_id.epoch, Chunks::of(batch_id.seq))?;
+    Ok(row.is_some_and(|(chunks, _)| chunks.contains(batch_id.seq)))
+}
+
+/// Whether the recorded batch has this `checksum`. Batches from a version 1 spool have none, and always match.
+fn has_same_content(db: &Connection, batch_id: &Number, checksum: u32) -> Result<bool, rusqlite::Error> {
+    Ok(contents::has(db, batch_id, checksum)? || is_in(db, &Record::Unchecked.to_string(), batch_id)?)
 }
 
 /// Records that a batch was lost to corruption, so that the spool accepts it if it is resent.
 pub(crate) fn note_lost(db: &Connection, epoch: Epoch, seq: u64) -> Result<(), rusqlite::Error> {
     let sql = "INSERT OR IGNORE INTO lost (epoch, seq) VALUES (?1, ?2)";
-    db.prepare_cached(sql)?.execute(params![epoch.0, seq]).map(drop)
+    db.prepare_cached(sql)?.execute(params![epoch.0, seq])?;
+    Ok(())
 }
 
-/// Whether the batch was recorded as lost. Deletes that entry, because the batch has arrived again.
-fn was_lost(tx: &Connection, number: &Number) -> Result<bool, rusqlite::Error> {
+/// Deletes the batch's row in `lost`, because the batch has arrived again. Returns whether there was one.
+fn was_lost(tx: &Connection, batch_id: &Number) -> Result<bool, rusqlite::Error> {
     let sql = "DELETE FROM lost WHERE epoch = ?1 AND seq = ?2";
-    Ok(tx.prepare_cached(sql)?.execute(params![number.epoch.0, number.seq])? > 0)
+    let deleted_rows = tx.prepare_cached(sql)?.execute(params![batch_id.epoch.0, batch_id.seq])?;
+    Ok(deleted_rows > 0)
 }
 
 /// Counts the sequence numbers missing between the lowest and the highest of an epoch in `record`.
 fn gaps(db: &Connection, record: &str, epoch: Epoch) -> Result<u64, rusqlite::Error> {
     let sql = "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2 ORDER BY first";
-    let mut rows = db.prepare_cached(sql)?;
-    let (mut gaps, mut end) = (0_u64, None);
-    for chunks in rows.query_map(params![record, epoch.0], read_chunks)? {
-        for (first, last) in chunks?.iter().flat_map(Chunks::ranges) {
-            gaps = gaps.saturating_add(end.map_or(0, |end: u64| first.saturating_sub(end + 1)));
-            end = Some(last);
+    let mut statement = db.prepare_cached(sql)?;
+
+    let mut missing_count = 0_u64;
+    let mut previous_end: Option<u64> = None;
+    for row in statement.query_map(params![record, epoch.0], read_chunks)? {
+        let Some(chunks) = row? else { continue };
+        for (first, last) in chunks.ranges() {
+            if let Some(end) = previous_end {
+                let gap = first.saturating_sub(end + 1);
+                missing_count = missing_count.saturating_add(gap);
+            }
+            previous_end = Some(last);
         }
     }
-    Ok(gaps)
+    Ok(missing_count)
 }
 
 #[cfg(test)]

@@ -18,27 +18,39 @@ use super::{ANY_ORIGIN, Chunks, Record, SeenBatches, find};
 
 const MIB: u64 = 1024 * 1024;
 const ROOM_BYTES_MAX: u64 = 64 * MIB;
+/// The records may use the spool limit divided by this.
+const SPOOL_LIMIT_DIVISOR: u64 = 8;
 /// Budget for the newest checksums: about 250,000 batches. A lane has at most 51,200 in flight.
 const RECENT_BYTES_MAX: u64 = 2 * MIB;
+/// The newest checksums may use the records' budget divided by this.
+const RECENT_BUDGET_DIVISOR: u64 = 4;
+
 const SHARE_BYTES_MIN: u64 = 8 * 1024;
 /// Trimming a source of this size takes a few milliseconds.
 const SHARE_BYTES_MAX: u64 = 4 * MIB;
+
 /// Limit on epochs across all sources. `/numbers.json` lists each of them.
 const EPOCHS_IN_ALL: usize = 4096;
+const MIN_EPOCHS_PER_SOURCE: usize = 4;
+const MAX_EPOCHS_PER_SOURCE: usize = 256;
+
 /// Limit on `seen` rows across all sources. Each adds up to 1.4 kB to `/numbers.json`, of which a command reads at most
 /// 64 MiB.
 const ROWS_IN_ALL: usize = 32 * 1024;
+const MIN_ROWS_PER_SOURCE: usize = 16;
+const MAX_ROWS_PER_SOURCE: usize = 4096;
+
 /// This many of a source's latest epochs are evicted row by row. Earlier epochs are evicted whole.
 const EPOCHS_LIVE: usize = 2;
 
 /// The space budget for the records in a spool with this limit.
 pub(super) fn room_bytes(max_size_bytes: u64) -> u64 {
-    ROOM_BYTES_MAX.min(max_size_bytes / 8)
+    ROOM_BYTES_MAX.min(max_size_bytes / SPOOL_LIMIT_DIVISOR)
 }
 
 /// Maximum number of epochs per source, given the number of sources.
 pub(crate) fn epochs_max(sources: usize) -> usize {
-    (EPOCHS_IN_ALL / sources.max(1)).clamp(4, 256)
+    (EPOCHS_IN_ALL / sources.max(1)).clamp(MIN_EPOCHS_PER_SOURCE, MAX_EPOCHS_PER_SOURCE)
 }
 
 /// The limits of one source.
@@ -53,14 +65,15 @@ struct Share {
 
 impl SeenBatches {
     fn share(&self) -> Share {
-        let (sources, recent_bytes) =
-            (self.sources.all().len().max(1), RECENT_BYTES_MAX.min(self.room_bytes / 4));
+        let sources = self.sources.all().len().max(1);
+        let recent_bytes = RECENT_BYTES_MAX.min(self.room_bytes / RECENT_BUDGET_DIVISOR);
+
         // Subtract the recent budget twice, because a source is trimmed only some time after its checksums stop being
         // recent.
         let bytes = (self.room_bytes - 2 * recent_bytes) / sources as u64;
         Share {
             epochs: epochs_max(sources),
-            rows: (ROWS_IN_ALL / sources).clamp(16, 4096),
+            rows: (ROWS_IN_ALL / sources).clamp(MIN_ROWS_PER_SOURCE, MAX_ROWS_PER_SOURCE),
             bytes: bytes.clamp(SHARE_BYTES_MIN, SHARE_BYTES_MAX),
             recent_bytes,
         }
@@ -70,9 +83,11 @@ impl SeenBatches {
     fn due(&self) -> impl Iterator<Item = (&Arc<str>, &Source)> {
         let share = self.share();
         self.sources.all().filter(move |(_, source)| {
+            let has_too_many_epochs = source.epochs.len() > share.epochs;
+            let is_too_large = source.bytes > share.bytes;
             let has_grown = source.bytes > source.trimmed_bytes + source.trimmed_bytes / 8;
             let has_aged = self.content_growth - source.trimmed_at > share.recent_bytes / 2;
-            source.epochs.len() > share.epochs || source.bytes > share.bytes && (has_grown || has_aged)
+            has_too_many_epochs || (is_too_large && (has_grown || has_aged))
         })
     }
 
@@ -83,18 +98,30 @@ impl SeenBatches {
 
     /// Trims the sources that exceed their share. Leaves some for the next call if there is much to read.
     pub(crate) fn trim(&mut self, tx: &Connection) -> Result<(), rusqlite::Error> {
-        let (share, mut bytes) = (self.share(), 0);
-        let due = self.due().take_while(|(_, source)| {
-            bytes += source.bytes;
-            bytes - source.bytes < SHARE_BYTES_MAX
-        });
-        let due: Vec<_> = due.map(|(name, source)| (Arc::clone(name), source.epochs.clone())).collect();
-        for (name, epochs) in due {
+        let share = self.share();
+
+        let mut due_sources = Vec::new();
+        let mut bytes_to_read = 0;
+        for (name, source) in self.due() {
+            if bytes_to_read >= SHARE_BYTES_MAX {
+                break;
+            }
+            bytes_to_read += source.bytes;
+            due_sources.push((Arc::clone(name), source.epochs.clone()));
+        }
+
+        // Trim to below the share, so that the next batch does not exceed it again.
+        let target_bytes = share.bytes / 8 * 7;
+        for (name, epochs) in due_sources {
             // Reset the sizes. Trimming recounts them.
-            epochs.iter().for_each(|epoch| self.sources.resize(*epoch, u64::MAX, 0));
-            let epochs = self.trim_numbers(tx, &epochs, share)?;
-            let numbers_bytes = self.sources.get(&name).map_or(0, |source| source.bytes);
-            self.trim_contents(tx, &epochs, (share.bytes / 8 * 7).saturating_sub(numbers_bytes), share)?;
+            for &epoch in &epochs {
+                self.sources.resize(epoch, u64::MAX, 0);
+            }
+
+            // The checksums get the space that the sequence numbers leave.
+            let remaining_epochs = self.trim_numbers(tx, &epochs, share)?;
+            let seq_bytes = self.sources.get(&name).map_or(0, |source| source.bytes);
+            self.trim_contents(tx, &remaining_epochs, target_bytes.saturating_sub(seq_bytes), share)?;
             self.sources.trimmed(&name, self.content_growth);
         }
         Ok(())
@@ -108,43 +135,58 @@ impl SeenBatches {
         share: Share,
     ) -> Result<Vec<Epoch>, rusqlite::Error> {
         let rows = StoredRow::numbers(tx, epochs)?;
-        let (mut kept, mut old, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for (place, row) in rows.iter().enumerate() {
+        let max_bytes = share.bytes / 2;
+
+        // The rows are sorted newest first, so the oldest rows exceed the limits.
+        let mut remaining_epochs = Vec::new();
+        let mut excess_rows = Vec::new();
+        let mut bytes = 0;
+        for (index, row) in rows.iter().enumerate() {
             self.sources.resize(row.epoch, 0, row.bytes);
             if row.is_note() {
                 continue;
             }
+
             bytes += row.bytes;
-            if bytes > share.bytes / 2 || place >= share.rows {
-                old.push(row);
-            } else if !kept.contains(&row.epoch) {
-                kept.push(row.epoch);
+            if bytes > max_bytes || index >= share.rows {
+                excess_rows.push(row);
+            } else if !remaining_epochs.contains(&row.epoch) {
+                remaining_epochs.push(row.epoch);
             }
         }
+
         // Evict several epochs at a time, so that not every new epoch causes a scan of all rows.
-        kept.truncate(share.epochs - share.epochs / 8);
-        let live = kept[..EPOCHS_LIVE.min(kept.len())].to_vec();
-        kept.retain(|epoch| live.contains(epoch) || old.iter().all(|row| row.epoch != *epoch));
-        for epoch in epochs.iter().filter(|epoch| !kept.contains(epoch)) {
+        let target_epochs = share.epochs - share.epochs / 8;
+        remaining_epochs.truncate(target_epochs);
+
+        // Only the latest epochs may lose single rows. Any other epoch with an excess row is evicted whole.
+        let live_epochs = remaining_epochs[..EPOCHS_LIVE.min(remaining_epochs.len())].to_vec();
+        remaining_epochs
+            .retain(|epoch| live_epochs.contains(epoch) || excess_rows.iter().all(|row| row.epoch != *epoch));
+
+        for epoch in epochs.iter().filter(|epoch| !remaining_epochs.contains(epoch)) {
             self.forget_epoch(tx, *epoch)?;
         }
-        old.retain(|row| live.contains(&row.epoch));
-        self.forget_rows(tx, &old)?;
-        Ok(kept)
+
+        excess_rows.retain(|row| live_epochs.contains(&row.epoch));
+        self.forget_rows(tx, &excess_rows)?;
+        Ok(remaining_epochs)
     }
 
+    /// Evicts the oldest checksums of `epochs` beyond `max_bytes`, except for the recent ones.
     fn trim_contents(
         &mut self,
         tx: &Connection,
         epochs: &[Epoch],
-        bytes_max: u64,
+        max_bytes: u64,
         share: Share,
     ) -> Result<(), rusqlite::Error> {
         let mut delete = tx.prepare_cached("DELETE FROM content WHERE epoch = ?1 AND chunk = ?2")?;
         let mut bytes = 0;
         for row in StoredRow::contents(tx, epochs)? {
             bytes += row.bytes;
-            if bytes <= bytes_max || row.grown.unsigned_abs() + share.recent_bytes > self.content_growth {
+            let is_recent = row.grown.unsigned_abs() + share.recent_bytes > self.content_growth;
+            if bytes <= max_bytes || is_recent {
                 self.sources.resize(row.epoch, 0, row.bytes);
             } else {
                 delete.execute(params![row.epoch.0, row.first])?;
@@ -155,24 +197,28 @@ impl SeenBatches {
 
     /// Deletes rows of `seen`, and records the highest evicted chunk per record and epoch.
     fn forget_rows(&mut self, tx: &Connection, rows: &[&StoredRow]) -> Result<(), rusqlite::Error> {
-        let mut reached: BTreeMap<(&str, Epoch), u64> = BTreeMap::new();
+        let mut highest_chunks: BTreeMap<(&str, Epoch), u64> = BTreeMap::new();
         for row in rows {
             tx.prepare_cached("DELETE FROM seen WHERE epoch = ?1 AND record = ?2 AND first = ?3")?
                 .execute(params![row.epoch.0, row.record, row.first])?;
             self.sources.resize(row.epoch, row.bytes, 0);
+
             let record = match Record::of(&row.record) {
                 Record::Unchecked => continue,
                 Record::Forgotten(record) => record,
                 _ => &row.record,
             };
-            let last = reached.entry((record, row.epoch)).or_default();
+            let last = highest_chunks.entry((record, row.epoch)).or_default();
             *last = row.last.max(*last);
         }
-        for ((record, epoch), last) in reached {
-            let note = Record::Forgotten(record).to_string();
-            let (before, bytes) =
-                find(tx, &note, epoch, 0)?.map_or((0, 0), |(note, bytes)| (note.last, bytes));
-            self.write(tx, &note, epoch, &Chunks::complete(0, last.max(before)), bytes)?;
+
+        for ((record, epoch), last) in highest_chunks {
+            let marker_name = Record::Forgotten(record).to_string();
+            let (marker_end, replaced_bytes) = match find(tx, &marker_name, epoch, 0)? {
+                Some((old_marker, bytes)) => (last.max(old_marker.last), bytes),
+                None => (last, 0),
+            };
+            self.write(tx, &marker_name, epoch, &Chunks::complete(0, marker_end), replaced_bytes)?;
         }
         Ok(())
     }
@@ -185,27 +231,33 @@ impl SeenBatches {
         ] {
             tx.prepare_cached(sql)?.execute([epoch.0])?;
         }
-        let Some(facts) = self.sources.remove(epoch) else { return Ok(()) };
-        facts.accepted_at.map_or(Ok(()), |at| note_forgotten(tx, &facts.source, at.last))
+
+        let Some(metadata) = self.sources.remove(epoch) else { return Ok(()) };
+        if let Some(accepted_at) = metadata.accepted_at {
+            note_forgotten(tx, &metadata.source, accepted_at.last)?;
+        }
+        Ok(())
     }
 
     /// The sources that belong to none of `nodes`.
     pub(crate) fn sources_besides(&self, nodes: &[String]) -> Vec<Arc<str>> {
-        let is_gone = |name: &&Arc<str>| match Record::of(name) {
+        let is_obsolete = |name: &&Arc<str>| match Record::of(name) {
             Record::Origin(node) | Record::Via(node) | Record::Redeemed(node) => {
-                nodes.iter().all(|it| it != node)
+                nodes.iter().all(|known_node| known_node != node)
             }
             Record::Issued(_) => false,
             _ => true,
         };
-        self.sources.all().map(|(name, _)| name).filter(is_gone).cloned().collect()
+        self.sources.all().map(|(name, _)| name).filter(is_obsolete).cloned().collect()
     }
 
     /// Evicts all of a source's records, including its name.
     pub(crate) fn forget_source(&mut self, tx: &Connection, name: &str) -> Result<(), rusqlite::Error> {
-        for epoch in self.sources.get(name).map(|source| source.epochs.clone()).unwrap_or_default() {
+        let epochs = self.sources.get(name).map(|source| source.epochs.clone()).unwrap_or_default();
+        for epoch in epochs {
             self.forget_epoch(tx, epoch)?;
         }
+
         if let Some(until) = forgotten_until(tx, name)? {
             tx.execute("DELETE FROM forgotten WHERE origin = ?1", [name])?;
             note_forgotten(tx, ANY_ORIGIN, until)?;
@@ -218,19 +270,25 @@ impl SeenBatches {
     pub(crate) fn forget_all(tx: &Connection) -> Result<(), rusqlite::Error> {
         tx.execute("DELETE FROM content WHERE epoch NOT IN (SELECT epoch FROM seen)", [])?;
         let mut seen = Self::count(tx, u64::MAX)?;
-        let mut last = tx.prepare("SELECT epoch, max(last) FROM seen GROUP BY epoch")?;
-        let last = last.query_map([], |row| Ok((Epoch(row.get(0)?), row.get::<_, u64>(1)?)))?;
-        for (epoch, last) in last.collect::<Result<Vec<_>, _>>()? {
-            seen.write(tx, &Record::Forgotten("").to_string(), epoch, &Chunks::complete(0, last), 0)?;
+
+        let highest_chunks: Vec<(Epoch, u64)> = tx
+            .prepare("SELECT epoch, max(last) FROM seen GROUP BY epoch")?
+            .query_map([], |row| Ok((Epoch(row.get(0)?), row.get(1)?)))?
+            .collect::<Result<_, _>>()?;
+        let marker_name = Record::Forgotten("").to_string();
+        for (epoch, last) in highest_chunks {
+            seen.write(tx, &marker_name, epoch, &Chunks::complete(0, last), 0)?;
         }
+
         note_forgotten(tx, ANY_ORIGIN, latest_possible(tx)?)
     }
 
     /// Deletes rows with impossible values that were copied from a corrupt file. Returns whether there were any.
     pub(crate) fn delete_nonsense(tx: &Connection) -> Result<bool, rusqlite::Error> {
         tx.execute("DELETE FROM content WHERE min(chunk, grown) < 0", [])?;
-        Ok(tx.execute("DELETE FROM seen WHERE min(first, last, checksum) < 0 OR length(epoch) <> 16", [])?
-            > 0)
+        let deleted_rows =
+            tx.execute("DELETE FROM seen WHERE min(first, last, checksum) < 0 OR length(epoch) <> 16", [])?;
+        Ok(deleted_rows > 0)
     }
 }
 
@@ -238,7 +296,8 @@ impl SeenBatches {
 pub(crate) fn note_forgotten(tx: &Connection, source: &str, until: Wall) -> Result<(), rusqlite::Error> {
     let origin = if Record::of(source).is_via() { ANY_ORIGIN } else { source };
     let sql = "INSERT INTO forgotten VALUES (?1, ?2) ON CONFLICT DO UPDATE SET until_ms = max(until_ms, ?2)";
-    tx.prepare_cached(sql)?.execute(params![origin, until.0]).map(drop)
+    tx.prepare_cached(sql)?.execute(params![origin, until.0])?;
+    Ok(())
 }
 
 /// An upper bound for the unknown acceptance time of a batch that has already arrived. Allows for an hour of clock skew

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 const CHUNK: u64 = 4096;
 const WORDS: usize = 64;
 const BITS_BYTES: usize = WORDS * 8;
+/// This many range boundaries are as long as the bitmap.
+const MAX_BOUNDARIES: usize = BITS_BYTES / size_of::<u16>();
 
 /// Either a range of consecutive chunks whose numbers are all in the set, or a single chunk with a bitmap.
 ///
@@ -39,23 +41,26 @@ impl Chunks {
 
     /// Converts ascending `ranges` to chunks.
     pub(crate) fn of_ranges(ranges: &[(u64, u64)]) -> Vec<Self> {
-        let mut all: Vec<Self> = Vec::new();
-        for &(mut seq, last) in ranges {
+        let mut rows: Vec<Self> = Vec::new();
+        for &(first, last) in ranges {
+            let last_complete_chunk = last / CHUNK;
+            let mut seq = first;
             while seq <= last {
                 let chunk = Self::of(seq);
-                if seq % CHUNK == 1 && chunk <= last / CHUNK {
-                    all.push(Self::complete(chunk, last / CHUNK));
-                    seq = last / CHUNK * CHUNK + 1;
+                let is_chunk_start = seq % CHUNK == 1;
+                if is_chunk_start && chunk <= last_complete_chunk {
+                    rows.push(Self::complete(chunk, last_complete_chunk));
+                    seq = last_complete_chunk * CHUNK + 1;
                     continue;
                 }
-                let mut chunks =
-                    all.pop_if(|known| known.last == chunk).unwrap_or_else(|| Self::empty(chunk));
-                chunks.insert(seq);
-                all.push(chunks);
+
+                let mut row = rows.pop_if(|row| row.last == chunk).unwrap_or_else(|| Self::empty(chunk));
+                row.insert(seq);
+                rows.push(row);
                 seq += 1;
             }
         }
-        all
+        rows
     }
 
     /// Reads a row. Returns `None` if it is corrupt.
@@ -64,16 +69,22 @@ impl Chunks {
             0 | BITS_BYTES => bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect(),
             _ => bits_of_edges(bytes),
         };
+
         let chunks = Self { first, last, bits };
-        (chunks.checksum(bytes) == checksum).then_some(chunks)
+        if chunks.checksum(bytes) != checksum {
+            return None;
+        }
+        Some(chunks)
     }
 
     /// The `bits` and `checksum` columns. `bits` stores the range boundaries if they are shorter than the bitmap.
     pub(crate) fn to_row(&self) -> (Vec<u8>, u32) {
-        let mut bytes: Vec<u8> = self.edges().take(BITS_BYTES / 2).flat_map(u16::to_le_bytes).collect();
+        let mut bytes: Vec<u8> = self.edges().take(MAX_BOUNDARIES).flat_map(u16::to_le_bytes).collect();
+        // The length identifies the encoding, and these two lengths mean a bitmap.
         if matches!(bytes.len(), 0 | BITS_BYTES) {
             bytes = self.bits.iter().flat_map(|word| word.to_le_bytes()).collect();
         }
+
         let checksum = self.checksum(&bytes);
         (bytes, checksum)
     }
@@ -81,14 +92,11 @@ impl Chunks {
     /// The positions where a bit differs from the previous bit. They alternate between the start and the end of a
     /// range.
     fn edges(&self) -> impl Iterator<Item = u16> {
-        let mut before = 0;
+        let mut previous_top_bit = 0;
         self.bits.iter().take(WORDS).zip(0_u16..).flat_map(move |(&word, index)| {
-            let mut edges = word ^ ((word << 1) | std::mem::replace(&mut before, word >> 63));
-            std::iter::from_fn(move || {
-                let bit = u16::try_from(edges.trailing_zeros()).ok()?;
-                edges &= edges.checked_sub(1)?;
-                Some(index * 64 + bit)
-            })
+            let previous_bits = (word << 1) | previous_top_bit;
+            previous_top_bit = word >> 63;
+            one_bit_positions(word ^ previous_bits).map(move |position| index * 64 + position)
         })
     }
 
@@ -103,48 +111,79 @@ impl Chunks {
 
     /// Whether the set contains `seq`, which must belong to one of the chunks.
     pub(crate) fn contains(&self, seq: u64) -> bool {
-        let (word, bit) = place(seq);
-        self.bits.get(word).is_none_or(|bits| bits & bit != 0)
+        let (index, mask) = place(seq);
+        self.bits.get(index).is_none_or(|word| word & mask != 0)
     }
 
     /// Adds `seq`, which must belong to one of the chunks. Returns whether it is new.
     pub fn insert(&mut self, seq: u64) -> bool {
         let is_new = !self.contains(seq);
-        let (word, bit) = place(seq);
-        self.bits.get_mut(word).into_iter().for_each(|bits| *bits |= bit);
+        let (index, mask) = place(seq);
+        if let Some(word) = self.bits.get_mut(index) {
+            *word |= mask;
+        }
         is_new
     }
 
     /// The numbers of the set, as ranges in ascending order.
     pub fn ranges(&self) -> Vec<(u64, u64)> {
-        let start = |chunk: u64| (chunk * CHUNK + 1).saturating_sub(CHUNK);
         if self.bits.is_empty() {
-            return vec![(start(self.first), self.last * CHUNK)];
+            return vec![(self.seq_at_position(0), self.last * CHUNK)];
         }
-        let number = |place: u64| (self.first * CHUNK + place + 1).saturating_sub(CHUNK);
-        let edges: Vec<u64> = self.edges().map(u64::from).chain([CHUNK]).collect();
-        edges.as_chunks().0.iter().map(|&[begin, end]| (number(begin), number(end - 1))).collect()
+
+        // The extra boundary ends a range that reaches the end of the chunk. Otherwise it is left unpaired.
+        let boundaries: Vec<u64> = self.edges().map(u64::from).chain([CHUNK]).collect();
+        let (pairs, _) = boundaries.as_chunks();
+        pairs
+            .iter()
+            .map(|&[start, end]| (self.seq_at_position(start), self.seq_at_position(end - 1)))
+            .collect()
     }
+
+    /// The sequence number that a bit of the first chunk stands for.
+    fn seq_at_position(&self, position: u64) -> u64 {
+        (self.first * CHUNK + position + 1).saturating_sub(CHUNK)
+    }
+}
+
+/// The positions of the bits that are set in `word`, lowest first.
+fn one_bit_positions(mut word: u64) -> impl Iterator<Item = u16> {
+    std::iter::from_fn(move || {
+        if word == 0 {
+            return None;
+        }
+
+        let position = word.trailing_zeros();
+        // Clear the lowest set bit.
+        word &= word - 1;
+        u16::try_from(position).ok()
+    })
 }
 
 /// The inverse of [`Chunks::edges`].
 fn bits_of_edges(bytes: &[u8]) -> Vec<u64> {
-    let mut edges = bytes.as_chunks().0.iter().map(|edge| usize::from(u16::from_le_bytes(*edge))).peekable();
-    let mut word = 0_u64;
-    let next = |index| {
-        word = if word >> 63 == 0 { 0 } else { u64::MAX };
-        while let Some(edge) = edges.next_if(|edge| edge / 64 == index) {
-            word ^= u64::MAX << (edge % 64);
+    let (fields, _) = bytes.as_chunks();
+    let mut boundaries = fields.iter().map(|field| usize::from(u16::from_le_bytes(*field))).peekable();
+
+    let mut bitmap = Vec::with_capacity(WORDS);
+    let mut is_in_range = false;
+    for index in 0..WORDS {
+        let mut word = if is_in_range { u64::MAX } else { 0 };
+        // Each boundary inverts all bits from its position on.
+        while let Some(boundary) = boundaries.next_if(|boundary| boundary / 64 == index) {
+            word ^= u64::MAX << (boundary % 64);
+            is_in_range = !is_in_range;
         }
-        word
-    };
-    (0..WORDS).map(next).collect()
+        bitmap.push(word);
+    }
+    bitmap
 }
 
 /// The word index and bit mask of a sequence number.
 fn place(seq: u64) -> (usize, u64) {
-    let place = seq.wrapping_sub(1) % CHUNK;
-    (usize::try_from(place / 64).unwrap_or(0), 1 << (place % 64))
+    let position = seq.wrapping_sub(1) % CHUNK;
+    let index = usize::try_from(position / 64).unwrap_or(0);
+    (index, 1 << (position % 64))
 }
 
 #[cfg(test)]
@@ -155,9 +194,12 @@ mod tests {
         let mut chunks = Chunks::empty(Chunks::of(seqs[0]));
         for &seq in seqs {
             assert_eq!(Chunks::of(seq), chunks.first, "{seq}");
-            assert!(!chunks.contains(seq) && chunks.insert(seq) && !chunks.insert(seq), "{seq}");
+            assert!(!chunks.contains(seq), "{seq}");
+            assert!(chunks.insert(seq), "{seq}");
+            assert!(!chunks.insert(seq), "{seq}");
         }
         assert_eq!(chunks.ranges(), expected);
+
         let (bits, checksum) = chunks.to_row();
         assert_eq!(Chunks::from_row(chunks.first, chunks.last, &bits, checksum), Some(chunks));
     }
@@ -167,7 +209,9 @@ mod tests {
         check(&[0], &[(0, 0)]);
         check(&[1, 2, 4096, 64, 65], &[(1, 2), (64, 65), (4096, 4096)]);
         check(&[4097, 8192], &[(4097, 4097), (8192, 8192)]);
-        check(&[i64::MAX.unsigned_abs() - 1], &[(i64::MAX.unsigned_abs() - 1, i64::MAX.unsigned_abs() - 1)]);
+        let max_seq = i64::MAX.unsigned_abs() - 1;
+        check(&[max_seq], &[(max_seq, max_seq)]);
+
         assert_eq!(Chunks::complete(1, 3).ranges(), [(1, 3 * 4096)]);
         assert_eq!(Chunks::complete(0, 1).ranges(), [(0, 4096)]);
     }
@@ -176,7 +220,9 @@ mod tests {
     fn a_row_has_the_shorter_of_two_forms() {
         for (count, bytes) in [(1, 4), (127, 508), (128, 512), (1000, 512)] {
             let ranges: Vec<_> = (1..=count).map(|range| (3 * range, 3 * range + 1)).collect();
-            check(&ranges.iter().flat_map(|&(first, last)| first..=last).collect::<Vec<_>>(), &ranges);
+            let seqs: Vec<_> = ranges.iter().flat_map(|&(first, last)| first..=last).collect();
+
+            check(&seqs, &ranges);
             assert_eq!(Chunks::of_ranges(&ranges)[0].to_row().0.len(), bytes);
         }
     }
@@ -195,8 +241,10 @@ mod tests {
     fn a_row_with_a_flipped_bit_is_corrupt() {
         let (mut bits, checksum) = Chunks::empty(7).to_row();
         assert_eq!(Chunks::from_row(7, 8, &bits, checksum), None);
+
         bits[9] ^= 4;
         assert_eq!(Chunks::from_row(7, 7, &bits, checksum), None);
+
         let (bits, checksum) = Chunks::complete(1, 7).to_row();
         assert_eq!(Chunks::from_row(1, 7 + 128, &bits, checksum), None);
     }

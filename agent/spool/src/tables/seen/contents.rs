@@ -18,73 +18,98 @@ const ENTRIES_MAX: usize = 192;
 
 /// Estimates the file space of a row with `length` bytes of entries.
 pub(super) fn row_bytes(length: usize) -> u64 {
-    if length == 0 { 0 } else { (length as u64 + 34) * 3 / 2 }
+    const ROW_OVERHEAD_BYTES: u64 = 34;
+
+    if length == 0 {
+        return 0;
+    }
+    (length as u64 + ROW_OVERHEAD_BYTES) * 3 / 2
 }
 
 /// Whether a batch with this sequence number and checksum was seen before.
-pub(super) fn has(db: &Connection, number: &Number, content: u32) -> Result<bool, rusqlite::Error> {
-    Ok(read(db, number.epoch, number.seq)?.as_chunks().0.contains(&entry(number.seq, content)))
+pub(super) fn has(db: &Connection, batch_id: &Number, checksum: u32) -> Result<bool, rusqlite::Error> {
+    let entries = read(db, batch_id.epoch, batch_id.seq)?;
+    Ok(contains_entry(&entries, entry(batch_id.seq, checksum)))
 }
 
-pub(super) fn share_a_row(one: &subscription::BatchId, other: &subscription::BatchId) -> bool {
-    (one.epoch, one.seq / CHUNK) == (other.epoch, other.seq / CHUNK)
+pub(super) fn share_a_row(batch: &subscription::BatchId, other: &subscription::BatchId) -> bool {
+    batch.epoch == other.epoch && batch.seq / CHUNK == other.seq / CHUNK
 }
 
 /// Adds the checksums of `batches`, which [share a row](share_a_row). Returns the bytes by which the table grows.
 pub(super) fn add(
     tx: &Connection,
     batches: &[subscription::BatchId],
-    grown: u64,
+    growth_counter: u64,
 ) -> Result<u64, rusqlite::Error> {
     let Some(&subscription::BatchId { epoch, seq, .. }) = batches.first() else { return Ok(0) };
     let mut entries = read(tx, epoch, seq)?;
-    let before = row_bytes(entries.len());
-    for new in batches.iter().map(|batch| entry(batch.seq, batch.checksum)) {
-        if !entries.as_chunks().0.contains(&new) {
-            entries.extend(new);
+    let old_bytes = row_bytes(entries.len());
+
+    for batch in batches {
+        let new_entry = entry(batch.seq, batch.checksum);
+        if !contains_entry(&entries, new_entry) {
+            entries.extend(new_entry);
         }
     }
-    let entries = &entries[entries.len().saturating_sub(ENTRIES_MAX * ENTRY_BYTES)..];
+    let excess_bytes = entries.len().saturating_sub(ENTRIES_MAX * ENTRY_BYTES);
+    let entries = &entries[excess_bytes..];
+
     tx.prepare_cached(
         "INSERT OR REPLACE INTO content (epoch, chunk, grown, entries) VALUES (?1, ?2, ?3, ?4)",
     )?
-    .execute(params![epoch.0, seq / CHUNK, grown, entries])?;
-    Ok(row_bytes(entries.len()).saturating_sub(before))
+    .execute(params![epoch.0, seq / CHUNK, growth_counter, entries])?;
+    Ok(row_bytes(entries.len()).saturating_sub(old_bytes))
 }
 
-/// Calls `show` with the origin and the batches of each row, oldest first.
+/// Calls `visit` with the origin and the batches of each row, oldest first.
 pub(crate) fn each_batch(
     db: &Connection,
-    mut show: impl FnMut(&str, &[subscription::BatchId]),
+    mut visit: impl FnMut(&str, &[subscription::BatchId]),
 ) -> Result<(), rusqlite::Error> {
     // Origin records are the only records without a space in their name.
-    let mut rows = db.prepare(
+    let mut statement = db.prepare(
         "SELECT epoch, chunk, entries, (SELECT record FROM seen WHERE epoch = content.epoch AND record NOT LIKE '% %')
          FROM content ORDER BY grown",
     )?;
-    let mut rows = rows.query([])?;
+    let mut rows = statement.query([])?;
+
     while let Some(row) = rows.next()? {
-        let (epoch, first) = (Epoch(row.get(0)?), row.get::<_, u64>(1)?.wrapping_mul(CHUNK));
-        let id = |&[low, checksum @ ..]: &[u8; ENTRY_BYTES]| subscription::BatchId {
-            epoch,
-            seq: first + u64::from(low) % CHUNK,
-            checksum: u32::from_le_bytes(checksum),
-        };
-        if let Some(origin) = row.get_ref(3)?.as_str_or_null()? {
-            show(origin, &Vec::from_iter(row.get_ref(2)?.as_blob()?.as_chunks().0.iter().map(id)));
-        }
+        let epoch = Epoch(row.get(0)?);
+        let first_seq = row.get::<_, u64>(1)?.wrapping_mul(CHUNK);
+        let Some(origin) = row.get_ref(3)?.as_str_or_null()? else { continue };
+
+        let (entries, _) = row.get_ref(2)?.as_blob()?.as_chunks();
+        let batches: Vec<_> = entries.iter().map(|&entry| decode_entry(entry, epoch, first_seq)).collect();
+        visit(origin, &batches);
     }
     Ok(())
 }
 
-fn entry(seq: u64, content: u32) -> [u8; ENTRY_BYTES] {
-    let mut entry = [seq.to_le_bytes()[0]; ENTRY_BYTES];
-    entry[1..].copy_from_slice(&content.to_le_bytes());
+fn entry(seq: u64, checksum: u32) -> [u8; ENTRY_BYTES] {
+    let mut entry = [0; ENTRY_BYTES];
+    entry[0] = seq.to_le_bytes()[0];
+    entry[1..].copy_from_slice(&checksum.to_le_bytes());
     entry
 }
 
+/// Decodes an entry of the row that starts at `first_seq`.
+fn decode_entry(entry: [u8; ENTRY_BYTES], epoch: Epoch, first_seq: u64) -> subscription::BatchId {
+    let [low_seq_byte, checksum @ ..] = entry;
+    subscription::BatchId {
+        epoch,
+        seq: first_seq + u64::from(low_seq_byte) % CHUNK,
+        checksum: u32::from_le_bytes(checksum),
+    }
+}
+
+fn contains_entry(entries: &[u8], entry: [u8; ENTRY_BYTES]) -> bool {
+    let (entries, _) = entries.as_chunks();
+    entries.contains(&entry)
+}
+
 fn read(db: &Connection, epoch: Epoch, seq: u64) -> Result<Vec<u8>, rusqlite::Error> {
-    let mut read = db.prepare_cached("SELECT entries FROM content WHERE epoch = ?1 AND chunk = ?2")?;
-    let entries = read.query_row(params![epoch.0, seq / CHUNK], |row| row.get(0));
+    let mut statement = db.prepare_cached("SELECT entries FROM content WHERE epoch = ?1 AND chunk = ?2")?;
+    let entries = statement.query_row(params![epoch.0, seq / CHUNK], |row| row.get(0));
     Ok(entries.optional()?.unwrap_or_default())
 }

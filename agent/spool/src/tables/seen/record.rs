@@ -39,6 +39,7 @@ impl<'a> Record<'a> {
     /// Parses a record name.
     pub fn of(name: &'a str) -> Self {
         let Some(words) = name.split_once(' ') else { return Self::Origin(name) };
+
         let kind = match words {
             ("via", node) => Some(Self::Via(node)),
             ("again", record) => Some(Self::Again(record)),
@@ -59,10 +60,16 @@ impl<'a> Record<'a> {
     /// The source of the batches in the record `name`: their origin, or `via NODE`. A record of send sequence numbers
     /// is its own source. `None` if the record does not identify a source.
     pub fn source_of(name: &'a str) -> Option<&'a str> {
-        let source =
-            if let Self::Numbered(source) | Self::Again(source) = Self::of(name) { source } else { name };
-        let record = Self::of(source);
-        (matches!(record, Self::Origin(_) | Self::Via(_)) || record.has_send_seqs()).then_some(source)
+        let source = match Self::of(name) {
+            Self::Numbered(source) | Self::Again(source) => source,
+            _ => name,
+        };
+
+        match Self::of(source) {
+            Self::Origin(_) | Self::Via(_) => Some(source),
+            record if record.has_send_seqs() => Some(source),
+            _ => None,
+        }
     }
 
     /// Whether the record contains send sequence numbers, with their runs in place of epochs.
@@ -92,7 +99,8 @@ impl fmt::Display for Record<'_> {
             Self::Renumbered => ("renumbered here", ""),
             Self::Unchecked => ("content unknown", ""),
         };
-        f.write_str(kind).and_then(|()| f.write_str(name))
+        f.write_str(kind)?;
+        f.write_str(name)
     }
 }
 
@@ -120,10 +128,9 @@ mod tests {
             ("content unknown", Record::Unchecked, None),
             ("numbered anew", Record::Unknown("numbered anew"), None),
         ] {
-            assert_eq!(
-                (Record::of(name), &*record.to_string(), Record::source_of(name)),
-                (record, name, source)
-            );
+            assert_eq!(Record::of(name), record);
+            assert_eq!(record.to_string(), name);
+            assert_eq!(Record::source_of(name), source, "{name}");
         }
     }
 }

@@ -75,18 +75,26 @@ impl StoredRow {
         db: &Connection,
         sql: &str,
         epochs: &[Epoch],
-        size: fn(usize) -> u64,
+        estimate_bytes: fn(usize) -> u64,
     ) -> Result<Vec<Self>, rusqlite::Error> {
-        let (mut statement, mut all) = (db.prepare_cached(sql)?, Vec::new());
+        let mut statement = db.prepare_cached(sql)?;
+        let mut stored_rows = Vec::new();
         for &epoch in epochs {
             let mut rows = statement.query([epoch.0])?;
             while let Some(row) = rows.next()? {
-                let (record, first, last, grown) = (row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?);
-                all.push(Self { epoch, record, first, last, grown, bytes: size(row.get(4)?) });
+                stored_rows.push(Self {
+                    epoch,
+                    record: row.get(0)?,
+                    first: row.get(1)?,
+                    last: row.get(2)?,
+                    grown: row.get(3)?,
+                    bytes: estimate_bytes(row.get(4)?),
+                });
             }
         }
-        all.sort_unstable_by_key(|row| Reverse(row.grown));
-        Ok(all)
+
+        stored_rows.sort_unstable_by_key(|row| Reverse(row.grown));
+        Ok(stored_rows)
     }
 
     /// Whether the row is a record's eviction marker, which is kept as long as its epoch.
@@ -100,15 +108,16 @@ pub(super) fn forgotten_until(db: &Connection, source: &str) -> Result<Option<Wa
     if Record::of(source).is_via() {
         return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| optional_time(row, 0));
     }
-    let mut latest = db.prepare_cached("SELECT max(until_ms) FROM forgotten WHERE origin IN (?1, ?2)")?;
-    latest.query_row([source, ANY_ORIGIN], |row| optional_time(row, 0))
+
+    let mut statement = db.prepare_cached("SELECT max(until_ms) FROM forgotten WHERE origin IN (?1, ?2)")?;
+    statement.query_row([source, ANY_ORIGIN], |row| optional_time(row, 0))
 }
 
 impl Sources {
     pub(super) fn read(db: &Connection) -> Result<Self, rusqlite::Error> {
         let mut sources = Self::default();
-        let mut epochs = db.prepare("SELECT DISTINCT epoch FROM seen")?;
-        for epoch in epochs.query_map([], |row| row.get(0).map(Epoch))? {
+        let mut statement = db.prepare("SELECT DISTINCT epoch FROM seen")?;
+        for epoch in statement.query_map([], |row| row.get(0).map(Epoch))? {
             sources.read_epoch(db, epoch?)?;
         }
         Ok(sources)
@@ -116,21 +125,23 @@ impl Sources {
 
     /// Loads an epoch's metadata, if the epoch is in the file.
     fn read_epoch(&mut self, db: &Connection, epoch: Epoch) -> Result<(), rusqlite::Error> {
-        let mut newest = db.prepare_cached(
+        let mut statement = db.prepare_cached(
             "SELECT source, first_ms, last_ms, forgotten_ms FROM seen WHERE epoch = ?1 ORDER BY grown DESC LIMIT 1",
         )?;
-        let mut newest = newest.query([epoch.0])?;
-        let Some(row) = newest.next()? else { return Ok(()) };
-        let source: Arc<str> = row.get(0)?;
-        let (numbers, contents) = (StoredRow::numbers(db, &[epoch])?, StoredRow::contents(db, &[epoch])?);
-        let facts = EpochFacts {
-            accepted_at: optional_period(row, 1)?,
-            forgotten_until: optional_time(row, 3)?,
-            taken: numbers.iter().find(|row| row.record == *source).map_or(0, |row| row.grown),
-            bytes: numbers.iter().chain(&contents).map(|row| row.bytes).sum(),
+        let mut rows = statement.query([epoch.0])?;
+        let Some(newest_row) = rows.next()? else { return Ok(()) };
+        let source: Arc<str> = newest_row.get(0)?;
+
+        let seq_rows = StoredRow::numbers(db, &[epoch])?;
+        let checksum_rows = StoredRow::contents(db, &[epoch])?;
+        let metadata = EpochFacts {
+            accepted_at: optional_period(newest_row, 1)?,
+            forgotten_until: optional_time(newest_row, 3)?,
+            taken: seq_rows.iter().find(|row| row.record == *source).map_or(0, |row| row.grown),
+            bytes: seq_rows.iter().chain(&checksum_rows).map(|row| row.bytes).sum(),
             source,
         };
-        self.insert(epoch, facts);
+        self.insert(epoch, metadata);
         Ok(())
     }
 
@@ -146,63 +157,78 @@ impl Sources {
             // The transaction that evicted the epoch may have failed.
             self.read_epoch(db, epoch)?;
         }
+
         match (self.epochs.get(&epoch), source) {
             (None, Some(source)) => {
-                let forgotten_until = forgotten_until(db, source)?;
-                let source = source.into();
-                self.insert(epoch, EpochFacts { source, accepted_at, forgotten_until, taken: 0, bytes: 0 });
+                let metadata = EpochFacts {
+                    source: source.into(),
+                    accepted_at,
+                    forgotten_until: forgotten_until(db, source)?,
+                    taken: 0,
+                    bytes: 0,
+                };
+                self.insert(epoch, metadata);
             }
             // The topology now expects this origin.
-            (Some(facts), Some(source))
-                if Record::of(&facts.source).is_via() && !Record::of(source).is_via() =>
+            (Some(metadata), Some(source))
+                if Record::of(&metadata.source).is_via() && !Record::of(source).is_via() =>
             {
-                if let Some(facts) = self.remove(epoch) {
-                    self.insert(epoch, EpochFacts { source: source.into(), ..facts });
+                if let Some(metadata) = self.remove(epoch) {
+                    self.insert(epoch, EpochFacts { source: source.into(), ..metadata });
                 }
             }
             _ => {}
         }
-        if let Some(facts) = self.epochs.get_mut(&epoch) {
-            facts.accepted_at = facts.accepted_at.into_iter().chain(accepted_at).reduce(Period::join);
+
+        if let Some(period) = accepted_at
+            && let Some(metadata) = self.epochs.get_mut(&epoch)
+        {
+            metadata.accepted_at = match metadata.accepted_at {
+                Some(previous) => Some(previous.join(period)),
+                None => Some(period),
+            };
         }
         Ok(())
     }
 
-    fn insert(&mut self, epoch: Epoch, facts: EpochFacts) {
-        let source = self.by_name.entry(Arc::clone(&facts.source)).or_default();
+    fn insert(&mut self, epoch: Epoch, metadata: EpochFacts) {
+        let source = self.by_name.entry(Arc::clone(&metadata.source)).or_default();
         source.epochs.push(epoch);
-        source.bytes += facts.bytes;
+        source.bytes += metadata.bytes;
         source.missing.set(None);
-        self.epochs.insert(epoch, facts);
+        self.epochs.insert(epoch, metadata);
     }
 
     /// Removes an epoch, and its source if this was the source's last epoch.
     pub(super) fn remove(&mut self, epoch: Epoch) -> Option<EpochFacts> {
-        let facts = self.epochs.remove(&epoch)?;
-        let source = self.by_name.get_mut(&facts.source)?;
-        source.epochs.retain(|known| *known != epoch);
-        source.bytes -= facts.bytes;
+        let metadata = self.epochs.remove(&epoch)?;
+        let source = self.by_name.get_mut(&metadata.source)?;
+        source.epochs.retain(|source_epoch| *source_epoch != epoch);
+        source.bytes -= metadata.bytes;
         source.missing.set(None);
+
         if source.epochs.is_empty() {
-            self.by_name.remove(&facts.source);
+            self.by_name.remove(&metadata.source);
         }
-        Some(facts)
+        Some(metadata)
     }
 
     /// Updates an epoch's size after `new_bytes` of rows replaced at most `old_bytes`.
     pub(super) fn resize(&mut self, epoch: Epoch, old_bytes: u64, new_bytes: u64) {
-        let Some(facts) = self.epochs.get_mut(&epoch) else { return };
-        let Some(source) = self.by_name.get_mut(&facts.source) else { return };
-        let old_bytes = old_bytes.min(facts.bytes);
-        facts.bytes = facts.bytes - old_bytes + new_bytes;
+        let Some(metadata) = self.epochs.get_mut(&epoch) else { return };
+        let Some(source) = self.by_name.get_mut(&metadata.source) else { return };
+
+        let old_bytes = old_bytes.min(metadata.bytes);
+        metadata.bytes = metadata.bytes - old_bytes + new_bytes;
         source.bytes = source.bytes - old_bytes + new_bytes;
         source.missing.set(None);
     }
 
-    /// Records that a source was trimmed when the checksum growth counter was `at`.
-    pub(super) fn trimmed(&mut self, name: &str, at: u64) {
+    /// Records that a source was trimmed, with the current value of the checksum growth counter.
+    pub(super) fn trimmed(&mut self, name: &str, checksum_growth: u64) {
         if let Some(source) = self.by_name.get_mut(name) {
-            (source.trimmed_bytes, source.trimmed_at) = (source.bytes, at);
+            source.trimmed_bytes = source.bytes;
+            source.trimmed_at = checksum_growth;
         }
     }
 
@@ -221,7 +247,7 @@ impl Sources {
     /// A source's epochs, most recently active first.
     pub(super) fn last_taken(&self, source: &Source) -> Vec<Epoch> {
         let mut epochs = source.epochs.clone();
-        epochs.sort_by_cached_key(|epoch| Reverse(self.epochs.get(epoch).map(|facts| facts.taken)));
+        epochs.sort_by_cached_key(|epoch| Reverse(self.epochs.get(epoch).map(|metadata| metadata.taken)));
         epochs
     }
 }

@@ -28,11 +28,10 @@ impl Record {
         self.arrive(record, epoch, seq, 0) != Arrival::Duplicate
     }
 
-    fn arrive(&mut self, record: &str, epoch: u8, seq: u64, content: u32) -> Arrival {
-        let arrival = self
-            .seen
-            .enter(&self.db, [record, "via c"], &number(epoch, seq), content, Period::from_ms(1, 2))
-            .unwrap();
+    fn arrive(&mut self, record: &str, epoch: u8, seq: u64, checksum: u32) -> Arrival {
+        let batch_id = number(epoch, seq);
+        let accepted_at = Period::from_ms(1, 2);
+        let arrival = self.seen.enter(&self.db, [record, "via c"], &batch_id, checksum, accepted_at).unwrap();
         self.seen.trim(&self.db).unwrap();
         arrival
     }
@@ -40,9 +39,12 @@ impl Record {
     /// Checks the records' actual size against their budget and against the estimate.
     fn check_size(&self) {
         let sql = "SELECT sum(pgsize) FROM dbstat WHERE name IN ('seen', 'content')";
-        let real: u64 = self.db.query_row(sql, [], |row| row.get(0)).unwrap();
+        let actual_bytes: u64 = self.db.query_row(sql, [], |row| row.get(0)).unwrap();
         let estimate = self.seen.file_bytes();
-        assert!(real <= MAX_SIZE / 8 && real <= estimate + 6 * 4096, "{real} bytes, estimated as {estimate}");
+        assert!(
+            actual_bytes <= MAX_SIZE / 8 && actual_bytes <= estimate + 6 * 4096,
+            "{actual_bytes} bytes, estimated as {estimate}"
+        );
     }
 
     fn rows(&self, record: &str) -> i64 {
@@ -57,56 +59,59 @@ impl Record {
 
 #[test]
 fn any_number_is_new_once() {
-    let mut record = Record::new();
+    let mut fixture = Record::new();
     let last = i64::MAX.unsigned_abs() - 1;
     let seqs = [3, 1, 2, 4096, 4097, 0, 8192, last, last - 1];
-    assert!(seqs.iter().all(|&seq| record.enter("a", 1, seq)));
-    assert!(!seqs.iter().any(|&seq| record.enter("a", 1, seq)));
+
+    assert!(seqs.iter().all(|&seq| fixture.enter("a", 1, seq)));
+    assert!(!seqs.iter().any(|&seq| fixture.enter("a", 1, seq)));
 }
 
 #[test]
 fn complete_chunks_share_a_row_in_any_order() {
     for order in [[1, 2, 3], [3, 2, 1], [1, 3, 2], [2, 3, 1]] {
-        let mut record = Record::new();
+        let mut fixture = Record::new();
         for chunk in order {
-            record.add((chunk - 1) * 4096 + 1..=chunk * 4096);
+            fixture.add((chunk - 1) * 4096 + 1..=chunk * 4096);
         }
-        assert_eq!(record.rows("a"), 1, "{order:?}");
-        assert!(
-            [1, 3 * 4096].iter().all(|&seq| is_in(&record.db, "a", &number(1, seq)).unwrap()),
-            "{order:?}"
-        );
-        assert!(record.enter("a", 1, 0) && record.enter("a", 1, 3 * 4096 + 1), "{order:?}");
+
+        assert_eq!(fixture.rows("a"), 1, "{order:?}");
+        for seq in [1, 3 * 4096] {
+            assert!(is_in(&fixture.db, "a", &number(1, seq)).unwrap(), "{order:?}");
+        }
+        assert!(fixture.enter("a", 1, 0), "{order:?}");
+        assert!(fixture.enter("a", 1, 3 * 4096 + 1), "{order:?}");
     }
 }
 
 #[test]
 fn records_and_epochs_are_separate() {
-    let mut record = Record::new();
-    assert!(record.enter("a", 1, 7));
-    assert!(record.enter("a", 2, 7));
-    assert!(record.enter("b", 1, 7));
-    assert!(!record.enter("a", 1, 7));
+    let mut fixture = Record::new();
+    assert!(fixture.enter("a", 1, 7));
+    assert!(fixture.enter("a", 2, 7));
+    assert!(fixture.enter("b", 1, 7));
+    assert!(!fixture.enter("a", 1, 7));
 }
 
 #[test]
 fn gaps_in_the_last_two_epochs_count_as_missing() {
-    let mut record = Record::new();
-    let mut come = |epoch, seqs: &[u64], expected| {
+    let mut fixture = Record::new();
+    let mut check_missing = |epoch, seqs: &[u64], expected| {
         for &seq in seqs {
-            assert!(record.enter("a", epoch, seq));
+            assert!(fixture.enter("a", epoch, seq));
         }
-        assert_eq!(record.seen.missing(&record.db, "a").unwrap(), expected, "{seqs:?} of start {epoch}");
-        assert_eq!(record.seen.missing(&record.db, "b").unwrap(), 0);
+        assert_eq!(fixture.seen.missing(&fixture.db, "a").unwrap(), expected, "{seqs:?} of start {epoch}");
+        assert_eq!(fixture.seen.missing(&fixture.db, "b").unwrap(), 0);
     };
-    come(1, &[1, 9], 7);
-    come(3, &[100], 7);
-    come(3, &[105, 107], 12);
-    come(3, &[106, 103], 10);
-    come(4, &[1, 3], 4);
+
+    check_missing(1, &[1, 9], 7);
+    check_missing(3, &[100], 7);
+    check_missing(3, &[105, 107], 12);
+    check_missing(3, &[106, 103], 10);
+    check_missing(4, &[1, 3], 4);
     // An implausibly high sequence number must not overflow the count.
-    come(3, &[u64::try_from(i64::MAX).unwrap() - 1], i64::MAX - 105);
-    come(4, &[u64::try_from(i64::MAX).unwrap() - 1], i64::MAX);
+    check_missing(3, &[u64::try_from(i64::MAX).unwrap() - 1], i64::MAX - 105);
+    check_missing(4, &[u64::try_from(i64::MAX).unwrap() - 1], i64::MAX);
 }
 
 /// A link with `match` leaves gaps in the sequence numbers. A late backlog has lower numbers than the batches that were
@@ -114,79 +119,87 @@ fn gaps_in_the_last_two_epochs_count_as_missing() {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn batches_that_arrive_late_are_remembered() {
-    let mut record = Record::new();
-    record.seen = SeenBatches::count(&record.db, 16 << 20).unwrap();
-    let late = 6_000;
-    for seq in (late..late + 20_000).chain(0..late) {
-        assert!(record.enter("a", 1, 2 * seq));
+    let mut fixture = Record::new();
+    fixture.seen = SeenBatches::count(&fixture.db, 16 << 20).unwrap();
+    let late_count = 6_000;
+    for seq in (late_count..late_count + 20_000).chain(0..late_count) {
+        assert!(fixture.enter("a", 1, 2 * seq));
     }
-    for seq in 0..late {
-        assert!(!record.enter("a", 1, 2 * seq), "{seq} comes again");
+
+    for seq in 0..late_count {
+        assert!(!fixture.enter("a", 1, 2 * seq), "{seq} comes again");
     }
-    assert!(record.rows("a") <= 15, "4096 numbers share a row");
+    assert!(fixture.rows("a") <= 15, "4096 numbers share a row");
 }
 
 /// Downstream of a link with `match`, no chunk is ever complete.
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_busy_source_is_bounded_and_displaces_no_other() {
-    let mut record = Record::new();
-    assert!(record.enter("b", 2, 1));
+    let mut fixture = Record::new();
+    assert!(fixture.enter("b", 2, 1));
+
     for round in 0..3 {
-        assert!((0..10_000).all(|seq| record.enter("a", 1, 29 * (round * 10_000 + seq))));
-        record.check_size();
-        let counted = SeenBatches::count(&record.db, MAX_SIZE).unwrap();
-        assert_eq!(counted.file_bytes(), record.seen.file_bytes());
-        record.seen = counted;
+        assert!((0..10_000).all(|seq| fixture.enter("a", 1, 29 * (round * 10_000 + seq))));
+        fixture.check_size();
+
+        let reloaded_records = SeenBatches::count(&fixture.db, MAX_SIZE).unwrap();
+        assert_eq!(reloaded_records.file_bytes(), fixture.seen.file_bytes());
+        fixture.seen = reloaded_records;
     }
-    assert!(!record.enter("b", 2, 1));
-    assert!(!record.enter("a", 1, 29 * 29_999));
-    assert!(record.enter("a", 1, 0), "a duplicate may pass");
+
+    assert!(!fixture.enter("b", 2, 1));
+    assert!(!fixture.enter("a", 1, 29 * 29_999));
+    assert!(fixture.enter("a", 1, 0), "a duplicate may pass");
     assert_eq!(
-        record.rows(&super::Record::Forgotten("a").to_string()),
+        fixture.rows(&super::Record::Forgotten("a").to_string()),
         1,
         "the record has an eviction marker"
     );
-    assert_eq!(record.rows(&super::Record::Forgotten("b").to_string()), 0);
+    assert_eq!(fixture.rows(&super::Record::Forgotten("b").to_string()), 0);
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_source_with_many_batches_in_flight_exceeds_its_share_for_a_while() {
-    let mut record = Record::new();
+    let mut fixture = Record::new();
     for source in 0..10 {
         let name = format!("edge-{source}");
-        assert!((1..=3_000).all(|seq| record.enter(&name, source, seq)));
-        assert!(!(1..=3_000).any(|seq| record.enter(&name, source, seq)));
+        assert!((1..=3_000).all(|seq| fixture.enter(&name, source, seq)));
+        assert!(!(1..=3_000).any(|seq| fixture.enter(&name, source, seq)));
     }
-    record.check_size();
+
+    fixture.check_size();
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_number_with_other_lines_is_no_duplicate_however_old_it_is() {
-    let mut record = Record::new();
-    assert!((1..=20_000).all(|seq| record.enter("a", 1, seq)));
+    let mut fixture = Record::new();
+    assert!((1..=20_000).all(|seq| fixture.enter("a", 1, seq)));
+
     for seq in [1, 20_000] {
-        assert_eq!(record.arrive("a", 1, seq, 7), Arrival::Reused);
-        assert_eq!(record.arrive("a", 1, seq, 7), Arrival::Duplicate);
+        assert_eq!(fixture.arrive("a", 1, seq, 7), Arrival::Reused);
+        assert_eq!(fixture.arrive("a", 1, seq, 7), Arrival::Duplicate);
     }
-    assert_eq!(record.arrive("a", 1, 20_000, 0), Arrival::Duplicate);
+    assert_eq!(fixture.arrive("a", 1, 20_000, 0), Arrival::Duplicate);
 }
 
 /// A full disk may fail thousands of transactions that would each add a row.
 #[test]
 fn failed_transactions_neither_displace_rows_nor_break_the_bound() {
-    let mut record = Record::new();
-    assert!(record.enter("a", 0, 1));
+    let mut fixture = Record::new();
+    assert!(fixture.enter("a", 0, 1));
+
     for epoch in (1..=255).cycle().take(2_000) {
-        record.db.execute_batch("BEGIN").unwrap();
-        assert!(record.enter("a", epoch, 2));
-        record.db.execute_batch("ROLLBACK").unwrap();
+        fixture.db.execute_batch("BEGIN").unwrap();
+        assert!(fixture.enter("a", epoch, 2));
+        fixture.db.execute_batch("ROLLBACK").unwrap();
     }
-    assert!(!record.enter("a", 0, 1));
-    assert!((5..3_000).all(|seq| record.enter("a", 1, 4096 * seq)));
-    record.check_size();
+
+    assert!(!fixture.enter("a", 0, 1));
+    assert!((5..3_000).all(|seq| fixture.enter("a", 1, 4096 * seq)));
+    fixture.check_size();
 }
 
 proptest! {
@@ -194,38 +207,46 @@ proptest! {
 
     #[test]
     fn the_record_agrees_with_a_set(seqs in prop::collection::vec(4080..4120_u64, 0..200)) {
-        let (mut record, mut set) = (Record::new(), BTreeSet::new());
+        let mut fixture = Record::new();
+        let mut set = BTreeSet::new();
         for seq in seqs {
-            prop_assert_eq!(record.enter("a", 1, seq), set.insert(seq));
+            prop_assert_eq!(fixture.enter("a", 1, seq), set.insert(seq));
         }
-        let gaps: u64 = set.iter().zip(set.iter().skip(1)).map(|(a, b)| b - a - 1).sum();
-        prop_assert_eq!(record.seen.missing(&record.db, "a").unwrap().unsigned_abs(), gaps);
+
+        let gaps: u64 = set.iter().zip(set.iter().skip(1)).map(|(seq, next)| next - seq - 1).sum();
+        prop_assert_eq!(fixture.seen.missing(&fixture.db, "a").unwrap().unsigned_abs(), gaps);
     }
 }
 
 /// Otherwise one flipped bit would make thousands of new batches count as duplicates.
 #[test]
 fn a_corrupt_row_does_not_count() {
-    let mut record = Record::new();
-    record.add(1..=5000);
-    record.db.execute("UPDATE seen SET last = last | 16384", []).unwrap();
-    assert!((5001..=5100).all(|seq| record.enter("a", 1, seq)));
+    let mut fixture = Record::new();
+    fixture.add(1..=5000);
+
+    fixture.db.execute("UPDATE seen SET last = last | 16384", []).unwrap();
+
+    assert!((5001..=5100).all(|seq| fixture.enter("a", 1, seq)));
 }
 
 #[test]
 fn a_lost_batch_is_accepted_again() {
-    let mut record = Record::new();
-    assert!(record.enter("a", 1, 7));
-    note_lost(&record.db, Epoch([1; 16]), 7).unwrap();
-    assert!(record.enter("a", 1, 7));
-    assert!(!record.enter("a", 1, 7));
+    let mut fixture = Record::new();
+    assert!(fixture.enter("a", 1, 7));
+
+    note_lost(&fixture.db, Epoch([1; 16]), 7).unwrap();
+
+    assert!(fixture.enter("a", 1, 7));
+    assert!(!fixture.enter("a", 1, 7));
 }
 
 #[test]
 fn an_idle_spool_counts_missing_batches_without_a_read() {
-    let mut record = Record::new();
-    assert!(record.enter("a", 1, 1) && record.enter("a", 1, 3));
-    for db in [&record.db, &Connection::open_in_memory().unwrap()] {
-        assert_eq!(record.seen.missing(db, "a").unwrap(), 1);
+    let mut fixture = Record::new();
+    assert!(fixture.enter("a", 1, 1));
+    assert!(fixture.enter("a", 1, 3));
+
+    for db in [&fixture.db, &Connection::open_in_memory().unwrap()] {
+        assert_eq!(fixture.seen.missing(db, "a").unwrap(), 1);
     }
 }

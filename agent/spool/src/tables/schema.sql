@@ -1,14 +1,16 @@
--- The tables of a spool's file, version 5. The rows of `batch` are narrow. The bytes of a batch are in
--- `body` or in `segment`, so that counting never reads them. Only a few small ones are in their row.
--- A change needs a new version and a step in `migration.rs`. A new table goes to the end.
+-- The spool schema, version 5. Batch content is stored in `body` or `segment`, which keeps the rows of `batch` narrow
+-- and fast to scan. Only a few small bodies are stored inline.
+--
+-- A schema change needs a new version and a step in `migration.rs`. Add new tables at the end, so that existing tables
+-- keep their root pages. Comments are stripped before the schema is stored or compared.
 
 CREATE TABLE queue (
     id   INTEGER PRIMARY KEY,
     name TEXT NOT NULL UNIQUE
 ) STRICT;
 
--- One row for each epoch of a node. Under one identity each seq is used once, so a batch with the same
--- identity and seq always has the same content.
+-- One row per epoch of a node. Sequence numbers are unique within an identity, so the same identity and seq always
+-- refer to the same content.
 CREATE TABLE identity (
     id     INTEGER PRIMARY KEY,
     origin TEXT NOT NULL,
@@ -23,17 +25,17 @@ CREATE TABLE batch (
     seq               INTEGER NOT NULL,
     lines             INTEGER NOT NULL,
     raw_bytes         INTEGER NOT NULL,
-    stored_bytes      INTEGER NOT NULL, -- of its body, or its share of its segment
-    encoding          INTEGER NOT NULL, -- 0 plain, 1 zstd, 2 a piece of a request
+    stored_bytes      INTEGER NOT NULL, -- the size of its body, or its share of its segment
+    encoding          INTEGER NOT NULL, -- 0 plain, 1 zstd, 2 a chunk of a remote write request
     checksum          INTEGER NOT NULL, -- CRC32C of the body as stored; 0 without a body
     accepted_first_ms INTEGER NOT NULL,
     accepted_last_ms  INTEGER NOT NULL,
-    timestamp_min     INTEGER NOT NULL, -- seconds, bounds of the lines' own timestamps
+    timestamp_min     INTEGER NOT NULL, -- the range of the lines' own timestamps, in seconds
     timestamp_max     INTEGER NOT NULL,
-    hops              TEXT,             -- names of the nodes passed before this one
-    part_of           TEXT,             -- the number it had before it was split or sent again
-    block             INTEGER,          -- the block that has its content, in place of a body
-    inline            BLOB              -- its body, in place of a row of `body`: see `spare_pages`
+    hops              TEXT,             -- the comma-separated nodes that it passed through
+    part_of           TEXT,             -- its ORIGIN:EPOCH:SEQ before it was split or replayed
+    block             INTEGER,          -- the block that stores its content, if it is compacted
+    inline            BLOB              -- its body, if stored here instead of in `body` to save page writes
 ) STRICT;
 
 CREATE TABLE body (
@@ -45,16 +47,15 @@ CREATE TABLE link (
     id           INTEGER PRIMARY KEY,
     name         TEXT NOT NULL UNIQUE,
     queue        TEXT NOT NULL, -- the queue that it carries: queue.name
-    confirmed_ms INTEGER,       -- ms; the next hop's last confirmation, to three seconds
-    declared     INTEGER NOT NULL, -- 1: the topology had it at the last start
-    patterns     TEXT,          -- the link's `match` at the last start; NULL if unknown
-    hold_ms      INTEGER,       -- how long its held batches stay; NULL if unknown
-    inherited    INTEGER,       -- 1: that time is from a link that this one replaced
+    confirmed_ms INTEGER,       -- the next hop's latest confirmation, accurate to three seconds
+    declared     INTEGER NOT NULL, -- 1 if the link was in the topology at the last startup
+    patterns     TEXT,          -- the link's `match` at the last startup; NULL if unknown
+    hold_ms      INTEGER,       -- the retention time of its held batches; NULL if unknown
+    inherited    INTEGER,       -- 1 if `hold_ms` was inherited from a link that this link replaced
     purged_ms    INTEGER        -- the latest delivery that can no longer be replayed; NULL if there is none
 ) STRICT;
 
--- The batches that still have to go over a link, and those that it holds. A batch is deleted once it has no
--- row here.
+-- The state of each undelivered or held batch, per link. A batch is deleted once it has no row here.
 CREATE TABLE delivery (
     link         INTEGER NOT NULL,
     state        INTEGER NOT NULL, -- see `DeliveryState`: 0 waiting, 1 set aside, 2 held, 3 unacknowledged
@@ -72,7 +73,8 @@ CREATE TABLE delivery (
     PRIMARY KEY (link, state, batch)
 ) STRICT, WITHOUT ROWID;
 
--- Running counts. Link 0 stands for the node itself: the metrics that it accepted, or lost before that.
+-- Counters per link, origin and account (`reason`). Link 0 stands for the node itself: the metrics that it accepted,
+-- or lost before accepting them.
 CREATE TABLE tally (
     link    INTEGER NOT NULL,
     origin  TEXT NOT NULL,
@@ -83,13 +85,13 @@ CREATE TABLE tally (
     PRIMARY KEY (link, origin, reason)
 ) STRICT, WITHOUT ROWID;
 
--- The list of losses, with one row for each run of drops. Link 0 stands for metrics that were lost before the
--- node accepted them.
+-- The loss list. Consecutive drops with the same link and reason share a row. Link 0 stands for metrics that were
+-- lost before the node accepted them.
 CREATE TABLE loss (
     id                INTEGER PRIMARY KEY,
     link              INTEGER NOT NULL, -- link.id
     reason            TEXT NOT NULL,
-    began_ms          INTEGER NOT NULL, -- bounds of the time in which they were dropped
+    began_ms          INTEGER NOT NULL, -- the time range in which the metrics were dropped
     ended_ms          INTEGER NOT NULL,
     batches           INTEGER NOT NULL,
     lines             INTEGER NOT NULL,
@@ -97,40 +99,44 @@ CREATE TABLE loss (
     accepted_last_ms  INTEGER NOT NULL
 ) STRICT;
 
--- The list of outages: when a link carried nothing.
+-- The outage list: the periods in which a link delivered nothing or lagged, or in which producers were rejected.
 CREATE TABLE outage (
-    link       TEXT NOT NULL,    -- link.name, or the name of a link that fetches metrics
+    link       TEXT NOT NULL,    -- link.name, or the name of a link that consumes metrics
     began_ms   INTEGER NOT NULL,
-    ended_ms   INTEGER,          -- NULL while it lasts
-    drained_ms INTEGER,          -- when the metrics had left that waited because of it
-    state      TEXT NOT NULL,    -- the last state of the link: down, stalled or refused
+    ended_ms   INTEGER,          -- NULL while the outage lasts
+    drained_ms INTEGER,          -- when the backlog from the outage finished draining
+    state      TEXT NOT NULL,    -- the link's last state, such as `down`, `stalled` or `refused`
     error      TEXT,
-    waited     INTEGER NOT NULL, -- lines, at most
+    waited     INTEGER NOT NULL, -- the peak backlog, in lines
     PRIMARY KEY (link, began_ms)
 ) STRICT, WITHOUT ROWID;
 
--- Records of batch numbers. A record that is the name of a node has the batches of that origin that were taken from other
--- nodes, so that no batch is taken twice. It is `via NODE` if, according to the topology, batches of that origin
--- do not come through the node that sent the batch. Batches that passed this node before have the records
--- `again ORIGIN` and `again via NODE`. The other records tell what became of the batches: see `tables/seen/record.rs`.
--- A row has the numbers of one block, or all numbers of several blocks.
--- The last four columns tell of the whole epoch. Its newest row has their present values.
+-- Sequence number records, for deduplication and `packetboat audit`. Batches from other nodes are recorded under:
+--
+--   ORIGIN                         normally
+--   via NODE                       if the topology does not route their origin through the sending node
+--   again ORIGIN, again via NODE   if they have passed through this node before
+--
+-- See `tables/seen/record.rs` for the other records, such as the outcome of each batch.
+--
+-- A row stores either the sequence numbers of one chunk, or a range of complete chunks. The last four columns
+-- describe the whole epoch, and the epoch's newest row has their current values.
 CREATE TABLE seen (
     epoch        BLOB    NOT NULL,
     record       TEXT    NOT NULL,
-    first        INTEGER NOT NULL, -- the first block. Block 1 has the numbers 1 to 4096
-    last         INTEGER NOT NULL, -- the last block
-    bits         BLOB    NOT NULL, -- 512 bytes: one bit for each number; fewer: ranges; none: all numbers
-    checksum     INTEGER NOT NULL, -- CRC32C of the three columns before. A row with another one does not count
-    grown        INTEGER NOT NULL, -- higher if it grew later
+    first        INTEGER NOT NULL, -- the first chunk. Chunk 1 covers sequence numbers 1 to 4096
+    last         INTEGER NOT NULL, -- the last chunk
+    bits         BLOB    NOT NULL, -- 512 bytes: a bitmap; shorter: range boundaries; empty: all numbers
+    checksum     INTEGER NOT NULL, -- CRC32C of `first`, `last` and `bits`. A row with a mismatch is ignored
+    grown        INTEGER NOT NULL, -- an update counter: higher if the row was updated more recently
     source       TEXT    NOT NULL, -- the origin, or `via NODE`
-    first_ms     INTEGER,          -- bounds of the time in which the taken and the confirmed batches were accepted
+    first_ms     INTEGER,          -- the time range in which the received and confirmed batches were accepted
     last_ms      INTEGER,
     forgotten_ms INTEGER,          -- forgotten.until_ms when the first row of the epoch was written
     PRIMARY KEY (epoch, record, first)
 ) STRICT, WITHOUT ROWID;
 
--- Batches that were in a damaged part of a file. If one comes again, it is no duplicate.
+-- Batches that were lost to corruption. They are exempt from deduplication, so that a resend is accepted.
 CREATE TABLE lost (
     epoch BLOB    NOT NULL,
     seq   INTEGER NOT NULL,
@@ -147,9 +153,9 @@ CREATE TABLE reject (
     line   BLOB NOT NULL
 ) STRICT;
 
--- Corrupt files whose batches are being copied into this one. Batches up to the id `after` are done. No batch
--- has a higher id than `last`. A batch whose identity cannot be read gets a new one, which is made from
--- `epoch`. The copied lines were accepted between `first_ms` and `last_ms`.
+-- Corrupt files whose batches are being copied into this file. Batches up to the id `after` are done, and `last` is
+-- an upper bound on the ids. A batch with an unreadable identity gets a new one, derived from `epoch`. The copied
+-- lines were accepted between `first_ms` and `last_ms`.
 CREATE TABLE salvage (
     file       TEXT NOT NULL UNIQUE,
     last       INTEGER NOT NULL,
@@ -163,35 +169,35 @@ CREATE TABLE salvage (
     last_ms    INTEGER
 ) STRICT;
 
--- The node that owns the file. By its mark, a spool is known even if its first page is damaged.
+-- The node that owns the file. `mark` is a magic number that identifies a spool even if its first page is corrupt.
 CREATE TABLE owner (
     mark       BLOB NOT NULL,
     node       TEXT NOT NULL,
-    clock_jump INTEGER NOT NULL -- the times of batches up to this one may be wrong, because the clock has jumped
+    clock_jump INTEGER NOT NULL -- the last batch before a clock jump. Times up to this batch may be wrong
 ) STRICT;
 INSERT INTO owner VALUES (x'b7f04be16c1d4f5e9a31d8c7025fe6a9', '', 0);
 
--- The checksums of the lines of batches that were taken from other nodes.
+-- The content checksums of batches that were received from other nodes, for deduplication.
 CREATE TABLE content (
     epoch   BLOB    NOT NULL,
     chunk   INTEGER NOT NULL, -- seq / 64
-    grown   INTEGER NOT NULL, -- the bytes that were ever added to the table when the row grew last
-    entries BLOB    NOT NULL, -- for each batch the lowest byte of its seq, and the CRC32C of its lines
+    grown   INTEGER NOT NULL, -- the total bytes ever added to the table, as of the row's last update
+    entries BLOB    NOT NULL, -- per batch: the lowest byte of its seq, and the CRC32C of its lines
     PRIMARY KEY (epoch, chunk)
 ) STRICT, WITHOUT ROWID;
 
--- The origins of which `seen` has forgotten whole epochs. The empty name stands for all origins.
+-- The origins for which whole epochs were evicted from `seen`. The empty name stands for all origins.
 CREATE TABLE forgotten (
     origin   TEXT PRIMARY KEY,
-    until_ms INTEGER NOT NULL -- no batch of these epochs was accepted later
+    until_ms INTEGER NOT NULL -- the latest acceptance time of a batch in the evicted epochs
 ) STRICT, WITHOUT ROWID;
 
--- The content of packed batches: see `block.rs`. A block is known by the id of its first batch. It is deleted with the
--- last batch that names it.
+-- The content of compacted batches: see `block.rs`. A block is identified by the id of its first batch, and is
+-- deleted with the last batch that refers to it.
 CREATE TABLE segment (
-    id       INTEGER PRIMARY KEY, -- 1024 * block, plus the number of earlier segments in the block
+    id       INTEGER PRIMARY KEY, -- 1024 * block + the segment's index within the block
     last     INTEGER NOT NULL,    -- its last batch
-    checksum INTEGER NOT NULL,    -- covers the earlier segments, too
+    checksum INTEGER NOT NULL,    -- also covers the block's earlier segments
     bytes    BLOB    NOT NULL
 ) STRICT;
 

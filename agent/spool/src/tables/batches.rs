@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use forwarder::batch::count_metrics;
 use forwarder::{Epoch, Lane, Period, Wall};
-use rusqlite::{Connection, OptionalExtension, Row, params};
+use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::ids::BatchId;
 use crate::tables::bodies::{self, BodyReader};
@@ -36,32 +36,39 @@ pub(crate) fn insert(
     tx: &Connection,
     id: BatchId,
     queue: i64,
-    label: &RowLabel<'_>,
-    sealed: &Sealed,
+    key: &RowLabel<'_>,
+    batch: &Sealed,
     is_inline: bool,
 ) -> Result<(), rusqlite::Error> {
     let sql = "INSERT INTO batch (id, queue, identity, seq, lines, raw_bytes, stored_bytes, encoding, checksum,
                            accepted_first_ms, accepted_last_ms, timestamp_min, timestamp_max, hops, part_of, inline)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16)";
+    let inline_body = if is_inline { Some(&batch.body[..]) } else { None };
+    let (min_timestamp, max_timestamp) = batch.timestamps;
+
     tx.prepare_cached(sql)?.execute(params![
         id,
         queue,
-        label.identity,
-        label.seq,
-        sealed.lines,
-        sealed.raw_bytes,
-        sealed.body.len(),
-        encoding::to_row(sealed.encoding),
-        sealed.checksum,
-        sealed.accepted_at.first.0,
-        sealed.accepted_at.last.0,
-        sealed.timestamps.0,
-        sealed.timestamps.1,
-        label.hops,
-        label.part_of,
-        is_inline.then_some(&sealed.body[..]),
+        key.identity,
+        key.seq,
+        batch.lines,
+        batch.raw_bytes,
+        batch.body.len(),
+        encoding::to_row(batch.encoding),
+        batch.checksum,
+        batch.accepted_at.first.0,
+        batch.accepted_at.last.0,
+        min_timestamp,
+        max_timestamp,
+        key.hops,
+        key.part_of,
+        inline_body,
     ])?;
-    if is_inline { Ok(()) } else { bodies::insert(tx, id, &sealed.body) }
+
+    if !is_inline {
+        bodies::insert(tx, id, &batch.body)?;
+    }
+    Ok(())
 }
 
 pub(crate) fn summary(db: &Connection, id: BatchId) -> Result<BatchSummary, rusqlite::Error> {
@@ -78,9 +85,8 @@ pub(crate) fn summary(db: &Connection, id: BatchId) -> Result<BatchSummary, rusq
 
 /// The highest batch id, or [`BatchId::NONE`].
 pub(crate) fn last(db: &Connection) -> Result<BatchId, rusqlite::Error> {
-    Ok(db
-        .query_row("SELECT max(id) FROM batch", [], |row| row.get::<_, Option<BatchId>>(0))?
-        .unwrap_or(BatchId::NONE))
+    let max_id: Option<BatchId> = db.query_row("SELECT max(id) FROM batch", [], |row| row.get(0))?;
+    Ok(max_id.unwrap_or(BatchId::NONE))
 }
 
 /// The first batch after `after`.
@@ -101,19 +107,26 @@ pub(crate) fn recount_lines(db: &Connection, rows: &RangeInclusive<BatchId>) -> 
     let sql =
         "SELECT id, encoding, checksum, block, coalesce(bytes, inline) FROM batch LEFT JOIN body USING (id)
          WHERE id BETWEEN ?1 AND ?2 AND block IS NULL";
-    let count = |row: &Row<'_>| {
-        let content = BodyReader::default().of_row(db, row)?.and_then(|body| body.content());
-        Ok((row.get(0)?, content.map(|content| count_metrics(&content))))
-    };
-    let counted: Vec<(BatchId, Option<u32>)> =
-        db.prepare_cached(sql)?.query_map([rows.start(), rows.end()], count)?.collect::<Result<_, _>>()?;
-    let mut correct = db.prepare_cached("UPDATE batch SET lines = ?2 WHERE id = ?1 AND lines <> ?2")?;
-    counted.into_iter().try_for_each(|(id, lines)| correct.execute(params![id, lines]).map(drop))
+    let line_counts: Vec<(BatchId, Option<u32>)> = db
+        .prepare_cached(sql)?
+        .query_map([rows.start(), rows.end()], |row| {
+            let content = BodyReader::default().of_row(db, row)?.and_then(|body| body.content());
+            Ok((row.get(0)?, content.map(|content| count_metrics(&content))))
+        })?
+        .collect::<Result<_, _>>()?;
+
+    // The count of a corrupt body is NULL, which matches no row.
+    let mut update = db.prepare_cached("UPDATE batch SET lines = ?2 WHERE id = ?1 AND lines <> ?2")?;
+    for (id, lines) in line_counts {
+        update.execute(params![id, lines])?;
+    }
+    Ok(())
 }
 
 /// Reads the names of `batch.hops`.
 pub(crate) fn hops(column: Option<&str>) -> Vec<Arc<str>> {
-    column.iter().flat_map(|hops| hops.split(',')).map(Arc::from).collect()
+    let Some(names) = column else { return Vec::new() };
+    names.split(',').map(Arc::from).collect()
 }
 
 /// The hops and the original sequence number of the first batch in `rows`.
@@ -134,8 +147,11 @@ pub(crate) fn lines_and_period(
 ) -> Result<(u32, Period), rusqlite::Error> {
     let sql = "SELECT coalesce(sum(lines), 0), coalesce(min(accepted_first_ms), 0), coalesce(max(accepted_last_ms), 0)
         FROM batch WHERE id BETWEEN ?1 AND ?2";
-    let read = |row: &Row<'_>| Ok((row.get(0)?, Period::from_ms(row.get(1)?, row.get(2)?)));
-    db.prepare_cached(sql)?.query_row([rows.start(), rows.end()], read)
+    db.prepare_cached(sql)?.query_row([rows.start(), rows.end()], |row| {
+        let lines = row.get(0)?;
+        let accepted_at = Period::from_ms(row.get(1)?, row.get(2)?);
+        Ok((lines, accepted_at))
+    })
 }
 
 /// Records that the content of a batch has moved into `block`, or back into a body.
@@ -147,7 +163,8 @@ pub(crate) fn set_storage(
     block: Option<BatchId>,
 ) -> Result<(), rusqlite::Error> {
     let sql = "UPDATE batch SET stored_bytes = ?2, checksum = ?3, block = ?4 WHERE id = ?1";
-    tx.prepare_cached(sql)?.execute((id, bytes, checksum, block)).map(drop)
+    tx.prepare_cached(sql)?.execute((id, bytes, checksum, block))?;
+    Ok(())
 }
 
 /// Assigns a batch a new sequence number and acceptance time.
@@ -162,22 +179,20 @@ pub(crate) fn renumber(
             part_of = coalesce(part_of, (
                 SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
         WHERE id = ?1";
-    tx.prepare_cached(sql)?.execute((id, identity, seq, accepted_at.first.0, accepted_at.last.0)).map(drop)
+    tx.prepare_cached(sql)?.execute((id, identity, seq, accepted_at.first.0, accepted_at.last.0))?;
+    Ok(())
 }
 
 /// Deletes a range of batches and their bodies.
 pub(crate) fn delete(tx: &Connection, first: BatchId, last: BatchId) -> Result<(), rusqlite::Error> {
-    for delete in
-        ["DELETE FROM batch WHERE id BETWEEN ?1 AND ?2", "DELETE FROM body WHERE id BETWEEN ?1 AND ?2"]
-    {
-        tx.prepare_cached(delete)?.execute([first, last])?;
-    }
+    tx.prepare_cached("DELETE FROM batch WHERE id BETWEEN ?1 AND ?2")?.execute([first, last])?;
+    tx.prepare_cached("DELETE FROM body WHERE id BETWEEN ?1 AND ?2")?.execute([first, last])?;
     Ok(())
 }
 
 /// When the first line of a batch was accepted.
 pub(crate) fn accepted_at(db: &Connection, batch: Option<BatchId>) -> Result<Option<Wall>, rusqlite::Error> {
     let Some(id) = batch else { return Ok(None) };
-    let mut read = db.prepare_cached("SELECT accepted_first_ms FROM batch WHERE id = ?1")?;
-    read.query_row([id], |row| row.get(0).map(Wall)).optional()
+    let mut statement = db.prepare_cached("SELECT accepted_first_ms FROM batch WHERE id = ?1")?;
+    statement.query_row([id], |row| row.get(0).map(Wall)).optional()
 }

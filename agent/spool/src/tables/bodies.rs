@@ -40,7 +40,7 @@ impl Body {
         let raw_bytes = match encoding.frame(&bytes) {
             None => bytes.len() as u64,
             Some(frame) => match zstd::zstd_safe::get_frame_content_size(frame).ok()? {
-                Some(stated) => stated,
+                Some(content_size) => content_size,
                 None => encoding::decode(&bytes, encoding)?.len() as u64,
             },
         };
@@ -50,7 +50,8 @@ impl Body {
     /// The decoded content, or `None` if decoding fails.
     pub(crate) fn content(&self) -> Option<Vec<u8>> {
         let mut content = Vec::new();
-        self.append_content(&mut content).map(|()| content)
+        self.append_content(&mut content)?;
+        Some(content)
     }
 
     /// Appends the decoded content to `out`.
@@ -58,17 +59,27 @@ impl Body {
         out.reserve(encoding::CONTENT_BYTES_MAX.min(self.raw_bytes as usize));
         match self.encoding.frame(&self.bytes) {
             None => out.extend_from_slice(&self.bytes),
-            Some(frame) => _ = decompress(frame, Trust::Checked, out).ok()?,
+            Some(frame) => {
+                decompress(frame, Trust::Checked, out).ok()?;
+            }
         }
         Some(())
     }
 }
 
+/// Identifies one of the two readers of a lane.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct LaneReaderKey {
+    link: LinkId,
+    lane: Lane,
+    /// Whether the reader serves released leases.
+    is_for_retries: bool,
+}
+
 /// A spool's readers. Each lane has its own, because links are at different positions in a backlog.
 #[derive(Default)]
 pub(crate) struct BodyReaders {
-    /// Keyed by link, lane, and whether the reader serves released leases.
-    lanes: HashMap<(LinkId, Lane, bool), BodyReader>,
+    lanes: HashMap<LaneReaderKey, BodyReader>,
     /// For set-aside batches, replays and maintenance.
     pub(crate) other: BodyReader,
     /// For the block that is being expanded. It takes turns with a replay, and each would close the block of the other.
@@ -76,42 +87,50 @@ pub(crate) struct BodyReaders {
 }
 
 impl BodyReaders {
-    /// The reader for a lane, or for the released lease that starts at batch `given_back`. They are separate so that a
+    /// The reader for a lane, or for the released lease that starts at batch `retry_id`. They are separate so that a
     /// repeatedly retried batch does not rewind the lane's reader.
-    pub(crate) fn of_lane(
-        &mut self,
-        link: LinkId,
-        lane: Lane,
-        given_back: Option<BatchId>,
-    ) -> &mut BodyReader {
-        let ahead = self.lanes.get(&(link, lane, false));
-        let is_behind = given_back.is_some_and(|id| !ahead.is_some_and(|reader| reader.has_decoded(id)));
-        let reader = self.lanes.entry((link, lane, is_behind)).or_default();
-        reader.keeps_served = is_behind;
+    pub(crate) fn of_lane(&mut self, link: LinkId, lane: Lane, retry_id: Option<BatchId>) -> &mut BodyReader {
+        let mut key = LaneReaderKey { link, lane, is_for_retries: false };
+        if let Some(id) = retry_id {
+            let is_in_lane_reader = self.lanes.get(&key).is_some_and(|reader| reader.has_decoded(id));
+            key.is_for_retries = !is_in_lane_reader;
+        }
+
+        let reader = self.lanes.entry(key).or_default();
+        reader.keeps_served = key.is_for_retries;
         reader
     }
 
     /// Memory used by the readers' series dictionaries.
     pub(crate) fn table_bytes(&self) -> usize {
-        let open = self.lanes.values().chain([&self.other, &self.expansion]).flat_map(|reader| &reader.open);
-        open.map(|open| open.reader.table_bytes()).sum()
+        let readers = self.lanes.values().chain([&self.other, &self.expansion]);
+        readers.flat_map(|reader| &reader.open).map(|block| block.reader.table_bytes()).sum()
     }
 
     /// Closes `block` in all readers.
     pub(crate) fn forget(&mut self, block: BatchId) {
-        for reader in self.lanes.values_mut().chain([&mut self.other, &mut self.expansion]) {
-            reader.open.retain(|open| open.reader.block != block);
+        for reader in self.iter_mut() {
+            reader.open.retain(|open_block| open_block.reader.block != block);
         }
     }
 
     /// Closes idle blocks. Call this about once per second.
     pub(crate) fn tick(&mut self) {
-        for reader in self.lanes.values_mut().chain([&mut self.other, &mut self.expansion]) {
-            reader.open.iter_mut().for_each(|open| open.idle_ticks += 1);
-            reader.open.retain(|open| open.idle_ticks < IDLE_TICKS_MAX);
-            reader.served.values_mut().for_each(|(_, idle_ticks)| *idle_ticks += 1);
-            reader.served.retain(|_, (_, idle_ticks)| *idle_ticks < IDLE_TICKS_MAX);
+        for reader in self.iter_mut() {
+            for block in &mut reader.open {
+                block.idle_ticks += 1;
+            }
+            reader.open.retain(|block| block.idle_ticks < IDLE_TICKS_MAX);
+
+            for body in reader.served.values_mut() {
+                body.idle_ticks += 1;
+            }
+            reader.served.retain(|_, body| body.idle_ticks < IDLE_TICKS_MAX);
         }
+    }
+
+    fn iter_mut(&mut self) -> impl Iterator<Item = &mut BodyReader> {
+        self.lanes.values_mut().chain([&mut self.other, &mut self.expansion])
     }
 }
 
@@ -122,8 +141,14 @@ pub(crate) struct BodyReader {
     open: Vec<OpenBlock>,
     /// Whether to cache requested bodies, because they may be requested again.
     keeps_served: bool,
-    /// The cached bodies by batch id, with the number of ticks since their last use.
-    served: HashMap<BatchId, (Bytes, u32)>,
+    served: HashMap<BatchId, CachedBody>,
+}
+
+/// A decoded body that may be requested again.
+struct CachedBody {
+    bytes: Bytes,
+    /// The number of ticks since its last use.
+    idle_ticks: u32,
 }
 
 /// A partly decoded block.
@@ -144,13 +169,17 @@ impl BodyReader {
     /// Reads the body for a row whose leading columns are `id`, `encoding`, `checksum`, `block` and the stored bytes.
     /// `None` if it is missing or corrupt.
     pub(crate) fn of_row(&mut self, db: &Connection, row: &Row<'_>) -> Result<Option<Body>, rusqlite::Error> {
-        let own = row.get_ref(4)?.as_blob_or_null()?;
-        if let Some(own) = own
-            && crc32c(own) != row.get::<_, u32>(2)?
+        let stored_body = row.get_ref(4)?.as_blob_or_null()?;
+        if let Some(stored_body) = stored_body
+            && crc32c(stored_body) != row.get::<_, u32>(2)?
         {
             return Ok(None);
         }
-        let (bytes, encoding) = (self.unchecked(db, row.get(0)?, row.get(3)?, own)?, row.get(1)?);
+
+        let id = row.get(0)?;
+        let block = row.get(3)?;
+        let bytes = self.unchecked(db, id, block, stored_body)?;
+        let encoding = row.get(1)?;
         Ok(bytes.and_then(|bytes| Body::of(bytes, encoding)))
     }
 
@@ -158,31 +187,38 @@ impl BodyReader {
     pub(crate) fn of_batch(&mut self, db: &Connection, id: BatchId) -> Result<Option<Body>, rusqlite::Error> {
         let sql = "SELECT id, encoding, checksum, block, coalesce(bytes, inline)
                    FROM batch LEFT JOIN body USING (id) WHERE id = ?1";
-        Ok(db.prepare_cached(sql)?.query_row([id], |row| self.of_row(db, row)).optional()?.flatten())
+        let body = db.prepare_cached(sql)?.query_row([id], |row| self.of_row(db, row)).optional()?;
+        Ok(body.flatten())
     }
 
-    /// Returns the `own` body of batch `id` unverified, or else decodes it from its `block`. `None` if the block is
+    /// Returns the `stored_body` of batch `id` unverified, or else decodes it from its `block`. `None` if the block is
     /// corrupt.
     pub(crate) fn unchecked(
         &mut self,
         db: &Connection,
         id: BatchId,
         block: Option<BatchId>,
-        own: Option<&[u8]>,
+        stored_body: Option<&[u8]>,
     ) -> Result<Option<Bytes>, rusqlite::Error> {
-        let (None, Some(block)) = (own, block) else { return Ok(own.map(Bytes::copy_from_slice)) };
+        if let Some(bytes) = stored_body {
+            return Ok(Some(Bytes::copy_from_slice(bytes)));
+        }
+        let Some(block) = block else { return Ok(None) };
+
         let body = match self.served.remove(&id) {
-            Some((body, _)) => Some(body),
+            Some(cached_body) => Some(cached_body.bytes),
             None => self.decode(db, block, id, usize::MAX)?.body(id).cloned(),
         };
-        if let Some(body) = body.clone().filter(|_| self.keeps_served && self.served.len() < SERVED_MAX) {
-            self.served.insert(id, (body, 0));
+
+        let should_cache = self.keeps_served && self.served.len() < SERVED_MAX;
+        if should_cache && let Some(bytes) = &body {
+            self.served.insert(id, CachedBody { bytes: bytes.clone(), idle_ticks: 0 });
         }
         Ok(body)
     }
 
     pub(crate) fn has_decoded(&self, id: BatchId) -> bool {
-        self.open.iter().any(|open| open.body(id).is_some())
+        self.open.iter().any(|block| block.body(id).is_some())
     }
 
     /// Decodes one slice of `block` toward batch `id`. Returns whether the batch can now be read without further
@@ -193,38 +229,49 @@ impl BodyReader {
         block: BatchId,
         id: BatchId,
     ) -> Result<bool, rusqlite::Error> {
-        Ok(self.served.contains_key(&id) || !self.decode(db, block, id, SEGMENTS_OF_A_SLICE)?.is_before(id))
+        if self.served.contains_key(&id) {
+            return Ok(true);
+        }
+
+        let open_block = self.decode(db, block, id, SEGMENTS_OF_A_SLICE)?;
+        Ok(!open_block.is_before(id))
     }
 
-    /// Decodes `block` up to the segment of batch `id`, but at most `segments_max` segments.
+    /// Decodes `block` up to the segment of batch `id`, but at most `max_segments` segments.
     fn decode(
         &mut self,
         db: &Connection,
         block: BatchId,
         id: BatchId,
-        segments_max: usize,
+        max_segments: usize,
     ) -> Result<&OpenBlock, rusqlite::Error> {
-        let place = self.open_for(db, block, id)?;
-        let passed_bytes_max = PASSED_BYTES_MAX / self.open.len();
-        let open = &mut self.open[place];
-        open.idle_ticks = 0;
-        for _ in 0..segments_max {
-            if !open.is_before(id) {
+        let index = self.open_for(db, block, id)?;
+        let max_bytes_per_block = PASSED_BYTES_MAX / self.open.len();
+        let open_block = &mut self.open[index];
+        open_block.idle_ticks = 0;
+
+        for _ in 0..max_segments {
+            if !open_block.is_before(id) {
                 break;
             }
-            open.forget_beyond(passed_bytes_max);
-            open.read_segment(db, id)?;
+            open_block.forget_beyond(max_bytes_per_block);
+            open_block.read_segment(db, id)?;
         }
-        Ok(open)
+        Ok(open_block)
     }
 
     /// The index of an open `block` that has not evicted batch `id`. Reopens the block if necessary.
     fn open_for(&mut self, db: &Connection, block: BatchId, id: BatchId) -> Result<usize, rusqlite::Error> {
-        if let Some(place) = self.open.iter().position(|it| it.reader.block == block && it.kept_from <= id) {
-            return Ok(place);
+        let usable_index = self
+            .open
+            .iter()
+            .position(|open_block| open_block.reader.block == block && open_block.kept_from <= id);
+        if let Some(index) = usable_index {
+            return Ok(index);
         }
-        let overlaps = |it: &OpenBlock| (it.reader.block..=it.end.max(it.reader.last)).contains(&id);
-        self.open.retain(|it| it.reader.block != block && overlaps(it));
+
+        // Keep only the blocks whose batches interleave with this block's batches.
+        self.open.retain(|open_block| open_block.reader.block != block && open_block.spans_batch(id));
         self.open.push(OpenBlock {
             reader: BlockReader::new(block),
             end: segments::last_batch(db, block)?.unwrap_or(BatchId::NONE),
@@ -239,7 +286,15 @@ impl BodyReader {
 
 impl OpenBlock {
     fn body(&self, id: BatchId) -> Option<&Bytes> {
-        self.bodies.binary_search_by_key(&id, |(id, _)| *id).ok().map(|place| &self.bodies[place].1)
+        let index = self.bodies.binary_search_by_key(&id, |(id, _)| *id).ok()?;
+        let (_, body) = &self.bodies[index];
+        Some(body)
+    }
+
+    /// Whether `id` lies between the first and the last batch of the block.
+    fn spans_batch(&self, id: BatchId) -> bool {
+        let last = self.end.max(self.reader.last);
+        (self.reader.block..=last).contains(&id)
     }
 
     /// Whether a later segment may contain batch `id`.
@@ -247,43 +302,53 @@ impl OpenBlock {
         self.reader.last < id && !self.is_damaged
     }
 
-    /// Decodes the next segment and creates bodies for its batches, unless they all precede `wanted`.
-    fn read_segment(&mut self, db: &Connection, wanted: BatchId) -> Result<(), rusqlite::Error> {
-        let segment = segments::read(db, self.reader.block, self.reader.segments)?;
-        match segment.and_then(|segment| self.reader.read(&segment)) {
-            None => self.is_damaged = true,
-            Some(_) if self.reader.last < wanted => {
-                self.bodies.clear();
-                self.kept_from = self.reader.last.next();
-            }
-            Some(contents) => {
+    /// Decodes the next segment and creates bodies for its batches, unless they all precede `target_id`.
+    fn read_segment(&mut self, db: &Connection, target_id: BatchId) -> Result<(), rusqlite::Error> {
+        let contents = match segments::read(db, self.reader.block, self.reader.segments)? {
+            Some(segment) => self.reader.read(&segment),
+            None => None,
+        };
+        let Some(contents) = contents else {
+            self.is_damaged = true;
+            return Ok(());
+        };
+
+        if self.reader.last < target_id {
+            self.bodies.clear();
+            self.kept_from = self.reader.last.next();
+            return Ok(());
+        }
+
+        for (id, content) in contents.iter() {
+            let body = match COMPRESSORS.compress(content) {
+                Ok((_, body)) => body,
                 // zstd fails only if memory runs out.
-                let body = |content| {
-                    COMPRESSORS.compress(content).map_or_else(|_| Bytes::copy_from_slice(content), |it| it.1)
-                };
-                self.bodies.extend(contents.iter().map(|(id, content)| (id, body(content))));
-            }
+                Err(_) => Bytes::copy_from_slice(content),
+            };
+            self.bodies.push_back((id, body));
         }
         Ok(())
     }
 
-    /// Evicts the oldest bodies until the rest fit in `bytes_max`.
-    fn forget_beyond(&mut self, bytes_max: usize) {
+    /// Evicts the oldest bodies until the rest fit in `max_bytes`.
+    fn forget_beyond(&mut self, max_bytes: usize) {
         let mut bytes: usize = self.bodies.iter().map(|(_, body)| body.len()).sum();
-        while bytes > bytes_max
-            && let Some((id, body)) = self.bodies.pop_front()
-        {
-            (bytes, self.kept_from) = (bytes - body.len(), id.next());
+        while bytes > max_bytes {
+            let Some((id, body)) = self.bodies.pop_front() else { break };
+            bytes -= body.len();
+            self.kept_from = id.next();
         }
     }
 }
 
 pub(crate) fn insert(tx: &Connection, id: BatchId, bytes: &[u8]) -> Result<(), rusqlite::Error> {
-    tx.prepare_cached("INSERT INTO body (id, bytes) VALUES (?1, ?2)")?.execute((id, bytes)).map(drop)
+    tx.prepare_cached("INSERT INTO body (id, bytes) VALUES (?1, ?2)")?.execute((id, bytes))?;
+    Ok(())
 }
 
 pub(crate) fn delete(tx: &Connection, id: BatchId) -> Result<(), rusqlite::Error> {
-    tx.prepare_cached("DELETE FROM body WHERE id = ?1")?.execute([id]).map(drop)
+    tx.prepare_cached("DELETE FROM body WHERE id = ?1")?.execute([id])?;
+    Ok(())
 }
 
 /// The first batch after `after` that has a row in `body`.

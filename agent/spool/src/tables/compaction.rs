@@ -73,10 +73,11 @@ pub(crate) fn read_body(
          WHERE link = ?1 AND state IN (" WAITING ", " HELD ", " UNACKNOWLEDGED ") AND delivery.batch = ?2 AND id = ?2"
     );
     let mut statement = db.prepare_cached(sql)?;
+
     for link in links {
-        let read = statement.query_row((link, id), |row| Ok((bodies.of_row(db, row)?, Wall(row.get(5)?))));
-        if let Some((body, accepted)) = read.optional()? {
-            return Ok(body.map(|body| (body, accepted)));
+        let result = statement.query_row((link, id), |row| Ok((bodies.of_row(db, row)?, Wall(row.get(5)?))));
+        if let Some((body, accepted_at)) = result.optional()? {
+            return Ok(body.map(|body| (body, accepted_at)));
         }
     }
     Ok(None)

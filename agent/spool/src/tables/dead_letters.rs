@@ -44,26 +44,27 @@ impl DeadLetters {
         max_size_bytes: u64,
     ) -> Result<Self, rusqlite::Error> {
         let (rows, bytes) = db.query_row(COUNT, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        let share = if config.links.is_empty() { SHARE_ALONE } else { SHARE };
-        let bytes_max = i64::try_from(BYTES_MAX.min(max_size_bytes / share)).unwrap_or(i64::MAX);
-        let mut counted = Self { rows, bytes, bytes_max, trimmed: 0 };
+        let divisor = if config.links.is_empty() { SHARE_ALONE } else { SHARE };
+        let max_bytes = i64::try_from(BYTES_MAX.min(max_size_bytes / divisor)).unwrap_or(i64::MAX);
+        let mut store = Self { rows, bytes, bytes_max: max_bytes, trimmed: 0 };
+
         // A command does not know the limits of the topology.
         if !config.is_from_file {
-            counted.trim(db)?;
+            store.trim(db)?;
         }
-        Ok(counted)
+        Ok(store)
     }
 
     /// Adopts the copy from a committed transaction. Only the first eviction is logged; the self-metrics count them
     /// all.
-    pub(crate) fn committed(&mut self, left: Self, dir: &Path) {
-        if self.trimmed == 0 && left.trimmed > 0 {
+    pub(crate) fn committed(&mut self, committed_copy: Self, dir: &Path) {
+        if self.trimmed == 0 && committed_copy.trimmed > 0 {
             tracing::warn!(
                 dir = %dir.display(),
                 "the dead letter limit was reached; from now on the oldest are deleted"
             );
         }
-        *self = left;
+        *self = committed_copy;
     }
 
     /// Stores `dead_letters`, and deletes the oldest dead letters beyond the limits.
@@ -84,6 +85,7 @@ impl DeadLetters {
             self.rows += 1;
             self.bytes += i64::try_from(line.len()).unwrap_or(i64::MAX);
         }
+
         self.trim(db)
     }
 
@@ -104,7 +106,8 @@ impl DeadLetters {
 /// highest and the lowest id.
 pub(crate) fn stored(db: &Connection) -> Result<i64, rusqlite::Error> {
     let sql = "SELECT (SELECT max(id) FROM reject) - (SELECT min(id) FROM reject) + 1";
-    Ok(db.prepare_cached(sql)?.query_row([], |row| row.get::<_, Option<i64>>(0))?.unwrap_or(0))
+    let count: Option<i64> = db.prepare_cached(sql)?.query_row([], |row| row.get(0))?;
+    Ok(count.unwrap_or(0))
 }
 
 /// A rejected line.
@@ -127,15 +130,15 @@ pub struct DeadLetter {
     pub hint: Option<&'static str>,
 }
 
-/// The latest dead letters, newest first, with at most `bytes_max` bytes of each line.
+/// The latest dead letters, newest first, with at most `max_line_bytes` bytes of each line.
 pub(crate) fn latest(
     db: &Connection,
     count: usize,
-    bytes_max: usize,
+    max_line_bytes: usize,
 ) -> Result<Vec<DeadLetter>, rusqlite::Error> {
     let sql =
         "SELECT id, at_ms, input, sender, reason, substr(line, 1, ?2) FROM reject ORDER BY id DESC LIMIT ?1";
-    db.prepare_cached(sql)?.query_map([count, bytes_max], dead_letter)?.collect()
+    db.prepare_cached(sql)?.query_map([count, max_line_bytes], dead_letter)?.collect()
 }
 
 /// Up to `limit` dead letters after id `after` that were rejected at `since` or later, oldest first.
@@ -149,8 +152,10 @@ pub(crate) fn find(
         WHERE id > ?1 AND at_ms >= ?2 ORDER BY id LIMIT ?3";
     db.prepare_cached(sql)?.query_map((after, since.0, limit), dead_letter)?.collect()
 }
+
 fn dead_letter(row: &Row<'_>) -> Result<DeadLetter, rusqlite::Error> {
-    let (reason, line): (String, _) = (row.get(4)?, row.get_ref(5)?.as_blob()?);
+    let reason: String = row.get(4)?;
+    let line = row.get_ref(5)?.as_blob()?;
     Ok(DeadLetter {
         id: row.get(0)?,
         at_ms: Wall(row.get(1)?),

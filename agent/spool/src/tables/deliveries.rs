@@ -51,7 +51,8 @@ pub(crate) fn insert(
     reason: Option<&str>,
 ) -> Result<(), rusqlite::Error> {
     let sql = "INSERT INTO delivery (link, state, batch, reason) VALUES (?1, ?2, ?3, ?4)";
-    tx.prepare_cached(sql)?.execute((link, state, id, reason)).map(drop)
+    tx.prepare_cached(sql)?.execute((link, state, id, reason))?;
+    Ok(())
 }
 
 /// Deletes a delivery. Returns whether it existed.
@@ -62,7 +63,8 @@ pub(crate) fn delete(
     id: BatchId,
 ) -> Result<bool, rusqlite::Error> {
     let sql = "DELETE FROM delivery WHERE link = ?1 AND state = ?2 AND batch = ?3";
-    Ok(tx.prepare_cached(sql)?.execute((link, state, id))? > 0)
+    let deleted_rows = tx.prepare_cached(sql)?.execute((link, state, id))?;
+    Ok(deleted_rows > 0)
 }
 
 /// Deletes the deliveries of `rows` that are in `state`. Returns their count.
@@ -89,8 +91,9 @@ pub(crate) fn each(
         WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch BETWEEN ?3 AND ?4
         ORDER BY delivery.batch";
     let mut statement = db.prepare_cached(sql)?;
-    let mut found = statement.query((link, state, rows.start(), rows.end()))?;
-    while let Some(row) = found.next()? {
+
+    let mut results = statement.query((link, state, rows.start(), rows.end()))?;
+    while let Some(row) = results.next()? {
         visit(ListedDelivery {
             identity: row.get(0)?,
             seq: row.get(1)?,
@@ -104,9 +107,8 @@ pub(crate) fn each(
 /// The last batch that is queued for a link, or [`BatchId::NONE`].
 pub(crate) fn last_waiting(db: &Connection, link: LinkId) -> Result<BatchId, rusqlite::Error> {
     let sql = "SELECT max(batch) FROM delivery WHERE link = ?1 AND state = ?2";
-    Ok(db
-        .query_row(sql, params![link, Waiting], |row| row.get::<_, Option<BatchId>>(0))?
-        .unwrap_or(BatchId::NONE))
+    let max_id: Option<BatchId> = db.query_row(sql, params![link, Waiting], |row| row.get(0))?;
+    Ok(max_id.unwrap_or(BatchId::NONE))
 }
 
 /// The first batch after `after` that is queued for `link`.
@@ -164,16 +166,16 @@ pub(crate) fn first_waiting_with_block(
     db.prepare_cached(sql)?.query_row((link, rows.start(), rows.end()), |row| row.try_into()).optional()
 }
 
-/// Up to `limit` of the `rows` that are in `state`, and whether each is expired: accepted before `before`, with its
-/// latest timestamp outside `young`. Skips batches from before a clock jump. Replayed batches never expire, because the
-/// operator requested them.
+/// Up to `limit` of the `rows` that are in `state`, and whether each is expired: accepted before `cutoff`, with its
+/// latest timestamp outside `recent_timestamps`. Skips batches from before a clock jump. Replayed batches never expire,
+/// because the operator requested them.
 pub(crate) fn find_expired(
     db: &Connection,
     link: LinkId,
     state: DeliveryState,
     rows: &RangeInclusive<BatchId>,
-    before: Wall,
-    young: &RangeInclusive<i64>,
+    cutoff: Wall,
+    recent_timestamps: &RangeInclusive<i64>,
     limit: usize,
 ) -> Result<Vec<(BatchId, bool)>, rusqlite::Error> {
     let sql = "SELECT batch.id, accepted_last_ms < ?3 AND timestamp_max NOT BETWEEN ?4 AND ?5
@@ -183,7 +185,9 @@ pub(crate) fn find_expired(
           AND delivery.batch > max(?2, (SELECT clock_jump FROM owner)) AND delivery.batch <= ?8
         ORDER BY delivery.batch LIMIT ?6";
     let after = rows.start().previous();
-    all_rows(db, sql, (link, after, before.0, young.start(), young.end(), limit, state, rows.end()))
+    let values =
+        (link, after, cutoff.0, recent_timestamps.start(), recent_timestamps.end(), limit, state, rows.end());
+    all_rows(db, sql, values)
 }
 
 /// Up to `limit` deliveries of `rows` that are in one of `states`, oldest first.
@@ -202,13 +206,13 @@ pub(crate) fn find(
          ORDER BY delivery.batch LIMIT ?5",
     )?;
 
-    let mut found = Vec::new();
+    let mut deliveries = Vec::new();
     for &state in states {
-        let mut result = statement.query(params![link, state, rows.start(), rows.end(), limit])?;
-        while let Some(row) = result.next()? {
+        let mut results = statement.query(params![link, state, rows.start(), rows.end(), limit])?;
+        while let Some(row) = results.next()? {
             let sent_at = Wall(row.get(6)?);
             let delivered_at = if state == Held { Wall(row.get(7)?) } else { Wall::MAX };
-            found.push(FoundDelivery {
+            deliveries.push(FoundDelivery {
                 link,
                 state,
                 batch: row.get(0)?,
@@ -225,9 +229,9 @@ pub(crate) fn find(
         }
     }
 
-    found.sort_by_key(|delivery| delivery.batch);
-    found.truncate(limit);
-    Ok(found)
+    deliveries.sort_by_key(|delivery| delivery.batch);
+    deliveries.truncate(limit);
+    Ok(deliveries)
 }
 
 /// The first batch after `after` that is undelivered for `link`.
@@ -258,10 +262,12 @@ pub(crate) fn unsent_by_hops(
          GROUP BY hops"
     );
     let mut statement = db.prepare_cached(sql)?;
+
     let mut groups = statement.query((link, rows.start(), rows.end()))?;
     while let Some(row) = groups.next()? {
-        let time = Period::from_ms(row.get(1)?, row.get(2)?);
-        visit(row.get_ref(0)?.as_str_or_null()?, time);
+        let accepted_at = Period::from_ms(row.get(1)?, row.get(2)?);
+        let hops = row.get_ref(0)?.as_str_or_null()?;
+        visit(hops, accepted_at);
     }
     Ok(())
 }

@@ -29,9 +29,8 @@ pub(crate) fn insert(
         accepted_at.last.0,
         deleted_at.0
     ];
-    tx.prepare_cached("INSERT INTO evicted VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)")?
-        .execute(values)
-        .map(drop)
+    tx.prepare_cached("INSERT INTO evicted VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)")?.execute(values)?;
+    Ok(())
 }
 
 /// The first batches of up to `limit` tombstones among `rows`, oldest first.

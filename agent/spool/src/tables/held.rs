@@ -43,7 +43,9 @@ pub(crate) fn set_history(
     let sent_ms = history.sent_at.map(|time| time.0);
     let requeued_ms = history.requeued_at.map(|time| time.0);
     let replayed_ms = history.replayed_at.map(|time| time.0);
-    tx.prepare_cached(sql)?.execute((link, id, sent_ms, replayed_ms, history.copy_of, requeued_ms)).map(drop)
+
+    tx.prepare_cached(sql)?.execute((link, id, sent_ms, replayed_ms, history.copy_of, requeued_ms))?;
+    Ok(())
 }
 
 /// Records that a replay has copied the lines of `delivery` that match `pattern`.
@@ -53,16 +55,15 @@ pub(crate) fn add_matched_pattern(
     pattern: &Pattern,
 ) -> Result<(), rusqlite::Error> {
     let sql = "UPDATE delivery SET matched = concat_ws(' ', matched, ?4) WHERE link = ?1 AND state = ?2 AND batch = ?3";
-    tx.prepare_cached(sql)?
-        .execute((delivery.link, delivery.state, delivery.batch, pattern.as_str()))
-        .map(drop)
+    tx.prepare_cached(sql)?.execute((delivery.link, delivery.state, delivery.batch, pattern.as_str()))?;
+    Ok(())
 }
 
 /// The retention time of a link's held batches, if stored. It still applies after the link is removed.
 pub(crate) fn time(db: &Connection, link: LinkId) -> Result<Option<Duration>, rusqlite::Error> {
-    let mut read = db.prepare_cached("SELECT hold_ms FROM link WHERE id = ?1")?;
-    let ms: Option<i64> = read.query_row([link], |row| row.get(0))?;
-    Ok(ms.map(|ms| Duration::from_millis(ms.unsigned_abs())))
+    let mut statement = db.prepare_cached("SELECT hold_ms FROM link WHERE id = ?1")?;
+    let hold_ms: Option<i64> = statement.query_row([link], |row| row.get(0))?;
+    Ok(hold_ms.map(|ms| Duration::from_millis(ms.unsigned_abs())))
 }
 
 /// A held batch.
@@ -86,13 +87,13 @@ pub(crate) fn is_shared(db: &Connection, link: LinkId, batch: BatchId) -> Result
     db.prepare_cached(sql)?.query_row((link, batch), |row| row.get(0))
 }
 
-/// The first held batch of any link that was confirmed at `from` or later.
-pub(crate) fn first_confirmed_from(db: &Connection, from: Wall) -> Result<Option<BatchId>, rusqlite::Error> {
+/// The first held batch of any link that was confirmed at `since` or later.
+pub(crate) fn first_confirmed_from(db: &Connection, since: Wall) -> Result<Option<BatchId>, rusqlite::Error> {
     let sql = sql!(
         "SELECT min((SELECT batch FROM delivery WHERE link = link.id AND state = " HELD " AND confirmed_ms >= ?1
          ORDER BY batch LIMIT 1)) FROM link"
     );
-    db.query_row(sql, [from.0], |row| row.get(0))
+    db.query_row(sql, [since.0], |row| row.get(0))
 }
 
 /// The oldest batch that one of `links` holds, and that is not `pinned` by a replay.
@@ -101,13 +102,14 @@ pub(crate) fn oldest(
     links: &[LinkId],
     pinned: &Range<BatchId>,
 ) -> Result<Option<HeldBatch>, rusqlite::Error> {
-    let mut first = db.prepare_cached(sql!(
+    let mut statement = db.prepare_cached(sql!(
         "SELECT batch, confirmed_ms, coalesce((SELECT timestamp_max FROM batch WHERE id = delivery.batch), 0)
          FROM delivery WHERE link = ?1 AND state = " HELD " AND batch >= ?2 ORDER BY batch LIMIT 1"
     ))?;
+
     let mut oldest: Option<HeldBatch> = None;
     for &link in links {
-        let held = |row: &Row<'_>| {
+        let read_row = |row: &Row<'_>| {
             Ok(HeldBatch {
                 batch: row.get(0)?,
                 link,
@@ -115,13 +117,16 @@ pub(crate) fn oldest(
                 timestamp_max: row.get(2)?,
             })
         };
-        let first = match first.query_row((link, BatchId::MIN), held).optional()? {
-            Some(found) if pinned.contains(&found.batch) => {
-                first.query_row((link, pinned.end), held).optional()?
-            }
-            found => found,
-        };
-        oldest = oldest.into_iter().chain(first).min_by_key(|held| held.batch);
+
+        let mut candidate = statement.query_row((link, BatchId::MIN), read_row).optional()?;
+        if candidate.is_some_and(|candidate| pinned.contains(&candidate.batch)) {
+            candidate = statement.query_row((link, pinned.end), read_row).optional()?;
+        }
+
+        let Some(candidate) = candidate else { continue };
+        if oldest.is_none_or(|oldest| candidate.batch < oldest.batch) {
+            oldest = Some(candidate);
+        }
     }
     Ok(oldest)
 }
@@ -146,13 +151,16 @@ impl HeldLines {
         pattern: Option<&Pattern>,
     ) -> Result<Option<Self>, rusqlite::Error> {
         let id = delivery.batch;
-        let held = leased_batch::read_one(db, names, bodies, delivery.link, delivery.state, id);
-        let Some(batch) = held.optional()?.flatten() else { return Ok(None) };
+        let result = leased_batch::read_one(db, names, bodies, delivery.link, delivery.state, id);
+        let Some(batch) = result.optional()?.flatten() else { return Ok(None) };
+
         let mut raw = Vec::new();
-        let (Ok(()), Some(label), [part]) = (batch.append_content(&mut raw), &batch.label, &batch.parts[..])
-        else {
+        if batch.append_content(&mut raw).is_err() {
             return Ok(None);
-        };
+        }
+        let Some(batch_origin) = &batch.label else { return Ok(None) };
+        let [part] = &batch.parts[..] else { return Ok(None) };
+
         if let Some(pattern) = pattern {
             raw = matching(&raw, pattern);
         }
@@ -160,12 +168,13 @@ impl HeldLines {
         if lines == 0 {
             return Ok(None);
         }
-        let timestamps = "SELECT timestamp_min, timestamp_max FROM batch WHERE id = ?1";
-        let timestamps =
-            db.prepare_cached(timestamps)?.query_row([id], |row| Ok((row.get(0)?, row.get(1)?)))?;
+
+        let sql = "SELECT timestamp_min, timestamp_max FROM batch WHERE id = ?1";
+        let timestamps = db.prepare_cached(sql)?.query_row([id], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        let hops = if batch_origin.hops.is_empty() { None } else { Some(batch_origin.hops.join(",")) };
         Ok(Some(Self {
-            number: Number { origin: label.origin.clone(), epoch: label.epoch, seq: part.seq },
-            hops: (!label.hops.is_empty()).then(|| label.hops.join(",")),
+            number: Number { origin: batch_origin.origin.clone(), epoch: batch_origin.epoch, seq: part.seq },
+            hops,
             batch: RawBatch { raw, lines, accepted_at: batch.accepted(), timestamps, ..RawBatch::default() },
         }))
     }
@@ -176,9 +185,15 @@ fn matching(lines: &[u8], pattern: &Pattern) -> Vec<u8> {
     if remote_write::is_request(lines) {
         return remote_write::select_by_name(lines, |name| pattern.matches(name)).unwrap_or_default();
     }
-    let name = |line: &[u8]| line.iter().position(|&byte| byte == b' ').unwrap_or(line.len());
-    let lines = lines.split_inclusive(|&byte| byte == b'\n');
-    lines.filter(|line| pattern.matches(&line[..name(line)])).flatten().copied().collect()
+
+    let mut selection = Vec::new();
+    for line in lines.split_inclusive(|&byte| byte == b'\n') {
+        let name_end = line.iter().position(|&byte| byte == b' ').unwrap_or(line.len());
+        if pattern.matches(&line[..name_end]) {
+            selection.extend_from_slice(line);
+        }
+    }
+    selection
 }
 
 /// Holds the `rows` that are in `state`, stamped with the link's last confirmation time. Returns their count.
@@ -214,12 +229,13 @@ pub(crate) fn confirmation_times(db: &Connection) -> Result<Vec<HeldTime>, rusql
         "SELECT name, min(coalesce(sent_ms, delivery.confirmed_ms)), max(delivery.confirmed_ms), declared
          FROM link CROSS JOIN delivery ON delivery.link = link.id AND delivery.state = " HELD " GROUP BY link.id"
     );
-    let held = |row: &Row<'_>| {
+    let mut statement = db.prepare(sql)?;
+    let periods = statement.query_map([], |row| {
         Ok(HeldTime {
             link: row.get(0)?,
             confirmed: Period::from_ms(row.get(1)?, row.get(2)?),
             is_declared: row.get(3)?,
         })
-    };
-    db.prepare(sql)?.query_map([], held)?.collect()
+    })?;
+    periods.collect()
 }

@@ -28,36 +28,58 @@ pub(crate) struct IdentitySweep {
 }
 
 impl IdentitySweep {
-    /// Runs the next step if a sweep is due, and returns whether it deleted rows. `own` is the first row of this node's
-    /// current epochs. Must not run during a salvage, which inserts batches behind the sweep's cursor.
-    pub(crate) fn step(&mut self, db: &Connection, own: i64) -> Result<bool, rusqlite::Error> {
-        let rows: usize =
+    /// Runs the next step if a sweep is due, and returns whether it deleted rows. `first_own_id` is the first row of
+    /// this node's current epochs. Must not run during a salvage, which inserts batches behind the sweep's cursor.
+    pub(crate) fn step(&mut self, db: &Connection, first_own_id: i64) -> Result<bool, rusqlite::Error> {
+        let row_count: usize =
             db.prepare_cached("SELECT count(*) FROM identity")?.query_row([], |row| row.get(0))?;
-        if rows < self.left + NEW_ROWS_MAX || !self.read_slice(db)? {
+        if row_count < self.left + NEW_ROWS_MAX {
             return Ok(false);
         }
-        // Keep this node's newer identities: a replay may assign one to an old batch behind the cursor.
-        let sql =
-            "SELECT id FROM identity WHERE id < ?1 OR origin <> (SELECT origin FROM identity WHERE id = ?1)";
-        let mut all = db.prepare(sql)?;
-        let all = all.query_map([own], |row| row.get(0))?;
-        let unused = all.filter(|id| !id.as_ref().is_ok_and(|id| self.used.contains(id)));
-        let unused: Vec<i64> = unused.take(SLICE_DELETED).collect::<Result<_, _>>()?;
+
+        let is_scan_complete = self.read_slice(db)?;
+        if !is_scan_complete {
+            return Ok(false);
+        }
+
+        let unused_ids = self.find_unused_ids(db, first_own_id)?;
         let tx = db.unchecked_transaction()?;
-        for id in &unused {
+        for id in &unused_ids {
             tx.prepare_cached("DELETE FROM identity WHERE id = ?1")?.execute([id])?;
         }
         tx.commit()?;
-        if unused.len() < SLICE_DELETED {
-            *self = Self { left: rows.saturating_sub(unused.len()), ..Self::default() };
+
+        let is_sweep_complete = unused_ids.len() < SLICE_DELETED;
+        if is_sweep_complete {
+            *self = Self { left: row_count.saturating_sub(unused_ids.len()), ..Self::default() };
         }
-        Ok(!unused.is_empty())
+        Ok(!unused_ids.is_empty())
+    }
+
+    /// The identities to delete in this step.
+    fn find_unused_ids(&self, db: &Connection, first_own_id: i64) -> Result<Vec<i64>, rusqlite::Error> {
+        // Keep this node's newer identities: a replay may assign one to an old batch behind the cursor.
+        let sql =
+            "SELECT id FROM identity WHERE id < ?1 OR origin <> (SELECT origin FROM identity WHERE id = ?1)";
+        let mut statement = db.prepare(sql)?;
+        let mut rows = statement.query([first_own_id])?;
+
+        let mut unused_ids = Vec::new();
+        while unused_ids.len() < SLICE_DELETED {
+            let Some(row) = rows.next()? else { break };
+            let id = row.get(0)?;
+            if !self.used.contains(&id) {
+                unused_ids.push(id);
+            }
+        }
+        Ok(unused_ids)
     }
 
     /// Reads the next batches. Returns whether they are the last.
     fn read_slice(&mut self, db: &Connection) -> Result<bool, rusqlite::Error> {
-        let mut batches = db.prepare("SELECT id, identity FROM batch WHERE id > ?1 ORDER BY id")?;
-        let mut batches = batches.query([self.after])?;
+        let mut statement = db.prepare("SELECT id, identity FROM batch WHERE id > ?1 ORDER BY id")?;
+        let mut batches = statement.query([self.after])?;
+
         for _ in 0..SLICE_BATCHES {
             let Some(batch) = batches.next()? else { return Ok(true) };
             self.used.insert(batch.get(1)?);

@@ -1,7 +1,9 @@
 //! Queries that verify a file and show its batches to an operator.
 
+use std::io;
+
 use forwarder::Epoch;
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::ids::BatchId;
 use crate::tables::bodies::BodyReader;
@@ -42,18 +44,21 @@ pub(crate) fn recount(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
          FROM rows FULL JOIN tallies USING (link, reason) LEFT JOIN link ON link.id = link"
     );
     let mut statement = db.prepare(sql)?;
-    let mut found = statement.query([])?;
-    let mut faults = Vec::new();
-    while let Some(row) = found.next()? {
-        let counted = Amount::read(row, 2)?;
-        let tallied = Amount::read(row, 5)?;
-        if counted != tallied {
+    let mut rows = statement.query([])?;
+
+    let mut errors = Vec::new();
+    while let Some(row) = rows.next()? {
+        let row_total = Amount::read(row, 2)?;
+        let tally_total = Amount::read(row, 5)?;
+        if row_total != tally_total {
             let link = row.get::<_, Option<String>>(0)?.unwrap_or_else(|| "unknown".to_owned());
             let account: String = row.get(1)?;
-            faults.push(format!("link {link}, {account}: found {counted}, but the counters show {tallied}"));
+            errors.push(format!(
+                "link {link}, {account}: found {row_total}, but the counters show {tally_total}"
+            ));
         }
     }
-    Ok(faults)
+    Ok(errors)
 }
 
 /// Checks that everything each link has accepted is delivered, dropped or still in the spool. Skipped during a
@@ -65,13 +70,16 @@ pub(crate) fn unbalanced(db: &Connection) -> Result<Vec<String>, rusqlite::Error
          FROM tally JOIN link ON link.id = link WHERE NOT EXISTS (SELECT 1 FROM salvage)
          GROUP BY link.id HAVING accepted <> rest",
     )?;
-    let faults = statement.query_map([], |row| {
-        let (link, accepted, rest): (String, f64, f64) = (row.get(0)?, row.get(1)?, row.get(2)?);
+
+    let errors = statement.query_map([], |row| {
+        let link: String = row.get(0)?;
+        let accepted: f64 = row.get(1)?;
+        let rest: f64 = row.get(2)?;
         Ok(format!(
             "link {link}: accepted {accepted} lines, but {rest} are delivered, dropped or still in the spool"
         ))
     })?;
-    faults.collect()
+    errors.collect()
 }
 
 /// Verifies the bodies of up to `limit` batches after `after`. Returns the last id, or `None` at the end.
@@ -80,18 +88,19 @@ pub(crate) fn check_bytes(
     after: BatchId,
     limit: usize,
     bodies: &mut BodyReader,
-    faults: &mut Vec<String>,
+    errors: &mut Vec<String>,
 ) -> Result<Option<BatchId>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
         "SELECT batch.id, encoding, checksum, block, coalesce(bytes, inline)
          FROM batch LEFT JOIN body ON body.id = batch.id WHERE batch.id > ?1 ORDER BY batch.id LIMIT ?2",
     )?;
     let mut rows = statement.query(params![after, limit])?;
+
     let mut last = None;
     while let Some(row) = rows.next()? {
         let id: BatchId = row.get(0)?;
         if bodies.of_row(db, row)?.is_none() {
-            faults.push(format!("batch {id}: its data is missing or corrupt"));
+            errors.push(format!("batch {id}: its data is missing or corrupt"));
         }
         last = Some(id);
     }
@@ -107,31 +116,41 @@ pub(crate) fn stored_batch(
     let sql = "SELECT queue.name, origin, epoch, seq, raw_bytes, encoding, hops, part_of, coalesce(bytes, inline), block
         FROM batch JOIN queue ON queue.id = batch.queue JOIN identity ON identity.id = batch.identity
         LEFT JOIN body ON body.id = batch.id WHERE batch.id = ?1";
-    db.prepare_cached(sql)?
-        .query_row([id], |row| {
-            let body = bodies.unchecked(db, id, row.get(9)?, row.get_ref(8)?.as_blob_or_null()?)?;
-            let invalid = || std::io::Error::from(std::io::ErrorKind::InvalidData);
-            let content = match body.as_deref() {
-                Some(body) => match encoding::of_row(row.get(5)?, body).map(|it| it.frame(body)) {
-                    Some(Some(frame)) => zstd::bulk::decompress(frame, row.get(4)?),
-                    Some(None) => Ok(body.to_vec()),
-                    None => Err(invalid()),
-                },
-                None => Err(invalid()),
-            };
-            let lines = content.and_then(|content| encoding::lines(content).ok_or_else(invalid));
-            let number = Number {
-                origin: row.get::<_, String>(1)?.into(),
-                epoch: Epoch(row.get(2)?),
-                seq: row.get(3)?,
-            };
-            Ok(StoredBatch {
-                number,
-                queue: row.get(0)?,
-                hops: row.get(6)?,
-                part_of: row.get(7)?,
-                lines: lines.map_err(|error| error.to_string()),
-            })
-        })
-        .optional()
+    db.prepare_cached(sql)?.query_row([id], |row| stored_batch_from_row(db, id, bodies, row)).optional()
+}
+
+fn stored_batch_from_row(
+    db: &Connection,
+    id: BatchId,
+    bodies: &mut BodyReader,
+    row: &Row<'_>,
+) -> Result<StoredBatch, rusqlite::Error> {
+    let block = row.get(9)?;
+    let stored_body = row.get_ref(8)?.as_blob_or_null()?;
+    let body = bodies.unchecked(db, id, block, stored_body)?;
+
+    let invalid_data = || io::Error::from(io::ErrorKind::InvalidData);
+    let content = if let Some(body) = &body
+        && let Some(encoding) = encoding::of_row(row.get(5)?, body)
+    {
+        match encoding.frame(body) {
+            Some(frame) => zstd::bulk::decompress(frame, row.get(4)?),
+            None => Ok(body.to_vec()),
+        }
+    } else {
+        Err(invalid_data())
+    };
+    let lines = content.and_then(|content| encoding::lines(content).ok_or_else(invalid_data));
+
+    Ok(StoredBatch {
+        number: Number {
+            origin: row.get::<_, String>(1)?.into(),
+            epoch: Epoch(row.get(2)?),
+            seq: row.get(3)?,
+        },
+        queue: row.get(0)?,
+        hops: row.get(6)?,
+        part_of: row.get(7)?,
+        lines: lines.map_err(|error| error.to_string()),
+    })
 }

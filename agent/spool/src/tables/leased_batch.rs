@@ -30,8 +30,8 @@ pub(crate) struct LeaseReply {
 }
 
 impl LeaseReply {
-    pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, bytes: 0, leased: Vec::new() }
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        Self { bytes_max: max_bytes, bytes: 0, leased: Vec::new() }
     }
 
     /// Adds the batch of row `id` if it still fits. Returns whether it did.
@@ -40,16 +40,20 @@ impl LeaseReply {
         if self.bytes > self.bytes_max && !self.leased.is_empty() {
             return false;
         }
+
         // A receipt deletes a lease's whole row range, so the range must have no gap that `spool move` could fill in
         // the meantime.
-        if let Some(leased) = self.leased.last_mut()
-            && leased.last.next() == id
-            && leased.batch.join(&batch)
+        if let Some(previous) = self.leased.last_mut()
+            && previous.last.next() == id
         {
-            leased.last = id;
-        } else {
-            self.leased.push(LeasedBatch { first: id, last: id, batch });
+            let is_joined = previous.batch.join(&batch);
+            if is_joined {
+                previous.last = id;
+                return true;
+            }
         }
+
+        self.leased.push(LeasedBatch { first: id, last: id, batch });
         true
     }
 
@@ -80,10 +84,15 @@ pub(crate) fn read_waiting(
     mut visit: impl FnMut(BatchId, Option<Batch>) -> bool,
 ) -> Result<(), rusqlite::Error> {
     let mut statement = db.prepare_cached(LEASE)?;
-    let mut found = statement.query((link, Waiting, rows.start(), rows.end()))?;
-    while let Some(row) = found.next()? {
+    let mut results = statement.query((link, Waiting, rows.start(), rows.end()))?;
+    while let Some(row) = results.next()? {
         let id = row.get(0)?;
-        if is_wanted(id) && !visit(id, read_batch(row, names, bodies, db)?) {
+        if !is_wanted(id) {
+            continue;
+        }
+
+        let batch = read_batch(row, names, bodies, db)?;
+        if !visit(id, batch) {
             break;
         }
     }
@@ -111,11 +120,12 @@ fn read_batch(
 ) -> Result<Option<Batch>, rusqlite::Error> {
     let identity = names.identity(db, row.get(5)?)?;
     let Some(Body { bytes, encoding, raw_bytes }) = bodies.of_row(db, row)? else { return Ok(None) };
+
     let hops = batches::hops(row.get_ref(10)?.as_str_or_null()?);
     let part = Part { seq: row.get(6)?, lines: row.get(7)?, raw_bytes, body: bytes, plain: None };
-    let label = Label { hops, ..Label::new(identity.origin, identity.epoch) };
+    let origin = Label { hops, ..Label::new(identity.origin, identity.epoch) };
     let accepted_ms = row.get(8)?..=row.get(9)?;
-    Ok(Some(Batch { label: Some(label), encoding, parts: vec![part], accepted_ms }))
+    Ok(Some(Batch { label: Some(origin), encoding, parts: vec![part], accepted_ms }))
 }
 
 #[cfg(test)]
@@ -128,15 +138,17 @@ mod tests {
 
     /// The batch of row `seq`.
     fn batch(seq: u64, raw_bytes: u32) -> Batch {
-        let label = Label::new("us", Epoch([7; 16]));
+        let origin = Label::new("us", Epoch([7; 16]));
         let parts = vec![Part { seq, lines: 1, raw_bytes, body: Bytes::new(), plain: None }];
-        Batch { label: Some(label), encoding: Encoding::Zstd, parts, accepted_ms: 1..=1 }
+        Batch { label: Some(origin), encoding: Encoding::Zstd, parts, accepted_ms: 1..=1 }
     }
 
     /// How many batches of `raw_bytes` each are joined into one.
     fn joined(raw_bytes: u32) -> usize {
         let mut reply = LeaseReply::new(usize::MAX);
-        assert!((1..1000).all(|id| reply.add(BatchId(id), batch(id.unsigned_abs(), raw_bytes))));
+        for id in 1..1000 {
+            assert!(reply.add(BatchId(id), batch(id.unsigned_abs(), raw_bytes)));
+        }
         reply.into_leased()[0].batch.parts.len()
     }
 

@@ -60,17 +60,20 @@ impl LinkRows {
         let mut rows = Self::read(tx)?;
         rows.assign(config);
         if !config.is_from_file {
-            rows.0.iter_mut().for_each(|row| row.declare(row.link.map(|link| &config.links[link])));
+            for row in &mut rows.0 {
+                row.declare(row.link.map(|link| &config.links[link]));
+            }
         }
+
         rows.write(tx)?;
         Ok(rows)
     }
 
     /// The row of each link, in the order of the topology.
     pub(crate) fn ids(&self) -> Vec<LinkId> {
-        let mut owned: Vec<_> = self.0.iter().filter_map(|row| Some((row.link?, row.id))).collect();
-        owned.sort_unstable();
-        owned.into_iter().map(|(_, id)| id).collect()
+        let mut assignments: Vec<_> = self.0.iter().filter_map(|row| Some((row.link?, row.id))).collect();
+        assignments.sort_unstable();
+        assignments.into_iter().map(|(_, id)| id).collect()
     }
 
     /// Logs each backlog that a new link took over, and each orphaned backlog.
@@ -104,8 +107,8 @@ impl LinkRows {
                     patterns, hold_ms, inherited IS 1, purged_ms
              FROM link ORDER BY id"
         );
-        let mut rows = tx.prepare(sql)?;
-        let rows = rows.query_map([], |row| {
+        let mut statement = tx.prepare(sql)?;
+        let rows = statement.query_map([], |row| {
             Ok(LinkRow {
                 id: row.get(0)?,
                 name: row.get(1)?,
@@ -128,29 +131,30 @@ impl LinkRows {
     /// Deletes all rows and inserts them again, because two links may swap their names.
     fn write(&self, tx: &Connection) -> Result<(), rusqlite::Error> {
         tx.execute("DELETE FROM link", [])?;
+
         let mut insert = tx.prepare(
             "INSERT INTO link (id, name, queue, confirmed_ms, declared, patterns, hold_ms, inherited, purged_ms)
              VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)",
         )?;
-        self.0.iter().try_for_each(|row| {
-            let LinkRow { id, name, queue, confirmed_ms, is_declared, patterns, hold_ms, .. } = row;
-            let values = params![
-                id,
-                name,
-                queue,
-                confirmed_ms,
-                is_declared,
-                patterns,
-                hold_ms,
+        for row in &self.0 {
+            insert.execute(params![
+                row.id,
+                row.name,
+                row.queue,
+                row.confirmed_ms,
+                row.is_declared,
+                row.patterns,
+                row.hold_ms,
                 row.is_hold_inherited,
                 row.purged_ms
-            ];
-            insert.execute(values).map(drop)
-        })
+            ])?;
+        }
+        Ok(())
     }
 
+    /// Assigns a row to each link of `config`. The rules are applied in order of precedence.
     fn assign(&mut self, config: &SpoolConfig) {
-        let declared: Vec<Declared<'_>> = LinkIndex::all(config.links.len())
+        let links: Vec<Declared<'_>> = LinkIndex::all(config.links.len())
             .map(|link| Declared {
                 name: &config.links[link].name,
                 queue: config.queue_of(link),
@@ -158,33 +162,39 @@ impl LinkRows {
             })
             .collect();
         let is_same = |row: &LinkRow, link: &Declared<'_>| row.queue == link.queue && row.name == link.name;
+
         // A re-added link counts as new if its old row is empty, so that reverting a rename moves the backlog back.
-        self.claim(&declared, |row, link| is_same(row, link) && (row.is_declared || row.has_batches()));
+        self.claim(&links, |row, link| is_same(row, link) && (row.is_declared || row.has_batches()));
+
         // A link name includes its queue, except for the default queue, which may have changed.
-        self.claim(&declared, |row, link| {
+        self.claim(&links, |row, link| {
             row.queue == link.queue
                 && (row.name == with_queue(link.name, link.queue)
                     || link.name == with_queue(&row.name, &row.queue))
         });
+
         // The topology no longer has the row's queue, so the queue was renamed.
-        let is_declared = |queue: &str| config.queues.iter().any(|declared| declared.name == queue);
-        self.claim(&declared, |row, link| row.name == link.name && !is_declared(&row.queue));
+        let has_queue = |name: &str| config.queues.iter().any(|queue| queue.name == name);
+        self.claim(&links, |row, link| row.name == link.name && !has_queue(&row.queue));
+
+        // New links take over the batches of the links that they replace.
         for queue in &config.queues {
-            self.pair_shards(&declared, &queue.name);
-            self.adopt(&declared, &queue.name, |row| row.has_backlog);
-            self.adopt(&declared, &queue.name, |row| row.holds_confirmed && !row.has_backlog);
+            self.pair_shards(&links, &queue.name);
+            self.adopt(&links, &queue.name, |row| row.has_backlog);
+            self.adopt(&links, &queue.name, |row| row.holds_confirmed && !row.has_backlog);
         }
-        self.claim(&declared, is_same);
-        self.rename(&declared);
+
+        self.claim(&links, is_same);
+        self.rename(&links);
     }
 
-    /// Gives each link without a row the first free row that `fits`.
-    fn claim(&mut self, declared: &[Declared<'_>], fits: impl Fn(&LinkRow, &Declared<'_>) -> bool) {
-        for (index, link) in LinkIndex::enumerate(declared) {
+    /// Gives each link without a row the first unassigned row for which `is_match` holds.
+    fn claim(&mut self, links: &[Declared<'_>], is_match: impl Fn(&LinkRow, &Declared<'_>) -> bool) {
+        for (index, link) in LinkIndex::enumerate(links) {
             if self.has_row(index) {
                 continue;
             }
-            if let Some(row) = self.0.iter_mut().find(|row| row.link.is_none() && fits(row, link)) {
+            if let Some(row) = self.0.iter_mut().find(|row| row.link.is_none() && is_match(row, link)) {
                 row.link = Some(index);
             }
         }
@@ -192,47 +202,54 @@ impl LinkRows {
 
     /// Assigns a removed link's row to a new link on the same queue, if there is exactly one new link and one row that
     /// `has_batches`.
-    fn adopt(&mut self, declared: &[Declared<'_>], queue: &str, has_batches: impl Fn(&LinkRow) -> bool) {
-        let new: Vec<LinkIndex> = self.new_links(declared, queue).collect();
+    fn adopt(&mut self, links: &[Declared<'_>], queue: &str, has_batches: impl Fn(&LinkRow) -> bool) {
+        let new_links: Vec<LinkIndex> = self.new_links(links, queue).collect();
+        let [new_link] = new_links[..] else { return };
+
         // If links were removed since the previous startup, the new link replaces one of them, never an older link.
-        let is_replaced = self.gone_rows(queue).any(|(_, row)| row.is_declared);
-        let is_orphan = |(_, row): &(usize, &LinkRow)| has_batches(row) && (row.is_declared || !is_replaced);
-        let orphans: Vec<_> = self.gone_rows(queue).filter(is_orphan).collect();
-        if let (&[link], &[(place, orphan)]) = (&*new, &*orphans)
-            && orphan.fits(declared, link)
-        {
-            self.hand_over(place, declared, link);
+        let has_recent_removal = self.gone_rows(queue).any(|(_, row)| row.is_declared);
+        let orphans: Vec<_> = self
+            .gone_rows(queue)
+            .filter(|(_, row)| has_batches(row) && (row.is_declared || !has_recent_removal))
+            .collect();
+        let [(row_index, orphan)] = orphans[..] else { return };
+
+        if orphan.fits(links, new_link) {
+            self.hand_over(row_index, links, new_link);
         }
     }
 
     /// Assigns each new shard on a queue the row of the shard that it replaces.
-    fn pair_shards(&mut self, declared: &[Declared<'_>], queue: &str) {
-        let gone =
-            self.gone_rows(queue).filter(|(_, row)| row.is_declared).map(|(place, row)| (place, &*row.name));
-        let new = self.new_links(declared, queue).map(|link| (link.0, declared[link].name));
-        for (place, link) in heirs_of_shards(gone, new) {
-            self.hand_over(place, declared, LinkIndex(link));
+    fn pair_shards(&mut self, links: &[Declared<'_>], queue: &str) {
+        let removed_links = self
+            .gone_rows(queue)
+            .filter(|(_, row)| row.is_declared)
+            .map(|(row_index, row)| (row_index, &*row.name));
+        let new_links = self.new_links(links, queue).map(|link| (link.0, links[link].name));
+        for (row_index, link) in heirs_of_shards(removed_links, new_links) {
+            self.hand_over(row_index, links, LinkIndex(link));
         }
     }
 
-    /// Assigns the row at index `place` to a new link.
-    fn hand_over(&mut self, place: usize, declared: &[Declared<'_>], link: LinkIndex) {
-        let row = &mut self.0[place];
-        let from = row.name.clone();
-        row.adopted_from = row.has_batches().then(|| from.clone());
+    /// Assigns the row at `row_index` to a new link.
+    fn hand_over(&mut self, row_index: usize, links: &[Declared<'_>], link: LinkIndex) {
+        let row = &mut self.0[row_index];
+        let old_name = row.name.clone();
+        row.adopted_from = if row.has_batches() { Some(old_name.clone()) } else { None };
         row.link = Some(link);
+
         // If an empty row already has the link's name, the two rows swap names.
-        let Declared { name, queue, .. } = declared[link];
-        let former = |row: &&mut LinkRow| row.link.is_none() && row.queue == queue && row.name == name;
-        if let Some(former) = self.0.iter_mut().find(former) {
-            former.name = from;
+        let Declared { name, queue, .. } = links[link];
+        let conflicting_row =
+            self.0.iter_mut().find(|row| row.link.is_none() && row.queue == queue && row.name == name);
+        if let Some(row) = conflicting_row {
+            row.name = old_name;
         }
     }
 
     /// The links of a queue that have no row yet.
-    fn new_links(&self, declared: &[Declared<'_>], queue: &str) -> impl Iterator<Item = LinkIndex> {
-        LinkIndex::all(declared.len())
-            .filter(move |&link| declared[link].queue == queue && !self.has_row(link))
+    fn new_links(&self, links: &[Declared<'_>], queue: &str) -> impl Iterator<Item = LinkIndex> {
+        LinkIndex::all(links.len()).filter(move |&link| links[link].queue == queue && !self.has_row(link))
     }
 
     /// The unassigned rows of a queue, with their indices.
@@ -241,20 +258,22 @@ impl LinkRows {
     }
 
     /// Updates each row with its link's current name and queue. Adds a row for each link that has none.
-    fn rename(&mut self, declared: &[Declared<'_>]) {
+    fn rename(&mut self, links: &[Declared<'_>]) {
         for row in &mut self.0 {
             match row.link {
                 Some(link) => {
-                    row.name = declared[link].name.to_owned();
-                    row.queue = declared[link].queue.to_owned();
+                    row.name = links[link].name.to_owned();
+                    row.queue = links[link].queue.to_owned();
                 }
-                None if declared.iter().any(|link| link.name == row.name) => {
+                // Names are unique, and another link now has this one.
+                None if links.iter().any(|link| link.name == row.name) => {
                     row.name = with_queue(&row.name, &row.queue);
                 }
                 None => {}
             }
         }
-        for (index, link) in LinkIndex::enumerate(declared) {
+
+        for (index, link) in LinkIndex::enumerate(links) {
             if !self.has_row(index) {
                 let id = self.0.iter().map(|row| row.id).max().unwrap_or(LinkId::NODE).next();
                 self.0.push(LinkRow {
@@ -279,6 +298,7 @@ impl LinkRow {
         self.is_declared = link.is_some();
         let Some(link) = link else { return };
         self.patterns = Some(link.takes.stored());
+
         self.is_hold_inherited =
             link.hold.is_none() && (self.is_hold_inherited || self.adopted_from.is_some());
         if !self.is_hold_inherited {
@@ -287,15 +307,18 @@ impl LinkRow {
         }
     }
 
-    /// Whether `heir` would get the metrics of this row's link.
-    fn fits(&self, declared: &[Declared<'_>], heir: LinkIndex) -> bool {
-        if [&self.name, declared[heir].name].into_iter().any(|name| ShardLink::parse(name).is_some()) {
+    /// Whether `successor` would get the metrics of this row's link.
+    fn fits(&self, links: &[Declared<'_>], successor: LinkIndex) -> bool {
+        // Shards have their own rules.
+        if ShardLink::parse(&self.name).is_some() || ShardLink::parse(links[successor].name).is_some() {
             return false;
         }
-        let links = declared
+
+        let filters: Vec<_> = links
             .iter()
-            .map(|link| if link.queue == self.queue { link.takes.clone() } else { LinkFilter::default() });
-        takes_metrics_of(&links.collect::<Vec<_>>(), heir.0, self.patterns.as_deref().unwrap_or_default())
+            .map(|link| if link.queue == self.queue { link.takes.clone() } else { LinkFilter::default() })
+            .collect();
+        takes_metrics_of(&filters, successor.0, self.patterns.as_deref().unwrap_or_default())
     }
 
     fn has_batches(&self) -> bool {

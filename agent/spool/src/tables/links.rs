@@ -1,7 +1,7 @@
 //! The `link` table. `link_rows` brings it up to date with the topology.
 
 use forwarder::Wall;
-use rusqlite::{Connection, OptionalExtension, Row};
+use rusqlite::{Connection, OptionalExtension};
 
 use crate::ids::LinkId;
 use crate::sqlite::optional_time;
@@ -18,18 +18,18 @@ pub(crate) struct StoredLink {
 
 /// Every link in the file, in the order in which they were first declared.
 pub(crate) fn all(db: &Connection) -> Result<Vec<StoredLink>, rusqlite::Error> {
-    let mut links =
+    let mut statement =
         db.prepare_cached("SELECT id, name, queue, declared, confirmed_ms FROM link ORDER BY id")?;
-    let link = |it: &Row<'_>| {
+    let links = statement.query_map([], |row| {
         Ok(StoredLink {
-            id: it.get(0)?,
-            name: it.get(1)?,
-            queue: it.get(2)?,
-            is_declared: it.get(3)?,
-            confirmed_at: optional_time(it, 4)?,
+            id: row.get(0)?,
+            name: row.get(1)?,
+            queue: row.get(2)?,
+            is_declared: row.get(3)?,
+            confirmed_at: optional_time(row, 4)?,
         })
-    };
-    links.query_map([], link)?.collect()
+    })?;
+    links.collect()
 }
 
 /// The id of the named link, if any.
@@ -52,13 +52,15 @@ pub(crate) fn note_confirmed(
 ) -> Result<(), rusqlite::Error> {
     let sql = "UPDATE link SET confirmed_ms = ?2, purged_ms = iif(?3, ?2, purged_ms) WHERE id = ?1
         AND abs(?2 - coalesce(confirmed_ms, 0)) >= iif(hold_ms > 0, 1000, 3000)";
-    tx.prepare_cached(sql)?.execute((link, now.0, is_purged)).map(drop)
+    tx.prepare_cached(sql)?.execute((link, now.0, is_purged))?;
+    Ok(())
 }
 
 /// Records that a batch that was delivered at `delivered_at` can no longer be replayed.
 pub(crate) fn note_purged(tx: &Connection, link: LinkId, delivered_at: Wall) -> Result<(), rusqlite::Error> {
     let sql = "UPDATE link SET purged_ms = ?2 WHERE id = ?1 AND (purged_ms IS NULL OR purged_ms < ?2)";
-    tx.prepare_cached(sql)?.execute((link, delivered_at.0)).map(drop)
+    tx.prepare_cached(sql)?.execute((link, delivered_at.0))?;
+    Ok(())
 }
 
 /// How far back a link can replay.
@@ -111,13 +113,14 @@ pub(crate) fn of_queue(db: &Connection, queue: Option<i64>) -> Result<Vec<Stored
         WHERE queue.id = ?1 AND (declared
             OR EXISTS (SELECT 1 FROM tally WHERE link = link.id AND reason = 'salvage' AND batches > 0)
             OR NOT EXISTS (SELECT 1 FROM link AS other WHERE other.queue = link.queue AND other.declared))";
-    let read = |row: &Row<'_>| {
+    let mut statement = db.prepare_cached(sql)?;
+    let routes = statement.query_map([queue], |row| {
         Ok(StoredRoute {
             id: row.get(0)?,
             is_declared: row.get(1)?,
             is_of_subscribers: row.get(2)?,
             patterns: row.get(3)?,
         })
-    };
-    db.prepare_cached(sql)?.query_map([queue], read)?.collect()
+    })?;
+    routes.collect()
 }

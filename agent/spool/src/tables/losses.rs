@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::Amount;
 use crate::ids::LinkId;
-use crate::sqlite::all_rows;
 
 /// Maximum number of entries. Beyond that the oldest are deleted.
 const KEPT_MAX: i64 = 1000;
@@ -139,11 +138,12 @@ pub(crate) struct Dropped {
 
 /// Adds a drop of `link` to the latest loss, or begins a new loss.
 pub(crate) fn add(tx: &Connection, link: LinkId, dropped: &Dropped) -> Result<(), rusqlite::Error> {
-    let &Dropped { ref origin, reason, amount, accepted_at, at } = dropped;
-    match reason {
-        DropReason::AtBroker => add_entry(tx, link, &format!("{reason} {origin}"), amount, accepted_at, at),
-        _ => add_entry(tx, link, reason.as_str(), amount, accepted_at, at),
-    }
+    let Dropped { reason, amount, accepted_at, at: dropped_at, .. } = *dropped;
+    let reason_text = match reason {
+        DropReason::AtBroker => &format!("{reason} {}", dropped.origin),
+        _ => reason.as_str(),
+    };
+    add_entry(tx, link, reason_text, amount, accepted_at, dropped_at)
 }
 
 /// Lists `metrics` of `link` as unverified for good.
@@ -162,11 +162,14 @@ fn add_entry(
     reason: &str,
     amount: Amount,
     accepted_at: Period,
-    at: Wall,
+    dropped_at: Wall,
 ) -> Result<(), rusqlite::Error> {
     let Amount { batches, lines, .. } = amount;
     let Period { first, last } = accepted_at;
-    let goes_on = tx
+
+    // Extend the latest entry with this link and reason, if it is recent.
+    let merge_cutoff = dropped_at - GAP;
+    let updated_rows = tx
         .prepare_cached(
             "UPDATE loss SET began_ms = min(began_ms, ?3), ended_ms = max(ended_ms, ?3),
                  batches = batches + ?4, lines = lines + ?5,
@@ -174,26 +177,30 @@ fn add_entry(
              WHERE id = (SELECT id FROM loss WHERE link = ?1 AND reason = ?2 ORDER BY id DESC LIMIT 1)
                AND ended_ms >= ?8",
         )?
-        .execute(params![link, reason, at.0, batches, lines, first.0, last.0, (at - GAP).0])?;
-    if goes_on == 0 {
-        tx.prepare_cached(
-            "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
-             VALUES (?1, ?2, ?3, ?3, ?4, ?5, ?6, ?7)",
-        )?
-        .execute(params![link, reason, at.0, batches, lines, first.0, last.0])?;
-        tx.execute("DELETE FROM loss WHERE id <= ?1", [tx.last_insert_rowid() - KEPT_MAX])?;
+        .execute(params![link, reason, dropped_at.0, batches, lines, first.0, last.0, merge_cutoff.0])?;
+    if updated_rows > 0 {
+        return Ok(());
     }
+
+    tx.prepare_cached(
+        "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
+         VALUES (?1, ?2, ?3, ?3, ?4, ?5, ?6, ?7)",
+    )?
+    .execute(params![link, reason, dropped_at.0, batches, lines, first.0, last.0])?;
+    tx.execute("DELETE FROM loss WHERE id <= ?1", [tx.last_insert_rowid() - KEPT_MAX])?;
     Ok(())
 }
 
 /// Records that corruption may have lost an unknown number of metrics.
-pub(crate) fn add_uncounted(tx: &Connection, at: Wall) -> Result<(), rusqlite::Error> {
-    let (reason, amount) = (DropReason::Corrupt, Amount::default());
-    add(
-        tx,
-        LinkId::NODE,
-        &Dropped { origin: Arc::default(), reason, amount, accepted_at: Period::default(), at },
-    )
+pub(crate) fn add_uncounted(tx: &Connection, now: Wall) -> Result<(), rusqlite::Error> {
+    let loss = Dropped {
+        origin: Arc::default(),
+        reason: DropReason::Corrupt,
+        amount: Amount::default(),
+        accepted_at: Period::default(),
+        at: now,
+    };
+    add(tx, LinkId::NODE, &loss)
 }
 
 /// Restores the entries missing from a corrupt loss list, using the drop counts in the tallies.
@@ -210,13 +217,14 @@ pub(crate) fn restore(tx: &Connection) -> Result<(), rusqlite::Error> {
 
 /// Removes a drop from the list, because the metrics turned out to be delivered.
 pub(crate) fn take_back(tx: &Connection, link: LinkId, dropped: &Dropped) -> Result<(), rusqlite::Error> {
-    let Dropped { reason, amount, at, .. } = dropped;
+    let Dropped { reason, amount, at: dropped_at, .. } = dropped;
     tx.prepare_cached(
         "UPDATE loss SET batches = batches - ?4, lines = lines - ?5
          WHERE id = (SELECT id FROM loss WHERE link = ?1 AND reason = ?2 AND ?3 BETWEEN began_ms AND ended_ms
                      ORDER BY id DESC LIMIT 1)",
     )?
-    .execute(params![link, reason.as_str(), at.0, amount.batches, amount.lines])?;
+    .execute(params![link, reason.as_str(), dropped_at.0, amount.batches, amount.lines])?;
+
     tx.prepare_cached("DELETE FROM loss WHERE lines <= 0 AND link = ?1")?.execute([link])?;
     Ok(())
 }
@@ -227,6 +235,7 @@ pub(crate) fn since(db: &Connection, since: Wall) -> Result<Vec<Loss>, rusqlite:
         "SELECT coalesce(name, ''), reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms
          FROM loss LEFT JOIN link ON link.id = loss.link WHERE ended_ms >= ?1 AND reason <> ?2 ORDER BY loss.id DESC",
     )?;
+
     let losses = statement.query_map((since.0, UNVERIFIED), |row| {
         let mut words = row.get_ref(1)?.as_str()?.split(' ').map(str::to_owned);
         Ok(Loss {
@@ -247,14 +256,15 @@ pub(crate) fn since(db: &Connection, since: Wall) -> Result<Vec<Loss>, rusqlite:
 /// The unverified metrics of all links, newest first.
 pub(crate) fn unverified(db: &Connection) -> Result<Vec<UnverifiedMetrics>, rusqlite::Error> {
     let sql = "SELECT lines, accepted_first_ms, accepted_last_ms, ended_ms FROM loss WHERE reason = ?1 ORDER BY ended_ms DESC";
-    let entries = all_rows(db, sql, [UNVERIFIED])?.into_iter();
-    Ok(entries
-        .map(|(lines, first, last, at)| UnverifiedMetrics {
-            lines,
-            accepted_at: Period::from_ms(first, last),
-            deleted_at: Wall(at),
+    let mut statement = db.prepare_cached(sql)?;
+    let entries = statement.query_map([UNVERIFIED], |row| {
+        Ok(UnverifiedMetrics {
+            lines: row.get(0)?,
+            accepted_at: Period::from_ms(row.get(1)?, row.get(2)?),
+            deleted_at: Wall(row.get(3)?),
         })
-        .collect())
+    })?;
+    entries.collect()
 }
 
 /// Metrics that the spool did not accept and that will not be resent, summed for one reason.

@@ -57,14 +57,17 @@ impl Form {
     /// Identifies the schema of `db`. An unknown schema means corruption: SQLite does not notice a corrupted column
     /// name.
     fn of(db: &Connection) -> Result<Self, rusqlite::Error> {
-        let mut found = db.prepare("SELECT sql FROM main.sqlite_schema WHERE sql IS NOT NULL")?;
-        let found = found.query_map([], |row| Ok(minified(row.get_ref(0)?.as_str()?)))?;
-        let found: Vec<String> = found.collect::<Result<_, _>>()?;
-        let fits = |form: &Self| form.tables().iter().all(|(_, sql)| found.contains(&minified(sql)));
-        let form = [Self::Present, Self::TextMarkers, Self::Unpacked, Self::Late1, Self::Early1]
-            .into_iter()
-            .find(fits);
-        form.ok_or_else(|| corrupt("the schema is corrupt"))
+        let stored_definitions: Vec<String> = db
+            .prepare("SELECT sql FROM main.sqlite_schema WHERE sql IS NOT NULL")?
+            .query_map([], |row| Ok(minified(row.get_ref(0)?.as_str()?)))?
+            .collect::<Result<_, _>>()?;
+
+        for schema in [Self::Present, Self::TextMarkers, Self::Unpacked, Self::Late1, Self::Early1] {
+            if schema.tables().iter().all(|table| stored_definitions.contains(&minified(&table.sql))) {
+                return Ok(schema);
+            }
+        }
+        Err(corrupt("the schema is corrupt"))
     }
 
     /// The statements, as the releases with this schema store them.
@@ -79,12 +82,22 @@ impl Form {
     }
 
     /// The name and the statement of each table.
-    fn tables(self) -> Vec<(String, String)> {
-        let table = |sql: &str| {
-            let name = sql.strip_prefix("CREATE TABLE ")?.split([' ', '(']).next()?;
-            Some((name.to_owned(), sql.to_owned()))
-        };
-        self.sql().split(';').map(str::trim).filter_map(table).collect()
+    fn tables(self) -> Vec<TableDefinition> {
+        self.sql().split(';').map(str::trim).filter_map(TableDefinition::parse).collect()
+    }
+}
+
+/// A `CREATE TABLE` statement.
+struct TableDefinition {
+    name: String,
+    sql: String,
+}
+
+impl TableDefinition {
+    /// Returns `None` for any other statement.
+    fn parse(sql: &str) -> Option<Self> {
+        let name = sql.strip_prefix("CREATE TABLE ")?.split([' ', '(']).next()?;
+        Some(Self { name: name.to_owned(), sql: sql.to_owned() })
     }
 }
 
@@ -116,7 +129,8 @@ fn without_comments(sql: &str) -> String {
 
 /// Checks that `db` has the tables of this release or of an earlier one.
 pub(crate) fn check_tables(db: &Connection) -> Result<(), rusqlite::Error> {
-    Form::of(db).map(drop)
+    Form::of(db)?;
+    Ok(())
 }
 
 /// Brings a new or an old file to [`VERSION`].
@@ -124,31 +138,37 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
     let version: i32 = db.pragma_query_value(None, "user_version", |row| row.get(0))?;
     if version > VERSION {
         // `file::header` does not see a version that is only in the write-ahead log.
-        let text = format!("the file has schema version {version}; reinstall the newer release");
-        return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_ERROR), Some(text)));
+        let message = format!("the file has schema version {version}; reinstall the newer release");
+        return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_ERROR), Some(message)));
     }
-    if version == 0 {
+
+    let is_new_file = version == 0;
+    if is_new_file {
         // This must be set before the first table is created.
         db.pragma_update(None, "auto_vacuum", "INCREMENTAL")?;
     }
     db.pragma_update(None, "temp_store", "MEMORY")?;
+
     let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    if version == 0 {
+    if is_new_file {
         tx.execute_batch(&Form::Present.sql())?;
     }
-    let form = Form::of(&tx)?;
-    match form {
-        Form::Early1 | Form::Late1 => upgrade_version_1(&tx, form)?,
+
+    let schema = Form::of(&tx)?;
+    match schema {
+        Form::Early1 | Form::Late1 => upgrade_version_1(&tx, schema)?,
         Form::Unpacked | Form::TextMarkers => define_tables(&tx, Form::Present)?,
         Form::Present => {}
     }
-    if form != Form::Present {
+    if schema != Form::Present {
         format_4::upgrade(&tx)?;
     }
+
     tx.pragma_update(None, "application_id", APPLICATION_ID)?;
     tx.pragma_update(None, "user_version", VERSION)?;
     tx.commit()?;
-    if form != Form::Present {
+
+    if schema != Form::Present {
         // An earlier release leaves the file alone only once the version is in the main database file. If the disk is
         // too full now, the next checkpoint writes it.
         drop(checkpoint(db, "TRUNCATE"));
@@ -161,9 +181,10 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
     Ok(())
 }
 
-fn upgrade_version_1(tx: &Connection, form: Form) -> Result<(), rusqlite::Error> {
-    let records = records::convert(tx, form)?;
-    if form == Form::Early1 {
+fn upgrade_version_1(tx: &Connection, schema: Form) -> Result<(), rusqlite::Error> {
+    let records = records::convert(tx, schema)?;
+
+    if schema == Form::Early1 {
         make_early_tables(tx, &["link", "owner"])?;
         fill_early_tables(tx)?;
         // In a new file, the root pages of these two tables belong to other tables.
@@ -174,8 +195,10 @@ fn upgrade_version_1(tx: &Connection, form: Form) -> Result<(), rusqlite::Error>
     } else {
         tx.execute("DELETE FROM seen", [])?;
     }
+
     define_tables(tx, Form::Present)?;
-    if form == Form::Early1 {
+
+    if schema == Form::Early1 {
         for table in ["link", "owner", "reject"] {
             tx.execute_batch(&format!(
                 "INSERT INTO main.{table} SELECT * FROM temp.{table}; DROP TABLE temp.{table}"
@@ -187,36 +210,44 @@ fn upgrade_version_1(tx: &Connection, form: Form) -> Result<(), rusqlite::Error>
 
 /// Updates each table definition and creates the missing tables. A non-empty table only gains or loses trailing NULL
 /// columns, so no row changes. See "Making Other Kinds Of Table Schema Changes" in SQLite's manual.
-fn define_tables(tx: &Connection, form: Form) -> Result<(), rusqlite::Error> {
+fn define_tables(tx: &Connection, schema: Form) -> Result<(), rusqlite::Error> {
     let cookie: i32 = tx.pragma_query_value(None, "schema_version", |row| row.get(0))?;
     tx.pragma_update(None, "writable_schema", "ON")?;
-    let mut missing = Vec::new();
-    for (name, sql) in form.tables() {
-        if tx.execute("UPDATE main.sqlite_schema SET sql = ?2 WHERE name = ?1", [&name, &sql])? == 0 {
-            missing.push(sql);
+
+    let mut missing_tables = Vec::new();
+    for TableDefinition { name, sql } in schema.tables() {
+        let updated_rows =
+            tx.execute("UPDATE main.sqlite_schema SET sql = ?2 WHERE name = ?1", [&name, &sql])?;
+        if updated_rows == 0 {
+            missing_tables.push(sql);
         }
     }
+
     tx.pragma_update(None, "schema_version", cookie.wrapping_add(1))?;
     tx.pragma_update(None, "writable_schema", "RESET")?;
-    missing.iter().try_for_each(|sql| tx.execute_batch(sql))
+
+    for sql in &missing_tables {
+        tx.execute_batch(sql)?;
+    }
+    Ok(())
 }
 
 /// Lets `db` read an old file with the current schema, except for its sequence number records. Temporary tables and
 /// views shadow the stored tables, so the file does not change.
 pub(crate) fn read_as_present(db: &Connection) -> Result<(), rusqlite::Error> {
     db.pragma_update(None, "temp_store", "MEMORY")?;
-    let form = Form::of(db)?;
-    if form == Form::Present {
+    let schema = Form::of(db)?;
+    if schema == Form::Present {
         return Ok(());
     }
 
-    if form != Form::TextMarkers {
+    if schema != Form::TextMarkers {
         db.execute_batch(UNPACKED_BATCHES)?;
     }
     make_early_tables(db, &["evicted"])?;
-    format_4::create_views(db, form)?;
+    format_4::create_views(db, schema)?;
 
-    if form == Form::Early1 {
+    if schema == Form::Early1 {
         make_early_tables(db, &["link", "owner", "loss", "outage", "lost", "salvage"])?;
         fill_early_tables(db)?;
     }
@@ -225,24 +256,32 @@ pub(crate) fn read_as_present(db: &Connection) -> Result<(), rusqlite::Error> {
 
 /// Creates temporary versions of the named tables with the current schema.
 fn make_early_tables(db: &Connection, names: &[&str]) -> Result<(), rusqlite::Error> {
-    let mut tables = Form::Present.tables().into_iter().filter(|(name, _)| names.contains(&name.as_str()));
-    tables.try_for_each(|(_, sql)| db.execute_batch(&sql.replacen("TABLE", "TEMP TABLE", 1)))
+    for table in Form::Present.tables() {
+        if names.contains(&table.name.as_str()) {
+            db.execute_batch(&table.sql.replacen("TABLE", "TEMP TABLE", 1))?;
+        }
+    }
+    Ok(())
 }
 
 /// Fills the temporary `link` and `owner` tables. The first steps matter most to a salvage, so they read the fewest
 /// pages.
 fn fill_early_tables(db: &Connection) -> Result<(), rusqlite::Error> {
     db.execute("INSERT INTO temp.owner VALUES (?1, '', 0)", [MAGIC])?;
-    [EARLY_LINKS, EARLY_QUEUES, EARLY_OWNER].into_iter().try_for_each(|sql| db.execute_batch(sql))
+    db.execute_batch(EARLY_LINKS)?;
+    db.execute_batch(EARLY_QUEUES)?;
+    db.execute_batch(EARLY_OWNER)
 }
 
-/// Copies the sequence number records from the corrupt version 1 file `from`. Returns whether they were readable, or
+/// Copies the sequence number records from a corrupt version 1 file. Returns whether they were readable, or
 /// `None` for any other version.
 pub(crate) fn copy_old_records(
-    from: &Connection,
-    into: &Connection,
+    corrupt_db: &Connection,
+    tx: &Connection,
 ) -> Result<Option<bool>, rusqlite::Error> {
-    let Ok(form @ (Form::Early1 | Form::Late1)) = Form::of(from) else { return Ok(None) };
-    let Ok(records) = records::convert(from, form) else { return Ok(Some(false)) };
-    records::copy(&records, into).map(|()| Some(true))
+    let Ok(schema @ (Form::Early1 | Form::Late1)) = Form::of(corrupt_db) else { return Ok(None) };
+    let Ok(records) = records::convert(corrupt_db, schema) else { return Ok(Some(false)) };
+
+    records::copy(&records, tx)?;
+    Ok(Some(true))
 }

@@ -36,21 +36,31 @@ impl Names {
         node: &str,
         epochs: impl Iterator<Item = Epoch>,
     ) -> Result<Self, rusqlite::Error> {
-        let queues = queues.map(|queue| queue_row(db, queue)).collect::<Result<_, _>>()?;
+        let mut queue_ids = Vec::new();
+        for queue in queues {
+            queue_ids.push(queue_row(db, queue)?);
+        }
+
         // Finding the epochs that a backlog refers to is slow, so `Self::sweep` handles that case later.
         db.execute(
             "DELETE FROM identity WHERE NOT EXISTS (SELECT 1 FROM batch) AND NOT EXISTS (SELECT 1 FROM salvage)",
             [],
         )?;
         db.execute("UPDATE owner SET node = ?1 WHERE node <> ?1", [node])?;
+
         // The rows exist already if a corrupt file was replaced while the agent ran.
-        let own = epochs.map(|epoch| Self::row_of(db, node, epoch)).collect::<Result<_, _>>()?;
-        Ok(Self { queues, own, known: HashMap::new(), sweep: IdentitySweep::default() })
+        let mut own_ids = Vec::new();
+        for epoch in epochs {
+            own_ids.push(Self::row_of(db, node, epoch)?);
+        }
+
+        Ok(Self { queues: queue_ids, own: own_ids, known: HashMap::new(), sweep: IdentitySweep::default() })
     }
 
     /// Runs one step of deleting the identities that no batch refers to.
     pub(crate) fn sweep(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
-        if self.sweep.step(db, self.own[0])? {
+        let has_deleted_rows = self.sweep.step(db, self.own[0])?;
+        if has_deleted_rows {
             // Clear the cache, because new identities reuse the deleted ids.
             self.known = HashMap::new();
         }
@@ -60,25 +70,27 @@ impl Names {
     /// Finds or creates the `identity` row for an origin and epoch. The result is not cached, because the transaction
     /// that creates it may fail.
     pub(crate) fn row_of(db: &Connection, origin: &str, epoch: Epoch) -> Result<i64, rusqlite::Error> {
-        let find = "SELECT id FROM identity WHERE origin = ?1 AND epoch = ?2";
-        let found =
-            db.prepare_cached(find)?.query_row(params![origin, epoch.0], |row| row.get(0)).optional()?;
-        if let Some(row) = found {
-            return Ok(row);
+        let sql = "SELECT id FROM identity WHERE origin = ?1 AND epoch = ?2";
+        let existing_id =
+            db.prepare_cached(sql)?.query_row(params![origin, epoch.0], |row| row.get(0)).optional()?;
+        if let Some(id) = existing_id {
+            return Ok(id);
         }
+
         db.execute("INSERT INTO identity (origin, epoch) VALUES (?1, ?2)", params![origin, epoch.0])?;
         Ok(db.last_insert_rowid())
     }
 
     /// The origin and the epoch of a row of `identity`.
-    pub(crate) fn identity(&mut self, db: &Connection, row: i64) -> Result<OriginEpoch, rusqlite::Error> {
-        if let Some(known) = self.known.get(&row) {
-            return Ok(known.clone());
+    pub(crate) fn identity(&mut self, db: &Connection, id: i64) -> Result<OriginEpoch, rusqlite::Error> {
+        if let Some(identity) = self.known.get(&id) {
+            return Ok(identity.clone());
         }
-        let identity = db.query_row("SELECT origin, epoch FROM identity WHERE id = ?1", [row], |found| {
-            Ok(OriginEpoch { origin: found.get::<_, String>(0)?.into(), epoch: Epoch(found.get(1)?) })
+
+        let identity = db.query_row("SELECT origin, epoch FROM identity WHERE id = ?1", [id], |row| {
+            Ok(OriginEpoch { origin: row.get::<_, String>(0)?.into(), epoch: Epoch(row.get(1)?) })
         })?;
-        self.known.insert(row, identity.clone());
+        self.known.insert(id, identity.clone());
         Ok(identity)
     }
 }

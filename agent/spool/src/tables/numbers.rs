@@ -41,12 +41,17 @@ pub struct EpochTimes {
 impl NumberAccount {
     /// The time up to which the records of received batches may be missing because their whole epoch was evicted.
     pub fn forgotten_until(&self, epoch: &str, origin: Option<&str>) -> Option<Wall> {
-        match (self.epochs.get(epoch), origin) {
-            (Some(times), _) => times.forgotten_ms,
-            (None, Some(origin)) => {
-                self.forgotten_ms.get(origin).max(self.forgotten_ms.get(seen::ANY_ORIGIN)).copied()
-            }
-            (None, None) => self.forgotten_ms.values().max().copied(),
+        if let Some(times) = self.epochs.get(epoch) {
+            return times.forgotten_ms;
+        }
+
+        match origin {
+            Some(origin) => [origin, seen::ANY_ORIGIN]
+                .into_iter()
+                .filter_map(|name| self.forgotten_ms.get(name))
+                .max()
+                .copied(),
+            None => self.forgotten_ms.values().max().copied(),
         }
     }
 }
@@ -56,36 +61,52 @@ pub type EpochNumbers = BTreeMap<String, Vec<Chunks>>;
 
 /// Reads all records in one transaction.
 pub(crate) fn read(db: &Connection) -> Result<NumberAccount, rusqlite::Error> {
-    let read = db.unchecked_transaction()?;
+    let tx = db.unchecked_transaction()?;
+
     let mut records: BTreeMap<String, EpochNumbers> = BTreeMap::new();
-    seen::each_row(&read, |record, epoch, chunks| {
-        let record = records.entry(record).or_default();
+    seen::each_row(&tx, |name, epoch, chunks| {
+        let record = records.entry(name).or_default();
         record.entry(public_name(epoch)).or_default().push(chunks);
     })?;
-    let is_salvaging = progress::any(&read)?;
-    let lost = collect(read.prepare("SELECT epoch, seq FROM lost")?.query([])?)?;
-    records.insert(Record::Lost.to_string(), by_epoch(lost, |epoch| Some(Epoch(epoch))));
-    let mut identities = read.prepare("SELECT id, epoch FROM identity")?;
-    let identities = identities.query_map([], |row| Ok((row.get(0)?, Epoch(row.get(1)?))))?;
-    let identities: HashMap<i64, Epoch> = identities.collect::<Result<_, _>>()?;
-    let kept = collect(read.prepare("SELECT identity, seq FROM batch")?.query([])?)?;
-    let mut epochs =
-        read.prepare("SELECT epoch, min(first_ms), max(forgotten_ms) FROM seen GROUP BY epoch")?;
-    let epochs = epochs.query_map([], |row| {
-        Ok((
-            public_name(Epoch(row.get(0)?)),
-            EpochTimes { first_ms: optional_time(row, 1)?, forgotten_ms: optional_time(row, 2)? },
-        ))
-    })?;
-    let mut forgotten = read.prepare("SELECT origin, until_ms FROM forgotten")?;
-    let forgotten = forgotten.query_map([], |row| Ok((row.get(0)?, Wall(row.get(1)?))))?;
+    let is_salvaging = progress::any(&tx)?;
+
+    let lost_chunks = collect(tx.prepare("SELECT epoch, seq FROM lost")?.query([])?)?;
+    records.insert(Record::Lost.to_string(), by_epoch(lost_chunks, |epoch| Some(Epoch(epoch))));
+
     Ok(NumberAccount {
-        epochs: epochs.collect::<Result<_, _>>()?,
-        forgotten_ms: forgotten.collect::<Result<_, _>>()?,
         is_salvaging,
-        kept: by_epoch(kept, |id: i64| identities.get(&id).copied()),
         records,
+        kept: read_stored_seqs(&tx)?,
+        epochs: read_epoch_times(&tx)?,
+        forgotten_ms: read_eviction_times(&tx)?,
     })
+}
+
+/// The sequence numbers of the batches that are in the spool.
+fn read_stored_seqs(tx: &Connection) -> Result<EpochNumbers, rusqlite::Error> {
+    let epochs_by_identity: HashMap<i64, Epoch> = tx
+        .prepare("SELECT id, epoch FROM identity")?
+        .query_map([], |row| Ok((row.get(0)?, Epoch(row.get(1)?))))?
+        .collect::<Result<_, _>>()?;
+
+    let chunks = collect(tx.prepare("SELECT identity, seq FROM batch")?.query([])?)?;
+    Ok(by_epoch(chunks, |identity: i64| epochs_by_identity.get(&identity).copied()))
+}
+
+fn read_epoch_times(tx: &Connection) -> Result<BTreeMap<String, EpochTimes>, rusqlite::Error> {
+    let mut statement =
+        tx.prepare("SELECT epoch, min(first_ms), max(forgotten_ms) FROM seen GROUP BY epoch")?;
+    let epochs = statement.query_map([], |row| {
+        let name = public_name(Epoch(row.get(0)?));
+        let times = EpochTimes { first_ms: optional_time(row, 1)?, forgotten_ms: optional_time(row, 2)? };
+        Ok((name, times))
+    })?;
+    epochs.collect()
+}
+
+fn read_eviction_times(tx: &Connection) -> Result<BTreeMap<String, Wall>, rusqlite::Error> {
+    let mut statement = tx.prepare("SELECT origin, until_ms FROM forgotten")?;
+    statement.query_map([], |row| Ok((row.get(0)?, Wall(row.get(1)?))))?.collect()
 }
 
 /// Collects (key, sequence number) rows into chunks.
@@ -94,17 +115,21 @@ fn collect<K: rusqlite::types::FromSql + Ord + Copy>(
 ) -> Result<BTreeMap<(K, u64), Chunks>, rusqlite::Error> {
     let mut chunks = BTreeMap::new();
     while let Some(row) = rows.next()? {
-        let (key, seq) = (row.get(0)?, row.get(1)?);
+        let key = row.get(0)?;
+        let seq = row.get(1)?;
         let chunk = Chunks::of(seq);
         chunks.entry((key, chunk)).or_insert_with(|| Chunks::empty(chunk)).insert(seq);
     }
     Ok(chunks)
 }
 
-fn by_epoch<K>(chunks: BTreeMap<(K, u64), Chunks>, epoch: impl Fn(K) -> Option<Epoch>) -> EpochNumbers {
+fn by_epoch<K>(
+    chunks_by_key: BTreeMap<(K, u64), Chunks>,
+    find_epoch: impl Fn(K) -> Option<Epoch>,
+) -> EpochNumbers {
     let mut numbers = EpochNumbers::new();
-    for ((key, _), chunks) in chunks {
-        if let Some(epoch) = epoch(key) {
+    for ((key, _), chunks) in chunks_by_key {
+        if let Some(epoch) = find_epoch(key) {
             numbers.entry(public_name(epoch)).or_default().push(chunks);
         }
     }

@@ -29,14 +29,14 @@ pub struct Outage<Time = Wall> {
 
 impl<Time: Copy> Outage<Time> {
     /// Converts the timestamps to another clock.
-    pub fn map<Other>(&self, time: impl Fn(Time) -> Other) -> Outage<Other> {
+    pub fn map<Other>(&self, convert: impl Fn(Time) -> Other) -> Outage<Other> {
         Outage {
             link: self.link.clone(),
             state: self.state.clone(),
             error: self.error.clone(),
-            began_ms: time(self.began_ms),
-            ended_ms: self.ended_ms.map(&time),
-            drained_ms: self.drained_ms.map(&time),
+            began_ms: convert(self.began_ms),
+            ended_ms: self.ended_ms.map(&convert),
+            drained_ms: self.drained_ms.map(&convert),
             waited_lines: self.waited_lines,
         }
     }
@@ -45,24 +45,27 @@ impl<Time: Copy> Outage<Time> {
 /// Inserts or replaces outages. `outages` must include every undrained outage of the links that it mentions, because a
 /// clock step changes the timestamps that identify them.
 pub(crate) fn write(tx: &Connection, outages: &[Outage]) -> Result<(), rusqlite::Error> {
-    for it in outages {
-        tx.execute("DELETE FROM outage WHERE link = ?1 AND drained_ms IS NULL", [&it.link])?;
+    for outage in outages {
+        tx.execute("DELETE FROM outage WHERE link = ?1 AND drained_ms IS NULL", [&outage.link])?;
     }
-    let mut write = tx.prepare_cached(
+
+    let mut insert = tx.prepare_cached(
         "INSERT OR REPLACE INTO outage (link, began_ms, ended_ms, drained_ms, state, error, waited)
          VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)",
     )?;
-    for it in outages.iter().map(|it| it.map(|time| time.0)) {
-        write.execute((
-            it.link,
-            it.began_ms,
-            it.ended_ms,
-            it.drained_ms,
-            it.state,
-            it.error,
-            it.waited_lines,
+    for outage in outages {
+        let outage = outage.map(|time| time.0);
+        insert.execute((
+            outage.link,
+            outage.began_ms,
+            outage.ended_ms,
+            outage.drained_ms,
+            outage.state,
+            outage.error,
+            outage.waited_lines,
         ))?;
     }
+
     tx.execute(
         "DELETE FROM outage
          WHERE began_ms <= (SELECT began_ms FROM outage ORDER BY began_ms DESC LIMIT 1 OFFSET ?1)",

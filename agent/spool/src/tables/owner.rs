@@ -6,12 +6,14 @@ use crate::ids::BatchId;
 
 /// Records that the clock jumped after batch `last`.
 pub(crate) fn note_clock_jump(db: &Connection, last: BatchId) -> Result<(), rusqlite::Error> {
-    db.execute("UPDATE owner SET clock_jump = ?1", [last]).map(drop)
+    db.execute("UPDATE owner SET clock_jump = ?1", [last])?;
+    Ok(())
 }
 
 /// Clamps the clock jump marker to the existing batches, because ids are reused after an empty spool is opened.
 pub(crate) fn bound_clock_jump(db: &Connection, last: BatchId) -> Result<(), rusqlite::Error> {
-    db.execute("UPDATE owner SET clock_jump = min(clock_jump, ?1)", [last]).map(drop)
+    db.execute("UPDATE owner SET clock_jump = min(clock_jump, ?1)", [last])?;
+    Ok(())
 }
 
 /// The node that owns the spool.

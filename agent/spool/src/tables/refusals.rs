@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use forwarder::Wall;
 use forwarder::sink::prometheus::SampleFault;
-use rusqlite::Connection;
+use rusqlite::{Connection, Row};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -17,6 +17,8 @@ use crate::tables::sql::sql;
 const SUMS_MAX: usize = 100;
 /// Cache lifetime per set-aside batch. The query reads every row, so this limits it to about 2% of the time.
 const KEPT_FOR_EACH: Duration = Duration::from_micros(100);
+/// The cache lifetime is this many times longer while the set-aside amount does not change.
+const UNCHANGED_TTL_FACTOR: u32 = 100;
 
 const SUMS: &str = sql!("
     SELECT reason, coalesce(substr(hops, 1, instr(hops || ',', ',') - 1), origin) AS site,
@@ -42,26 +44,51 @@ pub struct Refusal {
 
 /// The rejections for `link`, largest first.
 pub(crate) fn read(db: &Connection, link: LinkId) -> Result<Vec<Refusal>, rusqlite::Error> {
-    let mut sums = db.prepare_cached(SUMS)?;
-    let sums = sums.query_map([link], |row| {
-        let fault = row.get_ref(0)?.as_str_or_null()?.and_then(SampleFault::of_reason);
-        let [earliest, latest] =
-            [row.get(3)?, row.get(4)?].map(|seconds: i64| Wall(seconds.saturating_mul(1000)));
-        let (site, lines) = (row.get(1)?, row.get(2)?);
-        Ok(fault.map(|fault| Refusal {
-            site,
-            reason: fault.name().to_owned(),
-            lines,
-            first_ms: earliest,
-            last_ms: latest,
-        }))
-    })?;
-    sums.filter_map(Result::transpose).take(SUMS_MAX).collect()
+    let mut statement = db.prepare_cached(SUMS)?;
+    statement.query_map([link], summary_from_row)?.filter_map(Result::transpose).take(SUMS_MAX).collect()
 }
 
-/// Caches each link's summaries, with the set-aside amount and the time when they were computed.
+/// Returns `None` if the batches were set aside for another reason than rejected samples.
+fn summary_from_row(row: &Row<'_>) -> Result<Option<Refusal>, rusqlite::Error> {
+    let reason = row.get_ref(0)?.as_str_or_null()?;
+    let first_seconds: i64 = row.get(3)?;
+    let last_seconds: i64 = row.get(4)?;
+    let site = row.get(1)?;
+    let lines = row.get(2)?;
+
+    let Some(error) = reason.and_then(SampleFault::of_reason) else { return Ok(None) };
+    Ok(Some(Refusal {
+        site,
+        reason: error.name().to_owned(),
+        lines,
+        first_ms: Wall(first_seconds.saturating_mul(1000)),
+        last_ms: Wall(last_seconds.saturating_mul(1000)),
+    }))
+}
+
+/// Caches each link's summaries.
 #[derive(Debug, Default)]
-pub(crate) struct KnownRefusals(HashMap<LinkId, (Vec<Refusal>, Amount, Instant)>);
+pub(crate) struct KnownRefusals(HashMap<LinkId, CachedRejections>);
+
+#[derive(Debug)]
+struct CachedRejections {
+    summaries: Vec<Refusal>,
+    /// The amount that was set aside when the summaries were computed.
+    aside: Amount,
+    computed_at: Instant,
+}
+
+impl CachedRejections {
+    /// Whether the summaries may still be used, now that this amount is set `aside`.
+    fn is_fresh(&self, aside: Amount) -> bool {
+        let mut ttl = KEPT_FOR_EACH * u32::try_from(aside.batches).unwrap_or(0);
+        // Refresh even if the amount is unchanged, because a retry may be rejected for a different reason.
+        if self.aside == aside {
+            ttl *= UNCHANGED_TTL_FACTOR;
+        }
+        self.computed_at.elapsed() < ttl
+    }
+}
 
 impl KnownRefusals {
     /// A cached [`read`] for a link with this amount set `aside`. With many batches, the result may be slightly stale.
@@ -71,12 +98,15 @@ impl KnownRefusals {
         link: LinkId,
         aside: Amount,
     ) -> Result<Vec<Refusal>, rusqlite::Error> {
-        let kept_for = KEPT_FOR_EACH * u32::try_from(aside.batches).unwrap_or(0);
-        // Refresh even if the amount is unchanged, because a retry may be rejected for a different reason.
-        let kept_for = |then| if then == aside { 100 * kept_for } else { kept_for };
-        if self.0.get(&link).is_none_or(|(_, then, at)| at.elapsed() >= kept_for(*then)) {
-            self.0.insert(link, (read(db, link)?, aside, Instant::now()));
+        if let Some(entry) = self.0.get(&link)
+            && entry.is_fresh(aside)
+        {
+            return Ok(entry.summaries.clone());
         }
-        Ok(self.0[&link].0.clone())
+
+        let summaries = read(db, link)?;
+        let entry = CachedRejections { summaries: summaries.clone(), aside, computed_at: Instant::now() };
+        self.0.insert(link, entry);
+        Ok(summaries)
     }
 }

@@ -20,8 +20,9 @@ pub(crate) fn find_or_insert(
     lane: Lane,
     queue: &str,
 ) -> Result<RunId, rusqlite::Error> {
-    let mut find = tx.prepare_cached("SELECT id FROM run WHERE epoch = ?1 AND lane = ?2 ORDER BY id DESC")?;
-    if let Some(id) = find.query_row((run.0, lane as usize), |row| row.get(0)).optional()? {
+    let mut select =
+        tx.prepare_cached("SELECT id FROM run WHERE epoch = ?1 AND lane = ?2 ORDER BY id DESC")?;
+    if let Some(id) = select.query_row((run.0, lane as usize), |row| row.get(0)).optional()? {
         return Ok(RunId(id));
     }
 
@@ -32,8 +33,8 @@ pub(crate) fn find_or_insert(
 
 /// Whether the messages of `run` went to the broker's `queue`.
 pub(crate) fn was_sent_to(db: &Connection, run: Epoch, queue: &str) -> Result<bool, rusqlite::Error> {
-    let mut find = db.prepare_cached("SELECT 1 FROM run WHERE epoch = ?1 AND destination = ?2")?;
-    find.exists((run.0, crc32c(queue.as_bytes())))
+    let mut select = db.prepare_cached("SELECT 1 FROM run WHERE epoch = ?1 AND destination = ?2")?;
+    select.exists((run.0, crc32c(queue.as_bytes())))
 }
 
 /// All stored runs.
@@ -48,5 +49,6 @@ pub(crate) fn trim(tx: &Connection) -> Result<(), rusqlite::Error> {
              SELECT run FROM link CROSS JOIN delivery WHERE link = link.id AND state = " UNACKNOWLEDGED "
              UNION SELECT run FROM evicted)"
     );
-    tx.execute(sql, [RECENT_ROWS]).map(drop)
+    tx.execute(sql, [RECENT_ROWS])?;
+    Ok(())
 }

@@ -20,15 +20,18 @@ pub(crate) fn insert(
     number: i64,
     segment: &Segment,
 ) -> Result<(), rusqlite::Error> {
+    let [first_id, _] = ids(block);
     let Segment { last, checksum, bytes } = segment;
     let sql = "INSERT INTO segment (id, last, checksum, bytes) VALUES (?1, ?2, ?3, ?4)";
-    tx.prepare_cached(sql)?.execute(params![ids(block)[0] + number, last, checksum, bytes]).map(drop)
+    tx.prepare_cached(sql)?.execute(params![first_id + number, last, checksum, bytes])?;
+    Ok(())
 }
 
 /// Reads segment `number` of a block, if it exists.
 pub(crate) fn read(db: &Connection, block: BatchId, number: i64) -> Result<Option<Segment>, rusqlite::Error> {
-    let mut read = db.prepare_cached("SELECT last, checksum, bytes FROM segment WHERE id = ?1")?;
-    let segment = read.query_row([ids(block)[0].saturating_add(number)], |row| {
+    let [first_id, _] = ids(block);
+    let mut statement = db.prepare_cached("SELECT last, checksum, bytes FROM segment WHERE id = ?1")?;
+    let segment = statement.query_row([first_id.saturating_add(number)], |row| {
         Ok(Segment { last: row.get(0)?, checksum: row.get(1)?, bytes: row.get(2)? })
     });
     segment.optional()
@@ -47,8 +50,9 @@ pub(crate) fn last_block(db: &Connection) -> Result<BatchId, rusqlite::Error> {
 
 /// The first block after `after`.
 pub(crate) fn next_block(db: &Connection, after: BatchId) -> Result<Option<BatchId>, rusqlite::Error> {
+    let [_, last_id] = ids(after);
     let sql = "SELECT min(id) / ?2 FROM segment WHERE id > ?1";
-    db.prepare_cached(sql)?.query_row([ids(after)[1], SEGMENTS_MAX], |row| row.get(0))
+    db.prepare_cached(sql)?.query_row([last_id, SEGMENTS_MAX], |row| row.get(0))
 }
 
 /// The size of a block in bytes.
@@ -59,18 +63,22 @@ pub(crate) fn bytes(db: &Connection, block: BatchId) -> Result<i64, rusqlite::Er
 
 /// The block at the head of each link's backlog and held batches, with the bytes of its deleted batches.
 pub(crate) fn spent(db: &Connection) -> Result<Vec<(BatchId, u64)>, rusqlite::Error> {
-    let next = sql!(
+    let head_blocks_sql = sql!(
         "SELECT DISTINCT block FROM link CROSS JOIN (VALUES (" WAITING "), (" HELD "), (" UNACKNOWLEDGED ")) CROSS JOIN batch
          WHERE block IS NOT NULL
          AND batch.id = (SELECT min(batch) FROM delivery WHERE link = link.id AND state = column1)"
     );
-    let left =
+    let live_bytes_sql =
         "SELECT CAST(total(stored_bytes) AS INTEGER) FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1";
-    let spent = |(block,): (BatchId,)| {
-        let left: i64 = db.query_row(left, params![block, last_batch(db, block)?], |row| row.get(0))?;
-        Ok((block, bytes(db, block)?.unsigned_abs().saturating_sub(left.unsigned_abs())))
-    };
-    all_rows(db, next, [])?.into_iter().map(spent).collect()
+
+    let mut blocks = Vec::new();
+    for (block,) in all_rows::<(BatchId,)>(db, head_blocks_sql, [])? {
+        let last = last_batch(db, block)?;
+        let live_bytes: i64 = db.query_row(live_bytes_sql, params![block, last], |row| row.get(0))?;
+        let dead_bytes = bytes(db, block)?.unsigned_abs().saturating_sub(live_bytes.unsigned_abs());
+        blocks.push((block, dead_bytes));
+    }
+    Ok(blocks)
 }
 
 /// The block of each compacted batch in a row range, and the batch's share of the block's bytes.
@@ -86,22 +94,32 @@ pub(crate) fn shares(
 /// Deletes a block if no batch refers to it. Returns whether the block is gone.
 pub(crate) fn delete_if_empty(tx: &Connection, block: BatchId) -> Result<bool, rusqlite::Error> {
     let Some(last) = last_batch(tx, block)? else { return Ok(true) };
+
     // The oldest batches are deleted first, so search from the newest.
     let sql = "SELECT 1 FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id DESC";
-    // Also look past `last`, because no checksum covers it.
-    let beyond =
-        "SELECT 1 FROM (SELECT block FROM batch WHERE id > ?2 ORDER BY id LIMIT 1024) WHERE block = ?1";
-    if tx.prepare_cached(sql)?.exists([block, last])? || tx.prepare_cached(beyond)?.exists([block, last])? {
+    if tx.prepare_cached(sql)?.exists([block, last])? {
         return Ok(false);
     }
-    tx.prepare_cached("DELETE FROM segment WHERE id BETWEEN ?1 AND ?2")?.execute(ids(block)).map(|_| true)
+
+    // Also look past `last`, because no checksum covers it.
+    let sql = "SELECT 1 FROM (SELECT block FROM batch WHERE id > ?2 ORDER BY id LIMIT 1024) WHERE block = ?1";
+    if tx.prepare_cached(sql)?.exists([block, last])? {
+        return Ok(false);
+    }
+
+    tx.prepare_cached("DELETE FROM segment WHERE id BETWEEN ?1 AND ?2")?.execute(ids(block))?;
+    Ok(true)
 }
 
 /// Copies a block from a corrupt file up to the first segment that cannot be read, unless `tx` has it already.
-pub(crate) fn copy(from: &Connection, tx: &Connection, block: BatchId) -> Result<(), rusqlite::Error> {
+pub(crate) fn copy(corrupt_db: &Connection, tx: &Connection, block: BatchId) -> Result<(), rusqlite::Error> {
     if last_batch(tx, block)?.is_some() {
         return Ok(());
     }
-    let readable = (0..SEGMENTS_MAX).map_while(|number| read(from, block, number).ok()?);
-    (0..).zip(readable).try_for_each(|(number, segment)| insert(tx, block, number, &segment))
+
+    for number in 0..SEGMENTS_MAX {
+        let Ok(Some(segment)) = read(corrupt_db, block, number) else { break };
+        insert(tx, block, number, &segment)?;
+    }
+    Ok(())
 }

@@ -61,9 +61,10 @@ pub(crate) fn bounds(
 
 /// The reasons for which batches of a link are set aside.
 pub(crate) fn reasons(db: &Connection, link: LinkId) -> Result<Vec<String>, rusqlite::Error> {
-    let mut reasons =
+    let mut statement =
         db.prepare(sql!("SELECT DISTINCT reason FROM delivery WHERE link = ?1 AND state = " ASIDE))?;
-    reasons.query_map([link], |row| row.get::<_, Option<String>>(0))?.filter_map(Result::transpose).collect()
+    let reasons = statement.query_map([link], |row| row.get::<_, Option<String>>(0))?;
+    reasons.filter_map(Result::transpose).collect()
 }
 
 /// The reasons for which batches in `rows` are set aside.

@@ -14,7 +14,7 @@ macro_rules! sql {
     (@ UNDELIVERED) => { sql!("(" WAITING ", " ASIDE ", " UNACKNOWLEDGED ")") };
     (@ ALL_STATES) => { sql!("(VALUES (" WAITING "), (" ASIDE "), (" HELD "), (" UNACKNOWLEDGED "))") };
     (@ $text:literal) => { $text };
-    ($($piece:tt)+) => { concat!($(sql!(@ $piece)),+) };
+    ($($fragment:tt)+) => { concat!($(sql!(@ $fragment)),+) };
 }
 pub(super) use sql;
 

@@ -74,15 +74,20 @@ pub(crate) struct Accounts(Vec<(String, Amount)>);
 
 impl Accounts {
     pub(crate) fn read(db: &Connection, link: LinkId) -> Result<Self, rusqlite::Error> {
-        let mut rows =
+        let mut statement =
             db.prepare_cached("SELECT reason, batches, lines, bytes FROM tally WHERE link = ?1")?;
-        let rows = rows.query_map([link], |row| Ok((row.get(0)?, Amount::read(row, 1)?)))?;
+        let rows = statement.query_map([link], |row| Ok((row.get(0)?, Amount::read(row, 1)?)))?;
         rows.collect::<Result<_, _>>().map(Self)
     }
 
     pub(crate) fn get(&self, account: Account) -> Amount {
-        let rows = self.0.iter().filter(|(name, _)| name == account.as_str());
-        rows.fold(Amount::default(), |sum, (_, amount)| sum.each(*amount, i64::saturating_add))
+        let mut total = Amount::default();
+        for (name, amount) in &self.0 {
+            if name == account.as_str() {
+                total = total.each(*amount, i64::saturating_add);
+            }
+        }
+        total
     }
 }
 
@@ -117,6 +122,7 @@ impl Tallies {
              ON CONFLICT (link, origin, reason) DO UPDATE SET
                  batches = batches + excluded.batches, lines = lines + excluded.lines, bytes = bytes + excluded.bytes",
         )?;
+
         for ((link, origin, account), amount) in &self.0 {
             let Amount { batches, lines, bytes } = amount;
             statement.execute(params![link, &**origin, account.as_str(), batches, lines, bytes])?;
@@ -134,23 +140,26 @@ pub(crate) fn moved_lines(db: &Connection) -> Result<i64, rusqlite::Error> {
 /// Folds the tallies of `origin` into the tallies of `node`, unless the spool still has batches from `origin`. The
 /// totals do not change.
 pub(crate) fn fold(tx: &Connection, origin: &str, node: &str) -> Result<(), rusqlite::Error> {
-    let kept = "SELECT 1 FROM tally WHERE origin = ?1
+    let has_batches_sql = "SELECT 1 FROM tally WHERE origin = ?1
         AND reason IN ('backlog', 'aside', 'held', 'unacknowledged') AND batches <> 0";
-    if origin == node || tx.prepare(kept)?.exists([origin])? {
+    if origin == node || tx.prepare(has_batches_sql)?.exists([origin])? {
         return Ok(());
     }
+
     tx.execute(
         "INSERT INTO tally SELECT link, ?2, reason, batches, lines, bytes FROM tally WHERE origin = ?1
          ON CONFLICT DO UPDATE SET
              batches = batches + excluded.batches, lines = lines + excluded.lines, bytes = bytes + excluded.bytes",
         [origin, node],
     )?;
-    tx.execute("DELETE FROM tally WHERE origin = ?1", [origin]).map(drop)
+    tx.execute("DELETE FROM tally WHERE origin = ?1", [origin])?;
+    Ok(())
 }
 
 /// Deletes the [`Account::Salvage`] accounts.
 pub(crate) fn clear_salvage(tx: &Connection) -> Result<(), rusqlite::Error> {
-    tx.execute("DELETE FROM tally WHERE reason = 'salvage'", []).map(drop)
+    tx.execute("DELETE FROM tally WHERE reason = 'salvage'", [])?;
+    Ok(())
 }
 
 /// Calls `visit` with the link, origin, account name and amount of every row.

@@ -63,7 +63,8 @@ pub(crate) fn hold(tx: &Connection, link: LinkId, id: BatchId, now: Wall) -> Res
              run = NULL, number = NULL, resends = NULL
          WHERE link = ?1 AND state = " UNACKNOWLEDGED " AND batch = ?2"
     );
-    tx.prepare_cached(sql)?.execute((link, id, now.0)).map(drop)
+    tx.prepare_cached(sql)?.execute((link, id, now.0))?;
+    Ok(())
 }
 
 /// Returns batch `id` to the backlog.
@@ -74,7 +75,8 @@ pub(crate) fn requeue(tx: &Connection, link: LinkId, id: BatchId) -> Result<(), 
              run = NULL, number = NULL, resends = coalesce(resends, 0) + 1
          WHERE link = ?1 AND state = " UNACKNOWLEDGED " AND batch = ?2"
     );
-    tx.prepare_cached(sql)?.execute((link, id)).map(drop)
+    tx.prepare_cached(sql)?.execute((link, id))?;
+    Ok(())
 }
 
 /// Up to `limit` unacknowledged batches among `rows`, oldest first.

@@ -99,8 +99,8 @@ pub(super) fn upgrade(tx: &Connection) -> Result<(), rusqlite::Error> {
 }
 
 /// Shows the deliveries, tallies and links of an old file with the columns that read-only commands need.
-pub(super) fn create_views(db: &Connection, form: Form) -> Result<(), rusqlite::Error> {
-    let confirmed_ms = if form == Form::Early1 { "NULL" } else { "confirmed_ms" };
+pub(super) fn create_views(db: &Connection, schema: Form) -> Result<(), rusqlite::Error> {
+    let confirmed_ms = if schema == Form::Early1 { "NULL" } else { "confirmed_ms" };
     let columns = format!("batch, reason, {confirmed_ms}, NULL, NULL, {}", replay_history());
     // Unlike a computed state, the union lets SQLite use the primary key.
     db.execute_batch(&format!(
@@ -113,7 +113,7 @@ pub(super) fn create_views(db: &Connection, form: Form) -> Result<(), rusqlite::
         corrections = tally_corrections(),
     ))?;
 
-    let settings = match form {
+    let settings = match schema {
         Form::Early1 => return Ok(()),
         Form::Late1 => "NULL AS patterns, NULL AS hold_ms, NULL AS inherited",
         _ => "patterns, hold_ms, inherited",
@@ -150,5 +150,5 @@ pub(crate) fn downgrade(db: &mut Connection) -> Result<(), rusqlite::Error> {
     tx.commit()?;
 
     // Earlier releases read the version from the main database file.
-    checkpoint(db, "TRUNCATE").map(drop)
+    checkpoint(db, "TRUNCATE")
 }

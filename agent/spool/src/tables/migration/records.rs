@@ -19,70 +19,93 @@ struct OldEpoch {
     records: Vec<Arc<str>>,
 }
 
-/// Returns an in-memory database with the records of `old` in the current format.
-pub(super) fn convert(old: &Connection, form: Form) -> Result<Connection, rusqlite::Error> {
-    let new = Connection::open_in_memory()?;
-    new.execute_batch(&Form::Present.sql())?;
-    let mut seen = SeenBatches::count(&new, u64::MAX)?;
-    let epochs = epochs(old, form)?;
+/// Returns an in-memory database with the records of `old_db` in the current format.
+pub(super) fn convert(old_db: &Connection, schema: Form) -> Result<Connection, rusqlite::Error> {
+    let new_db = Connection::open_in_memory()?;
+    new_db.execute_batch(&Form::Present.sql())?;
+    let mut seen = SeenBatches::count(&new_db, u64::MAX)?;
+    let epochs = epochs(old_db, schema)?;
+
     // Version 1 also evicts its eviction markers, and its early variant does not record batch outcomes.
-    let has_forgotten = epochs
+    let has_evictions = epochs
         .values()
         .flat_map(|epoch| &epoch.records)
         .any(|name| matches!(Record::of(name), Record::Forgotten(_)));
-    let lacks_ends = has_forgotten || form == Form::Early1;
-    let mut sources: BTreeMap<&str, Vec<(&Epoch, &OldEpoch)>> = BTreeMap::new();
-    for (epoch, of_epoch) in &epochs {
-        if let Some(source) = of_epoch.records.first().and_then(|record| Record::source_of(record)) {
-            sources.entry(source).or_default().push((epoch, of_epoch));
-        }
+    let lacks_outcomes = has_evictions || schema == Form::Early1;
+
+    let sources = group_by_source(&epochs);
+    let max_epochs = seen::epochs_max(sources.len());
+    let accepted_at = Period { first: Wall::EPOCH, last: seen::latest_possible(&new_db)? };
+    if has_evictions {
+        seen::note_forgotten(&new_db, seen::ANY_ORIGIN, accepted_at.last)?;
     }
-    let (epochs_max, until) = (seen::epochs_max(sources.len()), seen::latest_possible(&new)?);
-    if has_forgotten {
-        seen::note_forgotten(&new, seen::ANY_ORIGIN, until)?;
-    }
-    for (source, mut epochs) in sources {
-        epochs.sort_unstable_by_key(|(_, of_epoch)| of_epoch.grown);
-        let too_many = epochs.len().saturating_sub(epochs_max);
-        if too_many > 0 {
-            seen::note_forgotten(&new, source, until)?;
+
+    for (source, mut source_epochs) in sources {
+        source_epochs.sort_unstable_by_key(|(_, old_epoch)| old_epoch.grown);
+        let excess_epochs = source_epochs.len().saturating_sub(max_epochs);
+        if excess_epochs > 0 {
+            seen::note_forgotten(&new_db, source, accepted_at.last)?;
         }
-        for (epoch, of_epoch) in epochs.into_iter().skip(too_many) {
-            for record in &of_epoch.records {
-                let came = Record::source_of(record).is_some();
-                let mut names = vec![record.to_string()];
-                let was_taken = came && !matches!(Record::of(record), Record::Numbered(_));
-                names.extend(was_taken.then(|| Record::Unchecked.to_string()));
-                names.extend((came && lacks_ends).then(|| Record::Forgotten("").to_string()));
-                for chunks in rows(old, form, record, *epoch)? {
+
+        for (&epoch, old_epoch) in source_epochs.into_iter().skip(excess_epochs) {
+            for record in &old_epoch.records {
+                let names = converted_record_names(record, lacks_outcomes);
+                for chunks in rows(old_db, schema, record, epoch)? {
                     for name in &names {
-                        seen.add_chunks(
-                            &new,
-                            name,
-                            *epoch,
-                            &chunks,
-                            Period { first: Wall::EPOCH, last: until },
-                        )?;
+                        seen.add_chunks(&new_db, name, epoch, &chunks, accepted_at)?;
                     }
                 }
             }
         }
-        seen.trim(&new)?;
+        seen.trim(&new_db)?;
     }
-    Ok(new)
+    Ok(new_db)
 }
 
-fn epochs(old: &Connection, form: Form) -> Result<HashMap<Epoch, OldEpoch>, rusqlite::Error> {
-    let mut rows = old.prepare(match form {
+/// Groups the epochs by their source. Omits epochs whose records name no source.
+fn group_by_source(epochs: &HashMap<Epoch, OldEpoch>) -> BTreeMap<&str, Vec<(&Epoch, &OldEpoch)>> {
+    let mut sources: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (epoch, old_epoch) in epochs {
+        if let Some(source) = old_epoch.records.first().and_then(|record| Record::source_of(record)) {
+            sources.entry(source).or_default().push((epoch, old_epoch));
+        }
+    }
+    sources
+}
+
+/// The records that get the sequence numbers of `old_record`.
+fn converted_record_names(old_record: &str, lacks_outcomes: bool) -> Vec<String> {
+    let mut names = vec![old_record.to_owned()];
+    if Record::source_of(old_record).is_none() {
+        return names;
+    }
+
+    // Version 1 stored no checksums for the batches that it received.
+    let is_from_other_node = !matches!(Record::of(old_record), Record::Numbered(_));
+    if is_from_other_node {
+        names.push(Record::Unchecked.to_string());
+    }
+    if lacks_outcomes {
+        names.push(Record::Forgotten("").to_string());
+    }
+    names
+}
+
+fn epochs(old_db: &Connection, schema: Form) -> Result<HashMap<Epoch, OldEpoch>, rusqlite::Error> {
+    let mut statement = old_db.prepare(match schema {
         Form::Early1 => "SELECT origin, epoch, id FROM identity WHERE id IN (SELECT identity FROM seen)",
         _ => "SELECT record, epoch, max(grown) FROM seen GROUP BY record, epoch",
     })?;
-    let mut rows = rows.query([])?;
-    let (mut epochs, mut names) = (HashMap::<Epoch, OldEpoch>::new(), HashSet::<Arc<str>>::new());
+    let mut rows = statement.query([])?;
+
+    let mut epochs = HashMap::<Epoch, OldEpoch>::new();
+    let mut names = HashSet::<Arc<str>>::new();
     while let Some(row) = rows.next()? {
+        // Intern the names, because many epochs share each of them.
         let record: Arc<str> = row.get(0)?;
         let record = names.get(&record).cloned().unwrap_or(record);
         names.insert(Arc::clone(&record));
+
         let epoch = epochs.entry(Epoch(row.get(1)?)).or_default();
         if Record::source_of(&record).is_some() {
             epoch.grown = epoch.grown.max(row.get(2)?);
@@ -95,27 +118,36 @@ fn epochs(old: &Connection, form: Form) -> Result<HashMap<Epoch, OldEpoch>, rusq
 }
 
 /// The sequence numbers of one epoch in an old record, skipping corrupt rows.
-fn rows(old: &Connection, form: Form, record: &str, epoch: Epoch) -> Result<Vec<Chunks>, rusqlite::Error> {
-    if form == Form::Early1 {
-        let mut ranges = old.prepare_cached(
+fn rows(
+    old_db: &Connection,
+    schema: Form,
+    record: &str,
+    epoch: Epoch,
+) -> Result<Vec<Chunks>, rusqlite::Error> {
+    if schema == Form::Early1 {
+        let mut statement = old_db.prepare_cached(
             "SELECT first, last FROM seen WHERE identity = (SELECT id FROM identity WHERE origin = ?1 AND epoch = ?2)",
         )?;
-        let ranges = ranges.query_map(params![record, epoch.0], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        return Ok(Chunks::of_ranges(&ranges.collect::<Result<Vec<_>, _>>()?));
+        let ranges: Vec<_> = statement
+            .query_map(params![record, epoch.0], |row| Ok((row.get(0)?, row.get(1)?)))?
+            .collect::<Result<_, _>>()?;
+        return Ok(Chunks::of_ranges(&ranges));
     }
+
     let sql = "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2";
-    let mut rows = old.prepare_cached(sql)?;
-    rows.query_map(params![record, epoch.0], seen::read_chunks)?.filter_map(Result::transpose).collect()
+    let mut statement = old_db.prepare_cached(sql)?;
+    statement.query_map(params![record, epoch.0], seen::read_chunks)?.filter_map(Result::transpose).collect()
 }
 
-/// Copies converted records into the empty tables of `into`.
-pub(super) fn copy(converted: &Connection, into: &Connection) -> Result<(), rusqlite::Error> {
+/// Copies converted records into the empty tables of `tx`.
+pub(super) fn copy(converted_db: &Connection, tx: &Connection) -> Result<(), rusqlite::Error> {
     for table in ["seen", "forgotten"] {
-        let mut rows = converted.prepare(&format!("SELECT * FROM {table}"))?;
-        let columns = rows.column_count();
-        let mut insert =
-            into.prepare(&format!("INSERT INTO {table} VALUES ({})", vec!["?"; columns].join(", ")))?;
-        let mut rows = rows.query([])?;
+        let mut select = converted_db.prepare(&format!("SELECT * FROM {table}"))?;
+        let columns = select.column_count();
+        let placeholders = vec!["?"; columns].join(", ");
+        let mut insert = tx.prepare(&format!("INSERT INTO {table} VALUES ({placeholders})"))?;
+
+        let mut rows = select.query([])?;
         while let Some(row) = rows.next()? {
             let values = (0..columns).map(|column| row.get(column)).collect::<Result<Vec<Value>, _>>()?;
             insert.execute(params_from_iter(values))?;

@@ -17,10 +17,11 @@
 //!          acknowledgements and replay requests
 //! ```
 //!
-//! A reader is a consumer or a collecting agent. The batches themselves stay in the agent's spool, and an
-//! unacknowledged batch holds the watermark back.
+//! A reader is a consumer or a collecting agent, and the `reader` module connects its subscriptions to all three
+//! mechanisms. The batches themselves stay in the agent's spool, and an unacknowledged batch holds the watermark back.
 
 pub(crate) mod acks;
+pub(crate) mod reader;
 pub(crate) mod replay;
 pub(crate) mod watermark;
 

@@ -6,7 +6,9 @@ pub(crate) mod collect;
 pub(crate) mod consume;
 mod consumer_self_metrics;
 pub(crate) mod failover;
-pub(crate) mod inspector;
 mod sequences;
+pub(crate) mod subscriber;
 pub(crate) mod uplink;
-pub(crate) mod written;
+mod validator;
+
+pub(crate) use crate::delivery::reader::written;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use forwarder::sink::store::{Durable, Store, StoreError, StoreSink};
-use forwarder::source::subscription::{SubscriptionSettings, UNACKED_MAX};
+use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MAX};
 use forwarder::{Batch, Clock, Connect, LinkWatch, Retry, keep_fetching};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
@@ -15,11 +15,12 @@ use tokio_util::sync::CancellationToken;
 use topology::model::{Collect, Peer};
 
 use crate::delivery::DeliveryState;
+use crate::delivery::reader::{ReaderDeliveryObserver, ReaderRole};
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_hops;
 use crate::links::failover::Failover;
-use crate::links::inspector::Inspector;
-use crate::links::uplink::{PREFETCH, PREFETCH_MAX, Subscriber};
+use crate::links::subscriber::{PREFETCH, PREFETCH_MAX, Subscriber};
+use crate::links::validator::IntakeLineValidator;
 use crate::peers::Neighbours;
 use crate::users::TrustedPeer;
 
@@ -28,7 +29,8 @@ pub(crate) struct Collector {
     into: SpoolConnector,
     from: Collect,
     settings: SubscriptionSettings,
-    inspector: Inspector,
+    validator: Arc<IntakeLineValidator>,
+    observer: Arc<ReaderDeliveryObserver>,
 }
 
 impl Collector {
@@ -43,9 +45,18 @@ impl Collector {
         delivery: DeliveryState,
         clock: Clock,
     ) -> Self {
-        let upstream = (&*collect.from, &collect.upstream);
-        let inspector =
-            Inspector::new(upstream, intake.clone(), Input::Collect, neighbours, delivery, clock.clone());
+        let validator =
+            IntakeLineValidator::new(&collect.from, intake.clone(), Input::Collect, clock.clone());
+        let observer = ReaderDeliveryObserver::new(
+            &collect.from,
+            &collect.upstream,
+            ReaderRole::Collector,
+            intake.clone(),
+            neighbours,
+            delivery,
+            clock.clone(),
+        );
+
         let settings = SubscriptionSettings {
             queue: collect.queue.clone(),
             mesh: mesh.into(),
@@ -66,18 +77,26 @@ impl Collector {
             clock,
             chain: CommitChain::default(),
         });
-        Self { into, from: collect.clone(), settings, inspector }
+
+        Self {
+            into,
+            from: collect.clone(),
+            settings,
+            validator: Arc::new(validator),
+            observer: Arc::new(observer),
+        }
     }
 
     /// Collects until `stop`.
     pub(crate) async fn run(&self, watch: &LinkWatch, stop: CancellationToken) {
-        let Self { into, from, settings, inspector } = self;
-        let lanes = Subscriber::all(&from.upstream, &into.0.node, settings, inspector.clone(), from.pacing);
+        let Self { into, from, settings, validator, observer } = self;
+        let hooks = SubscriptionHooks { validator: validator.clone(), observer: observer.clone() };
+        let lanes = Subscriber::all(&from.upstream, &into.0.node, settings, &hooks, from.pacing);
         let fetching = lanes.into_iter().map(async |from| {
             let watch = from.watch(watch);
             keep_fetching(into.clone(), Retry::default(), from, Retry::default(), &watch, &stop).await;
         });
-        inspector
+        observer
             .acknowledge(join_all(fetching).map(drop), Failover::new(from.upstream.clone(), &into.0.node))
             .await;
     }
@@ -117,7 +136,7 @@ impl Store for SpoolStore {
             }
             None => {
                 let mut checked = Checked::default();
-                // The inspector has checked these lines.
+                // The validator has checked these lines.
                 line::check_accepted(&lines, self.clock.now_seconds(), &mut checked);
                 // `accept` would wait for free space if the spool had just filled up.
                 self.intake.take_in(Some(&self.chain), &self.from, &self.queue, &mut checked).await

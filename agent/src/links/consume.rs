@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use forwarder::sink::graphite::Tcp;
-use forwarder::source::subscription::{SubscriptionSettings, UNACKED_MAX};
-use forwarder::{Blame, Clock, Lane, LinkWatch, Retry, keep_pumping};
+use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MAX};
+use forwarder::{Blame, Clock, Connect, Lane, LinkWatch, Retry, Sink, keep_fetching, keep_pumping};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use line::Input;
@@ -22,16 +22,16 @@ use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, Database, ListedDatabase, WhenFull};
 
 use crate::delivery::DeliveryState;
+use crate::delivery::reader::written::WrittenBatches;
+use crate::delivery::reader::{ReaderDeliveryObserver, ReaderRole};
 use crate::delivery::replay::observer::RestartObserver;
 use crate::delivery::watermark::{FarEnd, Outlet};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
 use crate::links::failover::Failover;
-use crate::links::inspector::Inspector;
-use crate::links::uplink::{
-    Consume, DatabaseConnector, PREFETCH, PREFETCH_MAX, PrometheusUplink, Subscriber,
-};
-use crate::links::written::WrittenBatches;
+use crate::links::subscriber::{PREFETCH, PREFETCH_MAX, Subscriber};
+use crate::links::uplink::{DatabaseConnector, PrometheusUplink, SendJob};
+use crate::links::validator::IntakeLineValidator;
 use crate::peers::Neighbours;
 
 /// The size limit of a spool that holds only dead letters. They may use half of it.
@@ -74,9 +74,9 @@ impl Consuming {
             }
         }
         let Self { consumer, delivery, clock, .. } = self;
-        let (subscribers, inspector) = self.subscribers();
+        let (subscribers, observer) = self.subscribers();
         let lanes = join_all(subscribers.into_iter().map(|subscriber| self.fetch(subscriber, watch, stop)));
-        let lanes = inspector
+        let lanes = observer
             .acknowledge(lanes.map(drop), Failover::new(consumer.broker.clone(), &consumer.name))
             .map(Ok);
         let figures = consumer_self_metrics::keep_writing(consumer, &delivery.watermarks, watch, clock);
@@ -84,8 +84,8 @@ impl Consuming {
             .map(drop)
     }
 
-    /// The subscriptions to the queue, one for each lane, and the inspector that they share.
-    pub(crate) fn subscribers(&self) -> (Vec<Subscriber<Inspector>>, Inspector) {
+    /// The subscriptions to the queue, one for each lane, and the observer that they share.
+    pub(crate) fn subscribers(&self) -> (Vec<Subscriber>, Arc<ReaderDeliveryObserver>) {
         let Self { mesh, consumer, intake, neighbours, delivery, written, clock } = self;
         let settings = SubscriptionSettings {
             queue: consumer.queue.clone(),
@@ -97,20 +97,22 @@ impl Consuming {
             unacked_max: UNACKED_MAX,
             clock: clock.clone(),
         };
-        let upstream = (&*consumer.from, &consumer.broker);
-        let inspector = Inspector::new(
-            upstream,
+
+        let validator = IntakeLineValidator::new(&consumer.from, intake.clone(), Input::Queue, clock.clone());
+        let observer = Arc::new(ReaderDeliveryObserver::new(
+            &consumer.from,
+            &consumer.broker,
+            ReaderRole::Consumer(written.clone()),
             intake.clone(),
-            Input::Queue,
             neighbours.clone(),
             delivery.clone(),
             clock.clone(),
-        )
-        .skipping(written.clone());
-        (
-            Subscriber::all(&consumer.broker, &consumer.name, &settings, inspector.clone(), consumer.pacing),
-            inspector,
-        )
+        ));
+        let hooks = SubscriptionHooks { validator: Arc::new(validator), observer: observer.clone() };
+
+        let subscribers =
+            Subscriber::all(&consumer.broker, &consumer.name, &settings, &hooks, consumer.pacing);
+        (subscribers, observer)
     }
 
     /// Once Graphite has lost its cache, a batch that was written before is no longer a duplicate.
@@ -120,7 +122,7 @@ impl Consuming {
         self.delivery.replays.observer(name, Some(database), &self.clock, move || written.clear())
     }
 
-    async fn fetch(&self, subscriber: Subscriber<Inspector>, watch: &LinkWatch, stop: &CancellationToken) {
+    async fn fetch(&self, subscriber: Subscriber, watch: &LinkWatch, stop: &CancellationToken) {
         let Consumer { name, database, pacing, .. } = &self.consumer;
         let watch = subscriber.watch(watch);
         let connector = DatabaseConnector {
@@ -141,6 +143,22 @@ impl Consuming {
         let observer = self.intake.metrics().link_observer(REFUSED, "consumer");
         let watch = LinkWatch::new(REFUSED, self.clock.clone(), observer);
         Ok(keep_pumping(&mut source, uplink, Retry::default(), Blame::new(true), &watch, stop).await?)
+    }
+}
+
+/// Drains a subscription into the database until `stop`, as a consumer does.
+struct Consume {
+    subscriber: Subscriber,
+    watch: LinkWatch,
+    stop: CancellationToken,
+}
+
+impl SendJob for Consume {
+    type Output = ();
+
+    async fn run<C: Connect<Session: Sink> + Sync>(self, uplink: impl Fn() -> C + Send + Sync) {
+        keep_fetching(uplink(), Retry::default(), self.subscriber, Retry::default(), &self.watch, &self.stop)
+            .await;
     }
 }
 

@@ -17,8 +17,8 @@ use topology::model::{Consumer, Database, Upstream};
 use super::network::World;
 use crate::links::backlog_sender::BacklogSender;
 use crate::links::consume::Consuming;
-use crate::links::inspector::Inspector;
-use crate::links::uplink::{GraphiteUplink, Subscriber};
+use crate::links::subscriber::Subscriber;
+use crate::links::uplink::GraphiteUplink;
 
 /// Opens sessions with a simulated agent or broker.
 pub(super) trait Dial:
@@ -54,7 +54,7 @@ pub(super) async fn consume(
 ) {
     let Consumer { name, database, pacing, .. } = &consuming.consumer;
     let Database::Graphite(upstream) = database else { unreachable!("the topology has no other") };
-    let (subscribers, inspector) = consuming.subscribers();
+    let (subscribers, delivery_observer) = consuming.subscribers();
     let lanes = subscribers.into_iter().map(async |subscriber| {
         let observer = consuming.observer();
         let graphite = GraphiteUplink::new(
@@ -71,13 +71,13 @@ pub(super) async fn consume(
         let fetching = keep_fetching(graphite, Retry::default(), from, Retry::default(), &watch, &stop);
         observer.probe_during(fetching, &world).await;
     });
-    inspector.acknowledge(join_all(lanes).map(drop), dialler.clone()).await;
+    delivery_observer.acknowledge(join_all(lanes).map(drop), dialler.clone()).await;
 }
 
-struct Subscribing<D>(Subscriber<Inspector>, D);
+struct Subscribing<D>(Subscriber, D);
 
 impl<D: Dial> Connect for Subscribing<D> {
-    type Session = (Paced<Subscription<Inspector>>, BoxFuture<'static, DriverEnd>);
+    type Session = (Paced<Subscription>, BoxFuture<'static, DriverEnd>);
     type Error = HandshakeError;
 
     async fn connect(&mut self) -> Result<Self::Session, HandshakeError> {

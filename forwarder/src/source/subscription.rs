@@ -28,7 +28,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -37,22 +36,25 @@ use tokio::sync::mpsc::{self, error::SendError};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::batch::{Batch, Label, Lease, LeaseKey, Receipt};
-use crate::clock::{Clock, Period};
+use crate::batch::{Batch, Lease, LeaseKey, Receipt};
+use crate::clock::Clock;
 use crate::source::{Source, SourceEnd};
 use crate::stomp::Connection;
-use crate::wire::{Envelope, News, SendSeq, Waiting};
 
 mod batches;
 mod checker;
 mod credit;
 mod driver;
 mod duplicates;
+mod hooks;
 mod places;
 
 use batches::Batches;
 pub use driver::{ConnectionDriver, DriverEnd};
-pub use duplicates::BatchId;
+pub use hooks::{
+    BadLines, BatchId, DeliveryObserver, InspectError, Inspected, LineValidator, MessageGuard, Numbers,
+    SubscriptionHooks,
+};
 
 /// How long a message may stay unacknowledged. RabbitMQ disconnects a consumer that holds a message for 30 minutes, so
 /// a subscription returns it within 20.
@@ -78,98 +80,6 @@ pub struct SubscriptionSettings {
     pub unacked_max: Duration,
     /// Provides the ingest time for lines from ordinary producers.
     pub clock: Clock,
-}
-
-/// The result of checking a body.
-pub struct Inspected {
-    /// The valid lines, each terminated by LF, or the valid part of a remote write piece. Empty if nothing is valid.
-    pub lines: Bytes,
-    /// Saves the invalid lines. `None` if there are none to save.
-    pub bad_lines: Option<BadLines>,
-}
-
-/// Invalid lines that are being written to disk. Their message is acknowledged afterwards, which can take hours if the
-/// disk is full.
-pub struct BadLines {
-    /// The memory that the lines use until they are saved.
-    pub bytes: usize,
-    /// Completes once the lines are durable.
-    pub saved: BoxFuture<'static, Result<(), InspectError>>,
-}
-
-/// The invalid lines could not be saved durably, so their message must not be acknowledged.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct InspectError(pub String);
-
-/// The sequence numbers and metadata of a message from a node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Numbers {
-    /// The label of its batch.
-    pub label: Label,
-    /// Its parts, including duplicates. Empty if the [sink checks batches](Inspect::sink_checks_batches).
-    pub parts: Vec<BatchId>,
-    /// When its lines were accepted.
-    pub accepted_at: Period,
-    /// The number of its lines that are not duplicates.
-    pub lines: u64,
-    /// The backlog that the sender reported in this message.
-    pub waiting: Option<Waiting>,
-    /// Its send sequence number, if it came through a broker.
-    pub send_seq: Option<SendSeq>,
-}
-
-/// Lives as long as this node is working on a message.
-pub type MessageGuard = Box<dyn Send + Sync>;
-
-/// Validates received lines, and stores rejected lines as dead letters.
-pub trait Inspect: Send + Sync {
-    /// Validates each line of `body`. `sender` is a human-readable description of its source. `of_node` means that a
-    /// node has already accepted these lines.
-    fn inspect(&self, body: &[u8], sender: &str, of_node: bool) -> Inspected;
-
-    /// Whether the sink validates batches from nodes itself. The subscription then leases them unchanged, so that the
-    /// sink can deduplicate them by sequence number.
-    fn sink_checks_batches(&self) -> bool {
-        false
-    }
-
-    /// Whether [`Inspect::record`] has recorded this batch of `origin` before.
-    fn is_written(&self, _origin: &str, _batch: BatchId) -> bool {
-        false
-    }
-
-    /// Called when a batch from `origin` is skipped as a duplicate.
-    fn skipped(&self, _origin: &str) {}
-
-    /// Called when a broker delivers a message from an agent. The guard is dropped once the message is done or has
-    /// returned to the broker.
-    fn arrived(&self, _envelope: Envelope<'_>) -> Option<MessageGuard> {
-        None
-    }
-
-    /// Called when a batch with this label arrives. `news` describes its last hop.
-    fn heard(&self, _label: &Label, _news: News) {}
-
-    /// Called as soon as a watermark arrives, with its sender's `news`.
-    fn heard_with_watermark(&self, _watermark: &[u8], _news: News) {}
-
-    /// Called for a watermark once all earlier messages are done.
-    fn on_watermark(&self, _watermark: &[u8]) {}
-
-    /// Records a finished message. Its ACK waits for the future, which must complete within seconds.
-    fn record(&self, _numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
-        None
-    }
-
-    /// Stores a batch that the database currently rejects, for a later retry. Returns `None` if this node cannot store
-    /// it.
-    fn keep_for_later(&self, _batch: &Batch) -> Option<BoxFuture<'static, Result<(), InspectError>>> {
-        None
-    }
-
-    /// Stores a whole body as a dead letter, because it cannot be forwarded.
-    fn set_aside(&self, body: &[u8], reason: &str, sender: &str) -> BadLines;
 }
 
 /// Identifies a message to the driver.
@@ -217,11 +127,11 @@ impl Overrun {
 }
 
 /// The messages of one queue, leased as batches. Dropping it closes the session gracefully.
-pub struct Subscription<I> {
+pub struct Subscription {
     /// Each message with its batches. The list is empty if there is nothing to forward.
     checked: mpsc::Receiver<(MessageKey, Vec<Batch>)>,
     answers: mpsc::Sender<(MessageKey, Answer)>,
-    inspect: Arc<I>,
+    hooks: SubscriptionHooks,
     /// Whether the upstream is a Packetboat node.
     from_node: bool,
     batches: Batches,
@@ -231,13 +141,13 @@ pub struct Subscription<I> {
     _closing: DropGuard,
 }
 
-impl<I: Inspect> Subscription<I> {
+impl Subscription {
     /// Subscribes over an established session. No I/O happens until the driver runs.
     pub fn open<S: AsyncRead + AsyncWrite + Unpin>(
         connection: Connection<S>,
         settings: SubscriptionSettings,
-        inspect: Arc<I>,
-    ) -> (Self, ConnectionDriver<S, I>) {
+        hooks: SubscriptionHooks,
+    ) -> (Self, ConnectionDriver<S>) {
         let prefetch = usize::from(settings.prefetch.max(settings.prefetch_max).max(1));
         let (checked_in, checked_out) = mpsc::channel(prefetch);
         let (answers_in, answers_out) = mpsc::channel(prefetch);
@@ -245,7 +155,7 @@ impl<I: Inspect> Subscription<I> {
         let subscription = Self {
             checked: checked_out,
             answers: answers_in,
-            inspect: Arc::clone(&inspect),
+            hooks: hooks.clone(),
             from_node: connection.connected().is_node(),
             batches: Batches::new(settings.fresh_first),
             recording: FuturesUnordered::new(),
@@ -254,7 +164,7 @@ impl<I: Inspect> Subscription<I> {
         };
         (
             subscription,
-            ConnectionDriver::subscribe(connection, settings, inspect, checked_in, answers_out, shared),
+            ConnectionDriver::subscribe(connection, settings, hooks, checked_in, answers_out, shared),
         )
     }
 
@@ -302,7 +212,7 @@ impl<I: Inspect> Subscription<I> {
         if let (Answer::Taken, Some(numbers)) = (answer, orphans.get(&message))
             && !self.batches.has_batches_of(message)
         {
-            self.recording.extend(self.inspect.record(numbers.clone()));
+            self.recording.extend(self.hooks.observer.record_message(numbers.clone()));
         }
         // Each record starts immediately, but only the last receipt waits for them, so they share a group commit.
         let recorded = self.recording.by_ref().count();
@@ -316,7 +226,7 @@ impl<I: Inspect> Subscription<I> {
     }
 }
 
-impl<I: Inspect> Source for Subscription<I> {
+impl Source for Subscription {
     async fn lease(&mut self) -> Result<Lease, SourceEnd> {
         loop {
             if self.shared.overrun.fitting().is_some() {
@@ -388,13 +298,13 @@ impl<I: Inspect> Source for Subscription<I> {
             Some(label) => label.origin.to_string(),
             None => "a producer at the broker".to_owned(),
         };
-        let kept = self.inspect.set_aside(&lines, reason, &sender).saved.await;
+        let kept = self.hooks.validator.store_dead_letter(&lines, reason, &sender).saved.await;
         kept.map_err(|error| SourceEnd::Lost(error.to_string()))?;
         self.done(lease.end(), Answer::Taken).await
     }
 
     async fn put_off(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
-        let Some(kept) = self.inspect.keep_for_later(lease.batch()) else {
+        let Some(kept) = self.hooks.validator.store_for_retry(lease.batch()) else {
             return self.set_aside(lease, reason).await;
         };
         kept.await.map_err(|error| SourceEnd::Lost(error.to_string()))?;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use memchr::{memchr, memrchr};
 
 use super::duplicates::InFlight;
-use super::{BadLines, Inspect, MessageKey, Numbers};
+use super::{BadLines, MessageKey, Numbers, SubscriptionHooks};
 use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Encoding, Part};
 use crate::clock::Clock;
 use crate::remote_write;
@@ -37,8 +37,8 @@ pub(super) enum Outcome {
 }
 
 /// Checks the messages of one session.
-pub(super) struct MessageChecker<I> {
-    pub(super) inspect: Arc<I>,
+pub(super) struct MessageChecker {
+    pub(super) hooks: SubscriptionHooks,
     /// Whether the upstream is a Packetboat node.
     pub(super) from_node: bool,
     pub(super) mesh: Arc<str>,
@@ -51,7 +51,7 @@ pub(super) struct MessageChecker<I> {
     pub(super) has_warned_of_later: bool,
 }
 
-impl<I: Inspect> MessageChecker<I> {
+impl MessageChecker {
     /// Checks the message `key`.
     pub(super) fn check(&mut self, key: MessageKey, message: &Message) -> Checked {
         let only = |outcome| Checked { outcome, numbers: None, originals: 0 };
@@ -61,7 +61,9 @@ impl<I: Inspect> MessageChecker<I> {
         }
         if let Some(watermark) = message.headers.get(wire::WATERMARK).filter(|_| message.body.is_empty()) {
             let watermark = wire::read_watermark(watermark.as_bytes());
-            self.inspect.heard_with_watermark(&watermark, News::read(|name| message.headers.get(name)));
+            self.hooks
+                .observer
+                .on_watermark_arrived(&watermark, News::read(|name| message.headers.get(name)));
             return only(Outcome::Watermark(watermark));
         }
         let mut decoded = wire::decode(|name| message.headers.get(name), &message.body, &self.mesh);
@@ -69,10 +71,10 @@ impl<I: Inspect> MessageChecker<I> {
         if let Ok(Some(decoded)) = &mut decoded
             && let Some(label) = decoded.batch.label.clone()
         {
-            self.inspect.heard(&label, decoded.news.clone());
+            self.hooks.observer.on_batch_arrived(&label, decoded.news.clone());
             let mut parts = Vec::new();
-            if !self.inspect.sink_checks_batches() {
-                (parts, originals) = self.in_flight.admit(key, decoded, &*self.inspect);
+            if !self.hooks.validator.sink_validates_batches() {
+                (parts, originals) = self.in_flight.admit(key, decoded, &*self.hooks.observer);
             }
             numbers = Some(Numbers {
                 label,
@@ -93,7 +95,7 @@ impl<I: Inspect> MessageChecker<I> {
                 self.inspect(message, Some(&lines), None)
             }
             Ok(Some(decoded)) if decoded.batch.parts.is_empty() => Outcome::Taken(Vec::new(), None),
-            Ok(Some(decoded)) if self.inspect.sink_checks_batches() => {
+            Ok(Some(decoded)) if self.hooks.validator.sink_validates_batches() => {
                 Outcome::Taken(vec![decoded.into_batch()], None)
             }
             Ok(Some(Decoded { batch, lines, .. })) => self.inspect(message, Some(&lines), Some(batch)),
@@ -110,7 +112,7 @@ impl<I: Inspect> MessageChecker<I> {
     /// `labelled` batch is forwarded as is. Otherwise only the valid lines are forwarded, as for an ordinary producer.
     fn inspect(&self, message: &Message, decoded: Option<&[u8]>, labelled: Option<Batch>) -> Outcome {
         let lines = decoded.unwrap_or(&message.body);
-        let inspected = self.inspect.inspect(lines, &self.sender_of(message), decoded.is_some());
+        let inspected = self.hooks.validator.validate(lines, &self.sender_of(message), decoded.is_some());
         let good = match labelled {
             Some(batch) if inspected.lines == lines => vec![batch],
             Some(mut batch) if remote_write::is_request(&inspected.lines) => {
@@ -138,7 +140,8 @@ impl<I: Inspect> MessageChecker<I> {
         if self.from_node {
             return Outcome::Refused(reason);
         }
-        let bad_lines = self.inspect.set_aside(&message.body, &reason, &self.sender_of(message));
+        let bad_lines =
+            self.hooks.validator.store_dead_letter(&message.body, &reason, &self.sender_of(message));
         Outcome::Taken(Vec::new(), Some(bad_lines))
     }
 

@@ -17,7 +17,9 @@ use super::checker::{Checked, MessageChecker, Outcome};
 use super::credit::Credit;
 use super::duplicates::InFlight;
 use super::places::{Places, WINDOW_BYTES_MAX, Window};
-use super::{Answer, Inspect, InspectError, MessageGuard, MessageKey, Numbers, Shared, SubscriptionSettings};
+use super::{
+    Answer, InspectError, MessageGuard, MessageKey, Numbers, Shared, SubscriptionHooks, SubscriptionSettings,
+};
 use crate::batch::Batch;
 use crate::duration::Rounded;
 use crate::fault::Fault as _;
@@ -119,9 +121,9 @@ struct Unacked {
 }
 
 /// Maintains the session of one subscription. Run it concurrently with the pump that drains the subscription.
-pub struct ConnectionDriver<S, I> {
+pub struct ConnectionDriver<S> {
     connection: Connection<S>,
-    checker: MessageChecker<I>,
+    checker: MessageChecker,
     checked: mpsc::Sender<(MessageKey, Vec<Batch>)>,
     answers: mpsc::Receiver<(MessageKey, Answer)>,
     settings: SubscriptionSettings,
@@ -158,11 +160,11 @@ pub struct ConnectionDriver<S, I> {
     unread: Option<(Instant, u64)>,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
+impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
     pub(super) fn subscribe(
         connection: Connection<S>,
         settings: SubscriptionSettings,
-        inspect: Arc<I>,
+        hooks: SubscriptionHooks,
         checked: mpsc::Sender<(MessageKey, Vec<Batch>)>,
         answers: mpsc::Receiver<(MessageKey, Answer)>,
         shared: Arc<Shared>,
@@ -171,7 +173,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         let now = Instant::now();
         let places = Places::new(connection.connected().is_artemis());
         let checker = MessageChecker {
-            inspect,
+            hooks,
             from_node: connection.connected().is_node(),
             mesh: settings.mesh.clone(),
             other_meshes: OtherMeshes::default(),
@@ -429,7 +431,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             batches: 1,
             bad_bytes: None,
             numbers: numbers.map(Box::new),
-            _guard: envelope.and_then(|it| self.checker.inspect.arrived(it)),
+            _guard: envelope.and_then(|it| self.checker.hooks.observer.on_message_arrived(it)),
         };
         let batches = match outcome {
             Outcome::Taken(batches, bad_lines) => {
@@ -469,7 +471,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         let passing = self.watermarks.partition_point(|(key, _)| oldest.is_none_or(|oldest| *key < oldest));
         self.watermarks
             .drain(..passing)
-            .for_each(|(_, watermark)| self.checker.inspect.on_watermark(&watermark));
+            .for_each(|(_, watermark)| self.checker.hooks.observer.apply_watermark(&watermark));
     }
 
     fn answer(&mut self, key: MessageKey, answer: Answer) {
@@ -503,7 +505,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         let numbers = unacked.numbers.take();
         let duplicates = numbers.iter().flat_map(|it| self.checker.in_flight.finish(key, &it.parts));
         self.duplicate_answers.extend(duplicates.map(|it| (it, Answer::Taken)));
-        if let Some(recorded) = numbers.and_then(|it| self.checker.inspect.record(*it)) {
+        if let Some(recorded) = numbers.and_then(|it| self.checker.hooks.observer.record_message(*it)) {
             self.count_memory(key, 0);
             self.recording.push(recorded.map(move |()| key).boxed());
         } else if let Some(unacked) = self.forget(key) {

@@ -9,22 +9,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::{Inspect, MessageKey};
-use crate::batch::Epoch;
+use super::{BatchId, DeliveryObserver, MessageKey};
 use crate::crc::crc32c;
 use crate::wire::Decoded;
-
-/// Identifies a batch. The checksum is needed because a machine restored from a memory snapshot reuses sequence
-/// numbers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct BatchId {
-    /// The epoch of its origin.
-    pub epoch: Epoch,
-    /// Its sequence number in that epoch.
-    pub seq: u64,
-    /// The CRC32C of its uncompressed content.
-    pub checksum: u32,
-}
 
 /// The batches that one session is writing, and the duplicates that wait for them.
 #[derive(Default)]
@@ -40,7 +27,7 @@ impl InFlight {
         &mut self,
         key: MessageKey,
         decoded: &mut Decoded,
-        inspect: &impl Inspect,
+        observer: &dyn DeliveryObserver,
     ) -> (Vec<BatchId>, usize) {
         let Decoded { batch, lines, .. } = decoded;
         let Some(label) = &batch.label else { return (Vec::new(), 0) };
@@ -50,10 +37,10 @@ impl InFlight {
             let id = BatchId { epoch: label.epoch, seq: part.seq, checksum: crc32c(&lines[content.clone()]) };
             all.push(id);
             let original = self.messages.get(&id).copied();
-            if original.is_some() || inspect.is_written(&label.origin, id) {
+            if original.is_some() || observer.is_written(&label.origin, id) {
                 originals.extend(original);
                 lines.drain(content);
-                inspect.skipped(&label.origin);
+                observer.on_duplicate(&label.origin);
                 return false;
             }
             self.messages.insert(id, key);

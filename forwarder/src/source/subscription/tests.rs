@@ -1,15 +1,17 @@
-use super::*;
-use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Encoding, Epoch, Label, Lane, Part};
-use crate::stomp::StompSettings;
-use crate::stomp::peer::{CONNECTED, Peer, Sent, session_over};
-use crate::wire;
 use std::sync::atomic::AtomicI64;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use topology::model;
+
+use super::*;
+use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Encoding, Epoch, Label, Lane, Part};
+use crate::stomp::StompSettings;
+use crate::stomp::peer::{CONNECTED, Peer, Sent, session_over};
+use crate::wire::{self, Envelope, News};
 
 mod duplicates;
 mod ending;
@@ -47,8 +49,8 @@ impl LineKeeper {
     }
 }
 
-impl Inspect for LineKeeper {
-    fn inspect(&self, body: &[u8], _: &str, _: bool) -> Inspected {
+impl LineValidator for LineKeeper {
+    fn validate(&self, body: &[u8], _: &str, _: bool) -> Inspected {
         let text = String::from_utf8_lossy(body).into_owned();
         let (bad, good): (Vec<_>, Vec<_>) = text.lines().partition(|line| line.contains("bad"));
         let lines: String = good.iter().map(|line| format!("{line}\n")).collect();
@@ -56,17 +58,39 @@ impl Inspect for LineKeeper {
         Inspected { lines: lines.into(), bad_lines }
     }
 
+    fn sink_validates_batches(&self) -> bool {
+        false
+    }
+
+    fn store_for_retry(&self, _: &Batch) -> Option<BoxFuture<'static, Result<(), InspectError>>> {
+        None
+    }
+
+    fn store_dead_letter(&self, body: &[u8], reason: &str, _: &str) -> BadLines {
+        self.keep(body, reason)
+    }
+}
+
+impl DeliveryObserver for LineKeeper {
     fn is_written(&self, _: &str, batch: BatchId) -> bool {
         self.written.lock().contains(&batch)
     }
 
-    fn record(&self, numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
-        let written = Arc::clone(&self.written);
-        Some(Box::pin(async move { written.lock().extend(numbers.parts) }))
+    fn on_duplicate(&self, _: &str) {}
+
+    fn on_message_arrived(&self, _: Envelope<'_>) -> Option<MessageGuard> {
+        None
     }
 
-    fn set_aside(&self, body: &[u8], reason: &str, _: &str) -> BadLines {
-        self.keep(body, reason)
+    fn on_batch_arrived(&self, _: &Label, _: News) {}
+
+    fn on_watermark_arrived(&self, _: &[u8], _: News) {}
+
+    fn apply_watermark(&self, _: &[u8]) {}
+
+    fn record_message(&self, numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
+        let written = Arc::clone(&self.written);
+        Some(Box::pin(async move { written.lock().extend(numbers.parts) }))
     }
 }
 
@@ -84,8 +108,8 @@ fn settings() -> SubscriptionSettings {
 }
 
 struct Fixture {
-    subscription: Subscription<LineKeeper>,
-    driver: ConnectionDriver<DuplexStream, LineKeeper>,
+    subscription: Subscription,
+    driver: ConnectionDriver<DuplexStream>,
     peer: Peer,
     keeper: Arc<LineKeeper>,
 }
@@ -108,7 +132,8 @@ async fn open_fixture(
     let stomp = StompSettings { body_bytes_max, ..StompSettings::default() };
     let (connection, peer) = session_over(1024 * 1024, connected, &stomp).await.unwrap();
     let keeper = Arc::new(keeper);
-    let (subscription, driver) = Subscription::open(connection, settings, keeper.clone());
+    let hooks = SubscriptionHooks { validator: keeper.clone(), observer: keeper.clone() };
+    let (subscription, driver) = Subscription::open(connection, settings, hooks);
     Fixture { subscription, driver, peer, keeper }
 }
 
@@ -130,13 +155,13 @@ fn lines_of(lease: &Lease) -> String {
     String::from_utf8(lines).unwrap()
 }
 
-async fn confirm(subscription: &mut Subscription<LineKeeper>, lease: Lease) {
+async fn confirm(subscription: &mut Subscription, lease: Lease) {
     let receipt = Receipt::of(&lease);
     subscription.confirm(lease, receipt).await.unwrap();
 }
 
 /// Runs `script` concurrently with the driver, which must not exit first.
-async fn beside<T>(driver: ConnectionDriver<DuplexStream, LineKeeper>, script: impl Future<Output = T>) -> T {
+async fn beside<T>(driver: ConnectionDriver<DuplexStream>, script: impl Future<Output = T>) -> T {
     tokio::select! {
         end = driver.run() => panic!("{end}"),
         done = script => done,

@@ -387,7 +387,7 @@ async fn a_subscription_closes_if_it_cannot_read_what_was_pushed() {
 
 /// Leases a message for each of `ids`, which the peer sends first.
 async fn lease_all(
-    subscription: &mut Subscription<LineKeeper>,
+    subscription: &mut Subscription,
     peer: &mut Peer,
     ids: Range<u32>,
     body: &str,

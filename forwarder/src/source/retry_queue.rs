@@ -16,6 +16,9 @@ use tokio::time::Instant;
 
 use crate::batch::LeaseKey;
 
+/// Limits the exponent of the backoff, so that its factor cannot overflow.
+const MAX_DOUBLINGS: u32 = 16;
+
 /// Backoff delays, and the limit on batches in backoff.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackoffPolicy {
@@ -48,7 +51,8 @@ impl BackoffPolicy {
 
     /// The delay after this many earlier backoffs.
     pub fn length(&self, earlier_backoffs: u32) -> Duration {
-        self.first.saturating_mul(1 << earlier_backoffs.min(16)).min(self.longest)
+        let factor = 1 << earlier_backoffs.min(MAX_DOUBLINGS);
+        self.first.saturating_mul(factor).min(self.longest)
     }
 }
 
@@ -64,6 +68,7 @@ pub struct RetryQueue<T> {
     in_a_row: u32,
 }
 
+/// The retry history of one batch.
 #[derive(Debug, Default)]
 struct Record {
     /// Number of failed attempts counted against the batch.
@@ -76,8 +81,8 @@ struct Record {
 
 impl<T> RetryQueue<T> {
     /// Creates an empty queue.
-    pub fn new(rule: BackoffPolicy) -> Self {
-        Self { rule, asleep: BTreeMap::new(), records: HashMap::new(), in_a_row: 0 }
+    pub fn new(policy: BackoffPolicy) -> Self {
+        Self { rule: policy, asleep: BTreeMap::new(), records: HashMap::new(), in_a_row: 0 }
     }
 
     /// Whether the queue belongs to a link rather than to subscribers.
@@ -85,38 +90,52 @@ impl<T> RetryQueue<T> {
         !self.rule.always
     }
 
-    /// Puts a batch into backoff. Returns `kept` as the error if the queue is full or the batch has immediate retries
+    /// Puts a batch into backoff. Returns `data` as the error if the queue is full or the batch has immediate retries
     /// left. The caller then resends the batch immediately.
-    pub fn back_off(&mut self, key: LeaseKey, kept: T, now: Instant) -> Result<(), T> {
+    pub fn back_off(&mut self, key: LeaseKey, data: T, now: Instant) -> Result<(), T> {
         if self.asleep.len() >= self.rule.count_max {
-            return Err(kept);
+            return Err(data);
         }
+
         self.forget_old();
         let record = self.records.entry(key).or_default();
+
         // Further failures do not count against a batch while the next hop accepts no other batch.
         if record.returns <= self.rule.at_once || record.others_passed {
             record.returns += 1;
         }
-        let Some(rests) = record.returns.checked_sub(self.rule.at_once + 1) else { return Err(kept) };
-        self.in_a_row += u32::from(!std::mem::replace(&mut record.is_in_row, true));
-        self.asleep.insert((now + self.rule.length(rests), key), kept);
+
+        let Some(earlier_backoffs) = record.returns.checked_sub(self.rule.at_once + 1) else {
+            return Err(data);
+        };
+        if !record.is_in_row {
+            record.is_in_row = true;
+            self.in_a_row += 1;
+        }
+
+        let retry_at = now + self.rule.length(earlier_backoffs);
+        self.asleep.insert((retry_at, key), data);
         Ok(())
     }
 
     /// Records that the next hop responded to a batch.
     pub fn answered(&mut self, key: LeaseKey, now: Instant) {
         self.records.remove(&key);
+
         match std::mem::take(&mut self.in_a_row) {
             0 => {}
-            1 => self.records.values_mut().for_each(|record| {
-                (record.others_passed, record.is_in_row) = (true, false);
-            }),
+            // Only one batch failed while the next hop accepts others, so the batch is to blame.
+            1 => {
+                for record in self.records.values_mut() {
+                    record.others_passed = true;
+                    record.is_in_row = false;
+                }
+            }
+            // The next hop was rejecting everything. Reset the backoff, but not the count of immediate retries.
             _ => {
-                // Reset the backoff, but not the count of immediate retries.
-                let at_once = self.rule.at_once;
-                self.records.values_mut().for_each(|record| {
-                    *record = Record { returns: record.returns.min(at_once), ..Record::default() };
-                });
+                for record in self.records.values_mut() {
+                    *record = Record { returns: record.returns.min(self.rule.at_once), ..Record::default() };
+                }
                 self.shorten(now + self.rule.first);
             }
         }
@@ -124,9 +143,12 @@ impl<T> RetryQueue<T> {
 
     /// Removes and returns a batch whose backoff has expired.
     pub fn take_due(&mut self, now: Instant) -> Option<(LeaseKey, T)> {
-        let first = self.asleep.first_entry().filter(|first| first.key().0 <= now)?;
-        let ((_, key), kept) = first.remove_entry();
-        Some((key, kept))
+        let entry = self.asleep.first_entry()?;
+        let &(retry_at, key) = entry.key();
+        if retry_at > now {
+            return None;
+        }
+        Some((key, entry.remove()))
     }
 
     /// Removes and returns a batch that is in backoff but not blamed. Call this when there is nothing else to send.
@@ -134,20 +156,23 @@ impl<T> RetryQueue<T> {
         if self.rule.always {
             return None;
         }
+
         let is_blameless = |key| self.records.get(key).is_none_or(|record| !record.others_passed);
-        let first = self.asleep.keys().find(|(_, key)| is_blameless(key)).copied()?;
-        self.asleep.remove(&first).map(|kept| (first.1, kept))
+        let &(retry_at, key) = self.asleep.keys().find(|(_, key)| is_blameless(key))?;
+        let data = self.asleep.remove(&(retry_at, key))?;
+        Some((key, data))
     }
 
     /// Removes and returns the first batch that matches `is_wanted`.
     pub fn take(&mut self, is_wanted: impl Fn(LeaseKey, &T) -> bool) -> Option<(LeaseKey, T)> {
-        let (&first, _) = self.asleep.iter().find(|((_, key), kept)| is_wanted(*key, kept))?;
-        self.asleep.remove(&first).map(|kept| (first.1, kept))
+        let (&(retry_at, key), _) = self.asleep.iter().find(|((_, key), data)| is_wanted(*key, data))?;
+        let data = self.asleep.remove(&(retry_at, key))?;
+        Some((key, data))
     }
 
     /// When the next backoff expires.
     pub fn next_due(&self) -> Option<Instant> {
-        self.asleep.first_key_value().map(|((due, _), _)| *due)
+        self.asleep.first_key_value().map(|((retry_at, _), _)| *retry_at)
     }
 
     /// Whether a batch has failed since the next hop last responded to it.
@@ -157,7 +182,7 @@ impl<T> RetryQueue<T> {
 
     /// The batches in backoff.
     pub fn iter(&self) -> impl Iterator<Item = (LeaseKey, &T)> {
-        self.asleep.iter().map(|((_, key), kept)| (*key, kept))
+        self.asleep.iter().map(|((_, key), data)| (*key, data))
     }
 
     /// Number of batches in backoff.
@@ -170,17 +195,20 @@ impl<T> RetryQueue<T> {
         self.asleep.is_empty()
     }
 
-    fn shorten(&mut self, latest: Instant) {
-        let late = self.asleep.split_off(&(latest, LeaseKey(0)));
-        self.asleep.extend(late.into_iter().map(|((_, key), kept)| ((latest, key), kept)));
+    /// Makes every backoff expire by `deadline`.
+    fn shorten(&mut self, deadline: Instant) {
+        let late_batches = self.asleep.split_off(&(deadline, LeaseKey(0)));
+        for ((_, key), data) in late_batches {
+            self.asleep.insert((deadline, key), data);
+        }
     }
 
     /// Prunes the records if there are too many. A dropped batch never gets a response that would remove its record,
     /// and only the batches in backoff are known to still exist.
     fn forget_old(&mut self) {
-        if self.records.len() > 2 * self.rule.count_max {
-            let asleep = &self.asleep;
-            self.records.retain(|key, _| asleep.keys().any(|(_, resting)| resting == key));
+        let max_records = 2 * self.rule.count_max;
+        if self.records.len() > max_records {
+            self.records.retain(|key, _| self.asleep.keys().any(|(_, queued_key)| queued_key == key));
         }
     }
 }
@@ -191,101 +219,124 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    fn resting() -> (RetryQueue<()>, Instant) {
-        (RetryQueue::new(BackoffPolicy::LINK), Instant::now())
-    }
-
     #[test]
     fn the_backoff_doubles_up_to_an_hour() {
-        let (mut resting, mut now) = resting();
+        let mut queue = RetryQueue::new(BackoffPolicy::LINK);
+        let mut now = Instant::now();
+
         for minutes in [1, 2, 4, 8, 16, 32, 60, 60] {
-            resting.back_off(LeaseKey(1), (), now).unwrap();
+            queue.back_off(LeaseKey(1), (), now).unwrap();
             let due = now + MINUTE * minutes;
-            assert_eq!(resting.next_due(), Some(due));
-            assert_eq!(resting.take_due(due - Duration::from_millis(1)), None);
-            assert_eq!(resting.take_due(due), Some((LeaseKey(1), ())));
+            assert_eq!(queue.next_due(), Some(due));
+            assert_eq!(queue.take_due(due - Duration::from_millis(1)), None);
+            assert_eq!(queue.take_due(due), Some((LeaseKey(1), ())));
+
             // The next hop confirms another batch meanwhile.
-            resting.answered(LeaseKey(2), due);
+            queue.answered(LeaseKey(2), due);
             now = due;
         }
-        resting.answered(LeaseKey(1), now);
-        assert!(!resting.has_come_back(LeaseKey(1)));
-        resting.back_off(LeaseKey(1), (), now).unwrap();
-        assert_eq!(resting.next_due(), Some(now + MINUTE));
+
+        queue.answered(LeaseKey(1), now);
+        assert!(!queue.has_come_back(LeaseKey(1)));
+        queue.back_off(LeaseKey(1), (), now).unwrap();
+        assert_eq!(queue.next_due(), Some(now + MINUTE));
     }
 
     #[test]
     fn an_outage_does_not_lengthen_the_backoff() {
-        let (mut resting, now) = resting();
+        let mut queue = RetryQueue::new(BackoffPolicy::LINK);
+        let now = Instant::now();
+
         for _ in 0..10 {
-            resting.back_off(LeaseKey(1), (), now).unwrap();
-            assert!(resting.take_blameless().is_some());
+            queue.back_off(LeaseKey(1), (), now).unwrap();
+            assert!(queue.take_blameless().is_some());
         }
-        resting.back_off(LeaseKey(1), (), now).unwrap();
-        resting.answered(LeaseKey(2), now);
-        assert_eq!(resting.next_due(), Some(now + MINUTE));
+
+        queue.back_off(LeaseKey(1), (), now).unwrap();
+        queue.answered(LeaseKey(2), now);
+        assert_eq!(queue.next_due(), Some(now + MINUTE));
     }
 
     #[test]
     fn in_strict_order_a_batch_backs_off_only_after_many_attempts() {
-        let (mut resting, now) = (RetryQueue::new(BackoffPolicy::IN_ORDER), Instant::now());
+        let mut queue = RetryQueue::new(BackoffPolicy::IN_ORDER);
+        let now = Instant::now();
+
         for _ in 0..BackoffPolicy::IN_ORDER.at_once {
-            assert_eq!(resting.back_off(LeaseKey(1), (), now), Err(()));
-            assert!(resting.has_come_back(LeaseKey(1)));
+            assert_eq!(queue.back_off(LeaseKey(1), (), now), Err(()));
+            assert!(queue.has_come_back(LeaseKey(1)));
         }
-        resting.back_off(LeaseKey(1), (), now).unwrap();
-        assert_eq!(resting.next_due(), Some(now + MINUTE));
+
+        queue.back_off(LeaseKey(1), (), now).unwrap();
+        assert_eq!(queue.next_due(), Some(now + MINUTE));
+
         // The next hop also rejects a second batch.
-        while resting.back_off(LeaseKey(2), (), now).is_err() {}
-        resting.answered(LeaseKey(3), now);
-        resting.take_due(now + MINUTE).unwrap();
-        resting.back_off(LeaseKey(1), (), now).unwrap();
+        while queue.back_off(LeaseKey(2), (), now).is_err() {}
+        queue.answered(LeaseKey(3), now);
+        queue.take_due(now + MINUTE).unwrap();
+        queue.back_off(LeaseKey(1), (), now).unwrap();
     }
 
     #[test]
     fn backoffs_reset_once_a_next_hop_that_rejected_everything_responds() {
-        let (mut resting, now) = resting();
+        let mut queue = RetryQueue::new(BackoffPolicy::LINK);
+        let now = Instant::now();
+
         for round in 0..5 {
-            let begin = now + MINUTE * 60 * round;
-            (0..10).for_each(|key| resting.back_off(LeaseKey(key), (), begin).unwrap());
-            while round < 4 && resting.take_due(begin + MINUTE * 60).is_some() {}
+            let start = now + MINUTE * 60 * round;
+            for key in 0..10 {
+                queue.back_off(LeaseKey(key), (), start).unwrap();
+            }
+            while round < 4 && queue.take_due(start + MINUTE * 60).is_some() {}
         }
-        let answered = now + MINUTE * 60 * 4 + MINUTE / 2;
-        resting.answered(LeaseKey(99), answered);
-        assert_eq!(resting.len(), 10);
-        while resting.take_due(answered + MINUTE).is_some() {}
-        assert!(resting.is_empty());
-        resting.back_off(LeaseKey(1), (), answered).unwrap();
-        assert_eq!(resting.next_due(), Some(answered + MINUTE));
+
+        let responded_at = now + MINUTE * 60 * 4 + MINUTE / 2;
+        queue.answered(LeaseKey(99), responded_at);
+        assert_eq!(queue.len(), 10);
+
+        while queue.take_due(responded_at + MINUTE).is_some() {}
+        assert!(queue.is_empty());
+
+        queue.back_off(LeaseKey(1), (), responded_at).unwrap();
+        assert_eq!(queue.next_due(), Some(responded_at + MINUTE));
     }
 
     #[test]
     fn the_number_of_queued_batches_and_records_is_bounded() {
-        let (mut resting, now) = resting();
-        let count_max = BackoffPolicy::LINK.count_max;
-        for key in 0..count_max as u64 {
-            resting.back_off(LeaseKey(key), (), now).unwrap();
+        let mut queue = RetryQueue::new(BackoffPolicy::LINK);
+        let now = Instant::now();
+
+        let max_batches = BackoffPolicy::LINK.count_max;
+        for key in 0..max_batches as u64 {
+            queue.back_off(LeaseKey(key), (), now).unwrap();
         }
-        assert_eq!(resting.back_off(LeaseKey(u64::MAX), (), now), Err(()));
-        for key in 0..2 * count_max as u64 {
-            resting.take_due(now + MINUTE * 60);
-            resting.back_off(LeaseKey(10_000 + key), (), now).unwrap();
-            assert!(resting.records.len() <= 2 * count_max + 1);
+        assert_eq!(queue.back_off(LeaseKey(u64::MAX), (), now), Err(()));
+
+        for key in 0..2 * max_batches as u64 {
+            queue.take_due(now + MINUTE * 60);
+            queue.back_off(LeaseKey(10_000 + key), (), now).unwrap();
+            assert!(queue.records.len() <= 2 * max_batches + 1);
         }
     }
 
     #[test]
     fn a_batch_is_suspected_only_if_others_pass() {
-        let (mut resting, now) = resting();
-        resting.back_off(LeaseKey(1), (), now).unwrap();
-        assert_eq!(resting.take_blameless(), Some((LeaseKey(1), ())));
-        resting.back_off(LeaseKey(1), (), now).unwrap();
-        resting.answered(LeaseKey(2), now);
-        assert_eq!(resting.take_blameless(), None);
+        let mut queue = RetryQueue::new(BackoffPolicy::LINK);
+        let now = Instant::now();
+
+        queue.back_off(LeaseKey(1), (), now).unwrap();
+        assert_eq!(queue.take_blameless(), Some((LeaseKey(1), ())));
+
+        queue.back_off(LeaseKey(1), (), now).unwrap();
+        queue.answered(LeaseKey(2), now);
+        assert_eq!(queue.take_blameless(), None);
+
         // The next hop also rejected other batches, so this one is no longer blamed.
-        (3..5).for_each(|key| resting.back_off(LeaseKey(key), (), now).unwrap());
-        resting.answered(LeaseKey(9), now);
-        assert_eq!(std::iter::from_fn(|| resting.take_blameless()).count(), 3);
-        assert!(resting.has_come_back(LeaseKey(1)), "the batch still has a retry record");
+        for key in 3..5 {
+            queue.back_off(LeaseKey(key), (), now).unwrap();
+        }
+        queue.answered(LeaseKey(9), now);
+        assert_eq!(std::iter::from_fn(|| queue.take_blameless()).count(), 3);
+        assert!(queue.has_come_back(LeaseKey(1)), "the batch still has a retry record");
     }
 }

@@ -7,7 +7,7 @@
 //! ```text
 //! socket --> driver, which checks each message --batches--> Subscription --Lease--> the pump
 //!              ^                                                |
-//!              +----------------Answer--------------------------+
+//!              +----------------outcome-------------------------+
 //! ```
 //!
 //! Invalid lines are stored locally as dead letters. Their message is acknowledged once they are durable, without
@@ -148,13 +148,14 @@ impl Subscription {
         settings: SubscriptionSettings,
         hooks: SubscriptionHooks,
     ) -> (Self, ConnectionDriver<S>) {
-        let prefetch = usize::from(settings.prefetch.max(settings.prefetch_max).max(1));
-        let (checked_in, checked_out) = mpsc::channel(prefetch);
-        let (answers_in, answers_out) = mpsc::channel(prefetch);
+        let capacity = usize::from(settings.prefetch.max(settings.prefetch_max).max(1));
+        let (message_sender, message_receiver) = mpsc::channel(capacity);
+        let (outcome_sender, outcome_receiver) = mpsc::channel(capacity);
         let shared = Arc::<Shared>::default();
+
         let subscription = Self {
-            checked: checked_out,
-            answers: answers_in,
+            checked: message_receiver,
+            answers: outcome_sender,
             hooks: hooks.clone(),
             from_node: connection.connected().is_node(),
             batches: Batches::new(settings.fresh_first),
@@ -162,10 +163,15 @@ impl Subscription {
             shared: Arc::clone(&shared),
             _closing: shared.closing.clone().drop_guard(),
         };
-        (
-            subscription,
-            ConnectionDriver::subscribe(connection, settings, hooks, checked_in, answers_out, shared),
-        )
+        let driver = ConnectionDriver::subscribe(
+            connection,
+            settings,
+            hooks,
+            message_sender,
+            outcome_receiver,
+            shared,
+        );
+        (subscription, driver)
     }
 
     /// Returns a handle that reports an overrun, even after the subscription has closed.
@@ -175,10 +181,10 @@ impl Subscription {
 
     /// Why there are no more batches: the driver has stopped or is not running.
     fn ended(&self) -> SourceEnd {
-        self.shared.end.get().map_or_else(
-            || SourceEnd::Lost("the subscription driver is not running".to_owned()),
-            |end| end.clone().into(),
-        )
+        match self.shared.end.get() {
+            Some(exit) => exit.clone().into(),
+            None => SourceEnd::Lost("the subscription driver is not running".to_owned()),
+        }
     }
 
     /// Whether the driver closed the session gracefully in order to return its messages to the upstream.
@@ -193,62 +199,90 @@ impl Subscription {
         if self.has_given_back() && self.batches.has_leases(now) {
             return None;
         }
+
         let (lease, ends_message) = self.batches.lease(now)?;
-        self.shared.taken.fetch_add(u64::from(ends_message), Ordering::Relaxed);
+        if ends_message {
+            self.shared.taken.fetch_add(1, Ordering::Relaxed);
+        }
         Some(lease)
     }
 
-    fn add(&mut self, (message, batches): (MessageKey, Vec<Batch>)) {
-        self.shared.taken.fetch_add(u64::from(batches.is_empty()), Ordering::Relaxed);
+    fn add(&mut self, message: MessageKey, batches: Vec<Batch>) {
+        // A message with nothing to forward counts as fully leased.
+        if batches.is_empty() {
+            self.shared.taken.fetch_add(1, Ordering::Relaxed);
+        }
         self.batches.add(message, batches);
     }
 
-    async fn done(&mut self, key: LeaseKey, answer: Answer) -> Result<(), SourceEnd> {
+    /// Removes a leased batch, and reports its outcome to the driver.
+    async fn done(&mut self, key: LeaseKey, outcome: Answer) -> Result<(), SourceEnd> {
         let Some(message) = self.batches.done(key) else {
             return Err(SourceEnd::Lost(format!("lease {} is not from this session", key.0)));
         };
-        let Err(SendError((_, answer))) = self.answers.send((message, answer)).await else { return Ok(()) };
+
+        match self.answers.send((message, outcome)).await {
+            Ok(()) => Ok(()),
+            Err(SendError((_, outcome))) => self.finish_without_driver(message, outcome).await,
+        }
+    }
+
+    /// Handles the outcome of a batch after the driver has stopped. Its message can no longer be acknowledged, but is
+    /// recorded so that its redelivery is skipped.
+    async fn finish_without_driver(&mut self, message: MessageKey, outcome: Answer) -> Result<(), SourceEnd> {
         let orphans = self.shared.orphans.get().ok_or_else(|| self.ended())?;
-        if let (Answer::Taken, Some(numbers)) = (answer, orphans.get(&message))
+        if matches!(outcome, Answer::Taken)
+            && let Some(record) = orphans.get(&message)
             && !self.batches.has_batches_of(message)
         {
-            self.recording.extend(self.hooks.observer.record_message(numbers.clone()));
+            let pending_record = self.hooks.observer.record_message(record.clone());
+            self.recording.extend(pending_record);
         }
+
         // Each record starts immediately, but only the last receipt waits for them, so they share a group commit.
-        let recorded = self.recording.by_ref().count();
+        let finish_records = self.recording.by_ref().count();
         if self.batches.has_leases(Instant::now()) {
-            recorded.now_or_never();
+            finish_records.now_or_never();
         } else {
-            recorded.await;
+            finish_records.await;
+        }
+
+        if self.has_given_back() {
+            return Err(self.ended());
         }
         // After a lost session, the pump continues to collect the remaining receipts.
-        if self.has_given_back() { Err(self.ended()) } else { Ok(()) }
+        Ok(())
     }
 }
 
 impl Source for Subscription {
     async fn lease(&mut self) -> Result<Lease, SourceEnd> {
         loop {
-            if self.shared.overrun.fitting().is_some() {
+            let is_overrun = self.shared.overrun.fitting().is_some();
+            if is_overrun {
                 return Err(SourceEnd::Closed);
             }
-            while let Ok(checked) = self.checked.try_recv() {
-                self.add(checked);
+
+            while let Ok((message, batches)) = self.checked.try_recv() {
+                self.add(message, batches);
             }
             if let Some(lease) = self.next_lease() {
                 return Ok(lease);
             }
-            let has_given_back = self.has_given_back();
-            if has_given_back && !self.batches.has_leases(Instant::now()) {
+
+            let has_returned_messages = self.has_given_back();
+            if has_returned_messages && !self.batches.has_leases(Instant::now()) {
+                // No batch is available to probe the next hop.
                 return Err(self.ended());
             }
-            let next_due = self.batches.next_due();
+
+            let retry_at = self.batches.next_due();
             tokio::select! {
                 biased;
-                () = sleep_until(next_due.unwrap_or_else(Instant::now)), if next_due.is_some() => {}
+                () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
                 () = self.batches.returned() => {}
-                checked = self.checked.recv(), if !has_given_back => match checked {
-                    Some(checked) => self.add(checked),
+                next_message = self.checked.recv(), if !has_returned_messages => match next_message {
+                    Some((message, batches)) => self.add(message, batches),
                     None if self.has_given_back() => {}
                     None => return Err(self.ended()),
                 }
@@ -264,6 +298,7 @@ impl Source for Subscription {
                 "the receipt for lease {receipt} does not match lease {lease}"
             )));
         }
+
         self.batches.confirmed(lease.key(), Instant::now());
         self.done(lease.end(), Answer::Taken).await
     }
@@ -281,8 +316,8 @@ impl Source for Subscription {
     }
 
     async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
-        // A labelled batch is a whole message, so the node can set it aside. A batch built from plain lines can only be
-        // stored locally.
+        // A batch with an origin is a whole message, so the node can set it aside. A batch built from plain lines can
+        // only be stored locally.
         if self.from_node && lease.batch().label.is_some() {
             return self.done(lease.end(), Answer::Refused(reason.to_owned())).await;
         }
@@ -290,24 +325,27 @@ impl Source for Subscription {
             // The message will be redelivered, and must not become a dead letter twice.
             return Err(self.ended());
         }
+
         let mut lines = Vec::new();
         if let Err(error) = lease.batch().append_lines(&mut lines) {
             return Err(SourceEnd::Lost(error.to_string()));
         }
         let sender = match &lease.batch().label {
-            Some(label) => label.origin.to_string(),
+            Some(origin) => origin.origin.to_string(),
             None => "a producer at the broker".to_owned(),
         };
-        let kept = self.hooks.validator.store_dead_letter(&lines, reason, &sender).saved.await;
-        kept.map_err(|error| SourceEnd::Lost(error.to_string()))?;
+
+        let dead_letter = self.hooks.validator.store_dead_letter(&lines, reason, &sender);
+        dead_letter.saved.await.map_err(|error| SourceEnd::Lost(error.to_string()))?;
         self.done(lease.end(), Answer::Taken).await
     }
 
     async fn put_off(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
-        let Some(kept) = self.hooks.validator.store_for_retry(lease.batch()) else {
+        let Some(write) = self.hooks.validator.store_for_retry(lease.batch()) else {
             return self.set_aside(lease, reason).await;
         };
-        kept.await.map_err(|error| SourceEnd::Lost(error.to_string()))?;
+
+        write.await.map_err(|error| SourceEnd::Lost(error.to_string()))?;
         self.done(lease.end(), Answer::Taken).await
     }
 }

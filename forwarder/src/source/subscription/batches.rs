@@ -54,12 +54,12 @@ impl LeaseOwner for ReturnedLeases {
 
 impl Batches {
     pub(super) fn new(fresh_first: bool) -> Self {
-        let rule = if fresh_first { BackoffPolicy::LINK } else { BackoffPolicy::IN_ORDER };
+        let policy = if fresh_first { BackoffPolicy::LINK } else { BackoffPolicy::IN_ORDER };
         Self {
             fresh_first,
             waiting: Default::default(),
             leased: HashMap::new(),
-            resting: RetryQueue::new(rule),
+            resting: RetryQueue::new(policy),
             fresh_lines: 0,
             next_key: 0,
             returned: Arc::default(),
@@ -68,13 +68,16 @@ impl Batches {
 
     /// Appends the batches of a message to their lane.
     pub(super) fn add(&mut self, message: MessageKey, batches: Vec<Batch>) {
-        let last = batches.len().saturating_sub(1);
-        for (number, batch) in batches.into_iter().enumerate() {
-            let label = batch.label.as_ref().filter(|_| self.fresh_first);
-            let lane = label.map_or(Lane::Fresh, |label| label.lane);
+        let last_index = batches.len().saturating_sub(1);
+        for (index, batch) in batches.into_iter().enumerate() {
             let key = LeaseKey(self.next_key);
             self.next_key += 1;
-            let ends_message = number == last;
+
+            let lane = match &batch.label {
+                Some(origin) if self.fresh_first => origin.lane,
+                _ => Lane::Fresh,
+            };
+            let ends_message = index == last_index;
             self.wait(key, Unanswered { message, lane, batch, ends_message });
         }
     }
@@ -82,11 +85,13 @@ impl Batches {
     /// Leases the next batch. Also returns whether this is the first lease of its message's last batch.
     pub(super) fn lease(&mut self, now: Instant) -> Option<(Lease, bool)> {
         self.take_back(now);
-        let (key, mut next) = self.next_waiting()?;
-        let ends_message = std::mem::take(&mut next.ends_message);
-        let lease = Lease::new(key, next.batch.clone(), self.returned.clone());
-        next.batch.forget_plain();
-        self.leased.insert(key, Box::new(next));
+
+        let (key, mut entry) = self.next_waiting()?;
+        let ends_message = std::mem::take(&mut entry.ends_message);
+        let lease = Lease::new(key, entry.batch.clone(), self.returned.clone());
+
+        entry.batch.forget_plain();
+        self.leased.insert(key, Box::new(entry));
         Some((lease, ends_message))
     }
 
@@ -110,6 +115,7 @@ impl Batches {
     pub(super) fn back_off(&mut self, lease: Lease, now: Instant) {
         let key = lease.end();
         if self.resting.back_off(key, (), now).is_err() {
+            tracing::debug!(batch = key.0, "retrying the batch without backoff");
             self.wait_again(key);
         }
     }
@@ -126,14 +132,18 @@ impl Batches {
 
     /// Whether `message` has batches that are not done.
     pub(super) fn has_batches_of(&self, message: MessageKey) -> bool {
-        let waiting = self.waiting.iter().flat_map(BTreeMap::values);
-        waiting.chain(self.leased.values().map(Box::as_ref)).any(|batch| batch.message == message)
+        let queued_batches = self.waiting.iter().flat_map(BTreeMap::values);
+        let leased_batches = self.leased.values().map(Box::as_ref);
+        queued_batches.chain(leased_batches).any(|batch| batch.message == message)
     }
 
     /// Requeues the batches whose lease was dropped or whose backoff has expired.
     fn take_back(&mut self, now: Instant) {
-        let returned = std::mem::take(&mut *self.returned.keys.lock());
-        returned.into_iter().for_each(|key| self.wait_again(key));
+        let dropped_leases = std::mem::take(&mut *self.returned.keys.lock());
+        for key in dropped_leases {
+            self.wait_again(key);
+        }
+
         while let Some((key, ())) = self.resting.take_due(now) {
             self.wait_again(key);
         }
@@ -153,12 +163,17 @@ impl Batches {
     /// backlog's one-tenth share is counted in lines, because its batches are often much larger.
     fn next_waiting(&mut self) -> Option<(LeaseKey, Unanswered)> {
         let [fresh, backlog] = &mut self.waiting;
-        let part = |next: &Unanswered| u64::from(FRESH_PER_BACKLOG) * next.batch.lines();
-        let is_backlogs_turn = backlog
-            .first_key_value()
-            .is_some_and(|(_, next)| fresh.is_empty() || self.fresh_lines >= part(next));
-        let (key, next) = if is_backlogs_turn { backlog } else { fresh }.pop_first()?;
-        self.fresh_lines = if is_backlogs_turn { 0 } else { self.fresh_lines + next.batch.lines() };
-        Some((key, next))
+
+        if let Some((_, oldest)) = backlog.first_key_value() {
+            let fresh_quota = u64::from(FRESH_PER_BACKLOG) * oldest.batch.lines();
+            if fresh.is_empty() || self.fresh_lines >= fresh_quota {
+                self.fresh_lines = 0;
+                return backlog.pop_first();
+            }
+        }
+
+        let (key, entry) = fresh.pop_first()?;
+        self.fresh_lines += entry.batch.lines();
+        Some((key, entry))
     }
 }

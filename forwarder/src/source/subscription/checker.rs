@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use memchr::{memchr, memrchr};
 
-use super::duplicates::InFlight;
+use super::duplicates::{DedupResult, InFlight};
 use super::{BadLines, MessageKey, Numbers, SubscriptionHooks};
 use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Encoding, Part};
 use crate::clock::Clock;
@@ -22,6 +22,13 @@ pub(super) struct Checked {
     pub(super) numbers: Option<Numbers>,
     /// The number of unfinished messages whose batches it duplicates.
     pub(super) originals: usize,
+}
+
+impl Checked {
+    /// The result for a message that has no sequence numbers to record.
+    fn without_record(outcome: Outcome) -> Self {
+        Self { outcome, numbers: None, originals: 0 }
+    }
 }
 
 /// How to handle a checked message.
@@ -54,85 +61,106 @@ pub(super) struct MessageChecker {
 impl MessageChecker {
     /// Checks the message `key`.
     pub(super) fn check(&mut self, key: MessageKey, message: &Message) -> Checked {
-        let only = |outcome| Checked { outcome, numbers: None, originals: 0 };
         if message.cut_bytes > 0 {
             let reason = format!("the body is {} bytes too large", message.cut_bytes);
-            return only(self.refuse(message, reason));
+            return Checked::without_record(self.refuse(message, reason));
         }
-        if let Some(watermark) = message.headers.get(wire::WATERMARK).filter(|_| message.body.is_empty()) {
-            let watermark = wire::read_watermark(watermark.as_bytes());
-            self.hooks
-                .observer
-                .on_watermark_arrived(&watermark, News::read(|name| message.headers.get(name)));
-            return only(Outcome::Watermark(watermark));
-        }
-        let mut decoded = wire::decode(|name| message.headers.get(name), &message.body, &self.mesh);
-        let (mut numbers, mut originals) = (None, 0);
-        if let Ok(Some(decoded)) = &mut decoded
-            && let Some(label) = decoded.batch.label.clone()
-        {
-            self.hooks.observer.on_batch_arrived(&label, decoded.news.clone());
-            let mut parts = Vec::new();
-            if !self.hooks.validator.sink_validates_batches() {
-                (parts, originals) = self.in_flight.admit(key, decoded, &*self.hooks.observer);
-            }
-            numbers = Some(Numbers {
-                label,
-                parts,
-                accepted_at: decoded.batch.accepted(),
-                lines: decoded.batch.lines(),
-                waiting: decoded.news.waiting,
-                send_seq: message.headers.get(wire::SEND_SEQ).and_then(SendSeq::parse),
-            });
-        }
-        Checked { outcome: self.outcome(message, decoded), numbers, originals }
-    }
 
-    fn outcome(&mut self, message: &Message, decoded: Result<Option<Decoded>, WireError>) -> Outcome {
-        match decoded {
-            Ok(Some(Decoded { lines, other_mesh: Some(mesh), .. })) => {
-                self.other_meshes.came(&mesh, &self.sender_of(message));
-                self.inspect(message, Some(&lines), None)
-            }
-            Ok(Some(decoded)) if decoded.batch.parts.is_empty() => Outcome::Taken(Vec::new(), None),
-            Ok(Some(decoded)) if self.hooks.validator.sink_validates_batches() => {
-                Outcome::Taken(vec![decoded.into_batch()], None)
-            }
-            Ok(Some(Decoded { batch, lines, .. })) => self.inspect(message, Some(&lines), Some(batch)),
-            Ok(None) => self.inspect(message, None, None),
+        if message.body.is_empty()
+            && let Some(header) = message.headers.get(wire::WATERMARK)
+        {
+            let watermark = wire::read_watermark(header.as_bytes());
+            let sender_status = News::read(|name| message.headers.get(name));
+            self.hooks.observer.on_watermark_arrived(&watermark, sender_status);
+            return Checked::without_record(Outcome::Watermark(watermark));
+        }
+
+        match wire::decode(|name| message.headers.get(name), &message.body, &self.mesh) {
+            Ok(Some(decoded)) => self.check_node_batch(key, message, decoded),
+            // The message is from an ordinary producer.
+            Ok(None) => Checked::without_record(self.inspect(message, None, None)),
             Err(error @ WireError::Version(_)) => {
                 self.warn_of_later(message, &error);
-                Outcome::Later
+                Checked::without_record(Outcome::Later)
             }
-            Err(error) => self.refuse(message, error.to_string()),
+            Err(error) => Checked::without_record(self.refuse(message, error.to_string())),
         }
     }
 
-    /// Validates the `decoded` lines of a node's message, or else its body. If every line passes unchanged, the
-    /// `labelled` batch is forwarded as is. Otherwise only the valid lines are forwarded, as for an ordinary producer.
-    fn inspect(&self, message: &Message, decoded: Option<&[u8]>, labelled: Option<Batch>) -> Outcome {
-        let lines = decoded.unwrap_or(&message.body);
-        let inspected = self.hooks.validator.validate(lines, &self.sender_of(message), decoded.is_some());
-        let good = match labelled {
-            Some(batch) if inspected.lines == lines => vec![batch],
-            Some(mut batch) if remote_write::is_request(&inspected.lines) => {
-                batch.replace(inspected.lines.into(), true);
+    /// Reports a batch from a node to the observer, removes its duplicate parts, and validates the rest.
+    fn check_node_batch(&mut self, key: MessageKey, message: &Message, mut decoded: Decoded) -> Checked {
+        let Some(origin) = decoded.batch.label.clone() else {
+            return Checked::without_record(self.outcome(message, decoded));
+        };
+        self.hooks.observer.on_batch_arrived(&origin, decoded.news.clone());
+
+        let dedup = if self.hooks.validator.sink_validates_batches() {
+            DedupResult::default()
+        } else {
+            self.in_flight.admit(key, &mut decoded, &*self.hooks.observer)
+        };
+        let record = Numbers {
+            label: origin,
+            parts: dedup.parts,
+            accepted_at: decoded.batch.accepted(),
+            lines: decoded.batch.lines(),
+            waiting: decoded.news.waiting,
+            send_seq: message.headers.get(wire::SEND_SEQ).and_then(SendSeq::parse),
+        };
+
+        let action = self.outcome(message, decoded);
+        Checked { outcome: action, numbers: Some(record), originals: dedup.pending_originals }
+    }
+
+    fn outcome(&mut self, message: &Message, decoded: Decoded) -> Outcome {
+        if let Some(mesh) = &decoded.other_mesh {
+            self.other_meshes.came(mesh, &self.sender_of(message));
+            return self.inspect(message, Some(&decoded.lines), None);
+        }
+        if decoded.batch.parts.is_empty() {
+            // Every part was a duplicate.
+            return Outcome::Taken(Vec::new(), None);
+        }
+        if self.hooks.validator.sink_validates_batches() {
+            return Outcome::Taken(vec![decoded.into_batch()], None);
+        }
+
+        self.inspect(message, Some(&decoded.lines), Some(decoded.batch))
+    }
+
+    /// Validates the `decoded_lines` of a node's message, or else its body. If every line passes unchanged,
+    /// `node_batch` is forwarded as is. Otherwise only the valid lines are forwarded, as for an ordinary producer.
+    fn inspect(&self, message: &Message, decoded_lines: Option<&[u8]>, node_batch: Option<Batch>) -> Outcome {
+        let is_from_node = decoded_lines.is_some();
+        let lines = decoded_lines.unwrap_or(&message.body);
+        let body = self.hooks.validator.validate(lines, &self.sender_of(message), is_from_node);
+
+        let valid_batches = match node_batch {
+            Some(batch) if body.lines == lines => vec![batch],
+            Some(mut batch) if remote_write::is_request(&body.lines) => {
+                batch.replace(body.lines.into(), true);
                 vec![batch]
             }
-            Some(batch) => batches(inspected.lines, &batch.accepted_ms),
+            Some(batch) => batches(body.lines, &batch.accepted_ms),
             None => {
                 let now_ms = self.clock.now_ms();
-                batches(inspected.lines, &(now_ms..=now_ms))
+                batches(body.lines, &(now_ms..=now_ms))
             }
         };
-        Outcome::Taken(good, inspected.bad_lines)
+        Outcome::Taken(valid_batches, body.bad_lines)
     }
 
     fn warn_of_later(&mut self, message: &Message, error: &WireError) {
-        if !std::mem::replace(&mut self.has_warned_of_later, true) {
-            let message = self.sender_of(message);
-            tracing::warn!(?message, %error, "batches in a newer format stay queued upstream; others are still delivered");
+        if self.has_warned_of_later {
+            return;
         }
+        self.has_warned_of_later = true;
+
+        tracing::warn!(
+            message = ?self.sender_of(message),
+            %error,
+            "batches in a newer format stay queued upstream; others are still delivered"
+        );
     }
 
     /// Rejects a whole message. A message from a node stays with that node. A message from a broker is stored locally.
@@ -140,9 +168,9 @@ impl MessageChecker {
         if self.from_node {
             return Outcome::Refused(reason);
         }
-        let bad_lines =
+        let dead_letter =
             self.hooks.validator.store_dead_letter(&message.body, &reason, &self.sender_of(message));
-        Outcome::Taken(Vec::new(), Some(bad_lines))
+        Outcome::Taken(Vec::new(), Some(dead_letter))
     }
 
     fn sender_of(&self, message: &Message) -> String {
@@ -150,14 +178,13 @@ impl MessageChecker {
     }
 }
 
-/// Splits lines into unlabelled batches of at most [`BATCH_RAW_BYTES_MAX`]. A longer line would get its own batch, but
-/// validation rejects such lines.
-fn batches(mut rest: Bytes, accepted_ms: &RangeInclusive<i64>) -> Vec<Batch> {
+/// Splits lines into batches of at most [`BATCH_RAW_BYTES_MAX`] that have no origin. A longer line would get its own
+/// batch, but validation rejects such lines.
+fn batches(mut lines: Bytes, accepted_ms: &RangeInclusive<i64>) -> Vec<Batch> {
     let mut batches = Vec::new();
-    while !rest.is_empty() {
-        let own = rest.split_to(first_cut(&rest));
-        let lines = memchr::memchr_iter(b'\n', &own).count();
-        batches.push(batch(own, u32::try_from(lines).unwrap_or(u32::MAX), accepted_ms.clone()));
+    while !lines.is_empty() {
+        let body = lines.split_to(first_cut(&lines));
+        batches.push(batch(body, accepted_ms.clone()));
     }
     batches
 }
@@ -167,16 +194,22 @@ fn first_cut(lines: &[u8]) -> usize {
     if lines.len() <= BATCH_RAW_BYTES_MAX {
         return lines.len();
     }
-    let fits = memrchr(b'\n', &lines[..BATCH_RAW_BYTES_MAX]);
-    fits.or_else(|| memchr(b'\n', lines)).map_or(lines.len(), |line_end| line_end + 1)
+    if let Some(line_end) = memrchr(b'\n', &lines[..BATCH_RAW_BYTES_MAX]) {
+        return line_end + 1;
+    }
+
+    // The first line alone is larger than a batch.
+    memchr(b'\n', lines).map_or(lines.len(), |line_end| line_end + 1)
 }
 
-fn batch(lines: Bytes, count: u32, accepted_ms: RangeInclusive<i64>) -> Batch {
-    let raw_bytes = u32::try_from(lines.len()).unwrap_or(u32::MAX);
-    Batch {
-        label: None,
-        encoding: Encoding::Plain,
-        parts: vec![Part { seq: 0, lines: count, raw_bytes, body: lines, plain: None }],
-        accepted_ms,
-    }
+fn batch(body: Bytes, accepted_ms: RangeInclusive<i64>) -> Batch {
+    let line_count = memchr::memchr_iter(b'\n', &body).count();
+    let part = Part {
+        seq: 0,
+        lines: u32::try_from(line_count).unwrap_or(u32::MAX),
+        raw_bytes: u32::try_from(body.len()).unwrap_or(u32::MAX),
+        body,
+        plain: None,
+    };
+    Batch { label: None, encoding: Encoding::Plain, parts: vec![part], accepted_ms }
 }

@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+/// The interval over which the throughput of the next hop is measured.
 const STEP: Duration = Duration::from_millis(500);
+/// While too many messages are buffered, the next hop must accept this many to earn one credit.
+const ACCEPTED_MESSAGES_PER_CREDIT: u64 = 2;
 
 /// Measures the rate at which the next hop accepts messages.
 #[derive(Debug)]
@@ -17,35 +20,49 @@ pub(super) struct Credit {
     first: usize,
     /// Total messages accepted by the next hop.
     taken: u64,
-    /// When the current step began, and the total at that time.
-    step: (Instant, u64),
-    /// Messages accepted in the last complete step.
+    interval_started_at: Instant,
+    /// The total at the start of the current interval.
+    total_at_interval_start: u64,
+    /// Messages accepted in the last complete interval.
     last_step: u64,
 }
 
 impl Credit {
-    pub(super) fn new(first: usize, now: Instant) -> Self {
-        Self { first, taken: 0, step: (now, 0), last_step: 0 }
+    pub(super) fn new(initial_prefetch: usize, now: Instant) -> Self {
+        Self {
+            first: initial_prefetch,
+            taken: 0,
+            interval_started_at: now,
+            total_at_interval_start: 0,
+            last_step: 0,
+        }
     }
 
     /// How many messages may be buffered or in transit: enough for half a second.
     pub(super) fn messages_max(&self) -> usize {
-        let lately = self.last_step.max(self.taken - self.step.1);
-        usize::try_from(lately).unwrap_or(usize::MAX).max(self.first)
+        let accepted_in_interval = self.taken - self.total_at_interval_start;
+        let throughput = self.last_step.max(accepted_in_interval);
+        usize::try_from(throughput).unwrap_or(usize::MAX).max(self.first)
     }
 
-    /// How many more messages to allow while `coming` are buffered or in transit. `taken` is the total that the next
-    /// hop has accepted.
-    pub(super) fn more(&mut self, coming: usize, taken: u64, now: Instant) -> usize {
-        let (began, before) = self.step;
-        let steps = (now - began).as_millis() / STEP.as_millis();
-        if steps > 0 {
-            self.last_step = (taken - before) / u64::try_from(steps).unwrap_or(u64::MAX);
-            self.step = (now, taken);
+    /// Returns how many more messages to allow while `pending_messages` are buffered or in transit. `total_accepted` is
+    /// the total that the next hop has accepted.
+    pub(super) fn more(&mut self, pending_messages: usize, total_accepted: u64, now: Instant) -> usize {
+        let elapsed_intervals = (now - self.interval_started_at).as_millis() / STEP.as_millis();
+        if elapsed_intervals > 0 {
+            let accepted_messages = total_accepted - self.total_at_interval_start;
+            self.last_step = accepted_messages / u64::try_from(elapsed_intervals).unwrap_or(u64::MAX);
+            self.interval_started_at = now;
+            self.total_at_interval_start = total_accepted;
         }
-        let earned = usize::try_from(taken / 2 - self.taken / 2).unwrap_or(usize::MAX);
-        self.taken = taken;
-        self.messages_max().saturating_sub(coming).max(earned)
+
+        // Dividing the totals carries the remainder over to the next call.
+        let earned_credit =
+            total_accepted / ACCEPTED_MESSAGES_PER_CREDIT - self.taken / ACCEPTED_MESSAGES_PER_CREDIT;
+        self.taken = total_accepted;
+
+        let free_capacity = self.messages_max().saturating_sub(pending_messages);
+        free_capacity.max(usize::try_from(earned_credit).unwrap_or(usize::MAX))
     }
 }
 
@@ -55,23 +72,25 @@ mod tests {
 
     #[test]
     fn the_credit_covers_half_a_second_of_throughput() {
-        let begin = Instant::now();
-        let mut credit = Credit::new(8, begin);
-        let mut more = |ms, taken| credit.more(0, taken, begin + Duration::from_millis(ms));
-        assert_eq!(more(0, 0), 8);
-        assert_eq!(more(100, 20), 20, "the next hop is fast");
-        assert_eq!(more(500, 100), 100);
-        assert_eq!(more(600, 110), 100);
-        assert_eq!(more(2500, 300), 95);
-        assert_eq!(more(2600, 300), 50, "200 in four steps");
-        assert_eq!(more(60_000, 300), 8);
+        let start = Instant::now();
+        let mut credit = Credit::new(8, start);
+        let mut grant_at = |ms, total| credit.more(0, total, start + Duration::from_millis(ms));
+
+        assert_eq!(grant_at(0, 0), 8);
+        assert_eq!(grant_at(100, 20), 20, "the next hop is fast");
+        assert_eq!(grant_at(500, 100), 100);
+        assert_eq!(grant_at(600, 110), 100);
+        assert_eq!(grant_at(2500, 300), 95);
+        assert_eq!(grant_at(2600, 300), 50, "200 in four intervals");
+        assert_eq!(grant_at(60_000, 300), 8);
     }
 
     #[test]
     fn while_too_many_are_buffered_two_accepted_messages_earn_one_credit() {
-        let begin = Instant::now();
-        let mut credit = Credit::new(8, begin);
-        assert_eq!(credit.more(8, 0, begin), 0);
-        assert_eq!([1, 2, 2, 6].map(|taken| credit.more(100, taken, begin)), [0, 1, 0, 2]);
+        let start = Instant::now();
+        let mut credit = Credit::new(8, start);
+
+        assert_eq!(credit.more(8, 0, start), 0);
+        assert_eq!([1, 2, 2, 6].map(|total| credit.more(100, total, start)), [0, 1, 0, 2]);
     }
 }

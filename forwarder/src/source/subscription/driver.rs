@@ -1,6 +1,6 @@
 //! Runs the STOMP session of a subscription: sends heartbeats, validates and acknowledges messages, and disconnects.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -39,6 +39,10 @@ const EXTRA_SUBSCRIPTIONS_MAX: usize = 60;
 /// The session stops reading once unacknowledged bodies reach this size. The prefetch only counts messages, which may
 /// be 4 MiB each. The limit grows with the prefetch, up to the in-flight limit of a Graphite pool.
 pub(super) const UNANSWERED_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// When the prefetch grows, the memory limit grows to this multiple of the memory in use.
+const MEMORY_LIMIT_GROWTH_FACTOR: usize = 4;
+/// The prefetch grows only while unacknowledged messages use at most this much memory.
+const MAX_BYTES_FOR_PREFETCH_GROWTH: usize = UNCONFIRMED_BYTES_MAX / 2;
 /// A subscription is closed if pushed messages stay unread for this long. While its writes are blocked, RabbitMQ reads
 /// neither ACKs nor heartbeats, and it drops the session after 30 s.
 pub(super) const UNREAD_MAX: Duration = Duration::from_secs(5);
@@ -94,11 +98,14 @@ impl DriverEnd {
 }
 
 impl From<DriverEnd> for SourceEnd {
-    fn from(end: DriverEnd) -> Self {
-        match &end {
-            _ if end.gives_back() => Self::Closed,
-            DriverEnd::Stomp(error @ StompEnd::Error(_)) => Self::Error(end.to_string(), error.fault().kind),
-            _ => Self::Lost(end.to_string()),
+    fn from(exit: DriverEnd) -> Self {
+        if exit.gives_back() {
+            return Self::Closed;
+        }
+
+        match &exit {
+            DriverEnd::Stomp(error @ StompEnd::Error(_)) => Self::Error(exit.to_string(), error.fault().kind),
+            _ => Self::Lost(exit.to_string()),
         }
     }
 }
@@ -120,6 +127,20 @@ struct Unacked {
     _guard: Option<MessageGuard>,
 }
 
+/// An added subscription that has not received a message yet. On a queue with a single active consumer, it may never
+/// receive one.
+struct PendingSubscription {
+    id: String,
+    window: Window,
+}
+
+/// A period in which the memory limit keeps the session from reading what the upstream has pushed.
+struct ReadPause {
+    started_at: Instant,
+    /// The message number up to which the upstream had credit when the pause started.
+    credit_end: u64,
+}
+
 /// Maintains the session of one subscription. Run it concurrently with the pump that drains the subscription.
 pub struct ConnectionDriver<S> {
     connection: Connection<S>,
@@ -128,11 +149,10 @@ pub struct ConnectionDriver<S> {
     answers: mpsc::Receiver<(MessageKey, Answer)>,
     settings: SubscriptionSettings,
     shared: Arc<Shared>,
+
     /// The combined prefetch of all subscriptions that are receiving messages.
     places: Places,
-    /// The id and window of an added subscription that has not received a message yet. On a queue with a single active
-    /// consumer, it may never receive one.
-    added: Option<(String, Window)>,
+    added: Option<PendingSubscription>,
     credit: Credit,
     /// The first message to arrive after the last prefetch increase.
     round: MessageKey,
@@ -140,11 +160,13 @@ pub struct ConnectionDriver<S> {
     delayed_acks: VecDeque<Unacked>,
     /// Number of messages left unacknowledged because they have a newer wire version.
     later: usize,
+
     /// Unacknowledged messages, oldest first.
     unacked: BTreeMap<MessageKey, Unacked>,
     /// The memory that those messages use, and its limit.
     unacked_bytes: usize,
     unacked_bytes_max: usize,
+
     /// Pending writes of invalid lines.
     bad_lines: FuturesUnordered<BoxFuture<'static, (MessageKey, Result<(), InspectError>)>>,
     /// The messages whose sequence numbers are being recorded.
@@ -153,11 +175,11 @@ pub struct ConnectionDriver<S> {
     duplicate_answers: Vec<(MessageKey, Answer)>,
     /// Watermarks that are waiting for earlier messages.
     watermarks: VecDeque<(MessageKey, Bytes)>,
+
     next_message: u64,
     /// When the last message arrived.
     arrived_at: Instant,
-    /// When the memory limit paused reading, and the message number up to which the upstream had credit at that time.
-    unread: Option<(Instant, u64)>,
+    unread: Option<ReadPause>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
@@ -165,13 +187,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
         connection: Connection<S>,
         settings: SubscriptionSettings,
         hooks: SubscriptionHooks,
-        checked: mpsc::Sender<(MessageKey, Vec<Batch>)>,
-        answers: mpsc::Receiver<(MessageKey, Answer)>,
+        messages: mpsc::Sender<(MessageKey, Vec<Batch>)>,
+        outcomes: mpsc::Receiver<(MessageKey, Answer)>,
         shared: Arc<Shared>,
     ) -> Self {
         let prefetch = settings.prefetch.max(1);
         let now = Instant::now();
-        let places = Places::new(connection.connected().is_artemis());
+        let prefetch_slots = Places::new(connection.connected().is_artemis());
         let checker = MessageChecker {
             hooks,
             from_node: connection.connected().is_node(),
@@ -182,14 +204,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
             in_flight: InFlight::default(),
             has_warned_of_later: false,
         };
-        let mut session = Self {
+
+        let mut driver = Self {
             connection,
             checker,
-            checked,
-            answers,
+            checked: messages,
+            answers: outcomes,
             settings,
             shared,
-            places,
+            places: prefetch_slots,
             added: None,
             credit: Credit::new(prefetch.into(), now),
             // The prefetch may grow only after the first message is done.
@@ -207,73 +230,97 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
             arrived_at: now,
             unread: None,
         };
-        let window = session.subscribe_as(SUBSCRIPTION_ID, prefetch);
-        session.places.add(window);
-        session
+
+        let window = driver.subscribe_as(SUBSCRIPTION_ID, prefetch);
+        driver.places.add(window);
+        driver
     }
 
     /// Runs until the subscription is dropped or the session is lost. Unacknowledged messages return to the upstream.
     /// If the next hop takes too long, they are returned immediately, but this still waits for the subscription to be
     /// dropped.
     pub async fn run(mut self) -> DriverEnd {
-        let end = self.carry().await;
+        let exit = self.carry().await;
+
         // The reason is set before the channels close, so that tasks that wait on them find it.
-        self.shared.end.get_or_init(|| end.clone());
+        self.shared.end.get_or_init(|| exit.clone());
         self.close_answers().await;
-        if end == DriverEnd::Closed {
+
+        if exit == DriverEnd::Closed {
             return self.disconnect().await;
         }
-        if end.gives_back() {
+        if exit.gives_back() {
             let closing = self.shared.closing.clone();
             // The pending ACKs are still valid. It does not matter whether this close succeeds.
             self.disconnect().await;
             closing.cancelled().await;
         }
-        end
+        exit
     }
 
     /// Handles the remaining outcomes. The subscription takes over the messages that the sink may still write.
     async fn close_answers(&mut self) {
         self.answers.close();
-        while let Some((key, answer)) = self.duplicate_answers.pop().or_else(|| self.answers.try_recv().ok())
-        {
-            self.answer(key, answer);
+        self.apply_duplicate_outcomes();
+        while let Ok((key, outcome)) = self.answers.try_recv() {
+            self.answer(key, outcome);
+            self.apply_duplicate_outcomes();
         }
-        // A message whose invalid lines were not saved must be read again.
-        let unfinished = self.unacked.iter().filter(|(_, unacked)| unacked.bad_bytes.is_none());
-        let orphans = unfinished.filter_map(|(key, unacked)| {
-            let numbers = unacked.numbers.as_deref()?.clone();
-            // The send sequence number also covers the duplicates, so only the redelivered message may record it.
-            let parts = self.checker.in_flight.owned_by(*key, &numbers.parts);
-            Some((*key, Numbers { parts, send_seq: None, ..numbers }))
-        });
-        self.shared.orphans.get_or_init(|| orphans.collect());
+
+        self.shared.orphans.get_or_init(|| self.unfinished_records());
+
         while let Some(key) = self.recording.next().await {
             self.acknowledge_if_done(key);
         }
     }
 
+    /// What to record for each unfinished message if the sink still writes it.
+    fn unfinished_records(&self) -> HashMap<MessageKey, Numbers> {
+        let mut records = HashMap::new();
+        for (&key, message) in &self.unacked {
+            // A message whose invalid lines were not saved must be read again.
+            if message.bad_bytes.is_some() {
+                continue;
+            }
+            let Some(record) = message.numbers.as_deref() else { continue };
+
+            // The send sequence number also covers the duplicates, so only the redelivered message may record it.
+            let parts = self.checker.in_flight.owned_by(key, &record.parts);
+            records.insert(key, Numbers { parts, send_seq: None, ..record.clone() });
+        }
+        records
+    }
+
     fn subscribe_as(&mut self, id: &str, prefetch: u16) -> Window {
         let SubscriptionSettings { queue, subscribe_headers, .. } = &self.settings;
         let window = self.places.window(prefetch);
-        let weight = WINDOW_BYTES_MAX.to_string();
-        let of_node = self.connection.connected().is_node().then_some((PREFETCH_BYTES, weight.as_str()));
         let prefetch = prefetch.to_string();
-        let bytes = window.bytes.to_string();
+        let window_bytes = window.bytes.to_string();
+        let max_window_bytes = WINDOW_BYTES_MAX.to_string();
+
         // Each broker supports one of these headers, and pushes without limit if it is missing.
-        let own = [
+        let mut headers = vec![
             ("prefetch-count", prefetch.as_str()),
             ("activemq.prefetchSize", prefetch.as_str()),
             // Artemis would otherwise interpret the ActiveMQ prefetch as bytes.
-            ("consumer-window-size", bytes.as_str()),
+            ("consumer-window-size", window_bytes.as_str()),
             // With this header, an agent sends batches as they are stored.
             ("packetboat-wire", WIRE_VERSION),
         ];
-        let broker = subscribe_headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        if self.connection.connected().is_node() {
+            headers.push((PREFETCH_BYTES, &max_window_bytes));
+        }
+        for (name, value) in subscribe_headers {
+            headers.push((name, value));
+        }
+
         // Without this header, Artemis multicasts every message to all consumers, and disconnected consumers miss it.
-        let is_set = subscribe_headers.iter().any(|(name, _)| name == SUBSCRIPTION_TYPE);
-        let shared = (!is_set).then_some((SUBSCRIPTION_TYPE, "ANYCAST"));
-        self.connection.subscribe(queue, id, own.into_iter().chain(of_node).chain(broker).chain(shared));
+        let has_subscription_type = subscribe_headers.iter().any(|(name, _)| name == SUBSCRIPTION_TYPE);
+        if !has_subscription_type {
+            headers.push((SUBSCRIPTION_TYPE, "ANYCAST"));
+        }
+
+        self.connection.subscribe(queue, id, headers.into_iter());
         window
     }
 
@@ -281,9 +328,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
     /// prefetch slots and would otherwise block other messages.
     fn make_room_for_others(&mut self) {
         self.later += 1;
-        let half = usize::from(self.settings.prefetch).div_ceil(2).max(1);
-        let subscriptions = self.later / half;
-        if self.later.is_multiple_of(half) && subscriptions <= EXTRA_SUBSCRIPTIONS_MAX {
+
+        // Add a subscription each time that these messages have used another half of the prefetch.
+        let half_prefetch = usize::from(self.settings.prefetch).div_ceil(2).max(1);
+        let subscriptions = self.later / half_prefetch;
+        if self.later.is_multiple_of(half_prefetch) && subscriptions <= EXTRA_SUBSCRIPTIONS_MAX {
             let id = format!("later-{subscriptions}");
             let prefetch = self.settings.prefetch.max(1);
             let window = self.subscribe_as(&id, prefetch);
@@ -294,21 +343,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
     /// Adjusts how many messages the upstream may push, by delaying ACKs or adding subscriptions.
     fn adjust_credit(&mut self) {
         let now = Instant::now();
-        let taken = self.shared.taken.load(Ordering::Relaxed);
-        let waiting = usize::try_from(self.next_message - taken).unwrap_or(usize::MAX);
+        let leased_messages = self.shared.taken.load(Ordering::Relaxed);
+        let buffered_messages = usize::try_from(self.next_message - leased_messages).unwrap_or(usize::MAX);
         // Messages that are buffered here or that the upstream may still push.
-        let coming = self.places.free() + waiting;
-        let more = self.credit.more(coming, taken, now);
-        let is_quiet = self.unacked.is_empty() && now >= self.arrived_at + QUIET_AFTER;
-        let due = if self.connection.connected().is_node() || is_quiet {
+        let pending_messages = self.places.free() + buffered_messages;
+        let credit = self.credit.more(pending_messages, leased_messages, now);
+
+        let is_queue_empty = self.unacked.is_empty() && now >= self.arrived_at + QUIET_AFTER;
+        let allowed_acks = if self.connection.connected().is_node() || is_queue_empty {
             // An agent queues fresh messages separately.
             self.delayed_acks.len()
         } else {
-            self.widen(coming);
-            more
+            self.widen(pending_messages);
+            credit
         };
-        let is_overdue = |done: &Unacked| now >= done.since + ACK_DELAY_MAX;
-        self.write_acks(due.max(self.delayed_acks.iter().take_while(|done| is_overdue(done)).count()));
+
+        let overdue_acks =
+            self.delayed_acks.iter().take_while(|message| now >= message.since + ACK_DELAY_MAX).count();
+        self.write_acks(allowed_acks.max(overdue_acks));
     }
 
     /// Increases the prefetch if most of it is used by messages that are waiting for receipts. All messages from before
@@ -317,94 +369,125 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
     /// A large initial prefetch would queue fresh messages behind the backlog. RabbitMQ also reads neither ACKs nor
     /// heartbeats until it has written everything it may push, so with a large prefetch and a slow Graphite it would
     /// consider this client dead.
-    fn widen(&mut self, coming: usize) {
-        let max = self.credit.messages_max();
-        let room = usize::from(self.settings.prefetch_max).saturating_sub(self.places.all());
-        let more = u16::try_from(max.min(room)).unwrap_or(u16::MAX);
-        // Skip messages with unsaved invalid lines, which may wait a long time for disk space.
-        let oldest = self.unacked.iter().find(|(_, unacked)| unacked.bad_bytes.is_none());
-        let is_new_round = oldest.is_some_and(|(oldest, _)| *oldest >= self.round) && self.added.is_none();
-        let fits = self.unacked_bytes <= UNCONFIRMED_BYTES_MAX / 2;
-        if more > 0 && self.delayed_acks.is_empty() && coming <= max / 2 && is_new_round && fits {
-            let id = format!("more-{}", self.next_message);
-            let window = self.subscribe_as(&id, more);
-            self.added = Some((id, window));
-            self.unacked_bytes_max =
-                (4 * self.unacked_bytes).clamp(self.unacked_bytes_max, UNCONFIRMED_BYTES_MAX);
-            self.round = MessageKey(self.next_message);
+    fn widen(&mut self, pending_messages: usize) {
+        let max_pending = self.credit.messages_max();
+        let headroom = usize::from(self.settings.prefetch_max).saturating_sub(self.places.all());
+        let increase = u16::try_from(max_pending.min(headroom)).unwrap_or(u16::MAX);
+
+        let needs_messages = self.delayed_acks.is_empty() && pending_messages <= max_pending / 2;
+        let has_memory = self.unacked_bytes <= MAX_BYTES_FOR_PREFETCH_GROWTH;
+        let should_grow = increase > 0 && needs_messages && has_memory && self.has_last_increase_settled();
+        if !should_grow {
+            return;
         }
+
+        let id = format!("more-{}", self.next_message);
+        let window = self.subscribe_as(&id, increase);
+        self.added = Some(PendingSubscription { id, window });
+        self.round = MessageKey(self.next_message);
+
+        let memory_limit = MEMORY_LIMIT_GROWTH_FACTOR * self.unacked_bytes;
+        self.unacked_bytes_max = memory_limit.clamp(self.unacked_bytes_max, UNCONFIRMED_BYTES_MAX);
+    }
+
+    /// Whether the last added subscription is in use, and the oldest unfinished message arrived after it was added.
+    fn has_last_increase_settled(&self) -> bool {
+        // Skip messages with unsaved invalid lines, which may wait a long time for disk space.
+        let oldest = self.unacked.iter().find(|(_, message)| message.bad_bytes.is_none());
+        self.added.is_none() && oldest.is_some_and(|(key, _)| *key >= self.round)
+    }
+
+    fn is_at_memory_limit(&self) -> bool {
+        self.unacked_bytes >= self.unacked_bytes_max
     }
 
     /// Reports to the subscription whether delivery is blocked until some messages are acknowledged.
     fn tell_full(&self) {
-        let is_full = self.delayed_acks.is_empty() && self.places.are_used_up();
-        self.shared.is_full.store(is_full || self.unacked_bytes >= self.unacked_bytes_max, Ordering::Relaxed);
+        let is_prefetch_exhausted = self.delayed_acks.is_empty() && self.places.are_used_up();
+        let is_blocked = is_prefetch_exhausted || self.is_at_memory_limit();
+        self.shared.is_full.store(is_blocked, Ordering::Relaxed);
     }
 
     /// Reports an overrun if the upstream has pushed more than the session can read in time.
     fn tell_overrun(&mut self) {
-        let has_room = self.unacked_bytes <= self.unacked_bytes_max / 2;
-        self.unread.take_if(|&mut (_, end)| has_room || self.next_message >= end);
-        if self.unacked_bytes >= self.unacked_bytes_max {
-            let end = self.next_message + self.places.free() as u64;
-            if self.unread.get_or_insert((Instant::now(), end)).0.elapsed() >= UNREAD_MAX {
-                let fitting = u16::try_from(self.unacked.len() / 2).unwrap_or(u16::MAX);
-                self.shared.overrun.0.get_or_init(|| fitting);
+        if let Some(pause) = &self.unread {
+            let has_freed_memory = self.unacked_bytes <= self.unacked_bytes_max / 2;
+            let has_caught_up = self.next_message >= pause.credit_end;
+            if has_freed_memory || has_caught_up {
+                self.unread = None;
+            }
+        }
+        if !self.is_at_memory_limit() {
+            return;
+        }
+
+        let credit_end = self.next_message + self.places.free() as u64;
+        let pause = self.unread.get_or_insert(ReadPause { started_at: Instant::now(), credit_end });
+        if pause.started_at.elapsed() >= UNREAD_MAX {
+            let safe_prefetch = u16::try_from(self.unacked.len() / 2).unwrap_or(u16::MAX);
+            let is_first_report = self.shared.overrun.0.set(safe_prefetch).is_ok();
+            if is_first_report {
+                tracing::debug!(
+                    queue = self.settings.queue,
+                    "the upstream pushed more than fits in memory; reducing the prefetch"
+                );
             }
         }
     }
 
     /// Writes the oldest delayed ACKs, at most `count`. For each of them, the upstream pushes another message.
     fn write_acks(&mut self, count: usize) {
-        for done in self.delayed_acks.drain(..count.min(self.delayed_acks.len())) {
-            self.connection.ack(&done.token);
-            self.places.answered(done.frame_bytes);
+        for message in self.delayed_acks.drain(..count.min(self.delayed_acks.len())) {
+            self.connection.ack(&message.token);
+            self.places.answered(message.frame_bytes);
         }
     }
 
+    /// Handles frames, outcomes and timers until the session must end.
     async fn carry(&mut self) -> DriverEnd {
         let is_for_backlog =
             self.settings.subscribe_headers.iter().any(|(name, lane)| name == LANE && lane == BACKLOG);
         let is_rabbitmq_3 = matches!(self.connection.connected().rabbitmq_version(), Some((3, _)));
+
         loop {
-            while let Some((key, answer)) = self.duplicate_answers.pop() {
-                self.answer(key, answer);
-            }
+            self.apply_duplicate_outcomes();
             self.adjust_credit();
             self.tell_full();
             self.tell_overrun();
             self.pass_watermarks();
-            let oldest = self.unacked.first_key_value().map(|(_, unacked)| unacked.since);
-            let gives_back_at = oldest.map(|since| since + self.settings.unacked_max);
+
+            let oldest = self.unacked.values().next();
+            let ack_deadline = oldest.map(|message| message.since + self.settings.unacked_max);
             let is_idle = self.unacked.is_empty() && self.delayed_acks.is_empty();
             let has_carried_backlog = is_for_backlog && self.next_message > 0;
-            let mut answers = Vec::new();
-            let has_memory = self.unacked_bytes < self.unacked_bytes_max;
+            let has_memory = !self.is_at_memory_limit();
+            let mut outcomes = Vec::new();
+
             tokio::select! {
                 biased;
                 () = self.shared.closing.cancelled() => return DriverEnd::Closed,
                 () = self.shared.hands_over.cancelled() => return DriverEnd::HandedOver,
-                1.. = self.answers.recv_many(&mut answers, ANSWERS_AT_ONCE) => {
-                    answers.into_iter().for_each(|(key, answer)| self.answer(key, answer));
+
+                1.. = self.answers.recv_many(&mut outcomes, ANSWERS_AT_ONCE) => {
+                    for (key, outcome) in outcomes {
+                        self.answer(key, outcome);
+                    }
                 }
                 Some(key) = self.recording.next() => self.acknowledge_if_done(key),
-                Some((key, saved)) = self.bad_lines.next() => {
-                    if let Err(error) = saved {
-                        return error.into();
-                    }
-                    if let Some(unacked) = self.unacked.get_mut(&key) {
-                        unacked.bad_bytes = None;
-                    }
-                    self.acknowledge_if_done(key);
-                }
-                () = sleep_until(gives_back_at.unwrap_or_else(Instant::now)), if gives_back_at.is_some() => {
+                Some((key, result)) = self.bad_lines.next() => match result {
+                    Ok(()) => self.on_dead_letters_saved(key),
+                    Err(error) => return error.into(),
+                },
+
+                () = sleep_until(ack_deadline.unwrap_or_else(Instant::now)), if ack_deadline.is_some() => {
                     return DriverEnd::Overdue(self.settings.unacked_max);
                 }
-                incoming = next_frame(&mut self.connection, &self.checked, has_memory) => match incoming {
+                frame = next_frame(&mut self.connection, &self.checked, has_memory) => match frame {
                     Ok(Incoming::Message(message)) => self.deliver(&message),
                     Ok(Incoming::Receipt(_)) => {}
-                    Err(end) => return end.into(),
+                    Err(error) => return error.into(),
                 },
+
                 () = sleep(TICK), if !is_idle => {}
                 () = sleep(RENEW_AFTER), if is_idle && is_rabbitmq_3 => return DriverEnd::Idle,
                 () = sleep(BACKLOG_DONE_AFTER), if is_idle && has_carried_backlog => return DriverEnd::Idle,
@@ -414,15 +497,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
 
     /// Checks a message, and passes its batches to the subscription.
     fn deliver(&mut self, message: &Message) {
-        if let Some((_, window)) = self.added.take_if(|(id, _)| *id == message.subscription) {
-            self.places.add(window);
+        // An added subscription counts towards the prefetch from its first message.
+        if let Some(subscription) = self.added.take_if(|pending| pending.id == message.subscription) {
+            self.places.add(subscription.window);
         }
         self.places.came(message.frame_bytes);
+
         let key = MessageKey(self.next_message);
         self.next_message += 1;
         self.arrived_at = Instant::now();
-        let Checked { outcome, numbers, originals } = self.checker.check(key, message);
-        let envelope = Envelope::read(|name| message.headers.get(name), &self.settings.mesh);
+
+        let Checked { outcome: action, numbers: record, originals: pending_originals } =
+            self.checker.check(key, message);
+        let guard = match Envelope::read(|name| message.headers.get(name), &self.settings.mesh) {
+            Some(envelope) => self.checker.hooks.observer.on_message_arrived(envelope),
+            None => None,
+        };
         let mut unacked = Unacked {
             token: message.ack.clone(),
             since: self.arrived_at,
@@ -430,14 +520,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
             memory: 0,
             batches: 1,
             bad_bytes: None,
-            numbers: numbers.map(Box::new),
-            _guard: envelope.and_then(|it| self.checker.hooks.observer.on_message_arrived(it)),
+            numbers: record.map(Box::new),
+            _guard: guard,
         };
-        let batches = match outcome {
-            Outcome::Taken(batches, bad_lines) => {
-                unacked.batches = batches.len() + originals;
-                unacked.bad_bytes = bad_lines.as_ref().map(|bad| bad.bytes);
-                self.bad_lines.extend(bad_lines.map(|bad| bad.saved.map(move |saved| (key, saved)).boxed()));
+
+        let batches = match action {
+            Outcome::Taken(batches, dead_letters) => {
+                unacked.batches = batches.len() + pending_originals;
+                if let Some(dead_letters) = dead_letters {
+                    unacked.bad_bytes = Some(dead_letters.bytes);
+                    self.bad_lines.push(dead_letters.saved.map(move |result| (key, result)).boxed());
+                }
+
                 self.unacked.insert(key, unacked);
                 self.count_memory(key, message.body.len());
                 self.acknowledge_if_done(key);
@@ -460,6 +554,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
                 Vec::new()
             }
         };
+
         self.tell_full();
         // `next_frame` waited for channel capacity, so this fails only if the subscription was dropped.
         drop(self.checked.try_send((key, batches)));
@@ -467,62 +562,97 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
 
     /// Applies the watermarks whose preceding messages are all done.
     fn pass_watermarks(&mut self) {
-        let oldest = self.unacked.first_key_value().map(|(oldest, _)| *oldest);
-        let passing = self.watermarks.partition_point(|(key, _)| oldest.is_none_or(|oldest| *key < oldest));
-        self.watermarks
-            .drain(..passing)
-            .for_each(|(_, watermark)| self.checker.hooks.observer.apply_watermark(&watermark));
+        let ready_count = match self.unacked.first_key_value() {
+            Some((oldest_key, _)) => self.watermarks.partition_point(|(key, _)| key < oldest_key),
+            None => self.watermarks.len(),
+        };
+
+        for (_, watermark) in self.watermarks.drain(..ready_count) {
+            self.checker.hooks.observer.apply_watermark(&watermark);
+        }
     }
 
-    fn answer(&mut self, key: MessageKey, answer: Answer) {
-        match answer {
+    fn on_dead_letters_saved(&mut self, key: MessageKey) {
+        if let Some(message) = self.unacked.get_mut(&key) {
+            message.bad_bytes = None;
+        }
+        self.acknowledge_if_done(key);
+    }
+
+    fn apply_duplicate_outcomes(&mut self) {
+        while let Some((key, outcome)) = self.duplicate_answers.pop() {
+            self.answer(key, outcome);
+        }
+    }
+
+    /// Applies the outcome of one batch to its message.
+    fn answer(&mut self, key: MessageKey, outcome: Answer) {
+        match outcome {
             Answer::Taken => {
-                self.unacked.entry(key).and_modify(|it| it.batches = it.batches.saturating_sub(1));
+                if let Some(message) = self.unacked.get_mut(&key) {
+                    message.batches = message.batches.saturating_sub(1);
+                }
                 self.acknowledge_if_done(key);
             }
             Answer::Refused(reason) => {
-                let Some(unacked) = self.forget(key) else { return };
-                self.refuse(&unacked, &reason);
-                let parts = unacked.numbers.map(|it| it.parts).unwrap_or_default();
-                let duplicates = self.checker.in_flight.finish(key, &parts);
-                self.duplicate_answers
-                    .extend(duplicates.into_iter().map(|it| (it, Answer::Refused(reason.clone()))));
+                let Some(message) = self.forget(key) else { return };
+                self.refuse(&message, &reason);
+
+                let parts = message.numbers.map(|record| record.parts).unwrap_or_default();
+                for duplicate in self.checker.in_flight.finish(key, &parts) {
+                    self.duplicate_answers.push((duplicate, Answer::Refused(reason.clone())));
+                }
             }
         }
     }
 
-    fn refuse(&mut self, unacked: &Unacked, reason: &str) {
-        self.connection.nack(&unacked.token, reason);
-        self.places.answered(unacked.frame_bytes);
+    fn refuse(&mut self, message: &Unacked, reason: &str) {
+        tracing::debug!(queue = self.settings.queue, "rejecting a message, so that its sender sets it aside");
+        self.connection.nack(&message.token, reason);
+        self.places.answered(message.frame_bytes);
     }
 
+    /// Queues the ACK of a message once its batches are done, its invalid lines are durable, and it is recorded. Called
+    /// after each of these steps.
     fn acknowledge_if_done(&mut self, key: MessageKey) {
-        let Some(unacked) = self.unacked.get_mut(&key).filter(|unacked| unacked.batches == 0) else { return };
-        if let Some(bytes) = unacked.bad_bytes {
-            // The body has been freed, so it must no longer count against the memory limit.
-            return self.count_memory(key, bytes);
+        let Some(message) = self.unacked.get_mut(&key) else { return };
+        if message.batches > 0 {
+            return;
         }
-        let numbers = unacked.numbers.take();
-        let duplicates = numbers.iter().flat_map(|it| self.checker.in_flight.finish(key, &it.parts));
-        self.duplicate_answers.extend(duplicates.map(|it| (it, Answer::Taken)));
-        if let Some(recorded) = numbers.and_then(|it| self.checker.hooks.observer.record_message(*it)) {
-            self.count_memory(key, 0);
-            self.recording.push(recorded.map(move |()| key).boxed());
-        } else if let Some(unacked) = self.forget(key) {
-            self.delayed_acks.push_back(Unacked { since: Instant::now(), _guard: None, ..unacked });
+        if let Some(bytes) = message.bad_bytes {
+            // The body has been freed, so it must no longer count against the memory limit.
+            self.count_memory(key, bytes);
+            return;
+        }
+
+        if let Some(record) = message.numbers.take() {
+            for duplicate in self.checker.in_flight.finish(key, &record.parts) {
+                self.duplicate_answers.push((duplicate, Answer::Taken));
+            }
+            if let Some(pending_record) = self.checker.hooks.observer.record_message(*record) {
+                self.count_memory(key, 0);
+                self.recording.push(pending_record.map(move |()| key).boxed());
+                return;
+            }
+        }
+
+        if let Some(message) = self.forget(key) {
+            self.delayed_acks.push_back(Unacked { since: Instant::now(), _guard: None, ..message });
         }
     }
 
     /// Sets the memory accounted to a message to `bytes`.
     fn count_memory(&mut self, key: MessageKey, bytes: usize) {
-        if let Some(unacked) = self.unacked.get_mut(&key) {
-            self.unacked_bytes = self.unacked_bytes - unacked.memory + bytes;
-            unacked.memory = bytes;
+        if let Some(message) = self.unacked.get_mut(&key) {
+            self.unacked_bytes = self.unacked_bytes - message.memory + bytes;
+            message.memory = bytes;
         }
     }
 
     fn forget(&mut self, key: MessageKey) -> Option<Unacked> {
-        self.unacked.remove(&key).inspect(|unacked| self.unacked_bytes -= unacked.memory)
+        let message = self.unacked.remove(&key)?;
+        self.unacked_bytes -= message.memory;
+        Some(message)
     }
 
     /// Writes the pending ACKs and disconnects. The DISCONNECT receipt proves that the upstream received them all.
@@ -530,9 +660,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
         self.write_acks(usize::MAX);
         // This wakes a subscription that waits for messages.
         drop(self.checked);
+
         match self.connection.close(CLOSE_LIMIT).await {
             Ok(()) => DriverEnd::Closed,
-            Err(end) => end.into(),
+            Err(error) => error.into(),
         }
     }
 }
@@ -541,12 +672,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
 /// the only sender, so free capacity stays available. Cancel-safe.
 async fn next_frame<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut Connection<S>,
-    checked: &mpsc::Sender<(MessageKey, Vec<Batch>)>,
+    messages: &mpsc::Sender<(MessageKey, Vec<Batch>)>,
     has_memory: bool,
 ) -> Result<Incoming, StompEnd> {
     tokio::select! {
         biased;
-        Ok(_) = checked.reserve(), if has_memory => connection.next().await,
-        end = connection.hold() => Err(end),
+        Ok(_) = messages.reserve(), if has_memory => connection.next().await,
+        error = connection.hold() => Err(error),
     }
 }

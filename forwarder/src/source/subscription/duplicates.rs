@@ -13,43 +13,71 @@ use super::{BatchId, DeliveryObserver, MessageKey};
 use crate::crc::crc32c;
 use crate::wire::Decoded;
 
+/// The result of removing the duplicates from a message.
+#[derive(Default)]
+pub(super) struct DedupResult {
+    /// All parts of the message, including the duplicates.
+    pub(super) parts: Vec<BatchId>,
+    /// The number of unfinished messages whose batches it duplicates.
+    pub(super) pending_originals: usize,
+}
+
 /// The batches that one session is writing, and the duplicates that wait for them.
 #[derive(Default)]
 pub(super) struct InFlight {
+    /// The message that is writing each batch.
     messages: HashMap<BatchId, MessageKey>,
     /// For each message, the later messages that repeat some of its batches.
     waiting: HashMap<MessageKey, Vec<MessageKey>>,
 }
 
 impl InFlight {
-    /// Removes the duplicates from the message `key`. Returns all its batches, and the number of messages it waits for.
+    /// Removes the duplicates from the message `key`, and registers it as the writer of its other parts.
     pub(super) fn admit(
         &mut self,
         key: MessageKey,
         decoded: &mut Decoded,
         observer: &dyn DeliveryObserver,
-    ) -> (Vec<BatchId>, usize) {
-        let Decoded { batch, lines, .. } = decoded;
-        let Some(label) = &batch.label else { return (Vec::new(), 0) };
-        let (mut all, mut originals, mut start) = (Vec::new(), BTreeSet::new(), 0);
+    ) -> DedupResult {
+        let Decoded { batch, lines: content, .. } = decoded;
+        let Some(origin) = &batch.label else { return DedupResult::default() };
+
+        let mut all_parts = Vec::new();
+        let mut originals = BTreeSet::new();
+        let mut start = 0;
         batch.parts.retain(|part| {
-            let content = start..lines.len().min(start + part.raw_bytes as usize);
-            let id = BatchId { epoch: label.epoch, seq: part.seq, checksum: crc32c(&lines[content.clone()]) };
-            all.push(id);
-            let original = self.messages.get(&id).copied();
-            if original.is_some() || observer.is_written(&label.origin, id) {
-                originals.extend(original);
-                lines.drain(content);
-                observer.on_duplicate(&label.origin);
+            let end = content.len().min(start + part.raw_bytes as usize);
+            let id = BatchId { epoch: origin.epoch, seq: part.seq, checksum: crc32c(&content[start..end]) };
+            all_parts.push(id);
+
+            let is_duplicate = match self.messages.get(&id) {
+                Some(&original) => {
+                    originals.insert(original);
+                    true
+                }
+                None => observer.is_written(&origin.origin, id),
+            };
+            if is_duplicate {
+                // This moves the content of the next part to `start`.
+                content.drain(start..end);
+                observer.on_duplicate(&origin.origin);
                 return false;
             }
-            self.messages.insert(id, key);
 
-            start = content.end;
+            self.messages.insert(id, key);
+            start = end;
             true
         });
-        originals.iter().for_each(|original| self.waiting.entry(*original).or_default().push(key));
-        (all, originals.len())
+
+        let duplicates = all_parts.len() - batch.parts.len();
+        if duplicates > 0 {
+            tracing::debug!(origin = &*origin.origin, batches = duplicates, "skipping duplicate batches");
+        }
+
+        for &original in &originals {
+            self.waiting.entry(original).or_default().push(key);
+        }
+        DedupResult { parts: all_parts, pending_originals: originals.len() }
     }
 
     /// Removes the `batches` of the finished message `key`. Returns the messages that were waiting for it.

@@ -18,7 +18,9 @@ pub(super) struct Window {
 /// The prefetch slots of all subscriptions in a session.
 #[derive(Debug)]
 pub(super) struct Places {
+    /// Whether the upstream limits bytes rather than messages.
     counts_bytes: bool,
+    /// The combined windows of the subscriptions.
     messages: usize,
     bytes: usize,
     /// The number of unacknowledged messages and their total frame size.
@@ -62,7 +64,9 @@ impl Places {
         if !self.counts_bytes {
             return self.messages;
         }
-        self.taken + self.bytes.saturating_sub(self.taken_bytes).div_ceil(self.frame_bytes)
+
+        let free_bytes = self.bytes.saturating_sub(self.taken_bytes);
+        self.taken + free_bytes.div_ceil(self.frame_bytes)
     }
 
     /// Whether the prefetch is exhausted. An agent that has exceeded the message count is limiting bytes instead.
@@ -81,28 +85,37 @@ mod tests {
     use super::*;
 
     fn places(counts_bytes: bool) -> Places {
-        let mut places = Places::new(counts_bytes);
-        places.add(places.window(128));
-        places
+        let mut slots = Places::new(counts_bytes);
+        slots.add(slots.window(128));
+        slots
     }
 
     #[test]
     fn most_upstreams_count_messages() {
-        let mut places = places(false);
-        (0..128).for_each(|_| places.came(1_000_000));
-        assert_eq!((places.all(), places.free()), (128, 0));
-        places.answered(1_000_000);
-        assert_eq!((places.all(), places.free()), (128, 1));
+        let mut slots = places(false);
+
+        for _ in 0..128 {
+            slots.came(1_000_000);
+        }
+        assert_eq!((slots.all(), slots.free()), (128, 0));
+
+        slots.answered(1_000_000);
+        assert_eq!((slots.all(), slots.free()), (128, 1));
     }
 
     #[test]
     fn artemis_counts_bytes_and_pushes_while_any_are_left() {
         let mut large = places(true);
         assert_eq!(large.all(), 128);
-        (0..8).for_each(|_| large.came(65_000));
+
+        for _ in 0..8 {
+            large.came(65_000);
+        }
         assert_eq!((large.all(), large.free()), (9, 1), "4288 bytes are left");
+
         large.came(65_000);
         assert_eq!((large.all(), large.free()), (9, 0));
+
         large.add(large.window(100));
         assert_eq!(large.free(), 100, "the next window is for messages of that size");
 

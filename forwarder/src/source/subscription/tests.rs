@@ -30,18 +30,21 @@ struct LineKeeper {
 impl LineKeeper {
     fn keep(&self, body: &[u8], reason: &str) -> BadLines {
         let entry = (String::from_utf8_lossy(body).into_owned(), reason.to_owned());
-        let (put_by, room, is_broken) = (Arc::clone(&self.put_by), self.room.clone(), self.is_broken);
-        let saved = Box::pin(async move {
-            if let Some(room) = room {
-                room.notified().await;
+        let dead_letters = Arc::clone(&self.put_by);
+        let free_space = self.room.clone();
+        let is_broken = self.is_broken;
+
+        let write = Box::pin(async move {
+            if let Some(free_space) = free_space {
+                free_space.notified().await;
             }
             if is_broken {
                 return Err(InspectError("the spool failed".to_owned()));
             }
-            put_by.lock().push(entry);
+            dead_letters.lock().push(entry);
             Ok(())
         });
-        BadLines { bytes: body.len(), saved }
+        BadLines { bytes: body.len(), saved: write }
     }
 
     fn reasons(&self) -> Vec<String> {
@@ -52,10 +55,16 @@ impl LineKeeper {
 impl LineValidator for LineKeeper {
     fn validate(&self, body: &[u8], _: &str, _: bool) -> Inspected {
         let text = String::from_utf8_lossy(body).into_owned();
-        let (bad, good): (Vec<_>, Vec<_>) = text.lines().partition(|line| line.contains("bad"));
-        let lines: String = good.iter().map(|line| format!("{line}\n")).collect();
-        let bad_lines = (!bad.is_empty()).then(|| self.keep(bad.join("\n").as_bytes(), "bad line"));
-        Inspected { lines: lines.into(), bad_lines }
+        let (invalid_lines, valid_lines): (Vec<_>, Vec<_>) =
+            text.lines().partition(|line| line.contains("bad"));
+
+        let lines: String = valid_lines.iter().map(|line| format!("{line}\n")).collect();
+        let dead_letters = if invalid_lines.is_empty() {
+            None
+        } else {
+            Some(self.keep(invalid_lines.join("\n").as_bytes(), "bad line"))
+        };
+        Inspected { lines: lines.into(), bad_lines: dead_letters }
     }
 
     fn sink_validates_batches(&self) -> bool {
@@ -88,9 +97,9 @@ impl DeliveryObserver for LineKeeper {
 
     fn apply_watermark(&self, _: &[u8]) {}
 
-    fn record_message(&self, numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
+    fn record_message(&self, record: Numbers) -> Option<BoxFuture<'static, ()>> {
         let written = Arc::clone(&self.written);
-        Some(Box::pin(async move { written.lock().extend(numbers.parts) }))
+        Some(Box::pin(async move { written.lock().extend(record.parts) }))
     }
 }
 
@@ -115,26 +124,26 @@ struct Fixture {
 }
 
 /// A subscription whose SUBSCRIBE the peer has not read yet.
-async fn fixture_with(keeper: LineKeeper, connected: &str, body_bytes_max: usize) -> Fixture {
-    open_fixture(keeper, connected, settings(), body_bytes_max).await
+async fn fixture_with(node: LineKeeper, connected: &str, max_body_bytes: usize) -> Fixture {
+    open_fixture(node, connected, settings(), max_body_bytes).await
 }
 
-async fn fixture_of(settings: SubscriptionSettings, body_bytes_max: usize) -> Fixture {
-    open_fixture(LineKeeper::default(), CONNECTED, settings, body_bytes_max).await
+async fn fixture_of(settings: SubscriptionSettings, max_body_bytes: usize) -> Fixture {
+    open_fixture(LineKeeper::default(), CONNECTED, settings, max_body_bytes).await
 }
 
 async fn open_fixture(
-    keeper: LineKeeper,
+    node: LineKeeper,
     connected: &str,
     settings: SubscriptionSettings,
-    body_bytes_max: usize,
+    max_body_bytes: usize,
 ) -> Fixture {
-    let stomp = StompSettings { body_bytes_max, ..StompSettings::default() };
+    let stomp = StompSettings { body_bytes_max: max_body_bytes, ..StompSettings::default() };
     let (connection, peer) = session_over(1024 * 1024, connected, &stomp).await.unwrap();
-    let keeper = Arc::new(keeper);
-    let hooks = SubscriptionHooks { validator: keeper.clone(), observer: keeper.clone() };
+    let node = Arc::new(node);
+    let hooks = SubscriptionHooks { validator: node.clone(), observer: node.clone() };
     let (subscription, driver) = Subscription::open(connection, settings, hooks);
-    Fixture { subscription, driver, peer, keeper }
+    Fixture { subscription, driver, peer, keeper: node }
 }
 
 async fn fixture() -> Fixture {
@@ -163,8 +172,8 @@ async fn confirm(subscription: &mut Subscription, lease: Lease) {
 /// Runs `script` concurrently with the driver, which must not exit first.
 async fn beside<T>(driver: ConnectionDriver<DuplexStream>, script: impl Future<Output = T>) -> T {
     tokio::select! {
-        end = driver.run() => panic!("{end}"),
-        done = script => done,
+        exit = driver.run() => panic!("{exit}"),
+        output = script => output,
     }
 }
 

@@ -11,6 +11,7 @@ async fn a_batch_whose_lease_was_dropped_is_leased_again_in_its_place() {
         for id in 1..=4 {
             peer.say(message(id, "", format!("a {id} 1").as_bytes())).await;
         }
+
         for _ in 0..30 {
             let mut leases = Vec::new();
             for id in 1..=3 {
@@ -20,6 +21,7 @@ async fn a_batch_whose_lease_was_dropped_is_leased_again_in_its_place() {
             }
             leases.swap(0, 1);
         }
+
         for id in 1..=4 {
             let lease = subscription.lease().await.unwrap();
             confirm(&mut subscription, lease).await;
@@ -37,6 +39,7 @@ async fn a_dropped_lease_wakes_a_waiting_lease_request() {
         peer.say(message(1, "", b"a 1 1")).await;
         let lease = subscription.lease().await.unwrap();
         let key = lease.key();
+
         let (next, ()) = tokio::join!(subscription.lease(), async { drop(lease) });
         assert_eq!(next.unwrap().key(), key);
     })
@@ -59,8 +62,10 @@ async fn closing_sends_the_last_acks_before_disconnect() {
         }
         peer.confirm_all().await
     };
-    let (end, (), frames) = tokio::join!(driver.run(), pump, broker);
-    assert_eq!(end, DriverEnd::Closed);
+
+    let (exit, (), frames) = tokio::join!(driver.run(), pump, broker);
+
+    assert_eq!(exit, DriverEnd::Closed);
     let commands: Vec<_> = frames.iter().map(Sent::command).collect();
     assert_eq!(commands, ["SUBSCRIBE", "ACK", "ACK", "ACK", "UNSUBSCRIBE", "DISCONNECT"]);
 }
@@ -71,6 +76,7 @@ async fn returned_messages_are_retried_until_the_next_hop_accepts_one() {
     for hands_over in [false, true] {
         let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
         let start = Instant::now();
+
         let pump = async {
             let first = subscription.lease().await.unwrap();
             let second = subscription.lease().await.unwrap();
@@ -78,16 +84,19 @@ async fn returned_messages_are_retried_until_the_next_hop_accepts_one() {
                 subscription.hand_over();
             }
             sleep(UNACKED_MAX * 100).await;
+
             drop(second);
             assert!(timeout(UNACKED_MAX, subscription.lease()).await.is_err(), "one at a time is enough");
+
             drop(first);
             let lease = subscription.lease().await.unwrap();
             assert_eq!(lines_of(&lease), "a 1 1\n");
             assert!(subscription.needs_receipts());
+
             let receipt = Receipt::of(&lease);
-            let end = subscription.confirm(lease, receipt).await.unwrap_err();
+            let error = subscription.confirm(lease, receipt).await.unwrap_err();
             drop(subscription);
-            end.to_string()
+            error.to_string()
         };
         let broker = async {
             for id in 1..=2 {
@@ -95,13 +104,15 @@ async fn returned_messages_are_retried_until_the_next_hop_accepts_one() {
             }
             (peer.confirm_all().await, start.elapsed())
         };
-        let (end, lost, (frames, session)) = tokio::join!(driver.run(), pump, broker);
-        assert_eq!(lost, "the source was closed");
+
+        let (exit, source_error, (frames, session_duration)) = tokio::join!(driver.run(), pump, broker);
+
+        assert_eq!(source_error, "the source was closed");
         let commands: Vec<_> = frames.iter().map(Sent::command).collect();
         assert_eq!(commands, ["SUBSCRIBE", "UNSUBSCRIBE", "DISCONNECT"]);
         let expected = if hands_over { DriverEnd::HandedOver } else { DriverEnd::Overdue(UNACKED_MAX) };
-        assert_eq!(end, expected);
-        assert_eq!(session.as_secs(), if hands_over { 0 } else { UNACKED_MAX.as_secs() });
+        assert_eq!(exit, expected);
+        assert_eq!(session_duration.as_secs(), if hands_over { 0 } else { UNACKED_MAX.as_secs() });
     }
 }
 
@@ -111,28 +122,31 @@ async fn if_only_a_suspected_message_went_back_the_source_is_closed_at_once() {
     let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
     peer.say(message(1, "", b"a 1 1")).await;
     let pump = async {
-        let end = loop {
+        let error = loop {
             match subscription.lease().await {
                 Ok(lease) => subscription.back_off(lease),
-                Err(end) => break end.to_string(),
+                Err(error) => break error.to_string(),
             }
         };
         drop(subscription);
-        end
+        error
     };
-    let (end, lost, _) = tokio::join!(driver.run(), pump, peer.confirm_all());
-    assert_eq!(end, DriverEnd::Overdue(UNACKED_MAX));
-    assert_eq!(lost, "the source was closed");
+
+    let (exit, source_error, _) = tokio::join!(driver.run(), pump, peer.confirm_all());
+
+    assert_eq!(exit, DriverEnd::Overdue(UNACKED_MAX));
+    assert_eq!(source_error, "the source was closed");
 }
 
 /// Any broker client can set this header, so the message must not block others.
 #[tokio::test]
 async fn a_batch_of_a_later_version_stays_at_the_broker_and_the_others_pass() {
     for fixture in [fixture().await, fixture_at_a_node().await] {
-        let Fixture { mut subscription, driver, mut peer, keeper } = fixture;
+        let Fixture { mut subscription, driver, mut peer, keeper: node } = fixture;
         for (id, headers) in [(1, ""), (2, "packetboat-wire:3\n"), (3, "")] {
             peer.say(message(id, headers, b"a 1 1")).await;
         }
+
         beside(driver, async {
             assert_eq!(peer.frame().await.unwrap().command(), "SUBSCRIBE");
             for id in ["a\\c1", "a\\c3"] {
@@ -140,7 +154,7 @@ async fn a_batch_of_a_later_version_stays_at_the_broker_and_the_others_pass() {
                 confirm(&mut subscription, lease).await;
                 assert_eq!(acked(&mut peer).await, id);
             }
-            assert_eq!(keeper.reasons(), [""; 0]);
+            assert_eq!(node.reasons(), [""; 0]);
         })
         .await;
     }
@@ -148,22 +162,24 @@ async fn a_batch_of_a_later_version_stays_at_the_broker_and_the_others_pass() {
 
 #[tokio::test]
 async fn a_batch_from_another_mesh_is_treated_as_producer_lines() {
-    let label = Label::new("web", Epoch([7; 16]));
+    let origin = Label::new("web", Epoch([7; 16]));
     let part = Part { seq: 1, lines: 2, raw_bytes: 12, body: "a 1 1\nbad 2\n".into(), plain: None };
     let batch =
-        Batch { label: Some(label), encoding: Encoding::Plain, parts: vec![part], accepted_ms: 1..=1 };
-    let sent = wire::encode(&batch, "other", "web", model::Encoding::Plain).unwrap();
-    let headers: String = sent.headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+        Batch { label: Some(origin), encoding: Encoding::Plain, parts: vec![part], accepted_ms: 1..=1 };
+    let encoded = wire::encode(&batch, "other", "web", model::Encoding::Plain).unwrap();
+    let headers: String = encoded.headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+
     for fixture in [fixture().await, fixture_at_a_node().await] {
-        let Fixture { mut subscription, driver, mut peer, keeper } = fixture;
-        peer.say(message(1, &headers, &sent.body)).await;
+        let Fixture { mut subscription, driver, mut peer, keeper: node } = fixture;
+        peer.say(message(1, &headers, &encoded.body)).await;
         beside(driver, async {
             let lease = subscription.lease().await.unwrap();
             assert_eq!((lines_of(&lease), &lease.batch().label), ("a 1 1\n".to_owned(), &None));
+
             confirm(&mut subscription, lease).await;
             assert_eq!(peer.frame().await.unwrap().command(), "SUBSCRIBE");
             acked(&mut peer).await;
-            assert_eq!(keeper.reasons(), ["bad line"]);
+            assert_eq!(node.reasons(), ["bad line"]);
         })
         .await;
     }
@@ -173,8 +189,10 @@ async fn a_batch_from_another_mesh_is_treated_as_producer_lines() {
 async fn an_error_frame_closes_the_source_with_the_broker_message() {
     let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
     peer.say("ERROR\nmessage:not_found\n\nno queue\0").await;
-    let (end, lease) = tokio::join!(driver.run(), subscription.lease());
-    assert_eq!(end, DriverEnd::Stomp(crate::stomp::StompEnd::Error("not_found: no queue".into())));
+
+    let (exit, lease) = tokio::join!(driver.run(), subscription.lease());
+
+    assert_eq!(exit, DriverEnd::Stomp(crate::stomp::StompEnd::Error("not_found: no queue".into())));
     assert_eq!(
         lease.unwrap_err().to_string(),
         "the source failed: the upstream reported: not_found: no queue"
@@ -185,11 +203,13 @@ async fn an_error_frame_closes_the_source_with_the_broker_message() {
 
 #[tokio::test]
 async fn a_message_whose_invalid_lines_cannot_be_saved_is_not_acknowledged() {
-    let keeper = LineKeeper { is_broken: true, ..LineKeeper::default() };
-    let Fixture { mut subscription, driver, mut peer, .. } = fixture_with(keeper, CONNECTED, 1024).await;
+    let node = LineKeeper { is_broken: true, ..LineKeeper::default() };
+    let Fixture { mut subscription, driver, mut peer, .. } = fixture_with(node, CONNECTED, 1024).await;
     peer.say(message(1, "", b"bad")).await;
-    let (end, lease) = tokio::join!(driver.run(), subscription.lease());
-    assert_eq!(end, DriverEnd::Inspect(InspectError("the spool failed".to_owned())));
+
+    let (exit, lease) = tokio::join!(driver.run(), subscription.lease());
+
+    assert_eq!(exit, DriverEnd::Inspect(InspectError("the spool failed".to_owned())));
     assert!(lease.unwrap_err().to_string().contains("could not be set aside: the spool failed"));
     assert_eq!(peer.frame().await.unwrap().command(), "SUBSCRIBE");
     assert!(peer.frame().await.is_none());
@@ -199,8 +219,9 @@ async fn a_message_whose_invalid_lines_cannot_be_saved_is_not_acknowledged() {
 async fn without_a_driver_the_source_is_lost() {
     let Fixture { mut subscription, driver, .. } = fixture().await;
     drop(driver);
-    let end = subscription.lease().await.unwrap_err();
-    assert_eq!(end.to_string(), "the source failed: the subscription driver is not running");
+
+    let error = subscription.lease().await.unwrap_err();
+    assert_eq!(error.to_string(), "the source failed: the subscription driver is not running");
 }
 
 #[tokio::test]
@@ -209,9 +230,12 @@ async fn a_receipt_confirms_no_other_lease() {
     beside(driver, async {
         peer.say(message(1, "", b"a 1 1")).await;
         peer.say(message(2, "", b"a 2 1")).await;
-        let (first, second) = (subscription.lease().await.unwrap(), subscription.lease().await.unwrap());
+        let first = subscription.lease().await.unwrap();
+        let second = subscription.lease().await.unwrap();
+
         let receipt = Receipt::of(&second);
         assert!(matches!(subscription.confirm(first, receipt).await, Err(SourceEnd::Lost(_))));
+
         confirm(&mut subscription, second).await;
         assert_eq!(lines_of(&subscription.lease().await.unwrap()), "a 1 1\n", "it was not confirmed");
     })
@@ -224,16 +248,19 @@ async fn a_driver_and_a_pump_can_run_as_spawned_tasks() {
     fn is_send<T: Send>(value: T) -> T {
         value
     }
+
     let Fixture { subscription, driver, mut peer, .. } = fixture().await;
     let pump = is_send(async move {
         let mut subscription = subscription;
         subscription.lease().await
     });
-    let (end, lease, ()) = tokio::join!(is_send(driver.run()), pump, async {
+
+    let (exit, lease, ()) = tokio::join!(is_send(driver.run()), pump, async {
         peer.frame().await.unwrap();
         drop(peer);
     });
-    assert!(matches!(end, DriverEnd::Stomp(crate::stomp::StompEnd::Closed(_))), "{end}");
+
+    assert!(matches!(exit, DriverEnd::Stomp(crate::stomp::StompEnd::Closed(_))), "{exit}");
     assert!(matches!(lease, Err(SourceEnd::Lost(_))));
 }
 
@@ -246,6 +273,7 @@ async fn only_rabbitmq_3_gets_a_new_subscription_when_no_message_comes() {
         let Fixture { mut subscription, driver, mut peer, .. } =
             fixture_with(LineKeeper::default(), &connected, 1024).await;
         peer.say(message(1, "", b"a 1 1")).await;
+
         let pump = async move {
             // A session that waits for the next hop is not idle.
             let lease = subscription.lease().await.unwrap();
@@ -254,7 +282,9 @@ async fn only_rabbitmq_3_gets_a_new_subscription_when_no_message_comes() {
             assert!(timeout(Duration::from_secs(60), subscription.lease()).await.is_err());
             matches!(timeout(UNACKED_MAX, subscription.lease()).await, Ok(Err(SourceEnd::Closed)))
         };
+
         let (_, is_closed, frames) = tokio::join!(driver.run(), pump, peer.confirm_all());
+
         assert_eq!(is_closed, is_renewed, "{server}");
         let commands: Vec<_> = frames.iter().map(Sent::command).collect();
         assert_eq!(commands, ["SUBSCRIBE", "ACK", "UNSUBSCRIBE", "DISCONNECT"]);
@@ -268,6 +298,7 @@ async fn a_backlog_session_is_renewed_only_after_it_has_carried_a_backlog() {
         let Fixture { mut subscription, driver, mut peer, .. } =
             fixture_of(SubscriptionSettings { subscribe_headers, ..settings() }, 1024).await;
         peer.say(message(1, "", b"a 1 1").repeat(messages)).await;
+
         let pump = async move {
             for _ in 0..messages {
                 let lease = subscription.lease().await.unwrap();
@@ -275,6 +306,7 @@ async fn a_backlog_session_is_renewed_only_after_it_has_carried_a_backlog() {
             }
             matches!(timeout(Duration::from_secs(30), subscription.lease()).await, Ok(Err(SourceEnd::Closed)))
         };
+
         let (_, is_closed, _) = tokio::join!(driver.run(), pump, peer.confirm_all());
         assert_eq!(is_closed, is_renewed, "{lane} with {messages} messages");
     }

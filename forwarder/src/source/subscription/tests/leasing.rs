@@ -11,7 +11,7 @@ use super::*;
 
 #[tokio::test]
 async fn a_plain_message_is_leased_and_acknowledged_once_confirmed() {
-    let Fixture { mut subscription, driver, mut peer, keeper } = fixture().await;
+    let Fixture { mut subscription, driver, mut peer, keeper: node } = fixture().await;
     beside(driver, async {
         let subscribe = peer.frame().await.unwrap();
         for (name, value) in [
@@ -26,31 +26,35 @@ async fn a_plain_message_is_leased_and_acknowledged_once_confirmed() {
         ] {
             assert_eq!(subscribe.header(name), Some(value));
         }
+
         peer.say(message(1, "", b"a 1 1\nbad\nb 2 2")).await;
         let lease = subscription.lease().await.unwrap();
         assert_eq!(lines_of(&lease), "a 1 1\nb 2 2\n");
         let batch = lease.batch();
         assert_eq!((batch.lines(), &batch.label, &batch.accepted_ms), (2, &None, &(7000..=7000)));
+
         confirm(&mut subscription, lease).await;
         assert_eq!(acked(&mut peer).await, "a\\c1");
-        assert_eq!(keeper.reasons(), ["bad line"]);
+        assert_eq!(node.reasons(), ["bad line"]);
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_message_without_a_valid_line_is_acknowledged_and_never_leased() {
-    let Fixture { mut subscription, driver, mut peer, keeper } = fixture().await;
+    let Fixture { mut subscription, driver, mut peer, keeper: node } = fixture().await;
     beside(driver, async {
         peer.frame().await.unwrap();
         peer.say(message(1, "", b"bad")).await;
         peer.say(message(2, "", b"")).await;
         peer.say(message(3, "", b"a 1 1")).await;
+
         let lease = subscription.lease().await.unwrap();
         assert_eq!(lines_of(&lease), "a 1 1\n");
-        let acked = HashSet::from([acked(&mut peer).await, acked(&mut peer).await]);
-        assert_eq!(acked, HashSet::from(["a\\c1".to_owned(), "a\\c2".to_owned()]));
-        assert_eq!(keeper.reasons(), ["bad line"]);
+
+        let acked_ids = HashSet::from([acked(&mut peer).await, acked(&mut peer).await]);
+        assert_eq!(acked_ids, HashSet::from(["a\\c1".to_owned(), "a\\c2".to_owned()]));
+        assert_eq!(node.reasons(), ["bad line"]);
         drop(lease);
     })
     .await;
@@ -59,26 +63,29 @@ async fn a_message_without_a_valid_line_is_acknowledged_and_never_leased() {
 /// On a full disk, only messages with invalid lines wait for free space.
 #[tokio::test]
 async fn an_unsaved_invalid_line_blocks_only_its_own_message() {
-    let room = Arc::new(Notify::new());
-    let keeper = LineKeeper { room: Some(Arc::clone(&room)), ..LineKeeper::default() };
-    let Fixture { mut subscription, driver, mut peer, keeper } = fixture_with(keeper, CONNECTED, 1024).await;
+    let free_space = Arc::new(Notify::new());
+    let node = LineKeeper { room: Some(Arc::clone(&free_space)), ..LineKeeper::default() };
+    let Fixture { mut subscription, driver, mut peer, keeper: node } =
+        fixture_with(node, CONNECTED, 1024).await;
     beside(driver, async {
         peer.frame().await.unwrap();
         peer.say(message(1, "", b"a 1 1\nbad")).await;
         peer.say(message(2, "packetboat-wire:1\n", b"not of a node")).await;
         peer.say(message(3, "", b"b 1 1")).await;
-        for good in ["a 1 1\n", "b 1 1\n"] {
+
+        for valid_lines in ["a 1 1\n", "b 1 1\n"] {
             let lease = subscription.lease().await.unwrap();
-            assert_eq!(lines_of(&lease), good);
+            assert_eq!(lines_of(&lease), valid_lines);
             confirm(&mut subscription, lease).await;
         }
         assert_eq!(acked(&mut peer).await, "a\\c3");
-        assert_eq!(keeper.reasons(), [""; 0]);
+        assert_eq!(node.reasons(), [""; 0]);
+
         for id in 1..=2 {
-            room.notify_one();
+            free_space.notify_one();
             assert_eq!(acked(&mut peer).await, format!("a\\c{id}"));
         }
-        assert_eq!(keeper.reasons().len(), 2);
+        assert_eq!(node.reasons().len(), 2);
     })
     .await;
 }
@@ -86,13 +93,13 @@ async fn an_unsaved_invalid_line_blocks_only_its_own_message() {
 /// Together their bodies are larger than [`UNANSWERED_BYTES_MAX`].
 #[tokio::test]
 async fn large_messages_waiting_for_disk_space_or_an_upgrade_do_not_block_others() {
-    let large = "a 1 1 ".repeat(700_000) + "\n";
-    let later = ("packetboat-wire:3\n", large.clone());
-    let bad = ("", large + "bad\n");
-    for (headers, body) in [later, bad] {
-        let keeper = LineKeeper { room: Some(Arc::default()), ..LineKeeper::default() };
-        let Fixture { mut subscription, driver, mut peer, .. } =
-            fixture_with(keeper, CONNECTED, 8 << 20).await;
+    let large_line = "a 1 1 ".repeat(700_000) + "\n";
+    let newer_version = ("packetboat-wire:3\n", large_line.clone());
+    let with_invalid_line = ("", large_line + "bad\n");
+
+    for (headers, body) in [newer_version, with_invalid_line] {
+        let node = LineKeeper { room: Some(Arc::default()), ..LineKeeper::default() };
+        let Fixture { mut subscription, driver, mut peer, .. } = fixture_with(node, CONNECTED, 8 << 20).await;
         beside(driver, async {
             peer.frame().await.unwrap();
             for id in 1..=5 {
@@ -102,6 +109,7 @@ async fn large_messages_waiting_for_disk_space_or_an_upgrade_do_not_block_others
                     confirm(&mut subscription, lease).await;
                 }
             }
+
             peer.say(message(6, "", b"b 1 1")).await;
             let lease = subscription.lease().await.unwrap();
             assert_eq!(lines_of(&lease), "b 1 1\n");
@@ -124,9 +132,9 @@ fn wire_message_of(id: u32, lines: &[&str; 2]) -> Vec<u8> {
     wire_message_with(id, "acme", Encoding::Zstd, vec![part(5, &raw, Encoding::Zstd)], |_| {})
 }
 
-fn wire_message(id: u32, mesh: &str, encoding: Encoding, spoil: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+fn wire_message(id: u32, mesh: &str, encoding: Encoding, corrupt: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let part = |seq: u64| part(seq, &format!("a {seq} 1\nb {seq} 2\n"), encoding);
-    wire_message_with(id, mesh, encoding, vec![part(5), part(6)], spoil)
+    wire_message_with(id, mesh, encoding, vec![part(5), part(6)], corrupt)
 }
 
 fn wire_message_with(
@@ -134,29 +142,35 @@ fn wire_message_with(
     mesh: &str,
     encoding: Encoding,
     parts: Vec<Part>,
-    spoil: impl FnOnce(&mut Vec<u8>),
+    corrupt: impl FnOnce(&mut Vec<u8>),
 ) -> Vec<u8> {
-    let label = Label::new("us-east", Epoch([7; 16]));
-    wire_message_of_batch(id, mesh, &Batch { label: Some(label), encoding, parts, accepted_ms: 1..=2 }, spoil)
+    let origin = Label::new("us-east", Epoch([7; 16]));
+    wire_message_of_batch(
+        id,
+        mesh,
+        &Batch { label: Some(origin), encoding, parts, accepted_ms: 1..=2 },
+        corrupt,
+    )
 }
 
 fn wire_message_in(lane: Lane, id: u32, lines: usize) -> Vec<u8> {
-    let label = Label { lane, ..Label::new("us-east", Epoch([7; 16])) };
+    let origin = Label { lane, ..Label::new("us-east", Epoch([7; 16])) };
     let part = part(id.into(), &"a 1 1\n".repeat(lines), Encoding::Plain);
     let parts = vec![Part { lines: u32::try_from(lines).unwrap(), ..part }];
-    let batch = Batch { label: Some(label), encoding: Encoding::Plain, parts, accepted_ms: 1..=2 };
+    let batch = Batch { label: Some(origin), encoding: Encoding::Plain, parts, accepted_ms: 1..=2 };
     wire_message_of_batch(id, "acme", &batch, |_| {})
 }
 
-fn wire_message_of_batch(id: u32, mesh: &str, batch: &Batch, spoil: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+fn wire_message_of_batch(id: u32, mesh: &str, batch: &Batch, corrupt: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let encoded = wire::encode(batch, mesh, "us-east", model::Encoding::Zstd).unwrap();
     let headers: String = encoded
         .headers
         .iter()
         .map(|(name, value)| format!("{name}:{}\n", value.replace(':', "\\c")))
         .collect();
+
     let mut body = encoded.body.to_vec();
-    spoil(&mut body);
+    corrupt(&mut body);
     message(id, &headers, &body)
 }
 
@@ -167,10 +181,12 @@ async fn wire_frames_keep_their_identity_and_their_form() {
         beside(driver, async {
             peer.frame().await.unwrap();
             peer.say(wire_message(1, "acme", encoding, |_| {})).await;
+
             let lease = subscription.lease().await.unwrap();
             assert_eq!(lines_of(&lease), "a 5 1\nb 5 2\na 6 1\nb 6 2\n");
             assert_eq!(lease.batch().encoding, encoding);
             assert_eq!(lease.batch().label.as_ref().unwrap().origin.as_ref(), "us-east");
+
             confirm(&mut subscription, lease).await;
             acked(&mut peer).await;
         })
@@ -181,34 +197,37 @@ async fn wire_frames_keep_their_identity_and_their_form() {
 /// Any broker client can forge a node's headers.
 #[tokio::test]
 async fn lines_under_the_headers_of_a_node_are_checked_too() {
-    let Fixture { mut subscription, driver, mut peer, keeper } = fixture().await;
+    let Fixture { mut subscription, driver, mut peer, keeper: node } = fixture().await;
     beside(driver, async {
         peer.frame().await.unwrap();
-        for (id, second, good) in [(1, "bad 1 1", "a 1 1\n"), (2, "b 1 1\r", "a 1 1\nb 1 1\n")] {
+
+        for (id, second, valid_lines) in [(1, "bad 1 1", "a 1 1\n"), (2, "b 1 1\r", "a 1 1\nb 1 1\n")] {
             peer.say(wire_message_of(id, &["a 1 1", second])).await;
             let lease = subscription.lease().await.unwrap();
-            assert_eq!((lines_of(&lease).as_str(), &lease.batch().label), (good, &None));
+            assert_eq!((lines_of(&lease).as_str(), &lease.batch().label), (valid_lines, &None));
             confirm(&mut subscription, lease).await;
             assert_eq!(acked(&mut peer).await, format!("a\\c{id}"));
         }
+
         peer.say(wire_message_of(3, &["bad", "also bad"])).await;
         let ack = tokio::select! {
             lease = subscription.lease() => panic!("{lease:?}"),
             ack = acked(&mut peer) => ack,
         };
         assert_eq!(ack, "a\\c3");
-        assert_eq!(keeper.reasons(), ["bad line"; 2]);
+        assert_eq!(node.reasons(), ["bad line"; 2]);
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_wire_frame_that_fails_its_checks_is_set_aside_and_acknowledged() {
-    let Fixture { mut subscription, driver, mut peer, keeper } = fixture().await;
+    let Fixture { mut subscription, driver, mut peer, keeper: node } = fixture().await;
     beside(driver, async {
         peer.frame().await.unwrap();
         peer.say(wire_message(1, "acme", Encoding::Zstd, |body| body[20] ^= 1)).await;
         peer.say(message(2, "packetboat-wire:1\n", b"a 1 1")).await;
+
         for id in 1..=2 {
             let ack = tokio::select! {
                 lease = subscription.lease() => panic!("{lease:?}"),
@@ -216,7 +235,8 @@ async fn a_wire_frame_that_fails_its_checks_is_set_aside_and_acknowledged() {
             };
             assert_eq!(ack, format!("a\\c{id}"));
         }
-        let reasons = keeper.reasons();
+
+        let reasons = node.reasons();
         assert!(reasons[0].contains("CRC32C"), "{reasons:?}");
         assert!(reasons[1].contains("packetboat-mesh is missing"), "{reasons:?}");
     })
@@ -225,29 +245,33 @@ async fn a_wire_frame_that_fails_its_checks_is_set_aside_and_acknowledged() {
 
 #[tokio::test]
 async fn an_unacceptable_batch_of_a_node_is_nacked_with_the_reason() {
-    let Fixture { mut subscription, driver, mut peer, keeper } = fixture_at_a_node().await;
+    let Fixture { mut subscription, driver, mut peer, keeper: node } = fixture_at_a_node().await;
     beside(driver, async {
         peer.frame().await.unwrap();
         peer.say(wire_message(1, "acme", Encoding::Zstd, |body| body[20] ^= 1)).await;
         peer.say(message(2, "packetboat-wire:1\npacketboat-mesh:acme\n", &[b'a'; 1025])).await;
         peer.say(wire_message(3, "acme", Encoding::Zstd, |_| {})).await;
+
         let lease = subscription.lease().await.unwrap();
         subscription.set_aside(lease, "loop: it has passed `us` before").await.unwrap();
+
         for (id, reason) in [
             ("a\\c1", "the body's CRC32C is"),
             ("a\\c2", "the body is 1 bytes too large"),
             ("a\\c3", "loop\\c it has passed `us` before"),
         ] {
-            let (nacked, said) = nacked(&mut peer).await;
-            assert_eq!(nacked, id);
-            assert!(said.contains(reason), "{said}");
+            let (nacked_id, nack_reason) = nacked(&mut peer).await;
+            assert_eq!(nacked_id, id);
+            assert!(nack_reason.contains(reason), "{nack_reason}");
         }
+
         // Plain lines have no sequence number under which the node could set them aside.
         peer.say(message(4, "", b"a 1 1\nbad")).await;
         let lease = subscription.lease().await.unwrap();
         subscription.set_aside(lease, "refused").await.unwrap();
+
         assert_eq!(acked(&mut peer).await, "a\\c4");
-        let mut reasons = keeper.reasons();
+        let mut reasons = node.reasons();
         reasons.sort();
         assert_eq!(reasons, ["bad line", "refused"]);
     })
@@ -256,17 +280,18 @@ async fn an_unacceptable_batch_of_a_node_is_nacked_with_the_reason() {
 
 #[tokio::test]
 async fn a_body_beyond_the_limit_is_set_aside_and_acknowledged() {
-    let Fixture { mut subscription, driver, mut peer, keeper } =
+    let Fixture { mut subscription, driver, mut peer, keeper: node } =
         fixture_with(LineKeeper::default(), CONNECTED, 10).await;
     beside(driver, async {
         peer.frame().await.unwrap();
         peer.say(message(1, "", b"0123456789abc")).await;
         peer.say(message(2, "", b"a 1 1")).await;
+
         let lease = subscription.lease().await.unwrap();
         assert_eq!(lines_of(&lease), "a 1 1\n");
         assert_eq!(acked(&mut peer).await, "a\\c1");
-        let put_by = keeper.put_by.lock().clone();
-        assert_eq!(put_by, [("0123456789".to_owned(), "the body is 3 bytes too large".to_owned())]);
+        let dead_letters = node.put_by.lock().clone();
+        assert_eq!(dead_letters, [("0123456789".to_owned(), "the body is 3 bytes too large".to_owned())]);
     })
     .await;
 }
@@ -278,6 +303,7 @@ async fn a_large_message_is_leased_in_batches_and_acknowledged_with_the_last() {
         peer.frame().await.unwrap();
         let body: String = (0..10_000).map(|number| format!("metric.{number} 1 1\n")).collect();
         peer.say(message(1, "", body.as_bytes())).await;
+
         let mut leases = Vec::new();
         let mut lines = String::new();
         while lines.len() < body.len() {
@@ -288,8 +314,10 @@ async fn a_large_message_is_leased_in_batches_and_acknowledged_with_the_last() {
         }
         assert_eq!(lines, body);
         assert_eq!(leases.len(), body.len().div_ceil(BATCH_RAW_BYTES_MAX));
+
         peer.say(message(2, "", b"a 1 1")).await;
         leases.push(subscription.lease().await.unwrap());
+
         // Confirmed out of order, so that the first message is done last.
         while let Some(lease) = leases.pop() {
             confirm(&mut subscription, lease).await;
@@ -301,15 +329,17 @@ async fn a_large_message_is_leased_in_batches_and_acknowledged_with_the_last() {
 
 #[tokio::test]
 async fn a_batch_that_the_pump_sets_aside_is_kept_and_acknowledged() {
-    let Fixture { mut subscription, driver, mut peer, keeper } = fixture().await;
+    let Fixture { mut subscription, driver, mut peer, keeper: node } = fixture().await;
     beside(driver, async {
         peer.frame().await.unwrap();
         peer.say(message(1, "", b"a 1 1")).await;
+
         let lease = subscription.lease().await.unwrap();
         subscription.set_aside(lease, "refused three times").await.unwrap();
+
         assert_eq!(acked(&mut peer).await, "a\\c1");
-        let put_by = keeper.put_by.lock().clone();
-        assert_eq!(put_by, [("a 1 1\n".to_owned(), "refused three times".to_owned())]);
+        let dead_letters = node.put_by.lock().clone();
+        assert_eq!(dead_letters, [("a 1 1\n".to_owned(), "refused three times".to_owned())]);
     })
     .await;
 }
@@ -323,11 +353,13 @@ async fn heartbeats_continue_while_leases_are_open() {
         peer.frame().await.unwrap();
         peer.say(message(1, "", b"a 1 1")).await;
         let lease = subscription.lease().await.unwrap();
+
         // The subscription is not polled for much longer than the broker's heartbeat timeout.
         for _ in 0..50 {
             tokio::time::sleep(Duration::from_secs(10)).await;
             peer.say("\n").await;
         }
+
         confirm(&mut subscription, lease).await;
         acked(&mut peer).await;
         assert!(peer.beats >= 90, "{}", peer.beats);
@@ -345,15 +377,17 @@ async fn unacknowledged_bodies_are_bounded_in_bytes() {
         fixture_with(LineKeeper::default(), CONNECTED, body.len()).await;
     beside(driver, async {
         peer.frame().await.unwrap();
-        let said = Cell::new(0);
+        let sent_messages = Cell::new(0);
         let mut flood = pin!(async {
             for id in 0..MESSAGES {
                 peer.say(message(id, "", body.as_bytes())).await;
-                said.set(said.get() + 1);
+                sent_messages.set(sent_messages.get() + 1);
             }
         });
+
         assert!(timeout(UNREAD_MAX / 2, &mut flood).await.is_err());
-        assert_eq!(said.get(), UNANSWERED_BYTES_MAX / body.len());
+        assert_eq!(sent_messages.get(), UNANSWERED_BYTES_MAX / body.len());
+
         let pump = async {
             let mut lines = u64::from(MESSAGES) * 1024;
             while lines > 0 {
@@ -378,6 +412,7 @@ async fn a_subscription_closes_if_it_cannot_read_what_was_pushed() {
         for id in 0..4 {
             peer.say(message(id, "", body.as_bytes())).await;
         }
+
         sleep(Duration::from_secs(60)).await;
         assert!(matches!(subscription.lease().await, Err(SourceEnd::Closed)));
         assert_eq!(subscription.overrun().fitting(), Some(2));
@@ -410,6 +445,7 @@ async fn frames_after_the_first_receipt() -> Vec<String> {
         let mut leases = lease_all(&mut subscription, &mut peer, 0..8, "a 1 1\n").await;
         sleep(Duration::from_millis(900)).await;
         confirm(&mut subscription, leases.pop_front().unwrap()).await;
+
         let mut frames = Vec::new();
         while let Ok(Some(frame)) = timeout(Duration::from_secs(1), peer.frame()).await {
             frames.push(frame.command().to_owned() + frame.header("prefetch-count").unwrap_or_default());
@@ -433,16 +469,18 @@ async fn the_memory_limit_grows_with_the_prefetch() {
         peer.frame().await.unwrap();
         let mut leases = lease_all(&mut subscription, &mut peer, 0..8, &body).await;
         confirm(&mut subscription, leases.pop_front().unwrap()).await;
+
         for id in 8..100 {
-            let Ok(more) =
+            let Ok(new_leases) =
                 timeout(UNREAD_MAX / 2, lease_all(&mut subscription, &mut peer, id..id + 1, &body)).await
             else {
                 break;
             };
-            leases.extend(more);
+            leases.extend(new_leases);
         }
-        let allowed = 2 * UNANSWERED_BYTES_MAX..=crate::window::UNCONFIRMED_BYTES_MAX;
-        assert!(allowed.contains(&(leases.len() * body.len())), "{} messages", leases.len());
+
+        let expected_bytes = 2 * UNANSWERED_BYTES_MAX..=crate::window::UNCONFIRMED_BYTES_MAX;
+        assert!(expected_bytes.contains(&(leases.len() * body.len())), "{} messages", leases.len());
     })
     .await;
 }
@@ -460,13 +498,14 @@ async fn lanes_as_leased(fresh_first: bool, backlog_lines: usize) -> Vec<Lane> {
         while subscription.checked.len() < 20 {
             yield_now().await;
         }
-        let mut leased = Vec::new();
+
+        let mut lanes = Vec::new();
         for _ in 0..20 {
             let lease = subscription.lease().await.unwrap();
-            leased.push(lease.batch().label.as_ref().unwrap().lane);
+            lanes.push(lease.batch().label.as_ref().unwrap().lane);
             lease.end();
         }
-        leased
+        lanes
     })
     .await
 }
@@ -474,10 +513,11 @@ async fn lanes_as_leased(fresh_first: bool, backlog_lines: usize) -> Vec<Lane> {
 /// A broker may have pushed a large backlog before the first fresh message.
 #[tokio::test]
 async fn fresh_messages_are_leased_first() {
-    let leased = lanes_as_leased(true, 1).await;
-    assert_eq!(leased[..10], [[Lane::Fresh; 9].as_slice(), &[Lane::Backlog]].concat(), "no lane starves");
-    let leased = lanes_as_leased(true, 2).await;
-    assert_eq!(leased[..15], [Lane::Fresh; 15], "the lines count, not the batches");
+    let lanes = lanes_as_leased(true, 1).await;
+    assert_eq!(lanes[..10], [[Lane::Fresh; 9].as_slice(), &[Lane::Backlog]].concat(), "no lane starves");
+
+    let lanes = lanes_as_leased(true, 2).await;
+    assert_eq!(lanes[..15], [Lane::Fresh; 15], "the lines count, not the batches");
     assert_eq!(lanes_as_leased(false, 1).await[..5], [Lane::Backlog; 5]);
 }
 
@@ -491,6 +531,7 @@ async fn a_slow_next_hop_gets_fewer_messages() {
         for id in 0..40 {
             peer.say(message(id, "", b"a 1 1")).await;
         }
+
         let mut acks = 0;
         for _ in 0..20 {
             let lease = subscription.lease().await.unwrap();
@@ -499,6 +540,7 @@ async fn a_slow_next_hop_gets_fewer_messages() {
                 acks += 1;
             }
         }
+
         assert_eq!(acks, 10);
     })
     .await;
@@ -512,8 +554,10 @@ async fn a_subscription_whose_prefetch_is_used_up_needs_receipts() {
         peer.frame().await.unwrap();
         let mut leases = lease_all(&mut subscription, &mut peer, 0..7, "a 1 1").await;
         assert!(!subscription.needs_receipts());
+
         leases.extend(lease_all(&mut subscription, &mut peer, 7..8, "a 1 1").await);
         assert!(subscription.needs_receipts());
+
         confirm(&mut subscription, leases.pop_front().unwrap()).await;
         acked(&mut peer).await;
         confirm(&mut subscription, leases.pop_front().unwrap()).await;
@@ -531,6 +575,7 @@ async fn an_agent_gets_each_ack_at_once() {
     beside(driver, async {
         peer.frame().await.unwrap();
         let leases = lease_all(&mut subscription, &mut peer, 0..8, "a 1 1").await;
+
         for (id, lease) in leases.into_iter().enumerate() {
             confirm(&mut subscription, lease).await;
             assert_eq!(acked(&mut peer).await, format!("a\\c{id}"));
@@ -555,6 +600,7 @@ async fn an_upstream_that_exceeds_the_prefetch_is_slowed() {
                 confirm(&mut subscription, lease).await;
             }
         };
+
         tokio::join!(flood, pump);
         for id in 0..2000 {
             assert_eq!(acked(&mut peer).await, format!("a\\c{id}"));
@@ -566,13 +612,15 @@ async fn an_upstream_that_exceeds_the_prefetch_is_slowed() {
 /// The message would otherwise keep its prefetch slot and be redelivered too often.
 #[tokio::test(start_paused = true)]
 async fn a_deferred_batch_is_stored_before_its_message_is_acknowledged() {
-    let Fixture { mut subscription, driver, mut peer, keeper } = fixture().await;
+    let Fixture { mut subscription, driver, mut peer, keeper: node } = fixture().await;
     beside(driver, async {
         peer.frame().await.unwrap();
         peer.say(message(1, "", b"a 1 1")).await;
+
         let lease = subscription.lease().await.unwrap();
         subscription.put_off(lease, "full").await.unwrap();
-        assert_eq!(keeper.reasons(), ["full"]);
+
+        assert_eq!(node.reasons(), ["full"]);
         assert_eq!(acked(&mut peer).await, "a\\c1");
     })
     .await;

@@ -4,13 +4,13 @@
 //! watermark tracker and the replier, and records the sequence numbers of finished messages in the spool. In a
 //! consumer, it also recognizes batches that were written before.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::source::subscription::{BatchId, DeliveryObserver, MessageGuard, Numbers};
 use forwarder::stomp::Connection;
 use forwarder::wire::{Envelope, News};
 use forwarder::{Clock, Connect, Label};
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use spool::CommitObserver as _;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -91,6 +91,32 @@ impl ReaderDeliveryObserver {
     fn known_as<'a>(&'a self, origin: &'a str) -> &'a str {
         if self.delivery.watermarks.expects(origin) { origin } else { &self.upstream_name }
     }
+
+    /// Reports to the watermark tracker that a consumer has written a message from a broker.
+    fn report_written_message(&self, record: &Numbers) {
+        let message = WrittenMessage {
+            accepted_at: record.accepted_at.last,
+            lines: record.lines,
+            sender_backlog: record.waiting.map(|backlog| backlog.lines.unsigned_abs()),
+        };
+        self.delivery.watermarks.written(&record.label, message, self.clock.now());
+    }
+
+    /// Returns a future that writes `record` to the spool. If that fails or times out, the watermark tracker still
+    /// learns that the message was processed.
+    fn persist_record(&self, sender: Arc<str>, record: Numbers) -> BoxFuture<'static, ()> {
+        let intake = self.intake.clone();
+        let watermarks = self.delivery.watermarks.clone();
+        let send_seq = record.send_seq;
+
+        Box::pin(async move {
+            let result = timeout(RECORDED_WITHIN, intake.record(record)).await;
+            let is_recorded = result == Ok(Ok(()));
+            if !is_recorded && let Some(send_seq) = send_seq {
+                watermarks.redeem_unrecorded(&sender, send_seq);
+            }
+        })
+    }
 }
 
 impl DeliveryObserver for ReaderDeliveryObserver {
@@ -106,77 +132,80 @@ impl DeliveryObserver for ReaderDeliveryObserver {
     }
 
     fn on_message_arrived(&self, envelope: Envelope<'_>) -> Option<MessageGuard> {
-        let watermark_tracker = &self.delivery.watermarks;
-        if self.is_upstream_agent || !watermark_tracker.expects(envelope.sender) {
+        let watermarks = &self.delivery.watermarks;
+        if self.is_upstream_agent || !watermarks.expects(envelope.sender) {
             return None;
         }
-        let guard =
-            (!envelope.is_heartbeat).then(|| watermark_tracker.begin(envelope.sender, envelope.send_seq));
+
+        let guard: Option<MessageGuard> = if envelope.is_heartbeat {
+            None
+        } else {
+            Some(Box::new(watermarks.begin(envelope.sender, envelope.send_seq)))
+        };
         self.replier.arrived(envelope);
-        Some(Box::new(guard?))
+        guard
     }
 
-    fn on_batch_arrived(&self, label: &Label, news: News) {
+    fn on_batch_arrived(&self, origin: &Label, sender_status: News) {
         let now = self.clock.read();
-        self.delivery.watermarks.received(label, now.wall);
+        self.delivery.watermarks.received(origin, now.wall);
+
         if self.is_upstream_agent {
-            self.peers.heard(&self.upstream_name, news, now);
-        } else if let (Some(node), Some(clock_ms)) = (label.hops.last(), news.clock) {
-            self.peers.clocks().heard_through(&self.upstream_name, node, label.lane, clock_ms, now);
-            self.peers.heard_through_broker(node, news, now);
+            self.peers.heard(&self.upstream_name, sender_status, now);
+        } else if let Some(sender) = origin.hops.last()
+            && let Some(sender_time) = sender_status.clock
+        {
+            self.peers.clocks().heard_through(&self.upstream_name, sender, origin.lane, sender_time, now);
+            self.peers.heard_through_broker(sender, sender_status, now);
         }
     }
 
-    fn on_watermark_arrived(&self, watermark: &[u8], news: News) {
-        if !self.is_upstream_agent
-            && let Some(node) = self.delivery.watermarks.received_watermark(watermark, self.clock.now())
-        {
-            self.peers.heard_through_broker(&node, news, self.clock.read());
+    fn on_watermark_arrived(&self, watermark: &[u8], sender_status: News) {
+        if self.is_upstream_agent {
+            return;
+        }
+
+        if let Some(sender) = self.delivery.watermarks.received_watermark(watermark, self.clock.now()) {
+            self.peers.heard_through_broker(&sender, sender_status, self.clock.read());
             self.delivery.replays.on_watermark(watermark, self.clock.now());
         }
     }
 
     fn apply_watermark(&self, watermark: &[u8]) {
-        self.delivery.watermarks.heard(
-            self.is_upstream_agent.then_some(&*self.upstream_name),
-            watermark,
-            self.clock.now(),
-        );
+        let direct_sender = if self.is_upstream_agent { Some(self.upstream_name.as_str()) } else { None };
+        self.delivery.watermarks.heard(direct_sender, watermark, self.clock.now());
     }
 
-    fn record_message(&self, mut numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
+    fn record_message(&self, mut record: Numbers) -> Option<BoxFuture<'static, ()>> {
         if let ReaderRole::Consumer(written) = &self.role {
-            written.insert(self.known_as(&numbers.label.origin), &numbers.parts);
+            written.insert(self.known_as(&record.label.origin), &record.parts);
+            if !self.is_upstream_agent {
+                self.report_written_message(&record);
+            }
         }
-        let (intake, watermark_tracker) = (self.intake.clone(), self.delivery.watermarks.clone());
-        if !self.is_upstream_agent && matches!(self.role, ReaderRole::Consumer(_)) {
-            let sender_backlog = numbers.waiting.map(|waiting| waiting.lines.unsigned_abs());
-            let message = WrittenMessage {
-                accepted_at: numbers.accepted_at.last,
-                lines: numbers.lines,
-                sender_backlog,
-            };
-            watermark_tracker.written(&numbers.label, message, self.clock.now());
-        }
-        let sender = numbers.label.hops.last().filter(|sender| watermark_tracker.expects(sender)).cloned()?;
-        numbers.send_seq.take_if(|_| self.is_upstream_agent);
-        if !watermark_tracker.expects(&numbers.label.origin) {
-            numbers.parts.clear();
-        }
-        let send_seq = numbers.send_seq;
-        if let Some(send_seq) = send_seq {
-            self.replier.done(&sender, send_seq);
-            watermark_tracker.note_size(&sender, numbers.lines);
-        }
-        if numbers.parts.is_empty() && send_seq.is_none() {
+
+        // Only senders and origins that the topology expects are recorded in the spool.
+        let watermarks = &self.delivery.watermarks;
+        let sender = record.label.hops.last()?.clone();
+        if !watermarks.expects(&sender) {
             return None;
         }
-        let recorded = async move {
-            let recorded = timeout(RECORDED_WITHIN, intake.record(numbers)).await;
-            if let Some(send_seq) = send_seq.filter(|_| recorded != Ok(Ok(()))) {
-                watermark_tracker.redeem_unrecorded(&sender, send_seq);
-            }
-        };
-        Some(recorded.boxed())
+        if !watermarks.expects(&record.label.origin) {
+            record.parts.clear();
+        }
+
+        // Send sequence numbers apply only to messages that came through a broker.
+        if self.is_upstream_agent {
+            record.send_seq = None;
+        }
+        if let Some(send_seq) = record.send_seq {
+            self.replier.done(&sender, send_seq);
+            watermarks.note_size(&sender, record.lines);
+        }
+
+        if record.parts.is_empty() && record.send_seq.is_none() {
+            return None;
+        }
+        Some(self.persist_record(sender, record))
     }
 }

@@ -20,15 +20,23 @@ const BATCHES_MAX: usize = 28 * 1024;
 /// The recently written batches. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct WrittenBatches {
-    /// Two generations of hashed ids per origin, newest first.
-    origins: Arc<Mutex<HashMap<String, [HashSet<u64>; 2]>>>,
+    origins: Arc<Mutex<HashMap<String, BatchHashGenerations>>>,
     hasher: RandomState,
+}
+
+/// The hashed batch ids of one origin. When the newer generation is full, it replaces the older one.
+#[derive(Default)]
+struct BatchHashGenerations {
+    newer: HashSet<u64>,
+    older: HashSet<u64>,
 }
 
 impl WrittenBatches {
     pub(crate) fn contains(&self, origin: &str, batch: BatchId) -> bool {
         let hash = self.hasher.hash_one(batch);
-        self.origins.lock().get(origin).into_iter().flatten().any(|generation| generation.contains(&hash))
+        let origins = self.origins.lock();
+        let Some(generations) = origins.get(origin) else { return false };
+        generations.newer.contains(&hash) || generations.older.contains(&hash)
     }
 
     pub(crate) fn clear(&self) {
@@ -38,10 +46,11 @@ impl WrittenBatches {
     /// Adds `batches`. The caller bounds the number of origins.
     pub(crate) fn insert(&self, origin: &str, batches: &[BatchId]) {
         let mut origins = self.origins.lock();
-        let share = (BATCHES_TOTAL / origins.len().max(1)).clamp(BATCHES_MIN, BATCHES_MAX);
-        let [newer, older] = origins.entry(origin.to_owned()).or_default();
+        let quota = (BATCHES_TOTAL / origins.len().max(1)).clamp(BATCHES_MIN, BATCHES_MAX);
+        let BatchHashGenerations { newer, older } = origins.entry(origin.to_owned()).or_default();
+
         for batch in batches {
-            if newer.len() >= share {
+            if newer.len() >= quota {
                 *older = std::mem::take(newer);
             }
             newer.insert(self.hasher.hash_one(batch));
@@ -59,9 +68,12 @@ mod tests {
     fn a_busy_origin_displaces_only_its_own_batches() {
         let id = |seq: usize| BatchId { epoch: Epoch([1; 16]), seq: seq as u64, checksum: 7 };
         let written = WrittenBatches::default();
+
         written.insert("quiet", &[id(0)]);
-        written.insert("busy", &Vec::from_iter((0..=2 * BATCHES_MAX).map(id)));
-        assert!(written.contains("quiet", id(0)) && written.contains("busy", id(BATCHES_MAX)));
+        written.insert("busy", &(0..=2 * BATCHES_MAX).map(id).collect::<Vec<_>>());
+
+        assert!(written.contains("quiet", id(0)));
+        assert!(written.contains("busy", id(BATCHES_MAX)));
         assert!(!written.contains("busy", id(0)));
         assert!(!written.contains("quiet", BatchId { checksum: 8, ..id(0) }));
     }

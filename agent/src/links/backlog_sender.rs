@@ -51,14 +51,20 @@ pub(crate) struct BacklogSender {
     pub(crate) observer: Arc<RestartObserver>,
 }
 
-/// Sends the lanes of a backlog to a database until the token is cancelled.
-struct SendLanes<'a>(&'a BacklogSender, CancellationToken);
+/// Sends the lanes of a backlog to a database until `stop`.
+struct SendLanes<'a> {
+    sender: &'a BacklogSender,
+    stop: CancellationToken,
+}
 
 impl SendJob for SendLanes<'_> {
     type Output = Result<()>;
 
-    async fn run<C: Connect<Session: Sink> + Sync>(self, uplink: impl Fn() -> C + Send + Sync) -> Result<()> {
-        self.0.send_lanes(|_| uplink(), &self.1).await
+    async fn run<C: Connect<Session: Sink> + Sync>(
+        self,
+        new_uplink: impl Fn() -> C + Send + Sync,
+    ) -> Result<()> {
+        self.sender.send_lanes(|_| new_uplink(), &self.stop).await
     }
 }
 
@@ -69,12 +75,13 @@ impl BacklogSender {
             Upstream::Stomp(upstream) => {
                 let failover = Failover::new(upstream.clone(), &self.node);
                 let send_seqs = if upstream.is_agent { None } else { Some(self.start_run(draw_epoch()?)) };
-                let uplink = |lane| {
+                let new_uplink = |lane| {
                     StompUplink::new(failover.clone(), self.stomp_settings(upstream, lane, send_seqs.clone()))
                 };
+
                 tokio::select! {
                     biased;
-                    sent = self.send_lanes(uplink, &stop) => sent,
+                    result = self.send_lanes(new_uplink, &stop) => result,
                     never = self.send_failover_watermarks(upstream) => match never {},
                 }
             }
@@ -87,7 +94,7 @@ impl BacklogSender {
                     intake: self.intake.clone(),
                     observer: Arc::clone(&self.observer),
                 };
-                connector.run(SendLanes(self, stop)).await
+                connector.run(SendLanes { sender: self, stop }).await
             }
         }
     }
@@ -103,20 +110,25 @@ impl BacklogSender {
     /// Sends watermarks to every agent in a failover list. A standby agent may still have batches, and needs to know
     /// that no older batches will arrive.
     async fn send_failover_watermarks(&self, upstream: &StompUpstream) -> Infallible {
+        let has_standby_agents = upstream.is_agent && self.link.to.len() > 1;
+        if !has_standby_agents {
+            return pending().await;
+        }
+
         let failover = Failover::new(upstream.clone(), &self.node);
-        let keep_updating = async |endpoint| {
+        let send_to_endpoint = async |index| {
             loop {
-                if let Ok(connection) = failover.dial(endpoint).await {
-                    let mut sink =
-                        StompSink::new(connection, self.stomp_settings(upstream, Lane::Fresh, None));
+                if let Ok(connection) = failover.dial(index).await {
+                    // The sink sends the watermarks while it is polled.
+                    let settings = self.stomp_settings(upstream, Lane::Fresh, None);
+                    let mut sink = StompSink::new(connection, settings);
                     while sink.event().await.is_ok() {}
                 }
                 sleep(WATERMARKS_RETRY).await;
             }
         };
-        if upstream.is_agent && self.link.to.len() > 1 {
-            let _: Vec<Infallible> = join_all((0..upstream.endpoints.len()).map(keep_updating)).await;
-        }
+
+        let _: Vec<Infallible> = join_all((0..upstream.endpoints.len()).map(send_to_endpoint)).await;
         pending().await
     }
 
@@ -144,21 +156,27 @@ impl BacklogSender {
         }
     }
 
-    /// Sends each lane over its own `uplink`. The backlog lane is connected only while there is a backlog. With strict
+    /// Sends each lane over its own uplink. The backlog lane is connected only while there is a backlog. With strict
     /// ordering, the uplink of the fresh lane carries everything.
     pub(crate) async fn send_lanes<C: Connect<Session: Sink> + Sync>(
         &self,
-        uplink: impl Fn(Lane) -> C,
+        new_uplink: impl Fn(Lane) -> C,
         stop: &CancellationToken,
     ) -> Result<()> {
         if !self.link.pacing.fresh_first {
-            return self.send(Lane::Backlog, uplink(Lane::Fresh), &self.watch, stop).await;
+            return self.send(Lane::Backlog, new_uplink(Lane::Fresh), &self.watch, stop).await;
         }
-        let needed = BacklogNeeds::new(self.spool.clone(), self.backlog, self.watch.clone());
-        let watch = self.watch.for_backlog();
+
+        let demand = BacklogNeeds::new(self.spool.clone(), self.backlog, self.watch.clone());
+        let backlog_watch = self.watch.for_backlog();
         tokio::try_join!(
-            self.send(Lane::Fresh, uplink(Lane::Fresh), &self.watch, stop),
-            self.send(Lane::Backlog, WhileNeeded { uplink: uplink(Lane::Backlog), needed }, &watch, stop),
+            self.send(Lane::Fresh, new_uplink(Lane::Fresh), &self.watch, stop),
+            self.send(
+                Lane::Backlog,
+                WhileNeeded { uplink: new_uplink(Lane::Backlog), needed: demand },
+                &backlog_watch,
+                stop
+            ),
         )?;
         Ok(())
     }
@@ -173,15 +191,15 @@ impl BacklogSender {
         let source = SpoolSource::new(self.spool.clone(), self.backlog, lane);
         let source = AckPaced::new(source, lane, self.acks.as_ref());
         let mut source = Paced::new(source, lane, self.pace.clone());
+
         let pacing = self.link.pacing;
-        if self.link.upstream.is_broker()
-            && pacing.is_by_site()
-            && pacing.max_rate.is_none()
-            && self.acks.is_none()
-        {
+        let has_flow_control = pacing.max_rate.is_some() || self.acks.is_some();
+        if self.link.upstream.is_broker() && pacing.is_by_site() && !has_flow_control {
             source.limit_catching_up();
         }
-        let blame = Blame::new(!pacing.fresh_first);
-        Ok(keep_pumping(&mut source, uplink, Retry::default(), blame, watch, stop).await?)
+
+        let is_ordered = !pacing.fresh_first;
+        keep_pumping(&mut source, uplink, Retry::default(), Blame::new(is_ordered), watch, stop).await?;
+        Ok(())
     }
 }

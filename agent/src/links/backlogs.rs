@@ -21,6 +21,22 @@ pub(crate) struct Backlog {
     pub(crate) link: LinkConfig,
 }
 
+impl Backlog {
+    /// The kind of next hop that receives this backlog of `agent`.
+    fn next_hop(&self, agent: &Agent) -> FarEnd {
+        let DrainedBy::Link { link: link_index, destination } = &self.drained_by else { return FarEnd::Node };
+        let link = &agent.forward[*link_index];
+
+        if let Some(database) = ListedDatabase::of_link(link, agent.host.as_deref()) {
+            FarEnd::Database(database.name)
+        } else if link.upstream.is_broker() {
+            FarEnd::Broker { queue: queue_at_broker(link, destination), awaits_acks: self.link.awaits_acks }
+        } else {
+            FarEnd::Node
+        }
+    }
+}
+
 /// The component that drains a backlog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DrainedBy {
@@ -41,108 +57,81 @@ impl Backlogs {
     /// Returns the backlogs of `agent`.
     pub(crate) fn of(mesh: &MeshView, agent: &Agent) -> Self {
         let mut all = Vec::new();
-        let mut ways = vec![Vec::new(); mesh.queues.len()];
-        for (queue, declared) in mesh.queues.iter().enumerate() {
-            // If a queue drops its oldest batches, its limit applies to each of its backlogs.
-            let drops_oldest = declared.when_full == WhenFull::DropOldest;
-            let of_queue = declared.max_size_bytes.filter(|_| drops_oldest);
-            for (number, link) in agent.forward.iter().enumerate() {
-                let Some(carried) = link.queues.iter().find(|carried| carried.queue == declared.name) else {
+        let mut links_by_queue = Vec::new();
+
+        for (queue_index, queue) in mesh.queues.iter().enumerate() {
+            let mut queue_links = Vec::new();
+
+            for (link_index, link) in agent.forward.iter().enumerate() {
+                let Some(mapping) = link.queues.iter().find(|mapping| mapping.queue == queue.name) else {
                     continue;
                 };
-                ways[queue].push(QueueLink {
+                queue_links.push(QueueLink {
                     link: all.len(),
                     takes: link.takes.clone(),
                     ring: link.ring.clone(),
                 });
-                let name = backlog_name(&link.name, &declared.name, &mesh.queues[0].name);
                 all.push(Backlog {
-                    queue,
-                    drained_by: DrainedBy::Link { link: number, destination: carried.destination.clone() },
-                    link: LinkConfig {
-                        awaits_acks: mesh.acknowledged.contains_key(&name),
-                        name,
-                        leads_to: link.to.join(","),
-                        sequence: 0,
-                        takes: link.takes.clone(),
-                        ring: link.ring.clone(),
-                        max_size_bytes: least(link.max_size_bytes, of_queue),
-                        fresh_first: link.pacing.fresh_first,
-                        is_by_site: link.pacing.is_by_site(),
-                        refuses_repeats: link.upstream.database().is_some_and(Database::needs_order),
-                        is_plain: link.upstream.database().is_none() && link.encoding == Encoding::Plain,
-                        max_age: link.max_age,
-                        hold: link.hold,
-                        broker_queue: link
-                            .upstream
-                            .is_broker()
-                            .then(|| queue_at_broker(link, &carried.destination).into()),
+                    queue: queue_index,
+                    drained_by: DrainedBy::Link {
+                        link: link_index,
+                        destination: mapping.destination.clone(),
                     },
+                    link: link_backlog_config(mesh, queue, link, &mapping.destination),
                 });
             }
+
             if agent.serve {
-                ways[queue].push(QueueLink { link: all.len(), takes: LinkFilter::everything(), ring: None });
-                let nodes = || mesh.fetchers[queue].iter();
+                queue_links.push(QueueLink { link: all.len(), takes: LinkFilter::everything(), ring: None });
                 all.push(Backlog {
-                    queue,
+                    queue: queue_index,
                     drained_by: DrainedBy::Subscribers,
-                    link: LinkConfig {
-                        name: BacklogName::Subscribers(&declared.name).to_string(),
-                        leads_to: nodes().map(|(name, _)| &**name).collect::<Vec<_>>().join(","),
-                        max_size_bytes: of_queue,
-                        fresh_first: nodes().any(|(_, pacing)| pacing.fresh_first),
-                        ..LinkConfig::default()
-                    },
+                    link: subscriber_backlog_config(mesh, queue_index),
                 });
             }
+
+            links_by_queue.push(queue_links);
         }
-        let mut backlogs = Self { all, router: Router::new(&ways) };
+
+        let mut backlogs = Self { all, router: Router::new(&links_by_queue) };
         backlogs.choose_sequences(&agent.forward);
         backlogs
     }
 
-    fn choose_sequences(&mut self, forward: &[Link]) {
+    /// Sets the sequence from which each backlog draws its batch sequence numbers.
+    fn choose_sequences(&mut self, links: &[Link]) {
+        let mut next_hops: Vec<_> = links.iter().map(link_target_kind).collect();
+
         // The subscribers count as one additional link.
-        let link_of = |backlog: &Backlog| match backlog.drained_by {
+        next_hops.push(sequences::FarEnd::Other);
+        let link_index = |backlog: &Backlog| match backlog.drained_by {
             DrainedBy::Link { link, .. } => link,
-            DrainedBy::Subscribers => forward.len(),
+            DrainedBy::Subscribers => links.len(),
         };
-        let far_ends = forward.iter().map(|link| match link.ring {
-            Some(_) => sequences::FarEnd::Shard,
-            None if link.upstream.is_broker() => sequences::FarEnd::Broker,
-            None => sequences::FarEnd::Other,
-        });
-        let sets = self.router.link_sets().iter();
-        let sets = sets.map(|set| set.links.iter().map(|&backlog| link_of(&self.all[backlog])).collect());
-        let sequence = sequences::of_links(&Vec::from_iter(far_ends.chain([sequences::FarEnd::Other])), sets);
-        self.all.iter_mut().for_each(|backlog| backlog.link.sequence = sequence[link_of(backlog)]);
+
+        let backlog_sets = self.router.link_sets().iter();
+        let link_sets =
+            backlog_sets.map(|set| set.links.iter().map(|&backlog| link_index(&self.all[backlog])).collect());
+        let link_sequences = sequences::of_links(&next_hops, link_sets);
+
+        for backlog in &mut self.all {
+            backlog.link.sequence = link_sequences[link_index(backlog)];
+        }
     }
 
     /// The backlogs that lead to a database, or to a node that needs their watermarks.
     pub(crate) fn outlets(&self, mesh: &MeshView, agent: &Agent) -> Vec<Outlet> {
-        let outlet = |Backlog { queue, drained_by, link: LinkConfig { name, awaits_acks, .. } }: &Backlog| {
-            let leads_to = match drained_by {
-                DrainedBy::Subscribers => FarEnd::Node,
-                DrainedBy::Link { link, destination } => {
-                    let link = &agent.forward[*link];
-                    match ListedDatabase::of_link(link, agent.host.as_deref()) {
-                        Some(database) => FarEnd::Database(database.name),
-                        None if link.upstream.is_broker() => FarEnd::Broker {
-                            queue: queue_at_broker(link, destination),
-                            awaits_acks: *awaits_acks,
-                        },
-                        None => FarEnd::Node,
-                    }
-                }
-            };
-            let is_needed = matches!(leads_to, FarEnd::Database(_)) || mesh.watermarked.contains(name);
-            is_needed.then(|| Outlet {
-                backlog: name.clone(),
-                queue: mesh.queues[*queue].name.clone(),
-                leads_to,
-            })
-        };
-        self.all.iter().filter_map(outlet).collect()
+        let mut outlets = Vec::new();
+        for backlog in &self.all {
+            let name = &backlog.link.name;
+            let next_hop = backlog.next_hop(agent);
+
+            if matches!(next_hop, FarEnd::Database(_)) || mesh.watermarked.contains(name) {
+                let queue = mesh.queues[backlog.queue].name.clone();
+                outlets.push(Outlet { backlog: name.clone(), queue, leads_to: next_hop });
+            }
+        }
+        outlets
     }
 
     /// Returns the configuration of the spool that holds these backlogs.
@@ -162,9 +151,65 @@ impl Backlogs {
     }
 }
 
+/// The spool settings for the backlog of `queue` that `link` sends to `destination`.
+fn link_backlog_config(mesh: &MeshView, queue: &Queue, link: &Link, destination: &str) -> LinkConfig {
+    let default_queue = &mesh.queues[0];
+    let name = backlog_name(&link.name, &queue.name, &default_queue.name);
+    let database = link.upstream.database();
+    let broker_queue =
+        if link.upstream.is_broker() { Some(queue_at_broker(link, destination).into()) } else { None };
+
+    LinkConfig {
+        awaits_acks: mesh.acknowledged.contains_key(&name),
+        name,
+        leads_to: link.to.join(","),
+        sequence: 0,
+        takes: link.takes.clone(),
+        ring: link.ring.clone(),
+        max_size_bytes: least(link.max_size_bytes, backlog_size_limit(queue)),
+        fresh_first: link.pacing.fresh_first,
+        is_by_site: link.pacing.is_by_site(),
+        refuses_repeats: database.is_some_and(Database::needs_order),
+        is_plain: database.is_none() && link.encoding == Encoding::Plain,
+        max_age: link.max_age,
+        hold: link.hold,
+        broker_queue,
+    }
+}
+
+/// The spool settings for the backlog that the subscribers of a queue drain.
+fn subscriber_backlog_config(mesh: &MeshView, queue_index: usize) -> LinkConfig {
+    let queue = &mesh.queues[queue_index];
+    let readers = &mesh.fetchers[queue_index];
+    let reader_names: Vec<_> = readers.iter().map(|(name, _)| name.as_str()).collect();
+
+    LinkConfig {
+        name: BacklogName::Subscribers(&queue.name).to_string(),
+        leads_to: reader_names.join(","),
+        max_size_bytes: backlog_size_limit(queue),
+        fresh_first: readers.iter().any(|(_, pacing)| pacing.fresh_first),
+        ..LinkConfig::default()
+    }
+}
+
+/// If a queue drops its oldest batches, its limit applies to each of its backlogs.
+fn backlog_size_limit(queue: &Queue) -> Option<u64> {
+    if queue.when_full == WhenFull::DropOldest { queue.max_size_bytes } else { None }
+}
+
 fn queue(queue: &Queue) -> QueueConfig {
-    let refuses = queue.when_full == WhenFull::Refuse;
-    QueueConfig { name: queue.name.clone(), refuse_at_bytes: queue.max_size_bytes.filter(|_| refuses) }
+    let reject_at_bytes = if queue.when_full == WhenFull::Refuse { queue.max_size_bytes } else { None };
+    QueueConfig { name: queue.name.clone(), refuse_at_bytes: reject_at_bytes }
+}
+
+fn link_target_kind(link: &Link) -> sequences::FarEnd {
+    if link.ring.is_some() {
+        sequences::FarEnd::Shard
+    } else if link.upstream.is_broker() {
+        sequences::FarEnd::Broker
+    } else {
+        sequences::FarEnd::Other
+    }
 }
 
 /// The key under which the spool records the send sequence numbers for `destination`. It omits the link name, so a
@@ -173,8 +218,12 @@ fn queue_at_broker(link: &Link, destination: &str) -> String {
     format!("{} {destination}", link.to.join(","))
 }
 
-fn least(one: Option<u64>, other: Option<u64>) -> Option<u64> {
-    one.into_iter().chain(other).min()
+/// The lower of two limits, where `None` means unlimited.
+fn least(first: Option<u64>, second: Option<u64>) -> Option<u64> {
+    match (first, second) {
+        (Some(first), Some(second)) => Some(first.min(second)),
+        (limit, None) | (None, limit) => limit,
+    }
 }
 
 #[cfg(test)]
@@ -190,6 +239,7 @@ mod tests {
     fn check(text: &str, expected: &[&str]) -> Backlogs {
         let mesh = Topology::parse(text).unwrap();
         let backlogs = Backlogs::of(&mesh.view("a"), mesh.agent("a").unwrap());
+
         let names: Vec<_> = backlogs.all.iter().map(|backlog| backlog.link.name.as_str()).collect();
         assert_eq!(names, expected);
         backlogs
@@ -211,8 +261,10 @@ agents: { a: { forward: { to: eu }, serve: true } }";
             text,
             &["eu", "subscribers:/queue/graphite", "eu:/queue/billing", "subscribers:/queue/billing"],
         );
+
         let billing = DrainedBy::Link { link: 0, destination: "/queue/billing".to_owned() };
         assert_eq!((backlogs.all[2].queue, &backlogs.all[2].drained_by), (1, &billing));
+
         let sets = backlogs.router.link_sets();
         assert_eq!((&*sets[0].links, sets[0].queue), (&[0, 1].map(LinkIndex)[..], 0));
         assert_eq!((&*sets[1].links, sets[1].queue), (&[2, 3].map(LinkIndex)[..], 1));
@@ -227,7 +279,9 @@ agents:
   c: { host: c, open: true, listen: { stomp: 0.0.0.0:1 } }
 consumers: { d: { from: a, graphite: [g] } }";
         let mesh = Topology::parse(text).unwrap();
-        let (view, agent) = (mesh.view("a"), mesh.agent("a").unwrap());
+        let view = mesh.view("a");
+        let agent = mesh.agent("a").unwrap();
+
         let links = Backlogs::of(&view, agent).spool(&view, agent).links;
         assert_eq!(links.iter().map(|link| &*link.leads_to).collect::<Vec<_>>(), ["b,c", "", "b,d"]);
     }
@@ -239,6 +293,7 @@ queues: { /queue/graphite: { max_size: 100MiB, when_full: drop_oldest } }
 brokers: { eu: { urls: [stomp://mq] }, us: { urls: [stomp://mq] } }
 agents: { a: { forward: [{ to: eu, max_size: 50MiB }, { to: us }] } }";
         let backlogs = check(text, &["eu", "us"]);
+
         let limits: Vec<_> = backlogs.all.iter().map(|backlog| backlog.link.max_size_bytes).collect();
         assert_eq!(limits, [Some(50 << 20), Some(100 << 20)]);
     }

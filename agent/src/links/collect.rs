@@ -8,8 +8,7 @@ use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, U
 use forwarder::{Batch, Clock, Connect, LinkWatch, Retry, keep_fetching};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use line::Checked;
-use line::{Input, Sender};
+use line::{Checked, Input, Sender};
 use spool::CommitChain;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Collect, Peer};
@@ -41,7 +40,7 @@ impl Collector {
         collect: &Collect,
         origins: Vec<String>,
         intake: Intake,
-        neighbours: Neighbours,
+        peers: Neighbours,
         delivery: DeliveryState,
         clock: Clock,
     ) -> Self {
@@ -52,7 +51,7 @@ impl Collector {
             &collect.upstream,
             ReaderRole::Collector,
             intake.clone(),
-            neighbours,
+            peers,
             delivery,
             clock.clone(),
         );
@@ -67,8 +66,9 @@ impl Collector {
             unacked_max: UNACKED_MAX,
             clock: clock.clone(),
         };
+
         let peer = Peer { name: collect.from.clone(), origins };
-        let into = SpoolConnector(SpoolStore {
+        let store = SpoolStore {
             intake,
             queue: collect.queue.clone(),
             from: Sender { input: Input::Collect, peer: collect.name.as_str().into() },
@@ -76,10 +76,10 @@ impl Collector {
             peer: TrustedPeer::dialled(&peer),
             clock,
             chain: CommitChain::default(),
-        });
+        };
 
         Self {
-            into,
+            into: SpoolConnector { store },
             from: collect.clone(),
             settings,
             validator: Arc::new(validator),
@@ -89,16 +89,19 @@ impl Collector {
 
     /// Collects until `stop`.
     pub(crate) async fn run(&self, watch: &LinkWatch, stop: CancellationToken) {
-        let Self { into, from, settings, validator, observer } = self;
-        let hooks = SubscriptionHooks { validator: validator.clone(), observer: observer.clone() };
-        let lanes = Subscriber::all(&from.upstream, &into.0.node, settings, &hooks, from.pacing);
-        let fetching = lanes.into_iter().map(async |from| {
-            let watch = from.watch(watch);
-            keep_fetching(into.clone(), Retry::default(), from, Retry::default(), &watch, &stop).await;
-        });
-        observer
-            .acknowledge(join_all(fetching).map(drop), Failover::new(from.upstream.clone(), &into.0.node))
-            .await;
+        let Collect { upstream, pacing, .. } = &self.from;
+        let node = &self.into.store.node;
+        let hooks = SubscriptionHooks { validator: self.validator.clone(), observer: self.observer.clone() };
+        let subscribers = Subscriber::all(upstream, node, &self.settings, &hooks, *pacing);
+
+        let lanes = join_all(subscribers.into_iter().map(async |subscriber| {
+            let watch = subscriber.watch(watch);
+            let spool = self.into.clone();
+            keep_fetching(spool, Retry::default(), subscriber, Retry::default(), &watch, &stop).await;
+        }));
+
+        let reply_broker = Failover::new(upstream.clone(), node);
+        self.observer.acknowledge(lanes.map(drop), reply_broker).await;
     }
 }
 
@@ -125,25 +128,28 @@ impl Store for SpoolStore {
         if let Some(failure) = self.chain.failure() {
             return Err(StoreError::Closed(failure.to_string()));
         }
+
         let mut lines = Vec::new();
         batch.append_content(&mut lines).map_err(|error| StoreError::Refused(error.to_string()))?;
-        let pending = match &batch.label {
-            Some(label) => {
-                check_hops(label, &self.node).map_err(|error| StoreError::Refused(error.to_string()))?;
+
+        let commit = match &batch.label {
+            Some(origin) => {
+                check_hops(origin, &self.node).map_err(|error| StoreError::Refused(error.to_string()))?;
                 self.intake
                     .accept_peer_batch(&self.chain, &self.from, &self.queue, &self.peer, batch, &lines)
                     .await
             }
             None => {
-                let mut checked = Checked::default();
+                let mut valid_lines = Checked::default();
                 // The validator has checked these lines.
-                line::check_accepted(&lines, self.clock.now_seconds(), &mut checked);
+                line::check_accepted(&lines, self.clock.now_seconds(), &mut valid_lines);
                 // `accept` would wait for free space if the spool had just filled up.
-                self.intake.take_in(Some(&self.chain), &self.from, &self.queue, &mut checked).await
+                self.intake.take_in(Some(&self.chain), &self.from, &self.queue, &mut valid_lines).await
             }
         };
+
         Ok(Box::pin(async move {
-            pending.committed().await.map_err(|error| StoreError::Closed(error.to_string()))
+            commit.committed().await.map_err(|error| StoreError::Closed(error.to_string()))
         }))
     }
 }
@@ -151,16 +157,21 @@ impl Store for SpoolStore {
 /// Opens the spool as a sink. This fails while the spool is full, so the agent does not fetch messages that it cannot
 /// store.
 #[derive(Clone)]
-struct SpoolConnector(SpoolStore);
+struct SpoolConnector {
+    store: SpoolStore,
+}
 
 impl Connect for SpoolConnector {
     type Session = StoreSink<SpoolStore>;
     type Error = StoreError;
 
     async fn connect(&mut self) -> Result<Self::Session, StoreError> {
-        if self.0.intake.full().has(&self.0.queue) {
+        if self.store.intake.full().has(&self.store.queue) {
             return Err(StoreError::Full);
         }
-        Ok(StoreSink::new(Arc::new(SpoolStore { chain: CommitChain::default(), ..self.0.clone() })))
+
+        // A failed commit fails only the rest of its own session.
+        let store = SpoolStore { chain: CommitChain::default(), ..self.store.clone() };
+        Ok(StoreSink::new(Arc::new(store)))
     }
 }

@@ -61,32 +61,46 @@ impl Consuming {
         watch: &LinkWatch,
         stop: &CancellationToken,
     ) -> Result<()> {
-        let written = self.written.clone();
-        let load =
-            move |spool: &mut Spool| spool.each_recorded_batch(|origin, ids| written.insert(origin, ids));
-        if !self.delivery.replays.is_repairing() {
-            match spool.read(load).await {
-                Ok(()) => {}
-                Err(SpoolReadError::Failed(error)) => {
-                    tracing::warn!(%error, "cannot read the record of written batches, so some may be written twice");
-                }
-                Err(SpoolReadError::Closed(closed)) => return Err(closed.into()),
-            }
-        }
         let Self { consumer, delivery, clock, .. } = self;
+
+        // A batch that Graphite lost in a restart must not be skipped as a duplicate when it is replayed.
+        if !delivery.replays.is_repairing() {
+            self.load_written_batches(&spool).await?;
+        }
+
         let (subscribers, observer) = self.subscribers();
         let lanes = join_all(subscribers.into_iter().map(|subscriber| self.fetch(subscriber, watch, stop)));
-        let lanes = observer
-            .acknowledge(lanes.map(drop), Failover::new(consumer.broker.clone(), &consumer.name))
-            .map(Ok);
-        let figures = consumer_self_metrics::keep_writing(consumer, &delivery.watermarks, watch, clock);
-        tokio::try_join!(lanes, self.send_refused(spool, stop), stop.run_until_cancelled(figures).map(Ok))
-            .map(drop)
+        let reply_broker = Failover::new(consumer.broker.clone(), &consumer.name);
+        let self_metrics = consumer_self_metrics::keep_writing(consumer, &delivery.watermarks, watch, clock);
+
+        tokio::try_join!(
+            observer.acknowledge(lanes.map(drop), reply_broker).map(Ok),
+            self.send_refused(spool, stop),
+            stop.run_until_cancelled(self_metrics).map(Ok),
+        )?;
+        Ok(())
+    }
+
+    /// Fills the deduplication cache from the records in `spool`.
+    async fn load_written_batches(&self, spool: &SpoolHandle) -> Result<()> {
+        let cache = self.written.clone();
+        let load =
+            move |spool: &mut Spool| spool.each_recorded_batch(|origin, ids| cache.insert(origin, ids));
+
+        match spool.read(load).await {
+            Ok(()) => Ok(()),
+            Err(SpoolReadError::Failed(error)) => {
+                tracing::warn!(%error, "cannot read the record of written batches, so some may be written twice");
+                Ok(())
+            }
+            Err(SpoolReadError::Closed(error)) => Err(error.into()),
+        }
     }
 
     /// The subscriptions to the queue, one for each lane, and the observer that they share.
     pub(crate) fn subscribers(&self) -> (Vec<Subscriber>, Arc<ReaderDeliveryObserver>) {
-        let Self { mesh, consumer, intake, neighbours, delivery, written, clock } = self;
+        let Self { mesh, consumer, intake, neighbours: peers, delivery, written: written_batches, clock } =
+            self;
         let settings = SubscriptionSettings {
             queue: consumer.queue.clone(),
             mesh: mesh.as_str().into(),
@@ -102,9 +116,9 @@ impl Consuming {
         let observer = Arc::new(ReaderDeliveryObserver::new(
             &consumer.from,
             &consumer.broker,
-            ReaderRole::Consumer(written.clone()),
+            ReaderRole::Consumer(written_batches.clone()),
             intake.clone(),
-            neighbours.clone(),
+            peers.clone(),
             delivery.clone(),
             clock.clone(),
         ));
@@ -115,11 +129,12 @@ impl Consuming {
         (subscribers, observer)
     }
 
-    /// Once Graphite has lost its cache, a batch that was written before is no longer a duplicate.
+    /// Creates the observer for Graphite restarts. Once Graphite has lost its cache, a batch that was written before is
+    /// no longer a duplicate.
     pub(crate) fn observer(&self) -> Arc<RestartObserver> {
         let Consumer { name, database, .. } = &self.consumer;
-        let written = self.written.clone();
-        self.delivery.replays.observer(name, Some(database), &self.clock, move || written.clear())
+        let cache = self.written.clone();
+        self.delivery.replays.observer(name, Some(database), &self.clock, move || cache.clear())
     }
 
     async fn fetch(&self, subscriber: Subscriber, watch: &LinkWatch, stop: &CancellationToken) {
@@ -138,11 +153,14 @@ impl Consuming {
 
     async fn send_refused(&self, spool: SpoolHandle, stop: &CancellationToken) -> Result<()> {
         let Database::Prometheus(upstream) = &self.consumer.database else { return Ok(()) };
+
         let mut source = SpoolSource::new(spool, LinkIndex::FIRST, Lane::Backlog);
         let uplink = PrometheusUplink::for_refused(upstream.clone());
         let observer = self.intake.metrics().link_observer(REFUSED, "consumer");
         let watch = LinkWatch::new(REFUSED, self.clock.clone(), observer);
-        Ok(keep_pumping(&mut source, uplink, Retry::default(), Blame::new(true), &watch, stop).await?)
+
+        keep_pumping(&mut source, uplink, Retry::default(), Blame::new(true), &watch, stop).await?;
+        Ok(())
     }
 }
 
@@ -156,15 +174,25 @@ struct Consume {
 impl SendJob for Consume {
     type Output = ();
 
-    async fn run<C: Connect<Session: Sink> + Sync>(self, uplink: impl Fn() -> C + Send + Sync) {
-        keep_fetching(uplink(), Retry::default(), self.subscriber, Retry::default(), &self.watch, &self.stop)
-            .await;
+    async fn run<C: Connect<Session: Sink> + Sync>(self, new_uplink: impl Fn() -> C + Send + Sync) {
+        keep_fetching(
+            new_uplink(),
+            Retry::default(),
+            self.subscriber,
+            Retry::default(),
+            &self.watch,
+            &self.stop,
+        )
+        .await;
     }
 }
 
 /// The name of the backlog in the spool of `consumer`, if it has one.
 pub(crate) fn backlog(consumer: &Consumer) -> Option<&'static str> {
-    matches!(consumer.database, Database::Prometheus(_)).then_some(REFUSED)
+    match consumer.database {
+        Database::Prometheus(_) => Some(REFUSED),
+        Database::Graphite(_) => None,
+    }
 }
 
 /// The outlet from `consumer` to its database.
@@ -178,14 +206,21 @@ pub(crate) fn outlet(consumer: &Consumer) -> Outlet {
 
 /// The spool of `consumer`.
 pub(crate) fn spool(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
-    let refused = backlog(consumer).map(|name| LinkConfig { name: name.to_owned(), ..LinkConfig::default() });
+    let mut links = Vec::new();
+    let mut link_set = LinkSet { queue: 0, links: Vec::new() };
+    if let Some(name) = backlog(consumer) {
+        links.push(LinkConfig { name: name.to_owned(), ..LinkConfig::default() });
+        link_set.links.push(LinkIndex::FIRST);
+    }
+    let max_size_bytes = if links.is_empty() { Some(DEAD_LETTERS_BYTES_MAX) } else { None };
+
     SpoolConfig {
         dir,
         node: consumer.name.clone(),
         queues: vec![QueueConfig { name: consumer.queue.clone(), refuse_at_bytes: None }],
-        link_sets: vec![LinkSet { queue: 0, links: refused.iter().map(|_| LinkIndex::FIRST).collect() }],
-        max_size_bytes: refused.is_none().then_some(DEAD_LETTERS_BYTES_MAX),
-        links: Vec::from_iter(refused),
+        link_sets: vec![link_set],
+        max_size_bytes,
+        links,
         gathered: Vec::new(),
         nodes: None,
         when_full: WhenFull::DropOldest,

@@ -33,18 +33,30 @@ pub(super) async fn keep_writing(
     clock: &Clock,
 ) {
     let Database::Graphite(upstream) = &consumer.database else { return };
-    let (mut tick, mut minute) = (interval_at(Instant::now() + INTERVAL, INTERVAL), 0);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    let mut ticker = interval_at(Instant::now() + INTERVAL, INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut minute = 0;
+
     loop {
-        tick.tick().await;
+        ticker.tick().await;
         minute = next_minute(minute, clock.now_seconds());
-        let lines = lines_of(&consumer.name, &watermark_tracker.figures(clock.now()), minute).lines;
+
+        let metrics = watermark_tracker.figures(clock.now());
+        let lines = lines_of(&consumer.name, &metrics, minute).lines;
         if lines.is_empty() || watch.status().state != LinkState::Up {
             continue;
         }
-        let hung = HungEndpoints::default();
-        let graphite =
-            Graphite::new(&consumer.name, upstream, consumer.pacing, Arc::new(Tcp), &hung, |_: &[u8]| ());
+
+        let hung_endpoints = HungEndpoints::default();
+        let graphite = Graphite::new(
+            &consumer.name,
+            upstream,
+            consumer.pacing,
+            Arc::new(Tcp),
+            &hung_endpoints,
+            |_: &[u8]| (),
+        );
         if let Ok(Err(error)) = timeout(PATIENCE, write(&graphite, lines, clock.now_ms())).await {
             tracing::debug!(%error, "cannot write the consumer's self-metrics to Graphite");
         }
@@ -56,8 +68,11 @@ async fn write(graphite: &Graphite, lines: Vec<u8>, now_ms: i64) -> Result<(), S
     let part = Part { seq: 0, lines: count_metrics(&lines), raw_bytes, body: lines.into(), plain: None };
     let batch =
         Batch { label: None, encoding: Encoding::Plain, parts: vec![part], accepted_ms: now_ms..=now_ms };
+
     let mut sink = graphite.open().await?;
     sink.send(Lease::new(LeaseKey(0), batch, Arc::new(Nobody))).await?;
+
+    // Wait for the outcome of the batch, whatever it is.
     sink.hurry();
     while matches!(sink.event().await?, forwarder::Event::Room) {}
     sink.close().await;

@@ -63,15 +63,22 @@ impl Failover {
 
     /// Tries each endpoint once, in order, until one accepts a session.
     pub(crate) async fn connect(&mut self) -> Result<Connection<Transport>, ConnectError> {
-        let mut around = self.upstream.clone();
-        around.endpoints.rotate_left(self.first_to_try());
-        let connection = stomp::connect(&around, Some(&self.node), &StompSettings::default()).await?;
-        let is_served = |endpoint: &Endpoint| endpoint.to_string() == connection.peer();
-        self.at = self.upstream.endpoints.iter().position(is_served).unwrap_or(0);
+        let mut rotated_upstream = self.upstream.clone();
+        rotated_upstream.endpoints.rotate_left(self.first_to_try());
+        let connection =
+            stomp::connect(&rotated_upstream, Some(&self.node), &StompSettings::default()).await?;
+
+        let is_connected = |endpoint: &Endpoint| endpoint.to_string() == connection.peer();
+        self.at = self.upstream.endpoints.iter().position(is_connected).unwrap_or(0);
         self.choice.lock().latest = self.at;
         self.moves_on = false;
-        let proxy = self.upstream.proxy.as_ref().map(|proxy| &proxy.endpoint);
-        self.connected = proxy.or(self.upstream.endpoints.get(self.at)).cloned().zip(connection.address());
+
+        // With a proxy, this node resolves only the proxy's name.
+        let resolved_endpoint = match &self.upstream.proxy {
+            Some(proxy) => Some(&proxy.endpoint),
+            None => self.upstream.endpoints.get(self.at),
+        };
+        self.connected = resolved_endpoint.cloned().zip(connection.address());
         Ok(connection)
     }
 
@@ -94,9 +101,9 @@ impl Failover {
         self.dial(self.at).await
     }
 
-    /// Opens a session with the endpoint at index `at`.
-    pub(crate) async fn dial(&self, at: usize) -> Result<Connection<Transport>, ConnectError> {
-        let endpoints = vec![self.upstream.endpoints[at].clone()];
+    /// Opens a session with the endpoint at `index`.
+    pub(crate) async fn dial(&self, index: usize) -> Result<Connection<Transport>, ConnectError> {
+        let endpoints = vec![self.upstream.endpoints[index].clone()];
         let upstream = StompUpstream { endpoints, ..self.upstream.clone() };
         stomp::connect(&upstream, Some(&self.node), &StompSettings::default()).await
     }
@@ -108,8 +115,12 @@ impl Failover {
             choice.first_again_at = choice.first_again_at.max(Instant::now() + self.first_left_for);
             self.first_left_for = PROBE_INTERVAL_MAX.min(self.first_left_for * 2);
         }
+
         self.at = (self.at + 1) % self.upstream.endpoints.len().max(1);
         self.moves_on = true;
+        if self.upstream.endpoints.len() > 1 {
+            tracing::debug!(to = %self.upstream.endpoints[self.at], "the endpoint accepts no messages; failing over");
+        }
     }
 
     /// Records that the current endpoint has accepted messages.
@@ -124,7 +135,7 @@ impl Failover {
     pub(crate) async fn better(&self) {
         tokio::select! {
             () = self.first_is_back() => {}
-            () = name_moved(|| Vec::from_iter(self.connected.clone())) => {}
+            () = name_moved(|| self.connected.iter().cloned().collect()) => {}
         }
     }
 
@@ -133,12 +144,16 @@ impl Failover {
         if !self.upstream.prefer_first || self.at == 0 {
             return std::future::pending().await;
         }
+
         loop {
             sleep(PROBE_INTERVAL).await;
-            if self.may_fail_back()
-                && let Ok(connection) = self.dial(0).await
-            {
-                let (from, to) = (&self.upstream.endpoints[self.at], &self.upstream.endpoints[0]);
+            if !self.may_fail_back() {
+                continue;
+            }
+
+            if let Ok(connection) = self.dial(0).await {
+                let from = &self.upstream.endpoints[self.at];
+                let to = &self.upstream.endpoints[0];
                 tracing::info!(%from, %to, "the first endpoint has recovered; failing back to it");
                 drop(connection);
                 return;
@@ -184,8 +199,8 @@ pub(crate) mod tests {
     /// Accepts one session.
     pub(crate) async fn accept(listener: &TcpListener) -> TcpStream {
         let (mut stream, _) = listener.accept().await.unwrap();
-        let mut read = [0; 1024];
-        assert!(stream.read(&mut read).await.unwrap() > 0);
+        let mut buffer = [0; 1024];
+        assert!(stream.read(&mut buffer).await.unwrap() > 0);
         stream.write_all(b"CONNECTED\nversion:1.2\n\n\0\n").await.unwrap();
         stream
     }
@@ -224,12 +239,16 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn failover_stays_with_the_endpoint_that_works() {
-        let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
+        let (first, first_port) = listener().await;
+        let (second, second_port) = listener().await;
         let mut failover = failover(&[first_port, second_port], false);
+
         drop(first);
         connects_to(&mut failover, &second, second_port).await;
+
         let first = TcpListener::bind(("127.0.0.1", first_port)).await.unwrap();
         connects_to(&mut failover, &second, second_port).await;
+
         drop(second);
         connects_to(&mut failover, &first, first_port).await;
         assert_eq!(timeout(Duration::from_millis(50), failover.first_is_back()).await.ok(), None);
@@ -237,20 +256,23 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn behind_a_proxy_a_link_fails_over_and_watches_only_the_name_of_the_proxy() {
-        let ((proxy, port), mut failover) = (listener().await, failover(&[1, 2], false));
+        let (proxy, port) = listener().await;
+        let mut failover = failover(&[1, 2], false);
         let endpoint = Endpoint { host: "127.0.0.1".to_owned(), port };
         failover.upstream.proxy =
             Some(Proxy { kind: ProxyKind::Http, endpoint: endpoint.clone(), login: None });
-        let answer = async |answer: &[u8]| {
+        let respond = async |response: &[u8]| {
             let (mut stream, _) = proxy.accept().await.unwrap();
             assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
-            stream.write_all(answer).await.unwrap();
+            stream.write_all(response).await.unwrap();
             stream
         };
+
         let (connection, _tunnel) = tokio::join!(failover.connect(), async {
-            answer(b"HTTP/1.1 503 No\r\n\r\n").await;
-            answer(b"HTTP/1.1 200 OK\r\n\r\nCONNECTED\nversion:1.2\n\n\0\n").await
+            respond(b"HTTP/1.1 503 No\r\n\r\n").await;
+            respond(b"HTTP/1.1 200 OK\r\n\r\nCONNECTED\nversion:1.2\n\n\0\n").await
         });
+
         assert_eq!(connection.unwrap().peer(), "127.0.0.1:2");
         assert_eq!(failover.connected, Some((endpoint, proxy.local_addr().unwrap())));
     }
@@ -258,11 +280,14 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn an_endpoint_that_accepts_no_messages_is_skipped() {
         for prefer_first in [false, true] {
-            let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
+            let (first, first_port) = listener().await;
+            let (second, second_port) = listener().await;
             let mut failover = failover(&[first_port, second_port], prefer_first);
             connects_to(&mut failover, &first, first_port).await;
+
             failover.move_on();
             connects_to(&mut failover, &second, second_port).await;
+
             failover.move_on();
             connects_to(&mut failover, &first, first_port).await;
         }
@@ -271,12 +296,15 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn a_lane_skips_the_endpoint_that_the_other_lane_has_left() {
         for prefer_first in [false, true] {
-            let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
+            let (first, first_port) = listener().await;
+            let (second, second_port) = listener().await;
             let mut fresh = failover(&[first_port, second_port], prefer_first);
             let mut backlog = fresh.clone();
+
             connects_to(&mut fresh, &first, first_port).await;
             fresh.move_on();
             connects_to(&mut fresh, &second, second_port).await;
+
             tokio::select! {
                 () = connects_to(&mut backlog, &second, second_port) => {}
                 never = serve(&first) => match never {},
@@ -286,11 +314,13 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn two_lanes_that_leave_an_endpoint_both_use_the_next_one() {
-        let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
+        let (first, first_port) = listener().await;
+        let (second, second_port) = listener().await;
         let mut lanes = vec![failover(&[first_port, second_port], false); 2];
         for lane in &mut lanes {
             connects_to(lane, &first, first_port).await;
         }
+
         for lane in &mut lanes {
             lane.move_on();
             tokio::select! {
@@ -303,27 +333,33 @@ pub(crate) mod tests {
     /// The endpoint accepts every session, so each failback wastes time discovering that it accepts no messages.
     #[tokio::test]
     async fn the_wait_before_a_first_endpoint_that_accepts_nothing_is_retried_doubles() {
-        let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
+        let (first, first_port) = listener().await;
+        let (second, second_port) = listener().await;
         let mut failover = failover(&[first_port, second_port], true);
+
         connects_to(&mut failover, &first, first_port).await;
         failover.move_on();
         connects_to(&mut failover, &second, second_port).await;
+
         // A lost session does not trigger a failback either.
         connects_to(&mut failover, &second, second_port).await;
-        for times in [2, 4, 8, 16, 32, 60, 60] {
+
+        for factor in [2, 4, 8, 16, 32, 60, 60] {
             failover.at = 0;
             failover.move_on();
-            let left_alone = failover.choice.lock().first_again_at - Instant::now();
-            assert!(left_alone > PROBE_INTERVAL * (times - 1), "{left_alone:?}");
-            assert!(left_alone <= PROBE_INTERVAL * times, "{left_alone:?}");
+            let delay = failover.choice.lock().first_again_at - Instant::now();
+            assert!(delay > PROBE_INTERVAL * (factor - 1), "{delay:?}");
+            assert!(delay <= PROBE_INTERVAL * factor, "{delay:?}");
         }
+
         tokio::time::pause();
-        let begin = Instant::now();
+        let start = Instant::now();
         tokio::select! {
             () = failover.first_is_back() => {}
             never = serve(&first) => match never {},
         }
-        assert!(begin.elapsed() > PROBE_INTERVAL_MAX - PROBE_INTERVAL);
+        assert!(start.elapsed() > PROBE_INTERVAL_MAX - PROBE_INTERVAL);
+
         tokio::time::resume();
         connects_to(&mut failover, &first, first_port).await;
         failover.worked();
@@ -332,16 +368,19 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn with_prefer_first_failover_returns_to_the_first_endpoint() {
-        let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
+        let (first, first_port) = listener().await;
+        let (second, second_port) = listener().await;
         let mut failover = failover(&[first_port, second_port], true);
         drop(first);
         connects_to(&mut failover, &second, second_port).await;
+
         let first = TcpListener::bind(("127.0.0.1", first_port)).await.unwrap();
         tokio::time::pause();
         tokio::select! {
-            back = timeout(TIME_LIMIT, failover.first_is_back()) => back.unwrap(),
+            result = timeout(TIME_LIMIT, failover.first_is_back()) => result.unwrap(),
             never = serve(&first) => match never {},
         }
+
         tokio::time::resume();
         connects_to(&mut failover, &first, first_port).await;
     }

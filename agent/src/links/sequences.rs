@@ -7,6 +7,8 @@
 //! The shards of all rings share a sequence that no other link uses. Otherwise a node that receives all metrics would
 //! see the shards' sequence numbers as gaps.
 
+/// The sequence of the links that need no dedicated sequence.
+const DEFAULT_SEQUENCE: u8 = 0;
 /// The highest sequence index. Every node tracks at least four epochs per origin, so additional links reuse sequences.
 const SEQUENCE_MAX: u8 = 3;
 
@@ -18,29 +20,47 @@ pub(super) enum FarEnd {
     Other,
 }
 
-/// Returns the sequence index of each link. Each item of `sets` lists links that receive the same batches.
-pub(super) fn of_links(far_ends: &[FarEnd], sets: impl Iterator<Item = Vec<usize>>) -> Vec<u8> {
-    // Find the connected components: links that share batches, directly or transitively, form one group.
-    let mut groups = Vec::from_iter(0..far_ends.len());
-    for set in sets {
-        for pair in set.windows(2) {
-            let (kept, merged) = (groups[pair[0]], groups[pair[1]]);
-            groups.iter_mut().filter(|group| **group == merged).for_each(|group| *group = kept);
-        }
-    }
-    let (mut sequence, mut last) = (vec![0; groups.len()], 0);
-    let of_brokers = SEQUENCE_MAX - u8::from(far_ends.contains(&FarEnd::Shard));
-    for (&group, far_end) in groups.iter().zip(far_ends) {
-        match far_end {
-            FarEnd::Shard => sequence[group] = SEQUENCE_MAX,
-            FarEnd::Broker if sequence[group] == 0 => {
-                last = last % of_brokers + 1;
-                sequence[group] = last;
+/// Returns the sequence index of each link. Each item of `link_sets` lists links that receive the same batches.
+pub(super) fn of_links(next_hops: &[FarEnd], link_sets: impl Iterator<Item = Vec<usize>>) -> Vec<u8> {
+    let groups = group_links(next_hops.len(), link_sets);
+
+    // If there are shards, the highest sequence is reserved for them.
+    let has_shards = next_hops.contains(&FarEnd::Shard);
+    let max_broker_sequence = if has_shards { SEQUENCE_MAX - 1 } else { SEQUENCE_MAX };
+
+    let mut group_sequences = vec![DEFAULT_SEQUENCE; groups.len()];
+    let mut broker_sequence = 0;
+    for (&group, next_hop) in groups.iter().zip(next_hops) {
+        match next_hop {
+            FarEnd::Shard => group_sequences[group] = SEQUENCE_MAX,
+            FarEnd::Broker if group_sequences[group] == DEFAULT_SEQUENCE => {
+                // Round robin, starting at 1.
+                broker_sequence = broker_sequence % max_broker_sequence + 1;
+                group_sequences[group] = broker_sequence;
             }
             FarEnd::Broker | FarEnd::Other => {}
         }
     }
-    groups.iter().map(|&group| sequence[group]).collect()
+
+    groups.iter().map(|&group| group_sequences[group]).collect()
+}
+
+/// Finds the connected components: links that share batches, directly or transitively, form one group. Returns the
+/// group of each link.
+fn group_links(link_count: usize, link_sets: impl Iterator<Item = Vec<usize>>) -> Vec<usize> {
+    let mut groups: Vec<usize> = (0..link_count).collect();
+    for links in link_sets {
+        for pair in links.windows(2) {
+            let target_group = groups[pair[0]];
+            let merged_group = groups[pair[1]];
+            for group in &mut groups {
+                if *group == merged_group {
+                    *group = target_group;
+                }
+            }
+        }
+    }
+    groups
 }
 
 #[cfg(test)]
@@ -49,12 +69,13 @@ mod tests {
 
     /// Each character of `links` is a link: `b` leads to a broker, and `s` to a shard.
     fn sequence(links: &str, sets: &[&[usize]]) -> Vec<u8> {
-        let far_end = |letter| match letter {
+        let parse_next_hop = |letter| match letter {
             'b' => FarEnd::Broker,
             's' => FarEnd::Shard,
             _ => FarEnd::Other,
         };
-        of_links(&Vec::from_iter(links.chars().map(far_end)), sets.iter().map(|set| set.to_vec()))
+        let next_hops: Vec<_> = links.chars().map(parse_next_hop).collect();
+        of_links(&next_hops, sets.iter().map(|set| set.to_vec()))
     }
 
     #[test]

@@ -37,20 +37,15 @@ pub(crate) struct Subscriber {
 
 impl Subscriber {
     /// Creates a subscriber at `upstream`. `hooks` handle the messages that arrive.
-    pub(crate) fn new(
-        upstream: Failover,
-        subscription: SubscriptionSettings,
-        hooks: SubscriptionHooks,
-    ) -> Self {
-        let (lane, pace) = (Lane::Fresh, Pace::new(None));
+    pub(crate) fn new(upstream: Failover, settings: SubscriptionSettings, hooks: SubscriptionHooks) -> Self {
         Self {
             upstream,
-            subscription,
+            subscription: settings,
             hooks,
             is_refused: Arc::default(),
             overrun: Overrun::default(),
-            lane,
-            pace,
+            lane: Lane::Fresh,
+            pace: Pace::new(None),
         }
     }
 
@@ -59,24 +54,31 @@ impl Subscriber {
     pub(crate) fn all(
         upstream: &StompUpstream,
         node: &str,
-        subscription: &SubscriptionSettings,
+        settings: &SubscriptionSettings,
         hooks: &SubscriptionHooks,
         pacing: Pacing,
     ) -> Vec<Self> {
-        let pace = Pace::new(pacing.max_rate);
+        let pacer = Pace::new(pacing.max_rate);
         let has_lanes = upstream.is_agent && pacing.fresh_first;
         let lanes = if has_lanes { &Lane::ALL[..] } else { &[Lane::Fresh] };
-        let subscriber = |&lane: &Lane| {
-            let mut subscription = subscription.clone();
-            subscription.prefetch = prefetch_at(pacing.max_rate, subscription.prefetch);
+
+        let mut subscribers = Vec::new();
+        for &lane in lanes {
+            let mut settings = settings.clone();
+            settings.prefetch = prefetch_at(pacing.max_rate, settings.prefetch);
             if has_lanes {
-                let name = if lane == Lane::Fresh { wire::FRESH } else { wire::BACKLOG };
-                subscription.subscribe_headers.push((wire::LANE.to_owned(), name.to_owned()));
+                let lane_name = match lane {
+                    Lane::Fresh => wire::FRESH,
+                    Lane::Backlog => wire::BACKLOG,
+                };
+                settings.subscribe_headers.push((wire::LANE.to_owned(), lane_name.to_owned()));
             }
+
             let failover = Failover::new(upstream.clone(), node);
-            Self { lane, pace: pace.clone(), ..Self::new(failover, subscription, hooks.clone()) }
-        };
-        lanes.iter().map(subscriber).collect()
+            let subscriber = Self::new(failover, settings, hooks.clone());
+            subscribers.push(Self { lane, pace: pacer.clone(), ..subscriber });
+        }
+        subscribers
     }
 
     /// The link's watch for this subscriber.
@@ -90,24 +92,34 @@ impl Subscriber {
         connection: Connection<S>,
     ) -> (Paced<Subscription>, BoxFuture<'static, DriverEnd>) {
         let mut settings = self.subscription.clone();
-        settings.prefetch = settings.prefetch.min(self.overrun.fitting().unwrap_or(u16::MAX));
+        if let Some(safe_prefetch) = self.overrun.fitting() {
+            settings.prefetch = settings.prefetch.min(safe_prefetch);
+        }
+
         let (subscription, driver) = Subscription::open(connection, settings, self.hooks.clone());
         self.overrun = subscription.overrun();
-        let is_refused = Arc::clone(&self.is_refused);
-        let driver = driver.run().inspect(move |end| {
-            is_refused.store(matches!(end, DriverEnd::Stomp(StompEnd::Error(_))), Ordering::Relaxed);
-        });
-        (Paced::new(subscription, self.lane, self.pace.clone()), driver.boxed())
+
+        let was_rejected = Arc::clone(&self.is_refused);
+        let run_driver = async move {
+            let exit = driver.run().await;
+            let is_error_frame = matches!(exit, DriverEnd::Stomp(StompEnd::Error(_)));
+            was_rejected.store(is_error_frame, Ordering::Relaxed);
+            exit
+        };
+        (Paced::new(subscription, self.lane, self.pace.clone()), run_driver.boxed())
     }
 }
 
 /// The initial prefetch of a link with `max_rate`, small enough that even full messages are delivered well within
 /// [`UNACKED_MAX`].
-fn prefetch_at(max_rate: Option<u32>, usual: u16) -> u16 {
-    let batches = |rate| u64::from(rate) * UNACKED_MAX.as_secs() / 2 / LINES_OF_FULL_BATCH;
-    max_rate
-        .and_then(|rate| u16::try_from(batches(rate)).ok())
-        .map_or(usual, |batches| batches.clamp(1, usual))
+fn prefetch_at(max_rate: Option<u32>, default_prefetch: u16) -> u16 {
+    let Some(lines_per_second) = max_rate else { return default_prefetch };
+
+    let lines_in_half_timeout = u64::from(lines_per_second) * UNACKED_MAX.as_secs() / 2;
+    match u16::try_from(lines_in_half_timeout / LINES_OF_FULL_BATCH) {
+        Ok(batches) => batches.clamp(1, default_prefetch),
+        Err(_) => default_prefetch,
+    }
 }
 
 impl Connect for Subscriber {
@@ -190,7 +202,8 @@ mod tests {
     /// A broker of a cluster may accept every session while the broker that holds the queue is down.
     #[tokio::test]
     async fn an_endpoint_that_rejects_the_subscription_is_skipped() {
-        let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
+        let (first, first_port) = listener().await;
+        let (second, second_port) = listener().await;
         let settings = SubscriptionSettings {
             queue: "/queue/graphite".to_owned(),
             mesh: "acme".into(),
@@ -203,10 +216,12 @@ mod tests {
         };
         let hooks = SubscriptionHooks { validator: Arc::new(Nothing), observer: Arc::new(Nothing) };
         let mut subscriber = Subscriber::new(failover(&[first_port, second_port], false), settings, hooks);
+
         let (session, mut stream) = tokio::join!(subscriber.connect(), accept(&first));
         stream.write_all(b"ERROR\nmessage:its home is down\n\n\0").await.unwrap();
         let (_subscription, driver) = session.unwrap();
         assert!(matches!(driver.await, DriverEnd::Stomp(StompEnd::Error(_))));
+
         tokio::select! {
             (session, _) = async { tokio::join!(subscriber.connect(), accept(&second)) } => assert!(session.is_ok()),
             _ = accept(&first) => panic!("the subscriber reconnected to the first endpoint"),

@@ -39,10 +39,10 @@ pub(crate) struct DatabaseConnector {
 pub(crate) trait SendJob {
     type Output;
 
-    /// Runs the job. Each call to `uplink` creates the uplink for one lane.
+    /// Runs the job. Each call to `new_uplink` creates the uplink for one lane.
     fn run<C: Connect<Session: Sink> + Sync>(
         self,
-        uplink: impl Fn() -> C + Send + Sync,
+        new_uplink: impl Fn() -> C + Send + Sync,
     ) -> impl Future<Output = Self::Output> + Send;
 }
 
@@ -52,19 +52,19 @@ impl DatabaseConnector {
         let Self { name, database, pacing, network, intake, observer } = self;
         match database {
             Database::Graphite(upstream) => {
-                let hung = HungEndpoints::default();
-                let uplink = || {
+                let hung_endpoints = HungEndpoints::default();
+                let new_uplink = || {
                     GraphiteUplink::new(
                         name,
                         upstream,
                         *pacing,
                         Arc::clone(network),
-                        &hung,
+                        &hung_endpoints,
                         intake.clone(),
                         Arc::clone(observer),
                     )
                 };
-                observer.probe_during(job.run(uplink), &**network).await
+                observer.probe_during(job.run(new_uplink), &**network).await
             }
             Database::Prometheus(upstream) => {
                 job.run(|| PrometheusUplink::new(name, upstream.clone(), intake.clone())).await
@@ -88,14 +88,14 @@ impl GraphiteUplink {
         upstream: &GraphiteUpstream,
         pacing: Pacing,
         network: Arc<dyn Network>,
-        hung: &HungEndpoints,
+        hung_endpoints: &HungEndpoints,
         intake: Intake,
         observer: Arc<RestartObserver>,
     ) -> Self {
-        let refusals = RefusedSamples::new(name, intake);
-        let on_long_name = move |line: &[u8]| refusals.has_long_name(line);
-        let graphite =
-            Graphite::new(name, upstream, pacing, network, hung, on_long_name).observed_by(observer);
+        let rejections = RefusedSamples::new(name, intake);
+        let on_long_name = move |line: &[u8]| rejections.has_long_name(line);
+        let graphite = Graphite::new(name, upstream, pacing, network, hung_endpoints, on_long_name)
+            .observed_by(observer);
         Self { graphite, unconnected: Some(name.to_owned()) }
     }
 }
@@ -127,8 +127,8 @@ pub(crate) struct PrometheusUplink {
 impl PrometheusUplink {
     /// Creates the uplink for the link or consumer `name`. `intake` counts the metrics that the database rejects.
     pub(crate) fn new(name: &str, upstream: PrometheusUpstream, intake: Intake) -> Self {
-        let refusals = Arc::new(RefusedSamples::new(name, intake));
-        Self { upstream, memory: LinkMemory::default(), refusals }
+        let rejections = Arc::new(RefusedSamples::new(name, intake));
+        Self { upstream, memory: LinkMemory::default(), refusals: rejections }
     }
 
     /// Creates an uplink for retrying metrics that the database has rejected.
@@ -142,14 +142,21 @@ impl Connect for PrometheusUplink {
     type Error = WriteError;
 
     async fn connect(&mut self) -> Result<PrometheusSink, WriteError> {
-        let refusals = Arc::clone(&self.refusals);
-        PrometheusSink::open(&self.upstream, self.memory.clone(), refusals).await
+        let rejections = Arc::clone(&self.refusals);
+        PrometheusSink::open(&self.upstream, self.memory.clone(), rejections).await
     }
 
     async fn better(&mut self) {
         // With a proxy, this node resolves only the proxy's name.
-        let endpoint =
-            self.upstream.proxy.as_ref().map_or(&self.upstream.url.endpoint, |proxy| &proxy.endpoint);
-        name_moved(|| Vec::from_iter(self.memory.address().map(|address| (endpoint.clone(), address)))).await;
+        let endpoint = match &self.upstream.proxy {
+            Some(proxy) => &proxy.endpoint,
+            None => &self.upstream.url.endpoint,
+        };
+
+        let connected_peers = || match self.memory.address() {
+            Some(address) => vec![(endpoint.clone(), address)],
+            None => Vec::new(),
+        };
+        name_moved(connected_peers).await;
     }
 }

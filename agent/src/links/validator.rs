@@ -23,6 +23,7 @@ pub(crate) struct IntakeLineValidator {
     intake: Intake,
     input: Input,
     clock: Clock,
+    /// One permit for each message whose dead letters are being written.
     waiting: Arc<Semaphore>,
     /// The agent or the broker that sends the messages.
     upstream: String,
@@ -32,8 +33,8 @@ impl IntakeLineValidator {
     /// Creates a validator for messages from the node `upstream_name`. It stores dead letters through `intake`, and
     /// attributes them to `input`.
     pub(crate) fn new(upstream_name: &str, intake: Intake, input: Input, clock: Clock) -> Self {
-        let waiting = Arc::new(Semaphore::new(WAITING_MAX));
-        Self { intake, input, clock, waiting, upstream: upstream_name.to_owned() }
+        let write_permits = Arc::new(Semaphore::new(WAITING_MAX));
+        Self { intake, input, clock, waiting: write_permits, upstream: upstream_name.to_owned() }
     }
 
     fn from(&self, sender: &str) -> Sender {
@@ -41,51 +42,76 @@ impl IntakeLineValidator {
     }
 
     /// Counts the rejected lines, and stores as many as the limits allow.
-    fn keep_refused(&self, sender: &str, checked: &mut Checked) -> Option<BadLines> {
-        if checked.line_count() == u64::from(checked.count()) {
+    fn keep_refused(&self, sender: &str, lines: &mut Checked) -> Option<BadLines> {
+        let are_all_valid = lines.line_count() == u64::from(lines.count());
+        if are_all_valid {
             return None;
         }
-        let waiting = Arc::clone(&self.waiting).try_acquire_owned().ok();
-        if waiting.is_none() && self.intake.full().all() {
-            checked.keep_refused(0);
+
+        let permit = Arc::clone(&self.waiting).try_acquire_owned().ok();
+        if permit.is_none() && self.intake.full().all() {
+            // Too many messages already wait for disk space, so these lines are only counted.
+            lines.keep_refused(0);
         }
-        let dead_letters = self.intake.dead_letters(&self.from(sender), checked);
-        (!dead_letters.is_empty()).then(|| self.keep(dead_letters, waiting))
+
+        let dead_letters = self.intake.dead_letters(&self.from(sender), lines);
+        if dead_letters.is_empty() {
+            return None;
+        }
+        Some(self.keep(dead_letters, permit))
     }
 
-    fn keep(&self, dead_letters: Vec<NewDeadLetter>, waiting: Option<OwnedSemaphorePermit>) -> BadLines {
+    /// Prepares the write of `dead_letters`, which holds `permit` until it completes.
+    fn keep(&self, dead_letters: Vec<NewDeadLetter>, permit: Option<OwnedSemaphorePermit>) -> BadLines {
         let intake = self.intake.clone();
         let bytes = dead_letters.iter().map(|dead_letter| dead_letter.line.len()).sum();
-        let saved = async move {
-            let _waiting = waiting;
+
+        let write = async move {
+            let _permit = permit;
             intake.keep(dead_letters).await.map_err(|error| InspectError(error.to_string()))
         };
-        BadLines { bytes, saved: saved.boxed() }
+        BadLines { bytes, saved: write.boxed() }
+    }
+
+    /// Validates a remote write request. Returns `None` if `body` cannot be parsed as one.
+    fn validate_remote_write(&self, body: &[u8], sender: &str) -> Option<Inspected> {
+        let (chunks, mut stats) = self.intake.sort(body).ok()?;
+
+        let dead_letters = self.keep_refused(sender, &mut stats.refused);
+        self.intake.lose_broken(stats.broken, &stats.refused);
+
+        let request = remote_write::join(chunks.into_iter().map(|chunk| chunk.piece));
+        Some(Inspected { lines: request.into(), bad_lines: dead_letters })
+    }
+
+    fn validate_plaintext(&self, body: &[u8], sender: &str, is_from_node: bool) -> Inspected {
+        // Most bodies pass unchanged except for a trailing LF. The exact capacity matters, because a consumer buffers
+        // thousands of bodies.
+        let mut output = Checked::with_capacity(body.len() + 1);
+        if is_from_node {
+            line::check_accepted(body, self.clock.now_seconds(), &mut output);
+        } else {
+            line::check(body, self.clock.now_seconds(), &mut output);
+        }
+
+        // A consumer's lines bypass the intake, so the rules are applied here.
+        let broken_lines =
+            if self.sink_validates_batches() { 0 } else { self.intake.rules().apply(&mut output) };
+        let mut valid_lines = std::mem::take(&mut output.lines);
+        valid_lines.shrink_to_fit();
+
+        let dead_letters = self.keep_refused(sender, &mut output);
+        self.intake.lose_broken(broken_lines, &output);
+        Inspected { lines: Bytes::from(valid_lines), bad_lines: dead_letters }
     }
 }
 
 impl LineValidator for IntakeLineValidator {
-    fn validate(&self, body: &[u8], sender: &str, of_node: bool) -> Inspected {
-        if of_node && let Ok((pieces, mut taken)) = self.intake.sort(body) {
-            let bad_lines = self.keep_refused(sender, &mut taken.refused);
-            self.intake.lose_broken(taken.broken, &taken.refused);
-            return Inspected {
-                lines: remote_write::join(pieces.into_iter().map(|routed| routed.piece)).into(),
-                bad_lines,
-            };
+    fn validate(&self, body: &[u8], sender: &str, is_from_node: bool) -> Inspected {
+        if is_from_node && let Some(request) = self.validate_remote_write(body, sender) {
+            return request;
         }
-        // Most bodies pass unchanged except for a trailing LF. The exact capacity matters, because a consumer buffers
-        // thousands of bodies.
-        let mut checked = Checked::with_capacity(body.len() + 1);
-        let check = if of_node { line::check_accepted } else { line::check };
-        check(body, self.clock.now_seconds(), &mut checked);
-        // A consumer's lines bypass the intake, so the rules are applied here.
-        let broken = if self.sink_validates_batches() { 0 } else { self.intake.rules().apply(&mut checked) };
-        let mut lines = std::mem::take(&mut checked.lines);
-        lines.shrink_to_fit();
-        let bad_lines = self.keep_refused(sender, &mut checked);
-        self.intake.lose_broken(broken, &checked);
-        Inspected { lines: Bytes::from(lines), bad_lines }
+        self.validate_plaintext(body, sender, is_from_node)
     }
 
     fn sink_validates_batches(&self) -> bool {
@@ -93,24 +119,33 @@ impl LineValidator for IntakeLineValidator {
     }
 
     fn store_for_retry(&self, batch: &Batch) -> Option<BoxFuture<'static, Result<(), InspectError>>> {
-        let (intake, batch, upstream) = (self.intake.clone(), batch.clone(), self.upstream.clone());
-        let kept = async move { intake.keep_for_later(&batch, &upstream).await };
-        Some(kept.map(|kept| kept.map_err(|error| InspectError(error.to_string()))).boxed())
+        let intake = self.intake.clone();
+        let batch = batch.clone();
+        let upstream_name = self.upstream.clone();
+
+        let write = async move {
+            intake
+                .keep_for_later(&batch, &upstream_name)
+                .await
+                .map_err(|error| InspectError(error.to_string()))
+        };
+        Some(write.boxed())
     }
 
     fn store_dead_letter(&self, body: &[u8], reason: &str, sender: &str) -> BadLines {
-        let waiting = Arc::clone(&self.waiting).try_acquire_owned().ok();
-        if waiting.is_none() && self.intake.full().all() {
+        let permit = Arc::clone(&self.waiting).try_acquire_owned().ok();
+        if permit.is_none() && self.intake.full().all() {
             let lines = body.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()).count();
             self.intake.lose(DropReason::Refused, u32::try_from(lines).unwrap_or(u32::MAX));
             return BadLines { bytes: 0, saved: async { Ok(()) }.boxed() };
         }
+
         let dead_letter = NewDeadLetter {
             at: self.clock.now(),
             from: self.from(sender),
             reason: reason.to_owned().into(),
             line: body.to_vec(),
         };
-        self.keep(vec![dead_letter], waiting)
+        self.keep(vec![dead_letter], permit)
     }
 }

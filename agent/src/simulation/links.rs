@@ -6,8 +6,7 @@ use forwarder::sink::graphite::HungEndpoints;
 use forwarder::sink::stomp::{StompSink, StompSinkSettings};
 use forwarder::source::subscription::{DriverEnd, Subscription};
 use forwarder::stomp::{Connection, HandshakeError, Login, Spelling, StompSettings};
-use forwarder::{Connect, Epoch, LinkWatch, Paced};
-use forwarder::{Retry, keep_fetching};
+use forwarder::{Connect, Epoch, LinkWatch, Paced, Retry, keep_fetching};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::io::DuplexStream;
@@ -37,61 +36,85 @@ pub(super) async fn log_in(
 }
 
 /// Runs a link until `stop`.
-pub(super) async fn push(sender: BacklogSender, dialler: impl Dial, stop: CancellationToken) {
-    let Upstream::Stomp(upstream) = &sender.link.upstream else { unreachable!("databases need no dialler") };
-    let send_seqs = (!upstream.is_agent).then(|| sender.start_run(Epoch(fastrand::u128(..).to_be_bytes())));
-    let uplink = |lane| Sending(sender.stomp_settings(upstream, lane, send_seqs.clone()), dialler.clone());
-    sender.send_lanes(uplink, &stop).await.unwrap();
+pub(super) async fn push(sender: BacklogSender, connector: impl Dial, stop: CancellationToken) {
+    let Upstream::Stomp(upstream) = &sender.link.upstream else {
+        unreachable!("databases need no STOMP connector")
+    };
+    let send_seqs = if upstream.is_agent {
+        None
+    } else {
+        let run = Epoch(fastrand::u128(..).to_be_bytes());
+        Some(sender.start_run(run))
+    };
+
+    let new_uplink = |lane| Sending {
+        settings: sender.stomp_settings(upstream, lane, send_seqs.clone()),
+        connector: connector.clone(),
+    };
+    sender.send_lanes(new_uplink, &stop).await.unwrap();
 }
 
 /// Runs a consumer until `stop`. It writes to the Graphite of `world`.
 pub(super) async fn consume(
-    consuming: Consuming,
-    dialler: impl Dial,
+    task: Consuming,
+    connector: impl Dial,
     world: World,
     watch: LinkWatch,
     stop: CancellationToken,
 ) {
-    let Consumer { name, database, pacing, .. } = &consuming.consumer;
+    let Consumer { name, database, pacing, .. } = &task.consumer;
     let Database::Graphite(upstream) = database else { unreachable!("the topology has no other") };
-    let (subscribers, delivery_observer) = consuming.subscribers();
+    let (subscribers, delivery_observer) = task.subscribers();
+
     let lanes = subscribers.into_iter().map(async |subscriber| {
-        let observer = consuming.observer();
+        let restart_observer = task.observer();
         let graphite = GraphiteUplink::new(
             name,
             upstream,
             *pacing,
             Arc::new(world.clone()),
             &HungEndpoints::default(),
-            consuming.intake.clone(),
-            Arc::clone(&observer),
+            task.intake.clone(),
+            Arc::clone(&restart_observer),
         );
+
         let watch = subscriber.watch(&watch);
-        let from = Subscribing(subscriber, dialler.clone());
-        let fetching = keep_fetching(graphite, Retry::default(), from, Retry::default(), &watch, &stop);
-        observer.probe_during(fetching, &world).await;
+        let source = Subscribing { subscriber, connector: connector.clone() };
+        let consume_lane = keep_fetching(graphite, Retry::default(), source, Retry::default(), &watch, &stop);
+        restart_observer.probe_during(consume_lane, &world).await;
     });
-    delivery_observer.acknowledge(join_all(lanes).map(drop), dialler.clone()).await;
+
+    delivery_observer.acknowledge(join_all(lanes).map(drop), connector.clone()).await;
 }
 
-struct Subscribing<D>(Subscriber, D);
+/// Subscribes over simulated connections.
+struct Subscribing<D> {
+    subscriber: Subscriber,
+    connector: D,
+}
 
 impl<D: Dial> Connect for Subscribing<D> {
     type Session = (Paced<Subscription>, BoxFuture<'static, DriverEnd>);
     type Error = HandshakeError;
 
     async fn connect(&mut self) -> Result<Self::Session, HandshakeError> {
-        Ok(self.0.subscribe(self.1.connect().await?))
+        let connection = self.connector.connect().await?;
+        Ok(self.subscriber.subscribe(connection))
     }
 }
 
-struct Sending<D>(StompSinkSettings, D);
+/// Sends over simulated connections.
+struct Sending<D> {
+    settings: StompSinkSettings,
+    connector: D,
+}
 
 impl<D: Dial> Connect for Sending<D> {
     type Session = StompSink<DuplexStream>;
     type Error = HandshakeError;
 
     async fn connect(&mut self) -> Result<Self::Session, HandshakeError> {
-        Ok(StompSink::new(self.1.connect().await?, self.0.clone()))
+        let connection = self.connector.connect().await?;
+        Ok(StompSink::new(connection, self.settings.clone()))
     }
 }

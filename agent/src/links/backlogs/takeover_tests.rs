@@ -34,7 +34,7 @@ agents:
   c: {{ host: c.example.net, open: true, listen: {{ stomp: 0.0.0.0:61613 }} }}",
         dir.display()
     );
-    Topology::parse(&text).unwrap_or_else(|faults| panic!("{text}\n{faults}"))
+    Topology::parse(&text).unwrap_or_else(|errors| panic!("{text}\n{errors}"))
 }
 
 fn all_of(link: &str, action: ChangeAction) -> Change {
@@ -45,37 +45,43 @@ fn all_of(link: &str, action: ChangeAction) -> Change {
 
 /// Opens a spool and appends a batch for each set of links.
 fn fill(config: SpoolConfig) {
-    let sealed: Vec<Sealed> = (0..config.link_sets.len())
+    let batches: Vec<Sealed> = (0..config.link_sets.len())
         .map(|set| RawBatch::of_content(b"a 1 1\n".to_vec(), Default::default()).seal(set))
         .collect();
+
     let mut spool = Spool::open(config, Wall(0)).unwrap();
-    spool.transact(|transaction| sealed.iter().try_for_each(|sealed| transaction.append(sealed))).unwrap();
+    spool.transact(|transaction| batches.iter().try_for_each(|batch| transaction.append(batch))).unwrap();
 }
 
 /// Describes each backlog that is not empty. If its link is gone, the text includes the options of the
 /// command that moves it, with the targets in place of `LINK`.
 fn backlogs(spool: &Spool) -> Vec<String> {
     let report = spool.report().unwrap();
-    let held = report.links.iter().filter(|link| link.backlog.lines > 0);
-    held.map(|link| match &link.remedy {
-        None => format!("{} {}", link.name, link.backlog.lines),
-        Some(remedy) => {
-            let options = remedy.split_once(" --from ").unwrap().1;
-            let options = options.replace("LINK", &format!("{:?}", link.move_targets).replace('"', ""));
-            format!("{} {}, move --from {options}", link.name, link.backlog.lines)
-        }
-    })
-    .collect()
+    let nonempty_links = report.links.iter().filter(|link| link.backlog.lines > 0);
+    nonempty_links
+        .map(|link| match &link.remedy {
+            None => format!("{} {}", link.name, link.backlog.lines),
+            Some(remedy) => {
+                let options = remedy.split_once(" --from ").unwrap().1;
+                let options = options.replace("LINK", &format!("{:?}", link.move_targets).replace('"', ""));
+                format!("{} {}, move --from {options}", link.name, link.backlog.lines)
+            }
+        })
+        .collect()
 }
 
 /// Fills a spool under each topology but the last, then checks its backlogs under the last one. Each topology
 /// is a pair of its queues and its `forward`.
 fn check(topologies: &[(&str, &str)], expected: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
-    let (last, first) = topologies.split_last().unwrap();
-    first.iter().for_each(|(queues, edge)| fill(spool_of(dir.path(), queues, edge)));
-    let spool = Spool::open(spool_of(dir.path(), last.0, last.1), Wall(0)).unwrap();
+    let ((last_queues, last_edge), earlier_topologies) = topologies.split_last().unwrap();
+    for (queues, edge) in earlier_topologies {
+        fill(spool_of(dir.path(), queues, edge));
+    }
+
+    let spool = Spool::open(spool_of(dir.path(), last_queues, last_edge), Wall(0)).unwrap();
     assert_eq!(backlogs(&spool), expected, "{topologies:?}");
+
     drop(spool);
     assert_eq!(Inspection::open(dir.path()).unwrap().verify().unwrap(), [""; 0]);
 }
@@ -113,7 +119,7 @@ fn without_a_clear_successor_an_orphaned_backlog_stays_and_names_its_remedy() {
 
 #[test]
 fn a_new_link_takes_over_only_metrics_that_it_would_get() {
-    for (old, new, is_taken) in [
+    for (old, new, is_inherited) in [
         ("match: auth.**", "match: billing.**", false),
         ("match: auth.**", "match: auth.*", false),
         ("match: auth.**", "match: auth.*.**", false),
@@ -125,36 +131,44 @@ fn a_new_link_takes_over_only_metrics_that_it_would_get() {
     ] {
         let old = format!("forward: [{{ to: a, {old} }}, {{ to: c }}]");
         let new = format!("forward: [{{ to: b, {new} }}, {{ to: c }}]");
-        let backlog = if is_taken { "b 1" } else { "a 1, move --from a --to [b, c]" };
+        let backlog = if is_inherited { "b 1" } else { "a 1, move --from a --to [b, c]" };
         check_one_queue(&[&old, &new], &[backlog, "c 1"]);
+
         let [old, new] = [old, new].map(|edge| mesh_of(Path::new("/spool"), ONE_QUEUE, &edge));
-        assert_eq!(plan(&old, &new).iter().all(|change| change.effect != Effect::Orphan), is_taken);
+        assert_eq!(plan(&old, &new).iter().all(|change| change.effect != Effect::Orphan), is_inherited);
     }
 }
 
 #[test]
 fn a_shard_takes_over_only_the_backlog_of_a_shard_in_its_place() {
-    let ring = |shards: &str, more: &str| format!("{{ graphite: {{ ring: [{shards}] }}, {more} }}");
-    let (two, matching) = (ring("x:1, y:1", "name: g"), "name: g, match: web.**");
+    let ring = |shards: &str, options: &str| format!("{{ graphite: {{ ring: [{shards}] }}, {options} }}");
+    let two_shards = ring("x:1, y:1", "name: g");
+    let with_filter = "name: g, match: web.**";
+
     for (old, new, expected) in [
-        (two.clone(), ring("x:1, y:1", "name: h"), &["h:x:1 1", "h:y:1 1"][..]),
-        (two.clone(), ring("x:2, y:2", "name: g"), &["g:x:2 1", "g:y:2 1"]),
-        (two.clone(), ring("x:2, z:1", "name: g"), &["g:x:2 1", "g:z:1 1"]),
-        (two.clone(), ring("x:1, v:1, w:1", "name: g"), &["g:x:1 1", "g:y:1 1, move --from g:y:1 --to g"]),
+        (two_shards.clone(), ring("x:1, y:1", "name: h"), &["h:x:1 1", "h:y:1 1"][..]),
+        (two_shards.clone(), ring("x:2, y:2", "name: g"), &["g:x:2 1", "g:y:2 1"]),
+        (two_shards.clone(), ring("x:2, z:1", "name: g"), &["g:x:2 1", "g:z:1 1"]),
         (
-            two.clone(),
+            two_shards.clone(),
+            ring("x:1, v:1, w:1", "name: g"),
+            &["g:x:1 1", "g:y:1 1, move --from g:y:1 --to g"],
+        ),
+        (
+            two_shards.clone(),
             ring("x:1", "name: g") + ", { to: a }",
             &["g:x:1 1", "g:y:1 1, move --from g:y:1 --to [a, g]"],
         ),
-        (ring("x:1", "name: g") + ", { to: a }", two, &["g:x:1 1", "a 1, move --from a --to g"]),
+        (ring("x:1", "name: g") + ", { to: a }", two_shards, &["g:x:1 1", "a 1, move --from a --to g"]),
         (
-            ring("x:1, y:1", matching) + ", { to: a }",
-            ring("x:1, z:1", matching) + ", { to: a }",
+            ring("x:1, y:1", with_filter) + ", { to: a }",
+            ring("x:1, z:1", with_filter) + ", { to: a }",
             &["g:x:1 1", "g:z:1 1", "a 1"],
         ),
     ] {
         let [old, new] = [old, new].map(|links| format!("forward: [{links}]"));
         check_one_queue(&[&old, &new], expected);
+
         let [old, new] = [old, new].map(|edge| mesh_of(Path::new("/spool"), ONE_QUEUE, &edge));
         let orphans = plan(&old, &new).iter().filter(|change| change.effect == Effect::Orphan).count();
         assert_eq!(
@@ -172,9 +186,10 @@ fn only_the_backlog_of_a_shard_can_move_to_a_shard() {
         spool_of(dir.path(), ONE_QUEUE, "forward: [{ to: a }, { name: g, graphite: { ring: [x:1, y:1] } }]")
     };
     let mut spool = Spool::open(topology(), Wall(0)).unwrap();
-    let mut moved = |from| spool.begin_change(all_of(from, ChangeAction::MoveTo("g:x:1".to_owned())));
-    assert!(matches!(moved("a"), Err(ChangeError::IntoRing { .. })));
-    assert!(moved("g:y:1").is_ok());
+    let mut move_to_shard = |from| spool.begin_change(all_of(from, ChangeAction::MoveTo("g:x:1".to_owned())));
+
+    assert!(matches!(move_to_shard("a"), Err(ChangeError::IntoRing { .. })));
+    assert!(move_to_shard("g:y:1").is_ok());
 }
 
 #[test]
@@ -192,6 +207,7 @@ fn a_name_that_is_taken_back_takes_the_backlog_back() {
     let topology = |edge| spool_of(dir.path(), ONE_QUEUE, edge);
     drop(Spool::open(topology("forward: { to: a }"), Wall(0)).unwrap());
     fill(topology("forward: { to: b }"));
+
     let spool = Spool::open(topology("forward: { to: a }"), Wall(0)).unwrap();
     assert_eq!(backlogs(&spool), ["a 1"]);
 }
@@ -202,10 +218,12 @@ fn a_new_link_takes_no_backlog_of_a_link_that_was_removed_earlier() {
     let dir = tempfile::tempdir().unwrap();
     let topology = |edge| spool_of(dir.path(), ONE_QUEUE, edge);
     fill(topology("forward: [{ to: a }, { to: b }]"));
+
     let mut spool = Spool::open(topology("forward: { to: a }"), Wall(0)).unwrap();
     let mut discard = spool.begin_change(all_of("a", ChangeAction::Discard)).unwrap();
     while spool.change_slice(&mut discard, Wall(0)).unwrap() {}
     drop(spool);
+
     let spool = Spool::open(topology("forward: { to: c }"), Wall(0)).unwrap();
     assert_eq!(backlogs(&spool), ["b 1, move --from b --to c"]);
 }
@@ -215,14 +233,14 @@ fn a_backlog_with_a_link_cannot_move_to_another_queue() {
     let dir = tempfile::tempdir().unwrap();
     let topology = || spool_of(dir.path(), TWO_QUEUES, "forward: { to: a }");
     fill(topology());
-    let (from, to) = ("a:/queue/billing", ChangeAction::MoveTo("a".to_owned()));
+    let from = "a:/queue/billing";
+    let action = ChangeAction::MoveTo("a".to_owned());
+
     for config in [topology(), Inspection::open(dir.path()).unwrap().config().unwrap()] {
-        let refused = Spool::open(config, Wall(0)).unwrap().begin_change(all_of(from, to.clone()));
-        let refused = refused.unwrap_err().to_string();
-        assert!(
-            refused.contains("has batches for /queue/billing, but `a` carries /queue/graphite"),
-            "{refused}"
-        );
+        let result = Spool::open(config, Wall(0)).unwrap().begin_change(all_of(from, action.clone()));
+
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("has batches for /queue/billing, but `a` carries /queue/graphite"), "{error}");
     }
 }
 
@@ -240,6 +258,7 @@ fn a_backlog_keeps_its_queue_when_another_one_becomes_the_default() {
     let links = "forward: [{ to: a }, { to: b, name: rest }]";
     let expected = ["a:/queue/graphite 1", "rest:/queue/graphite 1", "a 1", "rest 1"];
     check(&[(TWO_QUEUES, links), (TWO_TURNED, links)], &expected);
+
     let queue_gone = [(TWO_QUEUES, "forward: { to: a }"), ("queue: /queue/billing", "forward: { to: a }")];
     check(&queue_gone, &["a:/queue/graphite 1, move --from a:/queue/graphite --to [a]", "a 1"]);
     check(&[(ONE_QUEUE, "forward: { to: a }"), ("queue: /queue/metrics", "forward: { to: a }")], &["a 1"]);
@@ -254,20 +273,21 @@ proptest::proptest! {
         topologies in proptest::collection::vec((proptest::bool::ANY, 1..8_u8), 2..6)
     ) {
         let dir = tempfile::tempdir().unwrap();
-        let mut appended = 0;
-        for (turned, links) in topologies {
-            let queues = if turned { TWO_TURNED } else { TWO_QUEUES };
-            let named = ["a", "b", "c"].iter().enumerate().filter(|(bit, _)| links & (1 << bit) != 0);
-            let links: Vec<String> = named.map(|(_, name)| format!("{{ to: {name} }}")).collect();
+        let mut appended_batches = 0;
+        for (is_swapped, link_mask) in topologies {
+            let queues = if is_swapped { TWO_TURNED } else { TWO_QUEUES };
+            let targets = ["a", "b", "c"].iter().enumerate().filter(|(bit, _)| link_mask & (1 << bit) != 0);
+            let links: Vec<String> = targets.map(|(_, name)| format!("{{ to: {name} }}")).collect();
             let config = spool_of(dir.path(), queues, &format!("forward: [{}]", links.join(", ")));
-            appended += config.links.len();
+            appended_batches += config.links.len();
             fill(config);
+
             let db = rusqlite::Connection::open(dir.path().join("spool.db")).unwrap();
             let sql = "SELECT count(*) FROM delivery JOIN link ON link.id = delivery.link
                        JOIN batch ON batch.id = delivery.batch JOIN queue ON queue.id = batch.queue
                        WHERE queue.name = link.queue";
-            let kept: usize = db.query_row(sql, [], |row| row.get(0)).unwrap();
-            proptest::prop_assert_eq!(kept, appended);
+            let stored_batches: usize = db.query_row(sql, [], |row| row.get(0)).unwrap();
+            proptest::prop_assert_eq!(stored_batches, appended_batches);
         }
     }
 }
@@ -287,17 +307,28 @@ fn a_plan_names_the_backlogs_that_stay_behind() {
         [(TWO_QUEUES, "forward: { to: a }"), (TWO_TURNED, "forward: { to: a }")],
         [(TWO_QUEUES, "forward: { to: a }"), (TWO_QUEUES, "forward: { to: b }")],
     ];
-    for [before, now] in changes {
+
+    for [before, after] in changes {
+        let (old_queues, old_edge) = before;
+        let (new_queues, new_edge) = after;
         let dir = tempfile::tempdir().unwrap();
-        fill(spool_of(dir.path(), before.0, before.1));
-        let spool = Spool::open(spool_of(dir.path(), now.0, now.1), Wall(0)).unwrap();
-        let stays = |backlog: &String| backlog.contains(", move --from ");
-        let left = backlogs(&spool).into_iter().filter(stays);
-        let left: Vec<_> = left.map(|backlog| backlog.split(' ').next().unwrap().to_owned()).collect();
-        let plan = plan(&mesh_of(dir.path(), before.0, before.1), &mesh_of(dir.path(), now.0, now.1));
-        let orphans = plan.iter().filter(|change| change.effect == Effect::Orphan && change.node == "edge");
-        let planned: Vec<_> =
-            orphans.map(|change| change.text.split('`').nth(1).unwrap().to_owned()).collect();
-        assert_eq!(planned, left, "{before:?} {now:?}");
+        fill(spool_of(dir.path(), old_queues, old_edge));
+
+        let spool = Spool::open(spool_of(dir.path(), new_queues, new_edge), Wall(0)).unwrap();
+        let actual_orphans: Vec<_> = backlogs(&spool)
+            .into_iter()
+            .filter(|backlog| backlog.contains(", move --from "))
+            .map(|backlog| backlog.split(' ').next().unwrap().to_owned())
+            .collect();
+
+        let old_mesh = mesh_of(dir.path(), old_queues, old_edge);
+        let new_mesh = mesh_of(dir.path(), new_queues, new_edge);
+        let planned_orphans: Vec<_> = plan(&old_mesh, &new_mesh)
+            .iter()
+            .filter(|change| change.effect == Effect::Orphan && change.node == "edge")
+            .map(|change| change.text.split('`').nth(1).unwrap().to_owned())
+            .collect();
+
+        assert_eq!(planned_orphans, actual_orphans, "{before:?} {after:?}");
     }
 }

@@ -43,8 +43,21 @@ impl BacklogNeeds {
     /// Records the result of a connection attempt. If the next hop accepts only the first connection, that connection
     /// also carries the backlog.
     fn dialled(&mut self, is_connected: bool) {
-        self.refused = if is_connected || !self.link.has_session() { 0 } else { self.refused + 1 };
-        self.spool.strand_backlog(self.backlog, self.refused >= REFUSED_MAX);
+        if is_connected || !self.link.has_session() {
+            self.refused = 0;
+        } else {
+            self.refused += 1;
+        }
+
+        if self.refused == REFUSED_MAX {
+            tracing::debug!(
+                link = self.link.name(),
+                failures = self.refused,
+                "cannot open a backlog connection; sending the backlog over the first connection"
+            );
+        }
+        let is_single_connection = self.refused >= REFUSED_MAX;
+        self.spool.strand_backlog(self.backlog, is_single_connection);
     }
 
     /// Completes once there is a backlog and the first connection is up.
@@ -60,10 +73,14 @@ impl BacklogNeeds {
 
     /// Completes once the backlog has been empty for a while.
     async fn end(&self) {
-        let mut quiet = 0;
-        while quiet < IDLE_POLLS_MAX {
+        let mut idle_polls = 0;
+        while idle_polls < IDLE_POLLS_MAX {
             sleep(POLL_INTERVAL).await;
-            quiet = if self.spool.has_backlog(self.backlog) { 0 } else { quiet + 1 };
+            if self.spool.has_backlog(self.backlog) {
+                idle_polls = 0;
+            } else {
+                idle_polls += 1;
+            }
         }
     }
 }
@@ -74,9 +91,9 @@ impl<C: Connect + Sync> Connect for WhileNeeded<C> {
 
     async fn connect(&mut self) -> Result<C::Session, C::Error> {
         self.needed.begin().await;
-        let connected = self.uplink.connect().await;
-        self.needed.dialled(connected.is_ok());
-        connected
+        let result = self.uplink.connect().await;
+        self.needed.dialled(result.is_ok());
+        result
     }
 
     fn stopped_confirming(&mut self) {

@@ -44,24 +44,29 @@ impl Fault for UplinkError {
     fn fault(&self) -> LinkFault {
         match self {
             Self::Connect(error) => error.fault(),
-            Self::Find(end) => end.fault(),
+            Self::Find(error) => error.fault(),
             Self::NoQueue(_) => FaultKind::NoQueue.into(),
         }
     }
 }
 
 impl StompUplink {
-    /// Creates an uplink to the endpoints of `upstream` that sends batches with the `sink` settings.
-    pub(crate) fn new(upstream: Failover, sink: StompSinkSettings) -> Self {
-        Self { upstream, sink, is_rabbitmq: false, declares_until: None }
+    /// Creates an uplink to the endpoints of `upstream` that sends batches with `sink_settings`.
+    pub(crate) fn new(upstream: Failover, sink_settings: StompSinkSettings) -> Self {
+        Self { upstream, sink: sink_settings, is_rabbitmq: false, declares_until: None }
     }
 
     /// Returns an error if the queue does not exist, because RabbitMQ would then drop all metrics.
     async fn check_queue(&self) -> Result<(), UplinkError> {
-        let Some(name) = self.sink.queue.strip_prefix(READY_MADE).filter(|_| self.is_rabbitmq) else {
+        if !self.is_rabbitmq {
+            return Ok(());
+        }
+        let Some(name) = self.sink.queue.strip_prefix(READY_MADE) else {
             return Ok(());
         };
-        match queue::find(self.upstream.connect_beside().await?, &self.sink.queue).await? {
+
+        let connection = self.upstream.connect_beside().await?;
+        match queue::find(connection, &self.sink.queue).await? {
             Found::Yes => Ok(()),
             Found::No => Err(UplinkError::NoQueue(name.to_owned())),
             Found::Forbidden => {
@@ -79,18 +84,20 @@ impl StompUplink {
     /// current session has used up its declarations, or RabbitMQ rejects the link's headers because the queue was
     /// created with different arguments.
     async fn keep_queue(&self) {
-        if let Some(used_up) = &self.declares_until {
-            return used_up.cancelled().await;
+        if let Some(declarations_exhausted) = &self.declares_until {
+            return declarations_exhausted.cancelled().await;
         }
         if !self.is_rabbitmq || self.sink.queue.starts_with(READY_MADE) {
             return pending().await;
         }
+
         loop {
             self.sink.sends.notified().await;
             sleep(DECLARE_AFTER).await;
+
             let Ok(connection) = self.upstream.connect_beside().await else { continue };
-            let declared = queue::declare(connection, &self.sink.queue, &self.sink.send_headers).await;
-            if let Err(StompEnd::Error(_)) = declared {
+            let result = queue::declare(connection, &self.sink.queue, &self.sink.send_headers).await;
+            if let Err(StompEnd::Error(_)) = result {
                 return;
             }
         }
@@ -104,11 +111,13 @@ impl Connect for StompUplink {
     async fn connect(&mut self) -> Result<Self::Session, UplinkError> {
         let connection = self.upstream.connect().await?;
         self.is_rabbitmq = connection.connected().is_rabbitmq();
+
         if let Err(error) = self.check_queue().await {
             // Another endpoint may have the queue.
             self.upstream.move_on();
             return Err(error);
         }
+
         let sink = StompSink::new(connection, self.sink.clone());
         self.declares_until = sink.declares_until();
         Ok(sink)
@@ -147,15 +156,16 @@ mod tests {
     async fn serve(listener: &TcpListener, error: &str) -> std::convert::Infallible {
         loop {
             let _link = accept(listener).await;
-            let mut look = accept(listener).await;
-            assert!(look.read(&mut [0; 1024]).await.unwrap() > 0);
-            look.write_all(format!("ERROR\nmessage:{error}\n\n\0\n").as_bytes()).await.unwrap();
+            let mut lookup = accept(listener).await;
+            assert!(lookup.read(&mut [0; 1024]).await.unwrap() > 0);
+            lookup.write_all(format!("ERROR\nmessage:{error}\n\n\0\n").as_bytes()).await.unwrap();
         }
     }
 
     #[tokio::test]
     async fn an_endpoint_without_the_queue_is_skipped() {
-        let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
+        let (first, first_port) = listener().await;
+        let (second, second_port) = listener().await;
         let sink = StompSinkSettings {
             queue: "/amq/queue/graphite".to_owned(),
             mesh: "test".into(),
@@ -173,12 +183,13 @@ mod tests {
             sends: Arc::default(),
         };
         let mut uplink = StompUplink::new(failover(&[first_port, second_port], false), sink);
-        let connects = async {
+
+        let connect_twice = async {
             assert!(matches!(uplink.connect().await, Err(UplinkError::NoQueue(_))));
             uplink.connect().await.unwrap();
         };
         tokio::select! {
-            () = connects => {}
+            () = connect_twice => {}
             never = serve(&first, "NOT_FOUND") => match never {},
             never = serve(&second, "PRECONDITION_FAILED") => match never {},
         }

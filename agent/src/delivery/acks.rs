@@ -94,13 +94,16 @@ pub(crate) struct AckRefusal {
 struct LinkAcks {
     /// The readers in the topology, each with the time of its last reply.
     readers: BTreeMap<String, Option<Instant>>,
+    /// The current run, once the link has started.
     run: Option<Epoch>,
     window: AckWindow,
     /// When a message from this link last arrived at a reader.
     arrived_at: Option<Instant>,
     /// When a message with backlog priority, such as a watermark, first arrived.
     established_at: Option<Instant>,
+    /// Whether a reader has reported that it gets no watermarks.
     is_watermark_wanted: bool,
+    /// When heartbeats without a new watermark were last sent.
     heartbeat_at: Option<Instant>,
 }
 
@@ -109,99 +112,132 @@ impl Acks {
     pub(crate) fn follow(&self, links: &BTreeMap<String, Vec<String>>) {
         let mut state = self.state.lock();
         state.links.retain(|name, _| links.contains_key(name));
+
         for (name, readers) in links {
-            let known = &mut state.links.entry(name.clone()).or_default().readers;
-            *known = readers.iter().map(|it| (it.clone(), known.get(it).copied().flatten())).collect();
+            let link = state.links.entry(name.clone()).or_default();
+            link.readers.retain(|reader, _| readers.contains(reader));
+            for reader in readers {
+                link.readers.entry(reader.clone()).or_insert(None);
+            }
         }
     }
 
     /// Whether the readers of `backlog` have been receiving its watermarks for a while.
     pub(crate) fn is_established(&self, backlog: &str) -> bool {
-        let since = self.state.lock().links.get(backlog).and_then(|link| link.established_at);
-        since.is_some_and(|since| since.elapsed() >= ESTABLISHED_AFTER)
+        let established_at = self.state.lock().links.get(backlog).and_then(|link| link.established_at);
+        established_at.is_some_and(|time| time.elapsed() >= ESTABLISHED_AFTER)
     }
 
     pub(crate) fn shown(&self) -> AcksShown {
         let state = self.state.lock();
-        let silent = |link: &LinkAcks| {
-            link.readers.iter().filter(|(_, at)| !is_recent(**at)).map(|(name, _)| name.clone()).collect()
-        };
-        let refusal = |((broker, direction), error)| AckRefusal { broker, direction, error };
-        let paced = state.links.iter().filter(|(_, link)| link.window.is_blocking(Instant::now()));
-        AcksShown {
-            paced_links: paced.map(|(name, _)| name.clone()).collect(),
-            silent_readers: state.links.iter().map(|(name, link)| (name.clone(), silent(link))).collect(),
-            refusals: state.refusals.clone().into_iter().map(refusal).collect(),
+        let mut view = AcksShown::default();
+
+        for (name, link) in &state.links {
+            if link.window.is_blocking(Instant::now()) {
+                view.paced_links.push(name.clone());
+            }
+            view.silent_readers.insert(name.clone(), link.silent_readers().cloned().collect());
         }
+
+        for ((broker, direction), error) in state.refusals.clone() {
+            view.refusals.push(AckRefusal { broker, direction, error });
+        }
+        view
     }
 
     /// Records or clears the `error` with which `broker` rejects the use of a reply queue.
     fn set_refusal(&self, broker: &str, direction: Direction, error: Option<String>) {
-        let (refusals, key) = (&mut self.state.lock().refusals, (broker.to_owned(), direction));
+        let mut state = self.state.lock();
+        let key = (broker.to_owned(), direction);
         match error {
-            Some(error) => refusals.insert(key, error),
-            None => refusals.remove(&key),
+            Some(error) => state.refusals.insert(key, error),
+            None => state.refusals.remove(&key),
         };
     }
 
+    /// Applies a `reply` to all links, and wakes those that are waiting for their window.
     fn received(&self, reply: &Reply) {
-        self.state.lock().links.values_mut().for_each(|link| link.received(reply, Instant::now()));
+        for link in self.state.lock().links.values_mut() {
+            link.received(reply, Instant::now());
+        }
         self.replied.notify_waiters();
     }
 }
 
 impl LinkAcks {
-    fn received(&mut self, Reply { reader, wants_watermark, messages, .. }: &Reply, now: Instant) {
+    fn received(&mut self, reply: &Reply, now: Instant) {
         let Some(run) = self.run else { return };
-        let arrived = messages.arrived.each_ref().map(|lane| lane.highest(run));
-        let (done, has_arrival) = (messages.done.highest(run), arrived != [None; 2]);
-        match self.readers.get_mut(reader) {
+        let messages = &reply.messages;
+        let latest_arrivals = messages.arrived.each_ref().map(|lane| lane.highest(run));
+        let has_arrival = latest_arrivals.iter().any(Option::is_some);
+        let has_acknowledgement = messages.done.highest(run).is_some();
+
+        match self.readers.get_mut(&reply.reader) {
             Some(replied_at) => *replied_at = Some(now),
             // The reader may be missing from this agent's topology so far.
-            None if has_arrival || done.is_some() => {}
+            None if has_arrival || has_acknowledgement => {}
             None => return,
         }
-        self.is_watermark_wanted |= wants_watermark;
+
+        if reply.wants_watermark {
+            self.is_watermark_wanted = true;
+        }
         if has_arrival {
             self.arrived_at = Some(now);
         }
-        if arrived[Lane::Backlog as usize].is_some() {
+
+        // Watermarks have backlog priority, so only that lane shows that they reach a reader.
+        if latest_arrivals[Lane::Backlog as usize].is_some() {
             self.established_at.get_or_insert(now);
         }
 
         let progress = ReaderProgress {
             done: messages.done.ranges(run),
-            arrived,
+            arrived: latest_arrivals,
             is_busy: messages.pending.highest(run).is_some(),
             has_mute_competitor: self.readers.values().any(Option::is_none),
         };
         self.window.on_reply(&progress, now);
     }
 
-    fn has_silent_reader(&self) -> bool {
-        self.readers.values().any(|&replied_at| !is_recent(replied_at))
+    /// The readers that have not replied recently.
+    fn silent_readers(&self) -> impl Iterator<Item = &String> {
+        self.readers.iter().filter(|(_, replied_at)| !is_recent(**replied_at)).map(|(name, _)| name)
     }
 
-    /// The heartbeats to send while the `unacknowledged` lanes have messages at the broker.
+    fn has_silent_reader(&self) -> bool {
+        self.silent_readers().next().is_some()
+    }
+
+    /// The heartbeats to send while the `unacked_lanes` have messages at the broker.
     ///
     /// A broker hands each message to one reader in turn, so consecutive copies reach all readers. Their number varies,
     /// so that a reader that is missing from the topology gets its turn too.
-    fn heartbeats(&mut self, has_new_watermark: bool, unacknowledged: Vec<Lane>) -> Vec<Lane> {
-        let is_read = is_recent(self.arrived_at);
-        let mut copies = if is_read { self.readers.len() + fastrand::usize(..2) } else { 1 };
+    fn heartbeats(&mut self, has_new_watermark: bool, unacked_lanes: Vec<Lane>) -> Vec<Lane> {
+        let is_queue_read = is_recent(self.arrived_at);
+        let mut copies = if is_queue_read { self.readers.len() + fastrand::usize(..2) } else { 1 };
+
         if has_new_watermark {
-            if std::mem::take(&mut self.is_watermark_wanted) && is_read {
+            if self.is_watermark_wanted && is_queue_read {
                 copies = copies.max(COPIES_MAX);
             }
-            let fresh = unacknowledged.into_iter().filter(|&lane| is_read && lane == Lane::Fresh);
-            return [Lane::Backlog].repeat(copies).into_iter().chain(fresh).collect();
+            self.is_watermark_wanted = false;
+
+            // A watermark has backlog priority, so the fresh lane needs its own heartbeat.
+            let mut heartbeats = vec![Lane::Backlog; copies];
+            if is_queue_read {
+                heartbeats.extend(unacked_lanes.into_iter().filter(|&lane| lane == Lane::Fresh));
+            }
+            return heartbeats;
         }
+
         // Heartbeats would only pile up in a queue that nobody reads.
-        if !is_read && is_recent(self.heartbeat_at) {
+        if !is_queue_read && is_recent(self.heartbeat_at) {
             return Vec::new();
         }
+
         self.heartbeat_at = Some(Instant::now());
-        unacknowledged.repeat(copies)
+        unacked_lanes.repeat(copies)
     }
 }
 

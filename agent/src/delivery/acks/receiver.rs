@@ -43,7 +43,7 @@ impl Receiver {
         while let Some(mut connection) = stop.run_until_cancelled(sessions.open()).await {
             match stop.run_until_cancelled(self.read(&mut connection, &mut sessions)).await {
                 Some(Ok(())) | None => drop(connection.close(CLOSE_TIMEOUT).await),
-                Some(Err(end)) => sessions.failed(end),
+                Some(Err(error)) => sessions.failed(error),
             }
         }
     }
@@ -57,7 +57,8 @@ impl Receiver {
         reply::subscribe(connection, &self.queue, &self.send_headers);
         let mut incoming = reply::response(connection).await?;
         sessions.accepted();
-        let mut better = pin!(sessions.better());
+
+        let mut failback = pin!(sessions.better());
         loop {
             if let Incoming::Message(message) = incoming {
                 connection.ack(&message.ack);
@@ -65,9 +66,10 @@ impl Receiver {
                     self.apply(&reply);
                 }
             }
+
             incoming = tokio::select! {
                 biased;
-                () = &mut better => return Ok(()),
+                () = &mut failback => return Ok(()),
                 incoming = connection.next() => incoming?,
                 () = sleep(RENEW_AFTER) => return Ok(()),
             };
@@ -75,6 +77,7 @@ impl Receiver {
     }
 
     fn apply(&self, reply: &Reply) {
+        // Other users of the broker may be able to publish here, but only the readers know the runs.
         if !reply.runs().any(|run| self.spool.is_own_run(run)) {
             tracing::debug!(broker = self.broker, "ignoring a reply that names no run of this agent");
             return;

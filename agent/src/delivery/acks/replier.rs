@@ -4,6 +4,7 @@
 //! everything that the agent is still waiting for. A lost reply, or a restart at either end, therefore causes no resend.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +41,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Replies to an agent stop once only other agents have sent requests for this long, which bounds the queue of an agent
 /// that is gone. During a database outage no requests arrive, and the replies keep the agents' windows closed.
 const ACTIVE_FOR: Duration = Duration::from_secs(3600);
-/// A reader asks for more watermarks after this long without one.
+/// A reader requests more watermarks after this long without one.
 const WATERMARK_OVERDUE: Duration = Duration::from_secs(25);
 /// A hung disk must not stop the replies.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -65,6 +66,7 @@ pub(crate) struct Replier {
 
 /// The content and schedule of the next reply to one agent.
 struct Sender {
+    /// The messages to acknowledge.
     done: Vec<SendSeq>,
     /// Per lane, the latest arrival of each run.
     arrived: [BTreeMap<Epoch, u64>; 2],
@@ -74,6 +76,7 @@ struct Sender {
     recent_runs: Vec<Epoch>,
     /// The latest message whose request was urgent.
     urgent: Option<SendSeq>,
+
     requested_at: Instant,
     watermark_at: Instant,
     replied_at: Instant,
@@ -81,13 +84,27 @@ struct Sender {
     repeat_at: Instant,
 }
 
+/// A reply that still lacks the information from the spool.
+struct ReplyDraft {
+    reply: Reply,
+    /// The numbers from which it must repeat the acknowledgements.
+    repeat_from: NumberSet,
+}
+
+/// Which agents get a reply.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReplyRecipients {
+    All,
+    /// Only the agents whose reply is due.
+    Due,
+}
+
 impl Sender {
     fn new(now: Instant) -> Self {
-        let (done, arrived, wanted) = Default::default();
         Self {
-            done,
-            arrived,
-            wanted,
+            done: Vec::new(),
+            arrived: Default::default(),
+            wanted: BTreeMap::new(),
             recent_runs: Vec::new(),
             urgent: None,
             requested_at: now,
@@ -99,76 +116,117 @@ impl Sender {
     }
 
     /// Sends the next reply at most `interval` after the last.
-    fn reply_within(&mut self, interval: Duration, hurry: &Notify) {
-        if self.replied_at + interval < self.reply_at {
-            self.reply_at = self.replied_at + interval;
-            hurry.notify_one();
+    fn reply_within(&mut self, interval: Duration, schedule_changed: &Notify) {
+        let deadline = self.replied_at + interval;
+        if deadline < self.reply_at {
+            self.reply_at = deadline;
+            schedule_changed.notify_one();
         }
     }
 
-    /// Builds the next reply. Also returns the numbers from which it must repeat the acknowledgements.
-    fn take_reply(&mut self, reader: &str, pending: NumberSet, now: Instant) -> (Reply, NumberSet) {
-        let take = |runs: &mut BTreeMap<_, _>| {
-            NumberSet::from_iter(
-                std::mem::take(runs).into_iter().map(|(run, number)| SendSeq { run, number }),
-            )
-        };
-        let mut wanted = NumberSet::default();
+    /// Builds the next reply, and schedules the one after it.
+    fn take_reply(&mut self, reader: &str, in_progress: NumberSet, now: Instant) -> ReplyDraft {
+        let mut repeat_from = NumberSet::default();
         if now >= self.repeat_at && !self.wanted.is_empty() {
-            (wanted, self.repeat_at) = (take(&mut self.wanted), now + REPEAT);
+            repeat_from = take_send_seqs(&mut self.wanted);
+            self.repeat_at = now + REPEAT;
         }
-        self.replied_at = now;
-        self.reply_at = now + if pending.is_empty() && self.wanted.is_empty() { KEEPALIVE } else { LAZY };
-        let done = std::mem::take(&mut self.done).into_iter().collect();
-        let messages = Acknowledgement { done, pending, arrived: self.arrived.each_mut().map(take) };
-        let wants_watermark = now >= self.watermark_at + WATERMARK_OVERDUE;
 
+        let is_idle = in_progress.is_empty() && self.wanted.is_empty();
+        let interval = if is_idle { KEEPALIVE } else { LAZY };
+        self.replied_at = now;
+        self.reply_at = now + interval;
+
+        let messages = Acknowledgement {
+            done: std::mem::take(&mut self.done).into_iter().collect(),
+            pending: in_progress,
+            arrived: self.arrived.each_mut().map(take_send_seqs),
+        };
+        let wants_watermark = now >= self.watermark_at + WATERMARK_OVERDUE;
         let mut reply = Reply { reader: reader.to_owned(), wants_watermark, messages, ..Reply::default() };
-        if reply.runs().next().is_none() {
+
+        // The agent ignores a reply that names none of its runs.
+        if !reply.has_runs() {
             reply.runs = self.recent_runs.iter().map(Epoch::to_string).collect();
         }
-        (reply, wanted)
+        ReplyDraft { reply, repeat_from }
     }
 }
 
 impl Replier {
     /// Creates the replier for a subscription at `broker`. It starts by greeting the agents that expect replies.
     pub(crate) fn new(broker: &str, watermark_tracker: WatermarkTracker, replays: Replays) -> Self {
-        let plan = watermark_tracker.plan();
-        let feeds = plan.feeds.iter().filter(|it| it.is_acknowledged && it.broker.as_deref() == Some(broker));
-        let senders =
-            Arc::new(Mutex::new(feeds.map(|it| (it.sender.clone(), Sender::new(Instant::now()))).collect()));
-        Self { broker: broker.to_owned(), watermark_tracker, replays, senders, hurry: Arc::default() }
+        let mut senders = BTreeMap::new();
+        for feed in &watermark_tracker.plan().feeds {
+            if feed.is_acknowledged && feed.broker.as_deref() == Some(broker) {
+                senders.insert(feed.sender.clone(), Sender::new(Instant::now()));
+            }
+        }
+
+        Self {
+            broker: broker.to_owned(),
+            watermark_tracker,
+            replays,
+            senders: Arc::new(Mutex::new(senders)),
+            hurry: Arc::default(),
+        }
     }
 
     /// Records the arrival of a message. The caller has checked that its sender is in the topology.
-    pub(crate) fn arrived(&self, Envelope { sender, send_seq, lane, is_heartbeat, request }: Envelope<'_>) {
-        let (mut senders, now) = (self.senders.lock(), Instant::now());
-        let Some(request) = request else { return drop(senders.remove(sender)) };
-        let sender = senders.entry(sender.to_owned()).or_insert_with(|| {
-            self.hurry.notify_one();
-            Sender::new(now)
-        });
-        sender.requested_at = now;
-        sender.recent_runs.retain(|&run| run != send_seq.run);
-        sender.recent_runs.insert(0, send_seq.run);
-        sender.recent_runs.truncate(ECHOED_RUNS_MAX);
-        if is_heartbeat {
-            sender.watermark_at = now;
+    pub(crate) fn arrived(&self, envelope: Envelope<'_>) {
+        let mut senders = self.senders.lock();
+        let now = Instant::now();
+
+        let Some(request) = envelope.request else {
+            // The agent does not want replies, or no longer does.
+            senders.remove(envelope.sender);
+            return;
+        };
+
+        let state = match senders.entry(envelope.sender.to_owned()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                // The first reply is due at once.
+                self.hurry.notify_one();
+                entry.insert(Sender::new(now))
+            }
+        };
+        state.requested_at = now;
+
+        let send_seq = envelope.send_seq;
+        state.recent_runs.retain(|&run| run != send_seq.run);
+        state.recent_runs.insert(0, send_seq.run);
+        state.recent_runs.truncate(ECHOED_RUNS_MAX);
+
+        if envelope.is_heartbeat {
+            state.watermark_at = now;
         }
-        sender.urgent = request.is_urgent.then_some(send_seq).or(sender.urgent);
-        raise(&mut sender.arrived[lane as usize], send_seq);
-        request.oldest.into_iter().for_each(|oldest| raise(&mut sender.wanted, oldest));
-        sender.reply_within(LAZY, &self.hurry);
+        if request.is_urgent {
+            state.urgent = Some(send_seq);
+        }
+
+        raise(&mut state.arrived[envelope.lane as usize], send_seq);
+        for oldest_unacked in request.oldest {
+            raise(&mut state.wanted, oldest_unacked);
+        }
+        state.reply_within(LAZY, &self.hurry);
     }
 
     /// Records that a message from `sender` is in the database or in this node's spool.
     pub(crate) fn done(&self, sender: &str, send_seq: SendSeq) {
-        if let Some(sender) = self.senders.lock().get_mut(sender) {
-            sender.done.extend((sender.done.len() < RANGES_MAX).then_some(send_seq));
-            let is_urgent = sender.urgent.is_some_and(|it| it.run == send_seq.run && it >= send_seq);
-            sender.reply_within(if is_urgent { PROMPT } else { LAZY }, &self.hurry);
+        let mut senders = self.senders.lock();
+        let Some(state) = senders.get_mut(sender) else { return };
+
+        // Beyond the limit, a later reply repeats the acknowledgement from the spool's records.
+        if state.done.len() < RANGES_MAX {
+            state.done.push(send_seq);
         }
+
+        // An urgent request also covers the earlier messages of its run.
+        let is_urgent =
+            state.urgent.is_some_and(|urgent_seq| urgent_seq.run == send_seq.run && urgent_seq >= send_seq);
+        let interval = if is_urgent { PROMPT } else { LAZY };
+        state.reply_within(interval, &self.hurry);
     }
 
     /// Sends replies while `subscription` runs, and the last ones once it has finished.
@@ -184,17 +242,21 @@ impl Replier {
         let subscription = async {
             subscription.await;
             stop.cancel();
+
+            // This bounds the time for the last replies.
             sleep(LOOKUP_TIMEOUT + CLOSE_TIMEOUT).await;
         };
+
         let replies = async {
             let mut sessions = Sessions::new(connect, acks, &self.broker, Direction::Send);
             while let Some(connection) = stop.run_until_cancelled(self.open_when_needed(&mut sessions)).await
             {
-                if let Err(end) = self.reply(connection, &mut sessions, spool, clock, &stop).await {
-                    sessions.failed(end);
+                if let Err(error) = self.reply(connection, &mut sessions, spool, clock, &stop).await {
+                    sessions.failed(error);
                 }
             }
         };
+
         tokio::select! {
             biased;
             () = replies => {}
@@ -202,14 +264,17 @@ impl Replier {
         }
     }
 
+    /// Opens a session once an agent wants replies.
     async fn open_when_needed<C: Connect>(&self, sessions: &mut Sessions<'_, C>) -> C::Session {
         while self.next_reply_at().is_none() {
+            // An earlier rejection no longer matters.
             sessions.accepted();
             self.hurry.notified().await;
         }
         sessions.open().await
     }
 
+    /// Forgets the agents that are gone, and returns when the next reply is due. `None` if no agent wants replies.
     fn next_reply_at(&self) -> Option<Instant> {
         let mut senders = self.senders.lock();
         let latest_request = senders.values().map(|sender| sender.requested_at).max()?;
@@ -226,24 +291,25 @@ impl Replier {
         clock: &Clock,
         stop: &CancellationToken,
     ) -> Result<(), StompEnd> {
-        if let Some(greeted) = stop.run_until_cancelled(self.greet(&mut connection, spool, clock)).await {
-            greeted?;
+        if let Some(result) = stop.run_until_cancelled(self.greet(&mut connection, spool, clock)).await {
+            result?;
             sessions.accepted();
         }
 
-        let mut better = pin!(sessions.better());
+        let mut failback = pin!(sessions.better());
         while self.next_reply_at().is_some() {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                () = &mut better => break,
-                sent = self.send_until_receipt(&mut connection, SILENCE_MAX, spool, clock) => sent?,
+                () = &mut failback => break,
+                result = self.send_until_receipt(&mut connection, SILENCE_MAX, spool, clock) => result?,
             }
         }
 
-        let last_replies = self.send_all(&mut connection, spool, clock).await;
-        let deadline = Instant::now() + CLOSE_TIMEOUT / 2;
-        for _ in 0..last_replies {
+        let expected_receipts = self.send_all(&mut connection, spool, clock).await;
+        let receipt_timeout = CLOSE_TIMEOUT / 2;
+        let deadline = Instant::now() + receipt_timeout;
+        for _ in 0..expected_receipts {
             let Ok(receipt) = timeout_at(deadline, connection.next()).await else { break };
             receipt?;
         }
@@ -258,7 +324,8 @@ impl Replier {
         spool: &SpoolHandle,
         clock: &Clock,
     ) -> Result<(), StompEnd> {
-        for _ in 0..self.send_all(connection, spool, clock).await {
+        let expected_receipts = self.send_all(connection, spool, clock).await;
+        for _ in 0..expected_receipts {
             self.send_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock).await?;
         }
         Ok(())
@@ -278,7 +345,7 @@ impl Replier {
                 biased;
                 () = sleep_until(reply_at) => {
                     let wants_receipt = started_at.elapsed() >= RECEIPT_INTERVAL;
-                    for (queue, reply) in self.take_replies(false, spool, clock).await {
+                    for (queue, reply) in self.take_replies(ReplyRecipients::Due, spool, clock).await {
                         reply.send(connection, &queue, wants_receipt, clock.now());
                     }
                     connection.flushed(0).await?
@@ -287,6 +354,7 @@ impl Replier {
                 incoming = connection.next() => Some(incoming?),
                 () = sleep_until(started_at + timeout) => return Err(StompEnd::Silent(timeout)),
             };
+
             if receipt.is_some() {
                 break;
             }
@@ -301,45 +369,57 @@ impl Replier {
         spool: &SpoolHandle,
         clock: &Clock,
     ) -> usize {
-        let replies = self.take_replies(true, spool, clock).await;
+        let replies = self.take_replies(ReplyRecipients::All, spool, clock).await;
         for (queue, reply) in &replies {
             reply.send(connection, queue, true, clock.now());
         }
         replies.len()
     }
 
-    /// Builds `all` replies, or those that are due. Returns each with its queue.
-    async fn take_replies(&self, all: bool, spool: &SpoolHandle, clock: &Clock) -> Vec<(String, Reply)> {
-        let (plan, now) = (self.watermark_tracker.plan(), Instant::now());
-        let take = |(name, sender): (&String, &mut Sender)| {
-            (name.clone(), sender.take_reply(&plan.node, self.watermark_tracker.in_progress(name), now))
-        };
-        let due = Vec::from_iter(
-            self.senders.lock().iter_mut().filter(|(_, it)| all || it.reply_at <= now).map(take),
-        );
+    /// Builds the replies to the `recipients`. Returns each with its queue.
+    async fn take_replies(
+        &self,
+        recipients: ReplyRecipients,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) -> Vec<(String, Reply)> {
+        let plan = self.watermark_tracker.plan();
+        let now = Instant::now();
+
+        // Draft all replies first, because the lock cannot be held during the spool lookups.
+        let mut drafts = Vec::new();
+        for (sender, state) in self.senders.lock().iter_mut() {
+            if recipients == ReplyRecipients::All || state.reply_at <= now {
+                let in_progress = self.watermark_tracker.in_progress(sender);
+                drafts.push((sender.clone(), state.take_reply(&plan.node, in_progress, now)));
+            }
+        }
+
+        let lookup_deadline = now + LOOKUP_TIMEOUT;
         let mut replies = Vec::new();
-        for (sender, (mut reply, wanted)) in due {
+        for (sender, ReplyDraft { mut reply, repeat_from }) in drafts {
             let queue = reply_queue(&plan.mesh, &sender);
             reply.spool = self.watermark_tracker.own_spool(&sender);
             reply.replays = self.replays.requests_for(&sender, clock.now());
 
             // No message has arrived since this node started, but its records have the agent's earlier runs.
-            if reply.runs().next().is_none() {
+            if !reply.has_runs() {
                 let sender = sender.clone();
                 let lookup = spool.inspect(move |spool| spool.redeemed_runs(&sender));
-                if let Ok(Ok(runs)) = timeout_at(now + LOOKUP_TIMEOUT, lookup).await {
+                if let Ok(Ok(runs)) = timeout_at(lookup_deadline, lookup).await {
                     reply.runs = runs.iter().map(Epoch::to_string).collect();
                 }
             }
 
-            if !wanted.is_empty() {
+            if !repeat_from.is_empty() {
                 let lookup = spool.read_at(ReadConsistency::Recent, move |spool: &mut Spool| {
-                    spool.redeemed(&sender, &wanted, RANGES_MAX)
+                    spool.redeemed(&sender, &repeat_from, RANGES_MAX)
                 });
-                if let Ok(Ok(recorded)) = timeout_at(now + LOOKUP_TIMEOUT, lookup).await {
-                    repeat(&mut reply.messages, &recorded);
+                if let Ok(Ok(processed_seqs)) = timeout_at(lookup_deadline, lookup).await {
+                    repeat(&mut reply.messages, &processed_seqs);
                 }
             }
+
             replies.push((queue, reply));
         }
         replies
@@ -347,18 +427,27 @@ impl Replier {
 }
 
 /// Raises the number of a run to `send_seq`.
-fn raise(runs: &mut BTreeMap<Epoch, u64>, SendSeq { run, number }: SendSeq) {
-    if runs.len() < RUNS_MAX {
-        runs.entry(run).and_modify(|it| *it = number.max(*it)).or_insert(number);
+fn raise(seqs_by_run: &mut BTreeMap<Epoch, u64>, send_seq: SendSeq) {
+    if seqs_by_run.len() < RUNS_MAX {
+        let highest = seqs_by_run.entry(send_seq.run).or_default();
+        *highest = send_seq.number.max(*highest);
     }
 }
 
-/// Adds the `recorded` messages to a reply. If their list was cut short, the agent must not count the rest as lost.
-fn repeat(messages: &mut Acknowledgement, recorded: &NumberSet) {
-    messages.done = messages.done.union(recorded);
-    for run in recorded.firsts().filter_map(|(run, _)| Epoch::parse(run)) {
-        if let Some(&(first, _)) = recorded.ranges(run).get(RANGES_MAX - 1) {
-            messages.pending = messages.pending.union(&NumberSet::of_epoch(run, vec![(first, SEND_SEQ_MAX)]));
+/// Empties `seqs_by_run` into a set.
+fn take_send_seqs(seqs_by_run: &mut BTreeMap<Epoch, u64>) -> NumberSet {
+    std::mem::take(seqs_by_run).into_iter().map(|(run, number)| SendSeq { run, number }).collect()
+}
+
+/// Adds the `processed_seqs` from the spool's records to a reply.
+fn repeat(messages: &mut Acknowledgement, processed_seqs: &NumberSet) {
+    messages.done = messages.done.union(processed_seqs);
+
+    // A list that reaches the limit may be truncated, and the agent must not count the rest as lost.
+    for run in processed_seqs.firsts().filter_map(|(run, _)| Epoch::parse(run)) {
+        if let Some(&(first, _)) = processed_seqs.ranges(run).get(RANGES_MAX - 1) {
+            let remainder = NumberSet::of_epoch(run, vec![(first, SEND_SEQ_MAX)]);
+            messages.pending = messages.pending.union(&remainder);
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::delivery::watermark::ReaderSpool;
 
 /// Maximum size of a decompressed reply.
 const JSON_BYTES_MAX: u64 = 4 * 1024 * 1024;
+const ZSTD_LEVEL: i32 = 1;
 /// ActiveMQ Classic drops a reply after this long. The value allows for clock skew.
 const EXPIRES_AFTER: Duration = Duration::from_secs(6 * 3600);
 /// The timeout for the broker's response to a SUBSCRIBE or SEND.
@@ -53,14 +54,21 @@ pub(crate) struct Reply {
 
 impl Reply {
     pub(super) fn read(body: &[u8]) -> Option<Self> {
+        let decoder = zstd::Decoder::with_buffer(body).ok()?;
         let mut json = Vec::new();
-        zstd::Decoder::with_buffer(body).ok()?.take(JSON_BYTES_MAX).read_to_end(&mut json).ok()?;
+        decoder.take(JSON_BYTES_MAX).read_to_end(&mut json).ok()?;
+
         serde_json::from_slice(&json).ok()
     }
 
     /// All runs that the reply names.
     pub(super) fn runs(&self) -> impl Iterator<Item = Epoch> {
         self.messages.runs().chain(self.runs.iter().filter_map(|run| Epoch::parse(run)))
+    }
+
+    /// Whether the reply names any run.
+    pub(super) fn has_runs(&self) -> bool {
+        self.runs().next().is_some()
     }
 
     /// Queues the reply for `queue`. With `wants_receipt`, call [`response`] next.
@@ -71,17 +79,27 @@ impl Reply {
         wants_receipt: bool,
         now: Wall,
     ) {
-        let Ok(body) = zstd::bulk::compress(&serde_json::to_vec(self).unwrap_or_default(), 1) else { return };
-        let expires = (now + EXPIRES_AFTER).0.to_string();
-        let (prefix, header) = match connection.connected() {
+        let json = serde_json::to_vec(self).unwrap_or_default();
+        let Ok(body) = zstd::bulk::compress(&json, ZSTD_LEVEL) else { return };
+
+        let expires_at = (now + EXPIRES_AFTER).0.to_string();
+        let broker = connection.connected();
+        let mut prefix = "";
+        let mut headers = Vec::new();
+        if broker.is_rabbitmq() {
             // This form does not declare the queue, so readers need no permission on it.
-            broker if broker.is_rabbitmq() => ("/amq", None),
-            // Artemis would keep expired replies in its expiry queue.
-            broker if broker.is_artemis() => ("", Some(("destination-type", "ANYCAST"))),
-            _ => ("", Some(("expires", &*expires))),
-        };
-        let headers = header.into_iter().chain(wants_receipt.then_some(("receipt", "sent")));
-        connection.send(&format!("{prefix}{queue}"), headers, &body.into());
+            prefix = "/amq";
+        } else if broker.is_artemis() {
+            // No expiry, because Artemis would keep expired replies in its expiry queue.
+            headers.push(("destination-type", "ANYCAST"));
+        } else {
+            headers.push(("expires", expires_at.as_str()));
+        }
+
+        if wants_receipt {
+            headers.push(("receipt", "sent"));
+        }
+        connection.send(&format!("{prefix}{queue}"), headers.into_iter(), &body.into());
     }
 }
 
@@ -91,16 +109,21 @@ pub(crate) fn subscribe<S: AsyncRead + AsyncWrite + Unpin>(
     queue: &str,
     send_headers: &[(String, String)],
 ) {
-    let headers = send_headers.iter().map(|(name, value)| (&**name, &**value));
-    let quorum = headers.filter(|header| *header == ("x-queue-type", "quorum"));
-    connection.subscribe(queue, "acks", quorum.chain(SUBSCRIBE_HEADERS));
+    let queue_type = send_headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_str()))
+        .filter(|header| *header == ("x-queue-type", "quorum"));
+    connection.subscribe(queue, "acks", queue_type.chain(SUBSCRIBE_HEADERS));
 }
 
 /// Waits for the broker's next frame. Only the first response counts, because RabbitMQ follows an ERROR with a RECEIPT.
 pub(crate) async fn response<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut Connection<S>,
 ) -> Result<Incoming, StompEnd> {
-    timeout(RESPONSE_TIMEOUT, connection.next()).await.unwrap_or(Err(StompEnd::Silent(RESPONSE_TIMEOUT)))
+    match timeout(RESPONSE_TIMEOUT, connection.next()).await {
+        Ok(result) => result,
+        Err(_timed_out) => Err(StompEnd::Silent(RESPONSE_TIMEOUT)),
+    }
 }
 
 /// The fix for the `error` with which a broker rejects the use of a reply queue.

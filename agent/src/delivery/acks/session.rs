@@ -11,8 +11,9 @@ use super::{Acks, Direction};
 
 /// How long closing a session may take.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The first and the longest reconnect delay. A reader must be back before the agent's grace period ends.
-const DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(8)];
+const FIRST_RECONNECT_DELAY: Duration = Duration::from_millis(500);
+/// A reader must be back before the agent's grace period ends.
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(8);
 /// The additional delay after a rejection, which the broker logs each time.
 const REFUSED_DELAY: Duration = Duration::from_secs(15);
 
@@ -23,6 +24,7 @@ pub(super) struct Sessions<'a, C> {
     broker: &'a str,
     direction: Direction,
     retry: Retry,
+    /// The delay before the next connection attempt.
     delay: Duration,
     /// Whether the last session ended with an ERROR. A broker that shuts down may send one too.
     had_error: bool,
@@ -37,7 +39,7 @@ impl<'a, C: Connect> Sessions<'a, C> {
             acks,
             broker,
             direction,
-            retry: Retry::new(DELAYS[0], DELAYS[1]),
+            retry: Retry::new(FIRST_RECONNECT_DELAY, MAX_RECONNECT_DELAY),
             delay: Duration::ZERO,
             had_error: false,
             has_failed: false,
@@ -47,14 +49,18 @@ impl<'a, C: Connect> Sessions<'a, C> {
     /// Retries until the broker accepts a login. Cancel-safe.
     pub(super) async fn open(&mut self) -> C::Session {
         loop {
-            sleep(std::mem::take(&mut self.delay)).await;
+            let delay = std::mem::take(&mut self.delay);
+            sleep(delay).await;
+
             match self.connect.connect().await {
                 Ok(session) => return session,
                 Err(error) => {
                     tracing::debug!(broker = self.broker, %error, "cannot connect for acknowledgements")
                 }
             }
-            (self.delay, self.had_error) = (self.retry.delay(), false);
+
+            self.delay = self.retry.delay();
+            self.had_error = false;
         }
     }
 
@@ -65,24 +71,34 @@ impl<'a, C: Connect> Sessions<'a, C> {
 
     /// Records that nothing prevents the use of the reply queues.
     pub(super) fn accepted(&mut self) {
-        (self.had_error, self.has_failed) = (false, false);
+        self.had_error = false;
+        self.has_failed = false;
+
         self.connect.worked();
         self.retry.confirmed();
         self.acks.set_refusal(self.broker, self.direction, None);
     }
 
     /// Records why a session closed. After a timeout or a repeated failure, the next session uses the next endpoint.
-    pub(super) fn failed(&mut self, end: StompEnd) {
-        tracing::debug!(broker = self.broker, %end, "the session for acknowledgements ended");
+    pub(super) fn failed(&mut self, cause: StompEnd) {
+        tracing::debug!(broker = self.broker, end = %cause, "the session for acknowledgements ended");
         self.delay = self.retry.delay();
-        if std::mem::replace(&mut self.has_failed, true) || matches!(end, StompEnd::Silent(_)) {
+
+        let has_timed_out = matches!(cause, StompEnd::Silent(_));
+        if self.has_failed || has_timed_out {
+            tracing::debug!(broker = self.broker, "trying the next endpoint for acknowledgements");
             self.connect.stopped_confirming();
         }
-        if let StompEnd::Error(error) = end
-            && std::mem::replace(&mut self.had_error, true)
-        {
-            self.acks.set_refusal(self.broker, self.direction, Some(error));
-            self.delay += REFUSED_DELAY;
+        self.has_failed = true;
+
+        // A single ERROR may only mean that the broker is shutting down.
+        if let StompEnd::Error(error) = cause {
+            if self.had_error {
+                tracing::debug!(broker = self.broker, "the broker rejects the reply queue; backing off");
+                self.acks.set_refusal(self.broker, self.direction, Some(error));
+                self.delay += REFUSED_DELAY;
+            }
+            self.had_error = true;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Connects one run of a link to its acknowledgements: it paces the link's source, and tells its sink what to request.
+//! Connects one run of a link to its acknowledgements: it paces the link's source, and supplies its sink's requests.
 
 use std::fmt;
 use std::time::Duration;
@@ -36,17 +36,22 @@ impl AckedLink {
     /// Call this before the first message of `run` is sent.
     pub(crate) fn start_run(&self, run: Epoch) {
         self.spool.start_run(self.backlog, run);
-        self.with(|link| {
-            *link =
-                LinkAcks { readers: std::mem::take(&mut link.readers), run: Some(run), ..LinkAcks::default() }
+
+        // Only what is known about the readers carries over from the previous run.
+        self.with(|state| {
+            let readers = std::mem::take(&mut state.readers);
+            *state = LinkAcks { readers, run: Some(run), ..LinkAcks::default() };
         });
     }
 
-    /// Returns `None` if a reload has removed the link.
-    fn with<T>(&self, change: impl FnOnce(&mut LinkAcks) -> T) -> Option<T> {
-        self.acks.state.lock().links.get_mut(&self.name).map(change)
+    /// Runs `action` on the link's state under the lock. Returns `None` if a reload has removed the link.
+    fn with<T>(&self, action: impl FnOnce(&mut LinkAcks) -> T) -> Option<T> {
+        let mut node_state = self.acks.state.lock();
+        let link_state = node_state.links.get_mut(&self.name)?;
+        Some(action(link_state))
     }
 
+    /// Whether the broker does not let this agent read its reply queue.
     fn is_refused(&self) -> bool {
         let state = self.acks.state.lock();
         state
@@ -58,19 +63,26 @@ impl AckedLink {
     /// Waits until `lane` may send more. Cancel-safe.
     async fn wait_for_window(&self, lane: Lane, is_sending_backlog: bool) {
         loop {
-            let replied = self.acks.replied.notified();
-            let is_open = self.with(|link| {
+            // Subscribe before polling, so that a reply in between is not missed.
+            let next_reply = self.acks.replied.notified();
+
+            let is_open = self.with(|state| {
                 // Fresh metrics never wait for readers that may be unable to acknowledge.
-                let is_exempt = !is_sending_backlog && !link.window.has_replies();
-                is_exempt || link.window.poll_open(lane, Instant::now())
+                if !is_sending_backlog && !state.window.has_replies() {
+                    return true;
+                }
+                state.window.poll_open(lane, Instant::now())
             });
-            if is_open.unwrap_or(true)
-                || self.is_refused()
-                || self.spool.outstanding(self.backlog).is_overflowing
-            {
+            if is_open.unwrap_or(true) {
                 return;
             }
-            timeout(POLL_INTERVAL, replied).await.ok();
+
+            // The window is not enforced while no reply can arrive, or while the spool is overflowing.
+            if self.is_refused() || self.spool.outstanding(self.backlog).is_overflowing {
+                return;
+            }
+
+            timeout(POLL_INTERVAL, next_reply).await.ok();
         }
     }
 
@@ -82,16 +94,20 @@ impl AckedLink {
 impl RequestAcks for AckedLink {
     /// Requests nothing while the reply queue cannot be read, because it would only fill up.
     fn request(&self) -> Option<AckRequest> {
-        let is_urgent = self.with(|link| link.window.is_nearly_full()).filter(|_| !self.is_refused())?;
+        let is_urgent = self.with(|state| state.window.is_nearly_full())?;
+        if self.is_refused() {
+            return None;
+        }
+
         Some(AckRequest { is_urgent, oldest: self.spool.outstanding(self.backlog).oldest })
     }
 
     fn heartbeats(&self, has_new_watermark: bool) -> Vec<Lane> {
-        let has_silent_reader = self.with(|link| link.has_silent_reader()).unwrap_or(true);
+        let has_silent_reader = self.with(|state| state.has_silent_reader()).unwrap_or(true);
         self.spool.set_silent_reader(self.backlog, has_silent_reader);
 
-        let unacknowledged = self.spool.outstanding(self.backlog).lanes;
-        self.with(|link| link.heartbeats(has_new_watermark, unacknowledged)).unwrap_or_default()
+        let unacked_lanes = self.spool.outstanding(self.backlog).lanes;
+        self.with(|state| state.heartbeats(has_new_watermark, unacked_lanes)).unwrap_or_default()
     }
 }
 
@@ -117,30 +133,30 @@ impl<S: Source> Source for AckPaced<'_, S> {
 
         let lease = self.source.lease().await?;
         self.is_sending_backlog = self.lane == Lane::Backlog && link.is_backlog(lease.batch());
-        link.with(|link| link.window.on_leased(self.lane, lease.batch().weight()));
+        link.with(|state| state.window.on_leased(self.lane, lease.batch().weight()));
         Ok(lease)
     }
 
     async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceEnd> {
-        if let (Some(link), Some(send_seq)) = (self.link, receipt.send_seq) {
-            let batch = lease.batch();
-            link.with(|link| {
-                link.window.on_confirmed(
-                    self.lane,
-                    send_seq.number,
-                    batch.lane(),
-                    batch.weight(),
-                    Instant::now(),
-                );
+        if let Some(link) = self.link
+            && let Some(send_seq) = receipt.send_seq
+        {
+            let priority = lease.batch().lane();
+            let bytes = lease.batch().weight();
+            link.with(|state| {
+                state.window.on_confirmed(self.lane, send_seq.number, priority, bytes, Instant::now())
             });
         }
+
         self.source.confirm(lease, receipt).await
     }
 
     fn next_hop_waits(&mut self, since: Option<Instant>) {
-        if let (Some(link), None) = (self.link, since) {
-            link.with(|link| link.window.on_idle(self.lane));
+        let is_idle = since.is_none();
+        if is_idle && let Some(link) = self.link {
+            link.with(|state| state.window.on_idle(self.lane));
         }
+
         self.source.next_hop_waits(since);
     }
 

@@ -23,6 +23,10 @@ const LIMIT_BYTES_MIN: usize = BATCH_RAW_BYTES_MAX / 2;
 const LIMIT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The initial limit for fresh metrics. Most sites never reach it.
 const FRESH_BYTES_INITIAL: usize = 8 * BATCH_RAW_BYTES_MAX;
+/// In slow start, the limit grows by this many bytes per acknowledged byte.
+const GROWTH_PER_ACKED_BYTE: usize = 2;
+/// The limit grows to at most this multiple of the bytes that were actually in flight.
+const MAX_IN_FLIGHT_MULTIPLE: usize = 3;
 /// While the window is not enforced, this many messages per lane are enough to close it again.
 const MESSAGES_MAX: usize = 32 * 1024;
 
@@ -32,6 +36,7 @@ const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// Readers that cannot acknowledge look like stopped readers, so the window is no longer enforced once it has been closed
 /// for this long without a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
+/// The same timeout before the first reply of a run.
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a blocked link must call [`AckWindow::poll_open`].
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -48,6 +53,7 @@ pub(super) struct AckWindow {
     has_replies: bool,
     /// How long the link has been blocked since the last reply. Link outages do not count.
     blocked_for: Duration,
+    /// When a poll last found the link blocked by the readers.
     blocked_at: Option<Instant>,
 }
 
@@ -121,17 +127,23 @@ impl AckWindow {
             self.lanes[Lane::Backlog as usize].limit_bytes = LIMIT_BYTES_MIN;
             self.is_probe_due(now)
         } else {
-            let lane = &self.lanes[lane as usize];
-            lane.bytes() < lane.limit_bytes
+            let window = &self.lanes[lane as usize];
+            window.bytes() < window.limit_bytes
         };
         if is_open {
             return true;
         }
 
+        // Time spent waiting for the broker says nothing about the readers.
         let waits_for_broker = self.lanes[lane as usize].unconfirmed_bytes > 0;
-        if !waits_for_broker && let Some(previous) = self.blocked_at.replace(now) {
-            self.blocked_for += POLL_INTERVAL.min(now - previous);
+        if !waits_for_broker {
+            if let Some(previous_poll) = self.blocked_at {
+                self.blocked_for += POLL_INTERVAL.min(now - previous_poll);
+            }
+            self.blocked_at = Some(now);
         }
+
+        // Readers that cannot acknowledge look like stopped readers, so stop pacing eventually.
         self.has_timed_out()
     }
 
@@ -141,30 +153,31 @@ impl AckWindow {
     }
 
     fn oldest_confirmation(&self) -> Option<Instant> {
-        let oldest = self.lanes.iter().filter_map(|lane| lane.messages.values().next());
-        oldest.map(|message| message.confirmed_at).min()
+        let oldest_messages = self.lanes.iter().filter_map(|lane| lane.messages.values().next());
+        oldest_messages.map(|message| message.confirmed_at).min()
     }
 
     fn is_stalled(&self, now: Instant) -> bool {
-        let is_long_ago = |time: Instant| now - time >= STALLED_AFTER;
-        self.oldest_confirmation().is_some_and(is_long_ago) && self.acknowledged_at.is_none_or(is_long_ago)
+        let has_old_message = self.oldest_confirmation().is_some_and(|time| now - time >= STALLED_AFTER);
+        let has_recent_ack = self.acknowledged_at.is_some_and(|time| now - time < STALLED_AFTER);
+        has_old_message && !has_recent_ack
     }
 
     /// Readers that have received everything may be stuck on those particular messages. One more batch finds out, with
     /// exponential backoff.
     fn is_probe_due(&self, now: Instant) -> bool {
-        let newest = self
-            .lanes
-            .iter()
-            .filter_map(|lane| lane.messages.last_key_value())
-            .max_by_key(|(number, _)| **number);
-        let (Some((&number, newest)), Some(oldest)) = (newest, self.oldest_confirmation()) else {
+        let newest_per_lane = self.lanes.iter().filter_map(|lane| lane.messages.last_key_value());
+        let Some((&number, newest)) = newest_per_lane.max_by_key(|(number, _)| **number) else {
             return false;
         };
+        let Some(oldest_confirmed_at) = self.oldest_confirmation() else { return false };
+
+        // Each probe becomes the newest message, which lengthens the next interval.
+        let unacked_span = newest.confirmed_at - oldest_confirmed_at;
+        let interval = (2 * unacked_span).clamp(STALLED_AFTER, PROBE_INTERVAL_MAX);
 
         let has_arrived = number <= self.arrived[newest.priority as usize];
         let is_sending = self.lanes.iter().any(|lane| lane.unconfirmed_bytes > 0);
-        let interval = (2 * (newest.confirmed_at - oldest)).clamp(STALLED_AFTER, PROBE_INTERVAL_MAX);
         has_arrived && !is_sending && now >= newest.confirmed_at + interval
     }
 
@@ -186,19 +199,18 @@ impl AckWindow {
         bytes: usize,
         now: Instant,
     ) {
-        let lane = &mut self.lanes[lane as usize];
-        lane.unconfirmed_bytes = lane.unconfirmed_bytes.saturating_sub(bytes);
-        lane.confirmed_bytes += bytes;
+        let window = &mut self.lanes[lane as usize];
+        window.unconfirmed_bytes = window.unconfirmed_bytes.saturating_sub(bytes);
+        window.confirmed_bytes += bytes;
 
-        let new = Message { priority, bytes: 0, in_flight_bytes: 0, confirmed_at: now };
-        let message = lane.messages.entry(number).or_insert(new);
+        let empty_message = Message { priority, bytes: 0, in_flight_bytes: 0, confirmed_at: now };
+        let message = window.messages.entry(number).or_insert(empty_message);
         message.bytes += bytes;
-        message.in_flight_bytes = lane.confirmed_bytes;
+        message.in_flight_bytes = window.confirmed_bytes;
 
-        if lane.messages.len() > MESSAGES_MAX
-            && let Some((_, oldest)) = lane.messages.pop_first()
-        {
-            lane.confirmed_bytes -= oldest.bytes;
+        if window.messages.len() > MESSAGES_MAX {
+            let evicted_bytes = window.messages.pop_first().map_or(0, |(_, oldest)| oldest.bytes);
+            window.confirmed_bytes -= evicted_bytes;
         }
     }
 
@@ -210,30 +222,33 @@ impl AckWindow {
 
         // A message with backlog priority overtakes nothing, so its arrival counts for both priorities.
         let [fresh, backlog] = reply.arrived.map(Option::unwrap_or_default);
-        let arrived = [fresh.max(backlog), backlog];
+        let latest_arrivals = [fresh.max(backlog), backlog];
 
         for lane in Lane::ALL {
             let index = lane as usize;
-            self.arrived[index] = self.arrived[index].max(arrived[index]);
+            self.arrived[index] = self.arrived[index].max(latest_arrivals[index]);
             self.acknowledge(lane, reply.done, now);
 
-            // An idle reader could take more. The messages that it has overtaken are lost, or another reader is stuck.
+            // An idle reader has capacity. The messages that it has overtaken are lost, or another reader is stuck.
             if !reply.is_busy {
                 self.lanes[index].remove_while(|number, message| {
-                    number < arrived[message.priority as usize] && now - message.confirmed_at >= STALLED_AFTER
+                    let is_overtaken = number < latest_arrivals[message.priority as usize];
+                    is_overtaken && now - message.confirmed_at >= STALLED_AFTER
                 });
             }
         }
     }
 
-    /// Removes the latest message of `lane` that is `done`. The earlier messages leave the window too, so that one slow
-    /// reader does not throttle the others.
-    fn acknowledge(&mut self, lane: Lane, done: &[(u64, u64)], now: Instant) {
+    /// Removes the latest message of `lane` that is in the `acked_ranges`, and adapts the lane's limit to its latency. The
+    /// earlier messages leave the window too, so that one slow reader does not throttle the others.
+    fn acknowledge(&mut self, lane: Lane, acked_ranges: &[(u64, u64)], now: Instant) {
         let window = &mut self.lanes[lane as usize];
-        let latest =
-            done.iter().rev().find_map(|&(first, last)| window.messages.range(first..=last).next_back());
-        let Some((&latest, &message)) = latest else { return };
-        let acknowledged_bytes = window.remove_while(|number, _| number <= latest);
+        let latest_entry = acked_ranges
+            .iter()
+            .rev()
+            .find_map(|&(first, last)| window.messages.range(first..=last).next_back());
+        let Some((&latest_number, &message)) = latest_entry else { return };
+        let acknowledged_bytes = window.remove_while(|number, _| number <= latest_number);
 
         let latency = now - message.confirmed_at;
         self.base_latency = self.base_latency.min(latency);
@@ -244,15 +259,19 @@ impl AckWindow {
             Lane::Fresh => FRESH_TARGET,
             Lane::Backlog => BACKLOG_TARGET.max(self.base_latency + QUEUEING_MIN),
         };
+
+        // At the speed that this message saw, the readers acknowledge this many bytes within the target.
         let fitting_bytes = message.in_flight_bytes as u128 * target.as_nanos() / latency.as_nanos().max(1);
         let fitting_bytes = usize::try_from(fitting_bytes).unwrap_or(usize::MAX);
 
         let limit_bytes = if latency > target {
             window.limit_bytes.min(fitting_bytes)
         } else {
+            let grown_bytes = window.limit_bytes + GROWTH_PER_ACKED_BYTE * acknowledged_bytes;
+
             // Fast acknowledgements under light load do not reveal the readers' capacity.
-            let grown_bytes = (window.limit_bytes + 2 * acknowledged_bytes).min(3 * message.in_flight_bytes);
-            window.limit_bytes.max(grown_bytes.min(fitting_bytes))
+            let ceiling_bytes = fitting_bytes.min(MAX_IN_FLIGHT_MULTIPLE * message.in_flight_bytes);
+            window.limit_bytes.max(grown_bytes.min(ceiling_bytes))
         };
         window.limit_bytes = limit_bytes.clamp(LIMIT_BYTES_MIN, LIMIT_BYTES_MAX);
     }
@@ -263,11 +282,11 @@ impl LaneWindow {
         self.confirmed_bytes + self.unconfirmed_bytes
     }
 
-    /// Removes the oldest messages while `is_over` returns true. Returns their size.
-    fn remove_while(&mut self, is_over: impl Fn(u64, &Message) -> bool) -> usize {
+    /// Removes the oldest messages while `should_remove` returns true. Returns their size.
+    fn remove_while(&mut self, should_remove: impl Fn(u64, &Message) -> bool) -> usize {
         let mut removed_bytes = 0;
         while let Some(oldest) = self.messages.first_entry()
-            && is_over(*oldest.key(), oldest.get())
+            && should_remove(*oldest.key(), oldest.get())
         {
             removed_bytes += oldest.remove().bytes;
         }
@@ -295,12 +314,17 @@ mod tests {
     fn time_to_open(mut window: AckWindow, reply: Option<ReaderProgress<'_>>) -> Option<Duration> {
         let start = Instant::now();
         fill(&mut window, 0, start);
-        (1..4 * 3600).map(|polls| POLL_INTERVAL * polls).find(|&elapsed| {
+
+        for polls in 1..4 * 3600 {
+            let elapsed = POLL_INTERVAL * polls;
             if let Some(reply) = &reply {
                 window.on_reply(reply, start + elapsed);
             }
-            window.poll_open(Lane::Backlog, start + elapsed)
-        })
+            if window.poll_open(Lane::Backlog, start + elapsed) {
+                return Some(elapsed);
+            }
+        }
+        None
     }
 
     #[test]
@@ -317,22 +341,24 @@ mod tests {
     fn the_queue_becomes_short_again_after_fast_readers_slow_down() {
         let mut window = AckWindow::default();
         let mut now = Instant::now();
-        let mut sent = 0;
-        let mut done = 0;
+        let mut last_sent = 0;
+        let mut last_acked = 0;
+
         // Returns the number of messages that are done and queued after `seconds`.
         let mut read = |seconds: u32, per_second: u64| {
-            let before = done;
+            let previously_acked = last_acked;
             for _ in 0..seconds {
-                sent = fill(&mut window, sent, now);
+                last_sent = fill(&mut window, last_sent, now);
                 now += Duration::from_secs(1);
-                let range = (done + 1, sent.min(done + per_second));
-                done = range.1;
+                let range = (last_acked + 1, last_sent.min(last_acked + per_second));
+                last_acked = range.1;
                 window.on_reply(&ReaderProgress { done: &[range], ..ReaderProgress::default() }, now);
             }
-            (done - before, sent - done)
+            (last_acked - previously_acked, last_sent - last_acked)
         };
 
         assert!(read(30, 2000).1 > 1000);
+
         read(120, 50);
         let (delivered, queued) = read(60, 50);
         assert_eq!(delivered, 60 * 50);
@@ -359,9 +385,9 @@ mod tests {
     fn stuck_readers_get_only_a_few_probes() {
         let mut window = AckWindow::default();
         let start = Instant::now();
-        let stuck = fill(&mut window, 0, start);
+        let last_before_stall = fill(&mut window, 0, start);
 
-        let mut last = stuck;
+        let mut last = last_before_stall;
         for now in (0..240).map(|seconds| start + Duration::from_secs(seconds)) {
             window.on_reply(
                 &ReaderProgress { arrived: [Some(last + 1); 2], is_busy: true, ..ReaderProgress::default() },
@@ -369,17 +395,19 @@ mod tests {
             );
             last = fill(&mut window, last, now);
         }
-        assert_eq!(last - stuck, 4);
+
+        assert_eq!(last - last_before_stall, 4);
     }
 
     #[test]
     fn only_readers_that_all_reply_can_keep_the_window_closed() {
         let after_replies = AckWindow { has_replies: true, ..AckWindow::default() };
-        let beside_a_mute_reader = ReaderProgress { has_mute_competitor: true, ..ReaderProgress::default() };
+        let beside_a_silent_reader =
+            ReaderProgress { has_mute_competitor: true, ..ReaderProgress::default() };
 
         assert_eq!(time_to_open(AckWindow::default(), None), Some(FIRST_REPLY_TIMEOUT));
         assert_eq!(time_to_open(after_replies, None), Some(REPLY_TIMEOUT));
-        assert_eq!(time_to_open(AckWindow::default(), Some(beside_a_mute_reader)), Some(REPLY_TIMEOUT));
+        assert_eq!(time_to_open(AckWindow::default(), Some(beside_a_silent_reader)), Some(REPLY_TIMEOUT));
         assert_eq!(time_to_open(AckWindow::default(), Some(ReaderProgress::default())), None);
     }
 }

@@ -51,9 +51,9 @@ impl Replays {
         self.coordinator.lock().reconfigure(plan);
     }
 
-    /// Continues from the state that an earlier process has `saved`. Call this after [`Self::reconfigure`].
-    pub(crate) fn restore(&self, saved: ReplayState, boot_id: Option<String>, now: Wall) {
-        self.update(|coordinator| coordinator.restore(saved, boot_id, now));
+    /// Continues from the state that an earlier process has saved. Call this after [`Self::reconfigure`].
+    pub(crate) fn restore(&self, saved_state: ReplayState, boot_id: Option<String>, now: Wall) {
+        self.update(|coordinator| coordinator.restore(saved_state, boot_id, now));
     }
 
     pub(crate) fn state(&self) -> ReplayState {
@@ -116,17 +116,22 @@ impl Replays {
     fn tick(&self, coordinator: &mut Coordinator, now: Wall) {
         coordinator.tick(now);
 
+        // A writer that is its own source needs no replies or watermarks.
         let node = coordinator.plan.node.clone();
         for request in coordinator.requests_for(&node, now) {
             self.jobs.accept(&request, now);
-            coordinator.on_progress(&node, &request.backlog, &self.jobs.progress(&request.backlog));
+            let progress = self.jobs.progress(&request.backlog);
+            coordinator.on_progress(&node, &request.backlog, &progress);
         }
     }
 
+    /// Applies a `change` to the coordinator, and has its state saved if necessary.
     fn update<T>(&self, change: impl FnOnce(&mut Coordinator) -> T) -> T {
         let mut coordinator = self.coordinator.lock();
         let result = change(&mut coordinator);
-        if std::mem::take(&mut coordinator.needs_saving) {
+
+        if coordinator.needs_saving {
+            coordinator.needs_saving = false;
             self.changed.notify_one();
         }
         result

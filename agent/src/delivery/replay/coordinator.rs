@@ -29,6 +29,7 @@ const UNVERIFIED_WINDOW: Duration = Duration::from_secs(600);
 const HISTORY_MAX: usize = 100;
 const MANUAL_REPLAYS_MAX: usize = 8;
 
+/// The writer's side of all replays.
 #[derive(Debug, Default)]
 pub(super) struct Coordinator {
     pub(super) plan: ReplayPlan,
@@ -59,7 +60,11 @@ impl LinkUptime {
     /// How long a server has been available without any server going down.
     fn stable_for(&self) -> Option<Duration> {
         let up_since = *self.up_since.values().min()?;
-        Some(self.failed_at.map_or(up_since, |failed_at| failed_at.max(up_since)).elapsed())
+        let stable_since = match self.failed_at {
+            Some(failed_at) => failed_at.max(up_since),
+            None => up_since,
+        };
+        Some(stable_since.elapsed())
     }
 }
 
@@ -67,16 +72,15 @@ impl Coordinator {
     pub(super) fn reconfigure(&mut self, plan: ReplayPlan) {
         self.uptimes.retain(|link, _| plan.graphite_links.contains_key(link));
         self.state.delivered_ms.retain(|link, _| plan.graphite_links.contains_key(link));
-        self.state
-            .agent_spools
-            .retain(|agent, _| plan.manual_sources.iter().any(|source| source.agent == *agent));
+        self.state.agent_spools.retain(|agent, _| plan.has_source(agent));
         self.plan = plan;
     }
 
-    pub(super) fn restore(&mut self, saved: ReplayState, boot_id: Option<String>, now: Wall) {
-        let has_rebooted = saved.boot_id != boot_id;
-        let has_crashed = !saved.has_stopped_cleanly;
-        self.state = ReplayState { boot_id, has_stopped_cleanly: false, ..saved };
+    /// Continues from `saved_state`. After a crash or reboot of the writer, its servers count as restarted too.
+    pub(super) fn restore(&mut self, saved_state: ReplayState, boot_id: Option<String>, now: Wall) {
+        let has_rebooted = saved_state.boot_id != boot_id;
+        let has_crashed = !saved_state.has_stopped_cleanly;
+        self.state = ReplayState { boot_id, has_stopped_cleanly: false, ..saved_state };
         if !has_rebooted && !has_crashed {
             return;
         }
@@ -97,14 +101,17 @@ impl Coordinator {
                 uptime.up_since.entry(server).or_insert_with(Instant::now);
             }
             ServerEvent::Delivered => {
-                let previous =
-                    self.state.delivered_ms.entry(link.to_owned()).or_default().insert(server, now);
-                self.needs_saving |= previous.is_none();
+                let servers = self.state.delivered_ms.entry(link.to_owned()).or_default();
+                let is_first_delivery = servers.insert(server, now).is_none();
+                if is_first_delivery {
+                    self.needs_saving = true;
+                }
             }
             // This alone may be an idle timeout or a network outage.
             ServerEvent::Disconnected => {}
             ServerEvent::Refused => {
-                if uptime.up_since.remove(&server).is_some() {
+                let was_up = uptime.up_since.remove(&server).is_some();
+                if was_up {
                     uptime.failed_at = Some(Instant::now());
                 }
                 self.record_restart(link, &server, RestartEvidence::Refused, now);
@@ -114,16 +121,15 @@ impl Coordinator {
 
     /// Does nothing if `server` has confirmed nothing since its last restart.
     fn record_restart(&mut self, link: &str, server: &str, evidence: RestartEvidence, now: Wall) {
-        let Some(delivered_at) =
-            self.state.delivered_ms.get_mut(link).and_then(|servers| servers.remove(server))
-        else {
-            return;
-        };
+        let Some(servers) = self.state.delivered_ms.get_mut(link) else { return };
+        let Some(delivered_at) = servers.remove(server) else { return };
         let Some(settings) = self.plan.graphite_links.get(link) else { return };
         self.needs_saving = true;
 
-        let is_same = |restart: &&mut DatabaseRestart| restart.link == link && restart.server == server;
-        if let Some(restart) = self.state.restarts.iter_mut().find(is_same)
+        // A replay that has not started yet can cover this restart too.
+        let previous_restart =
+            self.state.restarts.iter_mut().find(|restart| restart.link == link && restart.server == server);
+        if let Some(restart) = previous_restart
             && restart.state == RestartState::Waiting
         {
             restart.last_ms = now.max(restart.last_ms);
@@ -145,6 +151,7 @@ impl Coordinator {
             ended_ms: None,
             reason: None,
         };
+
         if let Some(obstacle) = obstacle_to_replay(Some(settings), &restart, now) {
             restart.give_up(obstacle.to_owned(), now);
         }
@@ -154,22 +161,24 @@ impl Coordinator {
     /// Call this about once per second.
     pub(super) fn tick(&mut self, now: Wall) {
         for replay in &mut self.state.replays {
-            let since = if replay.link.is_some() { replay.first_ms } else { replay.started_ms };
-            for source in &mut replay.sources {
-                if source.state.is_pending() && now.since(since) > AGE_MAX {
-                    source.state = SourceState::Expired;
-                }
+            let age =
+                if replay.is_manual() { now.since(replay.started_ms) } else { now.since(replay.first_ms) };
+            if age > AGE_MAX {
+                replay.expire_pending_sources();
             }
         }
 
         for index in 0..self.state.restarts.len() {
-            let before = self.state.restarts[index].state;
-            match before {
+            let previous_state = self.state.restarts[index].state;
+            match previous_state {
                 RestartState::Waiting => self.start_if_due(index, now),
                 RestartState::Replaying => self.finish_if_done(index, now),
                 RestartState::Replayed | RestartState::Unverified => {}
             }
-            self.needs_saving |= self.state.restarts[index].state != before;
+
+            if self.state.restarts[index].state != previous_state {
+                self.needs_saving = true;
+            }
         }
 
         trim(&mut self.state.restarts, |restart| restart.state.is_pending());
@@ -180,27 +189,23 @@ impl Coordinator {
         let restart = &mut self.state.restarts[index];
         let settings = self.plan.graphite_links.get(&restart.link);
         if let Some(obstacle) = obstacle_to_replay(settings, restart, now) {
-            return restart.give_up(obstacle.to_owned(), now);
+            restart.give_up(obstacle.to_owned(), now);
+            return;
         }
         let Some(GraphiteLink { window: Some(window), sources }) = settings else { return };
 
         // If the previous replay may have been delivered within the range, the server has lost it again.
-        let previous = self.state.replays.iter().find(|replay| replay.link.as_ref() == Some(&restart.link));
-        let failed_attempts = match previous {
-            Some(previous)
-                if (restart.first_ms - *window..=restart.last_ms).contains(&previous.started_ms) =>
-            {
-                previous.failed_attempts + 1
-            }
+        let affected_starts = restart.first_ms - *window..=restart.last_ms;
+        let previous_replay =
+            self.state.replays.iter().find(|replay| replay.link.as_ref() == Some(&restart.link));
+        let failed_attempts = match previous_replay {
+            Some(replay) if affected_starts.contains(&replay.started_ms) => replay.failed_attempts + 1,
             _ => 0,
         };
-        let delay = DELAY_MAX.min(FIRST_DELAY * DELAY_FACTOR.saturating_pow(failed_attempts));
-        if self
-            .uptimes
-            .get(&restart.link)
-            .and_then(LinkUptime::stable_for)
-            .is_none_or(|uptime| uptime < delay)
-        {
+
+        let required_uptime = DELAY_MAX.min(FIRST_DELAY * DELAY_FACTOR.saturating_pow(failed_attempts));
+        let uptime = self.uptimes.get(&restart.link).and_then(LinkUptime::stable_for);
+        if uptime.is_none_or(|uptime| uptime < required_uptime) {
             return;
         }
 
@@ -215,6 +220,7 @@ impl Coordinator {
             "Graphite may have lost its cache, because {}; replaying the latest deliveries",
             restart.evidence.describe()
         );
+
         restart.state = RestartState::Replaying;
         restart.replay = Some(replay.id);
         self.state.replays.insert(0, replay);
@@ -222,20 +228,25 @@ impl Coordinator {
 
     fn finish_if_done(&mut self, index: usize, now: Wall) {
         let restart = &mut self.state.restarts[index];
-        let replay = self.state.replays.iter().find(|replay| Some(replay.id) == restart.replay);
-        let Some(replay) = replay.filter(|replay| !replay.is_pending()) else { return };
+        let Some(replay) = self.state.replays.iter().find(|replay| Some(replay.id) == restart.replay) else {
+            return;
+        };
+        if replay.is_pending() {
+            return;
+        }
 
-        let mut failed = replay.sources.iter().filter(|source| source.state != SourceState::Done);
-        let Some(first) = failed.next() else {
+        let mut failed_sources = replay.sources.iter().filter(|source| source.state != SourceState::Done);
+        let Some(first_failure) = failed_sources.next() else {
             tracing::info!(link = restart.link, server = restart.server, "the replay is delivered");
             restart.state = RestartState::Replayed;
             restart.ended_ms = Some(now);
             return;
         };
 
-        let mut reason = format!("{} {}", first.agent, first.state.describe());
-        if let more @ 1.. = failed.count() {
-            reason += &format!(", and {more} more failed");
+        let mut reason = format!("{} {}", first_failure.agent, first_failure.state.describe());
+        let other_failures = failed_sources.count();
+        if other_failures > 0 {
+            reason += &format!(", and {other_failures} more failed");
         }
         restart.give_up(reason, now);
     }
@@ -254,20 +265,20 @@ impl Coordinator {
         }
 
         let mut sources = manual_sources.clone();
-        sources.retain(|source| site.is_none_or(|site| source.agent == site));
+        if let Some(site) = site {
+            sources.retain(|source| source.agent == site);
+        }
         if sources.is_empty() {
-            let mut agents = Vec::from_iter(manual_sources.iter().map(|source| &*source.agent));
+            let mut agents: Vec<_> = manual_sources.iter().map(|source| source.agent.as_str()).collect();
             agents.dedup();
             return Err(format!("{node} cannot ask that site: set `--site` to one of {}", agents.join(", ")));
         }
 
         // A site that is cut off keeps its replays pending, and must not prevent new ones.
-        let pending =
-            self.state.replays.iter_mut().filter(|replay| replay.link.is_none() && replay.is_pending());
-        for source in pending.skip(MANUAL_REPLAYS_MAX - 1).flat_map(|replay| &mut replay.sources) {
-            if source.state.is_pending() {
-                source.state = SourceState::Expired;
-            }
+        let pending_replays =
+            self.state.replays.iter_mut().filter(|replay| replay.is_manual() && replay.is_pending());
+        for replay in pending_replays.skip(MANUAL_REPLAYS_MAX - 1) {
+            replay.expire_pending_sources();
         }
 
         let replay = new_replay(range, &sources, now);
@@ -279,19 +290,22 @@ impl Coordinator {
 
     /// Empty until a watermark has shown the clock of `agent`.
     pub(super) fn requests_for(&self, agent: &str, now: Wall) -> Vec<ReplayRequest> {
-        let clock_ms = match self.clocks.get(agent) {
-            _ if agent == self.plan.node => now,
-            Some(clock) => clock.time + clock.heard_at.elapsed(),
-            None => return Vec::new(),
+        let clock_ms = if agent == self.plan.node {
+            now
+        } else {
+            let Some(clock) = self.clocks.get(agent) else { return Vec::new() };
+            clock.time + clock.heard_at.elapsed()
         };
 
         let mut requests = Vec::new();
         for replay in &self.state.replays {
             // An operator wants the range again even if it was replayed before.
-            let lost_at = if replay.link.is_some() { replay.last_ms } else { replay.started_ms };
-            for source in
-                replay.sources.iter().filter(|source| source.agent == agent && source.state.is_pending())
-            {
+            let lost_at = if replay.is_manual() { replay.started_ms } else { replay.last_ms };
+
+            for source in &replay.sources {
+                if source.agent != agent || !source.state.is_pending() {
+                    continue;
+                }
                 requests.push(ReplayRequest {
                     id: replay.id,
                     backlog: source.backlog.clone(),
@@ -306,27 +320,28 @@ impl Coordinator {
     }
 
     pub(super) fn on_report(&mut self, report: &SourceReport, now: Wall) {
-        let is_known = self.plan.manual_sources.iter().any(|source| source.agent == report.sender);
-        if report.mesh != self.plan.mesh || !is_known {
+        if report.mesh != self.plan.mesh || !self.plan.has_source(&report.sender) {
             return;
         }
 
-        self.clocks
-            .insert(report.sender.clone(), AgentClock { time: report.sent_ms, heard_at: Instant::now() });
+        let clock = AgentClock { time: report.sent_ms, heard_at: Instant::now() };
+        self.clocks.insert(report.sender.clone(), clock);
 
-        let previous = self.state.agent_spools.get(&report.sender);
-        if previous.is_none_or(|spool| spool.created_ms != report.spool_created_ms) {
-            let spool = AgentSpool {
-                created_ms: report.spool_created_ms,
-                replaced_ms: previous.is_some().then_some(now),
-            };
+        let previous_spool = self.state.agent_spools.get(&report.sender);
+        let is_new_spool = previous_spool.is_none_or(|spool| spool.created_ms != report.spool_created_ms);
+        if is_new_spool {
+            let replaced_ms = if previous_spool.is_some() { Some(now) } else { None };
+            let spool = AgentSpool { created_ms: report.spool_created_ms, replaced_ms };
             self.state.agent_spools.insert(report.sender.clone(), spool);
             self.needs_saving = true;
         }
 
         if let Some(progress) = &report.replays {
-            return self.on_progress(&report.sender, &report.backlog, progress);
+            self.on_progress(&report.sender, &report.backlog, progress);
+            return;
         }
+
+        // An agent that reports no progress at all cannot replay on request.
         for source in self.state.replays.iter_mut().flat_map(|replay| &mut replay.sources) {
             if source.agent == report.sender && source.state == SourceState::Requested {
                 source.state = SourceState::Unsupported;
@@ -334,20 +349,28 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn on_progress(&mut self, agent: &str, backlog: &str, progress: &[ReplayProgress]) {
+    pub(super) fn on_progress(&mut self, agent: &str, backlog: &str, reports: &[ReplayProgress]) {
         let spool_replaced_at = self.state.agent_spools.get(agent).and_then(|spool| spool.replaced_ms);
+
         for replay in &mut self.state.replays {
-            let Some(progress) = progress.iter().find(|progress| progress.id == replay.id) else { continue };
+            let Some(progress) = reports.iter().find(|progress| progress.id == replay.id) else { continue };
             let source =
                 replay.sources.iter_mut().find(|source| source.agent == agent && source.backlog == backlog);
-            let Some(source) = source.filter(|source| source.state.is_pending()) else { continue };
+            let Some(source) = source else { continue };
+            if !source.state.is_pending() {
+                continue;
+            }
 
             // An agent that restarts during a replay counts from zero.
             source.metrics = source.metrics.max(progress.metrics);
             source.remaining = progress.remaining;
 
+            // The source lacks what it has purged, and everything from before its spool was replaced.
             let purged_until = progress.uncovered_ms.map(|ms| replay.first_ms + Duration::from_millis(ms));
-            let missing_until = [purged_until, spool_replaced_at].into_iter().flatten().max();
+            let missing_until = match (purged_until, spool_replaced_at) {
+                (Some(purged_until), Some(replaced_at)) => Some(purged_until.max(replaced_at)),
+                (time, None) | (None, time) => time,
+            };
             source.covered_since_ms = missing_until.filter(|time| *time >= replay.first_ms);
 
             source.state = match (progress.is_done, source.covered_since_ms) {
@@ -355,6 +378,23 @@ impl Coordinator {
                 (true, None) => SourceState::Done,
                 (true, Some(_)) => SourceState::Partial,
             };
+        }
+    }
+}
+
+impl Replay {
+    /// Whether an operator started the replay.
+    fn is_manual(&self) -> bool {
+        self.link.is_none()
+    }
+
+    /// Stops requesting the replay from the sources that have not finished it.
+    fn expire_pending_sources(&mut self) {
+        for source in &mut self.sources {
+            if source.state.is_pending() {
+                tracing::debug!(agent = source.agent, link = source.backlog, "a replay request has expired");
+                source.state = SourceState::Expired;
+            }
         }
     }
 }
@@ -368,6 +408,7 @@ impl DatabaseRestart {
             "Graphite may have lost its cache, because {}; the latest deliveries are unverified",
             self.evidence.describe()
         );
+
         self.state = RestartState::Unverified;
         self.reason = Some(reason);
         self.ended_ms = Some(now);
@@ -380,21 +421,21 @@ fn obstacle_to_replay(
     restart: &DatabaseRestart,
     now: Wall,
 ) -> Option<&'static str> {
-    match link {
-        None => Some("the link is no longer in the topology"),
-        Some(link) if link.window.is_none() => Some("'replay_window' is off"),
-        Some(link) if !link.replays_automatically() => {
-            Some("a replay needs 'hold' on a direct link, or 'acks: end-to-end' on a broker")
-        }
-        Some(_) if now.since(restart.first_ms) > AGE_MAX => {
-            Some("the deliveries are too old for an automatic replay")
-        }
-        Some(_) => None,
+    let Some(link) = link else { return Some("the link is no longer in the topology") };
+
+    if link.window.is_none() {
+        Some("'replay_window' is off")
+    } else if !link.replays_automatically() {
+        Some("a replay needs 'hold' on a direct link, or 'acks: end-to-end' on a broker")
+    } else if now.since(restart.first_ms) > AGE_MAX {
+        Some("the deliveries are too old for an automatic replay")
+    } else {
+        None
     }
 }
 
 fn new_replay(range: Period, sources: &[ReplaySource], now: Wall) -> Replay {
-    let not_started = |source: &ReplaySource| SourceProgress {
+    let initial_progress = |source: &ReplaySource| SourceProgress {
         agent: source.agent.clone(),
         backlog: source.backlog.clone(),
         state: if source.can_replay { SourceState::Requested } else { SourceState::Unsupported },
@@ -402,6 +443,7 @@ fn new_replay(range: Period, sources: &[ReplaySource], now: Wall) -> Replay {
         remaining: 0,
         covered_since_ms: None,
     };
+
     Replay {
         id: fastrand::u32(..),
         link: None,
@@ -409,7 +451,7 @@ fn new_replay(range: Period, sources: &[ReplaySource], now: Wall) -> Replay {
         first_ms: range.first,
         last_ms: range.last,
         failed_attempts: 0,
-        sources: sources.iter().map(not_started).collect(),
+        sources: sources.iter().map(initial_progress).collect(),
     }
 }
 

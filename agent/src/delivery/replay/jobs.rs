@@ -38,6 +38,7 @@ pub(super) struct ReplayJobs {
     paces: Arc<Mutex<BTreeMap<String, Pace>>>,
 }
 
+/// The state of one replay request at its source.
 #[derive(Debug, Clone, Copy)]
 struct Job {
     range: Period,
@@ -52,65 +53,78 @@ struct Job {
 }
 
 impl ReplayJobs {
-    pub(super) fn set_pace(&self, backlog: &str, pace: Pace) {
-        self.paces.lock().insert(backlog.to_owned(), pace);
+    pub(super) fn set_pace(&self, backlog: &str, pacer: Pace) {
+        self.paces.lock().insert(backlog.to_owned(), pacer);
     }
 
+    /// Creates a job for `request`, or keeps its job alive if the request is a repetition.
     pub(super) fn accept(&self, request: &ReplayRequest, now: Wall) {
         let mut jobs = self.jobs.lock();
         let key = (request.backlog.clone(), request.id);
         if let Some(job) = jobs.get_mut(&key) {
             job.requested_at = Instant::now();
-        } else if jobs.len() < JOBS_MAX
-            && let Some((range, lost_at)) = request.on_own_clock(now)
-        {
-            let progress = ReplayProgress { id: request.id, ..ReplayProgress::default() };
-            jobs.insert(
-                key,
-                Job {
-                    range,
-                    lost_at,
-                    requested_at: Instant::now(),
-                    is_throttled: false,
-                    queued_through: None,
-                    lowest_undelivered: None,
-                    progress,
-                },
-            );
+            return;
         }
+
+        // The writer repeats its request, so ignoring this copy only delays the replay.
+        if jobs.len() >= JOBS_MAX {
+            tracing::debug!(link = request.backlog, "postponing a replay, because there are too many");
+            return;
+        }
+        let Some((range, lost_at)) = request.on_own_clock(now) else {
+            tracing::debug!(
+                link = request.backlog,
+                "ignoring a replay request with an outdated clock reading"
+            );
+            return;
+        };
+
+        let job = Job {
+            range,
+            lost_at,
+            requested_at: Instant::now(),
+            is_throttled: false,
+            queued_through: None,
+            lowest_undelivered: None,
+            progress: ReplayProgress { id: request.id, ..ReplayProgress::default() },
+        };
+        jobs.insert(key, job);
     }
 
+    /// The progress of the most recently requested jobs of `backlog`.
     pub(super) fn progress(&self, backlog: &str) -> Vec<ReplayProgress> {
-        let all = self.jobs.lock();
-        let mut jobs =
-            Vec::from_iter(all.iter().filter(|((name, _), _)| name == backlog).map(|(_, job)| job));
+        let all_jobs = self.jobs.lock();
+        let mut jobs: Vec<_> =
+            all_jobs.iter().filter(|((name, _), _)| name == backlog).map(|(_, job)| job).collect();
+
         jobs.sort_by_key(|job| Reverse(job.requested_at));
         jobs.iter().take(REPORTED_MAX).map(|job| job.progress).collect()
     }
 
     pub(super) fn is_advancing(&self) -> bool {
-        let is_recent = |(_, time): (i64, Instant)| time.elapsed() < ADVANCES_WITHIN;
-        self.jobs
-            .lock()
-            .values()
-            .any(|job| !job.progress.is_done && job.lowest_undelivered.is_some_and(is_recent))
+        self.jobs.lock().values().any(Job::is_advancing)
     }
 
-    /// Never returns.
+    /// Advances all unfinished jobs once per tick. Never returns.
     pub(super) async fn run(&self, spool: &SpoolHandle, clock: &Clock) {
         loop {
             sleep(TICK).await;
             self.jobs.lock().retain(|_, job| job.requested_at.elapsed() < FORGOTTEN_AFTER);
 
+            // Work on copies, because the lock cannot be held while waiting for the spool.
             let jobs = self.jobs.lock().clone();
             for (key, mut job) in jobs.into_iter().filter(|(_, job)| !job.progress.is_done) {
-                let pace = self.paces.lock().get(&key.0).cloned();
+                let (backlog, _) = &key;
+                let pacer = self.paces.lock().get(backlog).cloned();
+
                 // The status already reports why a spool is full or cannot be written.
-                if let Err(error) = job.advance(&key.0, pace, spool, clock.now()).await {
-                    tracing::debug!(link = key.0, %error, "a replay is interrupted, and will continue");
+                if let Err(error) = job.advance(backlog, pacer, spool, clock.now()).await {
+                    tracing::debug!(link = backlog, %error, "a replay is interrupted, and will continue");
                 }
-                if let Some(stored) = self.jobs.lock().get_mut(&key) {
-                    *stored = Job { requested_at: stored.requested_at, ..job };
+
+                // The writer may have repeated its request in the meantime.
+                if let Some(stored_job) = self.jobs.lock().get_mut(&key) {
+                    *stored_job = Job { requested_at: stored_job.requested_at, ..job };
                 }
             }
         }
@@ -118,16 +132,23 @@ impl ReplayJobs {
 }
 
 impl Job {
+    fn is_advancing(&self) -> bool {
+        let has_shrunk_recently =
+            self.lowest_undelivered.is_some_and(|(_, time)| time.elapsed() < ADVANCES_WITHIN);
+        !self.progress.is_done && has_shrunk_recently
+    }
+
+    /// Queues the batches if that is still to do, and updates the progress.
     async fn advance(
         &mut self,
         backlog: &str,
-        pace: Option<Pace>,
+        pacer: Option<Pace>,
         spool: &SpoolHandle,
         now: Wall,
     ) -> Result<()> {
         let last_batch = match self.queued_through {
             Some(last_batch) => last_batch,
-            None => self.queue(backlog, pace, spool, now).await?,
+            None => self.queue(backlog, pacer, spool, now).await?,
         };
         self.queued_through = Some(last_batch);
 
@@ -135,11 +156,13 @@ impl Job {
         let read = move |spool: &mut Spool| Ok((spool.has_sent_through(&name, last_batch)?, spool.report()?));
         let (is_sent, report) = spool.read_at(ReadConsistency::Recent, read).await?;
 
-        let link = report.links.iter().find(|link| link.name == backlog && !is_sent);
-        let undelivered = link.map_or(0, |link| link.backlog.lines + link.unacknowledged.lines);
-        self.progress.remaining = self.progress.metrics.min(undelivered.unsigned_abs());
-        if self.lowest_undelivered.is_none_or(|(lowest, _)| undelivered < lowest) {
-            self.lowest_undelivered = Some((undelivered, Instant::now()));
+        let undelivered_lines = match report.links.iter().find(|link| link.name == backlog) {
+            Some(link) if !is_sent => link.backlog.lines + link.unacknowledged.lines,
+            _ => 0,
+        };
+        self.progress.remaining = self.progress.metrics.min(undelivered_lines.unsigned_abs());
+        if self.lowest_undelivered.is_none_or(|(lowest, _)| undelivered_lines < lowest) {
+            self.lowest_undelivered = Some((undelivered_lines, Instant::now()));
         }
 
         // A limit or `spool discard` also empties the backlog.
@@ -150,6 +173,7 @@ impl Job {
                 self.progress.uncovered_ms = Some(milliseconds(self.range.last.since(self.range.first)));
             }
         }
+
         self.progress.is_done = is_sent;
         Ok(())
     }
@@ -158,7 +182,7 @@ impl Job {
     async fn queue(
         &mut self,
         backlog: &str,
-        pace: Option<Pace>,
+        pacer: Option<Pace>,
         spool: &SpoolHandle,
         now: Wall,
     ) -> Result<BatchId> {
@@ -170,20 +194,25 @@ impl Job {
             },
             is_dry_run: false,
         };
-        if let Some(pace) = pace
+
+        // Set the rate before any batch is queued.
+        if let Some(pacer) = pacer
             && !self.is_throttled
         {
-            let planned = spool.change(Change { is_dry_run: true, ..change.clone() }, now).await?;
-            let lines = planned.iter().map(|link| link.lines).sum();
-            pace.throttle_backlog(lines, LINES_PER_SECOND_MIN.max(lines / SPREAD_SECONDS));
+            let dry_run = spool.change(Change { is_dry_run: true, ..change.clone() }, now).await?;
+            let lines = dry_run.iter().map(|link| link.lines).sum();
+            let lines_per_second = LINES_PER_SECOND_MIN.max(lines / SPREAD_SECONDS);
+            pacer.throttle_backlog(lines, lines_per_second);
             self.is_throttled = true;
         }
 
         let result = spool.change(change, now).await;
         if let Err(ChangeError::NoRoom { lines }) = result {
+            // These lines were queued before the spool filled up.
             self.progress.metrics += lines;
         }
-        self.progress.metrics += result?.iter().map(|link| link.lines).sum::<u64>();
+        let affected_links = result?;
+        self.progress.metrics += affected_links.iter().map(|link| link.lines).sum::<u64>();
         tracing::info!(
             link = backlog,
             metrics = self.progress.metrics,

@@ -14,7 +14,7 @@ const UNCERTAINTY_MAX: Duration = Duration::from_secs(120);
 /// A lower bound that is further in the future means that the agent's clock was set back.
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(2);
 
-/// Asks an agent to replay what one of its backlogs has delivered in a time range.
+/// Requests that an agent replay what one of its backlogs has delivered in a time range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplayRequest {
     pub(super) id: u32,
@@ -30,13 +30,15 @@ pub(crate) struct ReplayRequest {
 impl ReplayRequest {
     /// The range and the time of the loss on the clock of the agent, which receives the request at `now`.
     pub(super) fn on_own_clock(&self, now: Wall) -> Option<(Period, Wall)> {
-        if !(now - UNCERTAINTY_MAX..=now + CLOCK_DRIFT_MAX).contains(&self.clock_ms) {
+        let plausible_times = now - UNCERTAINTY_MAX..=now + CLOCK_DRIFT_MAX;
+        if !plausible_times.contains(&self.clock_ms) {
             return None;
         }
 
         let first = self.clock_ms.min(now) - Duration::from_millis(self.first_ago_ms);
         let last = now - Duration::from_millis(self.last_ago_ms);
-        Some((Period { first, last }, now - Duration::from_millis(self.lost_ago_ms)))
+        let lost_at = now - Duration::from_millis(self.lost_ago_ms);
+        Some((Period { first, last }, lost_at))
     }
 }
 

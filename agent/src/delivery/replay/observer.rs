@@ -42,13 +42,18 @@ impl Replays {
         clock: &Clock,
         on_restart: impl Fn() + Send + Sync + 'static,
     ) -> Arc<RestartObserver> {
-        let servers =
-            database.and_then(Database::graphite).into_iter().flat_map(|graphite| &graphite.endpoints);
+        let servers = match database.and_then(Database::graphite) {
+            Some(graphite) => {
+                graphite.endpoints.iter().map(|server| (server.clone(), Notify::new())).collect()
+            }
+            None => Vec::new(),
+        };
+
         Arc::new(RestartObserver {
             replays: self.clone(),
             link: link.to_owned(),
             clock: clock.clone(),
-            servers: servers.map(|server| (server.clone(), Notify::new())).collect(),
+            servers,
             on_restart: Box::new(on_restart),
         })
     }
@@ -63,8 +68,9 @@ impl ServerObserver for RestartObserver {
         if event == ServerEvent::Refused && self.replays.is_repairing() {
             (self.on_restart)();
         }
+
         if event == ServerEvent::Disconnected
-            && let Some((_, disconnected)) = self.servers.iter().find(|(known, _)| known == server)
+            && let Some((_, disconnected)) = self.servers.iter().find(|(endpoint, _)| endpoint == server)
         {
             disconnected.notify_one();
         }
@@ -75,14 +81,16 @@ impl RestartObserver {
     /// Runs `link`, and probes its servers in the meantime.
     pub(crate) async fn probe_during<T>(&self, link: impl Future<Output = T>, network: &dyn Network) -> T {
         let probes = async {
-            join_all(
-                self.servers
-                    .iter()
-                    .map(|(server, disconnected)| self.keep_probing(server, disconnected, network)),
-            )
-            .await;
+            let probe_loops = self
+                .servers
+                .iter()
+                .map(|(server, disconnected)| self.keep_probing(server, disconnected, network));
+            join_all(probe_loops).await;
+
+            // This is reached only if the link has no Graphite servers.
             pending().await
         };
+
         tokio::select! {
             biased;
             result = link => result,
@@ -99,12 +107,14 @@ impl RestartObserver {
         loop {
             disconnected.notified().await;
 
-            let mut accepted = 0;
-            while accepted < PROBES && self.has_deliveries(server) {
+            let mut successful_probes = 0;
+            while successful_probes < PROBES && self.has_deliveries(server) {
                 let probe = timeout(UNREACHABLE_INTERVAL, network.dial(server.clone())).await;
-                match probe.map(|dialled| dialled.map(drop)) {
+
+                // Close the connection before sleeping.
+                match probe.map(|connection| connection.map(drop)) {
                     Ok(Ok(())) => {
-                        accepted += 1;
+                        successful_probes += 1;
                         sleep(PROBE_INTERVAL).await;
                     }
                     Ok(Err(error)) if error.is_refused() => self.on_event(server, ServerEvent::Refused),
@@ -118,10 +128,7 @@ impl RestartObserver {
     /// Whether a restart of `server` could have lost anything.
     fn has_deliveries(&self, server: &Endpoint) -> bool {
         let coordinator = self.replays.coordinator.lock();
-        coordinator
-            .state
-            .delivered_ms
-            .get(&self.link)
-            .is_some_and(|servers| servers.contains_key(&server.to_string()))
+        let Some(servers) = coordinator.state.delivered_ms.get(&self.link) else { return false };
+        servers.contains_key(&server.to_string())
     }
 }

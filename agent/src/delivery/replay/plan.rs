@@ -46,6 +46,7 @@ impl ReplayPlan {
             let link = GraphiteLink { window: graphite.replay_window, sources: sending_agents(mesh) };
             graphite_links.insert(consumer.name.clone(), link);
         }
+
         Self {
             mesh: mesh.name.clone(),
             node: consumer.name.clone(),
@@ -60,16 +61,18 @@ impl ReplayPlan {
             let Some(graphite) = link.upstream.database().and_then(|database| database.graphite()) else {
                 continue;
             };
-            for carried in link.queues.iter() {
-                let backlog = backlog_name(&link.name, &carried.queue, &mesh.queues[0].name);
+
+            for link_queue in link.queues.iter() {
+                let backlog = backlog_name(&link.name, &link_queue.queue, &mesh.queues[0].name);
                 let source = ReplaySource {
                     agent: agent.name.clone(),
                     backlog: backlog.clone(),
                     can_replay: link.hold.is_some(),
                 };
+
                 plan.manual_sources.push(source.clone());
-                plan.graphite_links
-                    .insert(backlog, GraphiteLink { window: graphite.replay_window, sources: vec![source] });
+                let graphite_link = GraphiteLink { window: graphite.replay_window, sources: vec![source] };
+                plan.graphite_links.insert(backlog, graphite_link);
             }
         }
 
@@ -81,6 +84,11 @@ impl ReplayPlan {
             plan.manual_sources.extend(sending_agents(mesh).into_iter().filter(|source| source.can_replay));
         }
         plan
+    }
+
+    /// Whether a backlog of `agent` is among the sources for `packetboat replay`.
+    pub(super) fn has_source(&self, agent: &str) -> bool {
+        self.manual_sources.iter().any(|source| source.agent == agent)
     }
 }
 

@@ -18,7 +18,7 @@ const FILE: &str = "restarts.json";
 /// After a crash, the saved delivery times are up to this much too early, which lengthens the replay.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// All times are on the writer's clock.
+/// What a writer knows about deliveries, restarts and replays. All times are on the writer's clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ReplayState {
@@ -189,25 +189,31 @@ impl ReplayState {
 
 /// The kernel's identifier for the current boot.
 pub(crate) fn boot_id() -> Option<String> {
-    Some(fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned())
+    let content = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(content.trim().to_owned())
 }
 
 impl Replays {
     /// Saves the state to `dir` until `stop`, and then records a clean stop.
     pub(crate) async fn keep_saving(self, dir: PathBuf, stop: CancellationToken) {
-        let mut saved = ReplayState::default();
+        let mut saved_state = ReplayState::default();
         let mut warnings = LogThrottle::default();
+
         loop {
             let state = ReplayState { has_stopped_cleanly: stop.is_cancelled(), ..self.state() };
-            if state != saved && !state.is_empty() {
+            if state != saved_state && !state.is_empty() {
                 match state.save(&dir).await {
-                    Ok(()) => saved = state.clone(),
-                    Err(error) if warnings.failed(Instant::now(), FILE).is_some() => tracing::warn!(
-                        dir = %dir.display(),
-                        %error,
-                        "cannot save {FILE}, so a crash of this node could cancel a replay"
-                    ),
-                    Err(_) => {}
+                    Ok(()) => saved_state = state.clone(),
+                    Err(error) => {
+                        let should_warn = warnings.failed(Instant::now(), FILE).is_some();
+                        if should_warn {
+                            tracing::warn!(
+                                dir = %dir.display(),
+                                %error,
+                                "cannot save {FILE}, so a crash of this node could cancel a replay"
+                            );
+                        }
+                    }
                 }
             }
 

@@ -21,6 +21,7 @@ impl Writer {
             graphite_links: [("c1".to_owned(), GraphiteLink { window, sources })].into(),
             ..ReplayPlan::default()
         };
+
         let mut writer = Self { coordinator: Coordinator { plan, ..Coordinator::default() }, now: START };
         writer.observe("a", &[Connected, Delivered]);
         writer
@@ -57,8 +58,10 @@ impl Writer {
 #[test]
 fn a_closed_connection_or_an_unused_server_is_no_evidence() {
     let mut writer = Writer::new(Some(WINDOW));
+
     writer.observe("a", &[Disconnected, Connected]);
     writer.observe("standby", &[Connected, Disconnected, Refused]);
+
     assert_eq!(writer.states(), []);
 }
 
@@ -70,7 +73,9 @@ fn a_crash_or_reboot_of_the_writer_is_evidence_but_a_clean_restart_is_not() {
         (true, Some("other".to_owned()), Some(RestartEvidence::WriterRebooted)),
     ] {
         let mut coordinator = Writer::new(Some(WINDOW)).coordinator;
+
         coordinator.restore(ReplayState { has_stopped_cleanly, ..coordinator.state.clone() }, boot_id, START);
+
         assert_eq!(coordinator.state.restarts.first().map(|restart| restart.evidence), evidence);
     }
 }
@@ -79,6 +84,7 @@ fn a_crash_or_reboot_of_the_writer_is_evidence_but_a_clean_restart_is_not() {
 async fn the_range_covers_the_last_deliveries_despite_a_hang_clock_skew_and_delays() {
     const SKEW: Duration = Duration::from_secs(7200);
     const DELAY: Duration = Duration::from_secs(20);
+
     let mut writer = Writer::new(Some(WINDOW));
     writer.wait(1800).await;
     let killed_at = writer.now;
@@ -88,6 +94,7 @@ async fn the_range_covers_the_last_deliveries_despite_a_hang_clock_skew_and_dela
 
     let request = writer.coordinator.requests_for("us", writer.now).remove(0);
     let (range, _) = request.on_own_clock(writer.now + DELAY - SKEW).unwrap();
+
     assert_eq!(range, Period { first: START - WINDOW - DELAY - SKEW, last: killed_at + DELAY - SKEW });
     assert_eq!(request.on_own_clock(writer.now + WINDOW - SKEW), None, "it has waited too long in the queue");
 }
@@ -111,6 +118,7 @@ async fn a_restart_is_replayed_only_once_the_whole_range_is_delivered() {
         });
         writer.hear(writer.now, progress);
         writer.wait(1).await;
+
         assert_eq!(writer.states(), [state]);
     }
 }
@@ -135,6 +143,7 @@ async fn nothing_is_requested_if_replays_are_off_or_too_late() {
     {
         let mut writer = Writer::new(window);
         writer.hear(START, Some(Vec::new()));
+
         writer.observe("a", &[Refused]);
         writer.wait(down_for).await;
         writer.observe("a", &[Connected]);
@@ -148,11 +157,11 @@ async fn nothing_is_requested_if_replays_are_off_or_too_late() {
 
 #[tokio::test(start_paused = true)]
 async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_unverified() {
-    let mut crashed = Writer::new(Some(WINDOW));
-    crashed.hear(START, Some(Vec::new()));
+    let mut crashed_writer = Writer::new(Some(WINDOW));
+    crashed_writer.hear(START, Some(Vec::new()));
 
     let mut writer = Writer::new(Some(WINDOW));
-    writer.coordinator.restore(crashed.coordinator.state, None, START);
+    writer.coordinator.restore(crashed_writer.coordinator.state, None, START);
     writer.wait(5).await;
 
     let id = writer.coordinator.state.replays[0].id;
@@ -165,5 +174,6 @@ async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_
     };
     writer.coordinator.on_report(&report, writer.now);
     writer.wait(1).await;
+
     assert_eq!(writer.states(), [RestartState::Unverified]);
 }

@@ -35,15 +35,23 @@ pub(crate) struct Clocks(Mutex<Known>);
 #[derive(Debug, Default)]
 struct Known {
     nodes: BTreeMap<Arc<str>, Measured>,
-    /// For each broker, the sender and arrival time of the last frame that was on time.
-    on_time: HashMap<String, (Arc<str>, Steady)>,
+    /// The last frame that was on time, by broker.
+    on_time: HashMap<String, OnTimeFrame>,
 }
 
+/// A frame that has passed through a broker without delay.
+#[derive(Debug)]
+struct OnTimeFrame {
+    sender: Arc<str>,
+    arrived_at: Steady,
+}
+
+/// The maximum offset of one node's clock from the steady clock, in the current and the previous period.
 #[derive(Debug)]
 struct Measured {
     period_began: Steady,
-    /// The maximum offset from the steady clock, in the current and the previous period.
-    ahead: [Offset; 2],
+    current_max: Offset,
+    previous_max: Offset,
 }
 
 /// The clock of another node in `/status.json`.
@@ -57,59 +65,84 @@ pub(crate) struct ClockShown {
 impl ClockShown {
     /// Whether the skew exceeds the threshold.
     pub(crate) fn differs(&self) -> bool {
-        self.ahead_ms.abs() > if self.ahead_ms.is_behind() { BEHIND_MAX } else { AHEAD_MAX }
+        let threshold = if self.ahead_ms.is_behind() { BEHIND_MAX } else { AHEAD_MAX };
+        self.ahead_ms.abs() > threshold
     }
 }
 
 impl Clocks {
     /// Records the timestamp of a frame received directly from `node`.
-    pub(crate) fn heard(&self, node: &str, clock: Wall, now: Reading) {
-        self.0.lock().note(node, clock, now);
+    pub(crate) fn heard(&self, node: &str, sent_at: Wall, now: Reading) {
+        self.0.lock().note(node, sent_at, now);
     }
 
     /// Records the timestamp of a frame from `node` received through `broker` in `lane`.
-    pub(crate) fn heard_through(&self, broker: &str, node: &Arc<str>, lane: Lane, clock: Wall, now: Reading) {
-        let mut known = self.0.lock();
-        let ahead = clock.ahead_of(now.wall);
-        let is_on_time = ahead.abs() <= AHEAD_MAX;
-        let is_prompt =
-            |(other, at): &(Arc<str>, Steady)| other != node && now.steady().since(*at) < ON_TIME_FOR;
-        // A broker may let fresh batches overtake the others.
-        if is_on_time
-            || !ahead.is_behind()
-            || (lane == Lane::Fresh && known.on_time.get(broker).is_some_and(is_prompt))
-        {
-            known.note(node, clock, now);
+    pub(crate) fn heard_through(
+        &self,
+        broker: &str,
+        node: &Arc<str>,
+        lane: Lane,
+        sent_at: Wall,
+        now: Reading,
+    ) {
+        let mut state = self.0.lock();
+        let offset = sent_at.ahead_of(now.wall);
+        let is_on_time = offset.abs() <= AHEAD_MAX;
+        let may_be_delayed = offset.is_behind() && !is_on_time;
+
+        // A broker may let fresh batches overtake the others, so a prompt broker rules out a delay only in that lane.
+        if !may_be_delayed || (lane == Lane::Fresh && state.is_broker_prompt(broker, node, now.steady())) {
+            state.note(node, sent_at, now);
         }
+
         if is_on_time {
-            known.on_time.insert(broker.to_owned(), (Arc::clone(node), now.steady()));
+            let frame = OnTimeFrame { sender: Arc::clone(node), arrived_at: now.steady() };
+            state.on_time.insert(broker.to_owned(), frame);
         }
     }
 
     /// The clocks that are known at `now`, by name.
     pub(crate) fn shown(&self, now: Reading) -> Vec<ClockShown> {
-        let mut known = self.0.lock();
-        known.nodes.retain(|_, it| now.steady().since(it.period_began) < KEPT);
-        let shown = |(node, it): (&Arc<str>, &Measured)| ClockShown {
-            node: node.to_string(),
-            ahead_ms: it.ahead[0].max(it.ahead[1]) - now.stepped,
-        };
-        known.nodes.iter().map(shown).collect()
+        let mut state = self.0.lock();
+        state.nodes.retain(|_, estimate| now.steady().since(estimate.period_began) < KEPT);
+
+        let mut views = Vec::new();
+        for (node, estimate) in &state.nodes {
+            let steady_offset = estimate.current_max.max(estimate.previous_max);
+            views.push(ClockShown { node: node.to_string(), ahead_ms: steady_offset - now.stepped });
+        }
+        views
     }
 }
 
 impl Known {
-    fn note(&mut self, node: &str, clock: Wall, now: Reading) {
-        let ahead = Offset(clock.ahead_of(now.wall).0 + now.stepped.0);
-        let now = now.steady();
-        let has_room = self.nodes.len() < NODES_MAX && node.len() <= NAME_BYTES_MAX;
-        match self.nodes.get_mut(node) {
-            Some(it) if now.since(it.period_began) < PERIOD => it.ahead[0] = it.ahead[0].max(ahead),
-            Some(it) => *it = Measured { period_began: now, ahead: [ahead, it.ahead[0]] },
-            None if has_room => {
-                self.nodes.insert(node.into(), Measured { period_began: now, ahead: [ahead; 2] });
+    /// Whether `broker` has recently delivered a frame on time, and that frame was not from `node`.
+    fn is_broker_prompt(&self, broker: &str, node: &Arc<str>, now: Steady) -> bool {
+        let Some(frame) = self.on_time.get(broker) else { return false };
+        frame.sender != *node && now.since(frame.arrived_at) < ON_TIME_FOR
+    }
+
+    fn note(&mut self, node: &str, sent_at: Wall, now: Reading) {
+        // An offset from the steady clock stays valid when this node's clock is stepped.
+        let offset = Offset(sent_at.ahead_of(now.wall).0 + now.stepped.0);
+        let steady_now = now.steady();
+
+        let Some(estimate) = self.nodes.get_mut(node) else {
+            let has_capacity = self.nodes.len() < NODES_MAX && node.len() <= NAME_BYTES_MAX;
+            if has_capacity {
+                let estimate =
+                    Measured { period_began: steady_now, current_max: offset, previous_max: offset };
+                self.nodes.insert(node.into(), estimate);
             }
-            None => {}
+            return;
+        };
+
+        if steady_now.since(estimate.period_began) < PERIOD {
+            estimate.current_max = estimate.current_max.max(offset);
+        } else {
+            estimate.period_began = steady_now;
+            estimate.previous_max = estimate.current_max;
+            estimate.current_max = offset;
         }
     }
 }
@@ -126,7 +159,12 @@ mod tests {
     }
 
     fn differing(clocks: &Clocks, now: Reading) -> Vec<(String, i64)> {
-        clocks.shown(now).into_iter().filter(ClockShown::differs).map(|it| (it.node, it.ahead_ms.0)).collect()
+        clocks
+            .shown(now)
+            .into_iter()
+            .filter(ClockShown::differs)
+            .map(|view| (view.node, view.ahead_ms.0))
+            .collect()
     }
 
     #[test]
@@ -135,7 +173,10 @@ mod tests {
             let clocks = Clocks::default();
             clocks.heard("us", Wall(at(0).wall.0 + ahead_ms), at(0));
             assert_eq!(differing(&clocks, at(0)), [("us".to_owned(), ahead_ms)]);
-            (1..=2).for_each(|minute| clocks.heard("us", at(minute).wall, at(minute)));
+
+            for minute in 1..=2 {
+                clocks.heard("us", at(minute).wall, at(minute));
+            }
             assert_eq!(differing(&clocks, at(2)), []);
         }
     }
@@ -144,6 +185,7 @@ mod tests {
     fn a_step_of_this_clock_counts_at_once() {
         let clocks = Clocks::default();
         clocks.heard("us", Wall(at(0).wall.0 + HOURS_MS), at(0));
+
         assert_eq!(differing(&clocks, Reading { stepped: Offset(HOURS_MS), ..at(120) }), []);
     }
 
@@ -152,29 +194,36 @@ mod tests {
         let clocks = Clocks::default();
         clocks.heard("us", at(0).wall, at(0));
         clocks.heard("us", at(1).wall, at(9));
+
         assert_eq!(differing(&clocks, at(9)), []);
     }
 
     #[test]
     fn a_broker_with_a_backlog_shows_no_clock_skew() {
         let clocks = Clocks::default();
-        let through = |node: &str, lane, sent, came| {
-            clocks.heard_through("mq", &node.into(), lane, at(sent).wall, at(came));
+        let receive = |node: &str, lane, send_minute, arrival_minute| {
+            clocks.heard_through("mq", &node.into(), lane, at(send_minute).wall, at(arrival_minute));
         };
-        through("us", Lane::Fresh, 0, 0);
-        through("asia", Lane::Fresh, 1, 120);
-        through("us", Lane::Fresh, 2, 120);
-        through("us", Lane::Fresh, 121, 121);
-        through("asia", Lane::Backlog, 3, 121);
+
+        receive("us", Lane::Fresh, 0, 0);
+        receive("asia", Lane::Fresh, 1, 120);
+        receive("us", Lane::Fresh, 2, 120);
+        receive("us", Lane::Fresh, 121, 121);
+        receive("asia", Lane::Backlog, 3, 121);
         assert_eq!(differing(&clocks, at(121)), []);
-        through("asia", Lane::Fresh, 2, 122);
+
+        receive("asia", Lane::Fresh, 2, 122);
         assert_eq!(differing(&clocks, at(122)), [("asia".to_owned(), -HOURS_MS)]);
     }
 
     #[test]
     fn the_memory_is_bounded() {
         let clocks = Clocks::default();
-        (0..2 * NODES_MAX).for_each(|node| clocks.heard(&node.to_string(), Wall(0), at(0)));
-        assert_eq!((clocks.shown(at(0)).len(), clocks.shown(at(10)).len()), (NODES_MAX, 0));
+        for node in 0..2 * NODES_MAX {
+            clocks.heard(&node.to_string(), Wall(0), at(0));
+        }
+
+        assert_eq!(clocks.shown(at(0)).len(), NODES_MAX);
+        assert_eq!(clocks.shown(at(10)).len(), 0);
     }
 }

@@ -2,7 +2,7 @@
 //! this node. At a database, the watermark is reported as "complete until".
 //!
 //! ```text
-//! feed watermarks --> arrived, by queue --> capped by unsent batches --> passed, by backlog --> next hops
+//! feed watermarks --> input, by queue --> capped by unsent batches --> outgoing, by backlog --> next hops
 //!                                                                                          '--> complete until
 //! ```
 //!
@@ -49,23 +49,27 @@ use topology::model::{Feed, Member};
 
 use crate::delivery::replay::message::ReplayProgress;
 use duplicate_agents::AgentProcesses;
-use feed::FeedState;
-pub(crate) use feed::{Overdue, Proof};
+pub(crate) use feed::{FeedKey, Overdue, Proof};
+use feed::{FeedState, OverdueDetector};
 pub(crate) use gaps::Gap;
 use gaps::Gaps;
 use in_progress::InProgress;
 pub(crate) use message::Times;
 use message::{Claim, Watermark, advance};
-use progress::Progress;
 pub(crate) use progress::{BEHIND_AFTER, STALLED_AFTER, SiteState, WrittenMessage};
+use progress::{Progress, SiteKey};
 pub(crate) use reader_spools::ReaderSpool;
 use reader_spools::ReaderSpools;
+use readers::MessageTotals;
+pub(crate) use readers::RecordLookup;
 pub(crate) use report::CompleteShown;
 use routes::Routes;
 pub(crate) use unverified::{Unverified, UnverifiedReason};
 
 /// In a healthy mesh, the watermark lags by less than this.
 pub(crate) const LATE_AFTER: Duration = Duration::from_secs(90);
+/// A feed whose watermarks are this old has missed several updates, and can make this node's watermark late.
+const FEED_LAG_THRESHOLD: Duration = Duration::from_secs(LATE_AFTER.as_secs() / 2);
 /// The file in the spool directory that contains the [`Saved`] state.
 pub(crate) const FILE: &str = "marks.json";
 /// Maximum number of send sequence ranges kept for the current runs, across all feeds. A run is one start of a link.
@@ -98,6 +102,13 @@ pub(crate) struct Plan {
     pub(crate) written_by_one_group: BTreeSet<(String, String)>,
 }
 
+impl Plan {
+    /// Whether metrics leave this node through `backlog`.
+    pub(crate) fn has_outlet(&self, backlog: &str) -> bool {
+        self.outlets.iter().any(|outlet| outlet.backlog == backlog)
+    }
+}
+
 /// A route by which metrics leave this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Outlet {
@@ -107,6 +118,7 @@ pub(crate) struct Outlet {
     pub(crate) leads_to: FarEnd,
 }
 
+/// Where an outlet sends its metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FarEnd {
     /// An agent or a consumer that receives the batches directly.
@@ -154,13 +166,16 @@ pub(crate) struct Saved {
 impl Saved {
     /// The unverified ranges, newest first.
     pub(crate) fn unverified(&self) -> Vec<Unverified> {
-        Unverified::merged(
-            self.feeds
-                .iter()
-                .flat_map(|(sender, all)| all.values().flat_map(|it| it.gaps.ranges(sender)))
-                .chain(self.rerouted.clone())
-                .chain(self.reader_spools.unverified.clone()),
-        )
+        let mut ranges = Vec::new();
+        for (sender, checkpoints) in &self.feeds {
+            for checkpoint in checkpoints.values() {
+                ranges.extend(checkpoint.gaps.ranges(sender));
+            }
+        }
+        ranges.extend(self.rerouted.clone());
+        ranges.extend_from_slice(&self.reader_spools.unverified);
+
+        Unverified::merged(ranges.into_iter())
     }
 }
 
@@ -171,58 +186,75 @@ pub(crate) struct WatermarkTracker(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     plan: Arc<Plan>,
-    /// By sender and backlog.
-    feeds: BTreeMap<(String, String), FeedState>,
+    feeds: BTreeMap<FeedKey, FeedState>,
     /// The origins of all feeds.
     origins: BTreeSet<String>,
     /// When each site was last in `origins`.
     planned_at: Times,
     /// The outgoing watermarks, by backlog.
     passed: HashMap<String, Times>,
+    /// Publishes the outgoing watermarks to the connections of each backlog.
     watermarks: HashMap<String, watch::Sender<Watermarks>>,
-    /// The competing consumers that could not be queried in the last update, each with its error.
-    unasked: HashMap<String, String>,
-    /// Notified when a competing consumer is shutting down, and once its records have been fetched.
-    departure: Arc<Notify>,
-    fetched: watch::Sender<()>,
-    in_progress: InProgress,
-    /// [`Saved::in_progress`] of each competing consumer.
-    in_progress_elsewhere: HashMap<String, Option<NumberSet>>,
-    /// The number of messages and lines from each sender.
-    sizes: HashMap<String, (u64, u64)>,
-    routes: Routes,
-    /// This node's own unverified ranges.
-    rerouted: Option<Unverified>,
+
+    /// When this process sent its first watermark.
+    started_at: Option<Wall>,
+    spool_created: Option<Wall>,
+    has_backlog: bool,
+    /// The replay progress for the next watermark, by backlog.
+    replays: HashMap<String, Vec<ReplayProgress>>,
+
+    /// The evicted metrics for which the spool no longer expects an acknowledgement.
     unacknowledged: Vec<Unverified>,
     /// The evicted metrics that may still be acknowledged. They hold back the watermark, so the next hops need not know.
     evicted: Vec<Unverified>,
+
+    in_progress: InProgress,
     reader_spools: ReaderSpools,
     agent_processes: AgentProcesses,
-    /// When this process sent its first watermark.
-    started_at: Option<Wall>,
-    has_backlog: bool,
-    /// The progress for the next watermark, by backlog.
-    replays: HashMap<String, Vec<ReplayProgress>>,
     gaps: Gaps,
     progress: Progress,
-    spool_created: Option<Wall>,
+
+    /// The competing consumers that could not be queried in the last update, each with its error.
+    unasked: HashMap<String, String>,
+    /// [`Saved::in_progress`] of each competing consumer.
+    in_progress_elsewhere: HashMap<String, Option<NumberSet>>,
+    /// Notified when a competing consumer is shutting down.
+    departure: Arc<Notify>,
+    /// Notified once the records of that consumer have been fetched.
+    fetched: watch::Sender<()>,
+
+    overdue_detectors: BTreeMap<FeedKey, OverdueDetector>,
+    /// By sender.
+    sizes: HashMap<String, MessageTotals>,
+
+    routes: Routes,
+    /// The range that this node could not verify when it last stopped using a broker.
+    rerouted: Option<Unverified>,
 }
 
 impl WatermarkTracker {
     /// Switches to `plan`. Feeds and outlets that remain keep their watermarks.
     pub(crate) fn follow(&self, plan: Arc<Plan>) {
         let state = &mut *self.0.lock();
-        let mut earlier = std::mem::take(&mut state.feeds);
-        let ranges_max = RANGES_MIN.max(RANGES_MAX / plan.feeds.len().max(1));
+
+        let mut previous_feeds = std::mem::take(&mut state.feeds);
+        let max_ranges = RANGES_MIN.max(RANGES_MAX / plan.feeds.len().max(1));
         for feed in &plan.feeds {
-            let key = (feed.sender.clone(), feed.backlog.clone());
-            let proof = earlier.remove(&key).map(|it| it.into_proof(feed)).unwrap_or_default();
-            state.feeds.insert(key, FeedState::new(feed.clone(), proof, ranges_max));
+            let key = FeedKey::new(&feed.sender, &feed.backlog);
+            let checkpoint = match previous_feeds.remove(&key) {
+                Some(previous_feed) => previous_feed.into_proof(feed),
+                None => Proof::default(),
+            };
+            state.feeds.insert(key, FeedState::new(feed.clone(), checkpoint, max_ranges));
         }
         state.origins = plan.feeds.iter().flat_map(|feed| feed.origins.iter().cloned()).collect();
-        let stays = |backlog: &String| plan.outlets.iter().any(|outlet| outlet.backlog == *backlog);
-        state.passed.retain(|backlog, _| stays(backlog));
-        state.watermarks.retain(|backlog, watermarks| stays(backlog) || watermarks.receiver_count() > 0);
+
+        state.passed.retain(|backlog, _| plan.has_outlet(backlog));
+        state
+            .watermarks
+            .retain(|backlog, publisher| plan.has_outlet(backlog) || publisher.receiver_count() > 0);
+
+        state.overdue_detectors.clear();
         state.routes.follow(&plan.outlets);
         state.plan = plan;
     }
@@ -233,44 +265,58 @@ impl WatermarkTracker {
 
     /// Returns the stream of watermarks that the connections of `backlog` send.
     pub(crate) fn watermarks_of(&self, backlog: &str) -> WatermarkFeed {
-        WatermarkFeed::of(self.0.lock().watermarks.entry(backlog.to_owned()).or_default())
+        let mut state = self.0.lock();
+        let publisher = state.watermarks.entry(backlog.to_owned()).or_default();
+        WatermarkFeed::of(publisher)
     }
 
-    /// Processes a `watermark` received directly from the agent `from`, or through a broker if `from` is `None`.
+    /// Processes a watermark received directly from the agent `peer`, or through a broker if `peer` is `None`.
     /// Ignores watermarks that belong to no feed.
-    pub(crate) fn heard(&self, from: Option<&str>, watermark: &[u8], now: Wall) {
-        let Some(mut watermark) = Watermark::read(watermark) else { return };
+    pub(crate) fn heard(&self, peer: Option<&str>, json: &[u8], now: Wall) {
+        let Some(mut watermark) = Watermark::read(json) else { return };
         let state = &mut *self.0.lock();
         watermark.claim.times.retain(|origin, _| state.plan.sites.contains(origin));
-        let Some(feed) = state.feeds.get_mut(&(watermark.sender.clone(), watermark.backlog.clone())) else {
-            return;
+
+        let key = FeedKey::new(&watermark.sender, &watermark.backlog);
+        let Some(feed) = state.feeds.get_mut(&key) else { return };
+
+        // I24: a watermark is trusted only if it took the path that the topology declares.
+        let took_declared_path = match feed.feed.broker {
+            Some(_) => peer.is_none(),
+            None => peer == Some(watermark.sender.as_str()),
         };
-        let expected = feed.feed.broker.is_none().then_some(&*watermark.sender);
-        if watermark.mesh == state.plan.mesh && from == expected {
-            if let Some(started_at) = watermark.started_ms {
-                state.agent_processes.record(&watermark.sender, started_at, watermark.told_ms, now);
-            }
-            feed.heard(watermark, now);
+        if watermark.mesh != state.plan.mesh || !took_declared_path {
+            return;
         }
+
+        if let Some(started_at) = watermark.started_ms {
+            state.agent_processes.record(&watermark.sender, started_at, watermark.told_ms, now);
+        }
+        feed.heard(watermark, now);
     }
 
-    /// Records that a broker has delivered a `watermark`. Returns the sending agent, if it belongs to this mesh.
-    pub(crate) fn received_watermark(&self, watermark: &[u8], now: Wall) -> Option<String> {
-        let watermark = Watermark::read(watermark).filter(|watermark| watermark.mesh == self.plan().mesh)?;
+    /// Records that a broker has delivered a watermark. Returns the sending agent, if it belongs to this mesh.
+    pub(crate) fn received_watermark(&self, json: &[u8], now: Wall) -> Option<String> {
+        let watermark = Watermark::read(json)?;
+        if watermark.mesh != self.plan().mesh {
+            return None;
+        }
+
         self.0.lock().progress.watermark_arrived(&watermark, now);
         Some(watermark.sender)
     }
 
-    /// Records the arrival of a batch with this `label`.
-    pub(crate) fn received(&self, label: &Label, now: Wall) {
-        self.0.lock().progress.arrived(label.site(), now);
+    /// Records the arrival of a batch from `origin`.
+    pub(crate) fn received(&self, origin: &Label, now: Wall) {
+        self.0.lock().progress.arrived(origin.site(), now);
     }
 
-    /// Records that this consumer has written a broker `message` with this `label`.
-    pub(crate) fn written(&self, label: &Label, message: WrittenMessage, now: Wall) {
-        let State { plan, unasked, progress, .. } = &mut *self.0.lock();
-        let consumers = 1 + plan.competitors.len().saturating_sub(unasked.len());
-        progress.written(label.site(), message, consumers as u64, now);
+    /// Records that this consumer has written a broker `message` from `origin`.
+    pub(crate) fn written(&self, origin: &Label, message: WrittenMessage, now: Wall) {
+        let mut state = self.0.lock();
+        let reachable_competitors = state.plan.competitors.len().saturating_sub(state.unasked.len());
+        let consumers = 1 + reachable_competitors as u64;
+        state.progress.written(origin.site(), message, consumers, now);
     }
 
     /// Records progress in a replay from this node's spool. The replay holds back the watermarks, but is not a stall.
@@ -283,8 +329,8 @@ impl WatermarkTracker {
         self.0.lock().spool_created
     }
 
-    pub(crate) fn set_spool_created(&self, created: Option<Wall>) {
-        self.0.lock().spool_created = created;
+    pub(crate) fn set_spool_created(&self, created_at: Option<Wall>) {
+        self.0.lock().spool_created = created_at;
     }
 
     /// Whether metrics from `origin` are routed to this node. The spool records sequence numbers only for these
@@ -293,85 +339,130 @@ impl WatermarkTracker {
         self.0.lock().origins.contains(origin)
     }
 
-    /// Merges state from a competing consumer, or from this node's own state file.
-    pub(crate) fn learn(&self, known: Saved, now: Wall) {
+    /// Merges a `snapshot` from a competing consumer, or from this node's own state file.
+    pub(crate) fn learn(&self, snapshot: Saved, now: Wall) {
         let state = &mut *self.0.lock();
-        if known.mesh != state.plan.mesh {
+        if snapshot.mesh != state.plan.mesh {
             return;
         }
-        let is_own = known.name == state.plan.node;
-        state.progress.backlog_written_at = state.progress.backlog_written_at.max(known.backlog_written_ms);
-        for (sender, backlogs) in known.feeds {
-            for (backlog, mut proof) in backlogs {
-                proof.keep_to(&state.plan.sites);
-                let feed = state.feeds.get_mut(&(sender.clone(), backlog));
-                if let Some(feed) = feed.filter(|it| is_own || it.feed.competitors.contains(&known.name)) {
-                    feed.learn(proof, now);
+
+        if let Some(written_at) = snapshot.backlog_written_ms {
+            state.progress.merge_backlog_written_at(written_at);
+        }
+
+        let is_own = snapshot.name == state.plan.node;
+        for (sender, checkpoints) in snapshot.feeds {
+            for (backlog, mut checkpoint) in checkpoints {
+                let Some(feed) = state.feeds.get_mut(&FeedKey::new(&sender, &backlog)) else { continue };
+                if is_own || feed.feed.competitors.contains(&snapshot.name) {
+                    checkpoint.keep_to(&state.plan.sites);
+                    feed.learn(checkpoint, now);
                 }
             }
         }
+
         if is_own {
-            state.gaps = Gaps::of(known.gaps);
-            state.planned_at = known.planned_ms;
-            state.reader_spools = known.reader_spools;
-            (state.routes, state.rerouted) = (known.routes, known.rerouted);
+            state.gaps = Gaps::of(snapshot.gaps);
+            state.planned_at = snapshot.planned_ms;
+            state.reader_spools = snapshot.reader_spools;
+            state.rerouted = snapshot.rerouted;
+            state.routes = snapshot.routes;
             state.routes.follow(&state.plan.outlets);
         } else {
-            state.in_progress_elsewhere.insert(known.name, known.in_progress);
+            state.in_progress_elsewhere.insert(snapshot.name, snapshot.in_progress);
         }
     }
 
-    /// Restores the `saved` state at startup. Records are missing if this node has lost its directory, or if a competing
-    /// consumer was removed.
-    pub(crate) fn restore(&self, saved: Saved, now: Wall) {
+    /// Restores this node's own `snapshot` at startup.
+    pub(crate) fn restore(&self, snapshot: Saved, now: Wall) {
+        self.check_for_unavailable_records(&snapshot, now);
+        self.set_spool_created(snapshot.spool_created_ms);
+        self.learn(snapshot, now);
+    }
+
+    /// Marks the records from before this start as unavailable if this node has lost its directory, or if a competing
+    /// consumer was removed since the `snapshot`.
+    fn check_for_unavailable_records(&self, snapshot: &Saved, now: Wall) {
         let plan = self.plan();
-        let is_removed = |name: &String| plan.competitors.iter().all(|it| it.name != *name);
-        if saved.feeds.is_empty() || saved.competitors.iter().any(is_removed) {
-            let feeds = &mut self.0.lock().feeds;
-            feeds
-                .values_mut()
-                .filter(|it| it.feed.broker.is_some())
-                .for_each(|feed| feed.note_unrecorded(Some(now)));
+        let is_removed = |name: &String| plan.competitors.iter().all(|competitor| competitor.name != *name);
+        let may_lack_records = snapshot.feeds.is_empty() || snapshot.competitors.iter().any(is_removed);
+        if !may_lack_records {
+            return;
         }
-        self.set_spool_created(saved.spool_created_ms);
-        self.learn(saved, now);
+
+        for feed in self.0.lock().feeds.values_mut() {
+            if feed.feed.broker.is_some() {
+                feed.note_unrecorded(now);
+            }
+        }
     }
 
     /// Returns the input watermark per origin: the time before which all its metrics for `queue` have reached the
     /// spool.
     pub(crate) fn arrived(&self, queue: &str, now: Wall) -> Times {
         let state = self.0.lock();
-        let Plan { node, is_origin, commit_time, .. } = &*state.plan;
-        let mut times = BTreeMap::from_iter(is_origin.then_some((node, Some(now - *commit_time))));
-        for feed in state.feeds.values().filter(|it| it.feed.queue == queue) {
+
+        let mut watermarks = Times::new();
+        if state.plan.is_origin {
+            // More recent lines may still be waiting for their commit.
+            watermarks.insert(state.plan.node.clone(), now - state.plan.commit_time);
+        }
+
+        let mut unknown_origins = BTreeSet::new();
+        for feed in state.feeds.values().filter(|feed| feed.feed.queue == queue) {
             for origin in feed.origins() {
-                let told = feed.time_of(origin);
-                times.entry(origin).and_modify(|time| *time = told.min(*time)).or_insert(told);
+                let Some(feed_watermark) = feed.time_of(origin) else {
+                    unknown_origins.insert(origin);
+                    continue;
+                };
+                let minimum = watermarks.entry(origin.clone()).or_insert(feed_watermark);
+                *minimum = feed_watermark.min(*minimum);
             }
         }
-        times.into_iter().filter_map(|(origin, time)| Some((origin.clone(), time?))).collect()
+
+        // A feed that has reported no watermark may still deliver metrics of any age.
+        watermarks.retain(|origin, _| !unknown_origins.contains(origin));
+        watermarks
     }
 
-    /// Caps the input watermarks in `times` at the oldest metrics that are still `waiting`.
-    pub(crate) fn hold_back(&self, times: &mut Times, waiting: &Waiting, now: Wall) {
-        let State { plan, origins, planned_at, .. } = &*self.0.lock();
+    /// Caps the input `watermarks` at the oldest metrics that are still in the `backlog`.
+    pub(crate) fn hold_back(&self, watermarks: &mut Times, backlog: &Waiting, now: Wall) {
+        let state = self.0.lock();
+
         // A site that has been rerouted may still have batches here, or lines in ring batches.
-        let may_be_in_ring = planned_at
-            .iter()
-            .filter(|(_, at)| waiting.of_any_site.is_some_and(|it| it.first < **at + LATE_AFTER));
-        let sites = waiting.by_site.keys().chain(may_be_in_ring.map(|(site, _)| site));
-        for site in sites.filter(|site| !origins.contains(*site) && plan.sites.contains(*site)) {
-            times.entry(site.clone()).or_insert(now);
+        let mut sites_with_backlog: Vec<_> = backlog.by_site.keys().collect();
+        if let Some(mixed_batches) = backlog.of_any_site {
+            for (site, &planned_at) in &state.planned_at {
+                if mixed_batches.first < planned_at + LATE_AFTER {
+                    sites_with_backlog.push(site);
+                }
+            }
         }
-        times.retain(|origin, time| {
-            let own =
-                if *origin == plan.node { waiting.of_any_site } else { waiting.by_site.get(origin).copied() };
-            let all = waiting.by_site.get(origin).into_iter().chain(&waiting.of_any_site);
-            let oldest = all.map(|period| period.first).min();
-            *time = oldest.unwrap_or(Wall::MAX).min(*time);
-            // A batch with a future accept time has an unknown age, so the watermark is unknown too. Minor clock skew
-            // is tolerated.
-            own.map(|period| period.last).max(oldest) < Some(now + LATE_AFTER)
+        for site in sites_with_backlog {
+            let is_former_origin = !state.origins.contains(site) && state.plan.sites.contains(site);
+            if is_former_origin {
+                watermarks.entry(site.clone()).or_insert(now);
+            }
+        }
+
+        for (origin, watermark) in watermarks.iter_mut() {
+            if let Some(oldest) = oldest_accept_time(backlog, origin) {
+                *watermark = oldest.min(*watermark);
+            }
+        }
+
+        // A batch with a future accept time has an unknown age, so the watermark is unknown too. Minor clock skew is
+        // tolerated.
+        let skew_limit = now + LATE_AFTER;
+        watermarks.retain(|origin, _| {
+            let origin_batches = if *origin == state.plan.node {
+                backlog.of_any_site
+            } else {
+                backlog.by_site.get(origin).copied()
+            };
+            let has_future_batch = origin_batches.is_some_and(|accepted_at| accepted_at.last >= skew_limit)
+                || oldest_accept_time(backlog, origin).is_some_and(|oldest| oldest >= skew_limit);
+            !has_future_batch
         });
     }
 
@@ -385,17 +476,17 @@ impl WatermarkTracker {
         self.0.lock().routes.forget_queues(outlet);
     }
 
-    /// Records the metrics that this node's spool has evicted without an acknowledgement: those that it has given up,
-    /// newest first, and those that it still `awaits`.
+    /// Records the metrics that this node's spool has evicted without an acknowledgement: those that it has given up on,
+    /// newest first, and those whose acknowledgement it still awaits.
     pub(crate) fn set_unacknowledged(
         &self,
-        given_up: Vec<UnverifiedMetrics>,
-        awaits: Vec<UnverifiedMetrics>,
+        abandoned_metrics: Vec<UnverifiedMetrics>,
+        awaited_metrics: Vec<UnverifiedMetrics>,
     ) {
         let state = &mut *self.0.lock();
-        let range = |metrics| Unverified::of_spool(&state.plan.node, metrics);
-        state.unacknowledged = given_up.into_iter().map(range).collect();
-        state.evicted = awaits.into_iter().map(range).collect();
+        let to_range = |metrics| Unverified::of_spool(&state.plan.node, metrics);
+        state.unacknowledged = abandoned_metrics.into_iter().map(to_range).collect();
+        state.evicted = awaited_metrics.into_iter().map(to_range).collect();
     }
 
     /// The names under which several agents are sending to this node.
@@ -408,60 +499,38 @@ impl WatermarkTracker {
         self.0.lock().replays.insert(backlog.to_owned(), progress);
     }
 
-    /// Advances the watermarks of `outlet` to `times` and publishes them to its next hop. `issued` contains the messages
-    /// in [`Self::queues_to_verify`], and the lines that the outlet has delivered.
+    /// Advances the outgoing watermarks of `outlet` to `watermarks` and publishes them to its next hop. `sent_messages`
+    /// contains the messages in [`Self::queues_to_verify`], and the number of lines that the outlet has delivered.
     pub(crate) fn pass(
         &self,
         outlet: &Outlet,
-        times: Times,
-        mut issued: Option<(NumberSet, u64)>,
+        watermarks: Times,
+        sent_messages: Option<(NumberSet, u64)>,
         now: Wall,
     ) {
-        let State {
-            plan,
-            origins,
-            passed,
-            watermarks,
-            spool_created,
-            routes,
-            rerouted,
-            unacknowledged,
-            started_at,
-            replays,
-            ..
-        } = &mut *self.0.lock();
-        // Only the readers of a broker have records of its messages.
-        if let Some((send_seqs, _)) = issued.take_if(|_| !matches!(outlet.leads_to, FarEnd::Broker { .. })) {
-            routes.forget_queues(outlet);
-            if !send_seqs.is_empty() {
-                *rerouted = Some(Unverified::new(
-                    &plan.node,
-                    UnverifiedReason::Rerouted,
-                    Period { first: Wall::EPOCH, last: now },
-                    now,
-                ));
+        let state = &mut *self.0.lock();
+
+        let mut claim = Claim::default();
+        if let Some((send_seqs, lines)) = sent_messages {
+            if matches!(outlet.leads_to, FarEnd::Broker { .. }) {
+                claim.send_seqs = send_seqs;
+                claim.lines = Some(lines);
+            } else {
+                state.abandon_inherited_queues(outlet, &send_seqs, now);
             }
         }
-        let passed = passed.entry(outlet.backlog.clone()).or_default();
-        passed.retain(|origin, _| {
-            *origin == plan.node || origins.contains(origin) || times.contains_key(origin)
+
+        // A former origin stays only while it still has a watermark here.
+        let outgoing = state.passed.entry(outlet.backlog.clone()).or_default();
+        outgoing.retain(|origin, _| {
+            *origin == state.plan.node || state.origins.contains(origin) || watermarks.contains_key(origin)
         });
-        advance(passed, times, now);
+        advance(outgoing, watermarks, now);
+
+        // The path ends at a database, where the watermarks are only reported.
         if !matches!(outlet.leads_to, FarEnd::Database(_)) {
-            let (send_seqs, lines) = issued.unzip();
-            let unverified = unacknowledged.iter().chain(&*rerouted).max_by_key(|it| it.detected_ms);
-            let watermark = Watermark {
-                mesh: plan.mesh.clone(),
-                sender: plan.node.clone(),
-                backlog: outlet.backlog.clone(),
-                told_ms: now,
-                started_ms: Some(*started_at.get_or_insert(now)),
-                spool_created_ms: *spool_created,
-                unverified: unverified.cloned(),
-                replays: replays.remove(&outlet.backlog),
-                claim: Claim { times: passed.clone(), send_seqs: send_seqs.unwrap_or_default(), lines },
-            };
-            watermarks.entry(outlet.backlog.clone()).or_default().send_replace(watermark.write());
+            claim.times = outgoing.clone();
+            state.publish_watermark(&outlet.backlog, claim, now);
         }
     }
 
@@ -472,14 +541,20 @@ impl WatermarkTracker {
 
     /// Completes an update: records the current origins, their progress, and any gaps that opened or were filled.
     pub(crate) fn finish_update(&self, now: Wall) {
-        let complete = self.shown(now);
-        let State { plan, origins, planned_at, gaps, progress, reader_spools, .. } = &mut *self.0.lock();
-        gaps.note(&complete, now);
-        reader_spools.forget_removed(&plan.sites, now);
+        let views = self.shown(now);
+        let state = &mut *self.0.lock();
+        state.gaps.note(&views, now);
+        state.reader_spools.forget_removed(&state.plan.sites, now);
 
-        progress.finish_update(complete.into_iter().map(|it| ((it.origin, it.database), it.until_ms)), now);
-        planned_at.retain(|site, _| plan.sites.contains(site));
-        planned_at.extend(origins.iter().map(|origin| (origin.clone(), now)));
+        let site_watermarks = views
+            .into_iter()
+            .map(|view| (SiteKey { origin: view.origin, database: view.database }, view.until_ms));
+        state.progress.finish_update(site_watermarks, now);
+
+        state.planned_at.retain(|site, _| state.plan.sites.contains(site));
+        for origin in &state.origins {
+            state.planned_at.insert(origin.clone(), now);
+        }
     }
 
     /// Returns the gaps, newest first.
@@ -489,36 +564,99 @@ impl WatermarkTracker {
 
     /// The unverified ranges, newest first.
     pub(crate) fn unverified(&self) -> Vec<Unverified> {
-        let State { feeds, rerouted, unacknowledged, evicted, reader_spools, .. } = &*self.0.lock();
-        let of_feeds = feeds.iter().flat_map(|((sender, _), feed)| feed.proof().gaps.ranges(sender));
-        let own = unacknowledged.iter().chain(evicted).chain(rerouted).chain(&reader_spools.unverified);
-        Unverified::merged(of_feeds.chain(own.cloned()))
+        let state = self.0.lock();
+
+        let mut ranges = Vec::new();
+        for (key, feed) in &state.feeds {
+            ranges.extend(feed.proof.gaps.ranges(&key.sender));
+        }
+        ranges.extend_from_slice(&state.unacknowledged);
+        ranges.extend_from_slice(&state.evicted);
+        ranges.extend(state.rerouted.clone());
+        ranges.extend_from_slice(&state.reader_spools.unverified);
+
+        Unverified::merged(ranges.into_iter())
     }
 
     /// Returns the state to persist across restarts.
     pub(crate) fn for_file(&self) -> Saved {
-        let proofs = self.proofs(|feed| Some(feed.lasting(RANGES_MIN)));
+        let snapshot = self.proofs(|feed| Some(feed.lasting(RANGES_MIN)));
+
         let state = self.0.lock();
         Saved {
             planned_ms: state.planned_at.clone(),
             spool_created_ms: state.spool_created,
             gaps: state.gaps.all(),
-            competitors: state.plan.competitors.iter().map(|it| it.name.clone()).collect(),
+            competitors: state.plan.competitors.iter().map(|competitor| competitor.name.clone()).collect(),
             routes: state.routes.clone(),
             rerouted: state.rerouted.clone(),
             reader_spools: state.reader_spools.clone(),
-            ..proofs
+            ..snapshot
         }
     }
 
-    fn proofs(&self, of: impl Fn(&FeedState) -> Option<Proof>) -> Saved {
+    /// Returns a snapshot of the feeds for which `to_checkpoint` returns a checkpoint.
+    fn proofs(&self, to_checkpoint: impl Fn(&FeedState) -> Option<Proof>) -> Saved {
         let state = self.0.lock();
-        let mut saved =
+        let mut snapshot =
             Saved { mesh: state.plan.mesh.clone(), name: state.plan.node.clone(), ..Saved::default() };
-        for ((sender, backlog), proof) in state.feeds.iter().filter_map(|(key, feed)| Some((key, of(feed)?)))
-        {
-            saved.feeds.entry(sender.clone()).or_default().insert(backlog.clone(), proof);
+
+        for (key, feed) in &state.feeds {
+            if let Some(checkpoint) = to_checkpoint(feed) {
+                let checkpoints = snapshot.feeds.entry(key.sender.clone()).or_default();
+                checkpoints.insert(key.backlog.clone(), checkpoint);
+            }
         }
-        saved
+        snapshot
+    }
+}
+
+impl State {
+    /// Hands a watermark with this `claim` to the connections of `backlog`.
+    fn publish_watermark(&mut self, backlog: &str, claim: Claim, now: Wall) {
+        let started_at = *self.started_at.get_or_insert(now);
+        let replays = self.replays.remove(backlog);
+        let own_ranges = self.unacknowledged.iter().chain(&self.rerouted);
+        let latest_unverified = own_ranges.max_by_key(|range| range.detected_ms);
+
+        let watermark = Watermark {
+            mesh: self.plan.mesh.clone(),
+            sender: self.plan.node.clone(),
+            backlog: backlog.to_owned(),
+            told_ms: now,
+            started_ms: Some(started_at),
+            spool_created_ms: self.spool_created,
+            unverified: latest_unverified.cloned(),
+            replays,
+            claim,
+        };
+
+        let publisher = self.watermarks.entry(backlog.to_owned()).or_default();
+        publisher.send_replace(watermark.write());
+    }
+
+    /// Lists the `send_seqs` that `outlet` has inherited as unverified. The outlet does not lead to a broker, and only the
+    /// readers of a broker have records of its messages.
+    fn abandon_inherited_queues(&mut self, outlet: &Outlet, send_seqs: &NumberSet, now: Wall) {
+        self.routes.forget_queues(outlet);
+        if send_seqs.is_empty() {
+            return;
+        }
+
+        tracing::debug!(
+            link = outlet.backlog,
+            "the new route cannot verify the messages in the old broker queue"
+        );
+        let period = Period { first: Wall::EPOCH, last: now };
+        self.rerouted = Some(Unverified::new(&self.plan.node, UnverifiedReason::Rerouted, period, now));
+    }
+}
+
+/// The accept time of the oldest batch in `backlog` that may contain metrics from `origin`.
+fn oldest_accept_time(backlog: &Waiting, origin: &str) -> Option<Wall> {
+    match (backlog.by_site.get(origin), &backlog.of_any_site) {
+        (Some(site_batches), Some(mixed_batches)) => Some(site_batches.first.min(mixed_batches.first)),
+        (Some(batches), None) | (None, Some(batches)) => Some(batches.first),
+        (None, None) => None,
     }
 }

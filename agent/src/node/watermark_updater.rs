@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use forwarder::tls::TlsOnce;
 use forwarder::{Clock, Wall};
-use spool::{NumberSet, ReadConsistency, Spool, SpoolError, SpoolHandle, Unsent};
+use spool::{ReadConsistency, Spool, SpoolError, SpoolHandle, Unsent};
 use tokio::fs;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -21,7 +21,9 @@ use topology::model::TlsClient;
 use crate::delivery::DeliveryState;
 use crate::delivery::acks::Acks;
 use crate::delivery::replay::Replays;
-use crate::delivery::watermark::{FILE, FarEnd, Outlet, Overdue, Plan, Saved, WatermarkTracker};
+use crate::delivery::watermark::{
+    FILE, FarEnd, FeedKey, Outlet, Overdue, Plan, RecordLookup, Saved, WatermarkTracker,
+};
 use crate::state_file;
 use crate::survey::asker::{Asker, Place};
 use crate::survey::fetch::{Fetcher, NoAnswer};
@@ -33,11 +35,18 @@ pub(crate) const ROUND: Duration = Duration::from_secs(10);
 const SAVED_EVERY: Duration = Duration::from_secs(60);
 /// The average number of backlog slices read per update. This uses less than 1% of a core.
 const SLICES_A_ROUND: u32 = 16;
+/// A backlog is long if scanning it takes more slices than this.
+const MAX_SHORT_BACKLOG_SLICES: u32 = 2;
 /// The maximum number of updates that skip a long backlog, so that its watermark does not look stalled.
 const RESTS_MAX: u32 = 8;
+/// Maximum number of competing consumers that are queried at the same time.
 const COMPETITORS_AT_ONCE: usize = 8;
 /// The minimum interval between the queries that departing consumers trigger.
 const DEPARTURES_APART: Duration = Duration::from_millis(500);
+/// The endpoint at which a consumer serves its watermarks and records.
+const SNAPSHOT_ENDPOINT: &str = "marks.json";
+/// This form also makes the consumer fetch this node's records before it responds.
+const DEPARTURE_ENDPOINT: &str = "marks.json?leaving";
 
 /// Updates the watermarks of one node.
 pub(crate) struct WatermarkUpdater {
@@ -67,10 +76,9 @@ pub(super) struct Asking {
 
 impl WatermarkUpdater {
     pub(crate) fn new(delivery: &DeliveryState, spool: SpoolHandle, clock: Clock) -> Self {
-        let (watermark_tracker, acks) = (delivery.watermarks.clone(), delivery.acks.clone());
         Self {
-            watermark_tracker,
-            acks,
+            watermark_tracker: delivery.watermarks.clone(),
+            acks: delivery.acks.clone(),
             replays: delivery.replays.clone(),
             spool,
             clock,
@@ -79,43 +87,63 @@ impl WatermarkUpdater {
     }
 
     /// Runs an update every [`ROUND`] until `stop`. A file in `dir` preserves the watermarks across restarts, and
-    /// `saved` is its content.
+    /// `saved_snapshot` is its content.
     pub(super) async fn run(
         mut self,
         dir: PathBuf,
-        mut saved: Saved,
-        asking: watch::Receiver<Asking>,
+        mut saved_snapshot: Saved,
+        query_config: watch::Receiver<Asking>,
         stop: CancellationToken,
     ) {
-        let (mut tick, mut saved_at) = (interval(ROUND), None::<Instant>);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = interval(ROUND);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut saved_at: Option<Instant> = None;
+
         while !stop.is_cancelled() {
-            let round = async {
+            let next_update = async {
                 tokio::select! {
                     biased;
-                    _ = tick.tick() => {}
-                    never = self.serve_departures(&asking) => match never {},
+                    _ = ticker.tick() => {}
+                    never = self.serve_departures(&query_config) => match never {},
                 }
-                if self.watermark_tracker.needs_competitors(self.clock.now()) {
-                    self.ask_competitors(&asking, "marks.json").await;
-                }
+                self.poll_competitors(&query_config).await;
                 self.round().await;
             };
-            stop.run_until_cancelled(round).await;
-            if stop.is_cancelled() && self.load_last_records().await {
-                self.ask_competitors(&asking, "marks.json?leaving").await;
+            stop.run_until_cancelled(next_update).await;
+
+            if stop.is_cancelled() {
+                self.hand_over_records(&query_config).await;
             }
-            if stop.is_cancelled() || saved_at.is_none_or(|at| at.elapsed() >= SAVED_EVERY) {
+
+            let is_save_due = saved_at.is_none_or(|time| time.elapsed() >= SAVED_EVERY);
+            if stop.is_cancelled() || is_save_due {
                 saved_at = Some(Instant::now());
-                save(&dir, self.watermark_tracker.for_file(), &mut saved).await;
+                save(&dir, self.watermark_tracker.for_file(), &mut saved_snapshot).await;
             }
         }
     }
 
-    async fn serve_departures(&self, asking: &watch::Receiver<Asking>) -> Infallible {
+    /// Queries the competing consumers if this node needs their records or watermarks.
+    async fn poll_competitors(&self, config: &watch::Receiver<Asking>) {
+        if self.watermark_tracker.needs_competitors(self.clock.now()) {
+            self.ask_competitors(config, SNAPSHOT_ENDPOINT).await;
+        }
+    }
+
+    /// Queries the competing consumers whenever one of them is shutting down.
+    async fn serve_departures(&self, config: &watch::Receiver<Asking>) -> Infallible {
         loop {
-            self.watermark_tracker.serve_departure(self.ask_competitors(asking, "marks.json")).await;
+            let query = self.ask_competitors(config, SNAPSHOT_ENDPOINT);
+            self.watermark_tracker.serve_departure(query).await;
             sleep(DEPARTURES_APART).await;
+        }
+    }
+
+    /// Has the competing consumers fetch this node's records before it shuts down.
+    async fn hand_over_records(&self, config: &watch::Receiver<Asking>) {
+        let are_records_needed = self.load_last_records().await;
+        if are_records_needed {
+            self.ask_competitors(config, DEPARTURE_ENDPOINT).await;
         }
     }
 
@@ -123,72 +151,77 @@ impl WatermarkUpdater {
     /// without this node. Returns whether they need them.
     pub(crate) async fn load_last_records(&self) -> bool {
         let plan = self.watermark_tracker.plan();
-        let feeds =
-            Vec::from_iter(plan.feeds.iter().filter(|it| !it.is_acknowledged && !it.competitors.is_empty()));
-        for feed in &feeds {
-            let (key, sender) = ((feed.sender.clone(), feed.backlog.clone()), feed.sender.clone());
+        let shared_feeds: Vec<_> =
+            plan.feeds.iter().filter(|feed| !feed.is_acknowledged && !feed.competitors.is_empty()).collect();
+
+        for feed in &shared_feeds {
+            let sender = feed.sender.clone();
             let runs = self.read(move |spool| Ok(spool.redeemed_runs(&sender))).await.unwrap_or_default();
-            if let Some((wanted, ranges_max)) = self.watermark_tracker.uncounted(&key, &runs) {
-                self.load_records(&key, wanted, ranges_max).await;
+
+            let key = FeedKey::new(&feed.sender, &feed.backlog);
+            if let Some(lookup) = self.watermark_tracker.uncounted(&key, &runs) {
+                self.load_records(lookup).await;
             }
         }
-        !feeds.is_empty()
+        !shared_feeds.is_empty()
     }
 
-    /// Looks up which of the `wanted` messages of a `feed` this node has processed. Returns `None` on a spool error.
-    async fn load_records(
-        &self,
-        feed: &(String, String),
-        wanted: NumberSet,
-        ranges_max: usize,
-    ) -> Option<()> {
-        let sender = feed.0.clone();
-        let redeemed = self.read(move |spool| spool.redeemed(&sender, &wanted, ranges_max)).await?;
-        self.watermark_tracker.redeem(feed, &redeemed, self.clock.now());
+    /// Reports to the tracker which messages of the `lookup` this node has processed. Returns `None` on a spool error.
+    async fn load_records(&self, lookup: RecordLookup) -> Option<()> {
+        let RecordLookup { feed, send_seqs, max_ranges } = lookup;
+        let sender = feed.sender.clone();
+        let processed_seqs = self.read(move |spool| spool.redeemed(&sender, &send_seqs, max_ranges)).await?;
+
+        self.watermark_tracker.redeem(&feed, &processed_seqs, self.clock.now());
         Some(())
     }
 
-    async fn ask_competitors(&self, asking: &watch::Receiver<Asking>, page: &str) {
-        let Asking { machine, tls } = asking.borrow().clone();
+    /// Merges the snapshot that each competing consumer serves at `endpoint`, and records which ones are unreachable.
+    async fn ask_competitors(&self, config: &watch::Receiver<Asking>, endpoint: &str) {
+        let Asking { machine, tls } = config.borrow().clone();
         let Plan { mesh, competitors, .. } = &*self.watermark_tracker.plan();
-        let place = Place::Node { machine, shows_certificate: tls.identity.is_some() };
+
+        let location = Place::Node { machine, shows_certificate: tls.identity.is_some() };
         let fetcher = Fetcher::new(PATIENCE, TlsOnce::new(tls)).with_large_pages(1, PAGE_BYTES_MAX);
-        let asker =
-            Asker::new(mesh, place, fetcher).with_files(usize::MAX, competitors).at_most(COMPETITORS_AT_ONCE);
-        let mut unasked = HashMap::new();
-        let asked = asker.ask_all(
+        let client = Asker::new(mesh, location, fetcher)
+            .with_files(usize::MAX, competitors)
+            .at_most(COMPETITORS_AT_ONCE);
+
+        let mut query_errors = HashMap::new();
+        let queries = client.ask_all(
             competitors.iter().collect(),
-            page,
-            |competitor, answer: Result<Saved, NoAnswer>| match answer {
-                Ok(known) => self.watermark_tracker.learn(known, self.clock.now()),
-                Err(NoAnswer { text, .. }) => _ = unasked.insert(competitor.name.clone(), text),
+            endpoint,
+            |competitor, response: Result<Saved, NoAnswer>| match response {
+                Ok(snapshot) => self.watermark_tracker.learn(snapshot, self.clock.now()),
+                Err(error) => {
+                    query_errors.insert(competitor.name.clone(), error.text);
+                }
             },
         );
-        asked.await;
-        self.watermark_tracker.set_unasked(unasked);
+        queries.await;
+
+        self.watermark_tracker.set_unasked(query_errors);
     }
 
     /// Advances all watermarks as far as the spool allows.
     pub(crate) async fn round(&mut self) {
-        for (feed, missing, ranges_max) in self.watermark_tracker.missing() {
-            if self.load_records(&feed, missing, ranges_max).await.is_some()
-                && let Some(overdue) = self.watermark_tracker.overdue(&feed, self.clock.now())
-                && (!overdue.is_lost || self.list(&feed.0, &overdue).await)
-            {
-                self.watermark_tracker.redeem(&feed, &overdue.send_seqs, self.clock.now());
-            }
+        for lookup in self.watermark_tracker.missing() {
+            self.reconcile_feed(lookup).await;
         }
+
         let plan = self.watermark_tracker.plan();
-        self.long.retain(|backlog, _| plan.outlets.iter().any(|outlet| outlet.backlog == *backlog));
+        self.long.retain(|backlog, _| plan.has_outlet(backlog));
         for outlet in &plan.outlets {
             self.pass(outlet).await;
         }
+
         self.load_unverified().await;
         if !plan.spools_all_metrics
             && let Some(report) = self.read(|spool| spool.report()).await
         {
             self.watermark_tracker.set_has_backlog(report.unsent_lines() > 0);
         }
+
         let now = self.clock.read();
         self.watermark_tracker.follow_clock(now);
         if self.replays.is_advancing() {
@@ -197,114 +230,166 @@ impl WatermarkUpdater {
         self.watermark_tracker.finish_update(now.wall);
     }
 
-    /// Records overdue messages from `sender` as lost. Returns false if this must be retried.
-    async fn list(&self, sender: &str, &Overdue { lines, accepted_at, .. }: &Overdue) -> bool {
-        self.spool.lose_at_broker(sender.into(), lines, accepted_at, self.clock.now()).await.unwrap_or(false)
+    /// Looks up the missing messages of a feed in the spool, and gives up on those that are overdue.
+    async fn reconcile_feed(&self, lookup: RecordLookup) {
+        let feed = lookup.feed.clone();
+
+        // Without this node's own records, messages that it has processed would look overdue.
+        if self.load_records(lookup).await.is_none() {
+            return;
+        }
+        let Some(overdue) = self.watermark_tracker.overdue(&feed, self.clock.now()) else { return };
+
+        // I30: the watermark may pass lost messages only once they are listed.
+        if overdue.is_lost {
+            let is_recorded = self.list(&feed.sender, &overdue).await;
+            if !is_recorded {
+                return;
+            }
+        }
+
+        let outcome = if overdue.is_lost { "lost" } else { "unverified" };
+        tracing::debug!(
+            sender = feed.sender,
+            lines = overdue.lines,
+            outcome,
+            "giving up on overdue messages"
+        );
+        self.watermark_tracker.redeem(&feed, &overdue.send_seqs, self.clock.now());
     }
 
+    /// Records `overdue` messages from `sender` as lost. Returns false if this must be retried.
+    async fn list(&self, sender: &str, overdue: &Overdue) -> bool {
+        let now = self.clock.now();
+        let result = self.spool.lose_at_broker(sender.into(), overdue.lines, overdue.accepted_at, now).await;
+        result.unwrap_or(false)
+    }
+
+    /// Reports to the tracker what the spool has evicted without an acknowledgement. Returns `None` on a spool error.
     async fn load_unverified(&self) -> Option<()> {
-        let (given_up, awaited) = self.read(|spool| Ok((spool.unverified()?, spool.evicted()?))).await?;
-        self.watermark_tracker.set_unacknowledged(given_up, awaited);
+        let (abandoned_metrics, awaited_metrics) =
+            self.read(|spool| Ok((spool.unverified()?, spool.evicted()?))).await?;
+        self.watermark_tracker.set_unacknowledged(abandoned_metrics, awaited_metrics);
         Some(())
     }
 
     /// Advances the watermarks of `outlet`. Returns `None` if they are left unchanged.
     async fn pass(&mut self, outlet: &Outlet) -> Option<()> {
-        let mut times = self.watermark_tracker.arrived(&outlet.queue, self.clock.now());
+        // I30: read the input watermarks first. Every batch that they cover is then in the backlog or has been sent.
+        let mut watermarks = self.watermark_tracker.arrived(&outlet.queue, self.clock.now());
         if !outlet.backlog.is_empty() {
-            let unsent = self.unsent(&outlet.backlog).await?;
-            self.watermark_tracker.hold_back(&mut times, &unsent.waiting, self.clock.now());
+            let scan = self.unsent(&outlet.backlog).await?;
+            self.watermark_tracker.hold_back(&mut watermarks, &scan.waiting, self.clock.now());
         }
+
+        // A watermark that passes evicted batches must also report them.
         if matches!(outlet.leads_to, FarEnd::Broker { .. }) {
             self.load_unverified().await?;
         }
+
         // By now the readers have a watermark that lists the messages from before the acknowledgements began.
         if self.acks.is_established(&outlet.backlog) {
             self.watermark_tracker.forget_queues(outlet);
         }
-        let (backlog, queues) = (outlet.backlog.clone(), self.watermark_tracker.queues_to_verify(outlet));
-        let issued = if queues.is_empty() {
+
+        // Read the sent messages last, so that they include every batch that left the backlog before the scan.
+        let queues = self.watermark_tracker.queues_to_verify(outlet);
+        let sent_messages = if queues.is_empty() {
             None
         } else {
+            let backlog = outlet.backlog.clone();
             Some(self.read(move |spool| spool.issued(&backlog, &queues)).await?)
         };
+
         if matches!(outlet.leads_to, FarEnd::Broker { awaits_acks: true, .. }) {
             self.watermark_tracker.report_replays(&outlet.backlog, self.replays.progress(&outlet.backlog));
         }
-        self.watermark_tracker.pass(outlet, times, issued, self.clock.now());
+        self.watermark_tracker.pass(outlet, watermarks, sent_messages, self.clock.now());
         Some(())
     }
 
     /// Scans the unsent batches of `backlog`, unless it is long and was scanned recently.
     async fn unsent(&mut self, backlog: &str) -> Option<Unsent> {
-        if let Some(LongBacklog { rests: rests @ 1.., .. }) = self.long.get_mut(backlog) {
-            *rests -= 1;
+        if let Some(long_backlog) = self.long.get_mut(backlog)
+            && long_backlog.rests > 0
+        {
+            long_backlog.rests -= 1;
             return None;
         }
+
         let name = backlog.to_owned();
-        let mut unsent = self.read(move |spool| spool.unsent(&name)).await??;
-        // If the backlog has only grown, the watermarks cannot advance. If it is unchanged, reuse the last scan.
-        if let Some(LongBacklog { unsent: last, .. }) = self.long.get(backlog)
-            && last.ended == unsent.ended
-            && last.accepted <= unsent.accepted
+        let mut scan = self.read(move |spool| spool.unsent(&name)).await??;
+
+        // If the backlog is unchanged, reuse the last scan. If it has only grown, the watermarks cannot advance.
+        if let Some(LongBacklog { unsent: last_scan, .. }) = self.long.get(backlog)
+            && scan.ended == last_scan.ended
         {
-            return (last.accepted == unsent.accepted).then(|| last.clone());
+            if scan.accepted == last_scan.accepted {
+                return Some(last_scan.clone());
+            }
+            if scan.accepted > last_scan.accepted {
+                return None;
+            }
         }
         self.long.remove(backlog);
+
         let mut slices = 0;
-        while !unsent.is_read() {
-            unsent = self.read(move |spool| spool.read_unsent(unsent.clone())).await??;
+        while !scan.is_read() {
+            scan = self.read(move |spool| spool.read_unsent(scan.clone())).await??;
             slices += 1;
         }
-        if slices > 2 {
-            self.long.insert(
-                backlog.to_owned(),
-                LongBacklog { rests: RESTS_MAX.min(slices / SLICES_A_ROUND), unsent: unsent.clone() },
-            );
+
+        if slices > MAX_SHORT_BACKLOG_SLICES {
+            let updates_to_skip = RESTS_MAX.min(slices / SLICES_A_ROUND);
+            let long_backlog = LongBacklog { rests: updates_to_skip, unsent: scan.clone() };
+            self.long.insert(backlog.to_owned(), long_backlog);
         }
-        Some(unsent)
+        Some(scan)
     }
 
     /// Returns `None` on a spool error, which the status already reports.
     async fn read<T: Send + 'static>(
         &self,
-        read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
+        query: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
     ) -> Option<T> {
-        self.spool.read_at(ReadConsistency::Recent, read).await.ok()
+        self.spool.read_at(ReadConsistency::Recent, query).await.ok()
     }
 }
 
 /// Records that the spool in `dir` was created at `now`. Watermark messages include this timestamp, so the next hops
 /// can detect a replaced spool.
 pub(super) async fn note_new_spool(dir: &Path, now: Wall) {
-    let mut saved = read(dir).await;
-    let mut state = saved.clone();
-    state.spool_created_ms = Some(now);
-    save(dir, state, &mut saved).await;
+    let mut saved_snapshot = read(dir).await;
+    let mut snapshot = saved_snapshot.clone();
+    snapshot.spool_created_ms = Some(now);
+    save(dir, snapshot, &mut saved_snapshot).await;
 }
 
 /// Loads the state from `dir`. Without a readable file, the watermarks are unknown until new ones arrive.
 pub(super) async fn read(dir: &Path) -> Saved {
-    fs::read(dir.join(FILE))
-        .await
-        .ok()
-        .and_then(|json| serde_json::from_slice(&json).ok())
-        .unwrap_or_default()
+    match fs::read(dir.join(FILE)).await {
+        Ok(json) => serde_json::from_slice(&json).unwrap_or_default(),
+        Err(_) => Saved::default(),
+    }
 }
 
-/// Writes `state` to `dir` if it has changed. Failure is harmless, because older watermarks remain valid. The file is
+/// Writes `snapshot` to `dir` if it has changed. Failure is harmless, because older watermarks remain valid. The file is
 /// replaced atomically, because an empty file would lose the spool creation time.
-async fn save(dir: &Path, state: Saved, saved: &mut Saved) {
-    if (&state.feeds, &state.gaps, &state.routes, &state.competitors, state.spool_created_ms)
-        == (&saved.feeds, &saved.gaps, &saved.routes, &saved.competitors, saved.spool_created_ms)
-        && state.reader_spools == saved.reader_spools
-    {
+async fn save(dir: &Path, snapshot: Saved, saved_snapshot: &mut Saved) {
+    let is_unchanged = snapshot.feeds == saved_snapshot.feeds
+        && snapshot.gaps == saved_snapshot.gaps
+        && snapshot.routes == saved_snapshot.routes
+        && snapshot.competitors == saved_snapshot.competitors
+        && snapshot.spool_created_ms == saved_snapshot.spool_created_ms
+        && snapshot.reader_spools == saved_snapshot.reader_spools;
+    if is_unchanged {
         return;
     }
+
     let file = dir.join(FILE);
-    let written = async { state_file::replace(&file, serde_json::to_vec(&state)?).await };
-    match written.await {
-        Ok(()) => *saved = state,
+    let write = async { state_file::replace(&file, serde_json::to_vec(&snapshot)?).await };
+    match write.await {
+        Ok(()) => *saved_snapshot = snapshot,
         Err(error) => {
             tracing::debug!(file = %file.display(), %error, "cannot save the watermarks");
         }

@@ -22,8 +22,9 @@ pub(super) struct AgentProcesses(BTreeMap<String, Processes>);
 
 #[derive(Debug, Default)]
 struct Processes {
-    /// The process that was heard last comes first.
+    /// The process whose watermark arrived last comes first.
     recent: Vec<Process>,
+    /// When two processes were last seen to run side by side.
     overlapped_at: Option<Wall>,
 }
 
@@ -34,34 +35,47 @@ struct Process {
     sent_at: Wall,
 }
 
+impl Process {
+    /// How long both processes are known to have been running at the same time.
+    fn overlap_with(&self, other: &Self) -> Duration {
+        let start = self.started_at.max(other.started_at);
+        let end = self.sent_at.min(other.sent_at);
+        end.since(start)
+    }
+}
+
 impl AgentProcesses {
     /// Records a watermark that a process of `agent` has sent. The caller bounds the number of names.
     pub(super) fn record(&mut self, agent: &str, started_at: Wall, sent_at: Wall, now: Wall) {
         let Processes { recent, overlapped_at } = self.0.entry(agent.to_owned()).or_default();
+        let sender = Process { started_at, sent_at };
+
         if let Some(index) = recent.iter().position(|process| process.started_at == started_at) {
+            // A redelivered or reordered watermark is no new evidence.
             if sent_at <= recent[index].sent_at {
                 return;
             }
 
-            let overlap =
-                |other: &Process| sent_at.min(other.sent_at).since(started_at.max(other.started_at));
-            let heard_in_between = &recent[..index];
-            if heard_in_between.iter().any(|other| overlap(other) >= OVERLAP_MIN) {
+            let interleaved_processes = &recent[..index];
+            if interleaved_processes.iter().any(|other| sender.overlap_with(other) >= OVERLAP_MIN) {
                 *overlapped_at = Some(now);
             }
             recent.remove(index);
         }
 
-        recent.insert(0, Process { started_at, sent_at });
+        recent.insert(0, sender);
         recent.truncate(PROCESSES_MAX);
     }
 
     /// The names under which several processes have recently been running.
     pub(super) fn duplicates(&self, now: Wall) -> Vec<String> {
-        let is_recent = |time| now.since(time) < REPORTED_FOR;
-        let duplicates =
-            self.0.iter().filter(|(_, processes)| processes.overlapped_at.is_some_and(is_recent));
-        duplicates.map(|(name, _)| name.clone()).collect()
+        self.0
+            .iter()
+            .filter(|(_, processes)| {
+                processes.overlapped_at.is_some_and(|time| now.since(time) < REPORTED_FOR)
+            })
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 }
 
@@ -72,8 +86,8 @@ mod tests {
     /// Records watermarks, each given as the start time and the send time in seconds.
     fn after(watermarks: &[(i64, i64)]) -> AgentProcesses {
         let mut processes = AgentProcesses::default();
-        for (started, sent) in watermarks {
-            processes.record("us", Wall(started * 1000), Wall(sent * 1000), Wall(0));
+        for (started_at, sent_at) in watermarks {
+            processes.record("us", Wall(started_at * 1000), Wall(sent_at * 1000), Wall(0));
         }
         processes
     }
@@ -81,6 +95,7 @@ mod tests {
     #[test]
     fn processes_that_run_side_by_side_are_reported_for_a_while() {
         let processes = after(&[(0, 100), (105, 105), (0, 110), (105, 115)]);
+
         assert_eq!(processes.duplicates(Wall(0)), ["us"]);
         assert!(processes.duplicates(Wall(0) + REPORTED_FOR).is_empty());
     }
@@ -89,6 +104,7 @@ mod tests {
     fn a_restart_is_not_a_duplicate() {
         let reordered = [(0, 80), (105, 115), (0, 90), (105, 125), (0, 100)];
         let clock_set_back = [(0, 500), (0, 510), (100, 100), (100, 110), (0, 510), (100, 120)];
+
         assert!(after(&reordered).duplicates(Wall(0)).is_empty());
         assert!(after(&clock_set_back).duplicates(Wall(0)).is_empty());
     }

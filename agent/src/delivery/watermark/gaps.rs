@@ -1,10 +1,12 @@
 //! Records gaps, the periods for which a database was missing an origin's metrics, and when each gap was filled.
 
+use std::cmp::Reverse;
 use std::collections::{HashMap, VecDeque};
 
 use forwarder::Wall;
 use serde::{Deserialize, Serialize};
 
+use super::progress::SiteKey;
 use super::{CompleteShown, LATE_AFTER};
 
 /// Maximum number of filled gaps to keep.
@@ -24,50 +26,80 @@ pub(crate) struct Gap {
     pub(crate) filled_ms: Option<Wall>,
 }
 
+/// The current and the past gaps of all sites.
 #[derive(Debug, Default)]
 pub(super) struct Gaps {
-    /// Keyed by origin and database. Each gap is paired with the time up to which it has been filled.
-    open: HashMap<(String, String), (Gap, Wall)>,
+    open: HashMap<SiteKey, OpenGap>,
     /// Newest first.
     filled: VecDeque<Gap>,
 }
 
+/// A gap whose metrics have not all arrived yet.
+#[derive(Debug)]
+struct OpenGap {
+    gap: Gap,
+    filled_until: Wall,
+}
+
 impl Gaps {
-    pub(super) fn of(all: Vec<Gap>) -> Self {
-        let (filled, open): (Vec<_>, Vec<_>) = all.into_iter().partition(|gap| gap.filled_ms.is_some());
-        let open =
-            open.into_iter().map(|it| ((it.origin.clone(), it.database.clone()), (it.clone(), it.first_ms)));
-        Self { open: open.collect(), filled: filled.into_iter().take(FILLED_MAX).collect() }
+    pub(super) fn of(saved_gaps: Vec<Gap>) -> Self {
+        let mut history = Self::default();
+        for gap in saved_gaps {
+            if gap.filled_ms.is_none() {
+                let key = SiteKey { origin: gap.origin.clone(), database: gap.database.clone() };
+                history.open.insert(key, OpenGap { filled_until: gap.first_ms, gap });
+            } else if history.filled.len() < FILLED_MAX {
+                history.filled.push_back(gap);
+            }
+        }
+        history
     }
 
-    /// Updates the gaps from the watermarks of all origins and databases at `now`.
-    pub(super) fn note(&mut self, complete: &[CompleteShown], now: Wall) {
-        let mut earlier = std::mem::take(&mut self.open);
-        for CompleteShown { origin, database, until_ms, .. } in complete {
-            let key = (origin.clone(), database.clone());
-            let is_late = until_ms.is_none_or(|until| now.since(until) >= LATE_AFTER);
-            let open = match (earlier.remove(&key), *until_ms) {
-                (Some((gap, _)), _) if !is_late => {
-                    self.filled.push_front(Gap { filled_ms: Some(now), ..gap });
-                    continue;
+    /// Updates the gaps from the `watermarks` of all origins and databases at `now`.
+    pub(super) fn note(&mut self, watermarks: &[CompleteShown], now: Wall) {
+        let mut previous_gaps = std::mem::take(&mut self.open);
+        for view in watermarks {
+            let key = SiteKey { origin: view.origin.clone(), database: view.database.clone() };
+            let is_late = view.until_ms.is_none_or(|watermark| now.since(watermark) >= LATE_AFTER);
+
+            match (previous_gaps.remove(&key), view.until_ms) {
+                (None, Some(watermark)) if is_late => {
+                    let open_gap = OpenGap::new(key.clone(), watermark, now);
+                    self.open.insert(key, open_gap);
                 }
-                (Some((gap, before)), Some(until)) if until > before => (gap, until),
-                (Some((gap, before)), _) => (Gap { last_ms: now, ..gap }, before),
-                (None, Some(until)) if is_late => {
-                    let (origin, database) = key.clone();
-                    (Gap { origin, database, first_ms: until, last_ms: now, filled_ms: None }, until)
+                (Some(mut open_gap), watermark) if is_late => {
+                    open_gap.fill_or_extend(watermark, now);
+                    self.open.insert(key, open_gap);
                 }
-                (None, _) => continue,
-            };
-            self.open.insert(key, open);
+                (Some(open_gap), _) => self.filled.push_front(Gap { filled_ms: Some(now), ..open_gap.gap }),
+                (None, _) => {}
+            }
         }
+
         self.filled.truncate(FILLED_MAX);
     }
 
     /// Returns the open gaps, followed by the filled gaps.
     pub(super) fn all(&self) -> Vec<Gap> {
-        let mut open = Vec::from_iter(self.open.values().map(|(gap, _)| gap.clone()));
-        open.sort_by(|one, other| (other.first_ms, &one.origin).cmp(&(one.first_ms, &other.origin)));
-        open.into_iter().chain(self.filled.iter().cloned()).collect()
+        let mut gaps: Vec<_> = self.open.values().map(|open_gap| open_gap.gap.clone()).collect();
+        gaps.sort_by_cached_key(|gap| (Reverse(gap.first_ms), gap.origin.clone()));
+
+        gaps.extend(self.filled.iter().cloned());
+        gaps
+    }
+}
+
+impl OpenGap {
+    fn new(SiteKey { origin, database }: SiteKey, watermark: Wall, now: Wall) -> Self {
+        let gap = Gap { origin, database, first_ms: watermark, last_ms: now, filled_ms: None };
+        Self { gap, filled_until: watermark }
+    }
+
+    /// A gap grows only while the `watermark` stands still.
+    fn fill_or_extend(&mut self, watermark: Option<Wall>, now: Wall) {
+        match watermark {
+            Some(watermark) if watermark > self.filled_until => self.filled_until = watermark,
+            _ => self.gap.last_ms = now,
+        }
     }
 }

@@ -16,25 +16,32 @@ type Messages = Arc<Mutex<BTreeMap<SendSeq, usize>>>;
 pub(super) struct InProgress(HashMap<String, Messages>);
 
 /// Keeps one message in progress until it is dropped.
-pub(crate) struct InProgressGuard(Messages, SendSeq);
+pub(crate) struct InProgressGuard {
+    messages: Messages,
+    send_seq: SendSeq,
+}
 
 impl InProgress {
     pub(super) fn begin(&mut self, sender: &str, send_seq: SendSeq) -> InProgressGuard {
         let messages = self.0.entry(sender.to_owned()).or_default();
         *messages.lock().entry(send_seq).or_default() += 1;
-        InProgressGuard(Arc::clone(messages), send_seq)
+        InProgressGuard { messages: Arc::clone(messages), send_seq }
     }
 
     pub(super) fn of(&self, sender: &str) -> NumberSet {
-        self.0.get(sender).map(|messages| messages.lock().keys().copied().collect()).unwrap_or_default()
+        match self.0.get(sender) {
+            Some(messages) => messages.lock().keys().copied().collect(),
+            None => NumberSet::default(),
+        }
     }
 }
 
 impl Drop for InProgressGuard {
     fn drop(&mut self) {
-        let mut messages = self.0.lock();
-        if let Some(copies @ 2..) = messages.remove(&self.1) {
-            messages.insert(self.1, copies - 1);
+        let mut messages = self.messages.lock();
+        let copies = messages.remove(&self.send_seq).unwrap_or(0);
+        if copies > 1 {
+            messages.insert(self.send_seq, copies - 1);
         }
     }
 }

@@ -41,17 +41,22 @@ pub(super) struct Claim {
 
 impl Claim {
     /// Estimates the lines in those `messages` that were sent between the `previous` claim and this one. Without line
-    /// counts, each message is assumed to have `usual_lines`.
-    pub(super) fn lines_in(&self, messages: &NumberSet, previous: &Self, usual_lines: u64) -> u64 {
-        let new = self.send_seqs.difference(&previous.send_seqs);
-        let count = new.intersection(messages).count();
-        match self.lines.zip(previous.lines).and_then(|(now, before)| now.checked_sub(before)) {
-            Some(lines) => lines.saturating_mul(count) / new.count().max(1),
-            None => usual_lines.saturating_mul(count),
+    /// counts, each message is assumed to have `average_lines`.
+    pub(super) fn lines_in(&self, messages: &NumberSet, previous: &Self, average_lines: u64) -> u64 {
+        let new_messages = self.send_seqs.difference(&previous.send_seqs);
+        let message_count = new_messages.intersection(messages).count();
+
+        match (self.lines, previous.lines) {
+            (Some(total), Some(previous_total)) if total >= previous_total => {
+                let new_lines = total - previous_total;
+                new_lines.saturating_mul(message_count) / new_messages.count().max(1)
+            }
+            _ => average_lines.saturating_mul(message_count),
         }
     }
 }
 
+/// The message in which a backlog reports its watermarks to its next hop.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Watermark {
     pub(super) mesh: String,
@@ -82,25 +87,32 @@ impl Watermark {
 
     /// Serializes the watermark, with its times split across as many messages as necessary.
     pub(super) fn write(mut self) -> Watermarks {
-        let (mut parts, mut bytes) = (BTreeMap::<usize, Times>::new(), 0);
+        let mut parts = BTreeMap::<usize, Times>::new();
+        let mut total_bytes = 0;
         for (origin, time) in std::mem::take(&mut self.claim.times) {
-            bytes += origin.len() + TIME_BYTES;
-            parts.entry(bytes / TIMES_BYTES_MAX).or_default().insert(origin, time);
+            total_bytes += origin.len() + TIME_BYTES;
+            let part_index = total_bytes / TIMES_BYTES_MAX;
+            parts.entry(part_index).or_default().insert(origin, time);
         }
-        let message = |times| {
-            self.claim.times = times;
-            serde_json::to_vec(&self).ok().map(Bytes::from)
-        };
-        parts.into_values().filter_map(message).collect()
+
+        let mut messages = Vec::new();
+        for part in parts.into_values() {
+            self.claim.times = part;
+            if let Ok(json) = serde_json::to_vec(&self) {
+                messages.push(Bytes::from(json));
+            }
+        }
+        messages.into()
     }
 }
 
-/// Advances `times` to `later`, capped at `now`. A watermark never moves backwards, unless this node's clock is set
-/// back to before it.
-pub(super) fn advance(times: &mut Times, later: Times, now: Wall) {
-    times.retain(|_, time| time.since(now) < STEP_MIN);
-    for (origin, later) in later {
-        let time = times.entry(origin).or_insert(Wall::MIN);
-        *time = later.min(now).max(*time);
+/// Advances `watermarks` to `targets`, capped at `now`. A watermark never moves backwards, unless this node's clock is
+/// set back to before it.
+pub(super) fn advance(watermarks: &mut Times, targets: Times, now: Wall) {
+    watermarks.retain(|_, watermark| watermark.since(now) < STEP_MIN);
+
+    for (origin, target) in targets {
+        let watermark = watermarks.entry(origin).or_insert(Wall::MIN);
+        *watermark = target.min(now).max(*watermark);
     }
 }

@@ -44,21 +44,29 @@ pub(crate) enum SiteState {
     Unknown,
 }
 
+/// Identifies the metrics of one origin in one database.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct SiteKey {
+    pub(super) origin: String,
+    pub(super) database: String,
+}
+
 /// The progress of all sites whose metrics a node writes.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// By origin and database.
-    sites: HashMap<(String, String), SiteProgress>,
+    sites: HashMap<SiteKey, SiteProgress>,
     /// By origin.
     traffic: HashMap<String, Traffic>,
     /// When this consumer or a competing one last wrote backlog.
     pub(super) backlog_written_at: Option<Wall>,
+    /// The latest send time of the watermarks that a broker has delivered.
     queue_time: Wall,
     last_round: Option<Round>,
     /// The sum of the clock steps already applied to the timers.
     stepped: Offset,
 }
 
+/// The wall time and the queue time of an update.
 #[derive(Debug, Clone, Copy)]
 struct Round {
     at: Wall,
@@ -70,7 +78,7 @@ struct SiteProgress {
     until: Option<Wall>,
     /// When the site last made progress, shifted forward by any time since then in which queue time did not advance.
     moved_at: Wall,
-    /// When `until` last changed.
+    /// When the watermark last changed.
     advanced_at: Wall,
     /// The updates that made progress within [`ETA_WINDOW`], oldest first.
     samples: VecDeque<Sample>,
@@ -109,29 +117,40 @@ pub(crate) struct WrittenMessage {
 }
 
 impl Progress {
-    /// Adjusts the stall timers for clock steps. `stepped` is the sum of all steps so far.
-    pub(super) fn follow_clock(&mut self, stepped: Offset) {
-        let step = stepped - std::mem::replace(&mut self.stepped, stepped);
-        let timers = self.sites.values_mut().map(|it| &mut it.moved_at);
-        let arrivals = self.traffic.values_mut().filter_map(|it| it.arrived_at.as_mut());
-        for time in timers.chain(arrivals).chain(self.last_round.as_mut().map(|round| &mut round.at)) {
-            *time = Wall(time.0.saturating_add(step.0));
+    /// Adjusts the stall timers for clock steps. `total_steps` is the sum of all steps so far.
+    pub(super) fn follow_clock(&mut self, total_steps: Offset) {
+        let step = total_steps - self.stepped;
+        self.stepped = total_steps;
+
+        let shift = |time: Wall| Wall(time.0.saturating_add(step.0));
+        for site in self.sites.values_mut() {
+            site.moved_at = shift(site.moved_at);
+        }
+        for traffic in self.traffic.values_mut() {
+            traffic.arrived_at = traffic.arrived_at.map(shift);
+        }
+        if let Some(last_update) = &mut self.last_round {
+            last_update.at = shift(last_update.at);
         }
     }
 
     /// Records the arrival of a batch from `origin`.
     pub(super) fn arrived(&mut self, origin: &str, now: Wall) {
         if let Some(traffic) = self.traffic.get_mut(origin) {
-            (traffic.arrived_at, traffic.is_alive) = (Some(now), true);
+            traffic.arrived_at = Some(now);
+            traffic.is_alive = true;
         }
     }
 
     /// Records that a broker has delivered a `watermark`, which may still have to wait for earlier messages.
     pub(super) fn watermark_arrived(&mut self, watermark: &Watermark, now: Wall) {
         self.queue_time = self.queue_time.max(watermark.told_ms).min(now);
+
         for (origin, time) in &watermark.claim.times {
-            if let Some(traffic) = self.traffic.get_mut(origin) {
-                traffic.is_alive |= watermark.told_ms.since(*time) < LATE_AFTER;
+            // A relay keeps repeating the last watermark of a site that is down.
+            let was_current = watermark.told_ms.since(*time) < LATE_AFTER;
+            if was_current && let Some(traffic) = self.traffic.get_mut(origin) {
+                traffic.is_alive = true;
             }
         }
     }
@@ -139,14 +158,27 @@ impl Progress {
     /// Records a written `message` from `origin`. `consumers` is the number of consumers reading its queue.
     pub(super) fn written(&mut self, origin: &str, message: WrittenMessage, consumers: u64, now: Wall) {
         let Some(traffic) = self.traffic.get_mut(origin) else { return };
-        if now.since(message.accepted_at) >= LATE_AFTER {
-            let lines = message.lines * consumers;
-            self.backlog_written_at = Some(now);
-            traffic.backlog_position =
-                Some(message.accepted_at.min(traffic.backlog_position.unwrap_or(Wall::MAX)));
-            traffic.written_lines += lines;
-            traffic.remaining_lines =
-                message.sender_backlog.unwrap_or(traffic.remaining_lines).saturating_sub(lines);
+        let is_backlog = now.since(message.accepted_at) >= LATE_AFTER;
+        if !is_backlog {
+            return;
+        }
+
+        self.backlog_written_at = Some(now);
+        if traffic.backlog_position.is_none_or(|position| message.accepted_at < position) {
+            traffic.backlog_position = Some(message.accepted_at);
+        }
+
+        // Assume that each consumer writes as much as this one.
+        let lines = message.lines * consumers;
+        let backlog_lines = message.sender_backlog.unwrap_or(traffic.remaining_lines);
+        traffic.written_lines += lines;
+        traffic.remaining_lines = backlog_lines.saturating_sub(lines);
+    }
+
+    /// Records when a competing consumer last wrote backlog.
+    pub(super) fn merge_backlog_written_at(&mut self, written_at: Wall) {
+        if self.backlog_written_at.is_none_or(|previous| previous < written_at) {
+            self.backlog_written_at = Some(written_at);
         }
     }
 
@@ -157,80 +189,103 @@ impl Progress {
         }
     }
 
-    /// Completes an update. `sites` contains the current watermarks by origin and database.
+    /// Completes an update with the current `watermarks` of all sites.
     pub(super) fn finish_update(
         &mut self,
-        sites: impl Iterator<Item = ((String, String), Option<Wall>)>,
+        watermarks: impl Iterator<Item = (SiteKey, Option<Wall>)>,
         now: Wall,
     ) {
-        self.backlog_written_at = self.backlog_written_at.min(Some(now));
-        let last_round = self.last_round.replace(Round { at: now, queue_time: self.queue_time });
-        let mut earlier = std::mem::take(&mut self.sites);
+        // The time may come from a clock that is ahead.
+        self.backlog_written_at = self.backlog_written_at.map(|time| time.min(now));
         let is_writing_backlog = self.is_writing_backlog(now);
-        for (key, until) in sites {
-            let mut site = earlier.remove(&key).unwrap_or_else(|| SiteProgress::new(until, now));
-            let traffic = self.traffic.entry(key.0.clone()).or_default();
-            if is_writing_backlog && let Some(last) = last_round {
-                let silence =
-                    last.at.since(site.moved_at) + self.queue_time.since(last.queue_time).min(QUEUE_STEP_MAX);
+
+        let last_update = self.last_round.replace(Round { at: now, queue_time: self.queue_time });
+        let mut previous_sites = std::mem::take(&mut self.sites);
+        for (key, watermark) in watermarks {
+            let mut site = previous_sites.remove(&key).unwrap_or_else(|| SiteProgress::new(watermark, now));
+            let traffic = self.traffic.entry(key.origin.clone()).or_default();
+
+            // Behind a backlog, any sign of life is progress, and silence grows only with queue time.
+            if is_writing_backlog && let Some(last_update) = last_update {
+                let queue_step = self.queue_time.since(last_update.queue_time).min(QUEUE_STEP_MAX);
+                let silence = last_update.at.since(site.moved_at) + queue_step;
                 site.moved_at = if traffic.is_alive { now } else { now - silence };
             }
-            site.update(until, traffic, now);
+
+            site.update(watermark, traffic, now);
             self.sites.insert(key, site);
         }
+
         for traffic in self.traffic.values_mut() {
-            (traffic.backlog_position, traffic.is_alive) = (None, false);
+            traffic.backlog_position = None;
+            traffic.is_alive = false;
         }
     }
 
-    pub(super) fn state(&self, key: &(String, String), until: Option<Wall>, now: Wall) -> SiteState {
-        let is_recent = |time: Wall| now.since(time) < STALLED_AFTER;
-        let is_moving = self.sites.get(key).is_none_or(|it| is_recent(it.moved_at));
-        let has_traffic = self.traffic.get(&key.0).and_then(|it| it.arrived_at).is_some_and(is_recent);
-        match until {
-            Some(until) if now.since(until) < BEHIND_AFTER => SiteState::Current,
-            None if is_moving && !self.is_queued(key, now) => SiteState::Unknown,
-            _ if is_moving => SiteState::Behind,
+    /// Classifies a site that has this `watermark`.
+    pub(super) fn state(&self, key: &SiteKey, watermark: Option<Wall>, now: Wall) -> SiteState {
+        let is_progressing = self.sites.get(key).is_none_or(|site| now.since(site.moved_at) < STALLED_AFTER);
+        let last_arrival = self.traffic.get(&key.origin).and_then(|traffic| traffic.arrived_at);
+        let has_traffic = last_arrival.is_some_and(|time| now.since(time) < STALLED_AFTER);
+
+        match watermark {
+            Some(watermark) if now.since(watermark) < BEHIND_AFTER => SiteState::Current,
+            Some(_) if is_progressing => SiteState::Behind,
+            Some(_) => SiteState::Stalled,
+            None if is_progressing && self.is_queued(key, now) => SiteState::Behind,
+            None if is_progressing => SiteState::Unknown,
             None if has_traffic => SiteState::Unverified,
-            _ => SiteState::Stalled,
+            None => SiteState::Stalled,
         }
     }
 
     /// Whether the watermark is waiting behind a backlog at the broker.
-    pub(super) fn is_queued(&self, key: &(String, String), now: Wall) -> bool {
-        let waits = |it: &SiteProgress| {
-            now.since(it.advanced_at) >= LATE_AFTER && now.since(it.moved_at) < LATE_AFTER
-        };
-        self.is_writing_backlog(now) && self.sites.get(key).is_some_and(waits)
+    pub(super) fn is_queued(&self, key: &SiteKey, now: Wall) -> bool {
+        let Some(site) = self.sites.get(key) else { return false };
+
+        let is_watermark_stuck = now.since(site.advanced_at) >= LATE_AFTER;
+        let is_progressing = now.since(site.moved_at) < LATE_AFTER;
+        self.is_writing_backlog(now) && is_watermark_stuck && is_progressing
     }
 
     fn is_writing_backlog(&self, now: Wall) -> bool {
-        self.backlog_written_at.is_some_and(|at| now.since(at) < LATE_AFTER)
+        self.backlog_written_at.is_some_and(|time| now.since(time) < LATE_AFTER)
     }
 
     /// The time until the site has caught up. A site that is queued behind other sites has their ETA.
-    pub(super) fn eta(&self, key: &(String, String), now: Wall) -> Option<Duration> {
-        let of_queue = || self.sites.values().filter_map(|it| it.eta).max();
-        if self.is_queued(key, now) { of_queue() } else { self.sites.get(key)?.eta }
+    pub(super) fn eta(&self, key: &SiteKey, now: Wall) -> Option<Duration> {
+        if self.is_queued(key, now) {
+            return self.sites.values().filter_map(|site| site.eta).max();
+        }
+        self.sites.get(key)?.eta
     }
 }
 
 impl SiteProgress {
     /// A watermark restored after a restart is treated as not having advanced since its own timestamp.
-    fn new(until: Option<Wall>, now: Wall) -> Self {
-        let advanced_at = until.unwrap_or(now);
-        Self { until, moved_at: advanced_at, advanced_at, samples: VecDeque::new(), eta: None }
+    fn new(watermark: Option<Wall>, now: Wall) -> Self {
+        let advanced_at = watermark.unwrap_or(now);
+        Self { until: watermark, moved_at: advanced_at, advanced_at, samples: VecDeque::new(), eta: None }
     }
 
-    fn update(&mut self, until: Option<Wall>, traffic: &Traffic, now: Wall) {
-        let advanced = until.filter(|_| until != self.until);
-        if advanced.is_some() {
+    fn update(&mut self, watermark: Option<Wall>, traffic: &Traffic, now: Wall) {
+        let has_advanced = watermark.is_some() && watermark != self.until;
+        if has_advanced {
             self.advanced_at = now;
         }
+        self.until = watermark;
+
         // The clock may have been set back.
-        (self.until, self.moved_at) = (until, self.moved_at.min(now));
+        self.moved_at = self.moved_at.min(now);
         self.samples.retain(|sample| now.since(sample.at) <= ETA_WINDOW);
-        if let Some(position) = traffic.backlog_position.or(advanced) {
+
+        // Written backlog shows progress even while the watermark stands still.
+        let new_position = match traffic.backlog_position {
+            Some(position) => Some(position),
+            None if has_advanced => watermark,
+            None => None,
+        };
+        if let Some(position) = new_position {
             self.moved_at = now;
             if now.since(position) < LATE_AFTER {
                 self.samples.clear();
@@ -238,19 +293,27 @@ impl SiteProgress {
                 self.samples.push_back(Sample { at: now, position, written_lines: traffic.written_lines });
             }
         }
+
         self.eta = self.estimate(traffic.remaining_lines, now);
     }
 
     /// Extrapolates from the remaining lines if they are known, because a backlog may have been accepted in bursts.
     /// Otherwise extrapolates the rate at which the lag shrinks.
     fn estimate(&self, remaining_lines: u64, now: Wall) -> Option<Duration> {
-        let (first, last) = self.samples.front().zip(self.samples.back())?;
-        let elapsed = last.at.since(first.at);
-        let gained = last.position.since(first.position).saturating_sub(elapsed);
-        let windows = match (remaining_lines, last.written_lines - first.written_lines) {
-            (1.., written @ 1..) => remaining_lines as f64 / written as f64,
-            _ => now.since(last.position).div_duration_f64(gained),
+        let first = self.samples.front()?;
+        let last = self.samples.back()?;
+        let window = last.at.since(first.at);
+        let written_lines = last.written_lines - first.written_lines;
+
+        let remaining_windows = if remaining_lines > 0 && written_lines > 0 {
+            remaining_lines as f64 / written_lines as f64
+        } else {
+            let lag = now.since(last.position);
+            let lag_reduction = last.position.since(first.position).saturating_sub(window);
+            lag.div_duration_f64(lag_reduction)
         };
-        Duration::try_from_secs_f64(windows * elapsed.as_secs_f64()).ok()
+
+        // If the lag is not shrinking, the result is not finite and there is no ETA.
+        Duration::try_from_secs_f64(remaining_windows * window.as_secs_f64()).ok()
     }
 }

@@ -40,10 +40,12 @@ impl ReaderSpools {
     }
 
     fn record(&mut self, reader: &str, spool: ReaderSpool, now: Wall) {
-        if let Some((previous, replied_at)) = self.latest.insert(reader.to_owned(), (spool, now))
-            && previous.created_ms != spool.created_ms
-            && let Some(first) = previous.undelivered_since_ms
-        {
+        let Some((previous_spool, replied_at)) = self.latest.insert(reader.to_owned(), (spool, now)) else {
+            return;
+        };
+
+        let is_replaced = previous_spool.created_ms != spool.created_ms;
+        if is_replaced && let Some(first) = previous_spool.undelivered_since_ms {
             self.list_unverified(reader, Period { first, last: replied_at }, now);
         }
     }
@@ -72,12 +74,14 @@ impl WatermarkTracker {
     /// Describes this node's spool for a reply to `sender`. `None` if the node never stores metrics.
     pub(crate) fn own_spool(&self, sender: &str) -> Option<ReaderSpool> {
         let state = self.0.lock();
+
         let mut watermarks = Vec::new();
         for feed in state.plan.feeds.iter().filter(|feed| feed.sender == sender) {
-            let outlets = state.plan.outlets.iter();
-            for outlet in outlets.filter(|outlet| outlet.queue == feed.queue && !outlet.backlog.is_empty()) {
-                let passed = state.passed.get(&outlet.backlog).and_then(|times| times.get(sender));
-                watermarks.push(passed.copied().unwrap_or(Wall::EPOCH));
+            for outlet in &state.plan.outlets {
+                let spools_feed = outlet.queue == feed.queue && !outlet.backlog.is_empty();
+                if spools_feed {
+                    watermarks.push(state.outgoing_watermark(outlet, sender).unwrap_or(Wall::EPOCH));
+                }
             }
         }
 
@@ -123,10 +127,11 @@ mod tests {
     #[test]
     fn a_replaced_spool_is_reported_once_if_it_may_have_had_metrics() {
         let mut spools = ReaderSpools::default();
-        for (created, now) in [(1, 50), (1, 60), (70, 80), (70, 90)] {
-            spools.record("ring", spool(created, Some(40)), Wall(now));
-            spools.record("prometheus", spool(created, None), Wall(now));
+        for (created_ms, now) in [(1, 50), (1, 60), (70, 80), (70, 90)] {
+            spools.record("ring", spool(created_ms, Some(40)), Wall(now));
+            spools.record("prometheus", spool(created_ms, None), Wall(now));
         }
+
         assert_eq!(ranges(&spools), [("ring", 40, 60)]);
     }
 
@@ -135,7 +140,9 @@ mod tests {
         let mut spools = ReaderSpools::default();
         spools.record("behind", spool(1, Some(1000)), Wall(200_000));
         spools.record("current", spool(1, Some(180_000)), Wall(200_000));
+
         spools.forget_removed(&BTreeSet::new(), Wall(300_000));
+
         assert_eq!(ranges(&spools), [("behind", 1000, 200_000)]);
     }
 }

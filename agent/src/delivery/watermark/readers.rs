@@ -7,9 +7,24 @@ use forwarder::wire::SendSeq;
 use forwarder::{Epoch, Wall};
 use spool::NumberSet;
 
-use super::feed::{Overdue, Readers};
+use super::feed::{FeedKey, Overdue, Readers};
 use super::in_progress::InProgressGuard;
-use super::{Saved, State, WatermarkTracker};
+use super::{Saved, WatermarkTracker};
+
+/// The messages of a feed to look up in the spool's records of processed messages.
+pub(crate) struct RecordLookup {
+    pub(crate) feed: FeedKey,
+    pub(crate) send_seqs: NumberSet,
+    /// Maximum number of ranges to read per run.
+    pub(crate) max_ranges: usize,
+}
+
+/// How much one sender has sent to this node.
+#[derive(Debug, Default)]
+pub(super) struct MessageTotals {
+    messages: u64,
+    lines: u64,
+}
 
 impl WatermarkTracker {
     /// Records that this node is working on a message from `sender`.
@@ -17,61 +32,75 @@ impl WatermarkTracker {
         self.0.lock().in_progress.begin(sender, send_seq)
     }
 
+    /// The messages from `sender` that this node is working on.
     pub(crate) fn in_progress(&self, sender: &str) -> NumberSet {
         self.0.lock().in_progress.of(sender)
     }
 
     /// Records that a message from `sender` had this many `lines`.
     pub(crate) fn note_size(&self, sender: &str, lines: u64) {
-        let sizes = &mut self.0.lock().sizes;
-        let size = sizes.entry(sender.to_owned()).or_default();
-        *size = (size.0 + 1, size.1 + lines);
+        let mut state = self.0.lock();
+        let totals = state.sizes.entry(sender.to_owned()).or_default();
+        totals.messages += 1;
+        totals.lines += lines;
     }
 
     /// Marks a send sequence number from `sender` as processed when the spool could not record it.
     pub(crate) fn redeem_unrecorded(&self, sender: &str, SendSeq { run, number }: SendSeq) {
-        let send_seq = NumberSet::of_epoch(run, vec![(number, number)]);
-        let mut state = self.0.lock();
-        state
-            .feeds
-            .values_mut()
-            .filter(|it| it.feed.sender == sender)
-            .for_each(|feed| feed.redeem(&send_seq));
+        let send_seqs = NumberSet::of_epoch(run, vec![(number, number)]);
+        for feed in self.0.lock().feeds.values_mut() {
+            if feed.feed.sender == sender {
+                feed.redeem(&send_seqs);
+            }
+        }
     }
 
-    /// Returns, per feed, its key, the send sequence numbers that its watermarks are waiting for, and its range limit.
-    pub(crate) fn missing(&self) -> Vec<((String, String), NumberSet, usize)> {
+    /// Returns, per feed, the messages that its watermarks are waiting for.
+    pub(crate) fn missing(&self) -> Vec<RecordLookup> {
+        let mut lookups = Vec::new();
+        for (key, feed) in &self.0.lock().feeds {
+            let send_seqs = feed.missing();
+            if !send_seqs.is_empty() {
+                lookups.push(RecordLookup { feed: key.clone(), send_seqs, max_ranges: feed.ranges_max });
+            }
+        }
+        lookups
+    }
+
+    /// Returns the messages of a feed's `runs` that later watermarks may list.
+    pub(crate) fn uncounted(&self, key: &FeedKey, runs: &[Epoch]) -> Option<RecordLookup> {
         let state = self.0.lock();
-        let missing = state.feeds.iter().map(|(key, feed)| (key.clone(), feed.missing(), feed.ranges_max));
-        missing.filter(|(_, send_seqs, _)| !send_seqs.is_empty()).collect()
+        let feed = state.feeds.get(key)?;
+        Some(RecordLookup { feed: key.clone(), send_seqs: feed.uncounted(runs), max_ranges: feed.ranges_max })
     }
 
-    /// Returns the numbers of a feed's `runs` that later watermarks may list, and its range limit.
-    pub(crate) fn uncounted(&self, key: &(String, String), runs: &[Epoch]) -> Option<(NumberSet, usize)> {
-        self.0.lock().feeds.get(key).map(|feed| (feed.uncounted(runs), feed.ranges_max))
-    }
-
-    /// Marks a feed's `send_seqs` as processed.
-    pub(crate) fn redeem(&self, key: &(String, String), send_seqs: &NumberSet, now: Wall) {
+    /// Marks a feed's `send_seqs` as processed, and applies the watermarks that were waiting for them.
+    pub(crate) fn redeem(&self, key: &FeedKey, send_seqs: &NumberSet, now: Wall) {
         if let Some(feed) = self.0.lock().feeds.get_mut(key) {
             feed.redeem(send_seqs);
             feed.settle(now);
         }
     }
 
-    /// Returns the overdue messages of a feed. The caller lists them if they are lost, and then redeems them.
-    pub(crate) fn overdue(&self, key: &(String, String), now: Wall) -> Option<Overdue> {
-        let State { feeds, unasked, in_progress, in_progress_elsewhere, sizes, .. } = &mut *self.0.lock();
-        let feed = feeds.get_mut(key)?;
-        let (sender, competitors) = (&feed.feed.sender, &feed.feed.competitors);
-        let mut elsewhere = competitors.iter().filter_map(|name| in_progress_elsewhere.get(name));
+    /// Gives up on the overdue messages of a feed, and lists them as unverified unless they are lost. The caller records
+    /// lost messages in the spool, and then marks the overdue messages as processed.
+    pub(crate) fn overdue(&self, key: &FeedKey, now: Wall) -> Option<Overdue> {
+        let state = &mut *self.0.lock();
+        let feed = state.feeds.get_mut(key)?;
+
+        let competitors = &feed.feed.competitors;
+        let own_messages = state.in_progress.of(&key.sender);
         let readers = Readers {
-            in_progress: elsewhere
-                .try_fold(in_progress.of(sender), |all, more| Some(all.union(more.as_ref()?))),
-            are_all_asked: !competitors.iter().any(|name| unasked.contains_key(name)),
+            in_progress: in_progress_at_any_reader(own_messages, competitors, &state.in_progress_elsewhere),
+            are_all_asked: !competitors.iter().any(|name| state.unasked.contains_key(name)),
         };
-        let usual_lines = sizes.get(sender).map_or(1, |(messages, lines)| lines / messages);
-        let overdue = feed.overdue(&readers, usual_lines, now)?;
+        let average_lines = match state.sizes.get(&key.sender) {
+            Some(totals) => totals.lines / totals.messages,
+            None => 1,
+        };
+
+        let detector = state.overdue_detectors.entry(key.clone()).or_default();
+        let overdue = detector.detect_overdue(feed, &readers, average_lines, now)?;
         if !overdue.is_lost {
             feed.pass_unverified(overdue.accepted_at, overdue.lines, now);
         }
@@ -80,28 +109,29 @@ impl WatermarkTracker {
 
     /// Whether the competing consumers should be queried.
     pub(crate) fn needs_competitors(&self, now: Wall) -> bool {
-        self.0.lock().feeds.values().any(|it| !it.feed.competitors.is_empty() && it.needs_competitors(now))
+        self.0.lock().feeds.values().any(|feed| feed.needs_competitors(now))
     }
 
-    /// Records that the competing consumers have been queried, except for the `unasked` ones.
-    pub(crate) fn set_unasked(&self, unasked: HashMap<String, String>) {
+    /// Records that the competing consumers have been queried, and the error of each one that did not respond.
+    pub(crate) fn set_unasked(&self, query_errors: HashMap<String, String>) {
         let mut state = self.0.lock();
-        state.in_progress_elsewhere.retain(|name, _| !unasked.contains_key(name));
-        state.unasked = unasked;
+        state.in_progress_elsewhere.retain(|name, _| !query_errors.contains_key(name));
+        state.unasked = query_errors;
     }
 
     /// Has the competing consumers queried now, because one of them is shutting down. Waits until that is done.
     pub(crate) async fn fetch_last_records(&self) {
-        let mut fetched = self.0.lock().fetched.subscribe();
+        let mut completion = self.0.lock().fetched.subscribe();
         self.0.lock().departure.notify_one();
-        fetched.changed().await.ok();
+        completion.changed().await.ok();
     }
 
-    /// Waits for a call to [`Self::fetch_last_records`], and completes it with `ask`.
-    pub(crate) async fn serve_departure(&self, ask: impl Future<Output = ()>) {
+    /// Waits for a call to [`Self::fetch_last_records`], and completes it by running `query`.
+    pub(crate) async fn serve_departure(&self, query: impl Future<Output = ()>) {
         let departure = Arc::clone(&self.0.lock().departure);
         departure.notified().await;
-        ask.await;
+
+        query.await;
         self.0.lock().fetched.send_replace(());
     }
 
@@ -109,17 +139,31 @@ impl WatermarkTracker {
     pub(crate) fn for_competitors(&self) -> Saved {
         let state = self.0.lock();
         let backlog_written_ms = state.progress.backlog_written_at;
+
         let mut in_progress = NumberSet::default();
-        for feed in state.feeds.values() {
-            in_progress =
-                in_progress.union(&feed.without_secret_runs(&state.in_progress.of(&feed.feed.sender)));
+        for (key, feed) in &state.feeds {
+            let send_seqs = state.in_progress.of(&key.sender);
+            in_progress = in_progress.union(&feed.without_secret_runs(&send_seqs));
         }
         drop(state);
 
-        Saved {
-            in_progress: Some(in_progress),
-            backlog_written_ms,
-            ..self.proofs(|feed| (!feed.feed.competitors.is_empty()).then(|| feed.shared_proof()))
+        let snapshot = self.proofs(|feed| feed.shared_proof());
+        Saved { in_progress: Some(in_progress), backlog_written_ms, ..snapshot }
+    }
+}
+
+/// The messages that this node or its `competitors` are working on, according to their `reports`. `None` if a report
+/// does not say.
+fn in_progress_at_any_reader(
+    own_messages: NumberSet,
+    competitors: &[String],
+    reports: &HashMap<String, Option<NumberSet>>,
+) -> Option<NumberSet> {
+    let mut messages = own_messages;
+    for competitor in competitors {
+        if let Some(report) = reports.get(competitor) {
+            messages = messages.union(report.as_ref()?);
         }
     }
+    Some(messages)
 }

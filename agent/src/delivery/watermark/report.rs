@@ -7,7 +7,8 @@ use forwarder::humanize::path_of;
 use serde::{Deserialize, Serialize};
 
 use super::feed::FeedState;
-use super::{FarEnd, LATE_AFTER, Outlet, SiteState, State, Times, WatermarkTracker};
+use super::progress::SiteKey;
+use super::{FEED_LAG_THRESHOLD, FarEnd, LATE_AFTER, Outlet, SiteState, State, WatermarkTracker};
 
 /// The watermark of one origin in one database, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,74 +35,99 @@ pub(crate) struct CompleteShown {
     pub(crate) eta_seconds: Option<u64>,
 }
 
+/// Why a watermark is late or unknown.
+struct WatermarkDelay {
+    reason: String,
+    blocking_node: String,
+}
+
 impl WatermarkTracker {
     /// Returns the watermark of each origin in each of this node's databases.
     pub(crate) fn shown(&self, now: Wall) -> Vec<CompleteShown> {
         let state = self.0.lock();
-        let mut feeds = HashMap::<_, Vec<_>>::new();
+
+        let mut feeds_by_origin = HashMap::<_, Vec<_>>::new();
         for feed in state.feeds.values() {
-            feed.origins().for_each(|origin| feeds.entry(origin).or_default().push(feed));
+            for origin in feed.origins() {
+                feeds_by_origin.entry(origin).or_default().push(feed);
+            }
         }
-        let shown = |((database, origin), &writers): (&(String, String), _)| {
-            let feeds = feeds.get(origin).map(Vec::as_slice).unwrap_or_default();
-            let until_ms = state.complete_until(database, origin, feeds).map(|until| until.min(now));
-            let is_late = until_ms.is_none_or(|until| now.since(until) >= LATE_AFTER);
-            let (mut waits_for, mut blocked_at) =
-                is_late.then(|| state.waits_for(origin, feeds, now)).unzip();
-            let key = (origin.clone(), database.clone());
-            let site_state = state.progress.state(&key, until_ms, now);
-            let is_behind = site_state == SiteState::Behind;
-            if is_behind && state.progress.is_queued(&key, now) {
-                waits_for = Some("the consumers are working through a backlog".to_owned());
-                blocked_at = Some(state.plan.node.clone());
-            }
-            let blocking = feeds.iter().filter(|it| Some(&it.feed.sender) == blocked_at.as_ref());
-            let blocked_link =
-                blocking.filter(|it| !it.is_heard(now)).find_map(|it| it.feed.link()).map(str::to_owned);
-            let eta_seconds =
-                is_behind.then(|| state.progress.eta(&key, now)).flatten().map(|eta| eta.as_secs());
-            let is_sufficient = state.plan.written_by_one_group.contains(&(database.clone(), origin.clone()));
-            let (origin, database) = key;
-            CompleteShown {
-                is_sufficient,
-                origin,
-                database,
-                until_ms,
-                writers,
-                waits_for,
-                blocked_at,
-                blocked_link,
-                state: site_state,
-                eta_seconds,
-            }
-        };
-        state.writers().iter().map(shown).collect()
+
+        let mut views = Vec::new();
+        for ((database, origin), writers) in state.writers() {
+            let feeds = feeds_by_origin.get(&origin).map(Vec::as_slice).unwrap_or_default();
+            views.push(state.site_view(&SiteKey { origin, database }, writers, feeds, now));
+        }
+        views
     }
 
     /// Returns the watermarks as Graphite self-metrics, each with its name suffix. An unknown watermark is 0, so that
     /// `minSeries` does not skip it.
     pub(crate) fn figures(&self, now: Wall) -> Vec<(String, i64)> {
-        let figure = |CompleteShown { origin, database, until_ms, .. }| {
-            (
-                format!("complete_until.{}.{}", path_of(&database), path_of(&origin)),
-                until_ms.map_or(0, Wall::seconds),
-            )
-        };
-        let shown = if self.plan().has_figures { self.shown(now) } else { Vec::new() };
-        shown.into_iter().map(figure).collect()
+        if !self.plan().has_figures {
+            return Vec::new();
+        }
+
+        let mut metrics = Vec::new();
+        for view in self.shown(now) {
+            let suffix = format!("complete_until.{}.{}", path_of(&view.database), path_of(&view.origin));
+            metrics.push((suffix, view.until_ms.map_or(0, Wall::seconds)));
+        }
+        metrics
     }
 }
 
 impl State {
+    /// Describes the watermark of a site whose metrics arrive on `feeds`.
+    fn site_view(&self, key: &SiteKey, writers: usize, feeds: &[&FeedState], now: Wall) -> CompleteShown {
+        let SiteKey { origin, database } = key;
+        let watermark = self.complete_until(database, origin, feeds).map(|time| time.min(now));
+        let mut view = CompleteShown {
+            origin: origin.clone(),
+            database: database.clone(),
+            until_ms: watermark,
+            writers,
+            is_sufficient: self.plan.written_by_one_group.contains(&(database.clone(), origin.clone())),
+            state: self.progress.state(key, watermark, now),
+            ..CompleteShown::default()
+        };
+
+        let is_behind = view.state == SiteState::Behind;
+        if is_behind {
+            view.eta_seconds = self.progress.eta(key, now).map(|eta| eta.as_secs());
+        }
+
+        let is_late = watermark.is_none_or(|time| now.since(time) >= LATE_AFTER);
+        let delay = if is_behind && self.progress.is_queued(key, now) {
+            WatermarkDelay {
+                reason: "the consumers are working through a backlog".to_owned(),
+                blocking_node: self.plan.node.clone(),
+            }
+        } else if is_late {
+            self.waits_for(origin, feeds, now)
+        } else {
+            return view;
+        };
+
+        let mut silent_feeds =
+            feeds.iter().filter(|feed| feed.feed.sender == delay.blocking_node && !feed.is_heard(now));
+        view.blocked_link = silent_feeds.find_map(|feed| feed.feed.link()).map(str::to_owned);
+        view.blocked_at = Some(delay.blocking_node);
+        view.waits_for = Some(delay.reason);
+        view
+    }
+
     /// Returns the plan's writer counts, plus former origins that still have metrics in transit.
     fn writers(&self) -> BTreeMap<(String, String), usize> {
         let mut writers = self.plan.writers.clone();
         for outlet in &self.plan.outlets {
             let FarEnd::Database(database) = &outlet.leads_to else { continue };
-            for origin in self.passed.get(&outlet.backlog).into_iter().flat_map(Times::keys) {
+            let Some(watermarks) = self.passed.get(&outlet.backlog) else { continue };
+            for origin in watermarks.keys() {
                 writers.entry((database.clone(), origin.clone())).or_insert(1);
             }
         }
+
         writers.retain(|(_, origin), _| self.plan.sites.contains(origin));
         writers
     }
@@ -109,27 +135,48 @@ impl State {
     /// Returns the minimum watermark across all outlets that deliver metrics from `origin` to `database`. The metrics
     /// arrive on `feeds`.
     fn complete_until(&self, database: &str, origin: &str, feeds: &[&FeedState]) -> Option<Wall> {
-        let time = |outlet: &Outlet| self.passed.get(&outlet.backlog)?.get(origin).copied();
-        let brings = |outlet: &&Outlet| {
-            matches!(&outlet.leads_to, FarEnd::Database(name) if name == database)
-                && (origin == self.plan.node
-                    || time(outlet).is_some()
-                    || feeds.iter().any(|it| it.feed.queue == outlet.queue))
-        };
-        self.plan.outlets.iter().filter(brings).map(time).min().flatten()
+        let mut watermarks = Vec::new();
+        for outlet in &self.plan.outlets {
+            let leads_to_database = matches!(&outlet.leads_to, FarEnd::Database(name) if name == database);
+            if !leads_to_database {
+                continue;
+            }
+
+            let carries_origin =
+                origin == self.plan.node || feeds.iter().any(|feed| feed.feed.queue == outlet.queue);
+            match self.outgoing_watermark(outlet, origin) {
+                Some(watermark) => watermarks.push(watermark),
+                // One unknown watermark makes the minimum unknown.
+                None if carries_origin => return None,
+                None => {}
+            }
+        }
+        watermarks.into_iter().min()
+    }
+
+    /// The watermark of `origin` at `outlet`, if it is known.
+    pub(super) fn outgoing_watermark(&self, outlet: &Outlet, origin: &str) -> Option<Wall> {
+        self.passed.get(&outlet.backlog)?.get(origin).copied()
     }
 
     /// Returns the reason the watermark of `origin` is late or unknown, and the node that is blocking it.
-    fn waits_for(&self, origin: &str, feeds: &[&FeedState], now: Wall) -> (String, String) {
-        let slowest = feeds.iter().min_by_key(|feed| feed.time_of(origin));
-        match slowest.filter(|feed| feed.time_of(origin).is_none_or(|time| now.since(time) >= LATE_AFTER / 2))
+    fn waits_for(&self, origin: &str, feeds: &[&FeedState], now: Wall) -> WatermarkDelay {
+        // A feed with an unknown watermark counts as the slowest, because `None` sorts first.
+        let slowest_feed = feeds.iter().min_by_key(|feed| feed.time_of(origin));
+        if let Some(feed) = slowest_feed
+            && feed.time_of(origin).is_none_or(|time| now.since(time) >= FEED_LAG_THRESHOLD)
         {
-            Some(feed) => {
-                (feed.waits_for(origin, &self.unasked, now), feed.blocked_at(&self.unasked, now).clone())
-            }
-            None => {
-                (format!("its metrics are queued or set aside at {}", self.plan.node), self.plan.node.clone())
-            }
+            let query_errors = &self.unasked;
+            return WatermarkDelay {
+                reason: feed.waits_for(origin, query_errors, now),
+                blocking_node: feed.blocked_at(query_errors, now).clone(),
+            };
+        }
+
+        // The feeds are current, so the delay is on this node.
+        WatermarkDelay {
+            reason: format!("its metrics are queued or set aside at {}", self.plan.node),
+            blocking_node: self.plan.node.clone(),
         }
     }
 }

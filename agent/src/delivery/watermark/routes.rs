@@ -19,14 +19,28 @@ pub(crate) struct Routes(BTreeMap<String, Vec<String>>);
 impl Routes {
     /// Switches to the routes of `outlets`.
     pub(super) fn follow(&mut self, outlets: &[Outlet]) {
-        let mut earlier = std::mem::take(&mut self.0);
-        self.0.extend(outlets.iter().filter_map(|outlet| earlier.remove_entry(&route(outlet))));
+        // The routes that remain keep their queues.
+        let mut old_routes = std::mem::take(&mut self.0);
         for outlet in outlets {
-            let own = if let FarEnd::Broker { queue, .. } = &outlet.leads_to { Some(queue) } else { None };
-            let inherited = earlier.values().flatten().filter(|queue| Some(*queue) != own);
-            self.0
-                .entry(route(outlet))
-                .or_insert_with(|| own.into_iter().chain(inherited).take(QUEUES_MAX).cloned().collect());
+            if let Some((key, queues)) = old_routes.remove_entry(&route(outlet)) {
+                self.0.insert(key, queues);
+            }
+        }
+
+        // Each new route inherits the queues of all removed routes.
+        for outlet in outlets {
+            let key = route(outlet);
+            if self.0.contains_key(&key) {
+                continue;
+            }
+
+            let mut queues: Vec<_> = old_routes.values().flatten().cloned().collect();
+            if let FarEnd::Broker { queue: own_queue, .. } = &outlet.leads_to {
+                queues.retain(|queue| queue != own_queue);
+                queues.insert(0, own_queue.clone());
+            }
+            queues.truncate(QUEUES_MAX);
+            self.0.insert(key, queues);
         }
     }
 
@@ -35,7 +49,9 @@ impl Routes {
     }
 
     pub(super) fn forget_queues(&mut self, outlet: &Outlet) {
-        self.0.entry(route(outlet)).and_modify(Vec::clear);
+        if let Some(queues) = self.0.get_mut(&route(outlet)) {
+            queues.clear();
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -43,6 +59,7 @@ impl Routes {
     }
 }
 
+/// Identifies the route of `outlet` in the state file. A change of the acknowledgement mode makes it a new route.
 fn route(outlet: &Outlet) -> String {
     match &outlet.leads_to {
         FarEnd::Broker { queue, awaits_acks: true } => format!("{queue} end-to-end"),

@@ -52,14 +52,10 @@ pub(crate) enum UnverifiedReason {
 
 impl Unverified {
     /// Describes metrics that the spool of `node` has deleted.
-    pub(crate) fn of_spool(
-        node: &str,
-        UnverifiedMetrics { lines, accepted_at, deleted_at }: UnverifiedMetrics,
-    ) -> Self {
-        Self {
-            metrics: Some(lines.unsigned_abs()),
-            ..Self::new(node, UnverifiedReason::Unacknowledged, accepted_at, deleted_at)
-        }
+    pub(crate) fn of_spool(node: &str, metrics: UnverifiedMetrics) -> Self {
+        let range =
+            Self::new(node, UnverifiedReason::Unacknowledged, metrics.accepted_at, metrics.deleted_at);
+        Self { metrics: Some(metrics.lines.unsigned_abs()), ..range }
     }
 
     pub(super) fn new(node: &str, reason: UnverifiedReason, period: Period, detected_ms: Wall) -> Self {
@@ -75,17 +71,20 @@ impl Unverified {
 
     /// The reason, with the number of metrics if it is known.
     pub(crate) fn describe(&self) -> String {
-        let metrics = self.metrics.map(|it| format!(" (about {} metrics)", grouped(it)));
-        format!("{}{}", self.reason.describe(), metrics.unwrap_or_default())
+        let reason = self.reason.describe();
+        match self.metrics {
+            Some(metrics) => format!("{reason} (about {} metrics)", grouped(metrics)),
+            None => reason.to_owned(),
+        }
     }
 
     /// Sorts the `ranges` of several feeds or nodes, newest first. A replaced spool appears once, with its widest
     /// range.
     pub(crate) fn merged(ranges: impl Iterator<Item = Self>) -> Vec<Self> {
-        let mut all = Vec::from_iter(ranges);
-        all.sort_by_cached_key(|it| (Reverse(it.last_ms), it.node.clone(), it.first_ms));
-        all.dedup_by(|one, other| (one.last_ms, &one.node) == (other.last_ms, &other.node));
-        all
+        let mut ranges: Vec<_> = ranges.collect();
+        ranges.sort_by_cached_key(|range| (Reverse(range.last_ms), range.node.clone(), range.first_ms));
+        ranges.dedup_by(|range, previous| range.last_ms == previous.last_ms && range.node == previous.node);
+        ranges
     }
 }
 
@@ -114,6 +113,7 @@ pub(super) struct UnverifiedRanges {
     reported: Option<Unverified>,
 }
 
+/// A spool that the feed's sender has used.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 struct KnownSpool {
     first_heard_ms: Wall,
@@ -124,71 +124,109 @@ struct KnownSpool {
 }
 
 impl UnverifiedRanges {
-    /// Records a watermark message. `created` identifies the sender's spool, `watermark` is the minimum across its
-    /// origins, and `sent` is its send time.
-    pub(super) fn heard(&mut self, created: Option<Wall>, watermark: Wall, sent: Wall, now: Wall) {
-        for (_, newer) in
-            self.spools.range_mut(..sent).filter(|(other, _)| created.is_some_and(|it| it < **other))
-        {
-            newer.abandoned_ms.get_or_insert(sent);
+    /// Records a watermark message. `spool_created_at` identifies the sender's spool, and `watermark` is the minimum
+    /// across its origins.
+    pub(super) fn heard(
+        &mut self,
+        spool_created_at: Option<Wall>,
+        watermark: Wall,
+        sent_at: Wall,
+        now: Wall,
+    ) {
+        // If a newer spool already existed when the message was sent, the sender has switched back from it.
+        if let Some(created_at) = spool_created_at {
+            for (&other_created_at, other_spool) in self.spools.range_mut(..sent_at) {
+                if other_created_at > created_at {
+                    other_spool.abandoned_ms.get_or_insert(sent_at);
+                }
+            }
         }
-        self.add_spool(
-            created.unwrap_or(Wall::EPOCH),
-            KnownSpool { first_heard_ms: now, forwarded_ms: watermark, abandoned_ms: None },
-        );
+
+        let spool = KnownSpool { first_heard_ms: now, forwarded_ms: watermark, abandoned_ms: None };
+        self.add_spool(spool_created_at.unwrap_or(Wall::EPOCH), spool);
     }
 
     /// Records that no consumer has a record of about this many `metrics` that `node` sent during `period`.
     pub(super) fn unrecorded(&mut self, node: &str, mut period: Period, mut metrics: u64, now: Wall) {
-        if let Some(earlier) =
-            self.unrecorded.take().filter(|earlier| now.since(earlier.detected_ms) < MERGED_WITHIN)
+        if let Some(previous) = &self.unrecorded
+            && now.since(previous.detected_ms) < MERGED_WITHIN
         {
-            period = period.join(Period { first: earlier.first_ms, last: earlier.last_ms });
-            metrics = metrics.saturating_add(earlier.metrics.unwrap_or(0));
+            period = period.join(Period { first: previous.first_ms, last: previous.last_ms });
+            metrics = metrics.saturating_add(previous.metrics.unwrap_or(0));
         }
-        self.unrecorded = Some(Unverified {
-            metrics: Some(metrics),
-            ..Unverified::new(node, UnverifiedReason::Unrecorded, period, now)
-        });
+
+        let range = Unverified::new(node, UnverifiedReason::Unrecorded, period, now);
+        self.unrecorded = Some(Unverified { metrics: Some(metrics), ..range });
     }
 
     pub(super) fn merge(&mut self, other: Self) {
-        other.spools.into_iter().for_each(|(created, spool)| self.add_spool(created, spool));
-        self.report(other.reported);
-        self.unrecorded =
-            self.unrecorded.take().into_iter().chain(other.unrecorded).max_by_key(|it| it.detected_ms);
+        for (created_at, spool) in other.spools {
+            self.add_spool(created_at, spool);
+        }
+        keep_latest_range(&mut self.reported, other.reported);
+        keep_latest_range(&mut self.unrecorded, other.unrecorded);
     }
 
     /// Records a `range` from one of the sender's watermarks.
     pub(super) fn report(&mut self, range: Option<Unverified>) {
-        self.reported = self.reported.take().into_iter().chain(range).max_by_key(|it| it.detected_ms);
+        keep_latest_range(&mut self.reported, range);
     }
 
-    fn add_spool(&mut self, created: Wall, spool: KnownSpool) {
-        let known = self.spools.entry(created).or_insert(spool);
-        known.first_heard_ms = known.first_heard_ms.min(spool.first_heard_ms);
-        known.forwarded_ms = known.forwarded_ms.max(spool.forwarded_ms);
-        known.abandoned_ms = known.abandoned_ms.into_iter().chain(spool.abandoned_ms).min();
+    fn add_spool(&mut self, created_at: Wall, spool: KnownSpool) {
+        let record = self.spools.entry(created_at).or_insert(spool);
+        record.first_heard_ms = record.first_heard_ms.min(spool.first_heard_ms);
+        record.forwarded_ms = record.forwarded_ms.max(spool.forwarded_ms);
+        if let Some(abandoned_at) = spool.abandoned_ms
+            && record.abandoned_ms.is_none_or(|previous| abandoned_at < previous)
+        {
+            record.abandoned_ms = Some(abandoned_at);
+        }
+
         if self.spools.len() > SPOOLS_MAX {
             self.spools.pop_first();
         }
     }
 
     /// The ranges of the feed, whose sender is `node`.
-    pub(super) fn ranges(&self, node: &str) -> impl Iterator<Item = Unverified> {
-        let pairs = self.spools.values().zip(self.spools.iter().skip(1));
-        let by_newer = pairs.map(|(old, (created, new))| (old, *created, new.first_heard_ms));
-        let by_older = self.spools.values().filter_map(|old| old.abandoned_ms.map(|at| (old, at, at)));
-        let replaced = by_newer.chain(by_older).filter(|(old, at, _)| old.forwarded_ms < *at);
-        let replaced = replaced.map(|(old, last, detected)| {
-            Unverified::new(
-                node,
-                UnverifiedReason::SpoolReplaced,
-                Period { first: old.forwarded_ms, last },
-                detected,
-            )
-        });
-        let others = self.unrecorded.iter().chain(&self.reported);
-        replaced.chain(others.map(|range| Unverified { node: node.to_owned(), ..*range }))
+    pub(super) fn ranges(&self, node: &str) -> Vec<Unverified> {
+        let mut ranges = Vec::new();
+
+        // Each spool was replaced by the next newer one.
+        let successors = self.spools.iter().skip(1);
+        for (spool, (&replaced_at, successor)) in self.spools.values().zip(successors) {
+            ranges.extend(spool.unforwarded_range(node, replaced_at, successor.first_heard_ms));
+        }
+
+        // A spool may also have been abandoned for an older one.
+        for spool in self.spools.values() {
+            if let Some(abandoned_at) = spool.abandoned_ms {
+                ranges.extend(spool.unforwarded_range(node, abandoned_at, abandoned_at));
+            }
+        }
+
+        for range in self.unrecorded.iter().chain(&self.reported) {
+            ranges.push(Unverified { node: node.to_owned(), ..*range });
+        }
+        ranges
+    }
+}
+
+impl KnownSpool {
+    /// The range whose metrics may still have been in this spool of `node` when it was replaced, if any.
+    fn unforwarded_range(&self, node: &str, replaced_at: Wall, detected_at: Wall) -> Option<Unverified> {
+        if self.forwarded_ms >= replaced_at {
+            return None;
+        }
+
+        let period = Period { first: self.forwarded_ms, last: replaced_at };
+        Some(Unverified::new(node, UnverifiedReason::SpoolReplaced, period, detected_at))
+    }
+}
+
+/// Replaces `latest` with `candidate`, unless the candidate was detected earlier.
+fn keep_latest_range(latest: &mut Option<Unverified>, candidate: Option<Unverified>) {
+    let Some(candidate) = candidate else { return };
+    if latest.as_ref().is_none_or(|range| range.detected_ms <= candidate.detected_ms) {
+        *latest = Some(candidate);
     }
 }

@@ -31,10 +31,13 @@ fn label(site: &str) -> Label {
 /// Simulates `seconds`, during which only the `connected` sites reach the broker. Returns the states of `sa` and `us`.
 fn play(consumer: &mut Node, connected: &mut [&mut Node], seconds: Range<i64>) -> Vec<SiteState> {
     for now in seconds.clone().step_by(10).map(at) {
-        connected.iter_mut().for_each(|site| consumer.fetch(&site.round(&NumberSet::default(), now), now));
+        for site in connected.iter_mut() {
+            consumer.fetch(&site.round(&NumberSet::default(), now), now);
+        }
         consumer.round(&NumberSet::default(), now);
     }
-    consumer.watermark_tracker.shown(at(seconds.end)).iter().map(|it| it.state).collect()
+
+    consumer.watermark_tracker.shown(at(seconds.end)).iter().map(|view| view.state).collect()
 }
 
 #[test]
@@ -43,6 +46,7 @@ fn an_unreachable_site_stalls_and_stays_stalled_over_a_restart() {
     assert_eq!(play(&mut consumer, &mut [&mut sa, &mut us], 10..3600), [Current; 2]);
     assert_eq!(play(&mut consumer, &mut [&mut sa], 3600..3690), [Current; 2]);
     assert_eq!(play(&mut consumer, &mut [&mut sa], 3690..3750), [Current, Stalled]);
+
     let mut restarted = Node::new(SITES, "c");
     restarted.watermark_tracker.learn(consumer.watermark_tracker.for_file(), at(3750));
     assert_eq!(play(&mut restarted, &mut [&mut sa], 3750..3760), [Current, Stalled]);
@@ -54,6 +58,7 @@ fn a_site_that_was_never_heard_stalls_unless_its_metrics_arrive() {
     let [mut sa, _, mut consumer] = mesh();
     assert_eq!(play(&mut consumer, &mut [&mut sa], 10..100), [Current, Unknown]);
     assert_eq!(play(&mut consumer, &mut [&mut sa], 100..200), [Current, Stalled]);
+
     consumer.watermark_tracker.received(&label("us"), at(200));
     assert_eq!(play(&mut consumer, &mut [&mut sa], 200..210), [Current, SiteState::Unverified]);
 }
@@ -72,8 +77,10 @@ fn a_replay_that_holds_back_the_watermarks_is_no_stall_while_it_advances() {
 fn a_removed_site_is_not_rated() {
     let [mut sa, mut us, mut consumer] = mesh();
     play(&mut consumer, &mut [&mut sa, &mut us], 10..100);
+
     let without_us = SITES.replace("  us: { host: us, forward: { to: mq } }\n", "");
     consumer.watermark_tracker.follow(Node::new(&without_us, "c").watermark_tracker.plan());
+
     assert_eq!(play(&mut consumer, &mut [&mut sa], 100..900), [Current]);
 }
 
@@ -84,6 +91,7 @@ fn a_site_that_drains_its_own_backlog_has_an_eta() {
         us.unsent.of_any_site = Some(Period::at(at(4 * (second - 3600))));
         assert_eq!(play(&mut consumer, &mut [&mut us], second..second + 1)[1] == Behind, second > 3600);
     }
+
     assert_eq!(consumer.watermark_tracker.shown(at(3790))[1].eta_seconds, Some(1010));
 }
 
@@ -93,15 +101,19 @@ fn a_backlog_at_the_broker_is_no_stall_and_hides_no_earlier_one() {
     for (is_sa_alive, state_of_sa) in [(true, Behind), (false, Stalled)] {
         let [mut sa, mut us, mut consumer] = mesh();
         play(&mut consumer, &mut [&mut sa, &mut us], 10..100);
-        play(&mut consumer, &mut Vec::from_iter(is_sa_alive.then_some(&mut sa)), 100..1000);
+        let connected: &mut [&mut Node] = if is_sa_alive { &mut [&mut sa] } else { &mut [] };
+        play(&mut consumer, connected, 100..1000);
+
         for second in (1000..1600).step_by(10) {
             let sender_backlog = (second == 1000).then_some(1_000_000);
             let message = WrittenMessage { accepted_at: at(200), lines: 10_000, sender_backlog };
             consumer.watermark_tracker.written(&label("us"), message, at(second));
             assert_eq!(play(&mut consumer, &mut [], second..second + 1)[1], Behind);
         }
-        let shown = consumer.watermark_tracker.shown(at(1600));
-        assert_eq!((shown[0].state, shown[1].eta_seconds), (state_of_sa, Some(400)));
+
+        let views = consumer.watermark_tracker.shown(at(1600));
+        assert_eq!(views[0].state, state_of_sa);
+        assert_eq!(views[1].eta_seconds, Some(400));
         assert_eq!(play(&mut consumer, &mut [], 1600..1840), [Stalled; 2], "Graphite has stopped");
     }
 }
@@ -111,32 +123,45 @@ fn a_backlog_at_the_broker_is_no_stall_and_hides_no_earlier_one() {
 fn during_a_slow_catch_up_only_a_silent_site_stalls() {
     let [mut sa, mut us, mut consumer] = mesh();
     play(&mut consumer, &mut [&mut sa, &mut us], 10..1000);
-    let cut = 3000;
-    for second in (1000..cut + 200).step_by(10) {
+
+    let outage_start = 3000;
+    for second in (1000..outage_start + 200).step_by(10) {
         let now = at(second);
         if second % 60 == 0 {
             let message = WrittenMessage { accepted_at: at(200), lines: 2500, sender_backlog: None };
             consumer.watermark_tracker.written(&label("us"), message, now);
         }
-        for site in [&mut us].into_iter().chain((second < cut).then_some(&mut sa)) {
+
+        let mut connected = vec![&mut us];
+        if second < outage_start {
+            connected.push(&mut sa);
+        }
+        for site in connected {
             consumer.watermark_tracker.received_watermark(&site.round(&NumberSet::default(), now)[0], now);
         }
+
         let states = play(&mut consumer, &mut [], second..second + 1);
-        assert_eq!([states[0] == Stalled, states[1] == Stalled], [second >= cut + 140, false], "{second}");
+        assert_eq!(
+            [states[0] == Stalled, states[1] == Stalled],
+            [second >= outage_start + 140, false],
+            "{second}"
+        );
     }
 }
 
 #[test]
 fn a_backlog_at_a_competing_consumer_is_no_stall() {
-    let [mut us, mut c1, mut c2] = ["us", "c1", "c2"].map(|it| Node::new(BROKER, it));
+    let [mut us, mut c1, mut c2] = ["us", "c1", "c2"].map(|name| Node::new(BROKER, name));
     play(&mut c1, &mut [&mut us], 10..100);
     play(&mut c2, &mut [&mut us], 100..110);
+
     for second in (110..900).step_by(10) {
         let message = WrittenMessage { accepted_at: at(0), lines: 2500, sender_backlog: None };
         c2.watermark_tracker.written(&label("us"), message, at(second));
         c1.ask(&c2, at(second));
         assert_ne!(play(&mut c1, &mut [], second..second + 1), [Stalled]);
     }
+
     assert_eq!(play(&mut c1, &mut [], 900..1140), [Stalled]);
 }
 
@@ -144,19 +169,20 @@ fn a_backlog_at_a_competing_consumer_is_no_stall() {
 fn competing_consumers_agree_on_the_range_of_a_replaced_spool() {
     for first_created in [None, Some(at(5))] {
         let [mut us, mut reinstalled, mut c1, mut c2] =
-            ["us", "us", "c1", "c2"].map(|it| Node::new(BROKER, it));
+            ["us", "us", "c1", "c2"].map(|name| Node::new(BROKER, name));
         us.watermark_tracker.set_spool_created(first_created);
         play(&mut c2, &mut [&mut us], 10..50);
         play(&mut c1, &mut [&mut us], 50..110);
         assert_eq!(c1.watermark_tracker.unverified(), []);
+
         reinstalled.watermark_tracker.set_spool_created(Some(at(900)));
         play(&mut c2, &mut [&mut reinstalled], 910..950);
         c1.ask(&c2, at(950));
         c2.ask(&c1, at(950));
-        let (node, reason) = ("us".to_owned(), UnverifiedReason::SpoolReplaced);
+
         let expected = [Unverified {
-            node,
-            reason,
+            node: "us".to_owned(),
+            reason: UnverifiedReason::SpoolReplaced,
             first_ms: at(99),
             last_ms: at(900),
             detected_ms: at(910),
@@ -169,12 +195,15 @@ fn competing_consumers_agree_on_the_range_of_a_replaced_spool() {
 
 #[test]
 fn a_spool_that_is_abandoned_for_the_earlier_one_is_unverified() {
-    let [mut first, mut second, mut consumer] = ["us", "us", "c"].map(|it| Node::new(SITES, it));
+    let [mut first, mut second, mut consumer] = ["us", "us", "c"].map(|name| Node::new(SITES, name));
     first.watermark_tracker.set_spool_created(Some(at(5)));
     second.watermark_tracker.set_spool_created(Some(at(100)));
+
     play(&mut consumer, &mut [&mut first], 10..100);
     play(&mut consumer, &mut [&mut second], 110..210);
     play(&mut consumer, &mut [&mut first], 900..1000);
-    let ranges = consumer.watermark_tracker.unverified().into_iter().map(|it| (it.first_ms, it.last_ms));
-    assert_eq!(Vec::from_iter(ranges), [(at(199), at(900))]);
+
+    let ranges: Vec<_> =
+        consumer.watermark_tracker.unverified().iter().map(|range| (range.first_ms, range.last_ms)).collect();
+    assert_eq!(ranges, [(at(199), at(900))]);
 }

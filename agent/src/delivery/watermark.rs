@@ -14,7 +14,7 @@
 //!
 //! A broker's receipt does not mean that the nodes reading from the broker have the metrics. With end-to-end
 //! acknowledgements, the sender therefore counts a batch as unsent until it is acknowledged. Without them, its watermark
-//! lists send sequence numbers, and takes effect only once the readers have processed them all (`feed`, `routes`).
+//! lists send sequence numbers, and takes effect only once the readers have processed them all (`reconcile`).
 //!
 //! `progress` classifies each site by its watermark, and `unverified` lists the ranges that a watermark has passed
 //! without evidence of delivery.
@@ -28,9 +28,8 @@ mod in_progress;
 pub(crate) mod message;
 mod progress;
 mod reader_spools;
-mod readers;
+mod reconcile;
 mod report;
-mod routes;
 #[cfg(test)]
 mod tests;
 mod unverified;
@@ -40,17 +39,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::wire::{WatermarkFeed, Watermarks};
-use forwarder::{Label, Period, Reading, Wall};
+use forwarder::{Label, Reading, Wall};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use spool::{NumberSet, UnverifiedMetrics, Waiting};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use topology::model::{Feed, Member};
 
 use crate::delivery::replay::message::ReplayProgress;
 use duplicate_agents::AgentProcesses;
-pub(crate) use feed::{FeedKey, Overdue, Proof};
-use feed::{FeedState, OverdueDetector};
+use feed::FeedState;
+pub(crate) use feed::{FeedKey, Proof};
 pub(crate) use gaps::Gap;
 use gaps::Gaps;
 use in_progress::InProgress;
@@ -60,10 +59,9 @@ pub(crate) use progress::{BEHIND_AFTER, STALLED_AFTER, SiteState, WrittenMessage
 use progress::{Progress, SiteKey};
 pub(crate) use reader_spools::ReaderSpool;
 use reader_spools::ReaderSpools;
-use readers::MessageTotals;
-pub(crate) use readers::RecordLookup;
+pub(crate) use reconcile::{Overdue, RecordLookup};
+use reconcile::{ReconciliationState, Routes};
 pub(crate) use report::CompleteShown;
-use routes::Routes;
 pub(crate) use unverified::{Unverified, UnverifiedReason};
 
 /// In a healthy mesh, the watermark lags by less than this.
@@ -214,22 +212,8 @@ struct State {
     gaps: Gaps,
     progress: Progress,
 
-    /// The competing consumers that could not be queried in the last update, each with its error.
-    unasked: HashMap<String, String>,
-    /// [`Saved::in_progress`] of each competing consumer.
-    in_progress_elsewhere: HashMap<String, Option<NumberSet>>,
-    /// Notified when a competing consumer is shutting down.
-    departure: Arc<Notify>,
-    /// Notified once the records of that consumer have been fetched.
-    fetched: watch::Sender<()>,
-
-    overdue_detectors: BTreeMap<FeedKey, OverdueDetector>,
-    /// By sender.
-    sizes: HashMap<String, MessageTotals>,
-
-    routes: Routes,
-    /// The range that this node could not verify when it last stopped using a broker.
-    rerouted: Option<Unverified>,
+    /// The state for links with `acks: broker`.
+    reconciliation: ReconciliationState,
 }
 
 impl WatermarkTracker {
@@ -254,8 +238,7 @@ impl WatermarkTracker {
             .watermarks
             .retain(|backlog, publisher| plan.has_outlet(backlog) || publisher.receiver_count() > 0);
 
-        state.overdue_detectors.clear();
-        state.routes.follow(&plan.outlets);
+        state.reconciliation.reconfigure(&plan.outlets);
         state.plan = plan;
     }
 
@@ -314,7 +297,8 @@ impl WatermarkTracker {
     /// Records that this consumer has written a broker `message` from `origin`.
     pub(crate) fn written(&self, origin: &Label, message: WrittenMessage, now: Wall) {
         let mut state = self.0.lock();
-        let reachable_competitors = state.plan.competitors.len().saturating_sub(state.unasked.len());
+        let reachable_competitors =
+            state.plan.competitors.len().saturating_sub(state.reconciliation.unasked.len());
         let consumers = 1 + reachable_competitors as u64;
         state.progress.written(origin.site(), message, consumers, now);
     }
@@ -365,11 +349,11 @@ impl WatermarkTracker {
             state.gaps = Gaps::of(snapshot.gaps);
             state.planned_at = snapshot.planned_ms;
             state.reader_spools = snapshot.reader_spools;
-            state.rerouted = snapshot.rerouted;
-            state.routes = snapshot.routes;
-            state.routes.follow(&state.plan.outlets);
+            state.reconciliation.rerouted = snapshot.rerouted;
+            state.reconciliation.routes = snapshot.routes;
+            state.reconciliation.routes.follow(&state.plan.outlets);
         } else {
-            state.in_progress_elsewhere.insert(snapshot.name, snapshot.in_progress);
+            state.reconciliation.in_progress_elsewhere.insert(snapshot.name, snapshot.in_progress);
         }
     }
 
@@ -378,23 +362,6 @@ impl WatermarkTracker {
         self.check_for_unavailable_records(&snapshot, now);
         self.set_spool_created(snapshot.spool_created_ms);
         self.learn(snapshot, now);
-    }
-
-    /// Marks the records from before this start as unavailable if this node has lost its directory, or if a competing
-    /// consumer was removed since the `snapshot`.
-    fn check_for_unavailable_records(&self, snapshot: &Saved, now: Wall) {
-        let plan = self.plan();
-        let is_removed = |name: &String| plan.competitors.iter().all(|competitor| competitor.name != *name);
-        let may_lack_records = snapshot.feeds.is_empty() || snapshot.competitors.iter().any(is_removed);
-        if !may_lack_records {
-            return;
-        }
-
-        for feed in self.0.lock().feeds.values_mut() {
-            if feed.feed.broker.is_some() {
-                feed.note_unrecorded(now);
-            }
-        }
     }
 
     /// Returns the input watermark per origin: the time before which all its metrics for `queue` have reached the
@@ -464,16 +431,6 @@ impl WatermarkTracker {
                 || oldest_accept_time(backlog, origin).is_some_and(|oldest| oldest >= skew_limit);
             !has_future_batch
         });
-    }
-
-    /// The broker queues whose messages the watermarks of `outlet` must list.
-    pub(crate) fn queues_to_verify(&self, outlet: &Outlet) -> Vec<String> {
-        self.0.lock().routes.queues(outlet)
-    }
-
-    /// Stops listing those messages.
-    pub(crate) fn forget_queues(&self, outlet: &Outlet) {
-        self.0.lock().routes.forget_queues(outlet);
     }
 
     /// Records the metrics that this node's spool has evicted without an acknowledgement: those that it has given up on,
@@ -572,7 +529,7 @@ impl WatermarkTracker {
         }
         ranges.extend_from_slice(&state.unacknowledged);
         ranges.extend_from_slice(&state.evicted);
-        ranges.extend(state.rerouted.clone());
+        ranges.extend(state.reconciliation.rerouted.clone());
         ranges.extend_from_slice(&state.reader_spools.unverified);
 
         Unverified::merged(ranges.into_iter())
@@ -588,8 +545,8 @@ impl WatermarkTracker {
             spool_created_ms: state.spool_created,
             gaps: state.gaps.all(),
             competitors: state.plan.competitors.iter().map(|competitor| competitor.name.clone()).collect(),
-            routes: state.routes.clone(),
-            rerouted: state.rerouted.clone(),
+            routes: state.reconciliation.routes.clone(),
+            rerouted: state.reconciliation.rerouted.clone(),
             reader_spools: state.reader_spools.clone(),
             ..snapshot
         }
@@ -616,7 +573,7 @@ impl State {
     fn publish_watermark(&mut self, backlog: &str, claim: Claim, now: Wall) {
         let started_at = *self.started_at.get_or_insert(now);
         let replays = self.replays.remove(backlog);
-        let own_ranges = self.unacknowledged.iter().chain(&self.rerouted);
+        let own_ranges = self.unacknowledged.iter().chain(&self.reconciliation.rerouted);
         let latest_unverified = own_ranges.max_by_key(|range| range.detected_ms);
 
         let watermark = Watermark {
@@ -633,22 +590,6 @@ impl State {
 
         let publisher = self.watermarks.entry(backlog.to_owned()).or_default();
         publisher.send_replace(watermark.write());
-    }
-
-    /// Lists the `send_seqs` that `outlet` has inherited as unverified. The outlet does not lead to a broker, and only the
-    /// readers of a broker have records of its messages.
-    fn abandon_inherited_queues(&mut self, outlet: &Outlet, send_seqs: &NumberSet, now: Wall) {
-        self.routes.forget_queues(outlet);
-        if send_seqs.is_empty() {
-            return;
-        }
-
-        tracing::debug!(
-            link = outlet.backlog,
-            "the new route cannot verify the messages in the old broker queue"
-        );
-        let period = Period { first: Wall::EPOCH, last: now };
-        self.rerouted = Some(Unverified::new(&self.plan.node, UnverifiedReason::Rerouted, period, now));
     }
 }
 

@@ -4,30 +4,26 @@
 //! Correctness depends on the order of the steps. Each update first notes what has arrived, then reads the unsent
 //! batches, and finally reads the send sequence numbers of the sent batches.
 
+mod competitors;
+mod reconcile;
+
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forwarder::tls::TlsOnce;
 use forwarder::{Clock, Wall};
 use spool::{ReadConsistency, Spool, SpoolError, SpoolHandle, Unsent};
 use tokio::fs;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
-use topology::model::TlsClient;
 
+pub(super) use self::competitors::Asking;
 use crate::delivery::DeliveryState;
 use crate::delivery::acks::Acks;
 use crate::delivery::replay::Replays;
-use crate::delivery::watermark::{
-    FILE, FarEnd, FeedKey, Outlet, Overdue, Plan, RecordLookup, Saved, WatermarkTracker,
-};
+use crate::delivery::watermark::{FILE, FarEnd, Outlet, Saved, WatermarkTracker};
 use crate::state_file;
-use crate::survey::asker::{Asker, Place};
-use crate::survey::fetch::{Fetcher, NoAnswer};
-use crate::survey::{PAGE_BYTES_MAX, PATIENCE};
 
 /// The update interval. Each node on the path adds up to this much watermark lag.
 pub(crate) const ROUND: Duration = Duration::from_secs(10);
@@ -39,14 +35,6 @@ const SLICES_A_ROUND: u32 = 16;
 const MAX_SHORT_BACKLOG_SLICES: u32 = 2;
 /// The maximum number of updates that skip a long backlog, so that its watermark does not look stalled.
 const RESTS_MAX: u32 = 8;
-/// Maximum number of competing consumers that are queried at the same time.
-const COMPETITORS_AT_ONCE: usize = 8;
-/// The minimum interval between the queries that departing consumers trigger.
-const DEPARTURES_APART: Duration = Duration::from_millis(500);
-/// The endpoint at which a consumer serves its watermarks and records.
-const SNAPSHOT_ENDPOINT: &str = "marks.json";
-/// This form also makes the consumer fetch this node's records before it responds.
-const DEPARTURE_ENDPOINT: &str = "marks.json?leaving";
 
 /// Updates the watermarks of one node.
 pub(crate) struct WatermarkUpdater {
@@ -64,14 +52,6 @@ struct LongBacklog {
     rests: u32,
     /// The result of the last scan.
     unsent: Unsent,
-}
-
-/// The settings for querying competing consumers.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Asking {
-    /// See [`topology::model::Member::machine`].
-    pub(super) machine: Option<String>,
-    pub(super) tls: TlsClient,
 }
 
 impl WatermarkUpdater {
@@ -123,86 +103,6 @@ impl WatermarkUpdater {
         }
     }
 
-    /// Queries the competing consumers if this node needs their records or watermarks.
-    async fn poll_competitors(&self, config: &watch::Receiver<Asking>) {
-        if self.watermark_tracker.needs_competitors(self.clock.now()) {
-            self.ask_competitors(config, SNAPSHOT_ENDPOINT).await;
-        }
-    }
-
-    /// Queries the competing consumers whenever one of them is shutting down.
-    async fn serve_departures(&self, config: &watch::Receiver<Asking>) -> Infallible {
-        loop {
-            let query = self.ask_competitors(config, SNAPSHOT_ENDPOINT);
-            self.watermark_tracker.serve_departure(query).await;
-            sleep(DEPARTURES_APART).await;
-        }
-    }
-
-    /// Has the competing consumers fetch this node's records before it shuts down.
-    async fn hand_over_records(&self, config: &watch::Receiver<Asking>) {
-        let are_records_needed = self.load_last_records().await;
-        if are_records_needed {
-            self.ask_competitors(config, DEPARTURE_ENDPOINT).await;
-        }
-    }
-
-    /// Loads the records of the messages that no watermark has listed yet, so that the competing consumers can continue
-    /// without this node. Returns whether they need them.
-    pub(crate) async fn load_last_records(&self) -> bool {
-        let plan = self.watermark_tracker.plan();
-        let shared_feeds: Vec<_> =
-            plan.feeds.iter().filter(|feed| !feed.is_acknowledged && !feed.competitors.is_empty()).collect();
-
-        for feed in &shared_feeds {
-            let sender = feed.sender.clone();
-            let runs = self.read(move |spool| Ok(spool.redeemed_runs(&sender))).await.unwrap_or_default();
-
-            let key = FeedKey::new(&feed.sender, &feed.backlog);
-            if let Some(lookup) = self.watermark_tracker.uncounted(&key, &runs) {
-                self.load_records(lookup).await;
-            }
-        }
-        !shared_feeds.is_empty()
-    }
-
-    /// Reports to the tracker which messages of the `lookup` this node has processed. Returns `None` on a spool error.
-    async fn load_records(&self, lookup: RecordLookup) -> Option<()> {
-        let RecordLookup { feed, send_seqs, max_ranges } = lookup;
-        let sender = feed.sender.clone();
-        let processed_seqs = self.read(move |spool| spool.redeemed(&sender, &send_seqs, max_ranges)).await?;
-
-        self.watermark_tracker.redeem(&feed, &processed_seqs, self.clock.now());
-        Some(())
-    }
-
-    /// Merges the snapshot that each competing consumer serves at `endpoint`, and records which ones are unreachable.
-    async fn ask_competitors(&self, config: &watch::Receiver<Asking>, endpoint: &str) {
-        let Asking { machine, tls } = config.borrow().clone();
-        let Plan { mesh, competitors, .. } = &*self.watermark_tracker.plan();
-
-        let location = Place::Node { machine, shows_certificate: tls.identity.is_some() };
-        let fetcher = Fetcher::new(PATIENCE, TlsOnce::new(tls)).with_large_pages(1, PAGE_BYTES_MAX);
-        let client = Asker::new(mesh, location, fetcher)
-            .with_files(usize::MAX, competitors)
-            .at_most(COMPETITORS_AT_ONCE);
-
-        let mut query_errors = HashMap::new();
-        let queries = client.ask_all(
-            competitors.iter().collect(),
-            endpoint,
-            |competitor, response: Result<Saved, NoAnswer>| match response {
-                Ok(snapshot) => self.watermark_tracker.learn(snapshot, self.clock.now()),
-                Err(error) => {
-                    query_errors.insert(competitor.name.clone(), error.text);
-                }
-            },
-        );
-        queries.await;
-
-        self.watermark_tracker.set_unasked(query_errors);
-    }
-
     /// Advances all watermarks as far as the spool allows.
     pub(crate) async fn round(&mut self) {
         for lookup in self.watermark_tracker.missing() {
@@ -228,41 +128,6 @@ impl WatermarkUpdater {
             self.watermark_tracker.replay_advanced(now.wall);
         }
         self.watermark_tracker.finish_update(now.wall);
-    }
-
-    /// Looks up the missing messages of a feed in the spool, and gives up on those that are overdue.
-    async fn reconcile_feed(&self, lookup: RecordLookup) {
-        let feed = lookup.feed.clone();
-
-        // Without this node's own records, messages that it has processed would look overdue.
-        if self.load_records(lookup).await.is_none() {
-            return;
-        }
-        let Some(overdue) = self.watermark_tracker.overdue(&feed, self.clock.now()) else { return };
-
-        // I30: the watermark may pass lost messages only once they are listed.
-        if overdue.is_lost {
-            let is_recorded = self.list(&feed.sender, &overdue).await;
-            if !is_recorded {
-                return;
-            }
-        }
-
-        let outcome = if overdue.is_lost { "lost" } else { "unverified" };
-        tracing::debug!(
-            sender = feed.sender,
-            lines = overdue.lines,
-            outcome,
-            "giving up on overdue messages"
-        );
-        self.watermark_tracker.redeem(&feed, &overdue.send_seqs, self.clock.now());
-    }
-
-    /// Records `overdue` messages from `sender` as lost. Returns false if this must be retried.
-    async fn list(&self, sender: &str, overdue: &Overdue) -> bool {
-        let now = self.clock.now();
-        let result = self.spool.lose_at_broker(sender.into(), overdue.lines, overdue.accepted_at, now).await;
-        result.unwrap_or(false)
     }
 
     /// Reports to the tracker what the spool has evicted without an acknowledgement. Returns `None` on a spool error.

@@ -8,6 +8,8 @@ use forwarder::wire::SendSeq;
 use parking_lot::Mutex;
 use spool::NumberSet;
 
+use super::WatermarkTracker;
+
 /// The number of copies of each message from one sender.
 type Messages = Arc<Mutex<BTreeMap<SendSeq, usize>>>;
 
@@ -22,7 +24,7 @@ pub(crate) struct InProgressGuard {
 }
 
 impl InProgress {
-    pub(super) fn begin(&mut self, sender: &str, send_seq: SendSeq) -> InProgressGuard {
+    fn begin(&mut self, sender: &str, send_seq: SendSeq) -> InProgressGuard {
         let messages = self.0.entry(sender.to_owned()).or_default();
         *messages.lock().entry(send_seq).or_default() += 1;
         InProgressGuard { messages: Arc::clone(messages), send_seq }
@@ -43,5 +45,17 @@ impl Drop for InProgressGuard {
         if copies > 1 {
             messages.insert(self.send_seq, copies - 1);
         }
+    }
+}
+
+impl WatermarkTracker {
+    /// Records that this node is working on a message from `sender`.
+    pub(crate) fn begin(&self, sender: &str, send_seq: SendSeq) -> InProgressGuard {
+        self.0.lock().in_progress.begin(sender, send_seq)
+    }
+
+    /// The messages from `sender` that this node is working on.
+    pub(crate) fn in_progress(&self, sender: &str) -> NumberSet {
+        self.0.lock().in_progress.of(sender)
     }
 }

@@ -166,7 +166,7 @@ impl State {
         if let Some(feed) = slowest_feed
             && feed.time_of(origin).is_none_or(|time| now.since(time) >= FEED_LAG_THRESHOLD)
         {
-            let query_errors = &self.unasked;
+            let query_errors = &self.reconciliation.unasked;
             return WatermarkDelay {
                 reason: feed.waits_for(origin, query_errors, now),
                 blocking_node: feed.blocked_at(query_errors, now).clone(),

@@ -2,8 +2,8 @@
 
 mod sites;
 
-use forwarder::Epoch;
 use forwarder::wire::SendSeq;
+use forwarder::{Epoch, Period};
 use futures_util::FutureExt as _;
 use topology::Topology;
 
@@ -253,7 +253,7 @@ fn the_watermark_passes_no_message_silently_whatever_the_broker_does() {
                     let later_watermarks =
                         watermark_seconds.iter().filter(|&&sent_at| sent_at > message).count() as u64;
                     assert!(
-                        is_reported && later_watermarks >= feed::OVERDUE_AFTER,
+                        is_reported && later_watermarks >= reconcile::OVERDUE_AFTER,
                         "seed {seed}, second {second}"
                     );
                 }

@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use forwarder::{Period, Wall};
 use serde::{Deserialize, Serialize};
+use spool::NumberSet;
 
-use super::{FarEnd, Outlet};
+use crate::delivery::watermark::{FarEnd, Outlet, State, Unverified, UnverifiedReason, WatermarkTracker};
 
 /// Maximum number of queues per route.
 const QUEUES_MAX: usize = 8;
@@ -18,7 +20,7 @@ pub(crate) struct Routes(BTreeMap<String, Vec<String>>);
 
 impl Routes {
     /// Switches to the routes of `outlets`.
-    pub(super) fn follow(&mut self, outlets: &[Outlet]) {
+    pub(crate) fn follow(&mut self, outlets: &[Outlet]) {
         // The routes that remain keep their queues.
         let mut old_routes = std::mem::take(&mut self.0);
         for outlet in outlets {
@@ -44,18 +46,49 @@ impl Routes {
         }
     }
 
-    pub(super) fn queues(&self, outlet: &Outlet) -> Vec<String> {
+    fn queues(&self, outlet: &Outlet) -> Vec<String> {
         self.0.get(&route(outlet)).cloned().unwrap_or_default()
     }
 
-    pub(super) fn forget_queues(&mut self, outlet: &Outlet) {
+    fn forget_queues(&mut self, outlet: &Outlet) {
         if let Some(queues) = self.0.get_mut(&route(outlet)) {
             queues.clear();
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+}
+
+impl WatermarkTracker {
+    /// The broker queues whose messages the watermarks of `outlet` must list.
+    pub(crate) fn queues_to_verify(&self, outlet: &Outlet) -> Vec<String> {
+        self.0.lock().reconciliation.routes.queues(outlet)
+    }
+
+    /// Stops listing those messages.
+    pub(crate) fn forget_queues(&self, outlet: &Outlet) {
+        self.0.lock().reconciliation.routes.forget_queues(outlet);
+    }
+}
+
+impl State {
+    /// Lists the `send_seqs` that `outlet` has inherited as unverified. The outlet does not lead to a broker, and only the
+    /// readers of a broker have records of its messages.
+    pub(crate) fn abandon_inherited_queues(&mut self, outlet: &Outlet, send_seqs: &NumberSet, now: Wall) {
+        self.reconciliation.routes.forget_queues(outlet);
+        if send_seqs.is_empty() {
+            return;
+        }
+
+        tracing::debug!(
+            link = outlet.backlog,
+            "the new route cannot verify the messages in the old broker queue"
+        );
+        let period = Period { first: Wall::EPOCH, last: now };
+        self.reconciliation.rerouted =
+            Some(Unverified::new(&self.plan.node, UnverifiedReason::Rerouted, period, now));
     }
 }
 

@@ -1,0 +1,126 @@
+//! Reconciles the messages that an agent has sent to a broker with those that the readers have processed.
+//!
+//! With `acks: broker`, an agent counts a batch as delivered at the broker's receipt. Its watermark then proves only that
+//! the broker had the metrics, which may still be queued, be with a competing consumer, or be lost. The watermark
+//! therefore lists the send sequence numbers of the messages, and each reader checks them:
+//!
+//! ```text
+//! watermark --> `pending` --- every listed message is accounted for ---> takes effect
+//!                   ^
+//!                   +-- processed here, according to the spool's records
+//!                   +-- processed by another consumer (`competitors`)
+//!                   '-- listed as lost or unverified (`overdue`)
+//! ```
+//!
+//! On the sending agent, `routes` decides which broker queues a watermark must list.
+//!
+//! Other links list no messages, so their watermarks pass straight through `pending`. A link with end-to-end
+//! acknowledgements needs this module in only two cases: it lists the messages that were sent before the
+//! acknowledgements began, and a standby consumer gets its watermarks from the competing consumers.
+
+mod competitors;
+mod overdue;
+mod pending;
+mod routes;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use forwarder::Wall;
+use forwarder::humanize::grouped;
+use spool::NumberSet;
+use tokio::sync::{Notify, watch};
+
+use super::feed::{FeedKey, FeedState};
+use super::{Outlet, Unverified};
+#[cfg(test)]
+pub(super) use overdue::OVERDUE_AFTER;
+pub(crate) use overdue::Overdue;
+use overdue::{MessageTotals, OverdueDetector};
+pub(crate) use pending::RecordLookup;
+pub(super) use routes::Routes;
+
+/// The reconciliation state of one node, apart from what is in the feeds' checkpoints.
+#[derive(Debug, Default)]
+pub(super) struct ReconciliationState {
+    /// The competing consumers that could not be queried in the last update, each with its error.
+    pub(super) unasked: HashMap<String, String>,
+    /// The messages that each competing consumer is working on. `None` if it does not report them.
+    pub(super) in_progress_elsewhere: HashMap<String, Option<NumberSet>>,
+    /// Notified when a competing consumer is shutting down.
+    departure: Arc<Notify>,
+    /// Notified once the records of that consumer have been fetched.
+    fetched: watch::Sender<()>,
+
+    overdue_detectors: BTreeMap<FeedKey, OverdueDetector>,
+    /// By sender.
+    sizes: HashMap<String, MessageTotals>,
+
+    pub(super) routes: Routes,
+    /// The range that this node could not verify when it last stopped using a broker.
+    pub(super) rerouted: Option<Unverified>,
+}
+
+impl ReconciliationState {
+    /// Switches to the routes of `outlets`, and restarts the timers of all missing messages.
+    pub(super) fn reconfigure(&mut self, outlets: &[Outlet]) {
+        self.overdue_detectors.clear();
+        self.routes.follow(outlets);
+    }
+}
+
+impl FeedState {
+    /// Explains a delay that is caused by an unreachable competing consumer or by missing messages, if there is one.
+    pub(super) fn describe_reconciliation_delay(
+        &self,
+        query_errors: &HashMap<String, String>,
+        now: Wall,
+    ) -> Option<String> {
+        let sender = &self.feed.sender;
+        if let Some((competitor, error)) = self.unreachable(query_errors, now) {
+            let is_sender_silent = self.blocked_at(query_errors, now) == sender;
+            let silence = if is_sender_silent {
+                format!("no watermarks are arriving from {sender}, and ")
+            } else {
+                String::new()
+            };
+            return Some(format!("{silence}competing consumer {competitor} cannot be queried: {error}"));
+        }
+
+        let oldest_claim = self.proof.waiting.values().next()?;
+        let missing_seqs = oldest_claim.send_seqs.difference(&self.proof.done);
+        let reason = match missing_seqs.count() {
+            1 => format!("the broker has not delivered a message from {sender}"),
+            count => format!("the broker has not delivered {} messages from {sender}", grouped(count)),
+        };
+        Some(reason)
+    }
+
+    /// Returns the node that is blocking the watermark: an unreachable competing consumer, unless the sender is also
+    /// silent. Otherwise returns the sender.
+    pub(super) fn blocked_at<'a>(
+        &'a self,
+        query_errors: &'a HashMap<String, String>,
+        now: Wall,
+    ) -> &'a String {
+        match self.unreachable(query_errors, now) {
+            Some((competitor, _)) if self.is_heard(now) => competitor,
+            _ => &self.feed.sender,
+        }
+    }
+
+    /// An unreachable competing consumer that may have the records or watermarks that this node lacks, and its error.
+    fn unreachable<'a>(
+        &self,
+        query_errors: &'a HashMap<String, String>,
+        now: Wall,
+    ) -> Option<(&'a String, &'a String)> {
+        let lacks_records = !self.proof.waiting.is_empty();
+        let lacks_watermarks = !self.feed.is_acknowledged && !self.is_heard(now);
+        if !lacks_records && !lacks_watermarks {
+            return None;
+        }
+
+        self.feed.competitors.iter().find_map(|competitor| query_errors.get_key_value(competitor))
+    }
+}

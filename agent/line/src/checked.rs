@@ -45,6 +45,20 @@ struct Lengths {
     line: u16,
 }
 
+impl Lengths {
+    /// Marks a line that was dropped or rejected.
+    const REMOVED: Self = Self { name: 0, line: 0 };
+
+    #[expect(clippy::cast_possible_truncation, reason = "no valid line exceeds the line length limit")]
+    fn new(name: usize, line: usize) -> Self {
+        Self { name: name as u16, line: line as u16 }
+    }
+
+    fn is_removed(self) -> bool {
+        self.line == 0
+    }
+}
+
 /// A change to a line that has already passed validation.
 #[derive(Debug)]
 pub enum Revision<'n> {
@@ -67,7 +81,9 @@ impl Checked {
     pub fn shrink_to(&mut self, bytes: usize) {
         self.lines.shrink_to(bytes);
         self.lengths.shrink_to(bytes / USUAL_LINE_BYTES_MIN);
-        if self.sorted.iter().map(Vec::capacity).sum::<usize>() > bytes {
+
+        let router_capacity: usize = self.sorted.iter().map(Vec::capacity).sum();
+        if router_capacity > bytes {
             self.sorted.clear();
         }
     }
@@ -84,64 +100,89 @@ impl Checked {
 
     /// Returns each valid line, split into the name and the rest.
     pub fn split_lines(&self) -> impl ExactSizeIterator<Item = (&[u8], &[u8])> + Clone {
-        let mut rest = &self.lines[..];
+        let mut unread_lines = &self.lines[..];
         self.lengths.iter().map(move |lengths| {
-            let line;
-            (line, rest) = rest.split_at(lengths.line.into());
+            let (line, rest) = unread_lines.split_at(lengths.line.into());
+            unread_lines = rest;
             line.split_at(lengths.name.into())
         })
     }
 
     /// Applies `revisions`, which must be in ascending line order. Unchanged lines between them are copied in bulk.
     pub fn revise<'n>(&mut self, revisions: impl IntoIterator<Item = (usize, Revision<'n>)>) {
-        let old = std::mem::take(&mut self.lines);
-        // The line `next` begins at `end`. The bytes before `copied` are done.
-        let (mut next, mut end, mut copied) = (0, 0, 0);
-        let mut has_gaps = false;
-        for (number, revision) in revisions {
-            let start = end + self.lengths[next..number].iter().map(|it| usize::from(it.line)).sum::<usize>();
-            (next, end) = (number + 1, start + usize::from(self.lengths[number].line));
-            let rest = &old[start + usize::from(self.lengths[number].name)..end];
-            if copied == 0 {
-                self.lines.reserve(old.capacity());
+        let old_lines = std::mem::take(&mut self.lines);
+        // The index and offset of the line after the last revised line.
+        let mut next_index = 0;
+        let mut next_offset = 0;
+        // The bytes before this offset have been copied or discarded. It is 0 until the first revision.
+        let mut copy_start = 0;
+        let mut has_removed_lines = false;
+
+        for (index, revision) in revisions {
+            let unchanged_bytes: usize =
+                self.lengths[next_index..index].iter().map(|lengths| usize::from(lengths.line)).sum();
+            let line_start = next_offset + unchanged_bytes;
+            let name_end = line_start + usize::from(self.lengths[index].name);
+            let line_end = line_start + usize::from(self.lengths[index].line);
+
+            if copy_start == 0 {
+                self.lines.reserve(old_lines.capacity());
             }
-            self.lines.extend_from_slice(&old[copied..start]);
-            let lengths = self.follow(revision, &old[start..end], rest);
-            self.lengths[number] = lengths;
-            let is_gone = lengths.line == 0;
-            copied = if is_gone { end } else { end - rest.len() };
-            has_gaps |= is_gone;
+            self.lines.extend_from_slice(&old_lines[copy_start..line_start]);
+
+            let line = &old_lines[line_start..line_end];
+            let new_lengths = self.follow(revision, line, &old_lines[name_end..line_end]);
+            self.lengths[index] = new_lengths;
+            if new_lengths.is_removed() {
+                has_removed_lines = true;
+                copy_start = line_end;
+            } else {
+                // The value and the timestamp are part of the next bulk copy.
+                copy_start = name_end;
+            }
+
+            next_index = index + 1;
+            next_offset = line_end;
         }
-        if copied == 0 {
-            self.lines = old;
+
+        if copy_start == 0 {
+            self.lines = old_lines;
         } else {
-            self.lines.extend_from_slice(&old[copied..]);
+            self.lines.extend_from_slice(&old_lines[copy_start..]);
         }
-        if has_gaps {
-            self.lengths.retain(|lengths| lengths.line > 0);
+        if has_removed_lines {
+            self.lengths.retain(|lengths| !lengths.is_removed());
         }
     }
 
-    /// Renames every line. `write` appends the new name for an old one. Lines that become invalid are rejected.
-    pub fn rename_all(&mut self, write: impl Fn(&[u8], &mut Vec<u8>)) {
-        let (old, mut lengths) = (std::mem::take(&mut self.lines), std::mem::take(&mut self.lengths));
-        self.lines.reserve(old.len() + old.len() / 4);
-        let mut unread = &old[..];
-        lengths.retain_mut(|lengths| {
-            let (line, start);
-            ((line, unread), start) = (unread.split_at(lengths.line.into()), self.lines.len());
+    /// Renames every line. `write_name` appends the new name for an old one. Lines that become invalid are rejected.
+    pub fn rename_all(&mut self, write_name: impl Fn(&[u8], &mut Vec<u8>)) {
+        let old_lines = std::mem::take(&mut self.lines);
+        let mut all_lengths = std::mem::take(&mut self.lengths);
+        let expected_growth = old_lines.len() / 4;
+        self.lines.reserve(old_lines.len() + expected_growth);
+
+        let mut unread_lines = &old_lines[..];
+        all_lengths.retain_mut(|lengths| {
+            let (line, later_lines) = unread_lines.split_at(lengths.line.into());
+            unread_lines = later_lines;
             let (name, rest) = line.split_at(lengths.name.into());
-            write(name, &mut self.lines);
+
+            let start = self.lines.len();
+            write_name(name, &mut self.lines);
             if let Some(reason) = fault_of_new_name(&self.lines[start..], rest) {
                 self.lines.truncate(start);
                 self.refuse(reason, line.trim_ascii_end());
                 return false;
             }
-            *lengths = Lengths::new(self.lines.len() - start, self.lines.len() - start + rest.len());
+
+            let name_len = self.lines.len() - start;
+            *lengths = Lengths::new(name_len, name_len + rest.len());
             self.lines.extend_from_slice(rest);
             true
         });
-        self.lengths = lengths;
+
+        self.lengths = all_lengths;
     }
 
     /// Applies a `revision` to `line`, appending the new name if there is one. Returns the line's new lengths. `rest`
@@ -156,11 +197,12 @@ impl Checked {
                     return Lengths::new(name.len(), name.len() + rest.len());
                 }
             },
-            Revision::Dropped => return Lengths::new(0, 0),
+            Revision::Dropped => return Lengths::REMOVED,
             Revision::Refused(reason) => reason,
         };
+
         self.refuse(reason, line.trim_ascii_end());
-        Lengths::new(0, 0)
+        Lengths::REMOVED
     }
 
     /// Clears the results and keeps the allocated memory.
@@ -185,8 +227,8 @@ impl Checked {
 
     /// Returns the number of rejected lines, whether kept or only counted.
     pub fn refused_count(&self) -> u64 {
-        let only_counted: u64 = self.refused_only_counted.iter().copied().map(u64::from).sum();
-        self.refused.len() as u64 + only_counted - self.nan_count()
+        let unlisted_count: u64 = self.refused_only_counted.iter().copied().map(u64::from).sum();
+        self.refused.len() as u64 + unlisted_count - self.nan_count()
     }
 
     /// How many lines had the value `nan`.
@@ -206,23 +248,27 @@ impl Checked {
 
     /// Adds a rejected line that is not a metric. It may be arbitrary text, so secrets in it are redacted.
     pub(super) fn refuse_text(&mut self, reason: Reason, line: &[u8]) {
-        let kept = self.refused.len();
+        let index = self.refused.len();
         self.refuse(reason, line);
-        if let Some(refused) = self.refused.get_mut(kept) {
-            secrets::hide(&mut refused.line);
+
+        // There is no new entry if the line was only counted.
+        if let Some(rejection) = self.refused.get_mut(index) {
+            secrets::hide_secret(&mut rejection.line);
         }
     }
 
-    /// Keeps the first `kept` rejected lines and only counts the others.
-    pub fn keep_refused(&mut self, kept: usize) {
-        for refused in self.refused.drain(kept.min(self.refused.len())..) {
-            self.refused_only_counted[refused.reason as usize] += 1;
+    /// Keeps the first `max_count` rejected lines and only counts the others.
+    pub fn keep_refused(&mut self, max_count: usize) {
+        let keep_count = max_count.min(self.refused.len());
+        for rejection in self.refused.drain(keep_count..) {
+            self.refused_only_counted[rejection.reason as usize] += 1;
         }
     }
 
     /// Records a valid line.
     pub(super) fn note(&mut self, name_bytes: usize, line_bytes: usize, timestamp: i64) {
         self.lengths.push(Lengths::new(name_bytes, line_bytes));
+
         let (earliest, latest) = self.timestamps.unwrap_or((timestamp, timestamp));
         self.timestamps = Some((earliest.min(timestamp), latest.max(timestamp)));
     }
@@ -231,15 +277,14 @@ impl Checked {
 /// Returns why a rule's new `name` makes a line invalid, if it does. `rest` is the part of the line after the name.
 #[inline]
 pub fn fault_of_new_name(name: &[u8], rest: &[u8]) -> Option<Reason> {
-    match name.first() {
-        None | Some(b';') => Some(Reason::Name),
-        Some(_) => (name.len() + rest.len() > LINE_BYTES_MAX + 1).then_some(Reason::TooLong),
+    // A name that starts with `;` consists only of tags.
+    if matches!(name.first(), None | Some(b';')) {
+        return Some(Reason::Name);
     }
-}
 
-impl Lengths {
-    #[expect(clippy::cast_possible_truncation, reason = "no valid line is longer than `LINE_BYTES_MAX`")]
-    fn new(name: usize, line: usize) -> Self {
-        Self { name: name as u16, line: line as u16 }
+    // `rest` includes the LF, which does not count against the limit.
+    if name.len() + rest.len() > LINE_BYTES_MAX + 1 {
+        return Some(Reason::TooLong);
     }
+    None
 }

@@ -42,56 +42,72 @@ struct Tail {
 }
 
 impl Datagrams {
-    /// Checks the lines in a datagram, and any buffered line from the same socket.
-    pub fn check(&mut self, datagram: &[u8], from: SocketAddr, now_seconds: i64, into: &mut Checked) {
-        let (head, behind) = datagram.split_at(memchr(b'\n', datagram).unwrap_or(datagram.len()));
-        let rest = if self.refuse_half(head, !behind.is_empty(), from, into) { behind } else { datagram };
-        let (lines, last) = rest.split_at(memrchr(b'\n', rest).map_or(0, |lf| lf + 1));
-        check(lines, now_seconds, into);
-        if is_whole(last) || last.len() > LINE_BYTES_MAX {
-            check(last, now_seconds, into);
+    /// Validates the lines in a datagram, and any buffered line from the same socket.
+    pub fn check(&mut self, datagram: &[u8], sender: SocketAddr, now_seconds: i64, output: &mut Checked) {
+        // The first line may continue the last line of the previous datagram.
+        let head_end = memchr(b'\n', datagram).unwrap_or(datagram.len());
+        let (head, after_head) = datagram.split_at(head_end);
+        let has_lf = !after_head.is_empty();
+        let is_head_rejected = self.refuse_half(head, has_lf, sender, output);
+        let rest = if is_head_rejected { after_head } else { datagram };
+
+        let lines_end = memrchr(b'\n', rest).map_or(0, |lf| lf + 1);
+        let (lines, last_line) = rest.split_at(lines_end);
+        check(lines, now_seconds, output);
+
+        // The last line may be continued in the next datagram.
+        if is_whole(last_line) || last_line.len() > LINE_BYTES_MAX {
+            check(last_line, now_seconds, output);
         } else if datagram.len().is_multiple_of(BLOCK_BYTES) {
-            into.refuse_text(Reason::Unfinished, last);
-            self.note_cut(from);
+            output.refuse_text(Reason::Unfinished, last_line);
+            self.note_cut(sender);
         } else {
-            let (line, due) = (last.to_vec(), Instant::now() + WAIT);
             self.waiting.push_back(Tail {
-                from,
-                line,
+                from: sender,
+                line: last_line.to_vec(),
                 follows_lf: !lines.is_empty(),
                 came_seconds: now_seconds,
-                due,
+                due: Instant::now() + WAIT,
             });
         }
     }
 
     /// Rejects the `head` of a datagram if it is the second half of a line. Returns whether it did.
-    fn refuse_half(&mut self, head: &[u8], has_lf: bool, from: SocketAddr, into: &mut Checked) -> bool {
-        if let Some(place) = self.cut.iter().position(|cut| *cut == from) {
-            self.cut.remove(place);
+    fn refuse_half(&mut self, head: &[u8], has_lf: bool, sender: SocketAddr, output: &mut Checked) -> bool {
+        if let Some(index) = self.cut.iter().position(|socket| *socket == sender) {
+            self.cut.remove(index);
             if !head.trim_ascii().is_empty() {
-                into.refuse_text(Reason::Unfinished, head);
+                output.refuse_text(Reason::Unfinished, head);
             }
             return true;
         }
-        let place = self.waiting.iter().position(|tail| tail.from == from);
-        let Some(tail) = place.and_then(|place| self.waiting.remove(place)) else { return false };
-        let (joined, mut tried) = ([&tail.line, head].concat(), Checked::default());
-        check(&joined, tail.came_seconds, &mut tried);
+
+        let Some(tail) = self.remove_tail(sender) else { return false };
+
+        // Two halves form a valid line when they are joined, whereas two separate lines rarely do.
+        let joined_line = [&tail.line, head].concat();
+        let mut trial_output = Checked::default();
+        check(&joined_line, tail.came_seconds, &mut trial_output);
+
         // A sender that never uses LF sends one line per datagram.
-        let are_halves =
-            (tail.follows_lf || has_lf) && !head.trim_ascii().is_empty() && tried.refused.is_empty();
-        if are_halves {
-            into.refuse_text(Reason::Unfinished, &joined);
+        let uses_lf = tail.follows_lf || has_lf;
+        let is_split = uses_lf && !head.trim_ascii().is_empty() && trial_output.refused.is_empty();
+        if is_split {
+            output.refuse_text(Reason::Unfinished, &joined_line);
         } else {
-            check(&tail.line, tail.came_seconds, into);
+            check(&tail.line, tail.came_seconds, output);
         }
-        are_halves
+        is_split
     }
 
-    fn note_cut(&mut self, from: SocketAddr) {
+    fn remove_tail(&mut self, sender: SocketAddr) -> Option<Tail> {
+        let index = self.waiting.iter().position(|tail| tail.from == sender)?;
+        self.waiting.remove(index)
+    }
+
+    fn note_cut(&mut self, sender: SocketAddr) {
         self.cut.truncate(SOCKETS_MAX - 1);
-        self.cut.push_front(from);
+        self.cut.push_front(sender);
     }
 
     /// Returns when the oldest buffered line times out.
@@ -104,14 +120,17 @@ impl Datagrams {
         self.waiting.len() >= SOCKETS_MAX
     }
 
-    /// Checks the oldest line as if it were complete, and returns its sender.
-    pub fn check_oldest(&mut self, into: &mut Checked) -> Option<SocketAddr> {
+    /// Validates the oldest line as if it were complete, and returns its sender.
+    pub fn check_oldest(&mut self, output: &mut Checked) -> Option<SocketAddr> {
         let tail = self.waiting.pop_front()?;
+
         // The remainder of a split name would otherwise be accepted as a valid name.
-        if tail.follows_lf && !tail.line.iter().any(u8::is_ascii_whitespace) {
+        let is_split_name = tail.follows_lf && !tail.line.iter().any(u8::is_ascii_whitespace);
+        if is_split_name {
             self.note_cut(tail.from);
         }
-        check(&tail.line, tail.came_seconds, into);
+
+        check(&tail.line, tail.came_seconds, output);
         Some(tail.from)
     }
 }
@@ -124,44 +143,55 @@ mod tests {
     use super::*;
 
     /// Returns the stored and the rejected lines when one socket sends these datagrams.
-    fn read<'a>(sent: impl IntoIterator<Item = &'a [u8]>) -> (String, Vec<String>) {
-        let (mut datagrams, mut checked) = (Datagrams::default(), Checked::default());
-        for datagram in sent {
-            datagrams.check(datagram, ([192, 0, 2, 1], 4000).into(), 1_700_000_009, &mut checked);
+    fn read<'a>(datagrams: impl IntoIterator<Item = &'a [u8]>) -> (String, Vec<String>) {
+        let mut validator = Datagrams::default();
+        let mut output = Checked::default();
+
+        for datagram in datagrams {
+            validator.check(datagram, ([192, 0, 2, 1], 4000).into(), 1_700_000_009, &mut output);
         }
-        while datagrams.check_oldest(&mut checked).is_some() {}
-        let refused = checked.refused.iter().map(|it| String::from_utf8_lossy(&it.line).into_owned());
-        (String::from_utf8_lossy(&checked.lines).into_owned(), refused.collect())
+        while validator.check_oldest(&mut output).is_some() {}
+
+        let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let rejected_lines = output.refused.iter().map(|rejection| to_text(&rejection.line)).collect();
+        (to_text(&output.lines), rejected_lines)
     }
 
     #[test]
     fn no_split_creates_a_corrupt_metric() {
         let text = "a 1 1700000000\nweb.requests 12345 1700000000\nz 9 1700000000\n";
-        for at in 0..=text.len() {
-            let (first, second) = text.as_bytes().split_at(at);
-            let (stored, refused) = read([first, second]);
-            let mut all: Vec<&str> = stored.lines().chain(refused.iter().map(String::as_str)).collect();
-            all.sort_unstable();
-            assert_eq!(all, text.lines().collect::<Vec<_>>(), "cut at {at}");
+        for offset in 0..=text.len() {
+            let (first, second) = text.as_bytes().split_at(offset);
+            let (stored_text, rejected_lines) = read([first, second]);
+
+            let mut all_lines: Vec<&str> =
+                stored_text.lines().chain(rejected_lines.iter().map(String::as_str)).collect();
+            all_lines.sort_unstable();
+            assert_eq!(all_lines, text.lines().collect::<Vec<_>>(), "cut at {offset}");
         }
     }
 
     #[test]
     fn senders_may_leave_out_the_last_lf() {
-        let (stored, refused) =
+        let (stored_text, rejected_lines) =
             read(["a 1", "bad", "b 2", "c 3\nd 4", "e 5\n", "f 6", "\n"].map(str::as_bytes));
+
         let expected = ["a 1", "b 2", "c 3", "d 4", "e 5", "f 6"].map(|line| format!("{line} 1700000009\n"));
-        assert_eq!((stored, refused), (expected.concat(), vec!["bad".to_owned()]));
+        assert_eq!((stored_text, rejected_lines), (expected.concat(), vec!["bad".to_owned()]));
     }
 
     #[test]
     fn the_rest_of_a_name_is_rejected_however_late_it_comes() {
-        let (mut datagrams, mut checked) = (Datagrams::default(), Checked::default());
+        let mut validator = Datagrams::default();
+        let mut output = Checked::default();
+
         for datagram in ["a 1\nservers.we", "b1.load 34\n"] {
-            datagrams.check(datagram.as_bytes(), ([192, 0, 2, 1], 4000).into(), 1_700_000_000, &mut checked);
-            datagrams.check_oldest(&mut checked);
+            validator.check(datagram.as_bytes(), ([192, 0, 2, 1], 4000).into(), 1_700_000_000, &mut output);
+            validator.check_oldest(&mut output);
         }
-        assert_eq!((checked.count(), checked.refused_count()), (1, 2));
+
+        assert_eq!(output.count(), 1);
+        assert_eq!(output.refused_count(), 2);
     }
 
     proptest! {
@@ -169,17 +199,19 @@ mod tests {
         #[test]
         fn blocks_of_a_file_create_no_corrupt_metric(
             lines in vec("[a-z]{1,9}\\.[a-z]{1,20} [0-9]{1,9} 17000000[0-9]{2}", 0..300),
-            lost in 1..9usize,
+            lost_index in 1..9usize,
         ) {
             let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
             let mut blocks: Vec<&[u8]> = text.as_bytes().chunks(BLOCK_BYTES).collect();
-            let is_cut = |block: &[u8]| !is_whole(block.rsplit(|byte| *byte == b'\n').next().unwrap());
-            if lost < blocks.len() && is_cut(blocks[lost - 1]) {
-                blocks.remove(lost);
+            let ends_mid_line = |block: &[u8]| !is_whole(block.rsplit(|byte| *byte == b'\n').next().unwrap());
+            if lost_index < blocks.len() && ends_mid_line(blocks[lost_index - 1]) {
+                blocks.remove(lost_index);
             }
-            let (stored, _) = read(blocks);
-            prop_assert!(stored.lines().all(|line| lines.iter().any(|sent| sent == line)), "{}", stored);
-            prop_assert!(stored.lines().count() + 70 >= lines.len());
+
+            let (stored_text, _) = read(blocks);
+
+            prop_assert!(stored_text.lines().all(|line| lines.iter().any(|sent_line| sent_line == line)), "{}", stored_text);
+            prop_assert!(stored_text.lines().count() + 70 >= lines.len());
         }
 
         #[test]

@@ -4,68 +4,90 @@ use topology::text::is_utf16;
 
 use super::malformed::{MARK_IN_LATIN1, has_invisible};
 use super::secrets::HIDDEN;
-use super::{Reason, TIMESTAMP_MIN, fields, is_finite_decimal, whole_seconds};
+use super::{Reason, TIMESTAMP_DIGITS, TIMESTAMP_MIN, fields, is_finite_decimal, whole_seconds};
 
 /// The value in the dead letter of an invalid native histogram.
 pub const INVALID_HISTOGRAM: &str = "invalid-histogram";
 
-/// Returns the likely cause and its remedy. `reason` is the name of a [`Reason`], as stored in a dead letter.
-pub fn hint(reason: &str, line: &[u8]) -> Option<&'static str> {
-    let reason = Reason::ALL.iter().copied().find(|known| known.as_str() == reason)?;
-    match (reason, line.strip_suffix(HIDDEN)) {
-        (Reason::NameTooLong, _) => Some(
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
+const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
+
+/// Returns the likely cause and its remedy. `reason_name` is the name of a [`Reason`], as stored in a dead letter.
+pub fn hint(reason_name: &str, line: &[u8]) -> Option<&'static str> {
+    let reason = Reason::ALL.iter().copied().find(|reason| reason.as_str() == reason_name)?;
+
+    match reason {
+        Reason::NameTooLong => Some(
             "Graphite stores at most 255 bytes between two dots, and 251 after the last one; shorten the name",
         ),
-        (Reason::Delta, _) => Some(
+        Reason::Delta => Some(
             "set OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=cumulative on the sender, or `otlp_deltas: pass` on the agent",
         ),
-        (Reason::SamePath, _) => {
+        Reason::SamePath => {
             Some("two series differ only in punctuation, or in an attribute that `otlp_names` omits")
         }
-        (Reason::NotAllowed | Reason::TooManySeries, _) => None,
+        Reason::NotAllowed | Reason::TooManySeries => None,
         _ if reason.is_of_database() => None,
-        (_, Some(beginning)) => of_encoding(beginning),
-        (_, None) => of_encoding(line).or_else(|| of_fields(reason, &fields(line).collect::<Vec<_>>())),
+        _ => malformed_line_hint(reason, line),
     }
 }
 
+fn malformed_line_hint(reason: Reason, line: &[u8]) -> Option<&'static str> {
+    // The fields of a redacted line are incomplete.
+    if let Some(prefix) = line.strip_suffix(HIDDEN) {
+        return of_encoding(prefix);
+    }
+
+    if let Some(hint) = of_encoding(line) {
+        return Some(hint);
+    }
+
+    let fields: Vec<&[u8]> = fields(line).collect();
+    of_fields(reason, &fields)
+}
+
 fn of_encoding(line: &[u8]) -> Option<&'static str> {
-    // The line may end in the middle of a character.
-    let is_utf8 = std::str::from_utf8(line).err().is_none_or(|error| error.error_len().is_none());
-    Some(match line {
-        // A lone NUL is the remainder of the previous UTF-16 line ending.
-        _ if is_utf16(line) || line == [0] || line == [0, b'\r', 0] => {
-            "the text is UTF-16; save it as UTF-8, in PowerShell with -Encoding utf8"
-        }
-        [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] => {
-            "the text is compressed; POST it with Content-Encoding"
-        }
-        _ if !is_utf8 => "the text is not UTF-8; save it as UTF-8",
-        _ if line.contains(&b'\r') => "CR alone is not a line ending; end each line with LF",
-        _ if has_invisible(line) => "the line contains an invisible character or a no-break space",
-        _ => return None,
-    })
+    let is_utf8 = match str::from_utf8(line) {
+        Ok(_) => true,
+        // The line may end in the middle of a character.
+        Err(error) => error.error_len().is_none(),
+    };
+    // A lone NUL is the remainder of the previous UTF-16 line ending.
+    let is_blank_utf16 = line == [0] || line == [0, b'\r', 0];
+
+    if is_utf16(line) || is_blank_utf16 {
+        Some("the text is UTF-16; save it as UTF-8, in PowerShell with -Encoding utf8")
+    } else if line.starts_with(GZIP_MAGIC) || line.starts_with(ZSTD_MAGIC) {
+        Some("the text is compressed; POST it with Content-Encoding")
+    } else if !is_utf8 {
+        Some("the text is not UTF-8; save it as UTF-8")
+    } else if line.contains(&b'\r') {
+        Some("CR alone is not a line ending; end each line with LF")
+    } else if has_invisible(line) {
+        Some("the line contains an invisible character or a no-break space")
+    } else {
+        None
+    }
 }
 
 fn of_fields(reason: Reason, fields: &[&[u8]]) -> Option<&'static str> {
-    let has_separators = |field: &[u8]| field.iter().any(|byte| matches!(byte, b',' | b';'));
-    let is_series = |name: &[u8]| name[0].is_ascii_alphabetic() && name.contains(&b';') && name.is_ascii();
-    let begins_with_time = |field: &[u8]| field.get(..10).and_then(whole_seconds).is_some();
-    Some(match (reason, fields) {
+    let hint = match (reason, fields) {
         (Reason::Unfinished, _) => {
             "the line may be truncated; end each line with LF, and do not send files over UDP"
         }
+
         (Reason::Name, [name, _]) if is_finite_decimal(name) => "the name is missing",
         (Reason::Name, [[b'"' | b'\'', ..], _, _]) => "write the name without quotes",
         (Reason::Name, [name, ..]) if name.starts_with(MARK_IN_LATIN1.as_bytes()) => {
             "a byte-order mark was decoded as Latin-1; configure the sender to read UTF-8"
         }
-        (Reason::Name, [name, ..]) if is_series(name) => {
+        (Reason::Name, [name, ..]) if is_tagged_name(name) => {
             "a label is duplicated, has no name, or looks like __name__; rename or remove it"
         }
         (Reason::Name, [name, ..]) if name.iter().all(u8::is_ascii_graphic) => {
             "this looks like JSON, YAML or a comment; a metric has a name, a value and a timestamp"
         }
+
         (Reason::Value, [_, value, _]) if *value == INVALID_HISTOGRAM.as_bytes() => {
             "the buckets of this histogram disagree with its count or schema"
         }
@@ -75,17 +97,34 @@ fn of_fields(reason: Reason, fields: &[&[u8]]) -> Option<&'static str> {
         (Reason::Value, [_, value, ..]) if value.contains(&b',') => {
             "write the value with a decimal point, and without commas"
         }
+
         (Reason::Timestamp, [_, _] | [_, _, b"-1"]) => "this host's clock is set to before 2000",
         (Reason::Timestamp, [_, _, time]) if whole_seconds(time).is_some_and(|time| time < TIMESTAMP_MIN) => {
             "the timestamp is before 2000, or the name or value contains a space"
         }
         (Reason::Timestamp, _) => "write the timestamp in seconds since 1970",
-        (Reason::Fields, [only]) if has_separators(only) => "separate name, value and timestamp with spaces",
-        (Reason::Fields | Reason::TooLong, [_, _, time, _, ..]) if begins_with_time(time) => {
+
+        (Reason::Fields, [field]) if has_csv_separators(field) => {
+            "separate name, value and timestamp with spaces"
+        }
+        (Reason::Fields | Reason::TooLong, [_, _, time, _, ..]) if starts_with_timestamp(time) => {
             "extra data after the timestamp; end each line with LF, and use curl --data-binary instead of -d"
         }
         _ => return None,
-    })
+    };
+    Some(hint)
+}
+
+fn is_tagged_name(name: &[u8]) -> bool {
+    name[0].is_ascii_alphabetic() && name.contains(&b';') && name.is_ascii()
+}
+
+fn has_csv_separators(field: &[u8]) -> bool {
+    field.iter().any(|byte| matches!(byte, b',' | b';'))
+}
+
+fn starts_with_timestamp(field: &[u8]) -> bool {
+    field.get(..TIMESTAMP_DIGITS).and_then(whole_seconds).is_some()
 }
 
 #[cfg(test)]
@@ -94,9 +133,13 @@ mod tests {
     use crate::{Checked, check};
 
     fn hints(text: &[u8]) -> Vec<&'static str> {
-        let mut checked = Checked::default();
-        check(text, 1_700_000_000, &mut checked);
-        checked.refused.iter().map(|it| hint(it.reason.as_str(), &it.line).unwrap_or("none")).collect()
+        let mut output = Checked::default();
+        check(text, 1_700_000_000, &mut output);
+        output
+            .refused
+            .iter()
+            .map(|rejection| hint(rejection.reason.as_str(), &rejection.line).unwrap_or("none"))
+            .collect()
     }
 
     #[test]
@@ -133,8 +176,8 @@ mod tests {
     #[test]
     fn each_line_of_utf16_is_reported_as_utf16() {
         let text = "\u{feff}a 1 1700000000\r\n\r\nb 2\r\n".encode_utf16();
-        for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
-            let hints = hints(&text.clone().flat_map(bytes).collect::<Vec<u8>>());
+        for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+            let hints = hints(&text.clone().flat_map(to_bytes).collect::<Vec<u8>>());
             assert!(hints.len() >= 3 && hints.iter().all(|hint| hint.contains("UTF-16")), "{hints:?}");
         }
     }

@@ -38,13 +38,11 @@ use std::io::Write;
 
 use memchr::memchr;
 
-pub use checked::{Checked, REFUSED_KEPT_MAX, Refused};
-pub use checked::{Revision, fault_of_new_name};
+pub use checked::{Checked, REFUSED_KEPT_MAX, Refused, Revision, fault_of_new_name};
 pub use forwarder::batch::LINE_BYTES_MAX;
 pub use hint::{INVALID_HISTOGRAM, hint};
-pub use secrets::hide as hide_secret;
-pub use sender::Listener;
-pub use sender::{Input, Sender};
+pub use secrets::hide_secret;
+pub use sender::{Input, Listener, Sender};
 
 use scan::{digits, graphic_ascii, plain_number, short_integer};
 
@@ -59,7 +57,7 @@ const TIMESTAMP_DIGITS: usize = 10;
 /// A value up to this length cannot overflow unless it has an exponent. Longer values are parsed to check.
 const PLAIN_VALUE_BYTES_MAX: usize = 300;
 
-/// The sender of the lines that are checked.
+/// The kind of sender whose lines are validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Author {
     Producer,
@@ -121,53 +119,61 @@ impl Reason {
     }
 }
 
-/// Checks every line of a producer's `body`, and adds the results to `into`. The last line needs no LF.
+/// Validates every line of a producer's `body`, and adds the results to `output`. The last line needs no LF.
 /// Lines without a timestamp get `now_seconds` (since the Unix epoch).
-pub fn check(body: &[u8], now_seconds: i64, into: &mut Checked) {
-    check_lines(body, Author::Producer, now_seconds, into);
+pub fn check(body: &[u8], now_seconds: i64, output: &mut Checked) {
+    check_lines(body, Author::Producer, now_seconds, output);
 }
 
 /// Like [`check`], for lines that a node has already accepted.
-pub fn check_accepted(body: &[u8], now_seconds: i64, into: &mut Checked) {
-    check_lines(body, Author::Node, now_seconds, into);
+pub fn check_accepted(body: &[u8], now_seconds: i64, output: &mut Checked) {
+    check_lines(body, Author::Node, now_seconds, output);
 }
 
-fn check_lines(body: &[u8], author: Author, now_seconds: i64, into: &mut Checked) {
+fn check_lines(body: &[u8], sender_kind: Author, now_seconds: i64, output: &mut Checked) {
     let now_seconds = now_seconds.clamp(0, TIMESTAMP_MAX);
-    let mut at = 0;
+    let mut offset = 0;
     // Consecutive canonical lines are copied in bulk, starting at this offset.
-    let mut copied = 0;
-    while at < body.len() {
-        let rest = &body[at..];
-        if let Some((name_bytes, bytes, timestamp)) = canonical_line(rest) {
-            into.note(name_bytes, bytes, timestamp);
-            at += bytes;
+    let mut copy_start = 0;
+
+    while offset < body.len() {
+        let rest = &body[offset..];
+        if let Some(line) = canonical_line(rest) {
+            output.note(line.name_len, line.line_len, line.timestamp);
+            offset += line.line_len;
             continue;
         }
-        into.lines.extend_from_slice(&body[copied..at]);
-        let bytes = memchr(b'\n', rest).map_or(rest.len(), |lf| lf + 1);
-        check_line(&rest[..bytes], author, now_seconds, into);
-        at += bytes;
-        copied = at;
+
+        // The slow path appends its own line, so the lines before it must be copied first.
+        output.lines.extend_from_slice(&body[copy_start..offset]);
+
+        let line_len = memchr(b'\n', rest).map_or(rest.len(), |lf| lf + 1);
+        check_line(&rest[..line_len], sender_kind, now_seconds, output);
+        offset += line_len;
+        copy_start = offset;
     }
-    into.lines.extend_from_slice(&body[copied..]);
+
+    output.lines.extend_from_slice(&body[copy_start..]);
 }
 
-/// Checks a final line that has no LF. The sender may have crashed mid-line: `requests 123` may be the start of
+/// Validates a final line that has no LF. The sender may have crashed mid-line: `requests 123` may be the start of
 /// `requests 12345 1700000000`. The line is therefore accepted only if its third field is `-1` or a ten-digit
 /// timestamp.
-pub fn check_last(line: &[u8], now_seconds: i64, into: &mut Checked) {
+pub fn check_last(line: &[u8], now_seconds: i64, output: &mut Checked) {
     if is_whole(line) {
-        check(line, now_seconds, into);
+        check(line, now_seconds, output);
     } else {
-        into.refuse_text(Reason::Unfinished, line);
+        output.refuse_text(Reason::Unfinished, line);
     }
 }
 
 /// Whether a line without LF is certain to be complete.
 fn is_whole(line: &[u8]) -> bool {
-    let has_time = fields(line).nth(2).is_some_and(|time| digits(time) == TIMESTAMP_DIGITS || time == b"-1");
-    has_time || malformed::without_marks(line).trim_ascii().is_empty()
+    let has_timestamp = match fields(line).nth(2) {
+        Some(timestamp) => digits(timestamp) == TIMESTAMP_DIGITS || timestamp == b"-1",
+        None => false,
+    };
+    has_timestamp || malformed::without_marks(line).trim_ascii().is_empty()
 }
 
 /// How many fields a line has.
@@ -175,60 +181,103 @@ pub fn field_count(line: &[u8]) -> usize {
     fields(line.trim_ascii()).count()
 }
 
-/// Fast path: recognizes a line at the start of `bytes` that is already in canonical form, as most lines are. Returns
-/// the name length, the line length including LF, and the timestamp. `None` only means that the line needs the slow
-/// path.
-fn canonical_line(bytes: &[u8]) -> Option<(usize, usize, i64)> {
-    let name = graphic_ascii(bytes);
-    if bytes.get(name) != Some(&b' ') || !bytes[0].is_ascii_alphanumeric() {
-        return None;
-    }
-    let value_at = name + 1;
-    let value = plain_number(&bytes[value_at..]);
-    if value == 0 || value > PLAIN_VALUE_BYTES_MAX || bytes.get(value_at + value) != Some(&b' ') {
-        return None;
-    }
-    let timestamp_at = value_at + value + 1;
-    let (whole, timestamp) = short_integer(&bytes[timestamp_at..]);
-    let point = timestamp_at + whole;
-    let lf = if bytes.get(point) == Some(&b'.') { point + 1 + digits(&bytes[point + 1..]) } else { point };
-    let good = (TIMESTAMP_MIN..=TIMESTAMP_MAX).contains(&timestamp)
-        && lf <= LINE_BYTES_MAX
-        && bytes.get(lf) == Some(&b'\n');
-    good.then_some((name, lf + 1, timestamp))
+/// A line that is already in canonical form.
+struct CanonicalLine {
+    name_len: usize,
+    /// Includes the LF.
+    line_len: usize,
+    /// In whole seconds.
+    timestamp: i64,
 }
 
-/// Slow path: checks one line in any allowed form. Not inlined, which keeps the fast-path loop faster.
+/// Fast path: recognizes a line at the start of `bytes` that is already in canonical form, as most lines are. `None`
+/// only means that the line needs the slow path.
+fn canonical_line(bytes: &[u8]) -> Option<CanonicalLine> {
+    let name_len = graphic_ascii(bytes);
+    if bytes.get(name_len) != Some(&b' ') || !bytes[0].is_ascii_alphanumeric() {
+        return None;
+    }
+
+    let value_start = name_len + 1;
+    let value_len = plain_number(&bytes[value_start..]);
+    let value_end = value_start + value_len;
+    if value_len == 0 || value_len > PLAIN_VALUE_BYTES_MAX || bytes.get(value_end) != Some(&b' ') {
+        return None;
+    }
+
+    let timestamp_start = value_end + 1;
+    let (integer_len, timestamp) = short_integer(&bytes[timestamp_start..]);
+    let mut line_end = timestamp_start + integer_len;
+    if bytes.get(line_end) == Some(&b'.') {
+        let fraction_start = line_end + 1;
+        line_end = fraction_start + digits(&bytes[fraction_start..]);
+    }
+    if !(TIMESTAMP_MIN..=TIMESTAMP_MAX).contains(&timestamp) {
+        return None;
+    }
+
+    if line_end > LINE_BYTES_MAX || bytes.get(line_end) != Some(&b'\n') {
+        return None;
+    }
+    Some(CanonicalLine { name_len, line_len: line_end + 1, timestamp })
+}
+
+/// Slow path: validates one line in any allowed form. Not inlined, which keeps the fast-path loop faster.
 #[inline(never)]
-fn check_line(line: &[u8], author: Author, now_seconds: i64, into: &mut Checked) {
+fn check_line(line: &[u8], sender_kind: Author, now_seconds: i64, output: &mut Checked) {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     if line.len() > LINE_BYTES_MAX {
-        return into.refuse_text(Reason::TooLong, line);
+        output.refuse_text(Reason::TooLong, line);
+        return;
     }
-    let content = line.strip_suffix(b"\r").unwrap_or(line);
-    let content = if author == Author::Producer { malformed::without_marks(content) } else { content };
-    let mut fields = fields(content);
-    let Some(name) = fields.next() else { return };
-    let (value, timestamp) = (fields.next(), fields.next());
-    match parse(name, value, timestamp, fields.next().is_some(), now_seconds) {
-        Ok(good) if author == Author::Node => store(&good, content, into),
-        Ok(good) => match malformed::find(&good, timestamp.is_none(), content, now_seconds) {
-            None => store(&good, content, into),
-            Some(reason) => into.refuse_text(reason, content),
-        },
-        Err(reason) => into.refuse_text(reason, content),
+
+    let mut content = line.strip_suffix(b"\r").unwrap_or(line);
+    if sender_kind == Author::Producer {
+        content = malformed::without_marks(content);
     }
+
+    let mut raw_fields = fields(content);
+    let Some(name) = raw_fields.next() else {
+        // Blank lines are ignored.
+        return;
+    };
+    let value = raw_fields.next();
+    let timestamp = raw_fields.next();
+    let has_extra_fields = raw_fields.next().is_some();
+
+    let metric = match parse(name, value, timestamp, has_extra_fields, now_seconds) {
+        Ok(metric) => metric,
+        Err(reason) => {
+            output.refuse_text(reason, content);
+            return;
+        }
+    };
+
+    if sender_kind == Author::Producer
+        && let Some(reason) = malformed::find(&metric, timestamp.is_none(), content, now_seconds)
+    {
+        output.refuse_text(reason, content);
+        return;
+    }
+
+    store(&metric, content, output);
 }
 
-fn fields(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// Splits `line` at runs of spaces and tabs.
+fn fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     let is_blank = |byte: &u8| matches!(byte, b' ' | b'\t');
+    let mut rest = line;
+
     std::iter::from_fn(move || {
-        let field = &rest[rest.iter().position(|byte| !is_blank(byte))?..];
+        let field_start = rest.iter().position(|byte| !is_blank(byte))?;
+        let text = &rest[field_start..];
+
         // Most fields are ASCII, which is scanned eight bytes at a time.
-        let ascii = graphic_ascii(field);
-        let end = ascii + field[ascii..].iter().take_while(|byte| !is_blank(byte)).count();
-        rest = &field[end..];
-        Some(&field[..end])
+        let ascii_len = graphic_ascii(text);
+        let field_len = ascii_len + text[ascii_len..].iter().take_while(|byte| !is_blank(byte)).count();
+
+        rest = &text[field_len..];
+        Some(&text[..field_len])
     })
 }
 
@@ -246,103 +295,132 @@ fn parse<'a>(
     name: &'a [u8],
     value: Option<&'a [u8]>,
     timestamp: Option<&'a [u8]>,
-    more: bool,
+    has_extra_fields: bool,
     now_seconds: i64,
 ) -> Result<LineFields<'a>, Reason> {
-    let (Some(value), false) = (value, more) else {
+    let value = value.ok_or(Reason::Fields)?;
+    if has_extra_fields {
         return Err(Reason::Fields);
-    };
+    }
+
     if !is_name(name) {
         return Err(Reason::Name);
     }
     if !is_finite_decimal(value) {
         return Err(if is_nan(value) { Reason::Nan } else { Reason::Value });
     }
+
     let (timestamp, seconds) = match timestamp {
         None | Some(b"-1") => (None, now_seconds),
-        Some(written) => read_timestamp(written, now_seconds).ok_or(Reason::Timestamp)?,
+        Some(text) => read_timestamp(text, now_seconds).ok_or(Reason::Timestamp)?,
     };
     Ok(LineFields { name, value, timestamp, seconds })
 }
 
-/// Returns a timestamp's canonical form and its whole seconds. Java writes `1.797524628E9` for a double, and Python
-/// writes `-1.0` for a float.
-fn read_timestamp(written: &[u8], now_seconds: i64) -> Option<(Option<Cow<'_, [u8]>>, i64)> {
-    if let Some(seconds) = whole_seconds(written) {
-        return Some((Some(written.into()), seconds));
+/// Returns a timestamp's canonical form and its whole seconds, as in [`LineFields`].
+fn read_timestamp(text: &[u8], now_seconds: i64) -> Option<(Option<Cow<'_, [u8]>>, i64)> {
+    if let Some(seconds) = whole_seconds(text) {
+        return Some((Some(Cow::Borrowed(text)), seconds));
     }
-    let plain = str::from_utf8(written).ok()?.parse::<f64>().ok()?.to_string().into_bytes();
-    if plain == b"-1" {
+
+    // Java writes `1.797524628E9` for a double, and Python writes `-1.0` for a float.
+    let number: f64 = str::from_utf8(text).ok()?.parse().ok()?;
+    let decimal = number.to_string().into_bytes();
+    if decimal == b"-1" {
         return Some((None, now_seconds));
     }
-    whole_seconds(&plain).map(|seconds| (Some(plain.into()), seconds))
+
+    let seconds = whole_seconds(&decimal)?;
+    Some((Some(Cow::Owned(decimal)), seconds))
 }
 
 fn is_name(name: &[u8]) -> bool {
-    let unfit = |char: char| char.is_control() || char.is_whitespace();
-    graphic_ascii(name) == name.len() || std::str::from_utf8(name).is_ok_and(|text| !text.contains(unfit))
+    if graphic_ascii(name) == name.len() {
+        return true;
+    }
+
+    let Ok(text) = str::from_utf8(name) else { return false };
+    !text.contains(|char: char| char.is_control() || char.is_whitespace())
 }
 
 /// Whether `value` is a decimal number, with or without exponent, that does not overflow a double.
 fn is_finite_decimal(value: &[u8]) -> bool {
-    let plain = plain_number(value);
-    if plain == 0 {
+    let mantissa_len = plain_number(value);
+    if mantissa_len == 0 {
         return false;
     }
-    let well_formed = match value[plain..] {
-        [] if plain <= PLAIN_VALUE_BYTES_MAX => return true,
+
+    let is_well_formed = match value[mantissa_len..] {
+        [] if mantissa_len <= PLAIN_VALUE_BYTES_MAX => return true,
         [] => true,
         [b'e' | b'E', b'+' | b'-', ref exponent @ ..] | [b'e' | b'E', ref exponent @ ..] => {
             !exponent.is_empty() && digits(exponent) == exponent.len()
         }
         _ => false,
     };
+    if !is_well_formed {
+        return false;
+    }
+
     // A well-formed number is ASCII, so only overflow remains to be checked.
-    let number = std::str::from_utf8(value).ok().and_then(|text| text.parse::<f64>().ok());
-    well_formed && number.is_some_and(f64::is_finite)
+    let Ok(text) = str::from_utf8(value) else { return false };
+    text.parse().is_ok_and(f64::is_finite)
 }
 
 fn is_nan(value: &[u8]) -> bool {
-    let word = value.strip_prefix(b"+").or(value.strip_prefix(b"-")).unwrap_or(value);
-    word.eq_ignore_ascii_case(b"nan")
+    let unsigned_value = match value {
+        [b'+' | b'-', rest @ ..] => rest,
+        _ => value,
+    };
+    unsigned_value.eq_ignore_ascii_case(b"nan")
 }
 
 /// The whole seconds of `timestamp`, an integer or a fraction from 0 to [`TIMESTAMP_MAX`].
 fn whole_seconds(timestamp: &[u8]) -> Option<i64> {
-    let whole = digits(timestamp);
-    let fraction = match timestamp[whole..] {
+    let integer_len = digits(timestamp);
+    let fraction = match timestamp[integer_len..] {
         [] => &[],
         [b'.', ref fraction @ ..] => fraction,
         _ => return None,
     };
-    if whole == 0 || digits(fraction) != fraction.len() {
+    if integer_len == 0 || digits(fraction) != fraction.len() {
         return None;
     }
-    let add = |seconds: i64, digit: &u8| seconds.checked_mul(10)?.checked_add(i64::from(digit - b'0'));
-    let seconds = timestamp[..whole].iter().try_fold(0, add)?;
-    (seconds <= TIMESTAMP_MAX).then_some(seconds)
+
+    let mut seconds: i64 = 0;
+    for digit in &timestamp[..integer_len] {
+        seconds = seconds.checked_mul(10)?.checked_add(i64::from(digit - b'0'))?;
+    }
+
+    if seconds <= TIMESTAMP_MAX { Some(seconds) } else { None }
 }
 
-fn store(good: &LineFields<'_>, content: &[u8], into: &mut Checked) {
-    let start = into.lines.len();
-    into.lines.extend_from_slice(good.name);
-    into.lines.push(b' ');
-    into.lines.extend_from_slice(good.value);
-    into.lines.push(b' ');
-    match &good.timestamp {
-        Some(timestamp) => into.lines.extend_from_slice(timestamp),
+/// Appends the canonical form of `metric`, or rejects `original_line` if that form is too long.
+fn store(metric: &LineFields<'_>, original_line: &[u8], output: &mut Checked) {
+    let start = output.lines.len();
+
+    output.lines.extend_from_slice(metric.name);
+    output.lines.push(b' ');
+    output.lines.extend_from_slice(metric.value);
+    output.lines.push(b' ');
+    match &metric.timestamp {
+        Some(timestamp) => output.lines.extend_from_slice(timestamp),
         #[expect(clippy::let_underscore_must_use, reason = "writing into a Vec cannot fail")]
         None => {
-            let _ = write!(into.lines, "{}", good.seconds);
+            let _ = write!(output.lines, "{}", metric.seconds);
         }
     }
-    if into.lines.len() - start > LINE_BYTES_MAX {
-        into.lines.truncate(start);
-        return into.refuse(Reason::TooLong, content);
+
+    // Adding or expanding the timestamp makes the line longer than it was received.
+    if output.lines.len() - start > LINE_BYTES_MAX {
+        output.lines.truncate(start);
+        output.refuse(Reason::TooLong, original_line);
+        return;
     }
-    into.lines.push(b'\n');
-    into.has_timeless |= good.timestamp.is_none();
-    into.note(good.name.len(), into.lines.len() - start, good.seconds);
+
+    output.lines.push(b'\n');
+    output.has_timeless |= metric.timestamp.is_none();
+    output.note(metric.name.len(), output.lines.len() - start, metric.seconds);
 }
 
 #[cfg(test)]

@@ -10,9 +10,11 @@ pub(super) const MARK_IN_LATIN1: &str = "ï»¿";
 
 /// Removes the byte-order marks in front of the name.
 pub(super) fn without_marks(line: &[u8]) -> &[u8] {
-    let blanks = line.iter().take_while(|byte| matches!(byte, b' ' | b'\t')).count();
-    let rest = without_mark(&line[blanks..]);
-    if blanks + rest.len() < line.len() { rest } else { line }
+    let indent = line.iter().take_while(|byte| matches!(byte, b' ' | b'\t')).count();
+    let rest = without_mark(&line[indent..]);
+
+    let has_bom = indent + rest.len() < line.len();
+    if has_bom { rest } else { line }
 }
 
 /// Returns why a `line` with these `fields` is malformed, if it is. Two-field lines are checked more strictly, because
@@ -24,12 +26,15 @@ pub(super) fn find(
     now_seconds: i64,
 ) -> Option<Reason> {
     let LineFields { name, value, seconds, .. } = *fields;
+
     if is_comment_or_quote(name) || has_invisible(name) || (has_two_fields && is_key_or_item(name)) {
         Some(Reason::Name)
     } else if has_two_fields && lacks_value(line, value, now_seconds) {
         Some(Reason::Value)
+    } else if seconds < TIMESTAMP_MIN {
+        Some(Reason::Timestamp)
     } else {
-        (seconds < TIMESTAMP_MIN).then_some(Reason::Timestamp)
+        None
     }
 }
 
@@ -39,8 +44,8 @@ pub(super) fn has_invisible(text: &[u8]) -> bool {
 
 /// Whether the name begins a comment or a quoted string, as in `#web.load 1 1797524628`, `; 5` or `"users": 3`.
 fn is_comment_or_quote(name: &[u8]) -> bool {
-    let starts = ["#", ";", "//", "/*", "\"", "'", "“", "„", "‘", MARK_IN_LATIN1];
-    !name[0].is_ascii_alphanumeric() && starts.iter().any(|start| name.starts_with(start.as_bytes()))
+    let prefixes = ["#", ";", "//", "/*", "\"", "'", "“", "„", "‘", MARK_IN_LATIN1];
+    !name[0].is_ascii_alphanumeric() && prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
 }
 
 /// Whether the first field is a key, an item or a number, as in `users: 3`, `{"users": 3`, `- 3` or `42 1797524628`.
@@ -54,23 +59,40 @@ fn is_key_or_item(name: &[u8]) -> bool {
     }
 }
 
-/// Whether the `last` of two fields is a timestamp whose value is missing. With an empty value, `"$name $value $time"`
-/// expands to two consecutive spaces. More spaces usually align columns, so they count only if the number is close to
-/// the current time. After a single space, a timestamp is an ordinary value: `backup.finished 1797524628`.
-fn lacks_value(line: &[u8], last: &[u8], now_seconds: i64) -> bool {
-    let in_ms = || {
-        last.get(..last.len().checked_sub(3)?)
-            .and_then(whole_seconds)
-            .filter(|it| it.abs_diff(now_seconds) < DAY_SECONDS)
-    };
-    let Some(time) = whole_seconds(last).or_else(in_ms) else { return false };
-    let is_now = time.abs_diff(now_seconds) < DAY_SECONDS;
+/// Whether the last of two fields is a timestamp whose value is missing.
+fn lacks_value(line: &[u8], last_field: &[u8], now_seconds: i64) -> bool {
+    let Some(seconds) = parse_possible_timestamp(last_field, now_seconds) else { return false };
+    let is_current = is_within_a_day(seconds, now_seconds);
+
     let line = line.trim_ascii();
-    match line[..line.len() - last.len()].iter().rev().take_while(|byte| byte.is_ascii_whitespace()).count() {
+    let before_field = &line[..line.len() - last_field.len()];
+    let space_count = before_field.iter().rev().take_while(|byte| byte.is_ascii_whitespace()).count();
+
+    match space_count {
+        // After a single space, a timestamp is an ordinary value: `backup.finished 1797524628`.
         1 => false,
-        2 => is_now || (TIMESTAMP_MIN..now_seconds).contains(&time),
-        _ => is_now,
+        // With an empty value, `"$name $value $time"` expands to two consecutive spaces.
+        2 => is_current || (TIMESTAMP_MIN..now_seconds).contains(&seconds),
+        // More spaces usually align columns, so they count only if the number is close to the current time.
+        _ => is_current,
     }
+}
+
+/// Parses any timestamp in seconds, or a current timestamp in milliseconds. Returns seconds.
+fn parse_possible_timestamp(field: &[u8], now_seconds: i64) -> Option<i64> {
+    const MILLISECOND_DIGITS: usize = 3;
+
+    if let Some(seconds) = whole_seconds(field) {
+        return Some(seconds);
+    }
+
+    let seconds_len = field.len().checked_sub(MILLISECOND_DIGITS)?;
+    let seconds = whole_seconds(&field[..seconds_len])?;
+    if is_within_a_day(seconds, now_seconds) { Some(seconds) } else { None }
+}
+
+fn is_within_a_day(seconds: i64, now_seconds: i64) -> bool {
+    seconds.abs_diff(now_seconds) < DAY_SECONDS
 }
 
 #[cfg(test)]
@@ -80,9 +102,13 @@ mod tests {
     const NOW: i64 = 1_700_000_000;
 
     fn verdict(line: &str) -> Result<String, Reason> {
-        let mut checked = Checked::default();
-        check(format!("{line}\n").as_bytes(), NOW, &mut checked);
-        checked.refused.pop().map_or(Ok(String::from_utf8(checked.lines).unwrap()), |it| Err(it.reason))
+        let mut output = Checked::default();
+        check(format!("{line}\n").as_bytes(), NOW, &mut output);
+
+        match output.refused.pop() {
+            Some(rejection) => Err(rejection.reason),
+            None => Ok(String::from_utf8(output.lines).unwrap()),
+        }
     }
 
     const MALFORMED: [(Reason, &[&str]); 3] = [
@@ -127,7 +153,9 @@ mod tests {
     #[test]
     fn malformed_lines_are_rejected() {
         for (reason, lines) in MALFORMED {
-            lines.iter().for_each(|line| assert_eq!(verdict(line), Err(reason), "{line:?}"));
+            for line in lines {
+                assert_eq!(verdict(line), Err(reason), "{line:?}");
+            }
         }
     }
 
@@ -135,14 +163,14 @@ mod tests {
     #[test]
     fn malformed_lines_from_another_node_are_accepted() {
         let lines = "web.net 1234 5678\n\"users\": 3 1700000000\n\u{feff}a 1 1700000000\n";
-        let mut checked = Checked::default();
-        check_accepted(lines.as_bytes(), NOW, &mut checked);
-        assert_eq!(checked.lines, lines.as_bytes());
+        let mut output = Checked::default();
+        check_accepted(lines.as_bytes(), NOW, &mut output);
+        assert_eq!(output.lines, lines.as_bytes());
     }
 
     #[test]
     fn similar_metrics_pass() {
-        for (line, stored) in [
+        for (line, expected) in [
             ("backup.finished 1700000000", "backup.finished 1700000000 1700000000"),
             ("mem.free       1234567890", "mem.free 1234567890 1700000000"),
             ("mem.free  3000000000", "mem.free 3000000000 1700000000"),
@@ -158,7 +186,7 @@ mod tests {
             ("likes.❤\u{fe0f} 3", "likes.❤\u{fe0f} 3 1700000000"),
             ("درخواست\u{200c}ها 3", "درخواست\u{200c}ها 3 1700000000"),
         ] {
-            assert_eq!(verdict(line), Ok(format!("{stored}\n")));
+            assert_eq!(verdict(line), Ok(format!("{expected}\n")));
         }
     }
 

@@ -8,30 +8,40 @@ const EACH: u64 = 0x0101_0101_0101_0101;
 
 /// Counts the leading bytes in the range `!` to `~`. Checks eight bytes at a time, because the name is most of a line.
 pub(super) fn graphic_ascii(bytes: &[u8]) -> usize {
-    let mut at = 0;
-    while let Some(word) = bytes[at..].first_chunk::<8>() {
+    let mut offset = 0;
+    while let Some(word) = bytes[offset..].first_chunk::<8>() {
         let word = u64::from_le_bytes(*word);
+
         // A byte's high bit ends up set if it was already set, if the byte is below `!` (borrow), or if it is above `~`
         // (carry). A borrow or carry may corrupt higher bytes, but never the first match.
-        let found = (word | word.wrapping_sub(EACH * 0x21) | word.wrapping_add(EACH)) & (EACH * 0x80);
-        if found != 0 {
-            return at + (found.trailing_zeros() / 8) as usize;
+        let non_graphic_mask =
+            (word | word.wrapping_sub(EACH * 0x21) | word.wrapping_add(EACH)) & (EACH * 0x80);
+        if non_graphic_mask != 0 {
+            return offset + (non_graphic_mask.trailing_zeros() / 8) as usize;
         }
-        at += 8;
+        offset += 8;
     }
-    at + bytes[at..].iter().take_while(|byte| byte.is_ascii_graphic()).count()
+
+    offset + bytes[offset..].iter().take_while(|byte| byte.is_ascii_graphic()).count()
 }
 
 /// The length of the decimal number without exponent at the start; 0 if there is none.
 pub(super) fn plain_number(bytes: &[u8]) -> usize {
-    let sign = usize::from(matches!(bytes.first(), Some(b'+' | b'-')));
-    let whole = digits(&bytes[sign..]);
-    let point = sign + whole;
-    if bytes.get(point) != Some(&b'.') {
-        return if whole == 0 { 0 } else { point };
+    let sign_len = match bytes.first() {
+        Some(b'+' | b'-') => 1,
+        _ => 0,
+    };
+
+    let integer_len = digits(&bytes[sign_len..]);
+    let integer_end = sign_len + integer_len;
+    if bytes.get(integer_end) != Some(&b'.') {
+        return if integer_len == 0 { 0 } else { integer_end };
     }
-    let fraction = digits(&bytes[point + 1..]);
-    if whole + fraction == 0 { 0 } else { point + 1 + fraction }
+
+    // `5.` and `.5` are numbers, but `.` is not.
+    let fraction_start = integer_end + 1;
+    let fraction_len = digits(&bytes[fraction_start..]);
+    if integer_len + fraction_len == 0 { 0 } else { fraction_start + fraction_len }
 }
 
 /// Counts the leading ASCII digits.
@@ -41,10 +51,17 @@ pub(super) fn digits(bytes: &[u8]) -> usize {
 
 /// Length and value of the integer at the start. It reads at most as many digits as a timestamp has.
 pub(super) fn short_integer(bytes: &[u8]) -> (usize, i64) {
-    let (mut length, mut value) =
-        bytes.first_chunk().and_then(eight_digits).map_or((0, 0), |value| (8, value));
-    for byte in bytes.iter().take(TIMESTAMP_DIGITS_MAX).skip(length).take_while(|byte| byte.is_ascii_digit())
-    {
+    let mut length = 0;
+    let mut value = 0;
+    if let Some(prefix_value) = bytes.first_chunk().and_then(eight_digits) {
+        length = 8;
+        value = prefix_value;
+    }
+
+    for byte in bytes.iter().take(TIMESTAMP_DIGITS_MAX).skip(length) {
+        if !byte.is_ascii_digit() {
+            break;
+        }
         value = value * 10 + i64::from(byte - b'0');
         length += 1;
     }
@@ -54,10 +71,12 @@ pub(super) fn short_integer(bytes: &[u8]) -> (usize, i64) {
 /// Parses `bytes` if all are digits. Combines adjacent groups three times, into numbers of two, four and eight digits.
 fn eight_digits(bytes: &[u8; 8]) -> Option<i64> {
     let ones = u64::from_le_bytes(*bytes) ^ (EACH * u64::from(b'0'));
+
     // Each digit is now its value, and any other byte is 10 or more.
     if (ones | ones.wrapping_add(EACH * 6)) & (EACH * 0xf0) != 0 {
         return None;
     }
+
     let twos = (ones * 10 + (ones >> 8)) & 0x00ff_00ff_00ff_00ff;
     let fours = (twos * 100 + (twos >> 16)) & 0x0000_ffff_0000_ffff;
     Some(((fours & 0xffff) * 10_000 + (fours >> 32)).cast_signed())
@@ -69,13 +88,16 @@ mod tests {
 
     #[test]
     fn an_integer_ends_at_the_first_other_byte_or_after_ten_digits() {
-        for digits in [*b"179752462813", *b"999999999999", *b"000000000000"] {
-            for (at, byte) in (0..digits.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
-                let mut text = digits;
-                text[at] = byte;
-                let length = super::digits(&text).min(TIMESTAMP_DIGITS_MAX);
-                let value = str::from_utf8(&text[..length]).unwrap().parse().unwrap_or(0);
-                assert_eq!(short_integer(&text), (length, value), "{text:?}");
+        for number in [*b"179752462813", *b"999999999999", *b"000000000000"] {
+            for offset in 0..number.len() {
+                for byte in 0..=u8::MAX {
+                    let mut text = number;
+                    text[offset] = byte;
+
+                    let length = digits(&text).min(TIMESTAMP_DIGITS_MAX);
+                    let value = str::from_utf8(&text[..length]).unwrap().parse().unwrap_or(0);
+                    assert_eq!(short_integer(&text), (length, value), "{text:?}");
+                }
             }
         }
     }

@@ -34,39 +34,76 @@ const TOKEN_BYTES_MIN: usize = 32;
 pub(super) const HIDDEN: &[u8] = b"(hidden)";
 
 /// Truncates `line` where a secret may begin.
-pub fn hide(line: &mut Vec<u8>) {
+pub fn hide_secret(line: &mut Vec<u8>) {
+    // Removing the NULs turns UTF-16 into searchable text.
     let text: Vec<u8> = line.iter().filter(|byte| **byte != 0).map(u8::to_ascii_lowercase).collect();
-    if let Some(at) = start_of_secret(&text) {
-        // Keep the prefix, which still reveals the encoding.
-        line.truncate(if is_utf16(line) { 2 * at } else { at });
-        line.extend_from_slice(HIDDEN);
-    }
+    let Some(secret_start) = start_of_secret(&text) else { return };
+
+    // Keep the prefix, which still reveals the encoding.
+    let prefix_len = if is_utf16(line) { 2 * secret_start } else { secret_start };
+    line.truncate(prefix_len);
+    line.extend_from_slice(HIDDEN);
 }
 
+/// Returns the offset of the first possible secret in a lowercase `line`.
 fn start_of_secret(line: &[u8]) -> Option<usize> {
-    let word = line.trim_ascii();
-    if word.len() >= TOKEN_BYTES_MIN
-        && word.iter().all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(byte))
-        && word.iter().any(u8::is_ascii_digit)
-    {
+    if looks_like_token(line.trim_ascii()) {
         return Some(0);
     }
-    let is_key = |end: &usize| KEYS.iter().any(|key| line[..*end].ends_with(key.as_bytes()));
-    let ends = (0..line.len())
-        .filter(|at| !line[*at].is_ascii_lowercase() && BETWEEN.contains(&line[*at]))
-        .filter(is_key);
-    let url = memrchr(b'@', line).and_then(|at| memmem::find(&line[..at], b"://")).map(|at| at + "://".len());
-    ends.filter_map(|end| start_of_value(line, end)).take(1).chain(url).min()
+
+    match (find_value_of_secret_key(line), find_url_credentials(line)) {
+        (Some(value_start), Some(credentials_start)) => Some(value_start.min(credentials_start)),
+        (Some(start), None) | (None, Some(start)) => Some(start),
+        (None, None) => None,
+    }
 }
 
-/// Returns the offset of the value for the key that ends at `end`.
-fn start_of_value(line: &[u8], end: usize) -> Option<usize> {
-    let between = line[end..].iter().take_while(|byte| BETWEEN.contains(byte)).count();
-    let is_assigned = line[end..end + between].iter().any(|byte| b":=>".contains(byte));
+fn looks_like_token(word: &[u8]) -> bool {
+    word.len() >= TOKEN_BYTES_MIN
+        && word.iter().all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(byte))
+        && word.iter().any(u8::is_ascii_digit)
+}
+
+/// Returns the offset of `user` in `scheme://user:password@host`.
+fn find_url_credentials(line: &[u8]) -> Option<usize> {
+    let at_sign = memrchr(b'@', line)?;
+    let scheme_end = memmem::find(&line[..at_sign], b"://")?;
+    Some(scheme_end + "://".len())
+}
+
+/// Returns the offset of the first value that follows one of the [`KEYS`].
+fn find_value_of_secret_key(line: &[u8]) -> Option<usize> {
+    for (offset, byte) in line.iter().enumerate() {
+        // Most bytes are letters, for which the first test is cheaper.
+        if byte.is_ascii_lowercase() || !BETWEEN.contains(byte) {
+            continue;
+        }
+
+        let follows_key = KEYS.iter().any(|key| line[..offset].ends_with(key.as_bytes()));
+        if follows_key && let Some(value_start) = start_of_value(line, offset) {
+            return Some(value_start);
+        }
+    }
+    None
+}
+
+/// Returns the offset of the value for the key that ends at `key_end`.
+fn start_of_value(line: &[u8], key_end: usize) -> Option<usize> {
+    let separator_len = line[key_end..].iter().take_while(|byte| BETWEEN.contains(byte)).count();
+    let value_start = key_end + separator_len;
+
+    let is_assignment = line[key_end..value_start].iter().any(|byte| b":=>".contains(byte));
+    if is_assignment {
+        return Some(value_start);
+    }
+
     // A metric name is also followed by a space: `cache.token 1,5`.
-    let has_time = fields(line).last().is_some_and(|last| digits(last) >= TIMESTAMP_DIGITS);
-    let is_metric = has_time || fields(&line[..end]).last().is_some_and(|key| key.contains(&b'.'));
-    (is_assigned || (between > 0 && !is_metric)).then_some(end + between)
+    let has_timestamp = fields(line).last().is_some_and(|field| digits(field) >= TIMESTAMP_DIGITS);
+    let is_metric = has_timestamp || fields(&line[..key_end]).last().is_some_and(|key| key.contains(&b'.'));
+    if separator_len == 0 || is_metric {
+        return None;
+    }
+    Some(value_start)
 }
 
 #[cfg(test)]
@@ -75,7 +112,7 @@ mod tests {
 
     #[test]
     fn a_rejected_line_keeps_no_secret() {
-        for (line, kept) in [
+        for (line, expected) in [
             ("Authorization: Basic d2ViOnNlY3JldA==", "Authorization: (hidden)"),
             ("X-Api-Key: 12345678", "X-Api-Key: (hidden)"),
             ("passcode:correct horse", "passcode:(hidden)"),
@@ -93,9 +130,9 @@ mod tests {
             ("token 1,5 1700000000", "token 1,5 1700000000"),
             ("plans.basic 1 x", "plans.basic 1 x"),
         ] {
-            let mut checked = Checked::default();
-            check(line.as_bytes(), 1_700_000_000, &mut checked);
-            assert_eq!(String::from_utf8_lossy(&checked.refused[0].line), kept);
+            let mut output = Checked::default();
+            check(line.as_bytes(), 1_700_000_000, &mut output);
+            assert_eq!(String::from_utf8_lossy(&output.refused[0].line), expected);
         }
     }
 }

@@ -72,32 +72,35 @@ const INPUTS: &[(Input, &str, Option<Listener>)] = &[
 impl Input {
     /// All inputs, in the order of their discriminants.
     pub const ALL: [Self; INPUTS.len()] = {
-        let mut all = [Self::Stomp; INPUTS.len()];
-        let mut place = 0;
-        while place < all.len() {
-            all[place] = INPUTS[place].0;
-            assert!(all[place] as usize == place, "the rows must be in the same order as the inputs");
-            place += 1;
+        let mut inputs = [Self::Stomp; INPUTS.len()];
+        let mut index = 0;
+        while index < inputs.len() {
+            inputs[index] = INPUTS[index].0;
+            assert!(inputs[index] as usize == index, "the rows must be in the same order as the inputs");
+            index += 1;
         }
-        all
+        inputs
     };
 
     /// Returns the listener whose connections are attributed to this input.
     pub fn listener(self) -> Option<Listener> {
-        INPUTS[self as usize].2
+        let (_, _, listener) = INPUTS[self as usize];
+        listener
     }
 
     /// Returns the possible rejection reasons for this input.
     pub fn reasons(self) -> impl Iterator<Item = Reason> {
         Reason::ALL.iter().copied().filter(move |reason| match reason {
             Reason::Delta | Reason::SamePath => self == Self::Otlp,
-            _ => reason.is_of_database() == (self == Self::Link),
+            _ if reason.is_of_database() => self == Self::Link,
+            _ => self != Self::Link,
         })
     }
 
     /// The value of the `input` label.
     pub fn as_str(self) -> &'static str {
-        INPUTS[self as usize].1
+        let (_, label, _) = INPUTS[self as usize];
+        label
     }
 }
 

@@ -13,18 +13,21 @@ fn reference(line: &[u8]) -> Option<Result<(Vec<u8>, i64), Reason>> {
     if line.len() > LINE_BYTES_MAX {
         return Some(Err(Reason::TooLong));
     }
+
     let (name, value, timestamp) = match fields[..] {
         [] => return None,
         [name, value] => (name, value, b"-1".as_slice()),
         [name, value, timestamp] => (name, value, timestamp),
         _ => return Some(Err(Reason::Fields)),
     };
+
     let Ok(name) = std::str::from_utf8(name) else {
         return Some(Err(Reason::Name));
     };
     if name.chars().any(|char| char.is_control() || char.is_whitespace()) {
         return Some(Err(Reason::Name));
     }
+
     let Some(value) = finite_decimal(value) else {
         let word = value.strip_prefix(b"+").or(value.strip_prefix(b"-")).unwrap_or(value);
         return Some(Err(if word.eq_ignore_ascii_case(b"nan") { Reason::Nan } else { Reason::Value }));
@@ -32,25 +35,28 @@ fn reference(line: &[u8]) -> Option<Result<(Vec<u8>, i64), Reason>> {
     let Some((timestamp, seconds)) = seconds(timestamp) else {
         return Some(Err(Reason::Timestamp));
     };
-    let stored = format!("{name} {value} {timestamp}");
-    if stored.len() > LINE_BYTES_MAX {
+
+    let stored_line = format!("{name} {value} {timestamp}");
+    if stored_line.len() > LINE_BYTES_MAX {
         return Some(Err(Reason::TooLong));
     }
-    Some(Ok((stored.into_bytes(), seconds)))
+    Some(Ok((stored_line.into_bytes(), seconds)))
 }
 
 fn finite_decimal(value: &[u8]) -> Option<&str> {
     let value = std::str::from_utf8(value).ok()?;
     let all_digits = |text: &str| text.chars().all(|char| char.is_ascii_digit());
+
     let (mantissa, exponent) = match value.split_once(['e', 'E']) {
         Some((mantissa, exponent)) => (mantissa, exponent.strip_prefix(['+', '-']).unwrap_or(exponent)),
         None => (value, "0"),
     };
     let mantissa = mantissa.strip_prefix(['+', '-']).unwrap_or(mantissa);
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+
     let digits_missing = exponent.is_empty() || (whole.is_empty() && fraction.is_empty());
     let decimal = !digits_missing && all_digits(whole) && all_digits(fraction) && all_digits(exponent);
-    (decimal && value.parse::<f64>().unwrap().is_finite()).then_some(value)
+    if decimal && value.parse::<f64>().unwrap().is_finite() { Some(value) } else { None }
 }
 
 fn seconds(timestamp: &[u8]) -> Option<(String, i64)> {
@@ -62,39 +68,44 @@ fn plain_seconds(timestamp: &str) -> Option<(String, i64)> {
     if timestamp == "-1" {
         return Some((NOW.to_string(), NOW));
     }
+
     let (whole, fraction) = timestamp.split_once('.').unwrap_or((timestamp, ""));
-    let digits = [whole, fraction].concat().chars().all(|char| char.is_ascii_digit());
-    let seconds = whole.parse::<i128>().ok().filter(|seconds| *seconds < 1 << 32)?;
-    digits.then(|| (timestamp.to_owned(), i64::try_from(seconds).unwrap()))
+    let has_only_digits = [whole, fraction].concat().chars().all(|char| char.is_ascii_digit());
+    let seconds = whole.parse::<i128>().ok()?;
+    if !has_only_digits || seconds >= 1 << 32 {
+        return None;
+    }
+    Some((timestamp.to_owned(), i64::try_from(seconds).unwrap()))
 }
 
 /// Applies only the basic validation. The extra checks for producers are tested in `malformed`.
 fn check_now(body: &[u8]) -> Checked {
-    let mut checked = Checked::default();
-    check_accepted(body, NOW, &mut checked);
-    checked
+    let mut output = Checked::default();
+    check_accepted(body, NOW, &mut output);
+    output
 }
 
 /// Checks one line, and returns `Ok(stored)` or `Err(reason)`. The reference must agree.
 fn verdict(line: &[u8]) -> Result<String, Reason> {
-    let checked = check_now(line);
+    let output = check_now(line);
     let reference = reference(line.strip_suffix(b"\n").unwrap_or(line)).expect("not blank");
-    match (checked.count(), &checked.refused[..]) {
+
+    match (output.count(), &output.refused[..]) {
         (1, []) => {
-            let (mut stored, seconds) = reference.expect("the reference rejects it");
-            stored.push(b'\n');
-            assert_eq!(checked.lines, stored);
-            assert_eq!(checked.timestamps, Some((seconds, seconds)));
-            Ok(String::from_utf8(stored).unwrap())
+            let (mut stored_line, seconds) = reference.expect("the reference rejects it");
+            stored_line.push(b'\n');
+            assert_eq!(output.lines, stored_line);
+            assert_eq!(output.timestamps, Some((seconds, seconds)));
+            Ok(String::from_utf8(stored_line).unwrap())
         }
-        (0, []) if checked.nan_count() == 1 => {
+        (0, []) if output.nan_count() == 1 => {
             assert_eq!(reference, Err(Reason::Nan));
             Err(Reason::Nan)
         }
-        (0, [refused]) => {
-            assert_eq!(reference, Err(refused.reason));
-            assert!(checked.lines.is_empty() && checked.timestamps.is_none());
-            Err(refused.reason)
+        (0, [rejection]) => {
+            assert_eq!(reference, Err(rejection.reason));
+            assert!(output.lines.is_empty() && output.timestamps.is_none());
+            Err(rejection.reason)
         }
         other => panic!("one line gave {other:?}"),
     }
@@ -102,7 +113,7 @@ fn verdict(line: &[u8]) -> Result<String, Reason> {
 
 #[test]
 fn valid_lines_are_stored_with_single_spaces_and_a_timestamp() {
-    for (line, stored) in [
+    for (line, stored_line) in [
         ("a.b 1 1700000001\n", "a.b 1 1700000001\n"),
         ("a.b 1 1700000001", "a.b 1 1700000001\n"),
         ("a.b 1 1700000001\r\n", "a.b 1 1700000001\n"),
@@ -132,7 +143,7 @@ fn valid_lines_are_stored_with_single_spaces_and_a_timestamp() {
         ("a 1.7976931348623157e308 1\n", "a 1.7976931348623157e308 1\n"),
         ("a 1e-999 1\n", "a 1e-999 1\n"),
     ] {
-        assert_eq!(verdict(line.as_bytes()).as_deref(), Ok(stored), "{line:?}");
+        assert_eq!(verdict(line.as_bytes()).as_deref(), Ok(stored_line), "{line:?}");
     }
 }
 
@@ -186,29 +197,35 @@ fn invalid_lines_are_rejected_with_the_reason() {
 
 #[test]
 fn a_line_without_a_value_is_only_counted() {
-    let checked = check_now(b"a nan 1\nb -NaN 1\r\nc +nan\nd 1 1\ne --nan 1\n");
-    assert_eq!(checked.lines, b"d 1 1\n");
-    assert_eq!((checked.line_count(), checked.nan_count(), checked.refused_count()), (5, 3, 1));
-    assert_eq!(checked.refused, [Refused { reason: Reason::Value, line: b"e --nan 1".to_vec() }]);
+    let output = check_now(b"a nan 1\nb -NaN 1\r\nc +nan\nd 1 1\ne --nan 1\n");
+
+    assert_eq!(output.lines, b"d 1 1\n");
+    assert_eq!(output.line_count(), 5);
+    assert_eq!(output.nan_count(), 3);
+    assert_eq!(output.refused_count(), 1);
+    assert_eq!(output.refused, [Refused { reason: Reason::Value, line: b"e --nan 1".to_vec() }]);
     assert!(!check_now(b"a nan 1\n").is_empty(), "the nan line is counted");
 }
 
 #[test]
 fn an_unterminated_last_line_passes_only_if_it_is_surely_complete() {
     let check_last = |line: &str| {
-        let mut checked = Checked::default();
-        check_last(line.as_bytes(), NOW, &mut checked);
-        let reasons: Vec<Reason> = checked.refused.iter().map(|refused| refused.reason).collect();
-        (checked.count(), reasons)
+        let mut output = Checked::default();
+        check_last(line.as_bytes(), NOW, &mut output);
+        let reasons: Vec<Reason> = output.refused.iter().map(|rejection| rejection.reason).collect();
+        (output.count(), reasons)
     };
+
     let line = "web.requests 12345 1700000000";
     for end in 1..line.len() {
         assert_eq!(check_last(&line[..end]), (0, vec![Reason::Unfinished]), "{:?}", &line[..end]);
     }
+
     for whole in [line, "a 1 1700000000\r", "a 1 1700000000.5"] {
         assert_eq!(check_last(whole), (1, vec![]), "{whole:?}");
     }
     assert_eq!(check_last("a x 1700000000"), (0, vec![Reason::Value]));
+
     for blank in ["", " ", "\r"] {
         assert_eq!(check_last(blank), (0, vec![]), "{blank:?}");
     }
@@ -225,6 +242,7 @@ fn a_value_with_too_many_digits_overflows() {
 #[test]
 fn the_length_limit_holds_for_the_line_as_received_and_as_stored() {
     let line = |bytes: usize, rest: &str| format!("{}{rest}", "x".repeat(bytes - rest.len()));
+
     assert!(verdict(line(LINE_BYTES_MAX, " 1 1700000000").as_bytes()).is_ok());
     assert_eq!(verdict(line(LINE_BYTES_MAX + 1, " 1 1700000000").as_bytes()), Err(Reason::TooLong));
     assert_eq!(verdict((line(LINE_BYTES_MAX + 1, " 1 1") + "\n").as_bytes()), Err(Reason::TooLong));
@@ -234,8 +252,9 @@ fn the_length_limit_holds_for_the_line_as_received_and_as_stored() {
         "the timestamp makes the line too long"
     );
     assert!(verdict(line(LINE_BYTES_MAX - 11, " 1").as_bytes()).is_ok());
-    let refused = check_now(&[b'x'; 10_000]).refused;
-    assert_eq!(refused, [Refused { reason: Reason::TooLong, line: vec![b'x'; LINE_BYTES_MAX] }]);
+
+    let rejections = check_now(&[b'x'; 10_000]).refused;
+    assert_eq!(rejections, [Refused { reason: Reason::TooLong, line: vec![b'x'; LINE_BYTES_MAX] }]);
 }
 
 #[test]
@@ -248,28 +267,31 @@ fn blank_lines_are_neither_stored_nor_rejected() {
 #[test]
 fn garbage_is_counted_but_not_kept() {
     let garbage = "x\n".repeat(100_000) + "a b 1\n";
-    let checked = check_now(garbage.as_bytes());
-    assert_eq!(checked.refused.len(), REFUSED_KEPT_MAX);
-    assert_eq!(checked.refused_count(), 100_001);
-    assert_eq!(checked.refused_only_counted[Reason::Value as usize], 1);
+    let output = check_now(garbage.as_bytes());
+
+    assert_eq!(output.refused.len(), REFUSED_KEPT_MAX);
+    assert_eq!(output.refused_count(), 100_001);
+    assert_eq!(output.refused_only_counted[Reason::Value as usize], 1);
 }
 
 #[test]
 fn the_range_of_timestamps_covers_all_checked_lines() {
-    let mut checked = Checked::default();
-    check_accepted(b"a 1 50.9\na 1 40\nbad\n", NOW, &mut checked);
-    check_accepted(b"a 1 60\n", NOW, &mut checked);
-    assert_eq!((checked.count(), checked.timestamps), (3, Some((40, 60))));
-    checked.clear();
-    assert!(checked.is_empty() && checked.lines.is_empty() && checked.timestamps.is_none());
+    let mut output = Checked::default();
+
+    check_accepted(b"a 1 50.9\na 1 40\nbad\n", NOW, &mut output);
+    check_accepted(b"a 1 60\n", NOW, &mut output);
+    assert_eq!((output.count(), output.timestamps), (3, Some((40, 60))));
+
+    output.clear();
+    assert!(output.is_empty() && output.lines.is_empty() && output.timestamps.is_none());
 }
 
 #[test]
 fn clock_skew_still_gives_a_valid_timestamp() {
     for (now, timestamp) in [(-5, 0), (i64::MAX, TIMESTAMP_MAX)] {
-        let mut checked = Checked::default();
-        check_accepted(b"a 1\n", now, &mut checked);
-        assert_eq!(checked.lines, format!("a 1 {timestamp}\n").into_bytes());
+        let mut output = Checked::default();
+        check_accepted(b"a 1\n", now, &mut output);
+        assert_eq!(output.lines, format!("a 1 {timestamp}\n").into_bytes());
     }
 }
 
@@ -295,11 +317,12 @@ fn near_lines() -> impl Strategy<Value = Vec<u8>> {
     ];
     let blanks = prop_oneof![4 => Just(" ".to_owned()), 1 => "[ \t]{0,3}"];
     let end = prop_oneof![4 => Just("\n"), 1 => Just("\r\n"), 1 => Just("\r\r\n"), 1 => Just(" \n")];
-    let edge = prop_oneof![6 => Just(String::new()), 1 => "[ \t]{0,2}"];
-    (edge, name, blanks.clone(), value, blanks, timestamp, end).prop_map(
-        |(edge, name, first, value, second, timestamp, end)| {
+    let indent = prop_oneof![6 => Just(String::new()), 1 => "[ \t]{0,2}"];
+
+    (indent, name, blanks.clone(), value, blanks, timestamp, end).prop_map(
+        |(indent, name, first, value, second, timestamp, end)| {
             [
-                edge.as_bytes(),
+                indent.as_bytes(),
                 &name,
                 first.as_bytes(),
                 value.as_bytes(),
@@ -320,31 +343,37 @@ fn near_bodies() -> impl Strategy<Value = Vec<u8>> {
 
 /// Applies the reference to every line of a body.
 fn reference_of(body: &[u8]) -> (Vec<u8>, Vec<Reason>, Option<(i64, i64)>) {
-    let (mut lines, mut reasons, mut timestamps) = (Vec::new(), Vec::new(), Vec::new());
-    for verdict in body.split(|byte| *byte == b'\n').filter_map(reference) {
-        match verdict {
-            Ok((stored, seconds)) => {
-                lines.extend(stored);
+    let mut lines = Vec::new();
+    let mut reasons = Vec::new();
+    let mut timestamps = Vec::new();
+
+    for outcome in body.split(|byte| *byte == b'\n').filter_map(reference) {
+        match outcome {
+            Ok((stored_line, seconds)) => {
+                lines.extend(stored_line);
                 lines.push(b'\n');
                 timestamps.push(seconds);
             }
             Err(reason) => reasons.push(reason),
         }
     }
+
     let bounds = timestamps.iter().min().copied().zip(timestamps.iter().max().copied());
     (lines, reasons, bounds)
 }
 
 fn agrees_with_the_reference(body: &[u8]) {
-    let checked = check_now(body);
+    let output = check_now(body);
     let (lines, reasons, timestamps) = reference_of(body);
-    assert_eq!(checked.count() as usize, lines.iter().filter(|byte| **byte == b'\n').count());
-    assert_eq!(checked.lines, lines);
-    assert_eq!(checked.timestamps, timestamps);
+
+    assert_eq!(output.count() as usize, lines.iter().filter(|byte| **byte == b'\n').count());
+    assert_eq!(output.lines, lines);
+    assert_eq!(output.timestamps, timestamps);
+
     let nan_count = reasons.iter().filter(|reason| **reason == Reason::Nan).count();
-    assert_eq!(checked.nan_count(), nan_count as u64);
+    assert_eq!(output.nan_count(), nan_count as u64);
     let reasons: Vec<Reason> = reasons.into_iter().filter(|reason| *reason != Reason::Nan).collect();
-    assert_eq!(checked.refused.iter().map(|refused| refused.reason).collect::<Vec<_>>(), reasons);
+    assert_eq!(output.refused.iter().map(|rejection| rejection.reason).collect::<Vec<_>>(), reasons);
 }
 
 proptest! {
@@ -362,44 +391,49 @@ proptest! {
 
     #[test]
     fn stored_lines_pass_again_unchanged(body in near_bodies()) {
-        let once = check_now(&body);
-        let mut twice = Checked::default();
-        check_accepted(&once.lines, NOW + 1000, &mut twice);
-        prop_assert_eq!(&twice.lines, &once.lines);
-        prop_assert_eq!((twice.count(), twice.timestamps, twice.refused_count()), (once.count(), once.timestamps, 0));
+        let first_pass = check_now(&body);
+        let mut second_pass = Checked::default();
+        check_accepted(&first_pass.lines, NOW + 1000, &mut second_pass);
+
+        prop_assert_eq!(&second_pass.lines, &first_pass.lines);
+        prop_assert_eq!((second_pass.count(), second_pass.timestamps, second_pass.refused_count()), (first_pass.count(), first_pass.timestamps, 0));
     }
 
     /// Otherwise the next node could reject a metric that has already been acknowledged.
     #[test]
     fn the_stored_lines_of_a_producer_pass_both_checks(body in near_bodies(), marks in "\u{feff}{0,2}") {
-        let mut once = Checked::default();
-        check(&[marks.as_bytes(), &body].concat(), NOW, &mut once);
-        prop_assert!(once.timestamps.is_none_or(|(earliest, _)| earliest >= TIMESTAMP_MIN));
-        for refused in &once.refused {
-            hint(refused.reason.as_str(), &refused.line);
+        let mut first_pass = Checked::default();
+        check(&[marks.as_bytes(), &body].concat(), NOW, &mut first_pass);
+        prop_assert!(first_pass.timestamps.is_none_or(|(earliest, _)| earliest >= TIMESTAMP_MIN));
+
+        for rejection in &first_pass.refused {
+            hint(rejection.reason.as_str(), &rejection.line);
         }
+
         for check in [check, check_accepted] {
-            let mut twice = Checked::default();
-            check(&once.lines, NOW, &mut twice);
-            prop_assert_eq!(&twice.lines, &once.lines);
+            let mut second_pass = Checked::default();
+            check(&first_pass.lines, NOW, &mut second_pass);
+            prop_assert_eq!(&second_pass.lines, &first_pass.lines);
         }
     }
 
     #[test]
-    fn a_body_may_be_split_at_any_line_end(body in near_bodies(), cuts in vec(any::<bool>(), 12)) {
+    fn a_body_may_be_split_at_any_line_end(body in near_bodies(), splits in vec(any::<bool>(), 12)) {
         let whole = check_now(&body);
-        let mut pieces = Checked::default();
-        let mut from = 0;
-        for (lf, cut) in memchr::memchr_iter(b'\n', &body).zip(cuts) {
-            if cut {
-                check_accepted(&body[from..=lf], NOW, &mut pieces);
-                from = lf + 1;
+
+        let mut chunked_output = Checked::default();
+        let mut chunk_start = 0;
+        for (lf, is_split) in memchr::memchr_iter(b'\n', &body).zip(splits) {
+            if is_split {
+                check_accepted(&body[chunk_start..=lf], NOW, &mut chunked_output);
+                chunk_start = lf + 1;
             }
         }
-        check_accepted(&body[from..], NOW, &mut pieces);
-        prop_assert_eq!(&pieces.lines, &whole.lines);
-        prop_assert_eq!((pieces.count(), pieces.timestamps), (whole.count(), whole.timestamps));
-        prop_assert_eq!(pieces.refused, whole.refused);
+        check_accepted(&body[chunk_start..], NOW, &mut chunked_output);
+
+        prop_assert_eq!(&chunked_output.lines, &whole.lines);
+        prop_assert_eq!((chunked_output.count(), chunked_output.timestamps), (whole.count(), whole.timestamps));
+        prop_assert_eq!(chunked_output.refused, whole.refused);
     }
 
     #[test]

@@ -13,24 +13,26 @@ pub struct Unfinished {
 }
 
 impl Unfinished {
-    /// Moves the partial line into `read`, ahead of the bytes that are read next.
-    pub fn continue_in(&mut self, read: &mut Vec<u8>) {
-        read.extend_from_slice(&std::mem::take(&mut self.line));
+    /// Moves the partial line into `buffer`, ahead of the bytes that are read next.
+    pub fn continue_in(&mut self, buffer: &mut Vec<u8>) {
+        buffer.extend_from_slice(&std::mem::take(&mut self.line));
     }
 
-    /// Checks the complete lines in `read`, and buffers the rest. `read` must start with the bytes from
+    /// Validates the complete lines in `input`, and buffers the rest. `input` must start with the bytes from
     /// [`Self::continue_in`].
-    pub fn check(&mut self, read: &[u8], now_seconds: i64, into: &mut Checked) {
-        let mut read = read;
+    pub fn check(&mut self, mut input: &[u8], now_seconds: i64, output: &mut Checked) {
         if self.skipping {
-            let Some(lf) = memchr(b'\n', read) else { return };
-            read = &read[lf + 1..];
+            let Some(lf) = memchr(b'\n', input) else { return };
+            input = &input[lf + 1..];
             self.skipping = false;
         }
-        let (lines, rest) = read.split_at(memrchr(b'\n', read).map_or(0, |lf| lf + 1));
-        crate::check(lines, now_seconds, into);
+
+        let lines_end = memrchr(b'\n', input).map_or(0, |lf| lf + 1);
+        let (lines, rest) = input.split_at(lines_end);
+        crate::check(lines, now_seconds, output);
+
         if rest.len() > LINE_BYTES_MAX {
-            into.refuse_text(Reason::TooLong, rest);
+            output.refuse_text(Reason::TooLong, rest);
             self.skipping = true;
         } else {
             // Allocate the exact size: there may be thousands of connections, and most have no partial line.
@@ -54,36 +56,43 @@ mod tests {
 
     const NOW: i64 = 1_700_000_000;
 
-    /// Reads `stream` in pieces of the sizes in `cuts`, then the rest, then the end.
-    fn read_in_pieces(stream: &[u8], cuts: &[usize]) -> Checked {
-        let (mut unfinished, mut checked, mut stream) = (Unfinished::default(), Checked::default(), stream);
-        for cut in cuts.iter().copied().chain([usize::MAX]) {
-            let (piece, rest) = stream.split_at(cut.min(stream.len()));
-            let mut read = Vec::new();
-            unfinished.continue_in(&mut read);
-            read.extend_from_slice(piece);
-            unfinished.check(&read, NOW, &mut checked);
-            assert!(unfinished.line.len() <= LINE_BYTES_MAX);
+    /// Reads `stream` in chunks of the given sizes, then the rest, then the end.
+    fn read_in_pieces(mut stream: &[u8], chunk_sizes: &[usize]) -> Checked {
+        let mut partial_line = Unfinished::default();
+        let mut output = Checked::default();
+
+        for size in chunk_sizes.iter().copied().chain([usize::MAX]) {
+            let (chunk, rest) = stream.split_at(size.min(stream.len()));
             stream = rest;
+
+            let mut buffer = Vec::new();
+            partial_line.continue_in(&mut buffer);
+            buffer.extend_from_slice(chunk);
+            partial_line.check(&buffer, NOW, &mut output);
+            assert!(partial_line.line.len() <= LINE_BYTES_MAX);
         }
-        crate::check(&unfinished.finish(), NOW, &mut checked);
-        checked
+
+        crate::check(&partial_line.finish(), NOW, &mut output);
+        output
     }
 
-    fn assert_same(stream: &[u8], cuts: &[usize]) {
-        let mut whole = Checked::default();
-        crate::check(stream, NOW, &mut whole);
-        let pieces = read_in_pieces(stream, cuts);
-        assert_eq!(pieces.lines, whole.lines);
-        assert_eq!((pieces.count(), pieces.timestamps), (whole.count(), whole.timestamps));
-        assert_eq!(pieces.refused, whole.refused);
+    fn assert_same(stream: &[u8], chunk_sizes: &[usize]) {
+        let mut expected = Checked::default();
+        crate::check(stream, NOW, &mut expected);
+
+        let actual = read_in_pieces(stream, chunk_sizes);
+
+        assert_eq!(actual.lines, expected.lines);
+        assert_eq!(actual.count(), expected.count());
+        assert_eq!(actual.timestamps, expected.timestamps);
+        assert_eq!(actual.refused, expected.refused);
     }
 
     #[test]
     fn a_stream_may_be_split_at_every_byte() {
         let stream = b"a 1 1700000001\nb 2\r\n\nbad\n\xff 1 1700000001\nlast 3 1700000003";
-        for at in 0..=stream.len() {
-            assert_same(stream, &[at]);
+        for offset in 0..=stream.len() {
+            assert_same(stream, &[offset]);
         }
         assert_same(stream, &[1; 40]);
     }
@@ -105,13 +114,15 @@ mod tests {
             lines in vec(prop_oneof!["[ab]{1,3} [0-9]{1,3} 1[0-9]{8,9}", "\\PC{0,9}", "x{4000,9000}"], 0..8),
             ends in vec(prop_oneof![Just("\n"), Just("\r\n")], 8),
             last_lf in any::<bool>(),
-            cuts in vec(0..6000usize, 0..20),
+            chunk_sizes in vec(0..6000usize, 0..20),
         ) {
-            let mut stream: Vec<u8> = lines.iter().zip(ends).map(|(line, end)| format!("{line}{end}")).collect::<String>().into();
+            let text: String = lines.iter().zip(ends).map(|(line, end)| format!("{line}{end}")).collect();
+            let mut stream = text.into_bytes();
             if !last_lf {
                 stream.pop();
             }
-            assert_same(&stream, &cuts);
+
+            assert_same(&stream, &chunk_sizes);
         }
     }
 }

@@ -11,41 +11,47 @@ pub(super) mod prefetch;
 pub(super) mod source;
 pub(super) mod subscribers;
 mod thread;
+mod write_request;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::batch::{BATCH_OVERHEAD_BYTES, BATCH_RAW_BYTES_MAX};
-use forwarder::source::subscription::Numbers;
+use forwarder::batch::BATCH_RAW_BYTES_MAX;
 use forwarder::{Clock, Epoch, Lane, LeaseKey, Period, Wall};
 use line::Input;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::commit_policy::{GROUP_ACKS_MAX, OpenLines, Write};
+use crate::commit_policy::{GROUP_ACKS_MAX, OpenLines};
 use crate::handle::full_queues::FullQueues;
 use crate::handle::group::Group;
-use crate::handle::pending::{LeaseRequest, Pending};
+use crate::handle::pending::{Ack, LeaseRequest, Pending};
+use crate::handle::write_request::{CommitGuard, MemoryPermit, QueuedWrite};
 use crate::ids::LinkIndex;
 use crate::leases::LinkLeases;
 use crate::retention::SharedRetention;
 use crate::space::budget::Purpose;
 use crate::tables::losses::InputLoss;
 use crate::{
-    Acknowledgement, Commit, CommitError, Delivery, DropReason, LinkConfig, LinkSet, Outage, Outstanding,
-    PeerBatch, Report, Sealed, Spool, SpoolClosed, SpoolConfig, SpoolError, SpoolReadError, Verdict,
+    Acknowledgement, Commit, CommitError, DropReason, LinkConfig, LinkSet, Outage, Outstanding, Report,
+    Spool, SpoolClosed, SpoolConfig, SpoolError, SpoolReadError, Verdict,
 };
 
 pub use crate::handle::thread::SpoolThread;
+pub use crate::handle::write_request::{CommitTrigger, Entry, Slot};
 
 /// Maximum number of full batches that are sealed but not yet committed. This bounds the memory between ingest and
 /// disk.
 const SLOTS: usize = 64;
-/// Number of small batches that can share one slot.
+/// A full batch takes this many semaphore permits, so that as many small batches fit in its place.
 const SHARES_OF_A_SLOT: usize = 16;
+const BYTES_PER_PERMIT: usize = BATCH_RAW_BYTES_MAX / SHARES_OF_A_SLOT;
+
 /// A link that leases nothing for this long is probably down.
 const FLUSH_WAIT_MAX: Duration = Duration::from_millis(200);
+/// How often a flush checks whether the links have leased their batches.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Sends work to the spool thread. Cheap to clone. The thread exits when all clones are dropped, or after
 /// [`SpoolHandle::close`].
@@ -95,127 +101,6 @@ impl Links {
     }
 }
 
-/// Batches and acknowledgements that are committed atomically.
-#[derive(Debug, Default)]
-pub struct Entry {
-    /// Lines that this node ingested.
-    pub sealed: Vec<Sealed>,
-    /// Batches from other nodes.
-    pub peer_batches: Vec<PeerBatch>,
-    /// Deliveries that subscribers have acknowledged.
-    pub(super) ends: Vec<Delivery>,
-    /// The sequence numbers of a message, which must be recorded before its ACK is sent.
-    pub(super) done: Option<Box<Numbers>>,
-    /// Why the entry is submitted now.
-    pub trigger: CommitTrigger,
-}
-
-impl From<Numbers> for Entry {
-    fn from(done: Numbers) -> Self {
-        Self { done: Some(Box::new(done)), ..Self::default() }
-    }
-}
-
-/// Why an [`Entry`] is handed to the spool now.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum CommitTrigger {
-    /// A single sender is waiting for the result, and resends if the entry is rejected.
-    #[default]
-    Request,
-    /// A batch shared by all senders is needed now, usually because one of them is waiting.
-    Urgent,
-    /// A shared batch is full. It got its first line at this time.
-    Full(Instant),
-    /// The flush interval has elapsed. The batches of other links and the pending acks share the commit.
-    FlushInterval,
-}
-
-impl From<Sealed> for Entry {
-    fn from(sealed: Sealed) -> Self {
-        Self::from(vec![sealed])
-    }
-}
-
-impl From<Vec<Sealed>> for Entry {
-    fn from(sealed: Vec<Sealed>) -> Self {
-        Self { sealed, ..Self::default() }
-    }
-}
-
-impl From<Vec<PeerBatch>> for Entry {
-    fn from(peer_batches: Vec<PeerBatch>) -> Self {
-        Self { peer_batches, ..Self::default() }
-    }
-}
-
-impl Entry {
-    /// Adds deliveries that subscribers have acknowledged. Do not await between this call and [`SpoolHandle::append`]:
-    /// from here on, only a successful commit ends their leases, and only a failed commit releases the batches.
-    pub fn end(&mut self, deliveries: Vec<Delivery>) {
-        self.ends.extend(deliveries.into_iter().filter_map(Delivery::acknowledge));
-    }
-
-    /// Every batch that the entry appends if none is a duplicate.
-    fn all_sealed(&self) -> impl Iterator<Item = &Sealed> {
-        self.sealed.iter().chain(self.peer_batches.iter().flat_map(PeerBatch::sealed))
-    }
-
-    /// Classifies the entry for the commit policy.
-    fn as_write(&self, commit: &Commit) -> Write {
-        let is_relayed = self.done.as_ref().is_some_and(|done| done.label.is_unawaited)
-            || self.sealed.is_empty()
-                && self.appends()
-                && self.all_sealed().all(|sealed| sealed.is_unawaited);
-        let stored_bytes = self.all_sealed().map(Sealed::stored_bytes).sum();
-        let is_large = !self.peer_batches.is_empty() && self.weight() > BATCH_RAW_BYTES_MAX / 2;
-        match self.trigger {
-            _ if is_relayed => Write::Relayed { weight: self.weight() },
-            CommitTrigger::Request if is_large => Write::Burst { stored_bytes },
-            CommitTrigger::FlushInterval => Write::Flushed,
-            CommitTrigger::Full(since) if !commit.is_awaited() => Write::Full { stored_bytes, since },
-            _ => Write::Awaited { stored_bytes },
-        }
-    }
-
-    /// The length of the content, plus a fixed overhead.
-    fn weight(&self) -> usize {
-        BATCH_OVERHEAD_BYTES + self.all_sealed().map(|sealed| sealed.raw_bytes as usize).sum::<usize>()
-    }
-
-    fn appends(&self) -> bool {
-        self.all_sealed().next().is_some()
-    }
-
-    fn end_leases(self, committed: bool) {
-        self.ends.into_iter().for_each(|end| end.settle(committed));
-    }
-}
-
-/// A permit to append one batch without waiting. A sealed batch contains lines from many senders, so it must not be
-/// lost when one task is cancelled.
-#[derive(Debug)]
-pub struct Slot {
-    uncommitted: Uncommitted,
-    /// `None` if the spool thread has exited.
-    place: Option<mpsc::OwnedPermit<Command>>,
-}
-
-/// Counts one batch that is not committed yet.
-#[derive(Debug)]
-struct Uncommitted(#[expect(dead_code, reason = "kept until the batch is committed")] OwnedSemaphorePermit);
-
-/// Guarantees that the senders of a commit get a result. If it is dropped without one, it reports that the spool is
-/// closed, so that no sender waits forever.
-#[derive(Debug)]
-struct CommitGuard(Arc<Commit>);
-
-impl Drop for CommitGuard {
-    fn drop(&mut self) {
-        // This does nothing if there is a result already.
-        self.0.settle(Err(CommitError::Failed(SpoolClosed.to_string())));
-    }
-}
-
 /// Work to run on the spool between transactions. Its errors are handled like transaction errors.
 type Work = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
 
@@ -228,16 +113,15 @@ pub enum ReadConsistency {
     Recent,
 }
 
+/// A message to the spool thread.
 enum Command {
-    Append {
-        entry: Entry,
-        owed: CommitGuard,
-        uncommitted: Uncommitted,
-    },
+    /// Adds a write to the next group commit.
+    Append(QueuedWrite, MemoryPermit),
     /// Wakes the thread to write acks or serve a lease request.
     Nudge,
     /// Reports that a sender has started to wait for a batch in the group.
     Hurry,
+    /// Runs a closure between two transactions.
     Work(Work, ReadConsistency),
     /// Runs periodic maintenance.
     Tick,
@@ -248,22 +132,25 @@ enum Command {
 impl SpoolHandle {
     /// Returns a handle for `spool`, and the worker to run on a dedicated thread.
     pub fn new(spool: Spool, metrics: Arc<impl CommitObserver>, clock: Clock) -> (Self, SpoolThread) {
-        let (commands, inbox) = mpsc::channel(SLOTS * SHARES_OF_A_SLOT);
         // Uncommitted batches must fit into the headroom below the limit.
-        let is_small = spool.budget.limits.margin_bytes() < (SLOTS * BATCH_RAW_BYTES_MAX) as u64;
-        let slots = if is_small { SLOTS / 2 } else { SLOTS };
-        let (tell_full, full) = watch::channel(FullQueues::of(&spool));
-        let (tell_failure, failures) = watch::channel(());
+        let has_little_headroom = spool.budget.limits.margin_bytes() < (SLOTS * BATCH_RAW_BYTES_MAX) as u64;
+        let max_batches = if has_little_headroom { SLOTS / 2 } else { SLOTS };
+
+        let (commands, inbox) = mpsc::channel(SLOTS * SHARES_OF_A_SLOT);
+        let (full_queues_sender, full_queues) = watch::channel(FullQueues::of(&spool));
+        let (failure_sender, failures) = watch::channel(());
+
         let handle = Self {
             commands,
-            slots: Arc::new(Semaphore::new(slots * SHARES_OF_A_SLOT)),
-            full,
+            slots: Arc::new(Semaphore::new(max_batches * SHARES_OF_A_SLOT)),
+            full: full_queues,
             failures,
             pending: Arc::default(),
             links: Links::of(&spool),
             retention: Arc::clone(&spool.in_memory.retention.shared),
             changing: Arc::default(),
         };
+
         let worker = SpoolThread {
             spool,
             inbox,
@@ -271,8 +158,8 @@ impl SpoolHandle {
             group: Group::default(),
             has_slices: true,
             acked_at: None,
-            full: tell_full,
-            failures: tell_failure,
+            full: full_queues_sender,
+            failures: failure_sender,
             metrics,
             clock,
         };
@@ -304,8 +191,12 @@ impl SpoolHandle {
         config: SpoolConfig,
         running: Vec<String>,
     ) -> Result<Option<Self>, SpoolClosed> {
-        let links = self.attempt(move |spool| spool.reconfigure(config, &running).map(|()| Links::of(spool)));
-        let Some(links) = links.await? else { return Ok(None) };
+        let apply_config = move |spool: &mut Spool| {
+            spool.reconfigure(config, &running)?;
+            Ok(Links::of(spool))
+        };
+        let Some(links) = self.attempt(apply_config).await? else { return Ok(None) };
+
         // The thread publishes the new queues before it responds to the next command.
         self.inspect(|_| ()).await?;
         Ok(Some(Self { links, ..self.clone() }))
@@ -313,21 +204,22 @@ impl SpoolHandle {
 
     /// Waits until the spool accepts metrics for `queue`. Cancel-safe.
     pub async fn room(&self, queue: &str) {
-        self.wait_until(|full| !full.has(queue)).await;
+        self.wait_until(|full_queues| !full_queues.has(queue)).await;
     }
 
     /// Waits until the spool accepts metrics for at least one queue. Cancel-safe.
     pub async fn any_room(&self) {
-        self.wait_until(|full| !full.all()).await;
+        self.wait_until(|full_queues| !full_queues.all()).await;
     }
 
-    async fn wait_until(&self, has_room: impl Fn(&FullQueues) -> bool) {
+    async fn wait_until(&self, has_capacity: impl Fn(&FullQueues) -> bool) {
         // Fast path: listeners call this on every read, and there is nearly always space.
-        if has_room(&self.full.borrow()) {
+        if has_capacity(&self.full.borrow()) {
             return;
         }
+
         // Once the thread has exited, the spool accepts nothing more. Wait for the process to exit.
-        if self.full.clone().wait_for(has_room).await.is_err() {
+        if self.full.clone().wait_for(has_capacity).await.is_err() {
             std::future::pending().await
         }
     }
@@ -345,18 +237,22 @@ impl SpoolHandle {
 
     /// Whether a link in set `link_set` is behind: new batches are waiting, and the link has not requested them.
     pub fn is_behind(&self, link_set: usize) -> bool {
-        let mut leases = self.links.sets[link_set].links.iter().map(|&link| &self.links.leases[link]);
-        leases.any(|it| it.has_waiting(it.newest_lane()) && !self.pending.has_asked(it, it.newest_lane()))
+        self.links.sets[link_set].links.iter().any(|&link| {
+            let leases = &self.links.leases[link];
+            let lane = leases.newest_lane();
+            leases.has_waiting(lane) && !self.pending.has_asked(leases, lane)
+        })
     }
 
     /// Waits until [`Self::is_behind`] is false. Cancel-safe.
     pub async fn caught_up(&self, link_set: usize) {
         loop {
-            let leased = self.pending.leasing.notified();
+            // Subscribe before the check, so that no notification is missed.
+            let lease_activity = self.pending.leasing.notified();
             if !self.is_behind(link_set) {
                 return;
             }
-            leased.await;
+            lease_activity.await;
         }
     }
 
@@ -367,30 +263,36 @@ impl SpoolHandle {
 
     /// Waits for a permit to append one batch of weight `bytes`. Cancel-safe.
     pub async fn slot_for(&self, bytes: usize) -> Slot {
-        let shares = bytes.div_ceil(BATCH_RAW_BYTES_MAX / SHARES_OF_A_SLOT).clamp(1, SHARES_OF_A_SLOT);
-        let shares = u32::try_from(shares).unwrap_or(u32::MAX);
-        let Ok(uncommitted) = Arc::clone(&self.slots).acquire_many_owned(shares).await else {
+        let permit_count = bytes.div_ceil(BYTES_PER_PERMIT).clamp(1, SHARES_OF_A_SLOT);
+        let permit_count = u32::try_from(permit_count).unwrap_or(u32::MAX);
+        let Ok(permits) = Arc::clone(&self.slots).acquire_many_owned(permit_count).await else {
             // The semaphore is never closed.
             return std::future::pending().await;
         };
-        let place = self.commands.clone().reserve_owned().await.ok();
-        Slot { uncommitted: Uncommitted(uncommitted), place }
+
+        let inbox = self.commands.clone().reserve_owned().await.ok();
+        Slot { memory: MemoryPermit(permits), inbox }
     }
 
-    /// Appends `entry` in one transaction. `commit` is settled once the transaction is durable or has failed.
-    pub fn append(&self, entry: impl Into<Entry>, commit: Arc<Commit>, slot: Slot) {
-        let Slot { uncommitted, place } = slot;
-        let entry = entry.into();
-        if matches!(entry.trigger, CommitTrigger::Full(_)) {
+    /// Appends `request` in one transaction. `commit` is settled once the transaction is durable or has failed.
+    pub fn append(&self, request: impl Into<Entry>, commit: Arc<Commit>, permit: Slot) {
+        let Slot { memory, inbox } = permit;
+        let request = request.into();
+
+        if matches!(request.trigger, CommitTrigger::Full(_)) {
             // A sender may start to wait after its batch has filled up.
             let commands = self.commands.downgrade();
-            commit.on_hurry(move || _ = commands.upgrade().and_then(|it| it.try_send(Command::Hurry).ok()));
+            commit.on_hurry(move || {
+                if let Some(commands) = commands.upgrade() {
+                    commands.try_send(Command::Hurry).ok();
+                }
+            });
         }
-        match place {
-            Some(place) => {
-                drop(place.send(Command::Append { entry, owed: CommitGuard(commit), uncommitted }))
-            }
-            None => drop(CommitGuard(commit)),
+
+        // If the thread has exited, dropping the guard reports that to the senders.
+        let guard = CommitGuard(commit);
+        if let Some(inbox) = inbox {
+            inbox.send(Command::Append(QueuedWrite::new(request, guard), memory));
         }
     }
 
@@ -404,13 +306,15 @@ impl SpoolHandle {
         self.pending.policy.lock().seal_at(lines, Instant::now())
     }
 
-    /// Commits all entries, then waits briefly for links without a backlog to lease their fresh batches.
+    /// Commits all write requests, then waits briefly for links without a backlog to lease their fresh batches.
     pub async fn flush(&self) -> Result<(), SpoolClosed> {
+        // The thread commits everything before it runs the closure.
         self.inspect(|_| ()).await?;
-        let end = Instant::now() + FLUSH_WAIT_MAX;
-        let is_taking = |link: &Arc<LinkLeases>| link.has_more(Lane::Fresh) && !link.has_backlog();
-        while self.links.leases.iter().any(is_taking) && Instant::now() < end {
-            sleep(Duration::from_millis(5)).await;
+
+        let deadline = Instant::now() + FLUSH_WAIT_MAX;
+        let will_lease_soon = |link: &Arc<LinkLeases>| link.has_more(Lane::Fresh) && !link.has_backlog();
+        while self.links.leases.iter().any(will_lease_soon) && Instant::now() < deadline {
+            sleep(FLUSH_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -430,11 +334,16 @@ impl SpoolHandle {
         now: Wall,
     ) -> Result<bool, SpoolClosed> {
         let loss = InputLoss { reason: DropReason::AtBroker, lines, came_at: accepted_at };
-        let list = move |spool: &mut Spool| match spool.may_write(Purpose::Bookkeeping) {
-            false => Ok(false),
-            true => spool.transact(|transaction| transaction.lose_at(&loss, sender, now)).map(|()| true),
+        let record_loss = move |spool: &mut Spool| {
+            if !spool.may_write(Purpose::Bookkeeping) {
+                return Ok(false);
+            }
+            spool.transact(|transaction| transaction.lose_at(&loss, sender, now))?;
+            Ok(true)
         };
-        Ok(self.attempt(list).await?.unwrap_or(false))
+
+        let is_recorded = self.attempt(record_loss).await?;
+        Ok(is_recorded.unwrap_or(false))
     }
 
     /// Runs `work` on the spool between two transactions.
@@ -462,13 +371,15 @@ impl SpoolHandle {
     ) -> Result<T, SpoolReadError> {
         loop {
             let read = read.clone();
-            let read = self.attempt_at(consistency, move |spool| match read(spool) {
-                Err(corrupt @ SpoolError::Corrupt(_)) => Err(corrupt),
-                read => Ok(read),
+            let attempt = self.attempt_at(consistency, move |spool| match read(spool) {
+                // The spool thread handles corruption. All other errors go to the caller.
+                Err(error @ SpoolError::Corrupt(_)) => Err(error),
+                result => Ok(result),
             });
+
             // This loop terminates because the thread exits if the next file is also corrupt.
-            if let Some(read) = read.await? {
-                return Ok(read?);
+            if let Some(result) = attempt.await? {
+                return Ok(result?);
             }
         }
     }
@@ -487,15 +398,22 @@ impl SpoolHandle {
         consistency: ReadConsistency,
         work: impl FnOnce(&mut Spool) -> Result<T, SpoolError> + Send + 'static,
     ) -> Result<Option<T>, SpoolClosed> {
-        let (reply, answer) = oneshot::channel();
-        let work = Box::new(move |spool: &mut Spool| work(spool).map(|done| drop(reply.send(done))));
-        self.send(Command::Work(work, consistency)).await?;
-        Ok(answer.await.ok())
+        let (reply, response) = oneshot::channel();
+        let job = Box::new(move |spool: &mut Spool| {
+            // An error drops `reply`, which the caller sees as `None`.
+            let output = work(spool)?;
+            reply.send(output).ok();
+            Ok(())
+        });
+
+        self.send(Command::Work(job, consistency)).await?;
+        Ok(response.await.ok())
     }
 
     /// Writes to the outage list. Returns false if the caller must retry.
     pub async fn write_outages(&self, outages: Vec<Outage>) -> Result<bool, SpoolClosed> {
-        Ok(self.attempt(move |spool| spool.write_outages(&outages)).await?.unwrap_or(false))
+        let is_written = self.attempt(move |spool| spool.write_outages(&outages)).await?;
+        Ok(is_written.unwrap_or(false))
     }
 
     /// Runs spool maintenance. Call this about once per second.
@@ -509,20 +427,25 @@ impl SpoolHandle {
         self.send(Command::Close).await.ok();
     }
 
-    /// Ends a lease of `link`. The spool thread writes the verdict together with the next lines.
+    /// Ends a lease of `link`. The spool thread writes the outcome together with the next lines.
     pub(super) fn end_lease(
         &self,
         link: LinkIndex,
         key: LeaseKey,
-        verdict: Verdict,
+        outcome: Verdict,
     ) -> Result<(), SpoolClosed> {
         if self.commands.is_closed() {
             return Err(SpoolClosed);
         }
+
         // If the lease has ended already, there is nothing to write.
         let Some(rows) = self.links.leases[link].end(key) else { return Ok(()) };
-        let waiting = self.pending.add_ack((self.leases(link), rows, verdict));
-        if waiting >= GROUP_ACKS_MAX || self.links.configs[link].refuses_repeats || self.full.borrow().any() {
+        let ack_count = self.pending.add_ack(Ack { link: self.leases(link), rows, outcome });
+
+        let is_commit_urgent = ack_count >= GROUP_ACKS_MAX
+            || self.links.configs[link].refuses_repeats
+            || self.full.borrow().any();
+        if is_commit_urgent {
             self.nudge();
         }
         Ok(())
@@ -578,8 +501,8 @@ impl SpoolHandle {
 
     /// Records whether the next hop of `link` refuses the backlog connection. If so, the fresh connection also carries
     /// the backlog.
-    pub fn strand_backlog(&self, link: LinkIndex, is_stranded: bool) {
-        self.links.leases[link].strand_backlog(is_stranded);
+    pub fn strand_backlog(&self, link: LinkIndex, is_disconnected: bool) {
+        self.links.leases[link].strand_backlog(is_disconnected);
     }
 
     /// Requests read-ahead in a lane of `link`. The receiver completes once a batch has become available in that lane,
@@ -589,17 +512,18 @@ impl SpoolHandle {
         link: LinkIndex,
         lane: Lane,
     ) -> Result<oneshot::Receiver<()>, SpoolClosed> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.pending.requests.lock().push(LeaseRequest { link: self.leases(link), lane, reply });
         if self.commands.is_closed() {
             return Err(SpoolClosed);
         }
+
         self.pending.leasing.notify_waiters();
         // Otherwise the next commit serves the request.
         if self.links.leases[link].has_waiting(lane) {
             self.nudge();
         }
-        Ok(answer)
+        Ok(response)
     }
 
     pub(super) fn leases(&self, link: LinkIndex) -> Arc<LinkLeases> {

@@ -2,57 +2,84 @@
 
 use std::time::Duration;
 
-use forwarder::Wall;
+use forwarder::{Epoch, Wall};
 use tokio::time::{Instant, sleep};
 
 use super::SpoolHandle;
-use crate::{Change, ChangeError, Touched};
+use crate::{Change, ChangeError, ChangeProgress, Touched};
 
 /// How often a blocked replay checks for space.
 const BLOCKED_RETRY: Duration = Duration::from_millis(100);
 /// A blocked replay fails once its link has delivered nothing for this long.
 const BLOCKED_MAX: Duration = Duration::from_secs(60);
 
+/// The state of a change after one of its slices.
+struct SliceOutcome {
+    progress: ChangeProgress,
+    has_more: bool,
+}
+
 impl SpoolHandle {
     /// Applies a change once earlier ones are done. Producers and links are served between slices. If the future is dropped, the
     /// change stops after the current slice.
     pub async fn change(&self, change: Change, now: Wall) -> Result<Vec<Touched>, ChangeError> {
-        let began = Instant::now();
-        let _turn = self.changing.lock().await;
+        let started_at = Instant::now();
+        let _change_guard = self.changing.lock().await;
 
-        let begun = self.attempt(|spool| {
-            Ok((spool.begin_change(change), spool.records.epoch, spool.config.is_from_file))
+        let start = self.attempt(|spool| {
+            let progress = spool.begin_change(change);
+            Ok((progress, spool.records.epoch, spool.config.is_from_file))
         });
-        let (begun, epoch, is_agent_stopped) = begun.await?.ok_or(ChangeError::Failed)?;
-        let mut progress = begun?;
-        let (mut is_retried, mut moved_at) = (false, began);
+        let (progress, epoch, is_agent_stopped) = start.await?.ok_or(ChangeError::Failed)?;
+        let mut progress = progress?;
+
+        let mut is_retry = false;
+        let mut last_progress_at = started_at;
         loop {
             // A replay may take hours, and the watermark depends on when each batch is queued.
-            let now = now + Duration::from_secs(began.elapsed().as_secs());
-            let mut next = progress.clone();
-            let slice = self.attempt(move |spool| {
-                // After a reload, the names in the command may belong to other backlogs.
-                if spool.records.epoch != epoch {
-                    return Ok(Err(ChangeError::Reloaded));
-                }
-                Ok(Ok((spool.change_slice(&mut next, now)?, next)))
-            });
-            let Some((has_more, next)) = slice.await?.transpose()? else {
-                if std::mem::replace(&mut is_retried, true) {
+            let slice_time = now + Duration::from_secs(started_at.elapsed().as_secs());
+            let Some(slice) = self.try_change_slice(progress.clone(), epoch, slice_time).await? else {
+                // A failed slice is retried once.
+                if is_retry {
                     return Err(ChangeError::Failed);
                 }
+                is_retry = true;
                 continue;
             };
-            if next.blocked_at_delivered() != progress.blocked_at_delivered() {
-                moved_at = Instant::now();
+            is_retry = false;
+
+            if slice.progress.blocked_at_delivered() != progress.blocked_at_delivered() {
+                last_progress_at = Instant::now();
             }
-            (progress, is_retried) = (next, false);
+            progress = slice.progress;
+
+            // Only a running agent frees space by delivering.
             let is_blocked = progress.blocked_at_delivered().is_some();
-            if is_blocked && !is_agent_stopped && moved_at.elapsed() < BLOCKED_MAX {
+            if is_blocked && !is_agent_stopped && last_progress_at.elapsed() < BLOCKED_MAX {
                 sleep(BLOCKED_RETRY).await;
-            } else if !has_more {
+            } else if !slice.has_more {
                 return progress.into_touched();
             }
         }
+    }
+
+    /// Applies the next slice of a change that began in `epoch`. Returns `None` if the slice failed.
+    async fn try_change_slice(
+        &self,
+        mut progress: ChangeProgress,
+        epoch: Epoch,
+        now: Wall,
+    ) -> Result<Option<SliceOutcome>, ChangeError> {
+        let attempt = self.attempt(move |spool| {
+            // After a reload, the names in the command may belong to other backlogs.
+            if spool.records.epoch != epoch {
+                return Ok(Err(ChangeError::Reloaded));
+            }
+
+            let has_more = spool.change_slice(&mut progress, now)?;
+            Ok(Ok(SliceOutcome { progress, has_more }))
+        });
+
+        attempt.await?.transpose()
     }
 }

@@ -65,10 +65,12 @@ impl Commit {
 
     /// Signals that a sender is waiting for the result.
     pub fn hurry(&self) {
-        if self.awaited.set(()).is_ok()
-            && self.result().is_none()
-            && let Some(Callback(callback)) = self.on_hurry.lock().take()
-        {
+        let is_first_waiter = self.awaited.set(()).is_ok();
+        if !is_first_waiter || self.result().is_some() {
+            return;
+        }
+
+        if let Some(Callback(callback)) = self.on_hurry.lock().take() {
             callback();
         }
     }
@@ -91,7 +93,8 @@ impl Commit {
     /// Adds the commit to `chain`. Call this before submitting the lines to the spool.
     pub fn join(&self, chain: &CommitChain) {
         let mut chains = self.chains.lock();
-        if !chains.iter().any(|known| Arc::ptr_eq(&known.0, &chain.0)) {
+        let is_member = chains.iter().any(|other| Arc::ptr_eq(&other.0, &chain.0));
+        if !is_member {
             chains.push(chain.clone());
         }
     }
@@ -101,12 +104,17 @@ impl Commit {
         self.chains.lock().iter().find_map(|chain| chain.failure().cloned())
     }
 
-    /// Sets the result and wakes the senders.
-    pub fn settle(&self, word: Result<(), CommitError>) {
-        // Only the first result counts.
-        if let (Err(error), None) = (&word, self.result()) {
-            self.chains.lock().iter().for_each(|chain| drop(chain.0.set(error.clone())));
+    /// Sets the result and wakes the senders. Only the first result counts.
+    pub fn settle(&self, result: Result<(), CommitError>) {
+        if let Err(error) = &result
+            && self.result().is_none()
+        {
+            for chain in self.chains.lock().iter() {
+                // A chain keeps its first error.
+                chain.0.set(error.clone()).ok();
+            }
         }
-        drop(self.result.set(word));
+
+        self.result.set(result).ok();
     }
 }

@@ -1,4 +1,4 @@
-//! Reports to senders which queues are full. Senders identify a queue by name, because a reload may change its number.
+//! Reports to senders which queues are full. Senders identify a queue by name, because a reload may change its index.
 
 use std::sync::Arc;
 
@@ -24,21 +24,24 @@ impl FullQueues {
     /// Updates the state from `spool`. Returns whether it changed.
     pub(super) fn update(&mut self, spool: &Spool) -> bool {
         let names = spool.config.queues.iter().map(|queue| &queue.name);
-        let differs = self.is_full != spool.full_queues() || !self.names.iter().eq(names);
-        if differs {
+        let has_changed = self.is_full != spool.full_queues() || !self.names.iter().eq(names);
+        if has_changed {
             *self = Self::of(spool);
         }
-        differs
+        has_changed
     }
 
-    /// The current number of a queue. `None` if the spool has no such queue.
+    /// The current index of a queue. `None` if the spool has no such queue.
     pub fn number(&self, queue: &str) -> Option<usize> {
-        if queue == DEFAULT_QUEUE { Some(0) } else { self.names.iter().position(|name| name == queue) }
+        if queue == DEFAULT_QUEUE {
+            return Some(0);
+        }
+        self.names.iter().position(|name| name == queue)
     }
 
     /// Whether `queue` is full.
     pub fn has(&self, queue: &str) -> bool {
-        self.number(queue).is_some_and(|number| self.is_full[number])
+        self.number(queue).is_some_and(|index| self.is_full[index])
     }
 
     /// Whether each of `queues` is full.

@@ -1,41 +1,38 @@
 //! The writes of one group commit.
 
 use super::pending::Ack;
-use super::{CommitGuard, Entry, Uncommitted};
+use super::write_request::{MemoryPermit, QueuedWrite};
 use crate::CommitError;
 
-pub(super) type Append = (Entry, CommitGuard);
-
-/// The entries and acks that the spool thread has received and not written yet.
+/// The write requests and acks that the spool thread has received and not written yet.
 #[derive(Default)]
 pub(super) struct Group {
-    pub(super) appends: Vec<Append>,
+    pub(super) writes: Vec<QueuedWrite>,
     pub(super) acks: Vec<Ack>,
-    /// The slots of the entries. They are freed only once senders can see whether the commit has filled the spool.
-    pub(super) slots: Vec<Uncommitted>,
+    /// The permits of the writes. They are freed only once senders can see whether the commit has filled the spool.
+    pub(super) permits: Vec<MemoryPermit>,
 }
 
 impl Group {
     pub(super) fn is_empty(&self) -> bool {
-        self.appends.is_empty() && self.acks.is_empty()
+        self.writes.is_empty() && self.acks.is_empty()
     }
 
-    /// Reports the failed commit to the senders of new batches, and returns whether there were any. Delete-only entries
-    /// stay in the group.
+    /// Reports the failed commit to the senders of new batches, and returns whether there were any. Delete-only
+    /// requests stay in the group.
     pub(super) fn answer_appending(&mut self, error: &CommitError) -> bool {
-        let (appending, rest): (Vec<_>, _) =
-            std::mem::take(&mut self.appends).into_iter().partition(|(entry, ..)| entry.appends());
-        let any = !appending.is_empty();
-        self.appends = appending;
-        self.answer(&Err(error.clone()));
-        self.appends = rest;
-        any
+        let mut had_batches = false;
+        for write in self.writes.extract_if(.., |write| write.request.appends()) {
+            write.respond(Err(error.clone()));
+            had_batches = true;
+        }
+        had_batches
     }
 
+    /// Removes all writes, and reports `result` to their senders.
     pub(super) fn answer(&mut self, result: &Result<(), CommitError>) {
-        for (entry, owed) in self.appends.drain(..) {
-            entry.end_leases(result.is_ok());
-            owed.0.settle(result.clone());
+        for write in self.writes.drain(..) {
+            write.respond(result.clone());
         }
     }
 }

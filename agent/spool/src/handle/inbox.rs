@@ -18,13 +18,22 @@ impl Wake for Unpark {
 /// Blocks until `inbox` has a message or is closed. Returns [`Poll::Pending`] if the `deadline` comes first.
 pub(super) fn receive_until<T>(inbox: &mut Receiver<T>, deadline: Option<Instant>) -> Poll<Option<T>> {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
+
     loop {
-        let received = inbox.poll_recv(&mut Context::from_waker(&waker));
-        match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
-            _ if received.is_ready() => return received,
-            Some(left) if left.is_zero() => return Poll::Pending,
-            Some(left) => thread::park_timeout(left),
-            None => thread::park(),
+        let poll = inbox.poll_recv(&mut Context::from_waker(&waker));
+        if poll.is_ready() {
+            return poll;
         }
+
+        let Some(deadline) = deadline else {
+            thread::park();
+            continue;
+        };
+
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        if timeout.is_zero() {
+            return Poll::Pending;
+        }
+        thread::park_timeout(timeout);
     }
 }

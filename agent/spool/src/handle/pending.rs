@@ -1,6 +1,6 @@
 //! Work that is queued outside the spool thread's inbox, so that it does not wake the thread each time.
 //!
-//! - An ack is the next hop's verdict on a lease. There are never more acks than leases.
+//! - An ack is the next hop's response to a lease. There are never more acks than leases.
 //! - A send sequence number is queued before its ack, so no transaction deletes a batch without recording that number.
 //! - A lease request wakes the thread only if a batch is already waiting. Otherwise the next commit serves it. Each
 //!   source has at most one request.
@@ -23,9 +23,14 @@ use crate::leases::LinkLeases;
 use crate::tables::losses::InputLoss;
 use crate::{DropReason, Verdict};
 
-/// An ack: the link, the leased rows and the verdict. The link is resolved to its index only inside a transaction,
-/// because a reload changes link indices.
-pub(super) type Ack<Link = Arc<LinkLeases>> = (Link, RangeInclusive<BatchId>, Verdict);
+/// The outcome of a lease. The link is resolved to its index only inside a transaction, because a reload changes link
+/// indices.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Ack<Link = Arc<LinkLeases>> {
+    pub(super) link: Link,
+    pub(super) rows: RangeInclusive<BatchId>,
+    pub(super) outcome: Verdict,
+}
 
 /// A request to read batches ahead in one lane of a link. The reply signals completion.
 #[derive(Debug)]
@@ -53,8 +58,8 @@ pub(super) struct Pending {
 impl Pending {
     /// Adds an ack. Returns how many there are.
     pub(super) fn add_ack(&self, ack: Ack) -> usize {
-        let mut acks = self.acks.lock();
-        let (acks, _) = acks.get_or_insert_with(|| (Vec::new(), Instant::now()));
+        let mut guard = self.acks.lock();
+        let (acks, _) = guard.get_or_insert_with(|| (Vec::new(), Instant::now()));
         acks.push(ack);
         acks.len()
     }
@@ -65,10 +70,9 @@ impl Pending {
 
     /// Whether a source is waiting for batches in `lane` of `link`.
     pub(super) fn has_asked(&self, link: &Arc<LinkLeases>, lane: Lane) -> bool {
-        self.requests
-            .lock()
-            .iter()
-            .any(|it| Arc::ptr_eq(&it.link, link) && it.lane == lane && !it.reply.is_closed())
+        self.requests.lock().iter().any(|request| {
+            Arc::ptr_eq(&request.link, link) && request.lane == lane && !request.reply.is_closed()
+        })
     }
 
     /// Removes and returns the requests that `is_due` selects. Discards cancelled requests.
@@ -82,10 +86,11 @@ impl Pending {
         if loss.lines == 0 {
             return;
         }
+
         let mut losses = self.losses.lock();
-        let all = losses.entry(loss.reason).or_insert(InputLoss { lines: 0, ..loss });
-        all.lines += loss.lines;
-        all.came_at = all.came_at.join(loss.came_at);
+        let total = losses.entry(loss.reason).or_insert(InputLoss { lines: 0, ..loss });
+        total.lines += loss.lines;
+        total.came_at = total.came_at.join(loss.came_at);
     }
 
     pub(super) fn take_losses(&self) -> Vec<InputLoss> {
@@ -93,15 +98,17 @@ impl Pending {
     }
 }
 
-/// Coalesces acks that have the same verdict and adjacent rows.
+/// Coalesces acks that have the same outcome and adjacent rows.
 pub(super) fn joined(mut acks: Vec<Ack<LinkIndex>>) -> Vec<Ack<LinkIndex>> {
-    acks.sort_unstable_by_key(|(link, rows, _)| (*link, *rows.start()));
-    acks.dedup_by(|(link, rows, verdict), (last_link, last_rows, last_verdict)| {
-        let follows = link == last_link && *rows.start() == last_rows.end().next() && verdict == last_verdict;
-        if follows {
-            *last_rows = *last_rows.start()..=*rows.end();
+    acks.sort_unstable_by_key(|ack| (ack.link, *ack.rows.start()));
+
+    acks.dedup_by(|ack, previous| {
+        let is_adjacent = ack.link == previous.link && *ack.rows.start() == previous.rows.end().next();
+        let can_merge = is_adjacent && ack.outcome == previous.outcome;
+        if can_merge {
+            previous.rows = *previous.rows.start()..=*ack.rows.end();
         }
-        follows
+        can_merge
     });
     acks
 }
@@ -113,8 +120,13 @@ mod tests {
 
     #[test]
     fn equal_verdicts_on_consecutive_leases_are_joined() {
-        let delivered = |link, rows| (LinkIndex(link), ids(rows), Verdict::Delivered);
-        let aside = |rows| (LinkIndex::FIRST, ids(rows), Verdict::SetAside("bad".to_owned()));
+        let delivered =
+            |link, rows| Ack { link: LinkIndex(link), rows: ids(rows), outcome: Verdict::Delivered };
+        let aside = |rows| Ack {
+            link: LinkIndex::FIRST,
+            rows: ids(rows),
+            outcome: Verdict::SetAside("bad".to_owned()),
+        };
         let acks = vec![
             delivered(0, 4..=4),
             delivered(1, 1..=1),
@@ -124,6 +136,7 @@ mod tests {
             delivered(0, 6..=6),
             delivered(0, 7..=8),
         ];
+
         let expected = [
             delivered(0, 1..=4),
             aside(5..=5),

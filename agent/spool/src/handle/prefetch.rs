@@ -38,8 +38,9 @@ pub struct PrefetchWindow {
 struct State {
     /// Usage, in the unit of the limit.
     used: usize,
-    /// Unacknowledged bytes. `stuck` is the part that does not count against the window.
+    /// Unacknowledged bytes.
     bytes: usize,
+    /// The part of the unacknowledged bytes that does not count against the window.
     stuck: usize,
     window: Window,
 }
@@ -47,6 +48,7 @@ struct State {
 /// The part of a window that one delivery occupies until it is dropped.
 #[derive(Debug)]
 pub struct Prefetched {
+    /// Usage, in the unit of the limit.
     amount: usize,
     bytes: usize,
     /// Unacknowledged bytes, including this delivery.
@@ -71,11 +73,14 @@ impl PrefetchWindow {
         }
     }
 
-    fn has_room(&self, &State { used, bytes, stuck, window }: &State) -> bool {
+    fn has_room(&self, state: &State) -> bool {
         match self.limit {
-            Prefetch::Count(limit) => used < limit,
-            // The node needs the next full batch while it waits for the receipt of the last one.
-            Prefetch::Bytes(limit) => used < limit && bytes < stuck + window.bytes() + FIRST_BYTES,
+            Prefetch::Count(limit) => state.used < limit,
+            Prefetch::Bytes(limit) => {
+                // The node needs the next full batch while it waits for the receipt of the last one.
+                let max_bytes = state.stuck + state.window.bytes() + FIRST_BYTES;
+                state.used < limit && state.bytes < max_bytes
+            }
         }
     }
 
@@ -86,8 +91,12 @@ impl PrefetchWindow {
             Prefetch::Bytes(_) => batch.weight(),
         };
         let bytes = batch.raw_bytes();
-        self.state
-            .send_modify(|state| (state.used, state.bytes) = (state.used + amount, state.bytes + bytes));
+
+        self.state.send_modify(|state| {
+            state.used += amount;
+            state.bytes += bytes;
+        });
+
         let in_flight = self.state.borrow().bytes;
         Prefetched { amount, bytes, in_flight, at: Instant::now(), state: self.state.clone() }
     }
@@ -95,14 +104,15 @@ impl PrefetchWindow {
 
 impl Drop for Prefetched {
     fn drop(&mut self) {
-        let answer = Answer { bytes: self.bytes, in_flight: self.in_flight, took: self.at.elapsed() };
+        let sample = Answer { bytes: self.bytes, in_flight: self.in_flight, took: self.at.elapsed() };
+
         self.state.send_modify(|state| {
             state.used -= self.amount;
             state.bytes -= self.bytes;
-            if answer.took >= STUCK_AFTER {
+            if sample.took >= STUCK_AFTER {
                 state.stuck = state.stuck.saturating_sub(self.bytes);
             }
-            state.window.answered(answer, ALLOWED);
+            state.window.answered(sample, ALLOWED);
         });
     }
 }
@@ -124,39 +134,48 @@ mod tests {
     fn fill(window: &PrefetchWindow, raw_bytes: u32) -> VecDeque<Prefetched> {
         let parts = vec![Part { seq: 1, lines: 1, raw_bytes, body: Bytes::new(), plain: None }];
         let batch = Batch { label: None, encoding: Encoding::Plain, parts, accepted_ms: 0..=0 };
-        std::iter::from_fn(|| window.room().now_or_never().map(|()| window.take(&batch))).collect()
+
+        let mut permits = VecDeque::new();
+        while window.room().now_or_never().is_some() {
+            permits.push_back(window.take(&batch));
+        }
+        permits
     }
 
     #[tokio::test(start_paused = true)]
     async fn quick_responses_widen_a_window_up_to_the_number_or_weight_that_was_requested() {
-        for (limit, raw_bytes, first, most) in [
+        for (limit, raw_bytes, initial_count, final_count) in [
             (Prefetch::Count(16), 60_000, 16, 16),
             (Prefetch::Bytes(600_000), 88, 1000, 1000),
             (Prefetch::Bytes(600_000), 59_488, 3, 10),
             (Prefetch::Bytes(1), 60_000, 1, 1),
         ] {
             let window = PrefetchWindow::new(limit);
-            let rounds = [(); 5].map(|()| fill(&window, raw_bytes).len());
-            assert_eq!((rounds[0], rounds[4]), (first, most), "{limit:?}");
+            let counts = [(); 5].map(|()| fill(&window, raw_bytes).len());
+            assert_eq!((counts[0], counts[4]), (initial_count, final_count), "{limit:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_node_has_the_batches_of_a_few_seconds() {
-        let (window, mut taken) = (PrefetchWindow::new(ASKED), VecDeque::new());
+        let window = PrefetchWindow::new(ASKED);
+        let mut permits = VecDeque::new();
+
         for _ in 0..100 {
-            taken.extend(fill(&window, 59_488));
-            assert!(taken.len() <= 16, "{}", taken.len());
+            permits.extend(fill(&window, 59_488));
+            assert!(permits.len() <= 16, "{}", permits.len());
             advance(Duration::from_millis(500)).await;
-            taken.pop_front();
+            permits.pop_front();
         }
-        assert!(taken.len() >= 10, "{}", taken.len());
+
+        assert!(permits.len() >= 10, "{}", permits.len());
     }
 
     #[tokio::test(start_paused = true)]
     async fn batches_in_backoff_at_the_node_do_not_stop_the_others() {
         let window = PrefetchWindow::new(ASKED);
-        let _resting = fill(&window, 59_488);
+        let _stuck_permits = fill(&window, 59_488);
+
         window.room().await;
         assert_eq!(fill(&window, 59_488).len(), 3);
     }

@@ -17,8 +17,14 @@ pub struct SpoolSource {
     link: LinkIndex,
     lane: Lane,
     leases: Arc<LinkLeases>,
-    /// The outstanding lease request and its lane. Storing it here makes waiting cancel-safe.
-    asked: Option<(Lane, oneshot::Receiver<()>)>,
+    /// Storing the outstanding request here makes waiting cancel-safe.
+    read_ahead: Option<PendingReadAhead>,
+}
+
+/// A lease request that the spool thread has not served yet.
+struct PendingReadAhead {
+    lane: Lane,
+    response: oneshot::Receiver<()>,
 }
 
 impl SpoolSource {
@@ -27,36 +33,46 @@ impl SpoolSource {
     pub fn new(handle: SpoolHandle, link: LinkIndex, lane: Lane) -> Self {
         let leases = handle.leases(link);
         leases.end_backoffs();
-        Self { handle, link, lane, leases, asked: None }
+        Self { handle, link, lane, leases, read_ahead: None }
     }
 
     /// Requests more batches if few are ready and no request is outstanding.
     fn request(&mut self) -> Result<(), SourceEnd> {
         let lane = self.leases.lane_to_lease(self.lane);
-        self.asked.take_if(|(asked, answer)| *asked != lane || answer.try_recv() != Err(TryRecvError::Empty));
-        if self.asked.is_none() && self.leases.needs_more(lane) {
+
+        // Forget a request that is complete, or that is for another lane.
+        if let Some(request) = &mut self.read_ahead {
+            let is_complete = request.response.try_recv() != Err(TryRecvError::Empty);
+            if is_complete || request.lane != lane {
+                self.read_ahead = None;
+            }
+        }
+
+        if self.read_ahead.is_none() && self.leases.needs_more(lane) {
             self.leases.wake_rested();
-            let answer = self.handle.read_ahead(self.link, lane);
-            self.asked = Some((lane, answer.map_err(|_| SourceEnd::Closed)?));
+            let response = self.handle.read_ahead(self.link, lane).map_err(|_| SourceEnd::Closed)?;
+            self.read_ahead = Some(PendingReadAhead { lane, response });
         }
         Ok(())
     }
 
     /// Waits for the outstanding request. Returns early if a lease is released or a backoff expires. Cancel-safe.
     async fn receive(&mut self) {
-        let Some((_, asked)) = &mut self.asked else { return };
-        let next_rested = self.leases.wake_rested();
+        let Some(request) = &mut self.read_ahead else { return };
+
+        let backoff_end = self.leases.wake_rested();
         self.leases.wake_blameless();
+
         tokio::select! {
             biased;
-            _ = asked => self.asked = None,
+            _ = &mut request.response => self.read_ahead = None,
             () = self.leases.given_back(self.lane) => self.handle.nudge(),
-            () = sleep_until(next_rested.unwrap_or_else(Instant::now)), if next_rested.is_some() => {}
+            () = sleep_until(backoff_end.unwrap_or_else(Instant::now)), if backoff_end.is_some() => {}
         }
     }
 
-    fn end(&self, lease: Lease, verdict: Verdict) -> Result<(), SourceEnd> {
-        self.handle.end_lease(self.link, lease.key(), verdict).map_err(|_| SourceEnd::Closed)?;
+    fn end(&self, lease: Lease, outcome: Verdict) -> Result<(), SourceEnd> {
+        self.handle.end_lease(self.link, lease.key(), outcome).map_err(|_| SourceEnd::Closed)?;
         lease.end();
         Ok(())
     }
@@ -67,26 +83,32 @@ impl Source for SpoolSource {
         loop {
             // A request made before the next commit gets its batches without a disk read.
             self.request()?;
+
             if let Some((key, batch)) = self.leases.take_ready(self.lane) {
                 let owner: Arc<dyn LeaseOwner> = self.leases.clone();
                 let mut lease = Lease::new(key, batch, owner);
                 lease.is_retry = self.leases.is_retry(key);
                 return Ok(lease);
             }
+
             self.receive().await;
         }
     }
 
     async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceEnd> {
         debug_assert_eq!(lease.key(), receipt.key());
+
         let config = &self.handle.links.configs[self.link];
-        if let Some((queue, send_seq)) = config.broker_queue.as_ref().zip(receipt.send_seq) {
+        if let Some(queue) = &config.broker_queue
+            && let Some(send_seq) = receipt.send_seq
+        {
             if config.awaits_acks {
                 let lane = lease.batch().lane();
                 return self.end(lease, Verdict::Retained(send_seq, lane));
             }
             self.handle.pending.send_seqs.lock().push((Arc::clone(queue), send_seq));
         }
+
         self.end(lease, Verdict::Delivered)
     }
 
@@ -105,8 +127,12 @@ impl Source for SpoolSource {
     }
 
     async fn put_off(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
-        let mut left = Vec::new();
-        lease.batch().append_content(&mut left).map_err(|error| SourceEnd::Lost(error.to_string()))?;
-        self.end(lease, Verdict::TakenInPart { left: left.into(), reason: reason.to_owned() })
+        let mut rejected_lines = Vec::new();
+        lease
+            .batch()
+            .append_content(&mut rejected_lines)
+            .map_err(|error| SourceEnd::Lost(error.to_string()))?;
+
+        self.end(lease, Verdict::TakenInPart { left: rejected_lines.into(), reason: reason.to_owned() })
     }
 }

@@ -48,7 +48,7 @@ impl PartialEq for Subscribers {
     }
 }
 
-/// Lets only one session per node lease at a time. The seat is freed when that session and all its deliveries are
+/// Lets only one session per node lease at a time. The lock is released when that session and all its deliveries are
 /// dropped.
 struct Seat {
     of_node: Arc<tokio::sync::Mutex<()>>,
@@ -97,12 +97,13 @@ impl Subscribers {
     pub fn new(
         handle: SpoolHandle,
         link: LinkIndex,
-        rests: BackoffPolicy,
+        backoff_policy: BackoffPolicy,
         observer: Arc<dyn LinkObserver>,
         clock: Clock,
     ) -> Self {
         let leases = handle.leases(link);
-        leases.set_backoff_policy(rests);
+        leases.set_backoff_policy(backoff_policy);
+
         let shared = Arc::new(Shared {
             leases,
             sources: Lane::ALL.map(|lane| SpoolSource::new(handle.clone(), link, lane).into()),
@@ -126,16 +127,20 @@ impl Subscribers {
     /// earlier sessions have released their batches, because the node may reconnect before this agent notices the
     /// outage.
     pub fn in_order_for(self, node: &[u8]) -> Self {
-        let mut seats = self.shared.seats.lock();
-        seats.retain(|_, seat| Arc::strong_count(seat) > 1);
-        let of_node = Arc::clone(seats.entry(node.to_vec()).or_default());
-        drop(seats);
-        Self { seat: Some(Arc::new(Seat { of_node, taken: OnceCell::new() })), ..self }
+        let mut node_locks = self.shared.seats.lock();
+        // Forget the nodes that have no session.
+        node_locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        let node_lock = Arc::clone(node_locks.entry(node.to_vec()).or_default());
+        drop(node_locks);
+
+        let session_lock = Seat { of_node: node_lock, taken: OnceCell::new() };
+        Self { seat: Some(Arc::new(session_lock)), ..self }
     }
 
     /// Counts one more subscriber until the guard is dropped. The link is up while there is any subscriber.
     pub fn join(&self) -> SubscriberGuard {
-        if self.shared.count.fetch_add(1, Ordering::AcqRel) == 0 {
+        let is_first = self.shared.count.fetch_add(1, Ordering::AcqRel) == 0;
+        if is_first {
             self.shared.observer.link_up(true);
         }
         SubscriberGuard(self.clone())
@@ -144,25 +149,31 @@ impl Subscribers {
     /// Waits in turn for the next batch. When leasing from both lanes, the backlog goes first to keep the batches in
     /// order. Cancel-safe.
     pub async fn lease(&self) -> Result<(Delivery, Batch), SourceEnd> {
-        if let Some(seat) = &self.seat {
-            seat.taken.get_or_init(|| Arc::clone(&seat.of_node).lock_owned()).await;
+        if let Some(lock) = &self.seat {
+            lock.taken.get_or_init(|| Arc::clone(&lock.of_node).lock_owned()).await;
         }
-        let next = async |lane| self.shared.sources[lane as usize].lock().await.lease().await;
+
         let lease = match self.lane {
-            Some(lane) => next(lane).await?,
+            Some(lane) => self.lease_from(lane).await?,
             None => tokio::select! {
                 biased;
-                lease = next(Lane::Backlog) => lease?,
-                lease = next(Lane::Fresh) => lease?,
+                lease = self.lease_from(Lane::Backlog) => lease?,
+                lease = self.lease_from(Lane::Fresh) => lease?,
             },
         };
         Ok(self.delivery(lease))
+    }
+
+    async fn lease_from(&self, lane: Lane) -> Result<Lease, SourceEnd> {
+        let mut source = self.shared.sources[lane as usize].lock().await;
+        source.lease().await
     }
 
     fn delivery(&self, lease: Lease) -> (Delivery, Batch) {
         let batch = lease.batch().clone();
         let key = lease.end();
         let is_redelivered = self.shared.leases.has_come_back(key);
+
         let delivery = Delivery {
             key,
             lines: batch.lines(),
@@ -198,8 +209,8 @@ impl Delivery {
     }
 
     /// Holds a share of the subscription's prefetch limit until the subscriber responds.
-    pub fn prefetched(mut self, place: Prefetched) -> Self {
-        self.prefetched = Some(place);
+    pub fn prefetched(mut self, permit: Prefetched) -> Self {
+        self.prefetched = Some(permit);
         self
     }
 
@@ -211,6 +222,7 @@ impl Delivery {
 
     /// Puts the batch into retry backoff, because the subscriber rejected it without a reason.
     pub fn refused(mut self) {
+        // `self` is dropped here, which starts the backoff.
         self.is_delivered = true;
     }
 
@@ -228,14 +240,17 @@ impl Delivery {
 
     /// The link and the rows that the transaction deletes.
     pub(crate) fn acknowledged(&self) -> Option<(LinkIndex, RangeInclusive<BatchId>)> {
-        Some((self.of.shared.leases.index()?, self.acknowledged.clone()?))
+        let link = self.of.shared.leases.index()?;
+        let rows = self.acknowledged.clone()?;
+        Some((link, rows))
     }
 
-    /// Ends the delivery after its transaction. `committed` is true if the commit succeeded.
-    pub(crate) fn settle(mut self, committed: bool) {
+    /// Ends the delivery after its transaction. If the commit failed, the batch is released.
+    pub(crate) fn settle(mut self, is_committed: bool) {
         // A failed commit is not the subscriber's fault.
         self.is_delivered = false;
-        if committed && let Some(rows) = &self.acknowledged {
+
+        if is_committed && let Some(rows) = &self.acknowledged {
             let shared = &self.of.shared;
             shared.leases.end(self.key);
             shared.leases.settled(rows);
@@ -251,19 +266,21 @@ impl Delivery {
 
     /// Sets the batch aside, because the subscriber rejected it for this reason.
     pub fn set_aside(self, reason: &str) -> Result<(), SpoolClosed> {
-        let of = self.of.clone();
+        let subscribers = self.of.clone();
         self.end(Verdict::SetAside(reason.to_owned()))?;
-        let mut set_asides = of.shared.set_asides.lock();
-        if let Some(Summary { attempts, .. }) = set_asides.failed(Instant::now(), reason) {
+
+        let mut throttle = subscribers.shared.set_asides.lock();
+        if let Some(Summary { attempts, .. }) = throttle.failed(Instant::now(), reason) {
             tracing::warn!(batches = attempts, reason, "batches were set aside");
         }
         Ok(())
     }
 
-    fn end(mut self, verdict: Verdict) -> Result<(), SpoolClosed> {
+    fn end(mut self, outcome: Verdict) -> Result<(), SpoolClosed> {
         let shared = &self.of.shared;
-        let is_confirmed = verdict == Verdict::Delivered;
-        shared.handle.end_lease(shared.link, self.key, verdict)?;
+        let is_confirmed = outcome == Verdict::Delivered;
+        shared.handle.end_lease(shared.link, self.key, outcome)?;
+
         if is_confirmed {
             shared.confirmed(&self);
         }
@@ -280,20 +297,27 @@ impl fmt::Debug for Delivery {
 
 impl Drop for Delivery {
     fn drop(&mut self) {
+        if self.has_ended {
+            return;
+        }
+
         let leases = &self.of.shared.leases;
-        match (self.has_ended, self.is_delivered) {
-            (true, _) => {}
-            (false, true) => leases.back_off(self.key),
-            (false, false) => leases.release(self.key),
+        if self.is_delivered {
+            leases.back_off(self.key);
+        } else {
+            leases.release(self.key);
         }
     }
 }
 
 impl Drop for SubscriberGuard {
     fn drop(&mut self) {
+        let shared = &self.0.shared;
+        let was_last = shared.count.fetch_sub(1, Ordering::AcqRel) == 1;
+
         // After a reload, a new `Subscribers` may be reporting the link state.
-        if self.0.shared.count.fetch_sub(1, Ordering::AcqRel) == 1 && self.0.shared.leases.index().is_some() {
-            self.0.shared.observer.link_up(false);
+        if was_last && shared.leases.index().is_some() {
+            shared.observer.link_up(false);
         }
     }
 }
@@ -301,7 +325,7 @@ impl Drop for SubscriberGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Commit, RawBatch, Spool, SpoolConfig};
+    use crate::{RawBatch, Spool, SpoolConfig};
 
     #[derive(Default)]
     struct Confirmed(AtomicUsize);
@@ -321,21 +345,25 @@ mod tests {
         let (handle, worker) = SpoolHandle::new(spool, Arc::new(()), Clock::system());
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(worker.run_here());
+
         let lines = RawBatch { raw: b"a 1 1\n".to_vec(), lines: 1, ..RawBatch::default() };
         handle.write(lines.seal(0)).await.unwrap();
 
-        let confirmed = Arc::<Confirmed>::default();
-        let observer = Arc::clone(&confirmed) as Arc<dyn LinkObserver>;
+        let confirmations = Arc::<Confirmed>::default();
+        let observer = Arc::clone(&confirmations) as Arc<dyn LinkObserver>;
         let subscribers =
             Subscribers::new(handle, LinkIndex::FIRST, SUBSCRIBER_BACKOFF, observer, Clock::system());
-        for committed in [false, true] {
+
+        for is_committed in [false, true] {
             let (mut delivery, _) = subscribers.lease().await.unwrap();
             assert!(!delivery.is_redelivered(), "an acknowledged batch is not redelivered");
             delivery.delivered();
-            let end = delivery.acknowledge().unwrap();
-            assert_eq!(confirmed.0.load(Ordering::Acquire), 0, "nothing is committed yet");
-            end.settle(committed);
-            assert_eq!(confirmed.0.load(Ordering::Acquire), usize::from(committed));
+
+            let acked_delivery = delivery.acknowledge().unwrap();
+            assert_eq!(confirmations.0.load(Ordering::Acquire), 0, "nothing is committed yet");
+
+            acked_delivery.settle(is_committed);
+            assert_eq!(confirmations.0.load(Ordering::Acquire), usize::from(is_committed));
         }
     }
 }

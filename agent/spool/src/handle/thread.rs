@@ -15,23 +15,27 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use forwarder::Clock;
+use forwarder::{Clock, Wall};
 use line::Input;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::group::{Append, Group};
+use super::group::Group;
 use super::inbox::receive_until;
 use super::pending::{Ack, LeaseRequest, Pending, joined};
-use super::{Command, CommitObserver, CommitTrigger, Entry, FullQueues, ReadConsistency};
+use super::write_request::QueuedWrite;
+use super::{Command, CommitObserver, CommitTrigger, FullQueues, ReadConsistency};
 use crate::commit_policy::Write;
 use crate::space::reclaim::steps_after_commit;
 use crate::tables::losses::InputLoss;
-use crate::{CommitError, Delivery, DropReason, InsertOutcome, Spool, SpoolError, SpoolTransaction, Verdict};
+use crate::{
+    CommitError, Delivery, DropReason, InsertOutcome, LinkIndex, Sealed, Spool, SpoolError, SpoolTransaction,
+    Verdict,
+};
 
 /// A next hop counts as confirming for this long after its acks were written.
 const CONFIRMING_FOR: Duration = Duration::from_secs(1);
-/// Maximum number of commands that run after one transaction. Appends are limited by the slots instead.
+/// Maximum number of commands that run after one transaction. Appends are limited by the write permits instead.
 const AFTER_MAX: usize = 64;
 /// The inputs whose senders usually never resend a line.
 const MOSTLY_UNAWAITED: [Input; 3] = [Input::Udp, Input::Graphite, Input::Pickle];
@@ -68,9 +72,12 @@ impl SpoolThread {
 
     /// Runs the spool on a dedicated thread. The receiver gets the result of [`Self::run`].
     pub fn spawn(self) -> io::Result<oneshot::Receiver<Result<(), SpoolError>>> {
-        let (ended, result) = oneshot::channel();
-        std::thread::Builder::new().name("spool".to_owned()).spawn(|| drop(ended.send(self.run())))?;
-        Ok(result)
+        let (sender, receiver) = oneshot::channel();
+        std::thread::Builder::new().name("spool".to_owned()).spawn(|| {
+            let result = self.run();
+            sender.send(result).ok();
+        })?;
+        Ok(receiver)
     }
 
     /// Like [`Self::run`], but as a task, for simulations on a paused clock. It blocks its runtime during each commit.
@@ -78,14 +85,16 @@ impl SpoolThread {
         loop {
             // Background work never awaits, so yield to the other tasks.
             tokio::task::yield_now().await;
-            let next = match self.commit_deadline() {
-                _ if self.has_slices => Some(Command::Nudge),
-                Some(deadline) => {
-                    timeout_at(deadline, self.inbox.recv()).await.unwrap_or(Some(Command::Nudge))
-                }
-                None => self.inbox.recv().await,
+
+            let command = if self.has_slices {
+                Some(Command::Nudge)
+            } else if let Some(deadline) = self.commit_deadline() {
+                timeout_at(deadline, self.inbox.recv()).await.unwrap_or(Some(Command::Nudge))
+            } else {
+                self.inbox.recv().await
             };
-            let Some(command) = next else { return self.finish() };
+
+            let Some(command) = command else { return self.finish() };
             self.step(command)?;
         }
     }
@@ -94,69 +103,103 @@ impl SpoolThread {
         self.pending.policy.lock().deadline()
     }
 
-    /// Serves `first` and the commands queued behind it, then runs one slice of background work.
-    fn step(&mut self, first: Command) -> Result<(), SpoolError> {
-        let after_commit = self.collect(first);
+    /// Serves `first_command` and the commands queued behind it, then runs one slice of background work.
+    fn step(&mut self, first_command: Command) -> Result<(), SpoolError> {
+        let deferred_commands = self.collect(first_command);
         self.collect_acks();
-        if self.commit_deadline().is_some_and(|deadline| deadline <= Instant::now()) {
+
+        let is_commit_due = self.commit_deadline().is_some_and(|deadline| deadline <= Instant::now());
+        if is_commit_due {
             self.commit_group()?;
         }
-        if !after_commit.is_empty() {
+
+        if !deferred_commands.is_empty() {
             self.write_pending_losses()?;
         }
-        after_commit.into_iter().try_for_each(|command| self.execute(command))?;
+        for command in deferred_commands {
+            self.execute(command)?;
+        }
+
         self.lease()?;
-        let worked = self.spool.work_a_slice(self.clock.now());
-        // A replaced file must be salvaged at once, but a full disk would only fail again.
-        let has_slices = matches!(worked, Ok(true) | Err(SpoolError::Corrupt(_)));
-        worked.map(drop).or_else(|error| self.recover(error))?;
-        if std::mem::replace(&mut self.has_slices, has_slices) || has_slices {
+        self.run_background_work()
+    }
+
+    fn run_background_work(&mut self) -> Result<(), SpoolError> {
+        let had_work = self.has_slices;
+
+        self.has_slices = match self.spool.work_a_slice(self.clock.now()) {
+            Ok(has_more) => has_more,
+            Err(error) => {
+                // A replaced file must be salvaged at once, but a full disk would only fail again.
+                let needs_salvage = matches!(error, SpoolError::Corrupt(_));
+                self.recover(error)?;
+                needs_salvage
+            }
+        };
+
+        if had_work || self.has_slices {
             self.tell_full();
         }
         Ok(())
     }
 
     /// Adds the appends among the queued commands to the group. Returns the commands that run after its commit.
-    fn collect(&mut self, first: Command) -> Vec<Command> {
-        let (mut next, mut after_commit) = (Some(first), Vec::new());
-        while let Some(command) = next {
+    fn collect(&mut self, first_command: Command) -> Vec<Command> {
+        let mut deferred_commands = Vec::new();
+        let mut next_command = Some(first_command);
+
+        while let Some(command) = next_command {
             match command {
-                Command::Append { entry, owed, uncommitted } => {
-                    self.schedule(entry.as_write(&owed.0));
-                    self.group.appends.push((entry, owed));
-                    self.group.slots.push(uncommitted);
+                Command::Append(write, permit) => {
+                    self.schedule(write.request.as_write(write.commit_status()));
+                    self.group.writes.push(write);
+                    self.group.permits.push(permit);
                 }
-                // A nudge carries no data. Every step reads the pending acks and lease requests.
+                // A wake-up carries no data. Every step reads the pending acks and lease requests.
                 Command::Nudge => {}
                 Command::Hurry => self.schedule(Write::Awaited { stored_bytes: 0 }),
                 Command::Work(_, ReadConsistency::Exact) | Command::Close => {
                     self.schedule(Write::Blocking);
-                    after_commit.push(command);
+                    deferred_commands.push(command);
                 }
-                Command::Work(_, ReadConsistency::Recent) | Command::Tick => after_commit.push(command),
+                Command::Work(_, ReadConsistency::Recent) | Command::Tick => deferred_commands.push(command),
             }
-            next = if after_commit.len() < AFTER_MAX { self.inbox.try_recv().ok() } else { None };
+
+            if deferred_commands.len() >= AFTER_MAX {
+                break;
+            }
+            next_command = self.inbox.try_recv().ok();
         }
-        after_commit
+
+        deferred_commands
     }
 
     /// Adds the pending acks to the group.
     fn collect_acks(&mut self) {
-        let is_urgent =
-            |(link, ..): &Ack| link.index().is_some_and(|link| self.spool.config.links[link].refuses_repeats);
         if let Some((acks, since)) = self.pending.take_acks() {
-            let count = self.group.acks.len() + acks.len();
-            self.schedule(if acks.iter().any(is_urgent) {
-                Write::Blocking
+            if acks.iter().any(|ack| self.is_ack_urgent(ack)) {
+                self.schedule(Write::Blocking);
             } else {
-                Write::Acks { count, since }
-            });
+                let count = self.group.acks.len() + acks.len();
+                self.schedule(Write::Acks { count, since });
+            }
             self.group.acks.extend(acks);
         }
+
+        if self.group.acks.is_empty() {
+            return;
+        }
+
         // Acks free space. This also retries the acks that a full disk has rejected.
-        if !self.group.acks.is_empty() && (self.full.borrow().any() || self.spool.budget.is_shrinking()) {
+        let needs_space = self.full.borrow().any() || self.spool.budget.is_shrinking();
+        if needs_space {
             self.schedule(Write::Blocking);
         }
+    }
+
+    /// Whether the next hop would reject the batches if a crash made the link resend them.
+    fn is_ack_urgent(&self, ack: &Ack) -> bool {
+        ack.link.index().is_some_and(|link| self.spool.config.links[link].refuses_repeats)
     }
 
     fn schedule(&self, write: Write) {
@@ -164,30 +207,35 @@ impl SpoolThread {
     }
 
     fn execute(&mut self, command: Command) -> Result<(), SpoolError> {
-        let done = match command {
+        let result = match command {
             Command::Work(work, _) => work(&mut self.spool),
             Command::Tick => self.spool.tick(self.clock.read(), || !self.inbox.is_empty()),
             Command::Close => {
                 self.inbox.close();
                 Ok(())
             }
-            Command::Append { .. } | Command::Nudge | Command::Hurry => Ok(()),
+            Command::Append(..) | Command::Nudge | Command::Hurry => Ok(()),
         };
         self.tell_full();
-        done.or_else(|error| self.recover(error))
+
+        if let Err(error) = result {
+            self.recover(error)?;
+        }
+        Ok(())
     }
 
-    /// Writes the entries, acks and losses that are still in memory.
+    /// Writes the requests, acks and losses that are still in memory.
     fn finish(mut self) -> Result<(), SpoolError> {
         self.collect_acks();
         self.commit_group()?;
         self.write_pending_losses()?;
+
         // If there is no space to recreate the file, this logs an error.
         self.spool.put_back_if_gone(self.clock.now())
     }
 
     fn tell_full(&self) {
-        self.full.send_if_modified(|full| full.update(&self.spool));
+        self.full.send_if_modified(|full_queues| full_queues.update(&self.spool));
     }
 
     /// Commits or rejects everything in the group.
@@ -197,26 +245,29 @@ impl SpoolThread {
             self.refuse_requests(&mut group, &CommitError::Full);
         }
         self.refuse_overtaking(&mut group);
+
         self.pending.policy.lock().start_group();
-        if !group.is_empty() {
-            let weight = group.appends.iter().map(|(entry, ..)| entry.weight()).sum();
-            self.commit(&mut group)?;
-            self.reclaim(steps_after_commit(weight))?;
-            self.tell_full();
+        if group.is_empty() {
+            return Ok(());
         }
+
+        let weight = group.writes.iter().map(|write| write.request.weight()).sum();
+        self.commit(&mut group)?;
+
+        self.reclaim(steps_after_commit(weight))?;
+        self.tell_full();
         Ok(())
     }
 
-    /// Frees space before the next commit, in at most this many `steps`. The links are served in between.
-    fn reclaim(&mut self, steps: usize) -> Result<(), SpoolError> {
-        for _ in 0..steps {
+    /// Frees space before the next commit, in at most `max_steps` steps. The links are served in between.
+    fn reclaim(&mut self, max_steps: usize) -> Result<(), SpoolError> {
+        for _ in 0..max_steps {
             self.lease()?;
-            if !self
-                .spool
-                .reclaim(0, self.clock.now())
-                .or_else(|error| self.recover(error).map(|()| false))?
-            {
-                break;
+
+            match self.spool.reclaim(0, self.clock.now()) {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(error) => return self.recover(error),
             }
         }
         Ok(())
@@ -225,34 +276,34 @@ impl SpoolThread {
     /// Commits a group and responds to its callers. On a recoverable error, rejects the new batches and writes the rest
     /// using the space released from the reserve.
     fn commit(&mut self, group: &mut Group) -> Result<(), SpoolError> {
-        let error = match self.write(&group.appends, &group.acks) {
-            Ok(()) => {
-                group.answer(&Ok(()));
-                return Ok(());
-            }
-            Err(error) => error,
+        let Err(error) = self.write(group) else {
+            group.answer(&Ok(()));
+            return Ok(());
         };
-        let refusal = match &error {
+
+        let rejection = match &error {
             SpoolError::Full(_) => CommitError::Full,
             other => CommitError::Failed(other.to_string()),
         };
-        let recovered = self.recover(error);
-        self.refuse_requests(group, &refusal);
+
+        // The senders get the rejection even if the recovery fails.
+        let recovery = self.recover(error);
+        self.refuse_requests(group, &rejection);
         self.refuse_overtaking(group);
-        recovered?;
-        match self.write(&group.appends, &group.acks) {
+        recovery?;
+
+        tracing::debug!("retrying the commit without the rejected batches");
+        match self.write(group) {
+            Ok(()) => group.answer(&Ok(())),
             Err(SpoolError::Full(_)) => {
                 self.refuse(group, &CommitError::Full);
                 group.answer(&Err(CommitError::Full));
+                // The next commit retries the acks.
                 self.group.acks.append(&mut group.acks);
-                Ok(())
             }
-            Err(error) => Err(error),
-            Ok(()) => {
-                group.answer(&Ok(()));
-                Ok(())
-            }
+            Err(error) => return Err(error),
         }
+        Ok(())
     }
 
     /// Writes the losses in [`Pending`] to the loss list. If that fails, for example on a full disk, the next tick
@@ -265,130 +316,134 @@ impl SpoolThread {
         if losses.is_empty() {
             return Ok(());
         }
-        let write = |transaction: &mut SpoolTransaction<'_>| {
-            losses.iter().try_for_each(|loss| transaction.lose(loss))
-        };
-        self.spool.transact(write).or_else(|error| {
-            losses.into_iter().for_each(|loss| self.pending.add_loss(loss));
-            self.recover(error)
-        })
+
+        let result = self.spool.transact(|transaction| {
+            for loss in &losses {
+                transaction.lose(loss)?;
+            }
+            Ok(())
+        });
+
+        if let Err(error) = result {
+            for loss in losses {
+                self.pending.add_loss(loss);
+            }
+            self.recover(error)?;
+        }
+        Ok(())
     }
 
     /// Rejects the new batches, except those shared by several senders. Some lines in a shared batch would never be
     /// resent, so it may use the reserve. There are few such batches, because listeners stop reading while the disk is
     /// full.
-    fn refuse_requests(&self, group: &mut Group, refusal: &CommitError) {
-        let is_spared = |(entry, ..): &mut Append| {
-            entry.trigger != CommitTrigger::Request && entry.sealed.iter().any(|sealed| sealed.lines > 0)
-        };
-        let spared: Vec<_> = group.appends.extract_if(.., is_spared).collect();
-        self.refuse(group, refusal);
-        group.appends.extend(spared);
+    fn refuse_requests(&self, group: &mut Group, rejection: &CommitError) {
+        let shared_writes: Vec<_> = group.writes.extract_if(.., |write| has_shared_lines(write)).collect();
+        self.refuse(group, rejection);
+        group.writes.extend(shared_writes);
     }
 
-    fn refuse(&self, group: &mut Group, refusal: &CommitError) {
-        // Lines are lost if their sender is not waiting for the result.
-        for (entry, owed) in &group.appends {
-            for sealed in entry.all_sealed() {
-                let unawaited: u32 =
-                    MOSTLY_UNAWAITED.iter().map(|&input| sealed.inputs[input as usize]).sum();
-                let lines = u64::from(match entry.trigger {
-                    CommitTrigger::Request => 0,
-                    // The inputs of copies are unknown.
-                    _ if owed.0.is_awaited() => unawaited + sealed.lines - sealed.originals,
-                    _ => sealed.lines,
+    /// Rejects all new batches in `group`, and records the lines that nobody will resend as lost.
+    fn refuse(&self, group: &mut Group, rejection: &CommitError) {
+        for write in &group.writes {
+            for batch in write.request.all_sealed() {
+                self.pending.add_loss(InputLoss {
+                    reason: DropReason::SpoolFull,
+                    lines: u64::from(lines_lost_on_rejection(write, batch)),
+                    came_at: batch.accepted_at,
                 });
-                let reason = DropReason::SpoolFull;
-                self.pending.add_loss(InputLoss { reason, lines, came_at: sealed.accepted_at });
             }
         }
-        if group.answer_appending(refusal) {
+
+        let had_batches = group.answer_appending(rejection);
+        if had_batches {
             self.failures.send_replace(());
         }
     }
 
     /// Rejects batches that would overtake a failed commit of the same session.
     fn refuse_overtaking(&self, group: &mut Group) {
-        for append in std::mem::take(&mut group.appends) {
-            let (entry, owed) = &append;
-            match owed.0.earlier_failure().filter(|_| entry.appends()) {
-                Some(failure) => {
-                    self.refuse(&mut Group { appends: vec![append], ..Group::default() }, &failure)
+        for write in std::mem::take(&mut group.writes) {
+            match write.commit_status().earlier_failure() {
+                Some(failure) if write.request.appends() => {
+                    tracing::debug!("rejecting a write that would overtake a failed commit");
+                    let mut rejected_group = Group { writes: vec![write], ..Group::default() };
+                    self.refuse(&mut rejected_group, &failure);
                 }
-                None => group.appends.push(append),
+                _ => group.writes.push(write),
             }
         }
     }
 
-    fn write(&mut self, appends: &[Append], acks: &[Ack]) -> Result<(), SpoolError> {
-        let start = Instant::now();
-        let entries = || appends.iter().map(|(entry, ..)| entry);
-        let appends_any = entries().any(Entry::appends);
+    /// Writes `group` in one transaction, without responding to its senders.
+    fn write(&mut self, group: &Group) -> Result<(), SpoolError> {
+        let started_at = Instant::now();
+        let has_batches = group.writes.iter().any(|write| write.request.appends());
+        let has_acks = !group.acks.is_empty();
+
         // The few batches that are accepted on a full disk fit into the last preallocation.
-        if appends_any && !self.spool.is_disk_full() {
+        if has_batches && !self.spool.is_disk_full() {
             self.spool.claim_growth()?;
         }
+
         let now = self.clock.now();
-        let has_lately_acked = self.acked_at.is_some_and(|last| last.elapsed() < CONFIRMING_FOR);
-        let send_seqs = if acks.is_empty() { Vec::new() } else { self.pending.send_seqs.lock().clone() };
+        let has_recent_acks = self.acked_at.is_some_and(|time| time.elapsed() < CONFIRMING_FOR);
+        // The send sequence numbers stay queued until the transaction has succeeded.
+        let send_seqs = if has_acks { self.pending.send_seqs.lock().clone() } else { Vec::new() };
         let decisions = self.spool.in_memory.retention.next_decisions();
-        let (new, duplicates) = self.spool.transact(|transaction| {
+
+        let batches = self.spool.transact(|transaction| {
             transaction.decide(&decisions, now)?;
-            send_seqs.iter().for_each(|(queue, send_seq)| transaction.record_issued(queue, *send_seq));
-            entries().flat_map(|entry| &entry.done).for_each(|done| transaction.record(done));
-            let acknowledged = entries().flat_map(|entry| &entry.ends).filter_map(Delivery::acknowledged);
-            let acknowledged = acknowledged.map(|(link, rows)| (link, rows, Verdict::Delivered));
-            let acks = acks
-                .iter()
-                .filter_map(|(link, rows, verdict)| Some((link.index()?, rows.clone(), verdict.clone())));
-            let acks = joined(acks.chain(acknowledged).collect());
-            let mut confirmed = None;
-            for (link, _, verdict) in &acks {
-                if !matches!(verdict, Verdict::SetAside(_)) && confirmed.replace(link) != Some(link) {
-                    transaction.note_confirmed(*link, now)?;
+            for (queue, send_seq) in &send_seqs {
+                transaction.record_issued(queue, *send_seq);
+            }
+            for write in &group.writes {
+                if let Some(message) = &write.request.done {
+                    transaction.record(message);
                 }
             }
-            transaction
-                .settle_all(acks.iter().map(|(link, rows, verdict)| (*link, rows.clone(), verdict)))?;
+
+            let has_confirmations = write_acks(transaction, &resolve_acks(group), now)?;
+
             // While a next hop is confirming batches, the new batches will also be deleted soon.
-            if appends_any && (confirmed.is_some() || has_lately_acked) {
+            if has_batches && (has_confirmations || has_recent_acks) {
                 transaction.spare_pages()?;
             }
-            let (mut new, mut duplicates) = (Vec::new(), Vec::new());
-            for entry in entries() {
-                entry.sealed.iter().try_for_each(|sealed| transaction.append(sealed))?;
-                new.extend(&entry.sealed);
-                for peer_batch in &entry.peer_batches {
-                    match transaction.take(peer_batch)? {
-                        InsertOutcome::New => new.extend(peer_batch.sealed()),
-                        InsertOutcome::Duplicate => duplicates.push(peer_batch.known_as()),
-                    }
-                }
-            }
-            Ok((new, duplicates))
+            append_batches(transaction, &group.writes)
         })?;
         self.pending.send_seqs.lock().drain(..send_seqs.len());
-        let end = Instant::now();
-        if appends_any {
-            self.pending.policy.lock().committed_lines(end);
+
+        let committed_at = Instant::now();
+        if has_batches {
+            self.pending.policy.lock().committed_lines(committed_at);
         }
-        if !acks.is_empty() {
-            self.acked_at = Some(end);
+        if has_acks {
+            self.acked_at = Some(committed_at);
         }
-        self.metrics.committed((end - start).as_secs_f64());
-        self.spool.maintenance.accepted_lines +=
-            new.iter().map(|sealed| i64::from(sealed.originals)).sum::<i64>();
-        new.into_iter().for_each(|sealed| self.metrics.accepted(&sealed.inputs));
-        duplicates.into_iter().for_each(|origin| self.metrics.duplicate(origin));
+
+        self.record_commit_metrics(committed_at - started_at, &batches);
         Ok(())
+    }
+
+    fn record_commit_metrics(&mut self, duration: Duration, batches: &AppendedBatches<'_>) {
+        self.metrics.committed(duration.as_secs_f64());
+
+        for batch in &batches.new {
+            self.spool.maintenance.accepted_lines += i64::from(batch.originals);
+            self.metrics.accepted(&batch.inputs);
+        }
+        for origin in &batches.duplicate_origins {
+            self.metrics.duplicate(origin);
+        }
     }
 
     /// Serves the lease requests for which a batch is waiting. The other requests stay queued.
     fn lease(&mut self) -> Result<(), SpoolError> {
         for request in self.pending.take_requests(|request| self.can_lease(request)) {
             let Some(link) = request.link.index() else { continue };
-            let read = self.spool.read_ahead(link, request.lane, self.clock.read());
-            read.or_else(|error| self.recover(error))?;
+            if let Err(error) = self.spool.read_ahead(link, request.lane, self.clock.read()) {
+                self.recover(error)?;
+            }
+
             // If the request was cancelled, the batches stay ready for the next source.
             request.reply.send(()).ok();
             self.pending.leasing.notify_waiters();
@@ -398,9 +453,13 @@ impl SpoolThread {
 
     /// Whether a request can be served now. Nothing is leased while the disk is too full to write acks, which bounds
     /// their number.
-    fn can_lease(&self, LeaseRequest { link, lane, .. }: &LeaseRequest) -> bool {
-        let acks_wait = self.spool.is_disk_full() && !self.group.acks.is_empty();
-        !acks_wait && link.index().is_some_and(|link| self.spool.can_lease(link, *lane))
+    fn can_lease(&self, request: &LeaseRequest) -> bool {
+        let are_acks_blocked = self.spool.is_disk_full() && !self.group.acks.is_empty();
+        if are_acks_blocked {
+            return false;
+        }
+
+        request.link.index().is_some_and(|link| self.spool.can_lease(link, request.lane))
     }
 
     /// Recovers from an error if that is possible.
@@ -413,7 +472,10 @@ impl SpoolThread {
             }
             SpoolError::Corrupt(cause) => {
                 self.spool.replace_corrupt(self.clock.now(), cause)?;
-                self.spool.detect_setback(self.clock.now()).or_else(|error| self.recover(error))
+                if let Err(error) = self.spool.detect_setback(self.clock.now()) {
+                    self.recover(error)?;
+                }
+                Ok(())
             }
             SpoolError::Fatal(_) | SpoolError::Open(_) => Err(error),
         }
@@ -426,4 +488,95 @@ impl Drop for SpoolThread {
         self.inbox.close();
         drop(self.pending.take_requests(|_| true));
     }
+}
+
+/// Whether `write` has lines in a batch that several senders share.
+fn has_shared_lines(write: &QueuedWrite) -> bool {
+    let request = &write.request;
+    request.trigger != CommitTrigger::Request && request.sealed.iter().any(|batch| batch.lines > 0)
+}
+
+/// How many lines of `batch` are lost if `write` is rejected, because their sender is not waiting for the result.
+fn lines_lost_on_rejection(write: &QueuedWrite, batch: &Sealed) -> u32 {
+    if write.request.trigger == CommitTrigger::Request {
+        return 0;
+    }
+    if !write.commit_status().is_awaited() {
+        return batch.lines;
+    }
+
+    // The inputs of copies are unknown, so all copies count as lost.
+    let unawaited_lines: u32 = MOSTLY_UNAWAITED.iter().map(|&input| batch.inputs[input as usize]).sum();
+    unawaited_lines + batch.lines - batch.originals
+}
+
+/// The acks from links and subscribers in `group`, with their current link indices, sorted and coalesced.
+fn resolve_acks(group: &Group) -> Vec<Ack<LinkIndex>> {
+    let mut acks = Vec::new();
+
+    for ack in &group.acks {
+        // A link has no index once a reload has stopped it.
+        if let Some(link) = ack.link.index() {
+            acks.push(Ack { link, rows: ack.rows.clone(), outcome: ack.outcome.clone() });
+        }
+    }
+
+    for write in &group.writes {
+        for (link, rows) in write.request.ends.iter().filter_map(Delivery::acknowledged) {
+            acks.push(Ack { link, rows, outcome: Verdict::Delivered });
+        }
+    }
+
+    joined(acks)
+}
+
+/// Writes `acks`, which are sorted by link. Returns whether any of them confirms a batch.
+fn write_acks(
+    transaction: &mut SpoolTransaction<'_>,
+    acks: &[Ack<LinkIndex>],
+    now: Wall,
+) -> Result<bool, rusqlite::Error> {
+    // Record the confirmation time once per link.
+    let mut last_confirmed_link = None;
+    for ack in acks {
+        let is_confirmation = !matches!(ack.outcome, Verdict::SetAside(_));
+        if is_confirmation && last_confirmed_link != Some(ack.link) {
+            transaction.note_confirmed(ack.link, now)?;
+            last_confirmed_link = Some(ack.link);
+        }
+    }
+
+    transaction.settle_all(acks.iter().map(|ack| (ack.link, ack.rows.clone(), &ack.outcome)))?;
+    Ok(last_confirmed_link.is_some())
+}
+
+/// The batches that one transaction has stored or deduplicated.
+#[derive(Default)]
+struct AppendedBatches<'a> {
+    new: Vec<&'a Sealed>,
+    /// One entry per duplicate batch.
+    duplicate_origins: Vec<&'a str>,
+}
+
+fn append_batches<'a>(
+    transaction: &mut SpoolTransaction<'_>,
+    writes: &'a [QueuedWrite],
+) -> Result<AppendedBatches<'a>, rusqlite::Error> {
+    let mut batches = AppendedBatches::default();
+
+    for write in writes {
+        for batch in &write.request.sealed {
+            transaction.append(batch)?;
+            batches.new.push(batch);
+        }
+
+        for peer_batch in &write.request.peer_batches {
+            match transaction.take(peer_batch)? {
+                InsertOutcome::New => batches.new.extend(peer_batch.sealed()),
+                InsertOutcome::Duplicate => batches.duplicate_origins.push(peer_batch.known_as()),
+            }
+        }
+    }
+
+    Ok(batches)
 }

@@ -1,0 +1,179 @@
+//! What a sender submits to the spool thread: a write request, and the permit that bounds its memory.
+
+use std::sync::Arc;
+
+use forwarder::batch::{BATCH_OVERHEAD_BYTES, BATCH_RAW_BYTES_MAX};
+use forwarder::source::subscription::Numbers;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::Instant;
+
+use super::Command;
+use crate::commit_policy::Write;
+use crate::{Commit, CommitError, Delivery, PeerBatch, Sealed, SpoolClosed};
+
+/// Batches from another node count as part of a burst if their request weighs more than this.
+const BURST_THRESHOLD_BYTES: usize = BATCH_RAW_BYTES_MAX / 2;
+
+/// Batches and acknowledgements that are committed atomically.
+#[derive(Debug, Default)]
+pub struct Entry {
+    /// Lines that this node ingested.
+    pub sealed: Vec<Sealed>,
+    /// Batches from other nodes.
+    pub peer_batches: Vec<PeerBatch>,
+    /// Deliveries that subscribers have acknowledged.
+    pub(crate) ends: Vec<Delivery>,
+    /// The sequence numbers of a message, which must be recorded before its ACK is sent.
+    pub(crate) done: Option<Box<Numbers>>,
+    /// Why the request is submitted now.
+    pub trigger: CommitTrigger,
+}
+
+/// Why a [`Entry`] is handed to the spool now.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum CommitTrigger {
+    /// A single sender is waiting for the result, and resends if the request is rejected.
+    #[default]
+    Request,
+    /// A batch shared by all senders is needed now, usually because one of them is waiting.
+    Urgent,
+    /// A shared batch is full. It got its first line at this time.
+    Full(Instant),
+    /// The flush interval has elapsed. The batches of other links and the pending acks share the commit.
+    FlushInterval,
+}
+
+impl From<Sealed> for Entry {
+    fn from(sealed: Sealed) -> Self {
+        Self::from(vec![sealed])
+    }
+}
+
+impl From<Vec<Sealed>> for Entry {
+    fn from(sealed: Vec<Sealed>) -> Self {
+        Self { sealed, ..Self::default() }
+    }
+}
+
+impl From<Vec<PeerBatch>> for Entry {
+    fn from(peer_batches: Vec<PeerBatch>) -> Self {
+        Self { peer_batches, ..Self::default() }
+    }
+}
+
+impl From<Numbers> for Entry {
+    fn from(message: Numbers) -> Self {
+        Self { done: Some(Box::new(message)), ..Self::default() }
+    }
+}
+
+impl Entry {
+    /// Adds deliveries that subscribers have acknowledged. Do not await between this call and
+    /// [`SpoolHandle::append`](super::SpoolHandle::append): from here on, only a successful commit ends their leases,
+    /// and only a failed commit releases the batches.
+    pub fn end(&mut self, deliveries: Vec<Delivery>) {
+        for delivery in deliveries {
+            if let Some(delivery) = delivery.acknowledge() {
+                self.ends.push(delivery);
+            }
+        }
+    }
+
+    /// Every batch that the request appends if none is a duplicate.
+    pub(super) fn all_sealed(&self) -> impl Iterator<Item = &Sealed> {
+        self.sealed.iter().chain(self.peer_batches.iter().flat_map(PeerBatch::sealed))
+    }
+
+    /// Classifies the request for the commit policy.
+    pub(super) fn as_write(&self, commit: &Commit) -> Write {
+        if self.is_unawaited_relay() {
+            return Write::Relayed { weight: self.weight() };
+        }
+
+        let stored_bytes = self.all_sealed().map(Sealed::stored_bytes).sum();
+        let is_burst = !self.peer_batches.is_empty() && self.weight() > BURST_THRESHOLD_BYTES;
+
+        match self.trigger {
+            CommitTrigger::Request if is_burst => Write::Burst { stored_bytes },
+            CommitTrigger::FlushInterval => Write::Flushed,
+            CommitTrigger::Full(since) if !commit.is_awaited() => Write::Full { stored_bytes, since },
+            _ => Write::Awaited { stored_bytes },
+        }
+    }
+
+    /// Whether the request comes from another node, which has marked its batches as unawaited.
+    fn is_unawaited_relay(&self) -> bool {
+        if self.done.as_ref().is_some_and(|message| message.label.is_unawaited) {
+            return true;
+        }
+
+        let has_only_peer_batches = self.sealed.is_empty() && self.appends();
+        has_only_peer_batches && self.all_sealed().all(|batch| batch.is_unawaited)
+    }
+
+    /// The length of the content, plus a fixed overhead.
+    pub(super) fn weight(&self) -> usize {
+        let raw_bytes: usize = self.all_sealed().map(|batch| batch.raw_bytes as usize).sum();
+        BATCH_OVERHEAD_BYTES + raw_bytes
+    }
+
+    pub(super) fn appends(&self) -> bool {
+        self.all_sealed().next().is_some()
+    }
+
+    pub(super) fn end_leases(self, is_committed: bool) {
+        for delivery in self.ends {
+            delivery.settle(is_committed);
+        }
+    }
+}
+
+/// A permit to append one batch without waiting. A sealed batch contains lines from many senders, so it must not be
+/// lost when one task is cancelled.
+#[derive(Debug)]
+pub struct Slot {
+    pub(super) memory: MemoryPermit,
+    /// `None` if the spool thread has exited.
+    pub(super) inbox: Option<mpsc::OwnedPermit<Command>>,
+}
+
+/// Counts one batch against the memory limit for uncommitted batches.
+#[derive(Debug)]
+pub(super) struct MemoryPermit(
+    #[expect(dead_code, reason = "kept until the batch is committed")] pub(super) OwnedSemaphorePermit,
+);
+
+/// A write request that is waiting for its commit.
+pub(super) struct QueuedWrite {
+    pub(super) request: Entry,
+    guard: CommitGuard,
+}
+
+impl QueuedWrite {
+    pub(super) fn new(request: Entry, guard: CommitGuard) -> Self {
+        Self { request, guard }
+    }
+
+    /// The commit that the senders wait for.
+    pub(super) fn commit_status(&self) -> &Commit {
+        &self.guard.0
+    }
+
+    /// Ends or releases the acknowledged leases, and reports `result` to the senders.
+    pub(super) fn respond(self, result: Result<(), CommitError>) {
+        self.request.end_leases(result.is_ok());
+        self.guard.0.settle(result);
+    }
+}
+
+/// Guarantees that the senders of a commit get a result. If it is dropped without one, it reports that the spool is
+/// closed, so that no sender waits forever.
+#[derive(Debug)]
+pub(super) struct CommitGuard(pub(super) Arc<Commit>);
+
+impl Drop for CommitGuard {
+    fn drop(&mut self) {
+        // This does nothing if there is a result already.
+        self.0.settle(Err(CommitError::Failed(SpoolClosed.to_string())));
+    }
+}

@@ -115,10 +115,13 @@ impl Retention {
 
         self.ledgers.clear();
         for link in links {
-            if !next_messages(db, link, BatchId::FIRST, 1).is_ok_and(|batches| batches.is_empty()) {
+            let is_known_empty =
+                next_messages(db, link, BatchId::FIRST, 1).is_ok_and(|batches| batches.is_empty());
+            if !is_known_empty {
                 self.ledgers.insert(link, Ledger::unloaded());
             }
         }
+
         self.decided.clear();
         self.reloaded_at = Some(Instant::now());
     }
@@ -130,13 +133,27 @@ impl Retention {
 
     /// The decisions for the next transaction.
     pub(crate) fn next_decisions(&self) -> Vec<(LinkId, Decision)> {
-        let mut batches = 0;
-        let fits = |(_, it): &&(LinkId, Decision)| {
-            let before = batches;
-            batches += it.rows.start().abs_diff(*it.rows.end()) + 1;
-            before < SLICE_BATCHES
-        };
-        self.decided.iter().take_while(fits).cloned().collect()
+        let mut decisions = Vec::new();
+        let mut batch_count = 0;
+
+        for (link, decision) in &self.decided {
+            if batch_count >= SLICE_BATCHES {
+                break;
+            }
+            batch_count += decision.rows.start().abs_diff(*decision.rows.end()) + 1;
+            decisions.push((*link, decision.clone()));
+        }
+
+        decisions
+    }
+
+    /// Empties the inbox. The result also repeats the messages that were acknowledged in the last tick.
+    fn take_acknowledgements(&mut self) -> Acknowledgement {
+        let mut report = std::mem::take(&mut self.shared.lock().inbox);
+        let previous_report = std::mem::replace(&mut self.previous, report.clone());
+
+        report.done = previous_report.done.union(&report.done);
+        report
     }
 
     /// Applies the `changes` of a committed transaction.
@@ -171,27 +188,32 @@ impl Retention {
 impl Spool {
     /// Evaluates the acknowledgements that have arrived. Call this about once per second.
     pub(crate) fn tick_retention(&mut self, now: Wall) -> Result<(), SpoolError> {
-        let is_patient = self.config.links.iter().any(|it| it.awaits_acks)
-            && self.in_memory.retention.reloaded_at.is_some_and(|at| at.elapsed() < REMOVED_LINK_WAITS);
-        let Retention { ledgers, decided, is_overdue, shared, previous, .. } = &mut self.in_memory.retention;
-        let mut news = std::mem::take(&mut shared.lock().inbox);
-        news.done = std::mem::replace(previous, news.clone()).done.union(&news.done);
-        *is_overdue = !decided.is_empty();
-        for (&id, ledger) in ledgers {
-            let link = SpoolLink::index_of(&self.links, id).filter(|&it| self.config.links[it].awaits_acks);
-            let leases = link.map(|link| &self.links[link].leases);
-            let outstanding = leases.map(|leases| leases.outstanding.lock().clone()).unwrap_or_default();
-            let mut decisions =
-                ledger.judge(&news, outstanding.run, outstanding.has_silent_reader, Instant::now());
-            match leases {
-                Some(leases) => {
-                    let outstanding = &mut *leases.outstanding.lock();
-                    (outstanding.oldest, outstanding.lanes) = (ledger.oldest(), ledger.lanes());
+        let retention = &mut self.in_memory.retention;
+        let receives_acks = self.config.links.iter().any(|link| link.awaits_acks);
+        let do_removed_links_wait =
+            receives_acks && retention.reloaded_at.is_some_and(|time| time.elapsed() < REMOVED_LINK_WAITS);
+
+        let report = retention.take_acknowledgements();
+        retention.is_overdue = !retention.decided.is_empty();
+
+        for (&id, ledger) in &mut retention.ledgers {
+            let index = SpoolLink::index_of(&self.links, id);
+            let decisions = match index {
+                Some(index) if self.config.links[index].awaits_acks => {
+                    evaluate_for_link(ledger, &report, &self.links[index])
                 }
-                None if is_patient && SpoolLink::index_of(&self.links, id).is_none() => {}
-                None => decisions.extend(ledger.decide_all(Outcome::Unawaited)),
-            }
-            decided.extend(decisions.into_iter().map(|decision| (id, decision)));
+                // The link was removed, or no longer uses end-to-end acknowledgements.
+                _ => {
+                    let mut decisions = ledger.judge(&report, None, false, Instant::now());
+                    let is_still_waiting = index.is_none() && do_removed_links_wait;
+                    if !is_still_waiting {
+                        decisions.extend(ledger.decide_all(Outcome::Unawaited));
+                    }
+                    decisions
+                }
+            };
+
+            retention.decided.extend(decisions.into_iter().map(|decision| (id, decision)));
         }
 
         self.log_resends_and_evictions()?;
@@ -225,10 +247,12 @@ impl Spool {
     /// Writes decisions that have found no commit to share, or loads messages. Returns whether it did anything.
     pub(crate) fn work_on_retention(&mut self, now: Wall) -> Result<bool, SpoolError> {
         let retention = &mut self.in_memory.retention;
+
         if !retention.decided.is_empty() {
             if !retention.is_overdue {
                 return Ok(false);
             }
+
             let decisions = retention.next_decisions();
             // After an error, the next tick retries.
             retention.is_overdue = false;
@@ -236,12 +260,17 @@ impl Spool {
             self.in_memory.retention.is_overdue = true;
             return Ok(true);
         }
+
         for (&link, ledger) in &mut retention.ledgers {
-            let Some(from) = ledger.load_from() else { continue };
-            let batches = next_messages(&self.db, link, from, LOADED_AT_ONCE)?;
-            ledger.load(&batches, batches.get(LOADED_AT_ONCE - 1).map(|last| last.id));
+            let Some(first_id) = ledger.load_from() else { continue };
+            let batches = next_messages(&self.db, link, first_id, LOADED_AT_ONCE)?;
+
+            // Only a full slice can be followed by more batches.
+            let resume_id = batches.get(LOADED_AT_ONCE - 1).map(|batch| batch.id);
+            ledger.load(&batches, resume_id);
             return Ok(true);
         }
+
         Ok(false)
     }
 
@@ -254,6 +283,18 @@ impl Spool {
     pub fn evicted(&self) -> Result<Vec<UnverifiedMetrics>, SpoolError> {
         Ok(evicted::totals(&self.db)?)
     }
+}
+
+/// Applies `report` to the `ledger` of a running `link`, and publishes which of its messages remain unacknowledged.
+fn evaluate_for_link(ledger: &mut Ledger, report: &Acknowledgement, link: &SpoolLink) -> Vec<Decision> {
+    let snapshot = link.leases.outstanding.lock().clone();
+    let decisions = ledger.judge(report, snapshot.run, snapshot.has_silent_reader, Instant::now());
+
+    let mut summary = link.leases.outstanding.lock();
+    summary.oldest = ledger.oldest();
+    summary.lanes = ledger.lanes();
+
+    decisions
 }
 
 /// Up to `limit` unacknowledged batches and tombstones of `link`, starting at batch `from`.

@@ -22,8 +22,13 @@ use crate::tables::unacknowledged::UnacknowledgedBatch;
 /// doubles with each resend.
 const GRACE: Duration = Duration::from_secs(14);
 const GRACE_MAX: Duration = Duration::from_secs(120);
+/// Keeps the doubling from overflowing.
+const MAX_GRACE_DOUBLINGS: u32 = 8;
+
 /// Maximum number of messages in memory. The rest are loaded once earlier messages are resolved.
 const MESSAGES_MAX: usize = if cfg!(test) { 64 } else { 32 * 1024 };
+/// More messages are loaded only while the ledger has fewer than this.
+const LOAD_THRESHOLD: usize = MESSAGES_MAX / 4 * 3;
 
 /// The readers' report on an agent's messages. Reports are idempotent, and can be merged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,18 +48,21 @@ impl Acknowledgement {
 
     pub(crate) fn merge(&mut self, other: &Self) {
         let sets = [&mut self.done, &mut self.pending].into_iter().chain(&mut self.arrived);
-        for (set, more) in sets.zip([&other.done, &other.pending].into_iter().chain(&other.arrived)) {
+        for (set, other_set) in sets.zip(other.all_sets()) {
             if set.range_count() >= Self::RANGES_MAX {
                 return;
             }
-            *set = set.union(more);
+            *set = set.union(other_set);
         }
     }
 
     /// The runs that the report mentions.
     pub fn runs(&self) -> impl Iterator<Item = Epoch> {
-        let sets = [&self.done, &self.pending].into_iter().chain(&self.arrived);
-        sets.flat_map(NumberSet::epochs).filter_map(|(run, _)| Epoch::parse(run))
+        self.all_sets().flat_map(NumberSet::epochs).filter_map(|(run, _)| Epoch::parse(run))
+    }
+
+    fn all_sets(&self) -> impl Iterator<Item = &NumberSet> {
+        [&self.done, &self.pending].into_iter().chain(&self.arrived)
     }
 }
 
@@ -95,12 +103,17 @@ struct Message {
     lane: Lane,
     resends: u32,
     confirmed_at: Wall,
+    /// For how long later messages have been overtaking it. `None` if it is not suspect.
     suspect_for: Option<Duration>,
 }
 
 impl Message {
     fn is_lost(&self) -> bool {
-        self.suspect_for >= Some(GRACE_MAX.min(GRACE * (1 << self.resends.min(8))))
+        let Some(suspect_for) = self.suspect_for else { return false };
+
+        let backoff_factor = 1 << self.resends.min(MAX_GRACE_DOUBLINGS);
+        let grace_period = GRACE_MAX.min(GRACE * backoff_factor);
+        suspect_for >= grace_period
     }
 }
 
@@ -125,45 +138,67 @@ impl Ledger {
             self.unloaded = Some(self.unloaded.map_or(id, |first| first.min(id)));
             return;
         }
-        let new = Message { rows: id..=id, lane, resends, confirmed_at, suspect_for: None };
-        let message = self.runs.entry(send_seq.run).or_default().entry(send_seq.number).or_insert(new);
-        message.rows = id.min(*message.rows.start())..=id.max(*message.rows.end());
+
+        let messages = self.runs.entry(send_seq.run).or_default();
+        let new_message = Message { rows: id..=id, lane, resends, confirmed_at, suspect_for: None };
+        let message = messages.entry(send_seq.number).or_insert(new_message);
+
+        let first_row = id.min(*message.rows.start());
+        let last_row = id.max(*message.rows.end());
+        message.rows = first_row..=last_row;
     }
 
     /// The batch at which loading continues, if there is space for more messages.
     pub(crate) fn load_from(&self) -> Option<BatchId> {
-        self.unloaded.filter(|_| self.len() < MESSAGES_MAX / 4 * 3)
+        let first_unloaded = self.unloaded?;
+        if self.len() >= LOAD_THRESHOLD {
+            return None;
+        }
+        Some(first_unloaded)
     }
 
     /// Adds the `batches` from [`Self::load_from`] on. The file may have more from `next` on.
     pub(crate) fn load(&mut self, batches: &[UnacknowledgedBatch], next: Option<BatchId>) {
         self.unloaded = next;
-        batches.iter().for_each(|batch| self.add(batch));
+        for batch in batches {
+            self.add(batch);
+        }
     }
 
-    /// Removes and returns the messages that `news` shows to be acknowledged or lost. The `current` run comes after all
+    /// Removes and returns the messages that `report` shows to be acknowledged or lost. `current_run` comes after all
     /// other runs.
     pub(crate) fn judge(
         &mut self,
-        news: &Acknowledgement,
-        current: Option<Epoch>,
+        report: &Acknowledgement,
+        current_run: Option<Epoch>,
         has_silent_reader: bool,
         now: Instant,
     ) -> Vec<Decision> {
         for lane in Lane::ALL {
-            self.suspect_overtaken(lane, &news.arrived[lane as usize], current, now);
+            self.suspect_overtaken(lane, &report.arrived[lane as usize], current_run, now);
         }
+
         let mut decisions = Vec::new();
         for (&run, messages) in &mut self.runs {
-            let (done, pending) = (news.done.ranges(run), news.pending.ranges(run));
+            let acknowledged_ranges = report.done.ranges(run);
+            let pending_ranges = report.pending.ranges(run);
+
             messages.retain(|&number, message| {
-                message.suspect_for.take_if(|_| contains(pending, number));
-                let outcome = match contains(done, number) {
-                    true => Outcome::Acknowledged,
-                    false if message.is_lost() && has_silent_reader => Outcome::Unreported,
-                    false if message.is_lost() => Outcome::Lost,
-                    false => return true,
+                // A message that a reader reports as pending is not lost.
+                if message.suspect_for.is_some() && contains(pending_ranges, number) {
+                    message.suspect_for = None;
+                }
+
+                let outcome = if contains(acknowledged_ranges, number) {
+                    Outcome::Acknowledged
+                } else if !message.is_lost() {
+                    return true;
+                } else if has_silent_reader {
+                    Outcome::Unreported
+                } else {
+                    Outcome::Lost
                 };
+
                 decisions.push(Decision {
                     send_seq: SendSeq { run, number },
                     rows: message.rows.clone(),
@@ -172,52 +207,86 @@ impl Ledger {
                 false
             });
         }
+
         self.runs.retain(|_, messages| !messages.is_empty());
         decisions
     }
 
-    fn suspect_overtaken(&mut self, lane: Lane, arrived: &NumberSet, current: Option<Epoch>, now: Instant) {
-        let has_current_arrived = current.is_some_and(|run| arrived.highest(run).is_some());
-        let step = self.arrived_at[lane as usize].map_or(Duration::ZERO, |at| HEARTBEAT_EVERY.min(now - at));
+    /// Starts or advances the grace period of the messages in `lane` that the `arrivals` have overtaken.
+    fn suspect_overtaken(
+        &mut self,
+        lane: Lane,
+        arrivals: &NumberSet,
+        current_run: Option<Epoch>,
+        now: Instant,
+    ) {
+        let has_current_run_arrived = current_run.is_some_and(|run| arrivals.highest(run).is_some());
+
+        // A long silence counts as only one heartbeat interval.
+        let elapsed = match self.arrived_at[lane as usize] {
+            Some(last_arrival) => HEARTBEAT_EVERY.min(now - last_arrival),
+            None => Duration::ZERO,
+        };
+
         // Readers repeat their acknowledgements only for the runs that a request names.
         for (&run, messages) in self.runs.iter_mut().take(AckRequest::RUNS_MAX) {
-            let is_superseded = has_current_arrived && Some(run) != current;
-            let Some(latest) = is_superseded.then_some(u64::MAX).or(arrived.highest(run)) else { continue };
+            let is_superseded = has_current_run_arrived && Some(run) != current_run;
+            let overtaken_below = if is_superseded {
+                u64::MAX
+            } else if let Some(latest_arrival) = arrivals.highest(run) {
+                latest_arrival
+            } else {
+                continue;
+            };
             self.arrived_at[lane as usize] = Some(now);
-            for (_, message) in messages.range_mut(..latest).filter(|(_, it)| it.lane == lane) {
-                message.suspect_for = Some(message.suspect_for.map_or(Duration::ZERO, |time| time + step));
+
+            for (_, message) in messages.range_mut(..overtaken_below) {
+                if message.lane != lane {
+                    continue;
+                }
+                match &mut message.suspect_for {
+                    Some(suspect_for) => *suspect_for += elapsed,
+                    None => message.suspect_for = Some(Duration::ZERO),
+                }
             }
         }
     }
 
     /// Removes and returns all loaded messages.
-    pub(crate) fn decide_all(&mut self, outcome: Outcome) -> impl Iterator<Item = Decision> {
-        std::mem::take(&mut self.runs).into_iter().flat_map(move |(run, messages)| {
-            messages.into_iter().map(move |(number, it)| Decision {
-                send_seq: SendSeq { run, number },
-                rows: it.rows,
-                outcome,
-            })
-        })
+    pub(crate) fn decide_all(&mut self, outcome: Outcome) -> Vec<Decision> {
+        let mut decisions = Vec::new();
+        for (run, messages) in std::mem::take(&mut self.runs) {
+            for (number, message) in messages {
+                decisions.push(Decision { send_seq: SendSeq { run, number }, rows: message.rows, outcome });
+            }
+        }
+        decisions
     }
 
     /// The oldest message of each run that fits into a request.
     pub(crate) fn oldest(&self) -> Vec<SendSeq> {
-        let runs = self.runs.iter().take(AckRequest::RUNS_MAX);
-        runs.filter_map(|(&run, messages)| Some(SendSeq { run, number: *messages.keys().next()? })).collect()
+        let mut send_seqs = Vec::new();
+        for (&run, messages) in self.runs.iter().take(AckRequest::RUNS_MAX) {
+            if let Some(&number) = messages.keys().next() {
+                send_seqs.push(SendSeq { run, number });
+            }
+        }
+        send_seqs
     }
 
     /// The lanes that have messages.
     pub(crate) fn lanes(&self) -> Vec<Lane> {
-        Lane::ALL.into_iter().filter(|&lane| self.messages().any(|it| it.lane == lane)).collect()
+        Lane::ALL.into_iter().filter(|&lane| self.messages().any(|message| message.lane == lane)).collect()
     }
 
     pub(crate) fn oldest_confirmation(&self) -> Option<Wall> {
-        self.runs.values().filter_map(|messages| Some(messages.values().next()?.confirmed_at)).min()
+        let oldest_per_run = self.runs.values().filter_map(|messages| messages.values().next());
+        oldest_per_run.map(|message| message.confirmed_at).min()
     }
 }
 
 /// Whether one of the sorted `ranges` contains `number`.
 fn contains(ranges: &[(u64, u64)], number: u64) -> bool {
-    ranges.get(ranges.partition_point(|&(_, last)| last < number)).is_some_and(|&(first, _)| first <= number)
+    let index = ranges.partition_point(|&(_, last)| last < number);
+    ranges.get(index).is_some_and(|&(first, _)| first <= number)
 }

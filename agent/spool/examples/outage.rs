@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::{Clock, LinkObserver, Period};
-use spool::{Commit, LinkIndex, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle, Subscribers};
+use spool::{LinkIndex, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle, Subscribers};
 
 type Outcome = Result<(), Box<dyn Error>>;
 
@@ -19,19 +19,27 @@ async fn main() -> Outcome {
 
 /// Opens the spool, runs `work`, and closes the spool again.
 async fn with_spool(dir: &Path, work: impl AsyncFnOnce(SpoolHandle) -> Outcome) -> Outcome {
-    let spool = Spool::open(SpoolConfig::with_one_link(dir, "us-east", "eu"), Clock::system().now())?;
+    let config = SpoolConfig::with_one_link(dir, "us-east", "eu");
+    let spool = Spool::open(config, Clock::system().now())?;
     let (handle, thread) = SpoolHandle::new(spool, Arc::new(()), Clock::system());
-    let stopped = thread.spawn()?;
+    let thread_result = thread.spawn()?;
+
     // A long-running owner also calls `SpoolHandle::tick` once per second.
     work(handle).await?;
-    Ok(stopped.await??)
+
+    // The thread exits once the last handle is dropped.
+    thread_result.await??;
+    Ok(())
 }
 
 async fn accept(spool: SpoolHandle) -> Outcome {
-    let batch =
-        RawBatch::of_content(b"web.load 0.5 1700000000\n".to_vec(), Period::at(Clock::system().now()));
+    let accepted_at = Period::at(Clock::system().now());
+    let batch = RawBatch::of_content(b"web.load 0.5 1700000000\n".to_vec(), accepted_at);
+    let link_set = 0;
+
     // Once this returns, the metric survives a power failure.
-    Ok(spool.write(batch.seal(0)).await?)
+    spool.write(batch.seal(link_set)).await?;
+    Ok(())
 }
 
 async fn deliver(spool: SpoolHandle) -> Outcome {
@@ -42,8 +50,10 @@ async fn deliver(spool: SpoolHandle) -> Outcome {
         Arc::new(NoMetrics),
         Clock::system(),
     );
+
     let (delivery, batch) = subscribers.lease().await?;
     assert_eq!(batch.lines(), 1);
+
     // Confirm once the next hop has the batch. Dropping the delivery would requeue it.
     delivery.confirm()?;
     assert_eq!(spool.report().await?.waiting_lines(), 0);

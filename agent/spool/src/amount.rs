@@ -5,6 +5,9 @@ use std::fmt;
 use rusqlite::Row;
 use serde::{Deserialize, Serialize};
 
+/// The approximate file space of one batch's rows, excluding its body.
+const ROW_BYTES_PER_BATCH: u64 = 150;
+
 /// A number of batches, with their lines and stored bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -32,26 +35,31 @@ impl Amount {
     /// The sum of both amounts.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
-        self.each(other, |one, other| one + other)
+        self.each(other, |a, b| a + b)
     }
 
     pub(crate) fn minus(self, other: Self) -> Self {
-        self.each(other, |one, other| one - other)
+        self.each(other, |a, b| a - b)
     }
 
     /// Combines each field with the same field of `other`.
-    pub(crate) fn each(self, other: Self, of: impl Fn(i64, i64) -> i64) -> Self {
+    pub(crate) fn each(self, other: Self, combine: impl Fn(i64, i64) -> i64) -> Self {
         Self {
-            batches: of(self.batches, other.batches),
-            lines: of(self.lines, other.lines),
-            bytes: of(self.bytes, other.bytes),
+            batches: combine(self.batches, other.batches),
+            lines: combine(self.lines, other.lines),
+            bytes: combine(self.bytes, other.bytes),
         }
     }
 
     /// Estimates the file space of these batches, including their rows, with an error of up to a third. SQLite counts
     /// pages only for the whole file, so this estimate attributes them to links and delivery states.
     pub fn file_bytes(self) -> u64 {
-        let [batches, bytes] = [self.batches, self.bytes].map(|it| u64::try_from(it).unwrap_or(0));
-        batches.saturating_mul(150).saturating_add(bytes.saturating_mul(13) / 10)
+        let batches = u64::try_from(self.batches).unwrap_or(0);
+        let bytes = u64::try_from(self.bytes).unwrap_or(0);
+
+        let row_bytes = batches.saturating_mul(ROW_BYTES_PER_BATCH);
+        // Allow 30 % of storage overhead for the bodies.
+        let body_bytes = bytes.saturating_mul(13) / 10;
+        row_bytes.saturating_add(body_bytes)
     }
 }

@@ -62,22 +62,30 @@ impl SpoolConfig {
 
     /// The name of the queue that `link` carries.
     pub(super) fn queue_of(&self, link: LinkIndex) -> &str {
-        &self.queues[self.link_sets.get(self.set_of(link)).map_or(0, |set| set.queue)].name
+        let link_set = self.link_sets.get(self.set_of(link));
+        let queue_index = link_set.map_or(0, |set| set.queue);
+        &self.queues[queue_index].name
     }
 
     /// The command that moves the orphaned backlog of `from`. Its target is the placeholder `LINK` unless `queue` has
     /// exactly one link or ring. Also returns the valid values for `LINK`.
     pub(super) fn move_command(&self, from: &str, queue: &str) -> (String, Vec<String>) {
-        let links = LinkIndex::enumerate(&self.links).filter(|(link, _)| self.queue_of(*link) == queue);
-        let of_queue = ShardLink::targets(links.map(|(_, it)| &*it.name));
-        let (to, choices) = match &*of_queue {
-            [only] => (&**only, Vec::new()),
-            [] => ("LINK", ShardLink::targets(self.links.iter().map(|it| &*it.name))),
-            several => ("LINK", several.to_vec()),
+        let queue_links = LinkIndex::enumerate(&self.links)
+            .filter(|(index, _)| self.queue_of(*index) == queue)
+            .map(|(_, link)| link.name.as_str());
+        let queue_targets = ShardLink::targets(queue_links);
+
+        let (target, choices) = match queue_targets.as_slice() {
+            [target] => (target.as_str(), Vec::new()),
+            [] => ("LINK", ShardLink::targets(self.links.iter().map(|link| link.name.as_str()))),
+            targets => ("LINK", targets.to_vec()),
         };
+
         let dir = ShellWord::path(&self.dir);
-        let [from, to] = [from, to].map(ShellWord::of);
-        (format!("packetboat spool move --dir {dir} --from {from} --to {to}"), choices)
+        let from = ShellWord::of(from);
+        let to = ShellWord::of(target);
+        let command = format!("packetboat spool move --dir {dir} --from {from} --to {to}");
+        (command, choices)
     }
 }
 
@@ -111,7 +119,10 @@ pub enum BacklogName<'a> {
 impl<'a> BacklogName<'a> {
     /// Parses a stored name.
     pub fn of(name: &'a str) -> Self {
-        name.strip_prefix("subscribers:").map_or(Self::Link(name), Self::Subscribers)
+        match name.strip_prefix("subscribers:") {
+            Some(queue) => Self::Subscribers(queue),
+            None => Self::Link(name),
+        }
     }
 }
 

@@ -36,15 +36,16 @@ impl Spool {
             Change { selection: Selection::default(), action: ChangeAction::Requeue, is_dry_run: false };
         let mut progress = self.begin_change(requeue)?;
         while self.change_slice(&mut progress, now)? {}
-        let requeued = progress.into_touched()?.iter().map(|link| link.lines).sum();
+        let requeued_lines = progress.into_touched()?.iter().map(|link| link.lines).sum();
 
         format_4::downgrade(&mut self.db).map_err(SpoolError::from)?;
 
+        // Closing the spool checkpoints the write-ahead log, unless another process has the file open.
         let dir = self.config.dir.clone();
         drop(self);
         if stored_version(&dir) != Some(4) {
             return Err(DowngradeError::InUse);
         }
-        Ok(requeued)
+        Ok(requeued_lines)
     }
 }

@@ -170,8 +170,8 @@ impl ToSql for DeliveryState {
 
 impl FromSql for DeliveryState {
     fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
-        let stored = value.as_i64()?;
-        let state = Self::ALL.into_iter().find(|&state| state as i64 == stored);
-        state.ok_or(FromSqlError::OutOfRange(stored))
+        let discriminant = value.as_i64()?;
+        let state = Self::ALL.into_iter().find(|&state| state as i64 == discriminant);
+        state.ok_or(FromSqlError::OutOfRange(discriminant))
     }
 }

@@ -28,7 +28,7 @@ use crate::tables::{
 };
 use crate::{
     DeadLetter, HeldTime, LinkConfig, LinkSet, Loss, NumberAccount, Outage, QueueConfig, Spool, SpoolConfig,
-    SpoolError, SpoolLink, StoredBatch, sqlite,
+    SpoolError, StoredBatch, sqlite,
 };
 
 /// Rows fetched per read.
@@ -76,20 +76,22 @@ struct DeliveryRange {
 impl Spool {
     /// The batches in retry backoff.
     pub fn resting_batches(&self) -> Vec<RestingBatch> {
-        let links = self.config.links.iter().zip(&self.links);
-        let resting = links.flat_map(|(link, SpoolLink { leases, .. })| {
-            leases.resting().into_iter().map(|rows| RestingBatch {
-                link: link.name.clone(),
-                first_row: *rows.start(),
-                last_row: *rows.end(),
-            })
-        });
-        resting.collect()
+        let mut batches = Vec::new();
+        for (config, link) in self.config.links.iter().zip(&self.links) {
+            for rows in link.leases.resting() {
+                batches.push(RestingBatch {
+                    link: config.name.clone(),
+                    first_row: *rows.start(),
+                    last_row: *rows.end(),
+                });
+            }
+        }
+        batches
     }
 
-    /// The latest dead letters, newest first, with at most `bytes_max` bytes of each line.
-    pub fn latest_dead_letters(&self, count: usize, bytes_max: usize) -> Result<Vec<DeadLetter>, SpoolError> {
-        Ok(dead_letters::latest(&self.db, count, bytes_max)?)
+    /// The latest dead letters, newest first, with at most `max_bytes` bytes of each line.
+    pub fn latest_dead_letters(&self, count: usize, max_bytes: usize) -> Result<Vec<DeadLetter>, SpoolError> {
+        Ok(dead_letters::latest(&self.db, count, max_bytes)?)
     }
 }
 
@@ -128,10 +130,11 @@ impl Inspection {
 
     /// Measures the file as the running spool does, for comparison with [`crate::SpoolLimits`].
     pub fn usage(&self) -> Result<Usage, OpenError> {
-        let spent = segments::spent(&self.db).unwrap_or_default().into_iter().map(|(_, bytes)| bytes);
+        let dead_block_bytes =
+            segments::spent(&self.db).unwrap_or_default().into_iter().map(|(_, bytes)| bytes);
         // The records and blocks of an older format cannot be read, so they count as backlog.
-        let records_bytes = SeenBatches::count(&self.db, 0).map_or(0, |seen| seen.file_bytes());
-        usage_of(&self.db, records_bytes, spent).map_err(|cause| self.failed(cause))
+        let records_bytes = SeenBatches::count(&self.db, 0).map_or(0, |records| records.file_bytes());
+        usage_of(&self.db, records_bytes, dead_block_bytes).map_err(|cause| self.failed(cause))
     }
 
     /// When the next hops confirmed the held batches, for each link that holds any.
@@ -178,19 +181,19 @@ impl Inspection {
 
     fn read_config(&self) -> Result<SpoolConfig, rusqlite::Error> {
         let queues = names::queues(&self.db)?;
-        let (mut links, mut link_sets) = (Vec::new(), Vec::new());
+
+        // Each link gets a link set of its own.
+        let mut links = Vec::new();
+        let mut link_sets = Vec::new();
         for StoredLink { name, queue, .. } in links::all(&self.db)? {
-            let queue = queues.iter().position(|known| *known == queue).unwrap_or(0);
-            link_sets.push(LinkSet { queue, links: vec![LinkIndex(links.len())] });
+            let queue_index = queues.iter().position(|queue_name| *queue_name == queue).unwrap_or(0);
+            link_sets.push(LinkSet { queue: queue_index, links: vec![LinkIndex(links.len())] });
             links.push(LinkConfig { name, ..LinkConfig::default() });
         }
+
         let dir = self.path.parent().map(Path::to_owned).unwrap_or_default();
-        // The reserve size depends on the limit, so choose a limit that keeps the reserve at its current size. The
-        // reserve is capped, so the real limit may be higher. The usage gives a second lower bound, because held
-        // batches leave an eighth of the limit free.
-        let reserve = fs::metadata(dir.join(file::RESERVE));
-        let (pages, free) = sqlite::page_counts(&self.db)?;
-        let least_bytes = pages.saturating_sub(free) * crate::sqlite::PAGE_BYTES / 7 * 8;
+        let max_size_bytes = self.estimate_size_limit(&dir)?;
+
         Ok(SpoolConfig {
             dir,
             node: owner::node(&self.db)?,
@@ -199,26 +202,43 @@ impl Inspection {
             link_sets,
             gathered: Vec::new(),
             nodes: None,
-            max_size_bytes: reserve.ok().map(|reserve| least_bytes.max(reserve.len() * 4)),
+            max_size_bytes,
             when_full: WhenFull::Refuse,
             is_from_file: true,
         })
     }
 
-    /// Calls `show` with each dead letter from `since` onward, oldest first.
+    /// Estimates the limit that the agent ran with. `None` if `dir` has no reserve file.
+    fn estimate_size_limit(&self, dir: &Path) -> Result<Option<u64>, rusqlite::Error> {
+        let (total_pages, free_pages) = sqlite::page_counts(&self.db)?;
+        let Ok(reserve) = fs::metadata(dir.join(file::RESERVE)) else { return Ok(None) };
+
+        // The reserve is a quarter of the limit, so this limit keeps the reserve at its current size.
+        let limit_from_reserve = reserve.len() * 4;
+
+        // The reserve is capped, so the real limit may be higher. The usage gives a second lower bound, because held
+        // batches leave an eighth of the limit free.
+        let used_bytes = total_pages.saturating_sub(free_pages) * sqlite::PAGE_BYTES;
+        let limit_from_usage = used_bytes / 7 * 8;
+
+        Ok(Some(limit_from_usage.max(limit_from_reserve)))
+    }
+
+    /// Calls `visit` with each dead letter from `since` onward, oldest first.
     pub fn dead_letters(
         &self,
         since: Wall,
-        mut show: impl FnMut(DeadLetter) -> std::io::Result<()>,
+        mut visit: impl FnMut(DeadLetter) -> std::io::Result<()>,
     ) -> Result<(), OpenError> {
-        let mut after = 0;
+        let mut cursor = 0;
         loop {
-            let slice =
-                dead_letters::find(&self.db, after, since, SLICE).map_err(|cause| self.failed(cause))?;
-            let Some(last) = slice.last() else { return Ok(()) };
-            after = last.id;
-            for letter in slice {
-                show(letter).map_err(OpenError::Output)?;
+            let letters =
+                dead_letters::find(&self.db, cursor, since, SLICE).map_err(|cause| self.failed(cause))?;
+            let Some(last_letter) = letters.last() else { return Ok(()) };
+            cursor = last_letter.id;
+
+            for letter in letters {
+                visit(letter).map_err(OpenError::Output)?;
             }
         }
     }
@@ -226,63 +246,85 @@ impl Inspection {
     /// Recounts all rows against the tallies, checks that the tallies balance, and verifies every batch's checksum.
     /// Returns one message per error.
     pub fn verify(&self) -> Result<Vec<String>, OpenError> {
-        let mut faults = inspection::recount(&self.db).map_err(|cause| self.failed(cause))?;
-        faults.extend(inspection::unbalanced(&self.db).map_err(|cause| self.failed(cause))?);
-        let (mut after, mut bodies) = (BatchId::NONE, BodyReader::default());
-        while let Some(last) = inspection::check_bytes(&self.db, after, SLICE, &mut bodies, &mut faults)
-            .map_err(|cause| self.failed(cause))?
-        {
-            after = last;
-        }
-        Ok(faults)
+        self.find_inconsistencies().map_err(|cause| self.failed(cause))
     }
 
-    /// Calls `show` with every batch that matches `filter`, oldest first.
+    fn find_inconsistencies(&self) -> Result<Vec<String>, rusqlite::Error> {
+        let mut errors = inspection::recount(&self.db)?;
+        errors.extend(inspection::unbalanced(&self.db)?);
+
+        let mut cursor = BatchId::NONE;
+        let mut bodies = BodyReader::default();
+        while let Some(last_id) = inspection::check_bytes(&self.db, cursor, SLICE, &mut bodies, &mut errors)?
+        {
+            cursor = last_id;
+        }
+
+        Ok(errors)
+    }
+
+    /// Calls `visit` with every batch that matches `filter`, oldest first.
     pub fn batches(
         &self,
         filter: &BatchFilter<'_>,
-        mut show: impl FnMut(StoredBatch) -> std::io::Result<()>,
+        mut visit: impl FnMut(StoredBatch) -> std::io::Result<()>,
     ) -> Result<(), OpenError> {
         let ranges = self.ranges(filter).map_err(|cause| self.failed(cause))?;
-        let (mut after, mut bodies) = (BatchId::NONE, BodyReader::default());
+        let mut cursor = BatchId::NONE;
+        let mut bodies = BodyReader::default();
+
         // Read one batch at a time, so that each read is short regardless of batch size.
-        while let Some(id) = self.next_of(&ranges, after).map_err(|cause| self.failed(cause))? {
-            after = id;
-            if let Some(stored_batch) =
-                inspection::stored_batch(&self.db, id, &mut bodies).map_err(|cause| self.failed(cause))?
-            {
-                show(stored_batch).map_err(OpenError::Output)?;
+        while let Some(id) = self.next_of(&ranges, cursor).map_err(|cause| self.failed(cause))? {
+            cursor = id;
+
+            let batch =
+                inspection::stored_batch(&self.db, id, &mut bodies).map_err(|cause| self.failed(cause))?;
+            if let Some(batch) = batch {
+                visit(batch).map_err(OpenError::Output)?;
             }
         }
         Ok(())
     }
 
     fn ranges(&self, filter: &BatchFilter<'_>) -> Result<Vec<DeliveryRange>, rusqlite::Error> {
+        const ALL_ROWS: RangeInclusive<BatchId> = BatchId::NONE..=BatchId::MAX;
+
         let mut ranges = Vec::new();
         for (link, name) in links::names(&self.db)? {
-            if filter.link.is_some_and(|only| only != name) {
+            if filter.link.is_some_and(|wanted_name| wanted_name != name) {
                 continue;
             }
-            let all = |state| DeliveryRange { link, state, rows: BatchId::NONE..=BatchId::MAX };
-            ranges.extend(filter.waiting.then(|| all(Waiting)));
-            ranges.extend(filter.set_aside.then(|| all(Aside)));
-            ranges.extend(filter.unacknowledged.then(|| all(Unacknowledged)));
-            let resting = filter.resting.iter().filter(|resting| resting.link == name);
-            let rows = resting.map(|resting| resting.first_row..=resting.last_row);
-            ranges.extend(rows.map(|rows| DeliveryRange { link, state: Waiting, rows }));
+
+            if filter.waiting {
+                ranges.push(DeliveryRange { link, state: Waiting, rows: ALL_ROWS });
+            }
+            if filter.set_aside {
+                ranges.push(DeliveryRange { link, state: Aside, rows: ALL_ROWS });
+            }
+            if filter.unacknowledged {
+                ranges.push(DeliveryRange { link, state: Unacknowledged, rows: ALL_ROWS });
+            }
+
+            for batch in filter.resting.iter().filter(|batch| batch.link == name) {
+                ranges.push(DeliveryRange { link, state: Waiting, rows: batch.first_row..=batch.last_row });
+            }
         }
         Ok(ranges)
     }
 
-    /// The first batch after `after` that is in one of `ranges`.
-    fn next_of(&self, ranges: &[DeliveryRange], after: BatchId) -> Result<Option<BatchId>, rusqlite::Error> {
-        let mut first = None;
+    /// The first batch after `cursor` that is in one of `ranges`.
+    fn next_of(&self, ranges: &[DeliveryRange], cursor: BatchId) -> Result<Option<BatchId>, rusqlite::Error> {
+        let mut lowest_id = None;
+
         for DeliveryRange { link, state, rows } in ranges {
-            let from = after.next().max(*rows.start());
-            let found = deliveries::first_in(&self.db, *link, *state, &(from..=*rows.end()))?;
-            first = first.into_iter().chain(found).min();
+            let unread_rows = cursor.next().max(*rows.start())..=*rows.end();
+            let Some(id) = deliveries::first_in(&self.db, *link, *state, &unread_rows)? else { continue };
+            if lowest_id.is_none_or(|lowest_id| id < lowest_id) {
+                lowest_id = Some(id);
+            }
         }
-        Ok(first)
+
+        Ok(lowest_id)
     }
 
     fn failed(&self, cause: rusqlite::Error) -> OpenError {

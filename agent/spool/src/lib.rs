@@ -92,16 +92,14 @@ use forwarder::remote_write::Piece;
 use forwarder::source::subscription;
 use forwarder::wire::SendSeq;
 use forwarder::{Epoch, Lane, LogThrottle, Period, Wall};
-use line::Checked;
-use line::{Input, Sender};
+use line::{Checked, Input, Sender};
 use rusqlite::{Connection, TransactionBehavior};
 
 pub use amount::Amount;
 use change::pin::Pin;
 pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, Touched};
 pub use commit_policy::OpenLines;
-pub use config::BacklogName;
-pub use config::{LinkConfig, LinkSet, QueueConfig, SpoolConfig};
+pub use config::{BacklogName, LinkConfig, LinkSet, QueueConfig, SpoolConfig};
 pub use downgrade::DowngradeError;
 pub use file::OpenError;
 use file::SpoolFile;
@@ -160,16 +158,21 @@ pub use tables::seen::Record;
 use tables::seen::SeenBatches;
 use tables::{losses, outages};
 pub use transaction::SpoolTransaction;
-use transaction::{DroppedWhileLeased, InsertOutcome, Postponed};
+use transaction::{DroppedWhileLeased, InsertOutcome, Postponed, Written};
 pub use unsent::{Unsent, Waiting};
 
 /// Approximate bytes written per transaction, excluding batch bodies: four pages in the WAL and the same pages in the
 /// database.
 const TRANSACTION_BYTES: u64 = 2 * 4 * PAGE_BYTES;
+
+/// A second corruption within this time is fatal. A disk that corrupts each new file would otherwise fill up with
+/// corrupt files.
+const MIN_REPLACEMENT_INTERVAL: Duration = Duration::from_secs(60);
+
 /// A batch whose lines are not compressed yet.
 #[derive(Debug, Default)]
 pub struct RawBatch {
-    /// LF-terminated lines, or a piece of a remote write request.
+    /// LF-terminated lines, or a chunk of a remote write request.
     pub raw: Vec<u8>,
     /// Number of lines.
     pub lines: u32,
@@ -333,9 +336,9 @@ pub enum Verdict {
     Retained(SendSeq, Lane),
     /// The next hop rejected the batch. The spool keeps it with this reason.
     SetAside(String),
-    /// The next hop accepted the batch except for the lines in `left`, which the spool keeps with the reason.
+    /// The next hop accepted the batch except for some lines, which the spool keeps with the reason.
     TakenInPart {
-        /// Complete LF-terminated lines, or a piece of a remote write request.
+        /// Complete LF-terminated lines, or a chunk of a remote write request.
         left: Bytes,
         /// Why the next hop rejected them.
         reason: String,
@@ -346,29 +349,34 @@ impl RawBatch {
     /// Attributes `lines` of the batch to `input`. Up to `copies` of them count as copies instead, and are subtracted
     /// from `copies`.
     pub fn count(&mut self, lines: u32, input: Input, copies: &mut u32) {
-        let copied = lines.min(*copies);
-        *copies -= copied;
-        self.copies += copied;
-        self.inputs[input as usize] += lines - copied;
+        let copy_count = lines.min(*copies);
+        *copies -= copy_count;
+        self.copies += copy_count;
+        self.inputs[input as usize] += lines - copy_count;
     }
 
-    /// Creates a batch from a piece of a remote write request. A piece without samples uses its acceptance time as its
+    /// Creates a batch from a chunk of a remote write request. A chunk without samples uses its acceptance time as its
     /// timestamp.
-    pub fn of_piece(piece: Piece, accepted_at: Period) -> Self {
-        let timestamps =
-            piece.timestamps().unwrap_or((accepted_at.first.seconds(), accepted_at.last.seconds()));
-        Self { lines: piece.metrics(), raw: piece.content, accepted_at, timestamps, ..Self::default() }
+    pub fn of_piece(chunk: Piece, accepted_at: Period) -> Self {
+        let accepted_seconds = (accepted_at.first.seconds(), accepted_at.last.seconds());
+        let timestamps = chunk.timestamps().unwrap_or(accepted_seconds);
+
+        Self { lines: chunk.metrics(), raw: chunk.content, accepted_at, timestamps, ..Self::default() }
     }
 
-    /// Creates a batch from stored content: lines, or a piece of a remote write request.
+    /// Creates a batch from stored content: lines, or a chunk of a remote write request.
     pub fn of_content(content: Vec<u8>, accepted_at: Period) -> Self {
-        if let Ok(mut piece) = Piece::read(&content) {
-            piece.content = content;
-            return Self::of_piece(piece, accepted_at);
+        if let Ok(mut chunk) = Piece::read(&content) {
+            chunk.content = content;
+            return Self::of_piece(chunk, accepted_at);
         }
-        let mut checked = Checked::default();
-        line::check_accepted(&content, 0, &mut checked);
-        let (lines, timestamps) = (count_metrics(&content), checked.timestamps.unwrap_or_default());
+
+        // The lines are validated only to find their timestamps.
+        let mut validated_lines = Checked::default();
+        line::check_accepted(&content, 0, &mut validated_lines);
+        let timestamps = validated_lines.timestamps.unwrap_or_default();
+
+        let lines = count_metrics(&content);
         Self { raw: content, lines, accepted_at, timestamps, ..Self::default() }
     }
 }
@@ -383,27 +391,34 @@ impl Spool {
     /// Like [`Self::open`], for simulations that must be reproducible. The `epoch` must never have been used before.
     pub fn open_with_epoch(config: SpoolConfig, now: Wall, epoch: Epoch) -> Result<Self, OpenError> {
         let mut file = SpoolFile::lock(&config.dir)?;
-        let disk_free = disk_free_bytes(&config.dir)
+
+        let free_bytes = disk_free_bytes(&config.dir)
             .map_err(|cause| OpenError::Io { path: config.dir.clone(), cause })?;
         // Space that the spool already uses counts as free. Otherwise every restart would compute a lower limit.
-        let free_to_us = disk_free + file.disk_bytes();
+        let available_bytes = free_bytes + file.disk_bytes();
         let limits =
-            SpoolLimits::new(config.max_size_bytes, config.when_full, free_to_us, file.database_bytes());
+            SpoolLimits::new(config.max_size_bytes, config.when_full, available_bytes, file.database_bytes());
         let mut reserve = Reserve::take(file.reserve(), limits.reserve_bytes);
-        let was_log_damaged = salvage::damaged_log::hides_commits(&file.database());
-        let mut begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now);
-        let is_disk_full = begun.as_ref().is_err_and(OpenError::is_disk_full);
+
+        let was_wal_corrupt = salvage::damaged_log::hides_commits(&file.database());
+        let mut open_result = OpenedSpool::open(&mut file, &config, &limits, epoch, now);
+
+        // On a full disk, try again with the space of the reserve.
+        let is_disk_full = open_result.as_ref().is_err_and(OpenError::is_disk_full);
         if is_disk_full {
             file.free_an_inode();
-            let released = reserve.release();
-            begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now);
-            if begun.is_ok() {
-                log_full_disk(released, &config);
+            let release_result = reserve.release();
+            open_result = OpenedSpool::open(&mut file, &config, &limits, epoch, now);
+            if open_result.is_ok() {
+                log_full_disk(release_result, &config);
             }
         }
-        let mut spool =
-            Self::new(config, Disk::new(file, reserve), SpaceBudget::new(limits, is_disk_full), begun?);
-        if was_log_damaged {
+
+        let disk = Disk::new(file, reserve);
+        let budget = SpaceBudget::new(limits, is_disk_full);
+        let mut spool = Self::new(config, disk, budget, open_result?);
+
+        if was_wal_corrupt {
             spool.note_damaged_log(now);
         }
         spool.measure();
@@ -411,10 +426,11 @@ impl Spool {
         Ok(spool)
     }
 
-    fn new(config: SpoolConfig, disk: Disk, budget: SpaceBudget, opened: OpenedSpool) -> Self {
-        let OpenedSpool { db, links, records } = opened;
+    fn new(config: SpoolConfig, disk: Disk, budget: SpaceBudget, database: OpenedSpool) -> Self {
+        let OpenedSpool { db, links, records } = database;
         let mut in_memory = InMemory { pin: Pin::load(&config.dir), ..InMemory::default() };
         in_memory.retention.reload(&db);
+
         Self { config, db, disk, budget, links, records, in_memory, maintenance: Maintenance::default() }
     }
 
@@ -423,90 +439,123 @@ impl Spool {
         &mut self,
         work: impl FnOnce(&mut SpoolTransaction<'_>) -> Result<T, rusqlite::Error>,
     ) -> Result<T, SpoolError> {
-        let pinned = self.pinned();
+        let pinned_ids = self.pinned();
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let recent = self.in_memory.recent.prepare(&self.links, self.records.next_id).then(Vec::new);
-        let dropped = &self.in_memory.dropped_while_leased;
-        let mut transaction =
-            SpoolTransaction::new(&tx, &self.config, &self.links, &mut self.records, dropped, pinned, recent);
+
+        let is_cache_needed = self.in_memory.recent.prepare(&self.links, self.records.next_id);
+        let batches_to_cache = if is_cache_needed { Some(Vec::new()) } else { None };
+        let mut transaction = SpoolTransaction::new(
+            &tx,
+            &self.config,
+            &self.links,
+            &mut self.records,
+            &self.in_memory.dropped_while_leased,
+            pinned_ids,
+            batches_to_cache,
+        );
         transaction.is_space_low = self.budget.is_low(0);
+
         let log_rollback = |error: &rusqlite::Error| tracing::debug!(%error, "transaction rolled back");
-        let done = work(&mut transaction).inspect_err(log_rollback)?;
-        let mut written = transaction.finish().inspect_err(log_rollback)?;
+        let output = work(&mut transaction).inspect_err(log_rollback)?;
+        let effects = transaction.finish().inspect_err(log_rollback)?;
         tx.commit().inspect_err(log_rollback)?;
+
+        self.apply_commit_effects(effects);
+        Ok(output)
+    }
+
+    /// Updates the in-memory state after a transaction has become durable.
+    fn apply_commit_effects(&mut self, mut effects: Written) {
         self.maintenance.was_used = true;
-        self.records.next_id = written.next_id;
-        self.records.next_seqs.clone_from(&written.next_seqs);
-        self.in_memory.recent.committed(written.recent.take());
-        self.records.dead_letters.committed(written.dead_letters, &self.config.dir);
-        written.remember_dropped(&mut self.in_memory.dropped_while_leased);
-        for (link, row, site) in written.by_site {
-            if self.links[link].leases.came_from(row, &site) {
-                // This row overtakes the backlog, so the cache would still contain it after it has been sent.
+        self.records.next_id = effects.next_id;
+        self.records.next_seqs.clone_from(&effects.next_seqs);
+        self.in_memory.recent.committed(effects.recent.take());
+        self.records.dead_letters.committed(effects.dead_letters, &self.config.dir);
+        effects.remember_dropped(&mut self.in_memory.dropped_while_leased);
+
+        // Offer the new batches to the links.
+        for (link, row, site) in effects.by_site {
+            let overtakes_backlog = self.links[link].leases.came_from(row, &site);
+            if overtakes_backlog {
+                // The cache would still contain this row after it has been sent.
                 self.forget_recent();
             }
         }
-        for (link, last) in self.links.iter().zip(written.last_appended) {
-            let late = written.late.iter().filter(|rows| *rows.start() <= last);
-            late.for_each(|rows| link.leases.came_late(rows));
-            link.leases.committed(last);
+        for (link, last_id) in self.links.iter().zip(effects.last_appended) {
+            for rows in effects.late.iter().filter(|rows| *rows.start() <= last_id) {
+                link.leases.came_late(rows);
+            }
+            link.leases.committed(last_id);
         }
-        self.in_memory.postponed.extend(written.postponed);
-        for (link, rows) in written.settled {
+
+        // Apply the outcomes of the leases.
+        self.in_memory.postponed.extend(effects.postponed);
+        for (link, rows) in effects.settled {
             self.links[link].leases.settled(&rows);
         }
-        self.in_memory.retention.committed(written.retention, &self.links);
-        let any_set_aside = !written.asides.is_empty();
-        self.note_asides(written.asides);
-        self.budget.unmeasured_bytes += TRANSACTION_BYTES + 2 * written.appended_bytes;
-        written.ingested.into_iter().for_each(|(link, bytes)| self.budget.ingested(link, bytes));
-        if any_set_aside || self.budget.needs_measurement() {
+        self.in_memory.retention.committed(effects.retention, &self.links);
+        let has_set_aside_changes = !effects.asides.is_empty();
+        self.note_asides(effects.asides);
+
+        // Account for the space. A batch is written to both the WAL and the database.
+        self.budget.unmeasured_bytes += TRANSACTION_BYTES + 2 * effects.appended_bytes;
+        for (link, bytes) in effects.ingested {
+            self.budget.ingested(link, bytes);
+        }
+        if has_set_aside_changes || self.budget.needs_measurement() {
             self.measure();
         }
-        Ok(done)
     }
 
     /// Switches to a new file. [`Spool::salvage`] then copies the readable batches from the corrupt file. Leases stay
     /// valid.
     fn replace_corrupt(&mut self, now: Wall, cause: rusqlite::Error) -> Result<(), SpoolError> {
-        // A disk that corrupts each new file within a minute would fill up with corrupt files.
-        if self.disk.replaced_at.is_some_and(|last| now < last + Duration::from_secs(60)) {
+        if self.disk.replaced_at.is_some_and(|time| now < time + MIN_REPLACEMENT_INTERVAL) {
             return Err(SpoolError::Fatal(cause));
         }
         self.disk.replaced_at = Some(now);
+
         // SQLite must not have the file open while it is moved.
         self.db = Connection::open_in_memory()?;
-        let last = self.records.next_id.previous();
-        let db = match self.disk.file.replace_corrupt(now, last) {
+
+        let last_id = self.records.next_id.previous();
+        let db = match self.disk.file.replace_corrupt(now, last_id) {
             Err(error) if error.is_disk_full() => {
                 self.give_up_reserve();
-                self.disk.file.replace_corrupt(now, last)?
+                self.disk.file.replace_corrupt(now, last_id)?
             }
-            replaced => replaced?,
+            result => result?,
         };
         self.switch_to(db)
     }
 
     /// Switches to the file that `db` has opened.
     fn switch_to(&mut self, db: Connection) -> Result<(), SpoolError> {
-        let begun = OpenedSpool::enter(db, &self.config, &self.budget.limits, self.records.epoch)?;
+        let database = OpenedSpool::enter(db, &self.config, &self.budget.limits, self.records.epoch)?;
         self.forget_recent();
-        let (next_id, next_seqs) = (self.records.next_id, self.records.next_seqs.clone());
-        (self.db, self.records) = (begun.db, Records { next_id, next_seqs, ..begun.records });
-        for (link, anew) in self.links.iter_mut().zip(begun.links) {
-            (link.id, link.retries) = (anew.id, anew.retries);
+
+        // The epoch stays the same, so ids and sequence numbers continue.
+        let next_id = self.records.next_id;
+        let next_seqs = self.records.next_seqs.clone();
+        self.db = database.db;
+        self.records = Records { next_id, next_seqs, ..database.records };
+
+        for (link, new_link) in self.links.iter_mut().zip(database.links) {
+            link.id = new_link.id;
+            link.retries = new_link.retries;
         }
+
         self.in_memory.retention.reload(&self.db);
         self.measure();
         Ok(())
     }
 
-    /// Calls `show` with the recorded batches from other nodes and their origin, oldest first.
+    /// Calls `visit` with the recorded batches from other nodes and their origin, oldest first.
     pub fn each_recorded_batch(
         &self,
-        show: impl FnMut(&str, &[subscription::BatchId]),
+        visit: impl FnMut(&str, &[subscription::BatchId]),
     ) -> Result<(), SpoolError> {
-        Ok(tables::seen::each_batch(&self.db, show)?)
+        Ok(tables::seen::each_batch(&self.db, visit)?)
     }
 
     /// The directory of the spool.
@@ -524,6 +573,7 @@ impl Spool {
         if !self.may_write(Purpose::Bookkeeping) {
             return Ok(false);
         }
+
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         outages::write(&tx, outages)?;
         tx.commit()?;
@@ -545,17 +595,24 @@ impl Spool {
         let epoch = draw_epoch().map_err(|cause| OpenError::io(&config.dir, cause))?;
         let limits = self.limits_for(&config);
         let (mut links, mut records) = OpenedSpool::record(&mut self.db, &config, &limits, epoch)?;
-        let earlier = self.replace_links(&mut links, &config, running);
+
+        // Postponed outcomes move to their link's new index, or are discarded with the link.
+        let old_ids = self.replace_links(&mut links, &config, running);
         self.in_memory.postponed.retain_mut(|(link, ..)| {
-            SpoolLink::index_of(&links, earlier[*link]).inspect(|index| *link = *index).is_some()
+            let Some(new_index) = SpoolLink::index_of(&links, old_ids[*link]) else { return false };
+            *link = new_index;
+            true
         });
+
         records.dead_letters.trimmed += self.records.dead_letters.trimmed;
         // Never reuse an id: the cursors of the running links are past all earlier rows, including deleted ones.
         self.records = Records { next_id: records.next_id.max(self.records.next_id), ..records };
+
         self.config = config;
         self.links = links;
         self.budget.limits = limits;
         self.disk.reserve.resize(limits.reserve_bytes);
+
         self.maintenance.forget_links();
         self.budget.forget_links();
         self.forget_recent();
@@ -564,11 +621,14 @@ impl Spool {
     }
 
     fn limits_for(&self, config: &SpoolConfig) -> SpoolLimits {
-        // A temporarily full disk must not lower the default limit, or `drop_oldest` would drop metrics to meet it.
-        let default = self.config.max_size_bytes.is_none().then_some(self.budget.limits.max_size_bytes);
-        let max_size_bytes = config.max_size_bytes.or(default);
-        let free_to_us = disk_free_bytes(&config.dir).unwrap_or(0) + self.disk.file.disk_bytes();
-        SpoolLimits::new(max_size_bytes, config.when_full, free_to_us, self.disk.file.database_bytes())
+        let max_size_bytes = match (self.config.max_size_bytes, config.max_size_bytes) {
+            // A temporarily full disk must not lower the default limit, or `drop_oldest` would drop metrics to meet it.
+            (None, None) => Some(self.budget.limits.max_size_bytes),
+            (_, new_limit) => new_limit,
+        };
+
+        let available_bytes = disk_free_bytes(&config.dir).unwrap_or(0) + self.disk.file.disk_bytes();
+        SpoolLimits::new(max_size_bytes, config.when_full, available_bytes, self.disk.file.database_bytes())
     }
 
     /// Moves retries and leases from the current links to the new `links`. Returns the ids of the replaced links.
@@ -578,19 +638,24 @@ impl Spool {
         config: &SpoolConfig,
         running: &[String],
     ) -> Vec<LinkId> {
-        let ids = self.links.iter().map(|link| link.id).collect();
-        let mut earlier: HashMap<LinkId, SpoolLink> =
+        let old_ids = self.links.iter().map(|link| link.id).collect();
+        let mut old_links: HashMap<LinkId, SpoolLink> =
             std::mem::take(&mut self.links).into_iter().map(|link| (link.id, link)).collect();
+
         for (index, link) in LinkIndex::enumerate(links) {
-            let Some(before) = earlier.get_mut(&link.id) else { continue };
-            link.retries.keep_earlier(&before.retries);
+            let Some(old_link) = old_links.get_mut(&link.id) else { continue };
+            link.retries.keep_earlier(&old_link.retries);
+
             if running.contains(&config.links[index].name) {
-                std::mem::swap(&mut link.leases, &mut before.leases);
+                std::mem::swap(&mut link.leases, &mut old_link.leases);
                 link.leases.set_index(index);
             }
         }
-        earlier.values().for_each(|link| link.leases.retire());
-        ids
+
+        for old_link in old_links.values() {
+            old_link.leases.retire();
+        }
+        old_ids
     }
 }
 

@@ -35,7 +35,7 @@ impl Number {
 /// numbers and get its real batches treated as duplicates.
 pub(crate) fn public_name(epoch: Epoch) -> String {
     let digest: [u8; 32] = Sha256::digest(epoch.0).into();
-    let mut short = [0; 16];
-    short.copy_from_slice(&digest[..16]);
-    Epoch(short).to_string()
+    let mut digest_prefix = [0; 16];
+    digest_prefix.copy_from_slice(&digest[..16]);
+    Epoch(digest_prefix).to_string()
 }

@@ -20,24 +20,30 @@ type ByEpoch = BTreeMap<String, Vec<(u64, u64)>>;
 
 /// Converts the send sequence numbers reported by another node, discarding invalid entries.
 impl From<ByEpoch> for NumberSet {
-    fn from(mut told: ByEpoch) -> Self {
-        told.retain(|run, ranges| {
+    fn from(mut runs: ByEpoch) -> Self {
+        runs.retain(|run, _| Epoch::parse(run).is_some());
+        for ranges in runs.values_mut() {
             ranges.retain(|(first, last)| first <= last && *last <= SEND_SEQ_MAX);
-            Epoch::parse(run).is_some()
-        });
-        told.into_iter().collect()
+        }
+
+        runs.into_iter().collect()
     }
 }
 
 /// Merges ranges given in any order.
 impl FromIterator<(String, Vec<(u64, u64)>)> for NumberSet {
     fn from_iter<T: IntoIterator<Item = (String, Vec<(u64, u64)>)>>(epochs: T) -> Self {
-        let mut all = ByEpoch::new();
-        for (epoch, ranges) in epochs.into_iter().filter(|(_, ranges)| !ranges.is_empty()) {
-            all.entry(epoch).or_default().extend(ranges);
+        let mut ranges_by_epoch = ByEpoch::new();
+        for (epoch, ranges) in epochs {
+            if !ranges.is_empty() {
+                ranges_by_epoch.entry(epoch).or_default().extend(ranges);
+            }
         }
-        all.values_mut().for_each(|ranges| *ranges = joined(std::mem::take(ranges)));
-        Self(all)
+
+        for ranges in ranges_by_epoch.values_mut() {
+            *ranges = joined(std::mem::take(ranges));
+        }
+        Self(ranges_by_epoch)
     }
 }
 
@@ -47,6 +53,7 @@ impl FromIterator<SendSeq> for NumberSet {
         for SendSeq { run, number } in send_seqs {
             runs.entry(run).or_default().push((number, number));
         }
+
         runs.into_iter().map(|(run, ranges)| (run.to_string(), ranges)).collect()
     }
 }
@@ -72,7 +79,10 @@ impl NumberSet {
 
     /// The lowest number of each epoch.
     pub fn firsts(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.0.iter().filter_map(|(epoch, ranges)| Some((&**epoch, ranges.first()?.0)))
+        self.0.iter().filter_map(|(epoch, ranges)| {
+            let &(lowest, _) = ranges.first()?;
+            Some((epoch.as_str(), lowest))
+        })
     }
 
     /// The inclusive ranges of `epoch`, in ascending order.
@@ -92,7 +102,11 @@ impl NumberSet {
 
     /// The numbers that also appear in any of `others`. Only the epochs of this set are examined.
     pub fn found_in<'a>(&self, others: impl IntoIterator<Item = &'a Self>) -> Self {
-        others.into_iter().fold(Self::default(), |found, other| found.union(&self.intersection(other)))
+        let mut matches = Self::default();
+        for other in others {
+            matches = matches.union(&self.intersection(other));
+        }
+        matches
     }
 
     /// The numbers of the wanted epochs.
@@ -102,22 +116,27 @@ impl NumberSet {
 
     /// The numbers that are in either set.
     pub fn union(&self, other: &Self) -> Self {
-        let mut all = self.0.clone();
-        for (epoch, ranges) in &other.0 {
-            let known = all.entry(epoch.clone()).or_default();
-            *known = joined([&known[..], ranges].concat());
+        let mut ranges_by_epoch = self.0.clone();
+        for (epoch, other_ranges) in &other.0 {
+            let own_ranges = ranges_by_epoch.entry(epoch.clone()).or_default();
+            *own_ranges = joined([&own_ranges[..], other_ranges].concat());
         }
-        Self(all)
+        Self(ranges_by_epoch)
     }
 
     /// The numbers that are not in `other`.
     pub fn difference(&self, other: &Self) -> Self {
-        let none = Vec::new();
-        let rest = |(epoch, ranges): (&String, &Vec<_>)| {
-            let rest = subtract(ranges, other.0.get(epoch).unwrap_or(&none));
-            (!rest.is_empty()).then(|| (epoch.clone(), rest))
-        };
-        Self(self.0.iter().filter_map(rest).collect())
+        let mut ranges_by_epoch = ByEpoch::new();
+
+        for (epoch, ranges) in &self.0 {
+            let other_ranges = other.0.get(epoch).map(Vec::as_slice).unwrap_or_default();
+            let remainder = subtract(ranges, other_ranges);
+            if !remainder.is_empty() {
+                ranges_by_epoch.insert(epoch.clone(), remainder);
+            }
+        }
+
+        Self(ranges_by_epoch)
     }
 
     /// The numbers that are also in `other`.
@@ -127,17 +146,27 @@ impl NumberSet {
 
     /// The numbers that lie between two numbers of an epoch and are not in the set.
     pub fn gaps(&self) -> Self {
-        let span = |ranges: &Vec<(u64, u64)>| Some((ranges.first()?.0, ranges.last()?.1));
-        let spans = self.0.iter().filter_map(|(epoch, ranges)| Some((epoch.clone(), vec![span(ranges)?])));
-        Self(spans.collect()).difference(self)
+        let mut spans = ByEpoch::new();
+        for (epoch, ranges) in &self.0 {
+            if let Some(&(lowest, _)) = ranges.first()
+                && let Some(&(_, highest)) = ranges.last()
+            {
+                spans.insert(epoch.clone(), vec![(lowest, highest)]);
+            }
+        }
+
+        Self(spans).difference(self)
     }
 
     /// The numbers below the minimum of the same epoch in `other`.
     pub fn before(&self, other: &Self) -> Self {
-        let from_first = |(epoch, ranges): (&String, &Vec<(u64, u64)>)| {
-            Some((epoch.clone(), vec![(ranges.first()?.0, u64::MAX - 1)]))
-        };
-        self.difference(&Self(other.0.iter().filter_map(from_first).collect()))
+        let mut exclusions = ByEpoch::new();
+        for (epoch, lowest) in other.firsts() {
+            // The subtraction adds 1 to the end of a range, which must not overflow.
+            exclusions.insert(epoch.to_owned(), vec![(lowest, u64::MAX - 1)]);
+        }
+
+        self.difference(&Self(exclusions))
     }
 
     /// The number of batches.
@@ -161,14 +190,20 @@ pub struct Ranges<'a>(&'a [(u64, u64)]);
 
 impl fmt::Display for Ranges<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, (first, last)) in self.0.iter().take(RANGES_SHOWN).enumerate() {
-            let comma = if place == 0 { "" } else { ", " };
-            if first == last { write!(f, "{comma}{first}")? } else { write!(f, "{comma}{first}-{last}")? }
+        for (index, (first, last)) in self.0.iter().take(RANGES_SHOWN).enumerate() {
+            let comma = if index == 0 { "" } else { ", " };
+            if first == last {
+                write!(f, "{comma}{first}")?;
+            } else {
+                write!(f, "{comma}{first}-{last}")?;
+            }
         }
-        match self.0.len().saturating_sub(RANGES_SHOWN) {
-            0 => Ok(()),
-            more => write!(f, ", and {} more ranges (--json lists all)", grouped(more as u64)),
+
+        let omitted_count = self.0.len().saturating_sub(RANGES_SHOWN);
+        if omitted_count > 0 {
+            write!(f, ", and {} more ranges (--json lists all)", grouped(omitted_count as u64))?;
         }
+        Ok(())
     }
 }
 
@@ -182,34 +217,51 @@ impl Ranges<'_> {
 /// Sorts ranges and merges adjacent or overlapping ones.
 fn joined(mut ranges: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
     ranges.sort_unstable();
-    ranges.dedup_by(|next, range| {
-        let touches = next.0 <= range.1.saturating_add(1);
-        range.1 = if touches { range.1.max(next.1) } else { range.1 };
-        touches
+
+    ranges.dedup_by(|&mut (first, last), (_, previous_last)| {
+        let can_merge = first <= previous_last.saturating_add(1);
+        if can_merge {
+            *previous_last = last.max(*previous_last);
+        }
+        can_merge
     });
     ranges
 }
 
-/// The parts of `ranges` that no range of `other` covers. Both are sorted.
-fn subtract(ranges: &[(u64, u64)], other: &[(u64, u64)]) -> Vec<(u64, u64)> {
-    let (mut rest, mut other) = (Vec::new(), other.iter().peekable());
+/// The parts of `ranges` that none of the `exclusions` covers. Both are sorted.
+fn subtract(ranges: &[(u64, u64)], exclusions: &[(u64, u64)]) -> Vec<(u64, u64)> {
+    let mut remainder = Vec::new();
+    let mut exclusions = exclusions.iter().copied().peekable();
+
     for &(mut first, last) in ranges {
-        while other.next_if(|taken| taken.1 < first).is_some() {}
-        while let Some(taken) = other.peek().filter(|taken| taken.0 <= last && first <= last) {
-            if first < taken.0 {
-                rest.push((first, taken.0 - 1));
-            }
-            first = taken.1 + 1;
-            if taken.1 > last {
+        // Skip the exclusions that end before this range.
+        while exclusions.peek().is_some_and(|&(_, excluded_last)| excluded_last < first) {
+            exclusions.next();
+        }
+
+        while let Some(&(excluded_first, excluded_last)) = exclusions.peek() {
+            if excluded_first > last || first > last {
                 break;
             }
-            other.next();
+
+            if first < excluded_first {
+                remainder.push((first, excluded_first - 1));
+            }
+            first = excluded_last + 1;
+
+            // This exclusion may also overlap the next range.
+            if excluded_last > last {
+                break;
+            }
+            exclusions.next();
         }
+
         if first <= last {
-            rest.push((first, last));
+            remainder.push((first, last));
         }
     }
-    rest
+
+    remainder
 }
 
 #[cfg(test)]
@@ -228,31 +280,38 @@ mod tests {
     proptest! {
         #[test]
         fn number_sets_agree_with_sets(
-            one in prop::collection::btree_set(1..60_u64, 0..60), other in prop::collection::btree_set(1..60_u64, 0..60),
+            a in prop::collection::btree_set(1..60_u64, 0..60),
+            b in prop::collection::btree_set(1..60_u64, 0..60),
         ) {
-            let (first, second) = (set(&one), set(&other));
-            prop_assert_eq!(first.count(), one.len() as u64);
-            prop_assert_eq!(first.difference(&second), set(&one.difference(&other).copied().collect()));
-            prop_assert_eq!(first.intersection(&second), set(&one.intersection(&other).copied().collect()));
-            let between = one.first().copied().unwrap_or(1)..one.last().copied().unwrap_or(1);
-            prop_assert_eq!(first.gaps(), set(&between.filter(|number| !one.contains(number)).collect()));
+            let ranges_a = set(&a);
+            let ranges_b = set(&b);
+
+            prop_assert_eq!(ranges_a.count(), a.len() as u64);
+            prop_assert_eq!(ranges_a.difference(&ranges_b), set(&a.difference(&b).copied().collect()));
+            prop_assert_eq!(ranges_a.intersection(&ranges_b), set(&a.intersection(&b).copied().collect()));
+
+            let span = a.first().copied().unwrap_or(1)..a.last().copied().unwrap_or(1);
+            prop_assert_eq!(ranges_a.gaps(), set(&span.filter(|number| !a.contains(number)).collect()));
         }
     }
 
     #[test]
     fn send_seqs_of_another_node_are_put_in_order() {
         let run = Epoch([7; 16]);
-        let told =
+        let json =
             format!(r#"{{"{run}": [[5, 9], [1, 6], [20, 3], [30, {}]], "other": [[1, 2]]}}"#, u64::MAX);
-        assert_eq!(serde_json::from_str::<NumberSet>(&told).unwrap(), NumberSet::of_epoch(run, vec![(1, 9)]));
+
+        assert_eq!(serde_json::from_str::<NumberSet>(&json).unwrap(), NumberSet::of_epoch(run, vec![(1, 9)]));
     }
 
     #[test]
     fn ranges_are_short() {
-        let shown =
-            |numbers: &[u64]| Ranges(&joined(numbers.iter().map(|&at| (at, at)).collect())).to_string();
-        assert_eq!(shown(&[9, 3, 7, 8]), "3, 7-9");
-        let many: Vec<u64> = (0..1021).map(|number| 2 * number).collect();
-        assert!(shown(&many).ends_with(", 38, and 1,001 more ranges (--json lists all)"), "{}", shown(&many));
+        let format_numbers =
+            |numbers: &[u64]| Ranges(&joined(numbers.iter().map(|&seq| (seq, seq)).collect())).to_string();
+        assert_eq!(format_numbers(&[9, 3, 7, 8]), "3, 7-9");
+
+        let even_numbers: Vec<u64> = (0..1021).map(|number| 2 * number).collect();
+        let text = format_numbers(&even_numbers);
+        assert!(text.ends_with(", 38, and 1,001 more ranges (--json lists all)"), "{text}");
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::file::reserve::Reserve;
 use crate::file::{SpoolFile, last_id};
-use crate::ids::{BatchId, LinkIndex};
+use crate::ids::{BatchId, LinkId, LinkIndex};
 use crate::leases::LinkLeases;
 use crate::maintenance::aside::AsideRetries;
 use crate::maintenance::compaction::Compactor;
@@ -21,7 +21,7 @@ use crate::tables::link_rows::LinkRows;
 use crate::tables::names::Names;
 use crate::tables::seen::SeenBatches;
 use crate::tables::{batches, deliveries, migration, owner, runs, set_aside, tally};
-use crate::{Disk, OpenError, Records, Spool, SpoolConfig, SpoolError, SpoolLink, sqlite};
+use crate::{Disk, LinkConfig, OpenError, Records, Spool, SpoolConfig, SpoolError, SpoolLink, sqlite};
 
 /// Generates an unguessable epoch from the system's random number generator.
 pub fn draw_epoch() -> Result<Epoch, std::io::Error> {
@@ -46,11 +46,15 @@ impl OpenedSpool {
         epoch: Epoch,
         now: Wall,
     ) -> Result<Self, OpenError> {
-        let mut begun = Self::enter(file.open_database(now)?, config, limits, epoch);
-        if begun.as_ref().is_err_and(sqlite::is_corrupt) {
-            begun = Self::enter(file.replace_corrupt(now, last_id(now))?, config, limits, epoch);
+        let db = file.open_database(now)?;
+        let mut result = Self::enter(db, config, limits, epoch);
+
+        if result.as_ref().is_err_and(sqlite::is_corrupt) {
+            let new_db = file.replace_corrupt(now, last_id(now))?;
+            result = Self::enter(new_db, config, limits, epoch);
         }
-        begun.map_err(|cause| OpenError::sqlite(&file.database(), cause))
+
+        result.map_err(|cause| OpenError::sqlite(&file.database(), cause))
     }
 
     /// Sets up `db` and runs the first transaction.
@@ -73,42 +77,71 @@ impl OpenedSpool {
     ) -> Result<(Vec<SpoolLink>, Records), rusqlite::Error> {
         sqlite::set_up(db, limits.log_bytes())?;
         let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
+
         // Detect corrupt tallies while the file can still be replaced.
         tally::check(&tx)?;
+
         let last_sequence = config.links.iter().map(|link| link.sequence).max().unwrap_or(0);
         let epochs = (0..=last_sequence).map(|sequence| epoch.of_sequence(sequence));
-        let names =
-            Names::start(&tx, config.queues.iter().map(|queue| queue.name.as_str()), &config.node, epochs)?;
-        let rows = LinkRows::declare(&tx, config)?;
-        let salvages = Salvage::unfinished(&tx, &config.dir)?;
+        let queue_names = config.queues.iter().map(|queue| queue.name.as_str());
+        let names = Names::start(&tx, queue_names, &config.node, epochs)?;
+        let link_rows = LinkRows::declare(&tx, config)?;
+
         // Salvaged batches keep their ids, so new ids begin after them.
-        let last_id =
-            salvages.iter().map(Salvage::last).chain([batches::last(&tx)?]).max().unwrap_or(BatchId::NONE);
-        let mut links = Vec::new();
-        for (index, (id, link)) in LinkIndex::enumerate(rows.ids().into_iter().zip(&config.links)) {
-            let last_waiting = deliveries::last_waiting(&tx, id)?;
-            let mut retries = AsideRetries::default();
-            let reasons = set_aside::reasons(&tx, id)?;
-            reasons.iter().for_each(|reason| retries.set_aside(reason, Instant::now()));
-            // Everything that is already queued at startup is backlog.
-            let border = link.fresh_first.then_some(last_id);
-            let leases = Arc::new(LinkLeases::new(&link.name, last_waiting, border));
-            leases.set_index(index);
-            links.push(SpoolLink { id, leases, retries });
+        let salvages = Salvage::unfinished(&tx, &config.dir)?;
+        let mut last_id = batches::last(&tx)?;
+        for salvage in &salvages {
+            last_id = last_id.max(salvage.last());
         }
-        let next_id = last_id.next();
+
+        let mut links = Vec::new();
+        for (index, (id, link_config)) in LinkIndex::enumerate(link_rows.ids().into_iter().zip(&config.links))
+        {
+            let link = load_link(&tx, id, link_config, last_id)?;
+            link.leases.set_index(index);
+            links.push(link);
+        }
+
         owner::bound_clock_jump(&tx, last_id)?;
         runs::trim(&tx)?;
-        let seen = SeenBatches::count(&tx, limits.max_size_bytes)?;
-        let dead_letters = DeadLetters::count(&tx, config, limits.max_size_bytes)?;
-        let (compactor, readers) = (Compactor::new(&tx)?, BodyReaders::default());
+
+        let records = Records {
+            epoch,
+            next_id: last_id.next(),
+            next_seqs: vec![1; names.own.len()],
+            names,
+            seen: SeenBatches::count(&tx, limits.max_size_bytes)?,
+            dead_letters: DeadLetters::count(&tx, config, limits.max_size_bytes)?,
+            salvages,
+            compactor: Compactor::new(&tx)?,
+            readers: BodyReaders::default(),
+        };
+
         tx.commit()?;
-        rows.log(config);
-        let next_seqs = vec![1; names.own.len()];
-        let records =
-            Records { epoch, next_id, next_seqs, names, seen, dead_letters, salvages, compactor, readers };
+        link_rows.log(config);
         Ok((links, records))
     }
+}
+
+/// Creates the leases and the retry schedule of link `id`. `last_batch` is the highest batch id in the spool.
+fn load_link(
+    db: &Connection,
+    id: LinkId,
+    config: &LinkConfig,
+    last_batch: BatchId,
+) -> Result<SpoolLink, rusqlite::Error> {
+    let last_queued = deliveries::last_waiting(db, id)?;
+
+    let mut retries = AsideRetries::default();
+    for reason in &set_aside::reasons(db, id)? {
+        retries.set_aside(reason, Instant::now());
+    }
+
+    // Everything that is already queued at startup is backlog.
+    let lane_border = if config.fresh_first { Some(last_batch) } else { None };
+    let leases = Arc::new(LinkLeases::new(&config.name, last_queued, lane_border));
+
+    Ok(SpoolLink { id, leases, retries })
 }
 
 impl Spool {
@@ -123,7 +156,7 @@ impl Spool {
                 );
                 Self::without_file(config)
             }
-            opened => opened,
+            result => result,
         }
     }
 
@@ -132,12 +165,16 @@ impl Spool {
         let epoch = draw_epoch().map_err(|cause| OpenError::io(&config.dir, cause))?;
         let limits = SpoolLimits::new(config.max_size_bytes, config.when_full, 0, 0);
         let reserve = Reserve::take(file.reserve(), limits.reserve_bytes);
-        let begun = Connection::open_in_memory().and_then(|mut db| {
+
+        let open_in_memory = || {
+            let mut db = Connection::open_in_memory()?;
             migration::migrate(&mut db)?;
             OpenedSpool::enter(db, &config, &limits, epoch)
-        });
-        let begun = begun.map_err(|cause| OpenError::sqlite(&file.database(), cause))?;
-        Ok(Self::new(config, Disk::new(file, reserve), SpaceBudget::new(limits, true), begun))
+        };
+        let database = open_in_memory().map_err(|cause| OpenError::sqlite(&file.database(), cause))?;
+
+        let is_disk_full = true;
+        Ok(Self::new(config, Disk::new(file, reserve), SpaceBudget::new(limits, is_disk_full), database))
     }
 
     /// Whether the file has not been created yet. Anything written in this state is discarded when it is created.
@@ -150,19 +187,21 @@ impl Spool {
         if self.disk_lacks_bytes() != Some(0) {
             return Ok(());
         }
-        match Self::open(self.config.clone(), now) {
-            Ok(mut opened) => {
-                // Keep the current leases, because the sources hold references to them.
-                for (link, present) in opened.links.iter_mut().zip(&self.links) {
-                    present.leases.added(BatchId::FIRST, link.leases.last_committed());
-                    link.leases = Arc::clone(&present.leases);
-                }
-                *self = opened;
-                self.log_room();
-                Ok(())
-            }
-            Err(error) if error.is_disk_full() => Ok(()),
-            Err(error) => Err(error.into()),
+
+        let mut new_spool = match Self::open(self.config.clone(), now) {
+            Ok(spool) => spool,
+            Err(error) if error.is_disk_full() => return Ok(()),
+            Err(error) => return Err(error.into()),
+        };
+
+        // Keep the current leases, because the sources hold references to them.
+        for (new_link, current_link) in new_spool.links.iter_mut().zip(&self.links) {
+            current_link.leases.added(BatchId::FIRST, new_link.leases.last_committed());
+            new_link.leases = Arc::clone(&current_link.leases);
         }
+
+        *self = new_spool;
+        self.log_room();
+        Ok(())
     }
 }

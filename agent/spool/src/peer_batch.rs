@@ -46,8 +46,8 @@ impl PeerBatch {
     /// The batches that the spool appends.
     pub(super) fn sealed(&self) -> &[Sealed] {
         match &self.kept {
-            StoredAs::Whole(sealed) => std::slice::from_ref(sealed),
-            StoredAs::Renumbered(sealed) => sealed,
+            StoredAs::Whole(batch) => std::slice::from_ref(batch),
+            StoredAs::Renumbered(batches) => batches,
         }
     }
 
@@ -60,12 +60,15 @@ impl PeerBatch {
     /// already contains it if the batch arrived earlier under a different topology. A batch that returns to `node` on a
     /// new route is not a duplicate, so it uses separate records.
     pub(super) fn records(&self, node: &str) -> (String, String) {
-        let comes_back = self.hops.split(',').any(|hop| hop == node);
-        let [of_origin, of_bringer] =
-            [Record::Origin(&self.number.origin), Record::Via(&self.sent_by)].map(|record| {
-                let name = record.to_string();
-                if comes_back { Record::Again(&name).to_string() } else { name }
-            });
-        if self.is_expected { (of_origin, of_bringer) } else { (of_bringer, of_origin) }
+        let mut origin_record = Record::Origin(&self.number.origin).to_string();
+        let mut sender_record = Record::Via(&self.sent_by).to_string();
+
+        let has_returned = self.hops.split(',').any(|hop| hop == node);
+        if has_returned {
+            origin_record = Record::Again(&origin_record).to_string();
+            sender_record = Record::Again(&sender_record).to_string();
+        }
+
+        if self.is_expected { (origin_record, sender_record) } else { (sender_record, origin_record) }
     }
 }

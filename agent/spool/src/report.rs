@@ -23,6 +23,8 @@ use crate::{Amount, DropReason, Resends, Spool, SpoolConfig, SpoolError, SpoolLi
 /// A backlog is reported downstream only once it is this old. Newer lines are usually in flight, and a quiet link would
 /// take a minute to correct the value.
 const UNDER_WAY: Duration = Duration::from_secs(1);
+/// The most that a stalled next hop adds to the reported age of the fresh lane.
+const MAX_STALL_AGE: Duration = Duration::from_secs(60);
 
 /// A summary of a spool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,15 +133,16 @@ impl Report {
 
     /// The usage, from fields that every release reports.
     fn usage(&self) -> Usage {
-        let sum = |of: fn(&LinkReport) -> Amount| {
-            self.links.iter().map(|it| of(it).file_bytes()).fold(0, u64::saturating_add)
+        let total_bytes = |amount: fn(&LinkReport) -> Amount| {
+            self.links.iter().map(|link| amount(link).file_bytes()).fold(0, u64::saturating_add)
         };
+
         Usage {
             pages_bytes: self.used_bytes,
-            set_aside_bytes: sum(|link| link.aside),
-            held_bytes: sum(|link| link.held),
-            unacknowledged_bytes: sum(|link| link.unacknowledged),
-            backlog_bytes: sum(|link| link.backlog),
+            set_aside_bytes: total_bytes(|link| link.aside),
+            held_bytes: total_bytes(|link| link.held),
+            unacknowledged_bytes: total_bytes(|link| link.unacknowledged),
+            backlog_bytes: total_bytes(|link| link.backlog),
             ..Usage::default()
         }
     }
@@ -166,23 +169,32 @@ impl Report {
 
     /// Since when the oldest queued or unacknowledged line has been waiting.
     pub fn undelivered_since(&self) -> Option<Wall> {
-        self.links.iter().flat_map(|link| [link.oldest_ms, link.unacknowledged_since_ms]).flatten().min()
+        let queued_times = self.links.iter().filter_map(|link| link.oldest_ms);
+        let unacknowledged_times = self.links.iter().filter_map(|link| link.unacknowledged_since_ms);
+        queued_times.chain(unacknowledged_times).min()
     }
 
     /// Splits the configured links into those whose backlogs are using the space and those with almost nothing to send.
     pub fn behind_and_idle(&self) -> (Vec<&LinkReport>, Vec<&LinkReport>) {
-        let links = self.links.iter().filter(|link| link.is_configured);
         let undelivered_bytes = |link: &LinkReport| link.backlog.bytes + link.unacknowledged.bytes;
-        let most = self.links.iter().map(undelivered_bytes).max().unwrap_or(0);
-        links.partition(|link| undelivered_bytes(link) > most / 10)
+        let largest_bytes = self.links.iter().map(undelivered_bytes).max().unwrap_or(0);
+        let max_idle_bytes = largest_bytes / 10;
+
+        self.links
+            .iter()
+            .filter(|link| link.is_configured)
+            .partition(|link| undelivered_bytes(link) > max_idle_bytes)
     }
 
     /// The number and age of the queued lines, as reported downstream at `now`.
     pub fn waiting(&self, now: Wall) -> Waiting {
-        match self.oldest().unwrap_or_default() {
-            oldest if (now - UNDER_WAY..=now).contains(&oldest) => Waiting::default(),
-            oldest => Waiting { lines: self.waiting_lines(), oldest },
+        let oldest = self.oldest().unwrap_or_default();
+        let is_in_flight = (now - UNDER_WAY..=now).contains(&oldest);
+        if is_in_flight {
+            return Waiting::default();
         }
+
+        Waiting { lines: self.waiting_lines(), oldest }
     }
 }
 
@@ -219,54 +231,82 @@ impl Spool {
     /// A summary of the spool's contents.
     pub fn report(&self) -> Result<Report, SpoolError> {
         let Self { db, config, disk, records, .. } = self;
+
         // Otherwise each query locks and unlocks the file.
-        let _read = db.unchecked_transaction()?;
+        let _read_transaction = db.unchecked_transaction()?;
         let usage = self.usage()?;
-        let own = Accounts::read(db, LinkId::NODE)?;
+        let node_accounts = Accounts::read(db, LinkId::NODE)?;
         let file_bytes = disk.file.database_bytes();
+
         let mut links = links(db, Some(config))?;
-        for (link, open) in config.links.iter().zip(&self.links) {
-            for report in links.iter_mut().filter(|report| report.name == link.name) {
-                report.keeps_order = !link.fresh_first;
-                self.add_running(report, open)?;
+        for (link_config, link) in config.links.iter().zip(&self.links) {
+            for report in links.iter_mut().filter(|report| report.name == link_config.name) {
+                report.keeps_order = !link_config.fresh_first;
+                self.add_running(report, link)?;
             }
         }
-        let missing = |origin: &String| Ok((origin.clone(), records.seen.missing(db, origin)?));
-        let full = self.full_queues();
-        let full = config.queues.iter().zip(&*full).filter(|(_, is_full)| **is_full);
-        let free_bytes = disk_free_bytes(&config.dir).ok();
+
+        let mut full_queues = Vec::new();
+        for (queue, &is_full) in config.queues.iter().zip(self.full_queues().iter()) {
+            if is_full {
+                full_queues.push(queue.name.clone());
+            }
+        }
+
+        // The spool can also grow into the free pages of its file.
+        let free_page_bytes = file_bytes.saturating_sub(usage.pages_bytes);
+        let available_bytes =
+            disk_free_bytes(&config.dir).ok().map(|free_bytes| free_bytes + free_page_bytes);
+
         Ok(Report {
-            accepted: own.get(Account::Accepted),
-            dropped: dropped(&own, &DropReason::OF_NODE),
+            accepted: node_accounts.get(Account::Accepted),
+            dropped: dropped(&node_accounts, &DropReason::OF_NODE),
             rejects: dead_letters::stored(db)?,
             rejects_trimmed: records.dead_letters.trimmed,
-            missing: config.gathered.iter().map(missing).collect::<Result<_, rusqlite::Error>>()?,
+            missing: self.count_missing_batches()?,
             file_bytes,
             used_bytes: used_bytes(usage, &links),
             wal_bytes: usage.wal_bytes,
             limit_bytes: self.budget.limits.max_size_bytes,
-            disk_room_bytes: free_bytes.map(|free| free + file_bytes.saturating_sub(usage.pages_bytes)),
+            disk_room_bytes: available_bytes,
             disk_lacks_bytes: self.disk_lacks_bytes(),
             is_full: self.is_full(),
-            full_queues: full.map(|(queue, _)| queue.name.clone()).collect(),
+            full_queues,
             links,
         })
+    }
+
+    fn count_missing_batches(&self) -> Result<BTreeMap<String, i64>, rusqlite::Error> {
+        let mut counts = BTreeMap::new();
+        for origin in &self.config.gathered {
+            counts.insert(origin.clone(), self.records.seen.missing(&self.db, origin)?);
+        }
+        Ok(counts)
     }
 
     /// Adds the link state that exists only in the running agent.
     fn add_running(&self, report: &mut LinkReport, link: &SpoolLink) -> Result<(), rusqlite::Error> {
         report.resting_batches = link.leases.resting().len();
+
         let retention = &self.in_memory.retention;
-        report.unacknowledged_since_ms =
-            retention.oldest_confirmation(link.id).filter(|_| report.unacknowledged_lines() > 0);
+        if report.unacknowledged_lines() > 0 {
+            report.unacknowledged_since_ms = retention.oldest_confirmation(link.id);
+        }
         report.resent = retention.resends.get(&link.id).copied().unwrap_or_default();
+
         if report.aside.batches > 0 {
             report.refused = self.maintenance.refusals.borrow_mut().read(&self.db, link.id, report.aside)?;
         }
+
         // Fresh batches soon become backlog, but still count as delayed while the next hop confirms nothing.
-        let stuck = report.oldest_ms.max(report.confirmed_ms).unwrap_or(Wall::MAX);
-        let fresh = fresh_oldest(&self.db, link.id, &link.leases)?;
-        report.fresh_oldest_ms = fresh.map(|fresh| stuck.clamp(fresh - Duration::from_secs(60), fresh));
+        if let Some(oldest_fresh) = fresh_oldest(&self.db, link.id, &link.leases)? {
+            let stalled_since = match (report.oldest_ms, report.confirmed_ms) {
+                (Some(accepted_at), Some(confirmed_at)) => accepted_at.max(confirmed_at),
+                (Some(time), None) | (None, Some(time)) => time,
+                (None, None) => oldest_fresh,
+            };
+            report.fresh_oldest_ms = Some(stalled_since.clamp(oldest_fresh - MAX_STALL_AGE, oldest_fresh));
+        }
         Ok(())
     }
 }
@@ -275,12 +315,16 @@ impl Spool {
 /// batches.
 fn used_bytes(usage: Usage, links: &[LinkReport]) -> u64 {
     const EMPTY_TABLES_BYTES: u64 = 80 * 1024;
-    let kept = links
+
+    let largest_link_bytes = links
         .iter()
         .map(|link| link.backlog.plus(link.aside).plus(link.held).plus(link.unacknowledged).bytes)
-        .max();
-    let least = EMPTY_TABLES_BYTES + kept.unwrap_or(0).unsigned_abs();
-    usage.pages_bytes.saturating_sub(usage.records_bytes).max(least).min(usage.pages_bytes)
+        .max()
+        .unwrap_or(0);
+    let lower_bound = EMPTY_TABLES_BYTES + largest_link_bytes.unsigned_abs();
+
+    let estimate = usage.pages_bytes.saturating_sub(usage.records_bytes);
+    estimate.max(lower_bound).min(usage.pages_bytes)
 }
 
 /// The tallies of every link in the file. Without a `config`, no link counts as configured.
@@ -291,10 +335,11 @@ pub(super) fn links(
     let mut links = Vec::new();
     for StoredLink { id: link, name, queue, confirmed_at, .. } in links::all(db)? {
         let accounts = Accounts::read(db, link)?;
+        let oldest_batch = deliveries::next_waiting(db, link, BatchId::NONE)?;
         let mut report = LinkReport {
             name,
             backlog: backlog(&accounts),
-            oldest_ms: batches::accepted_at(db, deliveries::next_waiting(db, link, BatchId::NONE)?)?,
+            oldest_ms: batches::accepted_at(db, oldest_batch)?,
             delivered: accounts.get(Account::Delivered),
             confirmed_ms: confirmed_at,
             aside: accounts.get(Account::Aside),
@@ -304,15 +349,18 @@ pub(super) fn links(
             dropped: dropped(&accounts, &DropReason::OF_LINKS),
             ..LinkReport::default()
         };
+
         if let Some(config) = config {
             report.is_configured = config.links.iter().any(|link| link.name == report.name);
             if report.orphaned_lines() > 0 {
                 let (command, targets) = config.move_command(&report.name, &queue);
-                (report.remedy, report.move_targets) = (Some(command), targets);
+                report.remedy = Some(command);
+                report.move_targets = targets;
             }
         } else {
             report.refused = refusals::read(db, link)?;
         }
+
         links.push(report);
     }
     Ok(links)
@@ -320,14 +368,17 @@ pub(super) fn links(
 
 /// The acceptance time of the oldest line in the fresh lane of `link`.
 fn fresh_oldest(db: &Connection, link: LinkId, leases: &LinkLeases) -> Result<Option<Wall>, rusqlite::Error> {
-    let (border, late) = leases.border();
-    let mut oldest = deliveries::next_waiting(db, link, border)?;
-    for (first, last) in late {
-        if oldest.is_some_and(|id| (first..=last).contains(&id)) {
-            oldest = deliveries::next_waiting(db, link, last)?;
+    let (border, backlog_ranges) = leases.border();
+    let mut oldest_batch = deliveries::next_waiting(db, link, border)?;
+
+    // Skip the batches after the border that belong to the backlog lane.
+    for (first, last) in backlog_ranges {
+        if oldest_batch.is_some_and(|id| (first..=last).contains(&id)) {
+            oldest_batch = deliveries::next_waiting(db, link, last)?;
         }
     }
-    batches::accepted_at(db, oldest)
+
+    batches::accepted_at(db, oldest_batch)
 }
 
 fn dropped(accounts: &Accounts, reasons: &[DropReason]) -> BTreeMap<DropReason, Amount> {
@@ -336,15 +387,17 @@ fn dropped(accounts: &Accounts, reasons: &[DropReason]) -> BTreeMap<DropReason, 
 
 /// The backlog of a link. It includes batches that are still in a corrupt file.
 fn backlog(accounts: &Accounts) -> Amount {
-    let copied = accounts.get(Account::Backlog);
-    let left = accounts.get(Account::Salvage);
+    let in_current_file = accounts.get(Account::Backlog);
+    let in_corrupt_files = accounts.get(Account::Salvage);
+
     // If a batch had a corrupt line count, the tallies still show lines after it is deleted.
-    let copied_lines = if copied.batches == 0 { 0 } else { copied.lines };
+    let current_lines = if in_current_file.batches == 0 { 0 } else { in_current_file.lines };
+
     // Corrupt tallies may undercount, which makes the `salvage` account negative.
     Amount {
-        batches: copied.batches + left.batches.max(0),
-        lines: copied_lines + left.lines.max(0),
-        bytes: copied.bytes + left.bytes.max(0),
+        batches: in_current_file.batches + in_corrupt_files.batches.max(0),
+        lines: current_lines + in_corrupt_files.lines.max(0),
+        bytes: in_current_file.bytes + in_corrupt_files.bytes.max(0),
     }
 }
 
@@ -357,6 +410,7 @@ mod tests {
         let backlog = Amount { lines: 30, ..Amount::default() };
         let link = LinkReport { backlog, oldest_ms: Some(Wall(5000)), ..LinkReport::default() };
         let report = Report { links: vec![link], ..Report::default() };
+
         // In the first case, the lines came from a node whose clock is ahead.
         assert_eq!([0, 5000, 5300, 6001].map(|now| report.waiting(Wall(now)).lines), [30, 0, 0, 30]);
     }

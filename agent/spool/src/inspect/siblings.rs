@@ -22,6 +22,7 @@ pub fn warn_of_siblings(dir: &Path, node: &str) {
     if file::database(dir).exists() {
         return;
     }
+
     for sibling in siblings(dir, node) {
         tracing::warn!(
             dir = %dir.display(), other = %sibling.dir.display(), backlog = sibling.backlog,
@@ -34,9 +35,16 @@ pub fn warn_of_siblings(dir: &Path, node: &str) {
 fn siblings(dir: &Path, node: &str) -> Vec<Sibling> {
     // Directories that cannot be read are skipped, because this is only a warning.
     let Ok(dir) = dir.canonicalize().or_else(|_| std::path::absolute(dir)) else { return Vec::new() };
-    let beside = dir.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten();
-    let beside = beside.take(LOOKED_AT_MAX).filter_map(|entry| Some(entry.ok()?.path()));
-    beside.filter(|path| *path != dir).filter_map(|path| sibling(path, node)).collect()
+    let Some(parent) = dir.parent() else { return Vec::new() };
+    let Ok(entries) = fs::read_dir(parent) else { return Vec::new() };
+
+    entries
+        .take(LOOKED_AT_MAX)
+        .filter_map(Result::ok)
+        .map(|entry| entry.path())
+        .filter(|path| *path != dir)
+        .filter_map(|path| sibling(path, node))
+        .collect()
 }
 
 fn sibling(dir: PathBuf, node: &str) -> Option<Sibling> {
@@ -44,6 +52,7 @@ fn sibling(dir: PathBuf, node: &str) -> Option<Sibling> {
     if spool.owner().ok()? != node {
         return None;
     }
+
     let backlog = spool.links().ok()?.iter().map(|link| link.backlog.lines).sum();
     Some(Sibling { dir, backlog })
 }

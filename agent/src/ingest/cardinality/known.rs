@@ -225,6 +225,35 @@ mod tests {
         assert_eq!(found, [0x4dc9_8cb4_89fd_5f3b, 0x1144_5417_0af4_9898]);
     }
 
+    /// Released agents read and write this layout.
+    #[test]
+    fn the_layout_of_a_file_stays_the_same() {
+        let header: &[&[u8]] = &[
+            &[0x20, 0x00, 0x00, 0x00, 0xac, 0x67, 0x38, 0x2a], // length, CRC32C
+            b"PKTBSER1",                                       // magic
+            &[0x08, 0x07, 0x06, 0x05, 0x04, 0x03, 0x02, 0x01], // key, first half
+            &[0x18, 0x17, 0x16, 0x15, 0x14, 0x13, 0x12, 0x11], // key, second half
+            &[0x20, 0x4e, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00], // day
+        ];
+        let records: &[&[u8]] = &[
+            &[0x12, 0x00, 0x00, 0x00, 0xce, 0x90, 0x26, 0x3c], // length, CRC32C
+            &[0x28, 0x27, 0x26, 0x25, 0x24, 0x23, 0x22, 0x21, 0x01], // fingerprint, age
+            &[0x38, 0x37, 0x36, 0x35, 0x34, 0x33, 0x32, 0x31, 0x23], // fingerprint, age
+        ];
+        let file = [header.concat(), records.concat()].concat();
+
+        let mut known = KnownSeries::read(&file[..]).unwrap();
+        assert_eq!(known.key, [0x0102_0304_0506_0708, 0x1112_1314_1516_1718]);
+        assert_eq!(known.day, 20_000);
+        assert_eq!(known.names.names(), [0x2122_2324_2526_2728, 0x3132_3334_3536_3738].map(Fingerprint));
+        assert_eq!(known.ages, [1, 35]);
+
+        // Force a rewrite, which must produce the same bytes.
+        known.lose_file();
+        assert_eq!(known.begin_file(), Some(header.concat()));
+        assert_eq!(known.take_unsaved(), Some(records.concat()));
+    }
+
     #[test]
     fn similar_names_are_different_series() {
         let mut known = KnownSeries::default();

@@ -4,8 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use line::Checked;
-use line::{Input, Sender};
+use line::{Checked, Input, Sender};
 
 /// The maximum number of dead letters per sender per second.
 pub(super) const SENDER_LINES_MAX: usize = 100;
@@ -25,30 +24,34 @@ pub(super) struct DeadLetterLimit {
 }
 
 impl DeadLetterLimit {
-    /// Trims the rejected lines in `checked` to the rate limit, and only counts the excess. `from` sent the lines, and
-    /// they were rejected at `now_seconds`.
-    pub(super) fn limit(&mut self, from: &Sender, now_seconds: i64, checked: &mut Checked) {
-        if checked.refused.is_empty() {
+    /// Trims the rejected `lines` to the rate limit, and only counts the excess. `from` sent the lines, and they were
+    /// rejected at `now_seconds`.
+    pub(super) fn limit(&mut self, from: &Sender, now_seconds: i64, lines: &mut Checked) {
+        if lines.refused.is_empty() {
             return;
         }
+
         if now_seconds != self.second {
             *self = Self { second: now_seconds, ..Self::default() };
         }
+
         let sender = (from.input, Arc::clone(&from.peer));
-        let of_sender = self.by_sender.get(&sender).copied().unwrap_or_default();
-        let room = (SENDER_LINES_MAX - of_sender).min(LINES_MAX - self.lines);
-        let mut kept = 0;
-        for refused in checked.refused.iter().take(room) {
-            if self.bytes + refused.line.len() > BYTES_MAX {
+        let sender_count = self.by_sender.get(&sender).copied().unwrap_or_default();
+        let allowance = (SENDER_LINES_MAX - sender_count).min(LINES_MAX - self.lines);
+
+        let mut kept_count = 0;
+        for rejection in lines.refused.iter().take(allowance) {
+            if self.bytes + rejection.line.len() > BYTES_MAX {
                 break;
             }
-            self.bytes += refused.line.len();
-            kept += 1;
+            self.bytes += rejection.line.len();
+            kept_count += 1;
         }
-        checked.keep_refused(kept);
-        if kept > 0 {
-            self.lines += kept;
-            self.by_sender.insert(sender, of_sender + kept);
+        lines.keep_refused(kept_count);
+
+        if kept_count > 0 {
+            self.lines += kept_count;
+            self.by_sender.insert(sender, sender_count + kept_count);
         }
     }
 }
@@ -67,6 +70,7 @@ mod tests {
     fn kept(limiter: &mut DeadLetterLimit, peer: &str, second: i64, lines: usize, bytes: usize) -> usize {
         let mut checked = Checked::default();
         check(format!("{}\n", "x".repeat(bytes)).repeat(lines).as_bytes(), 0, &mut checked);
+
         limiter.limit(&sender(peer), second, &mut checked);
         assert_eq!(checked.refused_count(), lines as u64, "every line is kept or counted");
         checked.refused.len()
@@ -87,6 +91,7 @@ mod tests {
     fn each_input_of_a_sender_has_its_own_limit() {
         let mut limiter = DeadLetterLimit::default();
         assert_eq!(kept(&mut limiter, "a", 1, 100, 10), 100);
+
         let mut checked = Checked::default();
         check(b"x\n", 0, &mut checked);
         limiter.limit(&Sender { input: Input::Stomp, peer: "a".into() }, 1, &mut checked);
@@ -96,15 +101,15 @@ mod tests {
     #[test]
     fn all_senders_share_a_limit_that_also_bounds_the_list_of_senders() {
         let mut limiter = DeadLetterLimit::default();
-        let all: usize = (0..5000).map(|peer| kept(&mut limiter, &peer.to_string(), 1, 1, 10)).sum();
-        assert_eq!(all, LINES_MAX);
+        let total: usize = (0..5000).map(|peer| kept(&mut limiter, &peer.to_string(), 1, 1, 10)).sum();
+        assert_eq!(total, LINES_MAX);
         assert_eq!(limiter.by_sender.len(), LINES_MAX);
     }
 
     #[test]
     fn bytes_are_limited() {
         let mut limiter = DeadLetterLimit::default();
-        let all: usize = (0..10).map(|peer| kept(&mut limiter, &peer.to_string(), 1, 100, 4096)).sum();
-        assert_eq!(all, BYTES_MAX / 4096);
+        let total: usize = (0..10).map(|peer| kept(&mut limiter, &peer.to_string(), 1, 100, 4096)).sum();
+        assert_eq!(total, BYTES_MAX / 4096);
     }
 }

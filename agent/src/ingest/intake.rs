@@ -1,8 +1,17 @@
 //! Accepts validated lines from all listeners, batches them, and passes the sealed batches to the spool. Each caller
 //! gets a [`PendingCommit`] that completes when its lines are on disk. The intake is protocol-independent.
 //!
-//! Backpressure: [`Intake::accept`] waits while the spool is at its limit or its commit queue is full. The listener
-//! stops reading meanwhile, so TCP flow control slows the producer down.
+//! | method | what it accepts | how it is committed |
+//! |---|---|---|
+//! | [`Intake::accept`] | a producer's lines, once the queue has free space | in batches that all connections share |
+//! | [`Intake::take`] | a producer's lines, even if the queue is full | in shared batches |
+//! | [`Intake::take_in`] | lines that must stay in order | in shared batches, unless an earlier commit has failed |
+//! | [`Intake::accept_whole`] | a STOMP transaction | atomically |
+//! | [`Intake::accept_request`] | a remote write request | atomically |
+//! | [`Intake::accept_peer_batch`] | another node's batch | atomically, with deduplication |
+//!
+//! Backpressure: all of these methods may wait for the commit queue, but only [`Intake::accept`] also waits while
+//! the spool is at its limit. The listener stops reading meanwhile, so TCP flow control slows the producer down.
 //!
 //! A batch refers to its links by index, and a reload changes the indexes. Callers therefore hold the routing lock from
 //! routing a line until the line is in a batch, and a reload takes the lock exclusively. The lock is never held while
@@ -46,10 +55,11 @@ use crate::users::{Permissions, TrustedPeer};
 pub use self::pending_commit::PendingCommit;
 pub use spool::DEFAULT_QUEUE;
 
-/// Passes checked lines on to the spool. Cheap to clone. Each node has one.
+/// Passes validated lines on to the spool. Cheap to clone. Each node has one.
 #[derive(Clone)]
 pub struct Intake(Arc<Shared>);
 
+/// The state that all clones of an [`Intake`] share.
 struct Shared {
     routes: watch::Sender<Arc<Routes>>,
     /// The routing lock: shared while routing lines, exclusive during a reload.
@@ -111,8 +121,11 @@ impl Intake {
     ) -> Self {
         // Initialize every counter to 0. Otherwise an alert on its increase would miss the first rejection.
         for input in Input::ALL {
-            input.reasons().for_each(|reason| metrics.rejected(input, reason, 0));
+            for reason in input.reasons() {
+                metrics.rejected(input, reason, 0);
+            }
         }
+
         Self(Arc::new(Shared {
             routes: watch::Sender::new(Routes::new(router, spool.clone(), commit_interval)),
             routing: RwLock::default(),
@@ -135,21 +148,23 @@ impl Intake {
 
     /// Blocks new callers, and flushes all accepted lines to the spool.
     pub(crate) async fn pause(&self) -> Paused<'_> {
-        let alone = self.0.routing.write().await;
+        let guard = self.0.routing.write().await;
+
         let routes = self.routes();
         for shared_batch in &routes.shared_batches {
             self.seal_waiting(shared_batch).await;
             // Another task may have removed the batch and still be compressing it.
             drop(shared_batch.turn.acquire().await);
         }
-        Paused { intake: self, _alone: alone }
+
+        Paused { intake: self, _alone: guard }
     }
 
     /// Acquires the routing lock for `queue`. The lock is not reentrant.
     pub(crate) async fn routing(&self, queue: &str) -> Result<Routing<'_>, CommitError> {
-        let shared = self.0.routing.read().await;
-        let queue = self.number(queue)?;
-        Ok(Routing { routes: self.routes(), queue, _shared: shared })
+        let guard = self.0.routing.read().await;
+        let queue_index = self.number(queue)?;
+        Ok(Routing { routes: self.routes(), queue: queue_index, _shared: guard })
     }
 
     fn number(&self, queue: &str) -> Result<usize, CommitError> {
@@ -181,17 +196,17 @@ impl Intake {
         self.0.spool.lose(reason, lines, self.0.clock.now());
     }
 
-    /// Ingests all lines in `checked`, both valid and rejected, into a queue, and clears `checked`. Waits while the
+    /// Ingests all `lines`, both valid and rejected, into a queue, and clears them. Waits while the
     /// queue is full. Not cancel-safe: a cancelled call may have ingested some of the lines.
-    pub async fn accept(&self, from: &Sender, queue: &str, checked: &mut Checked) -> PendingCommit {
+    pub async fn accept(&self, from: &Sender, queue: &str, lines: &mut Checked) -> PendingCommit {
         self.room(queue).await;
-        self.take(from, queue, checked).await
+        self.take(from, queue, lines).await
     }
 
     /// Like [`Intake::accept`], but does not wait for free space. For callers that must not block and have just checked
-    /// [`Intake::full`]: the spool may fill up right after that check, and `accept` would then block.
-    pub async fn take(&self, from: &Sender, queue: &str, checked: &mut Checked) -> PendingCommit {
-        self.take_in(None, from, queue, checked).await
+    /// [`Intake::full`]: the spool may fill up right after that check, and waiting would then block them.
+    pub async fn take(&self, from: &Sender, queue: &str, lines: &mut Checked) -> PendingCommit {
+        self.take_in(None, from, queue, lines).await
     }
 
     /// Like [`Intake::take`]. With a `chain`, the lines are committed only if the chain's earlier commits succeeded.
@@ -200,28 +215,33 @@ impl Intake {
         chain: Option<&CommitChain>,
         from: &Sender,
         queue: &str,
-        checked: &mut Checked,
+        lines: &mut Checked,
     ) -> PendingCommit {
         let routing = match self.routing(queue).await {
             Ok(routing) => routing,
             Err(error) => {
-                checked.clear();
+                lines.clear();
                 return PendingCommit::failed(error);
             }
         };
+
         let Routes { router, shared_batches, .. } = &*routing.routes;
-        let Admitted { pieces, broken, over_limit } = self.admit(from, router, routing.queue, checked);
-        let mut commits = Vec::with_capacity(pieces.len());
-        for piece in pieces {
-            let incoming = Incoming::new(&piece, from.input);
-            self.fill(&shared_batches[piece.link_set], incoming, chain, &mut commits).await;
+        let Admitted { pieces: groups, broken, over_limit } = self.admit(from, router, routing.queue, lines);
+
+        let mut commits = Vec::with_capacity(groups.len());
+        for group in groups {
+            let incoming = Incoming::new(&group, from.input);
+            self.fill(&shared_batches[group.link_set], incoming, chain, &mut commits).await;
         }
-        let dead_letters = self.dead_letters(from, checked);
-        self.lose_broken(broken, checked);
+
+        let dead_letters = self.dead_letters(from, lines);
+        self.lose_broken(broken, lines);
         if !dead_letters.is_empty() {
+            // Dead letters belong to no link, so any batch can carry them.
             commits.push(shared_batches[0].refuse(dead_letters, Instant::now()));
         }
-        checked.clear();
+
+        lines.clear();
         PendingCommit { commits, over_limit }
     }
 
@@ -231,58 +251,81 @@ impl Intake {
         from: &Sender,
         router: &Router,
         queue: usize,
-        checked: &'a mut Checked,
+        lines: &'a mut Checked,
     ) -> Admitted<'a> {
-        let (mut broken, mut over_limit) = (0, 0);
         // Other inputs have users, and the rejected names were never checked against the user's `prefixes`.
-        if matches!(from.input, Input::Graphite | Input::Udp | Input::Pickle) && !checked.refused.is_empty() {
-            router.rules().clean_refused(checked, self.0.clock.now_seconds());
+        let is_anonymous = matches!(from.input, Input::Graphite | Input::Udp | Input::Pickle);
+        if is_anonymous && !lines.refused.is_empty() {
+            router.rules().clean_refused(lines, self.0.clock.now_seconds());
         }
+
+        // Self-metrics are exempt from the node's rules and from the series limit.
+        let mut invalidated_by_node = 0;
+        let mut over_limit = 0;
         if from.input != Input::Own {
-            self.0.producers.sent(from, checked.line_count(), &checked.lines, checked.timestamps);
-            broken = router.rules().apply(checked);
-            let refused = checked.refused_count();
-            self.0.cardinality.admit_lines(from, checked);
-            over_limit = checked.refused_count() - refused;
+            self.0.producers.sent(from, lines.line_count(), &lines.lines, lines.timestamps);
+            invalidated_by_node = router.rules().apply(lines);
+
+            let rejected_before = lines.refused_count();
+            self.0.cardinality.admit_lines(from, lines);
+            over_limit = lines.refused_count() - rejected_before;
         }
-        self.0.taps.copy(from, &checked.lines);
-        let (pieces, broken_for_links) = router.sort(queue, checked);
-        Admitted { pieces, broken: broken + broken_for_links, over_limit }
+
+        self.0.taps.copy(from, &lines.lines);
+
+        let (groups, invalidated_by_links) = router.sort(queue, lines);
+        Admitted { pieces: groups, broken: invalidated_by_node + invalidated_by_links, over_limit }
     }
 
-    /// Commits all lines of a transaction and the acknowledgements in `ends` atomically. Open batches for the same
-    /// links are sealed first, so that the transaction does not overtake them. `lines` has one entry per queue in
+    /// Commits all lines of a transaction and its `acks` atomically. `lines_by_queue` has one entry per queue in
     /// `queues`. Like [`Intake::take`], does not wait for free space.
     pub async fn accept_whole(
         &self,
         from: &Sender,
         queues: &[String],
-        lines: &mut [Checked],
-        ends: Acks,
+        lines_by_queue: &mut [Checked],
+        acks: Acks,
     ) -> PendingCommit {
         let _routing = self.0.routing.read().await;
         let Routes { router, shared_batches, .. } = &*self.routes();
-        let (mut entry, mut all_over_limit) = (Entry::default(), 0);
-        for (queue, checked) in queues.iter().zip(lines).filter(|(_, checked)| !checked.is_empty()) {
-            let queue = match self.number(queue) {
-                Ok(queue) => queue,
+
+        let mut request = Entry::default();
+        let mut total_over_limit = 0;
+        for (queue, lines) in queues.iter().zip(lines_by_queue) {
+            if lines.is_empty() {
+                continue;
+            }
+            let queue_index = match self.number(queue) {
+                Ok(index) => index,
                 Err(error) => return PendingCommit::failed(error),
             };
-            let Admitted { pieces, broken, over_limit } = self.admit(from, router, queue, checked);
-            all_over_limit += over_limit;
-            for piece in pieces {
-                self.seal_waiting(&shared_batches[piece.link_set]).await;
-                let mut rest = Incoming::new(&piece, from.input);
-                while !rest.lines.is_empty() {
-                    let mut open = OpenBatch::default();
-                    open.fill(&mut rest, self.now());
-                    entry.sealed.push(open.take().0.seal(piece.link_set));
+
+            let Admitted { pieces: groups, broken, over_limit } =
+                self.admit(from, router, queue_index, lines);
+            total_over_limit += over_limit;
+
+            for group in groups {
+                // The transaction must not overtake earlier lines for the same links.
+                self.seal_waiting(&shared_batches[group.link_set]).await;
+
+                let mut incoming = Incoming::new(&group, from.input);
+                while !incoming.lines.is_empty() {
+                    let mut batch = OpenBatch::default();
+                    let (now, wall_time) = self.now();
+                    batch.fill(&mut incoming, now, wall_time);
+                    request.sealed.push(batch.take().seal(group.link_set));
                 }
             }
-            entry.sealed.extend(self.seal_refused(from, broken, checked));
-            checked.clear();
+
+            if let Some(dead_letters) = self.seal_refused(from, broken, lines) {
+                request.sealed.push(dead_letters);
+            }
+            lines.clear();
         }
-        PendingCommit { over_limit: all_over_limit, ..self.append(entry, ends).await }
+
+        let mut pending = self.append(request, acks).await;
+        pending.over_limit = total_over_limit;
+        pending
     }
 
     /// Accepts a batch from `peer`, skipping duplicate parts. `lines` is the decoded content. The batch is committed
@@ -301,10 +344,20 @@ impl Intake {
             Ok(routing) => routing,
             Err(error) => return PendingCommit::failed(error),
         };
-        let origin = Arc::clone(batch.label.as_ref().map_or(&from.peer, |label| &label.origin));
-        let example = remote_write::first_name(lines);
-        let origin = Sender { input: from.input, peer: origin };
-        producers.sent(&origin, batch.lines(), example.as_ref().map_or(lines, |it| it.as_bytes()), None);
+
+        // Attribute the metrics to the node that numbered the batch, rather than to the last hop.
+        let origin_name = match &batch.label {
+            Some(origin) => &origin.origin,
+            None => &from.peer,
+        };
+        let origin = Sender { input: from.input, peer: Arc::clone(origin_name) };
+        let first_series_name = remote_write::first_name(lines);
+        let example = match &first_series_name {
+            Some(name) => name.as_bytes(),
+            None => lines,
+        };
+        producers.sent(&origin, batch.lines(), example, None);
+
         let transit = Transit {
             router: &routing.routes.router,
             taps,
@@ -313,65 +366,65 @@ impl Intake {
             peer,
             batch,
         };
-        let peer_batches = transit.peer_batches(lines, clock.now_seconds(), |checked| {
-            refused_of_nodes.came(peer.name(), checked);
-            self.seal_refused(from, 0, checked)
+        let peer_batches = transit.peer_batches(lines, clock.now_seconds(), |rejected_lines| {
+            refused_of_nodes.came(peer.name(), rejected_lines);
+            self.seal_refused(from, 0, rejected_lines)
         });
+
         let commit = Arc::<Commit>::default();
         commit.join(chain);
-        self.append_of_node(
-            peer_batches.into(),
-            lines.len() + batch.parts.len() * BATCH_OVERHEAD_BYTES,
-            commit,
-        )
-        .await
+        let weight_bytes = lines.len() + batch.parts.len() * BATCH_OVERHEAD_BYTES;
+        self.append_of_node(peer_batches.into(), weight_bytes, commit).await
     }
 
     /// Records the sequence numbers of a processed message. Cancel-safe.
-    pub(crate) async fn record(&self, done: Numbers) -> Result<(), CommitError> {
+    pub(crate) async fn record(&self, seqs: Numbers) -> Result<(), CommitError> {
         if self.full().all() {
             return Err(CommitError::Full);
         }
-        self.append_of_node(done.into(), 0, Arc::default()).await.settled().await
+
+        let pending = self.append_of_node(seqs.into(), 0, Arc::default()).await;
+        pending.settled().await
     }
 
-    /// Appends an `entry` with a weight of `bytes`. If no producer waited for it, it is deferred until the next group
+    /// Appends a `request` with a weight of `bytes`. If no producer waited for it, it is deferred until the next group
     /// commit.
-    async fn append_of_node(&self, entry: Entry, bytes: usize, commit: Arc<Commit>) -> PendingCommit {
-        let slot = self.0.spool.slot_for(bytes).await;
-        self.0.spool.append(entry, Arc::clone(&commit), slot);
+    async fn append_of_node(&self, request: Entry, bytes: usize, commit: Arc<Commit>) -> PendingCommit {
+        let permit = self.0.spool.slot_for(bytes).await;
+        self.0.spool.append(request, Arc::clone(&commit), permit);
         PendingCommit::of(vec![commit])
     }
 
-    /// Applies the rules to a `piece` of a request that goes to only one link.
-    pub(crate) fn sort(&self, piece: &[u8]) -> Result<(Vec<RoutedPiece>, Taken), MessageError> {
-        Sorter::sort(&self.routes().router, 0, &Permissions::of_everybody(), piece)
+    /// Applies the rules to a `chunk` of a request that goes to only one link.
+    pub(crate) fn sort(&self, chunk: &[u8]) -> Result<(Vec<RoutedPiece>, Taken), MessageError> {
+        Sorter::sort(&self.routes().router, 0, &Permissions::of_everybody(), chunk)
     }
 
-    /// Compresses a piece of a newly received request.
-    pub(crate) fn seal(
-        &self,
-        RoutedPiece { link_set, piece, mut copies }: RoutedPiece,
-        input: Input,
-    ) -> Sealed {
+    /// Compresses a chunk of a newly received request.
+    pub(crate) fn seal(&self, chunk: RoutedPiece, input: Input) -> Sealed {
+        let RoutedPiece { link_set, piece, mut copies } = chunk;
         let mut batch = RawBatch::of_piece(piece, Period::at(self.0.clock.now()));
         batch.count(batch.lines, input, &mut copies);
         batch.seal(link_set)
     }
 
-    /// Commits all `pieces` of a request and its rejected samples atomically. Like [`Intake::take`], does not wait for
-    /// free space.
+    /// Commits all `batches` of a request and its rejected samples atomically. `_routing` is the guard under which the
+    /// batches were routed. Like [`Intake::take`], does not wait for free space.
     pub(crate) async fn accept_request(
         &self,
-        _sorted_by: Routing<'_>,
+        _routing: Routing<'_>,
         from: &Sender,
-        mut pieces: Vec<Sealed>,
-        taken: &mut Taken,
+        mut batches: Vec<Sealed>,
+        stats: &mut Taken,
     ) -> PendingCommit {
-        let timestamps = pieces.first().and_then(Sealed::timestamps);
-        self.0.producers.sent(from, taken.floats + taken.histograms, taken.example.as_bytes(), timestamps);
-        pieces.extend(self.seal_refused(from, taken.broken, &mut taken.refused));
-        self.append(pieces.into(), Vec::new()).await
+        let samples = stats.floats + stats.histograms;
+        let timestamps = batches.first().and_then(Sealed::timestamps);
+        self.0.producers.sent(from, samples, stats.example.as_bytes(), timestamps);
+
+        if let Some(dead_letters) = self.seal_refused(from, stats.broken, &mut stats.refused) {
+            batches.push(dead_letters);
+        }
+        self.append(batches.into(), Vec::new()).await
     }
 
     /// Spools a `batch` from `upstream` that the database currently rejects, for a consumer's only link. Waits while
@@ -380,27 +433,35 @@ impl Intake {
         let mut content = Vec::new();
         // The sink created this batch in memory, so decoding cannot fail.
         drop(batch.append_content(&mut content));
+
         let accepted_at = batch.accepted();
         let checksum = crc32c(&content);
+        // A consumer's only link set has index 0 in every topology.
         let sealed = RawBatch::of_content(content, accepted_at).seal(0);
-        let entry = match &batch.label {
+
+        let request = match &batch.label {
             None => vec![sealed].into(),
-            Some(label) => Entry::from(vec![PeerBatch {
-                number: Number { origin: label.origin.clone(), epoch: label.epoch, seq: batch.parts[0].seq },
+            Some(origin) => Entry::from(vec![PeerBatch {
+                number: Number {
+                    origin: origin.origin.clone(),
+                    epoch: origin.epoch,
+                    seq: batch.parts[0].seq,
+                },
                 content: checksum,
                 accepted_at,
                 sent_by: upstream.into(),
                 is_expected: false,
-                lane: label.lane,
-                hops: label.hops.join(","),
+                lane: origin.lane,
+                hops: origin.hops.join(","),
                 kept: StoredAs::Renumbered(vec![sealed]),
                 lost_lines: 0,
                 came_at: self.0.clock.now(),
             }]),
         };
+
         self.room(DEFAULT_QUEUE).await;
-        // A consumer's only link set has index 0 in every topology.
-        self.append(entry, Vec::new()).await.committed().await
+        let pending = self.append(request, Vec::new()).await;
+        pending.committed().await
     }
 
     /// The node's counters.
@@ -408,16 +469,17 @@ impl Intake {
         &self.0.metrics
     }
 
-    /// Commits the acknowledgements in `ends`, without any lines.
-    pub async fn end(&self, ends: Acks) -> PendingCommit {
-        self.append(Entry::default(), ends).await
+    /// Commits acknowledgements without any lines.
+    pub async fn end(&self, acks: Acks) -> PendingCommit {
+        self.append(Entry::default(), acks).await
     }
 
-    async fn append(&self, mut entry: Entry, ends: Acks) -> PendingCommit {
+    /// Passes `request` and `acks` to the spool, which commits them together.
+    async fn append(&self, mut request: Entry, acks: Acks) -> PendingCommit {
         let commit = Arc::<Commit>::default();
-        let slot = self.0.spool.slot().await;
-        entry.end(ends);
-        self.0.spool.append(entry, Arc::clone(&commit), slot);
+        let permit = self.0.spool.slot().await;
+        request.end(acks);
+        self.0.spool.append(request, Arc::clone(&commit), permit);
         PendingCommit::of(vec![commit])
     }
 
@@ -446,6 +508,7 @@ impl Intake {
         Arc::clone(&self.0.producers)
     }
 
+    /// The monotonic time and the wall-clock time.
     pub(crate) fn now(&self) -> (Instant, Wall) {
         (Instant::now(), self.0.clock.now())
     }
@@ -460,7 +523,7 @@ impl Routes {
 }
 
 impl Routing<'_> {
-    /// Returns a sorter for a request from `sender`.
+    /// Returns a router for a request from `sender`.
     pub(crate) fn sorter<'a>(
         &'a self,
         permissions: &'a Permissions,

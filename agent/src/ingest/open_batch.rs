@@ -22,6 +22,7 @@ pub(super) struct OpenBatch {
 /// One sender's lines for one link set that are not in a batch yet.
 pub(super) struct Incoming<'a> {
     pub(super) lines: &'a [u8],
+    /// The number of lines that are copies, already counted for another link set.
     copies: u32,
     /// The minimum and maximum timestamp.
     timestamps: Option<(i64, i64)>,
@@ -29,8 +30,8 @@ pub(super) struct Incoming<'a> {
 }
 
 impl<'a> Incoming<'a> {
-    pub(super) fn new(piece: &'a Piece<'_>, input: Input) -> Self {
-        Self { lines: &piece.lines, copies: piece.copies, timestamps: piece.timestamps, input }
+    pub(super) fn new(group: &'a Piece<'_>, input: Input) -> Self {
+        Self { lines: &group.lines, copies: group.copies, timestamps: group.timestamps, input }
     }
 }
 
@@ -49,26 +50,31 @@ impl OpenBatch {
         self.batch.lines >= BATCH_LINES_MAX || self.batch.raw.len() >= BATCH_RAW_BYTES_MAX
     }
 
-    /// Moves as many lines from `incoming` as fit, and returns their size in bytes. `now` and `wall` are the monotonic
-    /// and wall-clock time of acceptance.
-    pub(super) fn fill(&mut self, incoming: &mut Incoming<'_>, (now, wall): (Instant, Wall)) -> usize {
-        let Incoming { lines, copies, timestamps, input } = incoming;
-        let (bytes, count) = self.fitting(lines);
+    /// Moves as many lines from `incoming` as fit, and returns their size in bytes. `now` and `wall_time` are the
+    /// monotonic and wall-clock time of acceptance.
+    pub(super) fn fill(&mut self, incoming: &mut Incoming<'_>, now: Instant, wall_time: Wall) -> usize {
+        let (bytes, count) = self.fitting(incoming.lines);
         if count == 0 {
             return 0;
         }
+
+        // Widen the batch's time ranges. Lines without timestamps have an empty range, which changes nothing.
         let batch = &mut self.batch;
-        let (earliest, latest) = timestamps.unwrap_or((i64::MAX, i64::MIN));
+        let (earliest, latest) = incoming.timestamps.unwrap_or((i64::MAX, i64::MIN));
         if batch.lines == 0 {
-            batch.accepted_at = Period::at(wall);
+            batch.accepted_at = Period::at(wall_time);
             batch.timestamps = (earliest, latest);
         }
-        batch.accepted_at.last = batch.accepted_at.last.max(wall);
-        batch.timestamps = (batch.timestamps.0.min(earliest), batch.timestamps.1.max(latest));
-        batch.raw.extend_from_slice(&lines[..bytes]);
+        batch.accepted_at.last = batch.accepted_at.last.max(wall_time);
+        let (batch_earliest, batch_latest) = batch.timestamps;
+        batch.timestamps = (batch_earliest.min(earliest), batch_latest.max(latest));
+
+        let (fitting_lines, remaining_lines) = incoming.lines.split_at(bytes);
+        batch.raw.extend_from_slice(fitting_lines);
         batch.lines += count;
-        batch.count(count, *input, copies);
-        *lines = &lines[bytes..];
+        batch.count(count, incoming.input, &mut incoming.copies);
+        incoming.lines = remaining_lines;
+
         self.since.get_or_insert(now);
         bytes
     }
@@ -79,26 +85,35 @@ impl OpenBatch {
         self.since.get_or_insert(now);
     }
 
-    /// Returns the filled batch with its commit, and starts a new batch.
-    pub(super) fn take(&mut self) -> (RawBatch, Arc<Commit>) {
-        let full = std::mem::take(self);
+    /// Returns the filled batch, and starts a new batch with a new commit.
+    pub(super) fn take(&mut self) -> RawBatch {
+        let batch = std::mem::take(self).batch;
+
         // The next batch is likely to have a similar size.
-        self.batch.raw.reserve_exact(BATCH_RAW_BYTES_MAX.min(full.batch.raw.len() * 5 / 4));
-        (full.batch, full.commit)
+        let expected_bytes = batch.raw.len() * 5 / 4;
+        self.batch.raw.reserve_exact(expected_bytes.min(BATCH_RAW_BYTES_MAX));
+        batch
     }
 
     /// Bytes and count of the leading lines that fit. Any line fits into an empty batch.
     fn fitting(&self, lines: &[u8]) -> (usize, u32) {
-        let room = BATCH_RAW_BYTES_MAX.saturating_sub(self.batch.raw.len());
-        let bytes = memchr::memrchr(b'\n', &lines[..lines.len().min(room)]).map_or(0, |lf| lf + 1);
+        let free_bytes = BATCH_RAW_BYTES_MAX.saturating_sub(self.batch.raw.len());
+        let free_lines = BATCH_LINES_MAX.saturating_sub(self.batch.lines);
+
+        // Try all whole lines within the byte limit.
+        let prefix = &lines[..lines.len().min(free_bytes)];
+        let bytes = memchr::memrchr(b'\n', prefix).map_or(0, |newline| newline + 1);
         let count = memchr::memchr_iter(b'\n', &lines[..bytes]).count();
-        let count_max = BATCH_LINES_MAX.saturating_sub(self.batch.lines);
-        match u32::try_from(count) {
-            Ok(count) if count <= count_max => (bytes, count),
-            _ => {
-                let last = memchr::memchr_iter(b'\n', lines).zip(1..).take(count_max as usize).last();
-                last.map_or((0, 0), |(lf, count)| (lf + 1, count))
-            }
+        if let Ok(count) = u32::try_from(count)
+            && count <= free_lines
+        {
+            return (bytes, count);
+        }
+
+        // They are too many, so the line limit decides.
+        match memchr::memchr_iter(b'\n', lines).take(free_lines as usize).last() {
+            Some(newline) => (newline + 1, free_lines),
+            None => (0, 0),
         }
     }
 }

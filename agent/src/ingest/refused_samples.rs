@@ -4,8 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use forwarder::LogThrottle;
 use forwarder::sink::prometheus::{Refusals, SampleFault};
-use line::{Checked, Reason};
-use line::{Input, Sender};
+use line::{Checked, Input, Reason, Sender};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -33,19 +32,20 @@ impl RefusedSamples {
     /// Counts a line whose name is too long for a whisper file name. It is not necessarily lost, because other
     /// receivers can store it.
     pub(crate) fn has_long_name(&self, line: &[u8]) {
-        let mut checked = Checked::default();
-        checked.refuse(Reason::NameTooLong, line);
-        let dead_letters = self.intake.dead_letters(&self.link, &mut checked);
-        let seen = self.long_names.fetch_add(1, Ordering::Relaxed);
-        if seen < LONG_NAMES_KEPT || seen.is_power_of_two() {
+        let mut lines = Checked::default();
+        lines.refuse(Reason::NameTooLong, line);
+        let dead_letters = self.intake.dead_letters(&self.link, &mut lines);
+
+        let previous_count = self.long_names.fetch_add(1, Ordering::Relaxed);
+        if previous_count < LONG_NAMES_KEPT || previous_count.is_power_of_two() {
             self.intake.keep_soon(dead_letters);
         }
     }
 }
 
 impl Refusals for RefusedSamples {
-    fn refused(&self, samples: u64, fault: SampleFault, answer: &str) {
-        let reason = match fault {
+    fn refused(&self, samples: u64, error: SampleFault, response: &str) {
+        let reason = match error {
             SampleFault::OutOfOrder => Some(Reason::OutOfOrder),
             SampleFault::TooOld => Some(Reason::TooOld),
             SampleFault::Duplicate => Some(Reason::Duplicate),
@@ -53,14 +53,19 @@ impl Refusals for RefusedSamples {
             SampleFault::Labels => Some(Reason::Database),
             _ => None,
         };
-        reason.into_iter().for_each(|reason| self.intake.metrics().rejected(Input::Link, reason, samples));
-        if self.log.lock().failed(Instant::now(), fault.name()).is_some() {
-            let (link, reason) = (&*self.link.peer, fault.name());
+        if let Some(reason) = reason {
+            self.intake.metrics().rejected(Input::Link, reason, samples);
+        }
+
+        let should_log = self.log.lock().failed(Instant::now(), error.name()).is_some();
+        if should_log {
+            let link = &*self.link.peer;
+            let reason = error.name();
             tracing::warn!(
                 link,
                 reason,
                 samples,
-                answer,
+                answer = response,
                 "the database rejected metrics; they are set aside"
             );
         }

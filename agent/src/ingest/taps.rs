@@ -32,6 +32,7 @@ pub(crate) struct Tap {
     filled: Notify,
 }
 
+/// The records that a tap's reader has not read yet.
 #[derive(Debug, Default)]
 struct Waiting {
     stream: Vec<u8>,
@@ -53,41 +54,56 @@ pub(crate) struct CopyHead {
 impl Taps {
     /// Opens a tap, unless there are too many.
     pub(crate) fn open(&self) -> Option<Arc<Tap>> {
-        let mut open = self.open.lock();
-        open.retain(|tap| tap.strong_count() > 0);
-        let tap = (open.len() < TAPS_MAX).then(Arc::default)?;
-        open.push(Arc::downgrade(&tap));
+        let mut taps = self.open.lock();
+        taps.retain(|tap| tap.strong_count() > 0);
+        if taps.len() >= TAPS_MAX {
+            return None;
+        }
+
+        let tap = Arc::default();
+        taps.push(Arc::downgrade(&tap));
         self.has_any.store(true, Ordering::Relaxed);
         Some(tap)
     }
 
-    /// Gives all taps a copy of `content`: whole lines, or a piece of a request.
+    /// Gives all taps a copy of `content`: whole lines, or a chunk of a request.
     pub(crate) fn copy(&self, from: &Sender, content: &[u8]) {
         if !self.has_any.load(Ordering::Relaxed) || content.is_empty() {
             return;
         }
-        let mut open = self.open.lock();
-        open.retain(|tap| tap.upgrade().inspect(|tap| tap.add(from, content)).is_some());
-        self.has_any.store(!open.is_empty(), Ordering::Relaxed);
+
+        let mut taps = self.open.lock();
+        taps.retain(|tap| tap.strong_count() > 0);
+        for tap in taps.iter().filter_map(Weak::upgrade) {
+            tap.add(from, content);
+        }
+        self.has_any.store(!taps.is_empty(), Ordering::Relaxed);
     }
 }
 
 impl Tap {
     fn add(&self, from: &Sender, content: &[u8]) {
-        let mut waiting = self.waiting.lock();
-        if waiting.stream.len() >= WAITING_BYTES_MAX {
-            waiting.missed_metrics += u64::from(count_metrics(content));
+        let mut buffer = self.waiting.lock();
+        if buffer.stream.len() >= WAITING_BYTES_MAX {
+            buffer.missed_metrics += u64::from(count_metrics(content));
             return;
         }
-        let (sender, input) = (from.peer.to_string(), from.input.as_str().to_owned());
-        CopyHead { sender, input, bytes: content.len() as u64, missed_metrics: 0 }.write(&mut waiting.stream);
-        waiting.stream.extend_from_slice(content);
+
+        let header = CopyHead {
+            sender: from.peer.to_string(),
+            input: from.input.as_str().to_owned(),
+            bytes: content.len() as u64,
+            missed_metrics: 0,
+        };
+        header.write(&mut buffer.stream);
+        buffer.stream.extend_from_slice(content);
         self.filled.notify_one();
     }
 
     /// Waits for the next part of the stream. Cancel-safe.
     pub(crate) async fn next(&self) -> Vec<u8> {
         self.filled.notified().await;
+
         let Waiting { mut stream, missed_metrics } = std::mem::take(&mut *self.waiting.lock());
         if missed_metrics > 0 {
             CopyHead { missed_metrics, ..CopyHead::default() }.write(&mut stream);
@@ -116,12 +132,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_tap_that_nobody_reads_counts_what_it_misses() {
-        let (taps, lines) = (Taps::default(), "a 1 1\n".repeat(WAITING_BYTES_MAX / 6 + 1));
+        let taps = Taps::default();
+        let lines = "a 1 1\n".repeat(WAITING_BYTES_MAX / 6 + 1);
         let tap = taps.open().unwrap();
+
         taps.copy(&web(), lines.as_bytes());
         taps.copy(&web(), b"b 1 1\nc 1 1\n");
         let stream = String::from_utf8(tap.next().await).unwrap();
-        assert!(stream.contains(&lines) && stream.ends_with("\"missed_metrics\":2}\n"));
+        assert!(stream.contains(&lines));
+        assert!(stream.ends_with("\"missed_metrics\":2}\n"));
+
         taps.copy(&web(), b"d 1 1\n");
         assert!(tap.next().await.ends_with(b"\"missed_metrics\":0}\nd 1 1\n"));
     }
@@ -129,10 +149,13 @@ mod tests {
     #[test]
     fn closed_taps_free_their_slots_and_cost_nothing() {
         let taps = Taps::default();
-        let mut open = Vec::from_iter(std::iter::from_fn(|| taps.open()));
-        assert_eq!(open.len(), TAPS_MAX);
-        open.clear();
+        let mut open_taps: Vec<_> = std::iter::from_fn(|| taps.open()).collect();
+        assert_eq!(open_taps.len(), TAPS_MAX);
+
+        open_taps.clear();
         taps.copy(&web(), b"a 1 1\n");
-        assert!(!taps.has_any.load(Ordering::Relaxed) && taps.open().is_some());
+
+        assert!(!taps.has_any.load(Ordering::Relaxed));
+        assert!(taps.open().is_some());
     }
 }

@@ -25,7 +25,9 @@ impl PendingCommit {
 
     /// Requests an early commit, because a sender is waiting.
     pub fn hurry(&self) {
-        self.commits.iter().for_each(|commit| commit.hurry());
+        for commit in &self.commits {
+            commit.hurry();
+        }
     }
 
     /// Waits like [`Self::committed`], but does not request an early commit. Cancel-safe.
@@ -38,7 +40,12 @@ impl PendingCommit {
 
     /// Returns the error of a failed commit, if any.
     pub fn failure(&self) -> Option<CommitError> {
-        self.commits.iter().find_map(|commit| commit.result()?.clone().err())
+        for commit in &self.commits {
+            if let Some(Err(error)) = commit.result() {
+                return Some(error.clone());
+            }
+        }
+        None
     }
 
     /// Merges `other` into this handle. Successful commits are removed, so the size is bounded by the number of commits
@@ -47,13 +54,18 @@ impl PendingCommit {
         self.commits.retain(|commit| commit.result() != Some(&Ok(())));
         self.commits.extend(other.commits);
         self.over_limit += other.over_limit;
+
+        // Both handles may have lines in the same batch.
         self.commits.sort_unstable_by_key(Arc::as_ptr);
         self.commits.dedup_by(|one, next| Arc::ptr_eq(one, next));
     }
 
     /// Whether both wait for exactly the same commit, so that one wait serves both.
     pub fn shares_commit_with(&self, other: &Self) -> bool {
-        matches!((&self.commits[..], &other.commits[..]), ([one], [other]) if Arc::ptr_eq(one, other))
+        match (self.commits.as_slice(), other.commits.as_slice()) {
+            ([commit], [other_commit]) => Arc::ptr_eq(commit, other_commit),
+            _ => false,
+        }
     }
 
     /// Returns a failed handle, for lines that were not accepted.

@@ -37,13 +37,16 @@ impl Agent {
         Self::with(|config| config.max_size_bytes = Some(max_size_bytes))
     }
 
-    fn with(set: impl FnOnce(&mut SpoolConfig)) -> Self {
+    fn with(configure: impl FnOnce(&mut SpoolConfig)) -> Self {
         let dir = TempDir::new().unwrap();
         let mut config = SpoolConfig::with_one_link(dir.path(), "us-east", "eu");
-        set(&mut config);
-        let (clock, metrics) = (Clock::system(), Arc::new(Metrics::new().unwrap()));
+        configure(&mut config);
+
+        let clock = Clock::system();
+        let metrics = Arc::new(Metrics::new().unwrap());
         let spool = Spool::open(config, clock.now()).unwrap();
         let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
+
         let router = Router::to_one_link();
         let intake = Intake::new(router, spool.clone(), metrics, clock, Some(COMMIT_INTERVAL));
         Self { intake, spool, worker, _dir: dir }
@@ -65,10 +68,12 @@ fn sender(peer: &str) -> Sender {
 #[tokio::test]
 async fn a_session_that_is_dropped_at_an_await_loses_no_lines_of_others() {
     let Agent { intake, spool, worker, _dir } = Agent::new();
-    let others = intake.accept(&sender("other"), DEFAULT_QUEUE, &mut checked(1)).await;
+    let other_commit = intake.accept(&sender("other"), DEFAULT_QUEUE, &mut checked(1)).await;
+
     // Fills the command queue of the spool's thread, which does not run yet.
     tokio::task::unconstrained(async { while spool.tick().now_or_never().is_some() {} }).await;
     tokio::task::yield_now().await;
+
     let mut lines = checked(MANY_LINES);
     assert!(
         intake.accept(&sender("dying"), DEFAULT_QUEUE, &mut lines).now_or_never().is_none(),
@@ -78,7 +83,7 @@ async fn a_session_that_is_dropped_at_an_await_loses_no_lines_of_others() {
     std::thread::spawn(move || worker.run());
     let stop = CancellationToken::new();
     tokio::select! {
-        word = timeout(LIMIT, others.committed()) => assert_eq!(word, Ok(Ok(()))),
+        result = timeout(LIMIT, other_commit.committed()) => assert_eq!(result, Ok(Ok(()))),
         () = intake.keep_sealing(stop) => panic!("sealing ended before it was stopped"),
     }
 }
@@ -86,18 +91,19 @@ async fn a_session_that_is_dropped_at_an_await_loses_no_lines_of_others() {
 #[tokio::test]
 async fn waiting_sessions_get_an_error_when_the_spool_stops() {
     let Agent { intake, spool, worker, _dir } = Agent::new();
-    let mut waiting = Vec::new();
+    let mut pending_commits = Vec::new();
     for _ in 0..10 {
-        waiting.push(intake.accept(&sender("a"), DEFAULT_QUEUE, &mut checked(MANY_LINES)).await);
+        pending_commits.push(intake.accept(&sender("a"), DEFAULT_QUEUE, &mut checked(MANY_LINES)).await);
     }
+
     drop((worker, spool));
-    for pending in waiting {
+    for pending in pending_commits {
         // Lines that were not sealed yet reach the closed spool only now, and fail.
         let stop = CancellationToken::new();
         stop.cancel();
         intake.keep_sealing(stop).await;
-        let word = timeout(LIMIT, pending.committed()).await;
-        assert!(matches!(word, Ok(Err(CommitError::Failed(_)))), "{word:?}");
+        let result = timeout(LIMIT, pending.committed()).await;
+        assert!(matches!(result, Ok(Err(CommitError::Failed(_)))), "{result:?}");
     }
 }
 
@@ -107,6 +113,7 @@ async fn datagrams_do_not_wait_for_free_space_in_the_spool() {
     let Agent { intake, worker: _worker, spool: _spool, _dir } = Agent::with_limit(1);
     assert!(intake.full().all());
     let from = Sender { input: Input::Udp, peer: "udp".into() };
+
     assert!(intake.accept(&from, DEFAULT_QUEUE, &mut checked(1)).now_or_never().is_none());
     assert!(intake.take(&from, DEFAULT_QUEUE, &mut checked(1)).now_or_never().is_some());
 }
@@ -115,12 +122,13 @@ async fn datagrams_do_not_wait_for_free_space_in_the_spool() {
 #[tokio::test]
 async fn dead_letters_are_kept_while_another_queue_is_full() {
     let Agent { intake, worker, spool: _spool, _dir } = Agent::with(|config| {
-        let limited = QueueConfig { refuse_at_bytes: Some(0), ..config.queues[0].clone() };
-        let other = std::mem::replace(&mut config.queues[0], limited);
+        let full_queue = QueueConfig { refuse_at_bytes: Some(0), ..config.queues[0].clone() };
+        let other = std::mem::replace(&mut config.queues[0], full_queue);
         config.queues.push(QueueConfig { name: "/queue/other".to_owned(), ..other });
     });
     assert!(intake.full().has(DEFAULT_QUEUE) && !intake.full().all());
     std::thread::spawn(move || worker.run());
+
     let reason = "its bytes are damaged".into();
     let dead_letter = NewDeadLetter {
         at: forwarder::Wall(1),
@@ -128,8 +136,9 @@ async fn dead_letters_are_kept_while_another_queue_is_full() {
         reason,
         line: b"a 1 1700000001\n".to_vec(),
     };
+
     tokio::select! {
-        kept = timeout(LIMIT, intake.keep(vec![dead_letter])) => assert_eq!(kept, Ok(Ok(()))),
+        result = timeout(LIMIT, intake.keep(vec![dead_letter])) => assert_eq!(result, Ok(Ok(()))),
         () = intake.keep_sealing(CancellationToken::new()) => panic!("sealing ended before it was stopped"),
     }
 }
@@ -140,19 +149,23 @@ async fn a_batch_that_is_about_to_be_leased_is_not_a_backlog() {
     let Agent { intake, spool, worker, _dir } = Agent::new();
     std::thread::spawn(move || worker.run());
     let mut source = SpoolSource::new(spool, LinkIndex::FIRST, forwarder::Lane::Backlog);
-    let live = async {
+
+    let scenario = async {
         let first = intake.accept(&sender("a"), DEFAULT_QUEUE, &mut checked(1)).await;
         assert_eq!(first.committed().await, Ok(()));
+
         let second = intake.accept(&sender("a"), DEFAULT_QUEUE, &mut checked(1)).await;
         for _ in 0..10 {
             tokio::task::yield_now().await;
         }
+
         let lease = source.lease().await.unwrap();
         assert_eq!(second.committed().await, Ok(()));
         drop(lease);
     };
+
     tokio::select! {
-        word = timeout(LIMIT, live) => word.expect("the lines wait as if there were a backlog"),
+        result = timeout(LIMIT, scenario) => result.expect("the lines wait as if there were a backlog"),
         () = intake.keep_sealing(CancellationToken::new()) => panic!("sealing ended before it was stopped"),
     }
 }
@@ -165,27 +178,31 @@ async fn commits_of(
     test: impl AsyncFnOnce(&Intake, &SpoolHandle),
 ) -> u64 {
     let route = |(link, letter)| {
-        let takes = LinkFilter::matching([Pattern::parse(&format!("{letter}.*")).unwrap()]);
-        QueueLink { link, takes, ring: None }
+        let pattern = Pattern::parse(&format!("{letter}.*")).unwrap();
+        QueueLink { link, takes: LinkFilter::matching([pattern]), ring: None }
     };
     let router = Router::new(&[links.chars().enumerate().map(route).collect()]);
+
     let dir = TempDir::new().unwrap();
     let config = SpoolConfig {
         links: links.chars().map(|name| LinkConfig { name: name.into(), ..LinkConfig::default() }).collect(),
         link_sets: router.link_sets().to_vec(),
         ..SpoolConfig::with_one_link(dir.path(), "us-east", "eu")
     };
-    let (clock, metrics) = (Clock::system(), Arc::new(Metrics::new().unwrap()));
+    let clock = Clock::system();
+    let metrics = Arc::new(Metrics::new().unwrap());
     let spool = Spool::open(config, clock.now()).unwrap();
     let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
     let intake = Intake::new(router, spool.clone(), Arc::clone(&metrics), clock, commit_interval);
+
     tokio::select! {
         () = test(&intake, &spool) => {}
         () = intake.keep_sealing(CancellationToken::new()) => panic!("sealing ended before it was stopped"),
-        ended = worker.run_here() => panic!("{ended:?}"),
+        result = worker.run_here() => panic!("{result:?}"),
     }
-    let page = String::from_utf8(metrics.text().unwrap()).unwrap();
-    page.lines().find_map(|line| line.strip_prefix("packetboat_commit_seconds_count ")?.parse().ok()).unwrap()
+
+    let text = String::from_utf8(metrics.text().unwrap()).unwrap();
+    text.lines().find_map(|line| line.strip_prefix("packetboat_commit_seconds_count ")?.parse().ok()).unwrap()
 }
 
 async fn send(intake: &Intake, letter: char) -> PendingCommit {
@@ -211,6 +228,7 @@ async fn a_trickle_has_four_commits_per_second_with_any_number_of_links() {
                 observer,
                 Clock::system(),
             );
+
             let link = async {
                 loop {
                     subscribers.lease().await.unwrap().0.answered().confirm().unwrap();
@@ -226,11 +244,13 @@ async fn a_trickle_has_four_commits_per_second_with_any_number_of_links() {
                     }
                 }
             };
+
             tokio::select! {
                 () = trickle => {}
                 never = link => never,
             }
         });
+
         let commits = commits.await;
         assert!((38..=41).contains(&commits), "{links}: {commits}");
     }
@@ -245,6 +265,7 @@ async fn full_batches_share_the_commit_of_their_flush_interval() {
             tokio::time::sleep(Duration::from_millis(40)).await;
             drop(send_many(intake, 'a', 700).await);
         }
+
         assert_eq!(first.settled().await, Ok(()));
         assert_eq!(start.elapsed(), Duration::from_millis(250));
     });
@@ -254,11 +275,13 @@ async fn full_batches_share_the_commit_of_their_flush_interval() {
 #[tokio::test(start_paused = true)]
 async fn a_sender_that_starts_to_wait_after_its_batch_has_filled_up_is_not_delayed() {
     commits_of("a", None, async |intake, _| {
-        let own = send(intake, 'a').await;
+        let pending = send(intake, 'a').await;
         drop(send_many(intake, 'a', MANY_LINES).await);
         tokio::time::sleep(Duration::from_millis(20)).await;
+
         let start = Instant::now();
-        assert_eq!((own.committed().await, start.elapsed()), (Ok(()), Duration::ZERO));
+        assert_eq!(pending.committed().await, Ok(()));
+        assert_eq!(start.elapsed(), Duration::ZERO);
     })
     .await;
 }
@@ -269,8 +292,10 @@ async fn a_reload_keeps_the_flush_deadline() {
     commits_of("a", None, async |intake, spool| {
         let end = Instant::now() + Duration::from_millis(250);
         assert!(intake.flush_deadline() < end);
+
         intake.pause().await.resume(Router::to_one_link(), spool.clone(), None);
         tokio::time::sleep(Duration::from_millis(230)).await;
+
         assert_eq!(send(intake, 'a').await.settled().await, Ok(()));
         assert_eq!(Instant::now(), end);
     })
@@ -300,6 +325,7 @@ async fn of_a_site(intake: &Intake, seq: u64, lines: u32, is_unawaited: bool) ->
         Part { seq, lines, raw_bytes: body.len().try_into().unwrap(), body: body.clone(), plain: None };
     let label = Some(Label { is_unawaited, ..Label::new("site", Epoch([7; 16])) });
     let batch = Batch { label, encoding: Encoding::Plain, parts: vec![part], accepted_ms: 1..=1 };
+
     intake
         .accept_peer_batch(&CommitChain::default(), &sender("site"), DEFAULT_QUEUE, &peer, &batch, &body)
         .await
@@ -317,6 +343,7 @@ async fn a_hub_commits_as_seldom_as_one_of_its_sites() {
             }
         }
     });
+
     let commits = commits.await;
     assert!((38..=41).contains(&commits), "{commits}");
 }
@@ -324,21 +351,23 @@ async fn a_hub_commits_as_seldom_as_one_of_its_sites() {
 #[tokio::test(start_paused = true)]
 async fn a_hub_holds_up_neither_a_producer_that_waited_nor_a_busy_link() {
     commits_of("a", None, async |intake, _| {
-        let mut numbers = 1..;
-        let mut wait_of_first = async |batches: &[(u32, bool)]| {
+        let mut seqs = 1..;
+        let mut first_commit_delay = async |batches: &[(u32, bool)]| {
             // Commits are at least this far apart.
             tokio::time::sleep(Duration::from_millis(2)).await;
-            let (start, mut commits) = (Instant::now(), Vec::new());
-            for (&(lines, is_unawaited), seq) in batches.iter().zip(&mut numbers) {
+            let start = Instant::now();
+            let mut commits = Vec::new();
+            for (&(lines, is_unawaited), seq) in batches.iter().zip(&mut seqs) {
                 commits.push(of_a_site(intake, seq, lines, is_unawaited).await);
             }
             assert_eq!(commits.remove(0).committed().await, Ok(()));
             start.elapsed()
         };
-        assert_eq!(wait_of_first(&[(1, true)]).await, Duration::from_millis(250));
-        assert_eq!(wait_of_first(&[(1, true), (1, false)]).await, Duration::ZERO);
-        assert_eq!(wait_of_first(&[(1, true); 32]).await, Duration::ZERO);
-        assert_eq!(wait_of_first(&[(1000, true); 4]).await, Duration::ZERO);
+
+        assert_eq!(first_commit_delay(&[(1, true)]).await, Duration::from_millis(250));
+        assert_eq!(first_commit_delay(&[(1, true), (1, false)]).await, Duration::ZERO);
+        assert_eq!(first_commit_delay(&[(1, true); 32]).await, Duration::ZERO);
+        assert_eq!(first_commit_delay(&[(1000, true); 4]).await, Duration::ZERO);
     })
     .await;
 }
@@ -362,6 +391,7 @@ async fn a_sender_that_waits_behind_a_full_batch_does_not_wait_for_the_flush_dea
     commits_of("a", None, async |intake, _| {
         drop(send(intake, 'a').await);
         tokio::time::sleep(Duration::from_millis(10)).await;
+
         let start = Instant::now();
         for _ in 1..forwarder::batch::BATCH_LINES_MAX {
             drop(send(intake, 'a').await);
@@ -375,9 +405,10 @@ async fn a_sender_that_waits_behind_a_full_batch_does_not_wait_for_the_flush_dea
 #[test]
 fn every_rejection_reason_has_a_metric_that_starts_at_zero() {
     let agent = Agent::new();
-    let page = String::from_utf8(agent.intake.0.metrics.text().unwrap()).unwrap();
+    let text = String::from_utf8(agent.intake.0.metrics.text().unwrap()).unwrap();
     let series: Vec<_> =
-        page.lines().filter(|line| line.starts_with("packetboat_rejected_metrics_total{")).collect();
+        text.lines().filter(|line| line.starts_with("packetboat_rejected_metrics_total{")).collect();
+
     assert_eq!(series.len(), Input::ALL.into_iter().flat_map(Input::reasons).count());
     assert!(series.iter().all(|series| series.ends_with(" 0")), "{series:?}");
 }
@@ -388,15 +419,23 @@ async fn no_batch_overtakes_one_of_its_session_whose_commit_has_failed() {
     let Agent { intake, spool, worker, _dir } = Agent::new();
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(worker.run_here());
-    let (chain, from) = (CommitChain::default(), sender("eu"));
-    let failed = Commit::default();
-    failed.join(&chain);
-    failed.settle(Err(CommitError::Full));
-    let take = async |chain| {
+    let from = sender("eu");
+
+    let chain = CommitChain::default();
+    let failed_commit = Commit::default();
+    failed_commit.join(&chain);
+    failed_commit.settle(Err(CommitError::Full));
+
+    let commit_full_batch = async |chain| {
         let mut lines = checked(forwarder::batch::BATCH_LINES_MAX as usize);
         intake.take_in(Some(&chain), &from, DEFAULT_QUEUE, &mut lines).await.committed().await
     };
-    assert_eq!(take(chain).await, Err(CommitError::Full));
-    assert_eq!(take(CommitChain::default()).await, Ok(()), "the next session starts a new chain");
+
+    assert_eq!(commit_full_batch(chain).await, Err(CommitError::Full));
+    assert_eq!(
+        commit_full_batch(CommitChain::default()).await,
+        Ok(()),
+        "the next session starts a new chain"
+    );
     assert_eq!(spool.report().await.unwrap().accepted.lines, 1000);
 }

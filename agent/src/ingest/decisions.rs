@@ -14,6 +14,8 @@ const NAMES_MAX: usize = 1_800_000;
 const TEXTS_BYTES_MAX: usize = 64 << 20;
 /// The cache is cleared once the distinct choices exceed this size. Usually there are only a few.
 const CHOICES_BYTES_MAX: usize = 8 << 20;
+/// The estimated memory per copy of a choice, besides its indexes.
+const CHOICE_OVERHEAD_BYTES: usize = 64;
 /// A full cache is cleared after this many failed insertions, which evicts names that are no longer in use.
 const TURNED_AWAY_MAX: usize = 16 * NAMES_MAX;
 
@@ -24,8 +26,9 @@ pub(super) struct Decisions {
     /// One entry per name, followed by temporary entries for names in the last lookup that did not fit.
     entries: Vec<Entry>,
     texts: Vec<u8>,
-    /// The distinct choices, each with the number of metrics that it applied to.
-    choices: Vec<(Vec<usize>, u64)>,
+    /// The distinct choices.
+    choices: Vec<CountedChoice>,
+    /// The position of each choice in `choices`.
     choice_numbers: HashMap<Vec<usize>, u32>,
     choices_bytes: usize,
     /// Metric counts per index, carried over from before the cache was cleared.
@@ -35,11 +38,27 @@ pub(super) struct Decisions {
     key: RandomState,
 }
 
+/// A list of indexes, with the number of metrics that it applied to.
+#[derive(Debug)]
+struct CountedChoice {
+    indexes: Vec<usize>,
+    metrics: u64,
+}
+
+/// Locates the decision for one name.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     choice: u32,
     /// The text starts at the previous entry's `text_end`.
     text_end: u32,
+}
+
+/// The decision for one name.
+#[derive(Clone, Copy)]
+pub(super) struct CachedDecision<'d> {
+    /// The chosen rules or link sets.
+    pub(super) indexes: &'d [usize],
+    pub(super) text: &'d [u8],
 }
 
 /// The result of one lookup.
@@ -49,16 +68,20 @@ pub(super) struct Found<'d> {
 }
 
 impl<'d> Found<'d> {
-    /// Returns the choice and the text for the name at this position in the lookup.
+    /// Returns the decision for the name at this `index` in the lookup.
     #[inline]
-    pub(super) fn get(&self, name: usize) -> (&'d [usize], &'d [u8]) {
-        let (all, place) = (self.decisions, self.places[name]);
-        let Entry { choice, text_end } = all.entries[place];
-        (&all.choices[choice as usize].0, &all.texts[all.text_start(place)..text_end as usize])
+    pub(super) fn get(&self, index: usize) -> CachedDecision<'d> {
+        let cache = self.decisions;
+        let position = self.places[index];
+        let entry = cache.entries[position];
+        CachedDecision {
+            indexes: &cache.choices[entry.choice as usize].indexes,
+            text: &cache.texts[cache.text_start(position)..entry.text_end as usize],
+        }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&'d [usize], &'d [u8])> {
-        (0..self.places.len()).map(|name| self.get(name))
+    pub(super) fn iter(&self) -> impl Iterator<Item = CachedDecision<'d>> {
+        (0..self.places.len()).map(|index| self.get(index))
     }
 }
 
@@ -72,34 +95,48 @@ impl Decisions {
         metrics: u64,
         mut decide: impl FnMut(&[u8], &mut Vec<u8>) -> Vec<usize>,
     ) -> Found<'_> {
-        const NEW: usize = usize::MAX;
+        const NOT_CACHED: usize = usize::MAX;
+
         self.make_room();
-        // Each step has its own short loop, so that the cache misses of many names overlap.
-        let fingerprints = Vec::from_iter(names.clone().map(|name| self.fingerprint(queue, name)));
-        let mut places =
-            Vec::from_iter(fingerprints.iter().map(|&name| self.names.find(name).unwrap_or(NEW)));
-        if places.contains(&NEW) {
-            for ((place, fingerprint), name) in places.iter_mut().zip(fingerprints).zip(names) {
-                if *place == NEW {
-                    *place = self.names.find(fingerprint).unwrap_or_else(|| {
+
+        // Each step has its own short loop, so that the CPU cache misses of many names overlap.
+        let fingerprints: Vec<_> = names.clone().map(|name| self.fingerprint(queue, name)).collect();
+        let mut positions: Vec<_> =
+            fingerprints.iter().map(|&name| self.names.find(name).unwrap_or(NOT_CACHED)).collect();
+
+        if positions.contains(&NOT_CACHED) {
+            for ((position, fingerprint), name) in positions.iter_mut().zip(fingerprints).zip(names) {
+                if *position != NOT_CACHED {
+                    continue;
+                }
+
+                // Search again, because a new name may occur twice in this lookup.
+                *position = match self.names.find(fingerprint) {
+                    Some(cached_position) => cached_position,
+                    None => {
                         let choice = decide(name, &mut self.texts);
                         self.add(fingerprint, choice)
-                    });
-                }
+                    }
+                };
             }
         }
-        let choice = |place: usize| self.entries[place].choice as usize;
-        for run in places.chunk_by(|&one, &next| choice(one) == choice(next)) {
-            self.choices[choice(run[0])].1 += metrics * run.len() as u64;
+
+        // Update the counts once per run of names with the same choice.
+        let choice_at = |position: usize| self.entries[position].choice as usize;
+        for run in positions.chunk_by(|&previous, &next| choice_at(previous) == choice_at(next)) {
+            self.choices[choice_at(run[0])].metrics += metrics * run.len() as u64;
         }
-        Found { decisions: self, places }
+
+        Found { decisions: self, places: positions }
     }
 
     /// Returns the number of metrics for which each index was chosen.
     pub(super) fn metrics(&self) -> HashMap<usize, u64> {
         let mut sums = self.earlier_metrics.clone();
-        for (numbers, metrics) in &self.choices {
-            numbers.iter().for_each(|&number| *sums.entry(number).or_default() += metrics);
+        for choice in &self.choices {
+            for &index in &choice.indexes {
+                *sums.entry(index).or_default() += choice.metrics;
+            }
         }
         sums
     }
@@ -112,28 +149,50 @@ impl Decisions {
     }
 
     #[inline]
-    fn text_start(&self, place: usize) -> usize {
-        self.entries.get(place.wrapping_sub(1)).map_or(0, |before| before.text_end as usize)
+    fn text_start(&self, position: usize) -> usize {
+        // For the first entry, the subtraction wraps to a position that does not exist.
+        match self.entries.get(position.wrapping_sub(1)) {
+            Some(previous) => previous.text_end as usize,
+            None => 0,
+        }
     }
 
     /// Adds the decision whose text was just appended, and returns its position.
-    fn add(&mut self, name: Fingerprint, choice: Vec<usize>) -> usize {
-        let short = |number| u32::try_from(number).unwrap_or(u32::MAX);
-        let choice = *self.choice_numbers.entry(choice).or_insert_with_key(|choice| {
-            self.choices_bytes += 2 * (64 + size_of_val(&choice[..]));
-            self.choices.push((choice.clone(), 0));
-            short(self.choices.len() - 1)
-        });
+    fn add(&mut self, name: Fingerprint, indexes: Vec<usize>) -> usize {
+        let choice = self.intern_choice(indexes);
+
         let is_full = self.texts.len() > TEXTS_BYTES_MAX || self.entries.len() >= NAMES_MAX;
-        self.turned_away += usize::from(is_full || !self.names.push(name));
-        self.entries.push(Entry { choice, text_end: short(self.texts.len()) });
+        let is_cached = if is_full { false } else { self.names.push(name) };
+        if !is_cached {
+            self.turned_away += 1;
+        }
+
+        // The current lookup needs the entry even if the name was not cached.
+        let text_end = u32::try_from(self.texts.len()).unwrap_or(u32::MAX);
+        self.entries.push(Entry { choice, text_end });
         self.entries.len() - 1
     }
 
+    /// Returns the position of a choice, and adds the choice if it is new.
+    fn intern_choice(&mut self, indexes: Vec<usize>) -> u32 {
+        if let Some(&position) = self.choice_numbers.get(&indexes) {
+            return position;
+        }
+
+        let position = u32::try_from(self.choices.len()).unwrap_or(u32::MAX);
+        // The list and the map each store a copy.
+        self.choices_bytes += 2 * (CHOICE_OVERHEAD_BYTES + size_of_val(indexes.as_slice()));
+        self.choices.push(CountedChoice { indexes: indexes.clone(), metrics: 0 });
+        self.choice_numbers.insert(indexes, position);
+        position
+    }
+
+    /// Clears the cache if it has reached a limit, and removes the temporary entries of the last lookup.
     fn make_room(&mut self) {
         if self.turned_away > TURNED_AWAY_MAX || self.choices_bytes > CHOICES_BYTES_MAX {
             *self = Self { earlier_metrics: self.metrics(), ..Self::default() };
         }
+
         self.entries.truncate(self.names.names().len());
         self.texts.truncate(self.text_start(self.entries.len()));
     }
@@ -144,40 +203,51 @@ mod tests {
     use super::*;
 
     /// Looks up names whose texts are 1 MiB each. Returns the number of cache misses.
-    fn new_among(decisions: &mut Decisions, queue: usize, names: &[u8]) -> usize {
-        let mut new = 0;
-        let found = decisions.look_up(queue, names.chunks(1), 1, |name, text| {
-            new += 1;
+    fn new_among(cache: &mut Decisions, queue: usize, names: &[u8]) -> usize {
+        let mut misses = 0;
+        let decisions = cache.look_up(queue, names.chunks(1), 1, |name, text| {
+            misses += 1;
             text.append(&mut vec![name[0]; 1 << 20]);
             vec![usize::from(name[0] % 2)]
         });
-        for (&name, (choice, text)) in names.iter().zip(found.iter()) {
-            assert_eq!((choice, text.len(), text[0]), (&[usize::from(name % 2)][..], 1 << 20, name));
+
+        for (&name, decision) in names.iter().zip(decisions.iter()) {
+            assert_eq!(decision.indexes, [usize::from(name % 2)]);
+            assert_eq!(decision.text.len(), 1 << 20);
+            assert_eq!(decision.text[0], name);
         }
-        new
+        misses
     }
 
     #[test]
     fn a_name_is_decided_once_in_each_queue() {
-        let mut decisions = Decisions::default();
-        assert_eq!([0, 0, 1].map(|queue| new_among(&mut decisions, queue, &[1, 2, 1])), [2, 0, 2]);
+        let mut cache = Decisions::default();
+        assert_eq!([0, 0, 1].map(|queue| new_among(&mut cache, queue, &[1, 2, 1])), [2, 0, 2]);
     }
 
     #[test]
     fn a_full_cache_still_decides_and_counts() {
-        let (mut decisions, names) = (Decisions::default(), Vec::from_iter(0..70));
-        assert_eq!([(); 3].map(|()| new_among(&mut decisions, 0, &names)), [70, 6, 6]);
-        decisions.turned_away += TURNED_AWAY_MAX;
-        assert_eq!([(); 2].map(|()| new_among(&mut decisions, 0, &[0, 69])), [2, 0]);
-        assert_eq!(decisions.metrics(), [(0, 107), (1, 107)].into());
+        let mut cache = Decisions::default();
+        let names: Vec<_> = (0..70).collect();
+        for expected_misses in [70, 6, 6] {
+            assert_eq!(new_among(&mut cache, 0, &names), expected_misses);
+        }
+
+        // Make the next lookup clear the cache.
+        cache.turned_away += TURNED_AWAY_MAX;
+        for expected_misses in [2, 0] {
+            assert_eq!(new_among(&mut cache, 0, &[0, 69]), expected_misses);
+        }
+
+        assert_eq!(cache.metrics(), [(0, 107), (1, 107)].into());
     }
 
     #[test]
     fn similar_names_have_different_fingerprints() {
-        let mut decisions = Decisions::default();
+        let mut cache = Decisions::default();
         for number in 0..NAMES_MAX {
             let name = format!("collectd.web{:03}.plugin{}.used", number / 100, number % 100);
-            assert!(decisions.names.push(decisions.fingerprint(0, name.as_bytes())));
+            assert!(cache.names.push(cache.fingerprint(0, name.as_bytes())));
         }
     }
 }

@@ -12,6 +12,8 @@ const POSITION_MASK: u32 = (1 << 23) - 1;
 const EMPTY: u32 = u32::MAX;
 /// The maximum length of a list. All positions are below [`POSITION_MASK`].
 pub(super) const NAMES_MAX: usize = 8_000_000;
+/// A new index has space for at least this many more names.
+const MIN_INDEX_GROWTH: usize = 64;
 /// The index doubles, but grows by at most this many names.
 const GROWTH_MAX: usize = 1 << 20;
 
@@ -46,8 +48,10 @@ impl NameList {
         if self.names.get(self.expected) != Some(&name) {
             self.expected = self.search(name).ok()?;
         }
+
+        let position = self.expected;
         self.expected += 1;
-        Some(self.expected - 1)
+        Some(position)
     }
 
     /// Appends a name. Returns `false` if the list already contains it or is full.
@@ -55,9 +59,12 @@ impl NameList {
         if self.is_full() {
             return false;
         }
-        if self.names.len() >= self.index.len() / 8 * 7 {
+
+        let index_capacity = self.index.len() / 8 * 7;
+        if self.names.len() >= index_capacity {
             self.rebuild_index();
         }
+
         let Err(slot) = self.search(name) else { return false };
         self.index[slot] = slot_content(name, self.names.len());
         self.names.push(name);
@@ -67,26 +74,32 @@ impl NameList {
     /// Returns the position of `name` in the list, or else the empty index slot for it.
     fn search(&self, name: Fingerprint) -> Result<usize, usize> {
         // Multiplication maps the high half of the fingerprint to a slot.
-        let first = (((name.0 >> 32) * self.index.len() as u64) >> 32) as usize;
-        for slot in (first..self.index.len()).chain(0..first) {
+        let first_slot = (((name.0 >> 32) * self.index.len() as u64) >> 32) as usize;
+        for slot in (first_slot..self.index.len()).chain(0..first_slot) {
             let content = self.index[slot];
-            let position = (content & POSITION_MASK) as usize;
             if content == EMPTY {
                 return Err(slot);
-            } else if content == slot_content(name, position) && self.names[position] == name {
+            }
+
+            let position = (content & POSITION_MASK) as usize;
+            if content == slot_content(name, position) && self.names[position] == name {
                 return Ok(position);
             }
         }
-        Err(first)
+
+        // The index has no slots yet.
+        Err(first_slot)
     }
 
     /// Builds an index with space for more names.
     fn rebuild_index(&mut self) {
-        let capacity = self.names.len() + self.names.len().clamp(64, GROWTH_MAX);
+        let growth = self.names.len().clamp(MIN_INDEX_GROWTH, GROWTH_MAX);
+        let capacity = self.names.len() + growth;
         let slots = capacity.min(NAMES_MAX).div_ceil(7) * 8;
         self.index.clear();
         self.index.resize(slots, EMPTY);
         self.index.shrink_to_fit();
+
         for (position, &name) in self.names.iter().enumerate() {
             if let Err(slot) = self.search(name) {
                 self.index[slot] = slot_content(name, position);
@@ -102,11 +115,12 @@ impl NameList {
         self.names.len() >= NAMES_MAX
     }
 
-    /// Keeps the names that `is_kept` selects. Calls it once per name, in order.
-    pub(super) fn retain(&mut self, mut is_kept: impl FnMut() -> bool) {
-        let before = self.names.len();
-        self.names.retain(|_| is_kept());
-        if self.names.len() < before {
+    /// Keeps the names that `should_keep` selects. Calls it once per name, in order.
+    pub(super) fn retain(&mut self, mut should_keep: impl FnMut() -> bool) {
+        let old_len = self.names.len();
+        self.names.retain(|_| should_keep());
+
+        if self.names.len() < old_len {
             self.names.shrink_to_fit();
             self.rebuild_index();
         }
@@ -118,7 +132,8 @@ impl NameList {
     reason = "a position has 23 bits, and only part of the name is needed"
 )]
 fn slot_content(name: Fingerprint, position: usize) -> u32 {
-    name.0 as u32 & !POSITION_MASK | position as u32
+    let fingerprint_bits = name.0 as u32 & !POSITION_MASK;
+    fingerprint_bits | position as u32
 }
 
 #[cfg(test)]
@@ -131,10 +146,15 @@ mod tests {
 
     #[test]
     fn a_list_finds_its_names_in_any_order_as_it_grows() {
-        let (mut list, mut rng) = (NameList::default(), fastrand::Rng::with_seed(1));
+        let mut list = NameList::default();
+        let mut rng = fastrand::Rng::with_seed(1);
+
         for length in 1..=20_000 {
-            let new = Fingerprint(rng.u64(..));
-            assert!(list.find(new).is_none() && list.push(new) && !list.push(new));
+            let new_name = Fingerprint(rng.u64(..));
+            assert!(list.find(new_name).is_none());
+            assert!(list.push(new_name));
+            assert!(!list.push(new_name));
+
             let position = rng.usize(..length);
             assert_eq!(list.find(list.names[position]), Some(position));
         }
@@ -142,8 +162,13 @@ mod tests {
 
     #[test]
     fn a_full_list_accepts_no_more_names_and_its_index_uses_35_mib() {
-        let mut list = NameList::from(Vec::from_iter((1..).map(name).take(NAMES_MAX - 1)));
-        assert!(list.push(name(0)) && list.is_full() && !list.push(name(u32::MAX)));
+        let names: Vec<_> = (1..).map(name).take(NAMES_MAX - 1).collect();
+        let mut list = NameList::from(names);
+
+        assert!(list.push(name(0)));
+
+        assert!(list.is_full());
+        assert!(!list.push(name(u32::MAX)));
         assert_eq!(list.find(name(0)), Some(NAMES_MAX - 1));
         assert!(4 * list.index.capacity() < 35 << 20);
     }
@@ -151,18 +176,27 @@ mod tests {
     #[test]
     fn only_the_first_name_of_a_known_sequence_needs_the_index() {
         let mut list = NameList::default();
-        (0..200).for_each(|number| assert_eq!(list.push(name(number / 2)), number % 2 == 0));
+        for number in 0..200 {
+            assert_eq!(list.push(name(number / 2)), number % 2 == 0);
+        }
         assert_eq!(list.find(name(40)), Some(40));
+
         list.index.clear();
+
         assert_eq!(list.find(name(1000)), None, "an unknown name does not end the sequence");
         assert!((41..100).all(|number| list.find(name(number)) == Some(number as usize)));
     }
 
     #[test]
     fn the_names_that_stay_move_up() {
-        let (mut list, mut kept) = (NameList::default(), [false, true, false, true].into_iter());
-        (0..4).for_each(|number| _ = list.push(name(number)));
-        list.retain(|| kept.next().unwrap());
+        let mut list = NameList::default();
+        for number in 0..4 {
+            list.push(name(number));
+        }
+
+        let mut should_keep = [false, true, false, true].into_iter();
+        list.retain(|| should_keep.next().unwrap());
+
         assert_eq!([3, 2, 1, 0].map(|number| list.find(name(number))), [Some(1), None, Some(0), None]);
     }
 }

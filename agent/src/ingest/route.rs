@@ -11,10 +11,10 @@ use topology::exporter_label::TagEdits;
 use topology::model::Routes;
 pub use topology::model::{LinkFilter, QueueLink};
 
-use line::{Checked, fault_of_new_name};
+use line::{Checked, Reason, fault_of_new_name};
 use spool::{LinkIndex, LinkSet};
 
-use crate::ingest::decisions::Decisions;
+use crate::ingest::decisions::{CachedDecision, Decisions};
 use crate::ingest::rules::Rules;
 
 /// Routes lines to link sets. The node's rules are applied first.
@@ -45,15 +45,28 @@ pub struct Piece<'a> {
     pub link_set: usize,
     /// Whole lines.
     pub lines: Cow<'a, [u8]>,
-    /// The number of lines that are copies, already counted in another piece.
+    /// The number of lines that are copies, already counted for another link set.
     pub copies: u32,
     /// Bounds of their timestamps.
     pub timestamps: Option<(i64, i64)>,
 }
 
-/// Records whether any link set has stored or rejected a line so far.
-#[derive(Default)]
-struct Routed {
+/// Collects the lines of one queue in a buffer per link set. Its set indexes are relative to the queue.
+struct LinkSetBuffers {
+    buffers: Vec<Vec<u8>>,
+    /// Per buffer, the number of lines that are copies.
+    copies: Vec<u32>,
+    /// The bytes to reserve when a buffer gets its first line.
+    initial_capacity: usize,
+    /// The lines that a link's rules made invalid, with their original names.
+    invalid_lines: Vec<(Reason, Vec<u8>)>,
+}
+
+/// A line that is being routed, and whether any link set has stored or rejected it so far.
+struct Routed<'a> {
+    name: &'a [u8],
+    /// The rest of the line, including the newline.
+    fields: &'a [u8],
     is_stored: bool,
     is_rejected: bool,
 }
@@ -61,8 +74,8 @@ struct Routed {
 impl Router {
     /// Creates a router without rules. Each queue's links must be in topology file order.
     pub fn new(queues: &[Vec<QueueLink>]) -> Self {
-        let shards =
-            queues.iter().flatten().filter(|it| it.ring.is_some()).map(|it| LinkIndex(it.link)).collect();
+        let all_links = queues.iter().flatten();
+        let shards = all_links.filter(|link| link.ring.is_some()).map(|link| LinkIndex(link.link)).collect();
         let mut router = Self {
             link_sets: Vec::new(),
             shards,
@@ -70,17 +83,23 @@ impl Router {
             rules: Arc::default(),
             decisions: Arc::default(),
         };
+
         for (queue, links) in queues.iter().enumerate() {
             let routes = Routes::new(links);
             let first_set = router.link_sets.len();
-            router.link_sets.extend(
-                routes
-                    .link_sets()
-                    .iter()
-                    .map(|set| LinkSet { queue, links: set.iter().copied().map(LinkIndex).collect() }),
-            );
+            for set in routes.link_sets() {
+                let links = set.iter().copied().map(LinkIndex).collect();
+                router.link_sets.push(LinkSet { queue, links });
+            }
+
+            // Convert the queue's set indexes to global indexes.
             let mut unconditional = routes.unconditional();
-            unconditional.iter_mut().flatten().for_each(|(set, _)| *set += first_set);
+            if let Some(sets) = &mut unconditional {
+                for (set, _) in sets {
+                    *set += first_set;
+                }
+            }
+
             router.queues.push(QueueRoutes { routes, first_set, unconditional });
         }
         router
@@ -129,72 +148,82 @@ impl Router {
         if !routes.reads_names() {
             return smallvec![(*first_set, None)];
         }
-        let mut decisions = self.decisions.lock();
-        let decision = decisions.look_up(queue, std::iter::once(name), metrics, decider(routes)).get(0);
-        self.ways(decision, name, metrics)
-            .map(|(set, new)| (first_set + set, (new != name).then(|| new.to_vec())))
-            .collect()
+
+        let mut cache = self.decisions.lock();
+        let decision = cache.look_up(queue, std::iter::once(name), metrics, decider(routes)).get(0);
+
+        let mut destinations = SmallVec::new();
+        for (set, new_name) in self.ways(decision, name, metrics) {
+            let new_name = if new_name == name { None } else { Some(new_name.to_vec()) };
+            destinations.push((first_set + set, new_name));
+        }
+        destinations
     }
 
-    /// Groups a queue's lines by link set. Lines that a link's rules make invalid are added to `checked` as rejected,
+    /// Groups a queue's lines by link set. Lines that a link's rules make invalid are added to `lines` as rejected,
     /// and their number is also returned.
-    pub(crate) fn sort<'a>(&self, queue: usize, checked: &'a mut Checked) -> (Vec<Piece<'a>>, u64) {
+    pub(crate) fn sort<'a>(&self, queue: usize, lines: &'a mut Checked) -> (Vec<Piece<'a>>, u64) {
         let QueueRoutes { routes, first_set, .. } = &self.queues[queue];
-        let timestamps = checked.timestamps;
-        let piece = |set, lines: &'a [u8], copies| {
-            (!lines.is_empty()).then(|| Piece {
-                link_set: first_set + set,
-                lines: lines.into(),
-                copies,
-                timestamps,
-            })
-        };
+        let timestamps = lines.timestamps;
+
+        // Fast path: all lines go to the same links, and need not be copied.
         if !routes.reads_names() {
-            return (Vec::from_iter(piece(0, &checked.lines, 0)), 0);
-        }
-        let (mut sorted, mut copies) =
-            (std::mem::take(&mut checked.sorted), vec![0; routes.link_sets().len()]);
-        sorted.resize(copies.len(), Vec::new());
-        sorted.iter_mut().for_each(Vec::clear);
-        // Twice the mean, so that few new buffers have to grow.
-        let piece_bytes = 2 * checked.lines.len() / sorted.len().max(2);
-        let mut broken = Vec::new();
-        let mut add = |set: usize, (name, rest): (&[u8], &[u8]), new: &[u8], line: &mut Routed| {
-            if let Some(reason) = fault_of_new_name(new, rest).filter(|_| new != name) {
-                if !std::mem::replace(&mut line.is_rejected, true) {
-                    broken.push((reason, [name, rest.trim_ascii_end()].concat()));
-                }
-                return;
+            if lines.lines.is_empty() {
+                return (Vec::new(), 0);
             }
-            let own = &mut sorted[set];
-            own.reserve(if own.is_empty() { piece_bytes } else { 0 });
-            own.extend_from_slice(new);
-            own.extend_from_slice(rest);
-            copies[set] += u32::from(std::mem::replace(&mut line.is_stored, true));
-        };
+            let group =
+                Piece { link_set: *first_set, lines: Cow::Borrowed(&lines.lines), copies: 0, timestamps };
+            return (vec![group], 0);
+        }
+
+        // The buffers live in `lines`, so that the next call can reuse them.
+        let buffers = std::mem::take(&mut lines.sorted);
+        let mut output = LinkSetBuffers::new(buffers, routes.link_sets().len(), lines.lines.len());
+        self.distribute_lines(queue, lines, &mut output);
+        for (reason, line) in &output.invalid_lines {
+            lines.refuse(*reason, line);
+        }
+        lines.sorted = output.buffers;
+
+        let mut groups = Vec::new();
+        for (set, buffer) in lines.sorted.iter().enumerate() {
+            if !buffer.is_empty() {
+                groups.push(Piece {
+                    link_set: first_set + set,
+                    lines: Cow::Borrowed(buffer),
+                    copies: output.copies[set],
+                    timestamps,
+                });
+            }
+        }
+        (groups, output.invalid_lines.len() as u64)
+    }
+
+    /// Copies each line to the buffers of its link sets, under the name that it has there.
+    fn distribute_lines(&self, queue: usize, lines: &Checked, output: &mut LinkSetBuffers) {
+        let QueueRoutes { routes, first_set, .. } = &self.queues[queue];
+
         if let Some(sets) = self.sets_for_all(queue) {
-            let mut new = Vec::new();
-            for line in checked.split_lines() {
-                let mut routed = Routed::default();
+            let mut new_name = Vec::new();
+            for (name, fields) in lines.split_lines() {
+                let mut line = Routed::new(name, fields);
                 for (set, edits) in sets {
-                    new.clear();
-                    edits.write(line.0, &mut new);
-                    add(set - first_set, line, &new, &mut routed);
+                    new_name.clear();
+                    edits.write(name, &mut new_name);
+                    output.add_line(set - first_set, &mut line, &new_name);
                 }
             }
-        } else {
-            let mut decisions = self.decisions.lock();
-            let decisions = decisions.look_up(queue, checked.names(), 1, decider(routes));
-            for (line, decision) in checked.split_lines().zip(decisions.iter()) {
-                let mut routed = Routed::default();
-                self.ways(decision, line.0, 1).for_each(|(set, new)| add(set, line, new, &mut routed));
+            return;
+        }
+
+        let mut cache = self.decisions.lock();
+        let decisions = cache.look_up(queue, lines.names(), 1, decider(routes));
+        for ((name, fields), decision) in lines.split_lines().zip(decisions.iter()) {
+            let mut line = Routed::new(name, fields);
+            for (set, new_name) in self.ways(decision, name, 1) {
+                output.add_line(set, &mut line, new_name);
             }
         }
-        broken.iter().for_each(|(reason, line)| checked.refuse(*reason, line));
-        checked.sorted = sorted;
-        let pieces =
-            checked.sorted.iter().enumerate().filter_map(|(set, lines)| piece(set, lines, copies[set]));
-        (pieces.collect(), broken.len() as u64)
     }
 
     /// Decodes the cached decision for `name` into link sets, each with the name to use there. If there is no set,
@@ -202,22 +231,24 @@ impl Router {
     #[inline]
     fn ways<'d>(
         &self,
-        (sets, text): (&'d [usize], &'d [u8]),
+        decision: CachedDecision<'d>,
         name: &'d [u8],
         metrics: u64,
     ) -> impl Iterator<Item = (usize, &'d [u8])> {
+        let CachedDecision { indexes: sets, text: mut new_names } = decision;
         if sets.is_empty() {
             self.rules.count_unrouted(metrics);
         }
-        let mut rest = text;
-        sets.iter().map(move |&set| match rest.is_empty() {
-            true => (set, name),
-            false => {
-                let end = memchr(b' ', rest).unwrap_or(0);
-                let new;
-                (new, rest) = (&rest[..end], &rest[end + 1..]);
-                (set, new)
+
+        sets.iter().map(move |&set| {
+            if new_names.is_empty() {
+                return (set, name);
             }
+
+            let end = memchr(b' ', new_names).unwrap_or(0);
+            let new_name = &new_names[..end];
+            new_names = &new_names[end + 1..];
+            (set, new_name)
         })
     }
 
@@ -228,10 +259,57 @@ impl Router {
             let link_set = self.queues[queue].first_set;
             return vec![Piece { link_set, lines: lines.to_vec().into(), copies: 0, timestamps: None }];
         }
+
         let mut checked = Checked::default();
         line::check_accepted(lines, 0, &mut checked);
-        let pieces = self.sort(queue, &mut checked).0.into_iter();
-        pieces.map(|piece| Piece { lines: piece.lines.into_owned().into(), ..piece }).collect()
+        let (groups, _) = self.sort(queue, &mut checked);
+        groups.into_iter().map(|group| Piece { lines: group.lines.into_owned().into(), ..group }).collect()
+    }
+}
+
+impl LinkSetBuffers {
+    /// Reuses `buffers` to distribute `total_bytes` of lines among `set_count` link sets.
+    fn new(mut buffers: Vec<Vec<u8>>, set_count: usize, total_bytes: usize) -> Self {
+        buffers.resize(set_count, Vec::new());
+        for buffer in &mut buffers {
+            buffer.clear();
+        }
+
+        // Twice the mean, so that few new buffers have to grow.
+        let initial_capacity = 2 * total_bytes / set_count.max(2);
+        Self { buffers, copies: vec![0; set_count], initial_capacity, invalid_lines: Vec::new() }
+    }
+
+    /// Adds `line` to a link set under `new_name`. If that name is invalid, rejects the line, but only once.
+    #[inline]
+    fn add_line(&mut self, set: usize, line: &mut Routed<'_>, new_name: &[u8]) {
+        if let Some(reason) = fault_of_new_name(new_name, line.fields)
+            && new_name != line.name
+        {
+            if !line.is_rejected {
+                line.is_rejected = true;
+                self.invalid_lines.push((reason, [line.name, line.fields.trim_ascii_end()].concat()));
+            }
+            return;
+        }
+
+        let buffer = &mut self.buffers[set];
+        if buffer.is_empty() {
+            buffer.reserve(self.initial_capacity);
+        }
+        buffer.extend_from_slice(new_name);
+        buffer.extend_from_slice(line.fields);
+
+        if line.is_stored {
+            self.copies[set] += 1;
+        }
+        line.is_stored = true;
+    }
+}
+
+impl<'a> Routed<'a> {
+    fn new(name: &'a [u8], fields: &'a [u8]) -> Self {
+        Self { name, fields, is_stored: false, is_rejected: false }
     }
 }
 
@@ -239,9 +317,14 @@ impl Router {
 /// every set, each followed by a space.
 fn decider(routes: &Routes) -> impl Fn(&[u8], &mut Vec<u8>) -> Vec<usize> {
     |name, text| {
-        let (sets, names): (_, Vec<_>) = routes.sets_for(name).into_iter().unzip();
-        if names.iter().any(|new| **new != *name) {
-            names.iter().for_each(|new| text.extend(new.iter().chain(b" ")));
+        let (sets, new_names): (_, Vec<_>) = routes.sets_for(name).into_iter().unzip();
+
+        let is_renamed = new_names.iter().any(|new_name| **new_name != *name);
+        if is_renamed {
+            for new_name in &new_names {
+                text.extend_from_slice(new_name);
+                text.push(b' ');
+            }
         }
         sets
     }
@@ -257,40 +340,38 @@ mod tests {
         QueueLink { link, takes: LinkFilter::matching([Pattern::parse(pattern).unwrap()]), ring: None }
     }
 
-    fn way(link: usize, takes: LinkFilter) -> QueueLink {
-        QueueLink { link, takes, ring: None }
+    fn way(link: usize, filter: LinkFilter) -> QueueLink {
+        QueueLink { link, takes: filter, ring: None }
     }
 
-    /// Checks the links and the lines of each piece.
-    fn check(ways: &[Vec<QueueLink>], queue: usize, lines: &str, expected: &[(&[usize], &str)]) {
-        let router = Router::new(ways);
-        let pieces = router.pieces(queue, lines.as_bytes());
-        let found: Vec<_> = pieces
-            .iter()
-            .map(|piece| {
-                let set = &router.link_sets()[piece.link_set];
-                assert_eq!(set.queue, queue);
-                (
-                    Vec::from_iter(set.links.iter().map(|link| link.0)),
-                    std::str::from_utf8(&piece.lines).unwrap(),
-                )
-            })
-            .collect();
-        assert_eq!(Vec::from_iter(found.iter().map(|(links, lines)| (&links[..], *lines))), expected);
+    /// Checks the links and the lines of each group.
+    fn check(queues: &[Vec<QueueLink>], queue: usize, lines: &str, expected: &[(&[usize], &str)]) {
+        let router = Router::new(queues);
+
+        let groups = router.pieces(queue, lines.as_bytes());
+
+        assert_eq!(groups.len(), expected.len(), "{groups:?}");
+        for (group, &(expected_links, expected_lines)) in groups.iter().zip(expected) {
+            let set = &router.link_sets()[group.link_set];
+            let links: Vec<_> = set.links.iter().map(|link| link.0).collect();
+            assert_eq!(set.queue, queue);
+            assert_eq!(links, expected_links);
+            assert_eq!(str::from_utf8(&group.lines).unwrap(), expected_lines);
+        }
     }
 
     #[test]
     fn without_patterns_every_link_gets_everything() {
-        let ways = [vec![way(0, LinkFilter::default()), way(1, LinkFilter::default())]];
-        check(&ways, 0, "a 1 1\nb 1 1\n", &[(&[0, 1], "a 1 1\nb 1 1\n")]);
-        check(&ways, 0, "", &[]);
+        let queues = [vec![way(0, LinkFilter::default()), way(1, LinkFilter::default())]];
+        check(&queues, 0, "a 1 1\nb 1 1\n", &[(&[0, 1], "a 1 1\nb 1 1\n")]);
+        check(&queues, 0, "", &[]);
     }
 
     #[test]
     fn the_first_matching_pattern_routes_a_line() {
-        let ways = [vec![matching(0, "a.*"), way(1, LinkFilter::default()), matching(2, "**")]];
+        let queues = [vec![matching(0, "a.*"), way(1, LinkFilter::default()), matching(2, "**")]];
         check(
-            &ways,
+            &queues,
             0,
             "a.x 1 1\na.y 1 1\nb 1 1\na.z 1 1\n",
             &[(&[0], "a.x 1 1\na.y 1 1\na.z 1 1\n"), (&[2], "b 1 1\n")],
@@ -299,33 +380,37 @@ mod tests {
 
     #[test]
     fn subscribers_also_get_the_lines_that_links_match() {
-        let ways =
+        let queues =
             [vec![matching(0, "a.*"), way(1, LinkFilter::default()), way(2, LinkFilter::everything())]];
-        check(&ways, 0, "a.x 1 1\nb 1 1\n", &[(&[1, 2], "b 1 1\n"), (&[0, 2], "a.x 1 1\n")]);
+        check(&queues, 0, "a.x 1 1\nb 1 1\n", &[(&[1, 2], "b 1 1\n"), (&[0, 2], "a.x 1 1\n")]);
     }
 
     #[test]
     fn a_ring_has_one_piece_for_each_shard_and_each_line_counts_once() {
-        let shards = Vec::from_iter((0..48).map(|shard| format!("store{shard}"))).join(", ");
+        let shards = (0..48).map(|shard| format!("store{shard}")).collect::<Vec<_>>().join(", ");
         let text = format!(
             "mesh: m\nagents: {{ a: {{ forward: {{ graphite: {{ ring: [{shards}], replicas: 3 }} }} }} }}"
         );
         let mesh = topology::Topology::parse(&text).unwrap();
         let links = mesh.agents[0].forward.iter().enumerate();
-        let links =
-            links.map(|(link, it)| QueueLink { ring: it.ring.clone(), ..way(link, LinkFilter::default()) });
+        let links = links
+            .map(|(index, link)| QueueLink { ring: link.ring.clone(), ..way(index, LinkFilter::default()) });
         let lines: String = (0..1000).map(|host| format!("web{host}.load 1 1\n")).collect();
-        let pieces = Router::new(&[links.collect()]).pieces(0, lines.as_bytes());
-        let sum = |count: fn(&Piece<'_>) -> u32| pieces.iter().map(count).sum::<u32>();
-        let all = sum(|piece| forwarder::batch::count_metrics(&piece.lines));
-        assert_eq!((pieces.len(), all, sum(|piece| piece.copies)), (48, 3000, 2000));
+
+        let groups = Router::new(&[links.collect()]).pieces(0, lines.as_bytes());
+
+        let total_lines: u32 = groups.iter().map(|group| forwarder::batch::count_metrics(&group.lines)).sum();
+        let copies: u32 = groups.iter().map(|group| group.copies).sum();
+        assert_eq!(groups.len(), 48);
+        assert_eq!(total_lines, 3000);
+        assert_eq!(copies, 2000);
     }
 
     #[test]
     fn each_queue_has_its_own_link_sets() {
-        let ways = [vec![way(0, LinkFilter::default())], vec![way(1, LinkFilter::default())]];
-        check(&ways, 0, "a 1 1\n", &[(&[0], "a 1 1\n")]);
-        check(&ways, 1, "a 1 1\n", &[(&[1], "a 1 1\n")]);
+        let queues = [vec![way(0, LinkFilter::default())], vec![way(1, LinkFilter::default())]];
+        check(&queues, 0, "a 1 1\n", &[(&[0], "a 1 1\n")]);
+        check(&queues, 1, "a 1 1\n", &[(&[1], "a 1 1\n")]);
     }
 
     #[test]
@@ -333,15 +418,19 @@ mod tests {
         let text = "mesh: m\nagents: { a: { forward: [{ name: g, to: 'graphite://g', rules: [{ rename: a*, to: $1 }, { drop: d }] },
             { name: h, to: 'graphite://h', match: a*, copy: true }] } }";
         let links = topology::Topology::parse(text).unwrap().agents.remove(0).forward.into_iter();
-        let router = Router::new(&[links.enumerate().map(|(link, it)| way(link, it.takes)).collect()]);
+        let router = Router::new(&[links.enumerate().map(|(index, link)| way(index, link.takes)).collect()]);
+
         for round in 1..3 {
             let mut checked = Checked::default();
             line::check_accepted(b"ab 1 1\na 2 1\nd 3 1\nc 4 1\n", 0, &mut checked);
-            let (pieces, broken) = router.sort(0, &mut checked);
-            let pieces =
-                Vec::from_iter(pieces.iter().map(|it| (str::from_utf8(&it.lines).unwrap(), it.copies)));
-            assert_eq!(pieces, [("b 1 1\nc 4 1\n", 0), ("ab 1 1\na 2 1\n", 1)]);
-            assert_eq!((broken, &*checked.refused[0].line), (1, &b"a 2 1"[..]));
+
+            let (groups, invalidated_count) = router.sort(0, &mut checked);
+
+            let groups: Vec<_> =
+                groups.iter().map(|group| (str::from_utf8(&group.lines).unwrap(), group.copies)).collect();
+            assert_eq!(groups, [("b 1 1\nc 4 1\n", 0), ("ab 1 1\na 2 1\n", 1)]);
+            assert_eq!(invalidated_count, 1);
+            assert_eq!(checked.refused[0].line, b"a 2 1");
             assert_eq!(router.rules.shown()[0].metrics, round);
         }
     }

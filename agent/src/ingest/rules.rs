@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use line::{Checked, Reason, Refused, Revision};
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use topology::exporter_label::TagEdits;
 use topology::model::{Action, PatternList, Rule, Ruling, apply_rules, tag_edits};
 
-use crate::ingest::decisions::{Decisions, Found};
+use crate::ingest::decisions::{CachedDecision, Decisions, Found};
 
 /// The maximum number of rules listed in the status. `/metrics` includes all rules.
 pub(crate) const RULES_SHOWN: usize = 10;
@@ -19,8 +20,9 @@ pub(crate) const RULES_SHOWN: usize = 10;
 #[derive(Debug, Default)]
 pub struct Rules {
     rules: Vec<Rule>,
-    /// The number of rules that need pattern matching, and their state if there are any.
+    /// The number of leading rules that need pattern matching.
     matched: usize,
+    /// `None` if no rule needs pattern matching.
     state: Option<Mutex<State>>,
     /// The effect of the other rules, which tag every metric. Caching it would store a copy of every name.
     edits: TagEdits,
@@ -28,6 +30,7 @@ pub struct Rules {
     unrouted: AtomicU64,
 }
 
+/// Finds the rules that match a name.
 #[derive(Debug)]
 struct State {
     patterns: PatternList,
@@ -49,34 +52,37 @@ pub(crate) struct RuleShown {
 impl Rules {
     /// Compiles `rules`.
     pub fn new(rules: &[Rule]) -> Self {
-        let (matched, edits) = tag_edits(rules);
-        let state = || State {
-            patterns: PatternList::new(matched.iter().map(|rule| &rule.pattern)),
-            decisions: Decisions::default(),
+        let (pattern_rules, edits) = tag_edits(rules);
+        let matcher = if pattern_rules.is_empty() {
+            None
+        } else {
+            let patterns = PatternList::new(pattern_rules.iter().map(|rule| &rule.pattern));
+            Some(Mutex::new(State { patterns, decisions: Decisions::default() }))
         };
-        Self {
-            rules: rules.to_vec(),
-            matched: matched.len(),
-            edits,
-            state: (!matched.is_empty()).then(state).map(Mutex::new),
-            ..Self::default()
-        }
+
+        Self { rules: rules.to_vec(), matched: pattern_rules.len(), edits, state: matcher, ..Self::default() }
     }
 
-    /// Drops and renames lines in `checked`. Rejects lines that a rename makes invalid, and returns their number.
-    pub fn apply(&self, checked: &mut Checked) -> u64 {
-        let refused_before = checked.refused_count();
-        if let Some(state) = &self.state {
-            let state = &mut *state.lock();
-            let found = state.look_up(&self.rules, checked.names(), 1);
-            let decisions = found.iter().enumerate();
-            checked.revise(decisions.filter_map(|(line, decision)| Some((line, self.revision(decision)?))));
+    /// Drops and renames `lines`. Rejects lines that a rename makes invalid, and returns their number.
+    pub fn apply(&self, lines: &mut Checked) -> u64 {
+        let rejected_before = lines.refused_count();
+
+        if let Some(matcher) = &self.state {
+            let mut matcher = matcher.lock();
+            let decisions = matcher.look_up(&self.rules, lines.names(), 1);
+            let revisions = decisions.iter().enumerate().filter_map(|(index, decision)| {
+                let revision = self.revision(decision)?;
+                Some((index, revision))
+            });
+            lines.revise(revisions);
         }
+
         if !self.edits.is_empty() {
-            self.count_tagged(checked.count() as u64);
-            checked.rename_all(|name, out| self.edits.write(name, out));
+            self.count_tagged(lines.count() as u64);
+            lines.rename_all(|name, out| self.edits.write(name, out));
         }
-        checked.refused_count() - refused_before
+
+        lines.refused_count() - rejected_before
     }
 
     /// Whether any rule depends on the name of a metric.
@@ -96,21 +102,28 @@ impl Rules {
 
     /// Applies the rules to the `name` of a series with `metrics` samples.
     pub(crate) fn rule_on<'n>(&self, name: &'n [u8], metrics: u64) -> Ruling<'n> {
-        let Some(state) = &self.state else { return Ruling::Passed(name.into()) };
-        let state = &mut *state.lock();
-        match self.revision(state.look_up(&self.rules, std::iter::once(name), metrics).get(0)) {
+        let Some(matcher) = &self.state else { return Ruling::Passed(name.into()) };
+
+        let mut matcher = matcher.lock();
+        let decision = matcher.look_up(&self.rules, std::iter::once(name), metrics).get(0);
+        match self.revision(decision) {
             None => Ruling::Passed(name.into()),
-            Some(Revision::Named(new)) => Ruling::Passed(new.to_vec().into()),
+            Some(Revision::Named(new_name)) => Ruling::Passed(new_name.to_vec().into()),
             Some(_) => Ruling::Dropped,
         }
     }
 
     /// Returns `None` if the metric is unchanged.
     #[inline]
-    fn revision<'d>(&self, (applied, text): (&[usize], &'d [u8])) -> Option<Revision<'d>> {
-        match text {
-            [name @ .., _] => Some(Revision::Named(name)),
-            [] => matches!(self.rules[*applied.last()?].action, Action::Drop).then_some(Revision::Dropped),
+    fn revision<'d>(&self, decision: CachedDecision<'d>) -> Option<Revision<'d>> {
+        if let [new_name @ .., _space] = decision.text {
+            return Some(Revision::Named(new_name));
+        }
+
+        let last_rule = *decision.indexes.last()?;
+        match self.rules[last_rule].action {
+            Action::Drop => Some(Revision::Dropped),
+            _ => None,
         }
     }
 
@@ -120,19 +133,26 @@ impl Rules {
     }
 
     /// Cleans and revalidates lines that were rejected for name bytes that a `clean` rule replaces.
-    pub(super) fn clean_refused(&self, checked: &mut Checked, now_seconds: i64) {
-        let is_in_path = |byte: &u8| !b" \t;".contains(byte);
-        let is_cleaned = |Refused { reason, line }: &mut Refused| {
-            let path = &line[..line.iter().take_while(|byte| is_in_path(byte)).count()];
-            *reason == Reason::Name && line::field_count(line) == 3 && self.cleans(path)
-        };
-        for Refused { mut line, .. } in Vec::from_iter(checked.refused.extract_if(.., is_cleaned)) {
-            line.iter_mut()
-                .take_while(|byte| is_in_path(byte))
-                .filter(|byte| !byte.is_ascii_graphic())
-                .for_each(|byte| *byte = b'_');
-            line::check(&line, now_seconds, checked);
+    pub(super) fn clean_refused(&self, lines: &mut Checked, now_seconds: i64) {
+        let rejections: Vec<_> =
+            lines.refused.extract_if(.., |rejection| self.can_clean(rejection)).collect();
+
+        for Refused { mut line, .. } in rejections {
+            let path_end = metric_path_len(&line);
+            for byte in &mut line[..path_end] {
+                if !byte.is_ascii_graphic() {
+                    *byte = b'_';
+                }
+            }
+            line::check(&line, now_seconds, lines);
         }
+    }
+
+    /// Whether a line with all three fields was rejected for a name that a `clean` rule matches.
+    fn can_clean(&self, rejection: &Refused) -> bool {
+        let Refused { reason, line } = rejection;
+        let path = &line[..metric_path_len(line)];
+        *reason == Reason::Name && line::field_count(line) == 3 && self.cleans(path)
     }
 
     /// Counts `metrics` that per-link rules dropped for every link.
@@ -142,30 +162,44 @@ impl Rules {
 
     /// The rules that drop or rename, with their counts.
     pub(crate) fn shown(&self) -> Vec<RuleShown> {
-        let shown = |rule, action: &str, metrics| RuleShown { rule, action: action.to_owned(), metrics };
-        let taken = self.state.as_ref().map(|state| state.lock().decisions.metrics()).unwrap_or_default();
-        let rules = self.rules.iter().enumerate().filter(|(_, rule)| rule.action != Action::Keep);
-        let rules = rules.map(|(number, rule)| {
+        let metrics_by_rule = match &self.state {
+            Some(matcher) => matcher.lock().decisions.metrics(),
+            None => HashMap::new(),
+        };
+
+        let mut views = Vec::new();
+        for (index, rule) in self.rules.iter().enumerate() {
+            if rule.action == Action::Keep {
+                continue;
+            }
+
             let action = if rule.renames() { "rename" } else { "drop" };
-            let metrics = if number < self.matched {
-                taken.get(&number).copied().unwrap_or(0)
+            let metrics = if index < self.matched {
+                metrics_by_rule.get(&index).copied().unwrap_or(0)
             } else {
                 self.tagged.load(Ordering::Relaxed)
             };
-            shown(rule.to_string(), action, metrics)
-        });
-        let unrouted = self.unrouted.load(Ordering::Relaxed);
-        rules
-            .chain((unrouted > 0).then(|| shown("drop for each link".to_owned(), "drop", unrouted)))
-            .collect()
+            views.push(RuleShown { rule: rule.to_string(), action: action.to_owned(), metrics });
+        }
+
+        let unrouted_metrics = self.unrouted.load(Ordering::Relaxed);
+        if unrouted_metrics > 0 {
+            views.push(RuleShown {
+                rule: "drop for each link".to_owned(),
+                action: "drop".to_owned(),
+                metrics: unrouted_metrics,
+            });
+        }
+        views
     }
 
     /// Returns the rules with the most matches, in topology order.
     pub(crate) fn busiest(&self) -> Vec<RuleShown> {
-        let mut rules = Vec::from_iter(self.shown().into_iter().enumerate());
+        let mut rules: Vec<_> = self.shown().into_iter().enumerate().collect();
         rules.sort_by_key(|(_, rule)| Reverse(rule.metrics));
         rules.truncate(RULES_SHOWN);
-        rules.sort_by_key(|(place, _)| *place);
+
+        rules.sort_by_key(|(index, _)| *index);
         rules.into_iter().map(|(_, rule)| rule).collect()
     }
 }
@@ -178,13 +212,20 @@ impl State {
         metrics: u64,
     ) -> Found<'_> {
         self.decisions.look_up(0, names, metrics, |name, text| {
-            let (ruling, applied) = apply_rules(rules, name, |from, name| self.patterns.first(from, name));
-            if let Ruling::Passed(Cow::Owned(new)) = ruling {
-                text.extend(new.iter().chain(b" "));
+            let (outcome, applied_rules) =
+                apply_rules(rules, name, |start, name| self.patterns.first(start, name));
+            if let Ruling::Passed(Cow::Owned(new_name)) = outcome {
+                text.extend_from_slice(&new_name);
+                text.push(b' ');
             }
-            applied
+            applied_rules
         })
     }
+}
+
+/// Returns the length of the metric name in `line`, without its tags.
+fn metric_path_len(line: &[u8]) -> usize {
+    line.iter().take_while(|byte| !b" \t;".contains(byte)).count()
 }
 
 #[cfg(test)]
@@ -197,10 +238,8 @@ mod tests {
     use super::*;
 
     fn rules(list: &str) -> Rules {
-        Rules::new(
-            &Topology::parse(&format!("mesh: m\nagents: {{ a: {{ rules: {list} }} }}")).unwrap().agents[0]
-                .rules,
-        )
+        let topology = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ rules: {list} }} }}")).unwrap();
+        Rules::new(&topology.agents[0].rules)
     }
 
     fn applied(rules: &Rules, lines: &str) -> Checked {
@@ -212,24 +251,26 @@ mod tests {
 
     #[test]
     fn a_status_lists_the_ten_rules_with_the_most_matches() {
-        let rules = rules(&format!(
-            "[{}]",
-            Vec::from_iter((0..50).map(|it| format!("{{ drop: m{it} }}"))).join(", ")
-        ));
+        let drop_rules: Vec<_> = (0..50).map(|number| format!("{{ drop: m{number} }}")).collect();
+        let rules = rules(&format!("[{}]", drop_rules.join(", ")));
+
         applied(&rules, "m40 1\nm30 1\nm40 1\n");
-        let counts = Vec::from_iter(rules.busiest().iter().map(|it| it.metrics));
+
+        let counts: Vec<_> = rules.busiest().iter().map(|view| view.metrics).collect();
         assert_eq!(counts, [0, 0, 0, 0, 0, 0, 0, 0, 1, 2]);
     }
 
     #[test]
     fn each_rule_counts_its_metrics_every_time() {
         let rules = rules("[{ keep: a.kept }, { drop: a.* }, { rename: b.**, to: c.$1 }]");
+
         for _ in 0..3 {
             let checked = applied(&rules, "a.kept 1\na.x 2\nb.y.z;t=1 3\nd 4\na.y 5\n");
             assert_eq!(checked.lines, b"a.kept 1 1700000000\nc.y.z;t=1 3 1700000000\nd 4 1700000000\n");
             assert_eq!((checked.count(), checked.refused_count()), (3, 0));
         }
-        let counts: Vec<_> = rules.shown().into_iter().map(|it| (it.rule, it.metrics)).collect();
+
+        let counts: Vec<_> = rules.shown().into_iter().map(|view| (view.rule, view.metrics)).collect();
         assert_eq!(counts, [("drop a.*".to_owned(), 6), ("rename b.** to c.$1".to_owned(), 3)]);
     }
 
@@ -237,7 +278,8 @@ mod tests {
     fn a_line_that_a_rename_makes_invalid_is_rejected() {
         let rules = rules("[{ rename: a*, to: $1$1 }]");
         let checked = applied(&rules, &format!("a 1\na;t=1 1\na{} 1\n", "x".repeat(3000)));
-        let reasons: Vec<_> = checked.refused.iter().map(|it| it.reason).collect();
+
+        let reasons: Vec<_> = checked.refused.iter().map(|rejection| rejection.reason).collect();
         assert_eq!((checked.count(), &*checked.lines), (0, &b""[..]));
         assert_eq!(reasons, [Reason::Name, Reason::Name, Reason::TooLong]);
     }
@@ -251,15 +293,16 @@ mod tests {
         ) {
             let rules = rules(&format!("[{first}, {{ rename: 'b*.**', to: $2x }}, {{ drop: ax }}, {{ untag: '**', names: t }}, {{ tag: '**', with: {{ u: b }} }}]"));
             let line = |name: &[u8]| [name, b" 1 1700000000\n"].concat();
-            let ruled = |name: &String| match try_rules(&rules.rules, name.as_bytes()).0 {
+            let expected_line = |name: &String| match try_rules(&rules.rules, name.as_bytes()).0 {
                 Ruling::Passed(name) => line(&name),
                 Ruling::Dropped => Vec::new(),
             };
             let lines: Vec<u8> = names.iter().flat_map(|name| line(name.as_bytes())).collect();
+
             for _ in 0..2 {
-                let found = applied(&rules, std::str::from_utf8(&lines).unwrap());
-                prop_assert_eq!(&found.lines, &names.iter().flat_map(ruled).collect::<Vec<_>>());
-                prop_assert_eq!(found.names().flat_map(line).collect::<Vec<_>>(), &found.lines[..]);
+                let actual = applied(&rules, std::str::from_utf8(&lines).unwrap());
+                prop_assert_eq!(&actual.lines, &names.iter().flat_map(expected_line).collect::<Vec<_>>());
+                prop_assert_eq!(actual.names().flat_map(line).collect::<Vec<_>>(), &actual.lines[..]);
             }
         }
     }

@@ -19,14 +19,17 @@ use crate::ingest::route::Router;
 use crate::ingest::taps::Taps;
 use crate::users::TrustedPeer;
 
+/// The log shows at most this much of a rejected line.
+const MAX_LOGGED_LINE_BYTES: usize = 100;
+
 /// The batch is in a routing loop.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("loop: it has passed `{0}` twice")]
 pub(crate) struct Loop(String);
 
 /// Rejects a batch that is in a routing loop.
-pub(crate) fn check_hops(label: &Label, node: &str) -> Result<(), Loop> {
-    if label.goes_round(node) { Err(Loop(node.to_owned())) } else { Ok(()) }
+pub(crate) fn check_hops(origin: &Label, node: &str) -> Result<(), Loop> {
+    if origin.goes_round(node) { Err(Loop(node.to_owned())) } else { Ok(()) }
 }
 
 /// Logs rejected lines from peers, because the producers already have a receipt and never see the rejection. The first
@@ -36,12 +39,14 @@ pub(super) struct RefusedLines(Mutex<LogThrottle>);
 
 impl RefusedLines {
     /// Records that lines from `node` were rejected, and logs it unless throttled.
-    pub(super) fn came(&self, node: &str, checked: &Checked) {
-        let Some(Refused { reason, line }) = checked.refused.first() else { return };
+    pub(super) fn came(&self, node: &str, lines: &Checked) {
+        let Some(Refused { reason, line }) = lines.refused.first() else { return };
         let reason = reason.as_str();
-        let mut logged = self.0.lock();
-        if let Some(since) = logged.failed(Instant::now(), &format!("{node} {reason}")) {
-            let (batches, line) = (since.attempts, String::from_utf8_lossy(&line[..line.len().min(100)]));
+
+        let mut throttle = self.0.lock();
+        if let Some(failures) = throttle.failed(Instant::now(), &format!("{node} {reason}")) {
+            let batches = failures.attempts;
+            let line = String::from_utf8_lossy(&line[..line.len().min(MAX_LOGGED_LINE_BYTES)]);
             tracing::warn!(
                 node,
                 reason,
@@ -74,119 +79,138 @@ enum Sorted {
 }
 
 impl Transit<'_> {
-    /// Returns one [`PeerBatch`] per part. `lines` is the decoded content of all parts, and `refuse` creates a batch of
-    /// dead letters. The result is empty for a batch without a label, which does not come from a node.
+    /// Returns one [`PeerBatch`] per part. `content` is the decoded content of all parts. The result is empty for a
+    /// batch without an origin, which does not come from a node.
     pub(super) fn peer_batches(
         &self,
-        lines: &[u8],
+        mut content: &[u8],
         now_seconds: i64,
-        refuse: impl Fn(&mut Checked) -> Option<Sealed>,
+        seal_dead_letters: impl Fn(&mut Checked) -> Option<Sealed>,
     ) -> Vec<PeerBatch> {
-        let Some(label) = &self.batch.label else { return Vec::new() };
-        let hops = label.hops.iter().map(AsRef::as_ref).collect::<Vec<&str>>().join(",");
-        let is_expected = self.peer.stands_before(&label.origin);
-        let (mut rest, mut checked) = (lines, Checked::default());
+        let Some(origin) = &self.batch.label else { return Vec::new() };
+        let hops = origin.hops.join(",");
+        let is_expected = self.peer.stands_before(&origin.origin);
+
+        let mut lines = Checked::default();
         let mut peer_batches = Vec::with_capacity(self.batch.parts.len());
         for part in &self.batch.parts {
-            let (own, after) = rest.split_at(rest.len().min(part.raw_bytes as usize));
-            rest = after;
-            let (kept, lost_lines) = match self.sort(part, own, now_seconds, &mut checked) {
-                Sorted::Whole(sealed) if is_expected => (StoredAs::Whole(sealed), 0),
-                Sorted::Whole(sealed) => (StoredAs::Renumbered(vec![sealed]), 0),
-                Sorted::Changed(mut sealed) => {
-                    sealed.extend(refuse(&mut checked));
-                    (StoredAs::Renumbered(sealed), checked.refused_count())
+            let (part_content, rest) = content.split_at(content.len().min(part.raw_bytes as usize));
+            content = rest;
+
+            let mut lost_lines = 0;
+            let stored_as = match self.sort(part, part_content, now_seconds, &mut lines) {
+                Sorted::Whole(batch) if is_expected => StoredAs::Whole(batch),
+                Sorted::Whole(batch) => StoredAs::Renumbered(vec![batch]),
+                Sorted::Changed(mut batches) => {
+                    if let Some(dead_letters) = seal_dead_letters(&mut lines) {
+                        batches.push(dead_letters);
+                    }
+                    // The remaining rejected lines did not become dead letters.
+                    lost_lines = lines.refused_count();
+                    StoredAs::Renumbered(batches)
                 }
             };
-            let number = Number { origin: label.origin.clone(), epoch: label.epoch, seq: part.seq };
-            let sent_by = self.peer.name().clone();
-            let (hops, came_at) = (hops.clone(), Wall(now_seconds * 1000));
+
             peer_batches.push(PeerBatch {
-                number,
-                content: crc32c(own),
+                number: Number { origin: origin.origin.clone(), epoch: origin.epoch, seq: part.seq },
+                content: crc32c(part_content),
                 accepted_at: self.batch.accepted(),
-                sent_by,
+                sent_by: self.peer.name().clone(),
                 is_expected,
-                lane: label.lane,
-                hops,
-                kept,
+                lane: origin.lane,
+                hops: hops.clone(),
+                kept: stored_as,
                 lost_lines,
-                came_at,
+                came_at: Wall(now_seconds * 1000),
             });
         }
         peer_batches
     }
 
     /// Validates the `content` of a part, and applies permissions, rules and routes. Leaves the rejected lines in
-    /// `checked`.
-    fn sort(&self, part: &Part, content: &[u8], now_seconds: i64, checked: &mut Checked) -> Sorted {
-        checked.clear();
+    /// `lines`.
+    fn sort(&self, part: &Part, content: &[u8], now_seconds: i64, lines: &mut Checked) -> Sorted {
+        lines.clear();
         if self.batch.encoding == Encoding::Request {
-            return self.sort_request(part, content, checked);
+            return self.sort_request(part, content, lines);
         }
-        line::check_accepted(content, now_seconds, checked);
-        self.peer.permissions().refuse_names(checked, 0);
-        self.router.rules().apply(checked);
-        self.taps.copy(self.from, &checked.lines);
-        let timestamps = checked.timestamps.unwrap_or_default();
-        let (pieces, broken) = self.router.sort(self.queue, checked);
-        if let [piece] = &pieces[..]
-            && broken == 0
-            && piece.lines == content
-            && !self.router.is_shard(piece.link_set)
+
+        line::check_accepted(content, now_seconds, lines);
+        self.peer.permissions().refuse_names(lines, 0);
+        self.router.rules().apply(lines);
+        self.taps.copy(self.from, &lines.lines);
+
+        let timestamps = lines.timestamps.unwrap_or_default();
+        let (groups, invalidated_count) = self.router.sort(self.queue, lines);
+        if let [group] = &groups[..]
+            && invalidated_count == 0
+            && group.lines == content
+            && !self.router.is_shard(group.link_set)
         {
-            return self.whole(part, piece.link_set, timestamps);
+            return self.whole(part, group.link_set, timestamps);
         }
-        let mut sealed = Vec::new();
-        for mut piece in pieces {
-            for raw in batches(&piece.lines) {
-                let (lines, accepted_at) = (count_metrics(raw), self.batch.accepted());
-                let batch =
-                    RawBatch { raw: raw.to_vec(), lines, accepted_at, timestamps, ..RawBatch::default() };
-                sealed.push(self.seal(batch, piece.link_set, &mut piece.copies));
+
+        let mut sealed_batches = Vec::new();
+        for mut group in groups {
+            for raw in batches(&group.lines) {
+                let batch = RawBatch {
+                    raw: raw.to_vec(),
+                    lines: count_metrics(raw),
+                    accepted_at: self.batch.accepted(),
+                    timestamps,
+                    ..RawBatch::default()
+                };
+                sealed_batches.push(self.seal(batch, group.link_set, &mut group.copies));
             }
         }
-        Sorted::Changed(sealed)
+        Sorted::Changed(sealed_batches)
     }
 
-    fn sort_request(&self, part: &Part, content: &[u8], checked: &mut Checked) -> Sorted {
-        let Ok((pieces, taken)) = Sorter::sort(self.router, self.queue, self.peer.permissions(), content)
+    /// Like [`Self::sort`], for a chunk of a remote write request.
+    fn sort_request(&self, part: &Part, content: &[u8], lines: &mut Checked) -> Sorted {
+        let Ok((chunks, stats)) = Sorter::sort(self.router, self.queue, self.peer.permissions(), content)
         else {
-            checked.refuse(Reason::Fields, content);
+            lines.refuse(Reason::Fields, content);
             return Sorted::Changed(Vec::new());
         };
-        *checked = taken.refused;
-        let is_whole = taken.broken == 0 && matches!(&pieces[..], [only] if only.piece.content == content);
-        let mut sealed = Vec::new();
-        for RoutedPiece { link_set, piece, mut copies } in pieces {
+        *lines = stats.refused;
+
+        let is_unchanged =
+            stats.broken == 0 && matches!(&chunks[..], [only] if only.piece.content == content);
+        let mut sealed_batches = Vec::new();
+        for RoutedPiece { link_set, piece, mut copies } in chunks {
             self.taps.copy(self.from, &piece.content);
             let batch = RawBatch::of_piece(piece, self.batch.accepted());
-            if is_whole {
+            if is_unchanged {
                 return self.whole(part, link_set, batch.timestamps);
             }
-            sealed.push(self.seal(batch, link_set, &mut copies));
+            sealed_batches.push(self.seal(batch, link_set, &mut copies));
         }
-        Sorted::Changed(sealed)
+        Sorted::Changed(sealed_batches)
     }
 
+    /// Wraps a part that is forwarded unchanged.
     fn whole(&self, part: &Part, link_set: usize, timestamps: (i64, i64)) -> Sorted {
-        let mut inputs = [0; Input::ALL.len()];
-        inputs[self.from.input as usize] = part.lines;
+        let mut lines_by_input = [0; Input::ALL.len()];
+        lines_by_input[self.from.input as usize] = part.lines;
+
         let times = (self.batch.accepted(), timestamps);
-        Sorted::Whole(self.marked(Sealed::passed(part, self.batch.encoding, link_set, times, inputs)))
+        let sealed = Sealed::passed(part, self.batch.encoding, link_set, times, lines_by_input);
+        Sorted::Whole(self.marked(sealed))
     }
 
     fn seal(&self, mut batch: RawBatch, link_set: usize, copies: &mut u32) -> Sealed {
         batch.count(batch.lines, self.from.input, copies);
-        self.marked(if self.router.is_shard(link_set) && self.batch.encoding != Encoding::Request {
-            Sealed::to_be_joined(batch, link_set)
-        } else {
-            batch.seal(link_set)
-        })
+
+        let has_shard_lines = self.router.is_shard(link_set) && self.batch.encoding != Encoding::Request;
+        let sealed =
+            if has_shard_lines { Sealed::to_be_joined(batch, link_set) } else { batch.seal(link_set) };
+        self.marked(sealed)
     }
 
+    /// Copies from the peer's batch whether a producer waited for it.
     fn marked(&self, mut sealed: Sealed) -> Sealed {
-        sealed.is_unawaited = self.batch.label.as_ref().is_some_and(|label| label.is_unawaited);
+        sealed.is_unawaited = self.batch.label.as_ref().is_some_and(|origin| origin.is_unawaited);
         sealed
     }
 }
